@@ -67,11 +67,13 @@ impl Site {
 
 fn new_save(id: &str, kind: SaveKind, parent: Option<SaveId>) -> NewSave {
     let now_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
+    let id = id.parse().unwrap();
     NewSave {
-        id: id.parse().unwrap(),
+        id,
         kind,
         parent,
         donor: None,
+        logged_head: None,
         reuses: true,
         now_ms,
         keep_ms: KEEP_MS_DEFAULT,
@@ -159,6 +161,23 @@ async fn deleted_files_are_exported_only_by_the_id_of_a_save() {
     assert_fails(&site.alone("files export k").await, 1, "the files of k were deleted at");
     let earlier = site.alone("files export k --save 1-5-1").await;
     assert!(String::from_utf8_lossy(&earlier.stdout).contains(CONTENT), "{earlier:?}");
+}
+
+#[tokio::test]
+async fn a_damaged_last_save_is_named_and_the_one_before_it_is_listed_and_exported() {
+    let site = Site::new().await;
+    let last = new_save("1-6-1", SaveKind::End, "1-5-1".parse().ok());
+    site.store.key("", "k").copy(None, last).await.unwrap();
+    let children = |dir| fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    fs::write(children(site.dir.path().join("store/keys")).flat_map(children).max().unwrap(), "").unwrap();
+
+    let history = site.alone("files history k").await;
+    assert!(stdout(&history).contains("\n1-5-1  ") && stderr(&history).contains("1-6-1"), "{history:?}");
+    assert_fails(&site.alone("files export k").await, 1, "`--save 1-5-1`");
+    assert_fails(&site.alone("files export k --save 1-6-1").await, 1, "no readable save 1-6-1");
+    assert!(
+        String::from_utf8_lossy(&site.alone("files export k --save 1-5-1").await.stdout).contains(CONTENT)
+    );
 }
 
 #[tokio::test]

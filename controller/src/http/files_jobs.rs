@@ -60,6 +60,7 @@ pub fn routes() -> Vec<Route> {
         change("/ctrl/key/files/restore", "restoreFiles", "Make an earlier save a key's files")
             .about("Unsaved changes are given up, and their drone sets them aside.")
             .refuses(404, "`NotFound`: the key has no files, or no such save.")
+            .refuses(409, &format!("{HELD} Also if the save is damaged; the message then names the one before it."))
             .serve(Users::Admins, |app, parts, write| replace_by_drone(app, parts, write, SaveKind::Restore)),
         change("/ctrl/key/files/delete", "deleteFiles", "Delete a key's files")
             .about("It cannot be undone: the earlier saves go too.")

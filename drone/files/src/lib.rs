@@ -18,6 +18,7 @@ mod error;
 mod export;
 mod fetch;
 mod file_type;
+mod history;
 mod http;
 mod import;
 mod listing;

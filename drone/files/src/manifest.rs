@@ -37,6 +37,8 @@ pub struct NewSave {
     pub parent: Option<SaveId>,
     /// A child of the same parent that was uploaded and never committed. Its blocks are reused in place of the parent's.
     pub donor: Option<SaveId>,
+    /// The last save that the cluster has committed, if the writer knows it. It is used only if the parent's manifest is damaged.
+    pub logged_head: Option<Save>,
     /// Whether it may refer to the blocks of its parent. If not, it uploads every block.
     pub reuses: bool,
     /// The time of the capture, in milliseconds since 1970.
@@ -220,7 +222,7 @@ impl KeyStore {
         let (ObjectName { save, part }, (_, key)) = (object, self.names());
         FilesError::Damaged(format!(
             "part {part} of save {save} of key {key:?} is damaged: {why}; put the object back, or choose another save \
-             with `holdfast files restore`"
+             from `holdfast files history` for `holdfast files restore --save`"
         ))
     }
 }

@@ -66,12 +66,10 @@ pub(crate) fn kept(head: &Save, list: &[Save], now_ms: u64, keep_ms: u64) -> Vec
     kept
 }
 
-/// The list for a new save's manifest, from its parent and the parent's list.
-pub(crate) fn earlier(parent: Option<(&Save, &[Save])>, new: &NewSave) -> Vec<Save> {
-    let Some((parent, list)) = parent else { return Vec::new() };
-    let list: Vec<Save> = std::iter::once(parent).chain(list).copied().collect();
-    let expiries = expiries(new.id, new.kind, &list, new.keep_ms).into_iter();
-    let kept = expiries.filter(|(save, until_ms)| save == parent || *until_ms > new.now_ms);
+/// The list for a new save's manifest, from its parent followed by the parent's list.
+pub(crate) fn earlier(lineage: &[Save], new: &NewSave) -> Vec<Save> {
+    let expiries = expiries(new.id, new.kind, lineage, new.keep_ms).into_iter();
+    let kept = expiries.filter(|(save, until_ms)| Some(save) == lineage.first() || *until_ms > new.now_ms);
     kept.map(|(save, _)| save).take(EARLIER_MAX).collect()
 }
 
@@ -90,8 +88,18 @@ mod tests {
                 chain.last().is_none_or(|(last, _)| last.kind != SaveKind::Running || displaces(kind)),
             );
             let id = SaveId { generation: Generation { epoch: 1, token }, sequence: now_ms };
-            let new = NewSave { id, kind, parent: None, donor: None, reuses: true, now_ms, keep_ms };
-            let list = earlier(chain.last().map(|(save, list)| (save, &list[..])), &new);
+            let new = NewSave {
+                id,
+                kind,
+                parent: None,
+                donor: None,
+                logged_head: None,
+                reuses: true,
+                now_ms,
+                keep_ms,
+            };
+            let lineage = chain.last().map(|(save, list)| [&[*save], &list[..]].concat());
+            let list = earlier(&lineage.unwrap_or_default(), &new);
             chain.push((Save { id, kind, as_of_ms: now_ms, bytes: 0, files: 0 }, list));
         }
         chain

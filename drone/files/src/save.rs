@@ -3,6 +3,7 @@
 use crate::budget::{DOWNLOADS, SAVES, Turn, blocking};
 use crate::capture::{read_block, walk};
 use crate::error::{FilesError, Result};
+use crate::history::deletion_marker;
 use crate::import::import;
 use crate::manifest::{Content, FIRST_READ_BYTES, Manifest, NewSave, encode};
 use crate::packer::{Pack, Packer, Reusable};
@@ -62,11 +63,16 @@ impl KeyStore {
     pub async fn copy(&self, from: Option<SaveId>, new: NewSave) -> Result<Save> {
         let Some(from) = from else {
             let (tree, tail) = (encode(&Tree::empty(new.now_ms))?, Default::default());
-            let earlier = earlier(self.parent(&new).await?.as_ref(), &new);
+            let earlier = self.earlier(None, &new).await?;
             // A key that goes on without any save has nothing of any time.
             let as_of_ms = if new.kind == SaveKind::Delete { new.now_ms } else { 0 };
             let content = Content { objects: Vec::new(), tree, tail };
-            return Ok(self.put_manifest(Save { as_of_ms, ..empty(&new) }, earlier, content).await?.save);
+            let save = self.put_manifest(Save { as_of_ms, ..empty(&new) }, earlier, content).await?.save;
+            if new.kind == SaveKind::Delete {
+                self.put(deletion_marker(new.id), vec!["The files of this key were deleted.\n".into()])
+                    .await?;
+            }
+            return Ok(save);
         };
         // A start may wait for this, so it must not queue behind saves.
         let (turn, _cancel) = DOWNLOADS.enter(&Progress::default()).await?;
@@ -83,13 +89,13 @@ impl KeyStore {
         if let Some(at) = self.are_present(&source, &new).await?.iter().position(|is_present| !is_present) {
             return Err(self.damaged(source.sources[at].name(), "it is missing or has the wrong size"));
         }
-        let parent = if new.parent == Some(from) { Some(source.clone()) } else { self.parent(&new).await? };
+        let earlier = self.earlier(Some(&source).filter(|_| new.parent == Some(from)), &new).await?;
         // The source's manifest keeps its position, so the tree needs no change.
         let mut objects = source.sources;
         objects.pop_if(|manifest| manifest.len == 0);
         let save = Save { id: new.id, kind: new.kind, ..source.save };
         let content = Content { objects, tree, tail: Default::default() };
-        Ok(self.put_manifest(save, earlier(parent.as_ref(), &new), content).await?.save)
+        Ok(self.put_manifest(save, earlier, content).await?.save)
     }
 
     /// Whether each of a save's objects exists with the right size.
@@ -103,6 +109,16 @@ impl KeyStore {
             source.sources.iter().map(|object| listing.get(&object.name()).copied()).collect()
         };
         Ok(source.sources.iter().zip(sizes).map(|(object, size)| size == Some(object.size())).collect())
+    }
+
+    /// The saves that a new one keeps. `parent` is the manifest of its parent, if that was read already.
+    async fn earlier(&self, parent: Option<&Manifest>, new: &NewSave) -> Result<Vec<Save>> {
+        let lineage = match (parent, new.parent) {
+            (Some(parent), _) => [&[parent.save], &parent.earlier[..]].concat(),
+            (None, Some(id)) => self.lineage(id, new.logged_head).await?,
+            (None, None) => Vec::new(),
+        };
+        Ok(retention::earlier(&lineage, new))
     }
 
     async fn parent(&self, new: &NewSave) -> Result<Option<Manifest>> {
@@ -131,7 +147,7 @@ impl KeyStore {
 pub(crate) struct SaveWriter<'a> {
     key: &'a KeyStore,
     new: NewSave,
-    earlier: Vec<Save>,
+    parent: Option<Manifest>,
     turn: Arc<Turn>,
     /// The last part whose upload has begun. A second attempt goes on from here, since a request of the first may still arrive.
     last_part: u32,
@@ -141,7 +157,7 @@ pub(crate) struct SaveWriter<'a> {
 
 impl<'a> SaveWriter<'a> {
     pub fn new(key: &'a KeyStore, new: NewSave, parent: Option<Manifest>, turn: Arc<Turn>) -> Self {
-        Self { key, new, earlier: earlier(parent.as_ref(), &new), turn, last_part: 0, live_dir: None }
+        Self { key, new, parent, turn, last_part: 0, live_dir: None }
     }
 
     /// `source` fills the packer on a blocking thread. Returns the save with its blocks.
@@ -152,6 +168,7 @@ impl<'a> SaveWriter<'a> {
     ) -> Result<(Manifest, Vec<Block>)> {
         let (key, new, turn, live_dir) = (self.key, self.new, &self.turn, self.live_dir.clone());
         let before = ObjectName { save: new.id, part: self.last_part };
+        let earlier = key.earlier(self.parent.as_ref(), &new).await?;
         turn.progress.begin(0);
         let (sender, packs) = futures::channel::mpsc::unbounded();
         let mut packer = Packer::new(Tree::empty(new.now_ms), turn.clone(), reusable, before, sender);
@@ -179,7 +196,7 @@ impl<'a> SaveWriter<'a> {
         match futures::future::try_join(upload.boxed(), pack).await {
             // If this fails, the manifest may exist all the same, so its packs must stay.
             Ok(((), (save, content, blocks, _permit))) => {
-                let manifest = key.put_manifest(save, self.earlier.clone(), content).await?;
+                let manifest = key.put_manifest(save, earlier, content).await?;
                 turn.step(0).map(|()| (manifest, blocks))
             }
             Err(error) => {
@@ -210,10 +227,6 @@ fn moves_from_store(packer: &mut Packer, live_dir: Option<&Path>) -> Result<Vec<
 
 fn empty(new: &NewSave) -> Save {
     Save { id: new.id, kind: new.kind, as_of_ms: new.now_ms, bytes: 0, files: 0 }
-}
-
-fn earlier(parent: Option<&Manifest>, new: &NewSave) -> Vec<Save> {
-    retention::earlier(parent.map(|parent| (&parent.save, &parent.earlier[..])), new)
 }
 
 /// A damaged parent must not prevent the save that replaces it. A store that merely fails is no reason to forget the parent.

@@ -58,7 +58,16 @@ impl Bench {
     pub fn next(&self, parent: Option<Save>) -> NewSave {
         let (sequence, parent) = (self.counter.fetch_add(1, Relaxed), parent.map(|parent| parent.id));
         let (id, kind) = (id(sequence), SaveKind::End);
-        NewSave { id, kind, parent, donor: None, reuses: true, now_ms: sequence, keep_ms: KEEP_MS_DEFAULT }
+        NewSave {
+            id,
+            kind,
+            parent,
+            donor: None,
+            logged_head: None,
+            reuses: true,
+            now_ms: sequence,
+            keep_ms: KEEP_MS_DEFAULT,
+        }
     }
 
     pub async fn try_save(&self, parent: Option<Save>) -> Result<Save, FilesError> {

@@ -333,7 +333,7 @@ async fn a_save_reuses_the_blocks_of_an_uncommitted_one_which_stays_out_of_the_h
     let new = NewSave { donor: Some(donor.id), ..bench.next(Some(parent)) };
     let save = bench.key.save(&bench.dir, new, &Progress::default()).await.unwrap();
     assert!(bench.store.stats().uploaded_bytes - before < BLOCK as u64);
-    assert_eq!(bench.key.history(save.id, new.now_ms, new.keep_ms).await.unwrap(), [save, parent]);
+    assert_eq!(bench.key.history(save.id, None, new.now_ms, new.keep_ms).await.unwrap(), [save, parent]);
     bench.key.collect(save.id, "cluster", 1, u64::MAX / 2, 0).await.unwrap();
     bench.assert_restores(save).await;
 }

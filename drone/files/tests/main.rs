@@ -11,6 +11,7 @@
 
 mod archives;
 mod common;
+mod damage;
 mod directories;
 mod format;
 mod live;

@@ -63,7 +63,16 @@ fn id_at(hour: u64) -> SaveId {
 }
 
 fn new_save(id: SaveId, kind: SaveKind, parent: Option<SaveId>) -> NewSave {
-    NewSave { id, kind, parent, donor: None, reuses: true, now_ms: id.sequence, keep_ms: KEEP_MS_DEFAULT }
+    NewSave {
+        id,
+        kind,
+        parent,
+        donor: None,
+        logged_head: None,
+        reuses: true,
+        now_ms: id.sequence,
+        keep_ms: KEEP_MS_DEFAULT,
+    }
 }
 
 /// A block for each number.
@@ -196,7 +205,7 @@ async fn a_cluster_that_is_not_the_owner_deletes_nothing() {
         assert_restores(&key, id_at(1), &[1]).await;
 
         assert_eq!(key.collect(id_at(2), "b", 2, at(100), KEEP_MS_DEFAULT).await, Ok(None));
-        assert_eq!(key.history(id_at(2), at(2), KEEP_MS_DEFAULT).await.unwrap().len(), 1);
+        assert_eq!(key.history(id_at(2), None, at(2), KEEP_MS_DEFAULT).await.unwrap().len(), 1);
         assert_restores(&key, id_at(2), &[2]).await;
     })
     .await;
@@ -209,7 +218,7 @@ async fn a_directory_that_was_never_claimed_is_an_error_and_not_an_empty_store()
         let (store, existed) = (in_directory(root), root.exists());
         let key = store.key("", "k");
         assert_store_error(key.largest().await, "no such store");
-        assert_store_error(key.history(id_at(1), at(1), 0).await, "no such store");
+        assert_store_error(key.history(id_at(1), None, at(1), 0).await, "no such store");
         assert_store_error(key.copy(None, new_save(id_at(1), Resume, None)).await, "no such store");
         assert_store_error(store.probe("drone").await, "no such store");
         assert_store_error(store.check_owner("a", 1).await, "no such store");
@@ -254,7 +263,7 @@ async fn each_fault_has_a_short_error_that_names_its_cause() {
         if fault != Fault::Full {
             assert_store_error(store.owner().await, cause);
             assert_store_error(key.largest().await, cause);
-            assert_store_error(key.history(id_at(1), at(1), 0).await, cause);
+            assert_store_error(key.history(id_at(1), None, at(1), 0).await, cause);
         }
     }
     s3.set_fault(Some(Fault::Slow(Duration::from_millis(20))));
@@ -269,7 +278,7 @@ async fn a_wrong_secret_or_bucket_is_not_taken_for_damage() {
     for (store, cause) in [(wrong_secret, "access denied (403 "), (wrong_bucket, "no such bucket")] {
         let key = store.unwrap().key("", "k");
         assert_store_error(key.largest().await, cause);
-        assert_store_error(key.history(id_at(1), at(1), 0).await, cause);
+        assert_store_error(key.history(id_at(1), None, at(1), 0).await, cause);
     }
 }
 
@@ -287,7 +296,7 @@ async fn a_web_server_is_not_taken_for_an_empty_store() {
     });
     let key = Store::open_with("s3://bucket", variables).unwrap().key("", "k");
     assert_store_error(key.largest().await, "the response is not an S3 listing");
-    assert_store_error(key.history(id_at(1), at(1), 0).await, "request refused (404");
+    assert_store_error(key.history(id_at(1), None, at(1), 0).await, "request refused (404");
 }
 
 #[tokio::test]
@@ -427,7 +436,7 @@ async fn the_history_has_recent_daily_and_displaced_saves() {
         for &(hour, kind) in saves {
             head = Some(key.copy(None, new_save(id_at(hour), kind, head)).await.unwrap().id);
         }
-        let history = key.history(head.unwrap(), at(*now_hour), KEEP_MS_DEFAULT).await.unwrap();
+        let history = key.history(head.unwrap(), None, at(*now_hour), KEEP_MS_DEFAULT).await.unwrap();
         let hours: Vec<u64> = history.iter().map(|save| save.id.generation.token).collect();
         assert_eq!(hours, *expected, "row {row}");
     }
@@ -459,7 +468,7 @@ async fn a_collection_deletes_nothing_unless_it_knows_what_the_kept_saves_need()
     for hour in [31, 30] {
         let whole = s3.get(&names[&hour]).await;
         s3.put(&names[&hour], b"garbled".to_vec()).await;
-        assert!(matches!(collect(&key, 31, 33).await, Err(FilesError::Damaged(_))));
+        assert_eq!(matches!(collect(&key, 31, 33).await, Err(FilesError::Damaged(_))), hour == 31);
         s3.put(&names[&hour], whole).await;
     }
     assert_eq!(hours(&s3).await, [1, 2, 30, 31]);
@@ -482,15 +491,15 @@ async fn an_overdue_collection_spares_what_a_later_restore_needs() {
 }
 
 #[tokio::test]
-async fn after_a_deletion_only_the_tombstone_is_left() {
+async fn after_a_deletion_only_the_tombstone_and_its_marker_are_left() {
     let s3 = S3::start().await;
     let key = claimed_key(&on_s3(&s3)).await;
     save_blocks(&key, new_save(id_at(1), End, None), &Vec::from_iter(0..65)).await.unwrap();
     key.copy(None, new_save(id_at(2), Delete, Some(id_at(1)))).await.unwrap();
-    assert_eq!(hours(&s3).await, [1, 1, 2]);
+    assert_eq!(hours(&s3).await, [1, 1, 2, 2]);
     // A drone collects in a task of its own.
     assert_eq!(tokio::spawn(async move { collect(&key, 2, 3).await }).await.unwrap(), Ok(None));
-    assert_eq!(hours(&s3).await, [2]);
+    assert_eq!(hours(&s3).await, [2, 2]);
 }
 
 /// One key, with the record that the log would have of it.
@@ -566,7 +575,8 @@ impl Simulation {
     }
 
     async fn history(&self) -> Vec<SaveId> {
-        let history = self.key.history(self.record.head_id().unwrap(), self.now_ms, KEEP_MS_DEFAULT).await;
+        let history =
+            self.key.history(self.record.head_id().unwrap(), None, self.now_ms, KEEP_MS_DEFAULT).await;
         history.unwrap().iter().map(|save| save.id).collect()
     }
 }

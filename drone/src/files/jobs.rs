@@ -9,6 +9,7 @@ use holdfast_api::KeyConfig;
 use holdfast_api::drone::MessageFromDrone;
 use holdfast_api::files_record::{FilesChange, Generation, Save, SaveId, SaveKind, Verdict};
 use holdfast_api::files_socket::{FilesFailure, FilesJob, FilesQuery, FilesReply, Numbered};
+use holdfast_files::NewSave;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
@@ -49,7 +50,7 @@ impl FilesKeeper {
             FilesJob::Save { key, token } => return self.save_running(&key, token).await,
             FilesJob::History { key } => {
                 let logged = repeat(PATIENCE, || self.read_owned(&key)).await?;
-                return self.history(&key, &logged, self.head(&key, &logged).await?).await;
+                return self.history(&key, &logged, self.head_id(&key, &logged).await?).await;
             }
             FilesJob::TakeOver {} => {
                 let log = self.link.ask(FilesQuery::Unsaved {}).await?;
@@ -73,10 +74,21 @@ impl FilesKeeper {
         Ok(result.await.map_err(|_| IN_USE)??)
     }
 
-    async fn history(&self, key: &KeyConfig, logged: &Logged, head: Option<Save>) -> Result<Vec<Save>> {
+    /// The id of [`Self::head`]. It reads no manifest, since these jobs are the remedy for a damaged one.
+    async fn head_id(&self, key: &KeyConfig, logged: &Logged) -> Result<Option<SaveId>> {
+        if logged.is_current() {
+            return Ok(logged.record.head_id());
+        }
+        self.health.check_owner(Tenant::of(&logged.log), Duration::ZERO).await?;
+        Ok(self.health.request(self.store_of(key).largest_id()).await?.max(logged.record.head_id()))
+    }
+
+    async fn history(&self, key: &KeyConfig, logged: &Logged, head: Option<SaveId>) -> Result<Vec<Save>> {
         let Some(head) = head else { return Ok(Vec::new()) };
         let now_ms = wall_ms().min(logged.log.wall_ms);
-        self.health.request(self.store_of(key).history(head.id, now_ms, self.settings.keep_ms)).await
+        self.health
+            .request(self.store_of(key).history(head, logged.record.head, now_ms, self.settings.keep_ms))
+            .await
     }
 
     /// Writes and commits an operator's save, without touching the key's copy.
@@ -100,21 +112,36 @@ impl FilesKeeper {
             return Err(is_fenced());
         }
         self.health.check_owner(Tenant::of(&logged.log), Duration::ZERO).await?;
-        let head = self.head(key, &logged).await?;
-        if head.is_none() && !logged.record.is_open {
+        let parent = self.head_id(key, &logged).await?;
+        if parent.is_none() && !logged.record.is_open {
             return Err(FilesFailure::NotFound("the key has no files".to_owned()).into());
         }
         if let Some(id) = source
-            && !self.history(key, &logged, head).await?.iter().any(|save| save.id == id)
+            && !self.history(key, &logged, parent).await?.iter().any(|save| save.id == id)
         {
             return Err(
                 FilesFailure::NotFound(format!("save {id} is not in `holdfast files history`")).into()
             );
         }
-        let parent = head.map(|head| head.id);
         let from = source.or(parent).filter(|_| kind == SaveKind::Restore);
-        let new = self.new_save(slot, generation, kind, parent);
-        let save = self.health.request(self.store_of(key).copy(from, new)).await?;
+        let new =
+            NewSave { logged_head: logged.record.head, ..self.new_save(slot, generation, kind, parent) };
+        let save = match (self.health.request(self.store_of(key).copy(from, new)).await, from) {
+            (Err(damage), Some(from)) if damage.is_damage() => {
+                // Going further back gives up saved changes, so the operator must ask for it.
+                let history = self.history(key, &logged, parent).await?;
+                let why = match history.iter().find(|save| save.id < from) {
+                    Some(Save { id, .. }) => {
+                        format!(
+                            "save {from} cannot be restored; `--save {id}` restores the one before it: {damage}"
+                        )
+                    }
+                    None => format!("save {from} cannot be restored, and no earlier one is kept: {damage}"),
+                };
+                return Err(FilesFailure::Refused(why).into());
+            }
+            (copied, _) => copied?,
+        };
         match self.change(key, generation.epoch, FilesChange::Replace { parent, save }).await?.0 {
             Verdict::Done => Ok(save),
             Verdict::Changed | Verdict::Wait => Err(Failure::Changed),

@@ -287,7 +287,16 @@ impl FilesKeeper {
         let id = SaveId::next(generation, previous.max(), now_ms);
         state.last_attempt = Some(id);
         let donor = state.backlog.donor(parent);
-        NewSave { id, kind, parent, donor, reuses: true, now_ms, keep_ms: self.settings.keep_ms }
+        NewSave {
+            id,
+            kind,
+            parent,
+            donor,
+            logged_head: None,
+            reuses: true,
+            now_ms,
+            keep_ms: self.settings.keep_ms,
+        }
     }
 
     /// Writes the note of a usable copy. `backend` is the one that is about to get it.

@@ -2,8 +2,10 @@
 
 use super::key::Key;
 use super::site::{Site, export};
-use holdfast_api::files::{FilesHistory, FilesState, SaveKind};
+use holdfast_api::files::{FilesHistory, FilesState, Save, SaveKind};
 use holdfast_tests::harness::Cluster;
+use std::fs;
+use std::path::{Path, PathBuf};
 
 async fn site() -> Site {
     Site::start(Cluster::builder().controllers(1).drones(2).files()).await
@@ -81,4 +83,76 @@ async fn a_drone_without_a_store_never_gets_a_key_with_files() {
         assert!(refusal.status == 503 && refusal.json()["kind"] == "NoDroneAvailable", "{refusal:?}");
     }
     site.visit(0, &mut saved).await;
+}
+
+/// Flips a bit in the summary of the last manifest of a key that has no packs, or removes that manifest.
+fn damage_last_manifest(store: &str, key: &Key, removes: bool) {
+    let children = |dir: &Path| fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let is_its = |dir: &PathBuf| dir.file_name().unwrap().to_str().unwrap().starts_with(&key.name);
+    let folder = children(&Path::new(store.strip_prefix("file://").unwrap()).join("keys")).find(is_its);
+    let manifest = children(&folder.unwrap()).max().unwrap();
+    let mut bytes = fs::read(&manifest).unwrap();
+    bytes[60] ^= 1;
+    if removes { fs::remove_file(manifest) } else { fs::write(manifest, bytes) }.unwrap();
+}
+
+async fn history(site: &Site, key: &Key) -> Vec<Save> {
+    site.get(&format!("key/files/history?name={}", key.name)).await.ok::<FilesHistory>().saves
+}
+
+#[tokio::test]
+async fn a_damaged_or_missing_last_manifest_hides_no_earlier_save() {
+    let site = site().await;
+    for (name, removes) in [("flipped", false), ("removed", true)] {
+        let mut key = Key::plain(&site.cluster, name);
+        let first = site.visit(0, &mut key).await;
+        let second = site.visit(0, &mut key).await;
+        damage_last_manifest(&site.files(&key).await.store, &key, removes);
+        assert_eq!(history(&site, &key).await, [second, first]);
+        let said = site.holdfast(&["files", "restore", name], 1).await;
+        assert!(said.contains(&format!("`--save {}`", first.id)) && said.contains("ChangeUnsafe"), "{said}");
+
+        site.holdfast(&["files", "restore", name, "--save", &first.id.to_string()], 0).await;
+        assert_eq!(history(&site, &key).await.last(), Some(&first));
+        key.rows.truncate(1);
+        site.visit(1, &mut key).await;
+    }
+}
+
+#[tokio::test]
+async fn after_a_take_over_a_damaged_largest_save_stops_starts_and_none_of_the_remedies() {
+    let first = site().await;
+    let mut keys = ["restored", "imported", "deleted"].map(|name| Key::plain(&first.cluster, name));
+    let mut earlier = Vec::new();
+    for key in &mut keys {
+        earlier.push(first.visit(0, key).await);
+        first.visit(0, key).await;
+    }
+    let store = first.files(&keys[0]).await.store;
+    let archive = first.cluster.dir().join("archive.tar");
+    export(&keys[1], &store, &[], &archive).await;
+    keys.iter().for_each(|key| damage_last_manifest(&store, key, false));
+
+    let site = Site { cluster: Cluster::builder().controllers(1).files_store(&store, &[]).start().await };
+    site.wait_reported("files take-over").await;
+    site.holdfast(&["files", "take-over", "--yes"], 0).await;
+    for key in &mut keys {
+        key.config = Key::plain(&site.cluster, &key.name).config;
+    }
+    let [mut restored, mut imported, mut deleted] = keys;
+    let message = site.failed_start(&restored).await;
+    assert!(message.contains("is damaged"), "{message}");
+
+    assert_eq!(history(&site, &restored).await, earlier[..1]);
+    site.holdfast(&["files", "restore", "restored"], 1).await;
+    site.holdfast(&["files", "restore", "restored", "--save", &earlier[0].id.to_string()], 0).await;
+    restored.rows.truncate(1);
+    site.holdfast(&["files", "import", "imported", archive.to_str().unwrap(), "--files-store", &store], 0)
+        .await;
+    assert_eq!(history(&site, &imported).await.last(), Some(&earlier[1]));
+    site.holdfast(&["files", "delete", "deleted", "--yes"], 0).await;
+    deleted.rows.clear();
+    for key in [&mut restored, &mut imported, &mut deleted] {
+        site.visit(0, key).await;
+    }
 }

@@ -91,14 +91,22 @@ async fn upload(
 ) -> Result<(Option<SaveId>, Save), CliError> {
     progress::until("reading the store", store.check_owner(&begun.cluster_id, begun.epoch)).await?;
     let files = store.key(&request.namespace, &request.name);
-    let largest = if begun.is_checked { None } else { files.largest().await? };
-    let parent = begun.head.into_iter().chain(largest).map(|save| save.id).max();
+    let largest = if begun.is_checked { None } else { files.largest_id().await? };
+    let parent = begun.head.map(|head| head.id).max(largest);
     let now_ms = wall_ms();
     let id = SaveId::next(Generation { epoch: begun.epoch, token: begun.token }, parent, now_ms);
     // An import is also the remedy for a damaged save, so it relies on none of the parent's blocks.
     // Only the drones know `--files-keep`, so nothing expires here.
-    let new =
-        NewSave { id, kind: SaveKind::Import, parent, donor: None, reuses: false, now_ms, keep_ms: u64::MAX };
+    let new = NewSave {
+        id,
+        kind: SaveKind::Import,
+        parent,
+        donor: None,
+        logged_head: begun.head,
+        reuses: false,
+        now_ms,
+        keep_ms: u64::MAX,
+    };
     let total = archive.metadata().ok().filter(|about| about.is_file()).map(|about| about.len());
     let progress = Progress::default();
     // A compressed archive is smaller than its files, so the bar shows the position in it.

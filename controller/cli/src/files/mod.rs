@@ -50,7 +50,7 @@ pub(crate) async fn run(
         FilesCommand::Save { key, wait_timeout_ms } => save(&client()?, &key, wait_timeout_ms, out).await,
         FilesCommand::History { key: of, files_store } => {
             let saves = match files_store {
-                Some(url) => store::history(&store::open(&url)?, &of).await?,
+                Some(url) => store::history(&store::open(&url)?, &of, out).await?,
                 None => progress::until("reading", client()?.files_history(&of.name, &of.namespace)).await?,
             };
             listing::print(&saves, out, "no saves", &text::SAVE_COLUMNS, text::save_row)

@@ -4,9 +4,10 @@ use crate::clock::wall_ms;
 use crate::error::CliError;
 use crate::format::{clean, key};
 use crate::key_args::KeyArgs;
+use crate::output::Out;
 use crate::progress;
 use holdfast_api::files::{Save, SaveId};
-use holdfast_files::{FilesError, Store};
+use holdfast_files::{FilesError, KeyStore, Store};
 use std::pin::pin;
 use std::time::Duration;
 
@@ -34,27 +35,50 @@ pub(super) async fn find(store: &Store, of: &KeyArgs, id: Option<SaveId>) -> Res
     let _spinner = progress::spinner("reading the store");
     let files = store.key(&of.namespace, &of.name);
     let (url, key) = (store.url(), key(&of.namespace, &of.name));
-    let found = match id {
-        Some(id) => match files.history(id, wall_ms(), 0).await {
-            // The store cannot tell a mistyped id from a save that it has lost.
+    let Some(id) = id else {
+        return match files.largest().await {
             Err(FilesError::Damaged(why)) => {
-                return Err(CliError::Failed(format!(
-                    "{url} has no readable save {id} of {key}: {}; `holdfast files history` lists its saves",
+                let earlier = readable(&files).await?.first().map(|save| save.id);
+                let remedy = earlier.map(|id| format!("`--save {id}` exports the one before it"));
+                let remedy = remedy.as_deref().unwrap_or("there is no earlier one");
+                Err(CliError::Failed(format!(
+                    "the last save of {key} cannot be read; {remedy}: {}",
                     clean(&why)
-                )));
+                )))
             }
-            saves => saves?.first().copied(),
-        },
-        None => files.largest().await?,
+            largest => largest?.ok_or_else(|| no_save(store, of)),
+        };
     };
-    let none = format!("{url} has no save of {key}; check the URL, the name and --namespace");
-    found.ok_or(CliError::Failed(none))
+    files.read_save(id).await.map_err(|error| match error {
+        // The store cannot tell a mistyped id from a save that it has lost.
+        FilesError::Damaged(why) => CliError::Failed(format!(
+            "{url} has no readable save {id} of {key}: {}; `holdfast files history` lists its saves",
+            clean(&why)
+        )),
+        other => other.into(),
+    })
 }
 
-pub(super) async fn history(store: &Store, of: &KeyArgs) -> Result<Vec<Save>, CliError> {
-    let head = find(store, of, None).await?;
-    let _spinner = progress::spinner("reading the store");
-    Ok(store.key(&of.namespace, &of.name).history(head.id, wall_ms(), u64::MAX).await?)
+fn no_save(store: &Store, of: &KeyArgs) -> CliError {
+    let key = key(&of.namespace, &of.name);
+    CliError::Failed(format!("{} has no save of {key}; check the URL, the name and --namespace", store.url()))
+}
+
+/// The history of the store's largest save, without that save if its manifest is damaged.
+async fn readable(files: &KeyStore) -> Result<Vec<Save>, FilesError> {
+    let Some(head) = files.largest_id().await? else { return Ok(Vec::new()) };
+    files.history(head, None, wall_ms(), u64::MAX).await
+}
+
+pub(super) async fn history(store: &Store, of: &KeyArgs, out: &Out) -> Result<Vec<Save>, CliError> {
+    let files = store.key(&of.namespace, &of.name);
+    match progress::until("reading the store", files.largest()).await {
+        Err(FilesError::Damaged(why)) => out.note(&format!("the last save is not listed: {}", clean(&why))),
+        Err(error) => return Err(error.into()),
+        Ok(None) => return Err(no_save(store, of)),
+        Ok(Some(_)) => {}
+    }
+    Ok(progress::until("reading the store", readable(&files)).await?)
 }
 
 /// Shows `done_bytes` in a bar until `work` is done.

@@ -1,0 +1,98 @@
+//! Which saves of a key the store has.
+//!
+//! Each manifest lists the earlier saves that it keeps. If it is damaged or missing, the list of the newest readable manifest before
+//! it stands in. That never reaches past a deletion, which therefore has a second object, its *marker*. The fallback only offers
+//! saves: a key goes back to one only if an operator names it.
+
+use crate::error::{FilesError, Result};
+use crate::retention;
+use crate::store::{KeyStore, ObjectName};
+use holdfast_types::files::{Save, SaveId, SaveKind};
+use std::collections::BTreeSet;
+
+/// The object that still shows a deletion if its manifest is lost. To earlier versions it is a pack that no save needs.
+pub(crate) fn deletion_marker(save: SaveId) -> ObjectName {
+    ObjectName { save, part: u32::MAX }
+}
+
+/// The saves whose manifest or marker is in a listing. A manifest may be there only for its blocks.
+pub(crate) fn saves_in(listing: &[(ObjectName, u64)]) -> BTreeSet<SaveId> {
+    let objects = listing.iter().map(|(object, _)| *object);
+    objects.filter(|it| it.part == 0 || *it == deletion_marker(it.save)).map(|it| it.save).collect()
+}
+
+/// The deletion with this id, if a sorted listing has its marker.
+pub(crate) fn marked_deletion(listing: &[(ObjectName, u64)], id: SaveId) -> Option<Save> {
+    listing.binary_search_by_key(&deletion_marker(id), |(object, _)| *object).ok()?;
+    Some(Save { id, kind: SaveKind::Delete, as_of_ms: id.sequence, bytes: 0, files: 0 })
+}
+
+/// Whether `older` is the late upload of a home that `next` has given up. A resume has the time of the save that it went on from.
+fn was_given_up(older: &Save, next: &Save) -> bool {
+    next.kind == SaveKind::Resume && older.as_of_ms > next.as_of_ms
+}
+
+impl KeyStore {
+    /// The newest save by the store's own listing. If it is damaged, that is the error: an older one would turn the files back.
+    pub async fn largest(&self) -> Result<Option<Save>> {
+        let listing = self.list().await?;
+        let Some(id) = saves_in(&listing).pop_last() else { return Ok(None) };
+        match self.read_save(id).await {
+            Err(damage @ FilesError::Damaged(_)) => marked_deletion(&listing, id).ok_or(damage).map(Some),
+            read => read.map(Some),
+        }
+    }
+
+    /// The id of [`Self::largest`], even if that is damaged. It is the parent of a save that replaces it.
+    pub async fn largest_id(&self) -> Result<Option<SaveId>> {
+        Ok(saves_in(&self.list().await?).pop_last())
+    }
+
+    /// Reads what a save's own manifest says of it.
+    pub async fn read_save(&self, id: SaveId) -> Result<Save> {
+        Ok(self.manifest(id).await?.save)
+    }
+
+    /// The head and the saves that it keeps at `now_ms`, newest first. A head whose manifest is damaged is left out, unless it is
+    /// `logged_head`, the last save that the cluster has committed.
+    pub async fn history(
+        &self,
+        head: SaveId,
+        logged_head: Option<Save>,
+        now_ms: u64,
+        keep_ms: u64,
+    ) -> Result<Vec<Save>> {
+        let lineage = self.lineage(head, logged_head).await?;
+        let Some((first, earlier)) = lineage.split_first() else { return Ok(Vec::new()) };
+        let present = saves_in(&self.list().await?);
+        let kept = retention::kept(first, earlier, now_ms, keep_ms).into_iter().map(|(save, _)| save);
+        Ok(std::iter::once(*first).chain(kept.filter(|save| present.contains(&save.id))).collect())
+    }
+
+    /// The head and the saves on its list, newest first, as far as damage leaves them known.
+    pub(crate) async fn lineage(&self, head: SaveId, logged_head: Option<Save>) -> Result<Vec<Save>> {
+        match self.manifest(head).await {
+            Err(FilesError::Damaged(_)) => {}
+            read => return read.map(|manifest| [vec![manifest.save], manifest.earlier].concat()),
+        }
+        let listing = self.list().await?;
+        let mut ids = saves_in(&listing);
+        ids.extend(logged_head.map(|save| save.id));
+        let mut lineage: Vec<Save> = Vec::new();
+        for &id in ids.range(..=head).rev() {
+            match self.manifest(id).await {
+                Ok(manifest) if lineage.last().is_some_and(|next| was_given_up(&manifest.save, next)) => {}
+                Ok(manifest) => return Ok([lineage, vec![manifest.save], manifest.earlier].concat()),
+                Err(FilesError::Damaged(_)) => {
+                    let known = logged_head.filter(|save| save.id == id).or(marked_deletion(&listing, id));
+                    lineage.extend(known);
+                    if known.is_some_and(|save| save.kind == SaveKind::Delete) {
+                        break;
+                    }
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(lineage)
+    }
+}
