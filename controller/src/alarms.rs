@@ -2,9 +2,9 @@
 
 use crate::app::App;
 use crate::error::Failure;
-use crate::wall_clock::wall_ms;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::alarms::{AlarmInfo, AlarmTime, rfc3339};
+use holdfast_api::time::{ClusterTime, WallTime};
 use holdfast_core::command::{AlarmCommand, Command};
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::records::AlarmRecord;
@@ -42,12 +42,11 @@ pub fn shown_alarm<R: ReadState>(
 /// An alarm's time in milliseconds since 1970. The leader rings by its own clock, so a follower whose clock disagrees with that does
 /// not count `in_seconds`. `point` must be linearizable, since only then is its time the present.
 pub fn resolve(app: &App, time: &AlarmTime, point: &ReadPoint) -> Result<u64, Failure> {
-    let now_ms = wall_ms();
-    let at_ms = time.resolve(now_ms)?;
+    let own = WallTime::now();
+    let at_ms = time.resolve(own.wall_ms())?;
     let leads = app.store.leader().borrow().as_ref().is_some_and(|leader| leader.id == app.store.id());
-    let offset_ms = point.view.wall_clock()?.offsets.last().map(|(_, offset_ms)| *offset_ms);
-    let skew_ms =
-        offset_ms.map_or(0, |offset_ms| point.now_ms.saturating_add_signed(offset_ms).abs_diff(now_ms));
+    let leaders = point.view.wall_clock()?.leaders_time(ClusterTime::from_ms(point.now_ms));
+    let skew_ms = leaders.map_or(0, |leaders| leaders.ms_since(own).max(own.ms_since(leaders)));
     if time.in_seconds.is_some() && !leads && skew_ms > SKEW_MS_MAX {
         let message = format!(
             "the clock of this controller differs from the leader's by {} s; synchronise the clocks, or ask the leader",
@@ -61,7 +60,7 @@ pub fn resolve(app: &App, time: &AlarmTime, point: &ReadPoint) -> Result<u64, Fa
 /// Rings one batch of the alarms that are due, and waits until this replica has it. While none is due, it reads one row.
 pub async fn ring(app: &App) {
     let ring = async {
-        let wall_ms = wall_ms();
+        let wall_ms = WallTime::now().wall_ms();
         if app.store.local().view.alarm_counts()?.should_ring(wall_ms) {
             let answer = app.propose(Command::Alarm(AlarmCommand::Ring { wall_ms }), None).await?;
             app.store.wait_applied(answer.index, APPLY_DEADLINE).await?;

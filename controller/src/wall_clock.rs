@@ -2,17 +2,13 @@
 
 use crate::app::App;
 use crate::error::Failure;
+use holdfast_api::time::{ClusterTime, WallTime};
 use holdfast_core::codec::FORMAT_LEVEL_WALL_CLOCK;
 use holdfast_core::command::Command;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 /// Time between two comparisons of the clocks. A new leader makes its first at once.
 const INTERVAL: Duration = Duration::from_millis(250);
-
-/// This machine's time of day, in milliseconds since 1970.
-pub fn wall_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
-}
 
 pub async fn record_offsets(app: App) {
     let mut leader = app.store.leader();
@@ -29,11 +25,12 @@ pub async fn record_offsets(app: App) {
 }
 
 async fn compare(app: &App) -> Result<(), Failure> {
-    let (local, wall_ms) = (app.store.local(), wall_ms());
+    let local = app.store.local();
+    let wall = WallTime::now();
     if local.view.format_level()? >= FORMAT_LEVEL_WALL_CLOCK
-        && local.view.wall_clock()?.note(local.now_ms, wall_ms)
+        && local.view.wall_clock()?.note(ClusterTime::from_ms(local.now_ms), wall)
     {
-        app.propose(Command::WallClock { wall_ms }, None).await?;
+        app.propose(Command::WallClock { wall_ms: wall.wall_ms() }, None).await?;
     }
     Ok(())
 }

@@ -1,18 +1,18 @@
-//! Prints cluster times as times of day.
+//! Reads cluster time, and prints cluster times as times of day.
 
 use crate::format::time;
 use crate::output::Out;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{ClockOffset, ClockOffsets};
-use holdfast_client::{Client, RequestOptions};
-use std::time::UNIX_EPOCH;
+use holdfast_api::time::{ClusterTime, WallTime};
+use holdfast_client::{Client, ClientError, RequestOptions};
 
 /// How long the request for the offsets is retried, in milliseconds.
 const DEADLINE_MS: u64 = 2_000;
 
-/// This machine's time, in milliseconds since 1970.
-pub(crate) fn wall_ms() -> u64 {
-    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+/// The present cluster time, which is the only one to compare the times of keys and backends with.
+pub(crate) async fn cluster_now(client: &Client) -> Result<ClusterTime, ClientError> {
+    Ok(ClusterTime::from_ms(client.get_cluster().await?.cluster_time))
 }
 
 /// The default has no offsets, and prints cluster time as it is.
@@ -30,9 +30,8 @@ impl Clock {
         match client.clock_offsets().await {
             // Controllers of version 0.3 lack the route. The present offset is right since their last outage.
             Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => {
-                let cluster_ms = client.get_cluster().await.ok()?.cluster_time;
+                let offset_ms = cluster_now(&client).await.ok()?.offset_ms(WallTime::now());
                 let mut clock = Self::default();
-                let offset_ms = wall_ms().wrapping_sub(cluster_ms).cast_signed();
                 clock.0.offsets.push(ClockOffset { from: 0, offset_ms });
                 Some(clock)
             }

@@ -149,6 +149,10 @@ async fn a_key_that_only_its_alarm_keeps_is_a_job_and_not_a_service() {
             ["keys", "kept", ..] => value!({"keys": [by_alarm(kept("a", 1))]}),
             ["key", _] => value!({"name": "a", "namespace": "", "tag": "", "token": 7, "allow_renew": true,
                 "acquired_at": 0, "expires_at": 1, "expires_in_ms": 1, "template": "t"}),
+            ["cluster", ..] => {
+                value!({"cluster_id": "c", "leader": 1, "term": 1, "cluster_time": 1, "members": [],
+                "checksum": {"index": 1, "value": "2"}, "lease": null, "format_level": 3})
+            }
             ["connect"] => return json(&CONNECTED.replacen('{', r#"{"template":"t","ttl_ms":6000,"#, 1)),
             _ => value!({"backends": [done]}),
         };

@@ -4,13 +4,13 @@
 use super::status::held_by;
 use crate::app::{App, Consistency};
 use crate::error::Failure;
-use crate::wall_clock::wall_ms;
 use holdfast_api::KeyConfig;
 use holdfast_api::backend::message;
 use holdfast_api::files_record::{FilesChange, FilesRecord, SaveKind, Sender, Verdict};
 use holdfast_api::files_socket::{
     FilesFailure, FilesJob, FilesQuery, FilesReply, KEYS_PER_REPLY_MAX, KeyFiles,
 };
+use holdfast_api::time::{ClusterTime, WallTime};
 use holdfast_core::codec::FORMAT_LEVEL_FILES;
 use holdfast_core::command::{Command, FilesAction, FilesCommand};
 use holdfast_core::kv::StateError;
@@ -148,7 +148,7 @@ impl Asker {
         let ReadPoint { view, now_ms, .. } = self.app.store.local();
         let store = view.files_store(&self.store)?.unwrap_or_default();
         let is_owner = store.cluster_id == cluster_id;
-        let offset_ms = view.wall_clock()?.offsets.last().map(|(_, offset_ms)| *offset_ms);
+        let leaders_time = view.wall_clock()?.leaders_time(ClusterTime::from_ms(now_ms));
         Ok(FilesReply {
             verdict,
             cluster_id,
@@ -156,7 +156,7 @@ impl Asker {
             is_owner,
             is_settled: store.is_settled(now_ms),
             is_awaited: is_owner && store.awaited.contains(&self.data_id),
-            wall_ms: offset_ms.map_or_else(wall_ms, |offset_ms| now_ms.saturating_add_signed(offset_ms)),
+            wall_ms: leaders_time.unwrap_or_else(WallTime::now).wall_ms(),
             keys,
         })
     }

@@ -4,10 +4,10 @@ use super::endpoints::Users;
 use super::operation::{Operation, Route};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
-use crate::wall_clock::wall_ms;
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::http::{ClockOffset, ClockOffsets};
+use holdfast_api::time::{ClusterTime, WallTime};
 
 pub fn routes() -> Vec<Route> {
     vec![
@@ -21,8 +21,11 @@ async fn offsets(State(app): State<App>) -> Result<Json<ClockOffsets>, Failure> 
     let mut record = app.store.local().view.wall_clock()?;
     if record.offsets.is_empty() {
         let now_ms = app.read(Consistency::Linearizable).await?.now_ms;
-        record.note(now_ms, wall_ms());
+        record.note(ClusterTime::from_ms(now_ms), WallTime::now());
     }
-    let offsets = record.offsets.into_iter().map(|(from, offset_ms)| ClockOffset { from, offset_ms });
+    let offsets = record
+        .offsets
+        .into_iter()
+        .map(|(from, offset_ms)| ClockOffset { from: from.cluster_ms(), offset_ms });
     Ok(Json(ClockOffsets { offsets: offsets.collect() }))
 }

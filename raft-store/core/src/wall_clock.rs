@@ -5,6 +5,7 @@ use crate::codec::{FORMAT_LEVEL_WALL_CLOCK, OneVersion, decode};
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::view::View;
 use bincode::{Decode, Encode};
+use holdfast_types::time::{ClusterTime, WallTime};
 
 /// Most offsets that are kept.
 const OFFSETS_MAX: usize = 64;
@@ -15,15 +16,16 @@ const TOLERANCE_MS: u64 = 1_000;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct WallClockRecord {
     /// Oldest first: a cluster time, and the milliseconds by which the leader's wall clock was ahead from then on.
-    pub offsets: Vec<(u64, i64)>,
+    pub offsets: Vec<(ClusterTime, i64)>,
 }
 
 impl OneVersion for WallClockRecord {}
 
 impl WallClockRecord {
-    /// Records that the wall clock shows `wall_ms` at the cluster time `now_ms`. Returns whether that changed anything.
-    pub fn note(&mut self, now_ms: u64, wall_ms: u64) -> bool {
-        let (offsets, offset_ms) = (&mut self.offsets, wall_ms.wrapping_sub(now_ms).cast_signed());
+    /// Records that the wall clock shows `wall` at the cluster time `now`. Returns whether that changed anything.
+    pub fn note(&mut self, now: ClusterTime, wall: WallTime) -> bool {
+        let offsets = &mut self.offsets;
+        let offset_ms = now.offset_ms(wall);
         if offsets.last().is_some_and(|(_, last_ms)| last_ms.abs_diff(offset_ms) <= TOLERANCE_MS) {
             return false;
         }
@@ -34,8 +36,13 @@ impl WallClockRecord {
             offsets.remove(at);
         }
         // The last entry before an outage may have this very time.
-        offsets.push((now_ms.saturating_add(1), offset_ms));
+        offsets.push((ClusterTime::from_ms(now.cluster_ms().saturating_add(1)), offset_ms));
         true
+    }
+
+    /// What the leader's wall clock shows at the present cluster time, to within a second. `None` without an offset.
+    pub fn leaders_time(&self, now: ClusterTime) -> Option<WallTime> {
+        self.offsets.last().map(|(_, offset_ms)| now.to_wall(*offset_ms))
     }
 }
 
@@ -47,7 +54,7 @@ impl<R: ReadState> View<R> {
         }
         // Cluster time begins at the wall clock, and no outage of a cluster that was formed at this level goes unrecorded.
         let is_exact = self.format_level()? >= FORMAT_LEVEL_WALL_CLOCK && self.format_since()? == 0;
-        Ok(WallClockRecord { offsets: Vec::from_iter(is_exact.then_some((0, 0))) })
+        Ok(WallClockRecord { offsets: Vec::from_iter(is_exact.then_some((ClusterTime::from_ms(0), 0))) })
     }
 }
 
@@ -55,22 +62,33 @@ impl<R: ReadState> View<R> {
 mod tests {
     use super::*;
 
+    fn note(record: &mut WallClockRecord, now_ms: u64, wall_ms: u64) -> bool {
+        record.note(ClusterTime::from_ms(now_ms), WallTime::from_ms(wall_ms))
+    }
+
+    fn offsets<const N: usize>(numbers: [(u64, i64); N]) -> Vec<(ClusterTime, i64)> {
+        numbers.map(|(from_ms, offset_ms)| (ClusterTime::from_ms(from_ms), offset_ms)).into()
+    }
+
     #[test]
     fn only_a_change_of_more_than_a_second_is_recorded() {
         let mut record = WallClockRecord::default();
         let notes = [(10_000, 10_000), (20_000, 21_000), (30_000, 60_000), (40_000, 35_000)];
-        assert_eq!(notes.map(|(now_ms, wall_ms)| record.note(now_ms, wall_ms)), [true, false, true, true]);
-        assert_eq!(record.offsets, [(10_001, 0), (30_001, 30_000), (40_001, -5_000)]);
+        assert_eq!(
+            notes.map(|(now_ms, wall_ms)| note(&mut record, now_ms, wall_ms)),
+            [true, false, true, true]
+        );
+        assert_eq!(record.offsets, offsets([(10_001, 0), (30_001, 30_000), (40_001, -5_000)]));
     }
 
     #[test]
     fn many_elections_do_not_displace_a_long_outage() {
-        let mut record = WallClockRecord { offsets: vec![(0, 0), (5, 3_600_000)] };
+        let mut record = WallClockRecord { offsets: offsets([(0, 0), (5, 3_600_000)]) };
         for election in 1..1_000 {
             let (now_ms, wall_ms) = (election * 10_000, election * 12_000 + 3_600_000);
-            assert!(record.note(now_ms, wall_ms) && !record.note(now_ms, wall_ms));
+            assert!(note(&mut record, now_ms, wall_ms) && !note(&mut record, now_ms, wall_ms));
         }
         assert_eq!(record.offsets.len(), OFFSETS_MAX);
-        assert_eq!(record.offsets[..2], [(0, 0), (5, 3_600_000)]);
+        assert_eq!(record.offsets[..2], offsets([(0, 0), (5, 3_600_000)]));
     }
 }

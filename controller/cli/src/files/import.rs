@@ -3,7 +3,6 @@
 use super::args::ImportArgs;
 use super::store;
 use super::text::described;
-use crate::clock::wall_ms;
 use crate::error::CliError;
 use crate::format::key;
 use crate::output::Out;
@@ -11,6 +10,7 @@ use crate::{interrupt, progress};
 use holdfast_api::files::{FilesCommit, FilesImport, FilesInfo, FilesRequest, Save, SaveId, SaveKind};
 use holdfast_api::files_record::Generation;
 use holdfast_api::lock::HeldLock;
+use holdfast_api::time::WallTime;
 use holdfast_client::{Client, Lease};
 use holdfast_files::{NewSave, Progress, Store};
 use std::fs::File;
@@ -93,7 +93,7 @@ async fn upload(
     let files = store.key(&request.namespace, &request.name);
     let largest = if begun.is_checked { None } else { files.largest_id().await? };
     let parent = begun.head.map(|head| head.id).max(largest);
-    let now_ms = wall_ms();
+    let now_ms = WallTime::now().wall_ms();
     let id = SaveId::next(Generation { epoch: begun.epoch, token: begun.token }, parent, now_ms);
     // An import is also the remedy for a damaged save, so it relies on none of the parent's blocks.
     // Only the drones know `--files-keep`, so nothing expires here.

@@ -1,12 +1,12 @@
 //! Direct use of a store, with this machine's credentials.
 
-use crate::clock::wall_ms;
 use crate::error::CliError;
 use crate::format::{clean, key};
 use crate::key_args::KeyArgs;
 use crate::output::Out;
 use crate::progress;
 use holdfast_api::files::{Save, SaveId};
+use holdfast_api::time::WallTime;
 use holdfast_files::{FilesError, KeyStore, Store};
 use std::pin::pin;
 use std::time::Duration;
@@ -67,7 +67,7 @@ fn no_save(store: &Store, of: &KeyArgs) -> CliError {
 /// The history of the store's largest save, without that save if its manifest is damaged.
 async fn readable(files: &KeyStore) -> Result<Vec<Save>, FilesError> {
     let Some(head) = files.largest_id().await? else { return Ok(Vec::new()) };
-    files.history(head, None, wall_ms(), u64::MAX).await
+    files.history(head, None, WallTime::now().wall_ms(), u64::MAX).await
 }
 
 pub(super) async fn history(store: &Store, of: &KeyArgs, out: &Out) -> Result<Vec<Save>, CliError> {

@@ -1,9 +1,10 @@
 //! Files and their saves, as text for people. A save's time is a time of day already, and needs no [`Clock`].
 
-use crate::clock::{Clock, wall_ms};
+use crate::clock::Clock;
 use crate::format::{clean, count, duration, key, time, word};
 use crate::output::{Column, fields};
 use holdfast_api::files::{FilesInfo, FilesState, Save};
+use holdfast_api::time::WallTime;
 use indicatif::HumanBytes;
 
 pub(super) const COLUMNS: [Column; 7] = [
@@ -39,7 +40,7 @@ pub(super) fn row(info: &FilesInfo) -> Vec<String> {
 /// `, 3s ago` for the last save of a running backend, and otherwise nothing.
 fn age(info: &FilesInfo) -> String {
     let head = info.head.filter(|_| info.state == FilesState::Running);
-    head.map(|head| format!(", {} ago", duration(wall_ms().saturating_sub(head.as_of_ms))))
+    head.map(|head| format!(", {} ago", duration(WallTime::now().ms_since(WallTime::from_ms(head.as_of_ms)))))
         .unwrap_or_default()
 }
 

@@ -5,7 +5,6 @@ use super::install::tolerance;
 use super::layout::{CONTROLLER_DATA, DRONE_DATA, Layout, SETTINGS, delete};
 use super::record::Machine;
 use super::services::{self, Service, has_systemd};
-use crate::clock::wall_ms;
 use crate::error::CliError;
 use crate::output::Out;
 use crate::progress;
@@ -13,6 +12,7 @@ use futures::future::join_all;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::DrainRequest;
 use holdfast_api::machine::{MachineRole, drone_name};
+use holdfast_api::time::WallTime;
 use holdfast_client::{Client, ClientError, RequestOptions};
 use serde_json::json;
 use std::os::unix::fs::DirBuilderExt;
@@ -168,7 +168,7 @@ async fn drain(client: &Client, machine: &Machine, deadline_ms: u64) -> Result<(
 
 /// Moves those of `names` that exist into a new directory beside them, and returns that.
 fn set_aside(parent: &Path, names: &[&str]) -> Result<Option<PathBuf>, CliError> {
-    let aside = parent.join(format!("left-{}", wall_ms()));
+    let aside = parent.join(format!("left-{}", WallTime::now().wall_ms()));
     let present: Vec<_> = names.iter().filter(|name| parent.join(name).exists()).collect();
     for name in &present {
         let moved = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&aside);

@@ -2,6 +2,7 @@
 
 use holdfast_api::TerminationReason::{External, KeyExpired, Lost, Swept};
 use holdfast_api::http::BackendInfo;
+use holdfast_api::time::ClusterTime;
 use holdfast_api::{BackendStatus, KeyConfig};
 use std::collections::BTreeMap;
 
@@ -60,7 +61,7 @@ pub(super) fn keys_of(
     mut backends: Vec<BackendInfo>,
     is_kept: impl Fn(&KeyConfig) -> bool,
     suspect: &[u64],
-    now_ms: u64,
+    now: ClusterTime,
 ) -> Vec<TemplateKey> {
     backends.sort_by_key(|backend| backend.fencing_token);
     let mut keys = BTreeMap::<_, TemplateKey>::new();
@@ -71,7 +72,9 @@ pub(super) fn keys_of(
         let is_suspect = backend.template_version.is_some_and(|version| suspect.contains(&version));
         match backend.status {
             BackendStatus::Terminated if !is_suspect => key.was_failing = key.has_failed(&backend),
-            BackendStatus::Ready => key.was_failing &= now_ms.saturating_sub(backend.status_at) < HEALTHY_MS,
+            BackendStatus::Ready => {
+                key.was_failing &= now.ms_since(ClusterTime::from_ms(backend.status_at)) < HEALTHY_MS
+            }
             _ => {}
         }
         key.running = (backend.status <= BackendStatus::Ready).then_some(backend);
@@ -96,7 +99,7 @@ mod tests {
             }
             from_value(record).unwrap()
         });
-        keys_of(backends.collect(), |_| is_kept, &[2], now_ms)[0].was_failing
+        keys_of(backends.collect(), |_| is_kept, &[2], ClusterTime::from_ms(now_ms))[0].was_failing
     }
 
     #[test]

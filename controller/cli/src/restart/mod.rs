@@ -3,6 +3,7 @@
 pub(crate) mod decisions;
 mod rollout;
 
+use crate::clock::cluster_now;
 use crate::error::CliError;
 use crate::format::{cause, clean, duration, key, named, started_from};
 use crate::output::Out;
@@ -18,7 +19,7 @@ use holdfast_api::{BackendStatus, KeyConfig, TerminationKind, TerminationReason}
 use holdfast_client::{BackendFilter, Client, ClientError, RequestOptions};
 use holdfast_program::settings::duration_ms;
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 
 /// Pause between two polls.
@@ -163,11 +164,10 @@ impl<'a> Restarter<'a> {
         let may_start = |kept: &KeptKeyInfo| !kept.suspended && kept.template.as_deref() == Some(self.name);
         let mut backends = self.backends().await?;
         backends.retain(|backend| ruled.get(&id(&backend.key)).is_none_or(may_start));
-        // Cluster time can only lag behind this clock, so a key is at worst taken for healthy too early.
-        let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+        let now = cluster_now(&self.client).await?;
         // A key that only its alarm keeps may be a job, whose exit with 0 is no failure.
         let is_kept = |key: &KeyConfig| ruled.get(&id(key)).is_some_and(|kept| !kept.by_alarm);
-        Ok(keys_of(backends, is_kept, suspect, now_ms))
+        Ok(keys_of(backends, is_kept, suspect, now))
     }
 
     /// Starts a key if it is free. Returns the id of its backend, or else why it has none yet.

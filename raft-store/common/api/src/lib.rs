@@ -48,5 +48,5 @@ pub use holdfast_types::{
     AccessGrant, AccessRole, AccessToken, BackendState, BackendStatus, Build, ControllerUrl, Deadlines,
     DroneCondition, FieldError, FilesCondition, KeyConfig, Labels, LeaseConfig, Offer, StartCause,
     TerminationKind, TerminationReason, address, backend, backoff, boot_clock, lease, machine, names, offer,
-    written,
+    time, written,
 };

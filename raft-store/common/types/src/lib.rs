@@ -27,6 +27,7 @@ pub mod planted;
 pub mod quantity;
 pub mod schemas;
 mod start_cause;
+pub mod time;
 pub mod written;
 
 pub use access::{AccessGrant, AccessRole};

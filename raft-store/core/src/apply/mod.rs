@@ -52,6 +52,7 @@ use crate::limits::BATCH_ITEMS_MAX;
 use crate::outcome::{Outcome, Refusal, Wakeup};
 use crate::view::View;
 use holdfast_types::StartCause;
+use holdfast_types::time::{ClusterTime, WallTime};
 use step::Step;
 
 /// Where an entry stands in the log.
@@ -225,7 +226,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
 
     fn wall_clock(&mut self, wall_ms: u64) -> Result<Outcome, StateError> {
         let mut record = self.view().wall_clock()?;
-        let is_new = record.note(self.now_ms, wall_ms);
+        let is_new = record.note(ClusterTime::from_ms(self.now_ms), WallTime::from_ms(wall_ms));
         if is_new {
             self.txn.put(Table::Meta, keys::WALL_CLOCK.to_vec(), self.encode(&record));
         }

@@ -1,0 +1,95 @@
+//! The two times that count milliseconds since 1970, as types that cannot be compared with each other or with a number.
+//!
+//! Cluster time stands still while there is no leader, so it falls behind the time of day by the length of every outage. Only an
+//! offset that was measured converts one into the other. In JSON and in bincode both are plain numbers.
+//!
+//! ```compile_fail,E0308
+//! use holdfast_types::time::{ClusterTime, WallTime};
+//!
+//! ClusterTime::from_ms(2).ms_since(WallTime::from_ms(1));
+//! ```
+
+use bincode::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+use std::time::UNIX_EPOCH;
+
+/// A time of the replicated log, such as `status_at` of a backend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode)]
+#[serde(transparent)]
+pub struct ClusterTime(u64);
+
+/// A time of day by some machine's clock, such as that of an alarm or a save.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode)]
+#[serde(transparent)]
+pub struct WallTime(u64);
+
+impl ClusterTime {
+    /// Takes a field that is documented as cluster time.
+    pub fn from_ms(cluster_ms: u64) -> Self {
+        Self(cluster_ms)
+    }
+
+    /// The number for a field that is documented as cluster time.
+    pub fn cluster_ms(self) -> u64 {
+        self.0
+    }
+
+    /// Outages do not count. It is 0 if `earlier` is later.
+    pub fn ms_since(self, earlier: Self) -> u64 {
+        self.0.saturating_sub(earlier.0)
+    }
+
+    /// How many milliseconds the wall clock is ahead, if both were read at the same moment.
+    pub fn offset_ms(self, wall: WallTime) -> i64 {
+        wall.0.wrapping_sub(self.0).cast_signed()
+    }
+
+    /// The time of day, by the [offset](Self::offset_ms) that applied at this time.
+    pub fn to_wall(self, offset_ms: i64) -> WallTime {
+        WallTime(self.0.saturating_add_signed(offset_ms))
+    }
+}
+
+impl WallTime {
+    /// Reads this machine's clock.
+    pub fn now() -> Self {
+        Self(UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64))
+    }
+
+    /// Takes a field that is documented as a time of day.
+    pub fn from_ms(wall_ms: u64) -> Self {
+        Self(wall_ms)
+    }
+
+    /// The number for a field that is documented as a time of day.
+    pub fn wall_ms(self) -> u64 {
+        self.0
+    }
+
+    /// It is 0 if `earlier` is later.
+    pub fn ms_since(self, earlier: Self) -> u64 {
+        self.0.saturating_sub(earlier.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bincode::{config, encode_to_vec};
+
+    #[test]
+    fn both_times_are_encoded_as_their_numbers() {
+        let times = (ClusterTime::from_ms(70_000), WallTime::from_ms(90_000));
+        assert_eq!(serde_json::to_string(&times).unwrap(), "[70000,90000]");
+        let numbers = encode_to_vec((70_000_u64, 90_000_u64), config::standard()).unwrap();
+        assert_eq!(encode_to_vec(times, config::standard()).unwrap(), numbers);
+    }
+
+    #[test]
+    fn an_offset_converts_whichever_clock_is_ahead() {
+        let cluster = ClusterTime::from_ms(50);
+        for wall in [20, 80].map(WallTime::from_ms) {
+            assert_eq!(cluster.to_wall(cluster.offset_ms(wall)), wall);
+        }
+    }
+}
