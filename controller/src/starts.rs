@@ -93,7 +93,8 @@ pub struct Placer<'a, R: ReadState, F> {
 }
 
 impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
-    /// Chooses the version and the drones for a start of a free key. A version on trial that no drone can take keeps no key down.
+    /// Chooses the version and the drones for a start of a free key. A version on trial that no drone can take keeps no key down,
+    /// but it waits for the final save of the key's files.
     pub fn place(
         &self,
         key: &KeyConfig,
@@ -103,7 +104,7 @@ impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
     ) -> Result<PlacedStart, StateError> {
         if let Some((version, template)) = self.view.trial_for(key, name)? {
             let placed = self.place_version(key, name, version, &template, rng)?;
-            if placed.shortage.is_none() {
+            if matches!(placed.shortage, None | Some(Shortage::Files { is_brief: true, .. })) {
                 return Ok(PlacedStart { trial_version: Some(version), ..placed });
             }
         }

@@ -3,6 +3,7 @@
 //! ```text
 //!   drone ──query──▶ queries ──▶ read or proposal          state ──▶ status ──▶ listings, drains, health, metrics
 //!   drone ◀──job──── jobs ◀── replace ◀── an operator's request
+//!   drone ◀──job──── jobs ◀── undo ◀── a trial that never became ready
 //!   drone ◀──job──── writes ◀── a proxy whose response waits for a save
 //! ```
 
@@ -10,4 +11,5 @@ pub mod jobs;
 pub mod queries;
 pub mod replace;
 pub mod status;
+pub mod undo;
 pub mod writes;

@@ -82,7 +82,7 @@ pub async fn unlock(app: &App, key: &KeyConfig, token: u64) {
 }
 
 /// Has the drone whose copy is outdated now delete it or set it aside. Otherwise it finds out by itself, later.
-fn tell_home(app: &App, key: &KeyConfig, home: Option<Home>) {
+pub(super) fn tell_home(app: &App, key: &KeyConfig, home: Option<Home>) {
     if let Some(Ok(Some((_, drone)))) = home.map(|home| app.store.local().view.home_drone(&home)) {
         suggest(app, drone, FilesJob::Look { key: key.clone() });
     }

@@ -12,14 +12,17 @@ use std::collections::BTreeMap;
 /// Most open records that the verdict or a scrape reads, and most unsaved keys that are counted for one drone.
 const COUNTED_MAX: usize = 50_000;
 
-/// The token that holds a key.
+/// The token that holds a key, or else that of the undo that is due for it.
 pub fn held_by<R: ReadState>(
     view: &View<R>,
     key: &KeyConfig,
     now_ms: u64,
 ) -> Result<Option<u64>, StateError> {
     let held = view.key(&key.namespace, &key.name)?;
-    Ok(held.filter(|held| held.expires_at_ms > now_ms).map(|held| held.token))
+    match held.filter(|held| held.expires_at_ms > now_ms) {
+        Some(held) => Ok(Some(held.token)),
+        None => Ok(view.due_undo(key, now_ms)?.map(|undo| undo.token)),
+    }
 }
 
 /// The state of an open record's home, by the ttl of the key's last backend. `None` while that backend holds the key.

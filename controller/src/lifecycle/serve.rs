@@ -151,6 +151,7 @@ pub async fn serve_on(
     app.tasks.spawn(stopping.clone().run_until_cancelled_owned(crate::starts::keep_keys(app.clone())));
     app.tasks
         .spawn(stopping.clone().run_until_cancelled_owned(crate::wall_clock::record_offsets(app.clone())));
+    app.tasks.spawn(stopping.clone().run_until_cancelled_owned(crate::files::undo::undo_trials(app.clone())));
     let pace = || from_fn_with_state(paces(), keep_pace);
     let router = http::router(app.clone()).layer(from_fn(take_turns)).layer(pace());
     let public = public.map(|listener| {

@@ -78,6 +78,8 @@ pub const FORMAT_LEVEL_LATE_HOMES: u32 = 4;
 pub const FORMAT_LEVEL_TOKEN_NAMES: u32 = 3;
 /// From this level on, an alarm outlasts the run during which it was set, and comes back if the files of the run that ended it are lost.
 pub const FORMAT_LEVEL_LASTING_ALARMS: u32 = 4;
+/// From this level on, a trial waits for its key's final save, which is restored if the version never becomes ready.
+pub const FORMAT_LEVEL_UNDO: u32 = 4;
 /// The newest format level that this program knows.
 pub const FORMAT_LEVEL_MAX: u32 = 4;
 

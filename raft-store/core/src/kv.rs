@@ -54,6 +54,7 @@
 //! | `round_expiry` | `{expires_at_ms: u64 BE}{drone id: u32 BE}` | empty; one for each row of `rounds` |
 //! | `access_token_names` | `{name}` | key in `access_tokens`; one for each, once `meta` has `access_token_count` |
 //! | `unsaved_alarms` | `{namespace}\0{name}` | `UnsavedAlarm` |
+//! | `undos` | `{namespace}\0{name}` | `Undo` |
 //!
 //! `meta` also has `format` (the format level, u32 BE, forever), and `applied` and `membership` of `raft-store` alone.
 //! Names hold no control characters, so `\0` separates them and keeps the order of (namespace, name). Records are encoded by
@@ -120,11 +121,12 @@ pub enum Table {
     RoundExpiry = 46,
     AccessTokenNames = 47,
     UnsavedAlarms = 48,
+    Undos = 49,
 }
 
 impl Table {
     /// All of them, in the order of their numbers.
-    pub const ALL: [Table; 49] = [
+    pub const ALL: [Table; 50] = [
         Table::Meta,
         Table::Keys,
         Table::KeyExpiry,
@@ -174,6 +176,7 @@ impl Table {
         Table::RoundExpiry,
         Table::AccessTokenNames,
         Table::UnsavedAlarms,
+        Table::Undos,
     ];
 
     /// Name of the column family.
@@ -228,6 +231,7 @@ impl Table {
             Table::RoundExpiry => "round_expiry",
             Table::AccessTokenNames => "access_token_names",
             Table::UnsavedAlarms => "unsaved_alarms",
+            Table::Undos => "undos",
         }
     }
 }

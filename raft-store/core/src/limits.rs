@@ -82,6 +82,12 @@ pub const JOIN_TOKENS_MAX: usize = 1_000;
 pub const TEMPLATES_MAX: u64 = 1_000;
 /// Most versions that are kept of one template. The current one and the released one before it are always among them.
 pub const TEMPLATE_VERSIONS_MAX: usize = 10;
+/// Longest wait for a backend's final save, before a trial and before its undo.
+pub const TRIAL_SAVE_WAIT_MS: u64 = 60_000;
+/// A key starts again so long after the end of a trial's backend, even if its files could not be restored.
+pub const UNDO_WAIT_MS: u64 = 2 * TRIAL_SAVE_WAIT_MS;
+/// Most keys whose trials can be undone at one time.
+pub const UNDOS_MAX: usize = 1_000;
 /// Most keys that operators keep or suspend.
 pub const KEY_RULES_MAX: u64 = 100_000;
 /// Most alarms.

@@ -26,7 +26,7 @@ pub use template::{
     BackendTemplate, Due, Keep, KeyRevocation, KeyRules, StartQueue, Template, TemplateCounts,
     TemplateRecord, issuer_id,
 };
-pub use version::{TemplateVersion, Trial, VersionState};
+pub use version::{TemplateVersion, Trial, Undo, VersionState};
 
 use crate::codec::{FORMAT_LEVEL_OWN_LEASES, OneVersion, appended_field};
 use crate::limits::{BACK_OFF_MS_MAX, BACK_OFF_MS_MIN, KEEP_ALIVE_COVERS_MS, START_FAILS_MS};

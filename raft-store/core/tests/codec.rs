@@ -28,7 +28,8 @@ use holdfast_core::records::{
     KeyEventRecord, KeyHolder, KeyRecord, KeyRevocation, KeyRules, LaterAlarm, LeasePage, LostDroneRecord,
     MachineRecord, MemberIdsRecord, PagedLease, PendingAction, Presence, ProgressRecord, ProxiesRecord,
     Renewable, RestoredRecord, Revocation, Round, Rounds, SpawnTarget, StartRecord, SubdomainRecord,
-    Template, TemplateCounts, TemplateRecord, TemplateVersion, Trial, UnsavedAlarm, VersionState, Workload,
+    Template, TemplateCounts, TemplateRecord, TemplateVersion, Trial, Undo, UnsavedAlarm, VersionState,
+    Workload,
 };
 use holdfast_types::files::{
     Collection, FilesChange, FilesConfig, FilesRecord, Generation, Home, Loss, OnLoss, Save, SaveId,
@@ -817,6 +818,13 @@ fn records_of_level_3(out: &mut String, drone: DroneRecord) {
     let trial =
         Trial { version: 77, key: Some(key()), watch_ms: 30_000, backend_id: Some(text("b1")), strikes: 2 };
     line(out, "record", "trial", &trial);
+    let save = "1-70-5000".parse().unwrap();
+    line(
+        out,
+        "record",
+        "undo",
+        &Undo { backend_id: text("b1"), generation: Generation { epoch: 1, token: 80 }, save },
+    );
 }
 
 #[test]

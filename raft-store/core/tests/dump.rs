@@ -10,7 +10,7 @@ use holdfast_core::kv::{ReadState, Table, keys};
 use holdfast_core::records::{
     AccessTokenRecord, AlarmRecord, CertificateRecord, FilesStoreRecord, IdempotencyRecord, JoinTokenRecord,
     KeyRevocation, LeasePage, LostDroneRecord, MachineRecord, MemberIdsRecord, ProxiesRecord, Renewable,
-    Round, Rounds, SubdomainRecord, TemplateRecord, TemplateVersion, Trial, UnsavedAlarm,
+    Round, Rounds, SubdomainRecord, TemplateRecord, TemplateVersion, Trial, Undo, UnsavedAlarm,
 };
 use holdfast_types::machine::roles_text;
 use std::error::Error;
@@ -212,6 +212,7 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
                     decode::<TemplateVersion>(&value)?.state
                 )
             }
+            Table::Undos => format!("{} {:?}", show_pair(&key), decode::<Undo>(&value)?),
             Table::Trials => format!("{} {:?}", String::from_utf8_lossy(&key), decode::<Trial>(&value)?),
             Table::KeyRules => show_rules(&key, &decode(&value)?),
             Table::DueStarts | Table::DueAlarms | Table::AlarmTimes => {

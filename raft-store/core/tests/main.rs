@@ -36,4 +36,5 @@ mod show;
 mod tally;
 mod tenants;
 mod time_limits;
+mod undo;
 mod versions;

@@ -392,6 +392,7 @@ impl<'a> Carry<'a> {
             | Table::AccessTokenEnds
             | Table::AccessTokenNames
             | Table::JoinTokens
+            | Table::Undos
             | Table::Proxies
             | Table::Certificates
             | Table::FailedStarts

@@ -40,6 +40,7 @@ pub fn run(input: &[u8]) -> bool {
         | binary::<KeyEventRecord>(input).is_some()
         | binary::<TemplateVersion>(input).is_some()
         | binary::<Trial>(input).is_some()
+        | binary::<Undo>(input).is_some()
         | binary::<KeyRules>(input).is_some()
         | binary::<AlarmRecord>(input).is_some()
         | binary::<AlarmCounts>(input).is_some()

@@ -241,7 +241,12 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             Some((token, KeyHolder::Program { name, .. })) if name == RESERVED_BY => {
                 Some(Holding { token, on_loss: None, claim_ms: 0 })
             }
-            _ => None,
+            Some(_) => None,
+            None => view.due_undo(key, now_ms)?.map(|undo| Holding {
+                token: undo.token,
+                on_loss: None,
+                claim_ms: 0,
+            }),
         };
         Ok(Circumstances {
             now_ms,

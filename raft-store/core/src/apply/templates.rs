@@ -83,6 +83,10 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             Starter::Url { .. } => StartCause::KeyUrl,
             Starter::Leader => StartCause::Keep,
         };
+        let undo = match trial {
+            Some(_) => self.undo_for(key, &start.backend_id, &template)?,
+            None => None,
+        };
         let spawn = Spawn {
             backend_id: start.backend_id.clone(),
             cluster: template.cluster,
@@ -110,6 +114,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             }
             if let Some(trial) = trial {
                 self.put_trial(name, &Trial { backend_id: Some(start.backend_id.clone()), ..trial });
+            }
+            if let Some(undo) = undo {
+                self.put_undo(key, &undo)?;
             }
         }
         Ok(outcome)

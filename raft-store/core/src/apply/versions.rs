@@ -3,13 +3,15 @@
 //! A trial is decided here and not by the command line that began it, so it ends safely when that is interrupted.
 
 use super::step::Step;
-use crate::codec::FORMAT_LEVEL_VERSIONS;
+use crate::codec::{FORMAT_LEVEL_UNDO, FORMAT_LEVEL_VERSIONS};
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
-use crate::limits::TEMPLATE_VERSIONS_MAX;
+use crate::limits::{TEMPLATE_VERSIONS_MAX, UNDOS_MAX};
 use crate::outcome::{Outcome, Refusal};
-use crate::records::{BackendRecord, DroneRecord, Template, TemplateVersion, Trial, VersionState};
+use crate::records::{BackendRecord, DroneRecord, Template, TemplateVersion, Trial, Undo, VersionState};
 use crate::view::Need;
 use holdfast_types::KeyConfig;
+use holdfast_types::backend::is_ready_at_once;
+use holdfast_types::files::{FilesConfig, Generation};
 
 /// The weight of a failure on a drone that is not suspect. On one that is, it is 1, and 0 if the drone reports a problem.
 const STRIKES_PER_FAILURE: u32 = 2;
@@ -65,6 +67,53 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
 
     pub(super) fn put_trial(&mut self, name: &str, trial: &Trial) {
         self.txn.put(Table::Trials, name.into(), self.encode(trial));
+    }
+
+    /// How to take back what a backend writes that this entry starts for a trial. `None` if it has no files, if they have no
+    /// complete save, or if it will count as ready from its start.
+    pub(super) fn undo_for(
+        &self,
+        key: &KeyConfig,
+        backend_id: &str,
+        Template { executable_json, .. }: &Template,
+    ) -> Result<Option<Undo>, StateError> {
+        if self.format_level < FORMAT_LEVEL_UNDO
+            || FilesConfig::of_executable(executable_json).is_none()
+            || is_ready_at_once(executable_json)
+        {
+            return Ok(None);
+        }
+        let Some(record) = self.view().files(key)? else { return Ok(None) };
+        let Some(store) = self.view().owned_files_store(&record.store)? else { return Ok(None) };
+        // The store may have a newer save than a record from a backup knows.
+        let is_complete = record.is_current(store.epoch) && !record.is_open && !record.is_damaged;
+        let generation = Generation { epoch: store.epoch, token: self.at.index };
+        let save = record.head_id().filter(|_| is_complete);
+        Ok(save.map(|save| Undo { backend_id: backend_id.to_owned(), generation, save }))
+    }
+
+    /// Also deletes the rows that have become void.
+    pub(super) fn put_undo(&mut self, key: &KeyConfig, undo: &Undo) -> Result<(), StateError> {
+        let mut others = 0;
+        for (other, earlier) in self.view().undos()? {
+            if self.view().undo_subject(&other, &earlier)?.is_some() {
+                others += 1;
+            } else {
+                self.txn.delete(Table::Undos, keys::pair(&other.namespace, &other.name));
+            }
+        }
+        if others < UNDOS_MAX {
+            self.txn.put(Table::Undos, keys::pair(&key.namespace, &key.name), self.encode(undo));
+        }
+        Ok(())
+    }
+
+    /// Whether a backend that has just terminated has had its key's files, and what it wrote to them stays.
+    fn has_left_changes(&self, id: &str, backend: &BackendRecord) -> Result<bool, StateError> {
+        let has_opened =
+            self.view().files(&backend.key)?.is_some_and(|it| it.generation.token == backend.token);
+        let has_undo = self.view().undo(&backend.key)?.is_some_and(|undo| undo.backend_id == id);
+        Ok(has_opened && (!has_undo || backend.may_have_served()))
     }
 
     pub(super) fn try_template(
@@ -145,10 +194,23 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             && drone.standing().condition.problem.is_none()
             && !self.view().lacked_files(backend, drone)?
         {
-            let need = Need { namespace: backend.key.namespace.clone(), start: start.clone(), files: None };
+            let need = Need {
+                namespace: backend.key.namespace.clone(),
+                start: start.clone(),
+                files: None,
+                is_trial: true,
+            };
             let is_suspect =
                 need.rank(backend.drone.id, drone, self.now_ms).is_some_and(|rank| rank.is_suspect());
             trial.strikes += if is_suspect { 1 } else { STRIKES_PER_FAILURE };
+        }
+        // The version may have ruined this key's files, and must not go on to those of another.
+        if self.format_level >= FORMAT_LEVEL_UNDO
+            && has_failed
+            && start.is_evidence
+            && self.has_left_changes(id, backend)?
+        {
+            trial.key.get_or_insert_with(|| backend.key.clone());
         }
         if trial.strikes >= STRIKES_MAX {
             let failed =

@@ -1,12 +1,14 @@
 //! The last versions of a template, and the trial of a new one.
 
-use super::Template;
+use super::{BackendRecord, Template};
 use crate::codec::OneVersion;
 use bincode::{Decode, Encode};
 use holdfast_types::KeyConfig;
+use holdfast_types::files::{Generation, SaveId};
 
 impl OneVersion for TemplateVersion {}
 impl OneVersion for Trial {}
+impl OneVersion for Undo {}
 
 /// `template_versions/{name}\0{version}`.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -45,4 +47,22 @@ pub struct Trial {
     pub backend_id: Option<String>,
     /// The weight of the failures so far.
     pub strikes: u32,
+}
+
+/// `undos/{namespace}\0{name}`: the save to restore if a backend that tries a version never becomes ready. It outlasts the trial.
+/// A row that has become void stays until any trial next starts a key with files.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct Undo {
+    pub backend_id: String,
+    /// The generation in which that backend writes.
+    pub generation: Generation,
+    /// It had all that was written before that backend started.
+    pub save: SaveId,
+}
+
+impl BackendRecord {
+    /// Whether anyone may rely on what it has written. A job works without being ready, and shows that by its exit code or an alarm.
+    pub(crate) fn may_have_served(&self) -> bool {
+        self.was_ready() || self.exited_cleanly() || self.alarm_sequence.is_some()
+    }
 }

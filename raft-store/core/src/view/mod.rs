@@ -11,6 +11,7 @@ mod namespaces;
 mod placement;
 mod revocations;
 mod templates;
+mod undo;
 mod versions;
 
 pub use alarms::AlarmResults;
@@ -23,6 +24,7 @@ pub(crate) use namespaces::record_name;
 pub(crate) use placement::was_failing;
 pub use placement::{FilesNeed, Need, Rank};
 pub use templates::Prospect;
+pub use undo::DueUndo;
 
 use crate::codec::{Format, decode};
 use crate::kv::{ReadState, StateError, Table, damaged, drone_of, each_row, format_level, keys, name_of};

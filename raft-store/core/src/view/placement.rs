@@ -17,6 +17,8 @@ pub struct Need {
     pub start: StartRecord,
     /// Set by [`View::need_files`].
     pub files: Option<FilesNeed>,
+    /// It is to run a version that is on trial.
+    pub is_trial: bool,
 }
 
 /// What a key with files needs of its drone.
@@ -90,7 +92,7 @@ impl Need {
                 }
             }
         }
-        Self { namespace: key.namespace.clone(), start, files: None }
+        Self { namespace: key.namespace.clone(), start, files: None, is_trial: false }
     }
 
     /// `None` if the drone's memory limit or the key's files forbid the start.
@@ -173,15 +175,16 @@ impl<R: ReadState> View<R> {
         memory_bytes: u64,
     ) -> Result<Need, StateError> {
         let last = self.last_backend(key)?;
-        let is_evidence = match (&workload, version) {
-            (Workload::Template(name), Some(version)) => {
-                self.trial(name)?.is_some_and(|trial| trial.version == version)
-                    && last.as_ref().is_none_or(|(_, last)| !was_failing(last, version))
-            }
-            _ => false,
+        let on_trial = match (&workload, version) {
+            (Workload::Template(name), Some(_)) => self.trial(name)?.map(|trial| trial.version),
+            _ => None,
         };
+        let tried = version.filter(|_| version == on_trial);
+        let is_evidence =
+            tried.is_some_and(|version| last.as_ref().is_none_or(|(_, last)| !was_failing(last, version)));
         let mut need = Need::new(key, workload, version, memory_bytes, last);
         need.start.is_evidence = is_evidence;
+        need.is_trial = tried.is_some();
         Ok(need)
     }
 }
