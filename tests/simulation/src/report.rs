@@ -83,6 +83,7 @@ pub struct Counts {
     pub fenced_saves: u64,
     pub homes_lost: u64,
     pub rebooted_copies: u64,
+    pub trials_undone: u64,
     /// Journals that a released drone could not read.
     pub unadopted: u64,
     /// Sessions that a drone left because a renewal was overdue.
@@ -147,6 +148,7 @@ impl Counts {
         (self.running_saves, self.closing_saves) = (files.running_saves, files.closing_saves);
         (self.fenced_saves, self.homes_lost, self.rebooted_copies) =
             (files.fenced_saves, files.losses, files.reboots);
+        self.trials_undone = files.undos;
         self.entries = invariants.replicas_agree.entries();
         self.terms = invariants.one_leader_per_term.terms();
         self.leader_changes = invariants.one_leader_per_term.changes();
@@ -170,7 +172,7 @@ impl Counts {
         }
     }
 
-    fn numbers(&mut self) -> [(&'static str, &mut u64); 64] {
+    fn numbers(&mut self) -> [(&'static str, &mut u64); 65] {
         [
             ("runs", &mut self.runs),
             ("simulated seconds", &mut self.simulated_s),
@@ -230,6 +232,7 @@ impl Counts {
             ("saves refused for their old token", &mut self.fenced_saves),
             ("homes lost", &mut self.homes_lost),
             ("open copies used after a reboot", &mut self.rebooted_copies),
+            ("trials whose writes were undone", &mut self.trials_undone),
             ("backends that a released drone could not adopt", &mut self.unadopted),
             ("sessions left for an overdue renewal", &mut self.sessions_left),
             ("format levels raised", &mut self.levels_raised),

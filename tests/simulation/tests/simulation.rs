@@ -48,6 +48,7 @@ fn all_invariants_hold_in_simulated_clusters() {
         "saves refused for their old token",
         "homes lost",
         "open copies used after a reboot",
+        "trials whose writes were undone",
     ] {
         let count = printed.lines().find_map(|line| line.strip_suffix(event)).unwrap();
         assert_ne!(count.trim(), "0", "{event}");

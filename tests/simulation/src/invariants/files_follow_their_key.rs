@@ -1,5 +1,6 @@
 //! Invariants 15 and 16. From its acknowledgement on, a write is in every head of its key, and every later backend starts with it.
 //! A backend also starts with everything else that its predecessor left, unless the log has recorded a loss or a reboot.
+//! The undo of a trial takes back exactly what its backend has written.
 
 use super::{Check, Committed};
 use holdfast_api::files_record::{FilesChange, FilesRecord, SaveId, SaveKind, Verdict};
@@ -19,9 +20,25 @@ struct History {
     /// The token of the last backend that started, and all that it has found and written.
     token: u64,
     left: WriteIds,
+    /// The part of that which it has found.
+    found: WriteIds,
 }
 
 impl History {
+    /// The save has replaced the files of the backend with this token, whose program need not have started.
+    fn undone(&mut self, key: &str, save: SaveId, token: u64) -> Check {
+        if token != self.token {
+            return Ok(());
+        }
+        if self.saves.get(&save) != Some(&self.found) {
+            return Err(format!(
+                "{key} is restored to {save}, which is not what token {token} has started with"
+            ));
+        }
+        self.left.clone_from(&self.found);
+        Ok(())
+    }
+
     fn head_is_complete(&self, key: &str) -> Check {
         let head = self.record.head_id();
         let saved = head.and_then(|head| self.saves.get(&head));
@@ -42,6 +59,7 @@ pub struct FilesFollowTheirKey {
     pub losses: u64,
     /// Open copies that were used after a reboot.
     pub reboots: u64,
+    pub undos: u64,
 }
 
 impl FilesFollowTheirKey {
@@ -71,6 +89,7 @@ impl FilesFollowTheirKey {
         let history = self.of(key);
         let predecessor = std::mem::replace(&mut history.token, token);
         let left = std::mem::replace(&mut history.left, found.clone());
+        history.found.clone_from(found);
         if let Some(write) = history.acknowledged.difference(found).next() {
             return Err(format!("{key} starts with token {token}, without the acknowledged write {write}"));
         }
@@ -97,6 +116,10 @@ impl FilesFollowTheirKey {
             FilesChange::Commit { save, .. } if *verdict == Verdict::Fenced => {
                 let is_stale = save.id.generation < record.generation && Some(save.id) < record.head_id();
                 self.fenced_saves += u64::from(is_stale);
+            }
+            FilesChange::Replace { save, .. } if new_kind.is_some() => {
+                self.undos += 1;
+                self.of(&key.name).undone(&key.name, save.id, before.generation.token)?;
             }
             _ => {}
         }

@@ -39,6 +39,10 @@ impl World {
         for key in FILES_KEYS {
             self.after(5 * SECOND, move |world| world.request_with_files(key));
         }
+        if self.deploys_on_files() {
+            self.after(5 * SECOND, Self::try_versions_on_files);
+            self.undo_trials();
+        }
         self.disturb_store();
         self.report_conditions();
     }
@@ -81,6 +85,9 @@ impl World {
             }
             return;
         }
+        if self.starts_from_template(host, key) {
+            return;
+        }
         let request = Connect {
             key: key.to_owned(),
             tag: String::new(),
@@ -108,6 +115,11 @@ impl World {
         self.note(|| format!("{backend} of {key} makes write {write}"));
         let Some(running) = &self.hosts[host].running else { return };
         let Some(controller) = running.controller.clone() else { return };
+        // No proxy routes to a backend before it is ready, so a trial has made this write by itself, as a migration does.
+        let record = controller.state.read(|view| view.backend(backend)).expect("the state can be read");
+        if self.deploys_on_files() && !record.is_some_and(|it| it.was_ready()) {
+            return;
+        }
         let waits = self.options.responses_wait;
         spawn_in(running.process, async move {
             let saved = SimRuntime::timeout(SAVE_TIMEOUT, are_writes_saved(&controller, key, token));
