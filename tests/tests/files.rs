@@ -11,6 +11,7 @@ mod backlog;
 mod commands;
 mod confinement;
 mod database;
+mod deploys;
 mod image;
 pub(crate) mod key;
 mod losses;

@@ -178,7 +178,8 @@ async fn a_wake_at_home_asks_nothing_of_the_store_and_a_stopping_drone_waits_for
 }
 
 #[tokio::test]
-async fn a_deploy_that_goes_back_restores_nothing_and_names_the_save_from_before_its_trial() {
+async fn a_deploy_keeps_the_writes_of_a_version_that_counts_as_ready_and_names_the_save_from_before_its_trial()
+ {
     let (_store, site) = Store::with_site().await;
     let mut key = Key::plain(&site.cluster, "k");
     site.templates("put", TEMPLATE, &key, 0).await;
@@ -186,6 +187,7 @@ async fn a_deploy_that_goes_back_restores_nothing_and_names_the_save_from_before
     site.visit(1, &mut key).await;
     site.wake_at(0, &mut key).await;
 
+    key.config["ready"] = json!("none");
     key.script = "rm -f row-1; exit 1".to_owned();
     let said = site.templates("deploy", TEMPLATE, &key, 1).await;
     let (backend, found) = site.read(&key).await;

@@ -3,9 +3,11 @@
 use super::admin::{Admin, TEMPLATE};
 use crate::backup::said;
 use futures::future::join_all;
-use holdfast_tests::harness::{Cluster, KEY_DOMAIN, KeyUrl, LONG, TestBackend, binary, command};
+use holdfast_tests::harness::{
+    Cluster, KEY_DOMAIN, KeyUrl, LONG, TestBackend, binary, command, libfaketime, skip, wait_until,
+};
 use reqwest::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::timeout;
 
 /// The kept keys `k000` and `k001`, and the key `visitor`, run the version `old`.
@@ -13,6 +15,8 @@ struct Site {
     admin: Admin,
     cluster: Cluster,
     urls: Vec<KeyUrl>,
+    /// The command line's environment.
+    variables: Vec<(&'static str, String)>,
 }
 
 impl Site {
@@ -22,7 +26,7 @@ impl Site {
         admin.put(&cluster.backend().env("VERSION", "old"), json!({})).await;
         admin.keep(2).await;
         let urls = join_all(["k000", "k001", "visitor"].map(|key| admin.key_url(key))).await;
-        Self { admin, cluster, urls }
+        Self { admin, cluster, urls, variables: Vec::new() }
     }
 
     fn version(&self, name: &str) -> TestBackend {
@@ -32,17 +36,35 @@ impl Site {
     /// Runs a command that must exit with `code`, and returns what it said.
     async fn holdfast(&self, args: &[&str], code: i32) -> String {
         let mut cli = tokio::process::Command::from(command(&binary("holdfast"), None));
-        cli.args(["--controller", &self.cluster.url(0)]).args(args).kill_on_drop(true);
+        cli.args(["--controller", &self.cluster.url(0)])
+            .args(args)
+            .envs(self.variables.clone())
+            .kill_on_drop(true);
         let output = timeout(3 * LONG, cli.output()).await.expect("the command ends").unwrap();
         assert_eq!(output.status.code(), Some(code), "{args:?}: {}", said(&output));
         said(&output)
     }
 
-    async fn deploy(&self, backend: &TestBackend, code: i32) -> String {
+    /// The executable of a version that a shell script starts as `"$@"`.
+    fn scripted(&self, name: &str, script: &str) -> Value {
+        let mut executable = self.version(name).spawn_config("").executable;
+        executable["command"]
+            .as_array_mut()
+            .unwrap()
+            .splice(..0, ["sh", "-c", script, "sh"].map(Value::from));
+        executable
+    }
+
+    /// Runs `templates put` or `templates deploy`.
+    async fn store(&self, command: &str, executable: Value, code: i32) -> String {
         let file = self.cluster.dir().join("template.json");
-        let config = json!({"executable": backend.spawn_config("").executable, "key_domain": KEY_DOMAIN});
-        std::fs::write(&file, config.to_string()).unwrap();
-        self.holdfast(&["templates", "deploy", TEMPLATE, file.to_str().unwrap()], code).await
+        std::fs::write(&file, json!({"executable": executable, "key_domain": KEY_DOMAIN}).to_string())
+            .unwrap();
+        self.holdfast(&["templates", command, TEMPLATE, file.to_str().unwrap()], code).await
+    }
+
+    async fn deploy(&self, backend: &TestBackend, code: i32) -> String {
+        self.store("deploy", backend.spawn_config("").executable, code).await
     }
 
     /// Checks that all keys run this version, and returns their fencing tokens.
@@ -123,13 +145,49 @@ async fn a_rollback_does_not_return_to_the_version_that_the_last_one_left() {
 async fn a_version_that_passes_its_trial_and_soon_fails_on_the_other_keys_is_rolled_back() {
     let site = Site::start().await;
     site.tokens("old").await;
-    let mut executable = site.version("new").spawn_config("").executable;
     let script = r#"[ "$SESSION_BACKEND_KEY" = k000 ] && exec "$@"; "$@" & sleep 3; exit 1"#;
-    let program = executable["command"].as_array().unwrap().clone();
-    executable["command"] =
-        [json!(["sh", "-c", script, "sh"]).as_array().unwrap().clone(), program].concat().into();
-    let file = site.cluster.dir().join("template.json");
-    std::fs::write(&file, json!({"executable": executable, "key_domain": KEY_DOMAIN}).to_string()).unwrap();
-    let said = site.holdfast(&["templates", "deploy", TEMPLATE, file.to_str().unwrap()], 1).await;
+    let said = site.store("deploy", site.scripted("new", script), 1).await;
     assert!(said.contains("It is rolled back"), "{said}");
+}
+
+#[tokio::test]
+async fn a_deploy_and_a_roll_stop_at_the_first_healthy_key_that_fails() {
+    for command in ["deploy", "put"] {
+        let site = Site::start().await;
+        site.admin.keep(5).await;
+        let last = site.cluster.key("k004").await.unwrap().token;
+        let new = site.scripted("new", r#"[ "$SESSION_BACKEND_KEY" != k003 ] && exec "$@""#);
+        let mut said = site.store(command, new, i32::from(command == "deploy")).await;
+        if command == "put" {
+            said = site.holdfast(&["templates", "roll", TEMPLATE, "--settle", "0s"], 1).await;
+        }
+        assert_eq!(site.cluster.key("k004").await.unwrap().token, last, "{said}");
+        assert!(said.contains("fails on k003") && said.contains("it stays current"), "{said}");
+    }
+}
+
+/// After an outage of an hour, cluster time is that far behind the command line's clock.
+#[tokio::test]
+async fn a_key_that_has_just_failed_is_not_held_against_a_version_however_far_cluster_time_is_behind() {
+    let Some(library) = libfaketime() else { return skip("libfaketime is not installed") };
+    let mut site = Site::start().await;
+    site.variables = vec![
+        ("LD_PRELOAD", library.display().to_string()),
+        ("FAKETIME", "+3600".to_owned()),
+        ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
+    ];
+    // Whatever the version, the key `sick` works only at its second start.
+    let starts = site.cluster.dir().join("starts").display().to_string();
+    let script = format!(
+        r#"[ "$SESSION_BACKEND_KEY" != sick ] || {{ echo >>{starts}; [ $(wc -l <{starts}) = 2 ]; }} && exec "$@""#
+    );
+    site.store("put", site.scripted("old", &script), 0).await;
+    site.admin.post("/ctrl/key/keep", json!({"name": "sick", "template": TEMPLATE})).await;
+    wait_until("the key has started twice", LONG, async || {
+        std::fs::read(&starts).ok().filter(|lines| lines.len() == 2).ok_or(())
+    })
+    .await;
+    site.admin.wait_kept_ready().await;
+    let said = site.store("deploy", site.scripted("new", &script), 0).await;
+    assert!(said.contains("is released") && said.contains("sick is failing"), "{said}");
 }

@@ -1,17 +1,20 @@
-//! The files of the key that tries a version. Going back restores none, so a failed deploy names the save from before the trial.
+//! The files of the key that tries a version. From format level 4 on, the cluster restores them if the version never becomes
+//! ready. Otherwise a failed deploy names the save from before the trial.
 
 use crate::files::text::described;
 use crate::format::{named, shell_word};
-use crate::restart::{POLL, Restarter};
+use crate::restart::{POLL, RETRY, Restarter};
 use holdfast_api::KeyConfig;
-use holdfast_api::files::{FilesState, Save, SaveId, SaveKind};
+use holdfast_api::files::{FilesInfo, FilesState, Save, SaveId, SaveKind};
 use holdfast_api::http::BackendInfo;
-use holdfast_client::Client;
+use holdfast_client::{Client, ClientError};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// How long a trial waits for the old backend to end and be saved.
 const SAVE_WAIT: Duration = Duration::from_secs(120);
+/// A little longer than the cluster keeps a key waiting for the restore after a trial.
+const RESTORE_WAIT: Duration = Duration::from_secs(130);
 
 pub(super) struct TrialFiles {
     key: KeyConfig,
@@ -26,18 +29,37 @@ impl TrialFiles {
     }
 
     /// Records the last save. `None` if the key has no files; no trial fails because they cannot be read.
-    async fn poll(&mut self, client: &Client) -> Option<FilesState> {
+    async fn poll(&mut self, client: &Client) -> Option<FilesInfo> {
         let info = client.files(&self.key.name, &self.key.namespace).await.ok()?;
         self.saves.extend(info.head.map(|head| (head.id, head)));
-        Some(info.state)
+        Some(info)
     }
 
-    /// Waits for the final save of the terminated backend `old`, which the next start would abort. The leader starts a kept key without
-    /// waiting, and so does a request to a key URL.
+    pub(super) async fn problem(&mut self, client: &Client) -> Option<String> {
+        self.poll(client).await?.problem
+    }
+
+    /// Waits until the key has a backend again, which takes longer than usual while its files are being restored.
+    pub(super) async fn wait_for_restore(&mut self, restarter: &Restarter<'_>) -> Result<(), ClientError> {
+        let began = Instant::now();
+        while began.elapsed() < RESTORE_WAIT
+            && self.poll(&restarter.client).await.is_some()
+            && restarter.connect(&self.key).await?.is_err()
+        {
+            tokio::time::sleep(RETRY).await;
+        }
+        Ok(())
+    }
+
+    /// Waits for the final save of the terminated backend `old`, which the next start would abort. Below format level 4 the cluster
+    /// does not: the leader starts a kept key without waiting, and so does a request to a key URL.
     pub(super) async fn wait_for_save(&mut self, client: &Client, old: &str) {
         let began = Instant::now();
         while began.elapsed() < SAVE_WAIT
-            && matches!(self.poll(client).await, Some(FilesState::Running | FilesState::Saving))
+            && matches!(
+                self.poll(client).await.map(|info| info.state),
+                Some(FilesState::Running | FilesState::Saving)
+            )
             && !client
                 .get_key(&self.key.name, &self.key.namespace)
                 .await
@@ -47,7 +69,7 @@ impl TrialFiles {
         }
     }
 
-    /// How to get the files from before the trial back. `None` if the key has no files, or has not run the version.
+    /// What has become of the files, and how to get those from before the trial back. `None` if the key has no files, or has not run the version.
     pub(super) async fn advice(mut self, restarter: &Restarter<'_>) -> Option<String> {
         self.poll(&restarter.client).await?;
         let kept = restarter.client.files_history(&self.key.name, &self.key.namespace).await;
@@ -59,7 +81,8 @@ impl TrialFiles {
         let KeyConfig { name, namespace, .. } = &self.key;
         let own = backends.iter().filter(|it| it.key.name == *name && it.key.namespace == *namespace);
         let tried = own.clone().filter(|it| it.template_version == Some(self.version));
-        let first_token = tried.map(|it| it.fencing_token).min()?;
+        let first_token = tried.clone().map(|it| it.fencing_token).min()?;
+        let last_token = tried.map(|it| it.fencing_token).max()?;
         let old_token = own.map(|it| it.fencing_token).filter(|token| *token < first_token).max();
         let kept = format!(
             "No files are restored: {} keeps what version {} has written.",
@@ -69,10 +92,24 @@ impl TrialFiles {
         let Some(save) = self.saves.values().rfind(|save| save.id.generation.token < first_token) else {
             return Some(format!("{kept} No save from before the trial is known."));
         };
+        let is_undo = |it: &Save| {
+            it.kind == SaveKind::Restore
+                && it.id.generation.token > last_token
+                && it.as_of_ms == save.as_of_ms
+        };
+        if self.saves.values().any(is_undo) {
+            return Some(format!(
+                "The files of {} are restored to their save from before the trial, {}. `holdfast files history` lists what version {} \
+                 has written.",
+                named(&self.key),
+                described(save),
+                self.version
+            ));
+        }
         let token = save.id.generation.token;
         let lacks = match old_token {
             Some(old) if token < old || (token == old && save.kind != SaveKind::End) => {
-                " It lacks anything written after that time: the trial started before the previous backend's final save."
+                " It lacks anything written after that time: the version started before the previous backend's final save."
             }
             _ => "",
         };
@@ -81,7 +118,7 @@ impl TrialFiles {
             key += &format!(" --namespace {}", shell_word(namespace));
         }
         Some(format!(
-            "{kept} Its last save from before the trial is {}.{lacks}\n\
+            "{kept} Its last save from before that version is {}.{lacks}\n\
              To restore it while the store still has it, which discards all later changes (a free key needs no `terminate`):\n  \
              holdfast keys prevent-renewal {key}\n  \
              holdfast backends terminate \"$(holdfast keys show {key} | sed -n 's/^backend  *//p')\"\n  \
@@ -111,6 +148,12 @@ mod tests {
             files.saves.insert(id, Save { id, kind, as_of_ms: 0, bytes: 1, files: 1 });
         }
         files.text(&backends).unwrap()
+    }
+
+    #[test]
+    fn the_files_count_as_restored_only_after_the_last_start_of_the_trial() {
+        assert!(advice(&[10, 21, 31], SaveKind::Restore).starts_with("The files of "));
+        assert!(advice(&[10, 21, 30], SaveKind::Restore).starts_with("No files are restored"));
     }
 
     #[test]

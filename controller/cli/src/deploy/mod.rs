@@ -12,6 +12,7 @@ use crate::output::Out;
 use crate::restart::decisions::TemplateKey;
 use crate::restart::{Restarter, StartTimeout};
 use crate::template_file::{read, warn};
+use files::TrialFiles;
 use holdfast_api::template_versions::{RollbackRequest, TemplateVersionState, watch_ms};
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_client::Client;
@@ -90,12 +91,20 @@ pub(crate) async fn run(client: &Client, args: DeployArgs, out: &Out) -> Result<
             report(version, "on_trial", text)
         }
     };
-    if let (Err(CliError::Failed(text)), Some(files)) = (&deployed, files)
-        && let Some(advice) = files.advice(&restarter).await
-    {
-        return Err(CliError::Failed(format!("{text}\n{advice}")));
+    match deployed {
+        Err(error) => Err(with_advice(&restarter, error, files).await),
+        deployed => deployed,
     }
-    deployed
+}
+
+/// Adds to a failure what has become of a key's files.
+async fn with_advice(restarter: &Restarter<'_>, error: CliError, files: Option<TrialFiles>) -> CliError {
+    if let (CliError::Failed(text), Some(files)) = (&error, files)
+        && let Some(advice) = files.advice(restarter).await
+    {
+        return CliError::Failed(format!("{text}\n{advice}"));
+    }
+    error
 }
 
 pub(crate) async fn roll_back(client: &Client, args: RollbackArgs, out: &Out) -> Result<(), CliError> {
@@ -158,9 +167,17 @@ async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliErro
         }
     }
     let text = format!("version {version} of {name} is {state}; {}", rollout.summary());
-    match &rollout.broken_by {
+    match &rollout.stopped_by {
         Some(_) if is_rollback => Err(CliError::Failed(text)),
-        Some(setback) => Err(restarter.go_back(version, previous, setback).await),
+        Some(setback) => {
+            let error = if rollout.is_broken {
+                restarter.go_back(version, previous, setback).await
+            } else {
+                restarter.stop(version, setback).await
+            };
+            let files = setback.backend.as_ref().map(|ended| TrialFiles::new(ended.key.clone(), version));
+            Err(with_advice(restarter, error, files).await)
+        }
         None if has_failed => Err(CliError::Failed(text)),
         None => {
             let result = json!({ "name": name, "version": version, "state": state, "restarted": rollout.restarted,

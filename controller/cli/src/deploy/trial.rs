@@ -1,4 +1,4 @@
-//! Has one key try a new version. The cluster gives the verdict; this only restarts the key, and checks whether it is to blame.
+//! Has one key try a new version. The cluster gives the verdict; this only restarts the key, and checks that it works afterwards.
 
 use super::files::TrialFiles;
 use crate::error::CliError;
@@ -59,8 +59,14 @@ pub(super) async fn run(
         ));
         let files = last_files.insert(TrialFiles::new(key.key.clone(), version));
         let Some(verdict) = verdict(restarter, &key.key, &trial, files).await? else {
+            if let Some(why) = harm(restarter, &key, files).await? {
+                let old = history.current;
+                return Err(CliError::Failed(format!(
+                    "version {version} of {name} is withdrawn, and version {old} is still current: {why}"
+                )));
+            }
             out.note(&format!(
-                "{named} has not run it: no drone has room for it, or that key fails with both versions"
+                "{named} has not run it: no drone has room for it, its files were not saved in time, or that key fails with both versions"
             ));
             continue;
         };
@@ -78,24 +84,18 @@ pub(super) async fn run(
         out.note(&format!("checking that {named} works with version {old}"));
         let token = client.get_backend(&id).await?.map_or(key.token, |failed| failed.fencing_token);
         let key = TemplateKey { running: None, token, ..key };
+        files.wait_for_restore(restarter).await?;
         let end = match restarter.restart(&key, watch_ms(history.spawn_config(old))).await? {
             Restarted::Works(_) => {
                 format!("{named} is back on version {old}, and no other key got the new one")
             }
             Restarted::TimedOut(why) => format!("Version {old} is still current, but {why}"),
-            Restarted::Fails(ended) => {
-                out.note(&format!(
-                    "{named} fails with version {old} too, so the new one is not to blame: {}",
-                    cause(&ended)
-                ));
-                // The new version may have left files that the old one cannot read.
-                if let Some(files) = last_files.take()
-                    && let Some(advice) = files.advice(restarter).await
-                {
-                    out.note(&advice);
-                }
-                continue;
-            }
+            // The cluster holds no failure against a version if the key was failing before.
+            Restarted::Fails(ended) => format!(
+                "{named} now fails with version {old} too: {}\n\
+                 The new version may have changed its data, so no other key got it.",
+                cause(&ended)
+            ),
         };
         return Err(CliError::Failed(format!(
             "version {version} of {name} has failed its trial: {why}\n{end}"
@@ -105,6 +105,28 @@ pub(super) async fn run(
         "no key could try the new version of {name}, so version {} is still current. --try-key names another key.",
         history.current
     )))
+}
+
+/// Why no other key should try a version that this one was passed over for: it was healthy, and no longer works or cannot be saved.
+async fn harm(
+    restarter: &Restarter<'_>,
+    key: &TemplateKey,
+    files: &mut TrialFiles,
+) -> Result<Option<String>, CliError> {
+    if !key.is_ready() || key.was_failing {
+        return Ok(None);
+    }
+    let named = named(&key.key);
+    Ok(match restarter.restart(&TemplateKey { running: None, ..key.clone() }, 0).await? {
+        Restarted::Works(_) => files.problem(&restarter.client).await.map(|problem| {
+            format!(
+                "a trial starts only from saved files, and those of {named} cannot be saved: {}",
+                clean(&problem)
+            )
+        }),
+        Restarted::Fails(ended) => Some(format!("{named} was healthy, and now fails: {}", cause(&ended))),
+        Restarted::TimedOut(why) => Some(why),
+    })
 }
 
 /// The keys to try, in order: the one that is `chosen` already, ready ones that were not failing, `try_key`, other ready ones,

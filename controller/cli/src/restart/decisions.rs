@@ -10,6 +10,8 @@ use std::collections::BTreeMap;
 const HEALTHY_MS: u64 = 60_000;
 /// Most keys that may newly fail with a version before it counts as broken, however many others work.
 const FAILED_KEYS_MAX: usize = 2;
+/// Most keys that may work with a version that is rolled back because of a single failure.
+const WORKING_KEYS_MAX: usize = 2;
 
 /// A key that a template's backend holds, or has held.
 #[derive(Debug, Clone, Default)]
@@ -54,6 +56,12 @@ pub(crate) fn ended_itself(backend: &BackendInfo) -> bool {
 /// Whether a version is broken, by the numbers of healthy keys that have failed twice with it, and that work with it.
 pub(crate) fn is_broken(failed: usize, working: usize) -> bool {
     failed > working.min(FAILED_KEYS_MAX)
+}
+
+/// Whether to roll back from a version that has just failed on a key that was healthy. After it has worked on many, going back
+/// would put more keys at risk than it protects: the earlier version may be unable to read their files.
+pub(crate) fn is_worth_going_back(working: usize) -> bool {
+    working <= WORKING_KEYS_MAX
 }
 
 /// The keys of these backends. A failure with one of the `suspect` versions is not held against its key.

@@ -1,24 +1,36 @@
 //! Restarts many keys, one at a time, and goes back from a version that turns out broken.
 
-use super::decisions::{TemplateKey, is_broken};
-use super::{Restarted, Restarter};
+use super::decisions::{TemplateKey, is_worth_going_back};
+use super::{RETRY, Restarted, Restarter};
 use crate::error::CliError;
 use crate::format::{cause, count, named};
 use crate::progress;
 use holdfast_api::http::BackendInfo;
 use holdfast_api::template_versions::RollbackRequest;
 use holdfast_api::{BackendStatus, TerminationKind};
-use std::time::Duration;
+use holdfast_client::ClientError;
+use serde_json::Value;
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
 
 #[derive(Debug, Default)]
 pub(crate) struct Rollout {
     pub(crate) restarted: u64,
     /// A message for each key that does not run.
     pub(crate) failing: Vec<String>,
-    /// How many of them ran before.
+    /// How many of them were starting, and had not failed before.
     pub(crate) blamed: usize,
-    /// What showed that the version is broken. No key was restarted after it.
-    pub(crate) broken_by: Option<Setback>,
+    /// The failure of a healthy key. No key was restarted after it.
+    pub(crate) stopped_by: Option<Setback>,
+    /// That failure is a reason to roll back.
+    pub(crate) is_broken: bool,
+}
+
+/// A new backend that has not been ready for long enough to count as working.
+struct Watched {
+    key: TemplateKey,
+    backend: String,
+    since: Instant,
 }
 
 /// A key that does not run with a version.
@@ -26,87 +38,122 @@ pub(crate) struct Rollout {
 pub(crate) struct Setback {
     /// Completes a sentence about the version.
     pub(crate) text: String,
-    backend: Option<String>,
+    /// The last of its backends that failed.
+    pub(crate) backend: Option<BackendInfo>,
 }
 
 impl From<&BackendInfo> for Setback {
     fn from(ended: &BackendInfo) -> Self {
         Self {
             text: format!("fails on {}: {}", named(&ended.key), cause(ended)),
-            backend: Some(ended.id.clone()),
+            backend: Some(ended.clone()),
         }
     }
 }
 
 impl Restarter<'_> {
-    /// Restarts these keys. `working` others run the version already; while there is none, each new backend must stay ready for
-    /// `watch_ms`, and in the end all of them.
+    /// Restarts these keys, up to the first healthy one that fails. `working` others run the version already; while there is none,
+    /// each new backend must stay ready for `watch_ms` before the next restart. Later ones are watched for as long meanwhile.
     pub(crate) async fn restart_all(
         &self,
-        mut keys: Vec<TemplateKey>,
+        keys: Vec<TemplateKey>,
         mut working: usize,
         watch_ms: u64,
     ) -> Result<Rollout, CliError> {
         let mut rollout = Rollout::default();
         let bar = progress::keys("restarting", keys.len() as u64);
-        // The second round is for the keys whose new backends have failed meanwhile.
-        while !keys.is_empty() {
-            let mut started = Vec::new();
-            for key in std::mem::take(&mut keys) {
-                if let Some(old) = &key.running {
-                    bar.inc(1);
-                    // A key that has gone to sleep is not woken.
-                    let now = self.client.get_backend(&old.id).await?;
-                    if now.is_none_or(|now| now.status > BackendStatus::Ready) {
-                        continue;
-                    }
-                    rollout.restarted += 1;
-                    if key.was_failing && !key.is_ready() {
-                        self.client.terminate(&old.id, TerminationKind::Soft).await?;
-                        continue;
-                    }
+        let mut keys = VecDeque::from(keys);
+        let mut watched = Vec::new();
+        loop {
+            for key in self.take_failed(&mut watched, watch_ms).await? {
+                working -= 1;
+                keys.push_front(TemplateKey { running: None, ..key });
+            }
+            let Some(key) = keys.pop_front() else {
+                if watched.is_empty() {
+                    return Ok(rollout);
                 }
-                let is_watched = working == 0 || key.running.is_none();
-                match self.restart(&key, if is_watched { watch_ms } else { 0 }).await? {
-                    Restarted::Works(new) => {
-                        working = working.saturating_add(1);
-                        started.extend(key.running.is_some().then_some((key, new.id)));
-                    }
-                    Restarted::Fails(ended) => {
-                        rollout.blamed += usize::from(!key.was_failing);
-                        rollout.failing.push(format!("{} is failing: {}", named(&key.key), cause(&ended)));
-                        if is_broken(rollout.blamed, working) {
-                            return Ok(Rollout { broken_by: Some(Setback::from(&ended)), ..rollout });
-                        }
-                    }
-                    Restarted::TimedOut(why) if key.was_failing => rollout.failing.push(why),
-                    Restarted::TimedOut(why) => {
-                        let setback = Setback { text: format!("does not start: {why}"), backend: None };
-                        return Ok(Rollout { broken_by: Some(setback), ..rollout });
-                    }
+                tokio::time::sleep(RETRY).await;
+                continue;
+            };
+            if let Some(old) = &key.running {
+                bar.inc(1);
+                // A key that has gone to sleep is not woken.
+                let now = self.client.get_backend(&old.id).await?;
+                if now.is_none_or(|now| now.status > BackendStatus::Ready) {
+                    continue;
+                }
+                rollout.restarted += 1;
+                if key.was_failing && !key.is_ready() {
+                    self.client.terminate(&old.id, TerminationKind::Soft).await?;
+                    continue;
                 }
             }
-            if !started.is_empty() {
-                tokio::time::sleep(Duration::from_millis(watch_ms)).await;
-            }
-            for (key, id) in started {
-                if self.client.get_backend(&id).await?.is_some_and(|new| key.has_failed(&new)) {
-                    working -= 1;
-                    keys.push(TemplateKey { running: None, ..key });
+            let is_second_try = key.running.is_none();
+            match self.restart(&key, if working == 0 || is_second_try { watch_ms } else { 0 }).await? {
+                Restarted::Works(new) => {
+                    working = working.saturating_add(1);
+                    if !is_second_try {
+                        watched.push(Watched { key, backend: new.id, since: Instant::now() });
+                    }
+                }
+                Restarted::Fails(ended) if !key.was_failing && (key.is_ready() || is_second_try) => {
+                    let is_broken = is_worth_going_back(working);
+                    return Ok(Rollout { stopped_by: Some(Setback::from(&ended)), is_broken, ..rollout });
+                }
+                Restarted::Fails(ended) => {
+                    rollout.blamed += usize::from(!key.was_failing);
+                    rollout.failing.push(format!("{} is failing: {}", named(&key.key), cause(&ended)));
+                }
+                Restarted::TimedOut(why) if key.was_failing => rollout.failing.push(why),
+                Restarted::TimedOut(why) => {
+                    let setback = Setback { text: format!("does not start: {why}"), backend: None };
+                    return Ok(Rollout { stopped_by: Some(setback), is_broken: true, ..rollout });
                 }
             }
         }
-        Ok(rollout)
+    }
+
+    /// Returns the keys whose new backends have failed. Leaves in `watched` only those that still have to prove themselves.
+    async fn take_failed(
+        &self,
+        watched: &mut Vec<Watched>,
+        watch_ms: u64,
+    ) -> Result<Vec<TemplateKey>, ClientError> {
+        let mut failed = Vec::new();
+        for it in std::mem::take(watched) {
+            let is_over = it.since.elapsed() >= Duration::from_millis(watch_ms);
+            if self.client.get_backend(&it.backend).await?.is_some_and(|new| it.key.has_failed(&new)) {
+                failed.push(it.key);
+            } else if !is_over {
+                watched.push(it);
+            }
+        }
+        Ok(failed)
+    }
+
+    /// The error of a command that has stopped at a failure, and leaves the version current.
+    pub(crate) async fn stop(&self, version: u64, setback: &Setback) -> CliError {
+        let name = self.name;
+        CliError::Failed(format!(
+            "{}\nNo further key is restarted. The version works on other keys, so it stays current, and each new start gets it. \
+             Run this command again to go on, or `holdfast templates rollback {name}` to go back.",
+            self.describe(version, setback).await
+        ))
+    }
+
+    async fn describe(&self, version: u64, setback: &Setback) -> String {
+        let output = match &setback.backend {
+            Some(ended) => self.output(&ended.id).await,
+            None => String::new(),
+        };
+        format!("version {version} of {} {}{output}", self.name, setback.text)
     }
 
     /// Rolls back from the version `broken`, and restarts the backends that run it. Returns the error that the command ends with.
     pub(crate) async fn go_back(&self, broken: u64, to: Option<u64>, setback: &Setback) -> CliError {
         let failure = &setback.text;
-        let output = match &setback.backend {
-            Some(id) => self.output(id).await,
-            None => String::new(),
-        };
-        let mut text = format!("version {broken} of {} {failure}{output}", self.name);
+        let mut text = self.describe(broken, setback).await;
         let mut request = RollbackRequest::default().with_from(broken).with_cause(format!("it {failure}"));
         request.to = to;
         let back = async {
@@ -114,6 +161,17 @@ impl Restarter<'_> {
             text += &format!("\nIt is rolled back: version {version} has the earlier content.");
             let mut keys = self.survey(&[broken]).await?;
             keys.retain(|key| key.version() == Some(broken));
+            let all = keys.len();
+            if has_own_data(self.client.template_versions(self.name).await?.spawn_config(broken)) {
+                keys.retain(|key| !key.is_ready());
+            }
+            if let left @ 1.. = all - keys.len() {
+                text += &format!(
+                    " It is left running on {}, because the earlier version may be unable to read what it has written; \
+                     `holdfast keys restart` tries that on one key.",
+                    count(left as u64, "key")
+                );
+            }
             self.restart_all(keys, usize::MAX, 0).await
         };
         let result = match back.await {
@@ -124,11 +182,18 @@ impl Restarter<'_> {
     }
 }
 
+/// Whether a version's keys have data that outlasts their backends, which it may have migrated.
+fn has_own_data(spawn_config: &Value) -> bool {
+    [&spawn_config["files"], &spawn_config["executable"]["mount"]]
+        .into_iter()
+        .any(|it| !it.is_null() && *it != false)
+}
+
 impl Rollout {
     pub(crate) fn summary(&self) -> String {
         let mut text = format!("{} restarted", count(self.restarted, "backend"));
         text.extend(self.failing.iter().map(|failing| format!("\n{failing}")));
-        if let Some(setback) = &self.broken_by {
+        if let Some(setback) = &self.stopped_by {
             text += &format!("\nNo further key is restarted: the version {}", setback.text);
         }
         text

@@ -8,7 +8,7 @@ use crate::error::CliError;
 use crate::format::{cause, count, duration, named};
 use crate::kept::state;
 use crate::output::Out;
-use crate::restart::decisions::is_broken;
+use crate::restart::decisions::{is_broken, is_worth_going_back};
 use crate::restart::{POLL, Restarter, serves};
 use decisions::{Observed, Step};
 use futures::TryStreamExt;
@@ -19,7 +19,7 @@ use holdfast_api::{ApiErrorKind, BackendStatus, KeyConfig, TerminationKind};
 use holdfast_client::Client;
 use holdfast_program::settings::duration_ms;
 use serde_json::json;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 /// Most outdated backends that the text names.
@@ -64,6 +64,8 @@ pub(crate) async fn run(client: &Client, args: RollArgs, out: &Out) -> Result<()
     // By key: its first backend that failed, and why it is skipped. `blamed` counts those that were not failing before.
     let mut first_failures = BTreeMap::<KeyConfig, String>::new();
     let (mut failing, mut blamed) = (BTreeMap::<KeyConfig, String>::new(), 0);
+    // The keys that were ready until this command restarted them.
+    let mut interrupted = BTreeSet::new();
     loop {
         seen.keys.retain(|kept| !failing.contains_key(&kept.key));
         let (version, is_late) = (seen.version, step_began.elapsed().as_millis() > step_ms.into());
@@ -89,8 +91,13 @@ pub(crate) async fn run(client: &Client, args: RollArgs, out: &Out) -> Result<()
             }
             Step::Failed(kept, ended) if first_failures.get(&kept.key) != Some(&ended.id) => {
                 blamed += 1;
-                if is_broken(blamed, seen.settled(settle_ms)) {
+                let working = seen.settled(settle_ms);
+                let was_healthy = interrupted.contains(&kept.key);
+                if is_broken(blamed, working) || (was_healthy && is_worth_going_back(working)) {
                     return Err(restarter.go_back(version, None, &ended.into()).await);
+                }
+                if was_healthy {
+                    return Err(restarter.stop(version, &ended.into()).await);
                 }
                 failing.insert(kept.key.clone(), cause(ended));
                 step_began = Instant::now();
@@ -98,6 +105,9 @@ pub(crate) async fn run(client: &Client, args: RollArgs, out: &Out) -> Result<()
             Step::Restart(kept, backend) => {
                 out.note(&format!("restarting {} with version {version}", named(&kept.key)));
                 client.terminate(&backend.id, TerminationKind::Soft).await?;
+                if backend.status == BackendStatus::Ready {
+                    interrupted.insert(kept.key.clone());
+                }
                 (step_began, restarted, is_settling) = (Instant::now(), restarted + 1, false);
             }
             Step::Wait(kept) | Step::Settle(kept) | Step::Failed(kept, _) if is_late => {

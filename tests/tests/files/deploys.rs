@@ -1,0 +1,126 @@
+//! A bad version of a template harms the files of no key if it never becomes ready, and otherwise those of one.
+
+use super::database::Engine;
+use super::key::{Key, saved_at_the_end};
+use super::service::{Service, Setup, plan};
+use super::site::Site;
+use super::store::Store;
+use holdfast_api::files::SaveKind;
+use holdfast_api::template_versions::{TemplateVersionState, TrialRequest};
+use holdfast_api::{KeyConfig, TerminationKind};
+use holdfast_test_s3::Fault;
+use holdfast_tests::harness::{LONG, wait_until};
+use serde_json::json;
+use std::time::Duration;
+
+const TEMPLATE: &str = "app";
+const RUINS_THE_DATABASE: &str = "rm -f rows.db*; touch migrated; exit 1";
+
+/// The key `a` with a version that refuses migrated files. Each key of its template takes a lock of its own.
+fn old_version(site: &Site) -> Key {
+    let mut key = named(&Key::plain(&site.cluster, ""), "a");
+    key.script = "[ ! -e migrated ] || exit 1".to_owned();
+    key
+}
+
+fn named(key: &Key, name: &str) -> Key {
+    let mut key = key.clone();
+    key.name = name.to_owned();
+    key
+}
+
+/// A kept key with rows that only its backend's final save will have. That save takes longer than the leader needs to restart it.
+async fn service_with_unsaved_rows() -> Service {
+    let service =
+        Setup::new(plan().drones(2), Engine::SqliteWal).await.files(saved_at_the_end()).start().await;
+    service.site.holdfast(&["keys", "keep", "k", "--template", TEMPLATE], 0).await;
+    service.visitor.write().await;
+    service.s3.set_fault(Some(Fault::Slow(Duration::from_millis(200))));
+    service
+}
+
+#[tokio::test]
+async fn a_version_that_never_becomes_ready_costs_a_busy_key_no_write() {
+    let mut service = service_with_unsaved_rows().await;
+    let writers = service.visitor.writers(2);
+    service.key.script = RUINS_THE_DATABASE.to_owned();
+    let said = service.site.templates("deploy", TEMPLATE, &service.key, 1).await;
+    service.visitor.wait_acks(5).await;
+    writers.finish().await;
+    service.visitor.read_all().await;
+    assert!(said.contains("k is back on version") && said.contains("The files of k are restored"), "{said}");
+    assert_eq!(service.site.files(&service.key).await.loss, None);
+
+    service.s3.set_fault(None);
+    let history = service.site.cluster.client().files_history("k", "").await.unwrap();
+    let restore = history.iter().position(|save| save.kind == SaveKind::Restore).unwrap();
+    assert!(service.unpack(&history[restore + 1]).await.path().join("migrated").exists());
+    service.site.cluster.journal.assert_no_overlap();
+}
+
+#[tokio::test]
+async fn the_cluster_restores_the_files_without_the_command_that_began_the_trial() {
+    let mut service = service_with_unsaved_rows().await;
+    service.key.script = RUINS_THE_DATABASE.to_owned();
+    let client = service.site.cluster.client();
+    let key = KeyConfig { name: "k".to_owned(), ..KeyConfig::default() };
+    let request = TrialRequest::new(service.key.spawn_config()).with_key(key);
+    let version = client.start_trial(TEMPLATE, &request).await.unwrap().version;
+    client.terminate(&service.backend().await, TerminationKind::Soft).await.unwrap();
+    wait_until("the version has failed", LONG, async || {
+        let state = client.template_versions(TEMPLATE).await.unwrap().get(version).unwrap().state;
+        if state == TemplateVersionState::Failed { Ok(()) } else { Err(state) }
+    })
+    .await;
+    service.visitor.read_all().await;
+}
+
+#[tokio::test]
+async fn no_version_is_tried_on_files_that_cannot_be_saved() {
+    let mut service = service_with_unsaved_rows().await;
+    service.s3.set_fault(Some(Fault::Down));
+    service.key.script = RUINS_THE_DATABASE.to_owned();
+    let said = service.site.templates("deploy", TEMPLATE, &service.key, 1).await;
+    service.visitor.read_all().await;
+    assert!(said.contains("those of k cannot be saved"), "{said}");
+}
+
+#[tokio::test]
+async fn a_healthy_key_that_fails_after_its_trial_ends_the_deploy() {
+    let (_store, site) = Store::with_site().await;
+    let mut version = old_version(&site);
+    site.templates("put", TEMPLATE, &version, 0).await;
+    version.template = Some(TEMPLATE);
+    let mut other = named(&version, "b");
+    site.wake(&mut version).await;
+    let before = site.wake(&mut other).await;
+
+    // It counts as ready from its start, so its writes stay.
+    version.config["ready"] = json!("none");
+    version.script = "touch migrated; exit 1".to_owned();
+    let said = site.templates("deploy", TEMPLATE, &version, 1).await;
+    assert_eq!(site.cluster.key("b").await.map(|held| held.token), Some(before.fencing_token), "{said}");
+    assert!(
+        said.contains("no other key got it") && said.contains("holdfast files restore a --save"),
+        "{said}"
+    );
+}
+
+#[tokio::test]
+async fn a_rollback_leaves_running_the_backends_that_have_migrated_their_files() {
+    let (_store, site) = Store::with_site().await;
+    let mut version = old_version(&site);
+    site.templates("put", TEMPLATE, &version, 0).await;
+    version.template = Some(TEMPLATE);
+    for name in ["a", "b", "c"] {
+        site.wake(&mut named(&version, name)).await;
+    }
+    let last = site.cluster.key("c").await.unwrap().token;
+
+    version.script = r#"touch migrated; [ "$SESSION_BACKEND_KEY" = a ] || exit 1"#.to_owned();
+    let said = site.templates("deploy", TEMPLATE, &version, 1).await;
+    assert_eq!(site.cluster.key("c").await.map(|held| held.token), Some(last), "{said}");
+    assert!(site.cluster.key("a").await.is_some(), "{said}");
+    assert!(said.contains("It is rolled back") && said.contains("left running on 1 key"), "{said}");
+    assert!(said.contains("holdfast files restore b --save"), "{said}");
+}
