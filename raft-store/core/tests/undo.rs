@@ -148,6 +148,15 @@ fn a_backend_that_never_became_ready_is_undone_after_its_own_final_save_and_befo
 }
 
 #[test]
+fn a_trial_that_has_failed_on_one_keys_files_gets_no_others_while_its_undo_is_pending() {
+    let mut site = Site::new();
+    let (_, id) = site.begin_trial();
+    site.fleet.exit(&id, 1);
+    let other = site.fleet.start("other", BOTH).unwrap();
+    assert_ne!(site.fleet.backend(&other).template_version(), Some(site.version));
+}
+
+#[test]
 fn a_backend_that_is_lost_before_it_is_ready_is_undone_without_its_final_save() {
     let mut site = Site::new();
     let (_, id) = site.begin_trial();

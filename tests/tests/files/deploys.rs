@@ -124,3 +124,19 @@ async fn a_rollback_leaves_running_the_backends_that_have_migrated_their_files()
     assert!(said.contains("It is rolled back") && said.contains("left running on 1 key"), "{said}");
     assert!(said.contains("holdfast files restore b --save"), "{said}");
 }
+
+#[tokio::test]
+async fn a_version_that_crashes_seconds_after_it_is_ready_reaches_no_further_key() {
+    let (_store, site) = Store::with_site().await;
+    let mut version = old_version(&site);
+    site.templates("put", TEMPLATE, &version, 0).await;
+    version.template = Some(TEMPLATE);
+    for name in ["a", "b", "c"] {
+        site.wake(&mut named(&version, name)).await;
+    }
+    let last = site.cluster.key("c").await.unwrap().token;
+
+    version.script = r#"[ "$SESSION_BACKEND_KEY" = a ] || { (sleep 3; kill -9 $$) & }"#.to_owned();
+    let said = site.templates("deploy", TEMPLATE, &version, 1).await;
+    assert_eq!(site.cluster.key("c").await.map(|held| held.token), Some(last), "{said}");
+}

@@ -10,6 +10,7 @@ use crate::error::CliError;
 use crate::format::named;
 use crate::output::Out;
 use crate::restart::decisions::TemplateKey;
+use crate::restart::rollout::has_own_data;
 use crate::restart::{Restarter, StartTimeout};
 use crate::template_file::{read, warn};
 use files::TrialFiles;
@@ -156,7 +157,7 @@ async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliErro
     let working = others.iter().filter(|key| key.is_ready()).count().max(proven);
     let is_rollback = change == Change::RolledBack;
     let watch_ms = if is_rollback { 0 } else { watch_ms(config) };
-    let mut rollout = restarter.restart_all(outdated, working, watch_ms).await?;
+    let mut rollout = restarter.restart_all(outdated, working, watch_ms, has_own_data(config)).await?;
     // Keys that were failing before are not blamed on a version, but a rollback is meant to mend some of them.
     let none_works = rollout.restarted > 0 && rollout.failing.len() as u64 >= rollout.restarted;
     let has_failed = rollout.blamed > 0 || (is_rollback && none_works);

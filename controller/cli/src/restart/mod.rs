@@ -1,7 +1,7 @@
 //! Restarts the keys of a template: `holdfast keys restart`, and the steps that `roll`, `deploy` and `rollback` share.
 
 pub(crate) mod decisions;
-mod rollout;
+pub(crate) mod rollout;
 
 use crate::clock::cluster_now;
 use crate::error::CliError;

@@ -53,12 +53,14 @@ impl From<&BackendInfo> for Setback {
 
 impl Restarter<'_> {
     /// Restarts these keys, up to the first healthy one that fails. `working` others run the version already; while there is none,
-    /// each new backend must stay ready for `watch_ms` before the next restart. Later ones are watched for as long meanwhile.
+    /// each new backend must stay ready for `watch_ms` before the next restart. Later ones are watched for as long meanwhile,
+    /// unless the keys `have_data`: a version may ruin that and fail only later, so each of them is watched before the next.
     pub(crate) async fn restart_all(
         &self,
         keys: Vec<TemplateKey>,
         mut working: usize,
         watch_ms: u64,
+        have_data: bool,
     ) -> Result<Rollout, CliError> {
         let mut rollout = Rollout::default();
         let bar = progress::keys("restarting", keys.len() as u64);
@@ -90,10 +92,11 @@ impl Restarter<'_> {
                 }
             }
             let is_second_try = key.running.is_none();
-            match self.restart(&key, if working == 0 || is_second_try { watch_ms } else { 0 }).await? {
+            let waits = working == 0 || is_second_try || have_data;
+            match self.restart(&key, if waits { watch_ms } else { 0 }).await? {
                 Restarted::Works(new) => {
                     working = working.saturating_add(1);
-                    if !is_second_try {
+                    if !waits {
                         watched.push(Watched { key, backend: new.id, since: Instant::now() });
                     }
                 }
@@ -172,7 +175,7 @@ impl Restarter<'_> {
                     count(left as u64, "key")
                 );
             }
-            self.restart_all(keys, usize::MAX, 0).await
+            self.restart_all(keys, usize::MAX, 0, false).await
         };
         let result = match back.await {
             Ok(rollout) => rollout.summary(),
@@ -183,7 +186,7 @@ impl Restarter<'_> {
 }
 
 /// Whether a version's keys have data that outlasts their backends, which it may have migrated.
-fn has_own_data(spawn_config: &Value) -> bool {
+pub(crate) fn has_own_data(spawn_config: &Value) -> bool {
     [&spawn_config["files"], &spawn_config["executable"]["mount"]]
         .into_iter()
         .any(|it| !it.is_null() && *it != false)

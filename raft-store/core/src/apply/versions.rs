@@ -108,14 +108,6 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         Ok(())
     }
 
-    /// Whether a backend that has just terminated has had its key's files, and what it wrote to them stays.
-    fn has_left_changes(&self, id: &str, backend: &BackendRecord) -> Result<bool, StateError> {
-        let has_opened =
-            self.view().files(&backend.key)?.is_some_and(|it| it.generation.token == backend.token);
-        let has_undo = self.view().undo(&backend.key)?.is_some_and(|undo| undo.backend_id == id);
-        Ok(has_opened && (!has_undo || backend.may_have_served()))
-    }
-
     pub(super) fn try_template(
         &mut self,
         name: &str,
@@ -204,11 +196,11 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                 need.rank(backend.drone.id, drone, self.now_ms).is_some_and(|rank| rank.is_suspect());
             trial.strikes += if is_suspect { 1 } else { STRIKES_PER_FAILURE };
         }
-        // The version may have ruined this key's files, and must not go on to those of another.
+        // The version may have ruined this key's files, and must not go on to those of another: even an undo can fail.
         if self.format_level >= FORMAT_LEVEL_UNDO
             && has_failed
             && start.is_evidence
-            && self.has_left_changes(id, backend)?
+            && self.view().files(&backend.key)?.is_some_and(|it| it.generation.token == backend.token)
         {
             trial.key.get_or_insert_with(|| backend.key.clone());
         }
