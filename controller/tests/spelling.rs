@@ -96,6 +96,7 @@ async fn the_names_that_people_guess_are_refused() {
         (restore, "namespace ", "namespace"),
         (restore, "nmaespce", "namespace"),
         (restore, "ns", "namespace"),
+        (restore, "nspace", "namespace"),
         (restore, "key_namespace", "namespace"),
         (restore, "saveId", "save"),
         (restore, "files_store", "store"),

@@ -113,7 +113,8 @@ impl Spelling {
                 continue;
             }
             let field = Name { place: place.clone(), name };
-            if json.starts_with('{') && self.has_fields(&field) {
+            // Some operations take the name and namespace in `key`, and others beside it.
+            if json.starts_with('{') && (self.has_fields(&field) || field.name == "key") {
                 self.read_fields(&field.inside(), json.as_bytes(), given);
             }
             let text = json.starts_with('"').then(|| serde_json::from_str(json).ok()).flatten();
@@ -164,7 +165,8 @@ fn nearness(given: &str, real: &str) -> Option<Nearness> {
     for words in [&mut given, &mut real] {
         words.pop_if(|last| UNITS.contains(&last.as_str()));
     }
-    let is_abbreviation = given == ["ns"] && real == ["namespace"];
+    let is_abbreviation =
+        real == ["namespace"] && ["ns", "nspace", "namesp", "nsp", "space"].contains(&&*given_letters);
     (is_abbreviation || given.starts_with(&real) || given.ends_with(&real)).then_some(Nearness::Possible)
 }
 
