@@ -84,8 +84,7 @@ impl FilesKeeper {
         let is_behind = {
             let slot = self.slot(key);
             let state = slot.state.lock();
-            let can_save = state.exceeded.is_none() && !state.has_disk_failed;
-            state.is_open() && state.backlog.setbacks >= SETBACKS_MAX && can_save
+            state.is_open() && state.backlog.setbacks >= SETBACKS_MAX && state.exceeded.is_none()
         };
         if !is_behind || self.health.usable().is_err() {
             return;

@@ -49,8 +49,10 @@ impl FilesKeeper {
         }
         let Logged { record, .. } = repeat(patience, || self.open(&turn, spec)).await?;
         let (generation, parent) = (record.generation, record.head_id());
-        let is_saved =
-            !record.is_damaged && slot.note().is_some_and(|it| !it.is_open() && it.facts.base == parent);
+        // Only a commit clears the record's trouble.
+        let is_saved = !record.is_damaged
+            && record.trouble.is_none()
+            && slot.note().is_some_and(|it| !it.is_open() && it.facts.base == parent);
         if !is_saved {
             slot.note_unsaved_start().await;
         }
