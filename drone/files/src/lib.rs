@@ -43,5 +43,6 @@ pub use manifest::NewSave;
 pub use owner::Owner;
 pub use progress::Progress;
 pub use retention::KEEP_MS_DEFAULT;
+pub use settled::has_writers;
 pub use store::{KeyStore, Stats, Store};
 pub use tree::{DATA_BYTES_MAX, DEPTH_MAX, ENTRIES_MAX, FILE_BYTES_MAX, NAMES_BYTES_MAX};

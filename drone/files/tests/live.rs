@@ -337,3 +337,15 @@ async fn a_save_reuses_the_blocks_of_an_uncommitted_one_which_stays_out_of_the_h
     bench.key.collect(save.id, "cluster", 1, u64::MAX / 2, 0).await.unwrap();
     bench.assert_restores(save).await;
 }
+
+#[tokio::test]
+async fn a_file_that_is_still_open_for_writing_is_found() {
+    let bench = Bench::new().await;
+    fs::create_dir(bench.dir.join("sub")).unwrap();
+    bench.write("sub/log", "1");
+    let writer = File::options().write(true).open(bench.dir.join("sub/log")).unwrap();
+    assert!(holdfast_files::has_writers(&bench.dir));
+    drop(writer);
+    let _reader = File::open(bench.dir.join("sub/log")).unwrap();
+    assert!(!holdfast_files::has_writers(&bench.dir));
+}

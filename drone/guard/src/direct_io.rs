@@ -2,6 +2,7 @@
 //! changes its file's times only when it begins.
 
 use crate::processes::{self, if_there};
+use std::collections::HashSet;
 use std::fs;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -14,7 +15,10 @@ pub(crate) fn may_write_directly(pid: i32, task: &str, maps: &str) -> io::Result
     if maps.contains(" /[aio]") {
         return Ok(true);
     }
-    let mut has_unseen_ring = maps.contains(RING);
+    // A ring whose own descriptor is registered with it shows only as a mapping.
+    let mapped_rings = maps.lines().filter(|line| line.ends_with(RING));
+    let mut unseen_rings: HashSet<&str> =
+        mapped_rings.filter_map(|line| line.split_ascii_whitespace().nth(4)).collect();
     for entry in if_there(fs::read_dir(format!("/proc/{pid}/{task}/fd")))?.into_iter().flatten() {
         let Some(entry) = if_there(entry)? else { continue };
         let Some(target) = if_there(fs::read_link(entry.path()))? else { continue };
@@ -30,9 +34,11 @@ pub(crate) fn may_write_directly(pid: i32, task: &str, maps: &str) -> io::Result
         if if is_ring { !is_idle_ring(&info) } else { is_direct_writer(&info) } {
             return Ok(true);
         }
-        has_unseen_ring &= !is_ring;
+        if is_ring {
+            unseen_rings.retain(|inode| Some(*inode) != field(&info, "ino"));
+        }
     }
-    Ok(has_unseen_ring)
+    Ok(!unseen_rings.is_empty())
 }
 
 fn field<'a>(fdinfo: &'a str, name: &str) -> Option<&'a str> {
@@ -47,7 +53,12 @@ fn is_direct_writer(fdinfo: &str) -> bool {
 /// Whether it has completed all that was submitted, and holds no files. Every program on libuv has such a ring.
 fn is_idle_ring(fdinfo: &str) -> bool {
     let submitted = field(fdinfo, "SqHead");
-    submitted.is_some() && submitted == field(fdinfo, "CqTail") && field(fdinfo, "UserFiles") == Some("0")
+    // A poll that repeats has many completions, which could make up for one that is missing.
+    let has_polls = fdinfo.contains("PollList:\n ");
+    !has_polls
+        && submitted.is_some()
+        && submitted == field(fdinfo, "CqTail")
+        && field(fdinfo, "UserFiles") == Some("0")
 }
 
 #[cfg(test)]
@@ -65,7 +76,8 @@ mod tests {
     fn a_ring_is_idle_only_if_the_kernel_says_so() {
         let ring =
             |completed, files| format!("SqHead:\t7\nSqTail:\t7\nCqTail:\t{completed}\nUserFiles:\t{files}\n");
-        assert!(is_idle_ring(&ring(7, 0)));
+        assert!(is_idle_ring(&(ring(7, 0) + "PollList:\nCqOverflowList:\n")));
+        assert!(!is_idle_ring(&(ring(7, 0) + "PollList:\n  op=6, task_works=0\n")));
         assert!(!is_idle_ring(&ring(6, 0)) && !is_idle_ring(&ring(7, 1)) && !is_idle_ring("UserFiles:\t0\n"));
     }
 }

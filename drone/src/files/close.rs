@@ -262,6 +262,7 @@ impl FilesKeeper {
             let _permit = self.save_permits.acquire().await;
             self.health.usable()?;
             self.health.check_owner(tenant, OWNER_AGE_MAX).await?;
+            turn.check_stray_writers().await?;
             let new = NewSave { reuses, ..self.new_save(slot, generation, SaveKind::End, parent) };
             let (store, dir, progress) = (self.store_of(&slot.key), slot.dir.join(DATA), Progress::default());
             self.health.transfer(&progress, store.save(&dir, new, &progress)).await

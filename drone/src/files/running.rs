@@ -78,6 +78,8 @@ struct Stops {
     dirs: BackendsDir,
     backend: String,
     stopper: Stopper,
+    /// A write of its predecessor may still be in flight.
+    has_stray_writer: bool,
     seconds: Histogram,
     /// The backend runs at least as long as it was stopped.
     next_at: Mutex<Instant>,
@@ -97,7 +99,7 @@ impl Writers for Stops {
     }
 
     fn may_write_directly(&self) -> bool {
-        self.stopper.may_write_directly()
+        self.has_stray_writer || self.stopper.may_write_directly()
     }
 }
 
@@ -117,7 +119,12 @@ pub(super) struct Saver {
 
 impl Saver {
     /// For the backend that the copy's note names, if that is open. `saved` is given if the copy equals the head.
-    pub(super) fn new(keeper: &Arc<FilesKeeper>, turn: Turn, saved: Option<LiveFiles>) -> Option<Self> {
+    pub(super) fn new(
+        keeper: &Arc<FilesKeeper>,
+        turn: Turn,
+        saved: Option<LiveFiles>,
+        has_stray_writer: bool,
+    ) -> Option<Self> {
         let note = turn.slot.note()?;
         let (generation, (sender, askers)) = (note.facts.opened?, mpsc::unbounded_channel());
         turn.slot.state.lock().saver = Some(SaverQueue { token: generation.token, askers: sender });
@@ -125,6 +132,7 @@ impl Saver {
             dirs: keeper.backends.clone(),
             backend: note.backend,
             stopper: Stopper::default(),
+            has_stray_writer,
             seconds: keeper.stop_seconds.clone(),
             next_at: Mutex::new(Instant::now()),
         });

@@ -39,7 +39,7 @@ impl BackendWatch {
         let key = self.keeper.left_open.lock().get(&self.backend).cloned()?;
         let turn = self.keeper.slot(&key).turn().await;
         turn.slot.note().filter(|note| note.backend == self.backend)?;
-        Saver::new(&self.keeper, turn, None)
+        Saver::new(&self.keeper, turn, None, false)
     }
 
     fn end(mut self, is_gone: bool) {

@@ -1,7 +1,7 @@
 //! What the drone knows of one key's files, and whose turn it is to work on them.
 
 use super::backlog::{Backlog, LiveUpload};
-use super::copies::{Copies, CopyNote};
+use super::copies::{Copies, CopyNote, DATA};
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{FilesRecord, Save, SaveId};
 use holdfast_api::files_socket::JobResult;
@@ -47,6 +47,8 @@ pub(super) struct SlotState {
     pub(super) backends: usize,
     /// It is known that nothing is left of the note's backend.
     pub(super) is_vacant: bool,
+    /// Whether a file was still open for writing after that backend's end. Absent until that is checked.
+    pub(super) has_stray_writer: Option<bool>,
     /// The record may be open at this drone, whatever the note says.
     pub(super) may_be_open: bool,
     /// The task that compares the copy with its record, and saves it.
@@ -108,6 +110,20 @@ impl Turn {
     ) -> io::Result<T> {
         let turn = self.clone();
         blocking(move || (work(&turn.slot), turn).0).await
+    }
+
+    /// Finds out, once after each backend's end, whether one of its writes may still be in flight.
+    pub(super) async fn check_stray_writers(&self) -> io::Result<()> {
+        let is_open = self.slot.note().is_some_and(|note| note.is_open());
+        if !is_open || self.slot.state.lock().has_stray_writer.is_some() {
+            return Ok(());
+        }
+        self.on_disk(|slot| {
+            let is_found = holdfast_files::has_writers(&slot.dir.join(DATA));
+            slot.state.lock().has_stray_writer = Some(is_found);
+            Ok(())
+        })
+        .await
     }
 }
 

@@ -49,14 +49,18 @@ impl FilesKeeper {
         }
         let Logged { record, .. } = repeat(patience, || self.open(&turn, spec)).await?;
         let (generation, parent) = (record.generation, record.head_id());
+        turn.check_stray_writers().await?;
+        let has_stray_writer = slot.state.lock().has_stray_writer == Some(true);
         // Only a commit clears the record's trouble.
         let is_saved = !record.is_damaged
             && record.trouble.is_none()
+            && !has_stray_writer
             && slot.note().is_some_and(|it| !it.is_open() && it.facts.base == parent);
         if !is_saved {
             slot.note_unsaved_start().await;
         }
         self.note(&turn, parent, Some(generation), Some(spec)).await?;
+        slot.state.lock().has_stray_writer = None;
         if record.needs_marker {
             let marker = self.new_save(slot, generation, SaveKind::Resume, parent);
             let save = self.health.request(self.store_of(&slot.key).copy(parent, marker)).await?;
@@ -81,7 +85,7 @@ impl FilesKeeper {
             turn.on_disk(move |slot| Ok(is_saved.then(|| LiveFiles::saved(&slot.dir.join(DATA))))).await?;
         Ok((
             FilesDir { path: slot.dir.join(DATA), as_of, _turn: turn.guard.clone() },
-            Saver::new(self, turn, saved),
+            Saver::new(self, turn, saved, has_stray_writer),
         ))
     }
 
