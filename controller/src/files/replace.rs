@@ -11,6 +11,7 @@ use holdfast_core::command::{Command, FilesAction, FilesCommand, LockToken};
 use holdfast_core::limits::FILES_AWAITED_MAX;
 use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_core::records::KeyHolder;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -150,13 +151,20 @@ pub async fn commit(
     }
 }
 
-/// Lets these drones bring unsaved files from before a take-over that did not know them.
+/// Lets these drones bring unsaved files from before a take-over that did not know them, and gives up the awaited data directories
+/// that no drone has any more.
 pub async fn await_files(
     app: &App,
     store: &str,
     epoch: u64,
     mut awaited: Vec<String>,
 ) -> Result<(), Failure> {
+    let view = app.read(Consistency::Linearizable).await?.view;
+    let earlier: BTreeSet<String> =
+        view.files_store(store)?.unwrap_or_default().awaited.into_iter().collect();
+    view.each_drone_heard(0, |_, drone| awaited.extend(drone.data_id.filter(|id| earlier.contains(id))))?;
+    awaited.sort_unstable();
+    awaited.dedup();
     awaited.truncate(FILES_AWAITED_MAX);
     match app.propose(command(store, epoch, FilesAction::Own { awaited }), None).await?.outcome {
         Outcome::Updated(_) => Ok(()),

@@ -51,6 +51,8 @@ pub struct Fleet {
     pub filled_stores: Vec<String>,
     /// The names of drones that have not brought their unsaved files in time after a take-over.
     pub late_drones: Vec<String>,
+    /// How many further awaited data directories there are, which no drone has any more.
+    pub replaced_homes: usize,
     /// Keys whose home reports trouble or is lost.
     pub unsaved: KeySample,
 }
@@ -141,6 +143,7 @@ impl Fleet {
                 }
             })?;
         }
+        self.replaced_homes = awaited.len().saturating_sub(self.late_drones.len());
         let filled = recorded.iter().filter(|(_, store)| store.bytes > 0);
         self.filled_stores = filled.map(|(url, _)| url.clone()).collect();
         let recorded = recorded.into_iter().filter(|(_, store)| store.keys > 0);

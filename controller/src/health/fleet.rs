@@ -95,6 +95,12 @@ fn judge_files(fleet: &Fleet, problems: &mut Vec<Finding>, notes: &mut Vec<Findi
         let advice = format!("bring it back, or run `holdfast drones lost {name}` if its machine is dead");
         problems.push(Finding::new("files_home_late", message).with_advice(advice));
     }
+    if fleet.replaced_homes > 0 {
+        let message = "a drone has come back with another data directory since the take-over, so keys that have not run since then \
+            wait, or go on with a possible loss";
+        let advice = "if its earlier disk is gone, run `holdfast files take-over` again";
+        problems.push(Finding::new("files_home_late", message.to_owned()).with_advice(advice));
+    }
     for store in &fleet.filled_stores {
         let mut heard = fleet.drones.values().filter(|(state, _)| *state != "silent");
         if !heard.any(|(_, drone)| drone.standing().condition.files_store() == Some(store.as_str())) {

@@ -143,7 +143,9 @@ impl FilesKeeper {
     /// Does what the copy's fate asks for.
     async fn settle(&self, turn: &Turn, mut logged: Logged, is_due: bool) -> Result<()> {
         let key = &turn.slot.key;
-        let head = self.head(key, &logged).await?;
+        let head = self.head(key, &logged).await;
+        turn.slot.state.lock().awaits_operator = head.as_ref().is_err_and(Failure::is_damage);
+        let head = head?;
         let base = head.map(|head| head.id);
         let mut reopens = !logged.is_current();
         if let Err(failure) = self.check_after_reboot(turn, &logged, head).await {

@@ -126,7 +126,7 @@ impl FilesKeeper {
         let is_of_other_epoch = |state: &SlotState| {
             // Without an open note, a start of the earlier epoch may be about to write one.
             let opened = state.note.as_ref().and_then(|note| note.facts.opened);
-            opened.map_or(state.may_be_open, |it| it.epoch != log.epoch)
+            !state.awaits_operator && opened.map_or(state.may_be_open, |it| it.epoch != log.epoch)
         };
         if log.is_awaited && knows_all_notes && self.slots_where(is_of_other_epoch).is_empty() {
             self.link.ask(FilesQuery::Listed { epoch: log.epoch }).await?;

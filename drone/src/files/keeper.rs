@@ -244,6 +244,13 @@ impl FilesKeeper {
         head: Option<Save>,
     ) -> Result<Option<Fate>> {
         let mut fate = self.fate(&turn.slot, logged, head);
+        let is_torn = turn.slot.note().is_some_and(|note| note.facts.needs_comparison(head, self.here()));
+        if is_torn && !logged.is_current() && !self.is_foreign(&logged.record) {
+            // After a take-over only this drone knows that the key ran here last. As its home, it can report the loss.
+            turn.slot.state.lock().may_be_open = true;
+            self.apply(&turn.slot.key, logged.log.epoch, FilesChange::Reopen { head }).await?;
+            return Err(Failure::Changed);
+        }
         if let Some(useless) = fate.take_if(|fate| matches!(fate, Fate::Outdated | Fate::Unsaved)) {
             *turn.slot.upload.lock().await = None;
             turn.slot.state.lock().backlog = Backlog::default();

@@ -73,9 +73,11 @@ impl FilesKeeper {
         }
         let base = head.map(|head| head.id);
         let boot_id = self.boot.id.clone();
+        // A record from before a take-over may not know this drone, which then has still to reopen it.
+        let opened = slot.note().and_then(|note| note.facts.opened).filter(|_| !logged.is_current());
         let close = move |slot: &KeySlot| {
             slot.change_note(|note| {
-                note.facts = Note { base, opened: None, boot_id, is_synced: true, ..note.facts.clone() };
+                note.facts = Note { base, opened, boot_id, is_synced: true, ..note.facts.clone() };
                 true
             })
         };

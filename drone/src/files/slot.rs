@@ -65,6 +65,8 @@ pub(super) struct SlotState {
     pub(super) exceeded: Option<String>,
     /// The last save has failed for this machine's sake, and not for the store's.
     pub(super) has_disk_failed: bool,
+    /// The store's largest save is damaged after a take-over, so the key starts nowhere until an operator replaces it.
+    pub(super) awaits_operator: bool,
     /// The epoch and the record for which the closer has found nothing to do.
     pub(super) settled: Option<Box<(u64, FilesRecord)>>,
     pub(super) compared_at: Option<Instant>,

@@ -126,7 +126,7 @@ impl FilesKeeper {
             }
             Verdict::Unavailable if !after.is_current() => Err(Failure::Other(
                 "they may be on a drone that has not reported since the take-over, and the key waits for it; \
-                 `holdfast files restore` goes on from the last save"
+                 see `holdfast cluster status`. If that names no drone, `holdfast files restore` goes on from the last save"
                     .to_owned(),
             )),
             Verdict::Unavailable => {

@@ -4,15 +4,26 @@ use super::key::Key;
 use super::site::{Site, export};
 use super::store::Store;
 use crate::backup::restore;
+use holdfast_api::files::{FilesState, FilesStores};
 use holdfast_api::files_record::Note;
 use holdfast_test_s3::Fault;
-use holdfast_tests::harness::{LONG, kill_writers_below, wait_until};
+use holdfast_tests::harness::{FileSystem, LONG, PowerCut, kill_writers_below, lacks_machines, wait_until};
 use serde_json::json;
 use std::time::{Duration, Instant};
 
 /// After a restore no key starts for one expiry, and after a take-over a drone has as long to list its unsaved files.
 const LEASE: &str = "renew=1s,soft=4s,hard=4500ms,expiry=6s";
 const EXPIRY: Duration = Duration::from_secs(6);
+
+/// Takes the store over once so many drones are connected.
+async fn take_over(site: &Site, drones: u64) {
+    wait_until("the drones are connected", LONG, async || {
+        let FilesStores { stores } = site.get("files/stores").await.success()?;
+        if stores.iter().any(|store| store.drones >= drones) { Ok(()) } else { Err(format!("{stores:?}")) }
+    })
+    .await;
+    site.holdfast(&["files", "take-over", "--yes"], 0).await;
+}
 
 #[tokio::test]
 async fn controllers_from_an_old_backup_serve_the_newest_files_after_a_take_over() {
@@ -85,9 +96,8 @@ async fn after_a_take_over_the_keys_of_a_late_drone_wait_or_are_told_of_a_possib
 
     restore(&mut site.cluster, &backup).await;
     site.cluster.wait_controller(0).await;
-    site.wait_reported("files take-over").await;
     site.steer(1).await;
-    site.holdfast(&["files", "take-over", "--yes"], 0).await;
+    take_over(&site, 1).await;
     site.wait_reported("drone dr-0 has not reported its files since the take-over").await;
     site.wait_unavailable(&waits, "has not reported since the take-over").await;
     let (_, found) = site.read(&resumes).await;
@@ -101,6 +111,48 @@ async fn after_a_take_over_the_keys_of_a_late_drone_wait_or_are_told_of_a_possib
     .await;
     site.visit(1, &mut waits).await;
     assert_eq!(site.files(&waits).await.loss, None);
+}
+
+#[tokio::test]
+async fn after_a_power_cut_and_a_take_over_each_key_waits_only_if_its_own_files_are_in_doubt() {
+    if lacks_machines() {
+        return;
+    }
+    let store = Store::start().await;
+    let mut site = Site::start(store.plan().drone_machines(FileSystem::Ext4).lease(LEASE)).await;
+    let backup = site.cluster.dir().join("backup");
+    site.holdfast(&["snapshot", "save", backup.to_str().unwrap()], 0).await;
+    let [mut changed, mut equal, mut damaged] = ["changed", "equal", "damaged"].map(|name| {
+        let mut key = Key::plain(&site.cluster, name);
+        key.config["files"]["on_loss"] = json!("wait");
+        key
+    });
+    site.visit(0, &mut changed).await;
+    for key in [&mut changed, &mut equal, &mut damaged] {
+        site.wake_at(0, key).await;
+    }
+    for name in ["equal", "damaged"] {
+        site.holdfast(&["files", "save", name], 0).await;
+    }
+    let objects = store.s3.objects().await;
+    let (manifest, _) = objects.iter().rfind(|(name, _)| name.contains("damaged")).unwrap();
+    store.s3.put(manifest, b"not a manifest".to_vec()).await;
+    site.sync_disk(0);
+    site.cluster.drones[0].power_off(PowerCut::AfterCommit);
+
+    restore(&mut site.cluster, &backup).await;
+    site.cluster.wait_controller(0).await;
+    site.restart(0).await;
+    take_over(&site, 2).await;
+    site.wait_state(&changed, FilesState::Lost).await;
+    site.wait_unavailable(&changed, "dr-0").await;
+    site.saved(&equal).await;
+    site.visit(1, &mut equal).await;
+    assert_eq!(site.files(&equal).await.loss, None);
+    // This key could not start if the damaged one kept the drone from reporting.
+    let mut new = Key::plain(&site.cluster, "new");
+    new.config["files"]["on_loss"] = json!("wait");
+    site.visit(1, &mut new).await;
 }
 
 #[tokio::test]

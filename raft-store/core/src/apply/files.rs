@@ -9,6 +9,7 @@ use crate::outcome::{Outcome, Refusal, Wakeup};
 use crate::records::{DroneRecord, FilesStoreRecord, KeyChange, KeyHolder};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{Circumstances, FilesChange, FilesRecord, Holding, Home, Verdict};
+use std::collections::BTreeSet;
 
 /// What holds a key while an operator replaces its files.
 const RESERVED_BY: &str = "holdfast files";
@@ -31,7 +32,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         let store = self.view().owned_files_store(url)?.filter(|store| store.epoch == *epoch);
         match (action, store) {
             (FilesAction::Own { awaited }, None) => self.own_store(url, *epoch, awaited),
-            (FilesAction::Own { awaited }, Some(store)) => self.await_more(url, store, awaited),
+            (FilesAction::Own { awaited }, Some(store)) => self.await_again(url, store, awaited),
             (FilesAction::Reserve { key }, _) => self.reserve(key),
             (FilesAction::Listed { .. }, None) => Ok(Outcome::Updated(false)),
             (FilesAction::Listed { data_id }, Some(mut store)) => {
@@ -84,27 +85,29 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         }
     }
 
-    /// An operator has repeated a take-over, for drones that the first one did not know.
-    fn await_more(
+    /// An operator has repeated a take-over, to accept drones that the first one did not know, and to give up those that are gone.
+    fn await_again(
         &mut self,
         url: &str,
         mut store: FilesStoreRecord,
-        more: &[String],
+        awaited: &[String],
     ) -> Result<Outcome, StateError> {
-        if self.format_level < FORMAT_LEVEL_LATE_HOMES || more.is_empty() {
+        if self.format_level < FORMAT_LEVEL_LATE_HOMES || awaited.is_empty() {
             return Ok(Outcome::Updated(false));
         }
         self.note_if_late(&mut store);
-        store.awaited.extend_from_slice(more);
-        store.awaited.sort_unstable();
-        store.awaited.dedup();
-        store.awaited.truncate(FILES_AWAITED_MAX);
+        let named: BTreeSet<&String> = awaited.iter().take(FILES_AWAITED_MAX).collect();
+        if store.awaited.iter().any(|data_id| !named.contains(data_id)) {
+            store.given_up_by = Some(store.cluster_id.clone());
+        }
+        store.awaited = named.into_iter().cloned().collect();
         store.awaited_until_ms = self.now_ms.saturating_add(self.cluster()?.ceiling_ms());
         self.put_store(url, &store);
         Ok(Outcome::Updated(true))
     }
 
-    /// A drone's data directory will bring no files from an earlier epoch: it `is_declared` lost, or another has taken its name.
+    /// A drone's data directory will bring no files from an earlier epoch: it `is_declared` lost, or another has taken its name. The
+    /// latter counts only before the take-over, which then is the operator's consent.
     pub(super) fn stop_awaiting(&mut self, drone: &DroneRecord, is_declared: bool) -> Result<(), StateError> {
         let Some(data_id) = drone.data_id.as_ref().filter(|_| self.format_level >= FORMAT_LEVEL_LATE_HOMES)
         else {
@@ -115,9 +118,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             // After a restore, the declaration may come before the take-over.
             let is_to_be_taken =
                 store.cluster_id != cluster_id && drone.standing().condition.files_store() == Some(&url);
-            if store.awaited.contains(data_id) || (is_declared && is_to_be_taken) {
+            if is_to_be_taken || (is_declared && store.awaited.contains(data_id)) {
                 store.awaited.retain(|awaited| awaited != data_id);
-                store.given_up_by = is_declared.then(|| cluster_id.clone()).or(store.given_up_by);
+                store.given_up_by = Some(cluster_id.clone());
                 self.put_store(&url, &store);
             }
         }

@@ -16,7 +16,7 @@ pub struct FilesCommand {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum FilesAction {
     /// The store names this cluster as its owner in that epoch. An earlier epoch is ignored. From format level 4 on, the
-    /// present one adds to the drones that are awaited.
+    /// present one replaces the drones that are awaited.
     Own {
         /// The data ids of the drones that may have unsaved files from an earlier epoch.
         awaited: Vec<String>,

@@ -150,7 +150,8 @@ impl Worker<'_> {
             return Some(Some(Stage::Send(rebooted)));
         }
         Arc::make_mut(&mut self.copy()?.note).is_synced = true;
-        self.write_note(None, job.head, true)?;
+        let opened = self.copy()?.note.opened.filter(|_| !record.is_current(job.epoch));
+        self.write_note(opened, job.head, true)?;
         Some(Some(Stage::Read))
     }
 
@@ -159,6 +160,12 @@ impl Worker<'_> {
             return next;
         }
         let fate = self.model.fate(self.state, self.drone, record, job.head, job.epoch);
+        let here = self.state.here(self.drone);
+        let is_torn = self.copy().is_some_and(|copy| copy.note.needs_comparison(job.head, here));
+        if fate == Some(Fate::Unsaved) && is_torn && !record.is_current(job.epoch) {
+            self.request(job.epoch, FilesChange::Reopen { head: job.head });
+            return job.token.map(|_| Stage::Read);
+        }
         match fate {
             Some(Fate::Outdated) => self.state.delete_copy(self.drone),
             // What is set aside is never looked at again.
@@ -353,7 +360,11 @@ impl Files {
         let must_reopen = is_open
             && !record.is_current(epoch)
             && (state.drones[drone].lacks_store
-                || self.fate(state, drone, record, state.head(), epoch) == Some(Fate::Home));
+                || self.fate(state, drone, record, state.head(), epoch) == Some(Fate::Home)
+                || state.drones[drone]
+                    .copy
+                    .as_ref()
+                    .is_some_and(|copy| copy.note.needs_comparison(state.head(), state.here(drone))));
         if must_reopen || (may_open && !self.breaks(Variant::ListsDuringStart)) || !state.reaches_log(drone) {
             return None;
         }

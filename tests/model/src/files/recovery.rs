@@ -75,7 +75,8 @@ impl Files {
 
     fn settle(&self, state: &mut State) {
         for drone in 0..DRONES {
-            // The first job may only close the note.
+            // The first jobs may only reopen the record, and close the note.
+            self.finish(state, drone);
             self.finish(state, drone);
             self.finish(state, drone);
             self.take(state, Step::Listed(drone));

@@ -113,6 +113,7 @@ pub fn quick() -> Vec<Scenario<Files>> {
         ("files: take-over, lost copy", Limits::new(3, 1, &[CopyDeleted]).restored()),
         ("files: take-over, late home", Limits::new(2, 1, LATE_HOMES).restored()),
         ("files: take-over, late home, wait", Limits::new(2, 1, LATE_HOMES).restored().waiting()),
+        ("files: take-over, power loss", Limits::new(2, 1, &[LOSES_DATA, Tear]).restored().waiting()),
         ("files: take-over, replace", Limits::new(2, 0, &[]).restored().replaced()),
         ("saves: no fault", Limits::new(3, 0, &[]).saving(2, 2)),
         ("saves: the saver fails", Limits::new(2, 1, SAVER).saving(2, 2)),

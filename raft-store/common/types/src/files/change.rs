@@ -76,7 +76,7 @@ pub enum Handover {
     Overdue,
     /// All that the cluster knows have done it. A key whose last save is intermediate has had its home elsewhere.
     Complete,
-    /// The same, except for drones that an operator has declared lost.
+    /// The same, except for drones that an operator has given up.
     GivenUp,
     /// The time is over, and the format level is too low to tell the other cases apart.
     Unchecked,
@@ -223,7 +223,9 @@ impl FilesRecord {
             has_unknown_home = match now.handover {
                 Handover::Pending => return Verdict::Wait,
                 Handover::Overdue => true,
-                Handover::Complete | Handover::GivenUp => is_unfinished,
+                Handover::Complete => is_unfinished,
+                // Its last backend may have run there and never been saved, which a key that waits must be told.
+                Handover::GivenUp => is_unfinished || (on_loss == OnLoss::Wait && head.is_some()),
                 Handover::Unchecked => false,
             };
             if has_unknown_home && on_loss == OnLoss::Wait && now.handover != Handover::GivenUp {
@@ -486,7 +488,7 @@ mod tests {
             (Handover::Overdue, SaveKind::End, loss, waits),
             (Handover::Complete, SaveKind::End, clean, clean),
             (Handover::Complete, SaveKind::Running, loss, waits),
-            (Handover::GivenUp, SaveKind::End, clean, clean),
+            (Handover::GivenUp, SaveKind::End, clean, loss),
             (Handover::GivenUp, SaveKind::Running, loss, loss),
             (Handover::Unchecked, SaveKind::Running, clean, clean),
         ] {
