@@ -34,11 +34,11 @@ mod settled;
 mod store;
 mod tar_reader;
 mod tree;
+mod writers;
 
 pub use disk::{hand_over, remove_tree};
 pub use error::FilesError;
 pub use live::LiveFiles;
-pub use live_capture::{StoppedWork, Writers};
 pub use manifest::NewSave;
 pub use owner::Owner;
 pub use progress::Progress;
@@ -46,3 +46,4 @@ pub use retention::KEEP_MS_DEFAULT;
 pub use settled::has_writers;
 pub use store::{KeyStore, Stats, Store};
 pub use tree::{DATA_BYTES_MAX, DEPTH_MAX, ENTRIES_MAX, FILE_BYTES_MAX, NAMES_BYTES_MAX};
+pub use writers::{StoppedWork, Writers};

@@ -3,7 +3,7 @@
 use crate::budget::{LIVE_SAVES, blocking, cancelled};
 use crate::error::Result;
 use crate::listing::{Inode, Listing, TICK, has_trusted_times, is_distant};
-use crate::live_capture::{KnownFile, LiveCapture, Writers, hash_file};
+use crate::live_capture::{KnownFile, LiveCapture, hash_file};
 use crate::manifest::{Manifest, NewSave, encode};
 use crate::packer::{Packer, Reusable};
 use crate::progress::Progress;
@@ -11,6 +11,7 @@ use crate::save::SaveWriter;
 use crate::settled::Settled;
 use crate::store::KeyStore;
 use crate::tree::BlockHash;
+use crate::writers::Writers;
 use holdfast_types::files::Save;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};

@@ -17,6 +17,7 @@ use crate::listing::{Inode, Listing, Stamp, TICK, has_trusted_times, is_distant}
 use crate::packer::{Packer, Reusable, is_zeros};
 use crate::settled::Settled;
 use crate::tree::{BLOCK_BYTES, BlockHash, block_hash, check_data};
+use crate::writers::Writers;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::File;
@@ -35,19 +36,6 @@ const OPEN_BYTES: u64 = 16 << 10;
 const STOPS_MAX: u32 = 3;
 /// A larger spool is a file without a name.
 const SPOOL_MEMORY_MAX: usize = 1 << 20;
-
-/// The work during a stop. It gets the time by which it must be done, and the inode numbers of the files that the writers have mapped
-/// shared; `None` if any file may be.
-pub type StoppedWork<'a> = &'a mut dyn FnMut(Instant, Option<&BTreeSet<u64>>);
-
-/// The processes that write to a directory.
-pub trait Writers: Send + Sync {
-    /// Runs `work` while all of them are stopped, and fails unless the stop has outlasted it. It blocks.
-    fn while_stopped(&self, work: StoppedWork<'_>) -> io::Result<()>;
-
-    /// Whether any of them may have a direct write in flight, which goes on during a stop. It blocks.
-    fn may_write_directly(&self) -> bool;
-}
 
 /// What a read of a file has found.
 pub(crate) struct KnownFile {

@@ -8,7 +8,7 @@
 //! | direct | the writers use no direct I/O, or no one has the file open for writing; a write in flight keeps it open |
 
 use crate::listing::{Inode, Listing, Stamp, is_distant};
-use crate::live_capture::Writers;
+use crate::writers::Writers;
 use rustix::fs::SeekFrom;
 use std::cell::OnceCell;
 use std::collections::HashSet;

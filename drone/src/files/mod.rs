@@ -21,6 +21,7 @@
 //! 6. One operation works on a key at a time, and each may be cancelled, or the machine lose power, between any two steps.
 
 mod backlog;
+mod catch_up;
 mod close;
 mod copies;
 mod duties;
