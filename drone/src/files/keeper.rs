@@ -24,6 +24,7 @@ use prometheus_client::registry::Registry;
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, watch};
@@ -53,6 +54,7 @@ pub struct FilesKeeper {
     /// How many tasks watch or end each backend that is not in [`SlotState::backends`].
     pub(super) watches: Mutex<HashMap<String, usize>>,
     pub(super) needs_sync: Notify,
+    pub(super) needs_flush: AtomicBool,
     pub(super) save_permits: Semaphore,
     pub(super) download_permits: Semaphore,
     pub(super) job_permits: Arc<Semaphore>,
@@ -115,6 +117,7 @@ impl FilesKeeper {
             left_open: Mutex::default(),
             watches: Mutex::default(),
             needs_sync: Notify::new(),
+            needs_flush: AtomicBool::new(false),
             save_permits: Semaphore::new(SAVES_MAX),
             download_permits: Semaphore::new(DOWNLOADS_MAX),
             job_permits: Arc::new(Semaphore::new(JOBS_MAX)),

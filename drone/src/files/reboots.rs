@@ -11,6 +11,7 @@ use holdfast_api::files_record::{FilesChange, Note, Save, SaveKind};
 use holdfast_files::Progress;
 use std::fs::{self, File};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -28,12 +29,19 @@ impl FilesKeeper {
         self.needs_sync.notify_one();
     }
 
+    /// Has the file system synced soon, for a running backend that has gone quiet. That proves nothing, but after a power loss its copy
+    /// then equals the head, however long the kernel would have waited to write it back.
+    pub(super) fn request_flush(&self) {
+        self.needs_flush.store(true, Relaxed);
+        self.needs_sync.notify_one();
+    }
+
     /// Syncs the file system when copies wait for that, and then notes that they survive a power loss.
     pub(super) async fn keep_syncing(self: Arc<Self>) {
         loop {
             let slots =
                 self.slots_where(|state| state.note.as_ref().is_some_and(|it| it.unsynced_since.is_some()));
-            if slots.is_empty() {
+            if !self.needs_flush.swap(false, Relaxed) && slots.is_empty() {
                 let _ = timeout(IDLE_INTERVAL, self.needs_sync.notified()).await;
                 continue;
             }

@@ -115,6 +115,8 @@ pub(super) struct Saver {
     logged: Option<Logged>,
     /// An object of the head cannot be read.
     is_damaged: bool,
+    /// A flush was requested after the last change.
+    is_flushed: bool,
 }
 
 impl Saver {
@@ -147,6 +149,7 @@ impl Saver {
             files: saved,
             logged: None,
             is_damaged: false,
+            is_flushed: false,
         })
     }
 
@@ -241,8 +244,13 @@ impl Saver {
             self.turn.on_disk(move |_| Ok((files.may_have_changed(is_asked, &*stops), files))).await?;
         if !has_changed {
             self.files = Some(files);
+            // While the files change, that would cost a sync for each save.
+            if !is_asked && !std::mem::replace(&mut self.is_flushed, true) {
+                keeper.request_flush();
+            }
             return Ok(None);
         }
+        self.is_flushed = false;
         slot.join_earlier_upload().await;
         let logged = match self.logged.take() {
             Some(logged) => logged,
