@@ -70,7 +70,7 @@ impl TrialFiles {
     }
 
     /// What has become of the files, and how to get those from before the trial back. `None` if the key has no files, or has not run the version.
-    pub(super) async fn advice(mut self, restarter: &Restarter<'_>) -> Option<String> {
+    pub(super) async fn advice(&mut self, restarter: &Restarter<'_>) -> Option<String> {
         self.poll(&restarter.client).await?;
         let kept = restarter.client.files_history(&self.key.name, &self.key.namespace).await;
         self.saves.extend(kept.unwrap_or_default().into_iter().map(|save| (save.id, save)));

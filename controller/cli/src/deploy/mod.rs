@@ -100,7 +100,7 @@ pub(crate) async fn run(client: &Client, args: DeployArgs, out: &Out) -> Result<
 
 /// Adds to a failure what has become of a key's files.
 async fn with_advice(restarter: &Restarter<'_>, error: CliError, files: Option<TrialFiles>) -> CliError {
-    if let (CliError::Failed(text), Some(files)) = (&error, files)
+    if let (CliError::Failed(text), Some(mut files)) = (&error, files)
         && let Some(advice) = files.advice(restarter).await
     {
         return CliError::Failed(format!("{text}\n{advice}"));

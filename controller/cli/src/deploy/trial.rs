@@ -85,6 +85,10 @@ pub(super) async fn run(
         let token = client.get_backend(&id).await?.map_or(key.token, |failed| failed.fencing_token);
         let key = TemplateKey { running: None, token, ..key };
         files.wait_for_restore(restarter).await?;
+        // The check can take two ready timeouts, and the operator may not wait for it.
+        if let Some(advice) = files.advice(restarter).await {
+            out.note(&advice);
+        }
         let end = match restarter.restart(&key, watch_ms(history.spawn_config(old))).await? {
             Restarted::Works(_) => {
                 format!("{named} is back on version {old}, and no other key got the new one")
