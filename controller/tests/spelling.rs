@@ -99,6 +99,7 @@ async fn the_names_that_people_guess_are_refused() {
         (restore, "nspace", "namespace"),
         (restore, "key_namespace", "namespace"),
         (restore, "saveId", "save"),
+        (restore, "id", "save"),
         (restore, "files_store", "store"),
         (&drain, "deadline", "deadline_ms"),
         (&drain, "deadline_seconds", "deadline_ms"),

@@ -16,6 +16,9 @@ const UNKNOWN_MAX: usize = 256;
 const NAME_BYTES_MAX: usize = 64;
 /// Words that are left out when names are compared, so that `deadline_seconds` is near `deadline_ms`.
 const UNITS: [&str; 7] = ["ms", "millis", "s", "sec", "secs", "seconds", "minutes"];
+/// What people write for a name, although no rule would find it.
+const GUESSES: [(&str, &str); 4] =
+    [("ns", "namespace"), ("nspace", "namespace"), ("namesp", "namespace"), ("id", "save")];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Place {
@@ -154,6 +157,9 @@ fn nearness(given: &str, real: &str) -> Option<Nearness> {
     let mut real = words(real);
     let given_letters = given.concat();
     let real_letters = real.concat();
+    if GUESSES.contains(&(&*given_letters, &*real_letters)) {
+        return Some(Nearness::Possible);
+    }
     match (strsim::osa_distance(&given_letters, &real_letters), real_letters.len()) {
         (0, _) => return Some(Nearness::Same),
         // Too many other names are near `id`, or end with it.
@@ -165,9 +171,7 @@ fn nearness(given: &str, real: &str) -> Option<Nearness> {
     for words in [&mut given, &mut real] {
         words.pop_if(|last| UNITS.contains(&last.as_str()));
     }
-    let is_abbreviation =
-        real == ["namespace"] && ["ns", "nspace", "namesp", "nsp", "space"].contains(&&*given_letters);
-    (is_abbreviation || given.starts_with(&real) || given.ends_with(&real)).then_some(Nearness::Possible)
+    (given.starts_with(&real) || given.ends_with(&real)).then_some(Nearness::Possible)
 }
 
 /// The words of a name in any of the usual styles, in lower case.
