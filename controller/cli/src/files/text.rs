@@ -89,7 +89,13 @@ pub(super) fn unsaved_changes(info: &FilesInfo) -> Option<String> {
     let (key, drone) =
         (key(&info.namespace, &info.name), clean(info.drone.as_deref().unwrap_or("its drone")));
     let since = info.head.map_or_else(|| "its first start".to_owned(), |head| time(head.as_of_ms));
-    matches!(info.state, FilesState::Saving | FilesState::Unsaved | FilesState::Lost).then(|| {
+    if info.state == FilesState::Saving {
+        return Some(format!(
+            "What {key} has written since {since} was still being saved. If `holdfast files history` lacks that save, {drone} \
+             sets the changes aside, in files/unsaved below its data directory."
+        ));
+    }
+    matches!(info.state, FilesState::Unsaved | FilesState::Lost).then(|| {
         format!(
             "What {key} has written since {since} was not saved. No backend gets these changes again. If {drone} still has \
              them, it sets them aside when it is connected, in files/unsaved below its data directory."
