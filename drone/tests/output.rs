@@ -80,11 +80,15 @@ async fn a_full_disk_drops_output_and_holds_up_neither_backend_nor_hand_over() {
     let backend = "ba-full";
     let go = outer.path().join("go");
     let script = format!(
-        "echo up; yes | head -c 2000000; touch {0}.full; until [ -e {0} ]; do sleep 0.02; done; echo there is room; \
+        "echo up; until [ -e {0}.fill ]; do sleep 0.02; done; yes | head -c 2000000; touch {0}.full; \
+         until [ -e {0} ]; do sleep 0.02; done; echo there is room; \
          trap 'echo last words; exit 6' TERM; while :; do sleep 0.02; done",
         go.display()
     );
     conn.waiting(backend, &script).await;
+    // The flood would push a line that the guard has not written yet out of its buffer.
+    drone.wrote(backend, "up\n").await;
+    std::fs::write(outer.path().join("go.fill"), "").unwrap();
     let full = outer.path().join("go.full");
     until("the backend is not held up", || full.exists()).await;
     // Nor can anything be made. A hand-over works meanwhile.
