@@ -63,7 +63,7 @@ impl FilesKeeper {
         }
     }
 
-    /// Closes the note of a copy that was in use at a power loss, if the copy equals the head. Its key then goes on without a loss.
+    /// Marks a copy that was in use at a power loss as whole, if it equals the head. Its key then goes on without a loss.
     pub(super) async fn check_after_reboot(
         &self,
         turn: &Turn,
