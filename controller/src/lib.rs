@@ -3,7 +3,7 @@
 //! This crate is an unpublished part of the programs, and its items may change.
 //!
 //! ```text
-//!   clients ──HTTP──▶ http ─────┬─▶ connect, schedule ──▶ proposals ═══▶ leader ═══▶ every replica's apply
+//!   clients ──HTTP──▶ routes ───┬─▶ connect, schedule ──▶ proposals ═══▶ leader ═══▶ every replica's apply
 //!                               └─▶ reads ◀── linearizable or local state ◀─────────────────────┤
 //!   drones ──WebSocket─▶ session ─▶ heartbeats, renewals, reports, acknowledgements ─▶ proposals│
 //!   proxies ─WebSocket─▶ proxies ─▶ keep-alives, certificate leases ────────────────────▶       │
@@ -12,11 +12,12 @@
 //! ```
 //!
 //! Every controller serves every path. Writes reach the leader as proposals. A few requests that only another controller can
-//! answer are forwarded to it over HTTP (`http/passed_on.rs`), and a proxy's request for a save on the members' own connections
+//! answer are forwarded to it over HTTP (`http/forwarding.rs`), and a proxy's request for a save on the members' own connections
 //! (`drones/relayed_jobs.rs`). No type of openraft or RocksDB appears here.
 //!
 //! From the bottom: `secrets`, `server`, `settings`, `limits`, `drones`, `reporting`; `proposals`, `key_feed`; `app`, which every
-//! request shares; `websocket`, `alarms`, `starts`, `key_status`, `files`, `health`; `connect`, `session`, `proxies`; `http`; `lifecycle`.
+//! request shares; `websocket`, `alarms`, `starts`, `key_status`, `files`, `health`; `connect`, `session`, `proxies`; `http`; `console`;
+//! `routes`; `lifecycle`.
 //! A test checks that imports form no circle.
 //!
 //! Invariants (the numbers are those of the design):
@@ -33,6 +34,7 @@ mod alarms;
 mod app;
 mod connect;
 mod connected_proxies;
+mod console;
 mod cut_off;
 mod drones;
 mod error;
@@ -46,6 +48,7 @@ mod limits;
 mod proposals;
 mod proxies;
 mod reporting;
+mod routes;
 mod secrets;
 mod server;
 mod session;
@@ -68,7 +71,7 @@ pub mod simulated {
 }
 /// The endpoints below `/ctrl`, each with the roles whose access tokens may use it, for the test of the documentation.
 #[doc(hidden)]
-pub use http::endpoint_roles;
+pub use routes::endpoint_roles;
 mod wakeups;
 
 pub use lifecycle::{disk_full, restore, serve};

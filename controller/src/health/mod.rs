@@ -5,7 +5,7 @@
 //!   replicated state ──▶ Fleet::read ──▶ fleet::judge ────┴─▶ verdict
 //! ```
 //!
-//! All judging is pure. `http/health.rs` gathers the views, and caches the verdict on the fleet.
+//! All judging is pure. `routes/cluster/health.rs` gathers the views, and caches the verdict on the fleet.
 
 pub mod drone_state;
 pub mod facts;

@@ -271,6 +271,11 @@ pub fn parse_object<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
     parse_json(body)
 }
 
+/// Clients also write the fields that are not set.
+pub fn is_set(value: &serde_json::Value) -> bool {
+    !matches!(value, serde_json::Value::Null | serde_json::Value::Bool(false))
+}
+
 /// Parses JSON; the error names the field.
 fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
     let invalid = |problem: String| Failure::new(ApiErrorKind::InvalidRequest, problem);

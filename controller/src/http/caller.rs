@@ -1,15 +1,10 @@
 //! Who has sent a request, as far as access tokens tell.
 
-use super::endpoints::Users;
-use super::operation::{Operation, Route};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
-use crate::settings::config::Access;
 use crate::wakeups::Topic;
-use axum::Json;
-use axum::extract::{FromRequestParts, State};
+use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use holdfast_api::access_tokens::AccessInfo;
 use holdfast_api::{AccessGrant, AccessRole, ApiErrorKind};
 use holdfast_core::records::Template;
 use std::sync::Arc;
@@ -66,30 +61,6 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
         let known = parts.extensions.get::<Self>().cloned();
         known.ok_or_else(|| Failure::new(ApiErrorKind::Other, "no access rule is defined for this path"))
     }
-}
-
-pub fn routes() -> Vec<Route> {
-    vec![
-        Operation::get("/ctrl/access", "getAccess", "Get the caller's permissions")
-            .answers::<AccessInfo>("The caller's permissions.")
-            .serve(Users::All, access),
-    ]
-}
-
-/// GET `/ctrl/access`: what the caller may do.
-async fn access(State(app): State<App>, caller: Caller) -> Json<AccessInfo> {
-    let auth = match &app.settings.access {
-        Access::Open => "none",
-        Access::Forward(_) => "forward",
-        Access::Tokens { .. } => "tokens",
-    };
-    let token = caller.token();
-    Json(AccessInfo {
-        auth: auth.to_owned(),
-        name: token.map(|token| token.name.clone()),
-        grant: token.map(|token| token.grant.clone()),
-        templates: caller.templates().map(<[_]>::to_vec),
-    })
 }
 
 impl Caller {

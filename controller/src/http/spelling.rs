@@ -62,7 +62,7 @@ impl Spelling {
 
     fn add_fields(&mut self, place: &Place, schema: &Value, schemas: &BTreeMap<String, Value>) {
         let target = schema["$ref"].as_str().and_then(|path| path.rsplit('/').next());
-        // `template_fields.rs` names all unknown fields of a template, however far from a valid one.
+        // `routes/templates/fields.rs` names all unknown fields of a template, however far from a valid one.
         let target = target.filter(|name| *name != TemplateConfig::name()).and_then(|name| schemas.get(name));
         let parts = ["oneOf", "allOf"].into_iter().filter_map(|word| schema[word].as_array()).flatten();
         for part in parts.chain(target) {

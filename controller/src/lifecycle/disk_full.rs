@@ -6,8 +6,8 @@
 //! does not serve.
 
 use crate::http::access;
-use crate::http::metrics::Scrape;
 use crate::lifecycle::not_serving;
+use crate::routes::cluster::metrics::Scrape;
 use crate::server::listener::{self, Limits};
 use crate::settings::config::Settings;
 use axum::Router;

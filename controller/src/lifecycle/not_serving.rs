@@ -1,8 +1,8 @@
 //! The paths of a controller that has no replica running: each says why it does not serve.
 
-use crate::http::console;
-use crate::http::metrics::Scrape;
-use crate::http::ready::not_ready;
+use crate::console;
+use crate::routes::cluster::metrics::Scrape;
+use crate::routes::cluster::ready::not_ready;
 use axum::Router;
 use axum::response::IntoResponse;
 use axum::routing::get;

@@ -1,11 +1,11 @@
 //! The life of the process: open, serve, stop.
 
 use crate::app::App;
-use crate::http;
 use crate::lifecycle::initial_cluster;
 use crate::lifecycle::waiting;
 use crate::limits::large_requests::take_turns;
 use crate::limits::pace::{keep_pace, paces};
+use crate::routes;
 use crate::server::listener::{self, Limits};
 use crate::settings::config::Settings;
 use axum::middleware::{from_fn, from_fn_with_state};
@@ -153,12 +153,12 @@ pub async fn serve_on(
         .spawn(stopping.clone().run_until_cancelled_owned(crate::wall_clock::record_offsets(app.clone())));
     app.tasks.spawn(stopping.clone().run_until_cancelled_owned(crate::files::undo::undo_trials(app.clone())));
     let pace = || from_fn_with_state(paces(), keep_pace);
-    let router = http::router(app.clone()).layer(from_fn(take_turns)).layer(pace());
+    let router = routes::router(app.clone()).layer(from_fn(take_turns)).layer(pace());
     let public = public.map(|listener| {
         listener::serve(
             listener,
             public_tls,
-            http::public_router(app.clone()).layer(pace()),
+            routes::public_router(app.clone()).layer(pace()),
             limits,
             stopping.clone(),
         )

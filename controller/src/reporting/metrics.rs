@@ -1,4 +1,4 @@
-//! What this controller counts while it works. `http/metrics.rs` adds what can be read at any moment.
+//! What this controller counts while it works. `routes/cluster/metrics.rs` adds what can be read at any moment.
 //!
 //! Counting costs some atomic operations. The values of labels are few and known in advance: never names of keys, backends or
 //! callers.

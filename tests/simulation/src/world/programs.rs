@@ -37,7 +37,7 @@ impl World {
     }
 }
 
-/// Sends a request to some controller, which does what `http/locks.rs` does. `None` if no outcome arrives.
+/// Sends a request to some controller, which does what `routes/locks` does. `None` if no outcome arrives.
 async fn ask(command: Command, idempotency: Option<Idempotency>) -> Option<Outcome> {
     let (reply, answered) = oneshot::channel();
     later(move |world| {

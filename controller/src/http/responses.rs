@@ -1,0 +1,84 @@
+//! What the handlers of several paths share to make their answers.
+
+use super::args::Write;
+use crate::app::App;
+use crate::error::Failure;
+use axum::Json;
+use axum::http::HeaderValue;
+use axum::response::{IntoResponse, Response};
+use holdfast_api::ApiErrorKind;
+use holdfast_api::http::{DrainResult, REPLAYED_HEADER};
+use holdfast_api::templates::StartedFrom;
+use holdfast_core::command::Command;
+use holdfast_core::outcome::Outcome;
+use holdfast_core::records::BackendRecord;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+
+/// How often a silent stream sends a comment, so that proxies keep it open.
+pub const KEEP_ALIVE: Duration = Duration::from_secs(15);
+/// Tells nginx to forward a response as it arrives. By default it waits until a buffer is full.
+pub const UNBUFFERED: [(&str, &str); 1] = [("x-accel-buffering", "no")];
+
+/// Scans that run at once. Hundreds of their threads would leave no CPU for renewals.
+static SCANS: Semaphore = Semaphore::const_new(2);
+
+/// An answer, and whether it is the recorded one of an earlier request.
+pub struct Replayable<T> {
+    pub body: T,
+    pub replayed: bool,
+}
+
+impl<T> Replayable<T> {
+    pub fn with_body<U>(self, body: U) -> Replayable<U> {
+        Replayable { body, replayed: self.replayed }
+    }
+}
+
+impl<T: IntoResponse> IntoResponse for Replayable<T> {
+    fn into_response(self) -> Response {
+        let mut response = self.body.into_response();
+        if self.replayed {
+            response.headers_mut().insert(REPLAYED_HEADER, HeaderValue::from_static("true"));
+        }
+        response
+    }
+}
+
+pub fn started_from(backend: &BackendRecord) -> StartedFrom {
+    let (template, template_version) =
+        backend.template.as_ref().map(|from| (from.name.clone(), from.version)).unzip();
+    StartedFrom { template, template_version }
+}
+
+/// Proposes a command whose outcome is whether anything changed.
+pub async fn update(
+    app: &App,
+    command: Command,
+    write: Write,
+) -> Result<Replayable<Json<DrainResult>>, Failure> {
+    app.require_level(command.level()).await?;
+    let answer = app.propose(command, write.idempotency).await?;
+    let result = match answer.outcome {
+        Outcome::Updated(updated) => DrainResult { updated, remaining: None },
+        Outcome::Drained { updated, remaining } => DrainResult { updated, remaining: Some(remaining) },
+        other => return Err(Failure::unexpected(&other)),
+    };
+    Ok(Replayable { body: Json(result), replayed: answer.replayed })
+}
+
+/// Runs a scan of the state on a thread that may wait for a disk.
+pub async fn scan<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+) -> Result<T, Failure> {
+    let permit = SCANS.acquire().await;
+    // The scan keeps its permit even if its client hangs up.
+    let scan = move || {
+        let _permit = permit;
+        work()
+    };
+    match tokio::task::spawn_blocking(scan).await {
+        Ok(result) => result,
+        Err(error) => Err(Failure::new(ApiErrorKind::Other, format!("a scan failed: {error}"))),
+    }
+}

@@ -1,0 +1,139 @@
+//! Access tokens: creating, listing and revoking them.
+
+pub mod own;
+
+use crate::app::App;
+use crate::error::Failure;
+use crate::http::args::{QueryArgs, Write, encode_cursor};
+use crate::http::endpoints::Users;
+use crate::http::operation::{Operation, Route};
+use crate::http::responses::scan;
+use crate::secrets::access_secrets::digest;
+use crate::secrets::ids;
+use crate::settings::config::Access;
+use axum::Json;
+use axum::extract::State;
+use holdfast_api::access_tokens::{AccessTokenInfo, AccessTokenPage, CreateAccessToken, CreatedAccessToken};
+use holdfast_api::http::DrainResult;
+use holdfast_api::names::check_name;
+use holdfast_api::schemas::AccessTokenName;
+use holdfast_api::templates::TEMPLATES_PER_TOKEN_MAX;
+use holdfast_api::{AccessRole, ApiErrorKind};
+use holdfast_core::command::Command;
+use holdfast_core::outcome::Outcome;
+use holdfast_core::records::AccessTokenRecord;
+use std::time::Duration;
+use utoipa::PartialSchema;
+
+/// How long this replica may take to apply a change that the leader has applied.
+const APPLY_DEADLINE: Duration = Duration::from_secs(5);
+
+fn info(token: AccessTokenRecord, now_ms: u64) -> AccessTokenInfo {
+    AccessTokenInfo {
+        name: token.name,
+        grant: token.grant,
+        created_at: token.created_at_ms,
+        expires_in_ms: token.expires_at_ms.map(|at_ms| at_ms.saturating_sub(now_ms)),
+        templates: token.templates,
+    }
+}
+
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::get("/ctrl/tokens", "listAccessTokens", "List the access tokens")
+            .paged()
+            .answers::<AccessTokenPage>("Sorted by name, without secrets.")
+            .serve(Users::Admins, list),
+        Operation::post("/ctrl/tokens", "createAccessToken", "Create an access token")
+            .about("A name that is in use is rejected with 400.")
+            .body::<CreateAccessToken>()
+            .answers::<CreatedAccessToken>("The new token. Its secret is returned only once.")
+            .refuses(409, "`ChangeUnsafe`: `templates` needs format level 2.")
+            .serve(Users::Admins, create),
+        Operation::delete("/ctrl/tokens", "revokeAccessToken", "Revoke an access token")
+            .required_query("name", AccessTokenName::schema(), "The token's name.")
+            .answers::<DrainResult>("The token is rejected from now on, and its sockets are closed.")
+            .refuses(404, "`NotFound`: there is no such token.")
+            .refuses(409, "`ChangeUnsafe`: no administrator would be left.")
+            .serve(Users::Admins, revoke),
+    ]
+}
+
+/// GET `/ctrl/tokens`, in the order of names.
+async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<AccessTokenPage>, Failure> {
+    let (limit, cursor) = (query.limit()?, query.cursor()?);
+    let point = app.read(query.consistency()?).await?;
+    let page = scan(move || {
+        // There are few enough to read them all.
+        let mut tokens: Vec<_> = point.view.access_tokens()?.into_iter().map(|(_, token)| token).collect();
+        tokens.retain(|token| cursor.as_ref().is_none_or(|cursor| token.name > *cursor));
+        tokens.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        let has_more = tokens.len() > limit;
+        tokens.truncate(limit);
+        let next_cursor = tokens.last().filter(|_| has_more).map(|last| encode_cursor(&last.name));
+        let tokens = tokens.into_iter().map(|token| info(token, point.now_ms)).collect();
+        Ok(AccessTokenPage { tokens, next_cursor })
+    });
+    Ok(Json(page.await?))
+}
+
+/// Proposes a change, and waits until this replica has applied it: a revoked token is refused here from the answer on.
+pub async fn change(app: &App, command: Command) -> Result<u64, Failure> {
+    app.require_level(command.level()).await?;
+    let answer = app.propose(command, None).await?;
+    if let Outcome::Refused(refusal) = answer.outcome {
+        return Err(refusal.into());
+    }
+    app.store.wait_applied(answer.index, APPLY_DEADLINE).await.map_err(|error| {
+        let message =
+            format!("the cluster has made the change, but this controller has not applied it yet: {error}");
+        Failure::new(ApiErrorKind::OutcomeUnknown, message)
+    })?;
+    Ok(answer.cluster_time_ms)
+}
+
+/// POST `/ctrl/tokens`. An `Idempotency-Key` does not count: the secret is not kept, so it can't be shown again. A repeated
+/// request is refused, since the name is in use.
+async fn create(State(app): State<App>, write: Write) -> Result<Json<CreatedAccessToken>, Failure> {
+    let request: CreateAccessToken = write.json()?;
+    request.check()?;
+    let (secret, grant) = (ids::access_secret(), request.grant());
+    let CreateAccessToken { name, expires_in_ms, templates, .. } = request;
+    if let Some(templates) = &templates {
+        check_templates(&app, grant.role, templates)?;
+    }
+    let command = Command::CreateAccessToken {
+        digest: digest(&secret),
+        name: name.clone(),
+        grant: grant.clone(),
+        expires_in_ms,
+        templates: templates.clone(),
+    };
+    let created_at = change(&app, command).await?;
+    let token = AccessTokenInfo { name, grant, created_at, expires_in_ms, templates };
+    Ok(Json(CreatedAccessToken { secret, token }))
+}
+
+fn check_templates(app: &App, role: AccessRole, templates: &[String]) -> Result<(), Failure> {
+    let problem = if !matches!(app.settings.access, Access::Tokens { .. }) {
+        "needs controllers with --auth tokens; this one would not enforce it".to_owned()
+    } else if role != AccessRole::Connect {
+        "can only be given with the role connect".to_owned()
+    } else if !(1..=TEMPLATES_PER_TOKEN_MAX).contains(&templates.len()) {
+        format!("must have 1 to {TEMPLATES_PER_TOKEN_MAX} names, got {}", templates.len())
+    } else {
+        return Ok(templates.iter().try_for_each(|name| check_name("templates", name))?);
+    };
+    Err(Failure::invalid("templates", problem))
+}
+
+async fn revoke(
+    State(app): State<App>,
+    query: QueryArgs,
+    write: Write,
+) -> Result<Json<DrainResult>, Failure> {
+    let name = query.text("name")?.ok_or_else(|| Failure::invalid("name", "is missing"))?.to_owned();
+    write.ignored_body()?;
+    change(&app, Command::RevokeAccessToken { name }).await?;
+    Ok(Json(DrainResult { updated: true, remaining: None }))
+}

@@ -1,0 +1,119 @@
+//! `POST /ctrl/connect`; the work is in [`crate::connect`].
+
+use crate::app::App;
+use crate::connect::Requester;
+use crate::error::Failure;
+use crate::http::args::{Clients, Write};
+use crate::http::caller::Caller;
+use crate::http::endpoints::Users;
+use crate::http::operation::{NO_TEMPLATE, Operation, Route};
+use crate::http::request_log::RequestId;
+use crate::http::responses::Replayable;
+use crate::http::waited::Waited;
+use crate::limits::log_budget;
+use crate::reporting::metrics::HolderKind;
+use axum::Json;
+use axum::extract::State;
+use holdfast_api::ApiErrorKind;
+use holdfast_api::http::{ConnectRequest, ConnectResponse, check_auth_numbers};
+use serde_json::value::RawValue;
+use serde_json::{Map, Value};
+use std::time::Instant;
+
+/// The text of a connect's `auth`, whose numbers parsing may have rounded.
+#[derive(serde::Deserialize)]
+struct RawAuth<'a> {
+    #[serde(borrow)]
+    auth: &'a RawValue,
+}
+
+/// Refuses an `auth` that parsing the body has changed.
+pub fn check_numbers(auth: &Map<String, Value>, write: &Write) -> Result<(), Failure> {
+    if !auth.is_empty()
+        && let Ok(RawAuth { auth }) = serde_json::from_slice(&write.body)
+    {
+        check_auth_numbers(auth.get())?;
+    }
+    Ok(())
+}
+
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::post("/ctrl/connect", "connect", "Get the backend of a key, and start one if the key is free")
+            .about("A request with a key is safe to retry. Without a key, a safe retry needs an `Idempotency-Key`.")
+            .waits()
+            .body::<ConnectRequest>()
+            .answers::<ConnectResponse>("The backend, which may not be ready yet.")
+            .recorded()
+            .refuses(400, "`InvalidRequest`. `NoClusterProvided`: no cluster was given, and there is no default.")
+            .refuses(404, NO_TEMPLATE)
+            .refuses(
+                409,
+                "`KeyHeld`: the key is held by a program, with a different tag or template, or by a backend that is still \
+                 terminating; or the key is kept for a template. `ChangeUnsafe`: a field needs a higher format level. \
+                 `KeyUnheldNoSpawnConfig`: the key is free. `BackendIdUsed`: the id was used before.",
+            )
+            .refuses(
+                503,
+                "`NoLeader`, `Overloaded`, `NoDroneAvailable`. `BackendFailing`: the key's most recent backends failed \
+                 to start. `FilesUnavailable`: the key's files are on a drone that is lost, or has not saved them within \
+                 the wait. Nothing was done.",
+            )
+            .ignores_unknown_parameters()
+            .destroys_nothing()
+            .checks_templates()
+            .serve(Users::Connectors, connect),
+    ]
+}
+
+async fn connect(
+    State(app): State<App>,
+    caller: Caller,
+    Clients(clients): Clients,
+    RequestId(request_id): RequestId,
+    waited: Waited,
+    write: Write,
+) -> Result<Replayable<Json<ConnectResponse>>, Failure> {
+    let _in_progress = app.connects.begin(clients)?;
+    let mut request: ConnectRequest = write.json()?;
+    check_numbers(&request.auth, &write)?;
+    request.wait_ms = Some(waited.share_of(request.capped_wait_ms()));
+    if let Some(key) = &request.key {
+        caller.check_namespace(&key.namespace)?;
+    }
+    caller.check_template(request.template.as_deref())?;
+    let connecting = crate::connect::connect(
+        &app,
+        request,
+        Requester { confined_to: caller.namespace(), issuer: caller.digest() },
+        write.idempotency,
+        request_id.as_deref(),
+    );
+    let began = Instant::now();
+    let connected = tokio::select! {
+        connected = connecting => {
+            let spawned = connected.as_ref().ok().map(|connected| connected.body.spawned);
+            app.metrics.connected(spawned, began.elapsed());
+            match connected {
+                // The message would name a tag, a lock's holder or a backend that this token may not see.
+                Err(Failure { kind: kind @ ApiErrorKind::KeyHeld, .. }) if caller.templates().is_some() => {
+                    let message = "the key belongs to another tag, template or program, or its backend is still terminating";
+                    return Err(Failure::new(kind, message));
+                }
+                connected => connected?,
+            }
+        }
+        // It may wait for long, and must not start anything for someone who was locked out meanwhile.
+        () = caller.withdrawn(&app) => return Err(Failure::withdrawn()),
+    };
+    if connected.body.spawned && !connected.replayed {
+        app.metrics.acquired(HolderKind::Backend);
+    }
+    if let Some(request_id) = &request_id
+        && log_budget::take_line()
+    {
+        let ConnectResponse { backend_id: backend, spawned, .. } = &connected.body;
+        tracing::info!(target: "holdfast::request", request_id, backend, spawned, "connected");
+    }
+    Ok(Replayable { body: Json(connected.body), replayed: connected.replayed })
+}

@@ -1,0 +1,389 @@
+//! Backends: their status, their listing, their end, and their users' tokens.
+
+pub mod connect;
+pub mod logs;
+pub mod status_stream;
+
+use crate::app::{App, Consistency};
+use crate::connect::check_user;
+use crate::error::Failure;
+use crate::http::args::is_set;
+use crate::http::args::{PathArgs, QueryArgs, Write, backend_in_path, bad_cursor, encode_cursor};
+use crate::http::caller::Caller;
+use crate::http::endpoints::Users;
+use crate::http::forwarding::{pass_on, was_passed_on};
+use crate::http::operation::{JSON, NO_BACKEND, Operation, Route};
+use crate::http::responses::{Replayable, scan, started_from, update};
+use crate::secrets::connection_token::{seal_position, unseal_position};
+use axum::Json;
+use axum::extract::State;
+use axum::http::{HeaderMap, Uri};
+use axum::response::{IntoResponse, Response};
+use holdfast_api::http::{BackendInfo, BackendMetrics, BackendPage, BackendStatusMessage, RevokeRequest};
+use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX, LIST_LIMIT_MAX, NAME_BYTES_MAX};
+use holdfast_api::names::{check_name, check_name_or_empty, check_text};
+use holdfast_api::schemas::{Name, Namespace, TemplateName, matching, of_type};
+use holdfast_api::templates::StartedFrom;
+use holdfast_api::{ApiErrorKind, BackendState, TerminationKind, TerminationReason};
+use holdfast_core::command::Command;
+use holdfast_core::kv::{ReadState, StateError};
+use holdfast_core::outcome::Outcome;
+use holdfast_core::records::{BackendRecord, DroneRecord};
+use holdfast_core::view::{BackendRows, View};
+use std::time::Duration;
+use utoipa::PartialSchema;
+use utoipa::openapi::Type;
+
+/// Most records, in pages of [`LIST_LIMIT_MAX`], that are read for a page whose filter has no index.
+pub const PAGES_READ_MAX: usize = 10;
+/// How long the controller with a drone's session may take. After that a backend is shown without its use.
+const USAGE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How and why a backend in this state ends, if it does.
+fn termination(state: &BackendState) -> (Option<TerminationKind>, Option<TerminationReason>) {
+    match state {
+        BackendState::Terminating { termination, reason, .. } => (Some(*termination), Some(*reason)),
+        BackendState::HardTerminating { reason, .. } => (Some(TerminationKind::Hard), Some(*reason)),
+        BackendState::Terminated { termination, reason, .. } => (*termination, *reason),
+        _ => (None, None),
+    }
+}
+
+/// Exit code, signal and message of a backend that has ended.
+fn exit(state: &BackendState) -> (Option<i32>, Option<i32>, Option<String>) {
+    match state {
+        BackendState::Terminated { exit_code, signal, message, .. } => (*exit_code, *signal, message.clone()),
+        _ => (None, None, None),
+    }
+}
+
+/// A recorded state as the status paths show it.
+pub fn status_message(time_ms: u64, state: &BackendState) -> BackendStatusMessage {
+    let (termination_kind, termination_reason) = termination(state);
+    let (exit_code, signal, message) = exit(state);
+    BackendStatusMessage {
+        status: state.status(),
+        termination_reason,
+        termination_kind,
+        exit_error: exit_code.map(|code| code != 0),
+        time: time_ms,
+        exit_code,
+        signal,
+        message,
+    }
+}
+
+pub fn info(id: String, backend: BackendRecord, metrics: Option<BackendMetrics>) -> BackendInfo {
+    let state = backend.state();
+    let (termination_kind, termination_reason) = termination(state);
+    let (exit_code, signal, message) = exit(state);
+    let StartedFrom { template, template_version } = started_from(&backend);
+    BackendInfo {
+        id,
+        metrics,
+        template,
+        template_version,
+        status: state.status(),
+        address: state.address(),
+        exit_code,
+        signal,
+        message,
+        termination_reason: termination_reason.or(backend.termination_asked.map(|(_, reason)| reason)),
+        termination_kind: termination_kind.or(backend.termination_asked.map(|(kind, _)| kind)),
+        fencing_token: backend.token,
+        created_at: backend.scheduled_at_ms(),
+        status_at: backend.history.last().map_or(0, |(at_ms, _)| *at_ms),
+        key: backend.key,
+        cluster: backend.cluster,
+        drone: backend.drone.name,
+    }
+}
+
+pub fn routes() -> Vec<Route> {
+    let ending = |path, id, summary| {
+        let answer = "The request is recorded. The status shows when the backend has terminated.";
+        Operation::post(path, id, summary)
+            .of_backend()
+            .answers_with(JSON, of_type(Type::Null), answer)
+            .recorded()
+            .ignores_unknown_parameters()
+            .checks_templates()
+    };
+    let revoking = |path, id, answer| {
+        Operation::post(path, id, "Revoke a user's connection tokens for a backend")
+            .body::<RevokeRequest>()
+            .answers_with(JSON, of_type(answer), "The tokens are invalid from the next route lookup.")
+            .recorded()
+            .refuses(404, NO_BACKEND)
+            .ignores_unknown_parameters()
+    };
+    let end = |kind| move |app, caller, id, write| terminate(app, caller, id, write, kind);
+    vec![
+        Operation::get(
+            "/ctrl/backends",
+            "listBackends",
+            "List the backends, including recently terminated ones",
+        )
+        .query("prefix", matching("^[a-z0-9-]*$", NAME_BYTES_MAX), "Filter by id prefix.")
+        .query("key", Name::schema(), "Filter by the name of the key.")
+        .query(
+            "namespace",
+            Namespace::schema(),
+            "Filter by namespace. With `key`, by default the caller's or the empty one.",
+        )
+        .query("template", TemplateName::schema(), "Filter by template.")
+        .paged()
+        .answers::<BackendPage>("Sorted by id. With a filter a page can be empty even if more follow.")
+        .checks_templates()
+        .serve(Users::Readers, list),
+        Operation::get("/pub/b/{backend}/status", "getBackendStatus", "Get the status of a backend")
+            .of_backend()
+            .reads()
+            .answers::<BackendStatusMessage>("The latest status.")
+            .serve_openly(status),
+        ending("/ctrl/b/{backend}/soft-terminate", "softTerminate", "Terminate a backend gracefully")
+            .serve(Users::Connectors, end(TerminationKind::Soft)),
+        ending("/ctrl/b/{backend}/hard-terminate", "hardTerminate", "Kill a backend")
+            .serve(Users::Connectors, end(TerminationKind::Hard)),
+        revoking("/ctrl/b/revoke", "revokeConnectionTokens", Type::String).serve(Users::Admins, revoke),
+        revoking("/ctrl/revoke", "revokeForPlane", Type::Null)
+            .about("Plane's own client uses this path.")
+            .serve(Users::Admins, revoke_for_plane),
+    ]
+}
+
+async fn status(
+    State(app): State<App>,
+    PathArgs(id): PathArgs<String>,
+    query: QueryArgs,
+) -> Result<Json<BackendStatusMessage>, Failure> {
+    let id = backend_in_path(&id)?;
+    let point = app.read(query.consistency()?).await?;
+    let backend = point.view.backend(id)?.ok_or_else(|| Failure::unknown_backend(id))?;
+    let (time_ms, state) = backend.history.last().ok_or_else(|| Failure::unknown_backend(id))?;
+    Ok(Json(status_message(*time_ms, state)))
+}
+
+/// Which backends a listing has.
+struct Filter {
+    prefix: String,
+    namespace: Option<String>,
+    key: Option<String>,
+    template: Option<String>,
+    /// Backends that it may not see do not count towards a page.
+    caller: Caller,
+}
+
+impl Filter {
+    fn read(query: &QueryArgs, caller: &Caller) -> Result<Self, Failure> {
+        let prefix = query.text("prefix")?.unwrap_or_default();
+        let (key, template) = (query.text("key")?, query.text("template")?);
+        let namespace = query.text("namespace")?.or(caller.namespace()).or(key.map(|_| ""));
+        check_name_or_empty("prefix", prefix)?;
+        check_text("key", key.unwrap_or_default(), KEY_NAME_BYTES_MAX)?;
+        check_text("namespace", namespace.unwrap_or_default(), KEY_NAMESPACE_BYTES_MAX)?;
+        caller.check_namespace(namespace.unwrap_or_default())?;
+        template.map(|name| check_name("template", name)).transpose()?;
+        let [namespace, key, template] = [namespace, key, template].map(|text| text.map(str::to_owned));
+        Ok(Self { prefix: prefix.to_owned(), namespace, key, template, caller: caller.clone() })
+    }
+
+    fn keeps(&self, backend: &BackendRecord) -> bool {
+        self.namespace.as_ref().is_none_or(|namespace| *namespace == backend.key.namespace)
+            && self.key.as_ref().is_none_or(|name| *name == backend.key.name)
+            && self.template.as_deref().is_none_or(|name| Some(name) == backend.template_name())
+            && self.caller.may_use(backend.template_name())
+    }
+}
+
+/// A page of a listing. Only namespaces have an index, from format level 2 on. If very many backends fail another filter, the page
+/// can hold few or none although more follow.
+fn page<R: ReadState>(
+    view: &View<R>,
+    filter: &Filter,
+    mut cursor: Option<String>,
+    limit: usize,
+) -> Result<BackendRows, StateError> {
+    let indexed = |cursor: Option<&str>, limit| match &filter.namespace {
+        Some(namespace) => view.backends_of(namespace, &filter.prefix, cursor, limit),
+        None => view.backends(&filter.prefix, cursor, limit).map(Some),
+    };
+    if filter.key.is_none()
+        && filter.template.is_none()
+        && filter.caller.templates().is_none()
+        && let Some(rows) = indexed(cursor.as_deref(), limit)?
+    {
+        return Ok(rows);
+    }
+    let mut found: Vec<(String, BackendRecord)> = Vec::new();
+    for _ in 0..PAGES_READ_MAX {
+        let (rows, next) = match indexed(cursor.as_deref(), LIST_LIMIT_MAX)? {
+            Some(rows) => rows,
+            None => view.backends(&filter.prefix, cursor.as_deref(), LIST_LIMIT_MAX)?,
+        };
+        for row in rows.into_iter().filter(|(_, backend)| filter.keeps(backend)) {
+            if found.len() == limit {
+                let last = found.last().map(|(id, _)| id.clone());
+                return Ok((found, last));
+            }
+            found.push(row);
+        }
+        cursor = next;
+        if cursor.is_none() {
+            break;
+        }
+    }
+    Ok((found, cursor))
+}
+
+async fn list(
+    State(app): State<App>,
+    caller: Caller,
+    query: QueryArgs,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, Failure> {
+    let filter = Filter::read(&query, &caller)?;
+    let (limit, cursor) = (query.limit()?, query.cursor()?);
+    let point = app.read(query.consistency()?).await?;
+    let (rows, next) = if caller.namespace().is_none() && caller.templates().is_none() {
+        if let Some(cursor) = &cursor {
+            check_name("cursor", cursor)?;
+        }
+        scan(move || Ok(page(&point.view, &filter, cursor, limit)?)).await?
+    } else {
+        let secret = &app.cluster().await?.token_secret;
+        let unseal = |sealed: String| unseal_position(secret, &sealed).ok_or_else(bad_cursor);
+        let cursor = cursor.map(unseal).transpose()?;
+        let (rows, next) = scan(move || Ok(page(&point.view, &filter, cursor, limit)?)).await?;
+        let sealed = next.map(|id| seal_position(secret, &id)).transpose();
+        (rows, sealed.map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?)
+    };
+    // Only the controller with the drone's session knows what a backend uses. It is asked for one that is named in full.
+    if let [(id, backend)] = rows.as_slice()
+        && query.text("prefix")? == Some(id)
+        && query.consistency()? == Consistency::Linearizable
+        && !was_passed_on(&headers)
+        && let Some(drone) = running_on(&app, backend)?
+        && drone.session.controller != app.store.id()
+        && let Some(answer) = pass_on(&app, drone.session.controller, &uri, &headers, USAGE_TIMEOUT).await
+        && answer.status().is_success()
+    {
+        return Ok(answer);
+    }
+    let with_usage = move |(id, backend): (String, BackendRecord)| {
+        let metrics = running_on(&app, &backend)?.and_then(|drone| app.usage.of(&drone.session.id, &id));
+        Ok(info(id, backend, metrics))
+    };
+    let backends = scan(move || rows.into_iter().map(with_usage).collect()).await?;
+    Ok(Json(BackendPage { backends, next_cursor: next.as_deref().map(encode_cursor) }).into_response())
+}
+
+/// The drone of a backend that is ready, or about to be.
+fn running_on(app: &App, backend: &BackendRecord) -> Result<Option<DroneRecord>, StateError> {
+    match backend.state().address() {
+        Some(_) => app.store.local().view.drone(backend.drone.id),
+        None => Ok(None),
+    }
+}
+
+async fn terminate(
+    State(app): State<App>,
+    caller: Caller,
+    PathArgs(id): PathArgs<String>,
+    write: Write,
+    kind: TerminationKind,
+) -> Result<Replayable<Json<()>>, Failure> {
+    let id = backend_in_path(&id)?;
+    write.ignored_body()?;
+    caller.check_backend(&app, id).await?;
+    let command = Command::Terminate { backend_id: id.to_owned(), kind, reason: TerminationReason::External };
+    // Plane answers `null`.
+    Ok(update(&app, command, write).await?.with_body(Json(())))
+}
+
+/// POST `/ctrl/revoke`, where Plane's own client asks. It reads `null` only.
+async fn revoke_for_plane(app: State<App>, write: Write) -> Result<Replayable<Json<()>>, Failure> {
+    Ok(revoke(app, write).await?.with_body(Json(())))
+}
+
+async fn revoke(State(app): State<App>, write: Write) -> Result<Replayable<Json<&'static str>>, Failure> {
+    let request: RevokeRequest = write.json()?;
+    check_name("backend_id", &request.backend_id)?;
+    check_user(&request.user)?;
+    // Other unknown fields are ignored, as Plane does.
+    if write.json::<serde_json::Value>().is_ok_and(|body| is_set(&body["close_connections"])) {
+        return Err(Failure::invalid("close_connections", "works only with POST /ctrl/key/revoke"));
+    }
+    let backend = app.read(Consistency::Linearizable).await?.view.backend(&request.backend_id)?;
+    if backend.as_ref().is_some_and(|backend| backend.access.static_token.is_some()) {
+        let problem =
+            "has one static token for all users, which cannot be revoked; terminate the backend instead";
+        return Err(Failure::invalid("backend_id", problem));
+    }
+    let command = Command::RevokeTokens { backend_id: request.backend_id, user: request.user.clone() };
+    let revoked = update(&app, command, write).await?;
+    // The user's key URLs lead to this backend too.
+    if let Some(BackendRecord { key, template: Some(_), .. }) = backend {
+        let command = Command::RevokeKeyTokens {
+            namespace: key.namespace,
+            name: key.name,
+            user: Some(request.user),
+            issuer: None,
+            closes: false,
+        };
+        if let Outcome::Refused(refusal) = app.propose(command, None).await?.outcome {
+            return Err(refusal.into());
+        }
+    }
+    Ok(revoked.with_body(Json("revoked")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_api::BackendStatus;
+    use serde_json::json;
+
+    fn terminated(exit_code: Option<i32>) -> BackendState {
+        BackendState::Terminated {
+            last_status: BackendStatus::Ready,
+            termination: Some(TerminationKind::Soft),
+            reason: Some(TerminationReason::Swept),
+            exit_code,
+            signal: exit_code.map(|code| code - 128).filter(|signal| *signal > 0),
+            message: exit_code.is_none().then(|| "app: No such file or directory".to_owned()),
+        }
+    }
+
+    #[test]
+    fn an_exit_error_is_an_exit_code_other_than_zero() {
+        for (code, exit_error) in [(Some(0), Some(false)), (Some(137), Some(true)), (None, None)] {
+            assert_eq!(status_message(1, &terminated(code)).exit_error, exit_error);
+        }
+        assert_eq!(status_message(1, &BackendState::Loading).exit_error, None);
+    }
+
+    #[test]
+    fn a_status_has_planes_json_shape() {
+        assert_eq!(
+            serde_json::to_value(status_message(5, &terminated(Some(1)))).unwrap(),
+            json!({"status": "terminated", "termination_reason": "swept", "termination_kind": "soft",
+                   "exit_error": true, "time": 5, "exit_code": 1})
+        );
+        assert_eq!(
+            serde_json::to_value(status_message(5, &terminated(Some(137)))).unwrap(),
+            json!({"status": "terminated", "termination_reason": "swept", "termination_kind": "soft",
+                   "exit_error": true, "time": 5, "exit_code": 137, "signal": 9})
+        );
+        assert_eq!(
+            serde_json::to_value(status_message(5, &terminated(None))).unwrap(),
+            json!({"status": "terminated", "termination_reason": "swept", "termination_kind": "soft",
+                   "time": 5, "message": "app: No such file or directory"})
+        );
+        assert_eq!(
+            serde_json::to_value(status_message(5, &BackendState::Loading)).unwrap(),
+            json!({"status": "loading", "time": 5})
+        );
+    }
+}

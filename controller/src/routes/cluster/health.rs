@@ -1,0 +1,104 @@
+//! GET `/ctrl/health`: gathers the facts for the [verdict](crate::health).
+
+use super::own_view;
+use crate::app::{App, Consistency};
+use crate::error::Failure;
+use crate::health::facts::Fleet;
+use crate::health::members::Members;
+use crate::health::{fleet, unreadable, verdict};
+use crate::http::caller::Caller;
+use crate::http::endpoints::Users;
+use crate::http::forwarding::pass_on;
+use crate::http::operation::{Operation, Route};
+use axum::Json;
+use axum::extract::State;
+use axum::http::{HeaderMap, Uri};
+use futures::future::join_all;
+use holdfast_api::health::{Finding, Health};
+use holdfast_api::http::ClusterInfo;
+use holdfast_raft_store::ReadPoint;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// How long a majority may take to confirm the leader.
+const CONFIRM_DEADLINE: Duration = Duration::from_secs(2);
+/// How long another member may take to send its view.
+const VIEW_DEADLINE: Duration = Duration::from_secs(1);
+const VIEW_BYTES_MAX: usize = 1 << 20;
+/// How long a request waits for the verdict on the fleet.
+const FLEET_DEADLINE: Duration = Duration::from_secs(3);
+/// The same for a scrape, whose other metrics must not be late.
+const SCRAPE_DEADLINE: Duration = Duration::from_millis(500);
+/// A new leader needs this long to hear from the others, in milliseconds.
+const NEW_LEADER_MS: u64 = 3_000;
+
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::get("/ctrl/health", "getClusterHealth", "Check whether the cluster is healthy")
+            .about("Needs no leader. A token that may not list drones gets the verdict on the controllers alone.")
+            .answers::<Health>("The verdict, healthy or not. In a large cluster, that on drones and keys may be a minute old.")
+            .serve(Users::All, health),
+    ]
+}
+
+async fn health(State(app): State<App>, caller: Caller, headers: HeaderMap) -> Result<Json<Health>, Failure> {
+    let own = own_view(&app, Consistency::Local).await?;
+    // A member that does not respond to this one would only delay the response.
+    let reached: Vec<u64> =
+        own.round_trips.iter().map(|trip| trip.member).filter(|id| *id != app.store.id()).collect();
+    let others = join_all(reached.iter().map(|id| view_of(&app, *id, &headers)));
+    let confirmed = async {
+        if own.leader.is_some() { app.store.linearizable(CONFIRM_DEADLINE).await.ok() } else { None }
+    };
+    let (others, point) = tokio::join!(others, Box::pin(confirmed));
+    // A member that has just joined knows no cluster id yet.
+    let others = others
+        .into_iter()
+        .flatten()
+        .filter(|view| view.cluster_id.is_none() || view.cluster_id == own.cluster_id)
+        .collect();
+    let members = judge_members(&app, own, others, point.is_some());
+    let may_list = caller.token().is_none_or(|token| Users::ReadersOfAll.include(&token.grant));
+    let fleet = if may_list && caller.namespace().is_none() && caller.templates().is_none() {
+        judge_fleet(&app, point, FLEET_DEADLINE).await
+    } else {
+        let note = Finding::new(
+            "controllers_only",
+            "this access token may not see drones and kept keys, so they are not checked",
+        );
+        Some(Health::new(Vec::new(), vec![note]))
+    };
+    Ok(Json(verdict([members].into_iter().chain(fleet))))
+}
+
+/// The verdict from this controller's view alone. Prometheus scrapes the others itself, so it gets all views too.
+pub async fn for_scrape(app: &App) -> Option<Health> {
+    let own = own_view(app, Consistency::Local).await.ok()?;
+    let point = own.leader.map(|_| app.store.local());
+    let members = judge_members(app, own, Vec::new(), point.is_some());
+    Some(verdict([members].into_iter().chain(judge_fleet(app, point, SCRAPE_DEADLINE).await)))
+}
+
+async fn view_of(app: &App, member: u64, headers: &HeaderMap) -> Option<ClusterInfo> {
+    let response =
+        pass_on(app, member, &Uri::from_static("/ctrl/cluster?consistency=local"), headers, VIEW_DEADLINE)
+            .await?;
+    let body = timeout(VIEW_DEADLINE, axum::body::to_bytes(response.into_body(), VIEW_BYTES_MAX))
+        .await
+        .ok()?
+        .ok()?;
+    serde_json::from_slice::<ClusterInfo>(&body).ok().filter(|view| view.answered_by == Some(member))
+}
+
+fn judge_members(app: &App, own: ClusterInfo, others: Vec<ClusterInfo>, is_serving: bool) -> Health {
+    let is_settled = app.leaders.shown().changes.first().is_some_and(|change| change.age_ms > NEW_LEADER_MS);
+    Members { own, others, is_serving, is_settled }.judge()
+}
+
+/// Without a leader there is no `point` and no verdict: the state here may be out of date, and all drones would look silent.
+async fn judge_fleet(app: &App, point: Option<ReadPoint>, wait: Duration) -> Option<Health> {
+    let point = point?;
+    let judge =
+        move || Fleet::read(&point.view, point.now_ms).map_or_else(unreadable, |facts| fleet::judge(&facts));
+    Some(app.fleet_health.get(wait, judge).await.unwrap_or_else(|| unreadable("it takes too long")))
+}

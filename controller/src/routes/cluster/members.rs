@@ -1,0 +1,111 @@
+//! Adding, moving and removing members.
+
+use crate::app::App;
+use crate::error::Failure;
+use crate::http::args::{PathArgs, Write};
+use crate::http::endpoints::Users;
+use crate::http::operation::{Operation, Route, UPDATED};
+use axum::Json;
+use axum::extract::State;
+use holdfast_api::ApiErrorKind;
+use holdfast_api::http::{InitCluster, InitResult, MemberChangeResult, SetMember};
+use holdfast_raft_store::{MemberChange, MemberChanged, MemberRole};
+use std::time::Duration;
+use utoipa::PartialSchema;
+
+/// How long an operator's order to the cluster may take. Clients wait 6 s for a response, and must treat an order without one
+/// as possibly done.
+pub const ORDER_DEADLINE: Duration = Duration::from_secs(5);
+
+/// The response to an order that has failed. If there is no leader, it says why.
+pub fn explained(app: &App, error: impl Into<Failure>) -> Failure {
+    let mut failure = error.into();
+    if failure.kind == ApiErrorKind::NoLeader
+        && let Some(no_leader) = app.store.status().no_leader
+    {
+        failure.message = format!("{}: {}", failure.message, no_leader.detail);
+    }
+    failure
+}
+
+/// A controller that waits to become a member serves it too.
+pub fn init_operation() -> Operation {
+    Operation::post("/ctrl/cluster/init", "initCluster", "Form a cluster of waiting controllers")
+            .about("Send it to one of the listed members, and retry only on that member.")
+            .body::<InitCluster>()
+            .answers::<InitResult>("The cluster is formed.")
+            .refuses(
+                409,
+                "`AlreadyInitialised`, `ChangeInProgress`. `ChangeUnsafe`: a member does not respond, or is bound to another \
+                 init.",
+            )
+}
+
+pub fn routes() -> Vec<Route> {
+    vec![
+        init_operation().serve(Users::Admins, init),
+        Operation::post(
+            "/ctrl/cluster/members",
+            "setMember",
+            "Add a waiting controller, or change a member's address",
+        )
+        .body::<SetMember>()
+        .answers::<MemberChangeResult>("A new member is a learner until it has caught up.")
+        .refuses(404, "`NotFound`: there is no such member.")
+        .refuses(409, "`MemberIdUsed`, `ChangeInProgress`, `ChangeUnsafe`: nothing was done.")
+        .serve(Users::Admins, set),
+        Operation::delete("/ctrl/cluster/members/{id}", "removeMember", "Remove a member permanently")
+            .in_path("id", u64::schema(), "The member's id.")
+            .answers::<MemberChangeResult>(UPDATED)
+            .refuses(404, "`NotFound`: there is no such member.")
+            .refuses(409, "`ChangeInProgress`. `ChangeUnsafe`: the others could not continue without it.")
+            .serve(Users::Admins, remove),
+    ]
+}
+
+/// POST `/ctrl/cluster/init` at a member, which refuses it: its cluster exists already.
+async fn init(State(app): State<App>, write: Write) -> Failure {
+    match write.ignored_body() {
+        Ok(()) => app.store.refuse_init().into(),
+        Err(failure) => failure,
+    }
+}
+
+/// POST `/ctrl/cluster/members`: adds the process that waits at an address as a learner, which becomes a voter when it
+/// has caught up; or changes a member's address.
+async fn set(State(app): State<App>, write: Write) -> Result<Json<MemberChangeResult>, Failure> {
+    let change = match write.json()? {
+        SetMember { id: None, peer_addr } => MemberChange::Add { peer_addr },
+        SetMember { id: Some(id), peer_addr } => MemberChange::Move { id, peer_addr },
+    };
+    make(&app, change).await.map_err(|mut failure| {
+        if failure.kind == ApiErrorKind::NotFound {
+            failure.message.push_str(", and no controller that could take this id is waiting at the address");
+        }
+        failure
+    })
+}
+
+/// DELETE `/ctrl/cluster/members/{id}`: removes a member forever.
+async fn remove(
+    State(app): State<App>,
+    PathArgs(id): PathArgs<u64>,
+    write: Write,
+) -> Result<Json<MemberChangeResult>, Failure> {
+    write.ignored_body()?;
+    make(&app, MemberChange::Remove { id }).await
+}
+
+async fn make(app: &App, change: MemberChange) -> Result<Json<MemberChangeResult>, Failure> {
+    let changed = app.store.change_members(change, ORDER_DEADLINE).await;
+    Ok(Json(result(changed.map_err(|error| explained(app, error))?)))
+}
+
+fn result(changed: MemberChanged) -> MemberChangeResult {
+    let role = match changed.role {
+        MemberRole::Learner => "learner",
+        MemberRole::Voter => "voter",
+        MemberRole::Removed => "removed",
+    };
+    MemberChangeResult { id: changed.id, role: role.to_owned(), updated: changed.changed }
+}

@@ -1,0 +1,471 @@
+//! GET `/metrics`, in Prometheus' text format.
+//!
+//! Counts of the replicated state are the same on each controller that has caught up. All others belong to this controller, and
+//! their sum over the controllers is that of the cluster.
+
+use super::health::for_scrape;
+use crate::app::App;
+use crate::drones::drone_clocks::SHOWN_MAX;
+use crate::error::Failure;
+use crate::files::status::each_troubled;
+use crate::health::PROBLEM_KINDS;
+use crate::health::drone_state::{DRONE_STATES, drone_state, shown_drones};
+use crate::http::operation::{Operation, Route};
+use crate::limits::open_requests::Places;
+use axum::extract::State;
+use axum::response::{IntoResponse, Response};
+use holdfast_api::ApiErrorKind;
+use holdfast_api::health::Health;
+use holdfast_api::schemas::of_type;
+use holdfast_core::kv::{ReadState, StateError};
+use holdfast_core::records::TemplateCounts;
+use holdfast_core::records::{AlarmCounts, DroneRecord, FilesStoreRecord};
+use holdfast_core::view::{Demand, View};
+use holdfast_raft_store::{ChecksumState, MemberStatus, NoLeader, StoreMetrics};
+use prometheus_client::encoding::{EncodeGaugeValue, prometheus_text};
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::registry::Registry;
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+use utoipa::openapi::Type;
+
+/// How long a scrape waits for the state. Without it the other metrics are shown all the same: the disk may be stuck.
+const STATE_DEADLINE: Duration = Duration::from_secs(1);
+/// Most backends of silent drones whose ttl one scrape reads. The others count as having the cluster's lease.
+const TTLS_READ_MAX: usize = 10_000;
+
+/// The metrics of one scrape.
+#[derive(Debug)]
+pub struct Scrape(Registry);
+
+impl Default for Scrape {
+    fn default() -> Self {
+        Self(Registry::with_prefix("holdfast"))
+    }
+}
+
+/// Labels of one sample.
+type Labels = Vec<(&'static str, String)>;
+
+impl Scrape {
+    /// A value that goes up and down.
+    pub fn gauge<N>(&mut self, name: &str, help: &str, value: N)
+    where
+        N: EncodeGaugeValue + Debug + Send + Sync + 'static,
+    {
+        self.0.register(name, help, ConstGauge::new(value));
+    }
+
+    /// Values that go up and down, one for each set of labels.
+    pub fn gauges(&mut self, name: &str, help: &str, samples: impl IntoIterator<Item = (Labels, i64)>) {
+        let family = Family::<Labels, Gauge>::default();
+        for (labels, value) in samples {
+            family.get_or_create(&labels).set(value);
+        }
+        self.0.register(name, help, family);
+    }
+
+    /// Whether something is so, and why.
+    pub fn reason(&mut self, name: &str, help: &str, reason: Option<&str>) {
+        let labels = vec![("reason", reason.unwrap_or_default().to_owned())];
+        self.gauges(name, help, [(labels, i64::from(reason.is_some()))]);
+    }
+
+    fn counter(&mut self, name: &str, help: &str, value: u64) {
+        self.0.register(name, help, ConstCounter::new(value));
+    }
+}
+
+impl IntoResponse for Scrape {
+    fn into_response(self) -> Response {
+        let mut text = String::new();
+        match prometheus_text::encode(&mut text, &self.0) {
+            Ok(()) => {
+                ([(axum::http::header::CONTENT_TYPE, prometheus_text::CONTENT_TYPE)], text).into_response()
+            }
+            Err(error) => Failure::new(ApiErrorKind::Other, format!("the metrics can't be written: {error}"))
+                .into_response(),
+        }
+    }
+}
+
+/// Metrics of the replica.
+fn store(scrape: &mut Scrape, of: StoreMetrics) {
+    let flag = u32::from;
+    scrape.gauge("is_leader", "Whether this replica leads and a quorum answers it", flag(of.is_leader));
+    scrape.gauge("leader_id", "Member id of the leader, 0 if unknown", of.leader.unwrap_or(0));
+    scrape.gauge("term", "Current term. It grows with each election", of.term);
+    scrape.gauge("format_level", "Format level in force, as far as the log is applied here", of.format_level);
+    scrape.gauge("log_last_index", "Last log index here", of.last_log);
+    scrape.gauge("log_purged_index", "Log index up to which the log is purged", of.purged);
+    scrape.gauge("applied_index", "Last applied log index here", of.applied);
+    scrape.gauge("snapshot_index", "Log index of the last snapshot here", of.snapshot);
+    scrape.reason("failed", "Whether this replica has failed for good, and why", of.failed.as_deref());
+    let help = "Whether this replica must not lead because of its disk, and why";
+    scrape.reason("unfit_to_lead", help, of.unfit);
+    scrape.gauges(
+        "checksum_agreement",
+        "How the replicas' checksums compare here: 1 for the state that holds",
+        ChecksumState::ALL
+            .map(|state| (vec![("state", state.name().to_owned())], i64::from(of.checksums.state == state))),
+    );
+    scrape.gauge("checksum_compared_index", "Log index at which that was found", of.checksums.index);
+    scrape.gauge(
+        "checksum_differing_members",
+        "Other members whose checksum differs from that of the majority",
+        of.checksums.differing.len(),
+    );
+    if let Some(free) = of.disk_free_bytes {
+        scrape.gauge("disk_free_bytes", "Free bytes of the data directory's file system", free);
+    }
+    scrape.gauge("disk_reserve_bytes", "Bytes to keep free", of.disk_reserve_bytes);
+    scrape.gauge("disk_full", "Whether less than the reserve is free", flag(of.disk_full));
+    scrape.gauge("disk_stuck", "Whether a write has waited too long for the disk", flag(of.disk_stuck));
+    let in_flight = Duration::from_millis(of.log_sync_under_way_ms.unwrap_or(0));
+    let help = "How long the present sync of the log has taken so far";
+    scrape.gauge("log_sync_in_flight_seconds", help, in_flight.as_secs_f64());
+    scrape.0.register("log_sync_seconds", "Syncs of the log, one for each batch", of.log_syncs);
+    let help = "Writes of applied entries to the state database, with their sync";
+    scrape.0.register("state_commit_seconds", help, of.state_commits);
+    scrape.0.register("apply_seconds", "Time to apply the committed entries of a batch", of.applies);
+    scrape.gauge(
+        "proposals_in_flight",
+        "Proposals that wait for their answer here, those of other members included",
+        of.in_flight.proposals,
+    );
+    scrape.gauge("proposals_in_flight_bytes", "Size of these proposals", of.in_flight.bytes);
+    scrape.counter(
+        "keys_expired",
+        "Keys that were held until they expired: a drone or a program was lost. Counted by the leader",
+        of.expired_keys,
+    );
+    scrape.counter(
+        "renewals_late",
+        "Renewals after more than half of the time in which they help. Counted by the leader",
+        of.late_renewals,
+    );
+}
+
+/// What this replica knows of the members.
+fn members(scrape: &mut Scrape, last_log: u64, members: &[MemberStatus]) {
+    let id = |member: &MemberStatus| ("member", member.id.to_string());
+    let lag = |member: &MemberStatus| {
+        let lag = last_log.saturating_sub(member.last_log?);
+        Some((vec![id(member)], i64::try_from(lag).unwrap_or(i64::MAX)))
+    };
+    scrape.gauges(
+        "member_lag_entries",
+        "Log entries that a member lacks. Only the leader knows that of others",
+        members.iter().filter_map(lag),
+    );
+    let problem = |member: &MemberStatus| {
+        let reason = member.problem.clone().unwrap_or_default();
+        (vec![id(member), ("reason", reason)], i64::from(member.problem.is_some()))
+    };
+    scrape.gauges(
+        "member_problem",
+        "Whether something keeps this replica from talking to a member, and what to do",
+        members.iter().map(problem),
+    );
+    let round_trips = Family::<Labels, Gauge<f64, AtomicU64>>::default();
+    for member in members {
+        if let Some(round_trip) = member.round_trip {
+            round_trips.get_or_create(&vec![id(member)]).set(round_trip.as_secs_f64());
+        }
+    }
+    let help = "Round trip from this replica to a member. Absent while the member does not answer";
+    scrape.0.register("member_round_trip_seconds", help, round_trips);
+}
+
+/// Each cause is shown, so that a query sees zeros.
+fn no_leader(scrape: &mut Scrape, cause: Option<&str>) {
+    scrape.gauges(
+        "no_leader",
+        "Why this replica knows no usable leader: 1 for the cause that holds",
+        NoLeader::CAUSES.map(|each| (vec![("cause", each.to_owned())], i64::from(cause == Some(each)))),
+    );
+}
+
+/// Each kind is shown, so that a query sees zeros.
+fn verdict(scrape: &mut Scrape, health: &Health) {
+    let help = "Whether this controller finds none of the problems that `holdfast cluster status` reports";
+    scrape.gauge("healthy", help, u32::from(health.healthy));
+    let is_found = |kind: &str| health.problems.iter().any(|problem| problem.kind == kind);
+    scrape.gauges(
+        "health_problem",
+        "Whether this controller finds a problem of this kind",
+        PROBLEM_KINDS.map(|kind| (vec![("kind", kind.to_owned())], i64::from(is_found(kind)))),
+    );
+}
+
+/// Counts the backends of a drone whose keys were due for renewal while it was silent, each by its own timeline.
+fn overdue_backends<R: ReadState>(
+    view: &View<R>,
+    (drone_id, drone): (i32, &DroneRecord),
+    silent_ms: u64,
+    demand: &Demand,
+    reads_left: &mut usize,
+) -> Result<u64, StateError> {
+    // A key may be renewed more often than its drone sends heartbeats, so a pause between two of them is no silence.
+    let pause_ms =
+        if drone.is_plane() { demand.heartbeat_age_ms_max(drone) } else { 2 * demand.heartbeat_ms() };
+    if silent_ms <= pause_ms {
+        return Ok(0);
+    }
+    let is_overdue = |own_ttl_ms| silent_ms > demand.with_own_ttl(own_ttl_ms).lease().renew_ms;
+    let (mut overdue, mut unread) = (0, drone.backend_count);
+    if drone.own_leases && unread > 0 && *reads_left > 0 {
+        for (id, _) in view.drone_backends(drone_id, None, *reads_left)? {
+            overdue += u64::from(view.backend(&id)?.is_some_and(|backend| is_overdue(backend.ttl_ms)));
+            unread = unread.saturating_sub(1);
+            *reads_left -= 1;
+        }
+    }
+    Ok(overdue + if is_overdue(None) { unread } else { 0 })
+}
+
+/// Counts of the replicated state.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct StateCounts {
+    keys: u64,
+    templates: TemplateCounts,
+    alarms: AlarmCounts,
+    /// Backends that have not terminated.
+    backends: u64,
+    drones: BTreeMap<&'static str, i64>,
+    /// Seconds since the last sign of life of the most silent drones, with their clusters and names.
+    silent_s: Vec<(u64, String, String)>,
+    /// Backends of drones that have not renewed a key when it was due.
+    leases_expiring: u64,
+    files_stores: Vec<FilesStoreRecord>,
+    files_unsaved: u64,
+}
+
+impl StateCounts {
+    /// Reads the records of drones that were heard of lately. The state itself counts keys, and each drone's backends.
+    fn read<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<Self, StateError> {
+        let mut counts =
+            Self { keys: view.progress()?.keys_held, templates: view.template_counts()?, ..Self::default() };
+        let Some(demand) = view.demand()? else { return Ok(counts) };
+        counts.alarms = view.alarm_counts()?;
+        counts.files_stores = view.files_stores()?.into_iter().map(|(_, store)| store).collect();
+        each_troubled(view, now_ms, |_, _| {
+            counts.files_unsaved += 1;
+            Ok(())
+        })?;
+        let mut reads_left = TTLS_READ_MAX;
+        for (id, drone) in shown_drones(view, now_ms)? {
+            let silent_ms = now_ms.saturating_sub(drone.heard_at_ms());
+            *counts.drones.entry(drone_state(&drone, now_ms, &demand)).or_default() += 1;
+            counts.backends += drone.backend_count;
+            counts.leases_expiring +=
+                overdue_backends(view, (id, &drone), silent_ms, &demand, &mut reads_left)?;
+            counts.silent_s.push((silent_ms / 1000, drone.cluster, drone.name));
+        }
+        counts.silent_s.sort_unstable_by(|a, b| b.cmp(a));
+        counts.silent_s.truncate(SHOWN_MAX);
+        Ok(counts)
+    }
+
+    fn show(self, scrape: &mut Scrape) {
+        scrape.gauge("keys_held", "Keys that are held", self.keys);
+        scrape.gauge("templates", "Stored templates", self.templates.templates);
+        scrape.gauge("kept_keys", "Keys that the leader keeps running", self.templates.kept_keys);
+        scrape.gauge(
+            "kept_keys_waiting",
+            "Kept keys that wait for a drone or back off",
+            self.templates.due_starts,
+        );
+        scrape.gauge(
+            "key_revocations",
+            "Remembered revocations of keys' tokens",
+            self.templates.key_revocations,
+        );
+        scrape.gauge("alarms", "Alarms of keys, whether they are waiting or due", self.alarms.alarms);
+        scrape.gauge(
+            "alarms_due",
+            "Alarms whose time has come, and whose work is not done",
+            self.alarms.rung,
+        );
+        scrape.gauge(
+            "alarms_unsaved",
+            "Alarms that a backend has ended, and that come back unless its files are saved",
+            self.alarms.unsaved,
+        );
+        scrape.gauge("backends", "Backends that have not terminated", self.backends);
+        let sum =
+            |of: fn(&FilesStoreRecord) -> u64| self.files_stores.iter().map(of).fold(0, u64::saturating_add);
+        scrape.gauge("files_keys", "Keys that have had files, deleted ones included", sum(|it| it.keys));
+        let bytes = i64::try_from(sum(|it| it.bytes)).unwrap_or(i64::MAX);
+        scrape.gauge("files_bytes", "Size of the last saves of all keys together", bytes);
+        scrape.gauge(
+            "files_unsaved",
+            "Keys whose drone cannot save their files, or is lost",
+            self.files_unsaved,
+        );
+        let help = "How often a key has gone on from its last save, without a lost drone's changes";
+        scrape.counter("files_resumed", help, sum(|it| it.losses));
+        let drones = DRONE_STATES.map(|state| {
+            let count = self.drones.get(state).copied().unwrap_or(0);
+            (vec![("state", state.to_owned())], count)
+        });
+        scrape.gauges("drones", "Drones that have backends or were heard from within ten minutes", drones);
+        scrape.gauges(
+            "drone_heartbeat_age_seconds",
+            "Time since the last sign of life of a drone; the fifty most silent ones",
+            self.silent_s.into_iter().map(|(age_s, cluster, drone)| {
+                (vec![("drone_cluster", cluster), ("drone", drone)], i64::try_from(age_s).unwrap_or(i64::MAX))
+            }),
+        );
+        scrape.gauge(
+            "leases_expiring",
+            "Backends whose drone has been silent for longer than the renewal interval of their key",
+            self.leases_expiring,
+        );
+    }
+}
+
+/// `None` if the state can't be read now. No more than one scrape waits for a stuck disk.
+async fn state_counts(app: &App) -> Option<StateCounts> {
+    let reading = app.metrics.reading_state.clone().try_lock_owned().ok()?;
+    let local = app.store.local();
+    let read = tokio::task::spawn_blocking(move || {
+        let _reading = reading;
+        StateCounts::read(&local.view, local.now_ms)
+    });
+    match tokio::time::timeout(STATE_DEADLINE, read).await {
+        Ok(Ok(Ok(counts))) => Some(counts),
+        Ok(Ok(Err(error))) => {
+            tracing::warn!(%error, "metrics lack the counts of the state");
+            None
+        }
+        Ok(Err(_)) | Err(_) => None,
+    }
+}
+
+fn clocks(scrape: &mut Scrape, app: &App) {
+    let (worst, faults) = app.clocks.worst();
+    scrape.gauges(
+        "drone_clock_rate_error_ppm",
+        "Millionths by which a drone's clock runs faster than this controller's; the worst ones",
+        worst.into_iter().map(|(drone, ppm)| (vec![("drone", drone)], ppm)),
+    );
+    scrape.counter(
+        "drone_clock_faults",
+        "How often a drone's clock was found to run at a rate that leases don't allow for",
+        faults,
+    );
+}
+
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::get("/metrics", "getMetrics", "Get the metrics")
+            .about("With `--protect-metrics` this requires the same permission as listing drones.")
+            .answers_with("text/plain", of_type(Type::String), "Metrics in Prometheus format.")
+            .common(&[401, 403, 500, 502, 503])
+            .serve_openly(metrics),
+    ]
+}
+
+async fn metrics(State(app): State<App>) -> Scrape {
+    let mut scrape = Scrape::default();
+    let (status, of_store) = (app.store.status(), app.store.metrics());
+    // Without a leader the state here may be out of date, and all drones would look silent.
+    let counts = async { if of_store.leader.is_some() { state_counts(&app).await } else { None } };
+    let (counts, health) = tokio::join!(counts, for_scrape(&app));
+    if let Some(counts) = counts {
+        counts.show(&mut scrape);
+    }
+    if let Some(health) = health {
+        verdict(&mut scrape, &health);
+    }
+    app.metrics.register(&mut scrape.0);
+    store(&mut scrape, of_store);
+    members(&mut scrape, status.last_log, &status.members);
+    no_leader(&mut scrape, status.no_leader.map(|why| why.cause));
+    clocks(&mut scrape, &app);
+    let open = &app.open;
+    let kinds = [
+        &open.waiting_connects,
+        &open.status_streams,
+        &open.key_watches,
+        &open.drone_sockets,
+        &open.proxy_sockets,
+        &open.dns_sockets,
+    ];
+    scrape.gauges(
+        "open_requests",
+        "Open requests and sockets, of each kind that has a bound",
+        kinds
+            .map(Places::taken)
+            .map(|(kind, count)| (vec![("kind", kind.to_owned())], i64::try_from(count).unwrap_or(i64::MAX))),
+    );
+    let ends = |(file, at_s): (String, u64)| (vec![("file", file)], i64::try_from(at_s).unwrap_or(i64::MAX));
+    scrape.gauges(
+        "certificate_expiry_timestamp_seconds",
+        "When the certificate in a file expires, in seconds since 1970",
+        app.settings.tls.expiries().into_iter().map(ends),
+    );
+    scrape
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::health::drone_state::DRONE_SHOWN_MS;
+    use crate::test_records;
+    use holdfast_core::codec::{FORMAT_LEVEL_OWN_LEASES, encode};
+    use holdfast_core::kv::{MemState, Table, Writes, keys};
+    use holdfast_core::records::{BackendRecord, ClusterRecord};
+
+    /// A cluster with the default lease and a ceiling of two hours, whose only drone was last heard from at time 0.
+    fn state(drone: DroneRecord, own_ttls_ms: &[Option<u64>]) -> View<MemState> {
+        let cluster = ClusterRecord { max_ttl_ms: Some(7_200_000), ..test_records::cluster() };
+        let heartbeat = Some(test_records::heartbeat(0, 1));
+        let drone = DroneRecord { heartbeat, backend_count: own_ttls_ms.len() as u64, ..drone };
+        let mut writes = Writes::new();
+        let mut put = |table, key: &[u8], value| writes.insert((table, key.to_vec()), Some(value));
+        put(Table::Meta, keys::FORMAT, FORMAT_LEVEL_OWN_LEASES.to_be_bytes().to_vec());
+        put(Table::Meta, keys::CLUSTER, encode(&cluster));
+        put(Table::Drones, &keys::drone(1), encode(&drone));
+        put(Table::DronesHeard, &keys::timed(0, &keys::drone(1)), Vec::new());
+        for (number, &ttl_ms) in own_ttls_ms.iter().enumerate() {
+            let id = format!("ba-{number}");
+            put(Table::Backends, id.as_bytes(), encode(&BackendRecord { ttl_ms, ..test_records::backend() }));
+            put(Table::DroneBackends, &keys::drone_backend(1, &id), 9_u64.to_be_bytes().to_vec());
+        }
+        let mut state = MemState::default();
+        state.commit(writes);
+        View(state)
+    }
+
+    #[test]
+    fn each_key_of_a_silent_drone_is_overdue_by_its_own_timeline() {
+        let drone = DroneRecord { own_leases: true, ..test_records::drone() };
+        let view = state(drone.clone(), &[Some(6_000), None, Some(7_200_000)]);
+        for (now_ms, expiring, drone_is) in [
+            (3_000, 0, "ready"),
+            (3_001, 1, "ready"),
+            (10_001, 2, "ready"),
+            (15_001, 2, "silent"),
+            (1_200_000, 2, "silent"),
+            (1_200_001, 3, "silent"),
+        ] {
+            let counts = StateCounts::read(&view, now_ms).unwrap();
+            assert_eq!((counts.leases_expiring, counts.backends), (expiring, 3), "at {now_ms} ms");
+            assert_eq!(counts.drones, [(drone_is, 1)].into(), "at {now_ms} ms");
+        }
+        assert!(StateCounts::read(&state(drone, &[]), DRONE_SHOWN_MS + 1).unwrap().drones.is_empty());
+    }
+
+    #[test]
+    fn the_rarer_heartbeats_of_a_plane_drone_are_no_silence() {
+        let view = state(DroneRecord { data_id: None, ..test_records::drone() }, &[None]);
+        let expiring = |now_ms| StateCounts::read(&view, now_ms).unwrap().leases_expiring;
+        assert_eq!([20_000, 20_001].map(expiring), [0, 1]);
+    }
+}

@@ -1,0 +1,400 @@
+//! Drones: Plane's cluster state, our listing, draining.
+
+pub mod sockets;
+
+use crate::app::{App, Consistency};
+use crate::error::{Failure, shortened};
+use crate::files::status::unsaved_on;
+use crate::health::drone_state::{demotions, drone_problem, drone_state};
+use crate::http::args::{PathArgs, QueryArgs, Write, bad_cursor, encode_cursor};
+use crate::http::endpoints::Users;
+use crate::http::operation::{Operation, Route, UPDATED};
+use crate::http::responses::{Replayable, scan, update};
+use axum::Json;
+use axum::extract::State;
+use holdfast_api::ApiErrorKind;
+use holdfast_api::http::{
+    ClusterState, DrainRequest, DrainResult, DroneInfo, DronePage, DroneState, LostRequest, NodeName,
+    NodeState,
+};
+use holdfast_api::names::{check_cluster, check_drone_name};
+use holdfast_api::schemas::ClusterName;
+use holdfast_core::command::Command;
+use holdfast_core::kv::ReadState;
+use holdfast_core::limits::PROXIES_KEEP_MS;
+use holdfast_core::outcome::{Outcome, Refusal};
+use holdfast_core::records::{ConnectedProxy, DroneRecord, ProxiesRecord};
+use holdfast_core::view::{Demand, View, is_eligible};
+use std::collections::BTreeMap;
+use utoipa::PartialSchema;
+
+/// Drones that one scan reads.
+const SCAN_DRONES: usize = 1000;
+/// Most drones that one page reads to find those of a cluster. Its cursor continues from there.
+const PAGE_READS_MAX: usize = 10_000;
+
+type Rows = Vec<(i32, DroneRecord)>;
+
+/// Whether a drone was heard of recently enough to get backends if it were not draining.
+fn is_fresh(drone: &DroneRecord, now_ms: u64, demand: &Demand) -> bool {
+    let undrained = DroneRecord { draining: false, stopping: false, ..drone.clone() };
+    is_eligible(&undrained, now_ms, demand, None).is_some()
+}
+
+/// Before the cluster is formed there are no drones to judge.
+pub fn demand<R: ReadState>(view: &View<R>) -> Result<Demand, Failure> {
+    Ok(view.demand()?.unwrap_or(Demand::new(Default::default(), 0)))
+}
+
+fn state(drone: DroneRecord, now_ms: u64, demand: &Demand) -> DroneState {
+    let heard_at_ms = drone.heartbeat.map_or(drone.registered_at_ms, |heartbeat| heartbeat.at_ms);
+    let age_s = i64::try_from(now_ms.saturating_sub(heard_at_ms) / 1000).unwrap_or(i64::MAX);
+    DroneState {
+        ready: is_fresh(&drone, now_ms, demand),
+        draining: drone.draining || drone.stopping,
+        drain_deadline: drone.drain_deadline_ms,
+        last_heartbeat_age: age_s,
+        backend_count: drone.backend_count,
+        node: NodeState {
+            name: NodeName::Drone(drone.name),
+            plane_version: drone.session.version,
+            plane_hash: drone.session.git_hash,
+            controller: App::controller_name(drone.session.controller),
+            // Controllers record no heartbeats of their own. A drone's heartbeat shows that its controller was alive.
+            controller_heartbeat_age: age_s,
+        },
+    }
+}
+
+pub fn info(id: i32, drone: DroneRecord, lost: bool, now_ms: u64, demand: &Demand) -> DroneInfo {
+    let (state, standing) = (drone_state(&drone, now_ms, demand), drone.standing());
+    let files_problem = standing.condition.files.as_ref().and_then(|files| files.problem.as_ref());
+    let files_problem = files_problem.map(|problem| format!("it cannot use its store for files: {problem}"));
+    DroneInfo {
+        id,
+        lost,
+        ready: state == "ready",
+        state: Some(state.to_owned()),
+        problem: drone_problem(&drone).or(files_problem),
+        demotions: demotions(&drone),
+        memory_bytes: standing.condition.memory_bytes,
+        declared_memory_bytes: standing.declared_bytes,
+        short_of_memory: standing.condition.is_short_of_memory,
+        unsaved_files: None,
+        offer: drone.offer,
+        draining: drone.draining || drone.stopping,
+        stopping: drone.stopping,
+        drain_deadline: drone.drain_deadline_ms,
+        backend_count: drone.backend_count,
+        clock_error_ppm: drone.heartbeat.and_then(|heartbeat| heartbeat.clock_error_ppm),
+        last_heartbeat_age_ms: drone.heartbeat.map(|heartbeat| now_ms.saturating_sub(heartbeat.at_ms)),
+        name: drone.name,
+        cluster: drone.cluster,
+        pool: drone.pool,
+        incarnation: drone.incarnation,
+        version: drone.session.version,
+    }
+}
+
+/// Up to `limit` drones after the id `after`, of `cluster` if it is given, and the id after which the next page begins.
+fn page<R: ReadState>(
+    view: &View<R>,
+    cluster: Option<&str>,
+    mut after: i32,
+    limit: usize,
+    reads_max: usize,
+) -> Result<(Rows, Option<i32>), Failure> {
+    let mut found = Vec::new();
+    let mut reads = 0;
+    loop {
+        let rows = view.drones(after, SCAN_DRONES)?;
+        let last_scan = rows.len() < SCAN_DRONES;
+        for (id, drone) in rows {
+            if cluster.is_none_or(|cluster| drone.cluster == cluster) {
+                if found.len() == limit {
+                    return Ok((found, Some(after)));
+                }
+                found.push((id, drone));
+            }
+            after = id;
+            reads += 1;
+        }
+        if last_scan {
+            return Ok((found, None));
+        }
+        if reads >= reads_max {
+            return Ok((found, Some(after)));
+        }
+    }
+}
+
+/// The proxies of a cluster that are connected to some controller. One that has just changed its controller may still be
+/// in two lists: the newer one counts.
+fn proxies(mut lists: Vec<(u64, ProxiesRecord)>, cluster: &str, now_ms: u64) -> Vec<NodeState> {
+    lists.retain(|(_, list)| now_ms.saturating_sub(list.at_ms) <= PROXIES_KEEP_MS);
+    lists.sort_by_key(|(_, list)| list.at_ms);
+    let mut found = BTreeMap::new();
+    for (controller, list) in lists {
+        let age_s = i64::try_from(now_ms.saturating_sub(list.at_ms) / 1000).unwrap_or(i64::MAX);
+        for ConnectedProxy { name, version, git_hash, .. } in
+            list.proxies.into_iter().filter(|proxy| proxy.cluster == cluster)
+        {
+            let node = NodeState {
+                name: NodeName::Proxy(name.clone()),
+                plane_version: version,
+                plane_hash: git_hash,
+                controller: App::controller_name(controller),
+                controller_heartbeat_age: age_s,
+            };
+            found.insert(name, node);
+        }
+    }
+    found.into_values().collect()
+}
+
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::get("/ctrl/drones", "listDrones", "List the drones")
+            .query("cluster", ClusterName::schema(), "Filter by cluster.")
+            .paged()
+            .answers::<DronePage>("Sorted by id.")
+            .serve(Users::ReadersOfAll, list),
+        Operation::get(
+            "/ctrl/c/{cluster}/state",
+            "getClusterState",
+            "Get the drones and proxies of a cluster",
+        )
+        .of_cluster()
+        .reads()
+        .answers::<ClusterState>("The state in Plane's format.")
+        .ignores_unknown_parameters()
+        .serve(Users::ReadersOfAll, cluster_state),
+        Operation::post(
+            "/ctrl/c/{cluster}/d/{drone}/drain",
+            "drainDrone",
+            "Stop scheduling backends on a drone",
+        )
+        .of_drone()
+        .optional_body::<DrainRequest>()
+        .answers::<DrainResult>(UPDATED)
+        .recorded()
+        .ignores_unknown_parameters()
+        .serve(Users::Admins, drain),
+        Operation::post(
+            "/ctrl/c/{cluster}/d/{drone}/lost",
+            "declareDroneLost",
+            "Declare that a drone's machine is dead",
+        )
+        .about("Frees its keys immediately. If a backend is still running, its key can get a second one.")
+        .of_drone()
+        .optional_body::<LostRequest>()
+        .answers::<DrainResult>(UPDATED)
+        .recorded()
+        .refuses(409, "`ChangeUnsafe`: the drone now has a different incarnation.")
+        .serve(Users::Admins, lost),
+    ]
+}
+
+async fn cluster_state(
+    State(app): State<App>,
+    PathArgs(cluster): PathArgs<String>,
+    query: QueryArgs,
+) -> Result<Json<ClusterState>, Failure> {
+    check_cluster("cluster", &cluster)?;
+    let point = app.read(query.consistency()?).await?;
+    let state = scan(move || {
+        let demand = &demand(&point.view)?;
+        // Plane's shape has no pages.
+        let (rows, _) = page(&point.view, Some(&cluster), 0, usize::MAX, usize::MAX)?;
+        let drones = rows.into_iter().map(|(_, drone)| state(drone, point.now_ms, demand)).collect();
+        Ok(ClusterState { drones, proxies: proxies(point.view.proxies()?, &cluster, point.now_ms) })
+    });
+    Ok(Json(state.await?))
+}
+
+async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<DronePage>, Failure> {
+    let cluster = query.text("cluster")?.map(str::to_owned);
+    if let Some(cluster) = &cluster {
+        check_cluster("cluster", cluster)?;
+    }
+    let limit = query.limit()?;
+    let after = match query.cursor()? {
+        Some(text) => text.parse::<i32>().map_err(|_| bad_cursor())?,
+        None => 0,
+    };
+    let point = app.read(query.consistency()?).await?;
+    let page = scan(move || {
+        let demand = &demand(&point.view)?;
+        let (rows, next) = page(&point.view, cluster.as_deref(), after, limit, PAGE_READS_MAX)?;
+        let row = |(id, drone): (i32, DroneRecord)| {
+            let lost = point.view.lost_drone(&drone.cluster, &drone.name)?;
+            let is_lost = lost.is_some_and(|lost| lost.names(&drone.incarnation));
+            let unsaved_files = unsaved_on(&point.view, (id, &drone), point.now_ms)?;
+            Ok(DroneInfo { unsaved_files, ..info(id, drone, is_lost, point.now_ms, demand) })
+        };
+        let drones = rows.into_iter().map(row).collect::<Result<_, Failure>>()?;
+        Ok(DronePage { drones, next_cursor: next.map(|id| encode_cursor(&id.to_string())) })
+    });
+    Ok(Json(page.await?))
+}
+
+/// Refuses names that no drone can have.
+fn check_drone(cluster: &str, drone: &str) -> Result<(), Failure> {
+    if check_cluster("cluster", cluster).is_ok() && check_drone_name("drone", drone).is_ok() {
+        return Ok(());
+    }
+    let (drone, cluster) = (shortened(drone), shortened(cluster));
+    Err(Failure::not_found(format!("there is no drone {drone:?} in cluster {cluster:?}")))
+}
+
+pub async fn drain(
+    State(app): State<App>,
+    PathArgs((cluster, drone)): PathArgs<(String, String)>,
+    write: Write,
+) -> Result<Replayable<Json<DrainResult>>, Failure> {
+    // Plane has no body here.
+    let request: DrainRequest = write.json_or_default()?;
+    request.check()?;
+    check_drone(&cluster, &drone)?;
+    let (draining, deadline_in_ms) = (!request.undo, request.deadline_ms);
+    let command = Command::Drain { cluster: cluster.clone(), drone: drone.clone(), draining, deadline_in_ms };
+    let mut drained = update(&app, command, write).await?;
+    // The keys are counted after the backends, so that a backend that ends in between is not missed.
+    let unknown = |failure| Failure { kind: ApiErrorKind::OutcomeUnknown, ..failure };
+    let point = app.read(Consistency::Linearizable).await.map_err(unknown)?;
+    let unsaved = scan(move || match point.view.drone_by_name(&cluster, &drone)? {
+        Some((id, drone)) => Ok(unsaved_on(&point.view, (id, &drone), point.now_ms)?),
+        None => Ok(None),
+    });
+    let unsaved = unsaved.await?.unwrap_or(0);
+    drained.body.remaining = drained.body.remaining.map(|backends| backends + unsaved);
+    Ok(drained)
+}
+
+/// POST `/ctrl/c/{cluster}/d/{drone}/lost`: the operator's word that the drone's machine is dead.
+async fn lost(
+    State(app): State<App>,
+    PathArgs((cluster, drone)): PathArgs<(String, String)>,
+    write: Write,
+) -> Result<Replayable<Json<DrainResult>>, Failure> {
+    let request: LostRequest = write.optional_json()?;
+    check_drone(&cluster, &drone)?;
+    let (undo, names) = (request.undo, (cluster.clone(), drone.clone()));
+    let done = if undo {
+        update(&app, Command::UndoDroneLost { cluster, drone }, write).await
+    } else {
+        declare_lost(&app, cluster, drone, request.incarnation, write).await
+    };
+    let outcome = match &done {
+        Ok(done) => format!("updated: {}", done.body.updated),
+        Err(failure) => failure.to_string(),
+    };
+    let (cluster, drone) = names;
+    tracing::info!(target: "holdfast::audit", cluster, drone, undo, %outcome, "asked to declare a drone lost");
+    done
+}
+
+/// Repeats the command until the keys of all backends are free.
+async fn declare_lost(
+    app: &App,
+    cluster: String,
+    drone: String,
+    incarnation: Option<String>,
+    write: Write,
+) -> Result<Replayable<Json<DrainResult>>, Failure> {
+    let incarnation = match incarnation {
+        Some(incarnation) => incarnation,
+        None => {
+            let point = app.read(Consistency::Linearizable).await?;
+            let known = point.view.drone_by_name(&cluster, &drone)?;
+            known.ok_or_else(|| Refusal::NoSuchDrone(drone.clone()))?.1.incarnation
+        }
+    };
+    // Only the first entry is recorded under the request's key. A repeated request continues where that one has ended.
+    let mut idempotency = write.idempotency;
+    let (mut any_updated, mut any_replayed) = (false, false);
+    let command = Command::DeclareDroneLost {
+        cluster: cluster.clone(),
+        drone: drone.clone(),
+        incarnation: incarnation.clone(),
+    };
+    loop {
+        let answer = app.propose(command.clone(), idempotency.take()).await?;
+        let Outcome::Drained { updated, remaining } = answer.outcome else {
+            return Err(Failure::unexpected(&answer.outcome));
+        };
+        any_updated |= updated;
+        any_replayed |= answer.replayed;
+        if remaining == 0 || (answer.replayed && !is_lost(app, &cluster, &drone, &incarnation).await?) {
+            let result = DrainResult { updated: any_updated, remaining: Some(0) };
+            return Ok(Replayable { body: Json(result), replayed: any_replayed });
+        }
+    }
+}
+
+/// Whether that incarnation was declared lost. If not, a recorded answer tells of an earlier one of the same name. All keys of it
+/// are free, or the later one would not have got the name.
+async fn is_lost(app: &App, cluster: &str, drone: &str, incarnation: &str) -> Result<bool, Failure> {
+    let point = app.read(Consistency::Linearizable).await?;
+    Ok(point.view.lost_drone(cluster, drone)?.is_some_and(|lost| lost.names(incarnation)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_records;
+    use holdfast_core::records::DroneSession;
+    use serde_json::json;
+
+    #[test]
+    fn a_proxy_is_shown_with_its_newest_controller_while_that_is_alive() {
+        let proxy = |cluster: &str, name: &str| ConnectedProxy {
+            cluster: cluster.into(),
+            name: name.into(),
+            version: "0.5.6".into(),
+            git_hash: "abc".into(),
+        };
+        let list = |at_ms, proxies| ProxiesRecord { at_ms, proxies };
+        let lists = vec![
+            (1, list(12_000, vec![proxy("c:1", "px-a"), proxy("other:1", "px-b")])),
+            (2, list(11_000, vec![proxy("c:1", "px-a")])),
+            (3, list(1_000, vec![proxy("c:1", "px-old")])),
+        ];
+        assert_eq!(
+            serde_json::to_value(proxies(lists, "c:1", 1_001 + PROXIES_KEEP_MS)).unwrap(),
+            json!([{"name": {"Proxy": "px-a"}, "plane_version": "0.5.6", "plane_hash": "abc",
+                    "controller": "controller-1", "controller_heartbeat_age": 19}])
+        );
+    }
+
+    #[test]
+    fn a_drones_state_has_planes_shape_with_ages_in_seconds() {
+        let demand = &Demand::new(Default::default(), 2);
+        let drone = DroneRecord {
+            session: DroneSession {
+                controller: 2,
+                version: "1.0".into(),
+                git_hash: "abc".into(),
+                is_listed: true,
+                ..DroneSession::default()
+            },
+            draining: true,
+            backend_count: 3,
+            heartbeat: Some(test_records::heartbeat(10_000, 1)),
+            ..test_records::drone()
+        };
+        assert_eq!(
+            serde_json::to_value(state(drone.clone(), 12_999, demand)).unwrap(),
+            json!({"ready": true, "draining": true, "last_heartbeat_age": 2, "backend_count": 3,
+                   "node": {"name": {"Drone": "dr-a"}, "plane_version": "1.0", "plane_hash": "abc",
+                            "controller": "controller-2", "controller_heartbeat_age": 2}})
+        );
+        assert!(!info(1, drone.clone(), false, 12_999, demand).ready, "draining");
+        assert!(!state(drone.clone(), 40_000, demand).ready, "it has missed ten heartbeats");
+        let leaving = DroneRecord { draining: false, stopping: true, drain_deadline_ms: Some(7), ..drone };
+        let shown = info(1, leaving.clone(), false, 12_999, demand);
+        assert!(shown.draining && shown.stopping && !shown.ready && shown.drain_deadline == Some(7));
+        let shown = state(leaving, 12_999, demand);
+        assert!(shown.draining && shown.ready && shown.drain_deadline == Some(7));
+    }
+}

@@ -1,0 +1,169 @@
+//! The WebSockets of drones, proxies and DNS servers. What happens on them is in [`crate::session`] and
+//! [`crate::proxies`].
+
+use crate::app::App;
+use crate::error::Failure;
+use crate::http::args::{PathArgs, QueryArgs};
+use crate::http::caller::Caller;
+use crate::http::endpoints::Users;
+use crate::http::operation::{Operation, Route};
+use crate::limits::open_requests::Places;
+use crate::proxies::{self, Client};
+use crate::server::client_stream::EarlyBytes;
+use crate::session::{self, Origin};
+use crate::websocket::handshake;
+use axum::Extension;
+use axum::extract::ws::rejection::WebSocketUpgradeRejection;
+use axum::extract::ws::{WebSocket, WebSocketUpgrade};
+use axum::extract::{ConnectInfo, FromRequestParts, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::Response;
+use holdfast_api::limits::BODY_BYTES_MAX;
+use holdfast_api::names::{check_cluster, check_pool};
+use holdfast_api::schemas::{Pool, of_type};
+use holdfast_program::link::{PADDING_BYTES, PADDING_HEADER};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use utoipa::PartialSchema;
+use utoipa::openapi::Type;
+
+/// Room for a message that is over the bound, so that it is refused with a reason rather than with a broken connection.
+const OVERSIZE_ROOM_BYTES: usize = 1024 * 1024;
+/// Bytes that one read of a socket asks for. The library fills as many with zeroes before each read and keeps as many
+/// for each client. With its default, 128 KiB, that would cost more than everything else that is done with a frame.
+const READ_BUFFER_BYTES: usize = 8 * 1024;
+/// Bytes that are collected for one write. The buffer never shrinks, so each client keeps this much plus its largest message.
+const WRITE_BUFFER_BYTES: usize = 8 * 1024;
+
+/// A request to open a WebSocket.
+pub struct Upgrade {
+    upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
+    early_bytes: Arc<EarlyBytes>,
+    /// The value of [`PADDING_HEADER`].
+    padding: Option<HeaderValue>,
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for Upgrade {
+    type Rejection = std::convert::Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Self::Rejection> {
+        let upgrade = WebSocketUpgrade::from_request_parts(parts, state).await;
+        let early_bytes = parts.extensions.get::<Arc<EarlyBytes>>().cloned().unwrap_or_default();
+        let padding =
+            parts.headers.get(PADDING_HEADER).filter(|padding| padding.len() <= PADDING_BYTES).cloned();
+        Ok(Self { upgrade, early_bytes, padding })
+    }
+}
+
+impl Upgrade {
+    /// Opens the socket if there is a place for it, and has it served.
+    fn serve<F: Future<Output = ()> + Send + 'static>(
+        self,
+        app: &App,
+        caller: Caller,
+        places: &Places,
+        serve: impl FnOnce(Arc<EarlyBytes>, WebSocket) -> F + Send + 'static,
+    ) -> Result<Response, Failure> {
+        let upgrade = self.upgrade.map_err(|rejection| {
+            let message = format!("this path requires a WebSocket connection: {}", rejection.body_text());
+            Failure::invalid_with(StatusCode::UPGRADE_REQUIRED, message)
+        })?;
+        if app.stopping.is_cancelled() {
+            return Err(Failure::stopping());
+        }
+        let place = places.take()?;
+        // The library's bounds can't be changed once the socket is open, so they are those of a client that is known.
+        // Until then the listener reads less: a handshake, and the head of its frame or the excess for which it is
+        // refused with a reason.
+        let early_bytes = self.early_bytes;
+        early_bytes.limit(Some(handshake::BYTES_MAX + READ_BUFFER_BYTES));
+        let size = BODY_BYTES_MAX + OVERSIZE_ROOM_BYTES;
+        let upgrade = upgrade
+            .max_message_size(size)
+            .max_frame_size(size)
+            .read_buffer_size(READ_BUFFER_BYTES)
+            .write_buffer_size(WRITE_BUFFER_BYTES);
+        let app = app.clone();
+        let mut response = upgrade.on_upgrade(move |socket| async move {
+            tokio::select! {
+                () = serve(early_bytes, socket) => {}
+                // The connection is closed, and the client learns the reason when it comes back.
+                () = caller.withdrawn(&app) => {
+                    let name = caller.token().map(|token| token.name.as_str());
+                    tracing::info!(name, "closed a socket, since its access token was revoked or has expired");
+                }
+            }
+            drop(place);
+        });
+        if let Some(padding) = self.padding {
+            response.headers_mut().insert(PADDING_HEADER, padding);
+        }
+        Ok(response)
+    }
+}
+
+pub fn routes() -> Vec<Route> {
+    let socket = |path, id, summary| {
+        Operation::get(path, id, summary)
+            .answers_empty(101, "The WebSocket is open. `docs/reference/sockets.md` describes its messages.")
+            .refuses(426, "`InvalidRequest`: the request is not a WebSocket upgrade.")
+            .ignores_unknown_parameters()
+    };
+    vec![
+        socket("/ctrl/c/{cluster}/drone-socket", "openDroneSocket", "Open a drone session")
+            .of_cluster()
+            .query("pool", Pool::schema(), "The drone's pool.")
+            .query("ip", of_type(Type::String), "The IP address of its backends. Asks for `RoutedPorts`.")
+            .serve(Users::Drones, drone),
+        socket("/ctrl/c/{cluster}/proxy-socket", "openProxySocket", "Open a proxy session")
+            .of_cluster()
+            .serve(Users::Proxies, proxy),
+        socket("/ctrl/dns-socket", "openDnsSocket", "Open a DNS server session")
+            .serve(Users::Proxies, dns_server),
+    ]
+}
+
+async fn drone(
+    State(app): State<App>,
+    caller: Caller,
+    PathArgs(cluster): PathArgs<String>,
+    query: QueryArgs,
+    connection: Option<Extension<ConnectInfo<SocketAddr>>>,
+    upgrade: Upgrade,
+) -> Result<Response, Failure> {
+    check_cluster("cluster", &cluster)?;
+    let pool = query.text("pool")?.unwrap_or_default().to_owned();
+    check_pool("pool", &pool)?;
+    let address = connection.map(|Extension(ConnectInfo(from))| from.ip().to_canonical().to_string());
+    let only_name = caller.drone().map(str::to_owned);
+    let asks_ports_at = query.text("ip")?.map(str::parse).transpose();
+    let asks_ports_at = asks_ports_at.map_err(|_| Failure::invalid("ip", "must be an IP address"))?;
+    let is_admin = !caller.hides_secrets;
+    let origin =
+        Origin { cluster, pool, only_name, is_admin, address: address.unwrap_or_default(), asks_ports_at };
+    let served = app.clone();
+    upgrade.serve(&app, caller, &app.open.drone_sockets, |early, socket| {
+        session::serve(served, origin, early, socket)
+    })
+}
+
+async fn proxy(
+    State(app): State<App>,
+    caller: Caller,
+    PathArgs(cluster): PathArgs<String>,
+    upgrade: Upgrade,
+) -> Result<Response, Failure> {
+    check_cluster("cluster", &cluster)?;
+    let served = app.clone();
+    upgrade.serve(&app, caller, &app.open.proxy_sockets, |early, socket| {
+        proxies::serve(served, Client::Proxy { cluster }, early, socket)
+    })
+}
+
+async fn dns_server(State(app): State<App>, caller: Caller, upgrade: Upgrade) -> Result<Response, Failure> {
+    let served = app.clone();
+    upgrade.serve(&app, caller, &app.open.dns_sockets, |early, socket| {
+        proxies::serve(served, Client::DnsServer, early, socket)
+    })
+}

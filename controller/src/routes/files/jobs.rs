@@ -1,0 +1,315 @@
+//! Requests that read or change what a store has of a key's files. A drone does that, so a controller that has no session with
+//! the right one passes the request on. An import is written by its caller.
+
+use crate::app::{App, Consistency};
+use crate::error::Failure;
+use crate::files::jobs::{self, Crew, JOBS_DEADLINE};
+use crate::files::{replace, status};
+use crate::http::args::{Clients, QueryArgs, Write};
+use crate::http::caller::Caller;
+use crate::http::endpoints::Users;
+use crate::http::forwarding::{pass_on_with, was_passed_on};
+use crate::http::operation::{Operation, Route};
+use crate::http::responses::scan;
+use crate::routes::files::{NO_FILES, info, named_key};
+use crate::routes::keys::check_key;
+use axum::Json;
+use axum::body::Bytes;
+use axum::extract::State;
+use axum::http::Method;
+use axum::http::request::Parts;
+use axum::response::{IntoResponse, Response};
+use holdfast_api::backend::message;
+use holdfast_api::files::{
+    FilesCommit, FilesHistory, FilesImport, FilesInfo, FilesRequest, FilesState, FilesStoreInfo,
+    STORE_URL_BYTES_MAX, SaveKind, TakeOver, check_store,
+};
+use holdfast_api::files_socket::FilesJob;
+use holdfast_api::schemas::text;
+use holdfast_api::{ApiErrorKind, KeyConfig};
+use holdfast_core::codec::FORMAT_LEVEL_FILES;
+use holdfast_core::records::DroneRecord;
+use holdfast_raft_store::ReadPoint;
+use tokio::time::timeout;
+
+const UNAVAILABLE: &str = "`NoLeader`, `Overloaded`. `FilesUnavailable`: no drone can use the store, or this cluster does not own it.";
+const HELD: &str =
+    "`KeyHeld`: the key is held or kept. `ChangeUnsafe`: the format level is below 3, or a limit is reached.";
+
+pub fn routes() -> Vec<Route> {
+    let post =
+        |path, id, summary| Operation::post(path, id, summary).refuses(503, UNAVAILABLE).refuses(409, HELD);
+    let change = |path, id, summary| {
+        post(path, id, summary)
+            .body::<FilesRequest>()
+            .answers::<FilesInfo>("The state afterwards.")
+            .refuses(404, NO_FILES)
+    };
+    vec![
+        Operation::get("/ctrl/key/files/history", "getFilesHistory", "List the saves of a key's files")
+            .of_key()
+            .query("store", text(STORE_URL_BYTES_MAX), "For a key without a record, if there are several stores.")
+            .answers::<FilesHistory>("A drone has read them from the store.")
+            .refuses(404, NO_FILES)
+            .refuses(409, "`ChangeUnsafe`: the format level is below 3, or the drone has refused.")
+            .refuses(503, UNAVAILABLE)
+            .serve(Users::Readers, history),
+        change("/ctrl/key/files/save", "saveFiles", "Have a drone save a key's files now")
+            .about("A save that takes longer than 15 s continues after the response, whose `state` shows that. If a backend is running, the response is then `OutcomeUnknown`.")
+            .serve(Users::Admins, save),
+        change("/ctrl/key/files/restore", "restoreFiles", "Make an earlier save a key's files")
+            .about("Unsaved changes are given up, and their drone sets them aside.")
+            .refuses(404, "`NotFound`: the key has no files, or no such save.")
+            .refuses(409, &format!("{HELD} Also if the save is damaged; the message then names the one before it."))
+            .serve(Users::Admins, |app, parts, write| replace_by_drone(app, parts, write, SaveKind::Restore)),
+        change("/ctrl/key/files/delete", "deleteFiles", "Delete a key's files")
+            .about("It cannot be undone: the earlier saves go too.")
+            .serve(Users::Admins, |app, parts, write| replace_by_drone(app, parts, write, SaveKind::Delete)),
+        post("/ctrl/key/files/import", "beginFilesImport", "Lock a key to import its files")
+            .about("The caller then writes a save to the store, and commits it.")
+            .body::<FilesRequest>()
+            .answers::<FilesImport>("The key is locked.")
+            .refuses(404, "`NotFound`: no store is known.")
+            .serve(Users::Admins, import),
+        post("/ctrl/key/files/import/commit", "commitFilesImport", "Make an imported save a key's files")
+            .body::<FilesCommit>()
+            .answers::<FilesInfo>("The lock is released.")
+            .refuses(409, "`NotHolder`: the lock is not held. `ChangeUnsafe`: the parent or the epoch is not the present one.")
+            .serve(Users::Admins, commit),
+        post("/ctrl/files/take-over", "takeOverFilesStore", "Make this cluster the owner of a store")
+            .about("The cluster that has owned it can then no longer use it.")
+            .optional_body::<TakeOver>()
+            .answers::<FilesStoreInfo>("This cluster owns it.")
+            .refuses(404, "`NotFound`: no store is known.")
+            .refuses(409, "`ChangeUnsafe`: the format level is below 3, or the drone has refused.")
+            .serve(Users::Admins, take_over),
+    ]
+}
+
+fn key_of(name: &str, namespace: &str) -> Result<KeyConfig, Failure> {
+    check_key(name, namespace)?;
+    Ok(KeyConfig { name: name.to_owned(), namespace: namespace.to_owned(), tag: String::new() })
+}
+
+/// The store that a request is about, and the connected drones of all stores. It is that of the key's files, or else the named one,
+/// or else the only one.
+async fn find_store(
+    app: &App,
+    key: Option<&KeyConfig>,
+    named: Option<&str>,
+) -> Result<(FilesStoreInfo, Vec<(i32, DroneRecord)>), Failure> {
+    named.iter().try_for_each(|url| check_store("store", url))?;
+    app.require_level(FORMAT_LEVEL_FILES).await?;
+    let ReadPoint { view, now_ms, .. } = app.read(Consistency::Linearizable).await?;
+    let record = key.map(|key| view.files(key)).transpose()?.flatten();
+    let url = match (record, named) {
+        (Some(record), Some(named)) if record.store != named && !record.is_deleted() => {
+            return Err(Failure::invalid(
+                "store",
+                format!("must be {}, which has the key's files", record.store),
+            ));
+        }
+        (record, named) => named.map(str::to_owned).or(record.map(|record| record.store)),
+    };
+    scan(move || {
+        let drones = status::store_drones(&view, now_ms)?;
+        let mut stores = status::stores(&view, &drones)?;
+        let all = stores.iter().map(|store| store.url.as_str()).collect::<Vec<_>>().join(", ");
+        // A store that no drone offers any more stays on record.
+        stores.retain(|store| {
+            url.as_ref().map_or(store.drones > 0 || drones.is_empty(), |url| *url == store.url)
+        });
+        match stores.pop() {
+            Some(store) if stores.is_empty() => Ok((store, drones)),
+            _ if all.is_empty() => {
+                Err(Failure::not_found("there are no files: no drone has a --files-store"))
+            }
+            _ => Err(Failure::invalid("store", format!("must be one of {all}"))),
+        }
+    })
+    .await
+}
+
+fn owned_epoch(store: &FilesStoreInfo) -> Result<u64, Failure> {
+    store.epoch.ok_or_else(|| Failure::files_unavailable(status::not_owned(&store.url)))
+}
+
+/// The response of the controller that has the drone's session, unless that is this one.
+async fn elsewhere(app: &App, controller: Option<u64>, request: &Parts, body: Bytes) -> Option<Response> {
+    let member = controller.filter(|id| *id != app.store.id() && !was_passed_on(&request.headers))?;
+    let line = (request.method.clone(), &request.uri);
+    let response = pass_on_with(app, member, line, &request.headers, body, 2 * JOBS_DEADLINE).await;
+    Some(response.unwrap_or_else(|| {
+        let kind = if request.method == Method::POST {
+            ApiErrorKind::OutcomeUnknown
+        } else {
+            ApiErrorKind::NoLeader
+        };
+        Failure::new(kind, format!("controller {member}, which has the drone's session, does not respond"))
+            .into_response()
+    }))
+}
+
+/// Does work that holds a lock to its end, even if the client hangs up.
+async fn to_the_end<T: Send + 'static>(
+    app: &App,
+    work: impl Future<Output = Result<T, Failure>> + Send + 'static,
+) -> Result<T, Failure> {
+    let place = app.open.waiting_connects.take()?;
+    let task = app.tasks.spawn(async move {
+        let _place = place;
+        work.await
+    });
+    task.await.map_err(|error| Failure::new(ApiErrorKind::OutcomeUnknown, error.to_string()))?
+}
+
+/// Reads the result of a change. `NoLeader` would say that nothing was done.
+async fn read_back(app: &App) -> Result<ReadPoint, Failure> {
+    let unknown = |failure| Failure { kind: ApiErrorKind::OutcomeUnknown, ..failure };
+    app.read(Consistency::Linearizable).await.map_err(unknown)
+}
+
+async fn history(
+    State(app): State<App>,
+    caller: Caller,
+    Clients(client): Clients,
+    query: QueryArgs,
+    request: Parts,
+) -> Result<Response, Failure> {
+    let key = named_key(&caller, &query)?;
+    let _place = app.history_readers.begin(client)?;
+    let (store, drones) = find_store(&app, Some(&key), query.text("store")?).await?;
+    let crew = Crew::of(&app, &store.url, drones)?;
+    if let Some(response) = elsewhere(&app, crew.controller(), &request, Bytes::new()).await {
+        return Ok(response);
+    }
+    Ok(Json(FilesHistory { saves: crew.run(&app, &FilesJob::History { key }).await? }).into_response())
+}
+
+async fn save(State(app): State<App>, request: Parts, write: Write) -> Result<Response, Failure> {
+    let FilesRequest { name, namespace, .. } = write.json()?;
+    let key = key_of(&name, &namespace)?;
+    replace::wait_for_end(&app, &key).await?;
+    let point = app.read(Consistency::Linearizable).await?;
+    let before = info(&point, key.clone())?;
+    if matches!(before.state, FilesState::Saved | FilesState::Deleted) {
+        return Ok(Json(before).into_response());
+    }
+    let record = point.view.files(&key)?.unwrap_or_default();
+    let job = match before.state {
+        FilesState::Running => FilesJob::Save { key: key.clone(), token: record.generation.token },
+        _ => FilesJob::Look { key: key.clone() },
+    };
+    let home = record.home.unwrap_or_default();
+    let not_saved =
+        |why: &str| Failure::files_unavailable(format!("drone {} cannot save them: {why}", home.drone));
+    let drone = point.view.home_drone(&home)?.filter(|(_, drone)| drone.standing().condition.files.is_some());
+    let (_, drone) = drone.ok_or_else(|| not_saved("it is gone, or has no --files-store"))?;
+    if let Some(response) = elsewhere(&app, Some(drone.session.controller), &request, write.body).await {
+        return Ok(response);
+    }
+    match timeout(JOBS_DEADLINE, jobs::ask(&app, &drone, job)).await {
+        Ok(None) => Err(not_saved("it is not connected")),
+        Ok(Some(Err(failure))) => Err(not_saved(&message(&failure.to_string()))),
+        Ok(Some(Ok(_))) => Ok(Json(info(&read_back(&app).await?, key)?).into_response()),
+        // A large save outlasts the request, which the state of a running key would not show.
+        Err(_) => match info(&read_back(&app).await?, key)? {
+            FilesInfo { state: FilesState::Running, .. } => Err(Failure::new(
+                ApiErrorKind::OutcomeUnknown,
+                format!("drone {} has not finished the save yet; see `holdfast files show`", home.drone),
+            )),
+            after => Ok(Json(after).into_response()),
+        },
+    }
+}
+
+async fn replace_by_drone(
+    State(app): State<App>,
+    request: Parts,
+    write: Write,
+    kind: SaveKind,
+) -> Result<Response, Failure> {
+    let FilesRequest { name, namespace, save, store, .. } = write.json()?;
+    let key = key_of(&name, &namespace)?;
+    if kind == SaveKind::Delete && save.is_some() {
+        return Err(Failure::invalid(
+            "save",
+            "cannot be given: all of the key's files are deleted, not one save",
+        ));
+    }
+    // The controller that has passed the request on has waited already.
+    if !was_passed_on(&request.headers) {
+        replace::wait_for_end(&app, &key).await?;
+    }
+    let (store, drones) = find_store(&app, Some(&key), store.as_deref()).await?;
+    let (epoch, crew) = (owned_epoch(&store)?, Crew::of(&app, &store.url, drones)?);
+    if let Some(response) = elsewhere(&app, crew.controller(), &request, write.body).await {
+        return Ok(response);
+    }
+    let replaced = to_the_end(&app.clone(), async move {
+        let job = |token| match kind {
+            SaveKind::Delete => FilesJob::Delete { key: key.clone(), token },
+            _ => FilesJob::Restore { key: key.clone(), token, save },
+        };
+        replace::by_drone(&app, &key, (&store.url, epoch), &crew, job).await?;
+        info(&read_back(&app).await?, key)
+    })
+    .await?;
+    Ok(Json(replaced).into_response())
+}
+
+async fn import(State(app): State<App>, write: Write) -> Result<Json<FilesImport>, Failure> {
+    let FilesRequest { name, namespace, store, .. } = write.json()?;
+    let key = key_of(&name, &namespace)?;
+    let url = store.ok_or_else(|| Failure::invalid("store", "is missing"))?;
+    let epoch = owned_epoch(&find_store(&app, Some(&key), Some(&url)).await?.0)?;
+    let cluster_id = app.cluster().await?.cluster_id.clone();
+    replace::wait_for_end(&app, &key).await?;
+    let (token, lease) = replace::reserve(&app, &key, &url, epoch).await?;
+    let record = app.read(Consistency::Linearizable).await.and_then(|point| Ok(point.view.files(&key)?));
+    if record.is_err() {
+        replace::unlock(&app, &key, token).await;
+    }
+    let record = record?.filter(|record| record.store == url).unwrap_or_default();
+    Ok(Json(FilesImport {
+        cluster_id,
+        epoch,
+        token,
+        lease,
+        head: record.head,
+        is_checked: record.is_current(epoch),
+    }))
+}
+
+async fn commit(State(app): State<App>, write: Write) -> Result<Json<FilesInfo>, Failure> {
+    let request: FilesCommit = write.json()?;
+    let key = key_of(&request.name, &request.namespace)?;
+    check_store("store", &request.store)?;
+    if request.save.kind != SaveKind::Import {
+        return Err(Failure::invalid("save.kind", "must be import"));
+    }
+    app.require_level(FORMAT_LEVEL_FILES).await?;
+    let committed = to_the_end(&app.clone(), async move {
+        replace::commit(&app, &key, request).await?;
+        info(&read_back(&app).await?, key)
+    })
+    .await?;
+    Ok(Json(committed))
+}
+
+async fn take_over(State(app): State<App>, request: Parts, write: Write) -> Result<Response, Failure> {
+    let TakeOver { store } = write.optional_json()?;
+    let (store, drones) = find_store(&app, None, store.as_deref()).await?;
+    let crew = Crew::of(&app, &store.url, drones)?;
+    if let Some(response) = elsewhere(&app, crew.controller(), &request, write.body).await {
+        return Ok(response);
+    }
+    crew.run(&app, &FilesJob::TakeOver {}).await?;
+    let owned = read_back(&app).await?.view.owned_files_store(&store.url)?;
+    if let Some(epoch) =
+        store.epoch.filter(|epoch| *epoch > 1 && owned.as_ref().is_some_and(|it| it.epoch == *epoch))
+    {
+        replace::await_files(&app, &store.url, epoch, crew.data_ids()).await?;
+    }
+    Ok(Json(FilesStoreInfo { epoch: owned.map(|store| store.epoch), ..store }).into_response())
+}

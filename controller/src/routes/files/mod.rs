@@ -1,0 +1,93 @@
+//! Keys' files and their stores, as the state has them.
+
+pub mod jobs;
+
+use crate::app::App;
+use crate::error::Failure;
+use crate::files::status;
+use crate::http::args::{QueryArgs, encode_cursor};
+use crate::http::caller::Caller;
+use crate::http::endpoints::Users;
+use crate::http::operation::{Operation, Route};
+use crate::http::prefix_search::files_page;
+use crate::http::responses::scan;
+use crate::routes::keys::key_in_query;
+use axum::Json;
+use axum::extract::State;
+use holdfast_api::KeyConfig;
+use holdfast_api::files::{FilesInfo, FilesPage, FilesStores};
+use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX};
+use holdfast_api::names::check_text;
+use holdfast_core::kv::keys;
+use holdfast_raft_store::ReadPoint;
+
+pub const NO_FILES: &str = "`NotFound`: the key has no files.";
+
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::get("/ctrl/files", "listFiles", "List the keys that have files")
+            .of_some_keys()
+            .paged()
+            .answers::<FilesPage>("A page may be empty even if more follow.")
+            .serve(Users::Readers, list),
+        Operation::get("/ctrl/files/stores", "listFilesStores", "List the stores for files")
+            .reads()
+            .answers::<FilesStores>("Those that a drone offers, or that are on record.")
+            .serve(Users::ReadersOfAll, stores),
+        Operation::get("/ctrl/key/files", "getFiles", "Get the state of a key's files")
+            .of_key()
+            .reads()
+            .answers::<FilesInfo>("Also after they were deleted.")
+            .refuses(404, NO_FILES)
+            .serve(Users::Readers, show),
+    ]
+}
+
+/// The key that the query names, if the caller may see it.
+pub fn named_key(caller: &Caller, query: &QueryArgs) -> Result<KeyConfig, Failure> {
+    let (namespace, name) = key_in_query(query)?;
+    caller.check_namespace(&namespace)?;
+    Ok(KeyConfig { name, namespace, tag: String::new() })
+}
+
+pub fn info(point: &ReadPoint, key: KeyConfig) -> Result<FilesInfo, Failure> {
+    let record = point.view.files(&key)?.ok_or_else(|| Failure::not_found("the key has no files"))?;
+    Ok(status::info(&point.view, key, record, point.now_ms)?)
+}
+
+async fn show(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Json<FilesInfo>, Failure> {
+    let key = named_key(&caller, &query)?;
+    info(&app.read(query.consistency()?).await?, key).map(Json)
+}
+
+async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Json<FilesPage>, Failure> {
+    let prefix = query.text("prefix")?.unwrap_or_default().to_owned();
+    check_text("prefix", &prefix, KEY_NAME_BYTES_MAX)?;
+    let (limit, mut start) = (query.limit()?, query.cursor()?.unwrap_or_default().into_bytes());
+    let mut end = None;
+    if let Some(namespace) = query.text("namespace")?.or(caller.namespace()) {
+        check_text("namespace", namespace, KEY_NAMESPACE_BYTES_MAX)?;
+        caller.check_namespace(namespace)?;
+        let first = keys::pair(namespace, &prefix);
+        // No UTF-8 has this byte.
+        let last = [first.as_slice(), &[0xff]].concat();
+        (start, end) = (start.clamp(first, last.clone()), Some(last));
+    }
+    let ReadPoint { view, now_ms, .. } = app.read(query.consistency()?).await?;
+    let page = scan(move || {
+        let (rows, next) = files_page(&view, start, end.as_deref(), &prefix, limit)?;
+        let next_cursor = next.map(|(namespace, name)| encode_cursor(&format!("{namespace}\0{name}")));
+        let mut page = FilesPage { files: Vec::new(), next_cursor };
+        for (key, record) in rows {
+            page.files.push(status::info(&view, key, record, now_ms)?);
+        }
+        Ok(page)
+    });
+    page.await.map(Json)
+}
+
+async fn stores(State(app): State<App>, query: QueryArgs) -> Result<Json<FilesStores>, Failure> {
+    let ReadPoint { view, now_ms, .. } = app.read(query.consistency()?).await?;
+    let stores = scan(move || Ok(status::stores(&view, &status::store_drones(&view, now_ms)?)?)).await?;
+    Ok(Json(FilesStores { stores }))
+}

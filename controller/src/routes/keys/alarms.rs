@@ -1,0 +1,127 @@
+//! Setting and deleting a key's alarm from outside.
+
+use super::check_key;
+use crate::alarms::{describe, resolve};
+use crate::app::{App, Consistency};
+use crate::error::Failure;
+use crate::http::args::{Clients, Write};
+use crate::http::caller::Caller;
+use crate::http::endpoints::Users;
+use crate::http::operation::{NO_TEMPLATE, Operation, Route, UPDATED};
+use crate::http::responses::{Replayable, update};
+use axum::Json;
+use axum::extract::State;
+use holdfast_api::ApiErrorKind;
+use holdfast_api::alarms::{AlarmInfo, WakeKey};
+use holdfast_api::http::{DrainResult, KeyName, Permission, RunOptions};
+use holdfast_api::limits::KEY_TAG_BYTES_MAX;
+use holdfast_api::names::{check_name, check_text};
+use holdfast_core::codec::FORMAT_LEVEL_ALARMS;
+use holdfast_core::command::{AlarmCommand, Command};
+use holdfast_core::outcome::{Outcome, Refusal};
+use holdfast_core::records::{AlarmRecord, Template};
+use serde_json::Value;
+
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::post("/ctrl/key/wake", "wakeKey", "Set a key's alarm")
+            .about(
+                "It replaces any other alarm of the key. From its time on the key counts as kept, until its backend moves \
+                 or deletes the alarm, or was started after that time and exits with 0. From format level 4 on, a backend that is \
+                 already running must read the alarm before it can move or delete it. Unknown fields are rejected.",
+            )
+            .body::<WakeKey>()
+            .answers::<AlarmInfo>("The alarm is stored.")
+            .recorded()
+            .refuses(400, "`InvalidRequest`: a field is wrong, or the template does not allow `alarm`.")
+            .refuses(404, NO_TEMPLATE)
+            .refuses(
+                409,
+                "`KeyHeld`: the key is kept with another template or tag, or its holder or alarm is not of a restricted \
+                 token's templates. `ChangeUnsafe`: the cluster is below format level 3.",
+            )
+            .checks_templates()
+            .serve(Users::Connectors, wake),
+        Operation::post("/ctrl/key/cancel-alarm", "cancelAlarm", "Delete a key's alarm")
+            .about("The key's backend keeps running. A restricted token deletes only alarms of its templates.")
+            .body::<KeyName>()
+            .answers::<DrainResult>(UPDATED)
+            .recorded()
+            .refuses(409, "`ChangeUnsafe`: the cluster is below format level 3.")
+            .checks_templates()
+            .serve(Users::Connectors, cancel),
+    ]
+}
+
+fn allows_alarms(template: &Template) -> bool {
+    let executable: Value = serde_json::from_str(&template.executable_json).unwrap_or_default();
+    RunOptions::of(&executable).is_ok_and(|options| options.allow.contains(&Permission::Alarm))
+}
+
+/// It names nothing, because the caller may not be allowed to see what the key belongs to.
+fn belongs_to_another() -> Failure {
+    Failure::new(ApiErrorKind::KeyHeld, "the key belongs to another tag, template or program")
+}
+
+async fn wake(
+    State(app): State<App>,
+    caller: Caller,
+    Clients(clients): Clients,
+    write: Write,
+) -> Result<Replayable<Json<AlarmInfo>>, Failure> {
+    let _in_progress = app.connects.begin(clients)?;
+    let request: WakeKey = write.json()?;
+    let (key, time, template) = (request.key(), request.time(), request.template);
+    check_key(&key.name, &key.namespace)?;
+    check_text("tag", &key.tag, KEY_TAG_BYTES_MAX)?;
+    check_name("template", &template)?;
+    caller.check_namespace(&key.namespace)?;
+    caller.check_template(Some(&template))?;
+    app.require_level(FORMAT_LEVEL_ALARMS).await?;
+    let point = app.read(Consistency::Linearizable).await?;
+    let at_ms = resolve(&app, &time, &point)?;
+    let record = point
+        .view
+        .template_in(&key.namespace, &template)?
+        .ok_or_else(|| Refusal::NoSuchTemplate(template.clone()))?;
+    if !allows_alarms(&record.template) {
+        let problem = format!(r#"{template:?} does not allow alarms; store it with allow: ["alarm"]"#);
+        return Err(Failure::invalid("template", problem));
+    }
+    let earlier = point.view.alarm(&key.namespace, &key.name)?;
+    if earlier.as_ref().is_some_and(|alarm| !caller.may_use(Some(&alarm.template))) {
+        return Err(belongs_to_another());
+    }
+    if let Some(held) = point.view.key(&key.namespace, &key.name)? {
+        let holder = held.backend_id().map_or(Ok(None), |id| point.view.backend(id))?;
+        if !caller.may_use(holder.as_ref().and_then(|backend| backend.template_name())) {
+            return Err(belongs_to_another());
+        }
+    }
+    let is_same =
+        earlier.as_ref().is_some_and(|it| (it.at_ms, &it.template, &it.tag) == (at_ms, &template, &key.tag));
+    let command = Command::Alarm(AlarmCommand::Wake { key, template: template.clone(), at_ms });
+    let answer = app.propose(command, write.idempotency).await?;
+    // A retry has resolved `in_seconds` anew, but the alarm is that of the first attempt.
+    let unchanged = match answer.outcome {
+        Outcome::Updated(_) if answer.replayed => earlier,
+        Outcome::Updated(_) => earlier.filter(|_| is_same),
+        Outcome::Refused(Refusal::Kept) => return Err(belongs_to_another()),
+        other => return Err(Failure::unexpected(&other)),
+    };
+    let info =
+        describe(unchanged.unwrap_or_else(|| AlarmRecord { template, at_ms, ..AlarmRecord::default() }));
+    Ok(Replayable { body: Json(info), replayed: answer.replayed })
+}
+
+async fn cancel(
+    State(app): State<App>,
+    caller: Caller,
+    write: Write,
+) -> Result<Replayable<Json<DrainResult>>, Failure> {
+    let KeyName { name, namespace } = write.json()?;
+    check_key(&name, &namespace)?;
+    caller.check_namespace(&namespace)?;
+    let templates = caller.templates().map(<[_]>::to_vec);
+    update(&app, Command::Alarm(AlarmCommand::Cancel { namespace, name, templates }), write).await
+}

@@ -1,0 +1,331 @@
+//! Keys: listing and showing them, and allowing or preventing their renewal.
+
+pub mod alarms;
+pub mod rules;
+pub mod watch;
+
+use crate::alarms::shown_alarm;
+use crate::app::App;
+use crate::drones::schedule::TimedView;
+use crate::error::Failure;
+use crate::http::args::{QueryArgs, Write, bad_cursor, encode_cursor};
+use crate::http::caller::Caller;
+use crate::http::endpoints::Users;
+use crate::http::operation::{Operation, Route, UPDATED};
+use crate::http::prefix_search::{Position, keys_after, keys_page};
+use crate::http::responses::{Replayable, scan, started_from, update};
+use crate::key_status::{crashes, why_not_running};
+use crate::routes::backends;
+use crate::secrets::connection_token::{seal_position, unseal_position};
+use axum::Json;
+use axum::extract::State;
+use holdfast_api::http::{DrainResult, KeyInfo, KeyName, KeyPage, KeyStatus};
+use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX, LIST_LIMIT_MAX};
+use holdfast_api::names::check_text;
+use holdfast_api::schemas::{Name, Namespace};
+use holdfast_api::templates::StartedFrom;
+use holdfast_api::{ApiErrorKind, KeyConfig};
+use holdfast_core::command::Command;
+use holdfast_core::kv::{ReadState, StateError};
+use holdfast_core::outcome::Refusal;
+use holdfast_core::records::KeyHolder;
+use holdfast_core::view::{NamedKey, View};
+use std::collections::HashMap;
+use utoipa::PartialSchema;
+
+/// Separates namespace and name in a cursor. Neither can contain it.
+const SEPARATOR: char = '\0';
+/// Most backends in the status of a key.
+const STATUS_BACKENDS_MAX: usize = 10;
+
+fn info<R: ReadState>(
+    view: &View<R>,
+    now_ms: u64,
+    drones: &mut HashMap<i32, String>,
+    key: NamedKey,
+) -> Result<KeyInfo, Failure> {
+    let (record, mut from) = (key.record, StartedFrom::default());
+    let (backend, drone, holder, ttl_ms) = match record.holder {
+        KeyHolder::Program { name, expiry_ms } => (String::new(), String::new(), Some(name), Some(expiry_ms)),
+        KeyHolder::Backend { id, drone_id } => {
+            let drone = match drones.get(&drone_id) {
+                Some(name) => name.clone(),
+                None => {
+                    let name = view.drone(drone_id)?.map(|drone| drone.name).unwrap_or_default();
+                    drones.insert(drone_id, name.clone());
+                    name
+                }
+            };
+            // A backend that was deleted since the key was read has no ttl to show.
+            let formed_ms = view.cluster()?.map(|cluster| cluster.lease.expiry_ms);
+            let backend = view.backend(&id)?;
+            from = backend.as_ref().map(started_from).unwrap_or_default();
+            let ttl_ms = backend.and_then(|backend| backend.ttl_ms.or(formed_ms));
+            (id, drone, None, ttl_ms)
+        }
+    };
+    Ok(KeyInfo {
+        name: key.name,
+        namespace: key.namespace,
+        tag: record.tag,
+        backend,
+        drone,
+        holder,
+        token: record.token,
+        allow_renew: record.allow_renew,
+        acquired_at: record.acquired_at_ms,
+        expires_at: record.expires_at_ms,
+        expires_in_ms: remaining_ms(record.expires_at_ms, now_ms),
+        ttl_ms,
+        template: from.template,
+        template_version: from.template_version,
+        alarm: None,
+    })
+}
+
+/// Negative once `until_ms` is past.
+fn remaining_ms(until_ms: u64, now_ms: u64) -> i64 {
+    let clamp = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
+    clamp(until_ms.saturating_sub(now_ms)) - clamp(now_ms.saturating_sub(until_ms))
+}
+
+pub fn routes() -> Vec<Route> {
+    let renewal = |path, id, summary| {
+        Operation::post(path, id, summary)
+            .body::<KeyName>()
+            .answers::<DrainResult>(UPDATED)
+            .recorded()
+            .refuses(
+                404,
+                "`NotFound`: the key is free. A cluster with templates can suspend a free key, though.",
+            )
+    };
+    let set = |allow| move |app, write| set_renewal(app, write, allow);
+    vec![
+        Operation::get("/ctrl/keys", "listKeys", "List the held keys")
+            .of_some_keys()
+            .paged()
+            .answers::<KeyPage>("To follow changes, watch from the `index` of the first page.")
+            .checks_templates()
+            .serve(Users::Readers, list),
+        Operation::get("/ctrl/key", "getKey", "Get one key")
+            .of_key()
+            .reads()
+            .answers::<KeyInfo>("The key is held.")
+            .checks_templates()
+            .serve(Users::Readers, show),
+        Operation::get(
+            "/ctrl/key/status",
+            "getKeyStatus",
+            "Get why a key is not running, and its last backends",
+        )
+        .required_query("name", Name::schema(), "The key's name.")
+        .query("namespace", Namespace::schema(), "The key's namespace.")
+        .reads()
+        .answers::<KeyStatus>("Also for a key that is free, or was never used.")
+        .checks_templates()
+        .serve(Users::Readers, status),
+        Operation::delete("/ctrl/key", "revokeKey", "Free an expired key")
+            .of_key()
+            .answers::<DrainResult>("The key is free.")
+            .recorded()
+            .refuses(409, "`KeyNotExpired`: the holder may still be running.")
+            .serve(Users::Admins, revoke),
+        renewal("/ctrl/key/prevent-renewal", "preventRenewal", "Let a key's lease expire")
+            .about("Also stops the leader and key URLs from starting the key, until `allow-renewal`.")
+            .serve(Users::Admins, set(false)),
+        renewal("/ctrl/key/allow-renewal", "allowRenewal", "Let a key be renewed again")
+            .serve(Users::Admins, set(true)),
+    ]
+}
+
+/// A page of the keys that the caller may see. Others do not count towards it, so only very many of them make it end early. It
+/// takes several scans only for a token that is restricted to templates, which cannot watch from the listing's index.
+fn visible_keys<R: ReadState>(
+    view: &View<R>,
+    caller: &Caller,
+    namespace: Option<&str>,
+    prefix: &str,
+    mut cursor: Option<Position>,
+    limit: usize,
+) -> Result<(Vec<NamedKey>, Option<Position>), StateError> {
+    let read = |cursor: &Option<Position>, limit| keys_after(view, namespace, prefix, cursor.as_ref(), limit);
+    if caller.templates().is_none() {
+        return read(&cursor, limit);
+    }
+    let mut found: Vec<NamedKey> = Vec::new();
+    for _ in 0..backends::PAGES_READ_MAX {
+        let (rows, next) = read(&cursor, LIST_LIMIT_MAX)?;
+        for key in rows {
+            let backend = key.record.backend_id().map_or(Ok(None), |id| view.backend(id))?;
+            if !caller.may_use(backend.as_ref().and_then(|backend| backend.template_name())) {
+                continue;
+            }
+            if found.len() == limit {
+                let last = found.last().map(|key| (key.namespace.clone(), key.name.clone()));
+                return Ok((found, last));
+            }
+            found.push(key);
+        }
+        cursor = next;
+        if cursor.is_none() {
+            break;
+        }
+    }
+    Ok((found, cursor))
+}
+
+/// GET `/ctrl/keys`. Without `namespace` it lists the keys of all that the caller may see. A
+/// watch continues from the `index` of the answer.
+async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Json<KeyPage>, Failure> {
+    let namespace = query.text("namespace")?.or(caller.namespace()).map(str::to_owned);
+    if let Some(namespace) = &namespace {
+        check_text("namespace", namespace, KEY_NAMESPACE_BYTES_MAX)?;
+        caller.check_namespace(namespace)?;
+    }
+    let prefix = query.text("prefix")?.unwrap_or_default().to_owned();
+    check_text("prefix", &prefix, KEY_NAME_BYTES_MAX)?;
+    let limit = query.limit()?;
+    // A restricted token must not learn from a cursor the name of a key that it does not see.
+    let secret = if caller.templates().is_some() { Some(app.cluster().await?.token_secret) } else { None };
+    let cursor = match query.cursor()? {
+        Some(text) => {
+            let text = match &secret {
+                Some(secret) => unseal_position(secret, &text).ok_or_else(bad_cursor)?,
+                None => text,
+            };
+            let (namespace, name) = text.split_once(SEPARATOR).ok_or_else(bad_cursor)?;
+            Some((namespace.to_owned(), name.to_owned()))
+        }
+        None => None,
+    };
+    let point = app.read(query.consistency()?).await?;
+    let page = scan(move || {
+        let is_search = namespace.is_none() && !prefix.is_empty() && caller.templates().is_none();
+        let ((rows, next), index) = if is_search {
+            keys_page(
+                |from, limit| point.dated(|view| keys_after(view, None, &prefix, from, limit)),
+                cursor.as_ref(),
+                limit,
+            )?
+        } else {
+            point.dated(|view| visible_keys(view, &caller, namespace.as_deref(), &prefix, cursor, limit))?
+        };
+        let mut drones = HashMap::new();
+        let rows = rows
+            .into_iter()
+            .map(|key| info(&point.view, point.now_ms, &mut drones, key))
+            .collect::<Result<Vec<_>, _>>()?;
+        let mut next = next.map(|(namespace, name)| format!("{namespace}{SEPARATOR}{name}"));
+        if let (Some(secret), Some(next)) = (&secret, &mut next) {
+            *next = seal_position(secret, next)
+                .map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?;
+        }
+        Ok(KeyPage { keys: rows, next_cursor: next.as_deref().map(encode_cursor), index: Some(index) })
+    });
+    Ok(Json(page.await?))
+}
+
+/// Namespace and name of the key that the query names.
+pub fn key_in_query(query: &QueryArgs) -> Result<(String, String), Failure> {
+    let name = query.text("name")?.ok_or_else(|| Failure::invalid("name", "is missing"))?;
+    let namespace = query.text("namespace")?.unwrap_or_default();
+    check_key(name, namespace)?;
+    Ok((namespace.to_owned(), name.to_owned()))
+}
+
+pub fn check_key(name: &str, namespace: &str) -> Result<(), Failure> {
+    if name.is_empty() {
+        return Err(Failure::invalid("name", "must not be empty"));
+    }
+    check_text("name", name, KEY_NAME_BYTES_MAX)?;
+    check_text("namespace", namespace, KEY_NAMESPACE_BYTES_MAX)?;
+    Ok(())
+}
+
+async fn show(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Json<KeyInfo>, Failure> {
+    let (namespace, name) = key_in_query(&query)?;
+    caller.check_namespace(&namespace)?;
+    let point = app.read(query.consistency()?).await?;
+    let record = point.view.key(&namespace, &name)?.ok_or(Refusal::NoSuchKey)?;
+    let alarm =
+        shown_alarm(&point.view, &namespace, &name)?.filter(|alarm| caller.may_use(Some(&alarm.template)));
+    let key = NamedKey { namespace, name, record };
+    let row = info(&point.view, point.now_ms, &mut HashMap::new(), key)?;
+    if !caller.may_use(row.template.as_deref()) {
+        return Err(Refusal::NoSuchKey.into());
+    }
+    Ok(Json(KeyInfo { alarm, ..row }))
+}
+
+async fn status(
+    State(app): State<App>,
+    caller: Caller,
+    query: QueryArgs,
+) -> Result<Json<KeyStatus>, Failure> {
+    let (namespace, name) = key_in_query(&query)?;
+    caller.check_namespace(&namespace)?;
+    let point = app.read(query.consistency()?).await?;
+    let drones = app.drones.get(|| TimedView::of(app.store.local())).await?;
+    let status = scan(move || {
+        let (view, key) = (&point.view, KeyConfig { name, namespace, tag: String::new() });
+        let held = view.key(&key.namespace, &key.name)?;
+        let kept = view.key_rules(&key.namespace, &key.name)?.keep.map(|keep| keep.template);
+        let alarm = shown_alarm(view, &key.namespace, &key.name)?;
+        let mut rows = view.backends_of_key(&key, STATUS_BACKENDS_MAX)?;
+        // The reason may describe the holder, the last backend, the alarm, or the template that is kept.
+        let of_program = held.as_ref().filter(|held| held.backend_id().is_none()).map(|_| None);
+        let of_last = rows.first().map(|(_, last)| last.template_name());
+        let of_alarm = alarm.as_ref().map(|alarm| Some(alarm.template.as_str()));
+        let templates = [of_program, of_last, of_alarm, kept.as_deref().map(Some)];
+        let sees_all = templates.into_iter().flatten().all(|template| caller.may_use(template));
+        rows.retain(|(_, backend)| caller.may_use(backend.template_name()));
+        let holder = held.as_ref().and_then(|held| held.backend_id());
+        let is_shown = sees_all || rows.iter().any(|(id, _)| Some(id.as_str()) == holder);
+        // Otherwise it looks like a key that was never used, such as the one without a name.
+        let described = if is_shown { key.clone() } else { KeyConfig::default() };
+        Ok(KeyStatus {
+            held: is_shown && held.is_some(),
+            reason: why_not_running(view, &drones, point.now_ms, &described)?,
+            kept: kept.filter(|template| caller.may_use(Some(template))),
+            alarm: alarm.filter(|alarm| caller.may_use(Some(&alarm.template))),
+            crashes: crashes(view, point.now_ms, &described)?,
+            backends: rows.into_iter().map(|(id, backend)| backends::info(id, backend, None)).collect(),
+            name: key.name,
+            namespace: key.namespace,
+        })
+    });
+    Ok(Json(status.await?))
+}
+
+async fn set_renewal(
+    State(app): State<App>,
+    write: Write,
+    allow: bool,
+) -> Result<Replayable<Json<DrainResult>>, Failure> {
+    let KeyName { name, namespace } = write.json()?;
+    check_key(&name, &namespace)?;
+    update(&app, Command::SetAllowRenew { namespace, name, allow }, write).await
+}
+
+async fn revoke(
+    State(app): State<App>,
+    query: QueryArgs,
+    write: Write,
+) -> Result<Replayable<Json<DrainResult>>, Failure> {
+    let (namespace, name) = key_in_query(&query)?;
+    write.ignored_body()?;
+    update(&app, Command::RevokeKey { namespace, name }, write).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_remaining_time_is_negative_once_a_key_has_expired() {
+        assert_eq!(remaining_ms(10, 3), 7);
+        assert_eq!(remaining_ms(3, 10), -7);
+        assert_eq!(remaining_ms(u64::MAX, 0), i64::MAX);
+    }
+}

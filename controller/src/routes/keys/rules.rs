@@ -1,0 +1,187 @@
+//! What outlasts a key's backends: keeping it running, and issuing and revoking its URLs.
+
+use super::check_key;
+use crate::app::{App, Consistency};
+use crate::connect::{check_user, issue_key_url};
+use crate::drones::schedule::{DroneList, TimedView};
+use crate::error::Failure;
+use crate::http::args::{QueryArgs, Write, encode_cursor};
+use crate::http::caller::Caller;
+use crate::http::endpoints::Users;
+use crate::http::operation::{LEVEL_1, NO_TEMPLATE, Operation, Route, UPDATED};
+use crate::http::responses::{Replayable, scan, started_from, update};
+use crate::key_status::{crashes, why_not_running};
+use crate::routes::backends::connect::check_numbers;
+use axum::Json;
+use axum::extract::State;
+use holdfast_api::http::{DrainResult, KeyName};
+use holdfast_api::limits::KEY_TAG_BYTES_MAX;
+use holdfast_api::names::{check_name, check_text};
+use holdfast_api::schemas::TemplateName;
+use holdfast_api::templates::{
+    KeepKey, KeptBackend, KeptKeyInfo, KeptKeyPage, KeyUrlInfo, KeyUrlRequest, RevokeKeyTokens,
+};
+use holdfast_api::{AccessRole, KeyConfig};
+use holdfast_core::command::Command;
+use holdfast_core::kv::StateError;
+use holdfast_core::records::{KeyRecord, KeyRules, issuer_id};
+use holdfast_raft_store::ReadPoint;
+use utoipa::PartialSchema;
+
+type Updated = Result<Replayable<Json<DrainResult>>, Failure>;
+
+pub fn routes() -> Vec<Route> {
+    let change = |path, id, summary| {
+        Operation::post(path, id, summary).answers::<DrainResult>(UPDATED).recorded().refuses(409, LEVEL_1)
+    };
+    vec![
+        Operation::get("/ctrl/keys/kept", "listKeptKeys", "List the keys that are kept or suspended")
+            .query("template", TemplateName::schema(), "Only keys kept with this template.")
+            .paged()
+            .answers::<KeptKeyPage>("Sorted by namespace and name.")
+            .serve(Users::ReadersOfAll, list),
+        change("/ctrl/key/keep", "keepKey", "Start a key from a template whenever it is free")
+            .about("The current holder keeps the key until it terminates. Unknown fields are rejected.")
+            .body::<KeepKey>()
+            .refuses(404, NO_TEMPLATE)
+            .serve(Users::Admins, keep),
+        change("/ctrl/key/unkeep", "unkeepKey", "Stop restarting a key, and leave its backend running")
+            .about("Also deletes the key's alarm if that is due.")
+            .body::<KeyName>()
+            .serve(Users::Admins, unkeep),
+        Operation::post("/ctrl/key/url", "createKeyUrl", "Get a key URL without starting its key")
+            .about("Nothing is stored, so it is safe to retry. Unknown fields are rejected.")
+            .body::<KeyUrlRequest>()
+            .answers::<KeyUrlInfo>("The URL, whether or not the key is held.")
+            .refuses(404, NO_TEMPLATE)
+            .refuses(409, LEVEL_1)
+            .checks_templates()
+            .serve(Users::Connectors, key_url),
+        Operation::post("/ctrl/key/revoke", "revokeKeyTokens", "Revoke the key URLs and connection tokens of a key")
+            .about(
+                "A `connect` token revokes only those that it has issued. Connections stay open without \
+                 `close_connections`. Rejected with 400 while the key's backend has a static token.",
+            )
+            .body::<RevokeKeyTokens>()
+            .answers::<DrainResult>(UPDATED)
+            .recorded()
+            .refuses(
+                409,
+                "`ChangeUnsafe`: the cluster is at format level 1, or below 3 for `close_connections` or a `connect` token.",
+            )
+            .checks_templates()
+            .serve(Users::Revokers, revoke),
+    ]
+}
+
+async fn key_url(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<KeyUrlInfo>, Failure> {
+    let request: KeyUrlRequest = write.json()?;
+    check_numbers(&request.auth, &write)?;
+    check_key(&request.name, &request.namespace)?;
+    check_text("tag", &request.tag, KEY_TAG_BYTES_MAX)?;
+    check_name("template", &request.template)?;
+    caller.check_namespace(&request.namespace)?;
+    caller.check_template(Some(&request.template))?;
+    issue_key_url(&app, request, caller.digest()).await.map(Json)
+}
+
+async fn keep(State(app): State<App>, write: Write) -> Updated {
+    let KeepKey { name, namespace, tag, template } = write.json()?;
+    check_key(&name, &namespace)?;
+    check_text("tag", &tag, KEY_TAG_BYTES_MAX)?;
+    check_name("template", &template)?;
+    update(&app, Command::Keep { key: KeyConfig { name, namespace, tag }, template: Some(template) }, write)
+        .await
+}
+
+async fn unkeep(State(app): State<App>, write: Write) -> Updated {
+    let KeyName { name, namespace } = write.json()?;
+    check_key(&name, &namespace)?;
+    let key = KeyConfig { name, namespace, tag: String::new() };
+    update(&app, Command::Keep { key, template: None }, write).await
+}
+
+async fn revoke(State(app): State<App>, caller: Caller, write: Write) -> Updated {
+    let RevokeKeyTokens { name, namespace, user, close_connections: closes, .. } = write.json()?;
+    check_key(&name, &namespace)?;
+    user.as_deref().map_or(Ok(()), check_user)?;
+    caller.check_namespace(&namespace)?;
+    let connector = caller.token().filter(|token| token.grant.role != AccessRole::Admin);
+    let issuer = connector.map(|token| issuer_id(&token.digest).to_owned());
+    let view = app.read(Consistency::Linearizable).await?.view;
+    // A backend with a static token has no template, so a token that is restricted to templates must not learn of it.
+    if caller.may_use(None)
+        && let Some(id) = view.key(&namespace, &name)?.as_ref().and_then(KeyRecord::backend_id)
+        && view
+            .backend(id)?
+            .is_some_and(|backend| backend.access.static_token.is_some() && !backend.is_ending())
+    {
+        let problem =
+            format!("is held by {id}, whose static token cannot be revoked; terminate that backend first");
+        return Err(Failure::invalid("the key", problem));
+    }
+    update(&app, Command::RevokeKeyTokens { namespace, name, user, issuer, closes }, write).await
+}
+
+fn info(
+    ReadPoint { view, now_ms, .. }: &ReadPoint,
+    drones: &DroneList,
+    key: KeyConfig,
+    rules: KeyRules,
+) -> Result<KeptKeyInfo, StateError> {
+    let held = view.key(&key.namespace, &key.name)?;
+    let backend = match held.as_ref().and_then(KeyRecord::backend_id) {
+        Some(id) => view.backend(id)?.map(|backend| KeptBackend {
+            id: id.to_owned(),
+            status: backend.state().status(),
+            ending: backend.is_waited_for(),
+            age_ms: now_ms.saturating_sub(backend.scheduled_at_ms()),
+            from: started_from(&backend),
+            cluster: backend.cluster,
+            drone: backend.drone.name,
+        }),
+        None => None,
+    };
+    let (is_kept, keep) = (rules.keep.is_some(), rules.keep.unwrap_or_default());
+    let starts_in_ms = match keep.due {
+        Some(due) => view.template(&keep.template)?.map(|template| due.wait_ms(template.version, *now_ms)),
+        None => None,
+    };
+    Ok(KeptKeyInfo {
+        reason: why_not_running(view, drones, *now_ms, &key)?,
+        crashes: crashes(view, *now_ms, &key)?,
+        key,
+        template: is_kept.then_some(keep.template),
+        suspended: rules.is_suspended,
+        by_alarm: rules.is_by_alarm,
+        held: held.is_some(),
+        backend,
+        quick_ends: keep.quick_ends,
+        last_backend: keep.last_backend,
+        starts_in_ms,
+    })
+}
+
+/// GET `/ctrl/keys/kept`: the keys that are kept or suspended.
+async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<KeptKeyPage>, Failure> {
+    let template = query.text("template")?.map(str::to_owned);
+    template.iter().try_for_each(|name| check_name("template", name))?;
+    let (limit, after) = (query.limit()?, query.cursor()?.unwrap_or_default());
+    let point = app.read(query.consistency()?).await?;
+    let drones = app.drones.get(|| TimedView::of(app.store.local())).await?;
+    let page = scan(move || {
+        let mut rows = point.view.ruled_keys(after.as_bytes(), limit + 1)?;
+        let last = (rows.len() > limit).then(|| &rows[limit - 1].0);
+        let next_cursor = last.map(|key| encode_cursor(&format!("{}\0{}", key.namespace, key.name)));
+        rows.truncate(limit);
+        rows.retain(|(_, rules)| {
+            template.is_none() || rules.keep.as_ref().map(|keep| &keep.template) == template.as_ref()
+        });
+        let keys = rows
+            .into_iter()
+            .map(|(key, rules)| info(&point, &drones, key, rules))
+            .collect::<Result<_, _>>()?;
+        Ok(KeptKeyPage { keys, next_cursor })
+    });
+    Ok(Json(page.await?))
+}

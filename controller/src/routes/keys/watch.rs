@@ -1,0 +1,203 @@
+//! GET `/ctrl/keys/watch`: who acquires and who frees which key.
+//!
+//! The last events are part of the replicated state, so a watch that broke off continues at any controller. It gets them from
+//! the [feed](crate::key_feed), and takes more only once those are sent. It ends when newer events have replaced those that it
+//! needs, and if this controller is cut off from the others, so that the client asks another.
+
+use crate::app::{App, Consistency};
+use crate::error::Failure;
+use crate::http::args::{Clients, QueryArgs};
+use crate::http::caller::Caller;
+use crate::http::endpoints::Users;
+use crate::http::operation::{Operation, Route};
+use crate::http::responses::UNBUFFERED;
+use crate::key_feed::{FeedError, FeedEvent, FeedReader, KeyFilter};
+use crate::limits::client_limits::ClientPlace;
+use axum::extract::State;
+use axum::http::HeaderMap;
+use axum::response::sse::{Event, Sse};
+use axum::response::{IntoResponse, Response};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use holdfast_api::ApiErrorKind;
+use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX};
+use holdfast_api::names::check_text;
+use holdfast_api::schemas::{Position, of_type};
+use holdfast_api::watch::{FILES_RESUMED, KeyEvent, KeyPosition};
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Interval, MissedTickBehavior, interval};
+use utoipa::PartialSchema;
+use utoipa::openapi::Type;
+
+/// How often a watch says how far it has come. A client whose keys are quiet can then continue from there, although thousands of
+/// other events have followed its last one. It also keeps proxies from closing the connection.
+const POSITION_EVERY: Duration = Duration::from_secs(5);
+
+struct Watch {
+    reader: FeedReader,
+    with_files: bool,
+    due: VecDeque<Sent>,
+    positions: Interval,
+    /// See [`interruption`].
+    interruption: BoxFuture<'static, &'static str>,
+    _places: (OwnedSemaphorePermit, Vec<ClientPlace>),
+}
+
+/// What a watch sends.
+enum Sent {
+    Event(Arc<FeedEvent>),
+    /// How far it has come.
+    Position(KeyPosition),
+    /// Why it ends, for people. Programs ask again, and get the reason as a status.
+    End(&'static str),
+}
+
+impl From<Sent> for Event {
+    fn from(sent: Sent) -> Self {
+        match sent {
+            Sent::End(why) => Event::default().comment(why),
+            Sent::Position(at) => Event::default().id(at.to_string()),
+            Sent::Event(event) => {
+                let named = |kind: &str| match event.id() {
+                    Some(id) => Event::default().event(kind).id(id.to_string()),
+                    None => Event::default().event(kind),
+                };
+                let sent = match &*event {
+                    FeedEvent::Key(event) => named(event.kind.as_str()).json_data(event),
+                    FeedEvent::Files(event) => named(FILES_RESUMED).json_data(event),
+                };
+                // Such a record has only texts and numbers, which JSON can always write.
+                sent.unwrap_or_default()
+            }
+        }
+    }
+}
+
+impl Watch {
+    /// Must not be called after it has returned [`Sent::End`].
+    async fn next(&mut self) -> Sent {
+        loop {
+            if let Some(sent) = self.due.pop_front() {
+                return sent;
+            }
+            // In this order, so that a flow of events starves neither of the others.
+            let is_position_due = tokio::select! {
+                biased;
+                why = &mut self.interruption => return Sent::End(why),
+                _ = self.positions.tick() => true,
+                () = self.reader.ready() => false,
+            };
+            match self.reader.take() {
+                Ok(mut events) => {
+                    events.retain(|event| self.with_files || matches!(**event, FeedEvent::Key(_)));
+                    self.due.extend(events.into_iter().map(Sent::Event));
+                }
+                Err(FeedError::Overtaken) => {
+                    return Sent::End("this watch is too slow and has missed events: list the keys");
+                }
+                Err(FeedError::Unreadable) => {
+                    return Sent::End("this controller cannot read its state: ask another one");
+                }
+            }
+            if is_position_due {
+                self.due.push_back(Sent::Position(self.reader.position()));
+            } else if self.due.is_empty() {
+                // It may be catching up through thousands of events that do not match.
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+}
+
+/// Resolves with the reason once this controller must no longer serve the watch.
+async fn interruption(app: App, caller: Caller) -> &'static str {
+    tokio::select! {
+        () = app.stopping.cancelled() => "this controller is stopping: ask another one",
+        () = app.cut_off() => "this controller has no leader: ask another one",
+        () = caller.withdrawn(&app) => "the access token is no longer valid",
+    }
+}
+
+/// Where the client wants to continue: after `Last-Event-ID`, which only a repeated request has, or else after `from`.
+fn start(query: &QueryArgs, headers: &HeaderMap) -> Result<Option<KeyPosition>, Failure> {
+    let last = headers.get("last-event-id").and_then(|id| id.to_str().ok()).filter(|id| !id.is_empty());
+    let from = query.text("from")?;
+    last.or(from).map(str::parse).transpose().map_err(Failure::from)
+}
+
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::get("/ctrl/keys/watch", "watchKeys", "Watch keys being acquired and freed")
+            .about("An interrupted watch can resume on any controller from its last id, without a gap.")
+            .of_some_keys()
+            .query(
+                "from",
+                Position::schema(),
+                "Start after this listing `index` or event id; by default now.",
+            )
+            .query("renewals", of_type(Type::Boolean), "Include renewals (no id, and not retained).")
+            .query("files", of_type(Type::Boolean), "Include events of type `files_resumed`, whose data is a `FilesResumed`.")
+            .header("Last-Event-ID", Position::schema(), "Overrides `from`.")
+            .streams::<KeyEvent>(
+                "The type of an event is its `kind`. An id without data reports the watch's current position.",
+            )
+            .refuses(410, "`Gone`: the events after that position are not retained. List the keys again.")
+            .serve(Users::Readers, watch),
+    ]
+}
+
+/// GET `/ctrl/keys/watch`. Without `from` it begins now.
+async fn watch(
+    State(app): State<App>,
+    caller: Caller,
+    Clients(client): Clients,
+    query: QueryArgs,
+    headers: HeaderMap,
+) -> Result<Response, Failure> {
+    let namespace = query.text("namespace")?.or(caller.namespace()).map(str::to_owned);
+    if let Some(namespace) = &namespace {
+        check_text("namespace", namespace, KEY_NAMESPACE_BYTES_MAX)?;
+        caller.check_namespace(namespace)?;
+    }
+    let prefix = query.text("prefix")?.unwrap_or_default().to_owned();
+    check_text("prefix", &prefix, KEY_NAME_BYTES_MAX)?;
+    let (with_renewals, with_files) = (query.flag("renewals")?, query.flag("files")?);
+    let from = start(&query, &headers)?;
+    let mut client_places = app.key_watches.begin(client.clone())?;
+    client_places.extend(app.renewal_watches.begin(client.filter(|_| with_renewals))?);
+    let places = (app.open.key_watches.take()?, client_places);
+    // Every index that a client can have from a controller of this cluster is applied here after this.
+    let point = app.read(Consistency::Linearizable).await?;
+    let at = from.unwrap_or(KeyPosition::end_of(point.applied));
+    let next = match point.view.key_event_after((at.index, at.sub))? {
+        Some(next) if at.index <= point.applied => next,
+        _ => {
+            let message = format!(
+                "the events after {at} are not known: they are too old, or of another cluster. List the keys, and watch \
+                 from the index of that listing"
+            );
+            return Err(Failure::new(ApiErrorKind::Gone, message));
+        }
+    };
+    let mut positions = interval(POSITION_EVERY);
+    positions.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let watch = Watch {
+        reader: app.key_feed.reader(KeyFilter { namespace, prefix }, at, next, with_renewals),
+        with_files,
+        due: VecDeque::new(),
+        positions,
+        interruption: interruption(app, caller).boxed(),
+        _places: places,
+    };
+    let stream = futures::stream::unfold(Some(watch), |watch| async move {
+        let mut watch = watch?;
+        let sent = watch.next().await;
+        let rest = (!matches!(sent, Sent::End(_))).then_some(watch);
+        Some((Ok::<_, Infallible>(Event::from(sent)), rest))
+    });
+    Ok((UNBUFFERED, Sse::new(stream)).into_response())
+}

@@ -1,0 +1,285 @@
+//! Keys that programs hold themselves, without a drone.
+
+mod attempt;
+
+use crate::app::App;
+use crate::error::Failure;
+use crate::http::args::{Clients, Write, id_header};
+use crate::http::caller::Caller;
+use crate::http::endpoints::Users;
+use crate::http::operation::{LEVEL_1, Operation, Route};
+use crate::http::responses::{Replayable, update};
+use crate::http::waited::Waited;
+use crate::reporting::metrics::HolderKind;
+use crate::routes::keys::check_key;
+use crate::wakeups::Topic;
+use attempt::{Attempt, claim_id};
+use axum::Json;
+use axum::extract::State;
+use axum::http::HeaderMap;
+use holdfast_api::http::{CLAIM_HEADER, DrainResult};
+use holdfast_api::limits::IDEMPOTENCY_KEY_BYTES_MAX;
+use holdfast_api::lock::{AcquireLock, HeldLock, LockLease, WithdrawClaim};
+use holdfast_api::schemas::matching;
+use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
+use holdfast_core::codec::FORMAT_LEVEL_CLAIMS;
+use holdfast_core::command::{Command, Lock, LockToken, Withdrawal};
+use holdfast_core::outcome::{Outcome, Refusal};
+use holdfast_core::records::ClusterRecord;
+use std::time::Duration;
+use tokio::time::{Instant, sleep_until};
+
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::post("/ctrl/key/acquire", "acquireKey", "Acquire a key for the calling program")
+            .about(
+                "Measure the deadlines on `CLOCK_BOOTTIME` from when you *first* sent the request, even if you retried it. \
+                 They include the time the request spent waiting. Send a claim or an `Idempotency-Key`: without one, a retry \
+                 finds the key already held. With one, a retry renews the key. If the connection closes before the response, \
+                 the key is freed again.",
+            )
+            .header(
+                CLAIM_HEADER,
+                matching("^[!-~]+$", IDEMPOTENCY_KEY_BYTES_MAX),
+                "A random id, shared by all attempts of one request and never reused. It replaces the `Idempotency-Key` from \
+                 format level 2 on, and is stored only while the key is held.",
+            )
+            .waits()
+            .body::<AcquireLock>()
+            .destroys_nothing()
+            .answers::<LockLease>("The caller holds the key.")
+            .recorded()
+            .refuses(
+                409,
+                "`KeyHeld`: the key is still held after any wait. `NotHolder`: the key was acquired under this \
+                 `Idempotency-Key`, and has since been released or expired.",
+            )
+            .serve(Users::Connectors, acquire),
+        Operation::post("/ctrl/key/renew", "renewKey", "Renew a key")
+            .body::<HeldLock>()
+            .destroys_nothing()
+            .answers::<LockLease>("New deadlines, measured from when this request was sent.")
+            .refuses(409, "`NotHolder`: stop work immediately. `RenewalPrevented`: the old deadlines still apply.")
+            .serve(Users::Connectors, renew),
+        Operation::post("/ctrl/key/release", "releaseKey", "Release a key after the work that relies on it has stopped")
+            .body::<HeldLock>()
+            .answers::<DrainResult>("`updated` indicates whether the token was holding the key.")
+            .serve(Users::Connectors, release),
+        Operation::post("/ctrl/key/withdraw", "withdrawClaim", "Abandon an acquisition whose token never arrived")
+            .about("Frees the key if the claim holds it, and rejects later attempts with the same claim.")
+            .body::<WithdrawClaim>()
+            .answers::<DrainResult>("`updated` indicates whether the claim was holding the key.")
+            .refuses(409, LEVEL_1)
+            .serve(Users::Connectors, withdraw),
+    ]
+}
+
+async fn acquire(
+    State(app): State<App>,
+    caller: Caller,
+    Clients(clients): Clients,
+    waited: Waited,
+    headers: HeaderMap,
+    write: Write,
+) -> Result<Replayable<Json<LockLease>>, Failure> {
+    let places = app.connects.begin(clients)?;
+    let request: AcquireLock = write.json()?;
+    let key = request.key()?;
+    caller.check_namespace(&key.namespace)?;
+    let claim = id_header(&headers, CLAIM_HEADER)?;
+    let cluster = app.cluster().await?;
+    let level = app.store.local().view.format_level()?;
+    let expiry_ms = request.ttl_ms.map(|ttl_ms| checked_ttl(ttl_ms, cluster, level)).transpose()?;
+    let wait = Duration::from_millis(waited.share_of(request.wait_ms.unwrap_or(0)));
+    let lock = Lock { key: key.clone(), holder: request.holder, expiry_ms };
+    let attempt = Attempt::new(&app, places, lock, claim.as_deref(), write.idempotency)?;
+    tokio::select! {
+        lock = wait_for_lock(&app, &key, attempt, wait, waited) => lock,
+        () = caller.withdrawn(&app) => Err(Failure::withdrawn()),
+    }
+}
+
+/// The expiry of a key, in milliseconds of cluster time.
+fn checked_ttl(ttl_ms: u64, cluster: &ClusterRecord, level: u32) -> Result<u64, Failure> {
+    if ttl_ms > cluster.ceiling_ms() {
+        let problem = format!(
+            "must be at most {}, the longest ttl of this cluster, got {ttl_ms}",
+            cluster.ceiling_ms()
+        );
+        return Err(Failure::invalid("ttl_ms", problem));
+    }
+    match cluster.lock_lease(Some(ttl_ms), level) {
+        Ok(_) => Ok(ttl_ms),
+        Err(error) => Err(Failure::invalid("ttl_ms", format!("is too short: the {error}"))),
+    }
+}
+
+/// Only an entry in the log says that a key is held: this controller's queue and state may be out of date (invariant 8).
+async fn wait_for_lock(
+    app: &App,
+    KeyConfig { namespace, name, .. }: &KeyConfig,
+    mut attempt: Attempt,
+    wait: Duration,
+    Waited(waited_ms): Waited,
+) -> Result<Replayable<Json<LockLease>>, Failure> {
+    let received = Instant::now();
+    let deadline = received + wait;
+    let queued = if wait.is_zero() {
+        None
+    } else {
+        Some((app.open.waiting_connects.take()?, app.turns.join(namespace, name, waited_ms.unwrap_or(0))))
+    };
+    loop {
+        if let Some((_, ticket)) = &queued {
+            tokio::select! {
+                biased;
+                () = ticket.first() => {}
+                // Those ahead of it would wait for the key that its own program holds.
+                () = attempt.held_already() => {}
+                () = sleep_until(deadline) => {}
+                failure = app.interrupted() => return Err(failure),
+            }
+        }
+        // It begins before the proposal that may find the key held.
+        let mut freed =
+            app.wakeups.subscribe(Topic::Key { namespace: namespace.clone(), name: name.clone() });
+        let asked = Instant::now();
+        let answer = attempt.propose().await?;
+        let outcome = match answer.outcome {
+            // The key may be about to expire, and its first attempt may be withdrawn. A renewal settles both.
+            Outcome::Locked { token, .. } if answer.replayed => {
+                let held = LockToken { namespace: namespace.clone(), name: name.clone(), token };
+                match app.propose(Command::RenewLock(held), None).await?.outcome {
+                    Outcome::Refused(Refusal::NotHolder) => continue,
+                    renewed => renewed,
+                }
+            }
+            outcome => outcome,
+        };
+        match outcome {
+            Outcome::Locked { token, lease } => {
+                attempt.hand_over();
+                if !answer.replayed {
+                    app.metrics.acquired(HolderKind::Program);
+                }
+                return Ok(Replayable {
+                    body: Json(granted(token, &lease, asked - received)),
+                    replayed: answer.replayed,
+                });
+            }
+            Outcome::Refused(Refusal::Held { .. }) if Instant::now() < deadline => tokio::select! {
+                () = freed.changed() => {}
+                () = sleep_until(deadline) => {}
+                failure = app.interrupted() => return Err(failure),
+            },
+            Outcome::Refused(Refusal::NotHolder) => {
+                let message = "this request was withdrawn, or the key that it acquired earlier has been released or has \
+                               expired; acquire it again with a new Idempotency-Key";
+                return Err(Failure::new(ApiErrorKind::NotHolder, message));
+            }
+            other => return Err(Failure::unexpected(&other)),
+        }
+    }
+}
+
+/// The deadlines of a program whose request waited here for so long before the key was acquired or renewed.
+///
+/// The program counts from when it sent the request. Without the wait, a long one would use up the lease before it begins. The
+/// two clocks may be 5 % off in opposite directions, so a tenth is left out.
+fn granted(token: u64, lease: &LeaseConfig, waited: Duration) -> LockLease {
+    let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(0) / 10 * 9;
+    LockLease {
+        token,
+        renew_in_ms: lease.renew_ms + waited_ms,
+        soft_in_ms: lease.soft_terminate_ms + waited_ms,
+        hard_in_ms: lease.hard_terminate_ms + waited_ms,
+    }
+}
+
+fn held(caller: &Caller, write: &Write) -> Result<LockToken, Failure> {
+    let HeldLock { name, namespace, token } = write.json()?;
+    check_key(&name, &namespace)?;
+    caller.check_namespace(&namespace)?;
+    Ok(LockToken { namespace, name, token })
+}
+
+/// POST `/ctrl/key/renew`. An `Idempotency-Key` has no effect: a recorded answer would tell of an older renewal.
+async fn renew(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<LockLease>, Failure> {
+    match app.propose(Command::RenewLock(held(&caller, &write)?), None).await?.outcome {
+        Outcome::Locked { token, lease } => Ok(Json(granted(token, &lease, Duration::ZERO))),
+        other => Err(Failure::unexpected(&other)),
+    }
+}
+
+/// POST `/ctrl/key/release`. Answers whether the token held the key until now.
+async fn release(
+    State(app): State<App>,
+    caller: Caller,
+    write: Write,
+) -> Result<Replayable<Json<DrainResult>>, Failure> {
+    let command = Command::Unlock(held(&caller, &write)?);
+    update(&app, command, Write { idempotency: None, ..write }).await
+}
+
+/// POST `/ctrl/key/withdraw`. Answers whether the claim held the key until now.
+async fn withdraw(
+    State(app): State<App>,
+    caller: Caller,
+    write: Write,
+) -> Result<Replayable<Json<DrainResult>>, Failure> {
+    let WithdrawClaim { name, namespace, claim } = write.json()?;
+    check_key(&name, &namespace)?;
+    caller.check_namespace(&namespace)?;
+    app.require_level(FORMAT_LEVEL_CLAIMS).await?;
+    let what = Withdrawal::Claim(claim_id(&namespace, &name, claim.as_bytes()));
+    update(&app, Command::Withdraw { namespace, name, what }, Write { idempotency: None, ..write }).await
+}
+
+#[cfg(test)]
+mod exclusion_test;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn a_ttl_is_safe_and_never_longer_than_the_clusters() {
+        let cluster = crate::test_records::cluster();
+        for ttl_ms in [200, 60_000] {
+            assert_eq!(checked_ttl(ttl_ms, &cluster, 2), Ok(ttl_ms));
+        }
+        let generous = ClusterRecord { max_ttl_ms: Some(600_000), ..cluster.clone() };
+        assert_eq!(checked_ttl(600_000, &generous, 2), Ok(600_000));
+        for (ttl_ms, problem) in [(60_001, "at most 60000"), (0, "too short"), (199, "too short")] {
+            let failure = checked_ttl(ttl_ms, &cluster, 2).unwrap_err();
+            assert!(
+                failure.message.starts_with("ttl_ms") && failure.message.contains(problem),
+                "{failure:?}"
+            );
+        }
+    }
+
+    proptest! {
+        /// Real time is counted from when the program sends its request. All three clocks may be 5 % off.
+        #[test]
+        fn a_program_has_ended_its_work_before_another_holds_the_key(
+            sent_ms in 0_u64..100_000,
+            waited_ms in 0_u64..600_000,
+            answered_ms in 0_u64..100_000,
+            ttl_ms in 1_000_u64..=120_000,
+            program in 0.95_f64..=1.05,
+            controller in 0.95_f64..=1.05,
+            leader in 0.95_f64..=1.05,
+        ) {
+            let lease = LeaseConfig::of_ttl(ttl_ms);
+            // The controller receives the request after `sent_ms`, and asks for the key after the wait.
+            let measured = Duration::from_millis((waited_ms as f64 * controller) as u64);
+            let granted = granted(7, &lease, measured);
+            let acquired_ms = (sent_ms + waited_ms + answered_ms) as f64;
+            let ended_ms = granted.hard_in_ms as f64 / program + lease.kill_ms() as f64;
+            let expired_ms = acquired_ms + lease.expiry_ms as f64 / leader;
+            prop_assert!(ended_ms <= expired_ms, "{ended_ms} > {expired_ms}");
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! What the holder of a join token can do.
+
+use super::{NO_AUTHORITY, addresses, authority, digest_of, propose, runs, token_info};
+use crate::app::{App, Consistency};
+use crate::error::Failure;
+use crate::http::args::Write;
+use crate::http::caller::Caller;
+use crate::http::operation::{Operation, Route};
+use crate::http::responses::scan;
+use crate::secrets::access_secrets::digest;
+use axum::Json;
+use axum::extract::State;
+use futures::future::join_all;
+use holdfast_api::machine::{MachineRole, ProgramToken, roles_text};
+use holdfast_api::machines::{
+    JoinCheck, JoinChecked, JoinRequest, JoinTerms, Joined, SEED_LENGTH, SharedSettings,
+};
+use holdfast_core::command::{Join, MachineCommand};
+use holdfast_core::outcome::Refusal;
+use holdfast_core::view::Admission;
+use holdfast_program::joining::{AuthorityDir, machine_token, program_token};
+use std::net::SocketAddr;
+use std::time::Duration;
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+/// How long a probe may take. Clients give up an attempt after six seconds.
+const PROBE_DEADLINE: Duration = Duration::from_secs(3);
+
+/// Checks that probe at once, so that a join token cannot use up the controller's sockets.
+static PROBES: Semaphore = Semaphore::const_new(32);
+
+pub fn routes() -> Vec<Route> {
+    let of_joiner = |operation: Operation| {
+        operation
+            .about("`holdfast join` calls it, with the last part of a join token as the bearer token.")
+            .refuses(401, "`Unauthorized`: the join token is unknown, has expired, or was revoked.")
+            .refuses(403, "`Forbidden`: the token does not allow these roles, or the name is taken.")
+            .refuses(409, NO_AUTHORITY)
+            .common(&[400, 500, 503])
+    };
+    vec![
+        of_joiner(Operation::get("/machine/join", "getJoinTerms", "Get what a machine must know to join"))
+            .answers::<JoinTerms>("The token's roles, and the members.")
+            .serve_openly(terms),
+        of_joiner(Operation::post("/machine/check", "checkJoin", "Check that a machine could join"))
+            .body::<JoinCheck>()
+            .answers::<JoinChecked>("It would be admitted. Nothing was changed.")
+            .serve_openly(check),
+        of_joiner(Operation::post("/machine/join", "join", "Admit a machine"))
+            .body::<JoinRequest>()
+            .answers::<Joined>(
+                "Its tokens are valid from now on. A controller must still be added as a member.",
+            )
+            .serve_openly(join),
+    ]
+}
+
+async fn terms(State(app): State<App>, caller: Caller) -> Result<Json<JoinTerms>, Failure> {
+    let token = digest_of(&caller)?;
+    let files_store = authority(&app).await?.settings.files_store;
+    let point = app.read(Consistency::Linearizable).await?;
+    let members = app.store.status().members;
+    let terms = scan(move || {
+        let token = point.view.join_token(&token, point.now_ms)?.ok_or(Refusal::JoinTokenUnknown)?;
+        let mut proxies = point.view.machines()?;
+        proxies.retain(|(_, machine)| machine.roles.contains(&MachineRole::Proxy));
+        let of_member = |member| addresses(member, proxies.iter().any(|(_, machine)| runs(machine, member)));
+        let controllers = members.iter().map(of_member).collect();
+        Ok(JoinTerms { token: token_info(token, point.now_ms), controllers, files_store })
+    });
+    Ok(Json(terms.await?))
+}
+
+fn command(join_token: String, request: &JoinRequest, settings: &SharedSettings) -> Join {
+    Join {
+        join_token,
+        digest: digest(&machine_token(&request.seed)),
+        name: request.name.clone(),
+        address: request.address.to_string(),
+        cluster: settings.cluster(),
+        roles: request.roles.clone(),
+        tokens: ProgramToken::ALL.map(|kind| (kind, digest(&program_token(&request.seed, kind)))).into(),
+    }
+}
+
+/// Refuses a join as its log entry would, without making one.
+async fn admit(app: &App, join: Join) -> Result<(), Failure> {
+    let point = app.read(Consistency::Linearizable).await?;
+    match scan(move || Ok(point.view.admission(&join, point.now_ms)?)).await? {
+        Admission::New(..) | Admission::Repeated => Ok(()),
+        Admission::Refused(refusal) => Err(refusal.into()),
+    }
+}
+
+async fn check(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<JoinChecked>, Failure> {
+    let token = digest_of(&caller)?;
+    let request: JoinCheck = write.json()?;
+    request.check()?;
+    admit(&app, command(token, &request.join, &authority(&app).await?.settings)).await?;
+    let _permit = PROBES.acquire().await;
+    let probes = request.ports.iter().map(async |&port| {
+        (!greets(SocketAddr::new(request.join.address, port), &request.greeting).await).then_some(port)
+    });
+    Ok(Json(JoinChecked { unreachable_ports: join_all(probes).await.into_iter().flatten().collect() }))
+}
+
+/// Every failure takes the whole time, so that the holder of a join token learns nothing about ports that are not its own.
+async fn greets(address: SocketAddr, greeting: &str) -> bool {
+    let end = Instant::now() + PROBE_DEADLINE;
+    let heard = timeout_at(end, async {
+        let mut heard = [0; SEED_LENGTH];
+        TcpStream::connect(address).await?.read_exact(&mut heard).await?;
+        std::io::Result::Ok(heard)
+    });
+    if matches!(heard.await, Ok(Ok(heard)) if heard == greeting.as_bytes()) {
+        return true;
+    }
+    sleep_until(end).await;
+    false
+}
+
+async fn join(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<Joined>, Failure> {
+    let token = digest_of(&caller)?;
+    let request: JoinRequest = write.json()?;
+    request.check()?;
+    let AuthorityDir { mut settings, cas } = authority(&app).await?;
+    let join = command(token, &request, &settings);
+    admit(&app, join.clone()).await?;
+    propose(&app, MachineCommand::Join(join)).await?;
+    let JoinRequest { name, address, roles, .. } = request;
+    tracing::info!(name, %address, roles = roles_text(&roles), "a machine has joined");
+    let is_controller = roles.contains(&MachineRole::Controller);
+    if !is_controller && !roles.contains(&MachineRole::Drone) {
+        settings.store_variables.clear();
+    }
+    Ok(Json(Joined { settings, proxy_ca: cas.proxy.certificate.clone(), cas: is_controller.then_some(cas) }))
+}

@@ -1,0 +1,110 @@
+//! The machines of `holdfast init` and `holdfast join`. [`holdfast_program::joining`] shows the steps of a join.
+
+mod admin;
+mod join;
+mod own;
+
+pub use admin::routes as admin_routes;
+pub use join::routes as join_routes;
+pub use own::routes as own_routes;
+
+use crate::app::App;
+use crate::error::Failure;
+use crate::http::caller::Caller;
+use crate::http::responses::scan;
+use crate::routes::access::change;
+use crate::routes::cluster::members::{ORDER_DEADLINE, explained};
+use crate::routes::drones;
+use holdfast_api::ApiErrorKind;
+use holdfast_api::machine::MachineRole;
+use holdfast_api::machines::{API_PORT, ControllerAddresses, JoinTokenInfo, MachineInfo, PEER_PORT};
+use holdfast_core::command::{Command, MachineCommand};
+use holdfast_core::records::{JoinTokenRecord, MachineRecord};
+use holdfast_program::joining::AuthorityDir;
+use holdfast_raft_store::{MemberChange, MemberStatus, ReadPoint};
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+
+const NO_AUTHORITY: &str =
+    "`ChangeUnsafe`: this controller was not set up by `holdfast init` or `holdfast join`.";
+
+/// Digest of the join token or machine token that the request was let in with.
+fn digest_of(caller: &Caller) -> Result<String, Failure> {
+    let digest = caller.machine.as_ref().map(|machine| machine.digest.clone());
+    digest
+        .ok_or_else(|| Failure::new(ApiErrorKind::Forbidden, "machines need controllers with --auth tokens"))
+}
+
+async fn authority(app: &App) -> Result<AuthorityDir, Failure> {
+    in_authority_dir(app, AuthorityDir::read).await
+}
+
+async fn in_authority_dir<T: Send + 'static>(
+    app: &App,
+    work: impl FnOnce(&Path) -> Result<T, String> + Send + 'static,
+) -> Result<T, Failure> {
+    let Some(dir) = app.settings.authority_dir.clone() else {
+        let message = "machines can join only a cluster that `holdfast init` has set up: this controller has no --authority-dir";
+        return Err(Failure::new(ApiErrorKind::ChangeUnsafe, message));
+    };
+    scan(move || work(&dir).map_err(unusable)).await
+}
+
+/// Clients try the next controller after this error, and its directory may be sound.
+fn unusable(problem: String) -> Failure {
+    tracing::error!("--authority-dir is not usable: {problem}");
+    Failure::new(ApiErrorKind::NoLeader, format!("a controller's --authority-dir is not usable: {problem}"))
+}
+
+async fn propose(app: &App, command: MachineCommand) -> Result<u64, Failure> {
+    change(app, Command::Machine(Box::new(command))).await
+}
+
+fn token_info(token: JoinTokenRecord, now_ms: u64) -> JoinTokenInfo {
+    let JoinTokenRecord { name, roles, controllers_left, expires_at_ms } = token;
+    JoinTokenInfo { name, roles, controllers_left, expires_in_ms: expires_at_ms.saturating_sub(now_ms) }
+}
+
+/// The role is checked because a machine chooses its address itself.
+fn runs(machine: &MachineRecord, member: &MemberStatus) -> bool {
+    let own = machine.address.parse::<IpAddr>().map(|address| SocketAddr::new(address, PEER_PORT));
+    machine.roles.contains(&MachineRole::Controller)
+        && own.is_ok_and(|own| member.peer_addr.parse() == Ok(own))
+}
+
+fn machine_info(
+    point: &ReadPoint,
+    members: &[MemberStatus],
+    machine: MachineRecord,
+) -> Result<MachineInfo, Failure> {
+    let mut drone = None;
+    if let Some(name) = machine.drone()
+        && let Some((id, record)) = point.view.drone_by_name(&machine.cluster, &name)?
+    {
+        drone = Some(drones::info(id, record, false, point.now_ms, &drones::demand(&point.view)?));
+    }
+    let member = members.iter().find(|member| runs(&machine, member)).map(|member| member.id);
+    let (drone_state, drone_problem) = drone.map_or((None, None), |drone| (drone.state, drone.problem));
+    let MachineRecord { name, address, roles, join_token, joined_at_ms: joined_at, .. } = machine;
+    Ok(MachineInfo { name, address, roles, join_token, joined_at, member, drone_state, drone_problem })
+}
+
+/// A member that has been down since this controller started has not told its URL, which is then taken to be the usual one.
+fn addresses(member: &MemberStatus, has_proxy: bool) -> ControllerAddresses {
+    let host = member.peer_addr.rsplit_once(':').map_or("", |(host, _)| host);
+    let url = member.url.clone().unwrap_or_else(|| format!("https://{host}:{API_PORT}"));
+    ControllerAddresses { url, peer_addr: member.peer_addr.clone(), has_proxy }
+}
+
+fn controller_urls(members: &[MemberStatus]) -> Vec<String> {
+    members.iter().map(|member| addresses(member, false).url).collect()
+}
+
+/// Removes the member first, so that a repetition still finds the machine and can finish the work.
+async fn remove(app: &App, digest: String, machine: &MachineRecord) -> Result<(), Failure> {
+    if let Some(member) = app.store.status().members.iter().find(|member| runs(machine, member)) {
+        let removed = app.store.change_members(MemberChange::Remove { id: member.id }, ORDER_DEADLINE).await;
+        removed.map_err(|error| explained(app, error))?;
+    }
+    propose(app, MachineCommand::Remove { digest }).await.map(drop)
+}

@@ -1,0 +1,123 @@
+//! What a machine can do with its own token. It concerns that machine alone.
+
+use super::{NO_AUTHORITY, controller_urls, digest_of, in_authority_dir, machine_info, remove};
+use crate::app::{App, Consistency};
+use crate::error::Failure;
+use crate::http::args::{PathArgs, Write};
+use crate::http::authentication::unknown_machine;
+use crate::http::caller::Caller;
+use crate::http::operation::{Operation, Route, UPDATED};
+use crate::http::responses::Replayable;
+use crate::routes::drones;
+use axum::Json;
+use axum::extract::State;
+use holdfast_api::ApiErrorKind;
+use holdfast_api::http::{DrainRequest, DrainResult};
+use holdfast_api::machine::MachineRole;
+use holdfast_api::machines::{CertificateRequest, MachineStatus, SignedCertificate};
+use holdfast_core::records::MachineRecord;
+use holdfast_program::joining::{AuthorityDir, Purpose};
+use holdfast_raft_store::ReadPoint;
+use holdfast_tls::authority::PublicKey;
+
+pub fn routes() -> Vec<Route> {
+    let of_machine = |operation: Operation| {
+        operation
+            .about("The bearer token is the machine's own, from its `machine.json`.")
+            .refuses(401, "`Unauthorized`: the machine was removed.")
+            .refuses(403, "`Forbidden`: the machine does not have the role that this needs.")
+            .common(&[400, 500, 503])
+    };
+    vec![
+        of_machine(Operation::get(
+            "/machine/self",
+            "getOwnMachine",
+            "Get the calling machine and the controllers' URLs",
+        ))
+        .answers::<MachineStatus>("The machine.")
+        .serve_openly(status),
+        of_machine(Operation::post(
+            "/machine/certificate",
+            "signProxyKey",
+            "Get a certificate for the machine's proxy",
+        ))
+        .body::<CertificateRequest>()
+        .answers::<SignedCertificate>("For the names under the cluster's domain, signed by the proxies' CA.")
+        .refuses(409, NO_AUTHORITY)
+        .serve_openly(certificate),
+        of_machine(Operation::post("/machine/drain", "drainOwnDrone", "Drain the machine's drone"))
+            .optional_body::<DrainRequest>()
+            .answers::<DrainResult>(UPDATED)
+            .refuses(404, "`NotFound`: its drone has not registered.")
+            .serve_openly(drain),
+        of_machine(Operation::delete("/machine/self", "leave", "Remove the calling machine"))
+            .answers::<DrainResult>("Its controller is no member any more, and its tokens are revoked.")
+            .refuses(409, "`ChangeInProgress`. `ChangeUnsafe`: the others could not continue without it.")
+            .serve_openly(leave),
+    ]
+}
+
+/// Read again after the body has arrived, since its sender may have been removed meanwhile.
+async fn own(app: &App, caller: &Caller) -> Result<(ReadPoint, MachineRecord), Failure> {
+    let digest = digest_of(caller)?;
+    let point = app.read(Consistency::Linearizable).await?;
+    let machine = point.view.machine(&digest)?.ok_or_else(unknown_machine)?;
+    Ok((point, machine))
+}
+
+fn lacks(role: MachineRole) -> Failure {
+    Failure::new(
+        ApiErrorKind::Forbidden,
+        format!("this machine has not joined with the role {}", role.as_str()),
+    )
+}
+
+async fn status(State(app): State<App>, caller: Caller) -> Result<Json<MachineStatus>, Failure> {
+    let (point, machine) = own(&app, &caller).await?;
+    let members = app.store.status().members;
+    Ok(Json(MachineStatus {
+        machine: machine_info(&point, &members, machine)?,
+        controllers: controller_urls(&members),
+    }))
+}
+
+async fn certificate(
+    State(app): State<App>,
+    caller: Caller,
+    write: Write,
+) -> Result<Json<SignedCertificate>, Failure> {
+    let (_, machine) = own(&app, &caller).await?;
+    if !machine.roles.contains(&MachineRole::Proxy) {
+        return Err(lacks(MachineRole::Proxy));
+    }
+    let request: CertificateRequest = write.json()?;
+    let key = PublicKey::from_hex(&request.public_key).ok_or_else(|| {
+        Failure::invalid("public_key", "must be an uncompressed point on P-256, in hexadecimal")
+    })?;
+    let chain =
+        in_authority_dir(&app, move |dir| AuthorityDir::sign(dir, Purpose::Proxy, &machine.address, &key))
+            .await?;
+    Ok(Json(SignedCertificate { chain }))
+}
+
+async fn drain(
+    State(app): State<App>,
+    caller: Caller,
+    write: Write,
+) -> Result<Replayable<Json<DrainResult>>, Failure> {
+    let (_, machine) = own(&app, &caller).await?;
+    let drone = machine.drone().ok_or_else(|| lacks(MachineRole::Drone))?;
+    if write.json_or_default::<DrainRequest>()?.undo {
+        return Err(Failure::new(ApiErrorKind::Forbidden, "only an administrator can undo a drain"));
+    }
+    // Records of requests are shared with administrators, whose keys a machine must not be able to take.
+    let write = Write { idempotency: None, ..write };
+    drones::drain(State(app), PathArgs((machine.cluster, drone)), write).await
+}
+
+async fn leave(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<DrainResult>, Failure> {
+    write.ignored_body()?;
+    let (_, machine) = own(&app, &caller).await?;
+    remove(&app, digest_of(&caller)?, &machine).await?;
+    Ok(Json(DrainResult { updated: true, remaining: None }))
+}

@@ -1,0 +1,83 @@
+//! The HTTP API: a folder for each feature, in which each route is described beside its handler.
+//!
+//! Every controller serves every path: reads from its own replica once that has caught up, writes by a proposal that
+//! the store takes to the leader. Only a few reads are [forwarded](crate::http::forwarding) as HTTP.
+
+mod access;
+mod backends;
+pub mod cluster;
+mod drones;
+mod files;
+mod keys;
+mod locks;
+mod machines;
+mod openapi;
+mod templates;
+
+use crate::app::App;
+use crate::console;
+use crate::http::access::{guard, open};
+use crate::http::operation::{Route, router_of};
+use crate::http::with_refusals;
+use axum::Router;
+use axum::http::Method;
+use cluster::{clock, health, members, metrics, ready, snapshot};
+use holdfast_api::AccessRole;
+
+/// All paths on one listener.
+pub fn router(app: App) -> Router {
+    let (paths, endpoints) = router_of(routes());
+    let paths = with_refusals(paths).with_state(app.clone());
+    guard(paths, endpoints, &app.settings, Some(&app))
+}
+
+/// The paths of `/pub` alone, for `--pub-listen`. Its answers name no leader, whose URL is not for the internet.
+pub fn public_router(app: App) -> Router {
+    let (paths, _) = router_of(routes().filter(|route| route.path().starts_with("/pub/")));
+    open(with_refusals(paths).with_state(app))
+}
+
+/// All routes, under the titles of their sections in the reference.
+fn sections() -> [(&'static str, Vec<Route>); 11] {
+    let of = |files: &[fn() -> Vec<Route>]| files.iter().flat_map(|routes| routes()).collect();
+    [
+        (
+            "Backends",
+            of(&[
+                backends::connect::routes,
+                backends::routes,
+                backends::status_stream::routes,
+                backends::logs::routes,
+            ]),
+        ),
+        ("Keys", of(&[keys::routes, keys::watch::routes])),
+        (
+            "Templates and kept keys",
+            of(&[templates::routes, templates::versions::routes, keys::rules::routes, keys::alarms::routes]),
+        ),
+        ("Files", of(&[files::routes, files::jobs::routes])),
+        ("Keys without drones", locks::routes()),
+        ("Drones", drones::routes()),
+        (
+            "Controllers",
+            of(&[health::routes, cluster::routes, clock::routes, members::routes, snapshot::routes]),
+        ),
+        ("Access tokens", of(&[access::own::routes, access::routes])),
+        ("Machines", of(&[machines::admin_routes, machines::join_routes, machines::own_routes])),
+        ("This process", of(&[ready::routes, metrics::routes, openapi::routes, console::routes])),
+        ("Sockets", drones::sockets::routes()),
+    ]
+}
+
+fn routes() -> impl Iterator<Item = Route> {
+    sections().into_iter().flat_map(|(_, routes)| routes)
+}
+
+/// Method, path, and the roles that may use it.
+pub fn endpoint_roles() -> Vec<(Method, &'static str, Vec<AccessRole>)> {
+    let (_, endpoints) = router_of(routes());
+    endpoints
+        .iter()
+        .map(|endpoint| (endpoint.method.clone(), endpoint.path, endpoint.users.roles()))
+        .collect()
+}

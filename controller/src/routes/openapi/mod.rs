@@ -1,0 +1,104 @@
+//! GET `/ctrl/openapi.json`: the description of the HTTP API in OpenAPI 3.1.
+//!
+//! Schemas are derived from the types of `holdfast-api`, and operations are described beside their handlers
+//! ([`crate::http::operation`]). `docs/reference/http.md` is made from the document, and `make test-openapi` compares a live cluster with it.
+
+use crate::http::endpoints::Users;
+use crate::http::operation::{
+    ACCESS_TOKEN, COMMON_REFUSALS, JSON, Operation, Route, object_with, refusal, schemas_of,
+};
+use axum::Json;
+use holdfast_api::ApiErrorKind;
+use holdfast_api::error::FILES_UNAVAILABLE;
+use holdfast_api::http::ReadyCheck;
+use holdfast_api::limits::BODY_BYTES_MAX;
+use holdfast_api::schemas::{ErrorJson, words};
+use holdfast_api::watch::FilesResumed;
+use std::sync::LazyLock;
+use utoipa::ToSchema;
+use utoipa::openapi::schema::AdditionalProperties;
+use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
+use utoipa::openapi::{Components, Info, OpenApi, Paths, Ref, RefOr, Schema, Tag};
+
+/// Further names that schemas had in version 0.3. Generated clients may use them.
+const SCHEMA_ALIASES: [(&str, &str); 3] =
+    [("Connected", "ConnectResponse"), ("ClusterView", "ClusterInfo"), ("InitOptions", "InitCluster")];
+
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::get("/ctrl/openapi.json", "getOpenApi", "Get the OpenAPI document")
+            .answers_with(JSON, object_with("openapi", words(&["3.1.0"])), "An OpenAPI document.")
+            .serve(Users::All, openapi),
+    ]
+}
+
+async fn openapi() -> Json<&'static OpenApi> {
+    static DOCUMENT: LazyLock<OpenApi> = LazyLock::new(document);
+    Json(&DOCUMENT)
+}
+
+fn introduction() -> String {
+    format!(
+        "Holdfast keeps at most one running backend per key. Every controller serves every path.\n\n\
+         - Bodies are `application/json` of at most {BODY_BYTES_MAX} bytes. Unknown fields are ignored, except where a type or an operation says otherwise.\n\
+         - A request that changes something gets 400 for a field or query parameter that is nearly one of its own, such as `name_space`, \
+         or is in the wrong place. Only `connect`, `acquire` and `renew` ignore these too.\n\
+         - String length limits are in UTF-8 bytes. In a request, `300.0` counts as the integer 300.\n\
+         - Times are milliseconds of cluster time, unless a field says otherwise.\n\
+         - With `--auth tokens`, a request needs `Authorization: Bearer TOKEN` with one of the roles listed for its operation.\n\
+         - A token with `templates` can connect only with those templates, and can terminate and read only their backends. \
+         A page of its listings may be empty even if more follow.\n\
+         - Responses carry the leader's URL in `x-holdfast-leader`. Requests to the leader save a hop.\n\
+         - An unknown path returns 404, and an unsupported method returns 405.\n\
+         - \"Ours\" marks Holdfast's extensions to a type in Plane's API."
+    )
+}
+
+/// Serde reads a variant with data from an object with exactly one field, which the derived schema does not say.
+fn close_variants<Enum: ToSchema>(components: &mut Components) {
+    let Some(RefOr::T(Schema::OneOf(variants))) = components.schemas.get_mut(Enum::name().as_ref()) else {
+        return;
+    };
+    for variant in &mut variants.items {
+        if let RefOr::T(Schema::Object(object)) = variant
+            && !object.properties.is_empty()
+        {
+            object.additional_properties = Some(Box::new(AdditionalProperties::FreeForm(false)));
+        }
+    }
+}
+
+fn document() -> OpenApi {
+    let mut components = Components::new();
+    components.add_security_scheme(ACCESS_TOKEN, SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
+    components.schemas.extend(schemas_of::<ErrorJson>());
+    for (status, name, about) in COMMON_REFUSALS {
+        components.responses.insert(name.to_owned(), refusal(status, about).into());
+    }
+    let (mut paths, mut tags) = (Paths::new(), Vec::new());
+    for (tag, routes) in super::sections() {
+        tags.push(Tag::new(tag));
+        for route in routes {
+            route.describe(&mut paths, &mut components, tag);
+        }
+    }
+    for (alias, name) in SCHEMA_ALIASES {
+        components.schemas.insert(alias.to_owned(), Ref::from_schema_name(name).into());
+    }
+    if let Some(RefOr::T(Schema::Object(codes))) = components.schemas.get_mut(ApiErrorKind::name().as_ref()) {
+        codes.enum_values.get_or_insert_default().push(FILES_UNAVAILABLE.into());
+    }
+    components.schemas.extend(schemas_of::<FilesResumed>());
+    close_variants::<ReadyCheck>(&mut components);
+    crate::http::template_schema::describe_stored(&mut components);
+    let mut document = OpenApi::new(Info::new("Holdfast", env!("CARGO_PKG_VERSION")), paths);
+    document.info.description = Some(introduction());
+    document.components = Some(components);
+    document.tags = Some(tags);
+    document
+}
+
+#[cfg(test)]
+mod reference;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,383 @@
+//! Templates: storing, showing and deleting them.
+
+mod drones;
+mod fields;
+mod origins;
+pub mod versions;
+
+use crate::app::{App, Consistency};
+use crate::connect::PlannedSpawn;
+use crate::error::{Failure, shortened};
+use crate::http::args::is_set;
+use crate::http::args::{PathArgs, QueryArgs, Write, encode_cursor, parse_object};
+use crate::http::caller::Caller;
+use crate::http::endpoints::Users;
+use crate::http::operation::{NO_TEMPLATE, Operation, Route};
+use crate::http::responses::{Replayable, scan, update};
+use crate::http::template_schema::TemplateConfig;
+use crate::settings::config::Settings;
+use axum::Json;
+use axum::extract::State;
+use holdfast_api::ApiErrorKind;
+use holdfast_api::files_record::FilesConfig;
+use holdfast_api::http::{DrainResult, SpawnConfig};
+use holdfast_api::key_url::{check_key_domain, host_name};
+use holdfast_api::limits::KEY_NAMESPACE_BYTES_MAX;
+use holdfast_api::names::{check_name, check_text};
+use holdfast_api::template_versions::StoredTemplate;
+use holdfast_api::templates::{TEMPLATE_BYTES_MAX, TemplateInfo, TemplatePage};
+use holdfast_core::codec::{
+    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_FILES, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES,
+};
+use holdfast_core::command::Command;
+use holdfast_core::kv::ReadState;
+use holdfast_core::outcome::{Outcome, Refusal};
+use holdfast_core::records::{DroneRecord, Template, TemplateRecord};
+use holdfast_core::view::View;
+use serde::de::{self, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use serde_json::{Map, Value};
+use std::collections::BTreeSet;
+use std::fmt;
+
+/// Most templates on a page, which bounds its size.
+const PAGE_MAX: usize = 100;
+/// The fields of a template. Any other is refused: a misspelt limit would be missing from every backend.
+const FIELDS: [&str; 16] = [
+    "executable",
+    "cluster",
+    "pool",
+    "labels",
+    "key_domain",
+    "allowed_origins",
+    "namespaces",
+    "ttl_ms",
+    "lifetime_limit_seconds",
+    "max_idle_seconds",
+    "grace_seconds",
+    "ready_timeout_seconds",
+    "ready",
+    "live",
+    "files",
+    "allow",
+];
+
+/// The fields that a template has beyond those of a `spawn_config`.
+#[derive(Deserialize)]
+struct OwnFields {
+    key_domain: Option<String>,
+    allowed_origins: Option<Vec<String>>,
+    namespaces: Option<Vec<String>>,
+}
+
+/// The fields of a template as they were written, which is how they are stored and shown. None may be written twice.
+#[derive(Default)]
+struct Written(Map<String, Value>);
+
+impl<'de> Deserialize<'de> for Written {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Self::default())
+    }
+}
+
+impl<'de> Visitor<'de> for Written {
+    type Value = Self;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a map")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut fields: A) -> Result<Self, A::Error> {
+        while let Some(name) = fields.next_key::<String>()? {
+            if self.0.contains_key(&name) {
+                return Err(de::Error::custom(format!("duplicate field `{}`", shortened(&name))));
+            }
+            self.0.insert(name, fields.next_value()?);
+        }
+        Ok(self)
+    }
+}
+
+/// Checks the body of a PUT, and fills in the defaults.
+fn parse(body: &[u8], settings: &Settings) -> Result<Template, Failure> {
+    let Written(mut fields) = parse_object(body)?;
+    // Only an error needs the text again, to name the field and its column.
+    let config = SpawnConfig::deserialize(&fields).or_else(|_| parse_object(body));
+    let own = OwnFields::deserialize(&fields).or_else(|_| parse_object(body));
+    fields.retain(|_, value| is_set(value));
+    if let Some(name) = fields.keys().find(|name| !FIELDS.contains(&name.as_str())) {
+        let nearest = fields::nearest(&Value::Object(fields.clone()), "", name);
+        let (name, all) = (shortened(name), FIELDS.join(", "));
+        let message =
+            format!("{name:?} is not a field of a template: {all}; the nearest valid field is {nearest}");
+        return Err(Failure::new(ApiErrorKind::InvalidRequest, message));
+    }
+    let config = config?;
+    config.check()?;
+    let PlannedSpawn { config, cluster, executable_json } =
+        PlannedSpawn::new(config, settings.default_cluster.as_deref(), None)?;
+    fields.insert("cluster".to_owned(), cluster.clone().into());
+    let OwnFields { key_domain, allowed_origins, namespaces } = own?;
+    let key_domain = key_domain.or_else(|| settings.default_key_domain.clone());
+    if let Some(domain) = &key_domain {
+        check_key_domain("key_domain", domain)?;
+        fields.insert("key_domain".to_owned(), domain.clone().into());
+    }
+    let allowed_origins = origins::normalised(&allowed_origins.unwrap_or_default())?;
+    if !allowed_origins.is_empty() {
+        if key_domain.is_none() {
+            return Err(Failure::invalid("allowed_origins", "is for key URLs, so it needs a key_domain"));
+        }
+        fields.insert("allowed_origins".to_owned(), allowed_origins.clone().into());
+    }
+    if namespaces.as_ref().is_some_and(Vec::is_empty) {
+        return Err(Failure::invalid("namespaces", "must not be empty; omit it to serve all namespaces"));
+    }
+    for namespace in namespaces.iter().flatten() {
+        check_text("namespaces", namespace, KEY_NAMESPACE_BYTES_MAX)?;
+    }
+    let source_json = Value::Object(fields).to_string();
+    if source_json.len() > TEMPLATE_BYTES_MAX {
+        let problem =
+            format!("is {} bytes of JSON, at most {TEMPLATE_BYTES_MAX} are allowed", source_json.len());
+        return Err(Failure::invalid("the template", problem));
+    }
+    Ok(Template {
+        cluster,
+        pool: config.pool,
+        labels: config.labels,
+        executable_json,
+        lifetime_limit_seconds: config.lifetime_limit_seconds.map(i32::unsigned_abs),
+        max_idle_seconds: config.max_idle_seconds.map(i32::unsigned_abs),
+        ttl_ms: config.ttl_ms,
+        key_domain,
+        source_json,
+        allowed_origins,
+        namespaces,
+    })
+}
+
+/// Refuses a key domain under a cluster's name, where older proxies serve any backend's `/TOKEN/` URL. Names below `localhost`
+/// are the only ones that need no DNS, and are allowed for trials.
+fn check_apart(domain: &str, cluster: &str) -> Result<(), Failure> {
+    let (domain, host) = (host_name(domain), host_name(cluster));
+    if domain == host || (domain.ends_with(&format!(".{host}")) && host != "localhost") {
+        let problem =
+            format!("must not be or lie under the name of the cluster {cluster}, where /TOKEN/ URLs work");
+        return Err(Failure::invalid("key_domain", problem));
+    }
+    Ok(())
+}
+
+/// Calls `visit` with the templates whose names follow `after`, for as long as it returns true.
+fn each_template<R: ReadState>(
+    view: &View<R>,
+    mut after: String,
+    mut visit: impl FnMut(&str, TemplateRecord) -> Result<bool, Failure>,
+) -> Result<(), Failure> {
+    while let Some((name, record)) = view.templates(&after, 1)?.pop()
+        && visit(&name, record)?
+    {
+        after = name;
+    }
+    Ok(())
+}
+
+/// Refuses a template whose key domain, allowed origins or cluster overlap with each other, or with those of others.
+fn check_hosts<R: ReadState>(
+    view: &View<R>,
+    settings: &Settings,
+    name: &str,
+    template: &Template,
+) -> Result<(), Failure> {
+    let mut clusters = BTreeSet::from([template.cluster.clone()]);
+    clusters.extend(settings.default_cluster.clone());
+    let mut domains: BTreeSet<_> = settings.default_key_domain.iter().cloned().collect();
+    if let Some(domain) = &template.key_domain {
+        view.each_drone_heard(0, |_, drone| clusters.extend([drone.cluster]))?;
+        clusters.iter().try_for_each(|cluster| check_apart(domain, cluster))?;
+        domains.insert(domain.clone());
+    }
+    each_template(view, String::new(), |other_name, TemplateRecord { template: other, .. }| {
+        if other_name != name {
+            template.key_domain.iter().try_for_each(|own| origins::check_domain(other_name, &other, own))?;
+            origins::check_cluster(other_name, &other, &template.cluster)?;
+            domains.extend(other.key_domain);
+            clusters.insert(other.cluster);
+        }
+        Ok(true)
+    })?;
+    domains.iter().try_for_each(|domain| origins::check_domain(name, template, domain))?;
+    clusters.iter().try_for_each(|cluster| origins::check_cluster(name, template, cluster))
+}
+
+/// A valid template that is not stored yet.
+pub struct Draft {
+    pub template: Template,
+    /// As it would be stored.
+    pub spawn_config: Value,
+    /// The connected drones that have its cluster, pool and labels.
+    pub drones: Vec<DroneRecord>,
+}
+
+impl Draft {
+    pub async fn read(app: &App, name: &str, body: &[u8]) -> Result<Self, Failure> {
+        check_name("name", name)?;
+        let template = parse(body, &app.settings)?;
+        let has_files = FilesConfig::of_executable(&template.executable_json).is_some();
+        app.require_level(if has_files { FORMAT_LEVEL_FILES } else { FORMAT_LEVEL_TEMPLATES }).await?;
+        let spawn_config: Value = serde_json::from_str(&template.source_json).unwrap_or_default();
+        if spawn_config["allow"].as_array().is_some_and(|allow| !allow.is_empty()) {
+            app.require_level(FORMAT_LEVEL_ALARMS).await?;
+        }
+        if !template.allowed_origins.is_empty() || template.namespaces.is_some() {
+            app.require_level(FORMAT_LEVEL_SITES).await?;
+        }
+        let view = app.read(Consistency::Linearizable).await?.view;
+        let (own_app, name) = (app.clone(), name.to_owned());
+        let template =
+            scan(move || check_hosts(&view, &own_app.settings, &name, &template).map(|()| template)).await?;
+        let drones = drones::matching(app, &template).await?;
+        Ok(Self { template, spawn_config, drones })
+    }
+
+    pub fn without_ignored_fields(self) -> Result<Self, Failure> {
+        match fields::ignored(&self.spawn_config).as_slice() {
+            [] => Ok(self),
+            faults => Err(Failure::new(ApiErrorKind::InvalidRequest, faults.join(". "))),
+        }
+    }
+
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = fields::ignored(&self.spawn_config);
+        warnings.extend(drones::mount_warning(&self.spawn_config, &self.drones));
+        warnings.extend(drones::lacks_store(&self.template, &self.drones).map(str::to_owned));
+        warnings
+    }
+}
+
+/// The configuration of a template, as far as the caller may see it.
+pub fn shown(caller: &Caller, template: &Template) -> Value {
+    let mut spawn_config: Value = serde_json::from_str(&template.source_json).unwrap_or_default();
+    if caller.hides_secrets {
+        fields::hide_secrets(&mut spawn_config);
+    }
+    // It names other tenants.
+    if let Some(fields) = spawn_config.as_object_mut().filter(|_| caller.namespace().is_some()) {
+        fields.remove("namespaces");
+    }
+    spawn_config
+}
+
+fn info(
+    caller: &Caller,
+    name: String,
+    TemplateRecord { template, version, kept_keys, .. }: TemplateRecord,
+) -> TemplateInfo {
+    let spawn_config = shown(caller, &template);
+    TemplateInfo { name, version, kept_keys: caller.namespace().is_none().then_some(kept_keys), spawn_config }
+}
+
+pub fn routes() -> Vec<Route> {
+    const ONE: &str = "/ctrl/templates/{name}";
+    vec![
+        Operation::get("/ctrl/templates", "listTemplates", "List the templates")
+            .paged()
+            .answers::<TemplatePage>("Sorted by name, at most 100 per page.")
+            .checks_templates()
+            .serve(Users::Readers, list),
+        Operation::get(ONE, "getTemplate", "Get one template")
+            .of_template()
+            .reads()
+            .answers::<TemplateInfo>("The current version.")
+            .refuses(404, NO_TEMPLATE)
+            .checks_templates()
+            .serve(Users::Readers, show),
+        Operation::put(ONE, "putTemplate", "Create or update a template")
+            .of_template()
+            .body::<TemplateConfig>()
+            .answers::<StoredTemplate>("New backends get this version. Running ones keep theirs.")
+            .recorded()
+            .refuses(400, "`InvalidRequest`, `NoClusterProvided`.")
+            .refuses(
+                409,
+                "`ChangeUnsafe`: the cluster is at format level 1, or below 3 for `files`, `allow`, `allowed_origins` and \
+                 `namespaces`.",
+            )
+            .serve(Users::Admins, put),
+        Operation::delete(ONE, "deleteTemplate", "Delete a template")
+            .of_template()
+            .answers::<DrainResult>("Its key URLs are invalidated. Its backends keep running.")
+            .recorded()
+            .refuses(404, NO_TEMPLATE)
+            .refuses(409, "`ChangeUnsafe`: kept keys reference it, or the cluster is at format level 1.")
+            .serve(Users::Admins, delete),
+    ]
+}
+
+async fn put(
+    State(app): State<App>,
+    PathArgs(name): PathArgs<String>,
+    write: Write,
+) -> Result<Replayable<Json<StoredTemplate>>, Failure> {
+    let draft = Draft::read(&app, &name, &write.body).await?;
+    let warnings = draft.warnings();
+    let Draft { template, spawn_config, .. } = draft;
+    let command = Command::PutTemplate { name: name.clone(), template: Box::new(template) };
+    let answer = app.propose(command, write.idempotency).await?;
+    let Outcome::Stored { version, kept_keys } = answer.outcome else {
+        return Err(Failure::unexpected(&answer.outcome));
+    };
+    let template = TemplateInfo { name, version, kept_keys: Some(kept_keys), spawn_config };
+    Ok(Replayable { body: Json(StoredTemplate { template, warnings }), replayed: answer.replayed })
+}
+
+async fn show(
+    State(app): State<App>,
+    caller: Caller,
+    PathArgs(name): PathArgs<String>,
+    query: QueryArgs,
+) -> Result<Json<TemplateInfo>, Failure> {
+    check_name("name", &name)?;
+    caller.check_template(Some(&name))?;
+    let found = app.read(query.consistency()?).await?.view.template(&name)?;
+    match found.filter(|record| caller.sees(&record.template)) {
+        Some(record) => Ok(Json(info(&caller, name, record))),
+        None => Err(Refusal::NoSuchTemplate(name).into()),
+    }
+}
+
+/// GET `/ctrl/templates`, in the order of names.
+async fn list(
+    State(app): State<App>,
+    caller: Caller,
+    query: QueryArgs,
+) -> Result<Json<TemplatePage>, Failure> {
+    let (limit, after) = (query.limit()?.min(PAGE_MAX), query.cursor()?.unwrap_or_default());
+    let view = app.read(query.consistency()?).await?.view;
+    let page = scan(move || {
+        let mut rows = Vec::new();
+        each_template(&view, after, |name, record| {
+            if caller.may_use(Some(name)) && caller.sees(&record.template) {
+                rows.push((name.to_owned(), record));
+            }
+            Ok(rows.len() <= limit)
+        })?;
+        let next_cursor = (rows.len() > limit).then(|| encode_cursor(&rows[limit - 1].0));
+        let templates =
+            rows.into_iter().take(limit).map(|(name, record)| info(&caller, name, record)).collect();
+        Ok(TemplatePage { templates, next_cursor })
+    });
+    Ok(Json(page.await?))
+}
+
+/// DELETE `/ctrl/templates/{name}`. Its backends go on running.
+async fn delete(
+    State(app): State<App>,
+    PathArgs(name): PathArgs<String>,
+    write: Write,
+) -> Result<Replayable<Json<DrainResult>>, Failure> {
+    check_name("name", &name)?;
+    write.ignored_body()?;
+    update(&app, Command::DeleteTemplate { name }, write).await
+}

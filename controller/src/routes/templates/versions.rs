@@ -1,0 +1,215 @@
+//! A template's versions: its history, trials and rollbacks.
+
+use super::drones::never_fits;
+use crate::app::{App, Consistency};
+use crate::error::Failure;
+use crate::http::args::{PathArgs, QueryArgs, Write};
+use crate::http::caller::Caller;
+use crate::http::endpoints::Users;
+use crate::http::operation::{LEVEL_1, NO_TEMPLATE, Operation, Route, UPDATED};
+use crate::http::responses::{Replayable, update};
+use crate::http::template_schema::TemplateConfig;
+use crate::routes::templates::{Draft, shown};
+use axum::Json;
+use axum::extract::State;
+use holdfast_api::backend::message;
+use holdfast_api::http::DrainResult;
+use holdfast_api::names::check_name;
+use holdfast_api::template_versions::{
+    CheckedTemplate, RollbackRequest, TemplateHistory, TemplateVersionInfo, TemplateVersionState, TrialInfo,
+    TrialRequest, watch_ms,
+};
+use holdfast_api::templates::TemplateInfo;
+use holdfast_core::codec::FORMAT_LEVEL_VERSIONS;
+use holdfast_core::command::Command;
+use holdfast_core::outcome::{Outcome, Refusal};
+use holdfast_core::records::{TemplateVersion, VersionState};
+
+const LEVEL_2: &str = "`ChangeUnsafe`: the cluster is below format level 3.";
+
+pub fn routes() -> Vec<Route> {
+    const TRIAL: &str = "/ctrl/templates/{name}/trial";
+    vec![
+        Operation::get(
+            "/ctrl/templates/{name}/versions",
+            "listTemplateVersions",
+            "List a template's versions",
+        )
+        .of_template()
+        .reads()
+        .answers::<TemplateHistory>("The last ten versions, and any trial.")
+        .refuses(404, NO_TEMPLATE)
+        .refuses(409, LEVEL_2)
+        .checks_templates()
+        .serve(Users::Readers, history),
+        Operation::post(
+            "/ctrl/templates/{name}/check",
+            "checkTemplate",
+            "Check a template without storing it",
+        )
+        .of_template()
+        .body::<TemplateConfig>()
+        .answers::<CheckedTemplate>("It is valid, and has no unknown field at any depth.")
+        .refuses(400, "`InvalidRequest`, `NoClusterProvided`.")
+        .refuses(409, LEVEL_1)
+        .serve(Users::Admins, check),
+        Operation::post(TRIAL, "startTrial", "Try a new version on one key")
+            .of_template()
+            .body::<TrialRequest>()
+            .answers::<TrialInfo>(
+                "It replaces any other trial, and restarts nothing. Two failed starts fail it.",
+            )
+            .recorded()
+            .refuses(400, "`InvalidRequest`, also if no connected drone could take it; `NoClusterProvided`.")
+            .refuses(404, NO_TEMPLATE)
+            .refuses(409, LEVEL_2)
+            .serve(Users::Admins, start_trial),
+        Operation::delete(TRIAL, "withdrawTrial", "Withdraw the version on trial")
+            .of_template()
+            .answers::<DrainResult>(UPDATED)
+            .recorded()
+            .refuses(409, LEVEL_2)
+            .serve(Users::Admins, withdraw_trial),
+        Operation::post(
+            "/ctrl/templates/{name}/rollback",
+            "rollBackTemplate",
+            "Store an earlier version again",
+        )
+        .of_template()
+        .optional_body::<RollbackRequest>()
+        .answers::<TemplateInfo>("A new version with the earlier content. Running backends keep theirs.")
+        .recorded()
+        .refuses(404, "`NotFound`: there is no such template or version.")
+        .refuses(409, "`ChangeUnsafe`: `from` is not current, or the cluster is below format level 3.")
+        .serve(Users::Admins, roll_back),
+    ]
+}
+
+async fn history(
+    State(app): State<App>,
+    caller: Caller,
+    PathArgs(name): PathArgs<String>,
+    query: QueryArgs,
+) -> Result<Json<TemplateHistory>, Failure> {
+    check_name("name", &name)?;
+    caller.check_template(Some(&name))?;
+    app.require_level(FORMAT_LEVEL_VERSIONS).await?;
+    let view = app.read(query.consistency()?).await?.view;
+    // The view is live. In this order, a trial that is absent has its verdict in the versions, and they include the current one.
+    let trial = view.trial(&name)?;
+    let current = view.template(&name)?.filter(|record| caller.sees(&record.template));
+    let current = current.ok_or_else(|| Refusal::NoSuchTemplate(name.clone()))?.version;
+    // Keys, backends and causes may be those of another tenant.
+    let sees_keys = caller.namespace().is_none();
+    let info = |(version, stored): (u64, TemplateVersion)| {
+        let (state, cause, backend) = match stored.state {
+            VersionState::Released => (TemplateVersionState::Released, None, None),
+            VersionState::OnTrial => (TemplateVersionState::OnTrial, None, None),
+            VersionState::Withdrawn => (TemplateVersionState::Withdrawn, None, None),
+            VersionState::Failed { .. } if !sees_keys => (TemplateVersionState::Failed, None, None),
+            VersionState::Failed { backend_id, cause } => {
+                (TemplateVersionState::Failed, Some(cause), backend_id)
+            }
+        };
+        let (stored_at_ms, spawn_config) = (stored.stored_at_ms, shown(&caller, &stored.template));
+        TemplateVersionInfo { version, state, stored_at_ms, cause, backend, spawn_config }
+    };
+    let (seen, hidden): (Vec<_>, Vec<_>) =
+        view.template_versions(&name)?.into_iter().partition(|(_, stored)| caller.sees(&stored.template));
+    let versions = seen.into_iter().map(info).collect();
+    let trial = trial.filter(|trial| hidden.iter().all(|(version, _)| *version != trial.version));
+    let trial = trial.map(|trial| TrialInfo {
+        version: trial.version,
+        key: trial.key.filter(|_| sees_keys),
+        backend: trial.backend_id.filter(|_| sees_keys),
+        watch_ms: trial.watch_ms,
+    });
+    Ok(Json(TemplateHistory { current, versions, trial }))
+}
+
+async fn check(
+    State(app): State<App>,
+    PathArgs(name): PathArgs<String>,
+    write: Write,
+) -> Result<Json<CheckedTemplate>, Failure> {
+    let draft = Draft::read(&app, &name, &write.body).await?.without_ignored_fields()?;
+    Ok(Json(CheckedTemplate { warnings: draft.warnings(), spawn_config: draft.spawn_config }))
+}
+
+async fn start_trial(
+    State(app): State<App>,
+    PathArgs(name): PathArgs<String>,
+    write: Write,
+) -> Result<Replayable<Json<TrialInfo>>, Failure> {
+    let TrialRequest { spawn_config, key, .. } = write.json()?;
+    key.iter().try_for_each(|key| key.check())?;
+    let draft =
+        Draft::read(&app, &name, spawn_config.to_string().as_bytes()).await?.without_ignored_fields()?;
+    app.require_level(FORMAT_LEVEL_VERSIONS).await?;
+    if let Some(reason) = never_fits(&draft.template, &draft.drones) {
+        return Err(Failure::invalid("the template", format!("cannot be tried: {reason}")));
+    }
+    let (watch_ms, template) = (watch_ms(&draft.spawn_config), Box::new(draft.template));
+    let command = Command::TryTemplate { name, template, key: key.clone(), watch_ms };
+    let answer = app.propose(command, write.idempotency).await?;
+    let Outcome::Stored { version, .. } = answer.outcome else {
+        return Err(Failure::unexpected(&answer.outcome));
+    };
+    Ok(Replayable {
+        body: Json(TrialInfo { version, key, backend: None, watch_ms }),
+        replayed: answer.replayed,
+    })
+}
+
+async fn withdraw_trial(
+    State(app): State<App>,
+    PathArgs(name): PathArgs<String>,
+    write: Write,
+) -> Result<Replayable<Json<DrainResult>>, Failure> {
+    check_name("name", &name)?;
+    write.ignored_body()?;
+    // It is proposed without a trial too, so that a retry gets the recorded response.
+    let version =
+        app.read(Consistency::Linearizable).await?.view.trial(&name)?.map_or(0, |trial| trial.version);
+    update(&app, Command::EndTrial { name, version, releases: false }, write).await
+}
+
+/// The newest released version whose content differs from that of `current`.
+fn previous(versions: &[(u64, TemplateVersion)], current: u64) -> Option<u64> {
+    let (_, current) = versions.iter().find(|(number, _)| *number == current)?;
+    let differs = |stored: &TemplateVersion| stored.template.source_json != current.template.source_json;
+    let found = versions.iter().find(|(_, stored)| stored.state == VersionState::Released && differs(stored));
+    found.map(|(number, _)| *number)
+}
+
+async fn roll_back(
+    State(app): State<App>,
+    caller: Caller,
+    PathArgs(name): PathArgs<String>,
+    write: Write,
+) -> Result<Replayable<Json<TemplateInfo>>, Failure> {
+    check_name("name", &name)?;
+    let RollbackRequest { to, from, cause, .. } = write.optional_json()?;
+    app.require_level(FORMAT_LEVEL_VERSIONS).await?;
+    let view = app.read(Consistency::Linearizable).await?.view;
+    let current = view.template(&name)?.map_or(0, |record| record.version);
+    let to = to.or(previous(&view.template_versions(&name)?, current));
+    // It is proposed without a target too, so that a retry gets the recorded response.
+    let (from, cause) = (from.unwrap_or(current), cause.as_deref().map(message));
+    let command = Command::RollBack { name: name.clone(), from, to: to.unwrap_or(0), cause };
+    let answer = app.propose(command, write.idempotency).await?;
+    let (version, kept_keys) = match &answer.outcome {
+        Outcome::Stored { version, kept_keys } => (*version, Some(*kept_keys)),
+        Outcome::Refused(Refusal::NoSuchVersion(_)) if to.is_none() => {
+            return Err(Failure::not_found("the template has no released version with other content"));
+        }
+        other => return Err(Failure::unexpected(other)),
+    };
+    // After a retry, `to` need not be the version that was stored again.
+    let versions = app.read(Consistency::Linearizable).await?.view.template_versions(&name)?;
+    let stored =
+        versions.iter().find(|(number, _)| *number == version).ok_or(Refusal::NoSuchVersion(version))?;
+    let body =
+        Json(TemplateInfo { name, version, kept_keys, spawn_config: shown(&caller, &stored.1.template) });
+    Ok(Replayable { body, replayed: answer.replayed })
+}
