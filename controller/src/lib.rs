@@ -11,9 +11,9 @@
 //!                          └── actions ◀── wakeups ◀── effects of applied entries ◀─────────────┘
 //! ```
 //!
-//! Every controller serves every path. Writes reach the leader as proposals. A few requests that only another controller can
-//! answer are forwarded to it over HTTP (`http/forwarding.rs`), and a proxy's request for a save on the members' own connections
-//! (`drones/relayed_jobs.rs`). No type of openraft or RocksDB appears here.
+//! Every controller serves every path. Writes reach the leader as proposals, and jobs on files reach a drone's controller on the
+//! members' own connections (`drones/relayed_jobs.rs`). A few reads that only another controller can serve are forwarded to it over
+//! HTTP (`http/forwarding.rs`). No type of openraft or RocksDB appears here.
 //!
 //! From the bottom: `secrets`, `server`, `settings`, `limits`, `drones`, `reporting`; `proposals`, `key_feed`; `app`, which every
 //! request shares; `websocket`, `alarms`, `starts`, `key_status`, `files`, `health`; `connect`, `session`, `proxies`; `http`; `console`;

@@ -24,7 +24,7 @@ const PROPOSALS_MAX: usize = 64;
 const SAVE_DELAY_MS: u64 = 1_000;
 /// Most saves that are waited for at a time, and for how long each is.
 const SAVES_MAX: usize = 1024;
-const SAVE_TIMEOUT_MS: u64 = 30_000;
+const SAVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What to do about one unsaved alarm.
 #[derive(Debug)]
@@ -126,7 +126,7 @@ fn begin_save(app: &App, saving: &Saving, settlement: Settlement) {
     let saving = Arc::clone(saving);
     tokio::spawn(async move {
         if let Ok(Some(job)) = save_job(&app, &settlement)
-            && job.run(&app.store, &app.sessions).await.is_ok()
+            && let Some(Ok(_)) = job.run(&app.store, &app.sessions).await
         {
             propose(&app, settlement).await;
         }
@@ -138,10 +138,7 @@ fn save_job(app: &App, Settlement { key, save }: &Settlement) -> Result<Option<R
     let view = app.store.local().view;
     let home = view.files(key)?.and_then(|record| record.home);
     let drone = home.map(|home| view.home_drone(&home)).transpose()?.flatten();
-    Ok(drone.zip(*save).map(|((_, drone), (token, _))| RelayedJob {
-        controller: drone.session.controller,
-        session: drone.session.id,
-        job: FilesJob::Save { key: key.clone(), token },
-        timeout_ms: SAVE_TIMEOUT_MS,
+    Ok(drone.zip(*save).map(|((_, drone), (token, _))| {
+        RelayedJob::new(&drone, FilesJob::Save { key: key.clone(), token }, SAVE_TIMEOUT)
     }))
 }

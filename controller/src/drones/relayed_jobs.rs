@@ -1,40 +1,53 @@
-//! Jobs for a drone whose session may be at another controller.
+//! The one way in which a job on files reaches a drone, whichever controller has its session.
 //!
-//! They travel on the members' own connections. Those are authenticated in every access mode, so no caller's credentials are needed.
+//! Jobs travel on the members' own connections. Those are authenticated in every access mode, so no caller's credentials are needed.
 
 use super::live_sessions::LiveSessions;
 use holdfast_api::files_socket::{FilesFailure, FilesJob, JobResult};
 use holdfast_api::proxy::SAVE_TIMEOUT_MS_MAX;
+use holdfast_core::records::DroneRecord;
 use holdfast_raft_store::Store;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// A job with its destination. Controllers exchange it, and its [`JobResult`], as JSON.
+/// Time for the other controller to report that its drone has not responded.
+const RELAY_MARGIN: Duration = Duration::from_millis(500);
+
+/// A job with its destination. Controllers exchange it, and its result, as JSON.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub struct RelayedJob {
     /// The member that has the drone's session.
-    pub controller: u64,
-    pub session: String,
-    pub job: FilesJob,
-    pub timeout_ms: u64,
+    controller: u64,
+    session: String,
+    job: FilesJob,
+    timeout_ms: u64,
 }
 
 impl RelayedJob {
-    pub async fn run(&self, store: &Store, sessions: &LiveSessions) -> JobResult {
+    pub fn new(drone: &DroneRecord, job: FilesJob, timeout: Duration) -> Self {
+        let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        Self { controller: drone.session.controller, session: drone.session.id.clone(), job, timeout_ms }
+    }
+
+    /// `None` if the drone has certainly not got the job, because its session has ended. A controller of version 0.4 reports that
+    /// as a failure.
+    pub async fn run(&self, store: &Store, sessions: &LiveSessions) -> Option<JobResult> {
         if self.controller == store.id() {
             return self.run_here(sessions).await;
         }
         let message = serde_json::to_vec(self).unwrap_or_default();
-        let response = store.relay(self.controller, message, self.timeout()).await;
+        let response = store.relay(self.controller, message, self.timeout() + RELAY_MARGIN).await;
         let result = response.and_then(|response| serde_json::from_slice(&response).ok());
         result.unwrap_or_else(|| failed("the controller that has its session does not respond"))
     }
 
-    async fn run_here(&self, sessions: &LiveSessions) -> JobResult {
-        let result = async { sessions.begin_job(&self.session, self.job.clone()).await?.await.ok() };
-        let result = timeout(self.timeout(), result).await.ok().flatten();
-        result.unwrap_or_else(|| failed("it is not connected, or has not responded in time"))
+    async fn run_here(&self, sessions: &LiveSessions) -> Option<JobResult> {
+        let result = async {
+            let result = sessions.begin_job(&self.session, self.job.clone()).await?;
+            result.await.map_or_else(|_| failed("its session has ended"), Some)
+        };
+        timeout(self.timeout(), result).await.unwrap_or_else(|_| failed("it has not responded in time"))
     }
 
     fn timeout(&self) -> Duration {
@@ -56,6 +69,6 @@ pub fn serve(store: &Store, sessions: LiveSessions) {
     });
 }
 
-fn failed(why: &str) -> JobResult {
-    Err(FilesFailure::Failed(why.to_owned()))
+fn failed(why: &str) -> Option<JobResult> {
+    Some(Err(FilesFailure::Failed(why.to_owned())))
 }

@@ -1,15 +1,16 @@
 //! Has a drone read or write a store for an operator.
 
 use crate::app::App;
+use crate::drones::relayed_jobs::RelayedJob;
 use crate::error::Failure;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::backend::message;
 use holdfast_api::files::Save;
-use holdfast_api::files_socket::{FilesFailure, FilesJob, JobResult};
+use holdfast_api::files_socket::{FilesFailure, FilesJob};
 use holdfast_core::records::DroneRecord;
 use rand::seq::SliceRandom;
 use std::time::Duration;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::Instant;
 
 /// How long a request waits for jobs, whichever drones do them.
 pub const JOBS_DEADLINE: Duration = Duration::from_secs(15);
@@ -39,33 +40,28 @@ impl Crew {
         Ok(Self(drones.into_iter().map(|(_, drone)| drone).collect()))
     }
 
-    /// The controller that has the best drone's session.
-    pub fn controller(&self) -> Option<u64> {
-        self.0.first().map(|drone| drone.session.controller)
-    }
-
     pub fn data_ids(&self) -> Vec<String> {
         self.0.iter().filter_map(|drone| drone.data_id.clone()).collect()
     }
 
-    /// Gives the job to one drone of this controller after another, until one has a result. If the job writes and any drone has
+    /// Gives the job to one drone after another, until one has a result. If the job writes and any drone has
     /// failed at it or not responded, the error is `OutcomeUnknown`.
     pub async fn run(&self, app: &App, job: &FilesJob) -> Result<Vec<Save>, Failure> {
         let deadline = Instant::now() + JOBS_DEADLINE;
         let writes = !matches!(job, FilesJob::History { .. });
-        let here: Vec<_> = self.0.iter().filter(|drone| drone.session.controller == app.store.id()).collect();
-        let (mut drones, mut causes) = (here.into_iter().take(DRONES_MAX).peekable(), Vec::new());
+        let mut drones = self.0.iter().take(DRONES_MAX).peekable();
+        let mut causes = Vec::new();
         while let Some(drone) = drones.next().filter(|_| Instant::now() < deadline) {
-            let until = drones.peek().map_or(deadline, |_| deadline.min(Instant::now() + DRONE_DEADLINE));
-            let silent = || FilesFailure::Failed("it has not responded in time".to_owned());
-            let result =
-                timeout_at(until, ask(app, drone, job.clone())).await.unwrap_or_else(|_| Some(Err(silent())));
-            let failure = match result {
-                Some(Ok(saves)) => return Ok(saves),
-                Some(Err(failure)) => failure,
-                None => continue,
-            };
-            let (cause, is_certain) = (message(&failure.to_string()), !writes || causes.is_empty());
+            let left = deadline.saturating_duration_since(Instant::now());
+            let within = drones.peek().map_or(left, |_| left.min(DRONE_DEADLINE));
+            let failure =
+                match RelayedJob::new(drone, job.clone(), within).run(&app.store, &app.sessions).await {
+                    Some(Ok(saves)) => return Ok(saves),
+                    Some(Err(failure)) => failure,
+                    None => continue,
+                };
+            let cause = message(&failure.to_string());
+            let is_certain = !writes || causes.is_empty();
             match failure {
                 FilesFailure::NotFound(_) if is_certain => return Err(Failure::not_found(cause)),
                 FilesFailure::Refused(_) if is_certain => {
@@ -85,16 +81,9 @@ impl Crew {
     }
 }
 
-/// `None` if the job was not sent, since the drone has no session at this controller.
-pub async fn ask(app: &App, drone: &DroneRecord, job: FilesJob) -> Option<JobResult> {
-    let result = app.sessions.begin_job(&drone.session.id, job).await?;
-    Some(result.await.unwrap_or_else(|_| Err(FilesFailure::Failed("its session has ended".to_owned()))))
-}
-
 /// Sends a job whose result nobody waits for.
-pub fn suggest(app: &App, drone: DroneRecord, job: FilesJob) {
+pub fn suggest(app: &App, drone: &DroneRecord, job: FilesJob) {
     let app = app.clone();
-    tokio::spawn(
-        async move { timeout(DRONE_DEADLINE, app.sessions.begin_job(&drone.session.id, job)).await },
-    );
+    let job = RelayedJob::new(drone, job, DRONE_DEADLINE);
+    tokio::spawn(async move { job.run(&app.store, &app.sessions).await });
 }

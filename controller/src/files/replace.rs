@@ -32,7 +32,8 @@ fn lock(key: &KeyConfig, token: u64) -> LockToken {
 
 /// Waits while the key is held by a backend that is ending. After [`END_DEADLINE`] the caller finds it held.
 pub async fn wait_for_end(app: &App, key: &KeyConfig) -> Result<(), Failure> {
-    let (_place, deadline) = (app.open.waiting_connects.take()?, Instant::now() + END_DEADLINE);
+    let _place = app.open.waiting_connects.take()?;
+    let deadline = Instant::now() + END_DEADLINE;
     while Instant::now() < deadline && is_ending(app, key).await? {
         sleep(END_POLL).await;
     }
@@ -85,7 +86,7 @@ pub async fn unlock(app: &App, key: &KeyConfig, token: u64) {
 /// Has the drone whose copy is outdated now delete it or set it aside. Otherwise it finds out by itself, later.
 pub(super) fn tell_home(app: &App, key: &KeyConfig, home: Option<Home>) {
     if let Some(Ok(Some((_, drone)))) = home.map(|home| app.store.local().view.home_drone(&home)) {
-        suggest(app, drone, FilesJob::Look { key: key.clone() });
+        suggest(app, &drone, FilesJob::Look { key: key.clone() });
     }
 }
 

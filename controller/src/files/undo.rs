@@ -1,7 +1,7 @@
 //! Has a drone restore the files of a key whose trial never became ready. The state says when that is due, and `apply` checks it
 //! again, so a job that comes late or twice does no harm.
 
-use super::jobs::{Crew, JOBS_DEADLINE};
+use super::jobs::Crew;
 use super::replace::tell_home;
 use super::status::store_drones;
 use crate::app::App;
@@ -12,7 +12,6 @@ use holdfast_core::kv::StateError;
 use holdfast_core::records::DroneRecord;
 use holdfast_core::view::DueUndo;
 use holdfast_raft_store::ReadPoint;
-use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -23,9 +22,10 @@ const RETRY: Duration = Duration::from_secs(2);
 
 type Drones = Vec<(i32, DroneRecord)>;
 
-/// Runs on every controller, because only the one with a drone's session can give that drone a job.
+/// Restores what is due while this controller leads.
 pub async fn undo_trials(app: App) {
-    loop {
+    let mut leader = app.store.leader();
+    while leader.wait_for(|leader| leader.as_ref().is_some_and(|it| it.id == app.store.id())).await.is_ok() {
         let local = app.store.local();
         let due = tokio::task::spawn_blocking(move || read_due(&local)).await;
         match due.unwrap_or_else(|error| Err(StateError::Read(error.to_string()))) {
@@ -45,20 +45,7 @@ fn read_due(ReadPoint { view, now_ms, .. }: &ReadPoint) -> Result<(Vec<DueUndo>,
     Ok((undos, drones))
 }
 
-/// The controllers that have drones of the store take turns, so that one whose drones all fail does not keep the key waiting.
-fn whose_turn(controllers: &BTreeSet<u64>, waited_ms: u64) -> Option<u64> {
-    let turn = u128::from(waited_ms) / JOBS_DEADLINE.as_millis();
-    controllers.iter().nth(turn.checked_rem(controllers.len() as u128)? as usize).copied()
-}
-
 async fn attempt(app: &App, undo: &DueUndo, drones: &Drones) {
-    let offering = drones.iter().filter(|(_, it)| it.standing().condition.files_store() == Some(&undo.store));
-    let controllers = offering.map(|(_, drone)| drone.session.controller).collect();
-    if whose_turn(&controllers, app.store.local().now_ms.saturating_sub(undo.ended_at_ms))
-        != Some(app.store.id())
-    {
-        return;
-    }
     let DueUndo { key, save, .. } = undo;
     match restore(app, undo, drones).await {
         Ok(()) => {
@@ -77,16 +64,4 @@ async fn restore(app: &App, undo: &DueUndo, drones: &Drones) -> Result<(), Failu
     Crew::of(app, &undo.store, drones.clone())?.run(app, &job).await?;
     tell_home(app, &undo.key, home);
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_controller_with_a_drone_gets_its_turn() {
-        let turns = [0, 14_999, 15_000, 30_000].map(|waited_ms| whose_turn(&[2, 5].into(), waited_ms));
-        assert_eq!(turns, [2, 2, 5, 2].map(Some));
-        assert_eq!(whose_turn(&BTreeSet::new(), 0), None);
-    }
 }

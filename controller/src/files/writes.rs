@@ -65,8 +65,11 @@ async fn wait(app: &App, cluster: &str, request: &SaveRequest) -> Result<bool, F
             }
         };
         let attempt = async {
-            let Err(failure) = job.run(&app.store, &app.sessions).await else { return true };
-            tracing::debug!(backend = request.backend, %failure, "a drone has not saved a backend's files");
+            let result = job.run(&app.store, &app.sessions).await;
+            if let Some(Ok(_)) = result {
+                return true;
+            }
+            tracing::debug!(backend = request.backend, ?result, "a drone has not saved a backend's files");
             sleep(backoff.next_pause()).await;
             false
         };
@@ -110,12 +113,10 @@ fn next_move(
         }
         Writes::AtHome { token } => {
             match record.home.map(|home| view.home_drone(&home)).transpose()?.flatten() {
-                Some((_, drone)) if drone.standing().condition.files.is_some() => NextMove::Ask(RelayedJob {
-                    controller: drone.session.controller,
-                    session: drone.session.id,
-                    job: FilesJob::Save { key: key.clone(), token },
-                    timeout_ms: request.timeout_ms,
-                }),
+                Some((_, drone)) if drone.standing().condition.files.is_some() => {
+                    let job = FilesJob::Save { key: key.clone(), token };
+                    NextMove::Ask(RelayedJob::new(&drone, job, Duration::from_millis(request.timeout_ms)))
+                }
                 _ => NextMove::Wait,
             }
         }

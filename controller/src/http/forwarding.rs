@@ -1,21 +1,21 @@
-//! Requests that only another controller can answer are passed on to it, in the caller's name.
+//! Reads that only another controller can serve are forwarded to it, in the caller's name.
 
 use super::browsers::FETCH_SITE;
 use crate::app::App;
 use crate::error::Failure;
-use axum::body::{Body, Bytes};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, header};
-use axum::response::{IntoResponse, Response};
+use axum::body::Body;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri, header};
+use axum::response::Response;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::headers::remove_connection_headers;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Marks a request that another controller has passed on. It is not passed on again.
-const PASSED_ON: HeaderName = HeaderName::from_static("x-holdfast-passed-on");
+/// Marks a request that another controller has forwarded. It is not forwarded again.
+const FORWARDED: HeaderName = HeaderName::from_static("x-holdfast-passed-on");
 
-pub fn was_passed_on(headers: &HeaderMap) -> bool {
-    headers.contains_key(PASSED_ON)
+pub fn was_forwarded(headers: &HeaderMap) -> bool {
+    headers.contains_key(FORWARDED)
 }
 
 /// Whether a secret that came by TLS would leave without it.
@@ -24,7 +24,7 @@ fn is_downgrade(from: &str, to: &str) -> bool {
 }
 
 /// The headers by which the other controller, or its service of `--forward-auth`, decides about the caller.
-fn passed_on(headers: &HeaderMap) -> HeaderMap {
+fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
     let mut headers = headers.clone();
     remove_connection_headers(&mut headers);
     // The page was checked here, by the name of this controller.
@@ -32,73 +32,50 @@ fn passed_on(headers: &HeaderMap) -> HeaderMap {
     {
         headers.remove(of_this_request);
     }
-    headers.insert(PASSED_ON, HeaderValue::from_static("true"));
+    headers.insert(FORWARDED, HeaderValue::from_static("true"));
     headers
 }
 
-/// The answer of that member to a GET. `None` if it can't be reached, or does not begin to answer `within` this time.
-pub async fn pass_on(
+/// That member's response to a GET. `None` if it can't be reached, or does not begin to respond `within` this time. An error says that
+/// TLS has kept the request from being sent, as while TLS is turned on for one controller after another. It makes clients try the next
+/// controller.
+pub async fn forward(
     app: &App,
     member: u64,
     uri: &Uri,
     headers: &HeaderMap,
     within: Duration,
-) -> Option<Response> {
-    send(app, member, (Method::GET, uri), headers, Bytes::new(), within).await.ok().flatten()
-}
-
-/// As [`pass_on`], for any request. Without an answer, it may have taken effect. If TLS keeps it from being sent, as while TLS is
-/// turned on for one controller after another, the answer is an error by which clients try the next controller.
-pub async fn pass_on_with(
-    app: &App,
-    member: u64,
-    line: (Method, &Uri),
-    headers: &HeaderMap,
-    body: Bytes,
-    within: Duration,
-) -> Option<Response> {
-    send(app, member, line, headers, body, within).await.unwrap_or_else(|why| {
+) -> Result<Option<Response>, Failure> {
+    let not_sent = |why: String| {
         let message = format!("this controller cannot forward the request to controller {member}: {why}");
-        Some(Failure::new(ApiErrorKind::NoLeader, message).into_response())
-    })
-}
-
-/// An error says why TLS has kept the request from being sent.
-async fn send(
-    app: &App,
-    member: u64,
-    (method, uri): (Method, &Uri),
-    headers: &HeaderMap,
-    body: Bytes,
-    within: Duration,
-) -> Result<Option<Response>, String> {
+        Failure::new(ApiErrorKind::NoLeader, message)
+    };
     let members = app.store.status().members;
     let url = members.into_iter().find(|other| other.id == member).and_then(|other| other.url);
-    let (Some(url), Some(path)) = (url, uri.path_and_query()) else { return Ok(None) };
+    let Some((url, path)) = url.zip(uri.path_and_query()) else { return Ok(None) };
     if is_downgrade(&app.settings.advertise_url, &url) {
         tracing::warn!(member, url, "a request is not passed on without TLS: it holds a secret");
-        return Err(format!("it has no TLS; send the request to {url}"));
+        return Err(not_sent(format!("it has no TLS; send the request to {url}")));
     }
-    let request = app.http.request(method, format!("{}{path}", url.trim_end_matches('/')));
-    let request = request.headers(passed_on(headers));
-    let request = if body.is_empty() { request } else { request.body(body) };
-    let answer = match timeout(within, request.send()).await {
-        Ok(Ok(answer)) => answer,
+    let request = app.http.get(format!("{}{path}", url.trim_end_matches('/')));
+    let request = request.headers(forwarded_headers(headers));
+    let received = match timeout(within, request.send()).await {
+        Ok(Ok(received)) => received,
         Ok(Err(error)) => {
             let why = holdfast_tls::explain(&error).filter(|_| error.is_connect());
             tracing::warn!(%error, member, why = why.as_deref(), "a request can't be passed on");
-            return why.map_or(Ok(None), |why| Err(format!("{why}; check --ca and --client-cert")));
+            return why.map_or(Ok(None), |why| Err(not_sent(format!("{why}; check --ca and --client-cert"))));
         }
         Err(_) => return Ok(None),
     };
     let mut response = Response::new(Body::empty());
-    *response.status_mut() = answer.status();
+    *response.status_mut() = received.status();
     for name in [header::CONTENT_TYPE, header::RETRY_AFTER] {
-        if let Some(value) = answer.headers().get(&name) {
+        if let Some(value) = received.headers().get(&name) {
             response.headers_mut().insert(name, value.clone());
         }
     }
-    *response.body_mut() = Body::from_stream(answer.bytes_stream());
+    *response.body_mut() = Body::from_stream(received.bytes_stream());
     Ok(Some(response))
 }
 
@@ -118,8 +95,8 @@ mod tests {
         let headers = headers
             .into_iter()
             .map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
-        let passed_on = passed_on(&headers.collect());
-        let mut names: Vec<_> = passed_on.keys().map(HeaderName::as_str).collect();
+        let forwarded = forwarded_headers(&headers.collect());
+        let mut names: Vec<_> = forwarded.keys().map(HeaderName::as_str).collect();
         names.sort_unstable();
         assert_eq!(names, ["authorization", "cookie", "x-holdfast-passed-on"]);
         assert!(is_downgrade("https://a", "http://b") && !is_downgrade("https://a", "https://b"));

@@ -153,6 +153,24 @@ async fn a_job_that_fails_says_whether_it_may_have_taken_effect_and_frees_the_ke
 }
 
 #[tokio::test]
+async fn a_job_that_fails_goes_to_a_drone_at_another_controller() {
+    let servers = Server::start_cluster_with_tokens(3).await;
+    let mut near = FilesDrone::owner(&servers[0], "dr-a", STORE).await;
+    let mut far = FilesDrone::connect(&servers[2], "dr-b", Some(STORE)).await;
+    let jobs = async {
+        let job = near.next("FilesJob").await;
+        near.finish(&job, json!({"Err": {"Failed": "the store is down"}}));
+        let job = far.next("FilesJob").await;
+        far.finish(&job, json!({"Ok": [save(7, "end")]}));
+    };
+    let (history, ()) = tokio::join!(get(&servers[0], "/ctrl/key/files/history?name=k"), jobs);
+    assert_eq!(history["saves"][0]["id"], "1-7-1");
+    for server in servers {
+        server.stop().await;
+    }
+}
+
+#[tokio::test]
 async fn the_lock_is_released_although_the_client_has_hung_up() {
     let server = Server::start_with_tokens().await;
     let mut drone = FilesDrone::owner(&server, "dr-a", STORE).await;

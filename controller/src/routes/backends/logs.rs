@@ -1,7 +1,7 @@
 //! `/ctrl/b/{backend}/logs`: a backend's output, from its drone.
 //!
 //! Drones have their sessions with the leader, and clients ask it, so this is nearly always the right controller. Another one
-//! passes the request on.
+//! forwards the request.
 //!
 //! Output that is incomplete ends with a line that says why, and the response is then aborted, so no client takes it for whole.
 
@@ -11,13 +11,13 @@ use crate::error::Failure;
 use crate::http::args::{Clients, PathArgs, QueryArgs, backend_in_path};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
-use crate::http::forwarding::{pass_on_with, was_passed_on};
+use crate::http::forwarding::{forward, was_forwarded};
 use crate::http::operation::{Operation, Route};
 use crate::http::responses::{KEEP_ALIVE, UNBUFFERED};
 use crate::limits::client_limits::Client;
-use axum::body::{Body, Bytes};
+use axum::body::Body;
 use axum::extract::State;
-use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
+use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use futures::{StreamExt, stream};
 use holdfast_api::ApiErrorKind;
@@ -91,13 +91,12 @@ async fn logs(
         .view
         .drone(backend.drone.id)?
         .ok_or_else(|| Failure::not_found(format!("{id} ran on {}, which is gone", backend.drone.name)))?;
-    if drone.session.controller != app.store.id() && !was_passed_on(&headers) {
-        let (member, line) = (drone.session.controller, (Method::GET, &uri));
-        let answer = pass_on_with(&app, member, line, &headers, Bytes::new(), 2 * ANSWER_TIMEOUT).await;
+    if drone.session.controller != app.store.id() && !was_forwarded(&headers) {
+        let answer = forward(&app, drone.session.controller, &uri, &headers, 2 * ANSWER_TIMEOUT).await?;
         return answer.map(|answer| (UNBUFFERED, answer).into_response()).ok_or_else(|| no_answer(&drone));
     }
-    // The address of a request that was passed on is that of a controller.
-    let client = client.filter(|_| caller.token().is_some() || !was_passed_on(&headers));
+    // The address of a request that was forwarded is that of a controller.
+    let client = client.filter(|_| caller.token().is_some() || !was_forwarded(&headers));
     let place =
         app.log_readers.begin(client.map(|client| Client::On(drone.name.clone(), Box::new(client))))?;
     let (to, mut lines) = mpsc::channel(WAITING_MAX);

@@ -11,7 +11,7 @@ use crate::http::args::is_set;
 use crate::http::args::{PathArgs, QueryArgs, Write, backend_in_path, bad_cursor, encode_cursor};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
-use crate::http::forwarding::{pass_on, was_passed_on};
+use crate::http::forwarding::{forward, was_forwarded};
 use crate::http::operation::{JSON, NO_BACKEND, Operation, Route};
 use crate::http::responses::{Replayable, scan, started_from, update};
 use crate::secrets::connection_token::{seal_position, unseal_position};
@@ -263,10 +263,10 @@ async fn list(
     if let [(id, backend)] = rows.as_slice()
         && query.text("prefix")? == Some(id)
         && query.consistency()? == Consistency::Linearizable
-        && !was_passed_on(&headers)
+        && !was_forwarded(&headers)
         && let Some(drone) = running_on(&app, backend)?
         && drone.session.controller != app.store.id()
-        && let Some(answer) = pass_on(&app, drone.session.controller, &uri, &headers, USAGE_TIMEOUT).await
+        && let Ok(Some(answer)) = forward(&app, drone.session.controller, &uri, &headers, USAGE_TIMEOUT).await
         && answer.status().is_success()
     {
         return Ok(answer);

@@ -8,7 +8,7 @@ use crate::health::members::Members;
 use crate::health::{fleet, unreadable, verdict};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
-use crate::http::forwarding::pass_on;
+use crate::http::forwarding::forward;
 use crate::http::operation::{Operation, Route};
 use axum::Json;
 use axum::extract::State;
@@ -81,8 +81,9 @@ pub async fn for_scrape(app: &App) -> Option<Health> {
 
 async fn view_of(app: &App, member: u64, headers: &HeaderMap) -> Option<ClusterInfo> {
     let response =
-        pass_on(app, member, &Uri::from_static("/ctrl/cluster?consistency=local"), headers, VIEW_DEADLINE)
-            .await?;
+        forward(app, member, &Uri::from_static("/ctrl/cluster?consistency=local"), headers, VIEW_DEADLINE)
+            .await
+            .ok()??;
     let body = timeout(VIEW_DEADLINE, axum::body::to_bytes(response.into_body(), VIEW_BYTES_MAX))
         .await
         .ok()?

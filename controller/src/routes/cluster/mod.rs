@@ -11,7 +11,7 @@ use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::http::args::{QueryArgs, Write};
 use crate::http::endpoints::Users;
-use crate::http::forwarding::{pass_on, was_passed_on};
+use crate::http::forwarding::{forward, was_forwarded};
 use crate::http::operation::{Operation, Route, UPDATED};
 use axum::Json;
 use axum::extract::State;
@@ -117,8 +117,12 @@ async fn cluster(
             let leader = app.store.leader().borrow().as_ref().map(|leader| leader.id);
             let no_answer = || Failure::new(ApiErrorKind::NoLeader, "no leader is responding");
             let leader = leader.ok_or_else(no_answer)?;
-            if leader != app.store.id() && !was_passed_on(&headers) {
-                return pass_on(&app, leader, &uri, &headers, LEADER_TIMEOUT).await.ok_or_else(no_answer);
+            if leader != app.store.id() && !was_forwarded(&headers) {
+                return forward(&app, leader, &uri, &headers, LEADER_TIMEOUT)
+                    .await
+                    .ok()
+                    .flatten()
+                    .ok_or_else(no_answer);
             }
         }
         Some(_) => return Err(Failure::invalid("from", "must be leader, or omitted")),

@@ -1,24 +1,19 @@
-//! Requests that read or change what a store has of a key's files. A drone does that, so a controller that has no session with
-//! the right one passes the request on. An import is written by its caller.
+//! Requests that read or change what a store has of a key's files. A drone does that, except that an import is written by its caller.
 
 use crate::app::{App, Consistency};
+use crate::drones::relayed_jobs::RelayedJob;
 use crate::error::Failure;
-use crate::files::jobs::{self, Crew, JOBS_DEADLINE};
+use crate::files::jobs::{Crew, JOBS_DEADLINE};
 use crate::files::{replace, status};
 use crate::http::args::{Clients, QueryArgs, Write};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
-use crate::http::forwarding::{pass_on_with, was_passed_on};
 use crate::http::operation::{Operation, Route};
 use crate::http::responses::scan;
 use crate::routes::files::{NO_FILES, info, named_key};
 use crate::routes::keys::check_key;
 use axum::Json;
-use axum::body::Bytes;
 use axum::extract::State;
-use axum::http::Method;
-use axum::http::request::Parts;
-use axum::response::{IntoResponse, Response};
 use holdfast_api::backend::message;
 use holdfast_api::files::{
     FilesCommit, FilesHistory, FilesImport, FilesInfo, FilesRequest, FilesState, FilesStoreInfo,
@@ -61,10 +56,10 @@ pub fn routes() -> Vec<Route> {
             .about("Unsaved changes are given up, and their drone sets them aside.")
             .refuses(404, "`NotFound`: the key has no files, or no such save.")
             .refuses(409, &format!("{HELD} Also if the save is damaged; the message then names the one before it."))
-            .serve(Users::Admins, |app, parts, write| replace_by_drone(app, parts, write, SaveKind::Restore)),
+            .serve(Users::Admins, |app, write| replace_by_drone(app, write, SaveKind::Restore)),
         change("/ctrl/key/files/delete", "deleteFiles", "Delete a key's files")
             .about("It cannot be undone: the earlier saves go too.")
-            .serve(Users::Admins, |app, parts, write| replace_by_drone(app, parts, write, SaveKind::Delete)),
+            .serve(Users::Admins, |app, write| replace_by_drone(app, write, SaveKind::Delete)),
         post("/ctrl/key/files/import", "beginFilesImport", "Lock a key to import its files")
             .about("The caller then writes a save to the store, and commits it.")
             .body::<FilesRequest>()
@@ -134,22 +129,6 @@ fn owned_epoch(store: &FilesStoreInfo) -> Result<u64, Failure> {
     store.epoch.ok_or_else(|| Failure::files_unavailable(status::not_owned(&store.url)))
 }
 
-/// The response of the controller that has the drone's session, unless that is this one.
-async fn elsewhere(app: &App, controller: Option<u64>, request: &Parts, body: Bytes) -> Option<Response> {
-    let member = controller.filter(|id| *id != app.store.id() && !was_passed_on(&request.headers))?;
-    let line = (request.method.clone(), &request.uri);
-    let response = pass_on_with(app, member, line, &request.headers, body, 2 * JOBS_DEADLINE).await;
-    Some(response.unwrap_or_else(|| {
-        let kind = if request.method == Method::POST {
-            ApiErrorKind::OutcomeUnknown
-        } else {
-            ApiErrorKind::NoLeader
-        };
-        Failure::new(kind, format!("controller {member}, which has the drone's session, does not respond"))
-            .into_response()
-    }))
-}
-
 /// Does work that holds a lock to its end, even if the client hangs up.
 async fn to_the_end<T: Send + 'static>(
     app: &App,
@@ -174,26 +153,22 @@ async fn history(
     caller: Caller,
     Clients(client): Clients,
     query: QueryArgs,
-    request: Parts,
-) -> Result<Response, Failure> {
+) -> Result<Json<FilesHistory>, Failure> {
     let key = named_key(&caller, &query)?;
     let _place = app.history_readers.begin(client)?;
     let (store, drones) = find_store(&app, Some(&key), query.text("store")?).await?;
     let crew = Crew::of(&app, &store.url, drones)?;
-    if let Some(response) = elsewhere(&app, crew.controller(), &request, Bytes::new()).await {
-        return Ok(response);
-    }
-    Ok(Json(FilesHistory { saves: crew.run(&app, &FilesJob::History { key }).await? }).into_response())
+    Ok(Json(FilesHistory { saves: crew.run(&app, &FilesJob::History { key }).await? }))
 }
 
-async fn save(State(app): State<App>, request: Parts, write: Write) -> Result<Response, Failure> {
+async fn save(State(app): State<App>, write: Write) -> Result<Json<FilesInfo>, Failure> {
     let FilesRequest { name, namespace, .. } = write.json()?;
     let key = key_of(&name, &namespace)?;
     replace::wait_for_end(&app, &key).await?;
     let point = app.read(Consistency::Linearizable).await?;
     let before = info(&point, key.clone())?;
     if matches!(before.state, FilesState::Saved | FilesState::Deleted) {
-        return Ok(Json(before).into_response());
+        return Ok(Json(before));
     }
     let record = point.view.files(&key)?.unwrap_or_default();
     let job = match before.state {
@@ -205,30 +180,28 @@ async fn save(State(app): State<App>, request: Parts, write: Write) -> Result<Re
         |why: &str| Failure::files_unavailable(format!("drone {} cannot save them: {why}", home.drone));
     let drone = point.view.home_drone(&home)?.filter(|(_, drone)| drone.standing().condition.files.is_some());
     let (_, drone) = drone.ok_or_else(|| not_saved("it is gone, or has no --files-store"))?;
-    if let Some(response) = elsewhere(&app, Some(drone.session.controller), &request, write.body).await {
-        return Ok(response);
-    }
-    match timeout(JOBS_DEADLINE, jobs::ask(&app, &drone, job)).await {
+    // The job's own timeout is the longer one, so that a slow save is told from a failed one.
+    let job = RelayedJob::new(&drone, job, 2 * JOBS_DEADLINE);
+    match timeout(JOBS_DEADLINE, job.run(&app.store, &app.sessions)).await {
         Ok(None) => Err(not_saved("it is not connected")),
         Ok(Some(Err(failure))) => Err(not_saved(&message(&failure.to_string()))),
-        Ok(Some(Ok(_))) => Ok(Json(info(&read_back(&app).await?, key)?).into_response()),
+        Ok(Some(Ok(_))) => Ok(Json(info(&read_back(&app).await?, key)?)),
         // A large save outlasts the request, which the state of a running key would not show.
         Err(_) => match info(&read_back(&app).await?, key)? {
             FilesInfo { state: FilesState::Running, .. } => Err(Failure::new(
                 ApiErrorKind::OutcomeUnknown,
                 format!("drone {} has not finished the save yet; see `holdfast files show`", home.drone),
             )),
-            after => Ok(Json(after).into_response()),
+            after => Ok(Json(after)),
         },
     }
 }
 
 async fn replace_by_drone(
     State(app): State<App>,
-    request: Parts,
     write: Write,
     kind: SaveKind,
-) -> Result<Response, Failure> {
+) -> Result<Json<FilesInfo>, Failure> {
     let FilesRequest { name, namespace, save, store, .. } = write.json()?;
     let key = key_of(&name, &namespace)?;
     if kind == SaveKind::Delete && save.is_some() {
@@ -237,15 +210,10 @@ async fn replace_by_drone(
             "cannot be given: all of the key's files are deleted, not one save",
         ));
     }
-    // The controller that has passed the request on has waited already.
-    if !was_passed_on(&request.headers) {
-        replace::wait_for_end(&app, &key).await?;
-    }
+    replace::wait_for_end(&app, &key).await?;
     let (store, drones) = find_store(&app, Some(&key), store.as_deref()).await?;
-    let (epoch, crew) = (owned_epoch(&store)?, Crew::of(&app, &store.url, drones)?);
-    if let Some(response) = elsewhere(&app, crew.controller(), &request, write.body).await {
-        return Ok(response);
-    }
+    let epoch = owned_epoch(&store)?;
+    let crew = Crew::of(&app, &store.url, drones)?;
     let replaced = to_the_end(&app.clone(), async move {
         let job = |token| match kind {
             SaveKind::Delete => FilesJob::Delete { key: key.clone(), token },
@@ -255,7 +223,7 @@ async fn replace_by_drone(
         info(&read_back(&app).await?, key)
     })
     .await?;
-    Ok(Json(replaced).into_response())
+    Ok(Json(replaced))
 }
 
 async fn import(State(app): State<App>, write: Write) -> Result<Json<FilesImport>, Failure> {
@@ -297,13 +265,10 @@ async fn commit(State(app): State<App>, write: Write) -> Result<Json<FilesInfo>,
     Ok(Json(committed))
 }
 
-async fn take_over(State(app): State<App>, request: Parts, write: Write) -> Result<Response, Failure> {
+async fn take_over(State(app): State<App>, write: Write) -> Result<Json<FilesStoreInfo>, Failure> {
     let TakeOver { store } = write.optional_json()?;
     let (store, drones) = find_store(&app, None, store.as_deref()).await?;
     let crew = Crew::of(&app, &store.url, drones)?;
-    if let Some(response) = elsewhere(&app, crew.controller(), &request, write.body).await {
-        return Ok(response);
-    }
     crew.run(&app, &FilesJob::TakeOver {}).await?;
     let owned = read_back(&app).await?.view.owned_files_store(&store.url)?;
     if let Some(epoch) =
@@ -311,5 +276,5 @@ async fn take_over(State(app): State<App>, request: Parts, write: Write) -> Resu
     {
         replace::await_files(&app, &store.url, epoch, crew.data_ids()).await?;
     }
-    Ok(Json(FilesStoreInfo { epoch: owned.map(|store| store.epoch), ..store }).into_response())
+    Ok(Json(FilesStoreInfo { epoch: owned.map(|store| store.epoch), ..store }))
 }
