@@ -1,8 +1,8 @@
 //! Bodies of `/ctrl/tokens`.
 
-use crate::builders::builders;
 use crate::limits::ACCESS_TOKEN_NAME_BYTES_MAX;
 use crate::schemas;
+use holdfast_types::builders;
 use holdfast_types::names::check_text;
 use holdfast_types::{AccessGrant, AccessRole, FieldError};
 use serde::{Deserialize, Serialize};

@@ -1,8 +1,8 @@
 //! Alarms, which start a key at a time of day: the bodies of their routes, and their messages on the drone socket. All need format
 //! level 3.
 
-use crate::builders::builders;
 use crate::schemas;
+use holdfast_types::builders;
 use holdfast_types::{FieldError, KeyConfig};
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;

@@ -2,9 +2,8 @@
 
 use crate::limits::{
     ACCESS_TOKEN_NAME_BYTES_MAX, CPU_PERCENT, DRAIN_DEADLINE_MS_MAX, EXEC_STRING_BYTES_MAX,
-    GRACE_SECONDS_MAX, HOLDER_BYTES_MAX, LIVE_EVERY_SECONDS_MAX, LIVE_FAILURES_MAX, MEMORY_LIMIT_BYTES,
-    POOL_BYTES_MAX, PROCESSES_MAX, READY_PATH_BYTES_MAX, READY_TIMEOUT_SECONDS_MAX, SUBDOMAIN_BYTES_MAX,
-    USER_BYTES_MAX, WAIT_MS_MAX,
+    GRACE_SECONDS_MAX, HOLDER_BYTES_MAX, MEMORY_LIMIT_BYTES, POOL_BYTES_MAX, PROCESSES_MAX,
+    READY_TIMEOUT_SECONDS_MAX, SUBDOMAIN_BYTES_MAX, USER_BYTES_MAX, WAIT_MS_MAX,
 };
 pub use holdfast_types::schemas::*;
 use holdfast_types::{AccessRole, named_schemas};
@@ -25,10 +24,6 @@ named_schemas! {
     Pool = text(POOL_BYTES_MAX);
     /// One label of a host name.
     Subdomain = matching("^[A-Za-z0-9]+(-+[A-Za-z0-9]+)*$", SUBDOMAIN_BYTES_MAX);
-    /// A path that returns a status from 200 to 399 once the backend is ready.
-    ReadyPath = matching("^/[!-~]*$", READY_PATH_BYTES_MAX);
-    /// A path that returns a status below 500 while the backend is alive.
-    LivePath = matching("^/[!-~]*$", READY_PATH_BYTES_MAX);
     /// An argument of a program, a path, or the value of an environment variable.
     Argument = matching(r"^[^\x00]*$", EXEC_STRING_BYTES_MAX);
     /// Environment variables.
@@ -49,10 +44,6 @@ named_schemas! {
     GraceSeconds = integer(0, GRACE_SECONDS_MAX.into());
     /// Seconds.
     ReadySeconds = integer(0, READY_TIMEOUT_SECONDS_MAX.into());
-    /// Seconds.
-    LiveSeconds = integer(1, LIVE_EVERY_SECONDS_MAX.into());
-    /// Consecutive probes.
-    LiveFailures = integer(1, LIVE_FAILURES_MAX.into());
     /// Bytes.
     MemoryBytes = integer(*MEMORY_LIMIT_BYTES.start(), *MEMORY_LIMIT_BYTES.end());
     /// Percent of one CPU.

@@ -1,7 +1,7 @@
 //! A key's files: `spawn_config.files`, and the bodies of `/ctrl/files` and `/ctrl/key/files`.
 
-use crate::builders::builders;
 use crate::schemas;
+use holdfast_types::builders;
 pub use holdfast_types::files::{FilesConfig, OnLoss, Save, SaveId, SaveKind, SaveMode};
 use holdfast_types::{FieldError, LeaseConfig};
 use serde::de::Error;

@@ -17,7 +17,6 @@
 
 pub mod access_tokens;
 pub mod alarms;
-mod builders;
 pub mod credentials;
 pub mod drone;
 pub mod error;
@@ -35,7 +34,6 @@ pub mod machines;
 pub mod message;
 pub mod proxy;
 pub mod request_id;
-mod run_options;
 pub mod schemas;
 pub mod template_versions;
 pub mod templates;

@@ -11,16 +11,6 @@ pub const DRONE_MESSAGE_BYTES_MAX: usize = 2 * BODY_BYTES_MAX;
 /// Longest argument or environment variable (`NAME=value`) of a program, in bytes: Linux's `MAX_ARG_STRLEN` without the byte that
 /// ends a string.
 pub const EXEC_STRING_BYTES_MAX: usize = 128 * 1024 - 1;
-/// Longest time between SIGTERM and SIGKILL that a backend can ask for, in seconds.
-pub const GRACE_SECONDS_MAX: u32 = 60 * 60;
-/// Longest time to get ready that a backend can ask for, in seconds.
-pub const READY_TIMEOUT_SECONDS_MAX: u32 = 24 * 60 * 60;
-/// Longest path that shows whether a backend is ready, in bytes.
-pub const READY_PATH_BYTES_MAX: usize = 1024;
-/// Longest time between two liveness probes, in seconds.
-pub(crate) const LIVE_EVERY_SECONDS_MAX: u32 = 60 * 60;
-/// Most consecutive liveness probes that a backend can be allowed to fail.
-pub(crate) const LIVE_FAILURES_MAX: u32 = 1000;
 /// Longest `Idempotency-Key` header, in bytes.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
 /// Longest user name of a connection token, in bytes.

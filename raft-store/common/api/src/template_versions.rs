@@ -1,9 +1,9 @@
 //! Bodies of the routes for a template's versions: its history, trials and rollbacks. Those need format level 3.
 
-use crate::builders::builders;
-use crate::run_options::LiveCheck;
 use crate::templates::TemplateInfo;
 use holdfast_types::KeyConfig;
+use holdfast_types::builders;
+use holdfast_types::run_options::LiveCheck;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;

@@ -1,7 +1,7 @@
 //! Bodies of `/ctrl/templates`, and of the routes for kept keys and key URLs. All need format level 2.
 
-use crate::builders::builders;
 use crate::schemas;
+use holdfast_types::builders;
 use holdfast_types::{BackendStatus, KeyConfig};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};

@@ -11,6 +11,7 @@ pub mod backend;
 pub mod backoff;
 pub mod boot_clock;
 mod build;
+mod builders;
 mod condition;
 mod controller_url;
 mod field_error;
@@ -25,6 +26,7 @@ pub mod offer;
 #[doc(hidden)]
 pub mod planted;
 pub mod quantity;
+pub mod run_options;
 pub mod schemas;
 mod start_cause;
 pub mod time;

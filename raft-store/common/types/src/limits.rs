@@ -20,3 +20,13 @@ pub const CLUSTER_BYTES_MAX: usize = 255;
 pub const LABELS_MAX: usize = 64;
 /// Longest name or value of a label, in bytes.
 pub const LABEL_BYTES_MAX: usize = 256;
+/// Longest time between SIGTERM and SIGKILL that a backend can ask for, in seconds.
+pub const GRACE_SECONDS_MAX: u32 = 60 * 60;
+/// Longest time to get ready that a backend can ask for, in seconds.
+pub const READY_TIMEOUT_SECONDS_MAX: u32 = 24 * 60 * 60;
+/// Longest path that shows whether a backend is ready, in bytes.
+pub const READY_PATH_BYTES_MAX: usize = 1024;
+/// Longest time between two liveness probes, in seconds.
+pub const LIVE_EVERY_SECONDS_MAX: u32 = 60 * 60;
+/// Most consecutive liveness probes that a backend can be allowed to fail.
+pub const LIVE_FAILURES_MAX: u32 = 1000;

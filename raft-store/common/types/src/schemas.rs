@@ -3,7 +3,7 @@
 
 use crate::limits::{
     CLUSTER_BYTES_MAX, KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX, KEY_TAG_BYTES_MAX, LABEL_BYTES_MAX,
-    LABELS_MAX, NAME_BYTES_MAX,
+    LABELS_MAX, LIVE_EVERY_SECONDS_MAX, LIVE_FAILURES_MAX, NAME_BYTES_MAX, READY_PATH_BYTES_MAX,
 };
 use utoipa::openapi::{ObjectBuilder, Type};
 
@@ -72,4 +72,12 @@ named_schemas! {
         .property_names(Some(text(LABEL_BYTES_MAX).min_length(Some(1)).build()))
         .additional_properties(Some(text(LABEL_BYTES_MAX)))
         .max_properties(Some(LABELS_MAX));
+    /// A path that returns a status from 200 to 399 once the backend is ready.
+    ReadyPath = matching("^/[!-~]*$", READY_PATH_BYTES_MAX);
+    /// A path that returns a status below 500 while the backend is alive.
+    LivePath = matching("^/[!-~]*$", READY_PATH_BYTES_MAX);
+    /// Seconds.
+    LiveSeconds = integer(1, LIVE_EVERY_SECONDS_MAX.into());
+    /// Consecutive probes.
+    LiveFailures = integer(1, LIVE_FAILURES_MAX.into());
 }

@@ -1,8 +1,8 @@
 //! Bodies of `/ctrl/cluster` and what is below it.
 
-use crate::builders::builders;
 use crate::schemas;
 use holdfast_types::FieldError;
+use holdfast_types::builders;
 use holdfast_types::lease::LeaseConfig;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -1,14 +1,14 @@
 //! Bodies of POST `/ctrl/connect`.
 
-use crate::builders::builders;
 use crate::executable::Executable;
 use crate::files::{FilesConfig, FilesSetting};
 use crate::limits::{USER_BYTES_MAX, WAIT_MS_DEFAULT, WAIT_MS_MAX};
-use crate::run_options::{LiveCheck, Permission, ReadyCheck, RunOptions};
 use crate::schemas;
+use holdfast_types::builders;
 use holdfast_types::lease::BACKEND_TTL_MS_MIN;
 use holdfast_types::names::{check_cluster, check_name, check_pool, check_subdomain, check_text};
 use holdfast_types::offer::check_labels;
+use holdfast_types::run_options::{LiveCheck, Permission, ReadyCheck, RunOptions};
 use holdfast_types::{BackendStatus, FieldError, KeyConfig, Labels};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};

@@ -1,14 +1,14 @@
 //! How a drone watches and ends a backend: what `spawn_config` says beside the executable.
 
-use crate::builders::builders;
+use crate::builders;
 use crate::files::FilesConfig;
 use crate::limits::{
     GRACE_SECONDS_MAX, LIVE_EVERY_SECONDS_MAX, LIVE_FAILURES_MAX, READY_PATH_BYTES_MAX,
     READY_TIMEOUT_SECONDS_MAX,
 };
+use crate::names::check_text;
 use crate::schemas;
-use holdfast_types::names::check_text;
-use holdfast_types::{FieldError, LeaseConfig, StartCause};
+use crate::{FieldError, LeaseConfig, StartCause};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::time::Duration;
