@@ -26,7 +26,6 @@ use crate::drones::shortage::Shortage;
 use crate::error::{Failure, Outage};
 use crate::secrets::ids;
 use crate::wakeups::{Subscription, Topic};
-use holdfast_api::files_record::FilesConfig;
 use holdfast_api::http::{ConnectRequest, ConnectResponse, Permission, RunOptions, SpawnConfig};
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;
 use holdfast_api::{ApiErrorKind, BackendState, BackendStatus, KeyConfig};
@@ -36,7 +35,7 @@ use holdfast_core::codec::{
 use holdfast_core::command::{Idempotency, Starter};
 use holdfast_core::limits::CONNECTION_TOKEN_VALID_MS;
 use holdfast_core::outcome::{Holder, Outcome, Refusal};
-use holdfast_core::records::IdempotencyRecord;
+use holdfast_core::records::{IdempotencyRecord, Launch};
 use holdfast_core::view::Prospect;
 use holdfast_raft_store::ReadPoint;
 use placement::Placement;
@@ -49,7 +48,7 @@ use visitor::{Issued, Visitor};
 /// Longest executable, in bytes of the JSON that is kept and sent. That can be longer than the JSON of the request:
 /// `1e15` becomes `1000000000000000.0`.
 const EXECUTABLE_BYTES_MAX: usize = 256 * 1024;
-/// Most bytes of a spawn message besides its executable. Key, tag and names are at most some KiB, escapes included.
+/// Most bytes of a spawn message besides its executable. Key, tag, names and options are at most some KiB, escapes included.
 const SPAWN_EXTRA_BYTES_MAX: usize = 16 * 1024;
 /// Most levels of objects and lists in an executable. JSON readers stop at 127, and the spawn message that carries it
 /// to the drone has some levels more than the request that brought it here.
@@ -80,7 +79,7 @@ struct Plan {
 pub struct PlannedSpawn {
     pub config: SpawnConfig,
     pub cluster: String,
-    pub executable_json: String,
+    pub launch: Launch,
 }
 
 impl PlannedSpawn {
@@ -96,9 +95,8 @@ impl PlannedSpawn {
                     "spawn_config.cluster is missing, and this controller has no --default-cluster",
                 )
             })?;
-        let run = RunOptions { request_id: request_id.map(str::to_owned), ..config.run_options() };
-        let executable = run.with(config.executable.clone());
-        Ok(Self { config, cluster, executable_json: executable_json(&executable)? })
+        let options = RunOptions { request_id: request_id.map(str::to_owned), ..config.run_options() };
+        Ok(Self { launch: checked_launch(&config.executable, options)?, config, cluster })
     }
 }
 
@@ -148,10 +146,9 @@ impl Plan {
 
     /// Whether a backend that it starts would have files.
     fn may_have_files(&self) -> bool {
-        let has_files =
-            |from: &PlannedTemplate| FilesConfig::of_executable(&from.record.template.executable_json);
-        self.spawn.as_ref().is_some_and(|spawn| spawn.config.files.is_some())
-            || self.template.as_ref().and_then(has_files).is_some()
+        let of_template = self.template.as_ref().map(|from| &from.record.template.launch);
+        let launch = self.spawn.as_ref().map(|spawn| &spawn.launch).or(of_template);
+        launch.is_some_and(|launch| launch.options().files.is_some())
     }
 
     fn starter(&self) -> Starter {
@@ -172,25 +169,27 @@ impl Plan {
         point: &ReadPoint,
         idempotency: &Idempotency,
     ) -> Result<Option<IdempotencyRecord>, Failure> {
-        let (view, command) = (&point.view, self.acquire(Placement::default()));
+        let view = &point.view;
+        let command = self.acquire(Placement::default());
         Ok(view.recorded(&command, idempotency, view.format_level()?)?.1)
     }
 }
 
-/// An executable as it is kept and sent, if a drone can read it.
-fn executable_json(executable: &Value) -> Result<String, Failure> {
+/// Refuses an executable that a drone could not read.
+fn checked_launch(executable: &Value, options: RunOptions) -> Result<Launch, Failure> {
     const FIELD: &str = "spawn_config.executable";
     if is_deeper(executable, EXECUTABLE_DEPTH_MAX) {
         return Err(Failure::invalid(FIELD, format!("has more than {EXECUTABLE_DEPTH_MAX} levels")));
     }
-    let text = executable.to_string();
-    if text.len() > EXECUTABLE_BYTES_MAX {
+    let launch = Launch::new(executable.clone(), options);
+    let bytes = launch.executable_bytes();
+    if bytes > EXECUTABLE_BYTES_MAX {
         return Err(Failure::invalid(
             FIELD,
-            format!("is {} bytes of JSON, at most {EXECUTABLE_BYTES_MAX} are allowed", text.len()),
+            format!("is {bytes} bytes of JSON, at most {EXECUTABLE_BYTES_MAX} are allowed"),
         ));
     }
-    Ok(text)
+    Ok(launch)
 }
 
 /// Whether `value` has more than `levels` levels. Recursion ends with them.

@@ -6,7 +6,6 @@
 use crate::alarms;
 use crate::app::App;
 use crate::drones::kept_files::KeptFiles;
-use crate::drones::reserved::declared_memory;
 use crate::drones::schedule::{DroneList, DronePresence, TimedView, WantedStart};
 use crate::drones::shortage::Shortage;
 use crate::error::Failure;
@@ -120,13 +119,14 @@ impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
         rng: &mut impl Rng,
     ) -> Result<PlacedStart, StateError> {
         let Self { view, drones, presence, own_term } = self;
-        let Template { cluster, pool, labels, executable_json, ttl_ms, .. } = template;
+        let Template { cluster, pool, labels, launch, ttl_ms, .. } = template;
         let knows_memory = view.format_level()? >= FORMAT_LEVEL_PLACEMENT;
-        let memory_bytes = if knows_memory { declared_memory(executable_json) } else { 0 };
+        let memory_bytes = if knows_memory { launch.memory_bytes() } else { 0 };
         let need = view.need(key, Workload::Template(name.to_owned()), Some(version), memory_bytes)?;
         let own_ttl_ms = view.cluster()?.and_then(|cluster| cluster.own_ttl_ms(*ttl_ms));
         let is_kept = view.key_rules(&key.namespace, &key.name)?.operators_keep().is_some();
-        let wanted = WantedStart { key, cluster, pool, labels, executable_json, own_ttl_ms, is_kept };
+        let wanted =
+            WantedStart { key, cluster, pool, labels, files: launch.options().files, own_ttl_ms, is_kept };
         let (candidates, shortage) = match drones.candidates(view, wanted, need, *own_term, presence, rng)? {
             Ok(candidates) => (candidates, None),
             Err(shortage) => (Vec::new(), Some(shortage)),

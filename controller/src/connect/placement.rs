@@ -1,8 +1,7 @@
 //! The drones that a connect proposes, and the command that names them.
 
-use super::Plan;
+use super::{Plan, PlannedSpawn};
 use crate::app::App;
-use crate::drones::reserved::memory_limit;
 use crate::drones::schedule::{DroneList, DronePresence, WantedStart};
 use crate::drones::shortage::Shortage;
 use crate::secrets::{connection_token, ids};
@@ -21,6 +20,8 @@ pub(super) struct Placement {
     pub(super) program: String,
     pub(super) memory_bytes: u64,
     pub(super) trial_version: Option<u64>,
+    /// The level in force, as far as this replica knows.
+    pub(super) format_level: u32,
 }
 
 /// The first word of the command, or else the image.
@@ -37,7 +38,8 @@ impl Plan {
         drones: &DroneList,
         own_term: Option<u64>,
     ) -> Result<Result<Placement, Shortage>, StateError> {
-        let (local, rng) = (app.store.local(), &mut rand::rng());
+        let local = app.store.local();
+        let rng = &mut rand::rng();
         let presence =
             &DronePresence { now_ms: local.now_ms, has_closed: |id| app.closed_sessions.contains(id) };
         let mut placement = Placement::default();
@@ -50,10 +52,11 @@ impl Plan {
             );
         }
         let Some(spawn) = &self.spawn else { return Ok(Ok(placement)) };
-        let (cluster, config) = (&spawn.cluster, &spawn.config);
-        if local.view.format_level()? >= FORMAT_LEVEL_PLACEMENT {
-            (placement.program, placement.memory_bytes) =
-                (program(&config.executable), memory_limit(&config.executable));
+        let PlannedSpawn { config, cluster, launch } = spawn;
+        placement.format_level = local.view.format_level()?;
+        if placement.format_level >= FORMAT_LEVEL_PLACEMENT {
+            placement.program = program(&config.executable);
+            placement.memory_bytes = launch.memory_bytes();
         }
         let workload = Workload::Program(placement.program.clone());
         let need = local.view.need(&self.key, workload, None, placement.memory_bytes)?;
@@ -62,7 +65,7 @@ impl Plan {
             cluster,
             pool: &config.pool,
             labels: &config.labels,
-            executable_json: &spawn.executable_json,
+            files: config.files,
             own_ttl_ms: self.own_ttl_ms,
             is_kept: false,
         };
@@ -72,8 +75,9 @@ impl Plan {
 
     /// The command, with fresh random parts.
     pub(super) fn acquire(&self, placement: Placement) -> Command {
-        let Placement { candidates, program, memory_bytes, trial_version } = placement;
-        let (key, secret_token) = (self.key.clone(), ids::secret());
+        let Placement { candidates, program, memory_bytes, trial_version, format_level } = placement;
+        let key = self.key.clone();
+        let secret_token = ids::secret();
         if let Some(template) = &self.template {
             return Command::Start(Box::new(Start {
                 key,
@@ -95,7 +99,7 @@ impl Plan {
                 pool: spawn.config.pool.clone(),
                 labels: spawn.config.labels.clone(),
                 candidates,
-                executable_json: spawn.executable_json.clone(),
+                launch: spawn.launch.for_level(format_level),
                 lifetime_limit_seconds: seconds(spawn.config.lifetime_limit_seconds),
                 max_idle_seconds: seconds(spawn.config.max_idle_seconds),
                 static_token: spawn

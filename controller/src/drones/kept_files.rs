@@ -26,7 +26,7 @@ impl<'a, R: ReadState> KeptFiles<'a, R> {
         template: &Template,
         now_ms: u64,
     ) -> Result<Option<Self>, StateError> {
-        let Some(FilesConfig { on_loss, .. }) = FilesConfig::of_executable(&template.executable_json) else {
+        let Some(FilesConfig { on_loss, .. }) = template.launch.options().files else {
             return Ok(None);
         };
         Ok(view.cluster()?.map(|cluster| {

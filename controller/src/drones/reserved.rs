@@ -1,17 +1,6 @@
-//! Room on a drone that is set aside for kept keys, and the room that a backend takes.
+//! Room on a drone that is set aside for kept keys.
 
 use holdfast_core::records::DroneRecord;
-use serde_json::Value;
-
-/// The memory limit in an executable, in bytes; 0 without one.
-pub fn declared_memory(executable_json: &str) -> u64 {
-    serde_json::from_str(executable_json).map_or(0, |executable| memory_limit(&executable))
-}
-
-/// The same for an executable that is parsed already. Processes and containers have it in the same place.
-pub fn memory_limit(executable: &Value) -> u64 {
-    executable["resource_limits"]["memory_limit_bytes"].as_u64().unwrap_or(0)
-}
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Reserved {
@@ -36,7 +25,8 @@ impl Reserved {
     pub fn add(&mut self, drone: &DroneRecord, bytes: u64, wanted: usize) -> usize {
         let mut added = 0;
         while added < wanted && self.leaves_room(drone, bytes) {
-            (self.backends, self.bytes) = (self.backends + 1, self.bytes.saturating_add(bytes));
+            self.backends += 1;
+            self.bytes = self.bytes.saturating_add(bytes);
             added += 1;
         }
         added

@@ -6,8 +6,9 @@ mod cache;
 pub use cache::{DroneCache, TimedView};
 
 use super::kept_files::KeptFiles;
-use super::reserved::{Reserved, declared_memory};
+use super::reserved::Reserved;
 use super::shortage::Shortage;
+use holdfast_api::files::FilesConfig;
 use holdfast_api::{KeyConfig, Labels};
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::limits::CANDIDATES_MAX;
@@ -110,7 +111,7 @@ pub struct WantedStart<'a> {
     pub cluster: &'a str,
     pub pool: &'a str,
     pub labels: &'a Labels,
-    pub executable_json: &'a str,
+    pub files: Option<FilesConfig>,
     pub own_ttl_ms: Option<u64>,
     pub is_kept: bool,
 }
@@ -120,7 +121,7 @@ impl DroneList {
     pub fn candidates<R: ReadState>(
         &self,
         view: &View<R>,
-        WantedStart { key, cluster, pool, labels, executable_json, own_ttl_ms, is_kept }: WantedStart<'_>,
+        WantedStart { key, cluster, pool, labels, files, own_ttl_ms, is_kept }: WantedStart<'_>,
         mut need: Need,
         own_term: Option<u64>,
         presence: &DronePresence<impl Fn(i32) -> bool>,
@@ -128,7 +129,7 @@ impl DroneList {
     ) -> Result<Result<Vec<i32>, Shortage>, StateError> {
         let mut home = None;
         if let Some(demand) = &self.demand.map(|demand| demand.with_own_ttl(own_ttl_ms)) {
-            let wanted = Wanted { cluster, pool, labels, executable_json, demand };
+            let wanted = Wanted { cluster, pool, labels, files, demand };
             // The only other refusal is that of the format level, which a request has checked by now.
             if let Some(Refusal::FilesUnavailable { cause, is_brief }) =
                 view.need_files(key, &mut need, wanted, presence.now_ms)?
@@ -197,7 +198,7 @@ impl DroneList {
         }
         for name in view.awaited_templates(StartQueue::Kept)? {
             let Some(template) = view.template(&name)?.map(|record| record.template) else { continue };
-            let bytes = declared_memory(&template.executable_json);
+            let bytes = template.launch.memory_bytes();
             let files = KeptFiles::of(view, &name, &template, self.now_ms)?;
             let Some(pool) = self.pools.get_mut(&(template.cluster, template.pool)) else { continue };
             let drones = pool.drones.iter().filter(|drone| drone.record.offer.has(&template.labels));
@@ -605,7 +606,7 @@ mod tests {
         let template = Template {
             cluster: "c:1".into(),
             labels: labels.clone(),
-            executable_json: executable.to_string(),
+            launch: holdfast_core::records::Launch::from_json(executable.to_string()),
             ..Template::default()
         };
         let record = TemplateRecord { template, version: 1, first_version: 1, kept_keys: free_keys.into() };

@@ -89,7 +89,7 @@ pub fn why_unavailable<R: ReadState>(
         cluster: &last.cluster,
         pool: home.as_ref().map_or("", |(_, drone)| &drone.pool),
         labels: &Default::default(),
-        executable_json: &serde_json::json!({"run_options": {"files": files}}).to_string(),
+        files: Some(files),
         demand: &demand.with_own_ttl(last.ttl_ms),
     };
     view.need_files(key, &mut view.need(key, workload, None, 0)?, wanted, now_ms)

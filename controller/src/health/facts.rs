@@ -11,7 +11,6 @@ use holdfast_core::kv::{ReadState, StateError, keys};
 use holdfast_core::limits::KEY_RULES_MAX;
 use holdfast_core::records::{BackendRecord, DroneRecord, Keep, Template};
 use holdfast_core::view::View;
-use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// So many failures of a key in a row are no accident.
@@ -101,9 +100,7 @@ impl Fleet {
         let mut page = view.templates("", SCAN_ROWS)?;
         while let Some(after) = page.last().map(|(name, _)| name.clone()) {
             for (name, record) in page {
-                let executable: Value =
-                    serde_json::from_str(&record.template.executable_json).unwrap_or_default();
-                let has_mount = matches!(executable["mount"], Value::Bool(true) | Value::String(_));
+                let has_mount = record.template.launch.has_mount();
                 let Template { cluster, pool, labels, .. } = record.template;
                 fleet.templates.push(TemplateNeeds { name, cluster, pool, labels, has_mount });
             }

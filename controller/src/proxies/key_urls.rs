@@ -13,7 +13,7 @@ use crate::starts::{self, PlacedStart, Placer};
 use crate::wakeups::{Subscription, Topic};
 use crate::websocket::End;
 use futures::future::OptionFuture;
-use holdfast_api::files_record::{FilesConfig, SaveMode};
+use holdfast_api::files_record::SaveMode;
 use holdfast_api::key_url::{Question, Verb, host_name};
 use holdfast_api::proxy::{NoRoute, RouteInfo, TokenHolder};
 use holdfast_api::{BackendState, BackendStatus, KeyConfig};
@@ -302,8 +302,7 @@ fn runs_at<R: ReadState>(view: &View<R>, key: &KeyConfig, proxy: &AskingProxy) -
 }
 
 fn waits_for_saves(template: &Template) -> bool {
-    FilesConfig::of_executable(&template.executable_json)
-        .is_some_and(|files| files.save == SaveMode::Response)
+    template.launch.options().files.is_some_and(|files| files.save == SaveMode::Response)
 }
 
 /// Why a question that has waited for these starts waits for no further one. `version` is the template's current one. A failure

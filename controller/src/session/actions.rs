@@ -126,10 +126,10 @@ fn room(drone: &Drone) -> usize {
 fn send(due: Vec<DueAction>, now_ms: u64, drone: &mut Drone) -> Result<(), End> {
     for action in due {
         let (lane, deadline) = match &action.record.action {
-            PendingAction::Spawn { executable_json, heartbeat_at_ms, lease, .. } => {
+            PendingAction::Spawn { launch, heartbeat_at_ms, lease, .. } => {
                 let left_ms = lease.soft_terminate_ms.saturating_sub(now_ms.saturating_sub(*heartbeat_at_ms));
                 (
-                    Lane::of_size(executable_json.len()),
+                    Lane::of_size(launch.executable_bytes()),
                     Instant::now().checked_add(Duration::from_millis(left_ms)),
                 )
             }
@@ -139,30 +139,18 @@ fn send(due: Vec<DueAction>, now_ms: u64, drone: &mut Drone) -> Result<(), End> 
         if lane != Lane::FIRST && drone.outbox.is_full(lane) && is_repeated(&action) {
             continue;
         }
-        let has_idle_limit = action.backend.limits.max_idle_seconds.is_some();
-        match message(drone.id, action) {
-            Ok(mut message) => {
-                // Only our own drones have an incarnation.
-                if let Action::Spawn { executable, key, incarnation: Some(_), .. } = &mut message.action
-                    && let Some(secret) = proxy_secret::of(&drone.app.store.local().view, key.token)?
-                {
-                    RunOptions::add_proxy_secret(executable, &secret);
-                }
-                // The drone then does not poll its connections. No backend gets an idle limit later.
-                if let Action::Spawn { executable, incarnation: Some(_), .. } = &mut message.action
-                    && !has_idle_limit
-                {
-                    RunOptions::add_no_idle_limit(executable);
-                }
-                if let Action::Spawn { executable, .. } = &message.action
-                    && let Some(request_id) = RunOptions::request_id_of(executable)
-                    && log_budget::take_line()
-                {
-                    let backend = &message.backend_id;
-                    tracing::info!(target: "holdfast::request", request_id, backend, "sending the spawn");
-                }
-                drone.send_in(lane, deadline, &MessageToDrone::Action(message))?;
+        let mut proxy_secret = None;
+        if let PendingAction::Spawn { launch, token, .. } = &action.record.action {
+            proxy_secret = proxy_secret::of(&drone.app.store.local().view, *token)?;
+            if let Some(request_id) = launch.options().request_id.as_deref()
+                && log_budget::take_line()
+            {
+                let backend = &action.record.backend_id;
+                tracing::info!(target: "holdfast::request", request_id, backend, "sending the spawn");
             }
+        }
+        match message(drone.id, action, proxy_secret) {
+            Ok(message) => drone.send_in(lane, deadline, &MessageToDrone::Action(message))?,
             Err(error) => tracing::error!(%error, "an executable in the state is not JSON"),
         }
     }
@@ -279,33 +267,37 @@ fn is_repeated(action: &DueAction) -> bool {
 }
 
 /// An action as the drone gets it. The error is an executable that is not JSON, which no controller accepts.
-pub fn message(drone_id: i32, due: DueAction) -> Result<ActionMessage, serde_json::Error> {
+pub fn message(
+    drone_id: i32,
+    due: DueAction,
+    proxy_secret: Option<String>,
+) -> Result<ActionMessage, serde_json::Error> {
     let idle_as_of =
         due.backend.activity.filter(|_| due.backend.ends_as_idle).map(|notice| notice.activity_id);
     let action = match due.record.action {
-        PendingAction::Spawn { target, local_time_ms, lease, token, executable_json, .. } => Action::Spawn {
-            executable: {
-                let mut executable = serde_json::from_str(&executable_json)?;
-                if due.backend.ttl_ms.is_some() {
-                    RunOptions::add_lease(&mut executable, lease);
-                }
-                if due.backend.template.is_some() {
-                    let cause = due.backend.start.as_ref().map_or(StartCause::Unknown, |start| start.cause);
-                    RunOptions::add_started_by(&mut executable, cause);
-                }
-                executable
-            },
-            key: AcquiredKey {
-                key: due.backend.key,
-                deadlines: lease.deadlines(due.lease_from_ms.unwrap_or(local_time_ms)),
-                token,
-            },
-            static_token: due.backend.access.static_token,
-            incarnation: match target {
+        PendingAction::Spawn { target, local_time_ms, lease, token, launch, .. } => {
+            // Only our own drones have an incarnation.
+            let incarnation = match target {
                 SpawnTarget::Incarnation(incarnation) => Some(incarnation),
                 SpawnTarget::Session { .. } => None,
-            },
-        },
+            };
+            let cause = due.backend.start.as_ref().map_or(StartCause::Unknown, |start| start.cause);
+            let options = RunOptions {
+                lease: due.backend.ttl_ms.map(|_| lease),
+                started_by: due.backend.template.as_ref().map(|_| cause),
+                proxy_secret: proxy_secret.filter(|_| incarnation.is_some()),
+                // No backend gets an idle limit later.
+                no_idle_limit: incarnation.is_some() && due.backend.limits.max_idle_seconds.is_none(),
+                ..launch.options().clone()
+            };
+            let deadlines = lease.deadlines(due.lease_from_ms.unwrap_or(local_time_ms));
+            Action::Spawn {
+                executable: launch.executable_with(&options)?,
+                key: AcquiredKey { key: due.backend.key, deadlines, token },
+                static_token: due.backend.access.static_token,
+                incarnation,
+            }
+        }
         PendingAction::Terminate { kind, reason } => Action::Terminate { kind, reason },
     };
     Ok(ActionMessage {
@@ -322,7 +314,7 @@ mod tests {
     use super::*;
     use crate::test_records;
     use holdfast_api::LeaseConfig;
-    use holdfast_core::records::ActionRecord;
+    use holdfast_core::records::{ActionRecord, Launch};
     use serde_json::json;
     use std::convert::Infallible;
 
@@ -422,7 +414,7 @@ mod tests {
             heartbeat_at_ms: 0,
             lease: LeaseConfig::default(),
             token: 17,
-            executable_json: r#"{"command":["x"]}"#.into(),
+            launch: Launch::from_json(r#"{"command":["x"]}"#.into()),
         }
     }
 
@@ -445,11 +437,12 @@ mod tests {
         let sent = message(
             3,
             DueAction { lease_from_ms: Some(500), ..due(1, spawn(SpawnTarget::Incarnation("i".into()))) },
+            None,
         );
         let sent = sent.unwrap();
         assert_eq!((sent.action_id.as_str(), sent.drone_id), ("ak-1-0", 3));
         let Action::Spawn { executable, key, incarnation, .. } = sent.action else { panic!("{sent:?}") };
-        assert_eq!(executable, json!({"command": ["x"]}));
+        assert_eq!(executable, json!({"command": ["x"], "run_options": {"no_idle_limit": true}}));
         assert_eq!((key.deadlines.hard_terminate_at, key.token), (50_500, 17));
         assert_eq!(incarnation.as_deref(), Some("i"));
     }

@@ -80,6 +80,8 @@ pub const FORMAT_LEVEL_TOKEN_NAMES: u32 = 3;
 pub const FORMAT_LEVEL_LASTING_ALARMS: u32 = 4;
 /// From this level on, a trial waits for its key's final save, which is restored if the version never becomes ready.
 pub const FORMAT_LEVEL_UNDO: u32 = 4;
+/// From this level on, the options of a start are stored as fields of their own, and no longer in the JSON of its executable.
+pub const FORMAT_LEVEL_TYPED_OPTIONS: u32 = 4;
 /// The newest format level that this program knows.
 pub const FORMAT_LEVEL_MAX: u32 = 4;
 

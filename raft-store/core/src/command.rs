@@ -15,13 +15,13 @@ pub use machines::{Join, MachineCommand};
 use crate::codec::{
     FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FILES,
     FORMAT_LEVEL_FIRST, FORMAT_LEVEL_LASTING_ALARMS, FORMAT_LEVEL_MACHINES, FORMAT_LEVEL_PLACEMENT,
-    FORMAT_LEVEL_ROUNDS, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_VERSIONS,
-    FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer, read_body, write_version,
+    FORMAT_LEVEL_ROUNDS, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_TYPED_OPTIONS,
+    FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer, read_body, write_version,
 };
-use crate::records::{ConnectedProxy, Template};
+use crate::extensible::Extensible;
+use crate::records::{ConnectedProxy, Launch, Template};
 use crate::state_error::StateError;
 use bincode::{Decode, Encode};
-use extensible::Extensible;
 use holdfast_types::{
     AccessGrant, BackendState, BackendsDigest, DroneCondition, KeyConfig, Labels, LeaseConfig, Offer,
     TerminationKind, TerminationReason,
@@ -56,6 +56,8 @@ pub struct Proposal {
 
 /// The version byte of a proposal from [`FORMAT_LEVEL_EXTENSIBLE`] on.
 const EXTENSIBLE_VERSION: u8 = 2;
+/// That of one with a [`Launch`] of [`FORMAT_LEVEL_TYPED_OPTIONS`], which earlier programs must refuse without reading it.
+const TYPED_OPTIONS_VERSION: u8 = 3;
 
 impl Format for Proposal {
     /// A command of a level above `level` is written whole, as its own level has it, so that `apply` can refuse it.
@@ -63,25 +65,39 @@ impl Format for Proposal {
         if level.max(self.command.level()) < FORMAT_LEVEL_EXTENSIBLE {
             released::write(self, to);
         } else {
-            write_version(EXTENSIBLE_VERSION, self, to);
+            write_version(self.version(), self, to);
         }
     }
 
     fn read(version: u8, body: &[u8]) -> Result<(Self, usize), StateError> {
         match version {
             released::VERSION => released::read(body),
-            EXTENSIBLE_VERSION => read_body(body),
+            EXTENSIBLE_VERSION | TYPED_OPTIONS_VERSION => match read_body::<Self>(body)? {
+                (proposal, left) if proposal.version() == version => Ok((proposal, left)),
+                _ => Err(newer(version)),
+            },
             _ => Err(newer(version)),
         }
     }
 }
 
 impl Proposal {
+    /// Its version byte from [`FORMAT_LEVEL_EXTENSIBLE`] on.
+    fn version(&self) -> u8 {
+        if self.command.launch_level() < FORMAT_LEVEL_TYPED_OPTIONS {
+            EXTENSIBLE_VERSION
+        } else {
+            TYPED_OPTIONS_VERSION
+        }
+    }
+
     /// Decodes an entry while `level` is in force. Returns `None` for a layout, variant or field of a later level that some member
     /// may be unable to read: all replicas must then decide as that one does.
     pub(crate) fn decode_at(bytes: &[u8], level: u32) -> Result<Option<Self>, StateError> {
-        if level < FORMAT_LEVEL_EXTENSIBLE && bytes.first() == Some(&EXTENSIBLE_VERSION) {
-            return Ok(None);
+        match bytes.first() {
+            Some(&EXTENSIBLE_VERSION) if level < FORMAT_LEVEL_EXTENSIBLE => return Ok(None),
+            Some(&TYPED_OPTIONS_VERSION) if level < FORMAT_LEVEL_TYPED_OPTIONS => return Ok(None),
+            _ => {}
         }
         match decode(bytes) {
             Err(StateError::Format(_)) => Ok(None),
@@ -292,7 +308,7 @@ pub enum Command {
 impl Command {
     /// The format level from which on it may be proposed. One that can hold a variant or a field of a later level must look for it.
     pub fn level(&self) -> u32 {
-        match self {
+        let own = match self {
             Self::FormCluster(form) => form.level(),
             Self::Acquire(acquire) => {
                 acquire.level().max(acquire.spawn.as_ref().map_or(FORMAT_LEVEL_FIRST, Spawn::level))
@@ -345,6 +361,19 @@ impl Command {
             Self::Machine(_) => FORMAT_LEVEL_MACHINES,
             Self::WallClock { .. } => FORMAT_LEVEL_WALL_CLOCK,
             Self::DroneCondition { .. } => FORMAT_LEVEL_PLACEMENT,
+        };
+        own.max(self.launch_level())
+    }
+
+    fn launch_level(&self) -> u32 {
+        match self {
+            Self::Acquire(acquire) => {
+                acquire.spawn.as_ref().map_or(FORMAT_LEVEL_FIRST, |it| it.launch.level())
+            }
+            Self::PutTemplate { template, .. } | Self::TryTemplate { template, .. } => {
+                template.launch.level()
+            }
+            _ => FORMAT_LEVEL_FIRST,
         }
     }
 
@@ -522,8 +551,7 @@ pub struct Spawn {
     /// Ids of drones; of the eligible ones with the best rank, the one with the fewest backends is chosen.
     /// At most [`crate::limits::CANDIDATES_MAX`].
     pub candidates: Vec<i32>,
-    /// JSON text.
-    pub executable_json: String,
+    pub launch: Launch,
     /// Counted from the acquisition, in cluster time.
     pub lifetime_limit_seconds: Option<u32>,
     /// The backend ends after this time without a connection.

@@ -117,6 +117,7 @@ pub mod checksums;
 pub mod clock;
 pub mod codec;
 pub mod command;
+mod extensible;
 pub mod kv;
 pub mod limits;
 pub mod listing;

@@ -7,6 +7,7 @@ mod alarm;
 mod files;
 mod key;
 mod key_event;
+mod launch;
 mod lease_page;
 mod machine;
 mod placement;
@@ -18,6 +19,7 @@ pub use alarm::{AlarmCounts, AlarmRecord, LaterAlarm, UnsavedAlarm};
 pub use files::FilesStoreRecord;
 pub use key::{Claim, KeyHolder, KeyRecord};
 pub use key_event::{KeyChange, KeyEventRecord};
+pub use launch::Launch;
 pub use lease_page::{LeasePage, PagedId, PagedLease, Renewable};
 pub use machine::{JoinTokenRecord, MachineRecord};
 pub use placement::{Demotion, DroneStanding, StartRecord, Workload};
@@ -581,8 +583,7 @@ pub enum PendingAction {
         /// Lease durations at the acquisition.
         lease: LeaseConfig,
         token: u64,
-        /// JSON text.
-        executable_json: String,
+        launch: Launch,
     },
     /// End the backend.
     Terminate { kind: TerminationKind, reason: TerminationReason },

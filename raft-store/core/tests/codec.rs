@@ -11,7 +11,7 @@ use crate::common::{
 };
 use bincode::{Decode, Encode};
 use holdfast_core::codec::{
-    FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_MAX, Format, OneVersion, decode, encode_at,
+    FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_MAX, Format, OneVersion, decode, encode, encode_at,
 };
 use holdfast_core::command::{
     ActivityReport, AlarmCommand, CertificateRequest, Command, FilesAction, FromDrone, Join, Listed, Lock,
@@ -20,6 +20,7 @@ use holdfast_core::command::{
 };
 use holdfast_core::kv::StateError;
 use holdfast_core::outcome::{Holder, Outcome, Refusal, RenewOutcome, ReportOutcome};
+use holdfast_core::records::Launch;
 use holdfast_core::records::{
     AcceptedChecksum, AccessTokenRecord, ActionRecord, ActivityRecord, AlarmCounts, AlarmRecord,
     BackendAccess, BackendDrone, BackendLimits, BackendRecord, BackendTemplate, CertificateRecord,
@@ -36,11 +37,13 @@ use holdfast_types::files::{
     SaveKind, SaveMode, Trouble, TroubleKind, Verdict,
 };
 use holdfast_types::machine::{MachineRole, ProgramToken};
+use holdfast_types::run_options::{LiveCheck, Permission, ReadyCheck, RunOptions};
 use holdfast_types::{
     AccessGrant, AccessRole, BackendState, BackendStatus, DroneCondition, KeyConfig, Offer, StartCause,
     TerminationKind, TerminationReason,
 };
 use proptest::prelude::*;
+use serde_json::json;
 use std::collections::BTreeSet;
 use std::fmt::{Debug, Write as _};
 
@@ -69,7 +72,7 @@ fn template() -> Template {
         cluster: "c".to_owned(),
         pool: "gpu".to_owned(),
         labels: [("zone".to_owned(), "a".to_owned())].into(),
-        executable_json: "{}".to_owned(),
+        launch: Launch::default(),
         lifetime_limit_seconds: Some(3600),
         max_idle_seconds: Some(60),
         ttl_ms: Some(6_000),
@@ -440,6 +443,70 @@ fn alarms_of_level_4(out: &mut String) {
     for (name, command) in [("alarm_mark_read", mark_read("k", 77)), ("alarm_settle", settle("k", Some(80)))]
     {
         line_at(out, "proposal", name, &crate::common::plain(command), 4);
+    }
+}
+
+/// Every option that a controller stores.
+pub fn launch() -> Launch {
+    let options = RunOptions {
+        grace_seconds: Some(5),
+        ready_timeout_seconds: Some(60),
+        ready: Some(ReadyCheck::Http("/up".to_owned())),
+        request_id: Some("r1".to_owned()),
+        live: Some(LiveCheck::new("/live").with_failures(2)),
+        files: Some(FilesConfig::default().with_on_loss(OnLoss::Wait)),
+        allow: vec![Permission::Awake, Permission::Alarm],
+        ..RunOptions::default()
+    };
+    Launch::new(json!({"image": "i", "mount": true, "resource_limits": {"memory_limit_bytes": 300}}), options)
+}
+
+/// The commands that carry a [`Launch`].
+pub fn launching(launch: &Launch) -> [Command; 3] {
+    let template = Template { launch: launch.clone(), ..template() };
+    [
+        acquire(key(), Some(Spawn { launch: launch.clone(), ..spawn("b1", &[1]) })),
+        Command::PutTemplate { name: "t".to_owned(), template: Box::new(template.clone()) },
+        Command::TryTemplate { name: "t".to_owned(), template: Box::new(template), key: None, watch_ms: 1 },
+    ]
+}
+
+fn typed_options(out: &mut String) {
+    for (name, command) in ["acquire", "put_template", "try_template"].iter().zip(launching(&launch())) {
+        line_at(out, "proposal", &format!("typed_{name}"), &plain(command), 4);
+    }
+    let template = Template { launch: launch(), ..template() };
+    let record = TemplateRecord { template, version: 77, first_version: 70, kept_keys: 1 };
+    line_at(out, "record", "template-typed", &record, 4);
+}
+
+#[test]
+fn below_level_4_options_are_stored_in_the_executable_and_mean_the_same() {
+    let typed = launch();
+    let sent = typed.executable_with(typed.options()).unwrap();
+    let released = typed.for_level(3);
+    assert_eq!(encode(&Part(released.clone())), encode(&Part(sent.to_string())));
+    let read = decode::<Part<Launch>>(&encode(&Part(released))).unwrap().0;
+    assert_eq!((read.options(), read.memory_bytes(), read.has_mount()), (typed.options(), 300, true));
+    assert_eq!(read.executable_with(read.options()).unwrap(), sent);
+    assert_eq!(typed.for_level(4), typed);
+}
+
+/// A replica of version 0.4 copies the text, and its checksum must stay that of the others.
+#[test]
+fn an_executable_of_an_earlier_level_is_written_again_as_it_was() {
+    let text = r#"{"run_options": {"new": 1, "files": {}}, "command": ["a"], "size": 1e21}"#;
+    let bytes = encode(&Part(text.to_owned()));
+    let read = decode::<Part<Launch>>(&bytes).unwrap();
+    assert_eq!(read.0.options().files, Some(FilesConfig::default()));
+    assert_eq!(encode_at(&read, 4), bytes);
+}
+
+#[test]
+fn options_that_a_caller_puts_into_the_executable_are_dropped() {
+    let launch = Launch::new(json!({"image": "i", "run_options": {"files": {}}}), RunOptions::default());
+    for launch in [launch.for_level(3), launch] {
+        assert_eq!(launch.executable_with(launch.options()).unwrap(), json!({"image": "i"}));
     }
 }
 
@@ -965,7 +1032,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
         heartbeat_at_ms: 2000,
         lease: LEASE,
         token: 77,
-        executable_json: "{}".to_owned(),
+        launch: Launch::default(),
     };
     let mut action = ActionRecord { backend_id: "b1".to_owned(), action };
     line(&mut out, "record", "action-spawn", &action);
@@ -1060,6 +1127,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     machine_records(&mut out);
     round_records(&mut out);
     alarms_of_level_4(&mut out);
+    typed_options(&mut out);
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/bytes-v1.txt");
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {

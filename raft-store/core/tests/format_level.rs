@@ -1,6 +1,6 @@
 //! Members of two versions apply the same log alike.
 
-use crate::codec::proposals_of_level_3;
+use crate::codec::{launch, launching, proposals_of_level_3};
 use crate::common::{
     LEASE, Replica, acquire, confined, form, heartbeat, idempotent, key, plain, register, resuming, spawn,
     stamp, with_leases, with_ttl,
@@ -99,6 +99,21 @@ fn a_field_that_is_set_below_its_level_is_refused() {
         assert_treated_as_unknown(&raised(formed(), level - 1), &bytes);
         let (applied, _) = raised(formed(), level).apply_bytes(1, stamp(2_000), &bytes);
         assert_ne!(applied.outcome, Outcome::Refused(Refusal::LevelTooLow), "{bytes:?}");
+    }
+}
+
+/// Version 0.4 refuses them by their version byte.
+#[test]
+fn typed_options_are_refused_at_level_3() {
+    for (typed, released) in launching(&launch()).into_iter().zip(launching(&launch().for_level(3))) {
+        let bytes = encode_at(&plain(typed), 3);
+        assert_eq!(bytes[0], 3);
+        assert_treated_as_unknown(&raised(formed(), 3), &bytes);
+        assert_treated_as_unknown(&raised(formed(), 3), &bytes[..2]);
+        for (level, bytes) in [(4, bytes), (3, encode_at(&plain(released), 3))] {
+            let (applied, _) = raised(formed(), level).apply_bytes(1, stamp(2_000), &bytes);
+            assert_ne!(applied.outcome, Outcome::Refused(Refusal::LevelTooLow), "{bytes:?}");
+        }
     }
 }
 

@@ -43,6 +43,7 @@ use holdfast_core::command::{
     RenewKey, ReportStates, Stamp, Starter, StateReport, Sweep, SweepKey, Withdrawal,
 };
 use holdfast_core::kv::keys;
+use holdfast_core::records::Launch;
 use holdfast_core::records::{StartQueue, Template};
 use holdfast_types::{
     AccessGrant, AccessRole, BackendState, BackendStatus, KeyConfig, Labels, LeaseConfig, Offer,
@@ -104,8 +105,8 @@ fn labels_arg(args: &mut ArgumentConsumer<'_>) -> Labels {
     text.split_once(':').map(|(name, value)| (name.to_owned(), value.to_owned())).into_iter().collect()
 }
 
-fn executable_arg(args: &mut ArgumentConsumer<'_>) -> String {
-    args.lookup("files").map_or("{}".to_owned(), |arg| common::files::executable(&arg.value))
+fn executable_arg(args: &mut ArgumentConsumer<'_>) -> Launch {
+    args.lookup("files").map_or_else(Launch::default, |arg| common::files::executable(&arg.value))
 }
 
 fn data_arg(args: &mut ArgumentConsumer<'_>) -> Option<String> {
@@ -166,7 +167,7 @@ fn template_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Comma
                 lifetime_limit_seconds: args.lookup_parse("lifetime")?,
                 max_idle_seconds: args.lookup_parse("max_idle")?,
                 key_domain: args.lookup_parse("domain")?,
-                executable_json: executable_arg(args),
+                launch: executable_arg(args),
                 ..templates::template()
             };
             templates::put(&next(args, "the template")?, template)
@@ -264,7 +265,7 @@ impl World {
                 let max_idle_seconds = args.lookup_parse("max_idle")?;
                 let subdomain = args.lookup("subdomain").map(|arg| arg.value.clone());
                 let is_confined = args.lookup_parse("confined")?.unwrap_or(false);
-                let executable_json = executable_arg(args);
+                let launch = executable_arg(args);
                 let spawn = match args.next_pos() {
                     None => None,
                     Some(id) => {
@@ -280,7 +281,7 @@ impl World {
                         spawn.lifetime_limit_seconds = lifetime_limit_seconds;
                         spawn.max_idle_seconds = max_idle_seconds;
                         spawn.subdomain = subdomain;
-                        spawn.executable_json = executable_json;
+                        spawn.launch = launch;
                         Some(spawn)
                     }
                 };

@@ -8,6 +8,7 @@ use holdfast_core::command::FilesAction;
 use holdfast_core::kv::{ReadState, Table};
 use holdfast_core::limits::{BACK_OFF_MS_MAX, TRIAL_SAVE_WAIT_MS, UNDO_WAIT_MS};
 use holdfast_core::outcome::{Outcome, Refusal};
+use holdfast_core::records::Launch;
 use holdfast_core::records::Template;
 use holdfast_core::view::DueUndo;
 use holdfast_types::files::{
@@ -34,15 +35,15 @@ fn is_brief(started: Result<String, Refusal>) -> bool {
 }
 
 impl Site {
-    fn with(level: u32, tried_executable: &str) -> Self {
+    fn with(level: u32, tried_executable: &Launch) -> Self {
         let mut fleet = Fleet::at_level(level);
         for &id in BOTH {
             fleet.set_condition(id, condition(STORE, None));
         }
         fleet.apply(command(STORE, 1, FilesAction::Own { awaited: Vec::new() }));
-        fleet.apply(put("t", Template { executable_json: executable("resume"), ..template() }));
+        fleet.apply(put("t", Template { launch: executable("resume"), ..template() }));
         let old = fleet.start("k", BOTH).unwrap();
-        let tried = Template { executable_json: tried_executable.to_owned(), ..template() };
+        let tried = Template { launch: tried_executable.clone(), ..template() };
         let Outcome::Stored { version, .. } = fleet.apply(try_template("t", tried, None, 10_000)) else {
             panic!("the version is not stored")
         };
@@ -186,8 +187,8 @@ fn a_key_that_cannot_be_restored_starts_again_and_a_late_restore_is_refused() {
 
 #[test]
 fn the_writes_of_a_backend_that_may_have_served_stay() {
-    let ready_at_once = r#"{"run_options":{"files":{},"ready":"none"}}"#;
-    let probed = &executable("resume")[..];
+    let ready_at_once = &Launch::from_json(r#"{"run_options":{"files":{},"ready":"none"}}"#.to_owned());
+    let probed = &executable("resume");
     for (executable, is_ready, exit_code) in
         [(probed, true, 1), (probed, false, 0), (ready_at_once, false, 1)]
     {

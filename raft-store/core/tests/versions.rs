@@ -178,7 +178,7 @@ fn a_start_on_a_drone_that_cannot_use_the_store_is_blamed_on_the_version_only_if
         let (mut fleet, _) = Fleet::with_template();
         fleet.set_condition(1, files::condition(files::STORE, Some("unreachable")));
         fleet.apply(files::command(files::STORE, 1, FilesAction::Own { awaited: Vec::new() }));
-        let with_files = Template { executable_json: files::executable("resume"), ..named("new") };
+        let with_files = Template { launch: files::executable("resume"), ..named("new") };
         fleet.store(try_template("t", with_files, Some(key("k", "")), WATCH_MS));
         let id = fleet.start("k", &[1]).unwrap();
         if gets_files {

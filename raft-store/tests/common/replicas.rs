@@ -6,6 +6,7 @@ use holdfast_core::command::{
     Acquire, Command, FromDrone, HeartbeatItem, Proposal, RegisterDrone, ReportStates, Spawn, StateReport,
 };
 use holdfast_core::outcome::{Holder, Outcome, Refusal};
+use holdfast_core::records::Launch;
 use holdfast_raft_store::{Answer, MemberChange, MemberError, Store, StoreConfig};
 use holdfast_tls::PeerTls;
 use holdfast_types::{BackendState, BackendStatus, KeyConfig, Labels, LeaseConfig, Offer};
@@ -210,7 +211,7 @@ pub fn acquire(name: &str, backend_id: &str, drone_id: i32, executable_bytes: us
             pool: String::new(),
             labels: Labels::new(),
             candidates: vec![drone_id],
-            executable_json: format!("\"{}\"", "x".repeat(executable_bytes)),
+            launch: Launch::from_json(format!("\"{}\"", "x".repeat(executable_bytes))),
             lifetime_limit_seconds: None,
             max_idle_seconds: None,
             static_token: None,

@@ -87,7 +87,7 @@ impl RunOptions {
     }
 
     pub fn add_lease(executable: &mut Value, lease: LeaseConfig) {
-        today::RunOptions::add_lease(executable, lease);
+        Self::add(executable, "lease", json!(lease));
     }
 
     pub fn live_of(executable: &Value) -> Result<Option<LiveCheck>, FieldError> {
@@ -99,10 +99,14 @@ impl RunOptions {
     }
 
     pub fn add_live(executable: &mut Value, live: &LiveCheck) {
+        Self::add(executable, "live", json!(live));
+    }
+
+    fn add(executable: &mut Value, name: &str, value: Value) {
         if let Some(fields) = executable.as_object_mut()
             && let Value::Object(options) = fields.entry("run_options").or_insert_with(|| json!({}))
         {
-            options.insert("live".to_owned(), json!(live));
+            options.insert(name.to_owned(), value);
         }
     }
 

@@ -13,14 +13,13 @@ use axum::Json;
 use axum::extract::State;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::alarms::{AlarmInfo, WakeKey};
-use holdfast_api::http::{DrainResult, KeyName, Permission, RunOptions};
+use holdfast_api::http::{DrainResult, KeyName, Permission};
 use holdfast_api::limits::KEY_TAG_BYTES_MAX;
 use holdfast_api::names::{check_name, check_text};
 use holdfast_core::codec::FORMAT_LEVEL_ALARMS;
 use holdfast_core::command::{AlarmCommand, Command};
 use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_core::records::{AlarmRecord, Template};
-use serde_json::Value;
 
 pub fn routes() -> Vec<Route> {
     vec![
@@ -54,8 +53,7 @@ pub fn routes() -> Vec<Route> {
 }
 
 fn allows_alarms(template: &Template) -> bool {
-    let executable: Value = serde_json::from_str(&template.executable_json).unwrap_or_default();
-    RunOptions::of(&executable).is_ok_and(|options| options.allow.contains(&Permission::Alarm))
+    template.launch.options().allow.contains(&Permission::Alarm)
 }
 
 /// It names nothing, because the caller may not be allowed to see what the key belongs to.

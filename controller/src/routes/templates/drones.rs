@@ -1,22 +1,20 @@
 //! What the drones of its pool mean for a template that is about to be stored.
 
 use crate::app::App;
-use crate::drones::reserved::declared_memory;
 use crate::error::Failure;
 use crate::health::drone_state::{mount_base, mount_bases_differ};
-use crate::http::args::is_set;
 use crate::http::responses::scan;
-use holdfast_api::files_record::FilesConfig;
 use holdfast_core::records::{DroneRecord, Template};
-use serde_json::Value;
+use holdfast_raft_store::ReadPoint;
 
 /// A drone counts as connected for this long after its last heartbeat, which outlasts a change of leader.
 const HEARD_MS_MAX: u64 = 60_000;
 
 /// The connected drones that have a template's cluster, pool and labels.
 pub async fn matching(app: &App, template: &Template) -> Result<Vec<DroneRecord>, Failure> {
-    let (local, template) = (app.store.local(), template.clone());
-    let (view, since_ms) = (local.view, local.now_ms.saturating_sub(HEARD_MS_MAX));
+    let ReadPoint { view, now_ms, .. } = app.store.local();
+    let since_ms = now_ms.saturating_sub(HEARD_MS_MAX);
+    let template = template.clone();
     scan(move || {
         let mut drones = Vec::new();
         view.each_drone_heard(since_ms, |_, drone| {
@@ -32,7 +30,7 @@ pub async fn matching(app: &App, template: &Template) -> Result<Vec<DroneRecord>
 
 /// Why none of these drones could take the template, even without other backends.
 pub fn never_fits(template: &Template, drones: &[DroneRecord]) -> Option<&'static str> {
-    let bytes = declared_memory(&template.executable_json);
+    let bytes = template.launch.memory_bytes();
     let is_too_small = |drone: &DroneRecord| {
         let condition = &drone.standing().condition;
         condition.limits_memory && condition.memory_bytes.is_some_and(|capacity| capacity < bytes)
@@ -47,14 +45,16 @@ pub fn never_fits(template: &Template, drones: &[DroneRecord]) -> Option<&'stati
 
 /// Says so if the template has `files`, and there are drones, but none with a store.
 pub fn lacks_store(template: &Template, drones: &[DroneRecord]) -> Option<&'static str> {
-    FilesConfig::of_executable(&template.executable_json)?;
+    template.launch.options().files?;
     (!drones.is_empty() && drones.iter().all(|drone| drone.standing().condition.files.is_none()))
         .then_some("it has `files`, and no drone with its cluster, pool and labels has a --files-store")
 }
 
 /// Why a template's `mount` would not keep its files on these drones.
-pub fn mount_warning(config: &Value, drones: &[DroneRecord]) -> Option<String> {
-    config.pointer("/executable/mount").filter(|mount| is_set(mount))?;
+pub fn mount_warning(template: &Template, drones: &[DroneRecord]) -> Option<String> {
+    if !template.launch.has_mount() {
+        return None;
+    }
     if let Some(drone) = drones.iter().find(|drone| mount_base(drone).is_none()) {
         return Some(format!(
             "the drone {} reports no --mount-base. Without one it ignores `mount`, and deletes a backend's files when it ends",
@@ -73,6 +73,7 @@ mod tests {
     use super::*;
     use crate::test_records;
     use holdfast_api::drone::MOUNT_BASE_LABEL;
+    use holdfast_core::records::Launch;
     use serde_json::json;
 
     #[test]
@@ -83,7 +84,8 @@ mod tests {
                 drone.offer.labels.extend(base.map(|base| (MOUNT_BASE_LABEL.to_owned(), base.to_owned())));
                 drone
             });
-            mount_warning(&json!({"executable": {"mount": mount}}), &drones).unwrap_or_default()
+            let launch = Launch::from_json(json!({"mount": mount}).to_string());
+            mount_warning(&Template { launch, ..Template::default() }, &drones).unwrap_or_default()
         };
         assert_eq!(said(true, [Some("1"), Some("1")]), "");
         assert_eq!(said(false, [None, None]), "");

@@ -19,7 +19,6 @@ use crate::settings::config::Settings;
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::ApiErrorKind;
-use holdfast_api::files_record::FilesConfig;
 use holdfast_api::http::{DrainResult, SpawnConfig};
 use holdfast_api::key_url::{check_key_domain, host_name};
 use holdfast_api::limits::KEY_NAMESPACE_BYTES_MAX;
@@ -114,7 +113,7 @@ fn parse(body: &[u8], settings: &Settings) -> Result<Template, Failure> {
     }
     let config = config?;
     config.check()?;
-    let PlannedSpawn { config, cluster, executable_json } =
+    let PlannedSpawn { config, cluster, launch } =
         PlannedSpawn::new(config, settings.default_cluster.as_deref(), None)?;
     fields.insert("cluster".to_owned(), cluster.clone().into());
     let OwnFields { key_domain, allowed_origins, namespaces } = own?;
@@ -146,7 +145,7 @@ fn parse(body: &[u8], settings: &Settings) -> Result<Template, Failure> {
         cluster,
         pool: config.pool,
         labels: config.labels,
-        executable_json,
+        launch,
         lifetime_limit_seconds: config.lifetime_limit_seconds.map(i32::unsigned_abs),
         max_idle_seconds: config.max_idle_seconds.map(i32::unsigned_abs),
         ttl_ms: config.ttl_ms,
@@ -223,17 +222,18 @@ pub struct Draft {
 impl Draft {
     pub async fn read(app: &App, name: &str, body: &[u8]) -> Result<Self, Failure> {
         check_name("name", name)?;
-        let template = parse(body, &app.settings)?;
-        let has_files = FilesConfig::of_executable(&template.executable_json).is_some();
+        let mut template = parse(body, &app.settings)?;
+        let has_files = template.launch.options().files.is_some();
         app.require_level(if has_files { FORMAT_LEVEL_FILES } else { FORMAT_LEVEL_TEMPLATES }).await?;
         let spawn_config: Value = serde_json::from_str(&template.source_json).unwrap_or_default();
-        if spawn_config["allow"].as_array().is_some_and(|allow| !allow.is_empty()) {
+        if !template.launch.options().allow.is_empty() {
             app.require_level(FORMAT_LEVEL_ALARMS).await?;
         }
         if !template.allowed_origins.is_empty() || template.namespaces.is_some() {
             app.require_level(FORMAT_LEVEL_SITES).await?;
         }
         let view = app.read(Consistency::Linearizable).await?.view;
+        template.launch = template.launch.for_level(view.format_level()?);
         let (own_app, name) = (app.clone(), name.to_owned());
         let template =
             scan(move || check_hosts(&view, &own_app.settings, &name, &template).map(|()| template)).await?;
@@ -250,7 +250,7 @@ impl Draft {
 
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = fields::ignored(&self.spawn_config);
-        warnings.extend(drones::mount_warning(&self.spawn_config, &self.drones));
+        warnings.extend(drones::mount_warning(&self.template, &self.drones));
         warnings.extend(drones::lacks_store(&self.template, &self.drones).map(str::to_owned));
         warnings
     }

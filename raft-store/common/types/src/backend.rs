@@ -239,13 +239,6 @@ impl<S: AsRef<str>> FromIterator<S> for BackendsDigest {
     }
 }
 
-/// Whether a stored executable has `"ready": "none"`. Every replica must read that alike, so nothing else in it is checked.
-#[doc(hidden)]
-pub fn is_ready_at_once(executable_json: &str) -> bool {
-    serde_json::from_str::<serde_json::Value>(executable_json)
-        .is_ok_and(|it| it["run_options"]["ready"] == "none")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

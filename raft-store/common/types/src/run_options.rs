@@ -1,4 +1,4 @@
-//! How a drone watches and ends a backend: what `spawn_config` says beside the executable.
+//! The options of a start: how a drone watches and terminates a backend.
 
 use crate::builders;
 use crate::files::FilesConfig;
@@ -9,12 +9,13 @@ use crate::limits::{
 use crate::names::check_text;
 use crate::schemas;
 use crate::{FieldError, LeaseConfig, StartCause};
+use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::time::Duration;
 use utoipa::ToSchema;
 
-/// Where the executable that a drone gets has these options. They travel in it, since it is kept as JSON that only drones read.
+/// The field of a spawn message's executable in which a drone gets these options.
 const KEY: &str = "run_options";
 /// [`RunOptions::grace_seconds`] if there are none.
 const GRACE_SECONDS_DEFAULT: u32 = 30;
@@ -25,7 +26,7 @@ const LIVE_EVERY_SECONDS_DEFAULT: u32 = 10;
 /// The default of [`LiveCheck::failures`].
 const LIVE_FAILURES_DEFAULT: u32 = 3;
 
-/// See the module.
+/// What a `spawn_config` asks of the drone besides the executable, and what the controller adds when it sends the spawn.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunOptions {
     /// Time between SIGTERM and SIGKILL of an end that was asked for.
@@ -64,7 +65,7 @@ pub struct RunOptions {
 }
 
 /// A request on a backend's socket that overrides the operator's limits, and therefore must be allowed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, ToSchema)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Permission {
@@ -75,7 +76,7 @@ pub enum Permission {
 }
 
 /// The readiness check of a backend.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ReadyCheck {
     /// When `GET` of this path returns a status from 200 to 399.
@@ -88,7 +89,7 @@ pub enum ReadyCheck {
 }
 
 /// A liveness check: the drone probes a ready backend, and terminates it once it has failed enough probes in a row.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, ToSchema)]
 #[non_exhaustive]
 pub struct LiveCheck {
     /// A probe succeeds if `GET` of this path returns a status below 500.
@@ -187,35 +188,6 @@ impl RunOptions {
     /// The `lease` that came with an executable, even if the other options cannot be read.
     pub fn lease_of(executable: &Value) -> Option<LeaseConfig> {
         LeaseConfig::deserialize(executable.get(KEY)?.get("lease")?).ok()
-    }
-
-    /// Sets the `lease` of a stored executable.
-    pub fn add_lease(executable: &mut Value, lease: LeaseConfig) {
-        Self::add(executable, "lease", serde_json::json!(lease));
-    }
-
-    /// Sets `started_by` in a stored executable.
-    pub fn add_started_by(executable: &mut Value, cause: StartCause) {
-        Self::add(executable, "started_by", serde_json::json!(cause));
-    }
-
-    /// Sets `proxy_secret` in a stored executable.
-    pub fn add_proxy_secret(executable: &mut Value, secret: &str) {
-        Self::add(executable, "proxy_secret", secret.into());
-    }
-
-    /// Sets `no_idle_limit` in a stored executable.
-    pub fn add_no_idle_limit(executable: &mut Value) {
-        Self::add(executable, "no_idle_limit", true.into());
-    }
-
-    /// Options that only a newer controller knows are kept.
-    fn add(executable: &mut Value, name: &str, value: Value) {
-        if let Some(fields) = executable.as_object_mut()
-            && let Value::Object(options) = fields.entry(KEY).or_insert_with(|| serde_json::json!({}))
-        {
-            options.insert(name.to_owned(), value);
-        }
     }
 
     /// The executable with these options, for a drone.

@@ -65,8 +65,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                 None => Workload::Program(spawn.program.clone()),
             };
             let mut need = self.view().need(key, workload, version, spawn.memory_bytes)?;
-            let Spawn { cluster, pool, labels, executable_json, .. } = spawn;
-            let wanted = Wanted { cluster, pool, labels, executable_json, demand: &demand };
+            let Spawn { cluster, pool, labels, launch, .. } = spawn;
+            let wanted = Wanted { cluster, pool, labels, files: launch.options().files, demand: &demand };
             if let Some(refusal) = self.view().need_files(key, &mut need, wanted, self.now_ms)? {
                 return refused(refusal);
             }
@@ -240,7 +240,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             heartbeat_at_ms: heartbeat.at_ms,
             lease,
             token,
-            executable_json: spawn.executable_json.clone(),
+            launch: spawn.launch.clone(),
         };
         let action = ActionRecord { backend_id: spawn.backend_id.clone(), action };
         self.put_action(drone_id, (token, SPAWN_SUB), &action);

@@ -19,7 +19,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     }
 
     pub(super) fn put_template(&mut self, name: &str, template: &Template) -> Result<Outcome, StateError> {
-        let (known, version) = (self.view().template(name)?, self.at.index);
+        let known = self.view().template(name)?;
+        let version = self.at.index;
         if known.is_none() {
             let mut counts = self.view().template_counts()?;
             if counts.templates >= TEMPLATES_MAX {
@@ -56,7 +57,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
 
     /// Fills in the template, and acquires the key as for any other backend.
     pub(super) fn start(&mut self, start: &Start) -> Result<Outcome, StateError> {
-        let (key, name) = (&start.key, &start.template);
+        let Start { key, template: name, .. } = start;
         if start.by == Starter::Leader && self.await_next_version(key, name)? {
             // This is not a refusal, because a refusal changes nothing.
             return Ok(Outcome::Updated(true));
@@ -93,7 +94,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             pool: template.pool,
             labels: template.labels,
             candidates: self.candidates(start)?,
-            executable_json: template.executable_json,
+            launch: template.launch,
             lifetime_limit_seconds: template.lifetime_limit_seconds,
             max_idle_seconds: template
                 .max_idle_seconds

@@ -10,8 +10,8 @@ use crate::outcome::{Outcome, Refusal};
 use crate::records::{BackendRecord, DroneRecord, Template, TemplateVersion, Trial, Undo, VersionState};
 use crate::view::Need;
 use holdfast_types::KeyConfig;
-use holdfast_types::backend::is_ready_at_once;
-use holdfast_types::files::{FilesConfig, Generation};
+use holdfast_types::files::Generation;
+use holdfast_types::run_options::ReadyCheck;
 
 /// The weight of a failure on a drone that is not suspect. On one that is, it is 1, and 0 if the drone reports a problem.
 const STRIKES_PER_FAILURE: u32 = 2;
@@ -75,11 +75,11 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         &self,
         key: &KeyConfig,
         backend_id: &str,
-        Template { executable_json, .. }: &Template,
+        Template { launch, .. }: &Template,
     ) -> Result<Option<Undo>, StateError> {
         if self.format_level < FORMAT_LEVEL_UNDO
-            || FilesConfig::of_executable(executable_json).is_none()
-            || is_ready_at_once(executable_json)
+            || launch.options().files.is_none()
+            || launch.options().ready == Some(ReadyCheck::None)
         {
             return Ok(None);
         }

@@ -3,11 +3,11 @@
 //! It has a variant for each combination of a command's optional fields, which follow the required ones. The other variants below
 //! [`FORM_WITH_CEILING`] have the same number and fields as in [`Command`].
 
-use super::extensible::Extensible;
 use super::{Acquire, Command, FormCluster, Proposal, RegisterDrone, Spawn};
 use crate::codec::{
     FORMAT_LEVEL_EXTENSIBLE, Format, SameAtAllLevels, newer, read_body, unknown, write_body, write_version,
 };
+use crate::extensible::Extensible;
 use crate::records::TemplateRecord;
 use crate::state_error::StateError;
 use bincode::de::Decoder;

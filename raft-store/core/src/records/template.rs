@@ -1,5 +1,6 @@
 //! Templates, and what is remembered of a key while it is free.
 
+use super::launch::Launch;
 use crate::codec::appended_field;
 use crate::kv::{Table, keys};
 use bincode::{Decode, Encode};
@@ -15,7 +16,7 @@ pub struct Template {
     pub cluster: String,
     pub pool: String,
     pub labels: Labels,
-    pub executable_json: String,
+    pub launch: Launch,
     pub lifetime_limit_seconds: Option<u32>,
     pub max_idle_seconds: Option<u32>,
     /// The ttl that its keys ask for.

@@ -17,7 +17,7 @@ pub struct Wanted<'a> {
     pub cluster: &'a str,
     pub pool: &'a str,
     pub labels: &'a Labels,
-    pub executable_json: &'a str,
+    pub files: Option<FilesConfig>,
     pub demand: &'a Demand,
 }
 
@@ -135,7 +135,7 @@ impl<R: ReadState> View<R> {
         wanted: Wanted<'_>,
         now_ms: u64,
     ) -> Result<Option<Refusal>, StateError> {
-        let Some(config) = FilesConfig::of_executable(wanted.executable_json) else { return Ok(None) };
+        let Some(config) = wanted.files else { return Ok(None) };
         if self.format_level()? < FORMAT_LEVEL_FILES {
             return Ok(Some(Refusal::LevelTooLow));
         }

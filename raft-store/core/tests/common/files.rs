@@ -3,6 +3,7 @@
 use holdfast_core::codec::FORMAT_LEVEL_FILES;
 use holdfast_core::command::{Command, FilesAction, FilesCommand};
 use holdfast_core::kv::{MemState, ReadState, Table, keys};
+use holdfast_core::records::Launch;
 use holdfast_core::view::View;
 use holdfast_types::{DroneCondition, FilesCondition};
 use std::collections::BTreeSet;
@@ -14,8 +15,8 @@ pub fn command(store: &str, epoch: u64, action: FilesAction) -> Command {
 }
 
 /// An executable with files. `on_loss` is `resume` or `wait`.
-pub fn executable(on_loss: &str) -> String {
-    format!(r#"{{"run_options":{{"files":{{"on_loss":"{on_loss}"}}}}}}"#)
+pub fn executable(on_loss: &str) -> Launch {
+    Launch::from_json(format!(r#"{{"run_options":{{"files":{{"on_loss":"{on_loss}"}}}}}}"#))
 }
 
 pub fn condition(store: &str, problem: Option<&str>) -> DroneCondition {

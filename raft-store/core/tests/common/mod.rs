@@ -19,7 +19,7 @@ use holdfast_core::listing::{Differences, Listing};
 use holdfast_core::outcome::Outcome;
 use holdfast_core::records::{
     ActionRecord, BackendRecord, ConnectedProxy, DroneRecord, IdempotencyRecord, KeyHolder, KeyRecord,
-    LeasePage, PendingAction, Presence, ProgressRecord, Renewable, SubdomainRecord,
+    Launch, LeasePage, PendingAction, Presence, ProgressRecord, Renewable, SubdomainRecord,
 };
 use holdfast_core::view::View;
 use holdfast_types::ListedBackend;
@@ -136,7 +136,7 @@ pub fn spawn(backend_id: &str, candidates: &[i32]) -> Spawn {
         pool: String::new(),
         labels: Labels::new(),
         candidates: candidates.to_vec(),
-        executable_json: "{}".to_owned(),
+        launch: Launch::default(),
         lifetime_limit_seconds: None,
         max_idle_seconds: None,
         static_token: None,

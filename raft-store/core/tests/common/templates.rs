@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const CONNECT: Starter = Starter::Connect { is_generated: false };
 
 pub fn template() -> Template {
-    Template { cluster: "c".to_owned(), executable_json: "{}".to_owned(), ..Template::default() }
+    Template { cluster: "c".to_owned(), ..Template::default() }
 }
 
 pub fn put(name: &str, template: Template) -> Command {

@@ -11,6 +11,7 @@ use crate::common::{LEASE, key};
 use holdfast_core::command::{Command, FilesAction, Starter};
 use holdfast_core::limits::{BACK_OFF_MS_MAX, LATER_ALARMS_MAX};
 use holdfast_core::outcome::{Outcome, Refusal};
+use holdfast_core::records::Launch;
 use holdfast_core::records::{AlarmRecord, KeyRecord, LaterAlarm, Template};
 use holdfast_types::files::{FilesChange, FilesRecord, Save, SaveId, SaveKind, Verdict};
 use holdfast_types::{StartCause, TerminationKind, TerminationReason};
@@ -191,9 +192,8 @@ impl World {
             }
             Op::Put(name) => {
                 self.templates.entry(name).or_insert(index);
-                let executable_json =
-                    if self.is_level_4 { files::executable("resume") } else { "{}".to_owned() };
-                put(name, Template { executable_json, ..template() })
+                let launch = if self.is_level_4 { files::executable("resume") } else { Launch::default() };
+                put(name, Template { launch, ..template() })
             }
             Op::Delete(name) => {
                 if self.kept.values().all(|kept| *kept != name) {

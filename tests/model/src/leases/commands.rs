@@ -6,6 +6,7 @@ use holdfast_core::command::{
     Spawn, StateReport,
 };
 use holdfast_core::kv::MemState;
+use holdfast_core::records::Launch;
 use holdfast_core::renewal::RenewalPlan;
 use holdfast_core::view::View;
 use holdfast_types::{
@@ -110,7 +111,7 @@ pub(crate) fn acquire(key: &str, drone: Drone, backend: BackendNumber, ttl_ms: O
         pool: String::new(),
         labels: Labels::new(),
         candidates: vec![drone_id(drone)],
-        executable_json: EXECUTABLE.to_owned(),
+        launch: Launch::from_json(EXECUTABLE.to_owned()),
         lifetime_limit_seconds: None,
         max_idle_seconds: None,
         static_token: None,

@@ -145,10 +145,8 @@ impl Decisions {
 
     /// Gives an agent a spawn whose lease began at `from`.
     fn spawn(&self, agent: &mut Agent, now: i64, from: i64) -> Spawned {
-        let mut executable = serde_json::from_str(EXECUTABLE).unwrap_or_default();
-        if self.ttl_ms.is_some() {
-            RunOptions::add_lease(&mut executable, self.lease);
-        }
+        let options = RunOptions { lease: self.ttl_ms.map(|_| self.lease), ..RunOptions::default() };
+        let executable = options.with(serde_json::from_str(EXECUTABLE).unwrap_or_default());
         let action = Action::Spawn {
             executable,
             key: AcquiredKey {

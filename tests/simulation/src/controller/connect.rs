@@ -13,6 +13,7 @@ use holdfast_core::outcome::{Holder, Outcome, Refusal};
 use holdfast_core::records::Workload;
 use holdfast_core::view::Wanted;
 use holdfast_raft_store::ProposeError;
+use holdfast_types::files::FilesConfig;
 use openraft::async_runtime::{AsyncRuntime, Instant};
 use std::time::Duration;
 
@@ -47,12 +48,8 @@ impl Connect {
         KeyConfig { name: self.key.clone(), namespace: String::new(), tag: self.tag.clone() }
     }
 
-    fn executable_json(&self) -> &'static str {
-        if FILES_KEYS.contains(&self.key.as_str()) {
-            r#"{"command":["backend"],"run_options":{"files":{"every_seconds":1}}}"#
-        } else {
-            r#"{"command":["backend"]}"#
-        }
+    fn files(&self) -> Option<FilesConfig> {
+        FILES_KEYS.contains(&self.key.as_str()).then(|| FilesConfig::default().with_every_seconds(1))
     }
 
     /// The program and the memory limit that a command names. Below format level 3 it has neither.
@@ -143,8 +140,9 @@ fn pick(controller: &Controller, request: &Connect, now_ms: u64, term: Option<u6
     let mut need = need.expect("the state can be read");
     let refusal = controller.state.read(|view| {
         let Some(demand) = view.demand()? else { return Ok(None) };
-        let (demand, executable_json) = (&demand.with_own_ttl(own_ttl_ms), request.executable_json());
-        let wanted = Wanted { cluster: &request.cluster, pool: "", labels: &labels, executable_json, demand };
+        let demand = &demand.with_own_ttl(own_ttl_ms);
+        let wanted =
+            Wanted { cluster: &request.cluster, pool: "", labels: &labels, files: request.files(), demand };
         view.need_files(&key, &mut need, wanted, now_ms)
     });
     if refusal.expect("the state can be read").is_some() {
@@ -231,7 +229,7 @@ fn command(controller: &Controller, request: &Connect, backend_id: String, candi
             pool: String::new(),
             labels: Labels::new(),
             candidates,
-            executable_json: request.executable_json().to_owned(),
+            launch: controller.launch(request.files()),
             lifetime_limit_seconds: request.lifetime_limit_seconds,
             max_idle_seconds: None,
             static_token: None,

@@ -20,12 +20,15 @@ pub use starts::{keep_keys, start_if_free};
 use crate::raft::{Answer, Ask, LogStore, Owner, Raft, SharedState, Snapshot};
 use crate::runtime::SimRuntime;
 use bytes::Bytes;
+use holdfast_core::records::Launch;
 use holdfast_raft_store::simulated::{
     DiskJudge, Election, Endpoint, LeaderLink, Leadership, LogId, Member, Moment, ProposeRefusal, Proposed,
     ProposedReply, ReadIndexReply, Stamper, Vote, answer_to, contradicts, snapshot_contradicts,
     until_acknowledged, vote_despite_lease,
 };
+use holdfast_types::files::FilesConfig;
 use holdfast_types::planted::{Bug, planted};
+use holdfast_types::run_options::RunOptions;
 use openraft::ReadPolicy;
 use openraft::async_runtime::AsyncRuntime;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -70,6 +73,12 @@ impl Controller {
         let metrics = self.raft.metrics();
         let now = metrics.borrow_watched();
         now.membership_config.membership().get_node(&member).cloned()
+    }
+
+    /// What all backends run, in the layout of the level that this controller knows to be in force.
+    pub fn launch(&self, files: Option<FilesConfig>) -> Launch {
+        let options = RunOptions { files, ..RunOptions::default() };
+        Launch::new(serde_json::json!({"command": ["backend"]}), options).for_level(self.format_level())
     }
 
     /// The format level in force, as this member knows it.

@@ -9,6 +9,7 @@ use crate::invariants::observe;
 use crate::runtime::now_ns;
 use holdfast_api::KeyConfig;
 use holdfast_core::command::{AlarmCommand, Command};
+use holdfast_core::records::Launch;
 use holdfast_core::records::Template;
 
 /// The last is used only in runs with files.
@@ -43,7 +44,7 @@ impl World {
         if !observe(|it| it.starts_are_allowed.rules.templates.contains_key(job)) {
             let template = Box::new(Template {
                 cluster: DRONE_CLUSTER.to_owned(),
-                executable_json: executable.to_owned(),
+                launch: Launch::from_json(executable.to_owned()),
                 ..Template::default()
             });
             self.order(host, Command::PutTemplate { name: job.to_owned(), template });

@@ -14,6 +14,7 @@ use holdfast_core::codec::FORMAT_LEVEL_VERSIONS;
 use holdfast_core::command::{Command, FilesAction, Starter};
 use holdfast_core::records::{Template, VersionState};
 use holdfast_core::view::DueUndo;
+use holdfast_types::files::FilesConfig;
 use std::time::Duration;
 
 /// Longest pause between two actions.
@@ -106,8 +107,7 @@ impl World {
         let name = FILES_TEMPLATE.to_owned();
         let mut template = Box::new(Template {
             cluster: DRONE_CLUSTER.to_owned(),
-            executable_json: r#"{"command":["backend"],"run_options":{"files":{"every_seconds":1}}}"#
-                .to_owned(),
+            launch: controller.launch(Some(FilesConfig::default().with_every_seconds(1))),
             ..Template::default()
         });
         if current.is_none() {

@@ -381,7 +381,7 @@ impl World {
         // A newer session of this drone has taken over.
         let Some(due) = due else { return self.end_session(number, true) };
         for action in due {
-            let action = message(drone_id, action).expect("executables are JSON");
+            let action = message(drone_id, action, None).expect("executables are JSON");
             self.tell(number, MessageToDrone::Action(action));
         }
     }

@@ -11,6 +11,7 @@ use crate::runtime::spawn_in;
 use holdfast_api::{KeyConfig, TerminationKind, TerminationReason};
 use holdfast_core::codec::FORMAT_LEVEL_TEMPLATES;
 use holdfast_core::command::{Command, Starter};
+use holdfast_core::records::Launch;
 use holdfast_core::records::Template;
 use holdfast_types::{AccessGrant, AccessRole};
 use serde_json::json;
@@ -66,7 +67,7 @@ impl World {
     pub(super) fn draw_template(&mut self) -> Template {
         let mut template = Template {
             cluster: DRONE_CLUSTER.to_owned(),
-            executable_json: r#"{"command":["backend"]}"#.to_owned(),
+            launch: Launch::from_json(json!({"command": ["backend"]}).to_string()),
             lifetime_limit_seconds: self.dice.chance(300).then_some(20),
             ttl_ms: self.formation.draw_ttl_ms(&mut self.dice),
             key_domain: Some("keys".to_owned()),
@@ -74,7 +75,8 @@ impl World {
         };
         if self.options.broken_drone.is_some() {
             let limits = json!({"memory_limit_bytes": TEMPLATE_BYTES});
-            template.executable_json = json!({"command": ["backend"], "resource_limits": limits}).to_string();
+            template.launch =
+                Launch::from_json(json!({"command": ["backend"], "resource_limits": limits}).to_string());
             // All versions have one ttl, so that the invariants know it whichever version a start gets.
             template.ttl_ms = self.formation.draw_ttl_ms(&mut Dice::new(!self.options.seed));
         }

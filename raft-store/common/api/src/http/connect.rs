@@ -224,13 +224,9 @@ impl SpawnConfig {
             ready_timeout_seconds: self.ready_timeout_seconds,
             ready: self.ready.clone(),
             live: self.live.clone(),
-            request_id: None,
-            lease: None,
             files: self.files,
             allow: self.allow.clone(),
-            started_by: None,
-            proxy_secret: None,
-            no_idle_limit: false,
+            ..RunOptions::default()
         }
     }
 

@@ -1,9 +1,9 @@
 //! The settings of a key's files.
 
+use crate::builders;
 use crate::field_error::FieldError;
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use utoipa::ToSchema;
 
 /// The largest [`FilesConfig::every_seconds`].
@@ -58,22 +58,10 @@ impl Default for FilesConfig {
 }
 
 impl FilesConfig {
-    /// Sets [`Self::on_loss`].
-    #[must_use]
-    pub fn with_on_loss(self, on_loss: OnLoss) -> Self {
-        Self { on_loss, ..self }
-    }
-
-    /// Sets [`Self::save`].
-    #[must_use]
-    pub fn with_save(self, save: SaveMode) -> Self {
-        Self { save, ..self }
-    }
-
-    /// Sets [`Self::every_seconds`].
-    #[must_use]
-    pub fn with_every_seconds(self, every_seconds: u32) -> Self {
-        Self { every_seconds, ..self }
+    builders! {
+        with_on_loss(on_loss: OnLoss) = on_loss;
+        with_save(save: SaveMode) = save;
+        with_every_seconds(every_seconds: u32) = every_seconds;
     }
 
     /// Checks every field.
@@ -83,20 +71,5 @@ impl FilesConfig {
         }
         let problem = format!("must be 1..={EVERY_SECONDS_MAX}, got {}", self.every_seconds);
         Err(FieldError::new("spawn_config.files.every_seconds", problem))
-    }
-
-    /// The settings in a stored executable; `None` unless it has `files`. Every replica must read them alike, so nothing that it
-    /// may not know is refused.
-    #[doc(hidden)]
-    pub fn of_executable(json: &str) -> Option<Self> {
-        let executable: Value = json.contains("\"files\"").then(|| serde_json::from_str(json).ok())??;
-        let files = executable.get("run_options")?.get("files")?.as_object()?;
-        let says = |field, value: &str| files.get(field).is_some_and(|it| it == value);
-        let every_seconds = files.get("every_seconds").and_then(|it| u32::try_from(it.as_u64()?).ok());
-        Some(Self {
-            on_loss: if says("on_loss", "wait") { OnLoss::Wait } else { OnLoss::Resume },
-            save: if says("save", "interval") { SaveMode::Interval } else { SaveMode::Response },
-            every_seconds: every_seconds.unwrap_or(EVERY_SECONDS_DEFAULT),
-        })
     }
 }
