@@ -13,7 +13,6 @@ pub mod prefix_search;
 pub mod request_log;
 pub mod responses;
 mod spelling;
-pub mod template_schema;
 pub mod waited;
 
 use crate::app::App;

@@ -3,9 +3,9 @@
 //! Most requests may have fields that this version does not know. A misspelt one must not pass for such a field: without its
 //! `namespace`, a request deletes the files of another key. The names come from the description of the operation.
 
-use super::template_schema::TemplateConfig;
 use crate::error::Failure;
 use holdfast_api::ApiErrorKind;
+use holdfast_api::templates::TemplateConfig;
 use serde_json::Value;
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;

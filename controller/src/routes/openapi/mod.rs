@@ -12,13 +12,15 @@ use holdfast_api::ApiErrorKind;
 use holdfast_api::error::FILES_UNAVAILABLE;
 use holdfast_api::http::ReadyCheck;
 use holdfast_api::limits::BODY_BYTES_MAX;
-use holdfast_api::schemas::{ErrorJson, words};
+use holdfast_api::schemas::{ErrorJson, of_type, words};
+use holdfast_api::template_versions::{CheckedTemplate, TemplateVersionInfo, TrialRequest};
+use holdfast_api::templates::{TemplateConfig, TemplateInfo};
 use holdfast_api::watch::FilesResumed;
 use std::sync::LazyLock;
 use utoipa::ToSchema;
 use utoipa::openapi::schema::AdditionalProperties;
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
-use utoipa::openapi::{Components, Info, OpenApi, Paths, Ref, RefOr, Schema, Tag};
+use utoipa::openapi::{Components, Info, OpenApi, Paths, Ref, RefOr, Schema, Tag, Type};
 
 /// Further names that schemas had in version 0.3. Generated clients may use them.
 const SCHEMA_ALIASES: [(&str, &str); 3] =
@@ -68,6 +70,26 @@ fn close_variants<Enum: ToSchema>(components: &mut Components) {
     }
 }
 
+/// What the types cannot say, because they keep a template as the JSON that was written.
+fn describe_templates(components: &mut Components) {
+    components.schemas.insert(TemplateConfig::name().into_owned(), TemplateConfig::flat_schema().into());
+    // A stored template with hidden secrets is not a valid `TemplateConfig`.
+    for name in [TemplateInfo::name(), CheckedTemplate::name(), TemplateVersionInfo::name()] {
+        if let Some(RefOr::T(Schema::Object(info))) = components.schemas.get_mut(name.as_ref())
+            && let Some(RefOr::T(Schema::Object(stored))) = info.properties.get_mut("spawn_config")
+        {
+            let filled =
+                ["cluster", "key_domain"].map(|name| (name.to_owned(), of_type(Type::String).into()));
+            stored.properties.extend(filled);
+        }
+    }
+    if let Some(RefOr::T(Schema::Object(trial))) = components.schemas.get_mut(TrialRequest::name().as_ref()) {
+        let mut config = Ref::from_schema_name(TemplateConfig::name());
+        "The new version. An unknown field is rejected at any depth.".clone_into(&mut config.description);
+        trial.properties.insert("spawn_config".to_owned(), config.into());
+    }
+}
+
 fn document() -> OpenApi {
     let mut components = Components::new();
     components.add_security_scheme(ACCESS_TOKEN, SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
@@ -90,7 +112,7 @@ fn document() -> OpenApi {
     }
     components.schemas.extend(schemas_of::<FilesResumed>());
     close_variants::<ReadyCheck>(&mut components);
-    crate::http::template_schema::describe_stored(&mut components);
+    describe_templates(&mut components);
     let mut document = OpenApi::new(Info::new("Holdfast", env!("CARGO_PKG_VERSION")), paths);
     document.info.description = Some(introduction());
     document.components = Some(components);

@@ -1,51 +1,79 @@
-//! Finds the fields of a template that no drone reads, and hides secrets.
+//! Finds the fields of a template that no drone reads, and hides secrets. Both follow from the schema of [`TemplateConfig`].
 //!
 //! Below the top level such fields are stored, since a newer drone may know them. Most often they are misspelt.
 
-use crate::error::shortened;
+use crate::error::{Failure, shortened};
 use crate::http::args::is_set;
-use crate::http::template_schema::TemplateConfig;
-use holdfast_api::http::{DockerExecutable, LiveCheck, ProcessExecutable, ProcessLimits};
-use holdfast_api::schemas::{ContainerLimits, RegistryCredentials};
-use serde_json::Value;
+use crate::http::operation::schemas_of;
+use holdfast_api::ApiErrorKind;
+use holdfast_api::http::{DockerExecutable, ProcessExecutable};
+use holdfast_api::templates::TemplateConfig;
+use serde_json::{Map, Value, json};
 use std::sync::LazyLock;
-use utoipa::PartialSchema;
-use utoipa::openapi::{RefOr, Schema};
+use utoipa::ToSchema;
 
 /// Most fields that one response names.
 const NAMED_MAX: usize = 16;
 
-/// An object within a template: its JSON pointer, and the names of its fields.
-type Place = (&'static str, Vec<String>);
+/// The objects that a template can contain.
+#[derive(Default)]
+struct Layout {
+    /// The JSON pointer and the field names of each object that has a fixed form.
+    objects: Vec<(String, Vec<String>)>,
+    /// The JSON pointers of the objects that contain secrets.
+    secrets: Vec<String>,
+}
 
-fn place<T: PartialSchema>(pointer: &'static str) -> Place {
-    match T::schema() {
-        RefOr::T(Schema::Object(object)) => (pointer, object.properties.into_keys().collect()),
-        _ => (pointer, Vec::new()),
+static OF_PROCESS: LazyLock<Layout> = LazyLock::new(Layout::without::<DockerExecutable>);
+static OF_CONTAINER: LazyLock<Layout> = LazyLock::new(Layout::without::<ProcessExecutable>);
+
+impl Layout {
+    fn of(config: &Value) -> &'static Self {
+        if config.pointer("/executable/command").is_some() { &OF_PROCESS } else { &OF_CONTAINER }
+    }
+
+    /// The layout of the templates that do not have this kind of executable.
+    fn without<Other: ToSchema>() -> Self {
+        let named = schemas_of::<TemplateConfig>().into_iter().filter(|(name, _)| *name != Other::name());
+        let named = named.map(|(name, schema)| (format!("#/components/schemas/{name}"), json!(schema)));
+        let mut layout = Self::default();
+        layout.add("", &json!(TemplateConfig::flat_schema()), &named.collect());
+        layout
+    }
+
+    fn add(&mut self, pointer: &str, schema: &Value, named: &Map<String, Value>) {
+        let target = schema["$ref"].as_str().and_then(|path| named.get(path));
+        for part in schema["oneOf"].as_array().into_iter().flatten().chain(target) {
+            self.add(pointer, part, named);
+        }
+        let fields = schema["properties"].as_object();
+        let mut values = fields.into_iter().flat_map(Map::values).chain([&schema["additionalProperties"]]);
+        if values.any(|value| value["format"] == "password") {
+            self.secrets.push(pointer.to_owned());
+        }
+        self.objects.extend(fields.map(|fields| (pointer.to_owned(), fields.keys().cloned().collect())));
+        for (name, inner) in fields.into_iter().flatten() {
+            self.add(&format!("{pointer}/{name}"), inner, named);
+        }
+    }
+
+    fn fields(&self, pointer: &str) -> &[String] {
+        self.objects.iter().find(|(at, _)| at == pointer).map_or(&[], |(_, fields)| fields)
     }
 }
 
-static OF_PROCESS: LazyLock<Vec<Place>> = LazyLock::new(|| {
-    vec![
-        place::<TemplateConfig>(""),
-        place::<LiveCheck>("/live"),
-        place::<ProcessExecutable>("/executable"),
-        place::<ProcessLimits>("/executable/resource_limits"),
-    ]
-});
-
-static OF_CONTAINER: LazyLock<Vec<Place>> = LazyLock::new(|| {
-    vec![
-        place::<TemplateConfig>(""),
-        place::<LiveCheck>("/live"),
-        place::<DockerExecutable>("/executable"),
-        place::<ContainerLimits>("/executable/resource_limits"),
-        place::<RegistryCredentials>("/executable/credentials"),
-    ]
-});
-
-fn places(config: &Value) -> &'static [Place] {
-    if config.pointer("/executable/command").is_some() { &OF_PROCESS } else { &OF_CONTAINER }
+/// Refuses an unknown field at the top level: a misspelt limit would be missing from every backend.
+pub fn check_top_level(config: &Value) -> Result<(), Failure> {
+    let known = Layout::of(config).fields("");
+    let mut given = config.as_object().into_iter().flat_map(Map::keys);
+    let Some(name) = given.find(|name| !known.contains(name)) else { return Ok(()) };
+    let message = format!(
+        "{:?} is not a field of a template: {}; the nearest valid field is {}",
+        shortened(name),
+        known.join(", "),
+        nearest(config, "", name)
+    );
+    Err(Failure::new(ApiErrorKind::InvalidRequest, message))
 }
 
 fn dotted(pointer: &str, name: &str) -> String {
@@ -53,9 +81,12 @@ fn dotted(pointer: &str, name: &str) -> String {
 }
 
 /// The valid field, at any depth, that was most likely meant by `name` in the object at `pointer`.
-pub fn nearest(config: &Value, pointer: &str, name: &str) -> String {
+fn nearest(config: &Value, pointer: &str, name: &str) -> String {
     let name = shortened(name);
-    let fields = places(config).iter().flat_map(|(at, fields)| fields.iter().map(move |field| (*at, field)));
+    let fields = Layout::of(config)
+        .objects
+        .iter()
+        .flat_map(|(at, fields)| fields.iter().map(move |field| (at, field)));
     let scored = fields.map(|(at, field)| {
         let same_object = if at == pointer { 0.1 } else { 0.0 };
         let exact = if *field == name { 1.0 } else { 0.0 };
@@ -66,15 +97,13 @@ pub fn nearest(config: &Value, pointer: &str, name: &str) -> String {
 
 /// One message for each field that is ignored. None contains a value.
 pub fn ignored(config: &Value) -> Vec<String> {
-    let unknown = places(config).iter().flat_map(|(pointer, known)| {
+    let unknown = Layout::of(config).objects.iter().flat_map(|(pointer, known)| {
         let fields = config.pointer(pointer).and_then(Value::as_object).into_iter().flatten();
         let unknown = fields.filter(move |(name, value)| is_set(value) && !known.contains(name));
-        unknown.map(move |(name, _)| (*pointer, name.as_str()))
+        unknown.map(move |(name, _)| (pointer.as_str(), name.as_str()))
     });
     let message = |(pointer, name): (&str, &str)| {
-        let has = |places: &[Place]| {
-            places.iter().any(|(at, known)| *at == pointer && known.iter().any(|field| field == name))
-        };
+        let has = |layout: &Layout| layout.fields(pointer).iter().any(|field| field == name);
         let problem = if has(&OF_CONTAINER) {
             "is ignored: it is for containers, and `command` runs as a process on the drone's machine"
                 .to_owned()
@@ -95,11 +124,12 @@ pub fn ignored(config: &Value) -> Vec<String> {
 
 /// Replaces secrets by `null`. The value of an unknown field may be one, such as that of `environment`.
 pub fn hide_secrets(config: &mut Value) {
-    for (pointer, known) in places(config) {
+    let layout = Layout::of(config);
+    for (pointer, known) in &layout.objects {
         let fields = config.pointer_mut(pointer).and_then(Value::as_object_mut).into_iter().flatten();
         fields.filter(|(name, _)| !known.contains(name)).for_each(|(_, value)| *value = Value::Null);
     }
-    for secret in ["/executable/env", "/executable/credentials"] {
+    for secret in &layout.secrets {
         match config.pointer_mut(secret) {
             Some(Value::Object(fields)) => fields.values_mut().for_each(|value| *value = Value::Null),
             Some(other) => *other = Value::Null,
@@ -111,7 +141,6 @@ pub fn hide_secrets(config: &mut Value) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     fn process(field: &str, value: Value) -> Value {
         json!({"executable": {"command": ["true"], field: value}})
@@ -138,6 +167,33 @@ mod tests {
             hide_secrets(&mut config);
             assert!(!format!("{config} {said:?}").contains("hunter2"), "{config}");
         }
+    }
+
+    #[test]
+    fn the_values_of_variables_and_credentials_are_hidden() {
+        for (executable, shown) in [
+            (json!({"command": ["a"], "env": {"A": "1"}}), json!({"command": ["a"], "env": {"A": null}})),
+            (
+                json!({"command": ["a"], "credentials": {"password": "p"}}),
+                json!({"command": ["a"], "credentials": null}),
+            ),
+            (json!({"image": "i", "credentials": "u:p"}), json!({"image": "i", "credentials": null})),
+            (
+                json!({"image": "i", "env": {"A": "1"}, "credentials": {"username": "u", "password": "p"}}),
+                json!({"image": "i", "env": {"A": null}, "credentials": {"username": null, "password": null}}),
+            ),
+        ] {
+            let mut config = json!({"executable": executable});
+            hide_secrets(&mut config);
+            assert_eq!(config["executable"], shown);
+        }
+    }
+
+    #[test]
+    fn a_template_has_the_fields_of_a_spawn_config_that_are_not_for_a_single_backend() {
+        let is_known = |name: &str| check_top_level(&json!({name: 1})).is_ok();
+        assert!(["executable", "files", "key_domain", "namespaces"].into_iter().all(is_known));
+        assert!(!["id", "subdomain", "use_static_token", "spawn"].into_iter().any(is_known));
     }
 
     #[test]

@@ -14,17 +14,15 @@ use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{NO_TEMPLATE, Operation, Route};
 use crate::http::responses::{Replayable, scan, update};
-use crate::http::template_schema::TemplateConfig;
 use crate::settings::config::Settings;
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{DrainResult, SpawnConfig};
 use holdfast_api::key_url::{check_key_domain, host_name};
-use holdfast_api::limits::KEY_NAMESPACE_BYTES_MAX;
-use holdfast_api::names::{check_name, check_text};
+use holdfast_api::names::check_name;
 use holdfast_api::template_versions::StoredTemplate;
-use holdfast_api::templates::{TEMPLATE_BYTES_MAX, TemplateInfo, TemplatePage};
+use holdfast_api::templates::{TEMPLATE_BYTES_MAX, TemplateConfig, TemplateInfo, TemplatePage};
 use holdfast_core::codec::{
     FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_FILES, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES,
 };
@@ -41,33 +39,6 @@ use std::fmt;
 
 /// Most templates on a page, which bounds its size.
 const PAGE_MAX: usize = 100;
-/// The fields of a template. Any other is refused: a misspelt limit would be missing from every backend.
-const FIELDS: [&str; 16] = [
-    "executable",
-    "cluster",
-    "pool",
-    "labels",
-    "key_domain",
-    "allowed_origins",
-    "namespaces",
-    "ttl_ms",
-    "lifetime_limit_seconds",
-    "max_idle_seconds",
-    "grace_seconds",
-    "ready_timeout_seconds",
-    "ready",
-    "live",
-    "files",
-    "allow",
-];
-
-/// The fields that a template has beyond those of a `spawn_config`.
-#[derive(Deserialize)]
-struct OwnFields {
-    key_domain: Option<String>,
-    allowed_origins: Option<Vec<String>>,
-    namespaces: Option<Vec<String>>,
-}
 
 /// The fields of a template as they were written, which is how they are stored and shown. None may be written twice.
 #[derive(Default)]
@@ -100,42 +71,31 @@ impl<'de> Visitor<'de> for Written {
 /// Checks the body of a PUT, and fills in the defaults.
 fn parse(body: &[u8], settings: &Settings) -> Result<Template, Failure> {
     let Written(mut fields) = parse_object(body)?;
-    // Only an error needs the text again, to name the field and its column.
-    let config = SpawnConfig::deserialize(&fields).or_else(|_| parse_object(body));
-    let own = OwnFields::deserialize(&fields).or_else(|_| parse_object(body));
+    // Only an error needs the text again, to name the field and its column. Serde names none inside a flattened struct.
+    let config = TemplateConfig::deserialize(&fields)
+        .or_else(|_| parse_object::<SpawnConfig>(body).and_then(|_| parse_object(body)));
     fields.retain(|_, value| is_set(value));
-    if let Some(name) = fields.keys().find(|name| !FIELDS.contains(&name.as_str())) {
-        let nearest = fields::nearest(&Value::Object(fields.clone()), "", name);
-        let (name, all) = (shortened(name), FIELDS.join(", "));
-        let message =
-            format!("{name:?} is not a field of a template: {all}; the nearest valid field is {nearest}");
-        return Err(Failure::new(ApiErrorKind::InvalidRequest, message));
-    }
+    let mut source = Value::Object(fields);
+    fields::check_top_level(&source)?;
     let config = config?;
     config.check()?;
+    let TemplateConfig { spawn, key_domain, allowed_origins, namespaces } = config;
     let PlannedSpawn { config, cluster, launch } =
-        PlannedSpawn::new(config, settings.default_cluster.as_deref(), None)?;
-    fields.insert("cluster".to_owned(), cluster.clone().into());
-    let OwnFields { key_domain, allowed_origins, namespaces } = own?;
+        PlannedSpawn::new(spawn, settings.default_cluster.as_deref(), None)?;
+    source["cluster"] = cluster.clone().into();
     let key_domain = key_domain.or_else(|| settings.default_key_domain.clone());
     if let Some(domain) = &key_domain {
         check_key_domain("key_domain", domain)?;
-        fields.insert("key_domain".to_owned(), domain.clone().into());
+        source["key_domain"] = domain.clone().into();
     }
     let allowed_origins = origins::normalised(&allowed_origins.unwrap_or_default())?;
     if !allowed_origins.is_empty() {
         if key_domain.is_none() {
             return Err(Failure::invalid("allowed_origins", "is for key URLs, so it needs a key_domain"));
         }
-        fields.insert("allowed_origins".to_owned(), allowed_origins.clone().into());
+        source["allowed_origins"] = allowed_origins.clone().into();
     }
-    if namespaces.as_ref().is_some_and(Vec::is_empty) {
-        return Err(Failure::invalid("namespaces", "must not be empty; omit it to serve all namespaces"));
-    }
-    for namespace in namespaces.iter().flatten() {
-        check_text("namespaces", namespace, KEY_NAMESPACE_BYTES_MAX)?;
-    }
-    let source_json = Value::Object(fields).to_string();
+    let source_json = source.to_string();
     if source_json.len() > TEMPLATE_BYTES_MAX {
         let problem =
             format!("is {} bytes of JSON, at most {TEMPLATE_BYTES_MAX} are allowed", source_json.len());
@@ -159,7 +119,8 @@ fn parse(body: &[u8], settings: &Settings) -> Result<Template, Failure> {
 /// Refuses a key domain under a cluster's name, where older proxies serve any backend's `/TOKEN/` URL. Names below `localhost`
 /// are the only ones that need no DNS, and are allowed for trials.
 fn check_apart(domain: &str, cluster: &str) -> Result<(), Failure> {
-    let (domain, host) = (host_name(domain), host_name(cluster));
+    let domain = host_name(domain);
+    let host = host_name(cluster);
     if domain == host || (domain.ends_with(&format!(".{host}")) && host != "localhost") {
         let problem =
             format!("must not be or lie under the name of the cluster {cluster}, where /TOKEN/ URLs work");
@@ -234,7 +195,8 @@ impl Draft {
         }
         let view = app.read(Consistency::Linearizable).await?.view;
         template.launch = template.launch.for_level(view.format_level()?);
-        let (own_app, name) = (app.clone(), name.to_owned());
+        let own_app = app.clone();
+        let name = name.to_owned();
         let template =
             scan(move || check_hosts(&view, &own_app.settings, &name, &template).map(|()| template)).await?;
         let drones = drones::matching(app, &template).await?;
@@ -353,7 +315,8 @@ async fn list(
     caller: Caller,
     query: QueryArgs,
 ) -> Result<Json<TemplatePage>, Failure> {
-    let (limit, after) = (query.limit()?.min(PAGE_MAX), query.cursor()?.unwrap_or_default());
+    let limit = query.limit()?.min(PAGE_MAX);
+    let after = query.cursor()?.unwrap_or_default();
     let view = app.read(query.consistency()?).await?.view;
     let page = scan(move || {
         let mut rows = Vec::new();

@@ -8,7 +8,6 @@ use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{LEVEL_1, NO_TEMPLATE, Operation, Route, UPDATED};
 use crate::http::responses::{Replayable, update};
-use crate::http::template_schema::TemplateConfig;
 use crate::routes::templates::{Draft, shown};
 use axum::Json;
 use axum::extract::State;
@@ -19,6 +18,7 @@ use holdfast_api::template_versions::{
     CheckedTemplate, RollbackRequest, TemplateHistory, TemplateVersionInfo, TemplateVersionState, TrialInfo,
     TrialRequest, watch_ms,
 };
+use holdfast_api::templates::TemplateConfig;
 use holdfast_api::templates::TemplateInfo;
 use holdfast_core::codec::FORMAT_LEVEL_VERSIONS;
 use holdfast_core::command::Command;

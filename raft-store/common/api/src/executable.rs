@@ -86,6 +86,7 @@ pub struct DockerExecutable {
     pub credentials: Option<Value>,
     /// Added to the environment; variables set by Holdfast take precedence.
     #[serde(default)]
+    #[schema(value_type = schemas::ContainerEnvironment)]
     pub env: BTreeMap<String, String>,
     /// CPU, memory and disk limits.
     #[serde(default)]

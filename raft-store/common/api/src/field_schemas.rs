@@ -8,8 +8,8 @@ use crate::limits::{
 pub use holdfast_types::schemas::*;
 use holdfast_types::{AccessRole, named_schemas};
 use utoipa::ToSchema;
-use utoipa::openapi::Type;
 use utoipa::openapi::schema::{AdditionalProperties, OneOfBuilder};
+use utoipa::openapi::{KnownFormat, ObjectBuilder, SchemaFormat, Type};
 
 named_schemas! {
     /// The self-reported name of a program that holds a key.
@@ -29,7 +29,9 @@ named_schemas! {
     /// Environment variables.
     Environment = of_type(Type::Object)
         .property_names(Some(matching(r"^[^\x00=]+$", EXEC_STRING_BYTES_MAX).build()))
-        .additional_properties(Some(matching(r"^[^\x00]*$", EXEC_STRING_BYTES_MAX)));
+        .additional_properties(Some(secret(matching(r"^[^\x00]*$", EXEC_STRING_BYTES_MAX))));
+    /// Environment variables of a container.
+    ContainerEnvironment = of_type(Type::Object).additional_properties(Some(secret(of_type(Type::String))));
     /// Fields of the caller's choice, at most 4 KiB of JSON. The proxy passes them to the backend.
     UserData = of_type(Type::Object).additional_properties(Some(AdditionalProperties::FreeForm(true)));
     /// A position in the history of keys: a log index, and optionally the number of an event within that entry.
@@ -56,6 +58,11 @@ named_schemas! {
     Mount = OneOfBuilder::new().item(of_type(Type::Boolean)).item(of_type(Type::String));
 }
 
+/// Marks a string as a secret. Only administrators are shown the values of a template's object that has one.
+fn secret(string: ObjectBuilder) -> ObjectBuilder {
+    string.format(Some(SchemaFormat::KnownFormat(KnownFormat::Password)))
+}
+
 const _: () = assert!(WAIT_MS_MAX == 120_000, "the description of WaitMs names it");
 
 /// Credentials for an image registry.
@@ -64,6 +71,7 @@ pub struct RegistryCredentials {
     /// Name of the account.
     pub username: String,
     /// Its password or token.
+    #[schema(format = Password)]
     pub password: String,
 }
 

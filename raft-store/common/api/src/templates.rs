@@ -1,11 +1,16 @@
 //! Bodies of `/ctrl/templates`, and of the routes for kept keys and key URLs. All need format level 2.
 
+use crate::http::SpawnConfig;
+use crate::limits::KEY_NAMESPACE_BYTES_MAX;
 use crate::schemas;
 use holdfast_types::builders;
-use holdfast_types::{BackendStatus, KeyConfig};
+use holdfast_types::names::check_text;
+use holdfast_types::{BackendStatus, FieldError, KeyConfig};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use utoipa::ToSchema;
+use utoipa::openapi::schema::AdditionalProperties;
+use utoipa::openapi::{Object, RefOr, Schema};
+use utoipa::{PartialSchema, ToSchema};
 
 /// Largest template, in bytes of JSON.
 pub const TEMPLATE_BYTES_MAX: usize = 64 * 1024;
@@ -13,6 +18,60 @@ pub const TEMPLATE_BYTES_MAX: usize = 64 * 1024;
 pub const TEMPLATES_PER_TOKEN_MAX: usize = 64;
 /// Most `allowed_origins` of one template.
 pub const ALLOWED_ORIGINS_MAX: usize = 32;
+
+/// A `spawn_config` to store, of at most 65536 bytes. Other fields are rejected, unless they are `null` or `false`.
+#[derive(Debug, Clone, Default, Deserialize, ToSchema)]
+pub struct TemplateConfig {
+    /// What its backends are started with.
+    #[serde(flatten)]
+    pub spawn: SpawnConfig,
+    /// `HOST[:PORT]` under which the template's key URLs are served; by default the controller's `--default-key-domain`. It must not be
+    /// under a cluster's name.
+    pub key_domain: Option<String>,
+    /// Exact origins, such as `https://app.example.com`, whose pages may frame and call the template's key URLs. None may be under a key
+    /// domain or a cluster's name. Needs format level 3.
+    #[schema(max_items = 32)]
+    pub allowed_origins: Option<Vec<String>>,
+    /// The only namespaces for whose keys the template exists; by default all. Needs format level 3.
+    #[schema(value_type = Option<Vec<schemas::Namespace>>, min_items = 1)]
+    pub namespaces: Option<Vec<String>>,
+}
+
+const _: () = assert!(TEMPLATE_BYTES_MAX == 65_536 && ALLOWED_ORIGINS_MAX == 32, "TemplateConfig names them");
+
+impl TemplateConfig {
+    /// The fields of a `spawn_config` that belong to a single backend, which a template therefore cannot have.
+    const EXCLUDED_FIELDS: [&str; 3] = ["id", "subdomain", "use_static_token"];
+
+    /// The schema as a single object. The derived one refers to that of `spawn`, so it cannot forbid other fields.
+    pub fn flat_schema() -> Object {
+        let mut flat = Object::new();
+        flat.additional_properties = Some(Box::new(AdditionalProperties::FreeForm(false)));
+        if let RefOr::T(Schema::AllOf(derived)) = Self::schema() {
+            flat.description = derived.description;
+            for part in derived.items.into_iter().chain([SpawnConfig::schema()]) {
+                if let RefOr::T(Schema::Object(part)) = part {
+                    flat.properties.extend(part.properties);
+                    flat.required.extend(part.required);
+                }
+            }
+        }
+        flat.properties.retain(|name, _| !Self::EXCLUDED_FIELDS.contains(&name.as_str()));
+        flat
+    }
+
+    /// Checks every field that can be checked without the controller's settings.
+    pub fn check(&self) -> Result<(), FieldError> {
+        self.spawn.check()?;
+        if self.namespaces.as_ref().is_some_and(Vec::is_empty) {
+            return Err(FieldError::new("namespaces", "must not be empty; omit it to serve all namespaces"));
+        }
+        self.namespaces
+            .iter()
+            .flatten()
+            .try_for_each(|it| check_text("namespaces", it, KEY_NAMESPACE_BYTES_MAX))
+    }
+}
 
 /// The template of a backend.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
