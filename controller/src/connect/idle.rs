@@ -3,7 +3,6 @@
 use super::Plan;
 use crate::app::App;
 use crate::error::Failure;
-use holdfast_api::BackendStatus;
 use holdfast_core::command::Idempotency;
 use holdfast_core::records::BackendRecord;
 use std::time::Duration;
@@ -53,12 +52,8 @@ fn is_due(backend: &BackendRecord, now_ms: u64) -> bool {
         return false;
     };
     // The idle time begins when the backend is ready.
-    let Some((ready_at_ms, _)) =
-        backend.history.iter().find(|(_, state)| state.status() == BackendStatus::Ready)
-    else {
-        return false;
-    };
+    let Some(ready_at_ms) = backend.ready_at_ms() else { return false };
     let restarted_at_ms = backend.activity.as_ref().and_then(|activity| activity.kept_alive_at_ms);
-    let passed_ms = now_ms.saturating_sub(restarted_at_ms.unwrap_or(0).max(*ready_at_ms));
+    let passed_ms = now_ms.saturating_sub(restarted_at_ms.unwrap_or(0).max(ready_at_ms));
     !backend.is_ending() && passed_ms > u64::from(limit_seconds) * 1000 / RESTARTS_PER_LIMIT
 }

@@ -370,8 +370,7 @@ impl BackendRecord {
     fn unused_until_ms(&self) -> Option<u64> {
         let limit_ms =
             u64::from(self.limits.max_idle_seconds.filter(|_| self.drone.data_id.is_none())?) * 1000;
-        let (ready_at_ms, _) =
-            self.history.iter().find(|(_, state)| state.status() == BackendStatus::Ready)?;
+        let ready_at_ms = self.ready_at_ms()?;
         let kept_alive_at_ms = self.activity.as_ref().and_then(|activity| activity.kept_alive_at_ms);
         Some(match kept_alive_at_ms {
             Some(at_ms) => at_ms.saturating_add(limit_ms.max(KEEP_ALIVE_COVERS_MS)),

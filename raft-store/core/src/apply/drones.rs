@@ -221,15 +221,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             None => before,
         };
         let updated = drone.draining != draining || before != deadline_ms;
-        if before != deadline_ms {
-            let entry = |at_ms| keys::timed(at_ms, &keys::drone(drone_id));
-            if let Some(at_ms) = before {
-                self.txn.delete(Table::DrainEnds, entry(at_ms));
-            }
-            if let Some(at_ms) = deadline_ms {
-                self.txn.put(Table::DrainEnds, entry(at_ms), Vec::new());
-            }
-        }
+        self.refile(Table::DrainEnds, &keys::drone(drone_id), before, deadline_ms);
         if updated {
             drone.draining = draining;
             drone.drain_deadline_ms = deadline_ms;

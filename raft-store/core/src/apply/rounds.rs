@@ -111,14 +111,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         let first_ms = rounds.rounds.iter().map(|round| round.expires_at_ms).min();
         let filed_at_ms =
             first_ms.map(|first_ms| rounds.filed_at_ms.map_or(first_ms, |at_ms| at_ms.min(first_ms)));
-        if filed_at_ms != rounds.filed_at_ms {
-            if let Some(at_ms) = std::mem::replace(&mut rounds.filed_at_ms, filed_at_ms) {
-                self.txn.delete(Table::RoundExpiry, keys::timed(at_ms, &row));
-            }
-            if let Some(at_ms) = filed_at_ms {
-                self.txn.put(Table::RoundExpiry, keys::timed(at_ms, &row), Vec::new());
-            }
-        }
+        self.refile(Table::RoundExpiry, &row, rounds.filed_at_ms, filed_at_ms);
+        rounds.filed_at_ms = filed_at_ms;
         if rounds.rounds.is_empty() {
             self.txn.delete(Table::Rounds, row);
         } else {

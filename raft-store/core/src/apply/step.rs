@@ -172,15 +172,20 @@ impl<'s, 'b, R: ReadState + ?Sized> Step<'s, 'b, R> {
     /// Updates the entry of a backend in `backend_ends`. The caller writes the record.
     pub(super) fn file_backend_end(&mut self, id: &str, record: &mut BackendRecord) {
         let ends_at_ms = record.ends_at_ms();
-        if record.end_filed_at_ms != ends_at_ms {
-            let entry = |at_ms| keys::timed(at_ms, id.as_bytes());
-            if let Some(at_ms) = record.end_filed_at_ms {
-                self.txn.delete(Table::BackendEnds, entry(at_ms));
-            }
-            if let Some(at_ms) = ends_at_ms {
-                self.txn.put(Table::BackendEnds, entry(at_ms), Vec::new());
-            }
-            record.end_filed_at_ms = ends_at_ms;
+        self.refile(Table::BackendEnds, id.as_bytes(), record.end_filed_at_ms, ends_at_ms);
+        record.end_filed_at_ms = ends_at_ms;
+    }
+
+    /// Moves the entry of `row` in an index by time. `None` stands for no entry.
+    pub(super) fn refile(&mut self, table: Table, row: &[u8], from_ms: Option<u64>, to_ms: Option<u64>) {
+        if from_ms == to_ms {
+            return;
+        }
+        if let Some(at_ms) = from_ms {
+            self.txn.delete(table, keys::timed(at_ms, row));
+        }
+        if let Some(at_ms) = to_ms {
+            self.txn.put(table, keys::timed(at_ms, row), Vec::new());
         }
     }
 
@@ -196,14 +201,8 @@ impl<'s, 'b, R: ReadState + ?Sized> Step<'s, 'b, R> {
 
     /// Moves a drone to the end of `drones_heard`. The caller writes the record.
     pub(super) fn file_drone(&mut self, id: i32, record: &mut DroneRecord) {
-        if record.heard_filed_at_ms == Some(self.now_ms) {
-            return;
-        }
-        let entry = |at_ms| keys::timed(at_ms, &keys::drone(id));
-        if let Some(at_ms) = record.heard_filed_at_ms.replace(self.now_ms) {
-            self.txn.delete(Table::DronesHeard, entry(at_ms));
-        }
-        self.txn.put(Table::DronesHeard, entry(self.now_ms), Vec::new());
+        let from_ms = record.heard_filed_at_ms.replace(self.now_ms);
+        self.refile(Table::DronesHeard, &keys::drone(id), from_ms, Some(self.now_ms));
     }
 
     pub(super) fn put_action(&mut self, drone_id: i32, (index, sub): (u64, u32), record: &ActionRecord) {

@@ -17,7 +17,7 @@ use crate::kv::{ReadState, StateError, Table, damaged, drone_of, keys, name_of};
 use crate::limits::{DRAIN_ENDS_PER_ENTRY_MAX, DRAINS_PER_ENTRY_MAX, ENDS_PER_ENTRY_MAX};
 use crate::outcome::Outcome;
 use crate::records::ActivityRecord;
-use holdfast_types::{BackendStatus, TerminationKind, TerminationReason};
+use holdfast_types::{TerminationKind, TerminationReason};
 
 /// The drone kills what has not ended after its grace period.
 const KIND: TerminationKind = TerminationKind::Soft;
@@ -101,8 +101,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         }
         let was_ending = self.take_back_idle_end(&mut backend)?;
         // No backend is idle before it is ready.
-        let ready = backend.history.iter().find(|(_, state)| state.status() == BackendStatus::Ready);
-        let ready_at_ms = ready.map_or(self.now_ms, |(at_ms, _)| *at_ms);
+        let ready_at_ms = backend.ready_at_ms().unwrap_or(self.now_ms);
         let kept_alive_at_ms = backend.activity.as_ref().and_then(|known| known.kept_alive_at_ms);
         let earliest_ms = ready_at_ms.max(kept_alive_at_ms.unwrap_or(0));
         let idle_since_ms = item.idle_ms.map(|ms| self.now_ms.saturating_sub(ms).max(earliest_ms));

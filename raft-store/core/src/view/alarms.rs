@@ -2,7 +2,7 @@
 
 use super::{View, read};
 use crate::codec::decode;
-use crate::kv::{ReadState, StateError, Table, damaged, keys};
+use crate::kv::{ReadState, StateError, Table, keys};
 use crate::records::{AlarmCounts, AlarmRecord, BackendRecord, UnsavedAlarm};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{HomeState, OnLoss, TroubleKind, Writes};
@@ -101,10 +101,8 @@ impl<R: ReadState> View<R> {
 
     /// The number of a namespace's rows in `alarms`.
     pub fn namespace_alarms(&self, namespace: &str) -> Result<u64, StateError> {
-        let Some(count) = self.0.get(Table::NamespaceAlarms, &keys::pair(namespace, ""))? else {
-            return Ok(0);
-        };
-        count.try_into().map(u64::from_be_bytes).map_err(|_| damaged("a namespace's number of alarms"))
+        let row = keys::pair(namespace, "");
+        Ok(self.number(Table::NamespaceAlarms, &row, "a namespace's number of alarms")?.unwrap_or(0))
     }
 
     /// The record of a backend, provided that it holds its key at `now_ms`, on this drone and with this token.

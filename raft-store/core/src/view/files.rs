@@ -83,8 +83,7 @@ impl<R: ReadState> View<R> {
 
     /// Every store that this cluster, or the one of its backup, has owned.
     pub fn files_stores(&self) -> Result<Vec<(String, FilesStoreRecord)>, StateError> {
-        let rows = self.0.scan(Table::FilesStores, &[], None, FILES_STORES_MAX)?;
-        rows.into_iter().map(|(url, record)| Ok((super::text(url)?, decode(&record)?))).collect()
+        self.named_rows(Table::FilesStores, FILES_STORES_MAX)
     }
 
     /// The record of a store, unless it came with a backup and has not been taken over.

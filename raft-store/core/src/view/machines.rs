@@ -1,7 +1,6 @@
 //! Join tokens and machines, and which machine may join.
 
-use super::{View, read, text};
-use crate::codec::{Format, decode};
+use super::{View, read};
 use crate::command::Join;
 use crate::kv::{ReadState, StateError, Table};
 use crate::limits::{ACCESS_TOKENS_MAX, JOIN_TOKENS_MAX, MACHINES_MAX, MACHINES_RESERVED};
@@ -29,7 +28,7 @@ impl<R: ReadState> View<R> {
 
     /// All join tokens with their digests, expired ones included.
     pub fn join_tokens(&self) -> Result<Vec<(String, JoinTokenRecord)>, StateError> {
-        self.by_digest(Table::JoinTokens, JOIN_TOKENS_MAX)
+        self.named_rows(Table::JoinTokens, JOIN_TOKENS_MAX)
     }
 
     /// The machine whose token has this digest.
@@ -39,12 +38,7 @@ impl<R: ReadState> View<R> {
 
     /// All machines, with the digests of their tokens.
     pub fn machines(&self) -> Result<Vec<(String, MachineRecord)>, StateError> {
-        self.by_digest(Table::Machines, MACHINES_MAX)
-    }
-
-    fn by_digest<T: Format>(&self, table: Table, limit: usize) -> Result<Vec<(String, T)>, StateError> {
-        let rows = self.0.scan(table, &[], None, limit)?;
-        rows.into_iter().map(|(digest, record)| Ok((text(digest)?, decode(&record)?))).collect()
+        self.named_rows(Table::Machines, MACHINES_MAX)
     }
 
     /// Decides about a join, both for the check that precedes it and for its entry.

@@ -55,6 +55,18 @@ fn read<T: Format>(state: &impl ReadState, table: Table, key: &[u8]) -> Result<O
 }
 
 impl<R: ReadState> View<R> {
+    /// The first rows of a table whose keys are text.
+    fn named_rows<T: Format>(&self, table: Table, limit: usize) -> Result<Vec<(String, T)>, StateError> {
+        let rows = self.0.scan(table, &[], None, limit)?;
+        rows.into_iter().map(|(name, record)| Ok((text(name)?, decode(&record)?))).collect()
+    }
+
+    /// A row that holds one number. `what` names it if it is damaged.
+    fn number(&self, table: Table, key: &[u8], what: &str) -> Result<Option<u64>, StateError> {
+        let Some(row) = self.0.get(table, key)? else { return Ok(None) };
+        row.try_into().map(u64::from_be_bytes).map(Some).map_err(|_| damaged(what))
+    }
+
     /// The format level in force ([`crate::codec`]).
     pub fn format_level(&self) -> Result<u32, StateError> {
         format_level(self.0.get(Table::Meta, keys::FORMAT)?.as_deref())
@@ -62,11 +74,9 @@ impl<R: ReadState> View<R> {
 
     /// Index of the entry that raised the format level last; 0 if it was never raised.
     pub fn format_since(&self) -> Result<u64, StateError> {
-        let Some(index) = self.0.get(Table::Meta, keys::FORMAT_SINCE)? else { return Ok(0) };
-        index
-            .try_into()
-            .map(u64::from_be_bytes)
-            .map_err(|_| damaged("the index of a format level is no number"))
+        let index =
+            self.number(Table::Meta, keys::FORMAT_SINCE, "the index of a format level is no number")?;
+        Ok(index.unwrap_or(0))
     }
 
     /// `None` until the cluster is formed.
@@ -162,8 +172,7 @@ impl<R: ReadState> View<R> {
 
     /// Up to `limit` records of certificates, with their clusters.
     pub fn certificates(&self, limit: usize) -> Result<Vec<(String, CertificateRecord)>, StateError> {
-        let rows = self.0.scan(Table::Certificates, &[], None, limit)?;
-        rows.into_iter().map(|(cluster, record)| Ok((text(cluster)?, decode(&record)?))).collect()
+        self.named_rows(Table::Certificates, limit)
     }
 
     /// The access token whose secret has this hash. It may have expired: compare `expires_at_ms` with the cluster time.
@@ -173,14 +182,12 @@ impl<R: ReadState> View<R> {
 
     /// All access tokens, with the hashes of their secrets.
     pub fn access_tokens(&self) -> Result<Vec<(String, AccessTokenRecord)>, StateError> {
-        let rows = self.0.scan(Table::AccessTokens, &[], None, ACCESS_TOKENS_MAX)?;
-        rows.into_iter().map(|(digest, record)| Ok((text(digest)?, decode(&record)?))).collect()
+        self.named_rows(Table::AccessTokens, ACCESS_TOKENS_MAX)
     }
 
     /// The number of access tokens, once they are indexed by name.
     pub(crate) fn indexed_access_tokens(&self) -> Result<Option<u64>, StateError> {
-        let Some(row) = self.0.get(Table::Meta, keys::ACCESS_TOKEN_COUNT)? else { return Ok(None) };
-        row.try_into().map(u64::from_be_bytes).map(Some).map_err(|_| damaged("the number of access tokens"))
+        self.number(Table::Meta, keys::ACCESS_TOKEN_COUNT, "the number of access tokens")
     }
 
     /// The access token of that name, with the hash of its secret.
@@ -268,11 +275,7 @@ impl<R: ReadState> View<R> {
         if let Some((ns, name)) = cursor {
             start = start.max(keys::after(keys::pair(ns, name)));
         }
-        let end = namespace.map(|ns| {
-            let mut end = ns.as_bytes().to_vec();
-            end.push(1);
-            end
-        });
+        let end = namespace.map(|ns| [ns.as_bytes(), &[1]].concat());
         // Within a namespace the names with that prefix follow each other; over all namespaces they do not.
         let scattered = namespace.is_none() && !prefix.is_empty();
         let look_max = if scattered { limit.saturating_mul(10) } else { limit.saturating_add(1) };

@@ -1,7 +1,7 @@
 //! Reads of the revocations of keys' tokens. An `issuer` is always a [`crate::records::issuer_id`].
 
 use super::{View, read};
-use crate::kv::{ReadState, StateError, Table, damaged, keys};
+use crate::kv::{ReadState, StateError, Table, keys};
 use crate::records::KeyRevocation;
 use holdfast_types::KeyConfig;
 
@@ -12,8 +12,8 @@ impl<R: ReadState> View<R> {
 
     /// How many revocations count against an issuer's quota.
     pub fn issuer_revocations(&self, issuer: &str) -> Result<u64, StateError> {
-        let Some(count) = self.0.get(Table::IssuerRevocations, issuer.as_bytes())? else { return Ok(0) };
-        count.try_into().map(u64::from_be_bytes).map_err(|_| damaged("an issuer's number of revocations"))
+        let what = "an issuer's number of revocations";
+        Ok(self.number(Table::IssuerRevocations, issuer.as_bytes(), what)?.unwrap_or(0))
     }
 
     /// Whether a revocation has voided the tokens that a user got for a key from an issuer at this log index.
@@ -50,12 +50,8 @@ impl<R: ReadState> View<R> {
         let by_issuer = (counts.issuer_revocations > 0 && issuer.is_some()).then_some(issuer);
         for by in by_admin.into_iter().chain(by_issuer) {
             for of in std::iter::once(None).chain(user.map(Some)) {
-                found.extend(self.key_revocation(&keys::key_revocation(
-                    &key.namespace,
-                    &key.name,
-                    of,
-                    by,
-                ))?);
+                let row = keys::key_revocation(&key.namespace, &key.name, of, by);
+                found.extend(self.key_revocation(&row)?);
             }
         }
         Ok(found)

@@ -27,8 +27,6 @@ pub struct DueUndo {
     /// While the undo is due, this token may replace the files as that of a lock may.
     pub token: u64,
     pub save: SaveId,
-    /// When the trial's backend ended.
-    pub ended_at_ms: u64,
 }
 
 fn changed_at_ms(backend: &BackendRecord) -> u64 {
@@ -87,7 +85,6 @@ impl<R: ReadState> View<R> {
             // Tokens are log indexes, and the backend has opened the record in an entry of its own. So no holder has this one.
             token: backend.token.saturating_add(1),
             save: undo.save,
-            ended_at_ms: changed_at_ms(&backend),
         }))
     }
 

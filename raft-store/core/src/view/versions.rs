@@ -1,7 +1,7 @@
 //! Reads of a template's versions, and the rules of a trial.
 
 use super::placement::was_failing;
-use super::{View, read, text};
+use super::{View, read};
 use crate::codec::decode;
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::limits::{TEMPLATE_VERSIONS_MAX, TEMPLATES_MAX};
@@ -47,8 +47,7 @@ impl<R: ReadState> View<R> {
 
     /// All trials, with the names of their templates.
     pub fn trials(&self) -> Result<Vec<(String, Trial)>, StateError> {
-        let rows = self.0.scan(Table::Trials, &[], None, TEMPLATES_MAX as usize)?;
-        rows.into_iter().map(|(name, trial)| Ok((text(name)?, decode(&trial)?))).collect()
+        self.named_rows(Table::Trials, TEMPLATES_MAX as usize)
     }
 
     /// The version on trial, if the next start of this free key may try it. Both it and the current version must serve the key.
