@@ -7,7 +7,7 @@ use crate::drones::closed_sessions::ClosedSessions;
 use crate::drones::drone_clocks::DroneClocks;
 use crate::drones::live_sessions::LiveSessions;
 use crate::drones::relayed_jobs;
-use crate::drones::schedule::DroneCache;
+use crate::drones::schedule::{DroneCache, DroneList, TimedView};
 use crate::error::Failure;
 use crate::key_feed::KeyFeed;
 use crate::limits::client_limits::ClientLimit;
@@ -20,7 +20,9 @@ use crate::reporting::metrics::Metrics;
 use crate::settings::config::{Access, Settings};
 use crate::wakeups::Wakeups;
 use holdfast_api::ApiErrorKind;
+use holdfast_client::ClientTls;
 use holdfast_core::command::{Command, Idempotency};
+use holdfast_core::kv::StateError;
 use holdfast_core::records::ClusterRecord;
 use holdfast_raft_store::{Answer, ReadError, ReadPoint, Store};
 use holdfast_resolver::http::look_ahead;
@@ -119,9 +121,11 @@ pub enum Consistency {
     Local,
 }
 
-fn http_client(settings: &Settings) -> reqwest::Client {
-    let mut client = holdfast_resolver::http::client(CONNECT_TIMEOUT).redirect(Policy::none()).no_proxy();
-    if let Some(tls) = &settings.controllers_tls {
+/// A client for other controllers, or for the service of `--forward-auth`.
+pub fn http_client(builder: reqwest::ClientBuilder, tls: Option<&ClientTls>) -> reqwest::Client {
+    // A redirection is no permission, and no variable of the environment may send a request elsewhere.
+    let mut client = builder.redirect(Policy::none()).no_proxy();
+    if let Some(tls) = tls {
         client = client.use_preconfigured_tls(tls.config());
     }
     // It fails only for settings that this one does not have.
@@ -135,6 +139,15 @@ async fn keep_names_resolved(store: Store, forward_auth: Option<String>) {
         others.filter_map(|member| member.url).chain(forward_auth.clone()).for_each(|url| look_ahead(&url));
         tokio::time::sleep(LOOK_AHEAD_INTERVAL).await;
     }
+}
+
+/// Runs `task` in the background until the controller stops.
+pub fn spawn_until(
+    tasks: &TaskTracker,
+    stopping: &CancellationToken,
+    task: impl Future<Output = ()> + Send + 'static,
+) {
+    tasks.spawn(stopping.clone().run_until_cancelled_owned(task));
 }
 
 impl App {
@@ -152,29 +165,26 @@ impl App {
         let metrics = Metrics::default();
         let proposals = Proposals::start(store.clone(), metrics.clone(), (&tasks, &stopping));
         let proxies = ConnectedProxies::default();
-        let recording = proxies.clone().record(store.id(), proposals.proposer.clone());
-        let until = stopping.clone();
-        tasks.spawn(async move { until.run_until_cancelled(recording).await });
+        spawn_until(&tasks, &stopping, proxies.clone().record(store.id(), proposals.proposer.clone()));
         let per_client = settings.connects_per_client;
         let leaders = SeenLeaders::new();
-        let (watching, until) = (leaders.clone().watch(store.clone()), stopping.clone());
-        tasks.spawn(async move { until.run_until_cancelled(watching).await });
+        spawn_until(&tasks, &stopping, leaders.clone().watch(store.clone()));
         let cut_off = CutOff::default();
-        let (checking, until) = (cut_off.clone().check(store.clone(), READ_DEADLINE), stopping.clone());
-        tasks.spawn(async move { until.run_until_cancelled(checking).await });
+        spawn_until(&tasks, &stopping, cut_off.clone().check(store.clone(), READ_DEADLINE));
         let key_feed = KeyFeed::new(store.clone());
-        let (feeding, until) = (key_feed.clone().run(wakeups.clone()), stopping.clone());
-        tasks.spawn(async move { until.run_until_cancelled(feeding).await });
+        spawn_until(&tasks, &stopping, key_feed.clone().run(wakeups.clone()));
         let forward_auth = match &settings.access {
             Access::Forward(url) => Some(url.to_string()),
             Access::Open | Access::Tokens { .. } => None,
         };
-        let (resolving, until) = (keep_names_resolved(store.clone(), forward_auth), stopping.clone());
-        tasks.spawn(async move { until.run_until_cancelled(resolving).await });
+        spawn_until(&tasks, &stopping, keep_names_resolved(store.clone(), forward_auth));
         let sessions = LiveSessions::default();
         relayed_jobs::serve(&store, sessions.clone());
         Self(Arc::new(Shared {
-            http: http_client(&settings),
+            http: http_client(
+                holdfast_resolver::http::client(CONNECT_TIMEOUT),
+                settings.controllers_tls.as_ref(),
+            ),
             connects: ClientLimit::new(per_client, ("connects in progress", "--connects-per-client")),
             status_streams: ClientLimit::new(per_client, ("status streams", "--connects-per-client")),
             key_watches: ClientLimit::new(per_client, ("watches", "--connects-per-client")),
@@ -229,6 +239,23 @@ impl App {
             Consistency::Linearizable => Ok(Box::pin(self.store.linearizable(READ_DEADLINE)).await?),
             Consistency::Local => Ok(self.store.local()),
         }
+    }
+
+    /// A linearizable read after a change. Its error is `OutcomeUnknown`, because `NoLeader` would say that nothing was done.
+    pub async fn read_back(&self) -> Result<ReadPoint, Failure> {
+        let unknown = |failure| Failure { kind: ApiErrorKind::OutcomeUnknown, ..failure };
+        self.read(Consistency::Linearizable).await.map_err(unknown)
+    }
+
+    /// A recent list of the drones that may take a backend.
+    pub async fn drone_list(&self) -> Result<Arc<DroneList>, StateError> {
+        self.drones.get(|| TimedView::of(self.store.local())).await
+    }
+
+    /// Waits until this controller leads. Returns false if its store has closed.
+    pub async fn until_leader(&self) -> bool {
+        let mut leader = self.store.leader();
+        leader.wait_for(|leader| leader.as_ref().is_some_and(|it| it.id == self.store.id())).await.is_ok()
     }
 
     /// Resolves when this controller is found to have lost the majority.

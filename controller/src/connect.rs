@@ -459,7 +459,7 @@ async fn propose(
     idempotency: Option<&Idempotency>,
     deadline: Instant,
 ) -> Result<Step, Failure> {
-    let known = app.drones.get(|| TimedView::of(app.store.local())).await?;
+    let known = app.drone_list().await?;
     let mut placed = plan.place(app, &known, None)?;
     let mut refusals = 0_u32;
     let mut id_tries = 0;
@@ -513,8 +513,7 @@ async fn propose(
 
 /// The log index of a replayed request's first attempt. Its tokens are issued as of then, so that a retry undoes no revocation.
 async fn first_index(app: &App, plan: &Plan, idempotency: &Idempotency) -> Result<u64, Failure> {
-    let unknown = |failure| Failure { kind: ApiErrorKind::OutcomeUnknown, ..failure };
-    let point = app.read(Consistency::Linearizable).await.map_err(unknown)?;
+    let point = app.read_back().await?;
     Ok(plan.recorded(&point, idempotency)?.map_or(0, |record| record.index))
 }
 

@@ -4,7 +4,7 @@ use crate::proposals::Proposer;
 use holdfast_core::command::Command;
 use holdfast_core::limits::PROXIES_KEEP_MS;
 use holdfast_core::records::ConnectedProxy;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,13 +31,9 @@ struct List {
 }
 
 impl ConnectedProxies {
-    fn list(&self) -> MutexGuard<'_, List> {
-        self.0.list.lock()
-    }
-
     /// Adds a proxy, until the result is dropped.
     pub fn enter(&self, proxy: ConnectedProxy) -> Entry {
-        let mut list = self.list();
+        let mut list = self.0.list.lock();
         list.last_session += 1;
         let session = list.last_session;
         list.sessions.insert(session, proxy);
@@ -46,7 +42,7 @@ impl ConnectedProxies {
     }
 
     fn proxies(&self) -> Vec<ConnectedProxy> {
-        let mut proxies: Vec<_> = self.list().sessions.values().cloned().collect();
+        let mut proxies: Vec<_> = self.0.list.lock().sessions.values().cloned().collect();
         proxies.sort();
         proxies.dedup();
         proxies
@@ -84,7 +80,7 @@ pub struct Entry {
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        self.all.list().sessions.remove(&self.session);
+        self.all.0.list.lock().sessions.remove(&self.session);
         self.all.0.changed.notify_one();
     }
 }

@@ -26,14 +26,16 @@ fn print_error(error: &dyn std::fmt::Display) {
     holdfast_logging::line(&format!("holdfast-controller: {error}"));
 }
 
+fn fail(error: &dyn std::fmt::Display) -> ExitCode {
+    print_error(error);
+    ExitCode::from(FAILED)
+}
+
 fn restore(flags: RestoreFlags) -> ExitCode {
     raise_open_files();
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => {
-            print_error(&format_args!("cannot start: {error}"));
-            return ExitCode::from(FAILED);
-        }
+        Err(error) => return fail(&format_args!("cannot start: {error}")),
     };
     match runtime.block_on(flags.run()) {
         Ok(done) => {
@@ -120,10 +122,7 @@ fn main() -> ExitCode {
     raise_open_files();
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => {
-            print_error(&format_args!("cannot start: {error}"));
-            return ExitCode::from(FAILED);
-        }
+        Err(error) => return fail(&format_args!("cannot start: {error}")),
     };
     let certificates = settings.tls.certificates();
     if !certificates.is_empty() {
@@ -138,8 +137,7 @@ fn main() -> ExitCode {
             print_error(&error);
             if runtime.block_on(disk_full::wait(&settings, &error.to_string(), stop)) {
                 let error = disk_full::restart();
-                print_error(&format_args!("cannot restart: {error}"));
-                return ExitCode::from(FAILED);
+                return fail(&format_args!("cannot restart: {error}"));
             }
             ExitCode::SUCCESS
         }

@@ -6,7 +6,7 @@
 use crate::alarms;
 use crate::app::App;
 use crate::drones::kept_files::KeptFiles;
-use crate::drones::schedule::{DroneList, DronePresence, TimedView, WantedStart};
+use crate::drones::schedule::{DroneList, DronePresence, WantedStart};
 use crate::drones::shortage::Shortage;
 use crate::error::Failure;
 use crate::reporting::metrics::HolderKind;
@@ -247,12 +247,8 @@ pub async fn keep_keys(app: App) {
 async fn keep_starting(app: App) {
     let mut rounds = tokio::time::interval(ROUND);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut leader, mut carried) = (app.store.leader(), Rounds::default());
-    while leader
-        .wait_for(|leader| leader.as_ref().is_some_and(|leader| leader.id == app.store.id()))
-        .await
-        .is_ok()
-    {
+    let mut carried = Rounds::default();
+    while app.until_leader().await {
         alarms::ring(&app).await;
         let ended = tokio::select! {
             ended = round(&app, carried) => ended,
@@ -287,7 +283,7 @@ async fn round(app: &App, mut carried: Rounds) -> Result<Rounds, StateError> {
     {
         return Ok(carried);
     }
-    let drones = app.drones.get(|| TimedView::of(app.store.local())).await?;
+    let drones = app.drone_list().await?;
     let closed = app.closed_sessions.clone();
     let due = tokio::task::spawn_blocking(move || {
         let presence = DronePresence { now_ms: local.now_ms, has_closed: |id| closed.contains(id) };

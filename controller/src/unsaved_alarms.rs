@@ -80,10 +80,9 @@ type Saving = Arc<parking_lot::Mutex<BTreeSet<(String, String)>>>;
 
 /// Settles unsaved alarms while this controller leads. What fails is found again by a later scan.
 pub async fn keep_settling(app: App) {
-    let mut leader = app.store.leader();
     let mut cursor = Vec::new();
     let saving = Saving::default();
-    while leader.wait_for(|leader| leader.as_ref().is_some_and(|it| it.id == app.store.id())).await.is_ok() {
+    while app.until_leader().await {
         match scan(&app, &mut cursor).await {
             Ok(found) => {
                 let (saves, at_once): (Vec<_>, Vec<_>) = found.into_iter().partition(|it| it.save.is_some());

@@ -9,7 +9,7 @@
 //! whole state was replaced, every task is woken.
 
 use holdfast_core::outcome::{Renewal, Wakeup};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use tokio::sync::{broadcast, watch};
@@ -70,10 +70,6 @@ impl Default for Wakeups {
 }
 
 impl Wakeups {
-    fn topics(&self) -> MutexGuard<'_, Topics> {
-        self.topics.lock()
-    }
-
     /// The ids of all backends whose state changes, each after the change is in the state. `None` if the whole state was
     /// replaced.
     pub fn changed_backends(&self) -> broadcast::Receiver<Option<Arc<str>>> {
@@ -112,20 +108,20 @@ impl Wakeups {
     /// Subscribes to a topic. Read the state after this, not before.
     pub fn subscribe(&self, topic: Topic) -> Subscription {
         let receiver =
-            self.topics().entry(topic.clone()).or_insert_with(|| watch::Sender::new(())).subscribe();
+            self.topics.lock().entry(topic.clone()).or_insert_with(|| watch::Sender::new(())).subscribe();
         Subscription { wakeups: self.clone(), topic, receiver }
     }
 
     /// Whether any task waits for this topic.
     pub fn is_awaited(&self, topic: &Topic) -> bool {
-        self.topics().contains_key(topic)
+        self.topics.lock().contains_key(topic)
     }
 
     /// Wakes the tasks whose topics these effects concern.
     pub fn wake(&self, effects: &[Wakeup]) {
         self.tell_changed_backends(effects);
         self.tell_renewals(effects);
-        let topics = self.topics();
+        let topics = self.topics.lock();
         if topics.is_empty() {
             return;
         }
@@ -163,7 +159,7 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        let mut topics = self.wakeups.topics();
+        let mut topics = self.wakeups.topics.lock();
         // This receiver still counts. No one can subscribe meanwhile, because that needs the lock.
         if topics.get(&self.topic).is_some_and(|sender| sender.receiver_count() <= 1) {
             topics.remove(&self.topic);
@@ -188,7 +184,7 @@ mod tests {
         assert!(wakeups.is_awaited(&Topic::Drone(1)) && !wakeups.is_awaited(&Topic::Drone(3)));
         drop((one, two));
         assert!(!wakeups.is_awaited(&Topic::Drone(1)));
-        assert!(wakeups.topics().is_empty());
+        assert!(wakeups.topics.lock().is_empty());
     }
 
     #[tokio::test]

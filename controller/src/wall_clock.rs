@@ -11,12 +11,7 @@ use std::time::Duration;
 const INTERVAL: Duration = Duration::from_millis(250);
 
 pub async fn record_offsets(app: App) {
-    let mut leader = app.store.leader();
-    while leader
-        .wait_for(|leader| leader.as_ref().is_some_and(|leader| leader.id == app.store.id()))
-        .await
-        .is_ok()
-    {
+    while app.until_leader().await {
         if let Err(error) = compare(&app).await {
             tracing::debug!(%error, "the offset of the wall clock was not recorded");
         }

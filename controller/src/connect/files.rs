@@ -2,7 +2,6 @@
 
 use super::Plan;
 use crate::app::App;
-use crate::drones::schedule::TimedView;
 use crate::drones::shortage::Shortage;
 use crate::error::Failure;
 use holdfast_api::ApiErrorKind;
@@ -27,7 +26,7 @@ pub(super) async fn wait(app: &App, plan: &Plan, deadline: Instant) -> Result<()
             () = sleep_until(deadline.min(Instant::now() + POLL)) => {}
             failure = &mut interrupted => return Err(failure),
         }
-        let drones = app.drones.get(|| TimedView::of(app.store.local())).await?;
+        let drones = app.drone_list().await?;
         if app.store.local().view.key(&plan.key.namespace, &plan.key.name)?.is_some()
             || !matches!(plan.place(app, &drones, None)?, Err(Shortage::Files { is_brief: true, .. }))
         {

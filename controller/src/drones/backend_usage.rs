@@ -3,7 +3,7 @@
 use holdfast_api::http::BackendMetrics;
 use holdfast_api::limits::BACKENDS_LISTED_MAX;
 use holdfast_api::names::check_name;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde_json::Value;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,13 +16,9 @@ type Figures = HashMap<String, HashMap<String, BackendMetrics>>;
 pub struct BackendUsage(Arc<Mutex<Figures>>);
 
 impl BackendUsage {
-    fn lock(&self) -> MutexGuard<'_, Figures> {
-        self.0.lock()
-    }
-
     /// `session` is that of the backend's drone: what other drones say of it does not count.
     pub fn of(&self, session: &str, backend: &str) -> Option<BackendMetrics> {
-        self.lock().get(session)?.get(backend).cloned()
+        self.0.lock().get(session)?.get(backend).cloned()
     }
 
     /// The part of one session, whose figures are forgotten with it.
@@ -45,7 +41,7 @@ impl SessionUsage {
         if check_name("backend_id", id).is_err() {
             return;
         }
-        let mut all = self.all.lock();
+        let mut all = self.all.0.lock();
         let own = all.entry(self.session.clone()).or_default();
         if own.len() < BACKENDS_LISTED_MAX || own.contains_key(id) {
             own.insert(id.clone(), metrics);
@@ -54,7 +50,7 @@ impl SessionUsage {
 
     /// The backend has ended.
     pub fn forget(&self, backend: &str) {
-        if let Some(own) = self.all.lock().get_mut(&self.session) {
+        if let Some(own) = self.all.0.lock().get_mut(&self.session) {
             own.remove(backend);
         }
     }
@@ -62,7 +58,7 @@ impl SessionUsage {
 
 impl Drop for SessionUsage {
     fn drop(&mut self) {
-        self.all.lock().remove(&self.session);
+        self.all.0.lock().remove(&self.session);
     }
 }
 
@@ -82,11 +78,11 @@ mod tests {
         }
         session.record(json!({"mem_used": "x"}));
         session.record(figures(&"x".repeat(100_000), 4));
-        assert_eq!(usage.lock()["s"].len(), 2, "ids are bounded");
+        assert_eq!(usage.0.lock()["s"].len(), 2, "ids are bounded");
         assert_eq!(usage.of("s", "a").map(|metrics| metrics.mem_used), Some(2));
         session.forget("a");
         assert_eq!((usage.of("s", "a"), usage.of("s", "b").is_some()), (None, true));
         drop(session);
-        assert!(usage.lock().is_empty());
+        assert!(usage.0.lock().is_empty());
     }
 }

@@ -16,7 +16,7 @@
 //! controller cannot tell its own clock from the drone's, and such clocks are outside the fault model.
 
 use holdfast_api::lease::CLOCK_RATE_TOLERANCE_PERCENT;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
@@ -104,10 +104,6 @@ struct Rows {
 pub struct DroneClocks(Arc<Mutex<Rows>>);
 
 impl DroneClocks {
-    fn rows(&self) -> MutexGuard<'_, Rows> {
-        self.0.lock()
-    }
-
     /// Begins to measure the clock of a session's drone, until the result is dropped.
     pub fn enter(&self, session: &str, drone: &str) -> DroneClock {
         DroneClock {
@@ -121,7 +117,7 @@ impl DroneClocks {
 
     /// Names and errors in millionths of the drones with the largest errors, and how often an error beyond ρ was found.
     pub fn worst(&self) -> (Vec<(String, i64)>, u64) {
-        let rows = self.rows();
+        let rows = self.0.lock();
         let mut all: Vec<_> = rows.sessions.values().map(|row| (row.drone.clone(), row.ppm)).collect();
         all.sort_by_key(|(_, ppm)| std::cmp::Reverse(ppm.abs()));
         // An older session of a drone may not have ended yet.
@@ -153,7 +149,7 @@ impl DroneClock {
         let mine_ms = heard.saturating_duration_since(self.began).as_millis();
         let mine_ms = i64::try_from(mine_ms).unwrap_or(i64::MAX);
         let Some(ppm) = self.drift.heartbeat(local_ms, mine_ms) else { return };
-        let mut rows = self.all.rows();
+        let mut rows = self.all.0.lock();
         let before = rows.sessions.insert(self.session.clone(), Row { drone: self.drone.clone(), ppm });
         let was_off = before.is_some_and(|row| row.ppm.abs() > FAULT_PPM);
         if ppm.abs() > FAULT_PPM && !was_off {
@@ -172,7 +168,7 @@ impl DroneClock {
 
 impl Drop for DroneClock {
     fn drop(&mut self) {
-        self.all.rows().sessions.remove(&self.session);
+        self.all.0.lock().sessions.remove(&self.session);
     }
 }
 

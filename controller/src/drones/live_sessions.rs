@@ -6,7 +6,7 @@
 
 use holdfast_api::drone::LogLines;
 use holdfast_api::files_socket::{FilesJob, JobResult};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -56,14 +56,10 @@ enum Question {
 pub struct LiveSessions(Arc<Mutex<HashMap<String, mpsc::Sender<Question>>>>);
 
 impl LiveSessions {
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, mpsc::Sender<Question>>> {
-        self.0.lock()
-    }
-
     /// Adds a session, until the result is dropped.
     pub fn enter(&self, session: &str) -> LiveSession {
         let (sender, questions) = mpsc::channel(QUESTIONS_MAX);
-        self.lock().insert(session.to_owned(), sender);
+        self.0.lock().insert(session.to_owned(), sender);
         LiveSession {
             all: self.clone(),
             session: session.to_owned(),
@@ -75,7 +71,7 @@ impl LiveSessions {
 
     /// Whether that session is one of this controller and its drone may be alive: it answers a ping in time, or can't be asked.
     pub async fn answers(&self, session: &str) -> bool {
-        let Some(sender) = self.lock().get(session).cloned() else { return false };
+        let Some(sender) = self.0.lock().get(session).cloned() else { return false };
         let (probe, answer) = oneshot::channel();
         match sender.try_send(Question::Probe(probe)) {
             Ok(()) => {}
@@ -88,21 +84,21 @@ impl LiveSessions {
 
     /// Asks that session for a backend's output. False if it is none of this controller, or too busy.
     pub fn read_logs(&self, session: &str, wanted: LogsWanted) -> bool {
-        let sender = self.lock().get(session).cloned();
+        let sender = self.0.lock().get(session).cloned();
         sender.is_some_and(|sender| sender.try_send(Question::Other(Asked::Logs(wanted))).is_ok())
     }
 
     /// Has that session's drone do a job. `None` if the job was not sent, since the session is none of this controller. The
     /// receiver fails if the session ends before the drone responds.
     pub async fn begin_job(&self, session: &str, job: FilesJob) -> Option<oneshot::Receiver<JobResult>> {
-        let sender = self.lock().get(session).cloned()?;
+        let sender = self.0.lock().get(session).cloned()?;
         let (to, result) = oneshot::channel();
         sender.send(Question::Other(Asked::Files(job, to))).await.ok().map(|()| result)
     }
 
     /// Ends that session if it is one of this controller, and waits a moment until what its drone has sent is recorded.
     pub async fn end(&self, session: &str) {
-        let Some(sender) = self.lock().get(session).cloned() else { return };
+        let Some(sender) = self.0.lock().get(session).cloned() else { return };
         let _ = sender.try_send(Question::Other(Asked::End));
         let _ = tokio::time::timeout(END_TIMEOUT, sender.closed()).await;
     }
@@ -150,7 +146,7 @@ impl LiveSession {
 
 impl Drop for LiveSession {
     fn drop(&mut self) {
-        self.all.lock().remove(&self.session);
+        self.all.0.lock().remove(&self.session);
     }
 }
 
@@ -170,7 +166,7 @@ mod tests {
         assert!(tokio::join!(sessions.answers("s"), answering).0);
         assert!(!sessions.answers("s").await, "silent");
         drop(session);
-        assert!(sessions.lock().is_empty());
+        assert!(sessions.0.lock().is_empty());
     }
 
     /// Otherwise those who read output could have a live drone's name taken over, which ends all of its backends.

@@ -24,8 +24,7 @@ type Drones = Vec<(i32, DroneRecord)>;
 
 /// Restores what is due while this controller leads.
 pub async fn undo_trials(app: App) {
-    let mut leader = app.store.leader();
-    while leader.wait_for(|leader| leader.as_ref().is_some_and(|it| it.id == app.store.id())).await.is_ok() {
+    while app.until_leader().await {
         let local = app.store.local();
         let due = tokio::task::spawn_blocking(move || read_due(&local)).await;
         match due.unwrap_or_else(|error| Err(StateError::Read(error.to_string()))) {

@@ -9,7 +9,7 @@ use super::browsers::{OwnOrigins, check_body};
 use super::caller::Caller;
 use super::endpoints::{self, Endpoint, Users};
 use super::request_log::NamedRequest;
-use crate::app::App;
+use crate::app::{App, http_client};
 use crate::error::{Failure, shortened};
 use crate::reporting::audit::{Act, AuditLog, shown_body};
 use crate::reporting::metrics::Metrics;
@@ -29,7 +29,6 @@ use axum::{Json, Router};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::headers::remove_connection_headers;
 use holdfast_client::ClientTls;
-use reqwest::redirect::Policy;
 use serde_json::json;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -103,16 +102,7 @@ pub fn open(paths: Router) -> Router {
 }
 
 fn service(tls: Option<&ClientTls>) -> reqwest::Client {
-    let mut client = holdfast_resolver::http::client(FORWARD_TIMEOUT)
-        // A redirection is no permission, and no variable of the environment may lead the question elsewhere.
-        .redirect(Policy::none())
-        .no_proxy()
-        .timeout(FORWARD_TIMEOUT);
-    if let Some(tls) = tls {
-        client = client.use_preconfigured_tls(tls.config());
-    }
-    // It fails only for settings that this one does not have.
-    client.build().unwrap_or_default()
+    http_client(holdfast_resolver::http::client(FORWARD_TIMEOUT).timeout(FORWARD_TIMEOUT), tls)
 }
 
 async fn authorised(guard: Arc<Guard>, request: Request, next: Next) -> Response {

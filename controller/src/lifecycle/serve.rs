@@ -1,6 +1,6 @@
 //! The life of the process: open, serve, stop.
 
-use crate::app::App;
+use crate::app::{App, spawn_until};
 use crate::lifecycle::initial_cluster;
 use crate::lifecycle::waiting;
 use crate::limits::large_requests::take_turns;
@@ -148,10 +148,9 @@ pub async fn serve_on(
     };
     let expected = settings.expected.clone();
     let app = App::start(store.clone(), settings, stopping.clone());
-    app.tasks.spawn(stopping.clone().run_until_cancelled_owned(crate::starts::keep_keys(app.clone())));
-    app.tasks
-        .spawn(stopping.clone().run_until_cancelled_owned(crate::wall_clock::record_offsets(app.clone())));
-    app.tasks.spawn(stopping.clone().run_until_cancelled_owned(crate::files::undo::undo_trials(app.clone())));
+    spawn_until(&app.tasks, &stopping, crate::starts::keep_keys(app.clone()));
+    spawn_until(&app.tasks, &stopping, crate::wall_clock::record_offsets(app.clone()));
+    spawn_until(&app.tasks, &stopping, crate::files::undo::undo_trials(app.clone()));
     let pace = || from_fn_with_state(paces(), keep_pace);
     let router = routes::router(app.clone()).layer(from_fn(take_turns)).layer(pace());
     let public = public.map(|listener| {

@@ -2,7 +2,7 @@
 
 use crate::error::Failure;
 use holdfast_api::ApiErrorKind;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::fmt;
 use std::net::IpAddr;
@@ -58,17 +58,13 @@ impl ClientLimit {
         Self { counts: Arc::default(), max, kind }
     }
 
-    fn counts(&self) -> MutexGuard<'_, HashMap<Client, usize>> {
-        self.counts.lock()
-    }
-
     /// Takes a place for each of those that a request counts for.
     pub fn begin(&self, clients: impl IntoIterator<Item = Client>) -> Result<Vec<ClientPlace>, Failure> {
         clients.into_iter().map(|client| self.take(client)).collect()
     }
 
     fn take(&self, client: Client) -> Result<ClientPlace, Failure> {
-        let mut counts = self.counts();
+        let mut counts = self.counts.lock();
         let count = counts.entry(client.clone()).or_default();
         if *count >= self.max {
             let (what, limit) = self.kind;
@@ -84,7 +80,7 @@ impl ClientLimit {
 
 impl Drop for ClientPlace {
     fn drop(&mut self) {
-        let mut counts = self.of.counts();
+        let mut counts = self.of.counts.lock();
         if let Some(count) = counts.get_mut(&self.client) {
             *count -= 1;
             if *count == 0 {
@@ -115,7 +111,7 @@ mod tests {
         assert!(others.iter().all(Result::is_ok));
         drop((first, others));
         assert!(begin(address("10.0.0.1")).is_ok());
-        assert_eq!(connects.counts().len(), 1);
+        assert_eq!(connects.counts.lock().len(), 1);
         assert_eq!(address("2001:db8::1"), address("2001:db8::ffff:2"));
         assert_ne!(address("2001:db8:0:1::1"), address("2001:db8::1"));
     }

@@ -4,7 +4,7 @@
 
 use super::asking_proxy::AskingProxy;
 use crate::app::App;
-use crate::drones::schedule::{DronePresence, TimedView};
+use crate::drones::schedule::DronePresence;
 use crate::drones::shortage::Shortage;
 use crate::files::writes::save_token;
 use crate::secrets::key_url::{self, KeyToken};
@@ -174,7 +174,7 @@ async fn follow(
 }
 
 async fn place(app: &App, token: &KeyToken, current: &TemplateRecord) -> Result<PlacedStart, StateError> {
-    let drones = app.drones.get(|| TimedView::of(app.store.local())).await?;
+    let drones = app.drone_list().await?;
     let local = app.store.local();
     let presence = DronePresence { now_ms: local.now_ms, has_closed: |id| app.closed_sessions.contains(id) };
     let placer = Placer { view: &local.view, drones: &drones, presence: &presence, own_term: None };

@@ -3,7 +3,7 @@
 
 use holdfast_api::http::{LeaderChange, LeaderChanges};
 use holdfast_raft_store::Store;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,16 +62,12 @@ impl SeenLeaders {
         Self(Arc::new(Mutex::new(Seen { since: now, leaderless: Some(now), changes: VecDeque::new() })))
     }
 
-    fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.0.lock()
-    }
-
     /// Watches who leads, until the store has closed.
     pub async fn watch(self, store: Store) {
         let mut leader = store.leader();
         loop {
             let now = leader.borrow_and_update().as_ref().map(|leader| leader.id);
-            self.seen().notice(now, store.local().term, store.leaderless_for(), Instant::now());
+            self.0.lock().notice(now, store.local().term, store.leaderless_for(), Instant::now());
             if leader.changed().await.is_err() {
                 return;
             }
@@ -81,7 +77,7 @@ impl SeenLeaders {
     /// The newest first.
     pub fn shown(&self) -> LeaderChanges {
         let now = Instant::now();
-        let seen = self.seen();
+        let seen = self.0.lock();
         let shown = |change: &Change| LeaderChange {
             leader: change.leader,
             term: change.term,
@@ -102,17 +98,17 @@ mod tests {
     #[test]
     fn a_change_has_the_time_without_a_leader() {
         let seen = SeenLeaders::new();
-        let start = seen.seen().since;
+        let start = seen.0.lock().since;
         let at = |ms| start + Duration::from_millis(ms);
         let silent = Duration::from_millis(250);
         for (leader, term, ms) in
             [(Some(1), 1, 100), (Some(1), 1, 200), (None, 1, 5_000), (None, 2, 5_100), (Some(2), 2, 5_700)]
         {
-            seen.seen().notice(leader, term, silent, at(ms));
+            seen.0.lock().notice(leader, term, silent, at(ms));
         }
         // It was out of reach, and no one else was elected.
-        seen.seen().notice(None, 2, silent, at(6_000));
-        seen.seen().notice(Some(2), 2, silent, at(6_100));
+        seen.0.lock().notice(None, 2, silent, at(6_000));
+        seen.0.lock().notice(Some(2), 2, silent, at(6_100));
         let shown: Vec<_> = seen
             .shown()
             .changes
@@ -125,9 +121,9 @@ mod tests {
     #[test]
     fn the_list_is_bounded() {
         let seen = SeenLeaders::new();
-        let start = seen.seen().since;
+        let start = seen.0.lock().since;
         for term in 1..=2 * KEPT_MAX as u64 {
-            seen.seen().notice(Some(1), term, Duration::ZERO, start);
+            seen.0.lock().notice(Some(1), term, Duration::ZERO, start);
         }
         let shown = seen.shown().changes;
         assert_eq!((shown.len(), shown[0].term), (KEPT_MAX, 2 * KEPT_MAX as u64));

@@ -3,7 +3,6 @@
 use super::actions::is_recorded;
 use super::deferral::DEFERRED_MAX;
 use super::drone::Drone;
-use crate::app::App;
 use crate::websocket::End;
 use holdfast_core::command::FromDrone;
 use holdfast_core::kv::keys;
@@ -17,7 +16,7 @@ const QUEUED_MAX: usize = 8192;
 #[derive(Default)]
 pub struct Acknowledgements {
     action_ids: Vec<String>,
-    is_in_flight: bool,
+    pub is_in_flight: bool,
 }
 
 /// Acknowledgements that were proposed.
@@ -28,10 +27,6 @@ impl Acknowledgements {
         if is_recorded(&action_id) && self.action_ids.len() < QUEUED_MAX {
             self.action_ids.push(action_id);
         }
-    }
-
-    pub fn is_in_flight(&self) -> bool {
-        self.is_in_flight
     }
 
     pub fn is_empty(&self) -> bool {
@@ -56,7 +51,10 @@ impl Acknowledgements {
         self.is_in_flight = true;
         let count = self.action_ids.len().min(ACKS_PER_ENTRY_MAX);
         let action_ids = self.action_ids.drain(..count).collect();
-        Some(propose(drone.app.clone(), drone.id, drone.session.clone(), action_ids, urgent))
+        let command =
+            FromDrone::AckActions { drone_id: drone.id, session: drone.session.clone(), action_ids };
+        let app = drone.app.clone();
+        Some(async move { Proposed(app.proposals.batcher.propose(|| command.clone(), urgent).await) })
     }
 
     pub fn finish(&mut self, Proposed(answer): Proposed, drone: &Drone) -> Result<(), End> {
@@ -75,16 +73,4 @@ pub fn closed(drone: &Drone) -> impl Future<Output = ()> + Send + use<> {
     let command = FromDrone::AckActions { drone_id: drone.id, session, action_ids: Vec::new() };
     // If it is lost, the missing heartbeats say the same.
     async move { drop(app.proposals.batcher.propose_once(command, true).await) }
-}
-
-async fn propose(
-    app: App,
-    drone_id: i32,
-    session: String,
-    action_ids: Vec<String>,
-    urgent: bool,
-) -> Proposed {
-    let command =
-        || FromDrone::AckActions { drone_id, session: session.clone(), action_ids: action_ids.clone() };
-    Proposed(app.proposals.batcher.propose(command, urgent).await)
 }

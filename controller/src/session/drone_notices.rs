@@ -28,7 +28,7 @@ const _: () = assert!(ACTIVITIES_MAX <= ACTIVITIES_PER_ENTRY_MAX);
 pub struct Notices {
     is_stopping: bool,
     activities: VecDeque<BackendActivity>,
-    is_in_flight: bool,
+    pub is_in_flight: bool,
 }
 
 /// A notice with its acknowledgement.
@@ -55,10 +55,6 @@ impl Notices {
         if self.activities.len() < QUEUED_MAX {
             self.activities.push_back(activity);
         }
-    }
-
-    pub fn is_in_flight(&self) -> bool {
-        self.is_in_flight
     }
 
     /// The next proposal, if one can begin now. Acknowledges notices that need none.

@@ -15,18 +15,17 @@ pub async fn serve(app: App, origin: Origin, early_bytes: Arc<EarlyBytes>, socke
     let span = tracing::error_span!("drone", cluster = origin.cluster, name = Empty, drone_id = Empty);
     // The process does not end before its drones were told to go elsewhere.
     let tasks = app.tasks.clone();
-    tasks.track_future(serve_drone(app, origin, early_bytes, socket).instrument(span)).await;
-}
-
-async fn serve_drone(app: App, origin: Origin, early_bytes: Arc<EarlyBytes>, socket: WebSocket) {
-    let mut connection = Connection::open(&app.tasks, socket);
-    let end = match register(&app, origin, &mut connection.stream, &connection.out).await {
-        Ok((session, early)) => {
-            early_bytes.limit(None);
-            session.run(early, &mut connection.stream, &early_bytes).await
-        }
-        Err(end) => end,
+    let served = async {
+        let mut connection = Connection::open(&app.tasks, socket);
+        let end = match register(&app, origin, &mut connection.stream, &connection.out).await {
+            Ok((session, early)) => {
+                early_bytes.limit(None);
+                session.run(early, &mut connection.stream, &early_bytes).await
+            }
+            Err(end) => end,
+        };
+        tracing::info!(%end, "drone session ended");
+        connection.close(&end).await;
     };
-    tracing::info!(%end, "drone session ended");
-    connection.close(&end).await;
+    tasks.track_future(served.instrument(span)).await;
 }

@@ -31,6 +31,7 @@ use holdfast_core::codec::FORMAT_LEVEL_OWN_LEASES;
 use holdfast_core::command::HeartbeatItem;
 use holdfast_core::limits::{RENEWALS_PER_ENTRY_MAX, REPORTS_PER_ENTRY_MAX};
 use holdfast_program::link::Parts;
+use std::convert::Infallible;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 use tokio::time::MissedTickBehavior;
@@ -161,7 +162,7 @@ impl Session {
         stream: &mut SplitStream<WebSocket>,
         bytes: &EarlyBytes,
     ) -> End {
-        let end = self.converse(early, stream, bytes).await;
+        let Err(end) = self.converse(early, stream, bytes).await;
         if end == End::Gone {
             tokio::spawn(acknowledgements::closed(&self.drone));
         }
@@ -183,9 +184,7 @@ impl Session {
         loop {
             self.drone.outbox.clear();
             self.begin_records(true)?;
-            if !(self.reports.is_in_flight
-                || self.acknowledgements.is_in_flight()
-                || self.notices.is_in_flight())
+            if !(self.reports.is_in_flight || self.acknowledgements.is_in_flight || self.notices.is_in_flight)
             {
                 return Ok(());
             }
@@ -199,23 +198,20 @@ impl Session {
         early: Vec<Message>,
         stream: &mut SplitStream<WebSocket>,
         bytes: &EarlyBytes,
-    ) -> End {
+    ) -> Result<Infallible, End> {
         for frame in early {
-            if let Err(end) = self.frame(Some(Ok(frame))) {
-                return end;
-            }
+            self.frame(Some(Ok(frame)))?;
         }
-        if let Err(end) = self.tick().and_then(|()| self.advance()) {
-            return end;
-        }
+        self.tick()?;
+        self.advance()?;
         let first = Instant::now() + until_tick(self.drone.id, TICKS_FROM.elapsed());
         let mut tick = tokio::time::interval_at(first.into(), TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let stopping = self.drone.app.stopping.clone();
         loop {
             let deferral = self.deferral;
-            let turn = tokio::select! {
-                () = stopping.cancelled() => return End::go_elsewhere("this controller is stopping"),
+            tokio::select! {
+                () = stopping.cancelled() => Err(End::go_elsewhere("this controller is stopping")),
                 frame = stream.next() => self.frames(frame, stream),
                 Some(done) = self.in_flight.next(), if !self.in_flight.is_empty() => self.finish(done),
                 () = self.subscription.changed() => self.actions.send_new(&mut self.drone),
@@ -237,10 +233,8 @@ impl Session {
                 }
                 room = self.drone.outbox.room() => room,
                 () = deferral.ended() => Ok(()),
-            };
-            if let Err(end) = turn.and_then(|()| self.advance()) {
-                return end;
-            }
+            }?;
+            self.advance()?;
         }
     }
 

@@ -12,7 +12,6 @@ use crate::http::operation::{Operation, Route, UPDATED};
 use crate::http::responses::{Replayable, scan, update};
 use axum::Json;
 use axum::extract::State;
-use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{
     ClusterState, DrainRequest, DrainResult, DroneInfo, DronePage, DroneState, LostRequest, NodeName,
     NodeState,
@@ -260,8 +259,7 @@ pub async fn drain(
     let command = Command::Drain { cluster: cluster.clone(), drone: drone.clone(), draining, deadline_in_ms };
     let mut drained = update(&app, command, write).await?;
     // The keys are counted after the backends, so that a backend that ends in between is not missed.
-    let unknown = |failure| Failure { kind: ApiErrorKind::OutcomeUnknown, ..failure };
-    let point = app.read(Consistency::Linearizable).await.map_err(unknown)?;
+    let point = app.read_back().await?;
     let unsaved = scan(move || match point.view.drone_by_name(&cluster, &drone)? {
         Some((id, drone)) => Ok(unsaved_on(&point.view, (id, &drone), point.now_ms)?),
         None => Ok(None),

@@ -142,12 +142,6 @@ async fn to_the_end<T: Send + 'static>(
     task.await.map_err(|error| Failure::new(ApiErrorKind::OutcomeUnknown, error.to_string()))?
 }
 
-/// Reads the result of a change. `NoLeader` would say that nothing was done.
-async fn read_back(app: &App) -> Result<ReadPoint, Failure> {
-    let unknown = |failure| Failure { kind: ApiErrorKind::OutcomeUnknown, ..failure };
-    app.read(Consistency::Linearizable).await.map_err(unknown)
-}
-
 async fn history(
     State(app): State<App>,
     caller: Caller,
@@ -185,9 +179,9 @@ async fn save(State(app): State<App>, write: Write) -> Result<Json<FilesInfo>, F
     match timeout(JOBS_DEADLINE, job.run(&app.store, &app.sessions)).await {
         Ok(None) => Err(not_saved("it is not connected")),
         Ok(Some(Err(failure))) => Err(not_saved(&message(&failure.to_string()))),
-        Ok(Some(Ok(_))) => Ok(Json(info(&read_back(&app).await?, key)?)),
+        Ok(Some(Ok(_))) => Ok(Json(info(&app.read_back().await?, key)?)),
         // A large save outlasts the request, which the state of a running key would not show.
-        Err(_) => match info(&read_back(&app).await?, key)? {
+        Err(_) => match info(&app.read_back().await?, key)? {
             FilesInfo { state: FilesState::Running, .. } => Err(Failure::new(
                 ApiErrorKind::OutcomeUnknown,
                 format!("drone {} has not finished the save yet; see `holdfast files show`", home.drone),
@@ -220,7 +214,7 @@ async fn replace_by_drone(
             _ => FilesJob::Restore { key: key.clone(), token, save },
         };
         replace::by_drone(&app, &key, (&store.url, epoch), &crew, job).await?;
-        info(&read_back(&app).await?, key)
+        info(&app.read_back().await?, key)
     })
     .await?;
     Ok(Json(replaced))
@@ -259,7 +253,7 @@ async fn commit(State(app): State<App>, write: Write) -> Result<Json<FilesInfo>,
     app.require_level(FORMAT_LEVEL_FILES).await?;
     let committed = to_the_end(&app.clone(), async move {
         replace::commit(&app, &key, request).await?;
-        info(&read_back(&app).await?, key)
+        info(&app.read_back().await?, key)
     })
     .await?;
     Ok(Json(committed))
@@ -270,7 +264,7 @@ async fn take_over(State(app): State<App>, write: Write) -> Result<Json<FilesSto
     let (store, drones) = find_store(&app, None, store.as_deref()).await?;
     let crew = Crew::of(&app, &store.url, drones)?;
     crew.run(&app, &FilesJob::TakeOver {}).await?;
-    let owned = read_back(&app).await?.view.owned_files_store(&store.url)?;
+    let owned = app.read_back().await?.view.owned_files_store(&store.url)?;
     if let Some(epoch) =
         store.epoch.filter(|epoch| *epoch > 1 && owned.as_ref().is_some_and(|it| it.epoch == *epoch))
     {

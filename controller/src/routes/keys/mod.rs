@@ -6,7 +6,6 @@ pub mod watch;
 
 use crate::alarms::shown_alarm;
 use crate::app::App;
-use crate::drones::schedule::TimedView;
 use crate::error::Failure;
 use crate::http::args::{QueryArgs, Write, bad_cursor, encode_cursor};
 use crate::http::caller::Caller;
@@ -266,7 +265,7 @@ async fn status(
     let (namespace, name) = key_in_query(&query)?;
     caller.check_namespace(&namespace)?;
     let point = app.read(query.consistency()?).await?;
-    let drones = app.drones.get(|| TimedView::of(app.store.local())).await?;
+    let drones = app.drone_list().await?;
     let status = scan(move || {
         let (view, key) = (&point.view, KeyConfig { name, namespace, tag: String::new() });
         let held = view.key(&key.namespace, &key.name)?;

@@ -3,7 +3,7 @@
 use super::check_key;
 use crate::app::{App, Consistency};
 use crate::connect::{check_user, issue_key_url};
-use crate::drones::schedule::{DroneList, TimedView};
+use crate::drones::schedule::DroneList;
 use crate::error::Failure;
 use crate::http::args::{QueryArgs, Write, encode_cursor};
 use crate::http::caller::Caller;
@@ -168,7 +168,7 @@ async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<KeptKeyPa
     template.iter().try_for_each(|name| check_name("template", name))?;
     let (limit, after) = (query.limit()?, query.cursor()?.unwrap_or_default());
     let point = app.read(query.consistency()?).await?;
-    let drones = app.drones.get(|| TimedView::of(app.store.local())).await?;
+    let drones = app.drone_list().await?;
     let page = scan(move || {
         let mut rows = point.view.ruled_keys(after.as_bytes(), limit + 1)?;
         let last = (rows.len() > limit).then(|| &rows[limit - 1].0);
