@@ -9,7 +9,7 @@ use crate::limits::client_limits::Client;
 use crate::limits::open_requests::Places;
 use axum::body::{Body, HttpBody};
 use axum::extract::rejection::PathRejection;
-use axum::extract::{ConnectInfo, FromRequest, FromRequestParts, Path, Query, Request};
+use axum::extract::{ConnectInfo, FromRequest, FromRequestParts, Path, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, header};
 use base64::Engine;
@@ -81,10 +81,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Clients {
 
 /// A backend's id from a path. If it breaks the rules for ids, there is no such backend.
 pub fn backend_in_path(id: &str) -> Result<&str, Failure> {
-    match check_name("backend", id) {
-        Ok(()) => Ok(id),
-        Err(_) => Err(Failure::unknown_backend(id)),
-    }
+    check_name("backend", id).map(|()| id).map_err(|_| Failure::unknown_backend(id))
 }
 
 /// Query parameters.
@@ -94,11 +91,8 @@ pub struct QueryArgs(BTreeMap<String, String>);
 impl<S: Send + Sync> FromRequestParts<S> for QueryArgs {
     type Rejection = Failure;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Failure> {
-        let Query(args) = Query::<BTreeMap<String, String>>::from_request_parts(parts, state)
-            .await
-            .map_err(|e| Failure::new(ApiErrorKind::InvalidRequest, format!("query: {}", e.body_text())))?;
-        Ok(Self(args))
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failure> {
+        Ok(Self(query_pairs(&parts.uri)?.into_iter().collect()))
     }
 }
 
@@ -131,12 +125,8 @@ impl QueryArgs {
     /// `cursor`, decoded.
     pub fn cursor(&self) -> Result<Option<String>, Failure> {
         let Some(text) = self.text("cursor")? else { return Ok(None) };
-        URL_SAFE_NO_PAD
-            .decode(text)
-            .ok()
-            .and_then(|bytes| String::from_utf8(bytes).ok())
-            .map(Some)
-            .ok_or_else(bad_cursor)
+        let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| bad_cursor())?;
+        String::from_utf8(bytes).map(Some).map_err(|_| bad_cursor())
     }
 
     /// `consistency`: `linearizable` (default) or `local`.

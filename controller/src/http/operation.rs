@@ -97,15 +97,14 @@ pub struct Operation {
 impl Operation {
     fn new(method: Method, path: &'static str, id: &str, summary: &str) -> Self {
         let described = path::OperationBuilder::new().operation_id(Some(id)).summary(Some(summary)).build();
-        let (schemas, query_names) = (Vec::new(), Vec::new());
         Self {
             destroys_nothing: method == Method::GET,
             method,
             path,
             described,
-            schemas,
+            schemas: Vec::new(),
             body_schemas: Vec::new,
-            query_names,
+            query_names: Vec::new(),
             ignores_unknown_parameters: false,
             checks_templates: false,
         }

@@ -51,12 +51,11 @@ pub fn started_from(backend: &BackendRecord) -> StartedFrom {
     StartedFrom { template, template_version }
 }
 
+/// The response to a request that reports only whether anything changed.
+pub type Updated = Result<Replayable<Json<DrainResult>>, Failure>;
+
 /// Proposes a command whose outcome is whether anything changed.
-pub async fn update(
-    app: &App,
-    command: Command,
-    write: Write,
-) -> Result<Replayable<Json<DrainResult>>, Failure> {
+pub async fn update(app: &App, command: Command, write: Write) -> Updated {
     app.require_level(command.level()).await?;
     let answer = app.propose(command, write.idempotency).await?;
     let result = match answer.outcome {

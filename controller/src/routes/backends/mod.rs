@@ -39,28 +39,18 @@ pub const PAGES_READ_MAX: usize = 10;
 /// How long the controller with a drone's session may take. After that a backend is shown without its use.
 const USAGE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How and why a backend in this state ends, if it does.
-fn termination(state: &BackendState) -> (Option<TerminationKind>, Option<TerminationReason>) {
-    match state {
+/// A recorded state as the status paths show it.
+pub fn status_message(time_ms: u64, state: &BackendState) -> BackendStatusMessage {
+    let (termination_kind, termination_reason) = match state {
         BackendState::Terminating { termination, reason, .. } => (Some(*termination), Some(*reason)),
         BackendState::HardTerminating { reason, .. } => (Some(TerminationKind::Hard), Some(*reason)),
         BackendState::Terminated { termination, reason, .. } => (*termination, *reason),
         _ => (None, None),
-    }
-}
-
-/// Exit code, signal and message of a backend that has ended.
-fn exit(state: &BackendState) -> (Option<i32>, Option<i32>, Option<String>) {
-    match state {
+    };
+    let (exit_code, signal, message) = match state {
         BackendState::Terminated { exit_code, signal, message, .. } => (*exit_code, *signal, message.clone()),
         _ => (None, None, None),
-    }
-}
-
-/// A recorded state as the status paths show it.
-pub fn status_message(time_ms: u64, state: &BackendState) -> BackendStatusMessage {
-    let (termination_kind, termination_reason) = termination(state);
-    let (exit_code, signal, message) = exit(state);
+    };
     BackendStatusMessage {
         status: state.status(),
         termination_reason,
@@ -74,25 +64,23 @@ pub fn status_message(time_ms: u64, state: &BackendState) -> BackendStatusMessag
 }
 
 pub fn info(id: String, backend: BackendRecord, metrics: Option<BackendMetrics>) -> BackendInfo {
-    let state = backend.state();
-    let (termination_kind, termination_reason) = termination(state);
-    let (exit_code, signal, message) = exit(state);
+    let last = status_message(backend.history.last().map_or(0, |(at_ms, _)| *at_ms), backend.state());
     let StartedFrom { template, template_version } = started_from(&backend);
     BackendInfo {
         id,
         metrics,
         template,
         template_version,
-        status: state.status(),
-        address: state.address(),
-        exit_code,
-        signal,
-        message,
-        termination_reason: termination_reason.or(backend.termination_asked.map(|(_, reason)| reason)),
-        termination_kind: termination_kind.or(backend.termination_asked.map(|(kind, _)| kind)),
+        status: last.status,
+        address: backend.state().address(),
+        exit_code: last.exit_code,
+        signal: last.signal,
+        message: last.message,
+        termination_reason: last.termination_reason.or(backend.termination_asked.map(|(_, reason)| reason)),
+        termination_kind: last.termination_kind.or(backend.termination_asked.map(|(kind, _)| kind)),
         fencing_token: backend.token,
         created_at: backend.scheduled_at_ms(),
-        status_at: backend.history.last().map_or(0, |(at_ms, _)| *at_ms),
+        status_at: last.time,
         key: backend.key,
         cluster: backend.cluster,
         drone: backend.drone.name,

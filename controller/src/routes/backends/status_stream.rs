@@ -106,12 +106,8 @@ async fn status_stream(
     let places = (app.open.status_streams.take()?, app.status_streams.begin(clients)?);
     // Before the read, so that no change after it is missed.
     let subscription = app.wakeups.subscribe(Topic::Backend(id.clone()));
-    let backend = app
-        .read(query.consistency()?)
-        .await?
-        .view
-        .backend(&id)?
-        .ok_or_else(|| Failure::unknown_backend(&id))?;
+    let backend = app.read(query.consistency()?).await?.view.backend(&id)?;
+    let backend = backend.ok_or_else(|| Failure::unknown_backend(&id))?;
     let last = last_event(&headers);
     if last == Some(BackendStatus::Terminated) {
         // Nothing follows. An EventSource would ask again every few seconds, unless it gets this.
@@ -122,14 +118,9 @@ async fn status_stream(
     let stream = futures::stream::unfold(follow, |mut follow| async move {
         let (time_ms, state) = follow.next().await?;
         let message = status_message(time_ms, &state);
-        let event = Event::default().id(message.status.as_str());
-        let event = match event.json_data(&message) {
-            Ok(event) => event,
-            Err(error) => {
-                tracing::error!(%error, "a status can't be written as JSON");
-                return None;
-            }
-        };
+        let event = Event::default().id(message.status.as_str()).json_data(&message);
+        let event =
+            event.inspect_err(|error| tracing::error!(%error, "a status can't be written as JSON")).ok()?;
         Some((Ok::<_, Infallible>(event), follow))
     });
     Ok((UNBUFFERED, Sse::new(stream).keep_alive(KeepAlive::new().interval(KEEP_ALIVE))).into_response())

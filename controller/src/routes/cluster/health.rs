@@ -80,14 +80,10 @@ pub async fn for_scrape(app: &App) -> Option<Health> {
 }
 
 async fn view_of(app: &App, member: u64, headers: &HeaderMap) -> Option<ClusterInfo> {
-    let response =
-        forward(app, member, &Uri::from_static("/ctrl/cluster?consistency=local"), headers, VIEW_DEADLINE)
-            .await
-            .ok()??;
-    let body = timeout(VIEW_DEADLINE, axum::body::to_bytes(response.into_body(), VIEW_BYTES_MAX))
-        .await
-        .ok()?
-        .ok()?;
+    let uri = Uri::from_static("/ctrl/cluster?consistency=local");
+    let response = forward(app, member, &uri, headers, VIEW_DEADLINE).await.ok()??;
+    let body = axum::body::to_bytes(response.into_body(), VIEW_BYTES_MAX);
+    let body = timeout(VIEW_DEADLINE, body).await.ok()?.ok()?;
     serde_json::from_slice::<ClusterInfo>(&body).ok().filter(|view| view.answered_by == Some(member))
 }
 

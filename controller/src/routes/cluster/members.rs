@@ -9,7 +9,7 @@ use axum::Json;
 use axum::extract::State;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{InitCluster, InitResult, MemberChangeResult, SetMember};
-use holdfast_raft_store::{MemberChange, MemberChanged, MemberRole};
+use holdfast_raft_store::{MemberChange, MemberRole};
 use std::time::Duration;
 use utoipa::PartialSchema;
 
@@ -98,14 +98,11 @@ async fn remove(
 
 async fn make(app: &App, change: MemberChange) -> Result<Json<MemberChangeResult>, Failure> {
     let changed = app.store.change_members(change, ORDER_DEADLINE).await;
-    Ok(Json(result(changed.map_err(|error| explained(app, error))?)))
-}
-
-fn result(changed: MemberChanged) -> MemberChangeResult {
+    let changed = changed.map_err(|error| explained(app, error))?;
     let role = match changed.role {
         MemberRole::Learner => "learner",
         MemberRole::Voter => "voter",
         MemberRole::Removed => "removed",
     };
-    MemberChangeResult { id: changed.id, role: role.to_owned(), updated: changed.changed }
+    Ok(Json(MemberChangeResult { id: changed.id, role: role.to_owned(), updated: changed.changed }))
 }

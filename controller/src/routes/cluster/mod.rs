@@ -118,11 +118,8 @@ async fn cluster(
             let no_answer = || Failure::new(ApiErrorKind::NoLeader, "no leader is responding");
             let leader = leader.ok_or_else(no_answer)?;
             if leader != app.store.id() && !was_forwarded(&headers) {
-                return forward(&app, leader, &uri, &headers, LEADER_TIMEOUT)
-                    .await
-                    .ok()
-                    .flatten()
-                    .ok_or_else(no_answer);
+                let response = forward(&app, leader, &uri, &headers, LEADER_TIMEOUT).await;
+                return response.ok().flatten().ok_or_else(no_answer);
             }
         }
         Some(_) => return Err(Failure::invalid("from", "must be leader, or omitted")),

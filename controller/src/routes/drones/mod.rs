@@ -9,7 +9,7 @@ use crate::health::drone_state::{demotions, drone_problem, drone_state};
 use crate::http::args::{PathArgs, QueryArgs, Write, bad_cursor, encode_cursor};
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route, UPDATED};
-use crate::http::responses::{Replayable, scan, update};
+use crate::http::responses::{Replayable, Updated, scan, update};
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::http::{
@@ -217,17 +217,13 @@ async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<DronePage
         check_cluster("cluster", cluster)?;
     }
     let limit = query.limit()?;
-    let after = match query.cursor()? {
-        Some(text) => text.parse::<i32>().map_err(|_| bad_cursor())?,
-        None => 0,
-    };
+    let after = query.cursor()?.map_or(Ok(0), |text| text.parse::<i32>()).map_err(|_| bad_cursor())?;
     let point = app.read(query.consistency()?).await?;
     let page = scan(move || {
         let demand = &demand(&point.view)?;
         let (rows, next) = page(&point.view, cluster.as_deref(), after, limit, PAGE_READS_MAX)?;
         let row = |(id, drone): (i32, DroneRecord)| {
-            let lost = point.view.lost_drone(&drone.cluster, &drone.name)?;
-            let is_lost = lost.is_some_and(|lost| lost.names(&drone.incarnation));
+            let is_lost = point.view.is_declared_lost(&drone)?;
             let unsaved_files = unsaved_on(&point.view, (id, &drone), point.now_ms)?;
             Ok(DroneInfo { unsaved_files, ..info(id, drone, is_lost, point.now_ms, demand) })
         };
@@ -250,7 +246,7 @@ pub async fn drain(
     State(app): State<App>,
     PathArgs((cluster, drone)): PathArgs<(String, String)>,
     write: Write,
-) -> Result<Replayable<Json<DrainResult>>, Failure> {
+) -> Updated {
     // Plane has no body here.
     let request: DrainRequest = write.json_or_default()?;
     request.check()?;
@@ -274,20 +270,19 @@ async fn lost(
     State(app): State<App>,
     PathArgs((cluster, drone)): PathArgs<(String, String)>,
     write: Write,
-) -> Result<Replayable<Json<DrainResult>>, Failure> {
+) -> Updated {
     let request: LostRequest = write.optional_json()?;
     check_drone(&cluster, &drone)?;
-    let (undo, names) = (request.undo, (cluster.clone(), drone.clone()));
+    let undo = request.undo;
     let done = if undo {
-        update(&app, Command::UndoDroneLost { cluster, drone }, write).await
+        update(&app, Command::UndoDroneLost { cluster: cluster.clone(), drone: drone.clone() }, write).await
     } else {
-        declare_lost(&app, cluster, drone, request.incarnation, write).await
+        declare_lost(&app, cluster.clone(), drone.clone(), request.incarnation, write).await
     };
     let outcome = match &done {
         Ok(done) => format!("updated: {}", done.body.updated),
         Err(failure) => failure.to_string(),
     };
-    let (cluster, drone) = names;
     tracing::info!(target: "holdfast::audit", cluster, drone, undo, %outcome, "asked to declare a drone lost");
     done
 }
@@ -299,7 +294,7 @@ async fn declare_lost(
     drone: String,
     incarnation: Option<String>,
     write: Write,
-) -> Result<Replayable<Json<DrainResult>>, Failure> {
+) -> Updated {
     let incarnation = match incarnation {
         Some(incarnation) => incarnation,
         None => {

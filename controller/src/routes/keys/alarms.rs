@@ -8,7 +8,7 @@ use crate::http::args::{Clients, Write};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{NO_TEMPLATE, Operation, Route, UPDATED};
-use crate::http::responses::{Replayable, update};
+use crate::http::responses::{Replayable, Updated, update};
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::ApiErrorKind;
@@ -112,11 +112,7 @@ async fn wake(
     Ok(Replayable { body: Json(info), replayed: answer.replayed })
 }
 
-async fn cancel(
-    State(app): State<App>,
-    caller: Caller,
-    write: Write,
-) -> Result<Replayable<Json<DrainResult>>, Failure> {
+async fn cancel(State(app): State<App>, caller: Caller, write: Write) -> Updated {
     let KeyName { name, namespace } = write.json()?;
     check_key(&name, &namespace)?;
     caller.check_namespace(&namespace)?;

@@ -12,7 +12,8 @@ use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route, UPDATED};
 use crate::http::prefix_search::{Position, keys_after, keys_page};
-use crate::http::responses::{Replayable, scan, started_from, update};
+use crate::http::responses::{Updated, scan, started_from, update};
+use crate::key_feed::KeyFilter;
 use crate::key_status::{crashes, why_not_running};
 use crate::routes::backends;
 use crate::secrets::connection_token::{seal_position, unseal_position};
@@ -30,6 +31,7 @@ use holdfast_core::outcome::Refusal;
 use holdfast_core::records::KeyHolder;
 use holdfast_core::view::{NamedKey, View};
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use utoipa::PartialSchema;
 
 /// Separates namespace and name in a cursor. Neither can contain it.
@@ -47,13 +49,9 @@ fn info<R: ReadState>(
     let (backend, drone, holder, ttl_ms) = match record.holder {
         KeyHolder::Program { name, expiry_ms } => (String::new(), String::new(), Some(name), Some(expiry_ms)),
         KeyHolder::Backend { id, drone_id } => {
-            let drone = match drones.get(&drone_id) {
-                Some(name) => name.clone(),
-                None => {
-                    let name = view.drone(drone_id)?.map(|drone| drone.name).unwrap_or_default();
-                    drones.insert(drone_id, name.clone());
-                    name
-                }
+            let drone = match drones.entry(drone_id) {
+                Entry::Occupied(known) => known.get().clone(),
+                Entry::Vacant(new) => new.insert(view.drone(drone_id)?.unwrap_or_default().name).clone(),
             };
             // A backend that was deleted since the key was read has no ttl to show.
             let formed_ms = view.cluster()?.map(|cluster| cluster.lease.expiry_ms);
@@ -177,13 +175,7 @@ fn visible_keys<R: ReadState>(
 /// GET `/ctrl/keys`. Without `namespace` it lists the keys of all that the caller may see. A
 /// watch continues from the `index` of the answer.
 async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Json<KeyPage>, Failure> {
-    let namespace = query.text("namespace")?.or(caller.namespace()).map(str::to_owned);
-    if let Some(namespace) = &namespace {
-        check_text("namespace", namespace, KEY_NAMESPACE_BYTES_MAX)?;
-        caller.check_namespace(namespace)?;
-    }
-    let prefix = query.text("prefix")?.unwrap_or_default().to_owned();
-    check_text("prefix", &prefix, KEY_NAME_BYTES_MAX)?;
+    let KeyFilter { namespace, prefix } = filter_in_query(&caller, &query)?;
     let limit = query.limit()?;
     // A restricted token must not learn from a cursor the name of a key that it does not see.
     let secret = if caller.templates().is_some() { Some(app.cluster().await?.token_secret) } else { None };
@@ -223,6 +215,18 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
         Ok(KeyPage { keys: rows, next_cursor: next.as_deref().map(encode_cursor), index: Some(index) })
     });
     Ok(Json(page.await?))
+}
+
+/// The keys that the query asks for, if the caller may see them.
+fn filter_in_query(caller: &Caller, query: &QueryArgs) -> Result<KeyFilter, Failure> {
+    let namespace = query.text("namespace")?.or(caller.namespace());
+    if let Some(namespace) = namespace {
+        check_text("namespace", namespace, KEY_NAMESPACE_BYTES_MAX)?;
+        caller.check_namespace(namespace)?;
+    }
+    let prefix = query.text("prefix")?.unwrap_or_default();
+    check_text("prefix", prefix, KEY_NAME_BYTES_MAX)?;
+    Ok(KeyFilter { namespace: namespace.map(str::to_owned), prefix: prefix.to_owned() })
 }
 
 /// Namespace and name of the key that the query names.
@@ -297,21 +301,13 @@ async fn status(
     Ok(Json(status.await?))
 }
 
-async fn set_renewal(
-    State(app): State<App>,
-    write: Write,
-    allow: bool,
-) -> Result<Replayable<Json<DrainResult>>, Failure> {
+async fn set_renewal(State(app): State<App>, write: Write, allow: bool) -> Updated {
     let KeyName { name, namespace } = write.json()?;
     check_key(&name, &namespace)?;
     update(&app, Command::SetAllowRenew { namespace, name, allow }, write).await
 }
 
-async fn revoke(
-    State(app): State<App>,
-    query: QueryArgs,
-    write: Write,
-) -> Result<Replayable<Json<DrainResult>>, Failure> {
+async fn revoke(State(app): State<App>, query: QueryArgs, write: Write) -> Updated {
     let (namespace, name) = key_in_query(&query)?;
     write.ignored_body()?;
     update(&app, Command::RevokeKey { namespace, name }, write).await

@@ -9,7 +9,7 @@ use crate::http::args::{QueryArgs, Write, encode_cursor};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{LEVEL_1, NO_TEMPLATE, Operation, Route, UPDATED};
-use crate::http::responses::{Replayable, scan, started_from, update};
+use crate::http::responses::{Updated, scan, started_from, update};
 use crate::key_status::{crashes, why_not_running};
 use crate::routes::backends::connect::check_numbers;
 use axum::Json;
@@ -27,8 +27,6 @@ use holdfast_core::kv::StateError;
 use holdfast_core::records::{KeyRecord, KeyRules, issuer_id};
 use holdfast_raft_store::ReadPoint;
 use utoipa::PartialSchema;
-
-type Updated = Result<Replayable<Json<DrainResult>>, Failure>;
 
 pub fn routes() -> Vec<Route> {
     let change = |path, id, summary| {

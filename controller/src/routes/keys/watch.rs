@@ -11,7 +11,7 @@ use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
 use crate::http::responses::UNBUFFERED;
-use crate::key_feed::{FeedError, FeedEvent, FeedReader, KeyFilter};
+use crate::key_feed::{FeedError, FeedEvent, FeedReader};
 use crate::limits::client_limits::ClientPlace;
 use axum::extract::State;
 use axum::http::HeaderMap;
@@ -20,8 +20,6 @@ use axum::response::{IntoResponse, Response};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use holdfast_api::ApiErrorKind;
-use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX};
-use holdfast_api::names::check_text;
 use holdfast_api::schemas::{Position, of_type};
 use holdfast_api::watch::{FILES_RESUMED, KeyEvent, KeyPosition};
 use std::collections::VecDeque;
@@ -158,13 +156,7 @@ async fn watch(
     query: QueryArgs,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
-    let namespace = query.text("namespace")?.or(caller.namespace()).map(str::to_owned);
-    if let Some(namespace) = &namespace {
-        check_text("namespace", namespace, KEY_NAMESPACE_BYTES_MAX)?;
-        caller.check_namespace(namespace)?;
-    }
-    let prefix = query.text("prefix")?.unwrap_or_default().to_owned();
-    check_text("prefix", &prefix, KEY_NAME_BYTES_MAX)?;
+    let filter = super::filter_in_query(&caller, &query)?;
     let (with_renewals, with_files) = (query.flag("renewals")?, query.flag("files")?);
     let from = start(&query, &headers)?;
     let mut client_places = app.key_watches.begin(client.clone())?;
@@ -186,7 +178,7 @@ async fn watch(
     let mut positions = interval(POSITION_EVERY);
     positions.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let watch = Watch {
-        reader: app.key_feed.reader(KeyFilter { namespace, prefix }, at, next, with_renewals),
+        reader: app.key_feed.reader(filter, at, next, with_renewals),
         with_files,
         due: VecDeque::new(),
         positions,

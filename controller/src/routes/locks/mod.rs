@@ -8,7 +8,7 @@ use crate::http::args::{Clients, Write, id_header};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{LEVEL_1, Operation, Route};
-use crate::http::responses::{Replayable, update};
+use crate::http::responses::{Replayable, Updated, update};
 use crate::http::waited::Waited;
 use crate::reporting::metrics::HolderKind;
 use crate::routes::keys::check_key;
@@ -212,21 +212,13 @@ async fn renew(State(app): State<App>, caller: Caller, write: Write) -> Result<J
 }
 
 /// POST `/ctrl/key/release`. Answers whether the token held the key until now.
-async fn release(
-    State(app): State<App>,
-    caller: Caller,
-    write: Write,
-) -> Result<Replayable<Json<DrainResult>>, Failure> {
+async fn release(State(app): State<App>, caller: Caller, write: Write) -> Updated {
     let command = Command::Unlock(held(&caller, &write)?);
     update(&app, command, Write { idempotency: None, ..write }).await
 }
 
 /// POST `/ctrl/key/withdraw`. Answers whether the claim held the key until now.
-async fn withdraw(
-    State(app): State<App>,
-    caller: Caller,
-    write: Write,
-) -> Result<Replayable<Json<DrainResult>>, Failure> {
+async fn withdraw(State(app): State<App>, caller: Caller, write: Write) -> Updated {
     let WithdrawClaim { name, namespace, claim } = write.json()?;
     check_key(&name, &namespace)?;
     caller.check_namespace(&namespace)?;

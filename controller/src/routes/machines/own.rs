@@ -7,7 +7,7 @@ use crate::http::args::{PathArgs, Write};
 use crate::http::authentication::unknown_machine;
 use crate::http::caller::Caller;
 use crate::http::operation::{Operation, Route, UPDATED};
-use crate::http::responses::Replayable;
+use crate::http::responses::Updated;
 use crate::routes::drones;
 use axum::Json;
 use axum::extract::State;
@@ -100,11 +100,7 @@ async fn certificate(
     Ok(Json(SignedCertificate { chain }))
 }
 
-async fn drain(
-    State(app): State<App>,
-    caller: Caller,
-    write: Write,
-) -> Result<Replayable<Json<DrainResult>>, Failure> {
+async fn drain(State(app): State<App>, caller: Caller, write: Write) -> Updated {
     let (_, machine) = own(&app, &caller).await?;
     let drone = machine.drone().ok_or_else(|| lacks(MachineRole::Drone))?;
     if write.json_or_default::<DrainRequest>()?.undo {

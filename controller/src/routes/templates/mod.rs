@@ -13,7 +13,7 @@ use crate::http::args::{PathArgs, QueryArgs, Write, encode_cursor, parse_object}
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{NO_TEMPLATE, Operation, Route};
-use crate::http::responses::{Replayable, scan, update};
+use crate::http::responses::{Replayable, Updated, scan, update};
 use crate::settings::config::Settings;
 use axum::Json;
 use axum::extract::State;
@@ -335,11 +335,7 @@ async fn list(
 }
 
 /// DELETE `/ctrl/templates/{name}`. Its backends go on running.
-async fn delete(
-    State(app): State<App>,
-    PathArgs(name): PathArgs<String>,
-    write: Write,
-) -> Result<Replayable<Json<DrainResult>>, Failure> {
+async fn delete(State(app): State<App>, PathArgs(name): PathArgs<String>, write: Write) -> Updated {
     check_name("name", &name)?;
     write.ignored_body()?;
     update(&app, Command::DeleteTemplate { name }, write).await

@@ -7,7 +7,7 @@ use crate::http::args::{PathArgs, QueryArgs, Write};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{LEVEL_1, NO_TEMPLATE, Operation, Route, UPDATED};
-use crate::http::responses::{Replayable, update};
+use crate::http::responses::{Replayable, Updated, update};
 use crate::routes::templates::{Draft, shown};
 use axum::Json;
 use axum::extract::State;
@@ -161,11 +161,7 @@ async fn start_trial(
     })
 }
 
-async fn withdraw_trial(
-    State(app): State<App>,
-    PathArgs(name): PathArgs<String>,
-    write: Write,
-) -> Result<Replayable<Json<DrainResult>>, Failure> {
+async fn withdraw_trial(State(app): State<App>, PathArgs(name): PathArgs<String>, write: Write) -> Updated {
     check_name("name", &name)?;
     write.ignored_body()?;
     // It is proposed without a trial too, so that a retry gets the recorded response.
