@@ -45,7 +45,11 @@ fn read_due(ReadPoint { view, now_ms, .. }: &ReadPoint) -> Result<(Vec<DueUndo>,
 }
 
 async fn attempt(app: &App, undo: &DueUndo, drones: &Drones) {
-    let DueUndo { key, save, .. } = undo;
+    let DueUndo { key, save, store, .. } = undo;
+    // This is no failure: the next poll finds the drone as soon as it connects, and other undos need not pause.
+    if !drones.iter().any(|(_, drone)| drone.standing().condition.files_store() == Some(store)) {
+        return;
+    }
     match restore(app, undo, drones).await {
         Ok(()) => {
             tracing::info!(namespace = key.namespace, key = key.name, %save, "a failed trial is undone")
