@@ -15,6 +15,7 @@ mod dev;
 mod files;
 mod lost;
 mod printed;
+mod rollout;
 mod templates;
 mod tokens;
 mod waiting;

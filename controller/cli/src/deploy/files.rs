@@ -74,16 +74,16 @@ impl TrialFiles {
         self.poll(&restarter.client).await?;
         let kept = restarter.client.files_history(&self.key.name, &self.key.namespace).await;
         self.saves.extend(kept.unwrap_or_default().into_iter().map(|save| (save.id, save)));
-        self.text(&restarter.backends().await.ok()?)
+        self.text(&restarter.backends(Some(&self.key)).await.ok()?)
     }
 
+    /// `backends` are those of the key.
     fn text(&self, backends: &[BackendInfo]) -> Option<String> {
         let KeyConfig { name, namespace, .. } = &self.key;
-        let own = backends.iter().filter(|it| it.key.name == *name && it.key.namespace == *namespace);
-        let tried = own.clone().filter(|it| it.template_version == Some(self.version));
+        let tried = backends.iter().filter(|it| it.template_version == Some(self.version));
         let first_token = tried.clone().map(|it| it.fencing_token).min()?;
         let last_token = tried.map(|it| it.fencing_token).max()?;
-        let old_token = own.map(|it| it.fencing_token).filter(|token| *token < first_token).max();
+        let old_token = backends.iter().map(|it| it.fencing_token).filter(|token| *token < first_token).max();
         let kept = format!(
             "No files are restored: {} keeps what version {} has written.",
             named(&self.key),

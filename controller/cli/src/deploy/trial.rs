@@ -4,7 +4,7 @@ use super::files::TrialFiles;
 use crate::error::CliError;
 use crate::format::{cause, clean, duration, named};
 use crate::progress;
-use crate::restart::decisions::TemplateKey;
+use crate::restart::decisions::{TemplateKey, is_same_key};
 use crate::restart::{RETRY, Restarted, Restarter, serves};
 use holdfast_api::template_versions::{
     TemplateHistory, TemplateVersionInfo, TemplateVersionState, TrialInfo, TrialRequest, watch_ms,
@@ -53,7 +53,9 @@ pub(super) async fn run(
             Some(trial) => trial,
             None => client.start_trial(name, &request.clone().with_key(key.key.clone())).await?,
         };
-        let (version, named, watch) = (trial.version, named(&key.key), duration(trial.watch_ms));
+        let version = trial.version;
+        let named = named(&key.key);
+        let watch = duration(trial.watch_ms);
         out.note(&format!(
             "trying version {version} of {name} on {named}, which must stay ready for {watch}; the trial outlasts this command"
         ));
@@ -78,8 +80,8 @@ pub(super) async fn run(
                 "version {version} of {name} was withdrawn or replaced by someone else"
             )));
         };
-        let (why, output) = (clean(&verdict.cause.unwrap_or_default()), restarter.output(&id).await);
-        out.note(&format!("{named} fails with version {version}: {why}{output}"));
+        let why = clean(&verdict.cause.unwrap_or_default());
+        out.note(&format!("{named} fails with version {version}: {why}{}", restarter.output(&id).await));
         let old = history.current;
         out.note(&format!("checking that {named} works with version {old}"));
         let token = client.get_backend(&id).await?.map_or(key.token, |failed| failed.fencing_token);
@@ -140,9 +142,8 @@ fn candidates(
     chosen: Option<KeyConfig>,
     try_key: Option<KeyConfig>,
 ) -> Vec<TemplateKey> {
-    let is_same = |a: &KeyConfig, b: &KeyConfig| a.namespace == b.namespace && a.name == b.name;
     let find = |key: KeyConfig| {
-        let found = known.iter().find(|it| is_same(&it.key, &key)).cloned();
+        let found = known.iter().find(|it| is_same_key(&it.key, &key)).cloned();
         found.unwrap_or_else(|| TemplateKey { key, ..TemplateKey::default() })
     };
     let mut useful: Vec<_> = known.iter().filter(|key| key.is_ready() || key.is_kept).cloned().collect();
@@ -151,7 +152,7 @@ fn candidates(
         useful.into_iter().partition(|key| key.is_ready() && !key.was_failing);
     let mut keys = Vec::<TemplateKey>::new();
     for key in chosen.map(find).into_iter().chain(healthy).chain(try_key.map(find)).chain(others) {
-        if keys.len() < KEYS_MAX && !keys.iter().any(|it| is_same(&it.key, &key.key)) {
+        if keys.len() < KEYS_MAX && !keys.iter().any(|it| is_same_key(&it.key, &key.key)) {
             keys.push(key);
         }
     }
@@ -167,7 +168,9 @@ async fn verdict(
     files: &mut TrialFiles,
 ) -> Result<Option<TemplateVersionInfo>, CliError> {
     let Restarter { client, name, .. } = restarter;
-    let (version, limit_ms, began) = (trial.version, restarter.limit_ms(trial.watch_ms), Instant::now());
+    let version = trial.version;
+    let limit_ms = restarter.limit_ms(trial.watch_ms);
+    let began = Instant::now();
     let _spinner = progress::spinner("trying");
     let mut terminated = None;
     loop {
@@ -197,7 +200,8 @@ async fn verdict(
             Err(refusal) => refusal.why,
         };
         if began.elapsed().as_millis() > u128::from(limit_ms) && client.withdraw_trial(name).await? {
-            let (key, waited) = (named(key), duration(limit_ms));
+            let key = named(key);
+            let waited = duration(limit_ms);
             return Err(CliError::Failed(format!(
                 "version {version} of {name} is withdrawn, because {key} has not passed after {waited}: {state}\n\
                  `holdfast keys restart` puts that key back on the current version."

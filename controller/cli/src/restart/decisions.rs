@@ -47,6 +47,11 @@ impl TemplateKey {
     }
 }
 
+/// A key is identified by its namespace and name, whatever its tag.
+pub(crate) fn is_same_key(one: &KeyConfig, other: &KeyConfig) -> bool {
+    one.namespace == other.namespace && one.name == other.name
+}
+
 /// An end by an operator, a lost machine or a time limit says nothing about the version.
 pub(crate) fn ended_itself(backend: &BackendInfo) -> bool {
     backend.status == BackendStatus::Terminated
@@ -75,8 +80,9 @@ pub(super) fn keys_of(
     let mut keys = BTreeMap::<_, TemplateKey>::new();
     for backend in backends {
         let key = keys.entry((backend.key.namespace.clone(), backend.key.name.clone())).or_default();
-        (key.key, key.is_kept, key.token) =
-            (backend.key.clone(), is_kept(&backend.key), backend.fencing_token);
+        key.key = backend.key.clone();
+        key.is_kept = is_kept(&backend.key);
+        key.token = backend.fencing_token;
         let is_suspect = backend.template_version.is_some_and(|version| suspect.contains(&version));
         match backend.status {
             BackendStatus::Terminated if !is_suspect => key.was_failing = key.has_failed(&backend),

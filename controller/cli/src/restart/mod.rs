@@ -6,17 +6,20 @@ pub(crate) mod rollout;
 use crate::clock::cluster_now;
 use crate::error::CliError;
 use crate::format::{cause, clean, duration, key, named, started_from};
+use crate::listing::newest_backends;
 use crate::output::Out;
 use crate::progress;
-use decisions::{TemplateKey, keys_of};
-use futures::{TryStreamExt, future};
-use holdfast_api::ApiErrorKind::{BackendFailing, Forbidden, KeyHeld, NoDroneAvailable, NotFound};
+use decisions::{TemplateKey, is_same_key, keys_of};
+use futures::TryStreamExt;
+use holdfast_api::ApiErrorKind::{
+    BackendFailing, Forbidden, InvalidRequest, KeyHeld, NoDroneAvailable, NotFound,
+};
 use holdfast_api::http::{BackendInfo, ConnectRequest};
 use holdfast_api::limits::LIST_LIMIT_MAX;
 use holdfast_api::template_versions::{TemplateHistory, TemplateVersionState};
 use holdfast_api::templates::KeptKeyInfo;
 use holdfast_api::{BackendStatus, KeyConfig, TerminationKind, TerminationReason};
-use holdfast_client::{BackendFilter, Client, ClientError, RequestOptions};
+use holdfast_client::{BackendQuery, Client, ClientError, RequestOptions};
 use holdfast_program::settings::duration_ms;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -70,8 +73,8 @@ pub(crate) async fn run(client: &Client, args: RestartArgs, out: &Out) -> Result
         return Err(refused("its template no longer serves its namespace"));
     }
     let restarter = Restarter::new(client, &template, args.timeout.timeout_ms, out);
-    let mut keys = restarter.survey(&[]).await?.into_iter().filter(|_| held.allow_renew);
-    let key = keys.find(|it| it.key.name == held.name && it.key.namespace == held.namespace);
+    let only = KeyConfig { name: held.name, namespace: held.namespace, tag: held.tag };
+    let key = restarter.survey(Some(&only), &[]).await?.pop().filter(|_| held.allow_renew);
     let key = key.ok_or_else(|| refused("it is suspended, or kept with another template"))?;
     let spinner = progress::spinner(&format!("restarting {named}"));
     let restarted = restarter.restart(&key, 0).await?;
@@ -130,11 +133,22 @@ impl<'a> Restarter<'a> {
         self.timeout_ms.saturating_add(watch_ms).saturating_mul(STARTS_MAX as u64)
     }
 
-    /// The template's backends, including those that have terminated.
-    pub(crate) async fn backends(&self) -> Result<Vec<BackendInfo>, ClientError> {
-        let filter = BackendFilter { page_rows: Some(LIST_LIMIT_MAX), ..BackendFilter::default() };
-        let is_own = |backend: &BackendInfo| future::ready(backend.template.as_deref() == Some(self.name));
-        self.client.list_backends(filter).try_filter(is_own).try_collect().await
+    /// The template's backends, including those that have terminated: all of them, or only those of one key.
+    pub(crate) async fn backends(&self, only: Option<&KeyConfig>) -> Result<Vec<BackendInfo>, ClientError> {
+        let mut query = BackendQuery::default();
+        query.template = Some(self.name.to_owned());
+        query.key = only.map(|key| key.name.clone());
+        query.namespace = only.map(|key| key.namespace.clone());
+        let mut backends = match newest_backends(&self.client, query).await {
+            // Controllers of version 0.3 refuse these filters.
+            Err(error) if error.kind() == Some(InvalidRequest) => {
+                newest_backends(&self.client, BackendQuery::default()).await?
+            }
+            backends => backends?,
+        };
+        backends.retain(|backend| backend.template.as_deref() == Some(self.name));
+        backends.retain(|backend| only.is_none_or(|key| is_same_key(key, &backend.key)));
+        Ok(backends)
     }
 
     /// The template's keys. Failures with the `suspect` version, or with one that is not released, are not held against them.
@@ -145,14 +159,19 @@ impl<'a> Restarter<'a> {
     ) -> Result<Vec<TemplateKey>, ClientError> {
         let unreleased =
             history.versions.iter().filter(|stored| stored.state != TemplateVersionState::Released);
-        let mut keys =
-            self.survey(&Vec::from_iter(unreleased.map(|stored| stored.version).chain(suspect))).await?;
+        let suspect = Vec::from_iter(unreleased.map(|stored| stored.version).chain(suspect));
+        let mut keys = self.survey(None, &suspect).await?;
         keys.retain(|it| serves(history.spawn_config(history.current), &it.key.namespace));
         Ok(keys)
     }
 
-    /// Leaves out the keys that must not start from the template again.
-    async fn survey(&self, suspect: &[u64]) -> Result<Vec<TemplateKey>, ClientError> {
+    /// The template's keys, or `only` one of them. Leaves out those that must not start from the template again.
+    async fn survey(
+        &self,
+        only: Option<&KeyConfig>,
+        suspect: &[u64],
+    ) -> Result<Vec<TemplateKey>, ClientError> {
+        // The filter by template would hide the keys to leave out: those that are only suspended, or kept with another template.
         let ruled = match self.client.list_kept_keys(None, Some(LIST_LIMIT_MAX)).try_collect::<Vec<_>>().await
         {
             // A tenant may restart its keys, but not list the kept ones.
@@ -162,7 +181,7 @@ impl<'a> Restarter<'a> {
         let id = |key: &KeyConfig| (key.namespace.clone(), key.name.clone());
         let ruled: BTreeMap<_, _> = ruled.into_iter().map(|kept| (id(&kept.key), kept)).collect();
         let may_start = |kept: &KeptKeyInfo| !kept.suspended && kept.template.as_deref() == Some(self.name);
-        let mut backends = self.backends().await?;
+        let mut backends = self.backends(only).await?;
         backends.retain(|backend| ruled.get(&id(&backend.key)).is_none_or(may_start));
         let now = cluster_now(&self.client).await?;
         // A key that only its alarm keeps may be a job, whose exit with 0 is no failure.
@@ -187,12 +206,13 @@ impl<'a> Restarter<'a> {
 
     /// Terminates a key's backend, if it has one, and waits until another has been ready for `watch_ms`.
     pub(crate) async fn restart(&self, key: &TemplateKey, watch_ms: u64) -> Result<Restarted, ClientError> {
-        let (limit_ms, mut state) = (self.limit_ms(watch_ms), "no controller responds".to_owned());
+        let limit_ms = self.limit_ms(watch_ms);
+        let mut state = "no controller responds".to_owned();
         let restarted =
             timeout(Duration::from_millis(limit_ms), self.replace(key, watch_ms, &mut state)).await;
         restarted.unwrap_or_else(|_| {
-            let (key, waited) = (named(&key.key), duration(limit_ms));
-            Ok(Restarted::TimedOut(format!("{key} is not ready after {waited}: {state}")))
+            let waited = duration(limit_ms);
+            Ok(Restarted::TimedOut(format!("{} is not ready after {waited}: {state}", named(&key.key))))
         })
     }
 

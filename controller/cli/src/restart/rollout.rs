@@ -162,7 +162,7 @@ impl Restarter<'_> {
         let back = async {
             let version = self.client.roll_back_template(self.name, &request).await?.version;
             text += &format!("\nIt is rolled back: version {version} has the earlier content.");
-            let mut keys = self.survey(&[broken]).await?;
+            let mut keys = self.survey(None, &[broken]).await?;
             keys.retain(|key| key.version() == Some(broken));
             let all = keys.len();
             if has_own_data(self.client.template_versions(self.name).await?.spawn_config(broken)) {

@@ -168,7 +168,7 @@ async fn report(
     if ready == 0 && !failing.is_empty() {
         return Err(CliError::Failed(format!("{text} `holdfast templates rollback {name}` goes back.")));
     }
-    let mut outdated = restarter.backends().await?;
+    let mut outdated = restarter.backends(None).await?;
     outdated
         .retain(|backend| backend.status <= BackendStatus::Ready && backend.template_version < Some(version));
     if !outdated.is_empty() {
