@@ -6,6 +6,7 @@ use crate::error::CliError;
 use crate::format::{clean, duration, key, outcome, started_from, time_left, yes_no};
 use crate::key_args::KeyArgs;
 use crate::output::{Column, Out, fields, table};
+use crate::template_config::has_ready_check;
 use crate::{files, kept, listing, logs};
 use futures::StreamExt;
 use holdfast_api::ApiErrorKind;
@@ -98,7 +99,7 @@ pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Res
                 format!("{} is kept: it starts from {template} whenever it is free", key(&namespace, &name));
             let request = KeepKey { name, namespace, tag, template };
             client.keep_key(&request).await?;
-            if client.template(&request.template).await.is_ok_and(|it| it.spawn_config["ready"].is_null()) {
+            if client.template(&request.template).await.is_ok_and(|it| !has_ready_check(&it.spawn_config)) {
                 out.note(
                     r#"a backend that serves no HTTP is terminated, unless its template has "ready": "none""#,
                 );
@@ -198,7 +199,9 @@ fn holder(info: &KeyInfo) -> String {
 
 async fn watch(client: &Client, what: KeyWatch, out: &Out) -> Result<(), CliError> {
     let mut events = pin!(client.watch_keys(what));
-    let (mut last, mut clock, mut clock_read) = (None, Clock::default(), None::<Instant>);
+    let mut last = None;
+    let mut clock = Clock::default();
+    let mut clock_read = None::<Instant>;
     while let Some(event) = events.next().await {
         let event = event.inspect_err(|_| {
             if let Some(last) = last {
@@ -223,7 +226,8 @@ fn line(event: &KeyEvent, clock: &Clock) -> String {
     let holder = event.backend.as_ref().or(event.holder.as_ref());
     let by = holder.map_or_else(String::new, |holder| format!(" by {}", clean(holder)));
     let until = event.expires_at.map_or_else(String::new, |at| format!(" until {}", clock.time(at)));
-    let (key, kind) = (key(&event.namespace, &event.name), event.kind.as_str());
+    let key = key(&event.namespace, &event.name);
+    let kind = event.kind.as_str();
     format!("{}  {kind:8}  {key}{by}{until}  token {}", clock.time(event.time), event.token)
 }
 

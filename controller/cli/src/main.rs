@@ -56,6 +56,7 @@ mod roll;
 mod run;
 mod snapshot;
 mod spawn_args;
+mod template_config;
 mod template_file;
 mod templates;
 mod tokens;

@@ -7,6 +7,7 @@ use crate::history;
 use crate::listing::{self, Limit};
 use crate::output::{Column, Out};
 use crate::roll::{self, RollArgs};
+use crate::template_config;
 use crate::template_file::{read, warn};
 use clap::Subcommand;
 use holdfast_api::templates::TemplateInfo;
@@ -67,6 +68,7 @@ pub(crate) enum TemplatesCommand {
         name: String,
     },
     /// Restart the kept keys that run older versions, one by one; goes back if the newest version fails
+    #[command(hide = true)]
     Roll(RollArgs),
 }
 
@@ -108,12 +110,11 @@ pub(crate) async fn run(client: &Client, command: TemplatesCommand, out: &Out) -
 }
 
 fn row(template: &TemplateInfo) -> Vec<String> {
-    let field = |name: &str| template.spawn_config[name].as_str().unwrap_or_default().to_owned();
     vec![
         template.name.clone(),
         template.version.to_string(),
         template.kept_keys.map_or_else(|| "-".to_owned(), |kept| kept.to_string()),
-        field("cluster"),
-        field("key_domain"),
+        template_config::cluster(&template.spawn_config).to_owned(),
+        template_config::key_domain(&template.spawn_config).to_owned(),
     ]
 }

@@ -1,15 +1,20 @@
 //! The commands that restart keys, against a model of a controller with one template.
 
-use crate::commands::{run, stdout};
+use crate::commands::{assert_fails, run, stdout};
 use axum::response::Response;
-use holdfast_api::ApiErrorKind::{ChangeUnsafe, InvalidRequest, KeyHeld, NotFound};
+use holdfast_api::ApiErrorKind::{ChangeUnsafe, InvalidRequest, KeyHeld, NoLeader, NotFound};
 use holdfast_program::fake_controller::{Asked, CONNECTED, Fake, json, refusal};
 use serde_json::{Value, json as value};
 use std::process::Output;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
-/// The cluster time, which stands still.
-const NOW_MS: u64 = 1_000_000;
+/// The cluster time at which a test begins.
+const START_MS: u64 = 1_000_000;
+/// How a backend ends that exits with 3.
+const CRASH: &str = "exit";
+
+type Hook = fn(&mut Model);
 
 /// A controller with the template `t`. It keeps each key that has had a backend, and starts one when it is connected to.
 struct Model {
@@ -19,26 +24,59 @@ struct Model {
     backends: Vec<Value>,
     /// Whether it is a controller of version 0.3, which has no versions of templates, status of keys or filters of backends.
     is_old: bool,
+    /// Whether every seventh request finds no leader.
+    has_elections: bool,
+    /// Whether backends ignore a request to terminate.
+    hangs: bool,
+    /// Called after each start by a connect.
+    after_start: Hook,
+    /// Called before each request.
+    before_request: Hook,
+    began: Instant,
 }
 
 impl Model {
     /// These keys have long been ready with version 1, and version 2 is current.
     fn new(keys: &[&str]) -> Self {
-        let mut model = Self { version: 1, backends: Vec::new(), is_old: false };
+        let mut model = Self {
+            version: 1,
+            backends: Vec::new(),
+            is_old: false,
+            has_elections: false,
+            hangs: false,
+            after_start: |_| {},
+            before_request: |_| {},
+            began: Instant::now(),
+        };
         for key in keys {
-            model.start(key);
+            model.start(key)["status_at"] = value!(0);
         }
         Self { version: 2, ..model }
+    }
+
+    fn now_ms(&self) -> u64 {
+        START_MS + self.began.elapsed().as_millis() as u64
+    }
+
+    fn newest(&mut self) -> &mut Value {
+        self.backends.last_mut().unwrap()
+    }
+
+    /// Replaces a key's backend with one of the current version that has just become ready.
+    fn replace(&mut self, key: &str) -> &mut Value {
+        let old = self.holder(key).unwrap()["id"].as_str().unwrap().to_owned();
+        self.terminate(&old);
+        self.start(key)
     }
 
     fn start(&mut self, key: &str) -> &mut Value {
         let token = self.backends.len() + 1;
         self.backends.push(
             value!({"id": format!("ba-{token}"), "key": {"name": key}, "cluster": "c", "drone": "dr-a",
-            "status": "ready", "fencing_token": token, "created_at": 0, "status_at": 0, "template": "t",
+            "status": "ready", "fencing_token": token, "created_at": 0, "status_at": self.now_ms(), "template": "t",
             "template_version": self.version}),
         );
-        self.backends.last_mut().unwrap()
+        self.newest()
     }
 
     fn of_key(&self, key: &str) -> Vec<&Value> {
@@ -53,7 +91,7 @@ impl Model {
         let backend = self.holder(key).map(|holder| {
             let mut backend = holder.clone();
             backend["ending"] = value!(holder["termination_kind"].is_string());
-            backend["age_ms"] = value!(NOW_MS);
+            backend["age_ms"] = value!(self.now_ms());
             backend
         });
         value!({"name": key, "template": "t", "suspended": key == "paused", "held": backend.is_some(), "quick_ends": 0,
@@ -78,7 +116,11 @@ impl Model {
         let id = match self.holder(key).cloned() {
             Some(holder) if holder["termination_kind"].is_string() => return refusal(KeyHeld),
             Some(holder) => holder["id"].clone(),
-            None => self.start(key)["id"].clone(),
+            None => {
+                let id = self.start(key)["id"].clone();
+                (self.after_start)(self);
+                id
+            }
         };
         let mut connected: Value = serde_json::from_str(CONNECTED).unwrap();
         connected["backend_id"] = id;
@@ -90,18 +132,23 @@ impl Model {
     fn terminate(&mut self, id: &str) {
         let backend = self.backends.iter_mut().find(|backend| backend["id"] == id).unwrap();
         backend["termination_kind"] = value!("soft");
-        backend["termination_reason"] = value!("external");
-        backend["status"] = value!("terminated");
+        if !self.hangs {
+            end(backend, "external");
+        }
     }
 
-    fn respond(&mut self, asked: &Asked) -> Response {
+    fn respond(&mut self, number: usize, asked: &Asked) -> Response {
+        if self.has_elections && number % 7 == 2 {
+            return refusal(NoLeader);
+        }
+        (self.before_request)(self);
         let mut parts = asked.line.split(['?', '&']);
         let path: Vec<_> = parts.next().unwrap().split('/').skip(2).collect();
         let parameter =
             |name: &str| parts.clone().find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
         let body = match path[..] {
             ["cluster"] => {
-                value!({"cluster_id": "c", "leader": 1, "term": 1, "cluster_time": NOW_MS, "members": [],
+                value!({"cluster_id": "c", "leader": 1, "term": 1, "cluster_time": self.now_ms(), "members": [],
                 "checksum": {"index": 1, "value": "2"}, "lease": null})
             }
             ["templates", "t"] => value!({"name": "t", "version": self.version, "spawn_config": {}}),
@@ -140,6 +187,18 @@ impl Model {
     }
 }
 
+fn end(backend: &mut Value, reason: &str) {
+    backend["status"] = value!("terminated");
+    match reason {
+        CRASH => backend["exit_code"] = value!(3),
+        _ => backend["termination_reason"] = value!(reason),
+    }
+}
+
+fn crash_newest(model: &mut Model) {
+    end(model.newest(), CRASH);
+}
+
 struct Site {
     model: Arc<Mutex<Model>>,
     controller: Fake,
@@ -149,12 +208,17 @@ impl Site {
     async fn start(model: Model) -> Self {
         let model = Arc::new(Mutex::new(model));
         let served = Arc::clone(&model);
-        let controller = Fake::start(move |_, asked| served.lock().unwrap().respond(asked)).await;
+        let controller =
+            Fake::start(move |number, asked| served.lock().unwrap().respond(number, asked)).await;
         Self { model, controller }
     }
 
     async fn holdfast(&self, line: &str) -> Output {
         run(&self.controller.url, &line.split(' ').collect::<Vec<_>>()).await
+    }
+
+    async fn roll(&self) -> Output {
+        self.holdfast("templates roll t --settle 0s").await
     }
 
     /// The key and the version of each backend, the oldest first.
@@ -195,4 +259,146 @@ async fn a_restart_picks_its_key_from_all_backends_if_the_controller_has_no_filt
     let output = site.holdfast("keys restart a").await;
     assert_eq!(stdout(&output), "a is restarted from t@2: ba-3 is ready\n", "{output:?}");
     assert_eq!(site.starts(), "a1 b1 a2");
+}
+
+#[tokio::test]
+async fn a_roll_follows_a_newer_version_through_elections_and_names_what_it_skips() {
+    let mut model = Model { is_old: true, has_elections: true, ..Model::new(&["a", "b", "other", "paused"]) };
+    model.backends[2]["template"] = value!("u");
+    model.after_start = |model| model.version = 3;
+    let site = Site::start(model).await;
+    assert_eq!(
+        stdout(&site.roll().await),
+        "version 3 of t runs on 2 kept keys; 3 restarted\nskipped other: it is held by another backend\n\
+         skipped paused: it is suspended\n1 running backend left on older versions, which `holdfast templates deploy` would \
+         restart:\n  paused (ba-4)\n"
+    );
+    assert_eq!(site.starts(), "a1 b1 other1 paused1 a2 b3 a3");
+    let result: Value =
+        serde_json::from_str(stdout(&site.holdfast("templates roll t --settle 0s --json").await)).unwrap();
+    assert_eq!((&result["name"], &result["version"]), (&value!("t"), &value!(3)));
+    assert_eq!(
+        (&result["ready"], &result["restarted"], &result["failing"]),
+        (&value!(2), &value!(0), &value!([]))
+    );
+    assert_eq!(
+        (&result["skipped"][1]["name"], &result["outdated"][0]["id"]),
+        (&value!("paused"), &value!("ba-4"))
+    );
+}
+
+#[tokio::test]
+async fn a_roll_stops_after_one_key_that_crashes_or_hangs_also_when_it_is_run_again() {
+    let old = || Model { is_old: true, ..Model::new(&["a", "b"]) };
+    for (model, timeout, error, starts) in [
+        (Model { after_start: crash_newest, ..old() }, "1m", "version 2 of t fails on a: ba-", "a1 b1 a2 a2"),
+        (Model { hangs: true, ..old() }, "1s", "a is not ready after 1s", "a1 b1"),
+        (Model { hangs: true, is_old: false, ..old() }, "1s", "a is not ready after 1s", "a1 b1"),
+    ] {
+        let site = Site::start(model).await;
+        for line in
+            [format!("templates roll t --timeout {timeout}"), format!("--timeout {timeout} templates roll t")]
+        {
+            assert_fails(&site.holdfast(&format!("{line} --settle 0s")).await, 1, error);
+        }
+        assert_eq!(site.starts(), starts);
+        assert!(
+            !site
+                .controller
+                .lines()
+                .iter()
+                .any(|line| line.contains("/b/ba-2/") || line.contains("rollback"))
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_roll_notices_the_crash_of_a_backend_that_it_saw_ready() {
+    let mut model = Model { is_old: true, ..Model::new(&["a", "b"]) };
+    model.replace("a");
+    model.before_request = |model| {
+        if model.began.elapsed() > Duration::from_secs(2) {
+            end(&mut model.backends[2], CRASH);
+        }
+    };
+    model.after_start = crash_newest;
+    let site = Site::start(model).await;
+    let output = site.holdfast("templates roll t").await;
+    assert_fails(&output, 1, "version 2 of t fails on a: ba-");
+    assert_fails(&output, 1, " terminated, exit code 3");
+    assert!(!site.starts().contains("b2"), "{}", site.starts());
+}
+
+#[tokio::test]
+async fn a_roll_takes_a_key_that_is_down_before_those_that_are_ready() {
+    let mut starting = Model::new(&["a", "b"]);
+    starting.newest()["status"] = value!("waiting");
+    let mut free = Model::new(&["a", "b"]);
+    end(free.newest(), "lost");
+    for model in [starting, free] {
+        let site = Site::start(model).await;
+        assert!(site.roll().await.status.success());
+        assert_eq!(site.starts(), "a1 b1 b2 a2");
+    }
+
+    let mut model = Model::new(&["a", "b"]);
+    model.replace("b")["status"] = value!("waiting");
+    let site = Site::start(model).await;
+    assert_fails(
+        &site.holdfast("templates roll t --settle 0s --timeout 1s").await,
+        1,
+        "b is not ready after 1s",
+    );
+    assert_eq!(site.starts(), "a1 b1 b2");
+}
+
+#[tokio::test]
+async fn only_the_first_backend_of_a_roll_must_settle_before_the_next_restart() {
+    let site = Site::start(Model::new(&["a", "b", "c"])).await;
+    assert!(site.holdfast("templates roll t --settle 3s").await.status.success());
+    let ready_ms = |at: usize| site.model.lock().unwrap().backends[at]["status_at"].as_u64().unwrap();
+    assert!(ready_ms(4) - ready_ms(3) >= 3_000 && ready_ms(5) - ready_ms(4) < 3_000);
+
+    let mut model = Model::new(&["a", "b"]);
+    model.replace("a")["status_at"] = value!(0);
+    model.replace("b");
+    let site = Site::start(model).await;
+    let output = site.holdfast("templates roll t --settle 10m").await;
+    assert_eq!(stdout(&output), "version 2 of t runs on 2 kept keys; 0 restarted\n", "{output:?}");
+}
+
+#[tokio::test]
+async fn a_roll_goes_back_only_if_a_backend_fails_by_itself_twice() {
+    let ends: [(Hook, bool); 5] = [
+        (crash_newest, true),
+        (|model| end(model.newest(), "startuptimeout"), true),
+        (|model| end(model.newest(), "internalerror"), true),
+        (|model| end(&mut model.backends[2], CRASH), false),
+        (|model| model.backends.iter_mut().skip(2).take(2).for_each(|backend| end(backend, "lost")), false),
+    ];
+    for (after_start, goes_back) in ends {
+        let site = Site::start(Model { after_start, ..Model::new(&["a", "b"]) }).await;
+        let output = site.roll().await;
+        if goes_back {
+            assert_fails(&output, 1, "It is rolled back");
+            assert_eq!(site.starts(), "a1 b1 a2 a2");
+        } else {
+            assert!(output.status.success() && site.starts().ends_with("a2 b2"), "{output:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_roll_that_is_run_again_goes_on_past_the_key_that_stopped_it() {
+    let mut model = Model::new(&["a", "b", "c", "d", "e"]);
+    model.after_start = |model| {
+        if model.newest()["key"]["name"] == "d" {
+            crash_newest(model);
+        }
+    };
+    let site = Site::start(model).await;
+    assert_fails(&site.roll().await, 1, "it stays current");
+    assert!(site.starts().ends_with("e1 a2 b2 c2 d2 d2"), "{}", site.starts());
+    let output = site.roll().await;
+    assert!(stdout(&output).contains("runs on 4 kept keys; 1 restarted\nskipped d: ba-"), "{output:?}");
 }

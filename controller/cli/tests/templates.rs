@@ -5,7 +5,6 @@ use holdfast_api::ApiErrorKind;
 use holdfast_program::fake_controller::{CONNECTED, Fake, json, refusal};
 use serde_json::{Value, json as value};
 use std::process::Output;
-use std::sync::Mutex;
 
 async fn holdfast(controller: &Fake, line: &str) -> Output {
     run(&controller.url, &line.split(' ').collect::<Vec<_>>()).await
@@ -266,80 +265,4 @@ async fn drain_and_lost_count_the_kept_keys_if_the_controller_knows_any() {
             assert!(output.status.success() && is_said != is_released, "{output:?}");
         }
     }
-}
-
-/// At format level 2, three keys run version 1 of 2. `restart` gets the newest version and the key whose backend is terminated. Every seventh
-/// request finds no leader.
-async fn rolling(restart: fn(&mut u64, &mut Value)) -> Fake {
-    let state = Mutex::new((2, ["a", "b", "paused"].map(|name| kept(name, 1))));
-    Fake::start(move |number, asked| {
-        if number % 7 == 2 {
-            return refusal(ApiErrorKind::NoLeader);
-        }
-        let (version, keys) = &mut *state.lock().unwrap();
-        let body = match asked.line.split(['/', '?']).collect::<Vec<_>>()[2..] {
-            ["templates", "t"] => template(*version),
-            ["templates", "t", "versions"] => return refusal(ApiErrorKind::ChangeUnsafe),
-            ["keys", "kept", _] => value!({"keys": keys}),
-            ["b", id, "soft-terminate"] => {
-                restart(version, keys.iter_mut().find(|key| key["name"] == id).unwrap());
-                Value::Null
-            }
-            _ => value!({"backends": [crashed()]}),
-        };
-        json(&body.to_string())
-    })
-    .await
-}
-
-#[tokio::test]
-async fn a_roll_follows_a_newer_version_through_elections_and_names_what_it_skips() {
-    let controller =
-        rolling(|version, key| key["backend"]["template_version"] = std::mem::replace(version, 3).into())
-            .await;
-    assert_eq!(
-        stdout(&holdfast(&controller, "templates roll t --settle 0s").await),
-        "version 3 of t runs on 2 kept keys; 3 restarted\nskipped paused: it is suspended\n"
-    );
-}
-
-#[tokio::test]
-async fn a_roll_stops_after_one_key_that_crashes_or_hangs_also_when_it_is_run_again() {
-    let crashing = rolling(|_, key| {
-        *key = kept("a", 2);
-        key["last_backend"] = value!("ba-1");
-    });
-    let hanging = rolling(|_, key| key["backend"]["ending"] = value!(true));
-    for (controller, timeout, error) in [
-        (crashing.await, "1m", "version 2 of t fails on a: ba-1 terminated, exit code 3"),
-        (hanging.await, "1s", "a has not settled on version 2 of t after 1s; it is terminating"),
-    ] {
-        for line in
-            [format!("templates roll t --timeout {timeout}"), format!("--timeout {timeout} templates roll t")]
-        {
-            assert_fails(&holdfast(&controller, &format!("{line} --settle 0s")).await, 1, error);
-        }
-        assert!(!controller.lines().iter().any(|line| line.contains("/b/b/")));
-    }
-}
-
-#[tokio::test]
-async fn a_roll_notices_the_crash_of_a_backend_that_it_saw_ready() {
-    let controller = Fake::start(|number, _| {
-        let (mut key, mut record, mut body) = (kept("a", 2), crashed(), template(2));
-        if number == 0 {
-            return refusal(ApiErrorKind::ChangeUnsafe);
-        }
-        // After the request for the versions, the first poll reads the keys, the template and one backend.
-        if number < 4 {
-            (key["backend"]["id"], record["status"]) = (value!("ba-1"), value!("ready"));
-        } else {
-            key["last_backend"] = value!("ba-1");
-        }
-        (body["keys"], body["backends"]) = (value!([key, kept("b", 1)]), value!([record]));
-        json(&body.to_string())
-    })
-    .await;
-    let output = holdfast(&controller, "templates roll t").await;
-    assert_fails(&output, 1, "a is ready, and must stay so for 10s\nholdfast: version 2 of t fails on a");
 }

@@ -10,8 +10,8 @@ use crate::error::CliError;
 use crate::format::named;
 use crate::output::Out;
 use crate::restart::decisions::TemplateKey;
-use crate::restart::rollout::has_own_data;
 use crate::restart::{Restarter, StartTimeout};
+use crate::template_config::{has_own_data, restart_ms};
 use crate::template_file::{read, warn};
 use files::TrialFiles;
 use holdfast_api::template_versions::{RollbackRequest, TemplateVersionState, watch_ms};
@@ -68,10 +68,8 @@ pub(crate) async fn run(client: &Client, args: DeployArgs, out: &Out) -> Result<
         }
         history => history?,
     };
-    // The default timeout covers only the defaults of these.
-    let own_ms =
-        ["grace_seconds", "ready_timeout_seconds"].map(|field| config[field].as_u64().unwrap_or(0) * 1000);
-    let restarter = Restarter::new(client, &name, timeout.timeout_ms.max(own_ms.iter().sum()), out);
+    // The default timeout covers only the default grace period and ready timeout.
+    let restarter = Restarter::new(client, &name, timeout.timeout_ms.max(restart_ms(&config)), out);
     let pending = history.trial.clone().filter(|trial| *history.spawn_config(trial.version) == config);
     if pending.is_none() && !force && *history.spawn_config(history.current) == config {
         if history.trial.is_some() && client.withdraw_trial(&name).await? {
@@ -139,7 +137,8 @@ enum Change {
 async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliError> {
     let Restarter { client, name, out, .. } = restarter;
     let history = client.template_versions(name).await?;
-    let (version, config) = (history.current, history.spawn_config(history.current));
+    let version = history.current;
+    let config = history.spawn_config(version);
     // `proven` is the least number of keys that count as working with it.
     let (state, previous, proven) = match change {
         Change::Unchanged => ("unchanged", None, 0),
@@ -171,11 +170,7 @@ async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliErro
     match &rollout.stopped_by {
         Some(_) if is_rollback => Err(CliError::Failed(text)),
         Some(setback) => {
-            let error = if rollout.is_broken {
-                restarter.go_back(version, previous, setback).await
-            } else {
-                restarter.stop(version, setback).await
-            };
+            let error = restarter.give_up(version, previous, setback).await;
             let files = setback.backend.as_ref().map(|ended| TrialFiles::new(ended.key.clone(), version));
             Err(with_advice(restarter, error, files).await)
         }

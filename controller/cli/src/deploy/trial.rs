@@ -4,8 +4,9 @@ use super::files::TrialFiles;
 use crate::error::CliError;
 use crate::format::{cause, clean, duration, named};
 use crate::progress;
-use crate::restart::decisions::{TemplateKey, is_same_key};
-use crate::restart::{RETRY, Restarted, Restarter, serves};
+use crate::restart::decisions::{TemplateKey, key_id};
+use crate::restart::{RETRY, Restarted, Restarter, STARTS_MAX};
+use crate::template_config::serves;
 use holdfast_api::template_versions::{
     TemplateHistory, TemplateVersionInfo, TemplateVersionState, TrialInfo, TrialRequest, watch_ms,
 };
@@ -143,7 +144,7 @@ fn candidates(
     try_key: Option<KeyConfig>,
 ) -> Vec<TemplateKey> {
     let find = |key: KeyConfig| {
-        let found = known.iter().find(|it| is_same_key(&it.key, &key)).cloned();
+        let found = known.iter().find(|it| key_id(&it.key) == key_id(&key)).cloned();
         found.unwrap_or_else(|| TemplateKey { key, ..TemplateKey::default() })
     };
     let mut useful: Vec<_> = known.iter().filter(|key| key.is_ready() || key.is_kept).cloned().collect();
@@ -152,7 +153,7 @@ fn candidates(
         useful.into_iter().partition(|key| key.is_ready() && !key.was_failing);
     let mut keys = Vec::<TemplateKey>::new();
     for key in chosen.map(find).into_iter().chain(healthy).chain(try_key.map(find)).chain(others) {
-        if keys.len() < KEYS_MAX && !keys.iter().any(|it| is_same_key(&it.key, &key.key)) {
+        if keys.len() < KEYS_MAX && !keys.iter().any(|it| key_id(&it.key) == key_id(&key.key)) {
             keys.push(key);
         }
     }
@@ -169,7 +170,7 @@ async fn verdict(
 ) -> Result<Option<TemplateVersionInfo>, CliError> {
     let Restarter { client, name, .. } = restarter;
     let version = trial.version;
-    let limit_ms = restarter.limit_ms(trial.watch_ms);
+    let limit_ms = restarter.limit_ms(trial.watch_ms, STARTS_MAX);
     let began = Instant::now();
     let _spinner = progress::spinner("trying");
     let mut terminated = None;

@@ -2,6 +2,7 @@
 
 use holdfast_api::TerminationReason::{External, KeyExpired, Lost, Swept};
 use holdfast_api::http::BackendInfo;
+use holdfast_api::template_versions::{TemplateHistory, TemplateVersionState};
 use holdfast_api::time::ClusterTime;
 use holdfast_api::{BackendStatus, KeyConfig};
 use std::collections::BTreeMap;
@@ -47,18 +48,18 @@ impl TemplateKey {
     }
 }
 
-/// A key is identified by its namespace and name, whatever its tag.
-pub(crate) fn is_same_key(one: &KeyConfig, other: &KeyConfig) -> bool {
-    one.namespace == other.namespace && one.name == other.name
+/// What identifies a key: its namespace and name, but not its tag.
+pub(crate) fn key_id(key: &KeyConfig) -> (String, String) {
+    (key.namespace.clone(), key.name.clone())
 }
 
 /// An end by an operator, a lost machine or a time limit says nothing about the version.
-pub(crate) fn ended_itself(backend: &BackendInfo) -> bool {
+fn ended_itself(backend: &BackendInfo) -> bool {
     backend.status == BackendStatus::Terminated
         && !matches!(backend.termination_reason, Some(External | KeyExpired | Lost | Swept))
 }
 
-/// Whether a version is broken, by the numbers of healthy keys that have failed twice with it, and that work with it.
+/// Whether a version is broken, by the numbers of keys that were not ready and have newly failed with it, and that work with it.
 pub(crate) fn is_broken(failed: usize, working: usize) -> bool {
     failed > working.min(FAILED_KEYS_MAX)
 }
@@ -69,17 +70,23 @@ pub(crate) fn is_worth_going_back(working: usize) -> bool {
     working <= WORKING_KEYS_MAX
 }
 
-/// The keys of these backends. A failure with one of the `suspect` versions is not held against its key.
-pub(super) fn keys_of(
+/// The versions whose failures are not held against a key: those that are not released, and `also`.
+pub(crate) fn suspect_versions(history: &TemplateHistory, also: Option<u64>) -> Vec<u64> {
+    let unreleased = history.versions.iter().filter(|stored| stored.state != TemplateVersionState::Released);
+    unreleased.map(|stored| stored.version).chain(also).collect()
+}
+
+/// The keys of these backends, by [`key_id`]. A failure with one of the `suspect` versions is not held against its key.
+pub(crate) fn keys_of(
     mut backends: Vec<BackendInfo>,
     is_kept: impl Fn(&KeyConfig) -> bool,
     suspect: &[u64],
     now: ClusterTime,
-) -> Vec<TemplateKey> {
+) -> BTreeMap<(String, String), TemplateKey> {
     backends.sort_by_key(|backend| backend.fencing_token);
     let mut keys = BTreeMap::<_, TemplateKey>::new();
     for backend in backends {
-        let key = keys.entry((backend.key.namespace.clone(), backend.key.name.clone())).or_default();
+        let key = keys.entry(key_id(&backend.key)).or_default();
         key.key = backend.key.clone();
         key.is_kept = is_kept(&backend.key);
         key.token = backend.fencing_token;
@@ -93,7 +100,7 @@ pub(super) fn keys_of(
         }
         key.running = (backend.status <= BackendStatus::Ready).then_some(backend);
     }
-    keys.into_values().collect()
+    keys
 }
 
 #[cfg(test)]
@@ -113,7 +120,11 @@ mod tests {
             }
             from_value(record).unwrap()
         });
-        keys_of(backends.collect(), |_| is_kept, &[2], ClusterTime::from_ms(now_ms))[0].was_failing
+        keys_of(backends.collect(), |_| is_kept, &[2], ClusterTime::from_ms(now_ms))
+            .pop_first()
+            .unwrap()
+            .1
+            .was_failing
     }
 
     #[test]

@@ -9,14 +9,15 @@ use crate::format::{cause, clean, duration, key, named, started_from};
 use crate::listing::newest_backends;
 use crate::output::Out;
 use crate::progress;
-use decisions::{TemplateKey, is_same_key, keys_of};
+use crate::template_config::serves;
+use decisions::{TemplateKey, key_id, keys_of, suspect_versions};
 use futures::TryStreamExt;
 use holdfast_api::ApiErrorKind::{
     BackendFailing, Forbidden, InvalidRequest, KeyHeld, NoDroneAvailable, NotFound,
 };
 use holdfast_api::http::{BackendInfo, ConnectRequest};
 use holdfast_api::limits::LIST_LIMIT_MAX;
-use holdfast_api::template_versions::{TemplateHistory, TemplateVersionState};
+use holdfast_api::template_versions::TemplateHistory;
 use holdfast_api::templates::KeptKeyInfo;
 use holdfast_api::{BackendStatus, KeyConfig, TerminationKind, TerminationReason};
 use holdfast_client::{BackendQuery, Client, ClientError, RequestOptions};
@@ -30,7 +31,7 @@ pub(crate) const POLL: Duration = Duration::from_millis(100);
 /// Pause before a key that is not running is started again.
 pub(crate) const RETRY: Duration = Duration::from_millis(500);
 /// A key has failed after this many starts. One failure may be its drone's, and the next start goes to another.
-const STARTS_MAX: usize = 2;
+pub(crate) const STARTS_MAX: usize = 2;
 /// How long a key may find no drone. It is down meanwhile.
 const NO_DRONE_MAX: Duration = Duration::from_secs(30);
 /// How much of a failed backend's output is shown, and how long its drone has to send it.
@@ -92,11 +93,6 @@ pub(crate) async fn run(client: &Client, args: RestartArgs, out: &Out) -> Result
     }
 }
 
-/// Whether a template serves a namespace. A backend outside its namespaces is left running, since it could not start again.
-pub(crate) fn serves(spawn_config: &serde_json::Value, namespace: &str) -> bool {
-    spawn_config["namespaces"].as_array().is_none_or(|only| only.iter().any(|it| it == namespace))
-}
-
 #[derive(Debug)]
 pub(crate) enum Restarted {
     /// This backend has stayed ready, or it was a job and is done.
@@ -119,18 +115,30 @@ pub(crate) struct Restarter<'a> {
     pub(crate) name: &'a str,
     pub(crate) out: &'a Out,
     timeout_ms: u64,
+    /// Whether each start has a timeout of its own, which also limits the wait for a drone. By default a key's starts share theirs.
+    pub(crate) times_each_start: bool,
+    /// False below format level 3, where the cluster stores neither a template's versions nor a key's last backends. The first
+    /// failure then ends a rollout, since there is no version to go back to.
+    pub(crate) has_history: bool,
 }
 
 impl<'a> Restarter<'a> {
     /// For use after a first response: the controllers exist, so their restart is worth waiting for.
     pub(crate) fn new(client: &Client, name: &'a str, timeout_ms: u64, out: &'a Out) -> Self {
         let options = RequestOptions { all_unreachable_ms: timeout_ms, ..client.options().clone() };
-        Self { client: client.with_options(options), name, out, timeout_ms }
+        Self {
+            client: client.with_options(options),
+            name,
+            out,
+            timeout_ms,
+            times_each_start: false,
+            has_history: true,
+        }
     }
 
-    /// How long a key may take for all its starts, if each is watched for `watch_ms`.
-    pub(crate) fn limit_ms(&self, watch_ms: u64) -> u64 {
-        self.timeout_ms.saturating_add(watch_ms).saturating_mul(STARTS_MAX as u64)
+    /// How long a key may take for this many starts, if each is watched for `watch_ms`.
+    pub(crate) fn limit_ms(&self, watch_ms: u64, starts: usize) -> u64 {
+        self.timeout_ms.saturating_add(watch_ms).saturating_mul(starts as u64)
     }
 
     /// The template's backends, including those that have terminated: all of them, or only those of one key.
@@ -147,7 +155,7 @@ impl<'a> Restarter<'a> {
             backends => backends?,
         };
         backends.retain(|backend| backend.template.as_deref() == Some(self.name));
-        backends.retain(|backend| only.is_none_or(|key| is_same_key(key, &backend.key)));
+        backends.retain(|backend| only.is_none_or(|key| key_id(key) == key_id(&backend.key)));
         Ok(backends)
     }
 
@@ -157,10 +165,7 @@ impl<'a> Restarter<'a> {
         history: &TemplateHistory,
         suspect: Option<u64>,
     ) -> Result<Vec<TemplateKey>, ClientError> {
-        let unreleased =
-            history.versions.iter().filter(|stored| stored.state != TemplateVersionState::Released);
-        let suspect = Vec::from_iter(unreleased.map(|stored| stored.version).chain(suspect));
-        let mut keys = self.survey(None, &suspect).await?;
+        let mut keys = self.survey(None, &suspect_versions(history, suspect)).await?;
         keys.retain(|it| serves(history.spawn_config(history.current), &it.key.namespace));
         Ok(keys)
     }
@@ -178,15 +183,14 @@ impl<'a> Restarter<'a> {
             Err(error) if error.kind() == Some(Forbidden) => Vec::new(),
             ruled => ruled?,
         };
-        let id = |key: &KeyConfig| (key.namespace.clone(), key.name.clone());
-        let ruled: BTreeMap<_, _> = ruled.into_iter().map(|kept| (id(&kept.key), kept)).collect();
+        let ruled: BTreeMap<_, _> = ruled.into_iter().map(|kept| (key_id(&kept.key), kept)).collect();
         let may_start = |kept: &KeptKeyInfo| !kept.suspended && kept.template.as_deref() == Some(self.name);
         let mut backends = self.backends(only).await?;
-        backends.retain(|backend| ruled.get(&id(&backend.key)).is_none_or(may_start));
+        backends.retain(|backend| ruled.get(&key_id(&backend.key)).is_none_or(may_start));
         let now = cluster_now(&self.client).await?;
         // A key that only its alarm keeps may be a job, whose exit with 0 is no failure.
-        let is_kept = |key: &KeyConfig| ruled.get(&id(key)).is_some_and(|kept| !kept.by_alarm);
-        Ok(keys_of(backends, is_kept, suspect, now))
+        let is_kept = |key: &KeyConfig| ruled.get(&key_id(key)).is_some_and(|kept| !kept.by_alarm);
+        Ok(keys_of(backends, is_kept, suspect, now).into_values().collect())
     }
 
     /// Starts a key if it is free. Returns the id of its backend, or else why it has none yet.
@@ -206,10 +210,29 @@ impl<'a> Restarter<'a> {
 
     /// Terminates a key's backend, if it has one, and waits until another has been ready for `watch_ms`.
     pub(crate) async fn restart(&self, key: &TemplateKey, watch_ms: u64) -> Result<Restarted, ClientError> {
-        let limit_ms = self.limit_ms(watch_ms);
+        if !self.times_each_start {
+            return self.try_starts(key, watch_ms, STARTS_MAX).await;
+        }
+        match self.try_starts(key, watch_ms, 1).await? {
+            Restarted::Fails(first) if self.has_history => {
+                let key = TemplateKey { running: None, token: first.fencing_token, ..key.clone() };
+                self.try_starts(&key, watch_ms, STARTS_MAX - 1).await
+            }
+            restarted => Ok(restarted),
+        }
+    }
+
+    /// Gives a key this many starts, within one timeout for all of them.
+    async fn try_starts(
+        &self,
+        key: &TemplateKey,
+        watch_ms: u64,
+        starts: usize,
+    ) -> Result<Restarted, ClientError> {
+        let limit_ms = self.limit_ms(watch_ms, starts);
         let mut state = "no controller responds".to_owned();
         let restarted =
-            timeout(Duration::from_millis(limit_ms), self.replace(key, watch_ms, &mut state)).await;
+            timeout(Duration::from_millis(limit_ms), self.replace(key, watch_ms, starts, &mut state)).await;
         restarted.unwrap_or_else(|_| {
             let waited = duration(limit_ms);
             Ok(Restarted::TimedOut(format!("{} is not ready after {waited}: {state}", named(&key.key))))
@@ -220,6 +243,7 @@ impl<'a> Restarter<'a> {
         &self,
         key: &TemplateKey,
         watch_ms: u64,
+        starts: usize,
         state: &mut String,
     ) -> Result<Restarted, ClientError> {
         if let Some(old) = &key.running {
@@ -240,16 +264,22 @@ impl<'a> Restarter<'a> {
                     }
                     had_drone_at = Instant::now();
                 }
-                Err(NotStarted { why, lacks_drone: true }) if had_drone_at.elapsed() > NO_DRONE_MAX => {
-                    return Ok(Restarted::TimedOut(format!("{} is not running: {why}", named(&key.key))));
+                Err(NotStarted { why, lacks_drone }) => {
+                    if !lacks_drone || self.times_each_start {
+                        had_drone_at = Instant::now();
+                    } else if had_drone_at.elapsed() > NO_DRONE_MAX {
+                        return Ok(Restarted::TimedOut(format!("{} is not running: {why}", named(&key.key))));
+                    }
+                    *state = why;
                 }
-                Err(NotStarted { why, lacks_drone: true }) => *state = why,
-                Err(NotStarted { why, lacks_drone: false }) => (*state, had_drone_at) = (why, Instant::now()),
             }
             // Others may have started the key too.
-            let mut failed = self.client.key_status(&key.key.name, &key.key.namespace).await?.backends;
+            let mut failed = match self.has_history {
+                true => self.client.key_status(&key.key.name, &key.key.namespace).await?.backends,
+                false => self.backends(Some(&key.key)).await?,
+            };
             failed.retain(|it| it.fencing_token > key.token && key.has_failed(it));
-            if failed.len() >= STARTS_MAX
+            if failed.len() >= starts
                 && let Some(last) = failed.into_iter().max_by_key(|backend| backend.fencing_token)
             {
                 return Ok(Restarted::Fails(last));

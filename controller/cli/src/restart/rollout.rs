@@ -5,11 +5,11 @@ use super::{RETRY, Restarted, Restarter};
 use crate::error::CliError;
 use crate::format::{cause, count, named};
 use crate::progress;
+use crate::template_config::has_own_data;
 use holdfast_api::http::BackendInfo;
 use holdfast_api::template_versions::RollbackRequest;
 use holdfast_api::{BackendStatus, TerminationKind};
 use holdfast_client::ClientError;
-use serde_json::Value;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
@@ -22,8 +22,6 @@ pub(crate) struct Rollout {
     pub(crate) blamed: usize,
     /// The failure of a healthy key. No key was restarted after it.
     pub(crate) stopped_by: Option<Setback>,
-    /// That failure is a reason to roll back.
-    pub(crate) is_broken: bool,
 }
 
 /// A new backend that has not been ready for long enough to count as working.
@@ -40,14 +38,14 @@ pub(crate) struct Setback {
     pub(crate) text: String,
     /// The last of its backends that failed.
     pub(crate) backend: Option<BackendInfo>,
+    /// Whether it is a reason to roll back.
+    is_broken: bool,
 }
 
-impl From<&BackendInfo> for Setback {
-    fn from(ended: &BackendInfo) -> Self {
-        Self {
-            text: format!("fails on {}: {}", named(&ended.key), cause(ended)),
-            backend: Some(ended.clone()),
-        }
+impl Setback {
+    pub(crate) fn of(ended: &BackendInfo, is_broken: bool) -> Self {
+        let text = format!("fails on {}: {}", named(&ended.key), cause(ended));
+        Self { text, backend: Some(ended.clone()), is_broken }
     }
 }
 
@@ -101,8 +99,8 @@ impl Restarter<'_> {
                     }
                 }
                 Restarted::Fails(ended) if !key.was_failing && (key.is_ready() || is_second_try) => {
-                    let is_broken = is_worth_going_back(working);
-                    return Ok(Rollout { stopped_by: Some(Setback::from(&ended)), is_broken, ..rollout });
+                    let setback = Setback::of(&ended, is_worth_going_back(working));
+                    return Ok(Rollout { stopped_by: Some(setback), ..rollout });
                 }
                 Restarted::Fails(ended) => {
                     rollout.blamed += usize::from(!key.was_failing);
@@ -110,8 +108,9 @@ impl Restarter<'_> {
                 }
                 Restarted::TimedOut(why) if key.was_failing => rollout.failing.push(why),
                 Restarted::TimedOut(why) => {
-                    let setback = Setback { text: format!("does not start: {why}"), backend: None };
-                    return Ok(Rollout { stopped_by: Some(setback), is_broken: true, ..rollout });
+                    let setback =
+                        Setback { text: format!("does not start: {why}"), backend: None, is_broken: true };
+                    return Ok(Rollout { stopped_by: Some(setback), ..rollout });
                 }
             }
         }
@@ -135,33 +134,36 @@ impl Restarter<'_> {
         Ok(failed)
     }
 
-    /// The error of a command that has stopped at a failure, and leaves the version current.
-    pub(crate) async fn stop(&self, version: u64, setback: &Setback) -> CliError {
+    /// Ends a rollout of `version` at a setback, and rolls back if the version is broken. Returns the error that the command ends with.
+    pub(crate) async fn give_up(&self, version: u64, previous: Option<u64>, setback: &Setback) -> CliError {
         let name = self.name;
-        CliError::Failed(format!(
-            "{}\nNo further key is restarted. The version works on other keys, so it stays current, and each new start gets it. \
-             Run this command again to go on, or `holdfast templates rollback {name}` to go back.",
-            self.describe(version, setback).await
-        ))
-    }
-
-    async fn describe(&self, version: u64, setback: &Setback) -> String {
         let output = match &setback.backend {
             Some(ended) => self.output(&ended.id).await,
             None => String::new(),
         };
-        format!("version {version} of {} {}{output}", self.name, setback.text)
+        let outcome = if !self.has_history {
+            "No further key is restarted. Put a working version, then roll again. To skip a key that fails under every version, \
+             suspend it with `holdfast keys prevent-renewal`."
+                .to_owned()
+        } else if setback.is_broken {
+            self.go_back(version, previous, &setback.text).await
+        } else {
+            format!(
+                "No further key is restarted. The version works on other keys, so it stays current, and each new start gets it. \
+                 Run this command again to go on, or `holdfast templates rollback {name}` to go back."
+            )
+        };
+        CliError::Failed(format!("version {version} of {name} {}{output}\n{outcome}", setback.text))
     }
 
-    /// Rolls back from the version `broken`, and restarts the backends that run it. Returns the error that the command ends with.
-    pub(crate) async fn go_back(&self, broken: u64, to: Option<u64>, setback: &Setback) -> CliError {
-        let failure = &setback.text;
-        let mut text = self.describe(broken, setback).await;
+    /// Rolls back from the version `broken`, and restarts the backends that run it. Returns what it has done, for people.
+    async fn go_back(&self, broken: u64, to: Option<u64>, failure: &str) -> String {
+        let mut text = String::new();
         let mut request = RollbackRequest::default().with_from(broken).with_cause(format!("it {failure}"));
         request.to = to;
         let back = async {
             let version = self.client.roll_back_template(self.name, &request).await?.version;
-            text += &format!("\nIt is rolled back: version {version} has the earlier content.");
+            text += &format!("It is rolled back: version {version} has the earlier content. ");
             let mut keys = self.survey(None, &[broken]).await?;
             keys.retain(|key| key.version() == Some(broken));
             let all = keys.len();
@@ -170,8 +172,8 @@ impl Restarter<'_> {
             }
             if let left @ 1.. = all - keys.len() {
                 text += &format!(
-                    " It is left running on {}, because the earlier version may be unable to read what it has written; \
-                     `holdfast keys restart` tries that on one key.",
+                    "It is left running on {}, because the earlier version may be unable to read what it has written; \
+                     `holdfast keys restart` tries that on one key. ",
                     count(left as u64, "key")
                 );
             }
@@ -181,15 +183,8 @@ impl Restarter<'_> {
             Ok(rollout) => rollout.summary(),
             Err(error) => format!("Going back has failed: {error}"),
         };
-        CliError::Failed(format!("{text} {result}"))
+        text + &result
     }
-}
-
-/// Whether a version's keys have data that outlasts their backends, which it may have migrated.
-pub(crate) fn has_own_data(spawn_config: &Value) -> bool {
-    [&spawn_config["files"], &spawn_config["executable"]["mount"]]
-        .into_iter()
-        .any(|it| !it.is_null() && *it != false)
 }
 
 impl Rollout {
