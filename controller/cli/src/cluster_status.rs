@@ -6,11 +6,12 @@ use crate::error::CliError;
 use crate::format::{clean, count, time, yes_no};
 use crate::output::{Column, Out, fields, table};
 use futures::future::join_all;
-use holdfast_api::health::{Finding, Health};
+use holdfast_api::health::Finding;
+use holdfast_api::health::FindingKind::{MemberProblem, MemberUnreachable, NoLeader, StatesDiffer};
 use holdfast_api::http::{ChecksumAgreement, ClusterInfo, DroneInfo, MemberInfo};
 use holdfast_api::limits::LIST_LIMIT_MAX;
 use holdfast_api::{ApiErrorKind, ControllerUrl};
-use holdfast_client::{Client, ClientError, DroneFilter, RequestOptions};
+use holdfast_client::{Client, DroneFilter, RequestOptions};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
@@ -20,7 +21,7 @@ use std::time::Duration;
 const LEADER_MS_MAX: u64 = 3_000;
 /// How long one controller may take to answer how far it is, in milliseconds.
 const MEMBER_MS_MAX: u64 = 1_000;
-/// Time between two looks of `--watch`.
+/// Time between two polls of `--watch`.
 const WATCH_EVERY: Duration = Duration::from_secs(2);
 /// Clears a terminal.
 const CLEAR: &str = "\u{1b}[2J\u{1b}[H";
@@ -76,7 +77,7 @@ pub(crate) async fn run(
     out: &Out,
 ) -> Result<(), CliError> {
     if !watch {
-        let status = look(client, urls).await?;
+        let status = poll(client, urls).await?;
         out.result(&status, &shown(&status))?;
         return match status.problems.len() as u64 {
             found @ 1.. if check => {
@@ -92,7 +93,7 @@ pub(crate) async fn run(
     }
     let clear = if std::io::stdout().is_terminal() { CLEAR } else { "" };
     loop {
-        let text = match look(client, urls).await {
+        let text = match poll(client, urls).await {
             Ok(status) => shown(&status),
             // It may come back.
             Err(CliError::Client(error)) => format!("NOT SERVING\n- {error}"),
@@ -112,59 +113,53 @@ pub(crate) async fn members(client: &Client, urls: &[ControllerUrl], out: &Out) 
     out.result(&view.members, &member_table(&view, &views))
 }
 
-async fn look(client: &Client, urls: &[ControllerUrl]) -> Result<Status, CliError> {
+async fn poll(client: &Client, urls: &[ControllerUrl]) -> Result<Status, CliError> {
     let (mut view, source) = view(client, urls).await?;
     let Responses { views, answering, is_indirect } = ask_members(client, urls, &mut view).await;
     let url = source.clone().or(answering).or_else(|| urls.first().map(ToString::to_string));
-    let (mut problems, mut notes) = match client.verdict_at(&url.unwrap_or_default()).await {
-        Ok(Health { problems, notes, .. }) => (problems, notes),
-        Err(error) => without_verdict(&view, &error),
-    };
-    if let Some(url) = &source {
-        notes.push(Finding::new("stale", format!("below is the last state that {url} knew")));
-        if !problems.iter().any(is_no_leader) {
-            problems.insert(
-                0,
-                Finding::new("no_leader", "there is no leader, so no key can be acquired or renewed"),
+    let verdict = client.verdict_at(&url.unwrap_or_default()).await;
+    let mut findings =
+        verdict.as_ref().map_or_else(|_| without_verdict(&view), |health| health.problems.clone());
+    let is_no_leader = |problem: &Finding| problem.known_kind() == Some(NoLeader);
+    if source.is_some() && !findings.iter().any(is_no_leader) {
+        findings.insert(0, Finding::of(NoLeader, "there is no leader, so no key can be acquired or renewed"));
+    }
+    let serving = !findings.iter().any(is_no_leader);
+    let mut problems: Vec<String> = findings.iter().map(Finding::to_string).collect();
+    let mut notes = Vec::new();
+    match verdict {
+        Ok(health) => notes.extend(health.notes.iter().map(Finding::to_string)),
+        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => {
+            notes.push(
+                "this controller is older than version 0.4, so drones and kept keys are not checked"
+                    .to_owned(),
             );
         }
+        Err(error) => problems.push(format!("the controller has not checked the cluster: {error}")),
     }
-    let serving = !problems.iter().any(is_no_leader);
-    let mut problems: Vec<String> = problems.iter().map(Finding::to_string).collect();
+    notes.extend(source.map(|url| format!("below is the last state that {url} knew")));
     let hidden = if is_indirect { reached_only_by_peers(&view, &views) } else { Vec::new() };
     if !hidden.is_empty() {
         let note = "the members' advertised URLs are unreachable from here, as expected through a port-forward or a load \
                     balancer; otherwise check their --advertise-url";
-        notes.push(Finding::new("indirect", note));
+        notes.push(note.to_owned());
     }
-    add_seen_from_here(&mut problems, &view, &views, &hidden);
-    let notes = notes.iter().map(Finding::to_string).collect();
+    let unreported = |member| seen_from_here(member, &findings, &views, &hidden);
+    problems.extend(view.members.iter().filter_map(unreported));
     let drones = if serving { first_drones(client).await } else { None };
     Ok(Status { serving, healthy: problems.is_empty(), view, problems, notes, views, drones })
 }
 
-fn is_no_leader(problem: &Finding) -> bool {
-    problem.kind == "no_leader"
-}
-
-/// Problems and notes if the controller gives no verdict, as one of version 0.3 does during an upgrade.
-fn without_verdict(view: &ClusterInfo, error: &ClientError) -> (Vec<Finding>, Vec<Finding>) {
+/// The problems if the controller gives no verdict, as one of version 0.3 does during an upgrade.
+fn without_verdict(view: &ClusterInfo) -> Vec<Finding> {
     let compared = &view.checksum_agreement;
-    let mut problems = Vec::from_iter(
-        view.no_leader
-            .as_ref()
-            .map(|why| Finding::new("no_leader", format!("there is no leader: {}", why.detail))),
-    );
-    if agreement(compared).starts_with("DIFFER") || !compared.differing.is_empty() {
-        problems
-            .push(Finding::new("states_differ", format!("the replicas DIFFER at index {}", compared.index)));
-    }
-    if error.kind() == Some(ApiErrorKind::NotFound) {
-        let note = "this controller is older than version 0.4, so drones and kept keys are not checked";
-        return (problems, vec![Finding::new("controllers_only", note)]);
-    }
-    problems.push(Finding::new("no_verdict", format!("the controller has not checked the cluster: {error}")));
-    (problems, Vec::new())
+    let no_leader = view
+        .no_leader
+        .as_ref()
+        .map(|why| Finding::of(NoLeader, format!("there is no leader: {}", why.detail)));
+    let differ = (is_disputed(compared) || !compared.differing.is_empty())
+        .then(|| Finding::of(StatesDiffer, format!("the replicas DIFFER at index {}", compared.index)));
+    no_leader.into_iter().chain(differ).collect()
 }
 
 /// The members that respond to the controller that gave `view`, but not to this program.
@@ -179,28 +174,27 @@ fn reached_only_by_peers(view: &ClusterInfo, views: &Views) -> Vec<u64> {
         .collect()
 }
 
-/// Adds the members that do not respond here, except the `hidden` ones, and the reports of those that the judging controller
-/// could not ask.
-fn add_seen_from_here(problems: &mut Vec<String>, view: &ClusterInfo, views: &Views, hidden: &[u64]) {
-    for member @ MemberInfo { id, .. } in &view.members {
-        let is_said = |start: String| problems.iter().any(|problem| problem.starts_with(&start));
-        if let Some(problem) =
-            itself(views, *id).and_then(|own| own.problem.as_ref()).or(member.problem.as_ref())
-        {
-            if !is_said(format!("member {id}: {problem}")) {
-                problems.push(format!("member {id}: {problem}"));
-            }
-        } else if !views.contains_key(id)
-            && !hidden.contains(id)
-            && !is_said(format!("member {id} does not"))
-            && !is_said(format!("member {id}:"))
-        {
-            let at = member.url.as_ref().unwrap_or(&member.peer_addr);
-            problems.push(format!(
-                "member {id} does not respond at {at}: check that it is running, its --advertise-url, and the network from here"
-            ));
-        }
+/// What the `findings` lack about a member: its own report, if the judging controller could not ask for it, or that it does not
+/// respond here, unless it is `hidden`.
+fn seen_from_here(
+    member: &MemberInfo,
+    findings: &[Finding],
+    views: &Views,
+    hidden: &[u64],
+) -> Option<String> {
+    let id = member.id;
+    if let Some(problem) = itself(views, id).and_then(|own| own.problem.as_ref()).or(member.problem.as_ref())
+    {
+        let message = format!("member {id}: {problem}");
+        return findings.iter().all(|finding| finding.message != message).then_some(message);
     }
+    let is_reported = findings.iter().any(|finding| {
+        finding.member == Some(id) && matches!(finding.known_kind(), Some(MemberProblem | MemberUnreachable))
+    });
+    let at = member.url.as_ref().unwrap_or(&member.peer_addr);
+    (!is_reported && !views.contains_key(&id) && !hidden.contains(&id)).then(|| {
+        format!("member {id} does not respond at {at}: check that it is running, its --advertise-url, and the network from here")
+    })
 }
 
 /// The first page of the drones; `None` if they cannot be listed.
@@ -271,7 +265,8 @@ async fn ask_members(client: &Client, urls: &[ControllerUrl], view: &mut Cluster
         }
     }
     if let Some(leader) = view.leader.and_then(|id| views.get(&id)).filter(|_| view.no_leader.is_none()) {
-        (view.answered_by, view.round_trips) = (leader.answered_by, leader.round_trips.clone());
+        view.answered_by = leader.answered_by;
+        view.round_trips.clone_from(&leader.round_trips);
     }
     Responses { views, answering, is_indirect }
 }
@@ -329,11 +324,15 @@ fn shown(status: &Status) -> String {
     format!("{verdict}{problems}{notes}\n\n{head}\n\n{}", member_table(view, views))
 }
 
+fn is_disputed(of: &ChecksumAgreement) -> bool {
+    matches!(of.state.as_str(), "split" | "undecided" | "minority")
+}
+
 /// Whether the controllers' states agree.
 fn agreement(of: &ChecksumAgreement) -> String {
     match of.state.as_str() {
         "agrees" => format!("agree at index {}", of.index),
-        "split" | "undecided" | "minority" => format!("DIFFER at index {}", of.index),
+        _ if is_disputed(of) => format!("DIFFER at index {}", of.index),
         _ => "not compared yet".to_owned(),
     }
 }
@@ -418,16 +417,20 @@ mod tests {
     #[test]
     fn a_member_that_does_not_respond_here_is_named_once() {
         let info = cluster(&["leader", "follower", "follower"]);
-        let mut problems = vec!["member 2 does not respond to the leader".to_owned()];
-        add_seen_from_here(&mut problems, &info, &views(&info, &[true, false, false]), &[]);
-        assert_eq!(problems.len(), 2, "{problems:?}");
-        assert!(problems[1].starts_with("member 3 does not respond at http://c3: check"), "{problems:?}");
+        let mut reported = [Finding::of(MemberUnreachable, "it does not respond to the leader")];
+        reported[0].member = Some(2);
+        let views = views(&info, &[true, false, false]);
+        let added =
+            Vec::from_iter(info.members.iter().filter_map(|it| seen_from_here(it, &reported, &views, &[])));
+        assert_eq!(added.len(), 1, "{added:?}");
+        assert!(added[0].starts_with("member 3 does not respond at http://c3: check"), "{added:?}");
     }
 
     #[test]
     fn the_table_shows_the_round_trip_to_a_member_that_does_not_respond_here() {
         let mut info = cluster(&["leader", "follower"]);
-        (info.answered_by, info.round_trips) = (Some(1), vec![RoundTrip { member: 2, ms: 70.0 }]);
+        info.answered_by = Some(1);
+        info.round_trips = vec![RoundTrip { member: 2, ms: 70.0 }];
         assert!(member_table(&info, &views(&info, &[true, false])).ends_with("no        70.0ms"));
     }
 }

@@ -9,6 +9,7 @@ use futures::future::join_all;
 use holdfast_api::Build;
 use holdfast_api::ControllerUrl;
 use holdfast_api::boot_clock::since_boot;
+use holdfast_api::health::FindingKind;
 use holdfast_api::http::ClusterInfo;
 use holdfast_api::lease::CLOCK_RATE_TOLERANCE_PERCENT;
 use holdfast_client::{Client, ClientError, RequestOptions};
@@ -110,7 +111,8 @@ async fn cluster(client: &Client, urls: &[ControllerUrl]) -> Vec<Finding> {
     findings.extend(peers(info).await);
     findings.extend(clock(client).await);
     let problems = client.verdict_at(url.as_str()).await.map(|health| health.problems).unwrap_or_default();
-    let unshared = problems.iter().filter(|problem| problem.kind == "separate_mount_bases");
+    let unshared =
+        problems.iter().filter(|problem| problem.known_kind() == Some(FindingKind::SeparateMountBases));
     findings.extend(unshared.map(|problem| finding("mount base", Grade::Warn, problem.to_string())));
     findings
 }

@@ -10,7 +10,7 @@ pub use holdfast_api::files::{
     OnLoss, Save, SaveId, SaveKind, SaveMode,
 };
 pub use holdfast_api::files_record::Generation;
-pub use holdfast_api::health::{Finding, Health};
+pub use holdfast_api::health::{Finding, FindingKind, Health};
 pub use holdfast_api::http::{
     BackendInfo, BackendMetrics, BackendPage, BackendStatusMessage, Checksum, ChecksumAgreement, ClockOffset,
     ClockOffsets, ClusterInfo, ClusterState, ConnectRequest, ConnectResponse, DrainRequest, DrainResult,

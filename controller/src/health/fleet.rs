@@ -3,7 +3,7 @@
 use super::drone_state::{DRONE_STATES, demotions, drone_problem, mount_base, mount_bases_differ};
 use super::facts::{CHECKED_KEYS_MAX, Fleet, KeySample};
 use super::{NAMED_MAX, some_of};
-use holdfast_api::health::{Finding, Health};
+use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 use holdfast_core::records::DroneRecord;
 use std::collections::BTreeMap;
 
@@ -11,20 +11,22 @@ use std::collections::BTreeMap;
 type Pool<'a> = Vec<&'a (&'static str, DroneRecord)>;
 
 pub fn judge(fleet: &Fleet) -> Health {
-    let (mut problems, mut notes) = (Vec::new(), Vec::new());
+    let mut problems = Vec::new();
+    let mut notes = Vec::new();
     if let Some(left_ms) = fleet.quarantine_ms {
         let message =
             format!("after the restore, no key can be acquired for another {}s", left_ms.div_ceil(1_000));
-        problems.push(Finding::new("restore_wait", message));
+        problems.push(Finding::of(Kind::RestoreWait, message));
     }
     let mut pools = BTreeMap::<_, Pool>::new();
     for entry @ (state, drone) in fleet.drones.values() {
         pools.entry((&drone.cluster, &drone.pool)).or_default().push(entry);
         problems.extend(unwell(state, drone, fleet.now_ms));
-        let (name, demoted) = (&drone.name, demotions(drone));
+        let name = &drone.name;
+        let demoted = demotions(drone);
         if drone.standing().condition.is_short_of_memory {
-            notes.push(Finding::new(
-                "drone_short_of_memory",
+            notes.push(Finding::of(
+                Kind::DroneShortOfMemory,
                 format!("drone {name} is short of memory, so others are preferred"),
             ));
         }
@@ -33,7 +35,7 @@ pub fn judge(fleet: &Fleet) -> Health {
                 "starts that worked elsewhere failed on drone {name}, so it seldom gets {}",
                 some_of(demoted, ", ")
             );
-            notes.push(Finding::new("drone_demoted", message));
+            notes.push(Finding::of(Kind::DroneDemoted, message));
         }
     }
     for template in &fleet.templates {
@@ -47,8 +49,9 @@ pub fn judge(fleet: &Fleet) -> Health {
                 "the `mount` of template {} is ignored on {names}, so its files are deleted with each backend",
                 template.name
             );
-            problems
-                .push(Finding::new("dropped_mount", message).with_advice("give those drones a --mount-base"));
+            problems.push(
+                Finding::of(Kind::DroppedMount, message).with_advice("give those drones a --mount-base"),
+            );
         }
     }
     for ((cluster, name), pool) in &pools {
@@ -61,20 +64,20 @@ pub fn judge(fleet: &Fleet) -> Health {
         notes.extend(separate_stores(&name, pool));
     }
     judge_files(fleet, &mut problems, &mut notes);
-    problems.extend(kept_keys("kept_keys_down", "not running", &fleet.down));
-    problems.extend(kept_keys("crash_loop", "crashing repeatedly", &fleet.crashing));
+    problems.extend(kept_keys(Kind::KeptKeysDown, "not running", &fleet.down));
+    problems.extend(kept_keys(Kind::CrashLoop, "crashing repeatedly", &fleet.crashing));
     if fleet.suspended > 0 {
-        notes.push(Finding::new(
-            "kept_keys_suspended",
+        notes.push(Finding::of(
+            Kind::KeptKeysSuspended,
             format!("{} suspended", kept_keys_are(fleet.suspended)),
         ));
     }
     if fleet.has_unchecked_keys {
         let message = format!("so many alarms are due that only {CHECKED_KEYS_MAX} kept keys were checked");
-        notes.push(Finding::new("kept_keys_unchecked", message));
+        notes.push(Finding::of(Kind::KeptKeysUnchecked, message));
     }
     let trial = |(name, version): &(String, u64)| {
-        Finding::new("version_on_trial", format!("version {version} of template {name} is on trial"))
+        Finding::of(Kind::VersionOnTrial, format!("version {version} of template {name} is on trial"))
     };
     notes.extend(fleet.trials.iter().map(trial));
     Health::new(first_of_each_kind(problems), first_of_each_kind(notes))
@@ -85,7 +88,7 @@ fn judge_files(fleet: &Fleet, problems: &mut Vec<Finding>, notes: &mut Vec<Findi
         let message =
             format!("this cluster does not own the store {store}, so keys with files there cannot start");
         let advice = "if this cluster replaces the one that owns it, run `holdfast files take-over`";
-        problems.push(Finding::new("files_store_not_owned", message).with_advice(advice));
+        problems.push(Finding::of(Kind::FilesStoreNotOwned, message).with_advice(advice));
     }
     for name in &fleet.late_drones {
         let message = format!(
@@ -93,63 +96,65 @@ fn judge_files(fleet: &Fleet, problems: &mut Vec<Finding>, notes: &mut Vec<Findi
              go on with a possible loss"
         );
         let advice = format!("bring it back, or run `holdfast drones lost {name}` if its machine is dead");
-        problems.push(Finding::new("files_home_late", message).with_advice(advice));
+        problems.push(Finding::of(Kind::FilesHomeLate, message).with_advice(advice));
     }
     if fleet.replaced_homes > 0 {
         let message = "a drone has come back with another data directory since the take-over, so keys that have not run since then \
             wait, or go on with a possible loss";
         let advice = "if its earlier disk is gone, run `holdfast files take-over` again";
-        problems.push(Finding::new("files_home_late", message.to_owned()).with_advice(advice));
+        problems.push(Finding::of(Kind::FilesHomeLate, message.to_owned()).with_advice(advice));
     }
     for store in &fleet.filled_stores {
         let mut heard = fleet.drones.values().filter(|(state, _)| *state != "silent");
         if !heard.any(|(_, drone)| drone.standing().condition.files_store() == Some(store.as_str())) {
             let message = format!("no drone offers the store {store}, so keys with files there cannot start");
             let advice = "start a drone with that --files-store, or move the keys to another store";
-            notes.push(Finding::new("files_store_not_offered", message).with_advice(advice));
+            notes.push(Finding::of(Kind::FilesStoreNotOffered, message).with_advice(advice));
         }
     }
     for (state, drone) in fleet.drones.values() {
-        let (name, Some(files)) = (&drone.name, &drone.standing().condition.files) else { continue };
+        let name = &drone.name;
+        let Some(files) = &drone.standing().condition.files else { continue };
         if let Some(problem) = files.problem.as_ref().filter(|_| *state != "silent") {
             let message = format!("drone {name} cannot use its store for files: {problem}");
-            problems.push(Finding::new("files_store_failing", message));
+            problems.push(Finding::of(Kind::FilesStoreFailing, message));
         }
         if files.set_aside > 0 {
-            let (count, copies) = (files.set_aside, if files.set_aside == 1 { "copy" } else { "copies" });
+            let count = files.set_aside;
+            let copies = if count == 1 { "copy" } else { "copies" };
             let message = format!(
                 "drone {name} has set aside {count} unsaved {copies} of keys' files in DATA_DIR/files/unsaved"
             );
             notes.push(
-                Finding::new("files_set_aside", message)
+                Finding::of(Kind::FilesSetAside, message)
                     .with_advice("take what you need from there, and delete the rest"),
             );
         }
     }
     let KeySample { count, examples } = &fleet.unsaved;
     if *count > 0 {
-        let (s, which) = (
-            if *count == 1 { "" } else { "s" },
-            if *count > examples.len() as u64 { ", such as" } else { ":" },
-        );
+        let s = if *count == 1 { "" } else { "s" };
+        let which = if *count > examples.len() as u64 { ", such as" } else { ":" };
         let message = format!("the files of {count} key{s} are not saved{which} {}", examples.join(", "));
         let advice = "repair the drone or the store. If only the drone is at fault, `holdfast drones lost` or `holdfast files restore` gives the changes up";
-        problems.push(Finding::new("files_unsaved", message).with_advice(advice));
+        problems.push(Finding::of(Kind::FilesUnsaved, message).with_advice(advice));
     }
 }
 
 /// Only a silent drone may be dead: declaring any other lost would give its keys second backends.
 fn unwell(state: &str, drone: &DroneRecord, now_ms: u64) -> Option<Finding> {
-    let (name, backends) = (&drone.name, drone.backend_count);
+    let name = &drone.name;
+    let backends = drone.backend_count;
     if state == "failing" {
-        return Some(Finding::new(
-            "drone_failing",
+        return Some(Finding::of(
+            Kind::DroneFailing,
             format!("drone {name} is failing: {}", drone_problem(drone)?),
         ));
     }
     (state == "silent" && backends > 0).then(|| {
-        let (s, silent_s) = (if backends == 1 { "" } else { "s" }, now_ms.saturating_sub(drone.heard_at_ms()) / 1_000);
-        Finding::new("drone_silent", format!("drone {name} has {backends} backend{s} and was last heard from {silent_s}s ago"))
+        let s = if backends == 1 { "" } else { "s" };
+        let silent_s = now_ms.saturating_sub(drone.heard_at_ms()) / 1_000;
+        Finding::of(Kind::DroneSilent, format!("drone {name} has {backends} backend{s} and was last heard from {silent_s}s ago"))
             .with_advice(format!("its keys are free when they expire. If its machine is dead, `holdfast drones lost {name}` frees them now"))
     })
 }
@@ -162,7 +167,7 @@ fn none_ready(name: &str, pool: &Pool) -> Option<Finding> {
             .filter(|state| count(state) > 0)
             .map(|state| format!("{} {state}", count(state)));
         let why = if pool.is_empty() { "none is connected".to_owned() } else { some_of(each, ", ") };
-        Finding::new("no_drone_ready", format!("no drone of {name} is ready ({why})"))
+        Finding::of(Kind::NoDroneReady, format!("no drone of {name} is ready ({why})"))
             .with_advice("start a drone, or see `holdfast drones list`")
     })
 }
@@ -193,7 +198,7 @@ fn separate_mount_bases(name: &str, pool: &Pool) -> Option<Finding> {
         some_of(each, "; ")
     );
     Some(
-        Finding::new("separate_mount_bases", message)
+        Finding::of(Kind::SeparateMountBases, message)
             .with_advice("mount the same storage on each, and reload the drone"),
     )
 }
@@ -214,14 +219,14 @@ fn separate_stores(name: &str, pool: &Pool) -> Option<Finding> {
         "the drones of {name} offer different stores, and a key starts only on those with its own: {}",
         some_of(each, "; ")
     );
-    Some(Finding::new("separate_files_stores", message).with_advice("check their --files-store"))
+    Some(Finding::of(Kind::SeparateFilesStores, message).with_advice("check their --files-store"))
 }
 
-fn kept_keys(kind: &str, fault: &str, KeySample { count, examples }: &KeySample) -> Option<Finding> {
+fn kept_keys(kind: Kind, fault: &str, KeySample { count, examples }: &KeySample) -> Option<Finding> {
     let which = if *count > examples.len() as u64 { ", such as" } else { ":" };
     let message = format!("{} {fault}{which} {}", kept_keys_are(*count), examples.join(", "));
     (*count > 0).then(|| {
-        Finding::new(kind, message).with_advice("see `holdfast keys kept` and `holdfast keys show KEY`")
+        Finding::of(kind, message).with_advice("see `holdfast keys kept` and `holdfast keys show KEY`")
     })
 }
 
@@ -293,7 +298,7 @@ mod tests {
     fn said(fleet: &Fleet) -> String {
         let health = verdict([judge(fleet)]);
         assert!(
-            health.problems.iter().all(|problem| PROBLEM_KINDS.contains(&problem.kind.as_str())),
+            health.problems.iter().all(|problem| PROBLEM_KINDS.contains(&problem.known_kind().unwrap())),
             "{health:?}"
         );
         assert_eq!(health.healthy, health.problems.is_empty());

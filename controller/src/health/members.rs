@@ -1,6 +1,6 @@
 //! Judges the controllers by what each of them sees.
 
-use holdfast_api::health::{Finding, Health, TWO_VOTERS};
+use holdfast_api::health::{Finding, FindingKind as Kind, Health, TWO_VOTERS};
 use holdfast_api::http::{ChecksumAgreement, ClusterInfo, MemberInfo};
 
 /// A follower that lacks this many log entries has a problem.
@@ -21,8 +21,13 @@ impl Members {
     pub fn judge(&self) -> Health {
         let mut problems = if self.is_serving { Vec::new() } else { self.without_leader() };
         problems.extend(self.views().find_map(|view| disagreement(&view.checksum_agreement)));
-        problems.extend(self.own.members.iter().filter_map(|member| self.problem(member)));
-        let note = (self.voters().count() == 2).then(|| Finding::new("two_voters", TWO_VOTERS));
+        for member in &self.own.members {
+            if let Some(mut problem) = self.problem(member) {
+                problem.member = Some(member.id);
+                problems.push(problem);
+            }
+        }
+        let note = (self.voters().count() == 2).then(|| Finding::of(Kind::TwoVoters, TWO_VOTERS));
         Health::new(problems, Vec::from_iter(note))
     }
 
@@ -54,7 +59,8 @@ impl Members {
         let moved: Vec<u64> =
             running.iter().copied().filter(|id| self.address_problem(*id).is_some()).collect();
         let voters = self.voters().count();
-        let (responding, needed) = (running.len(), voters / 2 + 1);
+        let responding = running.len();
+        let needed = voters / 2 + 1;
         let changed = format!(
             "the peer address of {} has changed. Make the recorded addresses work again, then use `holdfast cluster move`: see \
              \"All addresses have changed\" in the manual",
@@ -80,19 +86,20 @@ impl Members {
             "there is no leader, so no key can be acquired or renewed, and no member can be added, moved or removed. {responding} \
              of {voters} voters respond, {needed} are needed"
         );
-        let reasons =
-            self.views().filter_map(|view| Some(Finding::new("no_leader", &view.no_leader.as_ref()?.detail)));
-        [Finding::new("no_leader", summary).with_advice(advice)].into_iter().chain(reasons).collect()
+        let reasons = self
+            .views()
+            .filter_map(|view| Some(Finding::of(Kind::NoLeader, &view.no_leader.as_ref()?.detail)));
+        [Finding::of(Kind::NoLeader, summary).with_advice(advice)].into_iter().chain(reasons).collect()
     }
 
     /// Without a leader no member can be replaced, and [`Self::without_leader`] names those that do not respond.
     fn problem(&self, member: &MemberInfo) -> Option<Finding> {
-        let (id, peer_addr) = (member.id, &member.peer_addr);
+        let MemberInfo { id, ref peer_addr, .. } = *member;
         let moved = self.address_problem(id);
         if let Some(problem) =
             moved.or_else(|| self.views().find_map(|view| member_of(view, id)?.problem.as_ref()))
         {
-            let mut found = Finding::new("member_problem", format!("member {id}: {problem}"));
+            let mut found = Finding::of(Kind::MemberProblem, format!("member {id}: {problem}"));
             found.advice = (moved.is_some() && self.is_serving)
                 .then(|| format!("use `holdfast cluster move {id} HOST:PORT`"));
             return Some(found);
@@ -108,19 +115,23 @@ impl Members {
                  with `holdfast cluster remove {id}` and `holdfast cluster add HOST:PORT`"
             );
             return Some(
-                Finding::new("member_unreachable", format!("member {id} does not respond to the leader"))
+                Finding::of(Kind::MemberUnreachable, format!("member {id} does not respond to the leader"))
                     .with_advice(advice),
             );
         }
         if !cut_off.is_empty() {
             let message = format!("member {id} is unreachable at {peer_addr} from {}", named(&cut_off));
             return Some(
-                Finding::new("member_unreachable", message).with_advice("check that address and the network"),
+                Finding::of(Kind::MemberUnreachable, message)
+                    .with_advice("check that address and the network"),
             );
         }
         let message =
             format!("member {id} is {} log entries behind", led?.lag.filter(|lag| *lag >= LAG_MAX)?);
-        Some(Finding::new("member_lags", message).with_advice("if this number does not fall, check its disk"))
+        Some(
+            Finding::of(Kind::MemberLags, message)
+                .with_advice("if this number does not fall, check its disk"),
+        )
     }
 }
 
@@ -147,7 +158,7 @@ fn disagreement(of: &ChecksumAgreement) -> Option<Finding> {
         .map(|of| format!("member {} has {}", of.member, of.value))
         .collect::<Vec<_>>()
         .join(", ");
-    let differ = |message: String| Finding::new("states_differ", message);
+    let differ = |message: String| Finding::of(Kind::StatesDiffer, message);
     Some(match of.state.as_str() {
         "split" => differ(format!("the replicas DIFFER at index {index}, no key can be acquired ({values})"))
             .with_advice(format!("decide with `holdfast cluster accept-checksum {index} CHECKSUM`")),
@@ -187,7 +198,7 @@ mod tests {
     fn said(members: &Members) -> String {
         let problems = verdict([members.judge()]).problems;
         assert!(
-            problems.iter().all(|problem| PROBLEM_KINDS.contains(&problem.kind.as_str())),
+            problems.iter().all(|problem| PROBLEM_KINDS.contains(&problem.known_kind().unwrap())),
             "{problems:?}"
         );
         problems.iter().map(Finding::to_string).collect::<Vec<_>>().join("\n")
@@ -198,7 +209,7 @@ mod tests {
     #[test]
     fn a_cluster_is_healthy_if_there_is_nothing_to_do() {
         let health = members(&["leader", "follower", "learner"], &[&[1, 2, 3]]).judge();
-        assert_eq!(health, Health::new(Vec::new(), vec![Finding::new("two_voters", TWO_VOTERS)]));
+        assert_eq!(health, Health::new(Vec::new(), vec![Finding::of(Kind::TwoVoters, TWO_VOTERS)]));
         assert_eq!(said(&Members { is_settled: false, ..members(&LED, &[&[1, 2]]) }), "");
     }
 
@@ -215,6 +226,7 @@ mod tests {
     fn each_problem_names_the_next_step() {
         let silent = said(&members(&LED, &[&[1, 2], &[1, 2]]));
         assert!(silent.starts_with("member 3 does not respond to the leader: start it, or"), "{silent}");
+        assert_eq!(members(&LED, &[&[1, 2], &[1, 2]]).judge().problems[0].member, Some(3));
         let mut all = members(&LED, &[&[1, 2, 3], &[1, 2, 3]]);
         all.own.members[1].lag = Some(LAG_MAX);
         assert!(said(&all).starts_with("member 2 is 10000 log entries behind"));

@@ -12,41 +12,44 @@ pub mod facts;
 pub mod fleet;
 pub mod members;
 
-use holdfast_api::health::{Finding, Health};
+use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 
 /// Most findings of one kind that are listed, and most names in one finding.
 const NAMED_MAX: usize = 5;
 
 /// All kinds of problems, the worst first.
-pub const PROBLEM_KINDS: [&str; 18] = [
-    "no_leader",
-    "states_differ",
-    "member_problem",
-    "member_unreachable",
-    "member_lags",
-    "state_unreadable",
-    "restore_wait",
-    "no_drone_ready",
-    "drone_silent",
-    "drone_failing",
-    "files_store_not_owned",
-    "files_store_failing",
-    "files_home_late",
-    "files_unsaved",
-    "kept_keys_down",
-    "crash_loop",
-    "separate_mount_bases",
-    "dropped_mount",
+pub const PROBLEM_KINDS: [Kind; 18] = [
+    Kind::NoLeader,
+    Kind::StatesDiffer,
+    Kind::MemberProblem,
+    Kind::MemberUnreachable,
+    Kind::MemberLags,
+    Kind::StateUnreadable,
+    Kind::RestoreWait,
+    Kind::NoDroneReady,
+    Kind::DroneSilent,
+    Kind::DroneFailing,
+    Kind::FilesStoreNotOwned,
+    Kind::FilesStoreFailing,
+    Kind::FilesHomeLate,
+    Kind::FilesUnsaved,
+    Kind::KeptKeysDown,
+    Kind::CrashLoop,
+    Kind::SeparateMountBases,
+    Kind::DroppedMount,
 ];
 
 /// Joins the verdicts on parts of the cluster.
 pub fn verdict(parts: impl IntoIterator<Item = Health>) -> Health {
-    let (mut problems, mut notes) = (Vec::new(), Vec::new());
+    let mut problems = Vec::new();
+    let mut notes = Vec::new();
     for part in parts {
         problems.extend(part.problems);
         notes.extend(part.notes);
     }
-    problems.sort_by_key(|problem| PROBLEM_KINDS.iter().position(|kind| *kind == problem.kind));
+    problems.sort_by_cached_key(|problem| {
+        PROBLEM_KINDS.iter().position(|kind| Some(*kind) == problem.known_kind())
+    });
     Health::new(problems, notes)
 }
 
@@ -56,7 +59,7 @@ pub fn unreadable(why: impl std::fmt::Display) -> Health {
         "drones and kept keys are not checked, because this controller cannot read its state ({why})"
     );
     Health::new(
-        vec![Finding::new("state_unreadable", message).with_advice("check its disk and its load")],
+        vec![Finding::of(Kind::StateUnreadable, message).with_advice("check its disk and its load")],
         Vec::new(),
     )
 }

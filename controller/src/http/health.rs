@@ -14,7 +14,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use futures::future::join_all;
-use holdfast_api::health::{Finding, Health};
+use holdfast_api::health::{Finding, FindingKind, Health};
 use holdfast_api::http::ClusterInfo;
 use holdfast_raft_store::ReadPoint;
 use std::time::Duration;
@@ -62,8 +62,8 @@ async fn health(State(app): State<App>, caller: Caller, headers: HeaderMap) -> R
     let fleet = if may_list && caller.namespace().is_none() && caller.templates().is_none() {
         judge_fleet(&app, point, FLEET_DEADLINE).await
     } else {
-        let note = Finding::new(
-            "controllers_only",
+        let note = Finding::of(
+            FindingKind::ControllersOnly,
             "this access token may not see drones and kept keys, so they are not checked",
         );
         Some(Health::new(Vec::new(), vec![note]))

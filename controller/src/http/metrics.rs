@@ -194,11 +194,11 @@ fn no_leader(scrape: &mut Scrape, cause: Option<&str>) {
 fn verdict(scrape: &mut Scrape, health: &Health) {
     let help = "Whether this controller finds none of the problems that `holdfast cluster status` reports";
     scrape.gauge("healthy", help, u32::from(health.healthy));
-    let is_found = |kind: &str| health.problems.iter().any(|problem| problem.kind == kind);
+    let is_found = |kind| health.problems.iter().any(|problem| problem.known_kind() == Some(kind));
     scrape.gauges(
         "health_problem",
         "Whether this controller finds a problem of this kind",
-        PROBLEM_KINDS.map(|kind| (vec![("kind", kind.to_owned())], i64::from(is_found(kind)))),
+        PROBLEM_KINDS.map(|kind| (vec![("kind", kind.to_string())], i64::from(is_found(kind)))),
     );
 }
 

@@ -1,5 +1,6 @@
 //! The body of GET `/ctrl/health`.
 
+use serde::de::value::{Error, StrDeserializer};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use utoipa::ToSchema;
@@ -27,6 +28,50 @@ impl Health {
     }
 }
 
+/// The kinds of findings that this version knows. Each is displayed as its word in [`Finding::kind`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+#[allow(missing_docs, reason = "a finding's message describes it")]
+pub enum FindingKind {
+    // Problems.
+    NoLeader,
+    StatesDiffer,
+    MemberProblem,
+    MemberUnreachable,
+    MemberLags,
+    StateUnreadable,
+    RestoreWait,
+    NoDroneReady,
+    DroneSilent,
+    DroneFailing,
+    FilesStoreNotOwned,
+    FilesStoreFailing,
+    FilesHomeLate,
+    FilesUnsaved,
+    KeptKeysDown,
+    CrashLoop,
+    SeparateMountBases,
+    DroppedMount,
+    // Notes.
+    ControllersOnly,
+    DroneDemoted,
+    DroneShortOfMemory,
+    FilesSetAside,
+    FilesStoreNotOffered,
+    KeptKeysSuspended,
+    KeptKeysUnchecked,
+    SeparateFilesStores,
+    TwoVoters,
+    VersionOnTrial,
+}
+
+impl fmt::Display for FindingKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
 /// A problem or a note.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
@@ -38,12 +83,25 @@ pub struct Finding {
     /// What to do about it, unless the message says so.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advice: Option<String>,
+    /// The id of the member, if it is about a single one. Controllers of version 0.4 omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub member: Option<u64>,
 }
 
 impl Finding {
     /// A finding without advice.
     pub fn new(kind: &str, message: impl Into<String>) -> Self {
-        Self { kind: kind.to_owned(), message: message.into(), advice: None }
+        Self { kind: kind.to_owned(), message: message.into(), advice: None, member: None }
+    }
+
+    /// A finding of a known kind, without advice.
+    pub fn of(kind: FindingKind, message: impl Into<String>) -> Self {
+        Self::new(&kind.to_string(), message)
+    }
+
+    /// Its kind, unless a later version has added that.
+    pub fn known_kind(&self) -> Option<FindingKind> {
+        FindingKind::deserialize(StrDeserializer::<Error>::new(&self.kind)).ok()
     }
 
     /// Adds what to do about it.
@@ -57,5 +115,23 @@ impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)?;
         self.advice.iter().try_for_each(|advice| write!(f, ": {advice}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{from_value, json};
+
+    #[test]
+    fn a_kind_is_a_word_in_json_and_an_unknown_one_is_kept() {
+        let known = Finding::of(FindingKind::KeptKeysDown, "m");
+        assert_eq!(json!(known), json!({"kind": "kept_keys_down", "message": "m"}));
+        assert_eq!(known.known_kind(), Some(FindingKind::KeptKeysDown));
+        let later: Finding = from_value(json!({"kind": "later", "message": "m"})).unwrap();
+        assert_eq!(
+            (later.known_kind(), later.kind.as_str(), later.to_string().as_str()),
+            (None, "later", "m")
+        );
     }
 }
