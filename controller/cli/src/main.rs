@@ -20,54 +20,23 @@
 //!    end their backends, and then end.
 
 mod args;
-mod backends;
-mod certs;
-mod clock;
-mod cluster;
-mod cluster_status;
-mod confirm;
-mod connect;
-mod deploy;
-mod dev;
-mod doctor;
+mod commands;
+mod common;
 #[cfg(test)]
 mod documented;
-mod drones;
-mod env_file;
-mod error;
-mod files;
-mod format;
-mod history;
-mod interrupt;
-mod kept;
-mod key_args;
-mod key_url;
-mod keys;
-mod listing;
-mod lock;
-mod logs;
 mod machine;
-mod output;
-mod programs;
-mod progress;
-mod restart;
-mod retention;
-mod roll;
-mod run;
-mod snapshot;
-mod spawn_args;
-mod template_config;
-mod template_file;
-mod templates;
-mod tokens;
-mod wake;
+mod rollout;
 
 use args::{CONFIG_VARIABLE, Cli, Command};
-use error::CliError;
+use commands::{
+    backends, certs, cluster, connect, dev, doctor, drones, files, init, join, join_tokens, keys, leave,
+    lock, machines, run, snapshot, templates, tokens,
+};
+use common::error::CliError;
+use common::output::Out;
 use holdfast_api::Build;
 use holdfast_client::{Client, RequestOptions};
 use holdfast_guard::{GUARD_ARGUMENT, Streams};
-use output::Out;
 use std::process::ExitCode;
 
 /// How long a command retries while no controller can be reached, in milliseconds. It is shorter than `--timeout` because
@@ -110,11 +79,11 @@ async fn run(cli: Cli) -> Result<ExitCode, CliError> {
         Ok::<_, CliError>(client.with_options(options.clone()))
     };
     match cli.command {
-        Command::Init(args) => machine::init(args, options, &out).await,
-        Command::Join(args) => machine::join(args, options, &out).await,
-        Command::Leave(args) => machine::leave(args, options, &out).await,
-        Command::Machines(command) => machine::machines(client, command, &options, &out).await,
-        Command::JoinTokens(command) => machine::join_tokens(&client()?, command, &out).await,
+        Command::Init(args) => init::run(args, options, &out).await,
+        Command::Join(args) => join::run(args, options, &out).await,
+        Command::Leave(args) => leave::run(args, options, &out).await,
+        Command::Machines(command) => machines::run(client, command, &options, &out).await,
+        Command::JoinTokens(command) => join_tokens::run(&client()?, command, &out).await,
         Command::Dev(args) => dev::run(args, &out).await,
         Command::Connect(args) => connect::run(&client()?, *args, &out).await,
         Command::Keys(command) => keys::run(&client()?, command, &out).await,

@@ -7,9 +7,9 @@ use super::layout::{
 use super::record::{Machine, Unfinished};
 use super::services::{self, Service, has_systemd};
 use super::settings_files::{DRONE_METRICS_PORT, PROXY_METRICS_PORT};
-use crate::doctor::{self, FREE_BYTES_MIN};
-use crate::error::CliError;
-use crate::programs::beside_this;
+use crate::commands::doctor::{self, FREE_BYTES_MIN};
+use crate::common::error::CliError;
+use crate::common::programs::beside_this;
 use holdfast_api::machine::{MachineRole, check_machine_name};
 use holdfast_api::machines::{API_PORT, PEER_PORT, check_address};
 use nix::unistd::Uid;
@@ -22,17 +22,17 @@ const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 const SANDBOXED: [&str; 6] = ["/home", "/root", "/run/user", "/usr", "/etc", "/boot"];
 
 /// Fails with all the problems, if there is one.
-pub(super) fn verdict(problems: &[String]) -> Result<(), CliError> {
+pub(crate) fn verdict(problems: &[String]) -> Result<(), CliError> {
     if problems.is_empty() { Ok(()) } else { Err(failure(problems)) }
 }
 
-pub(super) fn failure(problems: &[String]) -> CliError {
+pub(crate) fn failure(problems: &[String]) -> CliError {
     let list: String = problems.iter().map(|problem| format!("\n  - {problem}")).collect();
     CliError::Failed(format!("nothing was changed, because:{list}"))
 }
 
 /// The record of an interrupted run, if there is one. Any other installation is refused.
-pub(super) fn interrupted(layout: &Layout) -> Result<Option<(Machine, Unfinished)>, CliError> {
+pub(crate) fn interrupted(layout: &Layout) -> Result<Option<(Machine, Unfinished)>, CliError> {
     if let Some(machine) = Machine::read(layout)? {
         let Some(unfinished) = machine.unfinished.clone() else {
             return Err(CliError::Failed(format!(
@@ -65,7 +65,7 @@ pub(super) fn interrupted(layout: &Layout) -> Result<Option<(Machine, Unfinished
 }
 
 /// The first label of the host name, in the letters that a name may have.
-pub(super) fn default_name() -> Result<String, CliError> {
+pub(crate) fn default_name() -> Result<String, CliError> {
     let host = nix::unistd::gethostname().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
     let name = host.split('.').next().unwrap_or_default().replace('_', "-");
     check_machine_name("name", &name).map_err(|error| {
@@ -75,7 +75,7 @@ pub(super) fn default_name() -> Result<String, CliError> {
 }
 
 /// The source address of the default route, or else this machine's only address.
-pub(super) fn default_address() -> Result<IpAddr, CliError> {
+pub(crate) fn default_address() -> Result<IpAddr, CliError> {
     // Connecting a UDP socket only chooses a route. These addresses are reserved for documentation.
     let routed = |own: IpAddr, far: IpAddr| {
         let socket = UdpSocket::bind((own, 0)).ok()?;
@@ -102,7 +102,7 @@ pub(super) fn default_address() -> Result<IpAddr, CliError> {
 }
 
 /// What would keep the machine's programs from starting. After an interruption they may hold their ports already.
-pub(super) async fn local_problems(
+pub(crate) async fn local_problems(
     layout: &Layout,
     args: &MachineArgs,
     machine: &Machine,
@@ -189,7 +189,7 @@ fn disk_problem(data: &Path) -> Option<String> {
 }
 
 /// Why a drone on this machine could not use a `file://` store.
-pub(super) fn store_problem(layout: &Layout, url: &str) -> Option<String> {
+pub(crate) fn store_problem(layout: &Layout, url: &str) -> Option<String> {
     let store = holdfast_files::Store::open_with(url, []).ok().filter(|_| url.starts_with("file://"))?;
     let dir = store.directory()?;
     if let Some(hidden) = SANDBOXED.iter().find(|hidden| has_systemd(layout) && dir.starts_with(hidden)) {

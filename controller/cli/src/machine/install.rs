@@ -6,10 +6,10 @@ use super::layout::{
 use super::record::Machine;
 use super::services::{self, Service, has_systemd};
 use super::settings_files::{Entry, Plan};
-use crate::error::CliError;
-use crate::format::{clean, count, shell_word};
-use crate::output::{Out, fields};
-use crate::progress;
+use crate::common::error::CliError;
+use crate::common::format::{clean, count, shell_word};
+use crate::common::output::{Out, fields};
+use crate::common::progress;
 use holdfast_api::machine::{MachineRole, roles_text};
 use holdfast_client::Client;
 use holdfast_program::joining::AuthorityDir;
@@ -19,13 +19,13 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// Time between two requests of a step that waits.
-pub(super) const POLL: Duration = Duration::from_millis(100);
+pub(crate) const POLL: Duration = Duration::from_millis(100);
 
-pub(super) fn write_authority(layout: &Layout, authority: &AuthorityDir) -> Result<(), CliError> {
+pub(crate) fn write_authority(layout: &Layout, authority: &AuthorityDir) -> Result<(), CliError> {
     authority.files().iter().try_for_each(|(name, text)| layout.write(&format!("{AUTHORITY}/{name}"), text))
 }
 
-pub(super) fn write_settings(
+pub(crate) fn write_settings(
     plan: &Plan<'_>,
     entry: Entry,
     api_ca: &str,
@@ -47,7 +47,7 @@ pub(super) fn write_settings(
 }
 
 /// Starts the machine's other programs, and waits for its drone. `own` has the machine's token.
-pub(super) async fn start(
+pub(crate) async fn start(
     layout: &Layout,
     machine: &Machine,
     own: &Client,
@@ -85,7 +85,7 @@ pub(super) async fn start(
 }
 
 /// An error after the first change says how to go on.
-pub(super) fn unfinished(error: CliError) -> CliError {
+pub(crate) fn unfinished(error: CliError) -> CliError {
     let problem = super::plain(error);
     CliError::Failed(format!(
         "{problem}\nRun the same command again to finish, or `holdfast leave --force` to give up."
@@ -93,7 +93,7 @@ pub(super) fn unfinished(error: CliError) -> CliError {
 }
 
 /// Prints the result, and only then deletes the seed, so that a run whose output was lost can be repeated.
-pub(super) fn finish(plan: &Plan<'_>, join_token: Option<&str>, out: &Out) -> Result<(), CliError> {
+pub(crate) fn finish(plan: &Plan<'_>, join_token: Option<&str>, out: &Out) -> Result<(), CliError> {
     let Plan { layout, machine, shared, controllers, .. } = *plan;
     if machine.has(MachineRole::Drone) && is_public(machine.address) {
         out.note(&format!(
@@ -153,7 +153,7 @@ fn is_public(address: IpAddr) -> bool {
 }
 
 /// What a cluster of so many controllers survives.
-pub(super) fn tolerance(controllers: usize) -> String {
+pub(crate) fn tolerance(controllers: usize) -> String {
     let all = count(controllers as u64, "controller");
     match controllers.saturating_sub(1) / 2 {
         0 => format!(

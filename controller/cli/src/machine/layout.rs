@@ -1,7 +1,7 @@
 //! Where a machine's files are, who may read them, and how they are written.
 
 use super::args::DirArgs;
-use crate::error::CliError;
+use crate::common::error::CliError;
 use holdfast_program::joining::Purpose;
 use nix::unistd::{Uid, User};
 use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
@@ -13,27 +13,27 @@ const SETTINGS_DIR: &str = "/etc/holdfast";
 const DATA_DIR: &str = "/var/lib/holdfast";
 /// Begins the name of a file that is being written.
 const UNFINISHED_PREFIX: &str = ".holdfast-new-";
-pub(super) const CONTROLLER_USER: &str = "holdfast";
+pub(crate) const CONTROLLER_USER: &str = "holdfast";
 /// The proxy faces the internet, so it must not be able to read what the controller can.
-pub(super) const PROXY_USER: &str = "holdfast-proxy";
-pub(super) const BACKEND_USER: &str = "holdfast-backend";
+pub(crate) const PROXY_USER: &str = "holdfast-proxy";
+pub(crate) const BACKEND_USER: &str = "holdfast-backend";
 
 // Below the directory of settings.
-pub(super) const RECORD: &str = "machine.json";
-pub(super) const CONTROLLERS: &str = "controllers";
-pub(super) const CA: &str = "ca.pem";
-pub(super) const PROXY_CA: &str = "proxy-ca.pem";
-pub(super) const CLI: &str = "cli.toml";
-pub(super) const CONTROLLER_ENV: &str = "controller-1.env";
-pub(super) const DRONE_ENV: &str = "drone.env";
-pub(super) const PROXY_ENV: &str = "proxy.env";
-pub(super) const BACKUP_ENV: &str = "backup.env";
-pub(super) const CONTROLLER_DIR: &str = "controller";
-pub(super) const PROXY_DIR: &str = "proxy";
-pub(super) const AUTHORITY: &str = "controller/authority";
-pub(super) const BOOTSTRAP_TOKEN: &str = "controller/bootstrap-token";
+pub(crate) const RECORD: &str = "machine.json";
+pub(crate) const CONTROLLERS: &str = "controllers";
+pub(crate) const CA: &str = "ca.pem";
+pub(crate) const PROXY_CA: &str = "proxy-ca.pem";
+pub(crate) const CLI: &str = "cli.toml";
+pub(crate) const CONTROLLER_ENV: &str = "controller-1.env";
+pub(crate) const DRONE_ENV: &str = "drone.env";
+pub(crate) const PROXY_ENV: &str = "proxy.env";
+pub(crate) const BACKUP_ENV: &str = "backup.env";
+pub(crate) const CONTROLLER_DIR: &str = "controller";
+pub(crate) const PROXY_DIR: &str = "proxy";
+pub(crate) const AUTHORITY: &str = "controller/authority";
+pub(crate) const BOOTSTRAP_TOKEN: &str = "controller/bootstrap-token";
 /// All that `init` and `join` write there. The record comes last, since `leave` needs it until the rest is gone.
-pub(super) const SETTINGS: [&str; 11] = [
+pub(crate) const SETTINGS: [&str; 11] = [
     CONTROLLER_ENV,
     DRONE_ENV,
     PROXY_ENV,
@@ -48,12 +48,12 @@ pub(super) const SETTINGS: [&str; 11] = [
 ];
 
 // Below the directory of data, as in the units.
-pub(super) const CONTROLLER_DATA: &str = "controller-1";
-pub(super) const DRONE_DATA: &str = "drone";
-pub(super) const BACKUPS: &str = "backups";
+pub(crate) const CONTROLLER_DATA: &str = "controller-1";
+pub(crate) const DRONE_DATA: &str = "drone";
+pub(crate) const BACKUPS: &str = "backups";
 
 /// The file with a certificate and its key. They share it so that they are replaced together.
-pub(super) fn certificate(purpose: Purpose) -> &'static str {
+pub(crate) fn certificate(purpose: Purpose) -> &'static str {
     match purpose {
         Purpose::Api => "controller/api.pem",
         Purpose::Peer => "controller/peer.pem",
@@ -62,15 +62,15 @@ pub(super) fn certificate(purpose: Purpose) -> &'static str {
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct Layout {
-    pub(super) settings: PathBuf,
-    pub(super) data: PathBuf,
+pub(crate) struct Layout {
+    pub(crate) settings: PathBuf,
+    pub(crate) data: PathBuf,
     /// `--dir`. Without it this is an installation for the whole system, whose programs have users of their own.
-    pub(super) trial_dir: Option<PathBuf>,
+    pub(crate) trial_dir: Option<PathBuf>,
 }
 
 impl Layout {
-    pub(super) fn new(place: &DirArgs) -> Result<Self, CliError> {
+    pub(crate) fn new(place: &DirArgs) -> Result<Self, CliError> {
         let Some(dir) = &place.dir else {
             if !Uid::effective().is_root() {
                 return Err(CliError::Failed("run this command as root, or try it with --dir".to_owned()));
@@ -84,12 +84,12 @@ impl Layout {
         Ok(Self { settings: dir.join("etc"), data: dir.join("lib"), trial_dir: Some(dir) })
     }
 
-    pub(super) fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.settings.join(name)
     }
 
     /// Keeps other runs of `init`, `join` and `leave` out while the result is open. The package makes the directory.
-    pub(super) fn lock(&self) -> Result<File, CliError> {
+    pub(crate) fn lock(&self) -> Result<File, CliError> {
         let failed = |error| CliError::io(format!("opening {}", self.settings.display()), error);
         DirBuilder::new().recursive(true).mode(0o755).create(&self.settings).map_err(failed)?;
         let dir = File::open(&self.settings).map_err(failed)?;
@@ -103,7 +103,7 @@ impl Layout {
     }
 
     /// Deletes the files that a killed command was writing, since they may hold secrets.
-    pub(super) fn delete_unfinished(&self) -> Result<(), CliError> {
+    pub(crate) fn delete_unfinished(&self) -> Result<(), CliError> {
         let dirs = ["", CONTROLLER_DIR, AUTHORITY, PROXY_DIR].map(|dir| self.path(dir));
         let entries = dirs.iter().flat_map(|dir| dir.read_dir()).flatten().flatten();
         let mut unfinished =
@@ -112,7 +112,7 @@ impl Layout {
     }
 
     /// The user of this name; none in a trial.
-    pub(super) fn user(&self, name: &str) -> io::Result<Option<User>> {
+    pub(crate) fn user(&self, name: &str) -> io::Result<Option<User>> {
         if self.trial_dir.is_some() {
             return Ok(None);
         }
@@ -133,7 +133,7 @@ impl Layout {
         Ok(user.map_or((None, 0o600), |user| (Some(user.gid.as_raw()), 0o640)))
     }
 
-    pub(super) fn read(&self, name: &str) -> Result<Option<String>, CliError> {
+    pub(crate) fn read(&self, name: &str) -> Result<Option<String>, CliError> {
         match fs::read(self.path(name)) {
             Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -141,7 +141,7 @@ impl Layout {
         }
     }
 
-    pub(super) fn write(&self, name: &str, text: &str) -> Result<(), CliError> {
+    pub(crate) fn write(&self, name: &str, text: &str) -> Result<(), CliError> {
         let path = self.path(name);
         let write = || {
             let (group, mode) = self.readers(name)?;
@@ -169,7 +169,7 @@ impl Layout {
     }
 
     /// Makes a directory for data as systemd's `StateDirectory=` would.
-    pub(super) fn make_data_dir(&self, name: &str, owner: Option<&str>) -> Result<(), CliError> {
+    pub(crate) fn make_data_dir(&self, name: &str, owner: Option<&str>) -> Result<(), CliError> {
         let dir = self.data.join(name);
         let make = || {
             DirBuilder::new().recursive(true).mode(0o755).create(&self.data)?;
@@ -182,7 +182,7 @@ impl Layout {
 }
 
 /// Deletes a file or a directory, if it exists.
-pub(super) fn delete(path: &Path) -> Result<(), CliError> {
+pub(crate) fn delete(path: &Path) -> Result<(), CliError> {
     match if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) } {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             Err(CliError::io(format!("deleting {}", path.display()), error))

@@ -7,32 +7,27 @@
 //!    the last one deletes the seed. So an interrupted command is finished by running it again.
 //! 3. Every file is replaced atomically, and has its owner and mode before it has its name.
 
-mod admin;
-mod args;
-mod checks;
-mod init;
-mod install;
-mod join;
-mod layout;
-mod leave;
-mod record;
-mod renew;
-mod services;
-mod settings_files;
+pub(crate) mod args;
+pub(crate) mod checks;
+pub(crate) mod install;
+pub(crate) mod layout;
+pub(crate) mod record;
+pub(crate) mod renew;
+pub(crate) mod services;
+pub(crate) mod settings_files;
 
-pub(crate) use admin::{join_tokens, machines};
-pub(crate) use args::{InitArgs, JoinArgs, JoinTokensCommand, LeaveArgs, MachinesCommand};
-pub(crate) use init::run as init;
-pub(crate) use join::run as join;
-pub(crate) use leave::run as leave;
-
-use crate::error::CliError;
+use crate::common::error::CliError;
 use holdfast_api::{AccessToken, ControllerUrl};
 use holdfast_client::{Client, ClientTls, RequestOptions};
 use std::path::Path;
 
 /// A client of the controllers at `urls`, whose CA is in the file `ca`.
-fn client(urls: &[String], ca: &Path, token: &str, options: &RequestOptions) -> Result<Client, CliError> {
+pub(crate) fn client(
+    urls: &[String],
+    ca: &Path,
+    token: &str,
+    options: &RequestOptions,
+) -> Result<Client, CliError> {
     let tls = ClientTls::new(Some(ca), None).map_err(|error| CliError::Failed(error.to_string()))?;
     let token = AccessToken::parse("token", token)?;
     let urls = urls.iter().map(|url| Ok(ControllerUrl::parse("controller", url)?.or_token(Some(&token))));
@@ -40,10 +35,10 @@ fn client(urls: &[String], ca: &Path, token: &str, options: &RequestOptions) -> 
 }
 
 /// An error without the hints for commands that take `--controller` and `--token-file`, which these do not.
-fn plain(error: CliError) -> CliError {
+pub(crate) fn plain(error: CliError) -> CliError {
     match error {
         CliError::Client(holdfast_client::ClientError::Refused(refusal, _)) => {
-            CliError::Failed(crate::format::clean(&refusal.message))
+            CliError::Failed(crate::common::format::clean(&refusal.message))
         }
         CliError::Client(error) => CliError::Failed(error.to_string()),
         error => error,

@@ -1,7 +1,7 @@
 //! `machine.json`: who this machine is in its cluster.
 
 use super::layout::{CA, CONTROLLERS, Layout, RECORD};
-use crate::error::CliError;
+use crate::common::error::CliError;
 use holdfast_api::machine::MachineRole;
 use holdfast_api::machines::{API_PORT, JoinRequest, PEER_PORT};
 use holdfast_client::{Client, RequestOptions};
@@ -11,26 +11,26 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Machine {
-    pub(super) name: String,
-    pub(super) address: IpAddr,
-    pub(super) roles: BTreeSet<MachineRole>,
+pub(crate) struct Machine {
+    pub(crate) name: String,
+    pub(crate) address: IpAddr,
+    pub(crate) roles: BTreeSet<MachineRole>,
     /// The machine's own token.
     token: String,
     /// Present until `init` or `join` has finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) unfinished: Option<Unfinished>,
+    pub(crate) unfinished: Option<Unfinished>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Unfinished {
-    pub(super) seed: String,
+pub(crate) struct Unfinished {
+    pub(crate) seed: String,
     /// Certificate of the API's CA of the cluster that it is joining; absent for `init`.
-    pub(super) joins_ca: Option<String>,
+    pub(crate) joins_ca: Option<String>,
 }
 
 impl Machine {
-    pub(super) fn new(request: &JoinRequest, joins_ca: Option<String>) -> Self {
+    pub(crate) fn new(request: &JoinRequest, joins_ca: Option<String>) -> Self {
         let JoinRequest { seed, name, address, roles } = request.clone();
         Self {
             name,
@@ -41,7 +41,7 @@ impl Machine {
         }
     }
 
-    pub(super) fn read(layout: &Layout) -> Result<Option<Self>, CliError> {
+    pub(crate) fn read(layout: &Layout) -> Result<Option<Self>, CliError> {
         // The parser's own message may quote a secret.
         let damaged = |error: serde_json::Error| {
             CliError::Failed(format!(
@@ -54,7 +54,7 @@ impl Machine {
     }
 
     /// As [`Self::read`], for a command that needs one.
-    pub(super) fn read_existing(layout: &Layout) -> Result<Self, CliError> {
+    pub(crate) fn read_existing(layout: &Layout) -> Result<Self, CliError> {
         Self::read(layout)?.ok_or_else(|| {
             let record = layout.path(RECORD);
             CliError::Failed(format!(
@@ -64,37 +64,37 @@ impl Machine {
         })
     }
 
-    pub(super) fn write(&self, layout: &Layout) -> Result<(), CliError> {
+    pub(crate) fn write(&self, layout: &Layout) -> Result<(), CliError> {
         layout.write(RECORD, &format!("{:#}\n", serde_json::json!(self)))
     }
 
-    pub(super) fn write_finished(&self, layout: &Layout) -> Result<(), CliError> {
+    pub(crate) fn write_finished(&self, layout: &Layout) -> Result<(), CliError> {
         Self { unfinished: None, ..self.clone() }.write(layout)
     }
 
-    pub(super) fn has(&self, role: MachineRole) -> bool {
+    pub(crate) fn has(&self, role: MachineRole) -> bool {
         self.roles.contains(&role)
     }
 
-    pub(super) fn at(&self, port: u16) -> SocketAddr {
+    pub(crate) fn at(&self, port: u16) -> SocketAddr {
         SocketAddr::new(self.address, port)
     }
 
     /// The URL of its controller.
-    pub(super) fn url(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         format!("https://{}", self.at(API_PORT))
     }
 
-    pub(super) fn peer_addr(&self) -> String {
+    pub(crate) fn peer_addr(&self) -> String {
         self.at(PEER_PORT).to_string()
     }
 
     /// A client with the machine's own token.
-    pub(super) fn client(&self, layout: &Layout, options: &RequestOptions) -> Result<Client, CliError> {
+    pub(crate) fn client(&self, layout: &Layout, options: &RequestOptions) -> Result<Client, CliError> {
         self.client_of(&known_controllers(layout)?, layout, options)
     }
 
-    pub(super) fn client_of(
+    pub(crate) fn client_of(
         &self,
         urls: &[String],
         layout: &Layout,
@@ -105,7 +105,7 @@ impl Machine {
 }
 
 /// The URLs of the members when this machine last asked.
-pub(super) fn known_controllers(layout: &Layout) -> Result<Vec<String>, CliError> {
+pub(crate) fn known_controllers(layout: &Layout) -> Result<Vec<String>, CliError> {
     let text = layout.read(CONTROLLERS)?.unwrap_or_default();
     let urls: Vec<_> = text.split_whitespace().map(str::to_owned).collect();
     if urls.is_empty() {

@@ -5,9 +5,9 @@
 use super::layout::{AUTHORITY, CONTROLLERS, Layout, certificate};
 use super::record::{Machine, known_controllers};
 use super::settings_files::{WITH_CONTROLLERS, with_controllers};
-use crate::error::CliError;
-use crate::format::duration;
-use crate::output::Out;
+use crate::common::error::CliError;
+use crate::common::format::duration;
+use crate::common::output::Out;
 use holdfast_api::machine::MachineRole;
 use holdfast_api::machines::CertificateRequest;
 use holdfast_client::RequestOptions;
@@ -42,7 +42,7 @@ fn needs_renewal(layout: &Layout, purpose: Purpose) -> Result<bool, CliError> {
 }
 
 /// Replaces the certificates that are missing or due. Returns what it has done. The failure of one does not hold up the others.
-pub(super) async fn certificates(
+pub(crate) async fn certificates(
     layout: &Layout,
     machine: &Machine,
     options: &RequestOptions,
@@ -111,7 +111,7 @@ async fn controllers(
     Ok(vec![format!("the controllers are now {}", urls.join(","))])
 }
 
-pub(super) async fn run(
+pub(crate) async fn run(
     layout: &Layout,
     watch: bool,
     options: &RequestOptions,

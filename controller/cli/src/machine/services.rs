@@ -5,9 +5,9 @@ use super::layout::{
     PROXY_ENV, PROXY_USER, delete,
 };
 use super::record::Machine;
-use crate::error::CliError;
-use crate::format::{clean, shell_word};
-use crate::programs::beside_this;
+use crate::common::error::CliError;
+use crate::common::format::{clean, shell_word};
+use crate::common::programs::beside_this;
 use holdfast_api::machine::MachineRole;
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{Signal, kill};
@@ -25,7 +25,7 @@ const PROXY_DROP_IN: &str = "/etc/systemd/system/holdfast-proxy.service.d/holdfa
 const LOG_LINES: usize = 5;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Service {
+pub(crate) enum Service {
     Controller,
     Drone,
     Proxy,
@@ -35,7 +35,7 @@ pub(super) enum Service {
 
 impl Service {
     /// Those of a machine, in the order in which they start.
-    pub(super) fn of(machine: &Machine) -> Vec<Self> {
+    pub(crate) fn of(machine: &Machine) -> Vec<Self> {
         let runs = |service: &Self| match service {
             Self::Controller | Self::Backups => machine.has(MachineRole::Controller),
             Self::Drone => machine.has(MachineRole::Drone),
@@ -48,7 +48,7 @@ impl Service {
             .collect()
     }
 
-    pub(super) fn unit(self) -> &'static str {
+    pub(crate) fn unit(self) -> &'static str {
         match self {
             Self::Controller => "holdfast-controller@1.service",
             Self::Drone => "holdfast-drone.service",
@@ -58,7 +58,7 @@ impl Service {
         }
     }
 
-    pub(super) fn program(self) -> &'static str {
+    pub(crate) fn program(self) -> &'static str {
         match self {
             Self::Controller => "holdfast-controller",
             Self::Drone => "holdfast-drone",
@@ -68,7 +68,7 @@ impl Service {
     }
 
     /// The shell command that does what its unit does, without the sandbox.
-    pub(super) fn shell_command(self, layout: &Layout) -> Result<String, CliError> {
+    pub(crate) fn shell_command(self, layout: &Layout) -> Result<String, CliError> {
         let word = |path: &Path| shell_word(&path.display().to_string());
         let data = |name| word(&layout.data.join(name));
         let (settings, user, arguments) = match self {
@@ -105,7 +105,7 @@ impl Service {
     }
 }
 
-pub(super) fn has_systemd(layout: &Layout) -> bool {
+pub(crate) fn has_systemd(layout: &Layout) -> bool {
     layout.trial_dir.is_none() && Path::new(SYSTEMD_MARK).is_dir()
 }
 
@@ -119,12 +119,12 @@ async fn output(program: &str, arguments: &[&str]) -> Result<String, String> {
     if ended.status.success() { Ok(text(&ended.stdout)) } else { Err(text(&ended.stderr)) }
 }
 
-pub(super) async fn is_installed(service: Service) -> bool {
+pub(crate) async fn is_installed(service: Service) -> bool {
     output("systemctl", &["cat", service.unit()]).await.is_ok()
 }
 
 /// Starts it now and at every boot. One that is running is left alone.
-pub(super) async fn enable(service: Service) -> Result<(), CliError> {
+pub(crate) async fn enable(service: Service) -> Result<(), CliError> {
     if service == Service::Proxy {
         let path = Path::new(PROXY_DROP_IN);
         let written = path.parent().map_or(Ok(()), std::fs::create_dir_all);
@@ -149,7 +149,7 @@ pub(super) async fn enable(service: Service) -> Result<(), CliError> {
 }
 
 /// Waits until it has stopped.
-pub(super) async fn disable(service: Service) -> Result<(), CliError> {
+pub(crate) async fn disable(service: Service) -> Result<(), CliError> {
     let unit = service.unit();
     if service == Service::Proxy {
         delete(Path::new(PROXY_DROP_IN))?;
@@ -159,13 +159,13 @@ pub(super) async fn disable(service: Service) -> Result<(), CliError> {
 }
 
 /// A controller that runs only while `init` forms the cluster on a machine without systemd.
-pub(super) struct TemporaryController {
+pub(crate) struct TemporaryController {
     child: Child,
     log: std::fs::File,
 }
 
 impl TemporaryController {
-    pub(super) fn start(layout: &Layout) -> Result<Self, CliError> {
+    pub(crate) fn start(layout: &Layout) -> Result<Self, CliError> {
         let failed = |error| CliError::io("starting the controller", error);
         let log = tempfile::tempfile().map_err(failed)?;
         let mut command = Command::new("/bin/sh");
@@ -178,7 +178,7 @@ impl TemporaryController {
     }
 
     /// Completes if the controller exits by itself.
-    pub(super) async fn failure(&mut self) -> CliError {
+    pub(crate) async fn failure(&mut self) -> CliError {
         let mut log = String::new();
         // Without its log the error still says what has happened.
         let _ = self
@@ -194,7 +194,7 @@ impl TemporaryController {
         ))
     }
 
-    pub(super) async fn stop(mut self) -> Result<(), CliError> {
+    pub(crate) async fn stop(mut self) -> Result<(), CliError> {
         if let Some(pid) = self.child.id().and_then(|pid| i32::try_from(pid).ok()) {
             // An error means that it has just exited.
             let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);

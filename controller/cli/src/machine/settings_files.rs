@@ -6,23 +6,23 @@ use super::layout::{
     PROXY_ENV, certificate,
 };
 use super::record::Machine;
-use crate::format::shell_word;
+use crate::common::format::shell_word;
 use holdfast_api::machine::{MachineRole, ProgramToken, drone_name};
 use holdfast_api::machines::{API_PORT, SharedSettings};
 use holdfast_program::joining::{Purpose, program_token};
 use serde_json::json;
 
-pub(super) const DRONE_METRICS_PORT: u16 = 7180;
-pub(super) const PROXY_METRICS_PORT: u16 = 7190;
+pub(crate) const DRONE_METRICS_PORT: u16 = 7180;
+pub(crate) const PROXY_METRICS_PORT: u16 = 7190;
 /// Stands above each list of the controllers' URLs.
 const KEPT_CURRENT: &str =
     "# `holdfast machines renew` keeps the next line current for as long as this comment is above it.";
 /// The files that have such a list.
-pub(super) const WITH_CONTROLLERS: [&str; 5] = [CONTROLLER_ENV, DRONE_ENV, PROXY_ENV, BACKUP_ENV, CLI];
+pub(crate) const WITH_CONTROLLERS: [&str; 5] = [CONTROLLER_ENV, DRONE_ENV, PROXY_ENV, BACKUP_ENV, CLI];
 
 /// How the machine's controller becomes a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Entry {
+pub(crate) enum Entry {
     /// It accepts the bootstrap token.
     FormsCluster,
     /// It asks the others, with `--join`, because an operator starts it later.
@@ -32,19 +32,19 @@ pub(super) enum Entry {
 }
 
 /// All that the files depend on.
-pub(super) struct Plan<'a> {
-    pub(super) layout: &'a Layout,
-    pub(super) args: &'a MachineArgs,
-    pub(super) machine: &'a Machine,
-    pub(super) seed: &'a str,
-    pub(super) shared: &'a SharedSettings,
-    pub(super) controllers: &'a [String],
-    pub(super) is_root: bool,
+pub(crate) struct Plan<'a> {
+    pub(crate) layout: &'a Layout,
+    pub(crate) args: &'a MachineArgs,
+    pub(crate) machine: &'a Machine,
+    pub(crate) seed: &'a str,
+    pub(crate) shared: &'a SharedSettings,
+    pub(crate) controllers: &'a [String],
+    pub(crate) is_root: bool,
 }
 
 impl Plan<'_> {
     /// Names and texts of the files for the machine's roles.
-    pub(super) fn files(&self, entry: Entry) -> Vec<(&'static str, String)> {
+    pub(crate) fn files(&self, entry: Entry) -> Vec<(&'static str, String)> {
         let mut files = vec![(CLI, self.cli())];
         if self.machine.has(MachineRole::Controller) {
             files.push((CONTROLLER_ENV, self.controller(entry)));
@@ -149,12 +149,12 @@ fn lines<'a>(settings: impl IntoIterator<Item = (&'a str, String)>) -> String {
 }
 
 /// Whether systemd and a shell read this value alike once it is quoted.
-pub(super) fn can_hold(value: &str) -> bool {
+pub(crate) fn can_hold(value: &str) -> bool {
     !value.contains(|c: char| c == '\'' || c.is_control())
 }
 
 /// The text with these URLs in each line that is kept current.
-pub(super) fn with_controllers(text: &str, urls: &[String]) -> String {
+pub(crate) fn with_controllers(text: &str, urls: &[String]) -> String {
     let mut is_kept = false;
     let updated = |line: &str| {
         let follows_mark = std::mem::replace(&mut is_kept, line.trim() == KEPT_CURRENT);

@@ -1,0 +1,168 @@
+//! `holdfast backends logs` and `holdfast keys logs`.
+
+use crate::common::args::KeyArgs;
+use crate::common::error::CliError;
+use crate::common::format::{clean, key, outcome};
+use crate::common::listing::newest_backends;
+use crate::common::output::Out;
+use clap::Args;
+use holdfast_api::http::BackendInfo;
+use holdfast_api::{ApiErrorKind, BackendStatus};
+use holdfast_client::{BackendQuery, Client, ClientError, OutputStream, RequestOptions};
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Lines that `backends logs` prints unless `--tail` says otherwise.
+pub(crate) const LOG_LINES_DEFAULT: usize = 100;
+/// The most lines that a controller gives.
+const TAIL_MAX: usize = 10_000;
+/// Time between two polls for a key's next backend, or for a backend's start.
+const POLL: Duration = Duration::from_millis(500);
+/// How long a drone is waited for before the key is polled again, in milliseconds. The key may have moved to another.
+const DRONE_DEADLINE_MS: u64 = 2_000;
+
+#[derive(Debug, Args)]
+pub(crate) struct LogsArgs {
+    /// Id of the backend
+    pub(crate) id: String,
+    /// Number of lines to print from the end of the existing output
+    #[arg(long, value_name = "LINES", default_value_t = LOG_LINES_DEFAULT)]
+    pub(crate) tail: usize,
+    /// Deprecated: requests as many lines as the API allows
+    #[arg(long, hide = true)]
+    pub(crate) data_dir: Vec<PathBuf>,
+    /// Keep printing new output until the backend terminates
+    #[arg(long, short)]
+    pub(crate) follow: bool,
+}
+
+pub(crate) async fn run(client: &Client, args: LogsArgs, out: &Out) -> Result<(), CliError> {
+    let tail = if args.data_dir.is_empty() { args.tail } else { TAIL_MAX };
+    let mut output = client.logs(&args.id, tail, args.follow).await;
+    if args.follow && output.as_ref().is_err_and(|error| error.kind() == Some(ApiErrorKind::NotFound)) {
+        // All the output of a backend that starts after this command is new.
+        let tail = if wait_for_start(client, &args.id, out).await? { TAIL_MAX } else { tail };
+        output = client.logs(&args.id, tail, true).await;
+    }
+    print(output, out).await
+}
+
+/// Waits, like `--follow` itself without a limit, until a backend has started or ended. Returns whether it had to wait.
+async fn wait_for_start(client: &Client, id: &str, out: &Out) -> Result<bool, CliError> {
+    let mut has_waited = false;
+    while let Some(backend) = client.get_backend(id).await?.filter(|backend| !has_started(backend)) {
+        if !std::mem::replace(&mut has_waited, true) {
+            announce(&backend, out);
+        }
+        tokio::time::sleep(POLL).await;
+    }
+    Ok(has_waited)
+}
+
+pub(crate) async fn of_key(
+    client: &Client,
+    of: &KeyArgs,
+    tail: usize,
+    follow: bool,
+    out: &Out,
+) -> Result<(), CliError> {
+    let status = client.key_status(&of.name, &of.namespace).await?;
+    let last = status.backends.iter().find(|backend| has_started(backend));
+    let reason = status.reason.as_deref().map_or_else(|| "held by a program".to_owned(), clean);
+    let none =
+        format!("no started backend of {} is on record; the key is {reason}", key(&of.namespace, &of.name));
+    match last {
+        Some(last) if follow => follow_key(client, of, last.fencing_token, tail, out).await,
+        Some(last) => {
+            announce(last, out);
+            print(client.logs(&last.id, tail, false).await, out).await
+        }
+        None if follow => {
+            out.note(&format!("[holdfast: {none}]"));
+            follow_key(client, of, 0, TAIL_MAX, out).await
+        }
+        None => Err(CliError::Failed(none)),
+    }
+}
+
+/// Prints the output of each backend of a key, beginning at the fencing token `from`, until Ctrl-C.
+async fn follow_key(
+    client: &Client,
+    of: &KeyArgs,
+    mut from: u64,
+    mut tail: usize,
+    out: &Out,
+) -> Result<(), CliError> {
+    let reader =
+        client.with_options(RequestOptions { deadline_ms: DRONE_DEADLINE_MS, ..client.options().clone() });
+    let (mut announced, mut last_problem) = (None, String::new());
+    loop {
+        if let Some(backend) = next_backend(client, of, from).await?.filter(has_started) {
+            if announced.replace(backend.fencing_token) != Some(backend.fencing_token) {
+                announce(&backend, out);
+            }
+            let output = reader.logs(&backend.id, tail, true).await;
+            if output.is_ok() {
+                // If it breaks off, the next attempt must not repeat its lines.
+                tail = 0;
+            }
+            let problem = match print(output, out).await {
+                Err(error @ CliError::Io { .. }) => return Err(error),
+                printed => printed.err().map(|error| clean(&error.to_string())),
+            };
+            let is_done = problem.is_none() || backend.status == BackendStatus::Terminated;
+            if let Some(problem) = problem.filter(|problem| *problem != last_problem) {
+                out.note(&format!("[holdfast: {problem}]"));
+                last_problem = problem;
+            }
+            if is_done {
+                (from, tail, last_problem) = (backend.fencing_token + 1, TAIL_MAX, String::new());
+                continue;
+            }
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// The oldest backend of a key whose fencing token is at least `from`.
+async fn next_backend(client: &Client, of: &KeyArgs, from: u64) -> Result<Option<BackendInfo>, CliError> {
+    let mut backends = client.key_status(&of.name, &of.namespace).await?.backends;
+    // The status has only the last few. Unless they reach back far enough, the slower listing may have more.
+    if backends.last().is_some_and(|oldest| oldest.fencing_token > from) {
+        let mut query = BackendQuery::default();
+        (query.key, query.namespace) = (Some(of.name.clone()), Some(of.namespace.clone()));
+        backends = newest_backends(client, query).await?;
+    }
+    Ok(backends.into_iter().rfind(|backend| backend.fencing_token >= from))
+}
+
+/// Until then its drone may have no output to follow.
+fn has_started(backend: &BackendInfo) -> bool {
+    backend.status >= BackendStatus::Waiting
+}
+
+fn announce(backend: &BackendInfo, out: &Out) {
+    out.note(&clean(&format!("[holdfast: {} on {}, {}]", backend.id, backend.drone, outcome(backend))));
+}
+
+async fn print(output: Result<OutputStream, ClientError>, out: &Out) -> Result<(), CliError> {
+    let mut output = output.map_err(|error| match error {
+        // Its code is `NoLeader`, so that clients retry, which would mislead a person.
+        ClientError::Refused(error, _) if error.message.starts_with("the output is on") => {
+            CliError::Failed(clean(&error.message))
+        }
+        other => other.into(),
+    })?;
+    while let Some(bytes) = output.next().await.map_err(incomplete)? {
+        out.bytes(&bytes)?;
+    }
+    Ok(())
+}
+
+/// A controller aborts the response on purpose when the output is cut short, so the error must not blame it.
+fn incomplete(error: ClientError) -> CliError {
+    match error {
+        ClientError::BadResponse { detail, .. } => CliError::Failed(detail),
+        other => other.into(),
+    }
+}

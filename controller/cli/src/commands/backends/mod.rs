@@ -1,0 +1,156 @@
+//! `holdfast backends`.
+
+pub(crate) mod logs;
+
+use crate::common::clock::Clock;
+use crate::common::error::CliError;
+use crate::common::format::{clean, duration, named, signal, started_from, word};
+use crate::common::listing::{self, Limit};
+use crate::common::output::{Column, Out, fields};
+use clap::Subcommand;
+use logs::LogsArgs;
+
+use futures::stream;
+use holdfast_api::TerminationKind;
+use holdfast_api::http::{BackendInfo, BackendMetrics};
+use holdfast_client::{BackendQuery, Client};
+use serde_json::json;
+
+const COLUMNS: [Column; 8] = [
+    Column::Left("ID"),
+    Column::Left("KEY"),
+    Column::Left("DRONE"),
+    Column::Left("STATUS"),
+    Column::Maybe("ADDRESS"),
+    Column::Right("TOKEN"),
+    Column::Right("AGE"),
+    Column::Maybe("TEMPLATE"),
+];
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum BackendsCommand {
+    /// List the backends, including recently terminated ones, newest first
+    List {
+        /// Only those of this key
+        #[arg(long, value_name = "NAME")]
+        key: Option<String>,
+        /// Only this namespace
+        #[arg(long)]
+        namespace: Option<String>,
+        /// Only those that were started from this template
+        #[arg(long, value_name = "NAME")]
+        template: Option<String>,
+        /// Only ids with this prefix
+        #[arg(long)]
+        prefix: Option<String>,
+        #[command(flatten)]
+        limit: Limit,
+    },
+    /// Show one backend
+    Show {
+        /// Id of the backend
+        id: String,
+    },
+    /// Print the output of a backend
+    Logs(LogsArgs),
+    /// Terminate a backend: SIGTERM, then SIGKILL after its grace period
+    Terminate {
+        /// Id of the backend
+        id: String,
+        /// Send SIGKILL immediately
+        #[arg(long)]
+        hard: bool,
+    },
+}
+
+pub(crate) async fn run(client: &Client, command: BackendsCommand, out: &Out) -> Result<(), CliError> {
+    match command {
+        BackendsCommand::List { key, namespace, template, prefix, limit } => {
+            let mut query = BackendQuery::default();
+            (query.key, query.namespace, query.template, query.prefix) = (key, namespace, template, prefix);
+            let all = listing::newest_backends(client, query).await?;
+            let backends = listing::collect(stream::iter(all.into_iter().map(Ok)), limit.rows, out).await?;
+            // Ages are counted in cluster time, which a listing does not tell.
+            let now = match backends.is_empty() || out.json {
+                true => None,
+                false => client.get_cluster().await.ok().map(|info| info.cluster_time),
+            };
+            listing::print(&backends, out, "no backends", &COLUMNS, |backend| row(backend, now))
+        }
+        BackendsCommand::Show { id } => {
+            let info = find(client, &id).await?;
+            out.result(&info, &shown(&info, &Clock::read(client, out).await.unwrap_or_default()))
+        }
+        BackendsCommand::Logs(args) => logs::run(client, args, out).await,
+        BackendsCommand::Terminate { id, hard } => {
+            let kind = if hard { TerminationKind::Hard } else { TerminationKind::Soft };
+            client.terminate(&id, kind).await?;
+            let text = if hard { "is being killed" } else { "was asked to terminate" };
+            out.result(&json!({ "id": id, "kind": kind }), &format!("{id} {text}"))
+        }
+    }
+}
+
+async fn find(client: &Client, id: &str) -> Result<BackendInfo, CliError> {
+    client.get_backend(id).await?.ok_or_else(|| {
+        CliError::Failed(format!("there is no backend {}; `holdfast backends list` shows them", clean(id)))
+    })
+}
+
+fn row(backend: &BackendInfo, now: Option<u64>) -> Vec<String> {
+    vec![
+        backend.id.clone(),
+        named(&backend.key),
+        backend.drone.clone(),
+        backend.status.to_string(),
+        backend.address.map(|address| address.to_string()).unwrap_or_default(),
+        backend.fencing_token.to_string(),
+        now.map_or_else(|| "-".to_owned(), |now| duration(now.saturating_sub(backend.created_at))),
+        started_from(backend.template.as_deref(), backend.template_version),
+    ]
+}
+
+fn shown(backend: &BackendInfo, clock: &Clock) -> String {
+    fields(&[
+        ("id", backend.id.clone()),
+        ("key", named(&backend.key)),
+        ("tag", clean(&backend.key.tag)),
+        ("template", started_from(backend.template.as_deref(), backend.template_version)),
+        ("cluster", clean(&backend.cluster)),
+        ("drone", backend.drone.clone()),
+        ("status", format!("{} since {}", backend.status, clock.time(backend.status_at))),
+        ("address", backend.address.map(|address| address.to_string()).unwrap_or_default()),
+        ("fencing token", backend.fencing_token.to_string()),
+        ("created", clock.time(backend.created_at)),
+        (
+            "ended by",
+            backend.termination_kind.map(|kind| format!("{} termination", word(&kind))).unwrap_or_default(),
+        ),
+        ("because", backend.termination_reason.map(|reason| word(&reason)).unwrap_or_default()),
+        ("exit code", backend.exit_code.map(|code| code.to_string()).unwrap_or_default()),
+        (
+            "memory",
+            backend.metrics.as_ref().map(|of| format!("{} MiB", of.mem_used >> 20)).unwrap_or_default(),
+        ),
+        ("cpu", backend.metrics.as_ref().and_then(cpu_share).unwrap_or_default()),
+        ("signal", backend.signal.map(signal).unwrap_or_default()),
+        ("message", clean(backend.message.as_deref().unwrap_or_default())),
+    ])
+}
+
+fn cpu_share(metrics: &BackendMetrics) -> Option<String> {
+    let per_mille = metrics.cpu_used.saturating_mul(1_000).checked_div(metrics.sys_cpu)?;
+    Some(format!("{}.{} % of its machine", per_mille / 10, per_mille % 10))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cpu_time_is_shown_as_a_share_of_the_machine() {
+        let share =
+            |sys_cpu| cpu_share(&BackendMetrics { cpu_used: 5, sys_cpu, ..BackendMetrics::default() });
+        assert_eq!((share(40).as_deref(), share(0)), (Some("12.5 % of its machine"), None));
+    }
+}

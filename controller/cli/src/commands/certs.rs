@@ -1,0 +1,162 @@
+//! `holdfast certs`: certificates for a trial. They are made by an authority of their own, whose key stays in the directory.
+
+use crate::common::error::CliError;
+use crate::common::output::Out;
+use clap::Args;
+use holdfast_api::FieldError;
+use holdfast_api::address::check_host_port;
+use holdfast_tls::authority::{Authority, Issued};
+use serde_json::json;
+use std::fs::{DirBuilder, OpenOptions};
+use std::io::{ErrorKind, Write};
+use std::net::IpAddr;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+/// How long a certificate is valid.
+const VALID_DAYS: u32 = 365;
+/// How long the authority is valid.
+const AUTHORITY_VALID_DAYS: u32 = 10 * 365;
+/// Mode of files that everyone may read.
+const PUBLIC: u32 = 0o644;
+/// Mode of keys.
+const SECRET: u32 = 0o600;
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+To issue certificates for more controllers from the same CA, repeat the command with their addresses and the same directory.
+
+Example:
+  holdfast certs 10.0.0.1 10.0.0.2 10.0.0.3")]
+pub(crate) struct CertsArgs {
+    /// Addresses at which other controllers, drones and clients reach the controllers
+    #[arg(value_name = "HOST", required = true, value_parser = host)]
+    pub(crate) hosts: Vec<String>,
+    /// Output directory; existing files are never overwritten
+    #[arg(long, value_name = "DIR", default_value = "certs")]
+    pub(crate) dir: PathBuf,
+}
+
+/// Where a certificate and its key are kept.
+struct Files {
+    certificate: PathBuf,
+    key: PathBuf,
+}
+
+impl Files {
+    fn new(dir: &Path, name: &str) -> Self {
+        Self { certificate: dir.join(format!("{name}.pem")), key: dir.join(format!("{name}-key.pem")) }
+    }
+
+    fn write(&self, issued: &Issued) -> Result<(), CliError> {
+        // The key first: a certificate without its key would be of no use.
+        write_new(&self.key, &issued.key, SECRET)?;
+        write_new(&self.certificate, &issued.certificate, PUBLIC)
+    }
+}
+
+pub(crate) fn run(args: &CertsArgs, out: &Out) -> Result<(), CliError> {
+    let CertsArgs { dir, hosts } = args;
+    let made = |error: holdfast_tls::authority::Error| {
+        CliError::Failed(format!("no certificate was created: {error}"))
+    };
+    let files: Vec<(&String, Files)> = hosts.iter().map(|host| (host, Files::new(dir, host))).collect();
+    // Before anything is written.
+    for path in files.iter().flat_map(|(_, files)| [&files.certificate, &files.key]) {
+        if path.exists() {
+            return Err(exists(path));
+        }
+    }
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o755)
+        .create(dir)
+        .map_err(|error| CliError::io(format!("making {}", dir.display()), error))?;
+    let ca = Files::new(dir, "ca");
+    let authority = match std::fs::read_to_string(&ca.key) {
+        Ok(key) => Authority::open(&key).map_err(made)?,
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            let (authority, own) =
+                Authority::create(SystemTime::now() + DAY * AUTHORITY_VALID_DAYS).map_err(made)?;
+            ca.write(&own)?;
+            authority
+        }
+        Err(error) => return Err(CliError::io(format!("reading {}", ca.key.display()), error)),
+    };
+    let until = SystemTime::now() + DAY * VALID_DAYS;
+    for (host, files) in &files {
+        files.write(&authority.issue(&[host], until).map_err(made)?)?;
+    }
+
+    let controllers: Vec<_> = files
+        .iter()
+        .map(|(host, files)| json!({ "host": host, "certificate": files.certificate, "key": files.key }))
+        .collect();
+    let flags = files.iter().map(|(host, files)| {
+        let (certificate, key, ca) = (files.certificate.display(), files.key.display(), ca.certificate.display());
+        format!(
+            "holdfast-controller on {host}:\n  --tls-cert {certificate} --tls-key {key} \\\n  --peer-tls-cert {certificate} \
+             --peer-tls-key {key} --peer-ca {ca} \\\n  --ca {ca}\n"
+        )
+    });
+    let text = format!(
+        "Certificates valid for {VALID_DAYS} days are in {}. Start the programs with these flags, and with https:// in all \
+         controller URLs:\n\n{}\nholdfast-drone, holdfast-proxy and holdfast:\n  --ca {}\n\n{} signs further \
+         certificates: keep it off the controllers.",
+        dir.display(),
+        flags.collect::<Vec<_>>().join("\n"),
+        ca.certificate.display(),
+        ca.key.display()
+    );
+    out.result(&json!({ "ca": ca.certificate, "ca_key": ca.key, "controllers": controllers }), &text)
+}
+
+fn exists(path: &Path) -> CliError {
+    CliError::Failed(format!(
+        "{} already exists and will not be overwritten: remove it, or choose another --dir",
+        path.display()
+    ))
+}
+
+fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), CliError> {
+    let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
+    match file.and_then(|mut file| file.write_all(text.as_bytes())) {
+        Ok(()) => Ok(()),
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Err(exists(path)),
+        Err(error) => Err(CliError::io(format!("writing {}", path.display()), error)),
+    }
+}
+
+/// The host of a controller's address, which may have a port.
+fn host(text: &str) -> Result<String, FieldError> {
+    let bare = text.trim_matches(['[', ']']);
+    if bare.parse::<IpAddr>().is_ok() {
+        return Ok(bare.to_owned());
+    }
+    let with_port = if text.contains(':') { text.to_owned() } else { format!("{text}:1") };
+    check_host_port("the address", &with_port)?;
+    let host = with_port.rsplit_once(':').map_or(text, |(host, _)| host);
+    Ok(host.trim_matches(['[', ']']).to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_is_no_part_of_a_certificate() {
+        for (text, name) in [
+            ("10.0.0.1:7201", "10.0.0.1"),
+            ("10.0.0.1", "10.0.0.1"),
+            ("[::1]:7201", "::1"),
+            ("::1", "::1"),
+            ("c-1.example", "c-1.example"),
+            ("c-1:1", "c-1"),
+        ] {
+            assert_eq!(host(text).as_deref(), Ok(name));
+        }
+        assert!(host("a/b").is_err() && host("https://a").is_err() && host("").is_err());
+    }
+}

@@ -1,0 +1,110 @@
+//! The command line of `holdfast cluster`.
+
+use crate::common::args::ANY_MS;
+use clap::Subcommand;
+use holdfast_api::LeaseConfig;
+use holdfast_api::address::check_host_port;
+use holdfast_program::settings::{checked, duration_ms};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ClusterCommand {
+    /// Show whether the cluster is healthy, and what to do if it is not
+    Status {
+        /// Exit with 1 unless the cluster is healthy.
+        #[arg(long, conflicts_with = "watch")]
+        check: bool,
+        /// Refresh every two seconds until Ctrl-C
+        #[arg(long)]
+        watch: bool,
+    },
+    /// Wait up to --timeout until every --controller can serve requests; for scripts and health checks
+    Ready,
+    /// List the controllers
+    Members,
+    /// Form a new cluster from waiting controllers
+    #[command(after_help = "\
+The request goes to the first --controller that responds, which must be a member. Repeat an interrupted init at
+the same controller.
+
+Example:
+  holdfast --controller http://10.0.0.1:7101 cluster init --members 10.0.0.1:7201,10.0.0.2:7201,10.0.0.3:7201")]
+    Init {
+        /// Peer addresses at which the members reach each other; they get the ids 1, 2, 3 in this order
+        #[arg(
+            long,
+            value_name = "HOST:PORT,...",
+            required = true,
+            value_delimiter = ',',
+            value_parser = checked("members", check_host_port)
+        )]
+        members: Vec<String>,
+        /// Lease durations of keys without a --ttl; by default these. If given without renew, that is 30s
+        #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_program::settings::lease)]
+        lease: Option<LeaseConfig>,
+        /// Longest --ttl of a key; by default the lease's expiry. It never changes, and a restored cluster acquires no key for
+        /// this long
+        #[arg(long = "max-ttl", value_name = "DURATION", value_parser = duration_ms("max-ttl", ANY_MS))]
+        max_ttl_ms: Option<u64>,
+    },
+    /// Add a waiting controller to the cluster; it gets a new id
+    #[command(
+        after_help = "Example:\n  holdfast cluster add 10.0.0.4:7201 --wait",
+        allow_missing_positional = true
+    )]
+    Add {
+        /// Deprecated: id of the new member
+        #[arg(hide = true)]
+        id: Option<u64>,
+        /// Peer address at which the members reach the controller
+        #[arg(value_name = "HOST:PORT", value_parser = checked("the address", check_host_port))]
+        peer_addr: String,
+        /// Wait until the controller is a voter
+        #[arg(long)]
+        wait: bool,
+        /// Timeout for --wait
+        #[arg(
+            long = "wait-timeout",
+            value_name = "DURATION",
+            default_value = "60s",
+            value_parser = duration_ms("wait-timeout", ANY_MS)
+        )]
+        wait_timeout_ms: u64,
+    },
+    /// Change the peer address of a controller, which keeps its id and its data
+    Move {
+        /// Id of the member
+        id: u64,
+        /// New peer address at which the other members reach it
+        #[arg(value_name = "HOST:PORT", value_parser = checked("the address", check_host_port))]
+        peer_addr: String,
+    },
+    /// Remove a controller permanently; its id is never reused
+    Remove {
+        /// Id of the member
+        id: u64,
+    },
+    /// Choose the correct state when the controllers' checksums differ and no majority agrees
+    #[command(after_help = "\
+Controllers with a different checksum at that index are removed from the cluster and stop permanently. `holdfast cluster status`
+shows the index and the checksums.")]
+    AcceptChecksum {
+        /// Log index at which the checksums differ
+        index: u64,
+        /// The correct checksum
+        value: String,
+    },
+    /// Show the format level, or raise it once every controller runs a version that supports the new one
+    #[command(after_help = "\
+The format level determines which commands and records all controllers understand. After it is raised, no earlier version can be
+started on the cluster's data directories.")]
+    FormatLevel {
+        /// The new level; if omitted, shows the current level and what each controller supports
+        level: Option<u32>,
+    },
+    /// Transfer leadership to another member
+    TransferLeader {
+        /// Id of the new leader; by default the current leader chooses
+        #[arg(long, value_name = "ID")]
+        to: Option<u64>,
+    },
+}

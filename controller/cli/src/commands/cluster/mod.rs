@@ -1,0 +1,275 @@
+//! `holdfast cluster`.
+
+pub(crate) mod args;
+mod status;
+
+use crate::common::error::CliError;
+use crate::common::output::{Column, Out, table};
+use crate::common::progress;
+use args::ClusterCommand;
+use holdfast_api::health::TWO_VOTERS;
+use holdfast_api::http::{Checksum, ClusterInfo, DrainResult, InitCluster, SetMember};
+use holdfast_api::{ApiErrorKind, ControllerUrl};
+use holdfast_client::{Client, ClientError};
+use status::leader_of;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long `init` waits for the first leader.
+const FIRST_LEADER_MAX: Duration = Duration::from_secs(10);
+/// Time between two requests of a command that waits.
+const WAIT_POLL: Duration = Duration::from_millis(200);
+
+pub(crate) async fn run(
+    client: &Client,
+    urls: &[ControllerUrl],
+    command: ClusterCommand,
+    out: &Out,
+) -> Result<(), CliError> {
+    match command {
+        ClusterCommand::Status { watch, check } => status::run(client, urls, watch, check, out).await,
+        ClusterCommand::Ready => ready(client, urls, out).await,
+        ClusterCommand::Members => status::members(client, urls, out).await,
+        ClusterCommand::Init { members, lease, max_ttl_ms } => {
+            let mut request = InitCluster::new(members);
+            (request.lease, request.max_ttl_ms) = (lease, max_ttl_ms);
+            init(client, urls, &request, out).await
+        }
+        ClusterCommand::Add { id, peer_addr, wait, wait_timeout_ms } => {
+            add(client, SetMember { id, peer_addr }, wait.then_some(wait_timeout_ms), out).await
+        }
+        ClusterCommand::Move { id, peer_addr } => {
+            let text = format!("member {id} is now reached at {peer_addr}");
+            let change = SetMember { id: Some(id), peer_addr };
+            let done = when_free(client, || client.set_member(&change)).await?;
+            out.result(&done, &text)
+        }
+        ClusterCommand::Remove { id } => {
+            let done = when_free(client, || client.remove_member(id)).await?;
+            out.result(&done, &format!("member {id} is removed; its id is never used again"))
+        }
+        ClusterCommand::AcceptChecksum { index, value } => {
+            accept_checksum(client, Checksum { index, value }, out).await
+        }
+        ClusterCommand::FormatLevel { level: None } => {
+            let info = client.get_cluster().await?;
+            out.result(&info, &format_levels(&info))
+        }
+        ClusterCommand::FormatLevel { level: Some(level) } => {
+            let updated = client.raise_format_level(level).await?;
+            let before = if updated { "now" } else { "already" };
+            out.result(
+                &DrainResult { updated, remaining: None },
+                &format!("the format level is {before} {level}"),
+            )
+        }
+        ClusterCommand::TransferLeader { to } => transfer_leader(client, urls, to, out).await,
+    }
+}
+
+fn format_levels(info: &ClusterInfo) -> String {
+    let columns = [Column::Right("ID"), Column::Left("VERSION"), Column::Right("KNOWS UP TO")];
+    let rows: Vec<Vec<String>> = info
+        .members
+        .iter()
+        .map(|member| {
+            let version = member.version.clone().unwrap_or_else(|| "-".to_owned());
+            let level = member.format_level_max.map_or_else(|| "-".to_owned(), |level| level.to_string());
+            vec![member.id.to_string(), version, level]
+        })
+        .collect();
+    format!("format level {}\n\n{}", info.format_level, table(&columns, &rows))
+}
+
+/// Asks the first controller that can be reached, since an interrupted init must be repeated at the same one.
+async fn init(
+    client: &Client,
+    urls: &[ControllerUrl],
+    init: &InitCluster,
+    out: &Out,
+) -> Result<(), CliError> {
+    let mut unreachable = None;
+    for url in urls {
+        match client.init_cluster_at(url.as_str(), init).await {
+            Ok(formed) => {
+                let members: Vec<String> = formed
+                    .members
+                    .iter()
+                    .map(|member| format!("{} at {}", member.id, member.peer_addr))
+                    .collect();
+                let (id, members) = (&formed.cluster_id, members.join(", "));
+                // Until the first leader is elected, only the disk of this controller holds the members.
+                let ready = becomes_ready(client, url, Instant::now() + FIRST_LEADER_MAX).await;
+                let text = if matches!(ready, Ok(true)) {
+                    format!("cluster {id} is formed: {members}")
+                } else {
+                    format!(
+                        "all members of cluster {id} have responded: {members}\nit has no leader yet; `holdfast cluster \
+                         status` shows when it has one"
+                    )
+                };
+                if init.max_ttl_ms.is_some()
+                    && let Ok(view) = client.get_cluster_at(url.as_str()).await
+                    && view.lease.is_some()
+                    && view.max_ttl_ms != init.max_ttl_ms
+                {
+                    return Err(CliError::Failed(format!(
+                        "cluster {id} is formed, but without --max-ttl, which its controllers do not support"
+                    )));
+                }
+                if formed.members.len() == 2 {
+                    out.note(TWO_VOTERS);
+                }
+                return out.result(&formed, &text);
+            }
+            Err(error @ ClientError::Unreachable { .. }) => unreachable = Some(error),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Err(unreachable
+        .map_or_else(|| CliError::Usage("--controller must name a controller".to_owned()), Into::into))
+}
+
+/// Asks at least once, and returns the last answer.
+async fn becomes_ready(client: &Client, url: &ControllerUrl, until: Instant) -> Result<bool, ClientError> {
+    loop {
+        let ready = client.ready_at(url.as_str()).await;
+        if matches!(ready, Ok(true)) || Instant::now() >= until {
+            return ready;
+        }
+        tokio::time::sleep(WAIT_POLL).await;
+    }
+}
+
+async fn ready(client: &Client, urls: &[ControllerUrl], out: &Out) -> Result<(), CliError> {
+    let until = Instant::now() + Duration::from_millis(client.options().deadline_ms);
+    for url in urls {
+        if !becomes_ready(client, url, until).await? {
+            return Err(CliError::Failed(format!("{url} is not ready; `holdfast cluster status` shows why")));
+        }
+    }
+    out.result(&serde_json::json!({ "ready": true }), "ready")
+}
+
+/// Repeats a request while another change of the membership is in progress.
+pub(crate) async fn when_free<T, F: Future<Output = Result<T, ClientError>>>(
+    client: &Client,
+    ask: impl Fn() -> F,
+) -> Result<T, ClientError> {
+    let until = Instant::now() + Duration::from_millis(client.options().deadline_ms);
+    loop {
+        match ask().await {
+            Err(error) if error.kind() == Some(ApiErrorKind::ChangeInProgress) && Instant::now() < until => {
+                tokio::time::sleep(WAIT_POLL).await;
+            }
+            answer => return answer,
+        }
+    }
+}
+
+async fn add(client: &Client, change: SetMember, wait_ms: Option<u64>, out: &Out) -> Result<(), CliError> {
+    let mut done = when_free(client, || client.set_member(&change)).await?;
+    let id = done.id;
+    if let Some(wait_ms) = wait_ms.filter(|_| done.role == "learner") {
+        wait_for_vote(client, &change, id, Instant::now() + Duration::from_millis(wait_ms)).await?;
+        done.role = "voter".to_owned();
+    }
+    let text = match (done.role.as_str(), done.updated) {
+        ("voter", _) => format!("member {id} votes"),
+        (_, true) => format!("member {id} is added; it votes when it has caught up"),
+        (_, false) => format!("member {id} was already added; it votes when it has caught up"),
+    };
+    out.result(&done, &text)
+}
+
+/// Fails at `until`: a script that continued might remove another member next.
+pub(crate) async fn wait_for_vote(
+    client: &Client,
+    change: &SetMember,
+    id: u64,
+    until: Instant,
+) -> Result<(), CliError> {
+    let bar = progress::entries(&format!("member {id} is catching up"));
+    loop {
+        let info = client.get_cluster().await?;
+        let member = info.members.iter().find(|member| member.id == id);
+        let votes = match member.map(|member| member.role.as_str()) {
+            // It can lead before its promotion has ended. A repeated request tells.
+            Some("leader") => when_free(client, || client.set_member(change)).await?.role == "voter",
+            role => role == Some("follower"),
+        };
+        if votes {
+            return Ok(());
+        }
+        if Instant::now() >= until {
+            return Err(CliError::Failed(format!(
+                "member {id} is added, but does not vote yet; `holdfast cluster status` shows why. Repeat this \
+                 command to wait longer"
+            )));
+        }
+        bar.set_length(info.members.iter().filter_map(|member| member.last_log).max().unwrap_or(1));
+        bar.set_position(member.and_then(|member| member.last_log).unwrap_or(0));
+        tokio::time::sleep(WAIT_POLL).await;
+    }
+}
+
+async fn accept_checksum(client: &Client, checksum: Checksum, out: &Out) -> Result<(), CliError> {
+    checksum.number().map_err(|error| CliError::Usage(error.to_string()))?;
+    let updated = client.accept_checksum(&checksum).await?;
+    let Checksum { index, value } = &checksum;
+    let text = if updated {
+        format!(
+            "checksum {value} at index {index} is accepted: members with another one are removed, and keys can be \
+             acquired again"
+        )
+    } else {
+        format!("checksum {value} at index {index} was already accepted")
+    };
+    out.result(&DrainResult { updated, remaining: None }, &text)
+}
+
+async fn transfer_leader(
+    client: &Client,
+    urls: &[ControllerUrl],
+    to: Option<u64>,
+    out: &Out,
+) -> Result<(), CliError> {
+    let info = client.get_cluster().await?;
+    let Some(url) = leader_of(&info).and_then(|leader| leader.url.clone()) else {
+        return Err(CliError::Failed("no leader is known; try again in a few seconds".to_owned()));
+    };
+    if to.is_some() && to == info.leader {
+        return out
+            .result(&DrainResult { updated: false, remaining: None }, "that member is already the leader");
+    }
+    let updated = match (client.transfer_leader_at(&url, to).await, urls) {
+        // Through a port-forward the leader is reached only under the URL that was given.
+        (Err(ClientError::Unreachable { .. }), [given]) if given.as_str() != url => {
+            client.transfer_leader_at(given.as_str(), to).await?
+        }
+        (updated, _) => updated?,
+    };
+    let text = if updated {
+        "the leader has handed over"
+    } else {
+        "the leader has not handed over: no other voter responds; see `holdfast cluster status`"
+    };
+    out.result(&DrainResult { updated, remaining: None }, text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_format_level_is_shown_with_what_each_controller_knows() {
+        let info = r#"{"cluster_id":"c","leader":1,"term":2,"cluster_time":1,"checksum":{"index":1,"value":"2"},
+            "lease":null,"format_level":1,"members":[
+                {"id":1,"url":null,"peer_addr":"a:1","role":"leader","version":"0.2.0","format_level_max":2},
+                {"id":2,"url":null,"peer_addr":"b:1","role":"follower"}]}"#;
+        let shown = format_levels(&serde_json::from_str(info).unwrap());
+        let lines: Vec<&str> = shown.lines().map(str::trim_end).collect();
+        let rows = ["ID  VERSION  KNOWS UP TO", " 1  0.2.0              2", " 2  -                  -"];
+        assert_eq!(lines, [&["format level 1", ""][..], &rows[..]].concat());
+    }
+}

@@ -1,0 +1,436 @@
+//! `holdfast cluster status`: one screen that says first whether the cluster is healthy and, if it is not, what to do.
+//!
+//! The verdict is the controllers'. This program only adds what it alone can see from here.
+
+use crate::common::error::CliError;
+use crate::common::format::{clean, count, time, yes_no};
+use crate::common::output::{Column, Out, fields, table};
+use futures::future::join_all;
+use holdfast_api::health::Finding;
+use holdfast_api::health::FindingKind::{MemberProblem, MemberUnreachable, NoLeader, StatesDiffer};
+use holdfast_api::http::{ChecksumAgreement, ClusterInfo, DroneInfo, MemberInfo};
+use holdfast_api::limits::LIST_LIMIT_MAX;
+use holdfast_api::{ApiErrorKind, ControllerUrl};
+use holdfast_client::{Client, DroneFilter, RequestOptions};
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::IsTerminal;
+use std::time::Duration;
+
+/// How long it looks for a leader, in milliseconds: longer than an election takes.
+const LEADER_MS_MAX: u64 = 3_000;
+/// How long one controller may take to answer how far it is, in milliseconds.
+const MEMBER_MS_MAX: u64 = 1_000;
+/// Time between two polls of `--watch`.
+const WATCH_EVERY: Duration = Duration::from_secs(2);
+/// Clears a terminal.
+const CLEAR: &str = "\u{1b}[2J\u{1b}[H";
+
+/// What each member that has answered sees itself, by member id.
+type Views = BTreeMap<u64, ClusterInfo>;
+
+/// What the members have responded to this program.
+struct Responses {
+    views: Views,
+    /// The URL at which the controller that described the cluster has responded.
+    answering: Option<String>,
+    /// Whether no member has responded at its advertised URL, as through a port-forward or a load balancer.
+    is_indirect: bool,
+}
+
+const COLUMNS: [Column; 8] = [
+    Column::Right("ID"),
+    Column::Left("ROLE"),
+    Column::Left("URL"),
+    Column::Left("PEERS"),
+    Column::Right("APPLIED"),
+    Column::Right("LAG"),
+    Column::Left("RESPONDS"),
+    Column::Maybe("ROUND TRIP"),
+];
+
+/// What is shown. In JSON it is the cluster as the controllers describe it, and whether it is healthy.
+#[derive(Debug, Serialize)]
+struct Status {
+    #[serde(flatten)]
+    view: ClusterInfo,
+    /// Whether a controller leads, so that keys can be acquired and renewed.
+    serving: bool,
+    /// Whether there is nothing to do.
+    healthy: bool,
+    /// What is wrong, and what to do about it; the worst first.
+    problems: Vec<String>,
+    /// What is worth knowing, although nothing has failed.
+    notes: Vec<String>,
+    #[serde(skip)]
+    views: Views,
+    /// The first page of the drones; `None` if no one could list them.
+    #[serde(skip)]
+    drones: Option<Vec<DroneInfo>>,
+}
+
+pub(crate) async fn run(
+    client: &Client,
+    urls: &[ControllerUrl],
+    watch: bool,
+    check: bool,
+    out: &Out,
+) -> Result<(), CliError> {
+    if !watch {
+        let status = poll(client, urls).await?;
+        out.result(&status, &shown(&status))?;
+        return match status.problems.len() as u64 {
+            found @ 1.. if check => {
+                Err(CliError::Failed(format!("the cluster has {}", count(found, "problem"))))
+            }
+            _ => Ok(()),
+        };
+    }
+    if out.json {
+        return Err(CliError::Usage(
+            "--watch cannot be used with --json: repeat the command instead".to_owned(),
+        ));
+    }
+    let clear = if std::io::stdout().is_terminal() { CLEAR } else { "" };
+    loop {
+        let text = match poll(client, urls).await {
+            Ok(status) => shown(&status),
+            // It may come back.
+            Err(CliError::Client(error)) => format!("NOT SERVING\n- {error}"),
+            Err(error) => return Err(error),
+        };
+        out.text(&format!("{clear}{text}"))?;
+        tokio::time::sleep(WATCH_EVERY).await;
+    }
+}
+
+pub(crate) async fn members(client: &Client, urls: &[ControllerUrl], out: &Out) -> Result<(), CliError> {
+    let (mut view, source) = view(client, urls).await?;
+    if let Some(url) = source {
+        out.note(&format!("there is no leader; this is the last state that {url} knew"));
+    }
+    let Responses { views, .. } = ask_members(client, urls, &mut view).await;
+    out.result(&view.members, &member_table(&view, &views))
+}
+
+async fn poll(client: &Client, urls: &[ControllerUrl]) -> Result<Status, CliError> {
+    let (mut view, source) = view(client, urls).await?;
+    let Responses { views, answering, is_indirect } = ask_members(client, urls, &mut view).await;
+    let url = source.clone().or(answering).or_else(|| urls.first().map(ToString::to_string));
+    let verdict = client.verdict_at(&url.unwrap_or_default()).await;
+    let mut findings =
+        verdict.as_ref().map_or_else(|_| without_verdict(&view), |health| health.problems.clone());
+    let is_no_leader = |problem: &Finding| problem.known_kind() == Some(NoLeader);
+    if source.is_some() && !findings.iter().any(is_no_leader) {
+        findings.insert(0, Finding::of(NoLeader, "there is no leader, so no key can be acquired or renewed"));
+    }
+    let serving = !findings.iter().any(is_no_leader);
+    let mut problems: Vec<String> = findings.iter().map(Finding::to_string).collect();
+    let mut notes = Vec::new();
+    match verdict {
+        Ok(health) => notes.extend(health.notes.iter().map(Finding::to_string)),
+        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => {
+            notes.push(
+                "this controller is older than version 0.4, so drones and kept keys are not checked"
+                    .to_owned(),
+            );
+        }
+        Err(error) => problems.push(format!("the controller has not checked the cluster: {error}")),
+    }
+    notes.extend(source.map(|url| format!("below is the last state that {url} knew")));
+    let hidden = if is_indirect { reached_only_by_peers(&view, &views) } else { Vec::new() };
+    if !hidden.is_empty() {
+        let note = "the members' advertised URLs are unreachable from here, as expected through a port-forward or a load \
+                    balancer; otherwise check their --advertise-url";
+        notes.push(note.to_owned());
+    }
+    let unreported = |member| seen_from_here(member, &findings, &views, &hidden);
+    problems.extend(view.members.iter().filter_map(unreported));
+    let drones = if serving { first_drones(client).await } else { None };
+    Ok(Status { serving, healthy: problems.is_empty(), view, problems, notes, views, drones })
+}
+
+/// The problems if the controller gives no verdict, as one of version 0.3 does during an upgrade.
+fn without_verdict(view: &ClusterInfo) -> Vec<Finding> {
+    let compared = &view.checksum_agreement;
+    let no_leader = view
+        .no_leader
+        .as_ref()
+        .map(|why| Finding::of(NoLeader, format!("there is no leader: {}", why.detail)));
+    let differ = (is_disputed(compared) || !compared.differing.is_empty())
+        .then(|| Finding::of(StatesDiffer, format!("the replicas DIFFER at index {}", compared.index)));
+    no_leader.into_iter().chain(differ).collect()
+}
+
+/// The members that respond to the controller that gave `view`, but not to this program.
+fn reached_only_by_peers(view: &ClusterInfo, views: &Views) -> Vec<u64> {
+    let is_reached =
+        |member: &&MemberInfo| member.answers == Some(true) || round_trip_ms(view, member.id).is_some();
+    view.members
+        .iter()
+        .filter(is_reached)
+        .map(|member| member.id)
+        .filter(|id| !views.contains_key(id))
+        .collect()
+}
+
+/// What the `findings` lack about a member: its own report, if the judging controller could not ask for it, or that it does not
+/// respond here, unless it is `hidden`.
+fn seen_from_here(
+    member: &MemberInfo,
+    findings: &[Finding],
+    views: &Views,
+    hidden: &[u64],
+) -> Option<String> {
+    let id = member.id;
+    if let Some(problem) = itself(views, id).and_then(|own| own.problem.as_ref()).or(member.problem.as_ref())
+    {
+        let message = format!("member {id}: {problem}");
+        return findings.iter().all(|finding| finding.message != message).then_some(message);
+    }
+    let is_reported = findings.iter().any(|finding| {
+        finding.member == Some(id) && matches!(finding.known_kind(), Some(MemberProblem | MemberUnreachable))
+    });
+    let at = member.url.as_ref().unwrap_or(&member.peer_addr);
+    (!is_reported && !views.contains_key(&id) && !hidden.contains(&id)).then(|| {
+        format!("member {id} does not respond at {at}: check that it is running, its --advertise-url, and the network from here")
+    })
+}
+
+/// The first page of the drones; `None` if they cannot be listed.
+async fn first_drones(client: &Client) -> Option<Vec<DroneInfo>> {
+    let filter = DroneFilter { cluster: None, page_rows: Some(LIST_LIMIT_MAX) };
+    brief(client).list_drones_page(&filter, None).await.ok().map(|page| page.drones)
+}
+
+fn brief(client: &Client) -> Client {
+    let all = client.options();
+    client.with_options(RequestOptions {
+        deadline_ms: all.deadline_ms.min(LEADER_MS_MAX),
+        attempt_ms: all.attempt_ms.min(LEADER_MS_MAX),
+        ..all.clone()
+    })
+}
+
+/// The leader's view. Without a leader, the view of the first controller that answers, which may be old, and its URL.
+async fn view(client: &Client, urls: &[ControllerUrl]) -> Result<(ClusterInfo, Option<String>), CliError> {
+    let error = match brief(client).get_cluster().await {
+        Ok(view) => return Ok((view, None)),
+        Err(error) => error,
+    };
+    let one = client.with_options(RequestOptions { attempt_ms: MEMBER_MS_MAX, ..client.options().clone() });
+    for url in urls {
+        if let Ok(view) = one.get_cluster_at(url.as_str()).await {
+            return Ok((view, Some(url.to_string())));
+        }
+    }
+    Err(error.into())
+}
+
+/// Asks each member for its own view, and fills in what only the member itself knows. Round trips become those of the leader.
+async fn ask_members(client: &Client, urls: &[ControllerUrl], view: &mut ClusterInfo) -> Responses {
+    let client =
+        client.with_options(RequestOptions { attempt_ms: MEMBER_MS_MAX, ..client.options().clone() });
+    let mut asked: BTreeSet<(String, Option<u64>)> =
+        view.members.iter().filter_map(|member| Some((member.url.clone()?, Some(member.id)))).collect();
+    // A controller knows the URLs only of the members that it has reached since it started, and a URL may have changed.
+    let is_listed =
+        |url: &&ControllerUrl| view.members.iter().any(|member| member.url.as_deref() == Some(url.as_str()));
+    asked.extend(urls.iter().filter(|url| !is_listed(url)).map(|url| (url.as_str().to_owned(), None)));
+    let answers = join_all(asked.iter().map(async |(url, id)| {
+        let own = client.get_cluster_at(url).await.ok()?;
+        Some((own.answered_by.or(*id)?, own, url.clone()))
+    }));
+    // A removed controller, or one of another cluster, may still answer.
+    let is_member = |(id, own, _): &(u64, ClusterInfo, String)| {
+        may_be_one_cluster(own, view) && view.members.iter().any(|member| member.id == *id)
+    };
+    let answers: Vec<_> = answers.await.into_iter().flatten().filter(is_member).collect();
+    let answering =
+        answers.iter().find(|(id, ..)| Some(*id) == view.answered_by).map(|(.., url)| url.clone());
+    let is_indirect =
+        !answers.iter().any(|(.., url)| view.members.iter().any(|member| member.url.as_ref() == Some(url)));
+    let views: Views = answers.into_iter().map(|(id, own, _)| (id, own)).collect();
+    for member in &mut view.members {
+        if let Some(own) = itself(&views, member.id) {
+            member.applied = member.applied.or(own.applied);
+            member.url = member.url.take().or_else(|| own.url.clone());
+        }
+    }
+    // Only now: a follower does not know how far the leader is.
+    let leader_applied = leader_of(view).and_then(|leader| leader.applied);
+    for member in &mut view.members {
+        if member.lag.is_none() {
+            member.lag = leader_applied.zip(member.applied).map(|(leader, own)| leader.saturating_sub(own));
+        }
+    }
+    if let Some(leader) = view.leader.and_then(|id| views.get(&id)).filter(|_| view.no_leader.is_none()) {
+        view.answered_by = leader.answered_by;
+        view.round_trips.clone_from(&leader.round_trips);
+    }
+    Responses { views, answering, is_indirect }
+}
+
+/// A replica that has just joined knows no cluster id yet, nor does one that was killed just after the init.
+fn may_be_one_cluster(one: &ClusterInfo, other: &ClusterInfo) -> bool {
+    one.cluster_id.as_ref().zip(other.cluster_id.as_ref()).is_none_or(|(one, other)| one == other)
+}
+
+pub(crate) fn leader_of(info: &ClusterInfo) -> Option<&MemberInfo> {
+    info.members.iter().find(|member| Some(member.id) == info.leader)
+}
+
+/// What a member says of itself.
+fn itself(views: &Views, id: u64) -> Option<&MemberInfo> {
+    views.get(&id)?.members.iter().find(|member| member.id == id)
+}
+
+fn round_trip_ms(from: &ClusterInfo, to: u64) -> Option<f64> {
+    from.round_trips.iter().find(|trip| trip.member == to).map(|trip| trip.ms)
+}
+
+fn shown(status: &Status) -> String {
+    let Status { view, problems, notes, views, drones, .. } = status;
+    let verdict = match (status.serving, status.healthy) {
+        (false, _) => "NOT SERVING",
+        (true, false) => "NOT HEALTHY",
+        (true, true) => "healthy",
+    };
+    let problems: String = problems.iter().map(|problem| format!("\n- {}", clean(problem))).collect();
+    let notes: String = notes.iter().map(|note| format!("\nnote: {}", clean(note))).collect();
+    let measured_by = view.answered_by.filter(|_| view.members.len() > 1);
+    let head = fields(&[
+        ("cluster", view.cluster_id.clone().unwrap_or_else(|| "not formed yet".to_owned())),
+        (
+            "leader",
+            match (
+                view.leader.filter(|_| view.no_leader.is_none()),
+                leader_of(view).and_then(|leader| leader.url.as_deref()),
+            ) {
+                (Some(id), Some(url)) => format!("{id} at {url}"),
+                (Some(id), None) => id.to_string(),
+                (None, _) => "none".to_owned(),
+            },
+        ),
+        ("term", view.term.to_string()),
+        ("cluster time", time(view.cluster_time)),
+        ("lease", view.lease.map(|lease| lease.to_string()).unwrap_or_default()),
+        ("max ttl", view.max_ttl_ms.map(crate::common::format::duration).unwrap_or_default()),
+        ("checksum", format!("{} at index {}", view.checksum.value, view.checksum.index)),
+        ("replicas", agreement(&view.checksum_agreement)),
+        ("drones", drones.as_deref().map(drone_counts).unwrap_or_default()),
+        ("round trips", measured_by.map(|id| format!("from member {id}")).unwrap_or_default()),
+    ]);
+    format!("{verdict}{problems}{notes}\n\n{head}\n\n{}", member_table(view, views))
+}
+
+fn is_disputed(of: &ChecksumAgreement) -> bool {
+    matches!(of.state.as_str(), "split" | "undecided" | "minority")
+}
+
+/// Whether the controllers' states agree.
+fn agreement(of: &ChecksumAgreement) -> String {
+    match of.state.as_str() {
+        "agrees" => format!("agree at index {}", of.index),
+        _ if is_disputed(of) => format!("DIFFER at index {}", of.index),
+        _ => "not compared yet".to_owned(),
+    }
+}
+
+fn drone_counts(drones: &[DroneInfo]) -> String {
+    let ready = drones.iter().filter(|drone| drone.ready).count();
+    let backends: u64 = drones.iter().map(|drone| drone.backend_count).sum();
+    // A longer listing is cut off.
+    let more = if drones.len() >= LIST_LIMIT_MAX { "+" } else { "" };
+    format!("{ready} of {}{more} ready, {backends}{more} backends", drones.len())
+}
+
+fn member_table(view: &ClusterInfo, views: &Views) -> String {
+    let number = |n: Option<u64>| n.map_or_else(|| "-".to_owned(), |n| n.to_string());
+    let rows: Vec<Vec<String>> = view
+        .members
+        .iter()
+        .map(|member| {
+            vec![
+                member.id.to_string(),
+                member.role.clone(),
+                member.url.clone().unwrap_or_else(|| "-".to_owned()),
+                member.peer_addr.clone(),
+                number(member.applied),
+                number(member.lag),
+                yes_no(views.contains_key(&member.id)),
+                match round_trip_ms(view, member.id) {
+                    _ if view.answered_by.is_none_or(|from| from == member.id) => String::new(),
+                    Some(ms) => format!("{ms:.1}ms"),
+                    None => "-".to_owned(),
+                },
+            ]
+        })
+        .collect();
+    table(&COLUMNS, &rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_api::http::RoundTrip;
+    use serde_json::json;
+
+    fn cluster(roles: &[&str]) -> ClusterInfo {
+        let member = |(at, role): (usize, &&str)| json!({"id": at + 1, "url": format!("http://c{}", at + 1), "peer_addr": "p:1", "role": role});
+        let members: Vec<_> = roles.iter().enumerate().map(member).collect();
+        let leader = roles.iter().position(|role| *role == "leader").map(|at| at + 1);
+        let info = json!({"cluster_id": "c", "leader": leader, "term": 1, "cluster_time": 1, "members": members,
+            "checksum": {"index": 16, "value": "0"}, "checksum_agreement": {"state": "agrees", "index": 16}, "lease": null});
+        serde_json::from_value(info).unwrap()
+    }
+
+    #[test]
+    fn a_replica_without_a_cluster_id_is_not_taken_for_a_stranger() {
+        let named = |id: Option<&str>| ClusterInfo { cluster_id: id.map(str::to_owned), ..cluster(&[]) };
+        let pairs = [(None, Some("c")), (Some("c"), None), (Some("c"), Some("c")), (Some("c"), Some("d"))];
+        let found = pairs.map(|(one, other)| may_be_one_cluster(&named(one), &named(other)));
+        assert_eq!(found, [true, true, true, false]);
+    }
+
+    /// The views of the members that answer. None of them measures round trips.
+    fn views(info: &ClusterInfo, answers: &[bool]) -> Views {
+        (1..).zip(answers).filter(|(_, answers)| **answers).map(|(id, _)| (id, info.clone())).collect()
+    }
+
+    #[test]
+    fn a_cluster_is_healthy_if_there_is_nothing_to_do() {
+        let info = cluster(&["leader", "follower", "learner"]);
+        let status = Status {
+            views: views(&info, &[true; 3]),
+            view: info,
+            serving: true,
+            healthy: true,
+            problems: Vec::new(),
+            notes: Vec::new(),
+            drones: Some(Vec::new()),
+        };
+        assert!(shown(&status).starts_with("healthy\n\n"));
+        assert_eq!(json!(status)["leader"], 1);
+    }
+
+    #[test]
+    fn a_member_that_does_not_respond_here_is_named_once() {
+        let info = cluster(&["leader", "follower", "follower"]);
+        let mut reported = [Finding::of(MemberUnreachable, "it does not respond to the leader")];
+        reported[0].member = Some(2);
+        let views = views(&info, &[true, false, false]);
+        let added =
+            Vec::from_iter(info.members.iter().filter_map(|it| seen_from_here(it, &reported, &views, &[])));
+        assert_eq!(added.len(), 1, "{added:?}");
+        assert!(added[0].starts_with("member 3 does not respond at http://c3: check"), "{added:?}");
+    }
+
+    #[test]
+    fn the_table_shows_the_round_trip_to_a_member_that_does_not_respond_here() {
+        let mut info = cluster(&["leader", "follower"]);
+        info.answered_by = Some(1);
+        info.round_trips = vec![RoundTrip { member: 2, ms: 70.0 }];
+        assert!(member_table(&info, &views(&info, &[true, false])).ends_with("no        70.0ms"));
+    }
+}

@@ -1,0 +1,365 @@
+//! `holdfast dev`: a whole cluster on this machine until Ctrl-C.
+//!
+//! ```text
+//!   plan ──▶ controllers started ──init, ready──▶ drones, proxy started ──ready──▶ summary, watch ──signal──▶ stop
+//!                 │ one ends, or a time-out                                     │ one ends: report it    drones first
+//!                 └──────────────▶ print the end of its log, stop               └ the last ends: stop
+//! ```
+
+mod children;
+mod plan;
+mod summary;
+
+use crate::common::args::ANY_MS;
+use crate::common::error::CliError;
+use crate::common::format::duration;
+use crate::common::output::Out;
+use crate::common::programs::beside_this;
+use children::{Patience, Running, any_alive, described, next_end, start, stop};
+use clap::Args;
+use futures::TryStreamExt;
+use futures::future::join_all;
+use holdfast_api::{ApiErrorKind, LeaseConfig};
+use holdfast_client::{Client, ClientError, DroneFilter, RequestOptions};
+use holdfast_program::settings::{duration_ms, number};
+use nix::sys::signal::Signal;
+use plan::Plan;
+use std::io::{Read, Seek, SeekFrom};
+use std::net::TcpListener;
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use summary::Summary;
+use tempfile::TempDir;
+use tokio::net::TcpStream;
+use tokio::signal::unix::{Signal as Listener, SignalKind, signal};
+use tokio::time::{Instant, sleep, timeout};
+
+/// Controllers that `dev` can start.
+const DEV_CONTROLLERS: RangeInclusive<u16> = 1..=9;
+/// Drones that `dev` can start: their names end in one letter.
+const DEV_DRONES: RangeInclusive<u16> = 0..=26;
+/// How long controllers, and then drones, may take to be ready.
+const READY_MAX: Duration = Duration::from_secs(60);
+/// Time between two requests that ask whether they are ready.
+const READY_POLL: Duration = Duration::from_millis(50);
+/// Time-out of one such request, in milliseconds: longer than a controller takes to answer that it is not ready.
+const READY_ATTEMPT_MS: u64 = 2_000;
+/// How long drones and the proxy may take to end. Drones end their backends first, within 36 s.
+const DRONE_PATIENCE: Patience = Patience { first: Duration::from_secs(40), second: Duration::from_secs(10) };
+/// How long controllers may take to end.
+const CONTROLLER_PATIENCE: Patience =
+    Patience { first: Duration::from_secs(10), second: Duration::from_secs(2) };
+/// What controllers get if this process is killed. They lose nothing by it.
+const CONTROLLER_ORPHANED: Signal = Signal::SIGKILL;
+/// What the proxy gets if this process is killed. It has nothing to lose either.
+const PROXY_ORPHANED: Signal = Signal::SIGKILL;
+/// What drones get if this process is killed. SIGTERM lets them end their backends, which would otherwise run until their
+/// hard deadline.
+const DRONE_ORPHANED: Signal = Signal::SIGTERM;
+/// How much of a process's log is shown if it ends too early, in bytes.
+const LOG_TAIL_BYTES: u64 = 2_048;
+
+#[derive(Debug, Args)]
+pub(crate) struct DevArgs {
+    /// Number of controllers
+    #[arg(long, value_name = "NUMBER", default_value = "3", value_parser = number("controllers", DEV_CONTROLLERS))]
+    pub(crate) controllers: u16,
+    /// Number of drones
+    #[arg(long, value_name = "NUMBER", default_value = "1", value_parser = number("drones", DEV_DRONES))]
+    pub(crate) drones: u16,
+    /// Port of the proxy. The controllers serve HTTP on the following ports, and replicate on ports 100 higher
+    #[arg(long, default_value_t = 7100, value_name = "PORT")]
+    pub(crate) base_port: u16,
+    /// Directory for data and logs; by default they are removed on exit
+    #[arg(long, value_name = "DIR")]
+    pub(crate) data_dir: Option<PathBuf>,
+    /// Lease durations of a new cluster; by default these. If given without renew, that is 30s
+    #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_program::settings::lease)]
+    pub(crate) lease: Option<LeaseConfig>,
+    /// Longest --ttl of a key in a new cluster; by default the lease's expiry
+    #[arg(long = "max-ttl", value_name = "DURATION", value_parser = duration_ms("max-ttl", ANY_MS))]
+    pub(crate) max_ttl_ms: Option<u64>,
+}
+
+/// The signals that end this command.
+struct Signals {
+    interrupt: Listener,
+    terminate: Listener,
+    hangup: Listener,
+}
+
+impl Signals {
+    fn new() -> Result<Self, CliError> {
+        let listen = |kind| signal(kind).map_err(|error| CliError::io("listening for signals", error));
+        Ok(Self {
+            interrupt: listen(SignalKind::interrupt())?,
+            terminate: listen(SignalKind::terminate())?,
+            hangup: listen(SignalKind::hangup())?,
+        })
+    }
+
+    async fn next(&mut self) {
+        tokio::select! {
+            _ = self.interrupt.recv() => {}
+            _ = self.terminate.recv() => {}
+            _ = self.hangup.recv() => {}
+        }
+    }
+}
+
+/// The directory of all data and logs.
+struct DataDir {
+    path: PathBuf,
+    /// Set if the directory is removed at the end.
+    temporary: Option<TempDir>,
+}
+
+impl DataDir {
+    fn new(given: Option<&Path>) -> Result<Self, CliError> {
+        match given {
+            Some(path) => {
+                let failed = |error| CliError::io(format!("making {}", path.display()), error);
+                std::fs::create_dir_all(path).map_err(failed)?;
+                // Keys name their store by its URL, which must not depend on how the directory was spelt.
+                Ok(Self { path: std::fs::canonicalize(path).map_err(failed)?, temporary: None })
+            }
+            None => {
+                let temporary = tempfile::Builder::new()
+                    .prefix("holdfast-dev-")
+                    .tempdir()
+                    .map_err(|error| CliError::io("creating a temporary directory", error))?;
+                Ok(Self { path: temporary.path().to_owned(), temporary: Some(temporary) })
+            }
+        }
+    }
+
+    fn remove(self) -> Result<(), CliError> {
+        let doing = format!("removing {}", self.path.display());
+        // A backend may have left directories without write permission.
+        let removed = self.temporary.map_or(Ok(()), |dir| holdfast_files::remove_tree(dir.path()));
+        removed.map_err(|error| CliError::io(doing, error))
+    }
+}
+
+/// The processes that were started.
+#[derive(Default)]
+struct Cluster {
+    /// Controllers first, the proxy last.
+    children: Vec<Running>,
+    controllers: usize,
+}
+
+pub(crate) async fn run(args: DevArgs, out: &Out) -> Result<(), CliError> {
+    // Checks the flags before a directory is made.
+    Plan::new(&args, Path::new("/"))?;
+    let programs = Programs {
+        controller: beside_this("holdfast-controller")?,
+        drone: beside_this("holdfast-drone")?,
+        proxy: beside_this("holdfast-proxy")?,
+    };
+    let dir = DataDir::new(args.data_dir.as_deref())?;
+    let plan = Plan::new(&args, &dir.path)?;
+    check_ports(&plan)?;
+    for path in [&plan.mount_base, &plan.store_dir] {
+        std::fs::create_dir_all(path)
+            .map_err(|error| CliError::io(format!("making {}", path.display()), error))?;
+    }
+    let mut signals = Signals::new()?;
+    let mut cluster = Cluster::default();
+    let lived = live(&plan, &programs, &dir, &mut cluster, &mut signals, out).await;
+    end(&mut cluster, &mut signals, out).await;
+    let removed = dir.remove();
+    lived.and(removed)
+}
+
+/// Where the other programs are.
+struct Programs {
+    controller: PathBuf,
+    drone: PathBuf,
+    proxy: PathBuf,
+}
+
+/// Starts everything, and returns when a signal comes or something has failed.
+async fn live(
+    plan: &Plan,
+    programs: &Programs,
+    dir: &DataDir,
+    cluster: &mut Cluster,
+    signals: &mut Signals,
+    out: &Out,
+) -> Result<(), CliError> {
+    let begun = Instant::now();
+    let client = Client::new(plan.urls())?.with_options(RequestOptions {
+        deadline_ms: READY_ATTEMPT_MS,
+        all_unreachable_ms: 0,
+        attempt_ms: READY_ATTEMPT_MS,
+        ..RequestOptions::default()
+    });
+    for controller in &plan.controllers {
+        cluster.children.push(start(&programs.controller, &controller.process, CONTROLLER_ORPHANED)?);
+        cluster.controllers += 1;
+    }
+    let children = &mut cluster.children;
+    if !get_ready("the cluster", formed(&client, plan), children, signals).await? {
+        return Ok(());
+    }
+    if !get_ready("the controllers", controllers_ready(&client, plan), children, signals).await? {
+        return Ok(());
+    }
+    for drone in &plan.drones {
+        children.push(start(&programs.drone, &drone.process, DRONE_ORPHANED)?);
+    }
+    children.push(start(&programs.proxy, &plan.proxy.process, PROXY_ORPHANED)?);
+    let ready = async {
+        proxy_ready(plan).await;
+        drones_ready(&client, plan).await;
+    };
+    if !get_ready("the drones and the proxy", ready, children, signals).await? {
+        return Ok(());
+    }
+    let summary = Summary {
+        plan,
+        children,
+        dir: &dir.path,
+        temporary: dir.temporary.is_some(),
+        took_ms: u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX),
+        program: std::env::args().next().unwrap_or_else(|| "holdfast".to_owned()),
+    };
+    if out.json {
+        out.json(&summary.json())?
+    } else {
+        out.text(&summary.text())?
+    }
+    watch(children, signals, out).await
+}
+
+/// Waits until `ready` completes. Returns false if a signal came first.
+async fn get_ready(
+    what: &str,
+    ready: impl Future<Output = ()>,
+    children: &mut [Running],
+    signals: &mut Signals,
+) -> Result<bool, CliError> {
+    tokio::select! {
+        ready = timeout(READY_MAX, ready) => match ready {
+            Ok(()) => Ok(true),
+            Err(_) => Err(CliError::Failed(format!(
+                "{what} were not ready after {}.{}",
+                duration(u64::try_from(READY_MAX.as_millis()).unwrap_or(u64::MAX)),
+                children.iter().map(log_end).collect::<String>()
+            ))),
+        },
+        () = signals.next() => Ok(false),
+        (index, status) = next_end(children) => {
+            let running = children.get(index);
+            Err(CliError::Failed(format!(
+                "{} exited before it was ready ({}).{}",
+                running.map_or("a process", |running| running.label.as_str()),
+                described(status),
+                running.map(log_end).unwrap_or_default()
+            )))
+        }
+    }
+}
+
+/// Forms the cluster, unless the data directories belong to one already. Repeats the request until all members answer.
+async fn formed(client: &Client, plan: &Plan) {
+    let Some(first) = plan.controllers.first() else { return };
+    let init = plan.init();
+    loop {
+        match client.init_cluster_at(&first.url, &init).await {
+            Ok(_) => return,
+            Err(ClientError::Refused(refusal, _)) if refusal.kind == ApiErrorKind::AlreadyInitialised => {
+                return;
+            }
+            Err(error) => tracing::debug!(%error, "the cluster is not formed yet"),
+        }
+        sleep(READY_POLL).await;
+    }
+}
+
+async fn controllers_ready(client: &Client, plan: &Plan) {
+    loop {
+        let answers = join_all(plan.controllers.iter().map(|c| client.ready_at(&c.url))).await;
+        if answers.iter().all(|answer| matches!(answer, Ok(true))) {
+            return;
+        }
+        sleep(READY_POLL).await;
+    }
+}
+
+/// Waits until the proxy listens. It holds requests until it has a controller.
+async fn proxy_ready(plan: &Plan) {
+    while TcpStream::connect(plan.proxy.listen).await.is_err() {
+        sleep(READY_POLL).await;
+    }
+}
+
+async fn drones_ready(client: &Client, plan: &Plan) {
+    loop {
+        let filter = DroneFilter { cluster: Some(plan.cluster.clone()), page_rows: None };
+        let known: Vec<_> = client.list_drones(filter).try_collect().await.unwrap_or_default();
+        let is_ready = |name: &str| {
+            known.iter().any(|drone| drone.name == name && drone.cluster == plan.cluster && drone.ready)
+        };
+        if plan.drones.iter().all(|drone| is_ready(&drone.name)) {
+            return;
+        }
+        sleep(READY_POLL).await;
+    }
+}
+
+/// Reports processes that end by themselves. Returns when a signal comes, and fails when no process is left.
+async fn watch(children: &mut [Running], signals: &mut Signals, out: &Out) -> Result<(), CliError> {
+    while any_alive(children) {
+        tokio::select! {
+            () = signals.next() => return Ok(()),
+            (index, status) = next_end(children) => {
+                if let Some(running) = children.get(index) {
+                    out.note(&format!(
+                        "{} (pid {}) exited unexpectedly: {}; its log: {}",
+                        running.label, running.pid, described(status), running.log.display()
+                    ));
+                }
+            }
+        }
+    }
+    Err(CliError::Failed("all processes have exited unexpectedly; see their logs".to_owned()))
+}
+
+/// Ends the drones and the proxy first, so that drones can still report the end of their backends. A further signal
+/// shortens the wait.
+async fn end(cluster: &mut Cluster, signals: &mut Signals, out: &Out) {
+    if any_alive(&cluster.children) {
+        out.note("stopping all processes (Ctrl-C again to force)");
+    }
+    let at = cluster.controllers.min(cluster.children.len());
+    let (controllers, others) = cluster.children.split_at_mut(at);
+    stop(others, DRONE_PATIENCE, signals.next()).await;
+    stop(controllers, CONTROLLER_PATIENCE, signals.next()).await;
+}
+
+fn check_ports(plan: &Plan) -> Result<(), CliError> {
+    let of_controllers = plan.controllers.iter().flat_map(|c| [c.listen, c.peer_listen]);
+    for address in of_controllers.chain([plan.proxy.listen]) {
+        TcpListener::bind(address).map_err(|error| {
+            CliError::Failed(format!("{address} cannot be used: {error}; choose another --base-port"))
+        })?;
+    }
+    Ok(())
+}
+
+/// The last lines of a process's log, with its label in front of each.
+fn log_end(running: &Running) -> String {
+    let read = || -> std::io::Result<String> {
+        let mut file = std::fs::File::open(&running.log)?;
+        let length = file.metadata()?.len();
+        file.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES)))?;
+        let mut tail = Vec::new();
+        file.take(LOG_TAIL_BYTES).read_to_end(&mut tail)?;
+        Ok(String::from_utf8_lossy(&tail).into_owned())
+    };
+    let tail = read().unwrap_or_else(|error| error.to_string());
+    tail.lines().map(|line| format!("\n  {}: {line}", running.label)).collect()
+}

@@ -1,0 +1,218 @@
+//! What `dev` starts: names, ports, directories and flags. No IO in here.
+
+use super::DevArgs;
+use crate::common::error::CliError;
+use holdfast_api::LeaseConfig;
+use holdfast_api::http::InitCluster;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+/// Distance from a controller's HTTP port to its peer port.
+const PEER_PORT_OFFSET: u16 = 100;
+
+/// One process to start.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Process {
+    /// Its name in messages.
+    pub(crate) label: String,
+    pub(crate) args: Vec<String>,
+    pub(crate) log: PathBuf,
+}
+
+/// One controller to start.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Controller {
+    pub(crate) id: u16,
+    pub(crate) url: String,
+    pub(crate) listen: SocketAddr,
+    pub(crate) peer_listen: SocketAddr,
+    pub(crate) process: Process,
+}
+
+/// One drone to start.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Drone {
+    pub(crate) name: String,
+    pub(crate) process: Process,
+}
+
+/// The proxy to start.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Proxy {
+    pub(crate) url: String,
+    pub(crate) listen: SocketAddr,
+    pub(crate) process: Process,
+}
+
+/// A whole cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Plan {
+    /// Name of the cluster, for controllers and drones.
+    pub(crate) cluster: String,
+    pub(crate) controllers: Vec<Controller>,
+    pub(crate) drones: Vec<Drone>,
+    pub(crate) proxy: Proxy,
+    /// The drones' `--mount-base`, which they do not create.
+    pub(crate) mount_base: PathBuf,
+    /// The directory of the drones' store, and its URL for `--files-store`.
+    pub(crate) store_dir: PathBuf,
+    pub(crate) store_url: String,
+    lease: Option<LeaseConfig>,
+    max_ttl_ms: Option<u64>,
+}
+
+impl Plan {
+    /// Plans the cluster that `args` describe, with all its files below `dir`.
+    pub(crate) fn new(args: &DevArgs, dir: &Path) -> Result<Self, CliError> {
+        let address = |offset: u16| match args.base_port.checked_add(offset) {
+            Some(port) if args.base_port > 0 => Ok(SocketAddr::from((Ipv4Addr::LOCALHOST, port))),
+            _ => Err(CliError::Usage(format!(
+                "base-port must be {:?} for {} controllers, got {}",
+                1..=u16::MAX - PEER_PORT_OFFSET - args.controllers,
+                args.controllers,
+                args.base_port
+            ))),
+        };
+        let cluster = format!("localhost:{}", args.base_port);
+        let proxy_listen = address(0)?;
+        let path = |name: &str| dir.join(name).display().to_string();
+        let mut addresses = Vec::new();
+        for id in 1..=args.controllers {
+            addresses.push((id, address(id)?, address(PEER_PORT_OFFSET + id)?));
+        }
+        let controllers: Vec<Controller> = addresses
+            .into_iter()
+            .map(|(id, listen, peer_listen)| {
+                let (name, url) = (format!("controller-{id}"), format!("http://{listen}"));
+                let flags = vec![
+                    ("--data-dir", path(&name)),
+                    ("--listen", listen.to_string()),
+                    ("--peer-listen", peer_listen.to_string()),
+                    ("--advertise-url", url.clone()),
+                    ("--default-cluster", cluster.clone()),
+                    ("--default-key-domain", format!("keys.{cluster}")),
+                    // Only this machine reaches it.
+                    ("--auth", "none".to_owned()),
+                ];
+                let log = dir.join(format!("{name}.log"));
+                let process = Process { label: format!("controller {id}"), args: words(flags), log };
+                Controller { id, url, listen, peer_listen, process }
+            })
+            .collect();
+        let urls = controllers.iter().map(|c| c.url.as_str()).collect::<Vec<_>>().join(",");
+        let mount_base = dir.join("mounts");
+        let store_dir = dir.join("files-store");
+        let store_url = file_url(&store_dir);
+        let drones = (1..=args.drones)
+            .zip('a'..='z')
+            .map(|(number, letter)| {
+                let (name, directory) = (format!("dr-{letter}"), format!("drone-{number}"));
+                let flags = vec![
+                    ("--name", name.clone()),
+                    ("--controller", urls.clone()),
+                    ("--cluster", cluster.clone()),
+                    ("--data-dir", path(&directory)),
+                    ("--mount-base", mount_base.display().to_string()),
+                    ("--files-store", store_url.clone()),
+                    ("--runtime", "process".to_owned()),
+                    ("--ip", Ipv4Addr::LOCALHOST.to_string()),
+                    // It starts without root too.
+                    ("--shared-user", "true".to_owned()),
+                ];
+                let log = dir.join(format!("{directory}.log"));
+                let process = Process { label: format!("drone {name}"), args: words(flags), log };
+                Drone { name, process }
+            })
+            .collect();
+        let flags = vec![
+            ("--controller", urls),
+            ("--cluster", cluster.clone()),
+            ("--listen", proxy_listen.to_string()),
+        ];
+        let process = Process { label: "proxy".to_owned(), args: words(flags), log: dir.join("proxy.log") };
+        let proxy = Proxy { url: format!("http://{cluster}"), listen: proxy_listen, process };
+        let (lease, max_ttl_ms) = (args.lease, args.max_ttl_ms);
+        Ok(Self { cluster, controllers, drones, proxy, mount_base, store_dir, store_url, lease, max_ttl_ms })
+    }
+
+    /// The request that forms the cluster.
+    pub(crate) fn init(&self) -> InitCluster {
+        let members = self.controllers.iter().map(|controller| controller.peer_listen.to_string()).collect();
+        let mut init = InitCluster::new(members);
+        (init.lease, init.max_ttl_ms) = (self.lease, self.max_ttl_ms);
+        init
+    }
+
+    /// The controllers' URLs.
+    pub(crate) fn urls(&self) -> Vec<String> {
+        self.controllers.iter().map(|controller| controller.url.clone()).collect()
+    }
+}
+
+/// Percent-encodes the path, which may have a space, `%`, `?` or `#`.
+fn file_url(path: &Path) -> String {
+    let escaped = path.as_os_str().as_encoded_bytes().iter().map(|&byte| match byte {
+        b'/' | b'-' | b'_' | b'.' | b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z' => char::from(byte).to_string(),
+        _ => format!("%{byte:02X}"),
+    });
+    format!("file://{}", escaped.collect::<String>())
+}
+
+fn words(flags: Vec<(&str, String)>) -> Vec<String> {
+    flags.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn args(base_port: u16) -> DevArgs {
+        DevArgs { controllers: 3, drones: 2, base_port, data_dir: None, lease: None, max_ttl_ms: None }
+    }
+
+    #[test]
+    fn the_default_ports_are_those_of_the_documentation() {
+        let plan = Plan::new(&args(7100), Path::new("/d")).unwrap();
+        let first = &plan.controllers[0];
+        assert_eq!(
+            first.process.args.join(" "),
+            "--data-dir /d/controller-1 --listen 127.0.0.1:7101 --peer-listen 127.0.0.1:7201 \
+             --advertise-url http://127.0.0.1:7101 --default-cluster localhost:7100 \
+             --default-key-domain keys.localhost:7100 --auth none"
+        );
+        assert_eq!(plan.init().members, ["127.0.0.1:7201", "127.0.0.1:7202", "127.0.0.1:7203"]);
+        assert_eq!(
+            plan.drones[1].process.args.join(" "),
+            "--name dr-b --controller http://127.0.0.1:7101,http://127.0.0.1:7102,http://127.0.0.1:7103 \
+             --cluster localhost:7100 --data-dir /d/drone-2 --mount-base /d/mounts \
+             --files-store file:///d/files-store --runtime process --ip 127.0.0.1 --shared-user true"
+        );
+        assert_eq!(plan.drones[1].process.log, Path::new("/d/drone-2.log"));
+        assert_eq!(
+            plan.proxy.process.args.join(" "),
+            "--controller http://127.0.0.1:7101,http://127.0.0.1:7102,http://127.0.0.1:7103 \
+             --cluster localhost:7100 --listen 127.0.0.1:7100"
+        );
+    }
+
+    #[test]
+    fn any_directory_gives_a_valid_store_url() {
+        let plan = Plan::new(&args(7100), Path::new("/a b#1")).unwrap();
+        assert_eq!(plan.store_url, "file:///a%20b%231/files-store");
+        holdfast_files::Store::open(&plan.store_url).unwrap();
+    }
+
+    #[test]
+    fn the_lease_is_part_of_the_request() {
+        let lease = "renew=1s,soft=2s,hard=3s,expiry=4s".parse().unwrap();
+        let plan = Plan::new(&DevArgs { lease: Some(lease), ..args(7100) }, Path::new("/d")).unwrap();
+        assert_eq!(plan.init().lease, Some(lease));
+    }
+
+    #[test]
+    fn a_base_port_without_room_for_all_ports_is_refused() {
+        assert!(Plan::new(&args(65_432), Path::new("/d")).is_ok());
+        assert!(matches!(Plan::new(&args(65_433), Path::new("/d")), Err(CliError::Usage(_))));
+        assert!(matches!(Plan::new(&args(0), Path::new("/d")), Err(CliError::Usage(_))));
+    }
+}

@@ -1,0 +1,105 @@
+//! What `dev` prints when everything runs.
+
+use super::children::Running;
+use super::plan::Plan;
+use crate::common::format::{count, duration, shell_word};
+use serde_json::{Value, json};
+use std::ffi::OsStr;
+use std::path::Path;
+
+pub(crate) struct Summary<'a> {
+    pub(crate) plan: &'a Plan,
+    /// Controllers, then drones, in the order of the plan, and the proxy.
+    pub(crate) children: &'a [Running],
+    pub(crate) dir: &'a Path,
+    /// Whether `dir` is removed at the end.
+    pub(crate) temporary: bool,
+    /// How long the start took, in milliseconds.
+    pub(crate) took_ms: u64,
+    /// This program, as it was called.
+    pub(crate) program: String,
+}
+
+impl Summary<'_> {
+    pub(crate) fn json(&self) -> Value {
+        let (plan, dir) = (self.plan, self.dir);
+        let pids = |from: usize| self.children.iter().skip(from).map(|running| running.pid);
+        let controllers: Vec<Value> = plan
+            .controllers
+            .iter()
+            .zip(pids(0))
+            .map(|(c, pid)| json!({ "id": c.id, "url": c.url, "pid": pid, "log": c.process.log }))
+            .collect();
+        let drones: Vec<Value> = plan
+            .drones
+            .iter()
+            .zip(pids(plan.controllers.len()))
+            .map(|(d, pid)| json!({ "name": d.name, "pid": pid, "log": d.process.log }))
+            .collect();
+        let pid = self.children.last().map(|running| running.pid);
+        let proxy = json!({ "url": plan.proxy.url, "pid": pid, "log": plan.proxy.process.log });
+        json!({
+            "cluster": plan.cluster, "data_dir": dir, "controllers": controllers, "drones": drones, "proxy": proxy,
+            "files_store": plan.store_url
+        })
+    }
+
+    pub(crate) fn text(&self) -> String {
+        let plan = self.plan;
+        let mut lines = vec![
+            format!(
+                "{} and {} are ready after {}",
+                count(plan.controllers.len() as u64, "controller"),
+                count(plan.drones.len() as u64, "drone"),
+                duration(self.took_ms)
+            ),
+            String::new(),
+        ];
+        let controllers = plan.controllers.iter().map(|c| c.url.as_str());
+        let wheres = controllers.chain(plan.drones.iter().map(|_| "")).chain([plan.proxy.url.as_str()]);
+        for (running, url) in self.children.iter().zip(wheres) {
+            lines.push(format!("  {:13} {url:22} pid {}", running.label, running.pid));
+        }
+        let end = if self.temporary { " (removed on exit)" } else { "" };
+        lines.push(String::new());
+        lines.extend(plan.controllers.first().map(|first| format!("  the console is at {}/", first.url)));
+        lines.push(format!("  data and logs in {}{end}", self.dir.display()));
+        lines.push(format!("  the files of keys (connect --files) are saved in {}", plan.store_url));
+        lines.push(String::new());
+        lines.push("Try, in another terminal:".to_owned());
+        lines.push(String::new());
+        lines.push(format!("  {} connect --key hello --wait -- {}", self.called(), sample_backend()));
+        lines.push(format!("  {} keys list", self.called()));
+        lines.push(String::new());
+        lines.push("Ctrl-C stops everything.".to_owned());
+        lines.join("\n")
+    }
+
+    /// How to call this program: with `--controller` unless the controllers are the default ones.
+    fn called(&self) -> String {
+        let urls = self.plan.urls();
+        let default = ["http://127.0.0.1:7101", "http://127.0.0.1:7102", "http://127.0.0.1:7103"];
+        let program = shell_word(&self.program);
+        if urls == default { program } else { format!("{program} --controller {}", urls.join(",")) }
+    }
+}
+
+/// A command that answers HTTP on $PORT and works on this machine.
+fn sample_backend() -> &'static str {
+    if on_path("python3") {
+        r#"sh -c 'exec python3 -m http.server --bind 127.0.0.1 "$PORT"'"#
+    } else if on_path("perl") {
+        concat!(
+            r#"perl -MIO::Socket -e '$s=IO::Socket::INET->new(LocalAddr=>"127.0.0.1",LocalPort=>$ENV{PORT},"#,
+            r#"Listen=>9,ReuseAddr=>1) or die; while($c=$s->accept){while(<$c>){last if /^\s*$/} "#,
+            r#"print $c "HTTP/1.0 200 OK\r\n\r\nhello\n"; close $c}'"#
+        )
+    } else {
+        "YOUR-SERVER # it must listen on $PORT"
+    }
+}
+
+fn on_path(program: &str) -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(AsRef::<OsStr>::as_ref(&path)).any(|dir| dir.join(program).is_file())
+}

@@ -1,0 +1,120 @@
+//! The command line of `holdfast files`.
+
+use crate::common::args::KeyArgs;
+use crate::common::listing::Limit;
+use clap::{Args, Subcommand};
+use holdfast_api::files::SaveId;
+use holdfast_program::settings::duration_ms;
+use std::path::PathBuf;
+
+/// The variable of the drone's `--files-store`, so that one setting serves both programs.
+const STORE_VARIABLE: &str = "HOLDFAST_FILES_STORE";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum FilesCommand {
+    /// List the keys that have files
+    List {
+        /// Only this namespace
+        #[arg(long)]
+        namespace: Option<String>,
+        /// Only names with this prefix
+        #[arg(long)]
+        prefix: Option<String>,
+        #[command(flatten)]
+        limit: Limit,
+    },
+    /// Show how far a key's files are saved
+    Show(KeyArgs),
+    /// Save a key's files now, whether its backend runs or has ended, and wait until that is done
+    Save {
+        #[command(flatten)]
+        key: KeyArgs,
+        /// How long to wait for the save
+        #[arg(long = "wait-timeout", value_name = "DURATION", default_value = "10m", value_parser = duration_ms("wait-timeout", 0..=u64::MAX))]
+        wait_timeout_ms: u64,
+    },
+    /// List the saves that can be restored, newest first
+    History {
+        #[command(flatten)]
+        key: KeyArgs,
+        /// Read this store directly, without a cluster; by default $HOLDFAST_FILES_STORE
+        #[arg(long, value_name = "URL", env = STORE_VARIABLE, hide_env = true)]
+        files_store: Option<String>,
+    },
+    /// Go back to a save. The key must be free, and its unsaved changes are set aside
+    Restore {
+        #[command(flatten)]
+        change: ChangeArgs,
+        /// Id of the save, from `holdfast files history`; by default the last one
+        #[arg(long, value_name = "ID")]
+        save: Option<SaveId>,
+    },
+    /// Delete the files of a free key; its next backend starts with an empty directory
+    Delete {
+        #[command(flatten)]
+        change: ChangeArgs,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Write a save as a tar archive; this needs the store, and no cluster
+    Export(ExportArgs),
+    /// Replace the files of a free key with the content of a tar archive
+    Import(ImportArgs),
+    /// Make this cluster the owner of a store, as after `holdfast snapshot restore`
+    TakeOver {
+        /// The store, if the cluster has several; by default $HOLDFAST_FILES_STORE
+        #[arg(long, value_name = "URL", env = STORE_VARIABLE, hide_env = true)]
+        files_store: Option<String>,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ChangeArgs {
+    #[command(flatten)]
+    pub(super) key: KeyArgs,
+    /// The store, if the cluster has several and no record of the key's files
+    #[arg(long, value_name = "URL")]
+    pub(super) files_store: Option<String>,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+An S3 store needs the same AWS_* variables as the drones. To include all that a running backend has written,
+run `holdfast files save` first.
+
+Example:
+  holdfast files export notes --files-store s3://backups/holdfast -o notes.tar")]
+pub(crate) struct ExportArgs {
+    #[command(flatten)]
+    pub(super) key: KeyArgs,
+    /// The drones' store, s3://BUCKET/PREFIX or file:///PATH; by default $HOLDFAST_FILES_STORE
+    #[arg(long, value_name = "URL", env = STORE_VARIABLE, hide_env = true)]
+    pub(super) files_store: String,
+    /// Id of the save, from `holdfast files history`; by default the newest in the store
+    #[arg(long, value_name = "ID")]
+    pub(super) save: Option<SaveId>,
+    /// File to write, which is replaced only once the archive is complete; - for standard output
+    #[arg(long, short, value_name = "FILE", default_value = "-")]
+    pub(super) output: PathBuf,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+An S3 store needs the same AWS_* variables as the drones. The key is locked until the import is done.
+
+Example:
+  tar -C data -c . | holdfast files import notes --files-store s3://backups/holdfast")]
+pub(crate) struct ImportArgs {
+    #[command(flatten)]
+    pub(super) key: KeyArgs,
+    /// Tar archive, which may be compressed with gzip or zstd; - for standard input
+    #[arg(default_value = "-")]
+    pub(super) file: PathBuf,
+    /// The drones' store, s3://BUCKET/PREFIX or file:///PATH; by default $HOLDFAST_FILES_STORE
+    #[arg(long, value_name = "URL", env = STORE_VARIABLE, hide_env = true)]
+    pub(super) files_store: String,
+}

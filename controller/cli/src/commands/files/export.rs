@@ -1,0 +1,101 @@
+//! `holdfast files export`, which needs no cluster.
+
+use super::args::ExportArgs;
+use super::store;
+use super::text::described;
+use crate::common::error::CliError;
+use crate::common::format::{key, time};
+use crate::common::interrupt;
+use crate::common::output::Out;
+use holdfast_api::files::{Save, SaveKind};
+use holdfast_files::{KeyStore, Progress};
+use serde_json::json;
+use std::fs::File;
+use std::io::{self, IsTerminal, Write};
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+
+pub(super) async fn run(args: ExportArgs, out: &Out) -> Result<(), CliError> {
+    let ExportArgs { key: of, files_store, save, output } = args;
+    let to_stdout = output == Path::new("-");
+    if to_stdout && (out.json || io::stdout().is_terminal()) {
+        let problem =
+            "the archive cannot be written to a terminal, or next to JSON; name a file with -o FILE";
+        return Err(CliError::Usage(problem.to_owned()));
+    }
+    // The rename would replace a device or a link instead of writing to it.
+    if !to_stdout && output.symlink_metadata().is_ok_and(|about| !about.is_file()) {
+        let output = output.display();
+        return Err(CliError::Usage(format!(
+            "{output} is not a regular file; omit -o and redirect the output"
+        )));
+    }
+    let (store, named) = (store::open(&files_store)?, key(&of.namespace, &of.name));
+    let save = store::find(&store, &of, save).await?;
+    if save.kind == SaveKind::Delete {
+        return Err(CliError::Failed(format!(
+            "the files of {named} were deleted at {}. An earlier save can be exported with --save ID until the store has removed it, which takes at least an hour",
+            time(save.as_of_ms)
+        )));
+    }
+    let files = store.key(&of.namespace, &of.name);
+    if to_stdout {
+        let stdout =
+            io::stdout().as_fd().try_clone_to_owned().map_err(|error| CliError::io("writing", error))?;
+        write(&files, &save, stdout.into(), "writing").await?;
+    } else {
+        replace(&files, &save, &output).await?;
+    }
+    out.note(&format!("exported the save {} of {named}", described(&save)));
+    if out.json { out.json(&json!({ "file": output.to_string_lossy(), "save": save })) } else { Ok(()) }
+}
+
+/// Writes a temporary file, which is removed unless it is complete and has been renamed to `target`.
+async fn replace(files: &KeyStore, save: &Save, target: &Path) -> Result<(), CliError> {
+    let dir = target.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new("."));
+    let doing = format!("writing {}", target.display());
+    let failed = |error| CliError::io(&doing, error);
+    let interrupted = interrupt::catch()?;
+    let partial =
+        tempfile::Builder::new().prefix(".holdfast-").suffix(".part").tempfile_in(dir).map_err(failed)?;
+    let file = partial.as_file().try_clone().map_err(failed)?;
+    tokio::select! {
+        written = write(files, save, file, &doing) => written?,
+        () = interrupted => return Err(CliError::Failed("interrupted: nothing was exported".to_owned())),
+    }
+    partial.as_file().sync_all().map_err(failed)?;
+    partial.persist(target).map_err(|error| failed(error.error))?;
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)
+}
+
+async fn write(files: &KeyStore, save: &Save, file: File, doing: &str) -> Result<(), CliError> {
+    let (progress, failure) = (Progress::default(), Arc::new(OnceLock::new()));
+    let sink = Sink { file, failure: Arc::clone(&failure) };
+    let export = files.export(save.id, sink, &progress);
+    let exported = store::with_bar("exporting", Some(save.bytes), || progress.done(), export).await;
+    match failure.get() {
+        Some(&code) => Err(CliError::io(doing, io::Error::from_raw_os_error(code))),
+        None => Ok(exported?),
+    }
+}
+
+/// Keeps the number of the first error. A `FilesError` has only its text, and a closed pipe must end the command silently.
+struct Sink {
+    file: File,
+    failure: Arc<OnceLock<i32>>,
+}
+
+impl Write for Sink {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.file.write(bytes).inspect_err(|error| {
+            if let Some(code) = error.raw_os_error().filter(|_| error.kind() != io::ErrorKind::Interrupted) {
+                self.failure.get_or_init(|| code);
+            }
+        })
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}

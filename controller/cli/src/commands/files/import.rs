@@ -1,0 +1,117 @@
+//! `holdfast files import`: uploads a save under a lock of the key, and has the cluster commit it.
+
+use super::args::ImportArgs;
+use super::store;
+use super::text::described;
+use crate::common::error::CliError;
+use crate::common::format::key;
+use crate::common::output::Out;
+use crate::common::{interrupt, progress};
+use holdfast_api::files::{FilesCommit, FilesImport, FilesInfo, FilesRequest, Save, SaveId, SaveKind};
+use holdfast_api::files_record::Generation;
+use holdfast_api::lock::HeldLock;
+use holdfast_api::time::WallTime;
+use holdfast_client::{Client, Lease};
+use holdfast_files::{NewSave, Progress, Store};
+use std::fs::File;
+use std::io::{IsTerminal, Seek};
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// How long the release of the lock is tried after a failure. If that fails too, the lock expires.
+const RELEASE_MAX: Duration = Duration::from_secs(10);
+
+pub(super) async fn run(client: &Client, args: ImportArgs, out: &Out) -> Result<(), CliError> {
+    let (store, archive) = (store::open(&args.files_store)?, open(&args.file)?);
+    let request = FilesRequest::new(args.key.name, args.key.namespace).with_store(store.url());
+    let named = key(&request.namespace, &request.name);
+    let (interrupted, mut lock) = (interrupt::catch()?, None);
+    let import = async {
+        let begun = progress::until("locking", client.begin_files_import(&request)).await?;
+        let held =
+            HeldLock { name: request.name.clone(), namespace: request.namespace.clone(), token: begun.token };
+        let lease = Lease::adopt(client, lock.insert(held).clone()).await?;
+        let (parent, save) = tokio::select! {
+            uploaded = upload(&store, &request, &begun, archive) => uploaded?,
+            _ = lease.lost() => return Err(CliError::Failed(format!(
+                "the lock of {named} could not be renewed, so nothing was imported; see `holdfast cluster status`, and try again"
+            ))),
+        };
+        let (name, namespace) = (request.name.clone(), request.namespace.clone());
+        let commit = FilesCommit { name, namespace, store: store.url().to_owned(), parent, save };
+        let info = progress::until("committing", client.commit_files_import(&commit)).await?;
+        Ok::<(FilesInfo, FilesCommit), CliError>((info, commit))
+    };
+    let imported = tokio::select! {
+        imported = import => imported,
+        () = interrupted => Err(CliError::Failed("interrupted; `holdfast files show` shows the key's last save".to_owned())),
+    };
+    if let (Err(_), Some(held)) = (&imported, &lock)
+        && !matches!(timeout(RELEASE_MAX, client.release_lock(held)).await, Ok(Ok(_)))
+    {
+        out.note(&format!("{named} stays locked until its lease expires"));
+    }
+    let (info, FilesCommit { parent, save, .. }) = imported?;
+    if let Some(parent) = parent.filter(|_| save.files == 0) {
+        out.note(&format!(
+            "the archive is of an empty directory, so {named} has no files now; `holdfast files restore` with \
+             `--save {parent}` undoes the import"
+        ));
+    }
+    out.result(&info, &format!("imported the save {} of {named}", described(&save)))
+}
+
+fn open(path: &Path) -> Result<File, CliError> {
+    let stdin = std::io::stdin();
+    let opened = match path == Path::new("-") {
+        true if stdin.is_terminal() => {
+            return Err(CliError::Usage("name a tar archive, or pipe one into this command".to_owned()));
+        }
+        true => stdin.as_fd().try_clone_to_owned().map(File::from),
+        false => File::open(path),
+    };
+    let path = path.display();
+    let file = opened.map_err(|error| CliError::io(format!("reading {path}"), error))?;
+    if file.metadata().is_ok_and(|about| about.is_dir()) {
+        return Err(CliError::Usage(format!(
+            "{path} is a directory, not a tar archive; pipe `tar -C {path} -c .` into this command"
+        )));
+    }
+    Ok(file)
+}
+
+/// Returns the parent and the new save.
+async fn upload(
+    store: &Store,
+    request: &FilesRequest,
+    begun: &FilesImport,
+    archive: File,
+) -> Result<(Option<SaveId>, Save), CliError> {
+    progress::until("reading the store", store.check_owner(&begun.cluster_id, begun.epoch)).await?;
+    let files = store.key(&request.namespace, &request.name);
+    let largest = if begun.is_checked { None } else { files.largest_id().await? };
+    let parent = begun.head.map(|head| head.id).max(largest);
+    let now_ms = WallTime::now().wall_ms();
+    let id = SaveId::next(Generation { epoch: begun.epoch, token: begun.token }, parent, now_ms);
+    // An import is also the remedy for a damaged save, so it relies on none of the parent's blocks.
+    // Only the drones know `--files-keep`, so nothing expires here.
+    let new = NewSave {
+        id,
+        kind: SaveKind::Import,
+        parent,
+        donor: None,
+        logged_head: begun.head,
+        reuses: false,
+        now_ms,
+        keep_ms: u64::MAX,
+    };
+    let total = archive.metadata().ok().filter(|about| about.is_file()).map(|about| about.len());
+    let progress = Progress::default();
+    // A compressed archive is smaller than its files, so the bar shows the position in it.
+    let twin = archive.try_clone().ok().filter(|_| total.is_some());
+    let done_bytes = || twin.as_ref().and_then(|mut it| it.stream_position().ok()).unwrap_or(progress.done());
+    let import = files.import(archive, new, &progress);
+    Ok((parent, store::with_bar("importing", total, done_bytes, import).await?))
+}

@@ -1,0 +1,232 @@
+//! `holdfast files`.
+
+pub(crate) mod args;
+mod export;
+mod import;
+mod store;
+pub(crate) mod text;
+
+use crate::common::args::KeyArgs;
+use crate::common::clock::Clock;
+use crate::common::confirm::confirm;
+use crate::common::error::CliError;
+use crate::common::format::{clean, duration, key, word};
+use crate::common::output::Out;
+use crate::common::{listing, progress};
+use args::{ChangeArgs, FilesCommand};
+use holdfast_api::files::{FilesInfo, FilesRequest, FilesState, SaveId};
+use holdfast_api::{ApiErrorKind, BackendStatus};
+use holdfast_client::{Client, ClientError, KeyFilter};
+use std::time::{Duration, Instant};
+
+/// Time between two polls while a save is under way.
+const POLL: Duration = Duration::from_millis(250);
+/// How long a command waits for a backend that is terminating: twice the default grace period.
+const END_WAIT: Duration = Duration::from_secs(60);
+
+const TAKE_OVER_RISK: &str = "\
+This cluster becomes the owner of the store. The cluster that has owned it until now can then neither save nor delete there, \
+and what its backends have not saved yet is not seen here.\n\
+Do this if this cluster replaces the other, as after `holdfast snapshot restore`. Do not do it on a test cluster that uses \
+the store of a cluster in production, nor if the store only looks empty, as one that is not mounted does: keys would go on without \
+their saves.";
+
+pub(crate) async fn run(
+    client: impl FnOnce() -> Result<Client, CliError>,
+    command: FilesCommand,
+    out: &Out,
+) -> Result<(), CliError> {
+    match command {
+        FilesCommand::List { namespace, prefix, limit } => {
+            let filter = KeyFilter { namespace, prefix, page_rows: listing::page_rows(limit.rows) };
+            let files = listing::collect(client()?.list_files(filter), limit.rows, out).await?;
+            listing::print(&files, out, "no keys have files", &text::COLUMNS, text::row)
+        }
+        FilesCommand::Show(of) => {
+            let client = client()?;
+            let info = client.files(&of.name, &of.namespace).await?;
+            out.result(&info, &text::shown(&info, &Clock::read(&client, out).await.unwrap_or_default()))
+        }
+        FilesCommand::Save { key, wait_timeout_ms } => save(&client()?, &key, wait_timeout_ms, out).await,
+        FilesCommand::History { key: of, files_store } => {
+            let saves = match files_store {
+                Some(url) => store::history(&store::open(&url)?, &of, out).await?,
+                None => progress::until("reading", client()?.files_history(&of.name, &of.namespace)).await?,
+            };
+            listing::print(&saves, out, "no saves", &text::SAVE_COLUMNS, text::save_row)
+        }
+        FilesCommand::Restore { change, save } => restore(&client()?, &change, save, out).await,
+        FilesCommand::Delete { change, yes } => delete(&client()?, &change, yes, out).await,
+        FilesCommand::Export(args) => export::run(args, out).await,
+        FilesCommand::Import(args) => {
+            let client = client()?;
+            let unsaved = unsaved_changes(&client, &args.key).await?;
+            import::run(&client, args, out).await?;
+            unsaved.iter().for_each(|unsaved| out.note(unsaved));
+            Ok(())
+        }
+        FilesCommand::TakeOver { files_store, yes } => {
+            let (client, url) = (client()?, store::normal_url(files_store.as_deref())?);
+            if !yes {
+                confirm(TAKE_OVER_RISK, "Take the store over?", "to take the store over", out)?;
+            }
+            let taken = progress::until("taking over", client.take_over_files(url.as_deref())).await?;
+            let epoch = taken.epoch.map(|epoch| format!(", in epoch {epoch}")).unwrap_or_default();
+            out.result(&taken, &format!("this cluster owns {}{epoch}", clean(&taken.url)))?;
+            // The store is taken, so a failed listing must not fail the command.
+            let stores = client.files_stores().await.unwrap_or_default();
+            for other in stores.iter().filter(|store| store.epoch.is_none() && store.url != taken.url) {
+                let url = clean(&other.url);
+                let when = if other.drones == 0 { " once a drone offers it" } else { "" };
+                out.note(&format!(
+                    "{url} is not taken over; run `holdfast files take-over --files-store {url}`{when}"
+                ));
+            }
+            Ok(())
+        }
+    }
+}
+
+/// The client reads `FilesUnavailable` as `NoDroneAvailable`, whose name and advice fit only a connect.
+pub(crate) fn plain(error: CliError) -> CliError {
+    match error {
+        CliError::Client(ClientError::Refused(refusal, _))
+            if refusal.kind == ApiErrorKind::NoDroneAvailable =>
+        {
+            CliError::Failed(clean(&refusal.message))
+        }
+        other => other,
+    }
+}
+
+/// A controller waits for less than a grace period, so the request is repeated while the backend is terminating and may still write.
+async fn ask_to_save(client: &Client, of: &KeyArgs) -> Result<FilesInfo, ClientError> {
+    let (began, request) = (Instant::now(), FilesRequest::new(&of.name, &of.namespace));
+    loop {
+        let asked = client.save_files(&request).await;
+        let is_running = asked.as_ref().is_ok_and(|info| info.state == FilesState::Running);
+        let has_failed = asked.as_ref().is_err_and(|it| it.kind() == Some(ApiErrorKind::NoDroneAvailable));
+        if !(is_running || has_failed) || began.elapsed() >= END_WAIT {
+            return asked;
+        }
+        match client.get_key(&of.name, &of.namespace).await {
+            Ok(held) => {
+                let backend = client.get_backend(&held.backend).await?;
+                if backend.is_none_or(|backend| backend.status < BackendStatus::Terminating) {
+                    return asked;
+                }
+            }
+            Err(_) if has_failed => return asked,
+            Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => {}
+            Err(error) => return Err(error),
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+async fn save(client: &Client, of: &KeyArgs, wait_ms: u64, out: &Out) -> Result<(), CliError> {
+    let (began, spinner) = (Instant::now(), progress::spinner("saving"));
+    let has_time = || began.elapsed() < Duration::from_millis(wait_ms);
+    let ask = async || loop {
+        match ask_to_save(client, of).await {
+            // A running backend's save has outlasted the request.
+            Err(ClientError::OutcomeUnknown { .. }) if has_time() => tokio::time::sleep(POLL).await,
+            asked => break asked,
+        }
+    };
+    let mut info = ask().await?;
+    while info.state == FilesState::Saving && has_time() {
+        tokio::time::sleep(POLL).await;
+        info = client.files(&of.name, &of.namespace).await?;
+        if info.state == FilesState::Running {
+            // A start has cancelled the save. Only the response to a request shows that a running backend's files are saved.
+            info = ask().await?;
+        }
+    }
+    drop(spinner);
+    let named = key(&of.namespace, &of.name);
+    let why = match info.state {
+        FilesState::Saved | FilesState::Deleted => return report(&info, &word(&info.state), out),
+        FilesState::Running => return report(&info, "saved, and its backend keeps running", out),
+        FilesState::Saving => format!("the save is not done after {}, and continues", duration(wait_ms)),
+        _ => clean(info.problem.as_deref().unwrap_or("`holdfast files show` shows their state")),
+    };
+    Err(CliError::Failed(format!("the files of {named} are not saved: {why}")))
+}
+
+async fn restore(
+    client: &Client,
+    args: &ChangeArgs,
+    save: Option<SaveId>,
+    out: &Out,
+) -> Result<(), CliError> {
+    let mut request = request(args)?;
+    request.save = save;
+    let unsaved = unsaved_changes(client, &args.key).await?;
+    let info = progress::until("restoring", client.restore_files(&request)).await.map_err(explained)?;
+    unsaved.iter().for_each(|unsaved| out.note(unsaved));
+    let from = save.map_or_else(
+        || "their last save, without any unsaved changes".to_owned(),
+        |id| format!("the save {id}"),
+    );
+    report(&info, &format!("restored from {from}"), out)
+}
+
+async fn delete(client: &Client, args: &ChangeArgs, yes: bool, out: &Out) -> Result<(), CliError> {
+    let request = request(args)?;
+    if !yes {
+        let risk = format!(
+            "The next backend of {} starts with an empty directory, and all its saves are removed from the store. \
+             `holdfast files export` makes a copy first.",
+            key(&request.namespace, &request.name)
+        );
+        confirm(&risk, "Delete the files?", "to delete the files", out)?;
+    }
+    let info = progress::until("deleting", client.delete_files(&request)).await.map_err(explained)?;
+    report(&info, "deleted", out)
+}
+
+fn request(args: &ChangeArgs) -> Result<FilesRequest, CliError> {
+    let mut request = FilesRequest::new(&args.key.name, &args.key.namespace);
+    request.store = store::normal_url(args.files_store.as_deref())?;
+    Ok(request)
+}
+
+/// What a restore or import would set aside, if anything. It is printed once that has happened.
+async fn unsaved_changes(client: &Client, of: &KeyArgs) -> Result<Option<String>, CliError> {
+    let mut info = client.files(&of.name, &of.namespace).await;
+    if info.as_ref().is_ok_and(|info| info.state == FilesState::Running) && is_ending(client, of).await? {
+        // This waits for the backend's end, and for its save. If it fails, the state or the next request says why.
+        let _ = progress::until("saving", ask_to_save(client, of)).await;
+        info = client.files(&of.name, &of.namespace).await;
+    }
+    match info {
+        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => Ok(None),
+        info => Ok(text::unsaved_changes(&info?)),
+    }
+}
+
+/// Whether the key's backend was asked to end, or is gone.
+async fn is_ending(client: &Client, of: &KeyArgs) -> Result<bool, ClientError> {
+    let backend = match client.get_key(&of.name, &of.namespace).await {
+        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => None,
+        held => client.get_backend(&held?.backend).await?,
+    };
+    Ok(backend.is_none_or(|it| it.termination_kind.is_some() || it.status >= BackendStatus::Terminating))
+}
+
+/// The client has not retried the request, and the operator should check before doing so.
+fn explained(error: ClientError) -> CliError {
+    match error {
+        ClientError::OutcomeUnknown { .. } => {
+            CliError::Failed(format!("{error}. Check with `holdfast files history` before you try again"))
+        }
+        other => other.into(),
+    }
+}
+
+fn report(info: &FilesInfo, what: &str, out: &Out) -> Result<(), CliError> {
+    let head = info.head.filter(|_| info.state != FilesState::Deleted);
+    let head = head.map(|head| format!("; the last save is {}", text::described(&head))).unwrap_or_default();
+    out.result(info, &format!("the files of {} are {what}{head}", key(&info.namespace, &info.name)))
+}

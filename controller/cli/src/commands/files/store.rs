@@ -1,0 +1,98 @@
+//! Direct use of a store, with this machine's credentials.
+
+use crate::common::args::KeyArgs;
+use crate::common::error::CliError;
+use crate::common::format::{clean, key};
+use crate::common::output::Out;
+use crate::common::progress;
+use holdfast_api::files::{Save, SaveId};
+use holdfast_api::time::WallTime;
+use holdfast_files::{FilesError, KeyStore, Store};
+use std::pin::pin;
+use std::time::Duration;
+
+/// Time between two updates of a progress bar.
+const UPDATE: Duration = Duration::from_millis(100);
+
+impl From<FilesError> for CliError {
+    /// The message may quote the store, or a name from an archive.
+    fn from(error: FilesError) -> Self {
+        Self::Failed(clean(&error.to_string()))
+    }
+}
+
+pub(super) fn open(url: &str) -> Result<Store, CliError> {
+    Store::open(url).map_err(|error| CliError::Usage(error.to_string()))
+}
+
+/// The URL as drones report it.
+pub(super) fn normal_url(url: Option<&str>) -> Result<Option<String>, CliError> {
+    url.map(|url| Ok(open(url)?.url().to_owned())).transpose()
+}
+
+/// The save with this id, or else the store's largest.
+pub(super) async fn find(store: &Store, of: &KeyArgs, id: Option<SaveId>) -> Result<Save, CliError> {
+    let _spinner = progress::spinner("reading the store");
+    let files = store.key(&of.namespace, &of.name);
+    let (url, key) = (store.url(), key(&of.namespace, &of.name));
+    let Some(id) = id else {
+        return match files.largest().await {
+            Err(FilesError::Damaged(why)) => {
+                let earlier = readable(&files).await?.first().map(|save| save.id);
+                let remedy = earlier.map(|id| format!("`--save {id}` exports the one before it"));
+                let remedy = remedy.as_deref().unwrap_or("there is no earlier one");
+                Err(CliError::Failed(format!(
+                    "the last save of {key} cannot be read; {remedy}: {}",
+                    clean(&why)
+                )))
+            }
+            largest => largest?.ok_or_else(|| no_save(store, of)),
+        };
+    };
+    files.read_save(id).await.map_err(|error| match error {
+        // The store cannot tell a mistyped id from a save that it has lost.
+        FilesError::Damaged(why) => CliError::Failed(format!(
+            "{url} has no readable save {id} of {key}: {}; `holdfast files history` lists its saves",
+            clean(&why)
+        )),
+        other => other.into(),
+    })
+}
+
+fn no_save(store: &Store, of: &KeyArgs) -> CliError {
+    let key = key(&of.namespace, &of.name);
+    CliError::Failed(format!("{} has no save of {key}; check the URL, the name and --namespace", store.url()))
+}
+
+/// The history of the store's largest save, without that save if its manifest is damaged.
+async fn readable(files: &KeyStore) -> Result<Vec<Save>, FilesError> {
+    let Some(head) = files.largest_id().await? else { return Ok(Vec::new()) };
+    files.history(head, None, WallTime::now().wall_ms(), u64::MAX).await
+}
+
+pub(super) async fn history(store: &Store, of: &KeyArgs, out: &Out) -> Result<Vec<Save>, CliError> {
+    let files = store.key(&of.namespace, &of.name);
+    match progress::until("reading the store", files.largest()).await {
+        Err(FilesError::Damaged(why)) => out.note(&format!("the last save is not listed: {}", clean(&why))),
+        Err(error) => return Err(error.into()),
+        Ok(None) => return Err(no_save(store, of)),
+        Ok(Some(_)) => {}
+    }
+    Ok(progress::until("reading the store", readable(&files)).await?)
+}
+
+/// Shows `done_bytes` in a bar until `work` is done.
+pub(super) async fn with_bar<T>(
+    doing: &str,
+    total: Option<u64>,
+    done_bytes: impl Fn() -> u64,
+    work: impl Future<Output = T>,
+) -> T {
+    let (bar, mut work) = (progress::bytes(doing, total), pin!(work));
+    loop {
+        match tokio::time::timeout(UPDATE, &mut work).await {
+            Ok(done) => return done,
+            Err(_) => bar.set_position(done_bytes()),
+        }
+    }
+}

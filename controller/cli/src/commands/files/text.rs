@@ -1,0 +1,104 @@
+//! Files and their saves, as text for people. A save's time is a time of day already, and needs no [`Clock`].
+
+use crate::common::clock::Clock;
+use crate::common::format::{clean, count, duration, key, time, word};
+use crate::common::output::{Column, fields};
+use holdfast_api::files::{FilesInfo, FilesState, Save};
+use holdfast_api::time::WallTime;
+use indicatif::HumanBytes;
+
+pub(super) const COLUMNS: [Column; 7] = [
+    Column::Maybe("NAMESPACE"),
+    Column::Left("NAME"),
+    Column::Left("STATE"),
+    Column::Maybe("DRONE"),
+    Column::Right("SIZE"),
+    Column::Left("LAST SAVE"),
+    Column::Maybe("PROBLEM"),
+];
+
+pub(super) const SAVE_COLUMNS: [Column; 5] = [
+    Column::Left("SAVE"),
+    Column::Left("AS OF"),
+    Column::Left("KIND"),
+    Column::Right("SIZE"),
+    Column::Right("FILES"),
+];
+
+pub(super) fn row(info: &FilesInfo) -> Vec<String> {
+    vec![
+        info.namespace.clone(),
+        info.name.clone(),
+        word(&info.state),
+        info.drone.clone().unwrap_or_default(),
+        info.head.map_or_else(|| "-".to_owned(), |head| HumanBytes(head.bytes).to_string()),
+        info.head.map_or_else(|| "never".to_owned(), |head| time(head.as_of_ms) + &age(info)),
+        info.problem.clone().unwrap_or_default(),
+    ]
+}
+
+/// `, 3s ago` for the last save of a running backend, and otherwise nothing.
+fn age(info: &FilesInfo) -> String {
+    let head = info.head.filter(|_| info.state == FilesState::Running);
+    head.map(|head| format!(", {} ago", duration(WallTime::now().ms_since(WallTime::from_ms(head.as_of_ms)))))
+        .unwrap_or_default()
+}
+
+pub(super) fn save_row(save: &Save) -> Vec<String> {
+    let size = HumanBytes(save.bytes).to_string();
+    vec![save.id.to_string(), time(save.as_of_ms), word(&save.kind), size, save.files.to_string()]
+}
+
+/// `ID (as of TIME, 3 files, 1.00 KiB)`.
+pub(crate) fn described(save: &Save) -> String {
+    let (files, size) = (count(save.files, "file"), HumanBytes(save.bytes));
+    format!("{} (as of {}, {files}, {size})", save.id, time(save.as_of_ms))
+}
+
+/// The state of the files, for `files show` and `keys show`. `label` names the first line.
+pub(crate) fn state_fields(
+    label: &'static str,
+    info: &FilesInfo,
+    clock: &Clock,
+) -> [(&'static str, String); 4] {
+    let problem = info.problem.as_ref().map(|problem| format!(": {problem}")).unwrap_or_default();
+    let loss = info.loss.as_ref().map(|loss| {
+        let from = loss.resumed_from.as_ref().map_or_else(|| "an empty directory".to_owned(), described);
+        format!("{}: went on from {from}, without the changes on {}", clock.time(loss.at_ms), loss.drone)
+    });
+    [
+        (label, format!("{}{problem}", word(&info.state))),
+        ("written on", info.drone.clone().unwrap_or_default()),
+        ("last save", info.head.map_or_else(|| "none".to_owned(), |head| described(&head) + &age(info))),
+        ("last loss", loss.unwrap_or_default()),
+    ]
+}
+
+pub(super) fn shown(info: &FilesInfo, clock: &Clock) -> String {
+    let mut lines = vec![
+        ("name", info.name.clone()),
+        ("namespace", info.namespace.clone()),
+        ("store", info.store.clone()),
+    ];
+    lines.extend(state_fields("state", info, clock));
+    fields(&lines)
+}
+
+/// What a restore or import gives up, if anything. With a running backend both are refused.
+pub(super) fn unsaved_changes(info: &FilesInfo) -> Option<String> {
+    let (key, drone) =
+        (key(&info.namespace, &info.name), clean(info.drone.as_deref().unwrap_or("its drone")));
+    let since = info.head.map_or_else(|| "its first start".to_owned(), |head| time(head.as_of_ms));
+    if info.state == FilesState::Saving {
+        return Some(format!(
+            "What {key} has written since {since} was still being saved. If `holdfast files history` lacks that save, {drone} \
+             sets the changes aside, in files/unsaved below its data directory."
+        ));
+    }
+    matches!(info.state, FilesState::Unsaved | FilesState::Lost).then(|| {
+        format!(
+            "What {key} has written since {since} was not saved. No backend gets these changes again. If {drone} still has \
+             them, it sets them aside when it is connected, in files/unsaved below its data directory."
+        )
+    })
+}

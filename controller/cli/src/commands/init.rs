@@ -1,0 +1,325 @@
+//! `holdfast init`: makes the CAs, forms a cluster of one, and then admits this machine as it would any other.
+
+use crate::common::error::CliError;
+use crate::common::output::Out;
+use crate::common::progress;
+use crate::machine;
+use crate::machine::args::MachineArgs;
+use crate::machine::checks::{self, verdict};
+use crate::machine::install::{self, POLL};
+use crate::machine::layout::{AUTHORITY, BOOTSTRAP_TOKEN, CA, Layout, delete};
+use crate::machine::record::Machine;
+use crate::machine::renew;
+use crate::machine::services::{self, Service, TemporaryController, has_systemd};
+use crate::machine::settings_files::{Entry, Plan, can_hold};
+use clap::Args;
+use holdfast_api::http::InitCluster;
+use holdfast_api::machine::{MachineRole, ProgramToken};
+use holdfast_api::machines::{CreateJoinToken, JoinRequest, SharedSettings};
+use holdfast_api::names::check_cluster;
+use holdfast_api::{ApiErrorKind, FieldError, LeaseConfig};
+use holdfast_client::{Client, ClientError, RequestOptions};
+use holdfast_files::Store;
+use holdfast_program::joining::{AuthorityDir, JoinToken, SETTINGS_FILE, program_token, random_hex};
+use holdfast_program::settings::duration_ms;
+use nix::unistd::Uid;
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+/// Lifetimes of certificates, in milliseconds: up to ten years. Programs take five seconds to notice a new one.
+const CERTIFICATE_LIFETIME_MS: RangeInclusive<u64> = 30_000..=315_360_000_000;
+/// Name of the join token that is printed.
+const FIRST_TOKEN: &str = "first";
+const FIRST_TOKEN_MS: u64 = 60 * 60 * 1000;
+const FIRST_TOKEN_CONTROLLERS: u32 = 2;
+/// Name of the join token with which this machine is admitted.
+const OWN_TOKEN: &str = "init";
+/// Name of the access token that a bootstrap token becomes.
+const BOOTSTRAP_NAME: &str = "bootstrap";
+/// How long the store may take to list a folder.
+const STORE_DEADLINE: Duration = Duration::from_secs(20);
+
+#[derive(Debug, Args)]
+#[command(after_help = "Example:\n  holdfast init --domain example.net --files-store s3://BUCKET/holdfast")]
+pub(crate) struct InitArgs {
+    /// Domain of the cluster's URLs; point *.DOMAIN at the proxies
+    #[arg(long, value_parser = domain)]
+    domain: String,
+    /// Store for keys' files: s3://BUCKET/PREFIX with the AWS_* variables, or file:///PATH on storage that all drones share. Drones
+    /// that join get the URL and the variables
+    #[arg(long, value_name = "URL")]
+    files_store: Option<String>,
+    /// How long the machines' certificates are valid; they are renewed after a third of that
+    #[arg(
+        long = "certificate-lifetime",
+        value_name = "DURATION",
+        default_value = "90d",
+        value_parser = duration_ms("certificate-lifetime", CERTIFICATE_LIFETIME_MS)
+    )]
+    certificate_lifetime_ms: u64,
+    /// Lease durations of keys without a --ttl; by default these. If given without renew, that is 30s
+    #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_program::settings::lease)]
+    lease: Option<LeaseConfig>,
+    /// Longest --ttl of a key; by default the lease's expiry
+    #[arg(long = "max-ttl", value_name = "DURATION", value_parser = duration_ms("max-ttl", 0..=u64::MAX))]
+    max_ttl_ms: Option<u64>,
+    #[command(flatten)]
+    machine: MachineArgs,
+}
+
+pub(crate) async fn run(args: InitArgs, options: RequestOptions, out: &Out) -> Result<(), CliError> {
+    let layout = Layout::new(&args.machine.place)?;
+    let _lock = layout.lock()?;
+    let (request, is_resumed) = decide(&layout, &args)?;
+    let machine = Machine::new(&request, None);
+    let mut problems = checks::local_problems(&layout, &args.machine, &machine, is_resumed).await;
+    let shared = shared_settings(&layout, &args, &machine, &mut problems).await;
+    let earlier = layout
+        .path(AUTHORITY)
+        .join(SETTINGS_FILE)
+        .exists()
+        .then(|| AuthorityDir::read(&layout.path(AUTHORITY)));
+    let authority = match earlier.transpose().map_err(CliError::Failed)? {
+        Some(earlier) => {
+            let domain = &earlier.settings.domain;
+            problems.extend((*domain != shared.domain).then(|| repeat(&format!("--domain {domain}"))));
+            AuthorityDir { settings: shared, ..earlier }
+        }
+        None => AuthorityDir::create(shared).map_err(CliError::Failed)?,
+    };
+    verdict(&problems)?;
+
+    let plan = Plan {
+        layout: &layout,
+        args: &args.machine,
+        machine: &machine,
+        seed: &request.seed,
+        shared: &authority.settings,
+        controllers: &[machine.url()],
+        is_root: Uid::effective().is_root(),
+    };
+    let token =
+        set_up(&plan, &args, &request, &authority, &options, out).await.map_err(install::unfinished)?;
+    install::finish(&plan, Some(&token), out)
+}
+
+fn repeat(flags: &str) -> String {
+    format!("an interrupted init had {flags}; repeat that, or give it up with `holdfast leave --force`")
+}
+
+/// Who this machine will be, and whether an earlier run has decided that.
+fn decide(layout: &Layout, args: &InitArgs) -> Result<(JoinRequest, bool), CliError> {
+    if let Some(ms) = args.max_ttl_ms {
+        args.lease.unwrap_or_default().check_max_ttl("max-ttl", ms)?;
+    }
+    let given = &args.machine;
+    let roles = (!given.roles.is_empty()).then(|| given.roles.iter().copied().collect());
+    let Some((earlier, unfinished)) = checks::interrupted(layout)? else {
+        let request = JoinRequest {
+            seed: random_hex(),
+            name: given.name.clone().map_or_else(checks::default_name, Ok)?,
+            address: given.address.map_or_else(checks::default_address, Ok)?,
+            roles: roles.unwrap_or(MachineRole::ALL.into()),
+        };
+        if !request.roles.contains(&MachineRole::Controller) {
+            return Err(CliError::Usage(
+                "roles must include controller: this machine is the cluster's first".to_owned(),
+            ));
+        }
+        return Ok((request, false));
+    };
+    let Machine { name, address, .. } = earlier.clone();
+    if unfinished.joins_ca.is_some() {
+        verdict(&["this machine has begun to join a cluster; repeat `holdfast join`, or run `holdfast leave --force`".to_owned()])?;
+    }
+    if given.name.as_ref().is_some_and(|given| *given != name)
+        || given.address.is_some_and(|given| given != address)
+        || roles.is_some_and(|given| given != earlier.roles)
+    {
+        let roles = holdfast_api::machine::roles_text(&earlier.roles);
+        verdict(&[repeat(&format!("--name {name} --address {address} --roles {roles}"))])?;
+    }
+    Ok((JoinRequest { seed: unfinished.seed, name, address, roles: earlier.roles }, true))
+}
+
+async fn shared_settings(
+    layout: &Layout,
+    args: &InitArgs,
+    machine: &Machine,
+    problems: &mut Vec<String>,
+) -> SharedSettings {
+    let mut store_variables = BTreeMap::new();
+    if let Some(url) = &args.files_store {
+        if !url.starts_with("file:") {
+            let all = std::env::vars_os()
+                .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+            let is_word = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+            store_variables = all
+                .filter(|(name, value)| name.starts_with("AWS_") && is_word(name) && !value.is_empty())
+                .collect();
+        }
+        let values = store_variables
+            .iter()
+            .map(|(name, value)| (name.as_str(), value))
+            .chain([("--files-store", url)]);
+        let unfit = values.filter(|(_, value)| !can_hold(value));
+        problems.extend(unfit.map(|(name, _)| {
+            format!("{name} has a single quote or a control character, such as a line break")
+        }));
+        problems.extend(checks::store_problem(layout, url).filter(|_| machine.has(MachineRole::Drone)));
+        if store_variables.contains_key("AWS_SESSION_TOKEN") {
+            problems
+                .push("AWS_SESSION_TOKEN is set, but drones need credentials that do not expire".to_owned());
+        }
+        if problems.is_empty() {
+            problems.extend(
+                try_store(url, &store_variables)
+                    .await
+                    .err()
+                    .map(|why| format!("the store cannot be used: {why}")),
+            );
+        }
+    }
+    SharedSettings {
+        domain: args.domain.clone(),
+        certificate_lifetime_ms: args.certificate_lifetime_ms,
+        files_store: args.files_store.clone(),
+        store_variables,
+    }
+}
+
+/// Only reads. Drones check later that they can write.
+async fn try_store(url: &str, variables: &BTreeMap<String, String>) -> Result<(), String> {
+    let store = Store::open_with(url, variables.clone()).map_err(|error| error.to_string())?;
+    if store.directory().is_some() {
+        return Ok(());
+    }
+    let listed = progress::until(
+        "trying the store",
+        timeout(STORE_DEADLINE, store.key("", "holdfast-init").largest()),
+    )
+    .await;
+    listed
+        .map_err(|_| "it does not respond".to_owned())?
+        .map(drop)
+        .map_err(|error| crate::common::format::clean(&error.to_string()))
+}
+
+/// Returns the join token for the next machines.
+async fn set_up(
+    plan: &Plan<'_>,
+    args: &InitArgs,
+    request: &JoinRequest,
+    authority: &AuthorityDir,
+    options: &RequestOptions,
+    out: &Out,
+) -> Result<String, CliError> {
+    let Plan { layout, machine, .. } = *plan;
+    let (api_ca, proxy_ca) = (&authority.cas.api.certificate, &authority.cas.proxy.certificate);
+    machine.write(layout)?;
+    install::write_authority(layout, authority)?;
+    let bootstrap = layout.read(BOOTSTRAP_TOKEN)?.unwrap_or_else(random_hex);
+    layout.write(BOOTSTRAP_TOKEN, &bootstrap)?;
+    install::write_settings(plan, Entry::FormsCluster, api_ca, proxy_ca)?;
+    renew::certificates(layout, machine, options).await?;
+
+    // The controller is about to listen.
+    let options = &RequestOptions { all_unreachable_ms: options.deadline_ms, ..options.clone() };
+    let client = |token: &str| machine::client(plan.controllers, &layout.path(CA), token, options);
+    let own = machine.client(layout, options)?;
+    let admin = client(&program_token(plan.seed, ProgramToken::Admin))?;
+    let form = async {
+        let first = client(&bootstrap)?;
+        if form_cluster(&first, args, machine).await? {
+            let token =
+                replace_token(&first, CreateJoinToken::new(OWN_TOKEN, machine.roles.clone(), FIRST_TOKEN_MS))
+                    .await?;
+            client(&JoinToken::parse(&token)?.secret())?.join(request).await?;
+        }
+        unless_missing(admin.revoke_join_token(OWN_TOKEN).await)?;
+        unless_missing(admin.revoke_access_token(BOOTSTRAP_NAME).await)?;
+        install::write_settings(plan, Entry::Added, api_ca, proxy_ca)?;
+        delete(&layout.path(BOOTSTRAP_TOKEN))?;
+        install::start(layout, machine, &own, out).await?;
+        let mut token = CreateJoinToken::new(FIRST_TOKEN, MachineRole::ALL.into(), FIRST_TOKEN_MS);
+        token.controllers = Some(FIRST_TOKEN_CONTROLLERS);
+        replace_token(&admin, token).await
+    };
+    if has_systemd(layout) {
+        services::enable(Service::Controller).await?;
+        return form.await;
+    }
+    let mut controller = TemporaryController::start(layout)?;
+    let token = tokio::select! {
+        token = form => token?,
+        failure = controller.failure() => return Err(failure),
+    };
+    controller.stop().await?;
+    Ok(token)
+}
+
+/// Returns false if an earlier run has got as far as revoking the bootstrap token.
+async fn form_cluster(first: &Client, args: &InitArgs, machine: &Machine) -> Result<bool, CliError> {
+    let mut request = InitCluster::new(vec![machine.peer_addr()]);
+    (request.lease, request.max_ttl_ms) = (args.lease, args.max_ttl_ms);
+    let until = Instant::now() + Duration::from_millis(first.options().deadline_ms);
+    loop {
+        let Err(error) = first.init_cluster_at(&machine.url(), &request).await else { return Ok(true) };
+        match error.kind() {
+            Some(ApiErrorKind::AlreadyInitialised) => return Ok(true),
+            Some(ApiErrorKind::Unauthorized) => return Ok(false),
+            None | Some(ApiErrorKind::NoLeader | ApiErrorKind::ChangeInProgress)
+                if Instant::now() < until =>
+            {
+                sleep(POLL).await
+            }
+            _ => return Err(error.into()),
+        }
+    }
+}
+
+/// An interrupted run may have left a token of this name, whose secret is lost.
+async fn replace_token(admin: &Client, token: CreateJoinToken) -> Result<String, CliError> {
+    unless_missing(admin.revoke_join_token(&token.name).await)?;
+    Ok(admin.create_join_token(&token).await?.token)
+}
+
+fn unless_missing(revoked: Result<(), ClientError>) -> Result<(), ClientError> {
+    revoked.or_else(|error| if error.kind() == Some(ApiErrorKind::NotFound) { Ok(()) } else { Err(error) })
+}
+
+/// Takes the domain also as it stands in a DNS record.
+fn domain(text: &str) -> Result<String, FieldError> {
+    let domain = text.trim().trim_start_matches("*.").trim_end_matches('.').to_ascii_lowercase();
+    // No client accepts a wildcard certificate for a single label.
+    let is_sound = domain.contains('.')
+        && !domain.contains(':')
+        && holdfast_api::key_url::check_key_domain("domain", &domain).is_ok()
+        && check_cluster("domain", &format!("connect.{domain}")).is_ok();
+    if is_sound {
+        return Ok(domain);
+    }
+    Err(FieldError::new(
+        "domain",
+        format!("must be a DNS name such as example.net, without scheme or port, got {text:?}"),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_domain_is_read_as_dns_records_show_it() {
+        for text in ["example.net", "*.Example.NET.", " example.net\r"] {
+            assert_eq!(domain(text).unwrap(), "example.net");
+        }
+        for text in
+            ["", "localhost", "https://example.net", "example.net:443", "10.0.0.1", "a b.net", "a..net"]
+        {
+            assert!(domain(text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,306 @@
+//! `holdfast join`. [`holdfast_program::joining`] shows its requests.
+
+use crate::commands::cluster;
+use crate::common::error::CliError;
+use crate::common::format::clean;
+use crate::common::output::Out;
+use crate::common::progress;
+use crate::machine;
+use crate::machine::args::MachineArgs;
+use crate::machine::checks::{self, verdict};
+use crate::machine::install;
+use crate::machine::layout::{CA, Layout, RECORD, delete};
+use crate::machine::record::Machine;
+use crate::machine::renew;
+use crate::machine::services::{self, Service, has_systemd};
+use crate::machine::settings_files::{Entry, Plan};
+use clap::Args;
+use futures::future::{join_all, select_ok};
+use holdfast_api::ApiErrorKind;
+use holdfast_api::http::SetMember;
+use holdfast_api::machine::{MachineRole, ProgramToken};
+use holdfast_api::machines::{
+    API_PORT, ControllerAddresses, JoinCheck, JoinRequest, JoinTerms, JoinTokenInfo, Joined, PEER_PORT,
+};
+use holdfast_api::written::read_text;
+use holdfast_client::{Client, ClientError, RequestOptions};
+use holdfast_program::joining::{AuthorityDir, JoinToken, program_token, random_hex};
+use nix::unistd::Uid;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpListener;
+use tokio::time::{Instant, timeout};
+
+/// How long a connection, with its handshake, may take.
+const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
+/// How long a new controller may take to catch up.
+const VOTE_DEADLINE: Duration = Duration::from_secs(10 * 60);
+/// The ports that a drone gives to processes.
+const BACKEND_PORTS: RangeInclusive<u16> = 20_000..=29_999;
+const TOKEN_BYTES_MAX: u64 = 64 * 1024;
+
+#[derive(Debug, Args)]
+pub(crate) struct JoinArgs {
+    /// Join token from `holdfast init` or `holdfast join-tokens create`; - reads it from standard input, which hides it from other
+    /// users of this machine
+    #[arg(id = "join_token", value_name = "TOKEN")]
+    token: String,
+    #[command(flatten)]
+    machine: MachineArgs,
+}
+
+pub(crate) async fn run(args: JoinArgs, options: RequestOptions, out: &Out) -> Result<(), CliError> {
+    let token = match args.token.as_str() {
+        "-" => read_text(std::io::stdin(), TOKEN_BYTES_MAX)
+            .map_err(|error| CliError::io("reading the token", error))?,
+        token => token.to_owned(),
+    };
+    let token = JoinToken::parse(&token)?;
+    let layout = Layout::new(&args.machine.place)?;
+    let _lock = layout.lock()?;
+    let earlier = checks::interrupted(&layout)?;
+
+    let (ca, source) = progress::until("looking for the cluster", find_cluster(&token)).await?;
+    if earlier.as_ref().is_some_and(|(_, unfinished)| unfinished.joins_ca.as_ref() != Some(&ca)) {
+        verdict(&["an init, or a join to another cluster, was interrupted here; repeat it, or run `holdfast leave --force`".to_owned()])?;
+    }
+    let ca_file = tempfile::NamedTempFile::new().and_then(|file| std::fs::write(&file, &ca).map(|()| file));
+    let ca_file = ca_file.map_err(|error| CliError::io("writing a temporary file", error))?;
+    let client_of = |urls: &[String]| machine::client(urls, ca_file.path(), &token.secret(), &options);
+    let named: Vec<_> = token.addresses.iter().map(|address| format!("https://{address}")).collect();
+    let terms = client_of(&named)?.join_terms().await.map_err(unchanged)?;
+    let mut controllers: Vec<_> = terms.controllers.iter().map(|controller| controller.url.clone()).collect();
+    let joiner = client_of(&controllers)?;
+
+    let (given, is_resumed) = (&args.machine, earlier.is_some());
+    let (earlier, unfinished) = earlier.unzip();
+    let request = JoinRequest {
+        seed: unfinished.map_or_else(random_hex, |unfinished| unfinished.seed),
+        name: given
+            .name
+            .clone()
+            .or(earlier.as_ref().map(|it| it.name.clone()))
+            .map_or_else(checks::default_name, Ok)?,
+        address: given.address.or(earlier.as_ref().map(|it| it.address)).unwrap_or(source),
+        roles: match earlier {
+            _ if !given.roles.is_empty() => given.roles.iter().copied().collect(),
+            Some(earlier) => earlier.roles,
+            None => default_roles(&terms.token),
+        },
+    };
+    let machine = Machine::new(&request, Some(ca.clone()));
+    let mut problems = checks::local_problems(&layout, given, &machine, is_resumed).await;
+    if machine.has(MachineRole::Drone) {
+        problems.extend(terms.files_store.as_deref().and_then(|url| checks::store_problem(&layout, url)));
+    }
+    let reached = check_network(&joiner, &terms, &request, &machine, is_resumed, out);
+    problems.extend(progress::until("checking the network", reached).await);
+    verdict(&problems)?;
+
+    machine.write(&layout)?;
+    let joined = match joiner.join(&request).await {
+        // Another machine was faster, or the token has just expired.
+        Err(error) if !is_resumed && is_final(&error) => {
+            delete(&layout.path(RECORD))?;
+            return Err(unchanged(error));
+        }
+        joined => joined.map_err(|error| install::unfinished(error.into()))?,
+    };
+    let others = controllers.clone();
+    if machine.has(MachineRole::Controller) && !controllers.contains(&machine.url()) {
+        controllers.push(machine.url());
+    }
+    let plan = Plan {
+        layout: &layout,
+        args: given,
+        machine: &machine,
+        seed: &request.seed,
+        shared: &joined.settings,
+        controllers: &controllers,
+        is_root: Uid::effective().is_root(),
+    };
+    set_up(&plan, &joined, &ca, &others, &options, out).await.map_err(install::unfinished)?;
+    install::finish(&plan, None, out)
+}
+
+fn is_final(error: &ClientError) -> bool {
+    matches!(error.kind(), Some(ApiErrorKind::Unauthorized | ApiErrorKind::Forbidden))
+}
+
+fn unchanged(error: ClientError) -> CliError {
+    CliError::Failed(format!("nothing was changed: {}", machine::plain(error.into())))
+}
+
+/// All of the token's roles while it admits a controller, and then a drone alone.
+fn default_roles(token: &JoinTokenInfo) -> BTreeSet<MachineRole> {
+    let is_used_up = token.roles.contains(&MachineRole::Controller) && token.controllers_left == 0;
+    let other = [MachineRole::Drone, MachineRole::Proxy].into_iter().find(|role| token.roles.contains(role));
+    other.filter(|_| is_used_up).map_or_else(|| token.roles.clone(), |role| [role].into())
+}
+
+/// The cluster's CA, and the address from which this machine reaches it. It sends no secret.
+async fn find_cluster(token: &JoinToken) -> Result<(String, IpAddr), CliError> {
+    let problems = std::cell::RefCell::new(Vec::new());
+    let ask = async |address: &str| {
+        let stream = holdfast_resolver::connect(address).await.map_err(|error| error.to_string())?;
+        let source = stream.local_addr().map_err(|error| error.to_string())?.ip().to_canonical();
+        let chain = holdfast_tls::presented_chain(stream)
+            .await
+            .map_err(|error| format!("it does not speak TLS: {error}"))?;
+        let other = "it is not the cluster that made this token, so the token was not sent to it";
+        Ok::<_, String>((token.find_ca(&chain).ok_or(other)?, source))
+    };
+    let attempts = token.addresses.iter().map(|address| {
+        Box::pin(async {
+            let found = timeout(CONNECT_DEADLINE, ask(address))
+                .await
+                .unwrap_or_else(|_| Err("no response; is that port open to this machine?".to_owned()));
+            found.map_err(|why| {
+                problems.borrow_mut().push(format!("no controller was found at {}: {why}", address.as_str()))
+            })
+        })
+    });
+    let found = select_ok(attempts).await.map(|(found, _)| found);
+    found.map_err(|()| checks::failure(&problems.borrow()))
+}
+
+/// Asks every member whether it would admit this machine, and has it connect back.
+async fn check_network(
+    joiner: &Client,
+    terms: &JoinTerms,
+    request: &JoinRequest,
+    machine: &Machine,
+    is_resumed: bool,
+    out: &Out,
+) -> BTreeSet<String> {
+    let greeting = random_hex();
+    let is_controller = machine.has(MachineRole::Controller);
+    let mut greeters = tokio::task::JoinSet::new();
+    // A port that cannot be bound is a local problem, or is held by this machine's controller from an earlier run.
+    let mut listen = async |port: u16| {
+        let listener = TcpListener::bind(machine.at(port)).await.ok()?;
+        let greeting = greeting.clone();
+        greeters.spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                // The controller reports it if the greeting does not arrive.
+                let _ = stream.write_all(greeting.as_bytes()).await;
+            }
+        });
+        Some(port)
+    };
+    let mut own_ports = Vec::new();
+    for port in [API_PORT, PEER_PORT].into_iter().filter(|_| is_controller) {
+        own_ports.extend(listen(port).await);
+    }
+    let mut backend_port = None;
+    for port in BACKEND_PORTS.rev().filter(|_| machine.has(MachineRole::Drone)) {
+        backend_port = listen(port).await;
+        if backend_port.is_some() {
+            break;
+        }
+    }
+
+    let check = async |member: &ControllerAddresses| {
+        let (url, address) = (&member.url, machine.address);
+        if is_controller && member.peer_addr == machine.peer_addr() {
+            let taken = format!(
+                "a member of the cluster has the address {address}; remove its machine first: `holdfast machines list`"
+            );
+            return Vec::from_iter((!is_resumed).then_some(taken));
+        }
+        let ports = own_ports.iter().copied().chain(backend_port.filter(|_| member.has_proxy)).collect();
+        let check = JoinCheck { join: request.clone(), ports, greeting: greeting.clone() };
+        let unreachable = match joiner.check_join_at(url, &check).await {
+            Ok(checked) => checked.unreachable_ports,
+            Err(ClientError::Refused(refusal, 400..500)) => return vec![clean(&refusal.message)],
+            Err(error) if is_controller => {
+                return vec![format!(
+                    "a controller must reach all others, but {url} failed ({error}); if its machine is dead, remove it first"
+                )];
+            }
+            Err(error) => {
+                out.note(&format!("warning: {url} failed: {error}"));
+                return Vec::new();
+            }
+        };
+        let mut problems = Vec::from_iter(unreachable.into_iter().map(|port| {
+            if Some(port) == backend_port {
+                format!("the proxy beside {url} could not reach backends at {address}; open the ports {} to {} to it, or choose another --address", BACKEND_PORTS.start(), BACKEND_PORTS.end())
+            } else {
+                format!("{url} cannot reach {}; open that port to it, or choose another --address", machine.at(port))
+            }
+        }));
+        if is_controller
+            && !matches!(
+                timeout(CONNECT_DEADLINE, holdfast_resolver::connect(&member.peer_addr)).await,
+                Ok(Ok(_))
+            )
+        {
+            problems.push(format!(
+                "this machine cannot reach the peer address {}; open that port to it",
+                member.peer_addr
+            ));
+        }
+        problems
+    };
+    let problems = join_all(terms.controllers.iter().map(check)).await.into_iter().flatten().collect();
+    greeters.shutdown().await;
+    problems
+}
+
+async fn set_up(
+    plan: &Plan<'_>,
+    joined: &Joined,
+    ca: &str,
+    members: &[String],
+    options: &RequestOptions,
+    out: &Out,
+) -> Result<(), CliError> {
+    let Plan { layout, machine, .. } = *plan;
+    if let Some(cas) = joined.cas.clone() {
+        install::write_authority(layout, &AuthorityDir { settings: joined.settings.clone(), cas })?;
+    }
+    let entry = if has_systemd(layout) { Entry::Added } else { Entry::Asks };
+    install::write_settings(plan, entry, ca, &joined.proxy_ca)?;
+    renew::certificates(layout, machine, options).await?;
+    if machine.has(MachineRole::Controller) && has_systemd(layout) {
+        services::enable(Service::Controller).await?;
+        let admin = machine::client(
+            members,
+            &layout.path(CA),
+            &program_token(plan.seed, ProgramToken::Admin),
+            options,
+        )?;
+        let change = SetMember { id: None, peer_addr: machine.peer_addr() };
+        let added = cluster::when_free(&admin, || admin.set_member(&change)).await?;
+        cluster::wait_for_vote(&admin, &change, added.id, Instant::now() + VOTE_DEADLINE).await?;
+    }
+    install::start(layout, machine, &machine.client(layout, options)?, out).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use MachineRole::{Controller, Drone, Proxy};
+
+    #[test]
+    fn machines_join_as_drones_once_the_token_admits_no_more_controllers() {
+        let roles = |roles: &[MachineRole], controllers_left| {
+            let roles = roles.iter().copied().collect();
+            Vec::from_iter(default_roles(&JoinTokenInfo {
+                name: "t".into(),
+                roles,
+                controllers_left,
+                expires_in_ms: 1,
+            }))
+        };
+        assert_eq!(roles(&MachineRole::ALL, 1), MachineRole::ALL);
+        assert_eq!(roles(&MachineRole::ALL, 0), [Drone]);
+        assert_eq!(roles(&[Drone, Proxy], 0), [Drone, Proxy]);
+        assert_eq!(roles(&[Controller, Proxy], 0), [Proxy]);
+        assert_eq!(roles(&[Controller], 0), [Controller], "the cluster says why it refuses");
+    }
+}

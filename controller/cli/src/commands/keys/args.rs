@@ -1,0 +1,106 @@
+//! The command line of `holdfast keys`.
+
+use super::restart::RestartArgs;
+use super::url::UrlArgs;
+use super::wake::WakeArgs;
+use crate::commands::backends::logs::LOG_LINES_DEFAULT;
+use crate::common::args::KeyArgs;
+use crate::common::listing::Limit;
+use clap::Subcommand;
+use holdfast_api::watch::KeyPosition;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum KeysCommand {
+    /// List the held keys
+    List {
+        /// Only this namespace
+        #[arg(long)]
+        namespace: Option<String>,
+        /// Only names with this prefix
+        #[arg(long)]
+        prefix: Option<String>,
+        #[command(flatten)]
+        limit: Limit,
+    },
+    /// Print acquisitions and releases of keys until Ctrl-C
+    #[command(after_help = "\
+With --json each event is one line of JSON, whose `id` can be passed to --from. A key's fencing token is also a log index.
+
+Example:
+  holdfast keys watch --prefix room- --from 4711    # everything since the acquisition with token 4711")]
+    Watch {
+        /// Only this namespace
+        #[arg(long)]
+        namespace: Option<String>,
+        /// Only names with this prefix
+        #[arg(long)]
+        prefix: Option<String>,
+        /// Start after this event or log index; by default only new events are printed
+        #[arg(long, value_name = "INDEX[.SUB]")]
+        from: Option<KeyPosition>,
+        /// Print renewals too
+        #[arg(long)]
+        renewals: bool,
+    },
+    /// Show a key: its holder or why it is not running, its alarm, and how its last backends ended
+    #[command(after_help = "The exit code is 1 if the key is free. With --json only a held key is printed.")]
+    Show(KeyArgs),
+    /// Print the output of a key's last backend
+    Logs {
+        #[command(flatten)]
+        key: KeyArgs,
+        /// Number of lines to print from the end of the existing output
+        #[arg(long, value_name = "LINES", default_value_t = LOG_LINES_DEFAULT)]
+        tail: usize,
+        /// Keep printing new output, also that of the key's later backends, until Ctrl-C
+        #[arg(long, short)]
+        follow: bool,
+    },
+    /// Stop renewing a key: its backend is terminated when the lease runs out. Until allow-renewal, neither keep nor a key URL
+    /// starts it again
+    PreventRenewal(KeyArgs),
+    /// Undo prevent-renewal: let keep and key URLs start the key, and renew it unless a renewal that was due has been refused
+    AllowRenewal(KeyArgs),
+    /// Terminate the backend of a template's key, start the next one, and wait until that is ready
+    Restart(RestartArgs),
+    /// Free a key that has expired
+    Revoke(KeyArgs),
+    /// Print a key URL without starting the key; the first request to it does that
+    Url(UrlArgs),
+    /// Revoke the key URLs and connection tokens that were issued for a key; a connect token revokes only those that it has issued
+    RevokeTokens {
+        #[command(flatten)]
+        key: KeyArgs,
+        /// Only those of this user; by default everyone's
+        #[arg(long)]
+        user: Option<String>,
+        /// Also close the WebSockets and streams that were opened with them; by default those continue
+        #[arg(long)]
+        close_connections: bool,
+    },
+    /// Keep a key running: the cluster starts it whenever it is free
+    Keep {
+        #[command(flatten)]
+        key: KeyArgs,
+        /// Template to start
+        #[arg(long, value_name = "NAME")]
+        template: String,
+        /// Tag with which the key is acquired
+        #[arg(long, default_value = "", hide_default_value = true)]
+        tag: String,
+    },
+    /// Undo keep: the key's backend keeps running, but is not restarted. An alarm that is due is deleted
+    Unkeep(KeyArgs),
+    /// Set or cancel a key's alarm, which starts the key at a given time
+    Wake(WakeArgs),
+    /// Show a key's alarm, whether the key is held or free
+    Alarm(KeyArgs),
+    /// List the keys that are kept or suspended, or whose alarm is due, with their state
+    Kept {
+        /// Only keys that are kept with this template
+        #[arg(long, value_name = "NAME")]
+        template: Option<String>,
+        #[command(flatten)]
+        limit: Limit,
+    },
+}

@@ -1,0 +1,309 @@
+//! `holdfast keys`.
+
+pub(crate) mod args;
+pub(crate) mod kept;
+mod restart;
+mod url;
+mod wake;
+
+use crate::commands::backends::logs;
+use crate::commands::files;
+use crate::common::args::KeyArgs;
+use crate::common::clock::Clock;
+use crate::common::error::CliError;
+use crate::common::format::{clean, duration, key, outcome, started_from, time_left, yes_no};
+use crate::common::listing;
+use crate::common::output::{Column, Out, fields, table};
+use crate::common::template_config::has_ready_check;
+use args::KeysCommand;
+use futures::StreamExt;
+use holdfast_api::ApiErrorKind;
+use holdfast_api::http::{BackendInfo, KeyInfo, KeyStatus};
+use holdfast_api::templates::{KeepKey, RevokeKeyTokens};
+use holdfast_api::watch::KeyEvent;
+use holdfast_client::{Client, KeyFilter, KeyWatch};
+use serde_json::json;
+use std::pin::pin;
+use std::time::{Duration, Instant};
+
+const COLUMNS: [Column; 10] = [
+    Column::Maybe("NAMESPACE"),
+    Column::Left("NAME"),
+    Column::Maybe("TAG"),
+    Column::Left("BACKEND"),
+    Column::Left("DRONE"),
+    Column::Right("TOKEN"),
+    Column::Left("RENEWS"),
+    Column::Right("EXPIRES IN"),
+    Column::Maybe("TTL"),
+    Column::Maybe("TEMPLATE"),
+];
+
+const BACKEND_COLUMNS: [Column; 5] = [
+    Column::Left("BACKEND"),
+    Column::Left("DRONE"),
+    Column::Maybe("TEMPLATE"),
+    Column::Left("SINCE"),
+    Column::Left("STATUS"),
+];
+
+/// How long a watch uses the clock's offsets. An outage during the watch adds one.
+const CLOCK_VALID: Duration = Duration::from_secs(1);
+
+pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Result<(), CliError> {
+    match command {
+        KeysCommand::List { namespace, prefix, limit } => {
+            let filter = KeyFilter { namespace, prefix, page_rows: listing::page_rows(limit.rows) };
+            let keys = listing::collect(client.list_keys(filter), limit.rows, out).await?;
+            listing::print(&keys, out, "no keys held", &COLUMNS, row)
+        }
+        KeysCommand::Watch { namespace, prefix, from, renewals } => {
+            watch(client, KeyWatch { namespace, prefix, from, renewals }, out).await
+        }
+        KeysCommand::Show(key) => show(client, &key, out).await,
+        KeysCommand::Logs { key, tail, follow } => logs::of_key(client, &key, tail, follow, out).await,
+        KeysCommand::PreventRenewal(KeyArgs { name, namespace }) => {
+            client.prevent_renewal(&name, &namespace).await?;
+            done(
+                out,
+                &name,
+                &namespace,
+                "is suspended until allow-renewal; a backend that holds it is terminated when the lease runs out",
+            )
+        }
+        KeysCommand::AllowRenewal(KeyArgs { name, namespace }) => {
+            client.allow_renewal(&name, &namespace).await?;
+            done(
+                out,
+                &name,
+                &namespace,
+                "may be started and renewed; a backend whose renewal was already refused still ends",
+            )
+        }
+        KeysCommand::Restart(args) => restart::run(client, args, out).await,
+        KeysCommand::Revoke(KeyArgs { name, namespace }) => {
+            client.revoke_key(&name, &namespace).await?;
+            done(out, &name, &namespace, "is free")
+        }
+        KeysCommand::Url(args) => url::run(client, args, out).await,
+        KeysCommand::RevokeTokens { key: KeyArgs { name, namespace }, user, close_connections } => {
+            let whose =
+                user.as_deref().map_or_else(|| "all users".to_owned(), |user| format!("the user {user:?}"));
+            let closing = if close_connections { ", and proxies close their connections" } else { "" };
+            let text = format!(
+                "revoked the key URLs and connection tokens of {whose} for {}{closing}\n\
+                 A token with the role connect revokes only those that it has issued.",
+                key(&namespace, &name)
+            );
+            let mut request = RevokeKeyTokens::new(name)
+                .with_namespace(namespace)
+                .with_close_connections(close_connections);
+            request.user = user;
+            client.revoke_tokens_of_key(&request).await?;
+            out.result(&request, &text)
+        }
+        KeysCommand::Keep { key: KeyArgs { name, namespace }, template, tag } => {
+            let text =
+                format!("{} is kept: it starts from {template} whenever it is free", key(&namespace, &name));
+            let request = KeepKey { name, namespace, tag, template };
+            client.keep_key(&request).await?;
+            if client.template(&request.template).await.is_ok_and(|it| !has_ready_check(&it.spawn_config)) {
+                out.note(
+                    r#"a backend that serves no HTTP is terminated, unless its template has "ready": "none""#,
+                );
+            }
+            out.result(&request, &text)
+        }
+        KeysCommand::Unkeep(KeyArgs { name, namespace }) => {
+            let was_kept = client.unkeep_key(&name, &namespace).await?;
+            let text = if was_kept {
+                "is no longer kept; a backend that it has is left running"
+            } else {
+                "was not kept"
+            };
+            done(out, &name, &namespace, text)
+        }
+        KeysCommand::Wake(args) => wake::run(client, args, out).await,
+        KeysCommand::Alarm(args) => wake::show(client, &args, out).await,
+        KeysCommand::Kept { template, limit } => {
+            let keys = client.list_kept_keys(template, listing::page_rows(limit.rows));
+            let keys = listing::collect(keys, limit.rows, out).await?;
+            listing::print(&keys, out, "no kept keys", &kept::COLUMNS, kept::row)
+        }
+    }
+}
+
+/// Scripts tell a free key by the exit code, and with `--json` by the empty output, so that stays an error.
+async fn show(client: &Client, KeyArgs { name, namespace }: &KeyArgs, out: &Out) -> Result<(), CliError> {
+    let held = match client.get_key(name, namespace).await {
+        Ok(info) if out.json => return out.json(&info),
+        Err(error) if out.json || error.kind() != Some(ApiErrorKind::NotFound) => return Err(error.into()),
+        held => held,
+    };
+    // Controllers of version 0.3 lack this route, and that of files.
+    let status = client.key_status(name, namespace).await.ok();
+    let clock = Clock::read(client, out).await.unwrap_or_default();
+    let mut lines = match &held {
+        Ok(info) => holder_fields(info, &clock),
+        Err(_) => vec![("name", name.clone()), ("namespace", namespace.clone())],
+    };
+    lines.extend(status.iter().flat_map(status_fields));
+    if let Ok(info) = client.files(name, namespace).await {
+        lines.extend(files::text::state_fields("files", &info, &clock));
+    }
+    out.text(&fields(&lines))?;
+    if let Some(status) = status.filter(|status| !status.backends.is_empty()) {
+        let rows: Vec<_> = status.backends.iter().map(|backend| backend_row(backend, &clock)).collect();
+        out.text(&format!("\n{}", table(&BACKEND_COLUMNS, &rows)))?;
+    }
+    held.map(drop).map_err(CliError::from)
+}
+
+fn status_fields(status: &KeyStatus) -> [(&'static str, String); 4] {
+    let alarm = status.alarm.as_ref().map(|alarm| {
+        let state = match (alarm.due, alarm.awaits_save) {
+            (true, _) => ", due",
+            (_, true) => ", waiting for a save",
+            _ => "",
+        };
+        format!("{} with {}{state}", alarm.at, alarm.template)
+    });
+    [
+        ("state", status.reason.as_deref().unwrap_or("running").to_owned()),
+        ("kept with", status.kept.clone().unwrap_or_default()),
+        ("alarm", alarm.unwrap_or_default()),
+        ("crashes", if status.crashes == 0 { String::new() } else { format!("{} in a row", status.crashes) }),
+    ]
+}
+
+fn backend_row(backend: &BackendInfo, clock: &Clock) -> Vec<String> {
+    let from = started_from(backend.template.as_deref(), backend.template_version);
+    vec![backend.id.clone(), backend.drone.clone(), from, clock.time(backend.status_at), outcome(backend)]
+}
+
+fn done(out: &Out, name: &str, namespace: &str, what: &str) -> Result<(), CliError> {
+    out.result(&json!({ "name": name, "namespace": namespace }), &format!("{} {what}", key(namespace, name)))
+}
+
+fn row(info: &KeyInfo) -> Vec<String> {
+    vec![
+        info.namespace.clone(),
+        info.name.clone(),
+        info.tag.clone(),
+        holder(info),
+        info.drone.clone(),
+        info.token.to_string(),
+        yes_no(info.allow_renew),
+        time_left(info.expires_in_ms),
+        info.ttl_ms.map(duration).unwrap_or_default(),
+        started_from(info.template.as_deref(), info.template_version),
+    ]
+}
+
+/// The backend's id, or what the program calls itself.
+fn holder(info: &KeyInfo) -> String {
+    info.holder.clone().unwrap_or_else(|| info.backend.clone())
+}
+
+async fn watch(client: &Client, what: KeyWatch, out: &Out) -> Result<(), CliError> {
+    let mut events = pin!(client.watch_keys(what));
+    let mut last = None;
+    let mut clock = Clock::default();
+    let mut clock_read = None::<Instant>;
+    while let Some(event) = events.next().await {
+        let event = event.inspect_err(|_| {
+            if let Some(last) = last {
+                out.note(&format!("to continue after the last event shown: --from {last}"));
+            }
+        })?;
+        if out.json {
+            out.json_line(&event)?
+        } else {
+            if clock_read.is_none_or(|at| at.elapsed() > CLOCK_VALID) {
+                clock = Clock::read(client, out).await.unwrap_or(clock);
+                clock_read = Some(Instant::now());
+            }
+            out.text(&line(&event, &clock))?
+        }
+        last = event.id.or(last);
+    }
+    Ok(())
+}
+
+fn line(event: &KeyEvent, clock: &Clock) -> String {
+    let holder = event.backend.as_ref().or(event.holder.as_ref());
+    let by = holder.map_or_else(String::new, |holder| format!(" by {}", clean(holder)));
+    let until = event.expires_at.map_or_else(String::new, |at| format!(" until {}", clock.time(at)));
+    let key = key(&event.namespace, &event.name);
+    let kind = event.kind.as_str();
+    format!("{}  {kind:8}  {key}{by}{until}  token {}", clock.time(event.time), event.token)
+}
+
+fn holder_fields(info: &KeyInfo, clock: &Clock) -> Vec<(&'static str, String)> {
+    let now_ms = info.expires_at.saturating_add_signed(-info.expires_in_ms);
+    let held_ms = clock.0.time_of_day(now_ms).saturating_sub(clock.0.time_of_day(info.acquired_at));
+    vec![
+        ("name", info.name.clone()),
+        ("namespace", info.namespace.clone()),
+        ("tag", info.tag.clone()),
+        ("backend", info.backend.clone()),
+        ("template", started_from(info.template.as_deref(), info.template_version)),
+        ("program", info.holder.clone().unwrap_or_default()),
+        ("drone", info.drone.clone()),
+        ("fencing token", info.token.to_string()),
+        ("renews", yes_no(info.allow_renew)),
+        ("acquired", format!("{} ({} ago)", clock.time(info.acquired_at), duration(held_ms))),
+        (
+            "expires",
+            match info.expires_in_ms {
+                1.. => format!("in {}", time_left(info.expires_in_ms)),
+                _ => time_left(info.expires_in_ms),
+            },
+        ),
+        ("ttl", info.ttl_ms.map(duration).unwrap_or_default()),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shown(info: &KeyInfo) -> String {
+        fields(&holder_fields(info, &Clock::default()))
+    }
+
+    #[test]
+    fn a_held_key_is_shown_with_its_times() {
+        let mut info = KeyInfo {
+            name: "room".into(),
+            namespace: String::new(),
+            tag: "t".into(),
+            backend: "ba-1".into(),
+            drone: "dr-a".into(),
+            holder: None,
+            token: 7,
+            allow_renew: false,
+            acquired_at: 1_000,
+            expires_at: 61_000,
+            expires_in_ms: 42_000,
+            ttl_ms: None,
+            template: None,
+            template_version: None,
+            alarm: None,
+        };
+        assert_eq!(
+            shown(&info),
+            "name           room\ntag            t\nbackend        ba-1\ndrone          dr-a\nfencing token  7\n\
+             renews         no\nacquired       1970-01-01T00:00:01Z (18s ago)\nexpires        in 42s"
+        );
+        info.expires_in_ms = -1;
+        assert!(shown(&info).ends_with("expired"));
+        info.ttl_ms = Some(600_000);
+        assert!(shown(&info).ends_with("expired\nttl            10m"));
+        assert_eq!(
+            crate::common::output::table(&COLUMNS, &[row(&info)]),
+            "NAME  TAG  BACKEND  DRONE  TOKEN  RENEWS  EXPIRES IN  TTL\n\
+             room  t    ba-1     dr-a       7  no         expired  10m"
+        );
+    }
+}

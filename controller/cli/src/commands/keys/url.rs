@@ -1,0 +1,45 @@
+//! `holdfast keys url`.
+
+use crate::common::args::{KeyArgs, json_object};
+use crate::common::error::CliError;
+use crate::common::format::clean;
+use crate::common::output::Out;
+use holdfast_api::http::KEY_URL_TTL_MS;
+use holdfast_api::templates::KeyUrlRequest;
+use holdfast_client::Client;
+use holdfast_program::settings::duration_ms;
+use serde_json::{Map, Value};
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Example:
+  holdfast keys url doc-7 --template notes --ttl 1d --user ann")]
+pub(crate) struct UrlArgs {
+    #[command(flatten)]
+    key: KeyArgs,
+    /// Template that the URL starts; it needs a key_domain
+    #[arg(long, value_name = "NAME")]
+    template: String,
+    /// How long the URL is valid, at most 30d
+    #[arg(long = "ttl", value_name = "DURATION", value_parser = duration_ms("ttl", KEY_URL_TTL_MS))]
+    ttl_ms: u64,
+    /// Tag with which the key is acquired
+    #[arg(long, default_value = "", hide_default_value = true)]
+    tag: String,
+    /// User to issue the URL to
+    #[arg(long)]
+    user: Option<String>,
+    /// Data about the user that proxies pass to the backend with each request
+    #[arg(long, value_name = "JSON", value_parser = json_object)]
+    auth: Option<Map<String, Value>>,
+}
+
+pub(crate) async fn run(client: &Client, args: UrlArgs, out: &Out) -> Result<(), CliError> {
+    let mut request = KeyUrlRequest::new(args.key.name, args.template, args.ttl_ms)
+        .with_namespace(args.key.namespace)
+        .with_tag(args.tag)
+        .with_auth(args.auth.unwrap_or_default());
+    request.user = args.user;
+    let info = client.key_url(&request).await?;
+    out.result(&info, &clean(&info.key_url))
+}

@@ -1,0 +1,195 @@
+//! `holdfast leave`.
+
+use crate::common::error::CliError;
+use crate::common::output::Out;
+use crate::common::progress;
+use crate::machine;
+use crate::machine::args::DirArgs;
+use crate::machine::install::tolerance;
+use crate::machine::layout::{CONTROLLER_DATA, DRONE_DATA, Layout, SETTINGS, delete};
+use crate::machine::record::Machine;
+use crate::machine::services::{self, Service, has_systemd};
+use clap::Args;
+use futures::future::join_all;
+use holdfast_api::ApiErrorKind;
+use holdfast_api::http::DrainRequest;
+use holdfast_api::machine::{MachineRole, drone_name};
+use holdfast_api::time::WallTime;
+use holdfast_client::{Client, ClientError, RequestOptions};
+use holdfast_program::settings::duration_ms;
+use serde_json::json;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// Time between two requests for what is left on the drone. Each is a log entry.
+const POLL: Duration = Duration::from_secs(1);
+/// How long backends may take to stop and to be saved after the deadline.
+const DRAIN_PATIENCE: Duration = Duration::from_secs(10 * 60);
+
+#[derive(Debug, Args)]
+pub(crate) struct LeaveArgs {
+    /// How long this machine's backends may keep running before they are terminated
+    #[arg(long = "deadline", value_name = "DURATION", default_value = "0s", value_parser = duration_ms("deadline", 0..=u64::MAX))]
+    deadline_ms: u64,
+    /// Only stop the programs and set their settings and data aside, without telling the cluster
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    place: DirArgs,
+}
+
+pub(crate) async fn run(args: LeaveArgs, options: RequestOptions, out: &Out) -> Result<(), CliError> {
+    let layout = Layout::new(&args.place)?;
+    let _lock = layout.lock()?;
+    let machine = Machine::read_existing(&layout)?;
+    let name = &machine.name;
+    let mut lines = Vec::new();
+    let mut has_left = false;
+    if args.force {
+        lines.push(format!("The cluster was not told. If it lists {name}, run `holdfast machines remove {name}` on a controller."));
+    } else {
+        let left = leave_cluster(&layout, &machine, &args, &options).await.map_err(with_next_step)?;
+        has_left = left.is_some();
+        lines.push(match left {
+            Some(controllers) => format!("{name} has left. The cluster has {}.", tolerance(controllers)),
+            None => format!("{name} was not part of the cluster any more."),
+        });
+    }
+    if has_systemd(&layout) {
+        let _spinner = progress::spinner("stopping the programs");
+        for service in Service::of(&machine).into_iter().rev() {
+            services::disable(service).await?;
+        }
+    } else {
+        lines.push("Stop its programs now.".to_owned());
+    }
+    let data = set_aside(&layout.data, &[CONTROLLER_DATA, DRONE_DATA])?;
+    lines.extend(
+        data.as_ref()
+            .map(|dir| format!("Its data is in {}; delete that when you do not need it.", dir.display())),
+    );
+    // Unless the cluster has just confirmed that it goes on, this may be the only copy of the CAs' keys.
+    let settings = if has_left { None } else { set_aside(&layout.settings, &SETTINGS)? };
+    lines.extend(
+        settings
+            .as_ref()
+            .map(|dir| format!("Its settings and keys are in {}; delete that likewise.", dir.display())),
+    );
+    layout.delete_unfinished()?;
+    SETTINGS.iter().try_for_each(|name| delete(&layout.path(name)))?;
+    out.result(&json!({"name": name, "data": data, "settings": settings}), &lines.join("\n"))
+}
+
+/// Only a failed request suggests `--force`. After a refusal it could cause the outage that the refusal has prevented.
+fn with_next_step(error: CliError) -> CliError {
+    match error {
+        CliError::Client(_) => CliError::Failed(format!(
+            "{}\nRun this again, or with --force to stop this machine without telling the cluster.",
+            machine::plain(error)
+        )),
+        error => error,
+    }
+}
+
+fn is_removed(error: &ClientError) -> bool {
+    error.kind() == Some(ApiErrorKind::Unauthorized)
+}
+
+/// Returns how many controllers remain; none if the cluster did not know this machine.
+async fn leave_cluster(
+    layout: &Layout,
+    machine: &Machine,
+    args: &LeaveArgs,
+    options: &RequestOptions,
+) -> Result<Option<usize>, CliError> {
+    let mut others = match machine.client(layout, options)?.own_machine().await {
+        Err(error) if is_removed(&error) => return Ok(None),
+        status => status?.controllers,
+    };
+    others.retain(|url| !machine.has(MachineRole::Controller) || *url != machine.url());
+    if others.is_empty() {
+        return Err(CliError::Failed(
+            "nothing was changed: this machine has the cluster's last controller. --force ends the cluster"
+                .to_owned(),
+        ));
+    }
+    // This machine's own controller stops when it is removed, and could not finish the request.
+    let client = machine.client_of(&others, layout, options)?;
+    if machine.has(MachineRole::Controller) {
+        check_majority(&client, &others).await?;
+    }
+    if machine.has(MachineRole::Drone) {
+        progress::until("draining", drain(&client, machine, args.deadline_ms)).await?;
+    }
+    let until = Instant::now() + Duration::from_millis(options.deadline_ms);
+    loop {
+        match client.leave().await {
+            Err(error) if error.kind() == Some(ApiErrorKind::ChangeInProgress) && Instant::now() < until => {
+                sleep(POLL).await
+            }
+            Err(error) if !is_removed(&error) => {
+                let drained = format!(
+                    "; its drone stays drained until `holdfast drones undrain {}`",
+                    drone_name(&machine.name)
+                );
+                let drained = if machine.has(MachineRole::Drone) { drained.as_str() } else { "" };
+                return Err(CliError::Failed(format!("{}{drained}", machine::plain(error.into()))));
+            }
+            _ => return Ok(Some(others.len())),
+        }
+    }
+}
+
+/// The cluster checks this too, but only after the drain has terminated the backends.
+async fn check_majority(client: &Client, others: &[String]) -> Result<(), CliError> {
+    let asked = join_all(
+        others.iter().map(async |url| (client.ready_at(url).await != Ok(true)).then_some(url.as_str())),
+    );
+    let down: Vec<_> = asked.await.into_iter().flatten().collect();
+    if 2 * down.len() < others.len() {
+        return Ok(());
+    }
+    Err(CliError::Failed(format!(
+        "nothing was changed: the cluster would stop without this machine, because {} is not ready. Start that, or if its \
+         machine is dead, run `holdfast machines remove NAME` first",
+        down.join(", ")
+    )))
+}
+
+/// Waits until the drone has neither backends nor unsaved files.
+async fn drain(client: &Client, machine: &Machine, deadline_ms: u64) -> Result<(), CliError> {
+    let until = Instant::now().checked_add(Duration::from_millis(deadline_ms).saturating_add(DRAIN_PATIENCE));
+    let mut request = DrainRequest { deadline_ms: Some(deadline_ms), undo: false };
+    loop {
+        let remaining = match client.drain_own_drone(&request).await {
+            Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => 0,
+            drained => drained?.remaining.unwrap_or(0),
+        };
+        if remaining == 0 {
+            return Ok(());
+        }
+        if until.is_some_and(|until| Instant::now() >= until) {
+            return Err(CliError::Failed(format!(
+                "{} is drained, but still has {remaining} backends or keys with unsaved files; `holdfast files list` on a controller shows why",
+                drone_name(&machine.name)
+            )));
+        }
+        request.deadline_ms = None;
+        sleep(POLL).await;
+    }
+}
+
+/// Moves those of `names` that exist into a new directory beside them, and returns that.
+fn set_aside(parent: &Path, names: &[&str]) -> Result<Option<PathBuf>, CliError> {
+    let aside = parent.join(format!("left-{}", WallTime::now().wall_ms()));
+    let present: Vec<_> = names.iter().filter(|name| parent.join(name).exists()).collect();
+    for name in &present {
+        let moved = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&aside);
+        let moved = moved.and_then(|()| std::fs::rename(parent.join(name), aside.join(name)));
+        moved
+            .map_err(|error| CliError::io(format!("moving {} aside", parent.join(name).display()), error))?;
+    }
+    Ok((!present.is_empty()).then_some(aside))
+}

@@ -1,0 +1,121 @@
+//! `holdfast lock`: keys held by scripts.
+
+use crate::commands::run;
+use crate::commands::run::signals::{Signals, die_of};
+use crate::common::error::CliError;
+use crate::common::format::{duration, key};
+use crate::common::output::Out;
+use clap::{Args, Subcommand};
+use holdfast_api::lock::{AcquireLock, HeldLock, LockLease};
+use holdfast_client::Client;
+use holdfast_program::settings::duration_ms;
+use nix::unistd::getppid;
+use serde_json::json;
+use std::ops::RangeInclusive;
+use std::process::ExitCode;
+
+const TTL_MS: RangeInclusive<u64> = 1..=u64::MAX;
+const WAIT_MS: RangeInclusive<u64> = 0..=u64::MAX;
+
+#[derive(Debug, Subcommand)]
+#[command(after_help = "\
+Example:
+  token=$(holdfast lock acquire nightly --wait 1m) && backup --fencing-token \"$token\"
+  holdfast lock release nightly --token \"$token\"
+
+A script that runs longer than the lease must renew it in time. Prefer `holdfast run`, which renews the lease and terminates the
+script if the key is lost.")]
+pub(crate) enum LockCommand {
+    /// Acquire a free key, and print its fencing token
+    Acquire(AcquireArgs),
+    /// Renew the lease of a key, starting from now
+    Renew(HeldArgs),
+    /// Release a key
+    Release(HeldArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct AcquireArgs {
+    /// Name of the key
+    #[arg(value_name = "KEY")]
+    name: String,
+    /// Namespace of the key
+    #[arg(long, default_value = "", hide_default_value = true)]
+    namespace: String,
+    /// Tag of the key, shown in listings
+    #[arg(long, default_value = "", hide_default_value = true)]
+    tag: String,
+    /// Holder name shown in listings; by default this host and the parent process
+    #[arg(long)]
+    holder: Option<String>,
+    /// How long the key stays held without a renewal; by default the cluster's lease expiry, at most its --max-ttl
+    #[arg(long = "ttl", value_name = "DURATION", value_parser = duration_ms("ttl", TTL_MS))]
+    ttl_ms: Option<u64>,
+    /// How long to wait if the key is held
+    #[arg(long = "wait", value_name = "DURATION", default_value = "0s", value_parser = duration_ms("wait", WAIT_MS))]
+    wait_ms: u64,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct HeldArgs {
+    /// Name of the key
+    #[arg(value_name = "KEY")]
+    name: String,
+    /// Namespace of the key
+    #[arg(long, default_value = "", hide_default_value = true)]
+    namespace: String,
+    /// The fencing token that `acquire` printed
+    #[arg(long)]
+    token: u64,
+}
+
+/// Acquires a key and prints its token. The key is freed again if the token does not reach the caller.
+async fn acquire(client: &Client, request: AcquireLock, out: &Out) -> Result<ExitCode, CliError> {
+    let mut signals = Signals::new().map_err(|error| CliError::io("listening for signals", error))?;
+    let acquired = tokio::select! {
+        biased;
+        signal = signals.next() => Err(signal),
+        lease = client.acquire_lock(&request) => Ok(lease?),
+    };
+    let lease = match acquired {
+        Ok(lease) => lease,
+        Err(signal) => {
+            client.finish_withdrawals().await;
+            return Ok(die_of(signal));
+        }
+    };
+    if let Err(error) = out.result(&lease, &lease.token.to_string()) {
+        let AcquireLock { name, namespace, .. } = request;
+        client.release_lock(&HeldLock { name, namespace, token: lease.token }).await?;
+        return Err(CliError::Failed(format!(
+            "the key was released, because its token could not be printed: {error}"
+        )));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) async fn run(client: &Client, command: LockCommand, out: &Out) -> Result<ExitCode, CliError> {
+    match command {
+        LockCommand::Acquire(AcquireArgs { name, namespace, tag, holder, ttl_ms, wait_ms }) => {
+            let holder = holder.unwrap_or_else(|| run::holder(getppid()));
+            let request = AcquireLock { name, namespace, tag, holder, ttl_ms, wait_ms: Some(wait_ms) };
+            return acquire(client, request, out).await;
+        }
+        LockCommand::Renew(HeldArgs { name, namespace, token }) => {
+            let text = |lease: &LockLease| {
+                format!("{} is held for another {}", key(&namespace, &name), duration(lease.soft_in_ms))
+            };
+            let held = HeldLock { name: name.clone(), namespace: namespace.clone(), token };
+            let lease = client.renew_lock(&held).await?;
+            out.result(&lease, &text(&lease))
+        }
+        LockCommand::Release(HeldArgs { name, namespace, token }) => {
+            let text = key(&namespace, &name);
+            match client.release_lock(&HeldLock { name, namespace, token }).await? {
+                true => out.result(&json!({ "updated": true }), &format!("{text} is free")),
+                false => Err(CliError::Failed(format!("{text} is no longer held with this token"))),
+            }
+        }
+    }?;
+    Ok(ExitCode::SUCCESS)
+}

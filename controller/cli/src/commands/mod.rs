@@ -1,0 +1,21 @@
+//! One module for each command that `holdfast --help` lists, with its arguments.
+
+pub(crate) mod backends;
+pub(crate) mod certs;
+pub(crate) mod cluster;
+pub(crate) mod connect;
+pub(crate) mod dev;
+pub(crate) mod doctor;
+pub(crate) mod drones;
+pub(crate) mod files;
+pub(crate) mod init;
+pub(crate) mod join;
+pub(crate) mod join_tokens;
+pub(crate) mod keys;
+pub(crate) mod leave;
+pub(crate) mod lock;
+pub(crate) mod machines;
+pub(crate) mod run;
+pub(crate) mod snapshot;
+pub(crate) mod templates;
+pub(crate) mod tokens;

@@ -1,0 +1,352 @@
+//! `holdfast run`: holds a key while a command runs on this machine, and ends the command if the key is lost.
+//!
+//! ```text
+//!   controllers ◀─renew─ lease ──deadlines──▶ decisions ──Update──▶ guard ──▶ command
+//!                                    signals ─────▲  ▲──Report─────────┘
+//! ```
+//!
+//! The guard holds the deadlines even if this process is killed or stopped. It is that of a drone's backends.
+
+mod decisions;
+mod guarded;
+pub(crate) mod signals;
+mod witness;
+
+use crate::common::error::CliError;
+use crate::common::format::key;
+use crate::common::output::Out;
+use clap::{Args, ValueEnum};
+use decisions::{Decisions, Event, Step, code_of, is_stop};
+use guarded::{Guarded, inheritable};
+use holdfast_api::ApiErrorKind;
+use holdfast_api::lock::AcquireLock;
+use holdfast_client::{Client, ClientError, Lease, Lost};
+use holdfast_guard::{Arm, Containment, Job, Method, Update, boot_ms};
+use holdfast_program::settings::duration_ms;
+use nix::sys::signal::Signal;
+use nix::unistd::Pid;
+use signals::{Signals, die_of};
+use std::ffi::OsString;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::process::ExitStatusExt;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+use witness::Witness;
+
+/// Longest sleep without a look at the clock, in milliseconds: timers stand still while the machine is suspended, and the lease
+/// does not.
+const SLEEP_MS_MAX: i64 = 1_000;
+/// Longest wait for the release of the key after the command has ended. Without the release the key expires.
+const RELEASE_MAX: Duration = Duration::from_secs(5);
+/// Longest wait for the death of a guard that was killed, and again for that of what it has left.
+const KILLED_MAX: Duration = Duration::from_secs(5);
+/// Shortest wait of PID 1 for what a dead guard has left, in milliseconds.
+const INIT_KILLED_MS_MIN: i64 = 100;
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+The command finds the key's name in SESSION_BACKEND_KEY and its fencing token in SESSION_BACKEND_FENCING_TOKEN. It is ended if
+the key cannot be renewed: by SIGTERM, and by SIGKILL at the lease's hard deadline, even if `holdfast run` was killed.
+
+Exit codes: that of the command, or 128 + the signal that ended it; never 0 if the command was ended because the key was lost.
+If the command was not started: 1 if another holds the key or something has failed, 2 wrong use, 3 no controller reachable,
+126 it cannot be executed, 127 it was not found.
+
+Examples:
+  holdfast run --key nightly -- ./backup.sh          # fails if the key is held
+  holdfast run --key leader --wait -- ./worker       # waits for its turn")]
+pub(crate) struct RunArgs {
+    /// Name of the key
+    #[arg(long = "key", value_name = "NAME")]
+    name: String,
+    /// Namespace of the key
+    #[arg(long, default_value = "", hide_default_value = true)]
+    namespace: String,
+    /// Tag of the key, which is shown
+    #[arg(long, default_value = "", hide_default_value = true)]
+    tag: String,
+    /// How long the key stays blocked if this machine dies; by default the cluster's expiry. The command survives an outage of
+    /// half as long; below 6s, a change of leader may end it
+    #[arg(long = "ttl", value_name = "DURATION", value_parser = duration_ms("ttl", 0..=u64::MAX))]
+    ttl_ms: Option<u64>,
+    /// Wait while another holds the key, however long
+    #[arg(long)]
+    wait: bool,
+    /// Wait at most this long while another holds the key; implies --wait
+    #[arg(long = "wait-timeout", value_name = "DURATION", value_parser = duration_ms("wait-timeout", 0..=u64::MAX))]
+    wait_timeout_ms: Option<u64>,
+    /// If another holds the key, print nothing and exit with this code instead of 1
+    #[arg(long, value_name = "CODE")]
+    conflict_exit_code: Option<u8>,
+    /// Hold the key for at least this long, so that a short job does not run again on a machine that starts it a little later
+    #[arg(long = "min-hold", value_name = "DURATION", default_value = "0s", value_parser = duration_ms("min-hold", 0..=u64::MAX))]
+    min_hold_ms: u64,
+    /// How long processes that the command leaves behind may run, under the key, before they are killed
+    #[arg(long = "grace", value_name = "DURATION", default_value = "2s", value_parser = duration_ms("grace", 0..=u64::MAX))]
+    grace_ms: u64,
+    /// How to make sure that no process of the command outlives the key; by default the first of these that works
+    #[arg(long, value_name = "METHOD", conflicts_with = "unguarded")]
+    containment: Option<Contain>,
+    /// Never use ptrace, and start the command even if nothing else can contain it: some of its processes may then outlive the
+    /// key if the guard is killed
+    #[arg(long)]
+    unguarded: bool,
+    /// Command to run while the key is held
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    command: Vec<OsString>,
+}
+
+/// The values of `--containment`, in the order in which they are tried.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Contain {
+    Init,
+    Cgroup,
+    PidNamespace,
+    Ptrace,
+    UserNamespace,
+}
+
+fn is_init() -> bool {
+    std::process::id() == 1
+}
+
+impl RunArgs {
+    fn methods(&self) -> Vec<Method> {
+        let wanted =
+            Contain::value_variants().iter().filter(|one| self.containment.is_none_or(|only| only == **one));
+        let method = |one: &Contain| match one {
+            Contain::Init => is_init().then_some(Method::Init),
+            Contain::Cgroup => Some(Method::Cgroup),
+            Contain::PidNamespace => Some(Method::PidNamespace),
+            Contain::Ptrace => (!self.unguarded).then_some(Method::Ptrace),
+            Contain::UserNamespace => Some(Method::UserNamespace),
+        };
+        wanted.filter_map(method).collect()
+    }
+
+    fn start_guard(&self, arm: Arm, witness: Option<i32>) -> io::Result<Guarded> {
+        let passed = [inheritable(io::stdin().as_fd())?, inheritable(io::stdout().as_fd())?];
+        let streams = passed.each_ref().map(AsRawFd::as_raw_fd);
+        let (command, methods) = (self.command.clone(), self.methods());
+        let job = Some(Job { command, methods, grace_ms: self.grace_ms, streams, witness });
+        Guarded::start(&self.name, &Arm { job, ..arm })
+    }
+
+    fn arm(&self, token: u64, decisions: &Decisions) -> Arm {
+        let env = [
+            ("SESSION_BACKEND_KEY", self.name.clone()),
+            ("SESSION_BACKEND_FENCING_TOKEN", token.to_string()),
+        ];
+        Arm {
+            command: self.command.iter().take(1).map(|name| name.to_string_lossy().into_owned()).collect(),
+            env: env.map(|(name, value)| (name.to_owned(), value)).into(),
+            cwd: PathBuf::from("."),
+            containment: if self.unguarded { Containment::Wanted } else { Containment::Required },
+            update: Update { kill_ms: Some(decisions.kill_ms(boot_ms())), ..decisions.first() },
+            ..Arm::default()
+        }
+    }
+}
+
+pub(crate) async fn run(client: &Client, args: RunArgs, out: &Out) -> Result<ExitCode, CliError> {
+    if args.containment == Some(Contain::Init) && !is_init() {
+        return Err(CliError::Usage(
+            "--containment init needs `holdfast run` to be PID 1 of a container".to_owned(),
+        ));
+    }
+    let mut signals = Signals::new().map_err(|error| CliError::io("listening for signals", error))?;
+    // A signal drops the acquisition, which then frees the key if it was acquired meanwhile.
+    let acquired = tokio::select! {
+        biased;
+        signal = signals.next() => Err(signal),
+        lease = acquire(client, &args) => Ok(lease),
+    };
+    let lease = match (acquired, args.conflict_exit_code) {
+        (Err(signal), _) => {
+            client.finish_withdrawals().await;
+            return Ok(die_of(signal));
+        }
+        (Ok(Err(error)), Some(code)) if error.kind() == Some(ApiErrorKind::KeyHeld) => return Ok(code.into()),
+        (Ok(lease), _) => lease?,
+    };
+    let hold_until = boot_ms().saturating_add_unsigned(args.min_hold_ms);
+    let mut decisions = Decisions::new(*lease.states().borrow());
+    let held = hold(&args, &lease, &mut decisions, &mut signals).await;
+    let shown = key(&args.namespace, &args.name);
+    match decisions.lost {
+        Some(Lost::Deadline) => {
+            out.note(&format!("holdfast: {shown} could not be renewed in time, so the command was ended"));
+        }
+        Some(Lost::NotHolder) => {
+            out.note(&format!("holdfast: {shown} was released or has expired, so the command was ended"));
+        }
+        None => {}
+    }
+    if matches!(held, Ok(Left::Unkillable)) {
+        return Err(CliError::Failed(format!(
+            "a process of the command does not end after SIGKILL, so {shown} is not released; it is renewed no more and expires"
+        )));
+    }
+    let mut fatal_signal = decisions.fatal_signal();
+    // A machine that cannot execute the command must not keep the others from running it.
+    let has_run =
+        held.is_ok() && decisions.not_started.is_none() && !matches!(decisions.exit_code(), 126 | 127);
+    if has_run && fatal_signal.is_none() && !decisions.is_stopped() {
+        fatal_signal = keep(&lease, hold_until, &mut signals).await;
+    }
+    if decisions.lost != Some(Lost::NotHolder) {
+        let problem = match timeout(RELEASE_MAX, lease.release()).await {
+            Ok(Ok(_)) => None,
+            Ok(Err(error)) => Some(error.to_string()),
+            Err(_) => Some("no controller answers".to_owned()),
+        };
+        if let Some(problem) = problem {
+            out.note(&format!(
+                "holdfast: {shown} was not released and stays held until it expires: {problem}"
+            ));
+        }
+    }
+    held?;
+    let exit_code = decisions.exit_code();
+    match (decisions.not_started, decisions.uncontained) {
+        (Some(_), Some(problem)) if !args.unguarded => Err(CliError::Failed(format!(
+            "not started, because nothing here can hold all processes of the command together: {problem}. Run it as root, allow \
+             ptrace or user namespaces, let the service manager hand over a control group (systemd: Delegate=yes), or give --unguarded"
+        ))),
+        (Some(problem), _) => Err(CliError::Failed(format!("not started: {problem}"))),
+        (None, _) => Ok(fatal_signal.map_or(ExitCode::from(exit_code), die_of)),
+    }
+}
+
+/// What a listing shows of a process of this machine that holds a key.
+pub(crate) fn holder(process: Pid) -> String {
+    let host = nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned());
+    format!("{}:{process}", host.as_deref().unwrap_or("unknown"))
+}
+
+/// Acquires the key.
+async fn acquire(client: &Client, args: &RunArgs) -> Result<Lease, ClientError> {
+    let request = AcquireLock {
+        name: args.name.clone(),
+        namespace: args.namespace.clone(),
+        tag: args.tag.clone(),
+        holder: holder(Pid::this()),
+        ttl_ms: args.ttl_ms,
+        wait_ms: args.wait_timeout_ms.or(args.wait.then_some(u64::MAX)),
+    };
+    Lease::acquire(client, &request).await
+}
+
+/// Keeps the key until a moment of `CLOCK_BOOTTIME`, unless it is lost. Returns the signal that has cut this short.
+async fn keep(lease: &Lease, until_boot_ms: i64, signals: &mut Signals) -> Option<i32> {
+    while boot_ms() < until_boot_ms {
+        tokio::select! {
+            () = sleep_until(Some(until_boot_ms)) => {}
+            _ = lease.lost() => break,
+            signal = signals.next() => if is_stop(signal) { return Some(signal) },
+        }
+    }
+    None
+}
+
+/// What is left of the command.
+enum Left {
+    Nothing,
+    Unkillable,
+}
+
+/// Runs the command until nothing of it is left that can be ended.
+async fn hold(
+    args: &RunArgs,
+    lease: &Lease,
+    decisions: &mut Decisions,
+    signals: &mut Signals,
+) -> Result<Left, CliError> {
+    let mut states = lease.states();
+    let mut is_renewed = true;
+    let mut witness = Witness::start();
+    let mut guarded = args
+        .start_guard(args.arm(lease.token(), decisions), witness.pid())
+        .map_err(|error| CliError::io("starting the guard of the command", error))?;
+    while !decisions.gone {
+        let step = match decisions.due(boot_ms()) {
+            Some(step) => Some(step),
+            None => {
+                let event = tokio::select! {
+                    // A signal to the whole group is seen before the exit that it causes, so it does not end the grace period.
+                    biased;
+                    signal = signals.next() => Event::Signal(signal),
+                    event = guarded.next() => match event {
+                        Some(event) => event,
+                        None => break,
+                    },
+                    changed = states.changed(), if is_renewed => {
+                        is_renewed = changed.is_ok();
+                        Event::Lease(*states.borrow_and_update())
+                    }
+                    signal = witness.missed() => {
+                        if let Some(main) = decisions.main {
+                            guarded.forward(main, signal);
+                        }
+                        continue;
+                    }
+                    () = sleep_until(decisions.next_wake()) => continue,
+                };
+                decisions.on(event, boot_ms())
+            }
+        };
+        match step {
+            Some(Step::Tell(update)) => guarded.tell(update),
+            Some(Step::Forward(signal)) => witness.check(signal),
+            Some(Step::KillGuard) => {
+                guarded.kill();
+                let last_reports = async {
+                    while let Some(event) = guarded.next().await {
+                        decisions.on(event, boot_ms());
+                    }
+                };
+                let _ = timeout(KILLED_MAX, last_reports).await;
+                break;
+            }
+            None => {}
+        }
+    }
+    if decisions.gone {
+        let _ = timeout(KILLED_MAX, guarded.finish()).await;
+        return Ok(Left::Nothing);
+    }
+    // The exit of PID 1 kills what it may not signal, such as the processes of another user.
+    let left_ms =
+        if is_init() { (decisions.hard_boot_ms() - boot_ms()).max(INIT_KILLED_MS_MIN) } else { i64::MAX };
+    let patience = KILLED_MAX.min(Duration::from_millis(left_ms.unsigned_abs()));
+    let Ok(main) = timeout(patience, guarded.end_left()).await else {
+        return Ok(Left::Unkillable);
+    };
+    if let Some(status) = guarded.crash() {
+        let is_filtered = status.signal() == Some(Signal::SIGSYS as i32);
+        let hint = if is_filtered { "; a seccomp filter forbids a system call that it needs" } else { "" };
+        let problem = format!("the guard of the command has failed ({status}){hint}");
+        if decisions.main.is_none() {
+            return Err(CliError::Failed(problem));
+        }
+        holdfast_logging::line(&format!("holdfast: {problem}, so the command was ended"));
+    }
+    let code = match main.map(|status| (status.code(), status.signal())) {
+        Some((Some(code), _)) => u8::try_from(code).unwrap_or(u8::MAX),
+        Some((_, Some(signal))) => code_of(signal),
+        // The death of its guard kills it.
+        _ => code_of(Signal::SIGKILL as i32),
+    };
+    decisions.code.get_or_insert(code);
+    Ok(Left::Nothing)
+}
+
+/// Sleeps until a moment of `CLOCK_BOOTTIME`, or less; forever without one.
+async fn sleep_until(at_boot_ms: Option<i64>) {
+    let Some(at_boot_ms) = at_boot_ms else { return std::future::pending().await };
+    let left_ms = (at_boot_ms - boot_ms()).clamp(0, SLEEP_MS_MAX);
+    sleep(Duration::from_millis(left_ms.unsigned_abs())).await;
+}

@@ -1,0 +1,365 @@
+//! `holdfast snapshot`: backups.
+//!
+//! Saving and checking need only the format of the file. Restoring writes databases: for that this program starts
+//! `holdfast-controller`, so that it needs no RocksDB itself.
+
+mod retention;
+
+use crate::common::error::CliError;
+use crate::common::format::{duration, time};
+use crate::common::output::{Out, fields};
+use crate::common::programs::beside_this;
+use crate::common::{interrupt, progress};
+
+use clap::{Args, Subcommand};
+use holdfast_api::address::check_host_port;
+use holdfast_backup::{Summary, inspect};
+use holdfast_client::Client;
+use holdfast_program::settings::{checked, number};
+use serde_json::json;
+use std::fmt::Display;
+use std::fs::File;
+use std::io::{BufReader, IsTerminal, Read, Seek, Write};
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use tempfile::NamedTempFile;
+
+/// Size of one read from a backup, in bytes.
+const READ_BYTES: usize = 1 << 20;
+/// In place of a file's name, this means standard input or output.
+const STANDARD_STREAM: &str = "-";
+/// Values of `--keep`.
+const KEEP: RangeInclusive<usize> = 1..=100_000;
+/// Printed unless the controller has named the step itself, since a backup may be older than the cluster's first use of a store.
+const TAKE_OVER_STEP: &str = "\
+If the drones have a --files-store, run `holdfast files take-over` once they are connected: until then no key with files starts. \
+Do not run it on a test cluster that uses the store of a cluster in production.";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum SnapshotCommand {
+    /// Save a backup of the running cluster
+    Save {
+        /// File to write, or - for standard output; an existing file is replaced only after the new backup is complete and
+        /// verified
+        file: PathBuf,
+        /// Treat FILE as a directory: name the backup by cluster and time, and keep only this many of the cluster's newest
+        /// backups
+        #[arg(long, value_name = "BACKUPS", value_parser = number("keep", KEEP))]
+        keep: Option<usize>,
+    },
+    /// Verify a backup and show what it contains
+    Inspect {
+        /// The backup, or - for standard input
+        file: PathBuf,
+    },
+    /// Restore a backup into the data directory of a new cluster's first member
+    Restore(RestoreArgs),
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Then start a controller with that directory, and add the other controllers with `holdfast cluster add`.
+
+With --auth tokens, provide a file with the new cluster's first access token: old admin tokens are not restored.
+
+Example:
+  holdfast snapshot restore backup --data-dir /var/lib/holdfast/controller-1 --advertise-peer 10.0.0.1:7201 \\
+      --bootstrap-token-file /etc/holdfast/bootstrap-token")]
+pub(crate) struct RestoreArgs {
+    /// The backup, - for standard input, or the data directory of a stopped controller of format 0
+    file: PathBuf,
+    /// Data directory to create; it must be missing or empty
+    #[arg(long, value_name = "DIR")]
+    data_dir: PathBuf,
+    /// Peer address at which members added later reach the new member
+    #[arg(long, value_name = "HOST:PORT", value_parser = checked("advertise-peer", check_host_port))]
+    advertise_peer: Option<String>,
+    /// Deprecated: id of the member
+    #[arg(long, hide = true)]
+    id: Option<String>,
+    /// Deprecated: all members, as passed to their controllers
+    #[arg(long, hide = true)]
+    initial_cluster: Option<String>,
+    /// Issue only fencing tokens above this one; needed if a wall clock was wrong at this restore or an earlier one
+    #[arg(long, value_name = "TOKEN")]
+    above_token: Option<u64>,
+    /// How long to refuse acquisitions after startup; needed if another restore has raised --max-ttl since the backup
+    #[arg(long, value_name = "DURATION")]
+    quarantine: Option<String>,
+    /// Lease durations of the new cluster, as for `cluster init`; by default those of the backup
+    #[arg(long, value_name = "DURATIONS")]
+    lease: Option<String>,
+    /// Longest ttl of a key in the new cluster; by default that of the backup
+    #[arg(long, value_name = "DURATION")]
+    max_ttl: Option<String>,
+    /// File with a new admin token for the new cluster, such as the output of `openssl rand -hex 32`
+    #[arg(long, value_name = "FILE")]
+    bootstrap_token_file: Option<PathBuf>,
+    /// Keep admin tokens, although some may have been revoked after the backup was made
+    #[arg(long)]
+    keep_admin_tokens: bool,
+}
+
+pub(crate) async fn run(
+    client: impl FnOnce() -> Result<Client, CliError>,
+    command: SnapshotCommand,
+    out: &Out,
+) -> Result<(), CliError> {
+    match command {
+        SnapshotCommand::Save { file, keep } if is_standard_stream(&file) => {
+            check_stdout(keep, out)?;
+            save_to_stdout(&client()?, out).await
+        }
+        SnapshotCommand::Save { file, keep } => save(&client()?, &file, keep, out).await,
+        SnapshotCommand::Inspect { file } => {
+            let summary = match is_standard_stream(&file) {
+                true => check_source("standard input", stdin()?, None)?,
+                false => check(&file)?,
+            };
+            out.result(&summary, &shown(&summary))
+        }
+        SnapshotCommand::Restore(args) => restore(args, out).await,
+    }
+}
+
+fn is_standard_stream(file: &Path) -> bool {
+    file.as_os_str() == STANDARD_STREAM
+}
+
+fn stdin() -> Result<impl Read, CliError> {
+    if std::io::stdin().is_terminal() {
+        return Err(CliError::Usage("standard input is a terminal: redirect a backup into it".to_owned()));
+    }
+    Ok(std::io::stdin())
+}
+
+fn check_stdout(keep: Option<usize>, out: &Out) -> Result<(), CliError> {
+    let problem = if keep.is_some() {
+        "--keep needs a directory, but - is standard output; write ./- for a directory of that name"
+    } else if out.json {
+        "--json cannot be used with -, because the backup itself goes to standard output"
+    } else if std::io::stdout().is_terminal() {
+        "standard output is a terminal: redirect it, or name a file (with `kubectl exec` or `docker exec`, omit -t)"
+    } else {
+        return Ok(());
+    };
+    Err(CliError::Usage(problem.to_owned()))
+}
+
+/// Verifies the backup as it passes, so that no file is needed. Only the exit code tells whether the output is complete.
+async fn save_to_stdout(client: &Client, out: &Out) -> Result<(), CliError> {
+    let mut stream = client.snapshot().await?;
+    let (copy, mut to_checker) = std::io::pipe().map_err(|error| CliError::io("creating a pipe", error))?;
+    let checker = tokio::task::spawn_blocking(move || inspect(BufReader::with_capacity(READ_BYTES, copy)));
+    let bar = progress::bytes("saving", None);
+    while let Some(bytes) = stream.next().await? {
+        // Not `CliError::Io`, for which a closed pipe is a success.
+        out.bytes(&bytes).map_err(|error| CliError::Failed(format!("the backup is incomplete: {error}")))?;
+        bar.inc(bytes.len() as u64);
+        // The checker stops reading when it finds damage, which it reports below.
+        if to_checker.write_all(&bytes).is_err() {
+            break;
+        }
+    }
+    drop((bar, to_checker));
+    let checked = checker.await.map_err(|error| CliError::Failed(format!("checking the backup: {error}")))?;
+    let summary = checked.map_err(|error| damaged(stream.url(), error))?;
+    out.note(&saved("standard output", &summary));
+    Ok(())
+}
+
+fn damaged(url: &str, error: impl Display) -> CliError {
+    CliError::Failed(format!("the backup from {url} is damaged, try again: {error}"))
+}
+
+fn saved(target: impl Display, summary: &Summary) -> String {
+    format!("{target}: {} bytes, {} keys, index {}", summary.bytes, summary.keys_held, summary.index)
+}
+
+/// Writes a temporary file, checks it, and then renames it. Old backups are deleted only when the new one is durable.
+async fn save(client: &Client, target: &Path, keep: Option<usize>, out: &Out) -> Result<(), CliError> {
+    let dir = match target.parent() {
+        _ if keep.is_some() => target,
+        Some(dir) if dir != Path::new("") => dir,
+        _ => Path::new("."),
+    };
+    // The rename would replace a device or a pipe instead of writing to it, and `/dev/stdout` is a link.
+    let is_special = target.metadata().is_ok_and(|about| !about.is_file() && !about.is_dir());
+    if keep.is_none() && (is_special || (target.starts_with("/dev") && target.is_symlink())) {
+        return Err(CliError::Usage(format!(
+            "{} is not a regular file; - writes to standard output",
+            target.display()
+        )));
+    }
+    let interrupted = interrupt::catch()?;
+    let failed = |error| CliError::io(format!("writing {}", target.display()), error);
+    // Removed when it is dropped without being renamed.
+    let mut partial =
+        tempfile::Builder::new().prefix(".holdfast-").suffix(".part").tempfile_in(dir).map_err(failed)?;
+    let summary = tokio::select! {
+        summary = download(client, &mut partial, failed) => summary?,
+        () = interrupted => return Err(CliError::Failed("interrupted: no backup was saved".to_owned())),
+    };
+    let name = retention::name(&summary.cluster_id, summary.made_at);
+    let file = if keep.is_some() { dir.join(&name) } else { target.to_owned() };
+    partial.persist(&file).map_err(|error| failed(error.error))?;
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
+    if let Some(keep) = keep {
+        let deleted = retention::prune(dir, &name, keep).map_err(|error| {
+            CliError::io(format!("{} is saved; deleting older ones", file.display()), error)
+        })?;
+        for name in deleted {
+            out.note(&format!("deleted {name}"));
+        }
+    }
+    let text = saved(file.display(), &summary);
+    out.result(&json!({ "file": file, "backup": summary }), &text)
+}
+
+async fn download(
+    client: &Client,
+    partial: &mut NamedTempFile,
+    failed: impl Fn(std::io::Error) -> CliError,
+) -> Result<Summary, CliError> {
+    let bar = progress::bytes("saving", None);
+    let mut stream = client.snapshot().await?;
+    while let Some(bytes) = stream.next().await? {
+        partial.write_all(&bytes).map_err(&failed)?;
+        bar.inc(bytes.len() as u64);
+    }
+    partial.as_file().sync_all().map_err(failed)?;
+    drop(bar);
+    check(partial.path()).map_err(|error| damaged(stream.url(), error))
+}
+
+fn check(file: &Path) -> Result<Summary, CliError> {
+    let source =
+        File::open(file).map_err(|error| CliError::io(format!("reading {}", file.display()), error))?;
+    let bytes = source.metadata().ok().map(|about| about.len());
+    check_source(file.display(), source, bytes)
+}
+
+fn check_source(name: impl Display, source: impl Read, bytes: Option<u64>) -> Result<Summary, CliError> {
+    let bar = progress::bytes("checking", bytes);
+    inspect(BufReader::with_capacity(READ_BYTES, bar.wrap_read(source)))
+        .map_err(|error| CliError::Failed(format!("{name}: {error}")))
+}
+
+/// Copies standard input into a file without a name and checks it, because a restore reads its backup twice. The file is on the
+/// file system of `data_dir`, which in a container may be the only writable one.
+fn spool_stdin(data_dir: &Path) -> Result<File, CliError> {
+    let mut source = stdin()?;
+    let dir = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
+    let failed = |error| CliError::io(format!("copying standard input into {}", dir.display()), error);
+    let mut copy = tempfile::tempfile_in(dir).map_err(failed)?;
+    let bytes = std::io::copy(&mut source, &mut copy).map_err(failed)?;
+    copy.rewind().map_err(failed)?;
+    check_source("standard input", &copy, Some(bytes))?;
+    Ok(copy)
+}
+
+fn shown(summary: &Summary) -> String {
+    let members: Vec<String> = summary.members.iter().map(|(id, addr)| format!("{id}={addr}")).collect();
+    fields(&[
+        ("cluster", summary.cluster_id.clone()),
+        ("index", format!("{} (term {})", summary.index, summary.term)),
+        ("cluster time", time(summary.cluster_time)),
+        ("made at", format!("{} by member {}", time(summary.made_at), summary.member)),
+        ("members", members.join(",")),
+        ("format level", summary.format_level.to_string()),
+        ("lease", summary.lease.to_string()),
+        ("expiry", duration(summary.lease.expiry_ms)),
+        ("max ttl", duration(summary.max_ttl_ms)),
+        ("keys held", summary.keys_held.to_string()),
+        ("backends", format!("{} ({} of them live)", summary.backends, summary.backends_live)),
+        ("drones", summary.drones.to_string()),
+        ("state checksum", format!("{:016x}", summary.state_checksum)),
+        ("size", format!("{} bytes, {} rows", summary.bytes, summary.rows)),
+        ("sha256", format!("{} (checked)", summary.sha256)),
+    ])
+}
+
+async fn restore(args: RestoreArgs, out: &Out) -> Result<(), CliError> {
+    if args.advertise_peer.is_none() && args.initial_cluster.is_none() {
+        return Err(CliError::Usage("--advertise-peer HOST:PORT is required".to_owned()));
+    }
+    // Checked here first, so that a damaged backup gets this program's error.
+    let (file, input) = if is_standard_stream(&args.file) {
+        // Each open of this path reads the copy from its start.
+        (Path::new("/proc/self/fd/0"), Stdio::from(spool_stdin(&args.data_dir)?))
+    } else {
+        if !args.file.is_dir() {
+            check(&args.file)?;
+        }
+        (args.file.as_path(), Stdio::null())
+    };
+    let program = beside_this("holdfast-controller")?;
+    let mut command = tokio::process::Command::new(&program);
+    command.arg("restore").arg(file).arg("--data-dir").arg(&args.data_dir);
+    for (flag, value) in [
+        ("--advertise-peer", args.advertise_peer),
+        ("--id", args.id),
+        ("--initial-cluster", args.initial_cluster),
+        ("--above-token", args.above_token.map(|token| token.to_string())),
+        ("--quarantine", args.quarantine),
+        ("--lease", args.lease),
+        ("--max-ttl", args.max_ttl),
+    ] {
+        command.args(value.map(|value| format!("{flag}={value}")));
+    }
+    if let Some(file) = &args.bootstrap_token_file {
+        command.arg("--bootstrap-token-file").arg(file);
+    }
+    if args.keep_admin_tokens {
+        command.arg("--keep-admin-tokens");
+    }
+    if out.json {
+        command.arg("--json");
+    }
+    command.stdin(input).stderr(Stdio::piped()).stdout(Stdio::piped());
+    let bar = progress::spinner("restoring");
+    let output = command
+        .output()
+        .await
+        .map_err(|error| CliError::io(format!("starting {}", program.display()), error))?;
+    drop(bar);
+    if output.status.success() {
+        out.bytes(&output.stdout)?;
+        if String::from_utf8_lossy(&output.stdout).contains("holdfast files take-over") {
+            return Ok(());
+        }
+        if out.json {
+            out.note(TAKE_OVER_STEP);
+            return Ok(());
+        }
+        return out.text(TAKE_OVER_STEP);
+    }
+    let said = String::from_utf8_lossy(&output.stderr);
+    let problem = said.trim().trim_start_matches("holdfast-controller: ").to_owned();
+    match output.status.code() {
+        Some(2) => Err(CliError::Usage(problem)),
+        _ if problem.is_empty() => {
+            Err(CliError::Failed(format!("the restore failed with {}", output.status)))
+        }
+        _ => Err(CliError::Failed(problem)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_names_a_file_that_is_missing_or_no_backup() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("f");
+        assert!(check(&file).unwrap_err().to_string().contains(&file.display().to_string()));
+        std::fs::write(&file, b"no backup").unwrap();
+        let error = check(&file).unwrap_err().to_string();
+        assert!(
+            error.contains(&file.display().to_string()) && error.contains("not a Holdfast backup"),
+            "{error}"
+        );
+    }
+}

@@ -1,0 +1,184 @@
+//! `holdfast templates deploy` and `rollback`.
+//!
+//! The cluster judges a trial, and what is left to restart follows from the versions that backends run. So both commands can be
+//! interrupted, and `deploy` continues where either has stopped.
+
+mod files;
+mod trial;
+
+use super::file::{read, warn};
+use crate::common::error::CliError;
+use crate::common::format::named;
+use crate::common::output::Out;
+use crate::common::template_config::{has_own_data, restart_ms};
+use crate::rollout::decisions::TemplateKey;
+use crate::rollout::{Restarter, StartTimeout};
+use files::TrialFiles;
+use holdfast_api::template_versions::{RollbackRequest, TemplateVersionState, watch_ms};
+use holdfast_api::{ApiErrorKind, KeyConfig};
+use holdfast_client::Client;
+use serde_json::json;
+use std::path::PathBuf;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct DeployArgs {
+    /// Name of the template
+    name: String,
+    /// JSON file with a spawn_config, which may also have key_domain, allowed_origins and namespaces; - for standard input
+    file: PathBuf,
+    /// Try and restart even if the file is unchanged, as after a new image under the same tag
+    #[arg(long)]
+    force: bool,
+    /// Start this key for the trial if no other is running; by default the next start tries the version
+    #[arg(long, value_name = "KEY")]
+    try_key: Option<String>,
+    /// Namespace of --try-key
+    #[arg(long, default_value = "", hide_default_value = true, requires = "try_key")]
+    namespace: String,
+    #[command(flatten)]
+    timeout: StartTimeout,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct RollbackArgs {
+    /// Name of the template
+    name: String,
+    /// The version to go back to; by default the newest released one with other content
+    #[arg(long, value_name = "VERSION")]
+    to: Option<u64>,
+    /// Go back to that version even if it has failed or was never released
+    #[arg(long, requires = "to")]
+    force: bool,
+    #[command(flatten)]
+    timeout: StartTimeout,
+}
+
+pub(crate) async fn run(client: &Client, args: DeployArgs, out: &Out) -> Result<(), CliError> {
+    let DeployArgs { name, file, force, try_key, namespace, timeout } = args;
+    let checked = client.check_template(&name, &read(&file)?).await?;
+    warn(&checked.warnings, out);
+    let config = checked.spawn_config;
+    let report = |version: u64, state: &str, text: &str| {
+        let result = json!({ "name": name, "version": version, "state": state });
+        out.result(&result, &format!("version {version} of {name} is {text}"))
+    };
+    let history = match client.template_versions(&name).await {
+        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => {
+            return report(client.put_template(&name, &config).await?.version, "stored", "stored");
+        }
+        history => history?,
+    };
+    // The default timeout covers only the default grace period and ready timeout.
+    let restarter = Restarter::new(client, &name, timeout.timeout_ms.max(restart_ms(&config)), out);
+    let pending = history.trial.clone().filter(|trial| *history.spawn_config(trial.version) == config);
+    if pending.is_none() && !force && *history.spawn_config(history.current) == config {
+        if history.trial.is_some() && client.withdraw_trial(&name).await? {
+            out.note("the trial of another version is withdrawn");
+        }
+        return spread(&restarter, Change::Unchanged).await;
+    }
+    let try_key = try_key.map(|name| KeyConfig { name, namespace, tag: String::new() });
+    let mut files = None;
+    let deployed = match trial::run(&restarter, &history, config, pending, try_key, &mut files).await {
+        Err(error) => Err(error),
+        Ok(trial::Tried::Released) => {
+            spread(&restarter, Change::Released { previous: history.current }).await
+        }
+        Ok(trial::Tried::Later(version)) => {
+            let text =
+                "on trial: no key is ready to try it, so the next start does. --try-key starts a key now";
+            report(version, "on_trial", text)
+        }
+    };
+    match deployed {
+        Err(error) => Err(with_advice(&restarter, error, files).await),
+        deployed => deployed,
+    }
+}
+
+/// Adds to a failure what has become of a key's files.
+async fn with_advice(restarter: &Restarter<'_>, error: CliError, files: Option<TrialFiles>) -> CliError {
+    if let (CliError::Failed(text), Some(mut files)) = (&error, files)
+        && let Some(advice) = files.advice(restarter).await
+    {
+        return CliError::Failed(format!("{text}\n{advice}"));
+    }
+    error
+}
+
+pub(crate) async fn roll_back(client: &Client, args: RollbackArgs, out: &Out) -> Result<(), CliError> {
+    let history = client.template_versions(&args.name).await?;
+    if let Some(target) = args.to.and_then(|to| history.get(to))
+        && target.state != TemplateVersionState::Released
+        && !args.force
+    {
+        return Err(CliError::Failed(format!(
+            "version {} has failed or was never released: see `holdfast templates history`, and add --force to use it",
+            target.version
+        )));
+    }
+    // With a cause, a second rollback does not return to the version that this one leaves.
+    let mut request =
+        RollbackRequest::default().with_from(history.current).with_cause("an operator rolled it back");
+    request.to = args.to;
+    client.roll_back_template(&args.name, &request).await?;
+    spread(&Restarter::new(client, &args.name, args.timeout.timeout_ms, out), Change::RolledBack).await
+}
+
+/// How the current version came to be so.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Change {
+    Unchanged,
+    Released { previous: u64 },
+    RolledBack,
+}
+
+/// Restarts the running backends that do not run the current version.
+async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliError> {
+    let Restarter { client, name, out, .. } = restarter;
+    let history = client.template_versions(name).await?;
+    let version = history.current;
+    let config = history.spawn_config(version);
+    // `proven` is the least number of keys that count as working with it.
+    let (state, previous, proven) = match change {
+        Change::Unchanged => ("unchanged", None, 0),
+        Change::Released { previous } => ("released", Some(previous), 1),
+        Change::RolledBack => ("restored", None, 1),
+    };
+    // After a trial the same content counts as outdated too, which is what `--force` is for.
+    let is_outdated = |key: &TemplateKey| {
+        key.version().is_some_and(|runs| {
+            runs != version && (previous.is_some() || history.spawn_config(runs) != config)
+        })
+    };
+    let (outdated, others): (Vec<_>, Vec<_>) =
+        restarter.keys(&history, Some(version)).await?.into_iter().partition(is_outdated);
+    let working = others.iter().filter(|key| key.is_ready()).count().max(proven);
+    let is_rollback = change == Change::RolledBack;
+    let watch_ms = if is_rollback { 0 } else { watch_ms(config) };
+    let mut rollout = restarter.restart_all(outdated, working, watch_ms, has_own_data(config)).await?;
+    // Keys that were failing before are not blamed on a version, but a rollback is meant to mend some of them.
+    let none_works = rollout.restarted > 0 && rollout.failing.len() as u64 >= rollout.restarted;
+    let has_failed = rollout.blamed > 0 || (is_rollback && none_works);
+    let now = restarter.keys(&history, Some(version)).await?;
+    for key in others.iter().filter(|key| key.is_down()) {
+        if now.iter().any(|it| it.key == key.key && it.is_down()) {
+            rollout.failing.push(format!("{} was failing before, and is not ready yet", named(&key.key)));
+        }
+    }
+    let text = format!("version {version} of {name} is {state}; {}", rollout.summary());
+    match &rollout.stopped_by {
+        Some(_) if is_rollback => Err(CliError::Failed(text)),
+        Some(setback) => {
+            let error = restarter.give_up(version, previous, setback).await;
+            let files = setback.backend.as_ref().map(|ended| TrialFiles::new(ended.key.clone(), version));
+            Err(with_advice(restarter, error, files).await)
+        }
+        None if has_failed => Err(CliError::Failed(text)),
+        None => {
+            let result = json!({ "name": name, "version": version, "state": state, "restarted": rollout.restarted,
+                "failing": rollout.failing });
+            out.result(&result, &text)
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! Has one key try a new version. The cluster gives the verdict; this only restarts the key, and checks that it works afterwards.
+
+use super::files::TrialFiles;
+use crate::common::error::CliError;
+use crate::common::format::{cause, clean, duration, named};
+use crate::common::progress;
+use crate::common::template_config::serves;
+use crate::rollout::decisions::{TemplateKey, key_id};
+use crate::rollout::{RETRY, Restarted, Restarter, STARTS_MAX};
+use holdfast_api::template_versions::{
+    TemplateHistory, TemplateVersionInfo, TemplateVersionState, TrialInfo, TrialRequest, watch_ms,
+};
+use holdfast_api::{KeyConfig, TerminationKind};
+use serde_json::Value;
+use std::time::Instant;
+
+/// Most keys that try one version.
+const KEYS_MAX: usize = 3;
+
+pub(super) enum Tried {
+    Released,
+    /// This version waits for the next start.
+    Later(u64),
+}
+
+/// `pending` is a trial of the same content, which an earlier run has left. `last_files` gets those of the last key that tried it.
+pub(super) async fn run(
+    restarter: &Restarter<'_>,
+    history: &TemplateHistory,
+    config: Value,
+    mut pending: Option<TrialInfo>,
+    try_key: Option<KeyConfig>,
+    last_files: &mut Option<TrialFiles>,
+) -> Result<Tried, CliError> {
+    let Restarter { client, name, out, .. } = restarter;
+    let mut known = restarter.keys(history, None).await?;
+    known.retain(|it| serves(&config, &it.key.namespace));
+    let chosen = pending.as_ref().and_then(|trial| {
+        let trying = known.iter().find(|key| key.version() == Some(trial.version));
+        trial.key.as_ref().or(trying.map(|key| &key.key)).cloned()
+    });
+    // An earlier trial is continued only if it has a key, which then goes first.
+    let is_attached = chosen.is_some();
+    let keys = candidates(&known, chosen, try_key);
+    let request = TrialRequest::new(config);
+    if keys.is_empty() {
+        return Ok(Tried::Later(match pending {
+            Some(trial) => trial.version,
+            None => client.start_trial(name, &request).await?.version,
+        }));
+    }
+    for key in keys {
+        let trial = match pending.take().filter(|_| is_attached) {
+            Some(trial) => trial,
+            None => client.start_trial(name, &request.clone().with_key(key.key.clone())).await?,
+        };
+        let version = trial.version;
+        let named = named(&key.key);
+        let watch = duration(trial.watch_ms);
+        out.note(&format!(
+            "trying version {version} of {name} on {named}, which must stay ready for {watch}; the trial outlasts this command"
+        ));
+        let files = last_files.insert(TrialFiles::new(key.key.clone(), version));
+        let Some(verdict) = verdict(restarter, &key.key, &trial, files).await? else {
+            if let Some(why) = harm(restarter, &key, files).await? {
+                let old = history.current;
+                return Err(CliError::Failed(format!(
+                    "version {version} of {name} is withdrawn, and version {old} is still current: {why}"
+                )));
+            }
+            out.note(&format!(
+                "{named} has not run it: no drone has room for it, its files were not saved in time, or that key fails with both versions"
+            ));
+            continue;
+        };
+        if verdict.state == TemplateVersionState::Released {
+            return Ok(Tried::Released);
+        }
+        let Some(id) = verdict.backend else {
+            return Err(CliError::Failed(format!(
+                "version {version} of {name} was withdrawn or replaced by someone else"
+            )));
+        };
+        let why = clean(&verdict.cause.unwrap_or_default());
+        out.note(&format!("{named} fails with version {version}: {why}{}", restarter.output(&id).await));
+        let old = history.current;
+        out.note(&format!("checking that {named} works with version {old}"));
+        let token = client.get_backend(&id).await?.map_or(key.token, |failed| failed.fencing_token);
+        let key = TemplateKey { running: None, token, ..key };
+        files.wait_for_restore(restarter).await?;
+        // The check can take two ready timeouts, and the operator may not wait for it.
+        if let Some(advice) = files.advice(restarter).await {
+            out.note(&advice);
+        }
+        let end = match restarter.restart(&key, watch_ms(history.spawn_config(old))).await? {
+            Restarted::Works(_) => {
+                format!("{named} is back on version {old}, and no other key got the new one")
+            }
+            Restarted::TimedOut(why) => format!("Version {old} is still current, but {why}"),
+            // The cluster holds no failure against a version if the key was failing before.
+            Restarted::Fails(ended) => format!(
+                "{named} now fails with version {old} too: {}\n\
+                 The new version may have changed its data, so no other key got it.",
+                cause(&ended)
+            ),
+        };
+        return Err(CliError::Failed(format!(
+            "version {version} of {name} has failed its trial: {why}\n{end}"
+        )));
+    }
+    Err(CliError::Failed(format!(
+        "no key could try the new version of {name}, so version {} is still current. --try-key names another key.",
+        history.current
+    )))
+}
+
+/// Why no other key should try a version that this one was passed over for: it was healthy, and no longer works or cannot be saved.
+async fn harm(
+    restarter: &Restarter<'_>,
+    key: &TemplateKey,
+    files: &mut TrialFiles,
+) -> Result<Option<String>, CliError> {
+    if !key.is_ready() || key.was_failing {
+        return Ok(None);
+    }
+    let named = named(&key.key);
+    Ok(match restarter.restart(&TemplateKey { running: None, ..key.clone() }, 0).await? {
+        Restarted::Works(_) => files.problem(&restarter.client).await.map(|problem| {
+            format!(
+                "a trial starts only from saved files, and those of {named} cannot be saved: {}",
+                clean(&problem)
+            )
+        }),
+        Restarted::Fails(ended) => Some(format!("{named} was healthy, and now fails: {}", cause(&ended))),
+        Restarted::TimedOut(why) => Some(why),
+    })
+}
+
+/// The keys to try, in order: the one that is `chosen` already, ready ones that were not failing, `try_key`, other ready ones,
+/// kept ones that are down. Kept keys go first, because a backend that exits with 0 fails only for them.
+fn candidates(
+    known: &[TemplateKey],
+    chosen: Option<KeyConfig>,
+    try_key: Option<KeyConfig>,
+) -> Vec<TemplateKey> {
+    let find = |key: KeyConfig| {
+        let found = known.iter().find(|it| key_id(&it.key) == key_id(&key)).cloned();
+        found.unwrap_or_else(|| TemplateKey { key, ..TemplateKey::default() })
+    };
+    let mut useful: Vec<_> = known.iter().filter(|key| key.is_ready() || key.is_kept).cloned().collect();
+    useful.sort_by_key(|key| (!key.is_ready(), !key.is_kept));
+    let (healthy, others): (Vec<_>, Vec<_>) =
+        useful.into_iter().partition(|key| key.is_ready() && !key.was_failing);
+    let mut keys = Vec::<TemplateKey>::new();
+    for key in chosen.map(find).into_iter().chain(healthy).chain(try_key.map(find)).chain(others) {
+        if keys.len() < KEYS_MAX && !keys.iter().any(|it| key_id(&it.key) == key_id(&key.key)) {
+            keys.push(key);
+        }
+    }
+    keys
+}
+
+/// Restarts the key, and starts it after each failure, until the trial is over. `None` if the key did not get the version, which
+/// is then withdrawn.
+async fn verdict(
+    restarter: &Restarter<'_>,
+    key: &KeyConfig,
+    trial: &TrialInfo,
+    files: &mut TrialFiles,
+) -> Result<Option<TemplateVersionInfo>, CliError> {
+    let Restarter { client, name, .. } = restarter;
+    let version = trial.version;
+    let limit_ms = restarter.limit_ms(trial.watch_ms, STARTS_MAX);
+    let began = Instant::now();
+    let _spinner = progress::spinner("trying");
+    let mut terminated = None;
+    loop {
+        let history = client.template_versions(name).await?;
+        let Some(pending) = history.trial.as_ref().filter(|pending| pending.version == version) else {
+            return Ok(history.get(version).cloned());
+        };
+        let holder = match &pending.backend {
+            Some(id) => Ok(id.clone()),
+            None => restarter.connect(key).await?,
+        };
+        let state = match holder {
+            Ok(id) => {
+                let backend = client.get_backend(&id).await?;
+                if backend.as_ref().is_some_and(|backend| backend.template_version != Some(version)) {
+                    // The first holder with another version makes room. A second one shows that the key was passed over.
+                    if terminated.is_none() {
+                        client.terminate(&id, TerminationKind::Soft).await?;
+                        files.wait_for_save(client, &id).await;
+                        terminated = Some(id);
+                    } else if terminated != Some(id) && client.withdraw_trial(name).await? {
+                        return Ok(None);
+                    }
+                }
+                backend.map(|it| format!("{} is {} on {}", it.id, it.status, it.drone)).unwrap_or_default()
+            }
+            Err(refusal) => refusal.why,
+        };
+        if began.elapsed().as_millis() > u128::from(limit_ms) && client.withdraw_trial(name).await? {
+            let key = named(key);
+            let waited = duration(limit_ms);
+            return Err(CliError::Failed(format!(
+                "version {version} of {name} is withdrawn, because {key} has not passed after {waited}: {state}\n\
+                 `holdfast keys restart` puts that key back on the current version."
+            )));
+        }
+        tokio::time::sleep(RETRY).await;
+    }
+}

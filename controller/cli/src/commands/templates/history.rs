@@ -1,0 +1,81 @@
+//! `holdfast templates history` and `diff`.
+
+use crate::common::clock::Clock;
+use crate::common::error::CliError;
+use crate::common::format::{clean, word};
+use crate::common::output::{Column, Out, table};
+use holdfast_api::template_versions::{TemplateVersionInfo, TemplateVersionState};
+use holdfast_client::Client;
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+
+const COLUMNS: [Column; 5] = [
+    Column::Right("VERSION"),
+    Column::Left("STATE"),
+    Column::Maybe("STORED"),
+    Column::Maybe("BACKEND"),
+    Column::Maybe("CAUSE"),
+];
+
+pub(crate) async fn list(client: &Client, name: &str, out: &Out) -> Result<(), CliError> {
+    let history = client.template_versions(name).await?;
+    let clock = Clock::read(client, out).await.unwrap_or_default();
+    let row = |stored: &TemplateVersionInfo| {
+        let trial = history.trial.as_ref().filter(|trial| trial.version == stored.version);
+        vec![
+            stored.version.to_string(),
+            if stored.version == history.current { "current".to_owned() } else { word(&stored.state) },
+            stored.stored_at_ms.map(|at_ms| clock.time(at_ms)).unwrap_or_default(),
+            trial.map_or(&stored.backend, |trial| &trial.backend).clone().unwrap_or_default(),
+            stored.cause.clone().unwrap_or_default(),
+        ]
+    };
+    out.result(&history, &table(&COLUMNS, &Vec::from_iter(history.versions.iter().map(row))))
+}
+
+pub(crate) async fn diff(
+    client: &Client,
+    name: &str,
+    from: Option<u64>,
+    to: Option<u64>,
+    out: &Out,
+) -> Result<(), CliError> {
+    let history = client.template_versions(name).await?;
+    let to = to.unwrap_or(history.current);
+    let released = history.versions.iter().filter(|stored| stored.state == TemplateVersionState::Released);
+    let from = from.or(released.map(|stored| stored.version).find(|version| *version < to));
+    let Some((old, new)) = from.and_then(|from| history.get(from)).zip(history.get(to)) else {
+        let message = format!("{name} has no two such versions; see `holdfast templates history {name}`");
+        return Err(CliError::Failed(message));
+    };
+    let changes = changes("", Some(&old.spawn_config), Some(&new.spawn_config));
+    let mut text = format!("--- {name}@{}\n+++ {name}@{to}", old.version);
+    text.extend(changes.iter().map(|line| format!("\n{}", clean(line))));
+    out.result(&json!({ "from": old.version, "to": to, "changes": changes }), &text)
+}
+
+/// A line for the old and one for the new value of each field that differs.
+fn changes(path: &str, old: Option<&Value>, new: Option<&Value>) -> Vec<String> {
+    if let (Some(Value::Object(old)), Some(Value::Object(new))) = (old, new) {
+        let names: BTreeSet<_> = old.keys().chain(new.keys()).collect();
+        let below = |name: &String| changes(&format!("{path}.{name}"), old.get(name), new.get(name));
+        return names.into_iter().flat_map(below).collect();
+    }
+    let line = |(sign, value): (char, Option<&Value>)| Some(format!("{sign} {}: {}", path.get(1..)?, value?));
+    [('-', old), ('+', new)].into_iter().filter(|_| old != new).filter_map(line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_fields_that_differ_are_shown() {
+        let old = json!({"executable": {"image": "a:1", "mount": true}, "pool": "p"});
+        let new = json!({"executable": {"image": "a:2", "mount": true}, "ttl_ms": 6000});
+        assert_eq!(
+            changes("", Some(&old), Some(&new)).join("\n"),
+            "- executable.image: \"a:1\"\n+ executable.image: \"a:2\"\n- pool: \"p\"\n+ ttl_ms: 6000"
+        );
+    }
+}

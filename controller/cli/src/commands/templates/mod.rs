@@ -1,0 +1,124 @@
+//! `holdfast templates`.
+
+mod deploy;
+mod file;
+mod history;
+mod roll;
+
+use crate::common::error::CliError;
+use crate::common::format::count;
+use crate::common::listing::{self, Limit};
+use crate::common::output::{Column, Out};
+use crate::common::template_config;
+use clap::Subcommand;
+use deploy::{DeployArgs, RollbackArgs};
+use file::{read, warn};
+use holdfast_api::templates::TemplateInfo;
+use holdfast_client::Client;
+use roll::RollArgs;
+use serde_json::json;
+use std::path::PathBuf;
+
+const COLUMNS: [Column; 5] = [
+    Column::Left("NAME"),
+    Column::Right("VERSION"),
+    Column::Right("KEPT KEYS"),
+    Column::Left("CLUSTER"),
+    Column::Maybe("KEY DOMAIN"),
+];
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum TemplatesCommand {
+    /// Store a template, or its next version; running backends keep theirs
+    #[command(after_help = r#"Example:
+  echo '{"executable": {"image": "notes:7"}, "max_idle_seconds": 600}' | holdfast templates put notes -"#)]
+    Put {
+        /// Name of the template
+        name: String,
+        /// JSON file with a spawn_config, which may also have key_domain, allowed_origins and namespaces; - for standard input
+        file: PathBuf,
+    },
+    /// Try a new version on one key, then restart every running backend with it; goes back if it fails
+    Deploy(DeployArgs),
+    /// List the last ten versions of a template
+    History {
+        /// Name of the template
+        name: String,
+    },
+    /// Show the fields in which two versions differ
+    Diff {
+        /// Name of the template
+        name: String,
+        /// The old version; by default the last released one before TO
+        from: Option<u64>,
+        /// The new version; by default the current one
+        to: Option<u64>,
+    },
+    /// Store an earlier version again, and restart the backends that run anything else
+    Rollback(RollbackArgs),
+    /// List the templates
+    List {
+        #[command(flatten)]
+        limit: Limit,
+    },
+    /// Print a template in the form that put reads; only administrators see the values of env, credentials and unknown fields
+    Show {
+        /// Name of the template
+        name: String,
+    },
+    /// Delete a template and its alarms, unless a kept key names it. Its key URLs stop working; its backends keep running
+    Delete {
+        /// Name of the template
+        name: String,
+    },
+    /// Restart the kept keys that run older versions, one by one; goes back if the newest version fails
+    #[command(hide = true)]
+    Roll(RollArgs),
+}
+
+pub(crate) async fn run(client: &Client, command: TemplatesCommand, out: &Out) -> Result<(), CliError> {
+    match command {
+        TemplatesCommand::Put { name, file } => {
+            let stored = client.store_template(&name, &read(&file)?).await?;
+            warn(&stored.warnings, out);
+            let mut text = format!("{name} is stored as version {}", stored.template.version);
+            if let Some(kept @ 1..) = stored.template.kept_keys {
+                text +=
+                    &format!("; `holdfast templates roll {name}` restarts its {}", count(kept, "kept key"));
+            }
+            out.result(&stored, &text)
+        }
+        TemplatesCommand::Deploy(args) => deploy::run(client, args, out).await,
+        TemplatesCommand::History { name } => history::list(client, &name, out).await,
+        TemplatesCommand::Diff { name, from, to } => history::diff(client, &name, from, to, out).await,
+        TemplatesCommand::Rollback(args) => deploy::roll_back(client, args, out).await,
+        TemplatesCommand::List { limit } => {
+            let templates = client.templates(listing::page_rows(limit.rows));
+            let templates = listing::collect(templates, limit.rows, out).await?;
+            listing::print(&templates, out, "no templates", &COLUMNS, row)
+        }
+        TemplatesCommand::Show { name } => {
+            let template = client.template(&name).await?;
+            if out.json {
+                return out.json(&template);
+            }
+            out.note(&format!("{name}, version {}:", template.version));
+            out.json(&template.spawn_config)
+        }
+        TemplatesCommand::Delete { name } => {
+            client.delete_template(&name).await?;
+            out.result(&json!({ "name": name }), &format!("{name} is deleted"))
+        }
+        TemplatesCommand::Roll(args) => roll::run(client, args, out).await,
+    }
+}
+
+fn row(template: &TemplateInfo) -> Vec<String> {
+    vec![
+        template.name.clone(),
+        template.version.to_string(),
+        template.kept_keys.map_or_else(|| "-".to_owned(), |kept| kept.to_string()),
+        template_config::cluster(&template.spawn_config).to_owned(),
+        template_config::key_domain(&template.spawn_config).to_owned(),
+    ]
+}

@@ -1,0 +1,216 @@
+//! `holdfast templates roll`: hands the kept keys of a template to the [`Restarter`]. `deploy` supersedes it, but it also works below
+//! format level 3.
+//!
+//! What is left to restart follows from the cluster's state alone, so the command can be interrupted and run again.
+
+use crate::commands::keys::kept::state;
+use crate::common::clock::cluster_now;
+use crate::common::error::CliError;
+use crate::common::format::{cause, count, named};
+use crate::common::output::Out;
+use crate::common::template_config::serves;
+use crate::rollout::decisions::{TemplateKey, is_broken, key_id, keys_of, suspect_versions};
+use crate::rollout::many_keys::Setback;
+use crate::rollout::{POLL, Restarted, Restarter};
+use futures::TryStreamExt;
+use holdfast_api::http::BackendInfo;
+use holdfast_api::limits::LIST_LIMIT_MAX;
+use holdfast_api::template_versions::{TemplateHistory, WATCH_MS_MIN, watch_ms};
+use holdfast_api::templates::KeptKeyInfo;
+use holdfast_api::time::ClusterTime;
+use holdfast_api::{ApiErrorKind, BackendStatus, KeyConfig};
+use holdfast_client::Client;
+use holdfast_program::settings::duration_ms;
+use serde_json::json;
+use std::collections::BTreeMap;
+
+/// Most outdated backends that the text names.
+const NAMED_MAX: usize = 10;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct RollArgs {
+    /// Name of the template
+    name: String,
+    /// How long the first backend of the newest version must stay ready before other keys are restarted; by default 10s, or as long
+    /// as its live check needs to fail
+    #[arg(long = "settle", value_name = "DURATION", value_parser = duration_ms("settle", 0..=u64::MAX))]
+    settle_ms: Option<u64>,
+    /// How long one key may take to terminate and be ready again, in addition to --settle
+    // Replaces the global flag, whose default is shorter than a backend's grace period and start.
+    #[arg(long = "timeout", value_name = "DURATION", default_value = "6m", value_parser = duration_ms("timeout", 0..=u64::MAX))]
+    timeout_ms: u64,
+}
+
+/// The keys that did not start with the newest version, and why.
+type FailingKeys = BTreeMap<KeyConfig, String>;
+
+/// The template's kept keys at one moment.
+struct KeptKeys {
+    /// The template's newest version.
+    version: u64,
+    now: ClusterTime,
+    /// The keys that should run that version.
+    keys: Vec<TemplateKey>,
+    /// A suspended key would not start again, and a holder that is not from the template is not ours to terminate.
+    skipped: Vec<KeptKeyInfo>,
+}
+
+pub(crate) async fn run(client: &Client, args: RollArgs, out: &Out) -> Result<(), CliError> {
+    let RollArgs { name, settle_ms, timeout_ms } = args;
+    let history = match client.template_versions(&name).await {
+        Err(error) if matches!(error.kind(), Some(ApiErrorKind::ChangeUnsafe | ApiErrorKind::NotFound)) => {
+            None
+        }
+        history => Some(history?),
+    };
+    let default_ms = history.as_ref().map_or(WATCH_MS_MIN, |it| watch_ms(it.spawn_config(it.current)));
+    let settle_ms = settle_ms.unwrap_or(default_ms);
+    let mut restarter = Restarter::new(client, &name, timeout_ms, out);
+    restarter.times_each_start = true;
+    restarter.has_history = history.is_some();
+    let mut restarted = 0;
+    let mut failing = FailingKeys::new();
+    // How many of the failing keys were not failing before.
+    let mut blamed = 0;
+    loop {
+        let kept = KeptKeys::read(&restarter, history.as_ref(), &failing).await?;
+        let version = kept.version;
+        let working = kept.keys.iter().filter(|key| kept.has_settled(key, settle_ms)).count();
+        if let Some(key) = kept.next_to_prove(working) {
+            out.note(&format!("waiting until {} works with version {version}", named(&key.key)));
+            restarted += u64::from(key.running.is_some());
+            match restarter.restart(&key, settle_ms).await? {
+                Restarted::Works(_) => {}
+                Restarted::TimedOut(why) => return Err(too_slow(&why)),
+                Restarted::Fails(ended) if key.was_failing => {
+                    failing.insert(key.key, format!("it was failing before, and {}", cause(&ended)));
+                }
+                Restarted::Fails(ended) => {
+                    blamed += 1;
+                    if history.is_none() || is_broken(blamed, working) {
+                        return Err(restarter.give_up(version, None, &Setback::of(&ended, true)).await);
+                    }
+                    failing.insert(key.key, cause(&ended));
+                }
+            }
+        } else {
+            let outdated = Vec::from_iter(kept.keys.iter().filter(|key| kept.is_outdated(key)).cloned());
+            if outdated.is_empty() {
+                return report(&restarter, &kept, restarted, &failing).await;
+            }
+            let rollout = restarter.restart_all(outdated, working, settle_ms, false).await?;
+            restarted += rollout.restarted;
+            match &rollout.stopped_by {
+                Some(Setback { backend: None, text, .. }) => {
+                    return Err(too_slow(&format!("version {version} of {name} {text}")));
+                }
+                Some(setback) => return Err(restarter.give_up(version, None, setback).await),
+                None => {}
+            }
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Reaching `--timeout` never rolls back.
+fn too_slow(why: &str) -> CliError {
+    CliError::Failed(format!(
+        "{why}\nNo further key is restarted. See `holdfast keys kept`, or wait longer with --timeout."
+    ))
+}
+
+impl KeptKeys {
+    /// Reads the backends before the version, so that none is newer than that. Leaves out the `failing` keys.
+    async fn read(
+        restarter: &Restarter<'_>,
+        history: Option<&TemplateHistory>,
+        failing: &FailingKeys,
+    ) -> Result<Self, CliError> {
+        let Restarter { client, name, .. } = restarter;
+        let listing = client.list_kept_keys(Some((*name).to_owned()), Some(LIST_LIMIT_MAX));
+        let mut listed: Vec<KeptKeyInfo> = listing.try_collect().await?;
+        let backends = restarter.backends(None).await?;
+        let template = client.template(name).await?;
+        let now = cluster_now(client).await?;
+        // A key that only its alarm keeps may be a job that never settles, and others can become due at any time.
+        listed.retain(|kept| !kept.by_alarm && !failing.contains_key(&kept.key));
+        listed.retain(|kept| serves(&template.spawn_config, &kept.key.namespace));
+        let (skipped, listed): (Vec<_>, Vec<_>) = listed.into_iter().partition(|kept| {
+            kept.suspended || kept.backend.as_ref().map_or(kept.held, |it| it.from.template != kept.template)
+        });
+        let suspect = history.map(|history| suspect_versions(history, Some(template.version)));
+        let mut on_record = keys_of(backends, |_| true, suspect.as_deref().unwrap_or_default(), now);
+        let key = |kept: KeptKeyInfo| {
+            let key = on_record.remove(&key_id(&kept.key)).unwrap_or_default();
+            TemplateKey {
+                running: key.running.filter(|backend| backend.termination_kind.is_none()),
+                key: kept.key,
+                is_kept: true,
+                token: key.token,
+                // Without a history, an earlier failure may be that of another broken version.
+                was_failing: key.was_failing && history.is_some(),
+            }
+        };
+        Ok(Self { version: template.version, now, keys: listed.into_iter().map(key).collect(), skipped })
+    }
+
+    fn is_outdated(&self, key: &TemplateKey) -> bool {
+        key.running.is_some() && key.version() < Some(self.version)
+    }
+
+    /// Whether a key has been ready with the newest version for `settle_ms`.
+    fn has_settled(&self, key: &TemplateKey, settle_ms: u64) -> bool {
+        let age_ms = key.running.as_ref().map(|it| self.now.ms_since(ClusterTime::from_ms(it.status_at)));
+        key.is_ready() && !self.is_outdated(key) && age_ms >= Some(settle_ms)
+    }
+
+    /// The key that must work with the newest version before a healthy one is restarted. One that is down or failing anyway is
+    /// the cheapest to try. While no key is `working`, one that has the version already must settle.
+    fn next_to_prove(&self, working: usize) -> Option<TemplateKey> {
+        let unhealthy =
+            self.keys.iter().find(|key| !key.is_ready() || (key.was_failing && self.is_outdated(key)));
+        let mut key =
+            unhealthy.or(self.keys.iter().find(|key| working == 0 && !self.is_outdated(key)))?.clone();
+        // A backend of the newest version is not terminated, and its failure counts.
+        if !self.is_outdated(&key) && key.running.take().is_some() {
+            key.token = key.token.saturating_sub(1);
+        }
+        Some(key)
+    }
+}
+
+async fn report(
+    restarter: &Restarter<'_>,
+    kept: &KeptKeys,
+    restarted: u64,
+    failing: &FailingKeys,
+) -> Result<(), CliError> {
+    let KeptKeys { version, skipped, .. } = kept;
+    let name = restarter.name;
+    let ready = kept.keys.len() as u64;
+    let mut text =
+        format!("version {version} of {name} runs on {}; {restarted} restarted", count(ready, "kept key"));
+    text.extend(skipped.iter().map(|kept| format!("\nskipped {}: it is {}", named(&kept.key), state(kept))));
+    text.extend(failing.iter().map(|(key, why)| format!("\nskipped {}: {why}", named(key))));
+    if !failing.is_empty() {
+        text += "\n`holdfast keys prevent-renewal` suspends a key that keeps failing.";
+    }
+    if ready == 0 && !failing.is_empty() {
+        return Err(CliError::Failed(format!("{text} `holdfast templates rollback {name}` goes back.")));
+    }
+    let mut outdated = restarter.backends(None).await?;
+    outdated.retain(|backend| {
+        backend.status <= BackendStatus::Ready && backend.template_version < Some(*version)
+    });
+    if !outdated.is_empty() {
+        let line = |backend: &BackendInfo| format!("\n  {} ({})", named(&backend.key), backend.id);
+        let number = count(outdated.len() as u64, "running backend");
+        text +=
+            &format!("\n{number} left on older versions, which `holdfast templates deploy` would restart:");
+        text.extend(outdated.iter().take(NAMED_MAX).map(line));
+        text.extend((outdated.len() > NAMED_MAX).then_some("\n  and more; see --json"));
+    }
+    let result = json!({ "name": name, "version": version, "ready": ready, "restarted": restarted, "skipped": skipped,
+        "failing": Vec::from_iter(failing.keys()), "outdated": outdated });
+    restarter.out.result(&result, &text)
+}

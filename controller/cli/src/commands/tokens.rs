@@ -1,0 +1,111 @@
+//! `holdfast tokens`.
+
+use crate::common::clock::Clock;
+use crate::common::error::CliError;
+use crate::common::format::{clean, duration};
+use crate::common::listing::{self, Limit};
+use crate::common::output::{Column, Out};
+use clap::{Args, Subcommand};
+use holdfast_api::access_tokens::{AccessTokenInfo, CreateAccessToken};
+use holdfast_api::{AccessGrant, AccessRole};
+use holdfast_client::Client;
+use holdfast_program::settings::duration_ms;
+use serde_json::json;
+
+const COLUMNS: [Column; 6] = [
+    Column::Left("NAME"),
+    Column::Left("ROLE"),
+    Column::Maybe("FOR"),
+    Column::Maybe("TEMPLATES"),
+    Column::Left("CREATED"),
+    Column::Right("EXPIRES IN"),
+];
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum TokensCommand {
+    /// Create an access token, and print its secret, which is shown only once
+    Create(CreateArgs),
+    /// List the access tokens, without their secrets
+    List {
+        #[command(flatten)]
+        limit: Limit,
+    },
+    /// Revoke an access token and close the connections that use it
+    Revoke {
+        /// Name of the access token
+        name: String,
+    },
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Roles:
+  admin    everything
+  connect  connect to keys, terminate backends and read their output; with --namespace only there
+  drone    what one drone needs
+  proxy    what proxies and DNS servers need
+  read     read everything but backups, output and access tokens
+
+Examples:
+  holdfast tokens create alice --role admin
+  holdfast tokens create web --role connect --templates notes,sheets
+  holdfast tokens create dr-a --role drone --drone dr-a | install -m 0600 -o holdfast /dev/stdin /etc/holdfast/drone-token")]
+pub(crate) struct CreateArgs {
+    /// Name of the access token, shown in listings and the audit log
+    pub(crate) name: String,
+    /// Role of the token: admin, connect, drone, proxy or read
+    #[arg(long)]
+    pub(crate) role: AccessRole,
+    /// With --role drone: name of the drone
+    #[arg(long, value_name = "NAME")]
+    pub(crate) drone: Option<String>,
+    /// With --role connect: restrict the token to keys in this namespace
+    #[arg(long, value_name = "NAMESPACE")]
+    pub(crate) namespace: Option<String>,
+    /// With --role connect: the token starts only these templates, sees only their backends, and takes no locks
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    pub(crate) templates: Option<Vec<String>>,
+    /// How long the token is valid; by default until it is revoked
+    #[arg(long = "expires-in", value_name = "DURATION", value_parser = duration_ms("expires-in", 1..=u64::MAX))]
+    pub(crate) expires_in_ms: Option<u64>,
+}
+
+pub(crate) async fn run(client: &Client, command: TokensCommand, out: &Out) -> Result<(), CliError> {
+    match command {
+        TokensCommand::Create(CreateArgs { name, role, drone, namespace, templates, expires_in_ms }) => {
+            let mut request = CreateAccessToken::new(name, role);
+            request.drone = drone;
+            request.namespace = namespace;
+            request.templates = templates;
+            request.expires_in_ms = expires_in_ms;
+            request.check()?;
+            let created = client.issue_access_token(&request).await?;
+            if !out.json {
+                out.note("keep this secret; it is not shown again:");
+            }
+            out.result(&created, &created.secret)
+        }
+        TokensCommand::List { limit } => {
+            let tokens = client.list_access_tokens(listing::page_rows(limit.rows));
+            let tokens = listing::collect(tokens, limit.rows, out).await?;
+            let clock = Clock::read(client, out).await.unwrap_or_default();
+            listing::print(&tokens, out, "no access tokens", &COLUMNS, |token| row(token, &clock))
+        }
+        TokensCommand::Revoke { name } => {
+            client.revoke_access_token(&name).await?;
+            out.result(&json!({ "name": name }), &format!("{} is revoked", clean(&name)))
+        }
+    }
+}
+
+fn row(token: &AccessTokenInfo, clock: &Clock) -> Vec<String> {
+    let AccessGrant { role, drone, namespace } = &token.grant;
+    vec![
+        clean(&token.name),
+        role.as_str().to_owned(),
+        drone.as_ref().or(namespace.as_ref()).map_or_else(String::new, |only| clean(only)),
+        token.templates.as_deref().unwrap_or_default().join(","),
+        clock.time(token.created_at),
+        token.expires_in_ms.map_or_else(|| "never".to_owned(), duration),
+    ]
+}

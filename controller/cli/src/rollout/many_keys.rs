@@ -1,0 +1,199 @@
+//! Restarts many keys, one at a time, and goes back from a version that turns out broken.
+
+use super::decisions::{TemplateKey, is_worth_going_back};
+use super::{RETRY, Restarted, Restarter};
+use crate::common::error::CliError;
+use crate::common::format::{cause, count, named};
+use crate::common::progress;
+use crate::common::template_config::has_own_data;
+use holdfast_api::http::BackendInfo;
+use holdfast_api::template_versions::RollbackRequest;
+use holdfast_api::{BackendStatus, TerminationKind};
+use holdfast_client::ClientError;
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+#[derive(Debug, Default)]
+pub(crate) struct Rollout {
+    pub(crate) restarted: u64,
+    /// A message for each key that does not run.
+    pub(crate) failing: Vec<String>,
+    /// How many of them were starting, and had not failed before.
+    pub(crate) blamed: usize,
+    /// The failure of a healthy key. No key was restarted after it.
+    pub(crate) stopped_by: Option<Setback>,
+}
+
+/// A new backend that has not been ready for long enough to count as working.
+struct Watched {
+    key: TemplateKey,
+    backend: String,
+    since: Instant,
+}
+
+/// A key that does not run with a version.
+#[derive(Debug)]
+pub(crate) struct Setback {
+    /// Completes a sentence about the version.
+    pub(crate) text: String,
+    /// The last of its backends that failed.
+    pub(crate) backend: Option<BackendInfo>,
+    /// Whether it is a reason to roll back.
+    is_broken: bool,
+}
+
+impl Setback {
+    pub(crate) fn of(ended: &BackendInfo, is_broken: bool) -> Self {
+        let text = format!("fails on {}: {}", named(&ended.key), cause(ended));
+        Self { text, backend: Some(ended.clone()), is_broken }
+    }
+}
+
+impl Restarter<'_> {
+    /// Restarts these keys, up to the first healthy one that fails. `working` others run the version already; while there is none,
+    /// each new backend must stay ready for `watch_ms` before the next restart. Later ones are watched for as long meanwhile,
+    /// unless the keys `have_data`: a version may ruin that and fail only later, so each of them is watched before the next.
+    pub(crate) async fn restart_all(
+        &self,
+        keys: Vec<TemplateKey>,
+        mut working: usize,
+        watch_ms: u64,
+        have_data: bool,
+    ) -> Result<Rollout, CliError> {
+        let mut rollout = Rollout::default();
+        let bar = progress::keys("restarting", keys.len() as u64);
+        let mut keys = VecDeque::from(keys);
+        let mut watched = Vec::new();
+        loop {
+            for key in self.take_failed(&mut watched, watch_ms).await? {
+                working -= 1;
+                keys.push_front(TemplateKey { running: None, ..key });
+            }
+            let Some(key) = keys.pop_front() else {
+                if watched.is_empty() {
+                    return Ok(rollout);
+                }
+                tokio::time::sleep(RETRY).await;
+                continue;
+            };
+            if let Some(old) = &key.running {
+                bar.inc(1);
+                // A key that has gone to sleep is not woken.
+                let now = self.client.get_backend(&old.id).await?;
+                if now.is_none_or(|now| now.status > BackendStatus::Ready) {
+                    continue;
+                }
+                rollout.restarted += 1;
+                if key.was_failing && !key.is_ready() {
+                    self.client.terminate(&old.id, TerminationKind::Soft).await?;
+                    continue;
+                }
+            }
+            let is_second_try = key.running.is_none();
+            let waits = working == 0 || is_second_try || have_data;
+            match self.restart(&key, if waits { watch_ms } else { 0 }).await? {
+                Restarted::Works(new) => {
+                    working = working.saturating_add(1);
+                    if !waits {
+                        watched.push(Watched { key, backend: new.id, since: Instant::now() });
+                    }
+                }
+                Restarted::Fails(ended) if !key.was_failing && (key.is_ready() || is_second_try) => {
+                    let setback = Setback::of(&ended, is_worth_going_back(working));
+                    return Ok(Rollout { stopped_by: Some(setback), ..rollout });
+                }
+                Restarted::Fails(ended) => {
+                    rollout.blamed += usize::from(!key.was_failing);
+                    rollout.failing.push(format!("{} is failing: {}", named(&key.key), cause(&ended)));
+                }
+                Restarted::TimedOut(why) if key.was_failing => rollout.failing.push(why),
+                Restarted::TimedOut(why) => {
+                    let setback =
+                        Setback { text: format!("does not start: {why}"), backend: None, is_broken: true };
+                    return Ok(Rollout { stopped_by: Some(setback), ..rollout });
+                }
+            }
+        }
+    }
+
+    /// Returns the keys whose new backends have failed. Leaves in `watched` only those that still have to prove themselves.
+    async fn take_failed(
+        &self,
+        watched: &mut Vec<Watched>,
+        watch_ms: u64,
+    ) -> Result<Vec<TemplateKey>, ClientError> {
+        let mut failed = Vec::new();
+        for it in std::mem::take(watched) {
+            let is_over = it.since.elapsed() >= Duration::from_millis(watch_ms);
+            if self.client.get_backend(&it.backend).await?.is_some_and(|new| it.key.has_failed(&new)) {
+                failed.push(it.key);
+            } else if !is_over {
+                watched.push(it);
+            }
+        }
+        Ok(failed)
+    }
+
+    /// Ends a rollout of `version` at a setback, and rolls back if the version is broken. Returns the error that the command ends with.
+    pub(crate) async fn give_up(&self, version: u64, previous: Option<u64>, setback: &Setback) -> CliError {
+        let name = self.name;
+        let output = match &setback.backend {
+            Some(ended) => self.output(&ended.id).await,
+            None => String::new(),
+        };
+        let outcome = if !self.has_history {
+            "No further key is restarted. Put a working version, then roll again. To skip a key that fails under every version, \
+             suspend it with `holdfast keys prevent-renewal`."
+                .to_owned()
+        } else if setback.is_broken {
+            self.go_back(version, previous, &setback.text).await
+        } else {
+            format!(
+                "No further key is restarted. The version works on other keys, so it stays current, and each new start gets it. \
+                 Run this command again to go on, or `holdfast templates rollback {name}` to go back."
+            )
+        };
+        CliError::Failed(format!("version {version} of {name} {}{output}\n{outcome}", setback.text))
+    }
+
+    /// Rolls back from the version `broken`, and restarts the backends that run it. Returns what it has done, for people.
+    async fn go_back(&self, broken: u64, to: Option<u64>, failure: &str) -> String {
+        let mut text = String::new();
+        let mut request = RollbackRequest::default().with_from(broken).with_cause(format!("it {failure}"));
+        request.to = to;
+        let back = async {
+            let version = self.client.roll_back_template(self.name, &request).await?.version;
+            text += &format!("It is rolled back: version {version} has the earlier content. ");
+            let mut keys = self.survey(None, &[broken]).await?;
+            keys.retain(|key| key.version() == Some(broken));
+            let all = keys.len();
+            if has_own_data(self.client.template_versions(self.name).await?.spawn_config(broken)) {
+                keys.retain(|key| !key.is_ready());
+            }
+            if let left @ 1.. = all - keys.len() {
+                text += &format!(
+                    "It is left running on {}, because the earlier version may be unable to read what it has written; \
+                     `holdfast keys restart` tries that on one key. ",
+                    count(left as u64, "key")
+                );
+            }
+            self.restart_all(keys, usize::MAX, 0, false).await
+        };
+        let result = match back.await {
+            Ok(rollout) => rollout.summary(),
+            Err(error) => format!("Going back has failed: {error}"),
+        };
+        text + &result
+    }
+}
+
+impl Rollout {
+    pub(crate) fn summary(&self) -> String {
+        let mut text = format!("{} restarted", count(self.restarted, "backend"));
+        text.extend(self.failing.iter().map(|failing| format!("\n{failing}")));
+        if let Some(setback) = &self.stopped_by {
+            text += &format!("\nNo further key is restarted: the version {}", setback.text);
+        }
+        text
+    }
+}

@@ -1,0 +1,277 @@
+//! Restarts the keys of a template: one here, and many in [`many_keys`]. `keys restart` and `templates deploy`, `rollback` and
+//! `roll` only choose the keys.
+
+pub(crate) mod decisions;
+pub(crate) mod many_keys;
+
+use crate::common::clock::cluster_now;
+use crate::common::format::{clean, duration, named};
+use crate::common::listing::newest_backends;
+use crate::common::output::Out;
+use crate::common::template_config::serves;
+use decisions::{TemplateKey, key_id, keys_of, suspect_versions};
+use futures::TryStreamExt;
+use holdfast_api::ApiErrorKind::{BackendFailing, Forbidden, InvalidRequest, KeyHeld, NoDroneAvailable};
+use holdfast_api::http::{BackendInfo, ConnectRequest};
+use holdfast_api::limits::LIST_LIMIT_MAX;
+use holdfast_api::template_versions::TemplateHistory;
+use holdfast_api::templates::KeptKeyInfo;
+use holdfast_api::{BackendStatus, KeyConfig, TerminationKind, TerminationReason};
+use holdfast_client::{BackendQuery, Client, ClientError, RequestOptions};
+use holdfast_program::settings::duration_ms;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+use tokio::time::{sleep, timeout};
+
+/// Pause between two polls.
+pub(crate) const POLL: Duration = Duration::from_millis(100);
+/// Pause before a key that is not running is started again.
+pub(crate) const RETRY: Duration = Duration::from_millis(500);
+/// A key has failed after this many starts. One failure may be its drone's, and the next start goes to another.
+pub(crate) const STARTS_MAX: usize = 2;
+/// How long a key may find no drone. It is down meanwhile.
+const NO_DRONE_MAX: Duration = Duration::from_secs(30);
+/// How much of a failed backend's output is shown, and how long its drone has to send it.
+const OUTPUT_LINES: usize = 20;
+const OUTPUT_WAIT: Duration = Duration::from_secs(10);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct StartTimeout {
+    /// How long one start of a key may take; a key gets two starts
+    // Replaces the global flag, whose default is shorter than a backend's grace period and start.
+    #[arg(long = "timeout", value_name = "DURATION", default_value = "6m", value_parser = duration_ms("timeout", 0..=u64::MAX))]
+    pub(crate) timeout_ms: u64,
+}
+
+#[derive(Debug)]
+pub(crate) enum Restarted {
+    /// This backend has stayed ready, or it was a job and is done.
+    Works(BackendInfo),
+    /// This is the last of the backends that failed.
+    Fails(BackendInfo),
+    /// With what the key is waiting for.
+    TimedOut(String),
+}
+
+/// Why a connect has started nothing.
+pub(crate) struct NotStarted {
+    pub(crate) why: String,
+    lacks_drone: bool,
+}
+
+/// Acts on the keys of one template.
+pub(crate) struct Restarter<'a> {
+    pub(crate) client: Client,
+    pub(crate) name: &'a str,
+    pub(crate) out: &'a Out,
+    timeout_ms: u64,
+    /// Whether each start has a timeout of its own, which also limits the wait for a drone. By default a key's starts share theirs.
+    pub(crate) times_each_start: bool,
+    /// False below format level 3, where the cluster stores neither a template's versions nor a key's last backends. The first
+    /// failure then ends a rollout, since there is no version to go back to.
+    pub(crate) has_history: bool,
+}
+
+impl<'a> Restarter<'a> {
+    /// For use after a first response: the controllers exist, so their restart is worth waiting for.
+    pub(crate) fn new(client: &Client, name: &'a str, timeout_ms: u64, out: &'a Out) -> Self {
+        let options = RequestOptions { all_unreachable_ms: timeout_ms, ..client.options().clone() };
+        Self {
+            client: client.with_options(options),
+            name,
+            out,
+            timeout_ms,
+            times_each_start: false,
+            has_history: true,
+        }
+    }
+
+    /// How long a key may take for this many starts, if each is watched for `watch_ms`.
+    pub(crate) fn limit_ms(&self, watch_ms: u64, starts: usize) -> u64 {
+        self.timeout_ms.saturating_add(watch_ms).saturating_mul(starts as u64)
+    }
+
+    /// The template's backends, including those that have terminated: all of them, or only those of one key.
+    pub(crate) async fn backends(&self, only: Option<&KeyConfig>) -> Result<Vec<BackendInfo>, ClientError> {
+        let mut query = BackendQuery::default();
+        query.template = Some(self.name.to_owned());
+        query.key = only.map(|key| key.name.clone());
+        query.namespace = only.map(|key| key.namespace.clone());
+        let mut backends = match newest_backends(&self.client, query).await {
+            // Controllers of version 0.3 refuse these filters.
+            Err(error) if error.kind() == Some(InvalidRequest) => {
+                newest_backends(&self.client, BackendQuery::default()).await?
+            }
+            backends => backends?,
+        };
+        backends.retain(|backend| backend.template.as_deref() == Some(self.name));
+        backends.retain(|backend| only.is_none_or(|key| key_id(key) == key_id(&backend.key)));
+        Ok(backends)
+    }
+
+    /// The template's keys. Failures with the `suspect` version, or with one that is not released, are not held against them.
+    pub(crate) async fn keys(
+        &self,
+        history: &TemplateHistory,
+        suspect: Option<u64>,
+    ) -> Result<Vec<TemplateKey>, ClientError> {
+        let mut keys = self.survey(None, &suspect_versions(history, suspect)).await?;
+        keys.retain(|it| serves(history.spawn_config(history.current), &it.key.namespace));
+        Ok(keys)
+    }
+
+    /// The template's keys, or `only` one of them. Leaves out those that must not start from the template again.
+    pub(crate) async fn survey(
+        &self,
+        only: Option<&KeyConfig>,
+        suspect: &[u64],
+    ) -> Result<Vec<TemplateKey>, ClientError> {
+        // The filter by template would hide the keys to leave out: those that are only suspended, or kept with another template.
+        let ruled = match self.client.list_kept_keys(None, Some(LIST_LIMIT_MAX)).try_collect::<Vec<_>>().await
+        {
+            // A tenant may restart its keys, but not list the kept ones.
+            Err(error) if error.kind() == Some(Forbidden) => Vec::new(),
+            ruled => ruled?,
+        };
+        let ruled: BTreeMap<_, _> = ruled.into_iter().map(|kept| (key_id(&kept.key), kept)).collect();
+        let may_start = |kept: &KeptKeyInfo| !kept.suspended && kept.template.as_deref() == Some(self.name);
+        let mut backends = self.backends(only).await?;
+        backends.retain(|backend| ruled.get(&key_id(&backend.key)).is_none_or(may_start));
+        let now = cluster_now(&self.client).await?;
+        // A key that only its alarm keeps may be a job, whose exit with 0 is no failure.
+        let is_kept = |key: &KeyConfig| ruled.get(&key_id(key)).is_some_and(|kept| !kept.by_alarm);
+        Ok(keys_of(backends, is_kept, suspect, now).into_values().collect())
+    }
+
+    /// Starts a key if it is free. Returns the id of its backend, or else why it has none yet.
+    pub(crate) async fn connect(&self, key: &KeyConfig) -> Result<Result<String, NotStarted>, ClientError> {
+        let request =
+            ConnectRequest::default().with_key(key.clone()).with_template(self.name).with_wait_ms(0);
+        match self.client.connect_to(&request).await {
+            Err(ClientError::Refused(error, _))
+                if [KeyHeld, NoDroneAvailable, BackendFailing].contains(&error.kind) =>
+            {
+                let lacks_drone = error.kind == NoDroneAvailable;
+                Ok(Err(NotStarted { why: clean(&error.message), lacks_drone }))
+            }
+            connected => Ok(Ok(connected?.backend_id)),
+        }
+    }
+
+    /// Terminates a key's backend, if it has one, and waits until another has been ready for `watch_ms`.
+    pub(crate) async fn restart(&self, key: &TemplateKey, watch_ms: u64) -> Result<Restarted, ClientError> {
+        if !self.times_each_start {
+            return self.try_starts(key, watch_ms, STARTS_MAX).await;
+        }
+        match self.try_starts(key, watch_ms, 1).await? {
+            Restarted::Fails(first) if self.has_history => {
+                let key = TemplateKey { running: None, token: first.fencing_token, ..key.clone() };
+                self.try_starts(&key, watch_ms, STARTS_MAX - 1).await
+            }
+            restarted => Ok(restarted),
+        }
+    }
+
+    /// Gives a key this many starts, within one timeout for all of them.
+    async fn try_starts(
+        &self,
+        key: &TemplateKey,
+        watch_ms: u64,
+        starts: usize,
+    ) -> Result<Restarted, ClientError> {
+        let limit_ms = self.limit_ms(watch_ms, starts);
+        let mut state = "no controller responds".to_owned();
+        let restarted =
+            timeout(Duration::from_millis(limit_ms), self.replace(key, watch_ms, starts, &mut state)).await;
+        restarted.unwrap_or_else(|_| {
+            let waited = duration(limit_ms);
+            Ok(Restarted::TimedOut(format!("{} is not ready after {waited}: {state}", named(&key.key))))
+        })
+    }
+
+    async fn replace(
+        &self,
+        key: &TemplateKey,
+        watch_ms: u64,
+        starts: usize,
+        state: &mut String,
+    ) -> Result<Restarted, ClientError> {
+        if let Some(old) = &key.running {
+            self.client.terminate(&old.id, TerminationKind::Soft).await?;
+            self.follow(&old.id, u64::MAX, state).await?;
+        }
+        let works = |new: &BackendInfo| {
+            let has_finished = matches!(new.termination_reason, None | Some(TerminationReason::Swept));
+            new.status == BackendStatus::Ready || (has_finished && !key.is_kept && !key.has_failed(new))
+        };
+        let mut had_drone_at = Instant::now();
+        loop {
+            // The leader starts a kept key by itself. The connect then finds that backend, or says why there is none.
+            match self.connect(&key.key).await? {
+                Ok(id) => {
+                    if let Some(new) = self.follow(&id, watch_ms, state).await?.filter(works) {
+                        return Ok(Restarted::Works(new));
+                    }
+                    had_drone_at = Instant::now();
+                }
+                Err(NotStarted { why, lacks_drone }) => {
+                    if !lacks_drone || self.times_each_start {
+                        had_drone_at = Instant::now();
+                    } else if had_drone_at.elapsed() > NO_DRONE_MAX {
+                        return Ok(Restarted::TimedOut(format!("{} is not running: {why}", named(&key.key))));
+                    }
+                    *state = why;
+                }
+            }
+            // Others may have started the key too.
+            let mut failed = match self.has_history {
+                true => self.client.key_status(&key.key.name, &key.key.namespace).await?.backends,
+                false => self.backends(Some(&key.key)).await?,
+            };
+            failed.retain(|it| it.fencing_token > key.token && key.has_failed(it));
+            if failed.len() >= starts
+                && let Some(last) = failed.into_iter().max_by_key(|backend| backend.fencing_token)
+            {
+                return Ok(Restarted::Fails(last));
+            }
+            sleep(RETRY).await;
+        }
+    }
+
+    /// Polls a backend until it has terminated, or has been ready for `watch_ms`. `None` if the cluster has forgotten it.
+    async fn follow(
+        &self,
+        id: &str,
+        watch_ms: u64,
+        state: &mut String,
+    ) -> Result<Option<BackendInfo>, ClientError> {
+        let mut ready_since: Option<Instant> = None;
+        while let Some(backend) = self.client.get_backend(id).await? {
+            *state = format!("{id} is {} on {}", backend.status, backend.drone);
+            let has_stayed = backend.status == BackendStatus::Ready
+                && ready_since.get_or_insert_with(Instant::now).elapsed().as_millis() >= u128::from(watch_ms);
+            if has_stayed || backend.status == BackendStatus::Terminated {
+                return Ok(Some(backend));
+            }
+            sleep(POLL).await;
+        }
+        Ok(None)
+    }
+
+    /// The end of a backend's output, as lines to append to a message.
+    pub(crate) async fn output(&self, id: &str) -> String {
+        let mut bytes = Vec::new();
+        let read = async {
+            let mut output = self.client.logs(id, OUTPUT_LINES, false).await?;
+            while let Some(more) = output.next().await? {
+                bytes.extend_from_slice(&more);
+            }
+            Ok::<_, ClientError>(())
+        };
+        // The failure is reported also if the drone cannot send the output.
+        let _ = timeout(OUTPUT_WAIT, read).await;
+        let mut text = String::new();
+        text.extend(String::from_utf8_lossy(&bytes).lines().map(|line| format!("\n  | {}", clean(line))));
+        format!("{text}\n`holdfast backends logs {id}` shows its output.")
+    }
+}
