@@ -10,6 +10,9 @@
 //!                       └── starts, watches and ends the processes of the other programs
 //! ```
 //!
+//! `commands` has a module for each command. Below it are `rollout`, which restarts a template's keys, `machine`, which sets up this
+//! machine, and `common`.
+//!
 //! Invariants:
 //!
 //! 1. With `--json`, stdout holds one JSON document and nothing else; `keys watch` prints one for each event.
@@ -32,8 +35,7 @@ use commands::{
     backends, certs, cluster, connect, dev, doctor, drones, files, init, join, join_tokens, keys, leave,
     lock, machines, run, snapshot, templates, tokens,
 };
-use common::error::CliError;
-use common::output::Out;
+use common::{CliError, Out};
 use holdfast_api::Build;
 use holdfast_client::{Client, RequestOptions};
 use holdfast_guard::{GUARD_ARGUMENT, Streams};

@@ -1,7 +1,6 @@
 //! `holdfast certs`: certificates for a trial. They are made by an authority of their own, whose key stays in the directory.
 
-use crate::common::error::CliError;
-use crate::common::output::Out;
+use crate::common::{CliError, Out};
 use clap::Args;
 use holdfast_api::FieldError;
 use holdfast_api::address::check_host_port;

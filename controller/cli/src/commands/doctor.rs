@@ -1,9 +1,8 @@
 //! `holdfast doctor`: what would go wrong with controllers, drones or clients on this machine, before it does.
 
-use crate::common::error::CliError;
 use crate::common::format::count;
-use crate::common::output::{Column, Out, table};
-use crate::common::programs::beside_this;
+use crate::common::{Cell, CliError, Out, table};
+use crate::machine::checks::{FREE_BYTES_MIN, Guarantee, drone_guarantees, free_bytes};
 use clap::Args;
 use futures::future::join_all;
 use holdfast_api::Build;
@@ -13,7 +12,7 @@ use holdfast_api::health::FindingKind;
 use holdfast_api::http::ClusterInfo;
 use holdfast_api::lease::CLOCK_RATE_TOLERANCE_PERCENT;
 use holdfast_client::{Client, ClientError, RequestOptions};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -30,8 +29,6 @@ const SYNCS: usize = 50;
 const SYNC_US_MAX: u128 = 10_000;
 /// A disk that takes longer once looks like a dead leader: the default election time-out, in microseconds.
 const SYNC_WORST_US_MAX: u128 = 200_000;
-/// Free space below which a look at the disk is due, in bytes.
-pub(crate) const FREE_BYTES_MIN: u64 = 1 << 30;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -52,14 +49,16 @@ enum Grade {
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
-struct Finding {
+struct Diagnosis {
     what: String,
     grade: Grade,
     says: String,
 }
 
-fn finding(what: &str, grade: Grade, says: impl Into<String>) -> Finding {
-    Finding { what: what.to_owned(), grade, says: says.into() }
+impl Grade {
+    fn of(self, what: &str, says: impl Into<String>) -> Diagnosis {
+        Diagnosis { what: what.to_owned(), grade: self, says: says.into() }
+    }
 }
 
 pub(crate) async fn run(
@@ -77,10 +76,13 @@ pub(crate) async fn run(
             Grade::Warn => "WARN",
             Grade::Fail => "FAIL",
         };
-        vec![grade.to_owned(), finding.what.clone(), finding.says.clone()]
+        vec![
+            Cell::Left("", grade.to_owned()),
+            Cell::Left("WHAT", finding.what.clone()),
+            Cell::Left("FINDING", finding.says.clone()),
+        ]
     });
-    let columns = [Column::Left(""), Column::Left("WHAT"), Column::Left("FINDING")];
-    out.result(&findings, &table(&columns, &rows.collect::<Vec<_>>()))?;
+    out.result(&findings, &table(rows))?;
     match findings.iter().filter(|finding| finding.grade == Grade::Fail).count() {
         0 => Ok(()),
         failed => Err(CliError::Failed(format!("{} failed", count(failed as u64, "check")))),
@@ -88,7 +90,7 @@ pub(crate) async fn run(
 }
 
 /// What can be seen of the controllers from here.
-async fn cluster(client: &Client, urls: &[ControllerUrl]) -> Vec<Finding> {
+async fn cluster(client: &Client, urls: &[ControllerUrl]) -> Vec<Diagnosis> {
     let brief = client.with_options(RequestOptions {
         attempt_ms: u64::try_from(ANSWER_MAX.as_millis()).unwrap_or(u64::MAX),
         ..client.options().clone()
@@ -98,7 +100,7 @@ async fn cluster(client: &Client, urls: &[ControllerUrl]) -> Vec<Finding> {
         (url, brief.get_cluster_at(url.as_str()).await, begun.elapsed())
     }))
     .await;
-    let mut findings: Vec<Finding> =
+    let mut findings: Vec<Diagnosis> =
         asked.iter().map(|(url, answer, took)| controller(url.as_str(), answer, *took)).collect();
     let Some((url, info)) = asked.iter().find_map(|(url, answer, _)| Some((url, answer.as_ref().ok()?)))
     else {
@@ -113,42 +115,35 @@ async fn cluster(client: &Client, urls: &[ControllerUrl]) -> Vec<Finding> {
     let problems = client.verdict_at(url.as_str()).await.map(|health| health.problems).unwrap_or_default();
     let unshared =
         problems.iter().filter(|problem| problem.known_kind() == Some(FindingKind::SeparateMountBases));
-    findings.extend(unshared.map(|problem| finding("mount base", Grade::Warn, problem.to_string())));
+    findings.extend(unshared.map(|problem| Grade::Warn.of("mount base", problem.to_string())));
     findings
 }
 
-fn controller(url: &str, answer: &Result<ClusterInfo, ClientError>, took: Duration) -> Finding {
+fn controller(url: &str, answer: &Result<ClusterInfo, ClientError>, took: Duration) -> Diagnosis {
     match answer {
-        Ok(_) => finding("controller", Grade::Ok, format!("{url} answers in {}", millis(took.as_micros()))),
-        Err(ClientError::Refused(error, _)) => finding(
-            "controller",
-            Grade::Warn,
-            format!("{url} is reachable, but refused the request: {error}"),
-        ),
-        Err(error) => finding(
-            "controller",
-            Grade::Warn,
-            format!("{url} does not respond ({error}): start it, or correct --controller"),
-        ),
+        Ok(_) => Grade::Ok.of("controller", format!("{url} answers in {}", millis(took.as_micros()))),
+        Err(ClientError::Refused(error, _)) => {
+            Grade::Warn.of("controller", format!("{url} is reachable, but refused the request: {error}"))
+        }
+        Err(error) => Grade::Warn
+            .of("controller", format!("{url} does not respond ({error}): start it, or correct --controller")),
     }
 }
 
-fn versions(info: &ClusterInfo, own: &str) -> Finding {
+fn versions(info: &ClusterInfo, own: &str) -> Diagnosis {
     let known = info.members.iter().filter_map(|member| member.version.as_deref());
     let all: BTreeSet<&str> = known.chain([own]).collect();
     let list = all.iter().copied().collect::<Vec<_>>().join(", ");
     match all.len() {
-        1 => finding("versions", Grade::Ok, format!("all run {list}")),
-        _ => finding(
-            "versions",
-            Grade::Warn,
-            format!("controllers and this program run {list}: finish the upgrade"),
-        ),
+        1 => Grade::Ok.of("versions", format!("all run {list}")),
+        _ => {
+            Grade::Warn.of("versions", format!("controllers and this program run {list}: finish the upgrade"))
+        }
     }
 }
 
 /// Whether a controller on this machine could talk to the others.
-async fn peers(info: &ClusterInfo) -> Vec<Finding> {
+async fn peers(info: &ClusterInfo) -> Vec<Diagnosis> {
     let tried = join_all(info.members.iter().map(async |member| {
         let connected = timeout(ANSWER_MAX, holdfast_resolver::connect(&member.peer_addr)).await;
         let problem = match connected {
@@ -160,13 +155,13 @@ async fn peers(info: &ClusterInfo) -> Vec<Finding> {
             "{} can't be reached ({problem}): a controller on this machine must be able to reach it",
             member.peer_addr
         );
-        Some(finding("peer address", Grade::Warn, says))
+        Some(Grade::Warn.of("peer address", says))
     }));
     tried.await.into_iter().flatten().collect()
 }
 
 /// How fast this machine's clock runs, compared with that of the leader.
-async fn clock(client: &Client) -> Option<Finding> {
+async fn clock(client: &Client) -> Option<Diagnosis> {
     let look = async || {
         let before = since_boot();
         let cluster_ms = client.get_cluster().await.ok()?.cluster_time;
@@ -182,40 +177,34 @@ async fn clock(client: &Client) -> Option<Finding> {
 }
 
 /// `own_ms` passed here while `leader_ms` passed at the leader, give or take `unsure_ms`.
-fn clock_finding(own_ms: u64, leader_ms: u64, unsure_ms: u64) -> Finding {
+fn clock_finding(own_ms: u64, leader_ms: u64, unsure_ms: u64) -> Diagnosis {
     let off_ms = own_ms.abs_diff(leader_ms).saturating_sub(unsure_ms);
     let tenths = off_ms * 1_000 / leader_ms.max(1);
     let percent = format!("{}.{} %", tenths / 10, tenths % 10);
     let tolerance = CLOCK_RATE_TOLERANCE_PERCENT;
+    let advice = "find out whose clock is wrong";
     match tenths / 10 {
-        0 => finding("clock rate", Grade::Ok, "within 1 % of the leader's"),
-        percents if percents < tolerance => finding(
+        0 => Grade::Ok.of("clock rate", "within 1 % of the leader's"),
+        percents if percents < tolerance => Grade::Warn
+            .of("clock rate", format!("{percent} off the leader's; leases allow for {tolerance} %")),
+        _ => Grade::Fail.of(
             "clock rate",
-            Grade::Warn,
-            format!("{percent} off the leader's; leases allow for {tolerance} %"),
-        ),
-        _ => finding(
-            "clock rate",
-            Grade::Fail,
-            format!(
-                "{percent} off the leader's, and leases allow for {tolerance} %: find out whose clock is wrong"
-            ),
+            format!("{percent} off the leader's, and leases allow for {tolerance} %: {advice}"),
         ),
     }
 }
 
-fn disk(dir: &Path) -> Vec<Finding> {
+fn disk(dir: &Path) -> Vec<Diagnosis> {
     let syncs = match sync_times_us(dir) {
         Ok(times) => sync_finding(times),
-        Err(error) => finding("disk sync", Grade::Fail, format!("{}: {error}", dir.display())),
+        Err(error) => Grade::Fail.of("disk sync", format!("{}: {error}", dir.display())),
     };
-    let free = match nix::sys::statvfs::statvfs(dir) {
-        Ok(disk) => {
-            let free = disk.blocks_available().saturating_mul(disk.fragment_size());
+    let free = match free_bytes(dir) {
+        Ok(free) => {
             let grade = if free < FREE_BYTES_MIN { Grade::Warn } else { Grade::Ok };
-            finding("disk space", grade, format!("{} MiB are free in {}", free >> 20, dir.display()))
+            grade.of("disk space", format!("{} MiB are free in {}", free >> 20, dir.display()))
         }
-        Err(error) => finding("disk space", Grade::Fail, format!("{}: {error}", dir.display())),
+        Err(error) => Grade::Fail.of("disk space", format!("{}: {error}", dir.display())),
     };
     vec![syncs, free]
 }
@@ -233,7 +222,7 @@ fn sync_times_us(dir: &Path) -> std::io::Result<Vec<u128>> {
     Ok(times)
 }
 
-fn sync_finding(mut times_us: Vec<u128>) -> Finding {
+fn sync_finding(mut times_us: Vec<u128>) -> Diagnosis {
     times_us.sort_unstable();
     let median = times_us.get(times_us.len() / 2).copied().unwrap_or_default();
     let worst = times_us.last().copied().unwrap_or_default();
@@ -242,15 +231,11 @@ fn sync_finding(mut times_us: Vec<u128>) -> Finding {
         let says = format!(
             "{measured}: a leader here would sometimes appear to be dead; use a faster disk or a longer --election-timeout"
         );
-        finding("disk sync", Grade::Warn, says)
+        Grade::Warn.of("disk sync", says)
     } else if median > SYNC_US_MAX {
-        finding(
-            "disk sync",
-            Grade::Warn,
-            format!("{measured}: each acquisition waits for it; use a faster disk"),
-        )
+        Grade::Warn.of("disk sync", format!("{measured}: each acquisition waits for it; use a faster disk"))
     } else {
-        finding("disk sync", Grade::Ok, measured)
+        Grade::Ok.of("disk sync", measured)
     }
 }
 
@@ -258,36 +243,17 @@ fn millis(us: u128) -> String {
     format!("{}.{} ms", us / 1_000, us / 100 % 10)
 }
 
-/// What `holdfast-drone check` prints.
-#[derive(Debug, Deserialize)]
-struct Guarantee {
-    what: String,
-    is_good: bool,
-    says: String,
-}
-
 /// What a drone can and can't guarantee here.
-async fn drone() -> Vec<Finding> {
-    let program = match beside_this("holdfast-drone") {
-        Ok(program) => program,
-        Err(error) => return vec![finding("drone", Grade::Warn, format!("not checked: {error}"))],
-    };
-    let answer = tokio::process::Command::new(program).arg("check").output().await;
-    let read = answer.ok().and_then(|answer| serde_json::from_slice::<Vec<Guarantee>>(&answer.stdout).ok());
-    let Some(guarantees) = read else {
-        return vec![finding("drone", Grade::Warn, "not checked: holdfast-drone is a different version")];
+async fn drone() -> Vec<Diagnosis> {
+    let guarantees = match drone_guarantees().await {
+        Ok(guarantees) => guarantees,
+        Err(why) => return vec![Grade::Warn.of("drone", format!("not checked: {why}"))],
     };
     let graded = |of: Guarantee| {
         let grade = if of.is_good { Grade::Ok } else { Grade::Warn };
-        finding(&format!("drone: {}", of.what), grade, of.says)
+        grade.of(&format!("drone: {}", of.what), of.says)
     };
     guarantees.into_iter().map(graded).collect()
-}
-
-/// Why a drone that this user starts could not keep backends from its own files.
-pub(crate) async fn isolation_problem() -> Option<String> {
-    let found = drone().await.into_iter().find(|finding| finding.what == "drone: processes");
-    found.filter(|finding| finding.grade != Grade::Ok).map(|finding| finding.says)
 }
 
 #[cfg(test)]

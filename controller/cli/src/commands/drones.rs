@@ -1,12 +1,8 @@
 //! `holdfast drones`.
 
-use crate::common::args::ANY_MS;
-use crate::common::confirm::confirm;
-use crate::common::error::CliError;
 use crate::common::format::{clean, count, duration};
 use crate::common::listing::{self, Limit};
-use crate::common::output::{Column, Out};
-use crate::common::progress;
+use crate::common::{ANY_MS, Cell, CliError, Out, confirm, progress};
 use clap::{Args, Subcommand};
 use futures::TryStreamExt;
 use holdfast_api::http::{DrainRequest, DroneInfo, LostRequest};
@@ -25,19 +21,6 @@ const QUIET: Duration = Duration::from_secs(3);
 
 /// A drone that was heard of within this time is alive, in milliseconds. Drones send a heartbeat every 1.5 s.
 const SILENT_MS: u64 = 5_000;
-
-const COLUMNS: [Column; 10] = [
-    Column::Left("NAME"),
-    Column::Left("CLUSTER"),
-    Column::Maybe("POOL"),
-    Column::Left("STATE"),
-    Column::Right("BACKENDS"),
-    Column::Maybe("MEMORY"),
-    Column::Right("HEARD"),
-    Column::Maybe("CLOCK"),
-    Column::Left("VERSION"),
-    Column::Maybe("REMARKS"),
-];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DronesCommand {
@@ -109,7 +92,7 @@ pub(crate) async fn run(client: &Client, command: DronesCommand, out: &Out) -> R
         DronesCommand::List { cluster, limit } => {
             let filter = DroneFilter { cluster, page_rows: listing::page_rows(limit.rows) };
             let drones = listing::collect(client.list_drones(filter), limit.rows, out).await?;
-            listing::print(&drones, out, "no drones", &COLUMNS, row)
+            listing::print(&drones, out, "no drones", row)
         }
         DronesCommand::Drain(args) => drain(client, args, out).await,
         DronesCommand::Lost(args) => lost(client, args, out).await,
@@ -198,12 +181,15 @@ async fn drain(client: &Client, args: DrainArgs, out: &Out) -> Result<(), CliErr
     }
     let mut text = if result.updated { "accepts no new backends" } else { "was already draining" }.to_owned();
     if wait {
-        let (spinner, began, mut has_said) = (progress::spinner("draining"), Instant::now(), false);
+        let spinner = progress::spinner("draining");
+        let began = Instant::now();
+        let mut has_said = false;
         let time_ms = wait_timeout_ms.saturating_add(deadline_ms.unwrap_or(0));
         let end = Instant::now().checked_add(Duration::from_millis(time_ms));
         loop {
             let drone = find(client, &name, Some(cluster.clone())).await?;
-            let (backends, unsaved) = (drone.backend_count, drone.unsaved_files.unwrap_or(0));
+            let backends = drone.backend_count;
+            let unsaved = drone.unsaved_files.unwrap_or(0);
             if backends == 0 && unsaved == 0 {
                 break;
             }
@@ -305,21 +291,20 @@ fn clock(drone: &DroneInfo) -> String {
     format!("{}.{} % {direction}", tenths / 10, tenths % 10)
 }
 
-fn row(drone: &DroneInfo) -> Vec<String> {
+fn row(drone: &DroneInfo) -> Vec<Cell> {
+    let memory = |all: u64| format!("{} of {} MiB", drone.declared_memory_bytes >> 20, all >> 20);
+    let heard = drone.last_heartbeat_age_ms.map(|ms| format!("{} ago", duration(ms)));
     vec![
-        drone.name.clone(),
-        drone.cluster.clone(),
-        drone.pool.clone(),
-        state(drone).to_owned(),
-        drone.backend_count.to_string(),
-        drone
-            .memory_bytes
-            .map(|all| format!("{} of {} MiB", drone.declared_memory_bytes >> 20, all >> 20))
-            .unwrap_or_default(),
-        drone.last_heartbeat_age_ms.map_or_else(|| "never".to_owned(), |ms| format!("{} ago", duration(ms))),
-        clock(drone),
-        drone.version.clone(),
-        remarks(drone),
+        Cell::Left("NAME", drone.name.clone()),
+        Cell::Left("CLUSTER", drone.cluster.clone()),
+        Cell::Maybe("POOL", drone.pool.clone()),
+        Cell::Left("STATE", state(drone).to_owned()),
+        Cell::Right("BACKENDS", drone.backend_count.to_string()),
+        Cell::Maybe("MEMORY", drone.memory_bytes.map(memory).unwrap_or_default()),
+        Cell::Right("HEARD", heard.unwrap_or_else(|| "never".to_owned())),
+        Cell::Maybe("CLOCK", clock(drone)),
+        Cell::Left("VERSION", drone.version.clone()),
+        Cell::Maybe("REMARKS", remarks(drone)),
     ]
 }
 
@@ -334,7 +319,7 @@ mod tests {
             "backend_count": 1, "version": "1", "state": "failing", "problem": "its disk is full", "short_of_memory": true,
             "unsaved_files": 2, "demotions": ["template db"], "memory_bytes": 1 << 30, "declared_memory_bytes": 1 << 28});
         let row = row(&serde_json::from_value(drone).unwrap());
-        assert_eq!(row.len(), COLUMNS.len());
+        let row = Vec::from_iter(row.iter().map(Cell::text));
         assert_eq!(row[3..6], ["failing", "1", "256 of 1024 MiB"]);
         assert_eq!(
             row[9],

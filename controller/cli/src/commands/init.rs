@@ -1,8 +1,6 @@
 //! `holdfast init`: makes the CAs, forms a cluster of one, and then admits this machine as it would any other.
 
-use crate::common::error::CliError;
-use crate::common::output::Out;
-use crate::common::progress;
+use crate::common::{CliError, Out, progress};
 use crate::machine;
 use crate::machine::args::MachineArgs;
 use crate::machine::checks::{self, verdict};

@@ -1,10 +1,8 @@
 //! `holdfast join`. [`holdfast_program::joining`] shows its requests.
 
 use crate::commands::cluster;
-use crate::common::error::CliError;
 use crate::common::format::clean;
-use crate::common::output::Out;
-use crate::common::progress;
+use crate::common::{CliError, Out, progress};
 use crate::machine;
 use crate::machine::args::MachineArgs;
 use crate::machine::checks::{self, verdict};

@@ -1,9 +1,7 @@
 //! `holdfast join-tokens`.
 
-use crate::common::error::CliError;
 use crate::common::format::duration;
-use crate::common::listing;
-use crate::common::output::{Column, Out};
+use crate::common::{Cell, CliError, Out, listing};
 use clap::Subcommand;
 use holdfast_api::machine::{MachineRole, roles_text};
 use holdfast_api::machines::{
@@ -13,13 +11,6 @@ use holdfast_api::names::check_name;
 use holdfast_client::Client;
 use holdfast_program::settings::{checked, duration_ms, number};
 use serde_json::json;
-
-const TOKEN_COLUMNS: [Column; 4] = [
-    Column::Left("NAME"),
-    Column::Left("ROLES"),
-    Column::Right("CONTROLLERS LEFT"),
-    Column::Right("EXPIRES IN"),
-];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum JoinTokensCommand {
@@ -59,19 +50,16 @@ pub(crate) async fn run(client: &Client, command: JoinTokensCommand, out: &Out) 
             request.controllers = controllers;
             request.check()?;
             let created = client.create_join_token(&request).await?;
-            let (name, lifetime) = (&request.name, duration(expires_in_ms));
+            let name = &request.name;
+            let lifetime = duration(expires_in_ms);
             out.note(&format!(
                 "the join token {name} is valid for {lifetime}; run `holdfast join TOKEN` on each new machine"
             ));
             out.result(&created, &created.token)
         }
-        JoinTokensCommand::List => listing::print(
-            &client.list_join_tokens().await?,
-            out,
-            "no join tokens",
-            &TOKEN_COLUMNS,
-            token_row,
-        ),
+        JoinTokensCommand::List => {
+            listing::print(&client.list_join_tokens().await?, out, "no join tokens", token_row)
+        }
         JoinTokensCommand::Revoke { name } => {
             client.revoke_join_token(&name).await?;
             out.result(
@@ -82,11 +70,11 @@ pub(crate) async fn run(client: &Client, command: JoinTokensCommand, out: &Out) 
     }
 }
 
-fn token_row(token: &JoinTokenInfo) -> Vec<String> {
+fn token_row(token: &JoinTokenInfo) -> Vec<Cell> {
     vec![
-        token.name.clone(),
-        roles_text(&token.roles),
-        token.controllers_left.to_string(),
-        duration(token.expires_in_ms),
+        Cell::Left("NAME", token.name.clone()),
+        Cell::Left("ROLES", roles_text(&token.roles)),
+        Cell::Right("CONTROLLERS LEFT", token.controllers_left.to_string()),
+        Cell::Right("EXPIRES IN", duration(token.expires_in_ms)),
     ]
 }

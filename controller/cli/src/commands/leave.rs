@@ -1,8 +1,7 @@
 //! `holdfast leave`.
 
-use crate::common::error::CliError;
-use crate::common::output::Out;
-use crate::common::progress;
+use crate::commands::cluster::when_free;
+use crate::common::{CliError, Out, progress};
 use crate::machine;
 use crate::machine::args::DirArgs;
 use crate::machine::install::tolerance;
@@ -123,22 +122,16 @@ async fn leave_cluster(
     if machine.has(MachineRole::Drone) {
         progress::until("draining", drain(&client, machine, args.deadline_ms)).await?;
     }
-    let until = Instant::now() + Duration::from_millis(options.deadline_ms);
-    loop {
-        match client.leave().await {
-            Err(error) if error.kind() == Some(ApiErrorKind::ChangeInProgress) && Instant::now() < until => {
-                sleep(POLL).await
-            }
-            Err(error) if !is_removed(&error) => {
-                let drained = format!(
-                    "; its drone stays drained until `holdfast drones undrain {}`",
-                    drone_name(&machine.name)
-                );
-                let drained = if machine.has(MachineRole::Drone) { drained.as_str() } else { "" };
-                return Err(CliError::Failed(format!("{}{drained}", machine::plain(error.into()))));
-            }
-            _ => return Ok(Some(others.len())),
+    match when_free(&client, || client.leave()).await {
+        Err(error) if !is_removed(&error) => {
+            let drained = format!(
+                "; its drone stays drained until `holdfast drones undrain {}`",
+                drone_name(&machine.name)
+            );
+            let drained = if machine.has(MachineRole::Drone) { drained.as_str() } else { "" };
+            Err(CliError::Failed(format!("{}{drained}", machine::plain(error.into()))))
         }
+        _ => Ok(Some(others.len())),
     }
 }
 

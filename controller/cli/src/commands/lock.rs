@@ -1,21 +1,16 @@
 //! `holdfast lock`: keys held by scripts.
 
 use crate::commands::run;
-use crate::commands::run::signals::{Signals, die_of};
-use crate::common::error::CliError;
+use crate::commands::run::signals::{catch_forwarded, die_of};
 use crate::common::format::{duration, key};
-use crate::common::output::Out;
+use crate::common::{ANY_MS, CliError, Out};
 use clap::{Args, Subcommand};
 use holdfast_api::lock::{AcquireLock, HeldLock, LockLease};
 use holdfast_client::Client;
 use holdfast_program::settings::duration_ms;
 use nix::unistd::getppid;
 use serde_json::json;
-use std::ops::RangeInclusive;
 use std::process::ExitCode;
-
-const TTL_MS: RangeInclusive<u64> = 1..=u64::MAX;
-const WAIT_MS: RangeInclusive<u64> = 0..=u64::MAX;
 
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
@@ -49,10 +44,10 @@ pub(crate) struct AcquireArgs {
     #[arg(long)]
     holder: Option<String>,
     /// How long the key stays held without a renewal; by default the cluster's lease expiry, at most its --max-ttl
-    #[arg(long = "ttl", value_name = "DURATION", value_parser = duration_ms("ttl", TTL_MS))]
+    #[arg(long = "ttl", value_name = "DURATION", value_parser = duration_ms("ttl", 1..=u64::MAX))]
     ttl_ms: Option<u64>,
     /// How long to wait if the key is held
-    #[arg(long = "wait", value_name = "DURATION", default_value = "0s", value_parser = duration_ms("wait", WAIT_MS))]
+    #[arg(long = "wait", value_name = "DURATION", default_value = "0s", value_parser = duration_ms("wait", ANY_MS))]
     wait_ms: u64,
 }
 
@@ -71,7 +66,7 @@ pub(crate) struct HeldArgs {
 
 /// Acquires a key and prints its token. The key is freed again if the token does not reach the caller.
 async fn acquire(client: &Client, request: AcquireLock, out: &Out) -> Result<ExitCode, CliError> {
-    let mut signals = Signals::new().map_err(|error| CliError::io("listening for signals", error))?;
+    let mut signals = catch_forwarded()?;
     let acquired = tokio::select! {
         biased;
         signal = signals.next() => Err(signal),

@@ -1,10 +1,7 @@
 //! `holdfast machines`.
 
 use crate::commands::cluster::when_free;
-use crate::common::confirm::confirm;
-use crate::common::error::CliError;
-use crate::common::listing;
-use crate::common::output::{Column, Out};
+use crate::common::{Cell, CliError, Out, confirm, listing};
 use crate::machine;
 use crate::machine::args::DirArgs;
 use crate::machine::layout::Layout;
@@ -16,16 +13,6 @@ use holdfast_api::machines::MachineInfo;
 use holdfast_client::{Client, RequestOptions};
 use holdfast_program::settings::checked;
 use serde_json::json;
-
-const MACHINE_COLUMNS: [Column; 7] = [
-    Column::Left("NAME"),
-    Column::Left("ADDRESS"),
-    Column::Left("ROLES"),
-    Column::Left("MEMBER"),
-    Column::Left("DRONE"),
-    Column::Left("JOIN TOKEN"),
-    Column::Maybe("REMARKS"),
-];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MachinesCommand {
@@ -59,7 +46,7 @@ pub(crate) async fn run(
     match command {
         MachinesCommand::List => {
             let none = "no machines; only those that have run `holdfast init` or `holdfast join` are listed";
-            listing::print(&client()?.list_machines().await?, out, none, &MACHINE_COLUMNS, machine_row)
+            listing::print(&client()?.list_machines().await?, out, none, machine_row)
         }
         MachinesCommand::Remove { name, yes } => remove(&client()?, &name, yes, out).await,
         MachinesCommand::Renew { watch, place } => {
@@ -68,19 +55,22 @@ pub(crate) async fn run(
     }
 }
 
-fn machine_row(machine: &MachineInfo) -> Vec<String> {
+fn machine_row(machine: &MachineInfo) -> Vec<Cell> {
     let of_role = |role, value: Option<String>, none: &str| match value {
         _ if !machine.roles.contains(&role) => "-".to_owned(),
         value => value.unwrap_or_else(|| none.to_owned()),
     };
     vec![
-        machine.name.clone(),
-        machine.address.clone(),
-        roles_text(&machine.roles),
-        of_role(MachineRole::Controller, machine.member.map(|id| id.to_string()), "not added"),
-        of_role(MachineRole::Drone, machine.drone_state.clone(), "not registered"),
-        machine.join_token.clone(),
-        machine.drone_problem.clone().unwrap_or_default(),
+        Cell::Left("NAME", machine.name.clone()),
+        Cell::Left("ADDRESS", machine.address.clone()),
+        Cell::Left("ROLES", roles_text(&machine.roles)),
+        Cell::Left(
+            "MEMBER",
+            of_role(MachineRole::Controller, machine.member.map(|id| id.to_string()), "not added"),
+        ),
+        Cell::Left("DRONE", of_role(MachineRole::Drone, machine.drone_state.clone(), "not registered")),
+        Cell::Left("JOIN TOKEN", machine.join_token.clone()),
+        Cell::Maybe("REMARKS", machine.drone_problem.clone().unwrap_or_default()),
     ]
 }
 

@@ -1,4 +1,5 @@
-//! One module for each command that `holdfast --help` lists, with its arguments.
+//! One module for each command that `holdfast --help` lists, with its arguments. `completions` describes them all, so it is in
+//! `main.rs`.
 
 pub(crate) mod backends;
 pub(crate) mod certs;

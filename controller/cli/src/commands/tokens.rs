@@ -1,25 +1,14 @@
 //! `holdfast tokens`.
 
-use crate::common::clock::Clock;
-use crate::common::error::CliError;
 use crate::common::format::{clean, duration};
 use crate::common::listing::{self, Limit};
-use crate::common::output::{Column, Out};
+use crate::common::{Cell, CliError, Clock, Out};
 use clap::{Args, Subcommand};
 use holdfast_api::access_tokens::{AccessTokenInfo, CreateAccessToken};
 use holdfast_api::{AccessGrant, AccessRole};
 use holdfast_client::Client;
 use holdfast_program::settings::duration_ms;
 use serde_json::json;
-
-const COLUMNS: [Column; 6] = [
-    Column::Left("NAME"),
-    Column::Left("ROLE"),
-    Column::Maybe("FOR"),
-    Column::Maybe("TEMPLATES"),
-    Column::Left("CREATED"),
-    Column::Right("EXPIRES IN"),
-];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokensCommand {
@@ -89,7 +78,7 @@ pub(crate) async fn run(client: &Client, command: TokensCommand, out: &Out) -> R
             let tokens = client.list_access_tokens(listing::page_rows(limit.rows));
             let tokens = listing::collect(tokens, limit.rows, out).await?;
             let clock = Clock::read(client, out).await.unwrap_or_default();
-            listing::print(&tokens, out, "no access tokens", &COLUMNS, |token| row(token, &clock))
+            listing::print(&tokens, out, "no access tokens", |token| row(token, &clock))
         }
         TokensCommand::Revoke { name } => {
             client.revoke_access_token(&name).await?;
@@ -98,14 +87,17 @@ pub(crate) async fn run(client: &Client, command: TokensCommand, out: &Out) -> R
     }
 }
 
-fn row(token: &AccessTokenInfo, clock: &Clock) -> Vec<String> {
+fn row(token: &AccessTokenInfo, clock: &Clock) -> Vec<Cell> {
     let AccessGrant { role, drone, namespace } = &token.grant;
     vec![
-        clean(&token.name),
-        role.as_str().to_owned(),
-        drone.as_ref().or(namespace.as_ref()).map_or_else(String::new, |only| clean(only)),
-        token.templates.as_deref().unwrap_or_default().join(","),
-        clock.time(token.created_at),
-        token.expires_in_ms.map_or_else(|| "never".to_owned(), duration),
+        Cell::Left("NAME", clean(&token.name)),
+        Cell::Left("ROLE", role.as_str().to_owned()),
+        Cell::Maybe(
+            "FOR",
+            drone.as_ref().or(namespace.as_ref()).map_or_else(String::new, |only| clean(only)),
+        ),
+        Cell::Maybe("TEMPLATES", token.templates.as_deref().unwrap_or_default().join(",")),
+        Cell::Left("CREATED", clock.time(token.created_at)),
+        Cell::Right("EXPIRES IN", token.expires_in_ms.map_or_else(|| "never".to_owned(), duration)),
     ]
 }

@@ -61,6 +61,11 @@ pub(crate) fn started_from(template: Option<&str>, version: Option<u64>) -> Stri
     template.zip(version).map(|(name, version)| format!("{name}@{version}")).unwrap_or_default()
 }
 
+/// A value, or `-` if it is unknown.
+pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
 /// `yes` or `no`.
 pub(crate) fn yes_no(truth: bool) -> String {
     if truth { "yes" } else { "no" }.to_owned()

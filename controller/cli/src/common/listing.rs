@@ -1,7 +1,7 @@
 //! Shared by all listings: the limit on rows, and how they are printed.
 
 use crate::common::error::CliError;
-use crate::common::output::{Column, Out, table};
+use crate::common::output::{Cell, Out, table};
 use clap::Args;
 use futures::{Stream, StreamExt, TryStreamExt};
 use holdfast_api::http::BackendInfo;
@@ -55,14 +55,13 @@ pub(crate) fn print<T: Serialize>(
     rows: &[T],
     out: &Out,
     none: &str,
-    columns: &[Column],
-    cells: impl Fn(&T) -> Vec<String>,
+    cells: impl Fn(&T) -> Vec<Cell>,
 ) -> Result<(), CliError> {
     if out.json {
         out.json(&rows)
     } else if rows.is_empty() {
         out.text(none)
     } else {
-        out.text(&table(columns, &rows.iter().map(cells).collect::<Vec<_>>()))
+        out.text(&table(rows.iter().map(cells)))
     }
 }

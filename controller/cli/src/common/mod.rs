@@ -1,13 +1,20 @@
 //! What several commands use. Nothing in here uses a command.
 
-pub(crate) mod args;
-pub(crate) mod clock;
-pub(crate) mod confirm;
-pub(crate) mod error;
+mod args;
+mod clock;
+mod confirm;
+mod error;
 pub(crate) mod format;
 pub(crate) mod interrupt;
 pub(crate) mod listing;
-pub(crate) mod output;
-pub(crate) mod programs;
+mod output;
+mod programs;
 pub(crate) mod progress;
 pub(crate) mod template_config;
+
+pub(crate) use args::{ANY_MS, KeyArgs, json_object};
+pub(crate) use clock::{Clock, cluster_now};
+pub(crate) use confirm::confirm;
+pub(crate) use error::{CliError, MACHINE_CONFIG};
+pub(crate) use output::{Cell, Out, fields, table};
+pub(crate) use programs::beside_this;

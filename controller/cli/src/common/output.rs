@@ -50,39 +50,44 @@ impl Out {
     }
 }
 
-/// A column of a table.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Column {
+/// A cell of a table: the title of its column, and its text.
+#[derive(Debug)]
+pub(crate) enum Cell {
     /// For words.
-    Left(&'static str),
+    Left(&'static str, String),
     /// For numbers and durations.
-    Right(&'static str),
-    /// For words; left out if it is empty in all rows.
-    Maybe(&'static str),
+    Right(&'static str, String),
+    /// For words; its column is left out if it is empty in all rows.
+    Maybe(&'static str, String),
 }
 
-/// Renders rows below a header. Each row must have a cell for each column.
-pub(crate) fn table(columns: &[Column], rows: &[Vec<String>]) -> String {
-    let shown: Vec<usize> = (0..columns.len())
-        .filter(|&i| {
-            !matches!(columns.get(i), Some(Column::Maybe(_)))
-                || rows.iter().any(|row| row.get(i).is_some_and(|cell| !cell.is_empty()))
-        })
-        .collect();
+impl Cell {
+    pub(crate) fn text(&self) -> &str {
+        let (Self::Left(_, text) | Self::Right(_, text) | Self::Maybe(_, text)) = self;
+        text
+    }
+}
+
+/// Renders rows, which must all have the same columns, below their titles.
+pub(crate) fn table(rows: impl IntoIterator<Item = Vec<Cell>>) -> String {
+    let rows = Vec::from_iter(rows);
+    let Some(first) = rows.first() else { return String::new() };
+    let is_used = |at: usize| rows.iter().filter_map(|row| row.get(at)).any(|cell| !cell.text().is_empty());
+    let shown = Vec::from_iter(
+        first.iter().enumerate().filter(|(at, cell)| !matches!(cell, Cell::Maybe(..)) || is_used(*at)),
+    );
     let mut table = comfy_table::Table::new();
     table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
-    table.set_header(shown.iter().filter_map(|&i| columns.get(i)).map(|column| match column {
-        Column::Left(title) | Column::Right(title) | Column::Maybe(title) => *title,
+    table.set_header(shown.iter().map(|(_, cell)| match cell {
+        Cell::Left(title, _) | Cell::Right(title, _) | Cell::Maybe(title, _) => *title,
     }));
-    for row in rows {
-        table.add_row(shown.iter().filter_map(|&i| row.get(i)).map(|cell| clean(cell)));
+    for row in &rows {
+        table.add_row(shown.iter().filter_map(|(at, _)| row.get(*at)).map(|cell| clean(cell.text())));
     }
-    for (position, &i) in shown.iter().enumerate() {
-        if let Some(column) = table.column_mut(position) {
-            column.set_padding((0, 2));
-            if matches!(columns.get(i), Some(Column::Right(_))) {
-                column.set_cell_alignment(CellAlignment::Right);
-            }
+    for (column, (_, cell)) in table.column_iter_mut().zip(&shown) {
+        column.set_padding((0, 2));
+        if matches!(cell, Cell::Right(..)) {
+            column.set_cell_alignment(CellAlignment::Right);
         }
     }
     table.trim_fmt()
@@ -99,23 +104,25 @@ pub(crate) fn fields(fields: &[(&str, String)]) -> String {
 mod tests {
     use super::*;
 
+    fn row(name: &str, tag: &str, token: &str) -> Vec<Cell> {
+        vec![
+            Cell::Left("NAME", name.into()),
+            Cell::Maybe("TAG", tag.into()),
+            Cell::Right("TOKEN", token.into()),
+        ]
+    }
+
     #[test]
     fn numbers_are_right_aligned_and_empty_columns_left_out() {
-        let columns = [Column::Left("NAME"), Column::Maybe("TAG"), Column::Right("TOKEN")];
-        let rows = [
-            vec!["a".to_owned(), String::new(), "7".to_owned()],
-            vec!["long-name".to_owned(), String::new(), "12345678".to_owned()],
-        ];
-        assert_eq!(table(&columns, &rows), "NAME          TOKEN\na                 7\nlong-name  12345678");
-        let tagged = [vec!["ü".to_owned(), "t".to_owned(), "7".to_owned()]];
-        assert_eq!(table(&columns, &tagged), "NAME  TAG  TOKEN\nü     t        7");
+        let rows = [row("a", "", "7"), row("long-name", "", "12345678")];
+        assert_eq!(table(rows), "NAME          TOKEN\na                 7\nlong-name  12345678");
+        assert_eq!(table([row("ü", "t", "7")]), "NAME  TAG  TOKEN\nü     t        7");
     }
 
     /// U+202E turns the rest of a line around.
     #[test]
     fn no_name_changes_how_its_table_looks() {
-        let rows = [vec!["a\u{202e}b\n".to_owned(), "7".to_owned()]];
-        let shown = table(&[Column::Left("NAME"), Column::Right("TOKEN")], &rows);
+        let shown = table([row("a\u{202e}b\n", "", "7")]);
         assert_eq!(shown, "NAME          TOKEN\na\\u{202e}b\\n      7");
         assert_eq!(fields(&[("name", "a\u{200b}".to_owned())]), r"name  a\u{200b}");
     }

@@ -7,9 +7,7 @@ use super::layout::{
 use super::record::{Machine, Unfinished};
 use super::services::{self, Service, has_systemd};
 use super::settings_files::{DRONE_METRICS_PORT, PROXY_METRICS_PORT};
-use crate::commands::doctor::{self, FREE_BYTES_MIN};
-use crate::common::error::CliError;
-use crate::common::programs::beside_this;
+use crate::common::{CliError, beside_this};
 use holdfast_api::machine::{MachineRole, check_machine_name};
 use holdfast_api::machines::{API_PORT, PEER_PORT, check_address};
 use nix::unistd::Uid;
@@ -17,6 +15,8 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 
+/// Less free space than this is a problem, in bytes.
+pub(crate) const FREE_BYTES_MIN: u64 = 1 << 30;
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 /// The drone's unit hides these, or makes them read-only.
 const SANDBOXED: [&str; 6] = ["/home", "/root", "/run/user", "/usr", "/etc", "/boot"];
@@ -132,13 +132,27 @@ pub(crate) async fn local_problems(
             engine.err().map(|error| format!("no container engine responds at {DOCKER_SOCKET}: {error}")),
         );
     } else if machine.has(MachineRole::Drone) && Uid::effective().is_root() {
-        problems.extend(
-            doctor::isolation_problem()
-                .await
-                .map(|why| format!("the drone could not isolate backends: {why}")),
-        );
+        let mut guarantees = drone_guarantees().await.unwrap_or_default().into_iter();
+        let lacking = guarantees.find(|it| it.what == "processes" && !it.is_good);
+        problems.extend(lacking.map(|it| format!("the drone could not isolate backends: {}", it.says)));
     }
     problems
+}
+
+/// What `holdfast-drone check` prints.
+#[derive(Debug, serde::Deserialize)]
+pub(crate) struct Guarantee {
+    pub(crate) what: String,
+    pub(crate) is_good: bool,
+    pub(crate) says: String,
+}
+
+/// Asks the drone's program what it can guarantee if this user starts it here.
+pub(crate) async fn drone_guarantees() -> Result<Vec<Guarantee>, String> {
+    let program = beside_this("holdfast-drone").map_err(|error| error.to_string())?;
+    let output = tokio::process::Command::new(program).arg("check").output().await;
+    let read = output.ok().and_then(|output| serde_json::from_slice(&output.stdout).ok());
+    read.ok_or_else(|| "holdfast-drone is a different version".to_owned())
 }
 
 fn port_problems(args: &MachineArgs, machine: &Machine, is_resumed: bool) -> Vec<String> {
@@ -173,10 +187,13 @@ fn port_problems(args: &MachineArgs, machine: &Machine, is_resumed: bool) -> Vec
     bound.iter().filter_map(problem).collect()
 }
 
+pub(crate) fn free_bytes(dir: &Path) -> nix::Result<u64> {
+    nix::sys::statvfs::statvfs(dir).map(|disk| disk.blocks_available().saturating_mul(disk.fragment_size()))
+}
+
 fn disk_problem(data: &Path) -> Option<String> {
     let dir = data.ancestors().find(|dir| dir.exists())?;
-    let free = tempfile::tempfile_in(dir).and_then(|_| Ok(nix::sys::statvfs::statvfs(dir)?));
-    match free.map(|disk| disk.blocks_available().saturating_mul(disk.fragment_size())) {
+    match tempfile::tempfile_in(dir).and_then(|_| Ok(free_bytes(dir)?)) {
         Ok(FREE_BYTES_MIN..) => None,
         Ok(free) => Some(format!(
             "only {} MiB are free in {}; {} are needed",

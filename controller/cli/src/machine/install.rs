@@ -6,10 +6,8 @@ use super::layout::{
 use super::record::Machine;
 use super::services::{self, Service, has_systemd};
 use super::settings_files::{Entry, Plan};
-use crate::common::error::CliError;
 use crate::common::format::{clean, count, shell_word};
-use crate::common::output::{Out, fields};
-use crate::common::progress;
+use crate::common::{CliError, Out, fields, progress};
 use holdfast_api::machine::{MachineRole, roles_text};
 use holdfast_client::Client;
 use holdfast_program::joining::AuthorityDir;

@@ -1,7 +1,7 @@
 //! Where a machine's files are, who may read them, and how they are written.
 
 use super::args::DirArgs;
-use crate::common::error::CliError;
+use crate::common::CliError;
 use holdfast_program::joining::Purpose;
 use nix::unistd::{Uid, User};
 use std::fs::{self, DirBuilder, File, Permissions, TryLockError};

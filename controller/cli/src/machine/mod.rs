@@ -1,4 +1,4 @@
-//! `holdfast init`, `join`, `leave`, `machines` and `join-tokens`: set up this machine as an operator would, and keep it so.
+//! The steps with which `holdfast init`, `join`, `leave` and `machines` set up this machine as an operator would, and keep it so.
 //!
 //! Invariants:
 //!
@@ -16,7 +16,7 @@ pub(crate) mod renew;
 pub(crate) mod services;
 pub(crate) mod settings_files;
 
-use crate::common::error::CliError;
+use crate::common::CliError;
 use holdfast_api::{AccessToken, ControllerUrl};
 use holdfast_client::{Client, ClientTls, RequestOptions};
 use std::path::Path;

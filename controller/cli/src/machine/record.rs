@@ -1,7 +1,7 @@
 //! `machine.json`: who this machine is in its cluster.
 
 use super::layout::{CA, CONTROLLERS, Layout, RECORD};
-use crate::common::error::CliError;
+use crate::common::CliError;
 use holdfast_api::machine::MachineRole;
 use holdfast_api::machines::{API_PORT, JoinRequest, PEER_PORT};
 use holdfast_client::{Client, RequestOptions};

@@ -5,9 +5,8 @@
 use super::layout::{AUTHORITY, CONTROLLERS, Layout, certificate};
 use super::record::{Machine, known_controllers};
 use super::settings_files::{WITH_CONTROLLERS, with_controllers};
-use crate::common::error::CliError;
 use crate::common::format::duration;
-use crate::common::output::Out;
+use crate::common::{CliError, Out};
 use holdfast_api::machine::MachineRole;
 use holdfast_api::machines::CertificateRequest;
 use holdfast_client::RequestOptions;

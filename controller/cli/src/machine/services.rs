@@ -5,9 +5,8 @@ use super::layout::{
     PROXY_ENV, PROXY_USER, delete,
 };
 use super::record::Machine;
-use crate::common::error::CliError;
 use crate::common::format::{clean, shell_word};
-use crate::common::programs::beside_this;
+use crate::common::{CliError, beside_this};
 use holdfast_api::machine::MachineRole;
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{Signal, kill};

@@ -2,10 +2,9 @@
 
 use super::decisions::{TemplateKey, is_worth_going_back};
 use super::{RETRY, Restarted, Restarter};
-use crate::common::error::CliError;
 use crate::common::format::{cause, count, named};
-use crate::common::progress;
 use crate::common::template_config::has_own_data;
+use crate::common::{CliError, progress};
 use holdfast_api::http::BackendInfo;
 use holdfast_api::template_versions::RollbackRequest;
 use holdfast_api::{BackendStatus, TerminationKind};

@@ -4,11 +4,10 @@
 pub(crate) mod decisions;
 pub(crate) mod many_keys;
 
-use crate::common::clock::cluster_now;
 use crate::common::format::{clean, duration, named};
 use crate::common::listing::newest_backends;
-use crate::common::output::Out;
 use crate::common::template_config::serves;
+use crate::common::{Out, cluster_now};
 use decisions::{TemplateKey, key_id, keys_of, suspect_versions};
 use futures::TryStreamExt;
 use holdfast_api::ApiErrorKind::{BackendFailing, Forbidden, InvalidRequest, KeyHeld, NoDroneAvailable};

@@ -1,10 +1,8 @@
 //! `holdfast backends logs` and `holdfast keys logs`.
 
-use crate::common::args::KeyArgs;
-use crate::common::error::CliError;
 use crate::common::format::{clean, key, outcome};
 use crate::common::listing::newest_backends;
-use crate::common::output::Out;
+use crate::common::{CliError, KeyArgs, Out};
 use clap::Args;
 use holdfast_api::http::BackendInfo;
 use holdfast_api::{ApiErrorKind, BackendStatus};

@@ -2,11 +2,9 @@
 
 pub(crate) mod logs;
 
-use crate::common::clock::Clock;
-use crate::common::error::CliError;
-use crate::common::format::{clean, duration, named, signal, started_from, word};
+use crate::common::format::{clean, duration, named, or_dash, signal, started_from, word};
 use crate::common::listing::{self, Limit};
-use crate::common::output::{Column, Out, fields};
+use crate::common::{Cell, CliError, Clock, Out, fields};
 use clap::Subcommand;
 use logs::LogsArgs;
 
@@ -15,17 +13,6 @@ use holdfast_api::TerminationKind;
 use holdfast_api::http::{BackendInfo, BackendMetrics};
 use holdfast_client::{BackendQuery, Client};
 use serde_json::json;
-
-const COLUMNS: [Column; 8] = [
-    Column::Left("ID"),
-    Column::Left("KEY"),
-    Column::Left("DRONE"),
-    Column::Left("STATUS"),
-    Column::Maybe("ADDRESS"),
-    Column::Right("TOKEN"),
-    Column::Right("AGE"),
-    Column::Maybe("TEMPLATE"),
-];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackendsCommand {
@@ -67,7 +54,10 @@ pub(crate) async fn run(client: &Client, command: BackendsCommand, out: &Out) ->
     match command {
         BackendsCommand::List { key, namespace, template, prefix, limit } => {
             let mut query = BackendQuery::default();
-            (query.key, query.namespace, query.template, query.prefix) = (key, namespace, template, prefix);
+            query.key = key;
+            query.namespace = namespace;
+            query.template = template;
+            query.prefix = prefix;
             let all = listing::newest_backends(client, query).await?;
             let backends = listing::collect(stream::iter(all.into_iter().map(Ok)), limit.rows, out).await?;
             // Ages are counted in cluster time, which a listing does not tell.
@@ -75,7 +65,7 @@ pub(crate) async fn run(client: &Client, command: BackendsCommand, out: &Out) ->
                 true => None,
                 false => client.get_cluster().await.ok().map(|info| info.cluster_time),
             };
-            listing::print(&backends, out, "no backends", &COLUMNS, |backend| row(backend, now))
+            listing::print(&backends, out, "no backends", |backend| row(backend, now))
         }
         BackendsCommand::Show { id } => {
             let info = find(client, &id).await?;
@@ -97,16 +87,16 @@ async fn find(client: &Client, id: &str) -> Result<BackendInfo, CliError> {
     })
 }
 
-fn row(backend: &BackendInfo, now: Option<u64>) -> Vec<String> {
+fn row(backend: &BackendInfo, now: Option<u64>) -> Vec<Cell> {
     vec![
-        backend.id.clone(),
-        named(&backend.key),
-        backend.drone.clone(),
-        backend.status.to_string(),
-        backend.address.map(|address| address.to_string()).unwrap_or_default(),
-        backend.fencing_token.to_string(),
-        now.map_or_else(|| "-".to_owned(), |now| duration(now.saturating_sub(backend.created_at))),
-        started_from(backend.template.as_deref(), backend.template_version),
+        Cell::Left("ID", backend.id.clone()),
+        Cell::Left("KEY", named(&backend.key)),
+        Cell::Left("DRONE", backend.drone.clone()),
+        Cell::Left("STATUS", backend.status.to_string()),
+        Cell::Maybe("ADDRESS", backend.address.map(|address| address.to_string()).unwrap_or_default()),
+        Cell::Right("TOKEN", backend.fencing_token.to_string()),
+        Cell::Right("AGE", or_dash(now.map(|now| duration(now.saturating_sub(backend.created_at))))),
+        Cell::Maybe("TEMPLATE", started_from(backend.template.as_deref(), backend.template_version)),
     ]
 }
 

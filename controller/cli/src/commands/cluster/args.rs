@@ -1,6 +1,6 @@
 //! The command line of `holdfast cluster`.
 
-use crate::common::args::ANY_MS;
+use crate::common::ANY_MS;
 use clap::Subcommand;
 use holdfast_api::LeaseConfig;
 use holdfast_api::address::check_host_port;

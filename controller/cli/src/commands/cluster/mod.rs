@@ -3,9 +3,8 @@
 pub(crate) mod args;
 mod status;
 
-use crate::common::error::CliError;
-use crate::common::output::{Column, Out, table};
-use crate::common::progress;
+use crate::common::format::or_dash;
+use crate::common::{Cell, CliError, Out, progress, table};
 use args::ClusterCommand;
 use holdfast_api::health::TWO_VOTERS;
 use holdfast_api::http::{Checksum, ClusterInfo, DrainResult, InitCluster, SetMember};
@@ -32,7 +31,8 @@ pub(crate) async fn run(
         ClusterCommand::Members => status::members(client, urls, out).await,
         ClusterCommand::Init { members, lease, max_ttl_ms } => {
             let mut request = InitCluster::new(members);
-            (request.lease, request.max_ttl_ms) = (lease, max_ttl_ms);
+            request.lease = lease;
+            request.max_ttl_ms = max_ttl_ms;
             init(client, urls, &request, out).await
         }
         ClusterCommand::Add { id, peer_addr, wait, wait_timeout_ms } => {
@@ -68,17 +68,14 @@ pub(crate) async fn run(
 }
 
 fn format_levels(info: &ClusterInfo) -> String {
-    let columns = [Column::Right("ID"), Column::Left("VERSION"), Column::Right("KNOWS UP TO")];
-    let rows: Vec<Vec<String>> = info
-        .members
-        .iter()
-        .map(|member| {
-            let version = member.version.clone().unwrap_or_else(|| "-".to_owned());
-            let level = member.format_level_max.map_or_else(|| "-".to_owned(), |level| level.to_string());
-            vec![member.id.to_string(), version, level]
-        })
-        .collect();
-    format!("format level {}\n\n{}", info.format_level, table(&columns, &rows))
+    let rows = info.members.iter().map(|member| {
+        vec![
+            Cell::Right("ID", member.id.to_string()),
+            Cell::Left("VERSION", or_dash(member.version.as_ref())),
+            Cell::Right("KNOWS UP TO", or_dash(member.format_level_max)),
+        ]
+    });
+    format!("format level {}\n\n{}", info.format_level, table(rows))
 }
 
 /// Asks the first controller that can be reached, since an interrupted init must be repeated at the same one.
@@ -97,7 +94,8 @@ async fn init(
                     .iter()
                     .map(|member| format!("{} at {}", member.id, member.peer_addr))
                     .collect();
-                let (id, members) = (&formed.cluster_id, members.join(", "));
+                let members = members.join(", ");
+                let id = &formed.cluster_id;
                 // Until the first leader is elected, only the disk of this controller holds the members.
                 let ready = becomes_ready(client, url, Instant::now() + FIRST_LEADER_MAX).await;
                 let text = if matches!(ready, Ok(true)) {

@@ -2,9 +2,8 @@
 //!
 //! The verdict is the controllers'. This program only adds what it alone can see from here.
 
-use crate::common::error::CliError;
-use crate::common::format::{clean, count, time, yes_no};
-use crate::common::output::{Column, Out, fields, table};
+use crate::common::format::{clean, count, or_dash, time, yes_no};
+use crate::common::{Cell, CliError, Out, fields, table};
 use futures::future::join_all;
 use holdfast_api::health::Finding;
 use holdfast_api::health::FindingKind::{MemberProblem, MemberUnreachable, NoLeader, StatesDiffer};
@@ -37,17 +36,6 @@ struct Responses {
     /// Whether no member has responded at its advertised URL, as through a port-forward or a load balancer.
     is_indirect: bool,
 }
-
-const COLUMNS: [Column; 8] = [
-    Column::Right("ID"),
-    Column::Left("ROLE"),
-    Column::Left("URL"),
-    Column::Left("PEERS"),
-    Column::Right("APPLIED"),
-    Column::Right("LAG"),
-    Column::Left("RESPONDS"),
-    Column::Maybe("ROUND TRIP"),
-];
 
 /// What is shown. In JSON it is the cluster as the controllers describe it, and whether it is healthy.
 #[derive(Debug, Serialize)]
@@ -346,28 +334,23 @@ fn drone_counts(drones: &[DroneInfo]) -> String {
 }
 
 fn member_table(view: &ClusterInfo, views: &Views) -> String {
-    let number = |n: Option<u64>| n.map_or_else(|| "-".to_owned(), |n| n.to_string());
-    let rows: Vec<Vec<String>> = view
-        .members
-        .iter()
-        .map(|member| {
-            vec![
-                member.id.to_string(),
-                member.role.clone(),
-                member.url.clone().unwrap_or_else(|| "-".to_owned()),
-                member.peer_addr.clone(),
-                number(member.applied),
-                number(member.lag),
-                yes_no(views.contains_key(&member.id)),
-                match round_trip_ms(view, member.id) {
-                    _ if view.answered_by.is_none_or(|from| from == member.id) => String::new(),
-                    Some(ms) => format!("{ms:.1}ms"),
-                    None => "-".to_owned(),
-                },
-            ]
-        })
-        .collect();
-    table(&COLUMNS, &rows)
+    table(view.members.iter().map(|member| {
+        let round_trip = match round_trip_ms(view, member.id) {
+            _ if view.answered_by.is_none_or(|from| from == member.id) => String::new(),
+            Some(ms) => format!("{ms:.1}ms"),
+            None => "-".to_owned(),
+        };
+        vec![
+            Cell::Right("ID", member.id.to_string()),
+            Cell::Left("ROLE", member.role.clone()),
+            Cell::Left("URL", or_dash(member.url.as_ref())),
+            Cell::Left("PEERS", member.peer_addr.clone()),
+            Cell::Right("APPLIED", or_dash(member.applied)),
+            Cell::Right("LAG", or_dash(member.lag)),
+            Cell::Left("RESPONDS", yes_no(views.contains_key(&member.id))),
+            Cell::Maybe("ROUND TRIP", round_trip),
+        ]
+    }))
 }
 
 #[cfg(test)]

@@ -3,11 +3,8 @@
 mod env_file;
 mod spawn_args;
 
-use crate::common::args::{ANY_MS, json_object};
-use crate::common::clock::Clock;
-use crate::common::error::CliError;
 use crate::common::format::{clean, duration, exit, named, word, yes_no};
-use crate::common::output::{Out, fields};
+use crate::common::{ANY_MS, CliError, Clock, Out, fields, json_object};
 use clap::Args;
 use futures::{Stream, TryStreamExt};
 use holdfast_api::http::{

@@ -1,7 +1,7 @@
 //! The flags of `holdfast connect` that say what to start, and how.
 
 use super::env_file;
-use crate::common::error::CliError;
+use crate::common::CliError;
 use clap::{ArgGroup, Args, value_parser};
 use holdfast_api::FieldError;
 use holdfast_api::files::{FilesConfig, OnLoss, SaveMode};

@@ -1,7 +1,7 @@
 //! Child processes, which never outlive this one.
 
 use super::plan::Process;
-use crate::common::error::CliError;
+use crate::common::CliError;
 use futures::future::select_all;
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{Signal, kill, killpg};
@@ -117,12 +117,12 @@ pub(crate) struct Patience {
 }
 
 /// Sends SIGTERM to all children, once more when `patience.first` has passed or `hurry` completes, and then SIGKILL.
-pub(crate) async fn stop(children: &mut [Running], patience: Patience, hurry: impl Future<Output = ()>) {
+pub(crate) async fn stop(children: &mut [Running], patience: Patience, hurry: impl Future) {
     let ask = |children: &[Running]| children.iter().for_each(|running| running.signal(Signal::SIGTERM));
     ask(children);
     tokio::select! {
         _ = timeout(patience.first, all_ended(children)) => {}
-        () = hurry => {}
+        _ = hurry => {}
     }
     if any_alive(children) {
         ask(children);

@@ -10,11 +10,9 @@ mod children;
 mod plan;
 mod summary;
 
-use crate::common::args::ANY_MS;
-use crate::common::error::CliError;
 use crate::common::format::duration;
-use crate::common::output::Out;
-use crate::common::programs::beside_this;
+use crate::common::interrupt::Signals;
+use crate::common::{ANY_MS, CliError, Out, beside_this};
 use children::{Patience, Running, any_alive, described, next_end, start, stop};
 use clap::Args;
 use futures::TryStreamExt;
@@ -32,7 +30,7 @@ use std::time::Duration;
 use summary::Summary;
 use tempfile::TempDir;
 use tokio::net::TcpStream;
-use tokio::signal::unix::{Signal as Listener, SignalKind, signal};
+use tokio::signal::unix::SignalKind;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Controllers that `dev` can start.
@@ -80,32 +78,6 @@ pub(crate) struct DevArgs {
     /// Longest --ttl of a key in a new cluster; by default the lease's expiry
     #[arg(long = "max-ttl", value_name = "DURATION", value_parser = duration_ms("max-ttl", ANY_MS))]
     pub(crate) max_ttl_ms: Option<u64>,
-}
-
-/// The signals that end this command.
-struct Signals {
-    interrupt: Listener,
-    terminate: Listener,
-    hangup: Listener,
-}
-
-impl Signals {
-    fn new() -> Result<Self, CliError> {
-        let listen = |kind| signal(kind).map_err(|error| CliError::io("listening for signals", error));
-        Ok(Self {
-            interrupt: listen(SignalKind::interrupt())?,
-            terminate: listen(SignalKind::terminate())?,
-            hangup: listen(SignalKind::hangup())?,
-        })
-    }
-
-    async fn next(&mut self) {
-        tokio::select! {
-            _ = self.interrupt.recv() => {}
-            _ = self.terminate.recv() => {}
-            _ = self.hangup.recv() => {}
-        }
-    }
 }
 
 /// The directory of all data and logs.
@@ -165,7 +137,8 @@ pub(crate) async fn run(args: DevArgs, out: &Out) -> Result<(), CliError> {
         std::fs::create_dir_all(path)
             .map_err(|error| CliError::io(format!("making {}", path.display()), error))?;
     }
-    let mut signals = Signals::new()?;
+    let mut signals =
+        Signals::catch([SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()])?;
     let mut cluster = Cluster::default();
     let lived = live(&plan, &programs, &dir, &mut cluster, &mut signals, out).await;
     end(&mut cluster, &mut signals, out).await;
@@ -250,7 +223,7 @@ async fn get_ready(
                 children.iter().map(log_end).collect::<String>()
             ))),
         },
-        () = signals.next() => Ok(false),
+        _ = signals.next() => Ok(false),
         (index, status) = next_end(children) => {
             let running = children.get(index);
             Err(CliError::Failed(format!(
@@ -314,7 +287,7 @@ async fn drones_ready(client: &Client, plan: &Plan) {
 async fn watch(children: &mut [Running], signals: &mut Signals, out: &Out) -> Result<(), CliError> {
     while any_alive(children) {
         tokio::select! {
-            () = signals.next() => return Ok(()),
+            _ = signals.next() => return Ok(()),
             (index, status) = next_end(children) => {
                 if let Some(running) = children.get(index) {
                     out.note(&format!(

@@ -1,7 +1,7 @@
 //! What `dev` starts: names, ports, directories and flags. No IO in here.
 
 use super::DevArgs;
-use crate::common::error::CliError;
+use crate::common::CliError;
 use holdfast_api::LeaseConfig;
 use holdfast_api::http::InitCluster;
 use std::net::{Ipv4Addr, SocketAddr};

@@ -1,6 +1,6 @@
 //! The command line of `holdfast files`.
 
-use crate::common::args::KeyArgs;
+use crate::common::KeyArgs;
 use crate::common::listing::Limit;
 use clap::{Args, Subcommand};
 use holdfast_api::files::SaveId;

@@ -3,10 +3,8 @@
 use super::args::ExportArgs;
 use super::store;
 use super::text::described;
-use crate::common::error::CliError;
 use crate::common::format::{key, time};
-use crate::common::interrupt;
-use crate::common::output::Out;
+use crate::common::{CliError, Out, interrupt};
 use holdfast_api::files::{Save, SaveKind};
 use holdfast_files::{KeyStore, Progress};
 use serde_json::json;

@@ -3,10 +3,8 @@
 use super::args::ImportArgs;
 use super::store;
 use super::text::described;
-use crate::common::error::CliError;
 use crate::common::format::key;
-use crate::common::output::Out;
-use crate::common::{interrupt, progress};
+use crate::common::{CliError, Out, interrupt, progress};
 use holdfast_api::files::{FilesCommit, FilesImport, FilesInfo, FilesRequest, Save, SaveId, SaveKind};
 use holdfast_api::files_record::Generation;
 use holdfast_api::lock::HeldLock;

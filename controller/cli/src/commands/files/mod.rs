@@ -6,13 +6,8 @@ mod import;
 mod store;
 pub(crate) mod text;
 
-use crate::common::args::KeyArgs;
-use crate::common::clock::Clock;
-use crate::common::confirm::confirm;
-use crate::common::error::CliError;
 use crate::common::format::{clean, duration, key, word};
-use crate::common::output::Out;
-use crate::common::{listing, progress};
+use crate::common::{CliError, Clock, KeyArgs, Out, confirm, listing, progress};
 use args::{ChangeArgs, FilesCommand};
 use holdfast_api::files::{FilesInfo, FilesRequest, FilesState, SaveId};
 use holdfast_api::{ApiErrorKind, BackendStatus};
@@ -40,7 +35,7 @@ pub(crate) async fn run(
         FilesCommand::List { namespace, prefix, limit } => {
             let filter = KeyFilter { namespace, prefix, page_rows: listing::page_rows(limit.rows) };
             let files = listing::collect(client()?.list_files(filter), limit.rows, out).await?;
-            listing::print(&files, out, "no keys have files", &text::COLUMNS, text::row)
+            listing::print(&files, out, "no keys have files", text::row)
         }
         FilesCommand::Show(of) => {
             let client = client()?;
@@ -53,7 +48,7 @@ pub(crate) async fn run(
                 Some(url) => store::history(&store::open(&url)?, &of, out).await?,
                 None => progress::until("reading", client()?.files_history(&of.name, &of.namespace)).await?,
             };
-            listing::print(&saves, out, "no saves", &text::SAVE_COLUMNS, text::save_row)
+            listing::print(&saves, out, "no saves", text::save_row)
         }
         FilesCommand::Restore { change, save } => restore(&client()?, &change, save, out).await,
         FilesCommand::Delete { change, yes } => delete(&client()?, &change, yes, out).await,
@@ -66,7 +61,8 @@ pub(crate) async fn run(
             Ok(())
         }
         FilesCommand::TakeOver { files_store, yes } => {
-            let (client, url) = (client()?, store::normal_url(files_store.as_deref())?);
+            let client = client()?;
+            let url = store::normal_url(files_store.as_deref())?;
             if !yes {
                 confirm(TAKE_OVER_RISK, "Take the store over?", "to take the store over", out)?;
             }
@@ -101,7 +97,8 @@ pub(crate) fn plain(error: CliError) -> CliError {
 
 /// A controller waits for less than a grace period, so the request is repeated while the backend is terminating and may still write.
 async fn ask_to_save(client: &Client, of: &KeyArgs) -> Result<FilesInfo, ClientError> {
-    let (began, request) = (Instant::now(), FilesRequest::new(&of.name, &of.namespace));
+    let began = Instant::now();
+    let request = FilesRequest::new(&of.name, &of.namespace);
     loop {
         let asked = client.save_files(&request).await;
         let is_running = asked.as_ref().is_ok_and(|info| info.state == FilesState::Running);
@@ -125,7 +122,8 @@ async fn ask_to_save(client: &Client, of: &KeyArgs) -> Result<FilesInfo, ClientE
 }
 
 async fn save(client: &Client, of: &KeyArgs, wait_ms: u64, out: &Out) -> Result<(), CliError> {
-    let (began, spinner) = (Instant::now(), progress::spinner("saving"));
+    let began = Instant::now();
+    let spinner = progress::spinner("saving");
     let has_time = || began.elapsed() < Duration::from_millis(wait_ms);
     let ask = async || loop {
         match ask_to_save(client, of).await {

@@ -1,10 +1,7 @@
 //! Direct use of a store, with this machine's credentials.
 
-use crate::common::args::KeyArgs;
-use crate::common::error::CliError;
 use crate::common::format::{clean, key};
-use crate::common::output::Out;
-use crate::common::progress;
+use crate::common::{CliError, KeyArgs, Out, progress};
 use holdfast_api::files::{Save, SaveId};
 use holdfast_api::time::WallTime;
 use holdfast_files::{FilesError, KeyStore, Store};

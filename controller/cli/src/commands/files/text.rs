@@ -1,39 +1,23 @@
 //! Files and their saves, as text for people. A save's time is a time of day already, and needs no [`Clock`].
 
-use crate::common::clock::Clock;
-use crate::common::format::{clean, count, duration, key, time, word};
-use crate::common::output::{Column, fields};
+use crate::common::format::{clean, count, duration, key, or_dash, time, word};
+use crate::common::{Cell, Clock, fields};
 use holdfast_api::files::{FilesInfo, FilesState, Save};
 use holdfast_api::time::WallTime;
 use indicatif::HumanBytes;
 
-pub(super) const COLUMNS: [Column; 7] = [
-    Column::Maybe("NAMESPACE"),
-    Column::Left("NAME"),
-    Column::Left("STATE"),
-    Column::Maybe("DRONE"),
-    Column::Right("SIZE"),
-    Column::Left("LAST SAVE"),
-    Column::Maybe("PROBLEM"),
-];
-
-pub(super) const SAVE_COLUMNS: [Column; 5] = [
-    Column::Left("SAVE"),
-    Column::Left("AS OF"),
-    Column::Left("KIND"),
-    Column::Right("SIZE"),
-    Column::Right("FILES"),
-];
-
-pub(super) fn row(info: &FilesInfo) -> Vec<String> {
+pub(super) fn row(info: &FilesInfo) -> Vec<Cell> {
     vec![
-        info.namespace.clone(),
-        info.name.clone(),
-        word(&info.state),
-        info.drone.clone().unwrap_or_default(),
-        info.head.map_or_else(|| "-".to_owned(), |head| HumanBytes(head.bytes).to_string()),
-        info.head.map_or_else(|| "never".to_owned(), |head| time(head.as_of_ms) + &age(info)),
-        info.problem.clone().unwrap_or_default(),
+        Cell::Maybe("NAMESPACE", info.namespace.clone()),
+        Cell::Left("NAME", info.name.clone()),
+        Cell::Left("STATE", word(&info.state)),
+        Cell::Maybe("DRONE", info.drone.clone().unwrap_or_default()),
+        Cell::Right("SIZE", or_dash(info.head.map(|head| HumanBytes(head.bytes)))),
+        Cell::Left(
+            "LAST SAVE",
+            info.head.map_or_else(|| "never".to_owned(), |head| time(head.as_of_ms) + &age(info)),
+        ),
+        Cell::Maybe("PROBLEM", info.problem.clone().unwrap_or_default()),
     ]
 }
 
@@ -44,15 +28,20 @@ fn age(info: &FilesInfo) -> String {
         .unwrap_or_default()
 }
 
-pub(super) fn save_row(save: &Save) -> Vec<String> {
-    let size = HumanBytes(save.bytes).to_string();
-    vec![save.id.to_string(), time(save.as_of_ms), word(&save.kind), size, save.files.to_string()]
+pub(super) fn save_row(save: &Save) -> Vec<Cell> {
+    vec![
+        Cell::Left("SAVE", save.id.to_string()),
+        Cell::Left("AS OF", time(save.as_of_ms)),
+        Cell::Left("KIND", word(&save.kind)),
+        Cell::Right("SIZE", HumanBytes(save.bytes).to_string()),
+        Cell::Right("FILES", save.files.to_string()),
+    ]
 }
 
 /// `ID (as of TIME, 3 files, 1.00 KiB)`.
 pub(crate) fn described(save: &Save) -> String {
-    let (files, size) = (count(save.files, "file"), HumanBytes(save.bytes));
-    format!("{} (as of {}, {files}, {size})", save.id, time(save.as_of_ms))
+    let files = count(save.files, "file");
+    format!("{} (as of {}, {files}, {})", save.id, time(save.as_of_ms), HumanBytes(save.bytes))
 }
 
 /// The state of the files, for `files show` and `keys show`. `label` names the first line.
@@ -86,8 +75,8 @@ pub(super) fn shown(info: &FilesInfo, clock: &Clock) -> String {
 
 /// What a restore or import gives up, if anything. With a running backend both are refused.
 pub(super) fn unsaved_changes(info: &FilesInfo) -> Option<String> {
-    let (key, drone) =
-        (key(&info.namespace, &info.name), clean(info.drone.as_deref().unwrap_or("its drone")));
+    let key = key(&info.namespace, &info.name);
+    let drone = clean(info.drone.as_deref().unwrap_or("its drone"));
     let since = info.head.map_or_else(|| "its first start".to_owned(), |head| time(head.as_of_ms));
     if info.state == FilesState::Saving {
         return Some(format!(

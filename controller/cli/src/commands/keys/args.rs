@@ -4,7 +4,7 @@ use super::restart::RestartArgs;
 use super::url::UrlArgs;
 use super::wake::WakeArgs;
 use crate::commands::backends::logs::LOG_LINES_DEFAULT;
-use crate::common::args::KeyArgs;
+use crate::common::KeyArgs;
 use crate::common::listing::Limit;
 use clap::Subcommand;
 use holdfast_api::watch::KeyPosition;

@@ -1,33 +1,27 @@
 //! How kept keys are shown.
 
+use crate::common::Cell;
 use crate::common::format::{clean, duration, started_from};
-use crate::common::output::Column;
 use holdfast_api::templates::KeptKeyInfo;
 
-pub(crate) const COLUMNS: [Column; 11] = [
-    Column::Maybe("NAMESPACE"),
-    Column::Left("NAME"),
-    Column::Maybe("TAG"),
-    Column::Left("TEMPLATE"),
-    Column::Maybe("KEPT BY"),
-    Column::Maybe("BACKEND"),
-    Column::Maybe("RUNS"),
-    Column::Maybe("DRONE"),
-    Column::Maybe("LAST BACKEND"),
-    Column::Maybe("CRASHES"),
-    Column::Left("STATE"),
-];
-
-pub(crate) fn row(kept: &KeptKeyInfo) -> Vec<String> {
+pub(crate) fn row(kept: &KeptKeyInfo) -> Vec<Cell> {
     let holder = kept.backend.as_ref().map(|of| {
         (of.id.clone(), started_from(of.from.template.as_deref(), of.from.template_version), of.drone.clone())
     });
     let (backend, runs, drone) = holder.unwrap_or_default();
-    let (key, template) = (kept.key.clone(), kept.template.clone().unwrap_or_default());
-    let last = kept.last_backend.clone().unwrap_or_default();
-    let crashes = if kept.crashes == 0 { String::new() } else { kept.crashes.to_string() };
-    let by = if kept.by_alarm { "alarm" } else { "" }.to_owned();
-    vec![key.namespace, key.name, key.tag, template, by, backend, runs, drone, last, crashes, state(kept)]
+    vec![
+        Cell::Maybe("NAMESPACE", kept.key.namespace.clone()),
+        Cell::Left("NAME", kept.key.name.clone()),
+        Cell::Maybe("TAG", kept.key.tag.clone()),
+        Cell::Left("TEMPLATE", kept.template.clone().unwrap_or_default()),
+        Cell::Maybe("KEPT BY", if kept.by_alarm { "alarm" } else { "" }.to_owned()),
+        Cell::Maybe("BACKEND", backend),
+        Cell::Maybe("RUNS", runs),
+        Cell::Maybe("DRONE", drone),
+        Cell::Maybe("LAST BACKEND", kept.last_backend.clone().unwrap_or_default()),
+        Cell::Maybe("CRASHES", if kept.crashes == 0 { String::new() } else { kept.crashes.to_string() }),
+        Cell::Left("STATE", state(kept)),
+    ]
 }
 
 /// Completes "the key is".

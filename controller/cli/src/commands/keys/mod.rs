@@ -8,13 +8,9 @@ mod wake;
 
 use crate::commands::backends::logs;
 use crate::commands::files;
-use crate::common::args::KeyArgs;
-use crate::common::clock::Clock;
-use crate::common::error::CliError;
 use crate::common::format::{clean, duration, key, outcome, started_from, time_left, yes_no};
-use crate::common::listing;
-use crate::common::output::{Column, Out, fields, table};
 use crate::common::template_config::has_ready_check;
+use crate::common::{Cell, CliError, Clock, KeyArgs, Out, fields, listing, table};
 use args::KeysCommand;
 use futures::StreamExt;
 use holdfast_api::ApiErrorKind;
@@ -26,27 +22,6 @@ use serde_json::json;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-const COLUMNS: [Column; 10] = [
-    Column::Maybe("NAMESPACE"),
-    Column::Left("NAME"),
-    Column::Maybe("TAG"),
-    Column::Left("BACKEND"),
-    Column::Left("DRONE"),
-    Column::Right("TOKEN"),
-    Column::Left("RENEWS"),
-    Column::Right("EXPIRES IN"),
-    Column::Maybe("TTL"),
-    Column::Maybe("TEMPLATE"),
-];
-
-const BACKEND_COLUMNS: [Column; 5] = [
-    Column::Left("BACKEND"),
-    Column::Left("DRONE"),
-    Column::Maybe("TEMPLATE"),
-    Column::Left("SINCE"),
-    Column::Left("STATUS"),
-];
-
 /// How long a watch uses the clock's offsets. An outage during the watch adds one.
 const CLOCK_VALID: Duration = Duration::from_secs(1);
 
@@ -55,35 +30,33 @@ pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Res
         KeysCommand::List { namespace, prefix, limit } => {
             let filter = KeyFilter { namespace, prefix, page_rows: listing::page_rows(limit.rows) };
             let keys = listing::collect(client.list_keys(filter), limit.rows, out).await?;
-            listing::print(&keys, out, "no keys held", &COLUMNS, row)
+            listing::print(&keys, out, "no keys held", row)
         }
         KeysCommand::Watch { namespace, prefix, from, renewals } => {
             watch(client, KeyWatch { namespace, prefix, from, renewals }, out).await
         }
         KeysCommand::Show(key) => show(client, &key, out).await,
         KeysCommand::Logs { key, tail, follow } => logs::of_key(client, &key, tail, follow, out).await,
-        KeysCommand::PreventRenewal(KeyArgs { name, namespace }) => {
-            client.prevent_renewal(&name, &namespace).await?;
+        KeysCommand::PreventRenewal(of) => {
+            client.prevent_renewal(&of.name, &of.namespace).await?;
             done(
                 out,
-                &name,
-                &namespace,
+                &of,
                 "is suspended until allow-renewal; a backend that holds it is terminated when the lease runs out",
             )
         }
-        KeysCommand::AllowRenewal(KeyArgs { name, namespace }) => {
-            client.allow_renewal(&name, &namespace).await?;
+        KeysCommand::AllowRenewal(of) => {
+            client.allow_renewal(&of.name, &of.namespace).await?;
             done(
                 out,
-                &name,
-                &namespace,
+                &of,
                 "may be started and renewed; a backend whose renewal was already refused still ends",
             )
         }
         KeysCommand::Restart(args) => restart::run(client, args, out).await,
-        KeysCommand::Revoke(KeyArgs { name, namespace }) => {
-            client.revoke_key(&name, &namespace).await?;
-            done(out, &name, &namespace, "is free")
+        KeysCommand::Revoke(of) => {
+            client.revoke_key(&of.name, &of.namespace).await?;
+            done(out, &of, "is free")
         }
         KeysCommand::Url(args) => url::run(client, args, out).await,
         KeysCommand::RevokeTokens { key: KeyArgs { name, namespace }, user, close_connections } => {
@@ -114,21 +87,21 @@ pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Res
             }
             out.result(&request, &text)
         }
-        KeysCommand::Unkeep(KeyArgs { name, namespace }) => {
-            let was_kept = client.unkeep_key(&name, &namespace).await?;
+        KeysCommand::Unkeep(of) => {
+            let was_kept = client.unkeep_key(&of.name, &of.namespace).await?;
             let text = if was_kept {
                 "is no longer kept; a backend that it has is left running"
             } else {
                 "was not kept"
             };
-            done(out, &name, &namespace, text)
+            done(out, &of, text)
         }
         KeysCommand::Wake(args) => wake::run(client, args, out).await,
         KeysCommand::Alarm(args) => wake::show(client, &args, out).await,
         KeysCommand::Kept { template, limit } => {
             let keys = client.list_kept_keys(template, listing::page_rows(limit.rows));
             let keys = listing::collect(keys, limit.rows, out).await?;
-            listing::print(&keys, out, "no kept keys", &kept::COLUMNS, kept::row)
+            listing::print(&keys, out, "no kept keys", kept::row)
         }
     }
 }
@@ -153,8 +126,8 @@ async fn show(client: &Client, KeyArgs { name, namespace }: &KeyArgs, out: &Out)
     }
     out.text(&fields(&lines))?;
     if let Some(status) = status.filter(|status| !status.backends.is_empty()) {
-        let rows: Vec<_> = status.backends.iter().map(|backend| backend_row(backend, &clock)).collect();
-        out.text(&format!("\n{}", table(&BACKEND_COLUMNS, &rows)))?;
+        let rows = status.backends.iter().map(|backend| backend_row(backend, &clock));
+        out.text(&format!("\n{}", table(rows)))?;
     }
     held.map(drop).map_err(CliError::from)
 }
@@ -176,27 +149,32 @@ fn status_fields(status: &KeyStatus) -> [(&'static str, String); 4] {
     ]
 }
 
-fn backend_row(backend: &BackendInfo, clock: &Clock) -> Vec<String> {
-    let from = started_from(backend.template.as_deref(), backend.template_version);
-    vec![backend.id.clone(), backend.drone.clone(), from, clock.time(backend.status_at), outcome(backend)]
+fn backend_row(backend: &BackendInfo, clock: &Clock) -> Vec<Cell> {
+    vec![
+        Cell::Left("BACKEND", backend.id.clone()),
+        Cell::Left("DRONE", backend.drone.clone()),
+        Cell::Maybe("TEMPLATE", started_from(backend.template.as_deref(), backend.template_version)),
+        Cell::Left("SINCE", clock.time(backend.status_at)),
+        Cell::Left("STATUS", outcome(backend)),
+    ]
 }
 
-fn done(out: &Out, name: &str, namespace: &str, what: &str) -> Result<(), CliError> {
+fn done(out: &Out, KeyArgs { name, namespace }: &KeyArgs, what: &str) -> Result<(), CliError> {
     out.result(&json!({ "name": name, "namespace": namespace }), &format!("{} {what}", key(namespace, name)))
 }
 
-fn row(info: &KeyInfo) -> Vec<String> {
+fn row(info: &KeyInfo) -> Vec<Cell> {
     vec![
-        info.namespace.clone(),
-        info.name.clone(),
-        info.tag.clone(),
-        holder(info),
-        info.drone.clone(),
-        info.token.to_string(),
-        yes_no(info.allow_renew),
-        time_left(info.expires_in_ms),
-        info.ttl_ms.map(duration).unwrap_or_default(),
-        started_from(info.template.as_deref(), info.template_version),
+        Cell::Maybe("NAMESPACE", info.namespace.clone()),
+        Cell::Left("NAME", info.name.clone()),
+        Cell::Maybe("TAG", info.tag.clone()),
+        Cell::Left("BACKEND", holder(info)),
+        Cell::Left("DRONE", info.drone.clone()),
+        Cell::Right("TOKEN", info.token.to_string()),
+        Cell::Left("RENEWS", yes_no(info.allow_renew)),
+        Cell::Right("EXPIRES IN", time_left(info.expires_in_ms)),
+        Cell::Maybe("TTL", info.ttl_ms.map(duration).unwrap_or_default()),
+        Cell::Maybe("TEMPLATE", started_from(info.template.as_deref(), info.template_version)),
     ]
 }
 
@@ -301,7 +279,7 @@ mod tests {
         info.ttl_ms = Some(600_000);
         assert!(shown(&info).ends_with("expired\nttl            10m"));
         assert_eq!(
-            crate::common::output::table(&COLUMNS, &[row(&info)]),
+            table([row(&info)]),
             "NAME  TAG  BACKEND  DRONE  TOKEN  RENEWS  EXPIRES IN  TTL\n\
              room  t    ba-1     dr-a       7  no         expired  10m"
         );

@@ -1,10 +1,8 @@
 //! `holdfast keys restart`.
 
-use crate::common::error::CliError;
 use crate::common::format::{cause, key, started_from};
-use crate::common::output::Out;
-use crate::common::progress;
 use crate::common::template_config::serves;
+use crate::common::{CliError, KeyArgs, Out, progress};
 use crate::rollout::{Restarted, Restarter, StartTimeout};
 use holdfast_api::ApiErrorKind::NotFound;
 use holdfast_api::KeyConfig;
@@ -12,19 +10,16 @@ use holdfast_client::Client;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RestartArgs {
-    /// Name of the key
-    name: String,
-    /// Namespace of the key
-    #[arg(long, default_value = "", hide_default_value = true)]
-    namespace: String,
+    #[command(flatten)]
+    key: KeyArgs,
     #[command(flatten)]
     timeout: StartTimeout,
 }
 
 pub(crate) async fn run(client: &Client, args: RestartArgs, out: &Out) -> Result<(), CliError> {
-    let held = match client.get_key(&args.name, &args.namespace).await {
+    let held = match client.get_key(&args.key.name, &args.key.namespace).await {
         Err(error) if error.kind() == Some(NotFound) => {
-            let named = key(&args.namespace, &args.name);
+            let named = key(&args.key.namespace, &args.key.name);
             return Err(CliError::Failed(format!("{named} is not running: `holdfast keys show` says why")));
         }
         held => held?,

@@ -1,9 +1,7 @@
 //! `holdfast keys url`.
 
-use crate::common::args::{KeyArgs, json_object};
-use crate::common::error::CliError;
 use crate::common::format::clean;
-use crate::common::output::Out;
+use crate::common::{CliError, KeyArgs, Out, json_object};
 use holdfast_api::http::KEY_URL_TTL_MS;
 use holdfast_api::templates::KeyUrlRequest;
 use holdfast_client::Client;

@@ -1,9 +1,7 @@
 //! `holdfast keys wake` and `holdfast keys alarm`.
 
-use crate::common::args::KeyArgs;
-use crate::common::error::CliError;
 use crate::common::format::{clean, key};
-use crate::common::output::Out;
+use crate::common::{CliError, KeyArgs, Out};
 use holdfast_api::alarms::{AlarmTime, IN_SECONDS_MAX, WakeKey};
 use holdfast_client::Client;
 use holdfast_program::settings::duration_ms;

@@ -37,7 +37,7 @@ pub(super) enum Event {
 
 /// What to do about it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum RunAction {
     /// Tell the guard.
     Tell(Update),
     /// Send a signal to the command, unless it has received it too.
@@ -139,17 +139,17 @@ impl Decisions {
     }
 
     /// Takes notice of an event.
-    pub(super) fn on(&mut self, event: Event, now_ms: i64) -> Option<Step> {
+    pub(super) fn on(&mut self, event: Event, now_ms: i64) -> Option<RunAction> {
         match event {
             Event::Lease(LeaseState::Held(deadlines)) => {
                 self.told = Update { end: self.told.end, ..update(deadlines) };
-                Some(Step::Tell(self.told))
+                Some(RunAction::Tell(self.told))
             }
             Event::Lease(LeaseState::Lost(why, _)) => {
                 self.lose(why);
                 self.told.end?;
                 self.overdue_since.get_or_insert(now_ms);
-                Some(Step::Tell(self.told))
+                Some(RunAction::Tell(self.told))
             }
             Event::MainEnded => {
                 if self.main.take().is_some() {
@@ -165,22 +165,22 @@ impl Decisions {
                     self.died_of = Some(signal);
                     self.told.end = Some(EndNow::Hard);
                     self.overdue_since.get_or_insert(now_ms);
-                    return Some(Step::Tell(self.told));
+                    return Some(RunAction::Tell(self.told));
                 }
                 if self.main.is_none() && self.code.is_none() {
                     self.early_signal = Some(signal);
                 }
-                self.main.map(|_| Step::Forward(signal))
+                self.main.map(|_| RunAction::Forward(signal))
             }
             Event::Guard(report) => self.reported(report),
         }
     }
 
-    fn reported(&mut self, report: Report) -> Option<Step> {
+    fn reported(&mut self, report: Report) -> Option<RunAction> {
         match report {
             Report::Started { pid } => {
                 self.main = Some(pid);
-                return self.early_signal.take().map(Step::Forward);
+                return self.early_signal.take().map(RunAction::Forward);
             }
             Report::Exited { code, signal } => {
                 let code = code.map(|code| u8::try_from(code).unwrap_or(u8::MAX));
@@ -199,7 +199,8 @@ impl Decisions {
             Report::SoftDeadline | Report::Killing => drop(self.lost.get_or_insert(Lost::Deadline)),
             Report::Gone => self.gone = true,
             Report::Holds { hard_boot_ms } if hard_boot_ms > self.guarded_until => {
-                (self.guarded_until, self.unguarded_since) = (hard_boot_ms, None);
+                self.guarded_until = hard_boot_ms;
+                self.unguarded_since = None;
             }
             Report::Contained { .. }
             | Report::Holds { .. }
@@ -240,7 +241,7 @@ impl Decisions {
     }
 
     /// What the time demands.
-    pub(super) fn due(&mut self, now_ms: i64) -> Option<Step> {
+    pub(super) fn due(&mut self, now_ms: i64) -> Option<RunAction> {
         if now_ms >= self.guarded_until {
             self.unguarded_since.get_or_insert(now_ms);
         }
@@ -248,7 +249,7 @@ impl Decisions {
             return None;
         }
         self.guard_killed = true;
-        Some(Step::KillGuard)
+        Some(RunAction::KillGuard)
     }
 }
 
@@ -275,7 +276,9 @@ mod tests {
     fn the_guard_learns_of_each_renewal() {
         let mut decisions = started();
         assert_eq!((decisions.first().soft_boot_ms, decisions.first().hard_boot_ms), (4_000, 5_000));
-        let Some(Step::Tell(told)) = decisions.on(Event::Lease(held(6_000, 7_000)), 2_000) else { panic!() };
+        let Some(RunAction::Tell(told)) = decisions.on(Event::Lease(held(6_000, 7_000)), 2_000) else {
+            panic!()
+        };
         assert_eq!((told.soft_boot_ms, told.hard_boot_ms, told.end), (6_000, 7_000, None));
         decisions.on(Event::Guard(Report::Holds { hard_boot_ms: 7_000 }), 2_001);
         assert_eq!((decisions.due(6_999), decisions.next_wake()), (None, Some(7_000)));
@@ -285,7 +288,10 @@ mod tests {
     fn renewals_that_the_guard_does_not_acknowledge_do_not_put_off_its_end() {
         let mut decisions = started();
         decisions.on(Event::Lease(held(60_000, 70_000)), 2_000);
-        assert_eq!([5_000, 5_999, 6_000].map(|ms| decisions.due(ms)), [None, None, Some(Step::KillGuard)]);
+        assert_eq!(
+            [5_000, 5_999, 6_000].map(|ms| decisions.due(ms)),
+            [None, None, Some(RunAction::KillGuard)]
+        );
     }
 
     #[test]
@@ -303,25 +309,29 @@ mod tests {
         assert_eq!(decisions.on(lost(Lost::Deadline), 4_000), None);
         assert_eq!(decisions.lost, Some(Lost::Deadline));
         assert_eq!((decisions.due(5_000), decisions.due(5_999)), (None, None));
-        assert_eq!(decisions.due(6_000), Some(Step::KillGuard), "the guard and its watchdog are stopped");
+        assert_eq!(
+            decisions.due(6_000),
+            Some(RunAction::KillGuard),
+            "the guard and its watchdog are stopped"
+        );
         assert_eq!((decisions.due(6_001), decisions.next_wake()), (None, None), "once");
     }
 
     #[test]
     fn a_key_that_another_holds_ends_the_command_at_once() {
         let mut decisions = started();
-        let Some(Step::Tell(told)) = decisions.on(lost(Lost::NotHolder), 1_000) else { panic!() };
+        let Some(RunAction::Tell(told)) = decisions.on(lost(Lost::NotHolder), 1_000) else { panic!() };
         assert_eq!(told.end, Some(EndNow::Hard));
         // Of what the command has started, something hangs.
         decisions.on(Event::Guard(Report::Exited { code: None, signal: Some(9) }), 1_100);
-        assert_eq!(decisions.due(2_000), Some(Step::KillGuard));
+        assert_eq!(decisions.due(2_000), Some(RunAction::KillGuard));
     }
 
     #[test]
     fn a_stopped_guard_does_not_keep_the_key_of_a_command_that_has_ended() {
         let mut decisions = started();
         decisions.on(Event::MainEnded, 1_000);
-        assert_eq!((decisions.due(1_999), decisions.due(2_000)), (None, Some(Step::KillGuard)));
+        assert_eq!((decisions.due(1_999), decisions.due(2_000)), (None, Some(RunAction::KillGuard)));
     }
 
     #[test]
@@ -356,8 +366,8 @@ mod tests {
         let mut decisions = Decisions::new(held(4_000, 5_000));
         assert_eq!(decisions.on(Event::Signal(2), 0), None);
         let started = decisions.on(Event::Guard(Report::Started { pid: 7 }), 0);
-        assert_eq!(started, Some(Step::Forward(2)));
-        assert_eq!(decisions.on(Event::Signal(15), 0), Some(Step::Forward(15)));
+        assert_eq!(started, Some(RunAction::Forward(2)));
+        assert_eq!(decisions.on(Event::Signal(15), 0), Some(RunAction::Forward(15)));
         decisions.on(Event::Guard(Report::Exited { code: Some(0), signal: None }), 0);
         assert_eq!(decisions.on(Event::Signal(1), 0), None, "the number may mean another process by now");
     }
@@ -366,7 +376,7 @@ mod tests {
     fn a_stop_ends_the_grace_period_and_loses_no_key() {
         let mut decisions = started();
         decisions.on(Event::Guard(Report::Exited { code: Some(0), signal: None }), 0);
-        let Some(Step::Tell(told)) = decisions.on(Event::Signal(SIGINT), 0) else { panic!() };
+        let Some(RunAction::Tell(told)) = decisions.on(Event::Signal(SIGINT), 0) else { panic!() };
         decisions.on(Event::Guard(Report::Killing), 0);
         assert_eq!(
             (told.end, decisions.lost, decisions.fatal_signal()),

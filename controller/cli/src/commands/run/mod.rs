@@ -12,11 +12,11 @@ mod guarded;
 pub(crate) mod signals;
 mod witness;
 
-use crate::common::error::CliError;
 use crate::common::format::key;
-use crate::common::output::Out;
+use crate::common::interrupt::Signals;
+use crate::common::{CliError, Out};
 use clap::{Args, ValueEnum};
-use decisions::{Decisions, Event, Step, code_of, is_stop};
+use decisions::{Decisions, Event, RunAction, code_of, is_stop};
 use guarded::{Guarded, inheritable};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::lock::AcquireLock;
@@ -25,7 +25,7 @@ use holdfast_guard::{Arm, Containment, Job, Method, Update, boot_ms};
 use holdfast_program::settings::duration_ms;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
-use signals::{Signals, die_of};
+use signals::{catch_forwarded, die_of};
 use std::ffi::OsString;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
@@ -130,8 +130,8 @@ impl RunArgs {
     fn start_guard(&self, arm: Arm, witness: Option<i32>) -> io::Result<Guarded> {
         let passed = [inheritable(io::stdin().as_fd())?, inheritable(io::stdout().as_fd())?];
         let streams = passed.each_ref().map(AsRawFd::as_raw_fd);
-        let (command, methods) = (self.command.clone(), self.methods());
-        let job = Some(Job { command, methods, grace_ms: self.grace_ms, streams, witness });
+        let command = self.command.clone();
+        let job = Some(Job { command, methods: self.methods(), grace_ms: self.grace_ms, streams, witness });
         Guarded::start(&self.name, &Arm { job, ..arm })
     }
 
@@ -157,7 +157,7 @@ pub(crate) async fn run(client: &Client, args: RunArgs, out: &Out) -> Result<Exi
             "--containment init needs `holdfast run` to be PID 1 of a container".to_owned(),
         ));
     }
-    let mut signals = Signals::new().map_err(|error| CliError::io("listening for signals", error))?;
+    let mut signals = catch_forwarded()?;
     // A signal drops the acquisition, which then frees the key if it was acquired meanwhile.
     let acquired = tokio::select! {
         biased;
@@ -299,9 +299,9 @@ async fn hold(
             }
         };
         match step {
-            Some(Step::Tell(update)) => guarded.tell(update),
-            Some(Step::Forward(signal)) => witness.check(signal),
-            Some(Step::KillGuard) => {
+            Some(RunAction::Tell(update)) => guarded.tell(update),
+            Some(RunAction::Forward(signal)) => witness.check(signal),
+            Some(RunAction::KillGuard) => {
                 guarded.kill();
                 let last_reports = async {
                     while let Some(event) = guarded.next().await {

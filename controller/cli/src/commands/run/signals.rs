@@ -1,13 +1,12 @@
 //! Signals to `holdfast run` that are meant for its command.
 
 use super::decisions::code_of;
+use crate::common::CliError;
+use crate::common::interrupt::Signals;
 use nix::libc;
-use std::future::poll_fn;
-use std::io;
 use std::process::ExitCode;
 use std::ptr::null;
-use std::task::Poll;
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::SignalKind;
 
 /// What is passed on.
 const FORWARDED: [SignalKind; 6] = [
@@ -18,9 +17,6 @@ const FORWARDED: [SignalKind; 6] = [
     SignalKind::user_defined1(),
     SignalKind::user_defined2(),
 ];
-
-/// Receives what is [`FORWARDED`].
-pub(crate) struct Signals(Vec<(i32, Signal)>);
 
 /// Whether this program was started with this signal ignored, as `nohup` does.
 fn is_ignored(number: i32) -> bool {
@@ -44,23 +40,7 @@ pub(crate) fn die_of(signal: i32) -> ExitCode {
     ExitCode::from(code_of(signal))
 }
 
-impl Signals {
-    /// Receives signals from now on, except those that this program ignores.
-    pub(crate) fn new() -> io::Result<Self> {
-        let wanted = FORWARDED.into_iter().filter(|kind| !is_ignored(kind.as_raw_value()));
-        wanted.map(|kind| Ok((kind.as_raw_value(), signal(kind)?))).collect::<io::Result<_>>().map(Self)
-    }
-
-    /// Waits for the next signal, and returns its number.
-    pub(crate) async fn next(&mut self) -> i32 {
-        poll_fn(|context| {
-            for (number, signal) in &mut self.0 {
-                if signal.poll_recv(context).is_ready() {
-                    return Poll::Ready(*number);
-                }
-            }
-            Poll::Pending
-        })
-        .await
-    }
+/// Catches what is [`FORWARDED`] from now on, except the signals that this program ignores.
+pub(crate) fn catch_forwarded() -> Result<Signals, CliError> {
+    Signals::catch(FORWARDED.into_iter().filter(|kind| !is_ignored(kind.as_raw_value())))
 }

@@ -5,11 +5,8 @@
 
 mod retention;
 
-use crate::common::error::CliError;
 use crate::common::format::{duration, time};
-use crate::common::output::{Out, fields};
-use crate::common::programs::beside_this;
-use crate::common::{interrupt, progress};
+use crate::common::{CliError, Out, beside_this, fields, interrupt, progress};
 
 use clap::{Args, Subcommand};
 use holdfast_api::address::check_host_port;

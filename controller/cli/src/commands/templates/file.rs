@@ -1,8 +1,7 @@
 //! Reads the file of a template, and prints the controller's warnings about it.
 
-use crate::common::error::CliError;
 use crate::common::format::clean;
-use crate::common::output::Out;
+use crate::common::{CliError, Out};
 use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_api::written::read_text;
 use serde_json::{Map, Value};

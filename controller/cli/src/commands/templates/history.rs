@@ -1,36 +1,31 @@
 //! `holdfast templates history` and `diff`.
 
-use crate::common::clock::Clock;
-use crate::common::error::CliError;
 use crate::common::format::{clean, word};
-use crate::common::output::{Column, Out, table};
+use crate::common::{Cell, CliError, Clock, Out, table};
 use holdfast_api::template_versions::{TemplateVersionInfo, TemplateVersionState};
 use holdfast_client::Client;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-
-const COLUMNS: [Column; 5] = [
-    Column::Right("VERSION"),
-    Column::Left("STATE"),
-    Column::Maybe("STORED"),
-    Column::Maybe("BACKEND"),
-    Column::Maybe("CAUSE"),
-];
 
 pub(crate) async fn list(client: &Client, name: &str, out: &Out) -> Result<(), CliError> {
     let history = client.template_versions(name).await?;
     let clock = Clock::read(client, out).await.unwrap_or_default();
     let row = |stored: &TemplateVersionInfo| {
         let trial = history.trial.as_ref().filter(|trial| trial.version == stored.version);
+        let state =
+            if stored.version == history.current { "current".to_owned() } else { word(&stored.state) };
         vec![
-            stored.version.to_string(),
-            if stored.version == history.current { "current".to_owned() } else { word(&stored.state) },
-            stored.stored_at_ms.map(|at_ms| clock.time(at_ms)).unwrap_or_default(),
-            trial.map_or(&stored.backend, |trial| &trial.backend).clone().unwrap_or_default(),
-            stored.cause.clone().unwrap_or_default(),
+            Cell::Right("VERSION", stored.version.to_string()),
+            Cell::Left("STATE", state),
+            Cell::Maybe("STORED", stored.stored_at_ms.map(|at_ms| clock.time(at_ms)).unwrap_or_default()),
+            Cell::Maybe(
+                "BACKEND",
+                trial.map_or(&stored.backend, |trial| &trial.backend).clone().unwrap_or_default(),
+            ),
+            Cell::Maybe("CAUSE", stored.cause.clone().unwrap_or_default()),
         ]
     };
-    out.result(&history, &table(&COLUMNS, &Vec::from_iter(history.versions.iter().map(row))))
+    out.result(&history, &table(history.versions.iter().map(row)))
 }
 
 pub(crate) async fn diff(

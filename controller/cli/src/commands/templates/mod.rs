@@ -5,11 +5,9 @@ mod file;
 mod history;
 mod roll;
 
-use crate::common::error::CliError;
-use crate::common::format::count;
+use crate::common::format::{count, or_dash};
 use crate::common::listing::{self, Limit};
-use crate::common::output::{Column, Out};
-use crate::common::template_config;
+use crate::common::{Cell, CliError, Out, template_config};
 use clap::Subcommand;
 use deploy::{DeployArgs, RollbackArgs};
 use file::{read, warn};
@@ -18,14 +16,6 @@ use holdfast_client::Client;
 use roll::RollArgs;
 use serde_json::json;
 use std::path::PathBuf;
-
-const COLUMNS: [Column; 5] = [
-    Column::Left("NAME"),
-    Column::Right("VERSION"),
-    Column::Right("KEPT KEYS"),
-    Column::Left("CLUSTER"),
-    Column::Maybe("KEY DOMAIN"),
-];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TemplatesCommand {
@@ -95,7 +85,7 @@ pub(crate) async fn run(client: &Client, command: TemplatesCommand, out: &Out) -
         TemplatesCommand::List { limit } => {
             let templates = client.templates(listing::page_rows(limit.rows));
             let templates = listing::collect(templates, limit.rows, out).await?;
-            listing::print(&templates, out, "no templates", &COLUMNS, row)
+            listing::print(&templates, out, "no templates", row)
         }
         TemplatesCommand::Show { name } => {
             let template = client.template(&name).await?;
@@ -113,12 +103,12 @@ pub(crate) async fn run(client: &Client, command: TemplatesCommand, out: &Out) -
     }
 }
 
-fn row(template: &TemplateInfo) -> Vec<String> {
+fn row(template: &TemplateInfo) -> Vec<Cell> {
     vec![
-        template.name.clone(),
-        template.version.to_string(),
-        template.kept_keys.map_or_else(|| "-".to_owned(), |kept| kept.to_string()),
-        template_config::cluster(&template.spawn_config).to_owned(),
-        template_config::key_domain(&template.spawn_config).to_owned(),
+        Cell::Left("NAME", template.name.clone()),
+        Cell::Right("VERSION", template.version.to_string()),
+        Cell::Right("KEPT KEYS", or_dash(template.kept_keys)),
+        Cell::Left("CLUSTER", template_config::cluster(&template.spawn_config).to_owned()),
+        Cell::Maybe("KEY DOMAIN", template_config::key_domain(&template.spawn_config).to_owned()),
     ]
 }

@@ -4,11 +4,9 @@
 //! What is left to restart follows from the cluster's state alone, so the command can be interrupted and run again.
 
 use crate::commands::keys::kept::state;
-use crate::common::clock::cluster_now;
-use crate::common::error::CliError;
 use crate::common::format::{cause, count, named};
-use crate::common::output::Out;
 use crate::common::template_config::serves;
+use crate::common::{CliError, Out, cluster_now};
 use crate::rollout::decisions::{TemplateKey, is_broken, key_id, keys_of, suspect_versions};
 use crate::rollout::many_keys::Setback;
 use crate::rollout::{POLL, Restarted, Restarter};

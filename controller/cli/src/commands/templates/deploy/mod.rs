@@ -7,10 +7,9 @@ mod files;
 mod trial;
 
 use super::file::{read, warn};
-use crate::common::error::CliError;
 use crate::common::format::named;
-use crate::common::output::Out;
 use crate::common::template_config::{has_own_data, restart_ms};
+use crate::common::{CliError, Out};
 use crate::rollout::decisions::TemplateKey;
 use crate::rollout::{Restarter, StartTimeout};
 use files::TrialFiles;

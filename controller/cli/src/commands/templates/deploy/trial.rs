@@ -1,10 +1,9 @@
 //! Has one key try a new version. The cluster gives the verdict; this only restarts the key, and checks that it works afterwards.
 
 use super::files::TrialFiles;
-use crate::common::error::CliError;
 use crate::common::format::{cause, clean, duration, named};
-use crate::common::progress;
 use crate::common::template_config::serves;
+use crate::common::{CliError, progress};
 use crate::rollout::decisions::{TemplateKey, key_id};
 use crate::rollout::{RETRY, Restarted, Restarter, STARTS_MAX};
 use holdfast_api::template_versions::{
