@@ -7,9 +7,7 @@ use super::layout::{
 use super::record::{Machine, Unfinished};
 use super::services::{self, Service, has_systemd};
 use super::settings_files::{DRONE_METRICS_PORT, PROXY_METRICS_PORT};
-use crate::doctor::{self, FREE_BYTES_MIN};
-use crate::error::CliError;
-use crate::programs::beside_this;
+use crate::common::{CliError, beside_this};
 use holdfast_api::machine::{MachineRole, check_machine_name};
 use holdfast_api::machines::{API_PORT, PEER_PORT, check_address};
 use nix::unistd::Uid;
@@ -17,22 +15,24 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
 
+/// Less free space than this is a problem, in bytes.
+pub(crate) const FREE_BYTES_MIN: u64 = 1 << 30;
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 /// The drone's unit hides these, or makes them read-only.
 const SANDBOXED: [&str; 6] = ["/home", "/root", "/run/user", "/usr", "/etc", "/boot"];
 
 /// Fails with all the problems, if there is one.
-pub(super) fn verdict(problems: &[String]) -> Result<(), CliError> {
+pub(crate) fn verdict(problems: &[String]) -> Result<(), CliError> {
     if problems.is_empty() { Ok(()) } else { Err(failure(problems)) }
 }
 
-pub(super) fn failure(problems: &[String]) -> CliError {
+pub(crate) fn failure(problems: &[String]) -> CliError {
     let list: String = problems.iter().map(|problem| format!("\n  - {problem}")).collect();
     CliError::Failed(format!("nothing was changed, because:{list}"))
 }
 
 /// The record of an interrupted run, if there is one. Any other installation is refused.
-pub(super) fn interrupted(layout: &Layout) -> Result<Option<(Machine, Unfinished)>, CliError> {
+pub(crate) fn interrupted(layout: &Layout) -> Result<Option<(Machine, Unfinished)>, CliError> {
     if let Some(machine) = Machine::read(layout)? {
         let Some(unfinished) = machine.unfinished.clone() else {
             return Err(CliError::Failed(format!(
@@ -65,7 +65,7 @@ pub(super) fn interrupted(layout: &Layout) -> Result<Option<(Machine, Unfinished
 }
 
 /// The first label of the host name, in the letters that a name may have.
-pub(super) fn default_name() -> Result<String, CliError> {
+pub(crate) fn default_name() -> Result<String, CliError> {
     let host = nix::unistd::gethostname().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
     let name = host.split('.').next().unwrap_or_default().replace('_', "-");
     check_machine_name("name", &name).map_err(|error| {
@@ -75,7 +75,7 @@ pub(super) fn default_name() -> Result<String, CliError> {
 }
 
 /// The source address of the default route, or else this machine's only address.
-pub(super) fn default_address() -> Result<IpAddr, CliError> {
+pub(crate) fn default_address() -> Result<IpAddr, CliError> {
     // Connecting a UDP socket only chooses a route. These addresses are reserved for documentation.
     let routed = |own: IpAddr, far: IpAddr| {
         let socket = UdpSocket::bind((own, 0)).ok()?;
@@ -102,7 +102,7 @@ pub(super) fn default_address() -> Result<IpAddr, CliError> {
 }
 
 /// What would keep the machine's programs from starting. After an interruption they may hold their ports already.
-pub(super) async fn local_problems(
+pub(crate) async fn local_problems(
     layout: &Layout,
     args: &MachineArgs,
     machine: &Machine,
@@ -132,13 +132,27 @@ pub(super) async fn local_problems(
             engine.err().map(|error| format!("no container engine responds at {DOCKER_SOCKET}: {error}")),
         );
     } else if machine.has(MachineRole::Drone) && Uid::effective().is_root() {
-        problems.extend(
-            doctor::isolation_problem()
-                .await
-                .map(|why| format!("the drone could not isolate backends: {why}")),
-        );
+        let mut guarantees = drone_guarantees().await.unwrap_or_default().into_iter();
+        let lacking = guarantees.find(|it| it.what == "processes" && !it.is_good);
+        problems.extend(lacking.map(|it| format!("the drone could not isolate backends: {}", it.says)));
     }
     problems
+}
+
+/// What `holdfast-drone check` prints.
+#[derive(Debug, serde::Deserialize)]
+pub(crate) struct Guarantee {
+    pub(crate) what: String,
+    pub(crate) is_good: bool,
+    pub(crate) says: String,
+}
+
+/// Asks the drone's program what it can guarantee if this user starts it here.
+pub(crate) async fn drone_guarantees() -> Result<Vec<Guarantee>, String> {
+    let program = beside_this("holdfast-drone").map_err(|error| error.to_string())?;
+    let output = tokio::process::Command::new(program).arg("check").output().await;
+    let read = output.ok().and_then(|output| serde_json::from_slice(&output.stdout).ok());
+    read.ok_or_else(|| "holdfast-drone is a different version".to_owned())
 }
 
 fn port_problems(args: &MachineArgs, machine: &Machine, is_resumed: bool) -> Vec<String> {
@@ -173,10 +187,13 @@ fn port_problems(args: &MachineArgs, machine: &Machine, is_resumed: bool) -> Vec
     bound.iter().filter_map(problem).collect()
 }
 
+pub(crate) fn free_bytes(dir: &Path) -> nix::Result<u64> {
+    nix::sys::statvfs::statvfs(dir).map(|disk| disk.blocks_available().saturating_mul(disk.fragment_size()))
+}
+
 fn disk_problem(data: &Path) -> Option<String> {
     let dir = data.ancestors().find(|dir| dir.exists())?;
-    let free = tempfile::tempfile_in(dir).and_then(|_| Ok(nix::sys::statvfs::statvfs(dir)?));
-    match free.map(|disk| disk.blocks_available().saturating_mul(disk.fragment_size())) {
+    match tempfile::tempfile_in(dir).and_then(|_| Ok(free_bytes(dir)?)) {
         Ok(FREE_BYTES_MIN..) => None,
         Ok(free) => Some(format!(
             "only {} MiB are free in {}; {} are needed",
@@ -189,7 +206,7 @@ fn disk_problem(data: &Path) -> Option<String> {
 }
 
 /// Why a drone on this machine could not use a `file://` store.
-pub(super) fn store_problem(layout: &Layout, url: &str) -> Option<String> {
+pub(crate) fn store_problem(layout: &Layout, url: &str) -> Option<String> {
     let store = holdfast_files::Store::open_with(url, []).ok().filter(|_| url.starts_with("file://"))?;
     let dir = store.directory()?;
     if let Some(hidden) = SANDBOXED.iter().find(|hidden| has_systemd(layout) && dir.starts_with(hidden)) {

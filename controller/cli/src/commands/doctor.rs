@@ -1,0 +1,284 @@
+//! `holdfast doctor`: what would go wrong with controllers, drones or clients on this machine, before it does.
+
+use crate::common::format::count;
+use crate::common::{Cell, CliError, Out, table};
+use crate::machine::checks::{FREE_BYTES_MIN, Guarantee, drone_guarantees, free_bytes};
+use clap::Args;
+use futures::future::join_all;
+use holdfast_api::Build;
+use holdfast_api::ControllerUrl;
+use holdfast_api::boot_clock::since_boot;
+use holdfast_api::health::FindingKind;
+use holdfast_api::http::ClusterInfo;
+use holdfast_api::lease::CLOCK_RATE_TOLERANCE_PERCENT;
+use holdfast_client::{Client, ClientError, RequestOptions};
+use serde::Serialize;
+use std::collections::BTreeSet;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use tokio::time::timeout;
+
+/// How long one controller may take to answer.
+const ANSWER_MAX: Duration = Duration::from_secs(2);
+/// How long clocks are compared. An answer that takes 10 ms longer than another is an error of 0.3 %.
+const CLOCK_WINDOW: Duration = Duration::from_secs(3);
+/// Writes that are synced.
+const SYNCS: usize = 50;
+/// A disk whose median sync takes longer makes each acquisition slow, in microseconds.
+const SYNC_US_MAX: u128 = 10_000;
+/// A disk that takes longer once looks like a dead leader: the default election time-out, in microseconds.
+const SYNC_WORST_US_MAX: u128 = 200_000;
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Run it on each machine, as the user that will run the program there. FAIL means that something will not work, WARN that it
+will work, but not as well as it could.")]
+pub(crate) struct DoctorArgs {
+    /// Directory on the disk that a controller or drone will use
+    #[arg(long, value_name = "DIR", default_value = ".")]
+    data_dir: PathBuf,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Grade {
+    Ok,
+    Warn,
+    Fail,
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize)]
+struct Diagnosis {
+    what: String,
+    grade: Grade,
+    says: String,
+}
+
+impl Grade {
+    fn of(self, what: &str, says: impl Into<String>) -> Diagnosis {
+        Diagnosis { what: what.to_owned(), grade: self, says: says.into() }
+    }
+}
+
+pub(crate) async fn run(
+    client: &Client,
+    urls: &[ControllerUrl],
+    args: DoctorArgs,
+    out: &Out,
+) -> Result<(), CliError> {
+    let mut findings = cluster(client, urls).await;
+    findings.extend(disk(&args.data_dir));
+    findings.extend(drone().await);
+    let rows = findings.iter().map(|finding| {
+        let grade = match finding.grade {
+            Grade::Ok => "ok",
+            Grade::Warn => "WARN",
+            Grade::Fail => "FAIL",
+        };
+        vec![
+            Cell::Left("", grade.to_owned()),
+            Cell::Left("WHAT", finding.what.clone()),
+            Cell::Left("FINDING", finding.says.clone()),
+        ]
+    });
+    out.result(&findings, &table(rows))?;
+    match findings.iter().filter(|finding| finding.grade == Grade::Fail).count() {
+        0 => Ok(()),
+        failed => Err(CliError::Failed(format!("{} failed", count(failed as u64, "check")))),
+    }
+}
+
+/// What can be seen of the controllers from here.
+async fn cluster(client: &Client, urls: &[ControllerUrl]) -> Vec<Diagnosis> {
+    let brief = client.with_options(RequestOptions {
+        attempt_ms: u64::try_from(ANSWER_MAX.as_millis()).unwrap_or(u64::MAX),
+        ..client.options().clone()
+    });
+    let asked = join_all(urls.iter().map(async |url| {
+        let begun = Instant::now();
+        (url, brief.get_cluster_at(url.as_str()).await, begun.elapsed())
+    }))
+    .await;
+    let mut findings: Vec<Diagnosis> =
+        asked.iter().map(|(url, answer, took)| controller(url.as_str(), answer, *took)).collect();
+    let Some((url, info)) = asked.iter().find_map(|(url, answer, _)| Some((url, answer.as_ref().ok()?)))
+    else {
+        for finding in &mut findings {
+            finding.grade = Grade::Fail;
+        }
+        return findings;
+    };
+    findings.push(versions(info, Build::current().version));
+    findings.extend(peers(info).await);
+    findings.extend(clock(client).await);
+    let problems = client.verdict_at(url.as_str()).await.map(|health| health.problems).unwrap_or_default();
+    let unshared =
+        problems.iter().filter(|problem| problem.known_kind() == Some(FindingKind::SeparateMountBases));
+    findings.extend(unshared.map(|problem| Grade::Warn.of("mount base", problem.to_string())));
+    findings
+}
+
+fn controller(url: &str, answer: &Result<ClusterInfo, ClientError>, took: Duration) -> Diagnosis {
+    match answer {
+        Ok(_) => Grade::Ok.of("controller", format!("{url} answers in {}", millis(took.as_micros()))),
+        Err(ClientError::Refused(error, _)) => {
+            Grade::Warn.of("controller", format!("{url} is reachable, but refused the request: {error}"))
+        }
+        Err(error) => Grade::Warn
+            .of("controller", format!("{url} does not respond ({error}): start it, or correct --controller")),
+    }
+}
+
+fn versions(info: &ClusterInfo, own: &str) -> Diagnosis {
+    let known = info.members.iter().filter_map(|member| member.version.as_deref());
+    let all: BTreeSet<&str> = known.chain([own]).collect();
+    let list = all.iter().copied().collect::<Vec<_>>().join(", ");
+    match all.len() {
+        1 => Grade::Ok.of("versions", format!("all run {list}")),
+        _ => {
+            Grade::Warn.of("versions", format!("controllers and this program run {list}: finish the upgrade"))
+        }
+    }
+}
+
+/// Whether a controller on this machine could talk to the others.
+async fn peers(info: &ClusterInfo) -> Vec<Diagnosis> {
+    let tried = join_all(info.members.iter().map(async |member| {
+        let connected = timeout(ANSWER_MAX, holdfast_resolver::connect(&member.peer_addr)).await;
+        let problem = match connected {
+            Ok(Ok(_)) => return None,
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "no answer".to_owned(),
+        };
+        let says = format!(
+            "{} can't be reached ({problem}): a controller on this machine must be able to reach it",
+            member.peer_addr
+        );
+        Some(Grade::Warn.of("peer address", says))
+    }));
+    tried.await.into_iter().flatten().collect()
+}
+
+/// How fast this machine's clock runs, compared with that of the leader.
+async fn clock(client: &Client) -> Option<Diagnosis> {
+    let look = async || {
+        let before = since_boot();
+        let cluster_ms = client.get_cluster().await.ok()?.cluster_time;
+        let after = since_boot();
+        Some((cluster_ms, (before + after) / 2, after - before))
+    };
+    let (from_ms, from, took) = look().await?;
+    tokio::time::sleep(CLOCK_WINDOW).await;
+    let (to_ms, to, took_again) = look().await?;
+    let passed_ms = u64::try_from((to - from).as_millis()).ok()?;
+    let unsure_ms = u64::try_from((took + took_again).as_millis() / 2).ok()? + 2;
+    Some(clock_finding(passed_ms, to_ms.saturating_sub(from_ms), unsure_ms))
+}
+
+/// `own_ms` passed here while `leader_ms` passed at the leader, give or take `unsure_ms`.
+fn clock_finding(own_ms: u64, leader_ms: u64, unsure_ms: u64) -> Diagnosis {
+    let off_ms = own_ms.abs_diff(leader_ms).saturating_sub(unsure_ms);
+    let tenths = off_ms * 1_000 / leader_ms.max(1);
+    let percent = format!("{}.{} %", tenths / 10, tenths % 10);
+    let tolerance = CLOCK_RATE_TOLERANCE_PERCENT;
+    let advice = "find out whose clock is wrong";
+    match tenths / 10 {
+        0 => Grade::Ok.of("clock rate", "within 1 % of the leader's"),
+        percents if percents < tolerance => Grade::Warn
+            .of("clock rate", format!("{percent} off the leader's; leases allow for {tolerance} %")),
+        _ => Grade::Fail.of(
+            "clock rate",
+            format!("{percent} off the leader's, and leases allow for {tolerance} %: {advice}"),
+        ),
+    }
+}
+
+fn disk(dir: &Path) -> Vec<Diagnosis> {
+    let syncs = match sync_times_us(dir) {
+        Ok(times) => sync_finding(times),
+        Err(error) => Grade::Fail.of("disk sync", format!("{}: {error}", dir.display())),
+    };
+    let free = match free_bytes(dir) {
+        Ok(free) => {
+            let grade = if free < FREE_BYTES_MIN { Grade::Warn } else { Grade::Ok };
+            grade.of("disk space", format!("{} MiB are free in {}", free >> 20, dir.display()))
+        }
+        Err(error) => Grade::Fail.of("disk space", format!("{}: {error}", dir.display())),
+    };
+    vec![syncs, free]
+}
+
+/// How long it takes to write a page durably, for some pages in a row.
+fn sync_times_us(dir: &Path) -> std::io::Result<Vec<u128>> {
+    let mut file = tempfile::tempfile_in(dir)?;
+    let mut times = Vec::with_capacity(SYNCS);
+    for _ in 0..SYNCS {
+        let begun = Instant::now();
+        file.write_all(&[0; 4_096])?;
+        file.sync_data()?;
+        times.push(begun.elapsed().as_micros());
+    }
+    Ok(times)
+}
+
+fn sync_finding(mut times_us: Vec<u128>) -> Diagnosis {
+    times_us.sort_unstable();
+    let median = times_us.get(times_us.len() / 2).copied().unwrap_or_default();
+    let worst = times_us.last().copied().unwrap_or_default();
+    let measured = format!("median {}, longest {}", millis(median), millis(worst));
+    if worst > SYNC_WORST_US_MAX {
+        let says = format!(
+            "{measured}: a leader here would sometimes appear to be dead; use a faster disk or a longer --election-timeout"
+        );
+        Grade::Warn.of("disk sync", says)
+    } else if median > SYNC_US_MAX {
+        Grade::Warn.of("disk sync", format!("{measured}: each acquisition waits for it; use a faster disk"))
+    } else {
+        Grade::Ok.of("disk sync", measured)
+    }
+}
+
+fn millis(us: u128) -> String {
+    format!("{}.{} ms", us / 1_000, us / 100 % 10)
+}
+
+/// What a drone can and can't guarantee here.
+async fn drone() -> Vec<Diagnosis> {
+    let guarantees = match drone_guarantees().await {
+        Ok(guarantees) => guarantees,
+        Err(why) => return vec![Grade::Warn.of("drone", format!("not checked: {why}"))],
+    };
+    let graded = |of: Guarantee| {
+        let grade = if of.is_good { Grade::Ok } else { Grade::Warn };
+        grade.of(&format!("drone: {}", of.what), of.says)
+    };
+    guarantees.into_iter().map(graded).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clock_is_judged_by_what_leases_allow() {
+        for (own_ms, leader_ms, grade) in [
+            (3_000, 3_000, Grade::Ok),
+            (3_030, 3_000, Grade::Ok),
+            (3_100, 3_000, Grade::Warn),
+            (2_900, 3_000, Grade::Warn),
+            (3_200, 3_000, Grade::Fail),
+            (3_000, 0, Grade::Fail),
+        ] {
+            let found = clock_finding(own_ms, leader_ms, 5);
+            assert_eq!(found.grade, grade, "{own_ms} {leader_ms}: {}", found.says);
+        }
+    }
+
+    #[test]
+    fn a_slow_disk_gets_advice() {
+        assert_eq!(sync_finding(vec![900; 9]).says, "median 0.9 ms, longest 0.9 ms");
+        assert!(sync_finding(vec![20_000; 9]).says.contains("use a faster disk"));
+        assert!(sync_finding([vec![900; 9], vec![300_000]].concat()).says.contains("--election-timeout"));
+    }
+}

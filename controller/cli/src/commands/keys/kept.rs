@@ -1,0 +1,42 @@
+//! How kept keys are shown.
+
+use crate::common::Cell;
+use crate::common::format::{clean, duration, started_from};
+use holdfast_api::templates::KeptKeyInfo;
+
+pub(crate) fn row(kept: &KeptKeyInfo) -> Vec<Cell> {
+    let holder = kept.backend.as_ref().map(|of| {
+        (of.id.clone(), started_from(of.from.template.as_deref(), of.from.template_version), of.drone.clone())
+    });
+    let (backend, runs, drone) = holder.unwrap_or_default();
+    vec![
+        Cell::Maybe("NAMESPACE", kept.key.namespace.clone()),
+        Cell::Left("NAME", kept.key.name.clone()),
+        Cell::Maybe("TAG", kept.key.tag.clone()),
+        Cell::Left("TEMPLATE", kept.template.clone().unwrap_or_default()),
+        Cell::Maybe("KEPT BY", if kept.by_alarm { "alarm" } else { "" }.to_owned()),
+        Cell::Maybe("BACKEND", backend),
+        Cell::Maybe("RUNS", runs),
+        Cell::Maybe("DRONE", drone),
+        Cell::Maybe("LAST BACKEND", kept.last_backend.clone().unwrap_or_default()),
+        Cell::Maybe("CRASHES", if kept.crashes == 0 { String::new() } else { kept.crashes.to_string() }),
+        Cell::Left("STATE", state(kept)),
+    ]
+}
+
+/// Completes "the key is".
+pub(crate) fn state(kept: &KeptKeyInfo) -> String {
+    if let Some(reason) = kept.reason.as_deref().filter(|_| !kept.suspended) {
+        return clean(reason);
+    }
+    // Controllers of version 0.3 give no reason.
+    match (&kept.backend, kept.starts_in_ms) {
+        _ if kept.suspended => "suspended".to_owned(),
+        (Some(backend), _) if backend.ending => "terminating".to_owned(),
+        (Some(backend), _) if backend.from.template != kept.template => "held by another backend".to_owned(),
+        (Some(backend), _) => backend.status.to_string(),
+        (None, _) if kept.held => "held by a program".to_owned(),
+        (None, Some(ms @ 1..)) => format!("backing off for {}", duration(ms)),
+        (None, _) => "waiting for a drone".to_owned(),
+    }
+}

@@ -1,0 +1,135 @@
+//! What goes to stdout: text for people, or JSON for programs.
+
+use crate::common::error::CliError;
+use comfy_table::{CellAlignment, ContentArrangement, presets};
+use holdfast_logging::{clean, clean_json};
+use serde::Serialize;
+use std::io::Write;
+
+/// Prints a command's results.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Out {
+    /// Whether to print JSON.
+    pub(crate) json: bool,
+}
+
+impl Out {
+    /// Prints a result: as JSON if that was asked for, else as this text.
+    pub(crate) fn result(&self, value: &impl Serialize, text: &str) -> Result<(), CliError> {
+        if self.json { self.json(value) } else { self.text(text) }
+    }
+
+    pub(crate) fn bytes(&self, bytes: &[u8]) -> Result<(), CliError> {
+        let mut stdout = std::io::stdout().lock();
+        stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(|error| CliError::io("writing", error))
+    }
+
+    /// Prints text and a newline.
+    pub(crate) fn text(&self, text: &str) -> Result<(), CliError> {
+        self.bytes(format!("{text}\n").as_bytes())
+    }
+
+    /// Prints a JSON document.
+    pub(crate) fn json(&self, value: &impl Serialize) -> Result<(), CliError> {
+        let text = serde_json::to_string_pretty(value)
+            .map_err(|error| CliError::Failed(format!("cannot be written as JSON: {error}")))?;
+        self.text(&clean_json(&text))
+    }
+
+    /// Prints a JSON document on one line.
+    pub(crate) fn json_line(&self, value: &impl Serialize) -> Result<(), CliError> {
+        let text = serde_json::to_string(value)
+            .map_err(|error| CliError::Failed(format!("cannot be written as JSON: {error}")))?;
+        self.text(&clean_json(&text))
+    }
+
+    /// Prints a remark on stderr, beside the result.
+    pub(crate) fn note(&self, text: &str) {
+        // If stderr is closed, no one reads remarks.
+        let _ = writeln!(std::io::stderr(), "{text}");
+    }
+}
+
+/// A cell of a table: the title of its column, and its text.
+#[derive(Debug)]
+pub(crate) enum Cell {
+    /// For words.
+    Left(&'static str, String),
+    /// For numbers and durations.
+    Right(&'static str, String),
+    /// For words; its column is left out if it is empty in all rows.
+    Maybe(&'static str, String),
+}
+
+impl Cell {
+    pub(crate) fn text(&self) -> &str {
+        let (Self::Left(_, text) | Self::Right(_, text) | Self::Maybe(_, text)) = self;
+        text
+    }
+}
+
+/// Renders rows, which must all have the same columns, below their titles.
+pub(crate) fn table(rows: impl IntoIterator<Item = Vec<Cell>>) -> String {
+    let rows = Vec::from_iter(rows);
+    let Some(first) = rows.first() else { return String::new() };
+    let is_used = |at: usize| rows.iter().filter_map(|row| row.get(at)).any(|cell| !cell.text().is_empty());
+    let shown = Vec::from_iter(
+        first.iter().enumerate().filter(|(at, cell)| !matches!(cell, Cell::Maybe(..)) || is_used(*at)),
+    );
+    let mut table = comfy_table::Table::new();
+    table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
+    table.set_header(shown.iter().map(|(_, cell)| match cell {
+        Cell::Left(title, _) | Cell::Right(title, _) | Cell::Maybe(title, _) => *title,
+    }));
+    for row in &rows {
+        table.add_row(shown.iter().filter_map(|(at, _)| row.get(*at)).map(|cell| clean(cell.text())));
+    }
+    for (column, (_, cell)) in table.column_iter_mut().zip(&shown) {
+        column.set_padding((0, 2));
+        if matches!(cell, Cell::Right(..)) {
+            column.set_cell_alignment(CellAlignment::Right);
+        }
+    }
+    table.trim_fmt()
+}
+
+/// Renders a line for each name and value; those with an empty value are left out.
+pub(crate) fn fields(fields: &[(&str, String)]) -> String {
+    let shown = || fields.iter().filter(|(_, value)| !value.is_empty());
+    let width = shown().map(|(name, _)| name.len()).max().unwrap_or(0);
+    shown().map(|(name, value)| format!("{name:width$}  {}", clean(value))).collect::<Vec<_>>().join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn row(name: &str, tag: &str, token: &str) -> Vec<Cell> {
+        vec![
+            Cell::Left("NAME", name.into()),
+            Cell::Maybe("TAG", tag.into()),
+            Cell::Right("TOKEN", token.into()),
+        ]
+    }
+
+    #[test]
+    fn numbers_are_right_aligned_and_empty_columns_left_out() {
+        let rows = [row("a", "", "7"), row("long-name", "", "12345678")];
+        assert_eq!(table(rows), "NAME          TOKEN\na                 7\nlong-name  12345678");
+        assert_eq!(table([row("ü", "t", "7")]), "NAME  TAG  TOKEN\nü     t        7");
+    }
+
+    /// U+202E turns the rest of a line around.
+    #[test]
+    fn no_name_changes_how_its_table_looks() {
+        let shown = table([row("a\u{202e}b\n", "", "7")]);
+        assert_eq!(shown, "NAME          TOKEN\na\\u{202e}b\\n      7");
+        assert_eq!(fields(&[("name", "a\u{200b}".to_owned())]), r"name  a\u{200b}");
+    }
+
+    #[test]
+    fn fields_are_aligned_and_empty_ones_left_out() {
+        let rows = [("key", "k".to_owned()), ("tag", String::new()), ("fencing token", "7".to_owned())];
+        assert_eq!(fields(&rows), "key            k\nfencing token  7");
+    }
+}
