@@ -6,6 +6,7 @@
 mod authority;
 mod change;
 mod config;
+mod error;
 mod note;
 mod record;
 mod save;
@@ -14,6 +15,7 @@ mod writes;
 pub use authority::Sender;
 pub use change::{Circumstances, FilesChange, Handover, Holding, Verdict};
 pub use config::{EVERY_SECONDS_MAX, FilesConfig, OnLoss, SaveMode};
+pub use error::FilesError;
 pub use note::{Fate, Here, Note};
 pub use record::{Collection, FilesRecord, Home, HomeState, Loss, Trouble, TroubleKind, Whereabouts};
 pub use save::{Generation, Save, SaveId, SaveKind};

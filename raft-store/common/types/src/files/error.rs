@@ -1,0 +1,27 @@
+//! Why an operation on saved files failed.
+
+/// The variant tells a program what to do next. The text is a complete message for people.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum FilesError {
+    /// The store is unreachable or full, or it refused. A write may have happened nevertheless.
+    #[error("{0}")]
+    Store(String),
+    /// An object is missing or corrupt.
+    #[error("{0}")]
+    Damaged(String),
+    /// Reading or writing on this machine failed.
+    #[error("{0}")]
+    Disk(String),
+    /// The files exceed a stated limit, which the text names.
+    #[error("{0}")]
+    TooLarge(String),
+    /// The store belongs to another cluster.
+    #[error("{0}")]
+    NotOwner(String),
+    /// The store has no save with that id.
+    #[error("{0}")]
+    NoSuchSave(String),
+    /// A URL or an archive cannot be used, or a newer version wrote the save.
+    #[error("{0}")]
+    Invalid(String),
+}
