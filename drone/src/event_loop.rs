@@ -11,7 +11,7 @@ use crate::connections::{LOOK_EVERY, Polled, poll};
 use crate::data_dir::{BackendsDir, DataDir};
 use crate::disk_tasks::DiskTasks;
 use crate::event::{Event, SessionEvent};
-use crate::files::{BackendWatch, FilesKeeper};
+use crate::files::{BackendWatch, FilesKeeper, take_job};
 use crate::log_readers::LogReaders;
 use crate::ports::Ports;
 use crate::runtime::{BackendSpec, Runtime};
@@ -273,7 +273,7 @@ impl EventLoop {
                 return self.files.as_ref().map_or((), |files| files.take_reply(reply));
             }
             Event::Session(SessionEvent::Message { message: MessageToDrone::FilesJob(job), .. }) => {
-                return self.files.as_ref().map_or((), |files| files.take_job(job));
+                return self.files.as_ref().map_or((), |files| take_job(files, job));
             }
             Event::Session(SessionEvent::Message { message: MessageToDrone::AlarmReply(reply), .. }) => {
                 return self.alarms.take_reply(reply);

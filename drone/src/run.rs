@@ -7,7 +7,7 @@ use crate::data_id::{self, Machine};
 use crate::earlier_guards::EarlierGuards;
 use crate::event::Event;
 use crate::event_loop::{EVENTS_MAX, EventLoop};
-use crate::files::{FilesKeeper, FilesSettings, StoreVariables, WithFiles};
+use crate::files::{FilesSettings, StoreVariables, WithFiles, start_keeper};
 use crate::last_settings::LastSettings;
 use crate::memory::MemoryPool;
 use crate::metrics;
@@ -354,8 +354,7 @@ async fn run_on(
         config.mount_base,
         Arc::clone(&backends),
     );
-    let files =
-        files.map(|settings| FilesKeeper::start(settings, &data_dir, boot.clone(), checks.publisher()));
+    let files = files.map(|settings| start_keeper(settings, &data_dir, boot.clone(), checks.publisher()));
     let backends =
         Arc::new(Supervised::new(Arc::new(WithFiles { inner: backends, keeper: files.clone(), clock })));
     let event_loop =

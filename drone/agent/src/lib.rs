@@ -11,13 +11,15 @@
 //!                           └ activity        which backends are in use
 //! ```
 //!
-//! [`journal`](judge) is what a drone keeps on its disk of each backend, and what a later drone makes of it.
+//! [`journal`](judge) is what a drone keeps on its disk of each backend, and what a later drone makes of it. [`files`] has
+//! the machines for the copies of keys' files, of which the agent knows nothing.
 
 mod activity;
 mod admission;
 mod agent;
 mod backend_state;
 mod clock;
+pub mod files;
 mod journal;
 mod lease;
 mod outbox;

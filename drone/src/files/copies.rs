@@ -13,8 +13,8 @@
 use crate::session::random_id;
 use crate::small_files::{self, write_synced};
 use holdfast_agent::Content;
+use holdfast_agent::files::CopyNote;
 use holdfast_api::KeyConfig;
-use holdfast_api::files_record::Note;
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -26,7 +26,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::sync::Notify;
 use tracing::warn;
 
@@ -38,8 +38,6 @@ pub(super) const NOTE: &str = "note";
 pub(super) const DATA: &str = "data";
 /// A disk writes so many bytes completely or not at all.
 const NOTE_BYTES: usize = 512;
-/// Notes without a version may say that an open copy is synced although its backend has written to it since.
-const NOTE_VERSION: u32 = 1;
 const KEY_BYTES_MAX: u64 = 64 * 1024;
 /// The disk is short with less than this or a tenth of its size free, whichever is less.
 const FREE_BYTES_MIN: u64 = 1 << 30;
@@ -51,67 +49,20 @@ struct CopyKey {
     store: String,
 }
 
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct CopyNote {
-    #[serde(flatten)]
-    pub(super) facts: Note,
-    /// The backend that had the copy last, or for which it was prepared.
-    pub(super) backend: String,
-    /// How often that backend is saved, for a drone that adopts it.
-    #[serde(default)]
-    pub(super) every_seconds: u32,
-    #[serde(default)]
-    version: u32,
-    /// Nothing has written to the copy since this moment, so a sync that begins later makes all of it durable.
-    #[serde(skip)]
-    pub(super) unsynced_since: Option<Instant>,
+fn encode(note: &CopyNote) -> io::Result<Vec<u8>> {
+    let mut bytes = serde_json::to_vec(note)?;
+    if bytes.len() > NOTE_BYTES {
+        return Err(io::Error::other(format!("a note of {} bytes exceeds {NOTE_BYTES}", bytes.len())));
+    }
+    bytes.resize(NOTE_BYTES, b' ');
+    Ok(bytes)
 }
 
-impl CopyNote {
-    pub(super) fn new(facts: Note, backend: &str) -> Self {
-        let backend = backend.to_owned();
-        Self { facts, backend, every_seconds: 0, version: NOTE_VERSION, unsynced_since: None }
-    }
-
-    fn upgraded(mut self) -> Self {
-        self.facts.is_synced &= self.version >= NOTE_VERSION || !self.is_open();
-        Self { version: NOTE_VERSION, ..self }
-    }
-
-    pub(super) fn is_open(&self) -> bool {
-        self.facts.opened.is_some()
-    }
-
-    /// A backend is about to get the copy, which ends all trust in earlier syncs.
-    pub(super) fn lend_to(&mut self, backend: String, every_seconds: u32) {
-        self.backend = backend;
-        self.every_seconds = every_seconds;
-        self.facts.is_synced = false;
-        self.unsynced_since = None;
-    }
-
-    /// Asks for a sync of a copy that no backend has. One from an earlier boot has lost whatever it was going to lose.
-    pub(super) fn await_sync(&mut self, boot_id: &str) {
-        if !self.facts.is_synced && self.facts.boot_id == boot_id {
-            self.unsynced_since.get_or_insert_with(Instant::now);
-        }
-    }
-
-    fn encode(&self) -> io::Result<Vec<u8>> {
-        let mut bytes = serde_json::to_vec(self)?;
-        if bytes.len() > NOTE_BYTES {
-            return Err(io::Error::other(format!("a note of {} bytes exceeds {NOTE_BYTES}", bytes.len())));
-        }
-        bytes.resize(NOTE_BYTES, b' ');
-        Ok(bytes)
-    }
-
-    /// Durably replaces the note of the copy in `dir`.
-    pub(super) fn overwrite(&self, dir: &Path) -> io::Result<()> {
-        let file = OpenOptions::new().write(true).open(dir.join(NOTE))?;
-        file.write_all_at(&self.encode()?, 0)?;
-        file.sync_data()
-    }
+/// Durably replaces the note of the copy in `dir`.
+pub(super) fn overwrite_note(dir: &Path, note: &CopyNote) -> io::Result<()> {
+    let file = OpenOptions::new().write(true).open(dir.join(NOTE))?;
+    file.write_all_at(&encode(note)?, 0)?;
+    file.sync_data()
 }
 
 pub(super) struct Copies {
@@ -153,8 +104,14 @@ impl Incoming {
 
 impl Copies {
     pub(super) fn new(data_dir: &Path, store: &str) -> Self {
-        let (root, store) = (data_dir.join("files"), store.to_owned());
-        Self { root, store, downloads: Mutex::default(), purging: Mutex::default(), changed: Notify::new() }
+        let root = data_dir.join("files");
+        Self {
+            root,
+            store: store.to_owned(),
+            downloads: Mutex::default(),
+            purging: Mutex::default(),
+            changed: Notify::new(),
+        }
     }
 
     /// The name is short because programs put Unix sockets into their directory, whose paths have at most 107 bytes.
@@ -214,9 +171,10 @@ impl Copies {
         let incoming = Incoming { copies: Arc::clone(self), dir: self.place(INCOMING)?.join(random_id()) };
         self.downloads.lock().insert(incoming.dir.clone());
         fs::create_dir(&incoming.dir)?;
-        let (namespace, name, store) = (key.namespace.clone(), key.name.clone(), self.store.clone());
-        write_synced(&incoming.dir.join(KEY), &serde_json::to_vec(&CopyKey { namespace, name, store })?)?;
-        write_synced(&incoming.dir.join(NOTE), &note.encode()?)?;
+        let owner =
+            CopyKey { namespace: key.namespace.clone(), name: key.name.clone(), store: self.store.clone() };
+        write_synced(&incoming.dir.join(KEY), &serde_json::to_vec(&owner)?)?;
+        write_synced(&incoming.dir.join(NOTE), &encode(note)?)?;
         Ok(incoming)
     }
 
@@ -292,7 +250,7 @@ fn read_json<T: DeserializeOwned>(path: &Path, bytes_max: u64) -> io::Result<Opt
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_api::files_record::{Generation, SaveId};
+    use holdfast_api::files_record::{Generation, Note, SaveId};
     use std::os::unix::fs::MetadataExt;
 
     const LAST: Generation = Generation { epoch: u64::MAX, token: u64::MAX };
@@ -304,7 +262,9 @@ mod tests {
     fn note(opened: Option<Generation>) -> CopyNote {
         let facts =
             Note { data_id: random_id(), boot_id: "b".repeat(36), base: None, opened, is_synced: true };
-        CopyNote { every_seconds: u32::MAX, ..CopyNote::new(facts, "ba-1") }
+        let mut note = CopyNote::new(facts, "ba-1");
+        note.every_seconds = u32::MAX;
+        note
     }
 
     fn copies_with(data_dir: &Path, notes: &[(&str, &CopyNote)]) -> Arc<Copies> {
@@ -331,29 +291,16 @@ mod tests {
         let dir = copies.dir_of(&key("a"));
         let file = || fs::metadata(dir.join(NOTE)).map(|file| (file.ino(), file.len())).unwrap();
         let before = file();
-        let mut longest = CopyNote { backend: "b".repeat(128), ..note(Some(LAST)) };
+        let mut longest = note(Some(LAST));
+        longest.backend = "b".repeat(128);
         longest.facts.base = Some(SaveId { generation: LAST, sequence: u64::MAX });
         for note in [longest, note(None)] {
-            note.overwrite(&dir).unwrap();
+            overwrite_note(&dir, &note).unwrap();
             assert_eq!(copies.examine(&dir, true).unwrap(), Some((key("a"), note)));
             assert_eq!(file(), before);
         }
-        assert!(CopyNote { backend: "b".repeat(NOTE_BYTES), ..note(None) }.overwrite(&dir).is_err());
+        assert!(overwrite_note(&dir, &CopyNote::new(note(None).facts, &"b".repeat(NOTE_BYTES))).is_err());
         assert_eq!(fs::metadata(dir.join(DATA)).unwrap().mode() & 0o777, 0o700);
-    }
-
-    #[test]
-    fn no_sync_covers_a_copy_that_a_backend_has_got_since_or_one_of_an_earlier_boot() {
-        let mut note = note(None);
-        let boot_id = note.facts.boot_id.clone();
-        note.lend_to("ba-2".into(), 1);
-        assert!(!note.facts.is_synced);
-        note.await_sync("next boot");
-        assert_eq!(note.unsynced_since, None);
-        note.await_sync(&boot_id);
-        assert!(note.unsynced_since.is_some());
-        note.lend_to("ba-3".into(), 1);
-        assert_eq!(note.unsynced_since, None);
     }
 
     #[test]
@@ -371,7 +318,8 @@ mod tests {
 
     #[test]
     fn a_copy_whose_key_or_note_is_unreadable_is_set_aside_and_never_purged() {
-        let (data_dir, closed) = (tempfile::tempdir().unwrap(), note(None));
+        let data_dir = tempfile::tempdir().unwrap();
+        let closed = note(None);
         let copies = copies_with(data_dir.path(), &[("a", &closed), ("b", &closed), ("c", &closed)]);
         fs::write(copies.dir_of(&key("a")).join(NOTE), [0; NOTE_BYTES]).unwrap();
         fs::remove_file(copies.dir_of(&key("b")).join(KEY)).unwrap();

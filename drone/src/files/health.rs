@@ -1,7 +1,7 @@
 //! Whether the store works and belongs to this cluster. What is wrong with it becomes part of the drone's condition.
 
-use super::failure::{Failure, Result};
 use super::link::ControllerLink;
+use holdfast_agent::files::{Failure, Result, Tenant};
 use holdfast_api::backend::message;
 use holdfast_api::files_socket::{FilesQuery, FilesReply};
 use holdfast_api::{DroneCondition, FilesCondition};
@@ -15,24 +15,8 @@ use tracing::{info, warn};
 
 /// The disk is taken to hang when an operation makes no progress for so many seconds, and waits for no request to the store.
 const STALL_SECONDS_MAX: u32 = 30;
-
-/// The cluster on whose behalf the drone uses the store. Without a controller only the epoch is known, which has one owner.
-#[derive(Clone, Copy)]
-pub(super) struct Tenant<'a> {
-    pub(super) cluster_id: Option<&'a str>,
-    pub(super) epoch: u64,
-}
-
-impl<'a> Tenant<'a> {
-    pub(super) fn of(reply: &'a FilesReply) -> Self {
-        Self { cluster_id: Some(&reply.cluster_id), epoch: reply.epoch }
-    }
-
-    pub(super) fn is(&self, owner: &Owner) -> bool {
-        matches!(owner, Owner::Cluster { id, epoch }
-            if *epoch == self.epoch && self.cluster_id.is_none_or(|ours| ours == id))
-    }
-}
+/// How long a save relies on an earlier check of the store's owner.
+pub(super) const OWNER_AGE_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Clone)]
 pub(super) struct StoreProblem {
@@ -99,13 +83,16 @@ impl StoreHealth {
         operation: impl Future<Output = std::result::Result<T, FilesError>>,
     ) -> Result<T> {
         // Ticks are counted instead of time, so that a pause of this process is not taken for a stall.
-        let (mut operation, mut steps, mut stalled) = (pin!(operation), progress.steps(), 0);
+        let mut operation = pin!(operation);
+        let mut steps = progress.steps();
+        let mut stalled = 0;
         let error = loop {
             match timeout(Duration::from_secs(1), &mut operation).await {
                 Ok(Ok(done)) => return Ok(done),
                 Ok(Err(error)) => break error,
                 Err(_) if progress.steps() != steps || self.store.is_busy() => {
-                    (steps, stalled) = (progress.steps(), 0)
+                    steps = progress.steps();
+                    stalled = 0;
                 }
                 Err(_) if stalled + 1 < STALL_SECONDS_MAX => stalled += 1,
                 Err(_) => break FilesError::Disk(format!("no progress for {STALL_SECONDS_MAX} s")),
@@ -132,24 +119,25 @@ impl StoreHealth {
     }
 
     /// Reads the store's owner, unless it was this tenant less than `age_max` ago.
-    pub(super) async fn check_owner(&self, tenant: Tenant<'_>, age_max: Duration) -> Result<()> {
+    pub(super) async fn check_owner(&self, tenant: &Tenant, age_max: Duration) -> Result<()> {
         if self
             .confirmed
             .lock()
             .as_ref()
-            .is_some_and(|(owner, at)| tenant.is(owner) && at.elapsed() < age_max)
+            .is_some_and(|(owner, at)| is_owner(tenant, owner) && at.elapsed() < age_max)
         {
             return Ok(());
         }
-        let (at, owner) = (Instant::now(), self.request(self.store.owner()).await?);
-        if !tenant.is(&owner) {
+        let at = Instant::now();
+        let owner = self.request(self.store.owner()).await?;
+        if !is_owner(tenant, &owner) {
             return Err(self.disown(&owner, tenant));
         }
         *self.confirmed.lock() = Some((owner, at));
         Ok(())
     }
 
-    fn disown(&self, owner: &Owner, tenant: Tenant<'_>) -> Failure {
+    fn disown(&self, owner: &Owner, tenant: &Tenant) -> Failure {
         let text = format!("{} {}", self.store.url(), why_not_ours(owner, tenant));
         *self.confirmed.lock() = None;
         self.set_problem(Some(StoreProblem { text: text.clone(), is_disowned: true }));
@@ -157,7 +145,7 @@ impl StoreHealth {
     }
 
     /// If the store has a problem, checks whether it is over. Callers that come during a check share its result.
-    pub(super) async fn heal(&self, tenant: Tenant<'_>) -> Result<()> {
+    pub(super) async fn heal(&self, tenant: &Tenant) -> Result<()> {
         if self.usable().is_ok() {
             return Ok(());
         }
@@ -179,7 +167,7 @@ impl StoreHealth {
         takes_over: bool,
     ) -> Result<()> {
         let mut owner = self.request(self.store.owner()).await?;
-        if log.is_owner && Tenant::of(log).is(&owner) {
+        if log.is_owner && is_owner(&Tenant::of(log), &owner) {
             return Ok(());
         }
         if takes_over || (matches!(owner, Owner::Nobody) && log.epoch == 0) {
@@ -190,18 +178,23 @@ impl StoreHealth {
             Owner::Cluster { ref id, epoch } if *id == log.cluster_id && epoch > log.epoch => {
                 link.ask(FilesQuery::Own { epoch }).await.map(drop)
             }
-            _ => Err(self.disown(&owner, Tenant::of(log))),
+            _ => Err(self.disown(&owner, &Tenant::of(log))),
         }
     }
 }
 
-fn why_not_ours(owner: &Owner, tenant: Tenant<'_>) -> String {
+fn is_owner(tenant: &Tenant, owner: &Owner) -> bool {
+    matches!(owner, Owner::Cluster { id, epoch }
+        if *epoch == tenant.epoch && tenant.cluster_id.as_ref().is_none_or(|ours| ours == id))
+}
+
+fn why_not_ours(owner: &Owner, tenant: &Tenant) -> String {
     let remedy = "if this cluster is to use it, run `holdfast files take-over`";
     match owner {
         Owner::Nobody => "has no owner any more: mount it, or correct its endpoint. Only if it was emptied permanently, run \
             `holdfast files take-over`"
             .to_owned(),
-        Owner::Cluster { id, epoch } if tenant.cluster_id == Some(id) && *epoch < tenant.epoch => {
+        Owner::Cluster { id, epoch } if tenant.cluster_id.as_ref() == Some(id) && *epoch < tenant.epoch => {
             format!("is not the storage that this cluster took over last, but one that it owned in epoch {epoch}; {remedy}")
         }
         Owner::Cluster { id, epoch } => format!("belongs to cluster {id} since epoch {epoch}; {remedy}"),
@@ -216,7 +209,9 @@ mod tests {
     #[test]
     fn a_tenant_is_the_owner_only_in_its_own_epoch() {
         let owner = Owner::Cluster { id: "a".into(), epoch: 2 };
-        let is = |cluster_id, epoch, owner| Tenant { cluster_id, epoch }.is(owner);
+        let is = |id: Option<&str>, epoch, owner| {
+            is_owner(&Tenant { cluster_id: id.map(Into::into), epoch }, owner)
+        };
         assert!(is(Some("a"), 2, &owner) && is(None, 2, &owner));
         assert!(!is(Some("b"), 2, &owner) && !is(Some("a"), 1, &owner) && !is(None, 3, &owner));
         assert!(!is(None, 0, &Owner::Nobody) && !is(None, 2, &Owner::Contested { epoch: 2 }));
@@ -236,7 +231,7 @@ mod tests {
         assert!(problem().contains("error-1") && !health.is_disowned(), "{}", problem());
         health.disown(
             &Owner::Cluster { id: "c-2".into(), epoch: 3 },
-            Tenant { cluster_id: Some("c-1"), epoch: 2 },
+            &Tenant { cluster_id: Some("c-1".into()), epoch: 2 },
         );
         assert!(problem().contains("cluster c-2") && problem().contains("take-over") && health.is_disowned());
     }

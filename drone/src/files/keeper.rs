@@ -1,19 +1,16 @@
-//! What all operations on keys' files share, and the steps that several of them take.
+//! What the tasks of all keys share: the slots, the links to the controller and the store, permits and metrics.
 
-use super::backlog::Backlog;
 use super::copies::{Copies, NOTE, wall_ms};
-use super::failure::{Failure, Result};
-use super::health::{StoreHealth, Tenant};
+use super::health::StoreHealth;
 use super::link::ControllerLink;
 use super::settings::FilesSettings;
-use super::slot::{KeySlot, SlotState, Turn, blocking};
+use super::slot::{KeySlot, blocking};
 use crate::data_dir::{BackendsDir, DataDir};
-use crate::runtime::BackendSpec;
 use holdfast_agent::Boot;
-use holdfast_api::files_record::{
-    Fate, FilesChange, FilesRecord, Generation, Here, Note, Save, SaveId, SaveKind, TroubleKind, Verdict,
-};
-use holdfast_api::files_socket::{FilesQuery, FilesReply, KeyFiles};
+use holdfast_agent::files::{Failure, KeyCopy, Logged, Result, Tenant};
+use holdfast_api::drone::MessageFromDrone;
+use holdfast_api::files_record::{FilesChange, Generation, SaveId, SaveKind, Verdict};
+use holdfast_api::files_socket::{FilesFailure, FilesQuery, FilesReply, Numbered};
 use holdfast_api::{DroneCondition, KeyConfig};
 use holdfast_files::{KeyStore, NewSave};
 use parking_lot::Mutex;
@@ -25,9 +22,8 @@ use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 /// Saves that run at a time. It bounds the memory of a drain.
@@ -39,7 +35,7 @@ const JOBS_MAX: usize = 256;
 const SAVE_JOBS_MAX: usize = 4_096;
 const STOP_SECONDS: [f64; 10] = [0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 1.0, 2.0];
 
-/// Looks after the files of all keys on this drone.
+/// See the module.
 pub struct FilesKeeper {
     pub(super) settings: FilesSettings,
     pub(super) boot: Boot,
@@ -51,7 +47,7 @@ pub struct FilesKeeper {
     pub(super) loaded: CancellationToken,
     /// The keys of the copies that earlier drones have left open, by backend.
     pub(super) left_open: Mutex<HashMap<String, KeyConfig>>,
-    /// How many tasks watch or end each backend that is not in [`SlotState::backends`].
+    /// How many tasks watch or end each backend that is not in [`KeyCopy::backends`].
     pub(super) watches: Mutex<HashMap<String, usize>>,
     pub(super) needs_sync: Notify,
     pub(super) needs_flush: AtomicBool,
@@ -72,30 +68,6 @@ pub(super) struct FilesCounters {
     pub(super) save_failures: Counter,
     pub(super) downloads: Counter,
     pub(super) download_failures: Counter,
-}
-
-/// What the log says of one key.
-pub(super) struct Logged {
-    /// Without its keys.
-    pub(super) log: FilesReply,
-    pub(super) record: FilesRecord,
-    pub(super) held_by: Option<u64>,
-}
-
-impl Logged {
-    pub(super) fn of(mut log: FilesReply) -> Result<Self> {
-        let KeyFiles { record, held_by, .. } = log.keys.pop().ok_or(Failure::Changed)?;
-        Ok(Self { log, record, held_by })
-    }
-
-    pub(super) fn is_current(&self) -> bool {
-        self.record.is_current(self.log.epoch)
-    }
-
-    /// Whether the record is open at that drone, and no save shows that it was closed after a backup was made.
-    fn expects_copy(&self, head: Option<Save>, data_id: &str) -> bool {
-        self.record.is_open_at(data_id) && !head.is_some_and(|head| head.outdates(self.record.generation))
-    }
 }
 
 impl FilesKeeper {
@@ -131,29 +103,30 @@ impl FilesKeeper {
 
     pub(super) fn slot(&self, key: &KeyConfig) -> Arc<KeySlot> {
         let key = KeyConfig { tag: String::new(), ..key.clone() };
-        let new = |key: &KeyConfig| Arc::new(KeySlot::new(key.clone(), Arc::clone(&self.copies)));
+        let new = |key: &KeyConfig| {
+            Arc::new(KeySlot::new(key.clone(), Arc::clone(&self.copies), self.boot.clone()))
+        };
         Arc::clone(self.slots.lock().entry(key).or_insert_with_key(new))
     }
 
-    pub(super) fn slots_where(&self, wanted: impl Fn(&SlotState) -> bool) -> Vec<Arc<KeySlot>> {
-        self.slots.lock().values().filter(|slot| wanted(&slot.state.lock())).cloned().collect()
+    pub(super) fn slots_where(&self, wanted: impl Fn(&KeyCopy) -> bool) -> Vec<Arc<KeySlot>> {
+        self.slots.lock().values().filter(|slot| wanted(&slot.copy.lock())).cloned().collect()
     }
 
     /// Whether a task of this process will see the end of the key's backend.
-    pub(super) fn is_watched(&self, state: &SlotState) -> bool {
-        let open = state.note.as_ref().filter(|note| note.is_open());
-        state.backends > 0 || open.is_some_and(|note| self.watches.lock().contains_key(&note.backend))
+    pub(super) fn is_watched(&self, copy: &KeyCopy) -> bool {
+        copy.backends > 0
+            || copy.open_note().is_some_and(|note| self.watches.lock().contains_key(&note.backend))
     }
 
-    /// Whether the note's backend still has a watch or a guard.
-    pub(super) async fn is_occupied(&self, slot: &KeySlot) -> io::Result<bool> {
-        let is_vacant = slot.state.lock().is_vacant;
-        let Some(note) = slot.note().filter(|note| note.is_open() && !is_vacant) else { return Ok(false) };
-        let (dirs, backend) = (self.backends.clone(), note.backend.clone());
-        let has_guard = blocking(move || {
-            Ok(dirs.is_guarded(&backend) || dirs.earlier_guards.get().is_some_and(|all| all.guard(&backend)))
-        });
-        Ok(has_guard.await? || self.watches.lock().contains_key(&note.backend))
+    /// `sender` is absent between sessions, and if the controller knows nothing of files.
+    pub fn set_session(&self, sender: Option<&mpsc::Sender<MessageFromDrone>>) {
+        self.link.set_session(sender);
+    }
+
+    /// Passes a reply to the task that waits for it.
+    pub fn take_reply(&self, reply: Numbered<std::result::Result<FilesReply, FilesFailure>>) {
+        self.link.take_reply(reply);
     }
 
     pub(super) fn store_of(&self, key: &KeyConfig) -> KeyStore {
@@ -171,119 +144,34 @@ impl FilesKeeper {
             self.health.acquire(&self.link, &logged.log, false).await?;
             return Err(Failure::Changed);
         }
-        if self.is_foreign(&logged.record) {
+        if logged.is_foreign {
             return Err(Failure::Other(format!(
                 "they are in {}, which is not this drone's store",
                 logged.record.store
             )));
         }
         if self.health.is_disowned() {
-            self.health.heal(Tenant::of(&logged.log)).await?;
+            self.health.heal(&Tenant::of(&logged.log)).await?;
         }
         Ok(logged)
     }
 
-    /// A key whose files were deleted in another store has no record in this one.
     pub(super) fn logged(&self, reply: FilesReply) -> Result<Logged> {
-        let mut logged = Logged::of(reply)?;
-        if self.is_foreign(&logged.record) && logged.record.is_deleted() {
-            logged.record = FilesRecord::default();
-        }
-        Ok(logged)
+        Logged::of(reply, self.settings.store.url())
     }
 
-    pub(super) fn is_foreign(&self, record: &FilesRecord) -> bool {
-        !record.store.is_empty() && record.store != self.settings.store.url()
+    /// Returns what the log says after the change, with the verdict.
+    pub(super) async fn propose(&self, key: &KeyConfig, epoch: u64, change: FilesChange) -> Result<Logged> {
+        self.logged(self.link.ask(FilesQuery::Change { key: key.clone(), epoch, change }).await?)
     }
 
-    /// Returns the verdict, and what the log says after the change.
-    pub(super) async fn change(
-        &self,
-        key: &KeyConfig,
-        epoch: u64,
-        change: FilesChange,
-    ) -> Result<(Verdict, Logged)> {
-        let reply = self.link.ask(FilesQuery::Change { key: key.clone(), epoch, change }).await?;
-        Ok((reply.verdict, Logged::of(reply)?))
-    }
-
-    /// As [`Self::change`], where any other verdict than `Done` means deciding again.
+    /// As [`Self::propose`], where any other verdict than `Done` means deciding again.
     pub(super) async fn apply(&self, key: &KeyConfig, epoch: u64, change: FilesChange) -> Result<Logged> {
-        let (verdict, logged) = self.change(key, epoch, change).await?;
-        if verdict == Verdict::Done { Ok(logged) } else { Err(Failure::Changed) }
+        let logged = self.propose(key, epoch, change).await?;
+        if logged.log.verdict == Verdict::Done { Ok(logged) } else { Err(Failure::Changed) }
     }
 
-    /// The save to build on. It asks the store only if the record is not current.
-    pub(super) async fn head(&self, key: &KeyConfig, logged: &Logged) -> Result<Option<Save>> {
-        let mut largest = None;
-        if !logged.is_current() {
-            let (store, owned) =
-                (self.store_of(key), self.health.check_owner(Tenant::of(&logged.log), Duration::ZERO));
-            ((), largest) = tokio::try_join!(owned, self.health.request(store.largest()))?;
-        }
-        Ok(logged.record.head_by(logged.log.epoch, largest))
-    }
-
-    pub(super) fn here(&self) -> Here<'_> {
-        Here { data_id: &self.boot.data_id, boot_id: &self.boot.id }
-    }
-
-    /// Returns `None` without a copy.
-    pub(super) fn fate(&self, slot: &KeySlot, logged: &Logged, head: Option<Save>) -> Option<Fate> {
-        let note = slot.note()?;
-        Some(match self.is_foreign(&logged.record) {
-            true if note.is_open() => Fate::Unsaved,
-            true => Fate::Outdated,
-            false => note.facts.fate(&logged.record, head, logged.log.epoch, self.here()),
-        })
-    }
-
-    /// Moves away a copy that cannot be used, and tells the log if the record's files are not here. That comes before any download,
-    /// which could otherwise pass for those files. Returns the fate of the copy that is left, if one is.
-    pub(super) async fn judge(
-        &self,
-        turn: &Turn,
-        logged: &Logged,
-        head: Option<Save>,
-    ) -> Result<Option<Fate>> {
-        let mut fate = self.fate(&turn.slot, logged, head);
-        let is_torn = turn.slot.note().is_some_and(|note| note.facts.needs_comparison(head, self.here()));
-        if is_torn && !logged.is_current() && !self.is_foreign(&logged.record) {
-            // After a take-over only this drone knows that the key ran here last. As its home, it can report the loss.
-            turn.slot.state.lock().may_be_open = true;
-            self.apply(&turn.slot.key, logged.log.epoch, FilesChange::Reopen { head }).await?;
-            return Err(Failure::Changed);
-        }
-        if let Some(useless) = fate.take_if(|fate| matches!(fate, Fate::Outdated | Fate::Unsaved)) {
-            *turn.slot.upload.lock().await = None;
-            turn.slot.state.lock().backlog = Backlog::default();
-            turn.on_disk(move |slot| slot.give_up(useless == Fate::Unsaved)).await?;
-        }
-        if fate != Some(Fate::Home)
-            && logged.expects_copy(head, &self.boot.data_id)
-            && !self.is_foreign(&logged.record)
-        {
-            let why = "the drone has no usable copy of the files".to_owned();
-            self.report(&turn.slot.key, logged, TroubleKind::Missing, why).await?;
-        }
-        Ok(fate)
-    }
-
-    pub(super) async fn report(
-        &self,
-        key: &KeyConfig,
-        logged: &Logged,
-        kind: TroubleKind,
-        message: String,
-    ) -> Result<()> {
-        if !logged.record.has_trouble(kind) {
-            let trouble = FilesChange::Trouble { generation: logged.record.generation, kind, message };
-            self.apply(key, logged.log.epoch, trouble).await?;
-        }
-        Ok(())
-    }
-
-    /// Names a save so that it comes after its parent, and after every earlier attempt, which may still reach the store.
+    /// Names a save whose upload begins now.
     pub(super) fn new_save(
         &self,
         slot: &KeySlot,
@@ -291,45 +179,12 @@ impl FilesKeeper {
         kind: SaveKind,
         parent: Option<SaveId>,
     ) -> NewSave {
-        let (mut state, now_ms) = (slot.state.lock(), wall_ms());
-        let previous =
-            [state.last_attempt, parent].into_iter().flatten().filter(|id| id.generation == generation);
-        let id = SaveId::next(generation, previous.max(), now_ms);
-        state.last_attempt = Some(id);
-        let donor = state.backlog.donor(parent);
-        NewSave {
-            id,
-            kind,
-            parent,
-            donor,
-            logged_head: None,
-            reuses: true,
-            now_ms,
-            keep_ms: self.settings.keep_ms,
-        }
-    }
-
-    /// Writes the note of a usable copy. `backend` is the one that is about to get it.
-    pub(super) async fn note(
-        &self,
-        turn: &Turn,
-        base: Option<SaveId>,
-        opened: Option<Generation>,
-        backend: Option<&BackendSpec>,
-    ) -> io::Result<()> {
-        let backend =
-            backend.map(|spec| (spec.id.clone(), spec.files_config.unwrap_or_default().every_seconds));
-        let boot_id = self.boot.id.clone();
-        let write = move |slot: &KeySlot| {
-            slot.change_note(|note| {
-                note.facts = Note { base, opened, boot_id, ..note.facts.clone() };
-                if let Some((backend, every_seconds)) = backend {
-                    note.lend_to(backend, every_seconds);
-                }
-                true
-            })
-        };
-        turn.on_disk(write).await
+        let mut copy = slot.copy.lock();
+        let now_ms = wall_ms();
+        let id = copy.name_save(generation, parent, now_ms);
+        let donor = copy.backlog.donor(parent);
+        let keep_ms = self.settings.keep_ms;
+        NewSave { id, kind, parent, donor, logged_head: None, reuses: true, now_ms, keep_ms }
     }
 
     /// Evicts closed copies, the least recently used first, until so many more bytes leave the disk enough room.
@@ -340,8 +195,9 @@ impl FilesKeeper {
             return Ok(false);
         }
         // If the store was emptied, the closed copies are all that is left.
-        let (copies, is_cache) = (Arc::clone(&self.copies), !self.health.is_disowned());
-        let mut slots = self.slots_where(|state| is_cache && state.note.is_some() && !state.is_open());
+        let is_cache = !self.health.is_disowned();
+        let mut slots = self.slots_where(|copy| is_cache && copy.is_closed());
+        let copies = Arc::clone(&self.copies);
         blocking(move || {
             slots.sort_by_cached_key(|slot| slot.dir.join(NOTE).metadata().and_then(|it| it.modified()).ok());
             // One copy that cannot be deleted must not keep the others. The regular purge logs the failure.
@@ -358,39 +214,29 @@ impl FilesKeeper {
 
     /// Whether a stopping drone has nothing more to wait for.
     pub fn has_saved_all(&self) -> bool {
-        self.loaded.is_cancelled()
-            && self.slots_where(|state| state.is_open() && state.exceeded.is_none()).is_empty()
+        self.loaded.is_cancelled() && self.slots_where(KeyCopy::awaits_save).is_empty()
     }
 
     /// Adds the metrics of files to a scrape.
     pub fn measure(&self, metrics: &mut Registry, condition: &holdfast_api::FilesCondition) {
-        let (counters, store) = (&self.counters, self.settings.store.stats());
-        metrics.register(
-            "files_saves",
-            "Saves of keys' files that this drone has committed",
-            counters.saves.clone(),
-        );
+        let store = self.settings.store.stats();
+        let help = "Saves of keys' files that this drone has committed";
+        metrics.register("files_saves", help, self.counters.saves.clone());
         let help = "Attempts to save a key's files that have failed";
-        metrics.register("files_save_failures", help, counters.save_failures.clone());
-        metrics.register(
-            "files_downloads",
-            "Saves that this drone has downloaded",
-            counters.downloads.clone(),
-        );
+        metrics.register("files_save_failures", help, self.counters.save_failures.clone());
+        let help = "Saves that this drone has downloaded";
+        metrics.register("files_downloads", help, self.counters.downloads.clone());
         let help = "Downloads of a key's files that have failed";
-        metrics.register("files_download_failures", help, counters.download_failures.clone());
+        metrics.register("files_download_failures", help, self.counters.download_failures.clone());
         let help = "Time for which backends were stopped to capture their files";
         metrics.register("files_stop_seconds", help, self.stop_seconds.clone());
         let help = "Bytes sent to the store for files";
         metrics.register("files_uploaded_bytes", help, ConstCounter::new(store.uploaded_bytes));
         let help = "Bytes received from the store for files";
         metrics.register("files_downloaded_bytes", help, ConstCounter::new(store.downloaded_bytes));
-        metrics.register(
-            "files_store_requests",
-            "Requests to the store for files",
-            ConstCounter::new(store.requests),
-        );
-        let unsaved = self.slots_where(|state| state.is_open() && !self.is_watched(state)).len();
+        let help = "Requests to the store for files";
+        metrics.register("files_store_requests", help, ConstCounter::new(store.requests));
+        let unsaved = self.slots_where(|copy| copy.is_open() && !self.is_watched(copy)).len();
         let help = "Keys whose backend has ended on this drone, and whose files are not saved yet";
         metrics.register("files_unsaved", help, ConstGauge::new(unsaved as i64));
         let help = "Unsaved copies of keys' files that are set aside for the operator";

@@ -1,7 +1,7 @@
 //! Queries about files to the controller of the present session, and their replies.
 
-use super::failure::{Failure, Result};
 use crate::query_link::QueryLink;
+use holdfast_agent::files::{Failure, Result};
 use holdfast_api::drone::MessageFromDrone;
 use holdfast_api::files_socket::{FilesFailure, FilesQuery, FilesReply, Numbered, QUERIES_MAX};
 use std::time::Duration;

@@ -1,15 +1,20 @@
 //! A runtime that gives backends their key's files, and has them saved while they run and after each end.
 
-use super::failure::Failure;
+use super::closer::{close, let_save_catch_up};
+use super::copies::DATA;
 use super::keeper::FilesKeeper;
-use super::running::Saver;
+use super::running::SaverTask;
 use super::slot::KeySlot;
+use super::worker::CopyWorker;
 use crate::adopt::Link;
 use crate::output_reader::Output;
 use crate::runtime::watcher::{acknowledge_renewals, end_desired, tell};
-use crate::runtime::{BackendSpec, Runtime};
+use crate::runtime::{BackendSpec, FilesDir, Runtime};
 use futures::future::BoxFuture;
+use holdfast_agent::files::{CopyStart, Failure, Prepared, Result};
 use holdfast_agent::{Desired, DroneClock, Left, Observation};
+use holdfast_api::alarms::rfc3339;
+use holdfast_files::LiveFiles;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, watch};
@@ -34,12 +39,12 @@ impl BackendWatch {
     }
 
     /// Returns `None` unless the backend has files.
-    async fn saver(&self) -> Option<Saver> {
+    async fn saver(&self) -> Option<SaverTask> {
         self.keeper.loaded.cancelled().await;
         let key = self.keeper.left_open.lock().get(&self.backend).cloned()?;
-        let turn = self.keeper.slot(&key).turn().await;
-        turn.slot.note().filter(|note| note.backend == self.backend)?;
-        Saver::new(&self.keeper, turn, None, false)
+        let worker = CopyWorker::new(&self.keeper, &self.keeper.slot(&key)).await;
+        worker.turn.slot.note().filter(|note| note.backend == self.backend)?;
+        SaverTask::new(worker, None, false)
     }
 
     fn end(mut self, is_gone: bool) {
@@ -56,10 +61,12 @@ impl Drop for BackendWatch {
         drop(watches);
         let Some(key) = self.keeper.left_open.lock().get(&self.backend).cloned() else { return };
         let slot = self.keeper.slot(&key);
-        let mut state = slot.state.lock();
-        state.is_vacant |= self.is_gone && state.note.as_ref().is_some_and(|it| it.backend == self.backend);
-        drop(state);
-        self.keeper.close(&slot);
+        let mut copy = slot.copy.lock();
+        if self.is_gone && copy.note.as_ref().is_some_and(|it| it.backend == self.backend) {
+            copy.take_back(true);
+        }
+        drop(copy);
+        close(&self.keeper, &slot);
     }
 }
 
@@ -71,21 +78,21 @@ struct SlotUse {
 
 impl SlotUse {
     fn begin(keeper: Arc<FilesKeeper>, slot: Arc<KeySlot>) -> Self {
-        let mut state = slot.state.lock();
-        state.backends += 1;
-        state.askers.clear();
+        let mut tasks = slot.tasks.lock();
+        slot.copy.lock().backends += 1;
+        tasks.askers.clear();
         // The start then waits for the turn, which the closer gives up when it has stopped.
-        state.closer.take().inspect(|closer| closer.abort());
-        drop(state);
+        tasks.closer.take().inspect(|closer| closer.abort());
+        drop(tasks);
         Self { keeper, slot }
     }
 }
 
 impl Drop for SlotUse {
     fn drop(&mut self) {
-        self.slot.state.lock().backends -= 1;
-        if self.slot.state.lock().is_open() {
-            self.keeper.close(&self.slot);
+        self.slot.copy.lock().backends -= 1;
+        if self.slot.copy.lock().is_open() {
+            close(&self.keeper, &self.slot);
         }
     }
 }
@@ -114,16 +121,16 @@ impl WithFiles {
         let ttl = Duration::from_millis(desired.borrow().expiry_ms);
         let slot = keeper.slot(&spec.key);
         let mut slot_use = None;
-        let prepare = async {
-            keeper.let_save_catch_up(&spec.key).await;
+        let preparation = async {
+            let_save_catch_up(&keeper, &spec.key).await;
             slot_use = Some(SlotUse::begin(Arc::clone(&keeper), Arc::clone(&slot)));
-            keeper.prepare(&slot, &spec, ttl).await
+            prepare(&keeper, &slot, &spec, ttl).await
         };
         let prepared = tokio::select! {
             biased;
             () = end_desired(desired.clone()) => None,
             never = acknowledge_renewals(desired.clone(), self.clock, &observations) => match never {},
-            prepared = Box::pin(prepare) => Some(prepared),
+            prepared = Box::pin(preparation) => Some(prepared),
             () = sleep(PREPARE_MAX) => Some(Err(Failure::Other(format!("it took more than {PREPARE_MAX:?}")))),
         };
         let (files, saver) = match prepared {
@@ -131,15 +138,46 @@ impl WithFiles {
             Some(Err(failure)) => return fail(&spec.id, &failure.to_string(), &observations).await,
             None => return tell(&observations, Observation::Gone).await,
         };
-        slot.state.lock().is_vacant = false;
+        slot.copy.lock().lend();
         // `files` keeps the turn until the slot says what is left, so that this cannot overwrite what a successor has set.
         spec.files = Some(files.clone());
         let is_gone =
             ends_gone(|sender| self.inner.run(spec, desired, sender), async { saver }, &observations).await;
-        slot.state.lock().is_vacant = is_gone;
+        slot.copy.lock().take_back(is_gone);
         drop(files);
         drop(slot_use);
     }
+}
+
+/// Returns the directory for the backend and its saver, which both keep the key's turn.
+async fn prepare(
+    keeper: &Arc<FilesKeeper>,
+    slot: &Arc<KeySlot>,
+    spec: &BackendSpec,
+    ttl: Duration,
+) -> Result<(FilesDir, Option<SaverTask>)> {
+    keeper.loaded.cancelled().await;
+    let worker = CopyWorker::new(keeper, slot).await;
+    let every_seconds = spec.files_config.unwrap_or_default().every_seconds;
+    let mut start = CopyStart::new(spec.id.clone(), spec.token, every_seconds, ttl);
+    let Prepared { has_lost_home, as_of_ms, is_saved, has_stray_writer, .. } =
+        worker.run(|copy, outcome, now| start.step(copy, outcome, now)).await?;
+    let as_of = as_of_ms.map(whole_second);
+    if let Some(as_of) = as_of.as_ref().filter(|_| has_lost_home) {
+        warn!(
+            backend = spec.id,
+            key = slot.key.name,
+            "the key's home was lost: going on from its files of {as_of}"
+        );
+    }
+    let list = move |slot: &KeySlot| Ok(is_saved.then(|| LiveFiles::saved(&slot.dir.join(DATA))));
+    let saved = worker.turn.on_disk(list).await?;
+    let dir = FilesDir { path: slot.dir.join(DATA), as_of, _turn: worker.turn.guard.clone() };
+    Ok((dir, SaverTask::new(worker, saved, has_stray_writer)))
+}
+
+fn whole_second(unix_ms: u64) -> String {
+    rfc3339(unix_ms - unix_ms % 1_000)
 }
 
 async fn fail(backend: &str, cause: &str, observations: &mpsc::Sender<Observation>) {
@@ -153,7 +191,7 @@ async fn fail(backend: &str, cause: &str, observations: &mpsc::Sender<Observatio
 /// of the backend is left.
 async fn ends_gone(
     watch: impl FnOnce(mpsc::Sender<Observation>) -> BoxFuture<'static, ()>,
-    saver: impl Future<Output = Option<Saver>>,
+    saver: impl Future<Output = Option<SaverTask>>,
     observations: &mpsc::Sender<Observation>,
 ) -> bool {
     let (sender, mut observed) = mpsc::channel(observations.max_capacity());
@@ -212,7 +250,8 @@ impl Runtime for WithFiles {
         observations: mpsc::Sender<Observation>,
     ) -> BoxFuture<'static, ()> {
         let Some(keeper) = &self.keeper else { return self.inner.adopt(id, link, desired, observations) };
-        let (inner, watch) = (Arc::clone(&self.inner), BackendWatch::new(keeper, &id));
+        let inner = Arc::clone(&self.inner);
+        let watch = BackendWatch::new(keeper, &id);
         Box::pin(async move {
             let is_gone =
                 ends_gone(|sender| inner.adopt(id, link, desired, sender), watch.saver(), &observations)
@@ -235,11 +274,23 @@ impl Runtime for WithFiles {
 
     fn end_left(&self, id: String) -> BoxFuture<'static, Left> {
         let Some(keeper) = &self.keeper else { return self.inner.end_left(id) };
-        let (watch, ended) = (BackendWatch::new(keeper, &id), self.inner.end_left(id));
+        let watch = BackendWatch::new(keeper, &id);
+        let ended = self.inner.end_left(id);
         Box::pin(async move {
             let left = ended.await;
             watch.end(left == Left::Nothing);
             left
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_is_rounded_down_to_the_second() {
+        assert_eq!(whole_second(0), "1970-01-01T00:00:00Z");
+        assert_eq!(whole_second(1_709_210_096_999), "2024-02-29T12:34:56Z");
     }
 }

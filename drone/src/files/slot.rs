@@ -1,17 +1,19 @@
-//! What the drone knows of one key's files, and whose turn it is to work on them.
+//! One key's state, its tasks and its directory, and whose turn it is to work on them.
 
-use super::backlog::{Backlog, LiveUpload};
-use super::copies::{Copies, CopyNote, DATA};
+use super::copies::{Copies, overwrite_note};
+use holdfast_agent::Boot;
+use holdfast_agent::files::{CopyNote, Failure, KeyCopy, Result};
 use holdfast_api::KeyConfig;
-use holdfast_api::files_record::{FilesRecord, Save, SaveId};
+use holdfast_api::files_record::Save;
 use holdfast_api::files_socket::JobResult;
+use holdfast_files::LiveFiles;
 use parking_lot::Mutex;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Instant;
 use tokio::sync::{Notify, OwnedMutexGuard, Semaphore, mpsc, oneshot};
 use tokio::task::{AbortHandle, spawn_blocking};
+use tokio_util::task::AbortOnDropHandle;
 
 /// One permit for each thread that may wait for the copies. If the disk hangs, the drone needs the other threads.
 static THREADS: Semaphore = Semaphore::const_new(64);
@@ -25,13 +27,8 @@ pub(super) async fn blocking<T: Send + 'static>(
     spawn_blocking(move || (work(), permit).0).await?
 }
 
-/// A save that is in the store, and perhaps not in the log.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Uploaded {
-    pub(super) save: Save,
-    pub(super) parent: Option<SaveId>,
-    pub(super) reuses: bool,
-}
+/// A task that captures and uploads a running backend's files. It needs no turn: a capture verifies whatever it reads after its stop.
+pub(super) type LiveUpload = AbortOnDropHandle<Result<(Option<Save>, LiveFiles)>>;
 
 /// The way to the saver of the backend with this token. The permits of jobs bound it.
 pub(super) struct SaverQueue {
@@ -40,53 +37,20 @@ pub(super) struct SaverQueue {
 }
 
 #[derive(Default)]
-pub(super) struct SlotState {
-    /// Absent without a copy.
-    pub(super) note: Option<CopyNote>,
-    /// The key's backends that this process is starting or has started, and that have not ended.
-    pub(super) backends: usize,
-    /// It is known that nothing is left of the note's backend.
-    pub(super) is_vacant: bool,
-    /// Whether a file was still open for writing after that backend's end. Absent until that is checked.
-    pub(super) has_stray_writer: Option<bool>,
-    /// The record may be open at this drone, whatever the note says.
-    pub(super) may_be_open: bool,
+pub(super) struct SlotTasks {
     /// The task that compares the copy with its record, and saves it.
     pub(super) closer: Option<AbortHandle>,
     /// The jobs that wait for the closer's next attempt.
     pub(super) askers: Vec<oneshot::Sender<JobResult>>,
-    pub(super) uploaded: Option<Uploaded>,
-    pub(super) backlog: Backlog,
-    pub(super) last_attempt: Option<SaveId>,
-    /// Of a running backend. The note's base may be older.
-    pub(super) last_committed: Option<SaveId>,
     pub(super) saver: Option<SaverQueue>,
-    /// The limit that the files exceed. Only a backend or the operator can change that, so they are not read again until then.
-    pub(super) exceeded: Option<String>,
-    /// The last save has failed for this machine's sake, and not for the store's.
-    pub(super) has_disk_failed: bool,
-    /// The store's largest save is damaged after a take-over, so the key starts nowhere until an operator replaces it.
-    pub(super) awaits_operator: bool,
-    /// The epoch and the record for which the closer has found nothing to do.
-    pub(super) settled: Option<Box<(u64, FilesRecord)>>,
-    pub(super) compared_at: Option<Instant>,
-}
-
-impl SlotState {
-    /// Whether the copy or the record has still to be closed.
-    pub(super) fn is_open(&self) -> bool {
-        self.may_be_open || self.note.as_ref().is_some_and(CopyNote::is_open)
-    }
-
-    pub(super) fn is_settled(&self, epoch: u64, record: &FilesRecord) -> bool {
-        self.settled.as_ref().is_some_and(|it| it.0 == epoch && it.1 == *record)
-    }
 }
 
 pub(super) struct KeySlot {
     pub(super) key: KeyConfig,
     pub(super) dir: PathBuf,
-    pub(super) state: Mutex<SlotState>,
+    /// It is locked before `copy`, so that a closer begins and ends by a state that still holds.
+    pub(super) tasks: Mutex<SlotTasks>,
+    pub(super) copy: Mutex<KeyCopy>,
     /// Ends a pause of the closer.
     pub(super) asked: Notify,
     /// Only the holder of the turn locks it.
@@ -113,28 +77,15 @@ impl Turn {
         let turn = self.clone();
         blocking(move || (work(&turn.slot), turn).0).await
     }
-
-    /// Finds out, once after each backend's end, whether one of its writes may still be in flight.
-    pub(super) async fn check_stray_writers(&self) -> io::Result<()> {
-        let is_open = self.slot.note().is_some_and(|note| note.is_open());
-        if !is_open || self.slot.state.lock().has_stray_writer.is_some() {
-            return Ok(());
-        }
-        self.on_disk(|slot| {
-            let is_found = holdfast_files::has_writers(&slot.dir.join(DATA));
-            slot.state.lock().has_stray_writer = Some(is_found);
-            Ok(())
-        })
-        .await
-    }
 }
 
 impl KeySlot {
-    pub(super) fn new(key: KeyConfig, copies: Arc<Copies>) -> Self {
+    pub(super) fn new(key: KeyConfig, copies: Arc<Copies>, boot: Boot) -> Self {
         Self {
             dir: copies.dir_of(&key),
             key,
-            state: Mutex::default(),
+            tasks: Mutex::default(),
+            copy: Mutex::new(KeyCopy::new(boot)),
             asked: Notify::new(),
             upload: Default::default(),
             copies,
@@ -148,7 +99,22 @@ impl KeySlot {
     }
 
     pub(super) fn note(&self) -> Option<CopyNote> {
-        self.state.lock().note.clone()
+        self.copy.lock().note.clone()
+    }
+
+    /// Waits for the key's upload. Returns `None` if there is none. The upload continues if this is cancelled.
+    pub(super) async fn join_upload(&self) -> Option<Result<(Option<Save>, LiveFiles)>> {
+        let mut upload = self.upload.lock().await;
+        let joined = upload.as_mut()?.await;
+        *upload = None;
+        Some(joined.unwrap_or_else(|error| Err(Failure::Other(format!("the upload has failed: {error}")))))
+    }
+
+    /// Waits for an upload that a backend has left behind.
+    pub(super) async fn join_earlier_upload(&self) {
+        if self.join_upload().await.is_some() {
+            self.copy.lock().backlog.setbacks += 1;
+        }
     }
 
     /// Reads the note again, since the operator may have deleted or replaced the copy. It blocks.
@@ -158,12 +124,7 @@ impl KeySlot {
         if found.as_ref().is_some_and(|(key, _)| *key != self.key) {
             return Err(io::Error::other(format!("{} is the copy of another key", self.dir.display())));
         }
-        let mut state = self.state.lock();
-        let known = state.note.take();
-        state.note = found.map(|(_, found)| {
-            let is_same = |known: &CopyNote| known.facts == found.facts && known.backend == found.backend;
-            known.filter(is_same).unwrap_or(found)
-        });
+        self.copy.lock().refresh(found.map(|(_, note)| note));
         Ok(())
     }
 
@@ -172,8 +133,8 @@ impl KeySlot {
         let _writing = self.writing.lock();
         let mut note = self.note().ok_or(io::ErrorKind::NotFound)?;
         if change(&mut note) {
-            note.overwrite(&self.dir)?;
-            self.state.lock().note = Some(note);
+            overwrite_note(&self.dir, &note)?;
+            self.copy.lock().note = Some(note);
         }
         Ok(())
     }
@@ -186,7 +147,7 @@ impl KeySlot {
         } else {
             self.copies.discard(&self.dir)?;
         }
-        self.state.lock().note = None;
+        self.copy.lock().note = None;
         Ok(())
     }
 
@@ -194,11 +155,7 @@ impl KeySlot {
     pub(super) fn evict(&self) -> io::Result<bool> {
         let Ok(_turn) = self.turn.try_lock() else { return Ok(false) };
         self.refresh()?;
-        let state = self.state.lock();
-        // Only the log can show that a closed note does not stand for an open record.
-        let is_cache =
-            state.note.is_some() && !state.is_open() && state.backends == 0 && state.settled.is_some();
-        drop(state);
+        let is_cache = self.copy.lock().may_be_evicted();
         if is_cache { self.give_up(false).map(|()| true) } else { Ok(false) }
     }
 }
@@ -206,7 +163,10 @@ impl KeySlot {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_api::files_record::{Generation, Note};
+    use holdfast_agent::files::{CopyClose, FilesEffect, FilesEvent, Logged};
+    use holdfast_api::files_record::Note;
+    use std::ops::ControlFlow::Continue;
+    use std::time::Instant;
 
     fn slot_with_copy(data_dir: &std::path::Path) -> Arc<KeySlot> {
         let copies = Arc::new(Copies::new(data_dir, "file:///store"));
@@ -215,41 +175,40 @@ mod tests {
             Note { data_id: "d".into(), boot_id: "b".into(), base: None, opened: None, is_synced: true };
         let note = CopyNote::new(facts, "ba-1");
         copies.begin(&key, &note).unwrap().install(&key, true).unwrap();
-        let slot = Arc::new(KeySlot::new(key, copies));
+        let slot = Arc::new(KeySlot::new(key, copies, Boot { id: "b".into(), data_id: "d".into() }));
         slot.refresh().unwrap();
         slot
     }
 
     #[tokio::test]
-    async fn a_copy_that_is_open_or_in_use_is_not_evicted() {
+    async fn a_copy_is_not_evicted_during_another_turn() {
         let data_dir = tempfile::tempdir().unwrap();
         let slot = slot_with_copy(data_dir.path());
-        let set_opened = |opened| {
-            let change = |note: &mut CopyNote| {
-                note.facts.opened = opened;
-                true
-            };
-            slot.change_note(change).unwrap();
-        };
+        assert!(!slot.evict().unwrap(), "it has not been compared with its record");
+        let mut close = CopyClose::new(true);
+        let mut event = FilesEvent::Done;
+        while let Continue(effects) = close.step(&mut slot.copy.lock(), Ok(event), Instant::now()).unwrap() {
+            event = if let [FilesEffect::Read] = effects[..] { without_record() } else { FilesEvent::Done };
+        }
         let turn = slot.turn().await;
         assert!(!slot.evict().unwrap());
         drop(turn);
-        set_opened(Some(Generation::default()));
-        assert!(!slot.evict().unwrap());
-        set_opened(None);
-        slot.state.lock().may_be_open = true;
-        assert!(!slot.evict().unwrap());
-        slot.state.lock().may_be_open = false;
-        assert!(!slot.evict().unwrap(), "it has not been compared with its record");
-        slot.state.lock().settled = Some(Box::default());
         assert!(slot.evict().unwrap() && !slot.dir.exists() && slot.note().is_none());
+    }
+
+    fn without_record() -> FilesEvent {
+        let log = serde_json::json!({"verdict": "Done", "cluster_id": "c", "epoch": 1, "is_owner": true,
+            "is_awaited": false, "is_settled": true, "wall_ms": 0, "keys": []});
+        let log = serde_json::from_value(log).unwrap();
+        Logged { log, record: Default::default(), held_by: None, is_foreign: false }.into()
     }
 
     #[tokio::test]
     async fn a_cancelled_operation_keeps_its_turn_until_the_disk_is_done() {
         let data_dir = tempfile::tempdir().unwrap();
         let slot = slot_with_copy(data_dir.path());
-        let ((begin, begun), (finish, finished)) = (oneshot::channel(), oneshot::channel::<()>());
+        let (begin, begun) = oneshot::channel();
+        let (finish, finished) = oneshot::channel::<()>();
         let work = move |slot: &KeySlot| {
             begin.send(()).unwrap();
             finished.blocking_recv().unwrap();

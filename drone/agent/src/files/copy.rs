@@ -1,0 +1,244 @@
+//! The state of one key's copy on this drone, and the transitions that need no operation.
+
+use super::backlog::{Backlog, SETBACKS_MAX};
+use super::effect::FilesEffect;
+use super::note::{CopyNote, NoteUpdate};
+use crate::journal::Boot;
+use holdfast_types::files::{FilesRecord, Generation, Here, Save, SaveId};
+use std::time::{Duration, Instant};
+
+/// How often a closed copy is compared with its record.
+const COMPARE_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// Who may write to the copy. The head of the module has the diagram.
+enum CopyState {
+    /// Something of the note's backend may be left.
+    Unverified,
+    /// A backend that this process has started has the copy.
+    Lent,
+    /// Nothing is left of the note's backend.
+    Vacant(Box<Vacancy>),
+}
+
+/// What is true only for as long as no backend gets the copy.
+#[derive(Default)]
+pub(super) struct Vacancy {
+    /// Whether a file was still open for writing after the backend's end. Absent until that is checked.
+    pub(super) has_stray_writer: Option<bool>,
+    pub(super) final_save: FinalSave,
+    /// The epoch and the record for which a close has found nothing more to do.
+    pub(super) settled: Option<(u64, FilesRecord)>,
+}
+
+#[derive(Default)]
+pub(super) enum FinalSave {
+    /// If one is needed, it has still to be uploaded.
+    #[default]
+    Due,
+    /// It is in the store, and perhaps not in the log.
+    Uploaded { save: Save, parent: Option<SaveId>, reuses: bool },
+    /// The files exceed this limit. Only a backend or the operator can change that, so they are not read again until then.
+    TooLarge(String),
+}
+
+/// What one process of a drone knows of one key's files.
+pub struct KeyCopy {
+    pub(super) boot: Boot,
+    state: CopyState,
+    /// As on the disk. Absent without a copy.
+    pub note: Option<CopyNote>,
+    /// The key's backends that this process is starting or has started, and that have not ended.
+    pub backends: usize,
+    pub backlog: Backlog,
+    /// When the last attempt to close it has ended.
+    pub compared_at: Option<Instant>,
+    /// The record may be open at this drone, whatever the note says.
+    pub(super) may_be_open: bool,
+    last_attempt: Option<SaveId>,
+    /// Of a running backend. The note's base may be older.
+    pub(super) last_committed: Option<SaveId>,
+    /// The last final save has failed for this machine's sake, and not for the store's.
+    pub(super) has_disk_failed: bool,
+    /// The store's largest save is damaged after a take-over, so the key starts nowhere until an operator replaces it.
+    pub(super) awaits_operator: bool,
+}
+
+impl KeyCopy {
+    pub fn new(boot: Boot) -> Self {
+        Self {
+            boot,
+            state: CopyState::Unverified,
+            note: None,
+            backends: 0,
+            backlog: Backlog::default(),
+            compared_at: None,
+            may_be_open: false,
+            last_attempt: None,
+            last_committed: None,
+            has_disk_failed: false,
+            awaits_operator: false,
+        }
+    }
+
+    /// Takes the note of a download, or of a copy that an earlier drone has left. If it is open, its backend may still be writing.
+    pub fn install(&mut self, note: CopyNote, now: Instant) {
+        if !self.note.insert(note).is_open() {
+            self.await_sync(now);
+        }
+    }
+
+    /// Takes what the disk has now. A note that has not changed keeps waiting for its sync.
+    pub fn refresh(&mut self, found: Option<CopyNote>) {
+        let known = self.note.take();
+        self.note = found.map(|found| {
+            known
+                .filter(|known| known.facts == found.facts && known.backend == found.backend)
+                .unwrap_or(found)
+        });
+    }
+
+    /// A backend gets the copy that a start has prepared.
+    pub fn lend(&mut self) {
+        self.state = CopyState::Lent;
+    }
+
+    /// The watch over the backend that had the copy is over. `is_gone` says whether nothing of it is left.
+    pub fn take_back(&mut self, is_gone: bool) {
+        if is_gone {
+            self.vacate();
+        } else {
+            self.state = CopyState::Unverified;
+        }
+    }
+
+    /// Has the next close read the files and compare the record again, whatever the last one has found.
+    pub fn check_again(&mut self) {
+        if let CopyState::Vacant(vacancy) = &mut self.state {
+            vacancy.settled = None;
+            if let FinalSave::TooLarge(_) = vacancy.final_save {
+                vacancy.final_save = FinalSave::Due;
+            }
+        }
+    }
+
+    /// The log lists the record as open or damaged at this drone. Returns whether that calls for a close.
+    pub fn take_listing(&mut self, epoch: u64, record: &FilesRecord) -> bool {
+        let is_news = !self.is_settled(epoch, record);
+        self.may_be_open |= is_news;
+        is_news
+    }
+
+    /// That is checked once after each backend's end.
+    pub fn needs_stray_writer_check(&self) -> bool {
+        self.open_note().is_some() && self.vacancy().is_some_and(|it| it.has_stray_writer.is_none())
+    }
+
+    pub fn note_stray_writer(&mut self, is_found: bool) {
+        if let CopyState::Vacant(vacancy) = &mut self.state {
+            vacancy.has_stray_writer = Some(is_found);
+        }
+    }
+
+    /// Names a save so that it comes after its parent, and after every earlier attempt, which may still reach the store.
+    pub fn name_save(&mut self, generation: Generation, parent: Option<SaveId>, wall_ms: u64) -> SaveId {
+        let previous =
+            [self.last_attempt, parent].into_iter().flatten().filter(|id| id.generation == generation);
+        *self.last_attempt.insert(SaveId::next(generation, previous.max(), wall_ms))
+    }
+
+    pub fn open_note(&self) -> Option<&CopyNote> {
+        self.note.as_ref().filter(|note| note.is_open())
+    }
+
+    /// Whether the copy or the record has still to be closed.
+    pub fn is_open(&self) -> bool {
+        self.may_be_open || self.open_note().is_some()
+    }
+
+    /// Whether there is a copy, and it needs no save.
+    pub fn is_closed(&self) -> bool {
+        self.note.is_some() && !self.is_open()
+    }
+
+    /// Whether it is open, and waiting for its final save can help.
+    pub fn awaits_save(&self) -> bool {
+        self.is_open() && !self.vacancy().is_some_and(|it| matches!(it.final_save, FinalSave::TooLarge(_)))
+    }
+
+    /// Whether starts keep setting its saves back, so that the next one has to wait for the final save.
+    pub fn is_behind(&self) -> bool {
+        self.awaits_save() && self.backlog.setbacks >= SETBACKS_MAX
+    }
+
+    /// Whether it is only a cache. Only the log can show that a closed note does not stand for an open record.
+    pub fn may_be_evicted(&self) -> bool {
+        self.is_closed() && self.backends == 0 && self.settled().is_some()
+    }
+
+    pub fn is_due_for_comparison(&self, now: Instant) -> bool {
+        self.compared_at.is_none_or(|at| now - at >= COMPARE_INTERVAL)
+    }
+
+    /// Whether this state says nothing that a new one would not.
+    pub fn may_be_forgotten(&self, now: Instant) -> bool {
+        self.note.is_none()
+            && !self.is_open()
+            && (self.settled().is_none() || self.is_due_for_comparison(now))
+    }
+
+    /// Whether the drone must not yet tell a take-over that it has reopened the records of all its unsaved files.
+    pub fn delays_take_over(&self, epoch: u64) -> bool {
+        // Without an open note, a start of the earlier epoch may be about to write one.
+        !self.awaits_operator && self.opened().map_or(self.may_be_open, |opened| opened.epoch != epoch)
+    }
+
+    pub(super) fn here(&self) -> Here<'_> {
+        Here { data_id: &self.boot.data_id, boot_id: &self.boot.id }
+    }
+
+    pub(super) fn opened(&self) -> Option<Generation> {
+        self.note.as_ref()?.facts.opened
+    }
+
+    pub(super) fn vacancy(&self) -> Option<&Vacancy> {
+        if let CopyState::Vacant(vacancy) = &self.state { Some(vacancy) } else { None }
+    }
+
+    /// The caller has proof that nothing is left of the note's backend.
+    pub(super) fn vacate(&mut self) -> &mut Vacancy {
+        match self.state {
+            CopyState::Vacant(ref mut vacancy) => vacancy,
+            CopyState::Unverified | CopyState::Lent => {
+                self.state = CopyState::Vacant(Box::default());
+                self.vacate()
+            }
+        }
+    }
+
+    /// Looks for the note's backend, if that may be running.
+    pub(super) fn find_backend(&self) -> Vec<FilesEffect> {
+        let note = self.open_note().filter(|_| self.vacancy().is_none());
+        Vec::from_iter(note.map(|note| FilesEffect::FindBackend(note.backend.clone())))
+    }
+
+    /// Asks for a sync of a copy that no backend has. One from an earlier boot has lost whatever it was going to lose.
+    pub(super) fn await_sync(&mut self, now: Instant) {
+        if let Some(note) =
+            self.note.as_mut().filter(|it| !it.facts.is_synced && it.facts.boot_id == self.boot.id)
+        {
+            note.unsynced_since.get_or_insert(now);
+        }
+    }
+
+    pub(super) fn note_update(&self, base: Option<SaveId>, opened: Option<Generation>) -> NoteUpdate {
+        NoteUpdate { base, opened, boot_id: self.boot.id.clone(), lent_to: None, is_verified: false }
+    }
+
+    pub(super) fn is_settled(&self, epoch: u64, record: &FilesRecord) -> bool {
+        self.settled().is_some_and(|it| it.0 == epoch && it.1 == *record)
+    }
+
+    fn settled(&self) -> Option<&(u64, FilesRecord)> {
+        self.vacancy()?.settled.as_ref()
+    }
+}

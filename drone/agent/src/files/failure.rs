@@ -1,0 +1,108 @@
+//! Why an operation on a key's files has failed, and when it is repeated.
+
+use holdfast_api::backoff::Backoff;
+use holdfast_api::files_socket::FilesFailure;
+use holdfast_types::files::FilesError;
+use std::time::{Duration, Instant};
+
+/// How often an operation decides again because the record has changed under it.
+const CHANGES_MAX: u32 = 8;
+/// Pauses while a controller does not reply, or asks for patience.
+const PAUSES: Backoff = Backoff::from_ms(125, 500);
+
+pub type Result<T> = std::result::Result<T, Failure>;
+
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    /// A change may or may not have been applied.
+    #[error("no controller has replied: {0}")]
+    NoReply(String),
+    #[error("the record of the files keeps changing; try again")]
+    Changed,
+    /// Only a new start can mend that.
+    #[error(
+        "its files cannot be saved any more, since their store was taken over or the key has gone on without it"
+    )]
+    Outdated,
+    /// Something else has to happen first, and nothing is at fault.
+    #[error("{0}")]
+    NotYet(&'static str),
+    #[error(transparent)]
+    Refused(#[from] FilesFailure),
+    #[error(transparent)]
+    Files(#[from] FilesError),
+    #[error("the drone's --data-dir: {0}")]
+    Disk(#[from] std::io::Error),
+    #[error("{0}")]
+    Other(String),
+}
+
+impl Failure {
+    /// Whether it lies with the store, the disk or the files, and not with the controllers.
+    pub fn is_trouble(&self) -> bool {
+        matches!(self, Self::Files(_) | Self::Disk(_) | Self::Other(_))
+    }
+
+    /// Whether the store lacks a part of a save that was asked for.
+    pub fn is_damage(&self) -> bool {
+        matches!(self, Self::Files(FilesError::Damaged(_) | FilesError::NoSuchSave(_)))
+    }
+
+    pub fn for_controller(&self) -> FilesFailure {
+        match self {
+            Self::Refused(failure) => failure.clone(),
+            Self::Files(FilesError::NoSuchSave(_)) => FilesFailure::NotFound(self.to_string()),
+            Self::Files(FilesError::TooLarge(_)) => FilesFailure::Refused(self.to_string()),
+            _ => FilesFailure::Failed(self.to_string()),
+        }
+    }
+}
+
+/// Repeats an attempt that has to decide again. Its patience counts from the first pause, because a download may come before that.
+pub struct Retry {
+    patience: Duration,
+    changes: u32,
+    pauses: Backoff,
+    since: Option<Instant>,
+}
+
+impl Retry {
+    pub fn new(patience: Duration) -> Self {
+        Self { patience, changes: 0, pauses: PAUSES, since: None }
+    }
+
+    /// Returns the pause before the next attempt, which may be zero, or the failure if that is final.
+    pub fn pause_after(&mut self, failure: Failure, now: Instant) -> Result<Duration> {
+        match failure {
+            Failure::Changed if self.changes < CHANGES_MAX => {
+                self.changes += 1;
+                Ok(Duration::ZERO)
+            }
+            Failure::NoReply(_) | Failure::NotYet(_)
+                if now - *self.since.get_or_insert(now) < self.patience =>
+            {
+                Ok(self.pauses.next_pause())
+            }
+            _ => Err(failure),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_may_pass_is_repeated_and_not_for_ever() {
+        let repeats = |seconds, failure: fn() -> Failure| {
+            let mut retry = Retry::new(Duration::from_secs(seconds));
+            let start = Instant::now();
+            let times = (0..).map(|second| start + Duration::from_secs(second));
+            times.take_while(|now| retry.pause_after(failure(), *now).is_ok()).count()
+        };
+        assert_eq!(repeats(3_600, || Failure::Changed), CHANGES_MAX as usize);
+        assert_eq!(repeats(3_600, || FilesError::Store("down".into()).into()), 0);
+        assert_eq!(repeats(3, || Failure::NotYet("wait")), 3);
+        assert_eq!(repeats(0, || Failure::NotYet("wait")), 0);
+    }
+}

@@ -1,0 +1,50 @@
+//! What a drone decides about a key's files, without IO. The drone's module `files` and the simulation carry it out.
+//!
+//! ```text
+//!   Unverified ──its backend is shown to be gone──▶ Vacant ──CopyStart has succeeded──▶ Lent ──nothing is left──▶ Vacant
+//!       ▲                                                                                │
+//!       └───────────────────────────────something may be left────────────────────────────┘
+//!
+//!   the final save of a vacant copy:  Due ──▶ Uploaded or TooLarge ──CopyClose succeeds, or a start begins──▶ Due
+//! ```
+//!
+//! A [`KeyCopy`] holds that state. Three operations work on it, one at a time:
+//!
+//! | operation | its order |
+//! | --- | --- |
+//! | [`CopyStart`] | wait for the previous backend, review the copy, download, open the record, open the note, mark a loss |
+//! | [`Saver`] | again and again while the backend runs: take the waiting jobs, scan, upload, commit, respond |
+//! | [`CopyClose`] | review the copy, reopen the record if needed, upload, commit, close the note |
+//!
+//! An operation's `step` takes the outcome of its last effects and the time, and returns the next effects. The caller carries them out
+//! in order and stops at the first failure. The outcome is that failure, or else the event of the last effect.
+//!
+//! Invariants:
+//!
+//! 1. A program starts only after the log has opened the record for its token, and the copy's note durably says so.
+//! 2. A save closes the record only when nothing of its backend is left, and a backend starts only when no such save reads the copy.
+//! 3. A copy with an open note is deleted only if it is outdated. Any other that cannot be used is set aside.
+//! 4. No failure of the store, the disk or a controller is taken to mean that a key has no files.
+//! 5. After a reboot a copy is used only if nothing was written after its last sync, or if it equals the head.
+//! 6. One operation works on a key at a time, and each may be cancelled, or the machine lose power, between any two effects.
+
+mod backlog;
+mod close;
+mod copy;
+mod effect;
+mod failure;
+mod note;
+mod review;
+mod saver;
+mod start;
+#[cfg(test)]
+mod tests;
+
+pub use backlog::Backlog;
+pub use close::CopyClose;
+pub use copy::KeyCopy;
+pub use effect::{FilesEffect, FilesEvent, Logged, NextEffects, SavePlan, Tenant};
+pub use failure::{Failure, Result, Retry};
+pub use note::{CopyNote, NoteUpdate};
+pub use saver::{Saver, SaverEffect};
+pub use start::{CopyStart, Prepared};

@@ -1,0 +1,73 @@
+//! The note beside a copy, as it is stored, and how it changes.
+
+use holdfast_types::files::{Generation, Note, SaveId};
+use serde::{Deserialize, Serialize};
+use std::time::Instant;
+
+/// Notes without a version may say that an open copy is synced although its backend has written to it since.
+const NOTE_VERSION: u32 = 1;
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct CopyNote {
+    #[serde(flatten)]
+    pub facts: Note,
+    /// The backend that had the copy last, or for which it was prepared.
+    pub backend: String,
+    /// How often that backend is saved, for a drone that adopts it.
+    #[serde(default)]
+    pub every_seconds: u32,
+    #[serde(default)]
+    version: u32,
+    /// Nothing has written to the copy since this moment, so a sync that begins later makes all of it durable.
+    #[serde(skip)]
+    pub unsynced_since: Option<Instant>,
+}
+
+/// A change of a usable copy's note. It is not a whole note, because a sync may be noted at the same time.
+#[derive(Debug, Clone)]
+pub struct NoteUpdate {
+    pub(super) base: Option<SaveId>,
+    pub(super) opened: Option<Generation>,
+    pub(super) boot_id: String,
+    /// The backend that is about to get the copy, and its `every_seconds`.
+    pub(super) lent_to: Option<(String, u32)>,
+    /// The copy has come through a reboot, and equals its base.
+    pub is_verified: bool,
+}
+
+impl CopyNote {
+    pub fn new(facts: Note, backend: &str) -> Self {
+        let backend = backend.to_owned();
+        Self { facts, backend, every_seconds: 0, version: NOTE_VERSION, unsynced_since: None }
+    }
+
+    /// Converts a note that an earlier version has written.
+    pub fn upgraded(mut self) -> Self {
+        self.facts.is_synced &= self.version >= NOTE_VERSION || !self.is_open();
+        Self { version: NOTE_VERSION, ..self }
+    }
+
+    pub fn is_open(&self) -> bool {
+        self.facts.opened.is_some()
+    }
+
+    pub fn update(&mut self, update: NoteUpdate) {
+        let NoteUpdate { base, opened, boot_id, lent_to, is_verified } = update;
+        self.facts = Note { base, opened, boot_id, ..self.facts.clone() };
+        self.facts.is_synced |= is_verified;
+        // A backend ends all trust in earlier syncs.
+        if let Some((backend, every_seconds)) = lent_to {
+            self.backend = backend;
+            self.every_seconds = every_seconds;
+            self.facts.is_synced = false;
+            self.unsynced_since = None;
+        }
+    }
+
+    /// Takes a successful sync of the file system that began at that moment. Returns whether the note has changed.
+    pub fn cover_by_sync(&mut self, began: Instant) -> bool {
+        let is_covered = self.unsynced_since.take_if(|since| *since < began).is_some();
+        self.facts.is_synced |= is_covered;
+        is_covered
+    }
+}

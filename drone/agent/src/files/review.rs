@@ -1,0 +1,108 @@
+//! Finds out what a copy is good for, which both a start and a close do first: `compare`, `verify`, and then `judge`.
+//!
+//! A file system may keep any part of what was not synced, such as the deletion of an old file without the content of the one that
+//! has replaced it. So after a power loss a copy is usable only by a sync that nothing has written after, or by equalling the head.
+
+use super::copy::KeyCopy;
+use super::effect::{FilesEffect, FilesEvent, Logged};
+use super::failure::{Failure, Result};
+use super::note::NoteUpdate;
+use holdfast_types::files::{Fate, FilesChange, Save, SaveId, SaveKind, TroubleKind};
+
+/// What a copy is judged by.
+pub(super) struct Review {
+    pub(super) logged: Box<Logged>,
+    /// The save to build on.
+    pub(super) head: Option<Save>,
+}
+
+impl Review {
+    /// `found` is the event of [`Logged::find_head`].
+    pub(super) fn new(logged: Box<Logged>, found: FilesEvent) -> Self {
+        Self { head: logged.record.head_by(logged.log.epoch, found.save()), logged }
+    }
+
+    pub(super) fn head_id(&self) -> Option<SaveId> {
+        self.head.map(|head| head.id)
+    }
+
+    /// The head, unless that says that the files were deleted.
+    pub(super) fn content(&self) -> Option<SaveId> {
+        self.head.filter(|head| head.kind != SaveKind::Delete).map(|head| head.id)
+    }
+
+    pub(super) fn is_open_here(&self, copy: &KeyCopy) -> bool {
+        self.logged.record.is_open_at(&copy.boot.data_id)
+    }
+
+    /// The head, if it shows that the record was closed after a backup was made.
+    pub(super) fn outdating_head(&self) -> Option<Save> {
+        self.head.filter(|head| head.outdates(self.logged.record.generation))
+    }
+
+    fn may_be_torn(&self, copy: &KeyCopy) -> bool {
+        let note = copy.note.as_ref().filter(|_| !self.logged.is_foreign);
+        note.is_some_and(|note| note.facts.needs_comparison(self.head, copy.here()))
+    }
+
+    /// Compares a copy that was in use at a power loss with the head.
+    pub(super) fn compare(&self, copy: &KeyCopy) -> Vec<FilesEffect> {
+        if self.may_be_torn(copy) { vec![FilesEffect::Compare(self.content())] } else { vec![] }
+    }
+
+    /// Marks that copy as whole if it equals the head. Its key then goes on without a loss.
+    pub(super) fn verify(&self, copy: &mut KeyCopy, is_equal: bool) -> Vec<FilesEffect> {
+        let mut effects = Vec::new();
+        if is_equal {
+            if self.is_open_here(copy) {
+                copy.may_be_open = true;
+                effects = self.report_reboot(copy);
+            }
+            // A record from before a take-over may not know this drone, which then has still to reopen it.
+            let update =
+                copy.note_update(self.head_id(), copy.opened().filter(|_| !self.logged.is_current()));
+            effects.push(FilesEffect::WriteNote(NoteUpdate { is_verified: true, ..update }));
+        }
+        effects
+    }
+
+    /// Tells the log if the home's usable copy has come through a reboot while it was open.
+    pub(super) fn report_reboot(&self, copy: &KeyCopy) -> Vec<FilesEffect> {
+        let record = &self.logged.record;
+        let has_rebooted = copy.open_note().is_some_and(|note| note.facts.boot_id != copy.boot.id);
+        let is_news = has_rebooted && self.logged.is_current() && record.abandoned < record.generation;
+        let rebooted = FilesChange::Rebooted { generation: record.generation, head: record.head_id() };
+        if is_news { vec![self.logged.apply(rebooted)] } else { vec![] }
+    }
+
+    /// Returns `None` without a copy.
+    pub(super) fn fate(&self, copy: &KeyCopy) -> Option<Fate> {
+        let note = copy.note.as_ref()?;
+        Some(match self.logged.is_foreign {
+            true if note.is_open() => Fate::Unsaved,
+            true => Fate::Outdated,
+            false => note.facts.fate(&self.logged.record, self.head, self.logged.log.epoch, copy.here()),
+        })
+    }
+
+    /// Moves away a copy that cannot be used, and tells the log if the record's files are not here. That comes before any download,
+    /// which could otherwise pass for those files. Once the effects have succeeded, the result is the fate of the copy that is left.
+    pub(super) fn judge(&self, copy: &mut KeyCopy) -> (Result<Option<Fate>>, Vec<FilesEffect>) {
+        let logged = &self.logged;
+        if self.may_be_torn(copy) && !logged.is_current() {
+            // After a take-over only this drone knows that the key ran here last. As its home, it can report the loss.
+            copy.may_be_open = true;
+            return (Err(Failure::Changed), vec![logged.apply(FilesChange::Reopen { head: self.head })]);
+        }
+        let mut fate = self.fate(copy);
+        let mut effects = Vec::new();
+        if let Some(useless) = fate.take_if(|fate| matches!(fate, Fate::Outdated | Fate::Unsaved)) {
+            effects.push(FilesEffect::GiveUp { is_unsaved: useless == Fate::Unsaved });
+        }
+        let expects_copy = self.is_open_here(copy) && self.outdating_head().is_none() && !logged.is_foreign;
+        if fate != Some(Fate::Home) && expects_copy {
+            effects.extend(logged.report(TroubleKind::Missing, "the drone has no usable copy of the files"));
+        }
+        (Ok(fate), effects)
+    }
+}

@@ -1,0 +1,260 @@
+//! Saves the files of a running backend in *save passes*: at intervals, and whenever a job asks for that on behalf of a response.
+//!
+//! Invariants:
+//!
+//! 1. A job succeeds only by a pass that began after it had arrived.
+//! 2. A pass succeeds only if a committed save has all that the copy had when the pass began.
+//! 3. After any failure the next pass commits a save. Until then a commit whose reply was lost may still change the head.
+
+use super::backlog::Backlog;
+use super::copy::KeyCopy;
+use super::effect::{FilesEffect, FilesEvent, Logged, SavePlan};
+use super::failure::{Failure, Result};
+use holdfast_api::KeyConfig;
+use holdfast_api::backoff::Backoff;
+use holdfast_api::files_socket::JobResult;
+use holdfast_types::files::{FilesChange, FilesError, Generation, Save, SaveId, TroubleKind};
+use holdfast_types::planted::{Bug, planted};
+use std::time::{Duration, Instant};
+use tracing::{debug, info, warn};
+
+/// How soon a backend that has started on unsaved files is saved. One that keeps crashing may never reach its interval.
+const UNSAVED_DELAY: Duration = Duration::from_secs(1);
+const FAILURE_PAUSES: Backoff = Backoff::from_ms(50, 2_000);
+/// After captures that keep failing, the backend runs so many times as long as the last one took; and less long if a response waits.
+const REST_FACTOR_MAX: u32 = 32;
+const ASKED_REST_FACTOR_MAX: u32 = 4;
+
+/// Each yields [`FilesEvent::Done`], unless its comment names another event.
+#[derive(Debug)]
+pub enum SaverEffect {
+    Common(FilesEffect),
+    /// Waits until `not_before`, and then for a job or until `due`. The jobs that have arrived join the pass. Yields an `Answer`:
+    /// whether there are any.
+    AwaitJobs {
+        not_before: Instant,
+        due: Instant,
+    },
+    /// Yields an `Answer`: whether the copy may differ from the last capture.
+    Scan {
+        is_exact: bool,
+    },
+    /// Has the file system synced soon. That proves nothing, but after a power loss the copy of a quiet backend then equals the head,
+    /// however long the kernel would have waited to write it back.
+    Flush,
+    /// Waits for an upload that an earlier backend has left behind.
+    JoinEarlierUpload,
+    /// Captures the copy and uploads it. Yields the `Save`, or none if the capture equals the last one.
+    Upload(SavePlan),
+    /// Counts a failed save, and makes the next scan and capture find changes.
+    ForgetCapture,
+    /// Ends the jobs of the pass.
+    Respond(JobResult),
+}
+
+/// What the next step does.
+#[derive(Default)]
+enum PassPhase {
+    #[default]
+    Wait,
+    Begin,
+    Scan,
+    Read,
+    Upload,
+    TakeUpload,
+    Commit(Option<Save>),
+    TakeCommit(SaveId),
+    Respond(Result<()>),
+    Report(Failure),
+    Reported,
+    Stop,
+}
+
+/// The saves of one running backend.
+pub struct Saver {
+    key: KeyConfig,
+    generation: Generation,
+    interval: Duration,
+    phase: PassPhase,
+    /// When the present pass began, and whether it has jobs.
+    began: Instant,
+    is_asked: bool,
+    /// The next pass begins between these two.
+    not_before: Instant,
+    due: Instant,
+    /// Absent after a failure.
+    logged: Option<Box<Logged>>,
+    /// An object of the head cannot be read.
+    is_damaged: bool,
+    /// A flush was requested after the last change.
+    is_flushed: bool,
+    /// Of passes in a row.
+    failures: u32,
+}
+
+impl Saver {
+    /// For the backend that the copy's note names, if that is open. `is_saved` says that the copy equals the head.
+    pub fn new(key: KeyConfig, copy: &KeyCopy, is_saved: bool, now: Instant) -> Option<Self> {
+        let interval = Duration::from_secs(copy.note.as_ref()?.every_seconds.max(1).into());
+        Some(Self {
+            key,
+            generation: copy.opened()?,
+            interval,
+            phase: PassPhase::Wait,
+            began: now,
+            is_asked: false,
+            not_before: now,
+            due: now + if is_saved { interval } else { UNSAVED_DELAY },
+            logged: None,
+            is_damaged: false,
+            is_flushed: false,
+            failures: 0,
+        })
+    }
+
+    /// Whether the next step is a part of a pass that precedes its commit, and may thus make the save overdue.
+    pub fn is_uploading(&self) -> bool {
+        matches!(self.phase, PassPhase::Scan | PassPhase::Read | PassPhase::Upload | PassPhase::TakeUpload)
+    }
+
+    /// Returns `None` if the backend's files can never be saved while it runs.
+    pub fn step(
+        &mut self,
+        copy: &mut KeyCopy,
+        outcome: Result<FilesEvent>,
+        now: Instant,
+    ) -> Option<Vec<SaverEffect>> {
+        let (phase, effects) = match (std::mem::take(&mut self.phase), outcome) {
+            (PassPhase::Stop, _) => return None,
+            // The next pass reports it if this one cannot.
+            (PassPhase::Report(_) | PassPhase::Reported, Err(failure)) => {
+                debug!(namespace = self.key.namespace, key = self.key.name, "not reported: {failure}");
+                (PassPhase::Wait, vec![])
+            }
+            (phase, outcome) => outcome
+                .and_then(|event| self.advance(copy, phase, event, now))
+                .unwrap_or_else(|failure| (PassPhase::Respond(Err(failure)), vec![])),
+        };
+        self.phase = phase;
+        Some(effects)
+    }
+
+    fn advance(
+        &mut self,
+        copy: &mut KeyCopy,
+        phase: PassPhase,
+        event: FilesEvent,
+        now: Instant,
+    ) -> Result<(PassPhase, Vec<SaverEffect>)> {
+        use PassPhase::*;
+        Ok(match phase {
+            Wait | Reported => {
+                (Begin, vec![SaverEffect::AwaitJobs { not_before: self.not_before, due: self.due }])
+            }
+            Begin => {
+                self.began = now;
+                self.due = now + self.interval;
+                self.is_asked = event.is_yes();
+                (Scan, vec![])
+            }
+            Scan => (Read, vec![SaverEffect::Scan { is_exact: self.is_asked }]),
+            Read if !event.is_yes() => {
+                // While the files change, that would cost a sync for each save.
+                let flushes = !self.is_asked && !std::mem::replace(&mut self.is_flushed, true);
+                (Commit(None), if flushes { vec![SaverEffect::Flush] } else { vec![] })
+            }
+            Read => {
+                self.is_flushed = false;
+                let mut effects = vec![SaverEffect::JoinEarlierUpload];
+                effects.extend(self.logged.is_none().then_some(SaverEffect::Common(FilesEffect::ReadOwned)));
+                (Upload, effects)
+            }
+            Upload => {
+                let logged = self.logged.take().map_or_else(|| event.logged(), Ok)?;
+                if !logged.is_current() || logged.record.generation != self.generation {
+                    return Err(Failure::Outdated);
+                }
+                let mut plan = self.logged.insert(logged).plan();
+                plan.reuses &= !self.is_damaged;
+                (TakeUpload, vec![SaverEffect::Upload(plan)])
+            }
+            TakeUpload => (Commit(event.save()), vec![]),
+            Commit(Some(save)) => {
+                let parent = self.logged.as_ref().and_then(|logged| logged.record.head_id());
+                let commit = FilesEffect::Commit(self.generation.epoch, FilesChange::Commit { parent, save });
+                (TakeCommit(save.id), vec![SaverEffect::Common(commit)])
+            }
+            Commit(None) if copy.backlog.is_reported => return Err(Failure::Changed),
+            Commit(None) => (Respond(Ok(())), vec![]),
+            TakeCommit(save) => {
+                self.logged = Some(event.logged()?);
+                copy.last_committed = Some(save);
+                (Respond(Ok(())), vec![])
+            }
+            Respond(result) => self.respond(copy, result, now),
+            // The key is held, so no other drone could do better.
+            Report(failure) => {
+                let logged = event.logged()?;
+                let is_too_large = matches!(failure, Failure::Files(FilesError::TooLarge(_)));
+                let kind = if is_too_large { TroubleKind::TooLarge } else { TroubleKind::Pending };
+                let is_ours = logged.record.generation == self.generation;
+                let report = if is_ours { logged.report(kind, failure) } else { vec![] };
+                (Reported, report.into_iter().map(SaverEffect::Common).collect())
+            }
+            Stop => (Stop, vec![]),
+        })
+    }
+
+    /// Ends the pass, and sets the time of the next one.
+    fn respond(
+        &mut self,
+        copy: &mut KeyCopy,
+        result: Result<()>,
+        now: Instant,
+    ) -> (PassPhase, Vec<SaverEffect>) {
+        let KeyConfig { namespace, name: key, .. } = &self.key;
+        let mut effects = Vec::new();
+        if planted(Bug::SaveBeginsTooEarly) {
+            effects.push(SaverEffect::AwaitJobs { not_before: now, due: now });
+        }
+        effects.push(SaverEffect::Respond(
+            result.as_ref().map(|()| Vec::new()).map_err(Failure::for_controller),
+        ));
+        let failure = match result {
+            Ok(()) => {
+                copy.backlog = Backlog::default();
+                self.is_damaged = false;
+                if std::mem::take(&mut self.failures) > 1 {
+                    info!(namespace, key, "the files of its running backend are saved again");
+                }
+                return (PassPhase::Wait, effects);
+            }
+            Err(Failure::Outdated) => return (PassPhase::Stop, effects),
+            Err(failure) => failure,
+        };
+        effects.push(SaverEffect::ForgetCapture);
+        self.logged = None;
+        self.is_damaged |= failure.is_damage();
+        self.due = self.began;
+        self.not_before = now + FAILURE_PAUSES.pause(self.failures);
+        if let Failure::Files(FilesError::Disk(_) | FilesError::TooLarge(_)) = failure {
+            let rest = |most: u32| now + (now - self.began) * 2u32.saturating_pow(self.failures).min(most);
+            self.not_before = self.not_before.max(rest(ASKED_REST_FACTOR_MAX));
+            self.due = rest(REST_FACTOR_MAX);
+        }
+        debug!(namespace, key, "a save of its running backend has failed: {failure}");
+        self.failures = self.failures.saturating_add(1);
+        // The first failure may be due to the backend's end.
+        if self.failures == 2 {
+            warn!(
+                namespace,
+                key, "cannot save the files of its running backend, and will try again: {failure}"
+            );
+        }
+        if self.failures == 1 || !failure.is_trouble() {
+            return (PassPhase::Wait, effects);
+        }
+        effects.push(SaverEffect::Common(FilesEffect::Read));
+        (PassPhase::Report(failure), effects)
+    }
+}

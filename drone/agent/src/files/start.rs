@@ -1,0 +1,269 @@
+//! Makes a key's copy current and opens its record, before the backend's program starts.
+
+use super::copy::{FinalSave, KeyCopy};
+use super::effect::{FilesEffect, FilesEvent, Logged, NextEffects, Tenant};
+use super::failure::{Failure, Result, Retry};
+use super::note::{CopyNote, NoteUpdate};
+use super::review::Review;
+use holdfast_types::files::{
+    Fate, FilesChange, Generation, Note, Save, SaveId, SaveKind, TroubleKind, Verdict,
+};
+use std::ops::ControlFlow::{Break, Continue};
+use std::time::{Duration, Instant};
+
+/// A start waits for others for so many ttls of its key, of which the claim to a failing home takes one.
+const PATIENCE_TTLS: u32 = 3;
+/// It waits at least so long, because a claim takes a minute, and drones have the cluster's ttl to list their copies after a take-over.
+const PATIENCE_MIN: Duration = Duration::from_secs(90);
+const NEWER_FILES: Failure = Failure::NotYet("another drone may still have newer files; try again");
+
+/// What the backend starts on.
+#[derive(Debug, Clone, Copy)]
+pub struct Prepared {
+    generation: Generation,
+    head: Option<SaveId>,
+    /// The key goes on without its home's unsaved files.
+    pub has_lost_home: bool,
+    /// The time of the files, if a loss or a restore has turned them back.
+    pub as_of_ms: Option<u64>,
+    /// The copy equals the head, and the record needs no commit.
+    pub is_saved: bool,
+    /// A write of the previous backend may still be in flight.
+    pub has_stray_writer: bool,
+}
+
+/// What the next step does.
+#[derive(Default)]
+enum StartPhase {
+    #[default]
+    Refresh,
+    FindBackend,
+    Vacate,
+    Read,
+    FindHead,
+    Compare(Box<Logged>),
+    Verify(Review),
+    Judge(Review),
+    Fetch(Review, Result<Option<Fate>>),
+    Open {
+        head: Option<Save>,
+        epoch: u64,
+        continues: bool,
+    },
+    CheckVerdict {
+        head: Option<Save>,
+        epoch: u64,
+    },
+    OpenNote(Box<Logged>),
+    UploadMarker(Prepared),
+    TakeMarker(Prepared),
+    CommitMarker(Prepared, Save),
+    NoteMarker(Prepared, Save),
+    Finish(Prepared),
+}
+
+impl StartPhase {
+    /// Where the start goes on if this phase, or an effect just before it, fails for a reason that may pass.
+    fn repeated_from(&self) -> Option<Self> {
+        match self {
+            Self::Vacate => Some(Self::FindBackend),
+            // A copy that was downloaded is equal to the head the next time, unless the head has moved.
+            Self::FindHead | Self::Compare(_) | Self::Verify(_) | Self::Judge(_) => Some(Self::Read),
+            Self::Fetch(..) | Self::Open { .. } | Self::CheckVerdict { .. } => Some(Self::Read),
+            Self::NoteMarker(prepared, save) => Some(Self::CommitMarker(*prepared, *save)),
+            _ => None,
+        }
+    }
+}
+
+/// Prepares the copy for a backend that holds the key. After its success the caller calls [`KeyCopy::lend`], and starts the program.
+pub struct CopyStart {
+    backend: String,
+    token: u64,
+    every_seconds: u32,
+    patience: Duration,
+    retry: Retry,
+    phase: StartPhase,
+}
+
+impl CopyStart {
+    pub fn new(backend: String, token: u64, every_seconds: u32, ttl: Duration) -> Self {
+        let patience = PATIENCE_MIN.max(ttl.saturating_mul(PATIENCE_TTLS));
+        Self {
+            backend,
+            token,
+            every_seconds,
+            patience,
+            retry: Retry::new(patience),
+            phase: StartPhase::Refresh,
+        }
+    }
+
+    pub fn step(
+        &mut self,
+        copy: &mut KeyCopy,
+        outcome: Result<FilesEvent>,
+        now: Instant,
+    ) -> NextEffects<Prepared> {
+        let again = self.phase.repeated_from();
+        match (outcome.and_then(|event| self.advance(copy, event)), again) {
+            (Err(failure), Some(again)) => {
+                let pause = self.retry.pause_after(failure, now)?;
+                self.then(again, if pause.is_zero() { vec![] } else { vec![FilesEffect::Pause(pause)] })
+            }
+            (next, _) => next,
+        }
+    }
+
+    fn then(&mut self, phase: StartPhase, effects: Vec<FilesEffect>) -> NextEffects<Prepared> {
+        self.phase = phase;
+        Ok(Continue(effects))
+    }
+
+    fn advance(&mut self, copy: &mut KeyCopy, event: FilesEvent) -> NextEffects<Prepared> {
+        use StartPhase::*;
+        match std::mem::take(&mut self.phase) {
+            Refresh => self.then(FindBackend, vec![FilesEffect::Refresh]),
+            FindBackend => self.then(Vacate, copy.find_backend()),
+            Vacate if event.is_yes() => Err(Failure::NotYet("the key's previous backend has not ended")),
+            Vacate => {
+                // This backend holds the key, so the previous one's lease is over.
+                let vacancy = copy.vacate();
+                vacancy.final_save = FinalSave::Due;
+                vacancy.settled = None;
+                self.retry = Retry::new(self.patience);
+                self.then(Read, vec![])
+            }
+            Read => self.then(FindHead, vec![FilesEffect::ReadOwned]),
+            FindHead => {
+                let logged = event.logged()?;
+                let effects = logged.find_head();
+                self.then(Compare(logged), effects)
+            }
+            Compare(logged) => {
+                let review = Review::new(logged, event);
+                let effects = review.compare(copy);
+                self.then(Verify(review), effects)
+            }
+            Verify(review) => {
+                let effects = review.verify(copy, event.is_yes());
+                self.then(Judge(review), effects)
+            }
+            Judge(review) => {
+                let (fate, effects) = review.judge(copy);
+                self.then(Fetch(review, fate), effects)
+            }
+            Fetch(review, fate) => self.fetch(copy, &review, fate?),
+            Open { head, epoch, continues } => {
+                copy.may_be_open = true;
+                let open = FilesChange::Open { token: self.token, head, continues };
+                self.then(CheckVerdict { head, epoch }, vec![FilesEffect::Propose(epoch, open)])
+            }
+            CheckVerdict { head, epoch } => {
+                let after = event.logged()?;
+                check_opened(&after, Generation { epoch, token: self.token }, head)?;
+                self.retry = Retry::new(self.patience);
+                self.then(OpenNote(after), vec![FilesEffect::CheckStrayWriters])
+            }
+            OpenNote(opened) => self.open_note(copy, &opened),
+            UploadMarker(prepared @ Prepared { generation, head: parent, .. }) => {
+                copy.vacate().has_stray_writer = None;
+                if !prepared.has_lost_home {
+                    return Ok(Break(prepared));
+                }
+                self.then(TakeMarker(prepared), vec![FilesEffect::UploadMarker { generation, parent }])
+            }
+            TakeMarker(prepared) => {
+                self.then(CommitMarker(prepared, event.save().ok_or(Failure::Changed)?), vec![])
+            }
+            CommitMarker(prepared, save) => {
+                let commit = FilesChange::Commit { parent: prepared.head, save };
+                self.then(
+                    NoteMarker(prepared, save),
+                    vec![FilesEffect::Apply(prepared.generation.epoch, commit)],
+                )
+            }
+            NoteMarker(prepared, save) => {
+                let update = copy.note_update(Some(save.id), Some(prepared.generation));
+                self.then(Finish(prepared), vec![FilesEffect::WriteNote(update)])
+            }
+            Finish(prepared) => Ok(Break(prepared)),
+        }
+    }
+
+    /// Gives the key a copy if it has none, and does what else has to precede the opening of the record.
+    fn fetch(&mut self, copy: &KeyCopy, review: &Review, fate: Option<Fate>) -> NextEffects<Prepared> {
+        let Review { ref logged, head } = *review;
+        let continues = fate == Some(Fate::Home);
+        if !logged.is_current() && !logged.log.is_settled && !continues {
+            return Err(NEWER_FILES);
+        }
+        let mut effects = Vec::new();
+        if fate.is_none() {
+            let facts = Note {
+                data_id: copy.boot.data_id.clone(),
+                boot_id: copy.boot.id.clone(),
+                base: review.head_id(),
+                opened: None,
+                is_synced: review.content().is_none(),
+            };
+            let note = Box::new(CopyNote::new(facts, &self.backend));
+            effects.push(FilesEffect::Download { tenant: Tenant::of(&logged.log), head, note });
+        }
+        if continues {
+            effects.extend(review.report_reboot(copy));
+        } else if logged.record.is_open {
+            effects.push(FilesEffect::Probe);
+        }
+        self.then(StartPhase::Open { head, epoch: logged.log.epoch, continues }, effects)
+    }
+
+    fn open_note(&mut self, copy: &KeyCopy, opened: &Logged) -> NextEffects<Prepared> {
+        let record = &opened.record;
+        let has_stray_writer = copy.vacancy().is_some_and(|it| it.has_stray_writer == Some(true));
+        // Only a commit clears the record's trouble.
+        let is_saved = !record.is_damaged
+            && record.trouble.is_none()
+            && !has_stray_writer
+            && copy.note.as_ref().is_some_and(|it| !it.is_open() && it.facts.base == record.head_id());
+        let is_turned_back = record.needs_marker
+            || record.head.is_some_and(|head| matches!(head.kind, SaveKind::Resume | SaveKind::Restore));
+        let prepared = Prepared {
+            generation: record.generation,
+            head: record.head_id(),
+            has_lost_home: record.needs_marker,
+            as_of_ms: is_turned_back.then(|| record.head.map_or(0, |head| head.as_of_ms)),
+            is_saved,
+            has_stray_writer,
+        };
+        let lent_to = Some((self.backend.clone(), self.every_seconds));
+        let update = NoteUpdate { lent_to, ..copy.note_update(prepared.head, Some(prepared.generation)) };
+        let mut effects = if is_saved { vec![] } else { vec![FilesEffect::CountSetback] };
+        effects.push(FilesEffect::WriteNote(update));
+        self.then(StartPhase::UploadMarker(prepared), effects)
+    }
+}
+
+/// Fails unless the reply to an `Open` shows the record open for this generation, on this head.
+fn check_opened(after: &Logged, generation: Generation, head: Option<Save>) -> Result<()> {
+    let record = &after.record;
+    Err(match after.log.verdict {
+        // An earlier attempt that arrives late is `Done` too, and may have named another head.
+        Verdict::Done if record.generation == generation && record.head == head => return Ok(()),
+        Verdict::Done | Verdict::Changed => Failure::Changed,
+        Verdict::Wait => NEWER_FILES,
+        Verdict::Fenced => Failure::Other("this backend does not hold the key any more".to_owned()),
+        Verdict::Unavailable if record.has_trouble(TroubleKind::Pending) => {
+            Failure::NotYet("another drone is still saving them; try again")
+        }
+        Verdict::Unavailable if !after.is_current() => Failure::Other(
+            "they may be on a drone that has not reported since the take-over, and the key waits for it; \
+             see `holdfast cluster status`. If that names no drone, `holdfast files restore` goes on from the last save"
+                .to_owned(),
+        ),
+        Verdict::Unavailable => {
+            let home = record.home.clone().unwrap_or_default().drone;
+            Failure::Other(format!("drone {home} has not saved them; see `holdfast files show`"))
+        }
+    })
+}

@@ -1,0 +1,114 @@
+//! The task that repeats the close of a key without a backend until nothing is open, and those who wait for it.
+
+use super::keeper::FilesKeeper;
+use super::slot::KeySlot;
+use super::worker::CopyWorker;
+use holdfast_agent::files::{CopyClose, Failure, Result};
+use holdfast_api::KeyConfig;
+use holdfast_api::backoff::Backoff;
+use holdfast_api::files_record::Save;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+use tracing::{debug, info, warn};
+
+/// Pauses between uploads that fail. They never stop, because the copy may be the only one.
+const UPLOAD_PAUSES: Backoff = Backoff::from_ms(500, 10_000);
+/// Time between two reads of a record that is still to be closed. A home must soon notice another drone's claim.
+const POLL: Duration = Duration::from_secs(1);
+/// Time between checks of the store while a start waits.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Starts the key's closer, unless it runs or the key has a backend. Returns whether it runs now.
+pub(super) fn close(keeper: &Arc<FilesKeeper>, slot: &Arc<KeySlot>) -> bool {
+    let mut tasks = slot.tasks.lock();
+    if keeper.is_watched(&slot.copy.lock()) {
+        return false;
+    }
+    if tasks.closer.as_ref().is_none_or(|closer| closer.is_finished()) {
+        let closer = keeper.tasks.spawn(keep_closing(Arc::clone(keeper), Arc::clone(slot)));
+        tasks.closer = Some(closer.abort_handle());
+    }
+    true
+}
+
+/// Makes attempts until nothing is open. A start aborts it.
+async fn keep_closing(keeper: Arc<FilesKeeper>, slot: Arc<KeySlot>) {
+    keeper.loaded.cancelled().await;
+    let KeyConfig { namespace, name: key, .. } = &slot.key;
+    let mut pauses = UPLOAD_PAUSES;
+    let mut failed_until = None;
+    loop {
+        let askers = std::mem::take(&mut slot.tasks.lock().askers);
+        let is_due = !askers.is_empty() || failed_until.is_none_or(|until| Instant::now() >= until);
+        let worker = CopyWorker::new(&keeper, &slot).await;
+        if !askers.is_empty() {
+            slot.copy.lock().check_again();
+        }
+        let mut attempt = CopyClose::new(is_due);
+        let result = worker.run(|copy, outcome, now| attempt.step(copy, outcome, now)).await;
+        drop(worker);
+        for asker in askers {
+            let _ = asker.send(result.as_ref().map(|()| Vec::new()).map_err(Failure::for_controller));
+        }
+        match &result {
+            Ok(()) if failed_until.is_some() => {
+                info!(namespace, key, "its files no longer wait to be saved")
+            }
+            Ok(()) => {}
+            Err(failure) if failure.is_trouble() || matches!(failure, Failure::Refused(_)) => {
+                if failed_until.replace(Instant::now() + pauses.next_pause()).is_none() {
+                    warn!(namespace, key, "cannot save or check its files, and will try again: {failure}");
+                }
+            }
+            Err(failure) => debug!(namespace, key, "its files have to wait: {failure}"),
+        }
+        {
+            let mut tasks = slot.tasks.lock();
+            let mut copy = slot.copy.lock();
+            copy.compared_at = Some(Instant::now());
+            if tasks.askers.is_empty() && (!copy.is_open() || keeper.is_watched(&copy)) {
+                tasks.closer.take_if(|closer| closer.id() == tokio::task::id());
+                return;
+            }
+        }
+        let pause = if result.is_ok() { POLL / 10 } else { POLL };
+        let _ = timeout(pause, slot.asked.notified()).await;
+    }
+}
+
+/// Has the closer make an attempt at once, and waits for that.
+pub(super) async fn close_now(keeper: &Arc<FilesKeeper>, key: &KeyConfig) -> Result<Vec<Save>> {
+    let slot = keeper.slot(key);
+    let (asker, result) = oneshot::channel();
+    slot.tasks.lock().askers.push(asker);
+    if !close(keeper, &slot) {
+        slot.tasks.lock().askers.clear();
+    }
+    slot.asked.notify_one();
+    Ok(result.await.map_err(|_| Failure::NotYet("a backend has the key's files"))??)
+}
+
+/// Holds a start back until the final save has succeeded or failed, if starts keep setting the key's saves back.
+pub(super) async fn let_save_catch_up(keeper: &Arc<FilesKeeper>, key: &KeyConfig) {
+    let is_behind = keeper.slot(key).copy.lock().is_behind();
+    if !is_behind || keeper.health.usable().is_err() {
+        return;
+    }
+    info!(key.namespace, key = key.name, "its start waits for a save, since restarts keep interrupting that");
+    // A store that is silent fails a probe much sooner than a large upload.
+    let store_fails = async {
+        loop {
+            sleep(PROBE_INTERVAL).await;
+            if keeper.health.probe().await.is_err() {
+                break;
+            }
+            sleep(5 * PROBE_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        _ = close_now(keeper, key) => {}
+        () = store_fails => {}
+    }
+}

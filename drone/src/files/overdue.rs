@@ -1,0 +1,54 @@
+//! Tells the log of a save that takes too long.
+
+use super::keeper::FilesKeeper;
+use super::slot::KeySlot;
+use holdfast_agent::files::Result;
+use holdfast_api::KeyConfig;
+use holdfast_api::files_record::{FilesChange, TroubleKind};
+use std::time::{Duration, Instant};
+use tokio::time::timeout_at;
+use tokio_util::sync::CancellationToken;
+
+/// A save is overdue once it takes longer than the key's interval, within these bounds. Proxies wait for 30 s by default.
+const OVERDUE_SECONDS_MIN: u32 = 30;
+const OVERDUE_SECONDS_MAX: u32 = 600;
+/// Time between attempts to report that.
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Does a part of a save that precedes its commit, and tells the log if the save becomes overdue meanwhile.
+pub(super) async fn reporting_overdue<T>(
+    keeper: &FilesKeeper,
+    slot: &KeySlot,
+    work: impl Future<Output = T>,
+) -> T {
+    let every_seconds = slot.note().map_or(0, |note| note.every_seconds);
+    let limit = Duration::from_secs(every_seconds.clamp(OVERDUE_SECONDS_MIN, OVERDUE_SECONDS_MAX).into());
+    let mut due = *slot.copy.lock().backlog.since.get_or_insert_with(Instant::now) + limit;
+    let done = CancellationToken::new();
+    let work = async {
+        let _done = done.drop_guard_ref();
+        work.await
+    };
+    // A report is never abandoned halfway, or it could reach the log after the commit that is to clear it.
+    let report = async {
+        while timeout_at(due.into(), done.cancelled()).await.is_err() {
+            slot.copy.lock().backlog.is_reported = true;
+            if report_overdue(keeper, &slot.key, limit).await.is_ok() {
+                break;
+            }
+            due = Instant::now() + REPORT_INTERVAL;
+        }
+    };
+    tokio::join!(biased; work, report).0
+}
+
+async fn report_overdue(keeper: &FilesKeeper, key: &KeyConfig, limit: Duration) -> Result<()> {
+    let logged = keeper.read(key).await?;
+    if logged.record.trouble.is_some() || !logged.record.is_open_at(&keeper.boot.data_id) {
+        return Ok(());
+    }
+    let message = format!("a save is overdue: it has not finished within {limit:?}, and continues");
+    let trouble =
+        FilesChange::Trouble { generation: logged.record.generation, kind: TroubleKind::Pending, message };
+    keeper.apply(key, logged.log.epoch, trouble).await.map(drop)
+}

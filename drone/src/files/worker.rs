@@ -1,0 +1,236 @@
+//! Carries out the effects of the operations on one key's copy.
+
+use super::copies::DATA;
+use super::health::OWNER_AGE_MAX;
+use super::keeper::FilesKeeper;
+use super::overdue::reporting_overdue;
+use super::slot::{KeySlot, LiveUpload, Turn, blocking};
+use holdfast_agent::files::{
+    Backlog, CopyNote, Failure, FilesEffect, FilesEvent, KeyCopy, NextEffects, NoteUpdate, Result, SavePlan,
+    Tenant,
+};
+use holdfast_api::files_record::{FilesChange, Save, SaveId, SaveKind};
+use holdfast_api::files_socket::FilesQuery;
+use holdfast_files::{FilesError, NewSave, Progress};
+use std::ops::ControlFlow::{Break, Continue};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{fs, io};
+use tokio::time::sleep;
+use tracing::info;
+
+/// If no controller replies within this, the copy is uploaded without one.
+const BRIEF_READ_MAX: Duration = Duration::from_secs(2);
+
+/// It has the key's turn for as long as it exists.
+#[derive(Clone)]
+pub(super) struct CopyWorker {
+    pub(super) keeper: Arc<FilesKeeper>,
+    pub(super) turn: Turn,
+}
+
+impl CopyWorker {
+    /// Waits for the key's turn.
+    pub(super) async fn new(keeper: &Arc<FilesKeeper>, slot: &Arc<KeySlot>) -> Self {
+        Self { keeper: Arc::clone(keeper), turn: slot.turn().await }
+    }
+
+    /// Runs an operation to its end. It may be dropped at any time.
+    pub(super) async fn run<T>(
+        &self,
+        mut step: impl FnMut(&mut KeyCopy, Result<FilesEvent>, Instant) -> NextEffects<T>,
+    ) -> Result<T> {
+        let mut outcome = Ok(FilesEvent::Done);
+        loop {
+            let effects = match step(&mut self.turn.slot.copy.lock(), outcome, Instant::now())? {
+                Continue(effects) => effects,
+                Break(result) => return Ok(result),
+            };
+            outcome = Ok(FilesEvent::Done);
+            for effect in effects {
+                if outcome.is_ok() {
+                    outcome = self.carry_out(effect).await;
+                }
+            }
+        }
+    }
+
+    pub(super) async fn carry_out(&self, effect: FilesEffect) -> Result<FilesEvent> {
+        let Self { keeper, turn } = self;
+        let health = &keeper.health;
+        let slot = &turn.slot;
+        let key = &slot.key;
+        match effect {
+            FilesEffect::Pause(pause) => sleep(pause).await,
+            FilesEffect::Read => return Ok(keeper.read(key).await?.into()),
+            FilesEffect::ReadBriefly => {
+                let reply =
+                    keeper.link.ask_within(BRIEF_READ_MAX, FilesQuery::Read { key: key.clone() }).await?;
+                return Ok(keeper.logged(reply)?.into());
+            }
+            FilesEffect::ReadOwned => return Ok(keeper.read_owned(key).await?.into()),
+            FilesEffect::Propose(epoch, change) => {
+                return Ok(keeper.propose(key, epoch, change).await?.into());
+            }
+            FilesEffect::Apply(epoch, change) => return Ok(keeper.apply(key, epoch, change).await?.into()),
+            FilesEffect::Commit(epoch, change) => {
+                let logged = keeper.apply(key, epoch, change).await?;
+                keeper.counters.saves.inc();
+                return Ok(logged.into());
+            }
+            FilesEffect::Refresh => turn.on_disk(KeySlot::refresh).await?,
+            FilesEffect::WriteNote(update) => self.write_note(update).await?,
+            FilesEffect::RequestSync => keeper.needs_sync.notify_one(),
+            FilesEffect::FindBackend(backend) => {
+                return Ok(FilesEvent::Answer(self.find_backend(backend).await?));
+            }
+            FilesEffect::CheckStrayWriters => self.check_stray_writers().await?,
+            FilesEffect::CountSetback => {
+                if slot.upload.lock().await.as_ref().is_none_or(LiveUpload::is_finished) {
+                    slot.copy.lock().backlog.setbacks += 1;
+                }
+            }
+            FilesEffect::GiveUp { is_unsaved } => {
+                *slot.upload.lock().await = None;
+                slot.copy.lock().backlog = Backlog::default();
+                turn.on_disk(move |slot| slot.give_up(is_unsaved)).await?;
+            }
+            FilesEffect::FindLargest(tenant) => {
+                let store = keeper.store_of(key);
+                let owned = health.check_owner(&tenant, Duration::ZERO);
+                let ((), largest) = tokio::try_join!(owned, health.request(store.largest()))?;
+                return Ok(FilesEvent::Save(largest));
+            }
+            FilesEffect::Compare(save) => return Ok(FilesEvent::Answer(self.equals(save).await?)),
+            FilesEffect::Download { tenant, head, note } => self.fetch(&tenant, head, &note).await?,
+            FilesEffect::Probe => health.probe().await?,
+            FilesEffect::Heal(tenant) => health.heal(&tenant).await?,
+            FilesEffect::FailIfDisowned if health.is_disowned() => health.usable()?,
+            FilesEffect::FailIfDisowned => {}
+            FilesEffect::UploadMarker { generation, parent } => {
+                let marker = keeper.new_save(slot, generation, SaveKind::Resume, parent);
+                let save = health.request(keeper.store_of(key).copy(parent, marker)).await?;
+                return Ok(FilesEvent::Save(Some(save)));
+            }
+            FilesEffect::UploadFinal(plan) => {
+                let uploaded = reporting_overdue(keeper, slot, self.upload_final(plan)).await;
+                keeper.counters.save_failures.inc_by(uploaded.is_err().into());
+                return Ok(FilesEvent::Save(Some(uploaded?)));
+            }
+        }
+        Ok(FilesEvent::Done)
+    }
+
+    async fn write_note(&self, update: NoteUpdate) -> io::Result<()> {
+        let is_verified = update.is_verified;
+        let change = move |note: &mut CopyNote| {
+            note.update(update);
+            true
+        };
+        self.turn.on_disk(|slot| slot.change_note(change)).await?;
+        if is_verified {
+            let slot = &self.turn.slot;
+            info!(
+                slot.key.namespace,
+                key = slot.key.name,
+                "after the reboot its files equal their last save"
+            );
+        }
+        Ok(())
+    }
+
+    async fn find_backend(&self, backend: String) -> io::Result<bool> {
+        let dirs = self.keeper.backends.clone();
+        let id = backend.clone();
+        let has_guard = blocking(move || {
+            Ok(dirs.is_guarded(&id) || dirs.earlier_guards.get().is_some_and(|all| all.guard(&id)))
+        });
+        Ok(has_guard.await? || self.keeper.watches.lock().contains_key(&backend))
+    }
+
+    async fn check_stray_writers(&self) -> io::Result<()> {
+        if !self.turn.slot.copy.lock().needs_stray_writer_check() {
+            return Ok(());
+        }
+        let check = |slot: &KeySlot| {
+            let is_found = holdfast_files::has_writers(&slot.dir.join(DATA));
+            slot.copy.lock().note_stray_writer(is_found);
+            Ok(())
+        };
+        self.turn.on_disk(check).await
+    }
+
+    async fn equals(&self, save: Option<SaveId>) -> Result<bool> {
+        let dir = self.turn.slot.dir.join(DATA);
+        let Some(save) = save else {
+            return Ok(self.turn.on_disk(move |_| Ok(fs::read_dir(dir)?.next().is_none())).await?);
+        };
+        let store = self.keeper.store_of(&self.turn.slot.key);
+        let progress = Progress::default();
+        self.keeper.health.transfer(&progress, store.equals(save, &dir, &progress)).await
+    }
+
+    async fn fetch(&self, tenant: &Tenant, head: Option<Save>, note: &CopyNote) -> Result<()> {
+        let Self { keeper, turn } = self;
+        // It is never closed.
+        let _permit = keeper.download_permits.acquire().await;
+        let bytes = head.map_or(0, |head| head.bytes);
+        keeper.make_room(bytes).await?;
+        let mut result = self.download(head, note.clone()).await;
+        // Other writers may have taken the room, and small files need more of it than their size.
+        let ample = bytes.saturating_mul(2).saturating_add(head.map_or(0, |head| head.files << 12));
+        if let Err(Failure::Disk(_) | Failure::Files(FilesError::Disk(_))) = result
+            && keeper.make_room(ample).await?
+        {
+            result = self.download(head, note.clone()).await;
+        }
+        if let (Err(failure), Some(head)) = (&result, head) {
+            keeper.counters.download_failures.inc();
+            if failure.is_damage() {
+                // Storage that is not mounted lacks every object too.
+                keeper.health.check_owner(tenant, Duration::ZERO).await?;
+                // The next start reports it if this one cannot.
+                let _ = keeper
+                    .propose(&turn.slot.key, tenant.epoch, FilesChange::Damaged { head: head.id })
+                    .await;
+            }
+        }
+        result
+    }
+
+    async fn download(&self, head: Option<Save>, note: CopyNote) -> Result<()> {
+        let Self { keeper, turn } = self;
+        let source = head.filter(|head| head.kind != SaveKind::Delete);
+        let copies = Arc::clone(&keeper.copies);
+        let (incoming, note) = turn.on_disk(move |slot| Ok((copies.begin(&slot.key, &note)?, note))).await?;
+        if let Some(save) = source {
+            let store = keeper.store_of(&turn.slot.key);
+            let dir = incoming.dir.join(DATA);
+            let progress = Progress::default();
+            keeper.health.transfer(&progress, store.download(save.id, &dir, &progress)).await?;
+            keeper.counters.downloads.inc();
+        }
+        let install = move |slot: &KeySlot| {
+            incoming.install(&slot.key, source.is_none())?;
+            slot.copy.lock().install(note, Instant::now());
+            Ok(())
+        };
+        Ok(turn.on_disk(install).await?)
+    }
+
+    async fn upload_final(&self, SavePlan { tenant, generation, parent, reuses }: SavePlan) -> Result<Save> {
+        let Self { keeper, turn: Turn { slot, .. } } = self;
+        slot.join_earlier_upload().await;
+        // While the store fails, an attempt costs a probe instead of reading the whole directory.
+        keeper.health.heal(&tenant).await?;
+        // It is never closed.
+        let _permit = keeper.save_permits.acquire().await;
+        keeper.health.usable()?;
+        keeper.health.check_owner(&tenant, OWNER_AGE_MAX).await?;
+        self.check_stray_writers().await?;
+        let new = NewSave { reuses, ..keeper.new_save(slot, generation, SaveKind::End, parent) };
+        let store = keeper.store_of(&slot.key);
+        let progress = Progress::default();
+        keeper.health.transfer(&progress, store.save(&slot.dir.join(DATA), new, &progress)).await
+    }
+}
