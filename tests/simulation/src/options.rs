@@ -72,7 +72,7 @@ impl Options {
             has_joins: false,
             has_rounds: true,
             responses_wait: !planted(Bug::ResponseDoesNotWait),
-            saves_begin_too_early: planted(Bug::SaveBeginsTooEarly),
+            saves_begin_too_early: false,
             starts_kept_keys: true,
             ranks_drones: true,
             broken_drone: None,

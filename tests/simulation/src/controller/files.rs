@@ -6,6 +6,7 @@ use crate::runtime::SimRuntime;
 use crate::world::later;
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{FilesRecord, Verdict, Writes};
+use holdfast_api::files_socket::{FilesReply, KeyFiles};
 use holdfast_controller::simulated::{SETTLE_PAUSE, settlements};
 use holdfast_core::command::{Command, FilesAction, FilesCommand};
 use holdfast_core::outcome::Outcome;
@@ -46,13 +47,13 @@ pub async fn respond_to_query(
     controller: &Controller,
     key: &str,
     change: Option<Command>,
-) -> Option<(Verdict, FilesRecord)> {
+) -> Option<FilesReply> {
     if let Some(change) = change {
         let Outcome::Files(verdict, record) = propose(controller, change, DEADLINE).await.ok()?.outcome
         else {
             return None;
         };
-        return Some((verdict, *record));
+        return Some(reply(controller, key, verdict, *record));
     }
     read(controller, DEADLINE).await?;
     if controller
@@ -64,7 +65,22 @@ pub async fn respond_to_query(
         let _ = propose(controller, files_command(FilesAction::Own { awaited: Vec::new() }), DEADLINE).await;
         return None;
     }
-    Some((Verdict::Done, local_record(controller, key)))
+    Some(reply(controller, key, Verdict::Done, local_record(controller, key)))
+}
+
+fn reply(controller: &Controller, key: &str, verdict: Verdict, record: FilesRecord) -> FilesReply {
+    let held = controller.state.read(|view| view.key("", key)).expect("the state can be read");
+    let held_by = held.filter(|held| held.expires_at_ms > controller.now_ms()).map(|held| held.token);
+    FilesReply {
+        verdict,
+        cluster_id: String::new(),
+        epoch: STORE_EPOCH,
+        is_owner: true,
+        is_awaited: false,
+        is_settled: true,
+        wall_ms: 0,
+        keys: vec![KeyFiles { key: files_key(key), record, held_by }],
+    }
 }
 
 /// Waits until all that the backend with this token has written so far is saved, or until some of it may be lost.
@@ -75,7 +91,8 @@ pub async fn are_writes_saved(controller: &Controller, key: &'static str, token:
             (Writes::Saved, _) => return true,
             (Writes::Lost, _) => return false,
             (Writes::AtHome { token }, Some(home)) => {
-                let (host, (done, is_done)) = (controller.owner.host, oneshot::channel());
+                let host = controller.owner.host;
+                let (done, is_done) = oneshot::channel();
                 later(move |world| world.send_save_job(host, &home.data_id, key, token, done));
                 if let Ok(Ok(())) = SimRuntime::timeout(DEADLINE, is_done).await {
                     return true;

@@ -65,7 +65,8 @@ impl World {
     /// Writes a backend's result to its files, and returns the number of that write.
     fn write_result(&mut self, machine: usize, backend: &str, key: &str) -> u64 {
         let write = self.number();
-        if let Some(copy) = self.machines[machine].copies.get_mut(key).filter(|copy| copy.backend == backend)
+        if let Some(copy) =
+            self.machines[machine].copies.get_mut(key).filter(|copy| copy.note.backend == backend)
         {
             copy.writes.insert(write);
         }

@@ -5,7 +5,8 @@ use super::{MS, SECOND, World, later};
 use crate::controller::{Connect, are_writes_saved, connect, files_command, files_key, respond_to_query};
 use crate::invariants::{WriteIds, observe};
 use crate::runtime::{SimRuntime, spawn_in};
-use holdfast_api::files_record::{FilesChange, FilesRecord, Save, SaveId, Verdict};
+use holdfast_api::files_record::{FilesChange, Save, SaveId};
+use holdfast_api::files_socket::FilesReply;
 use holdfast_core::command::FilesAction;
 use openraft::async_runtime::AsyncRuntime;
 use std::collections::BTreeMap;
@@ -51,7 +52,8 @@ impl World {
         let permille = self.dice.pick(&[0, 0, 0, 400, 1000]).unwrap_or(0);
         self.files.cut_off = (0..self.machines.len()).filter(|_| self.dice.chance(permille)).collect();
         self.files.is_slow = self.dice.chance(250);
-        let (cut_off, is_slow) = (self.files.cut_off.clone(), self.files.is_slow);
+        let cut_off = self.files.cut_off.clone();
+        let is_slow = self.files.is_slow;
         self.note(|| {
             format!("while faults last, machines {cut_off:?} lack the store; it is slow: {is_slow}")
         });
@@ -105,10 +107,11 @@ impl World {
 
     /// The backend makes a write, and its response waits in a proxy that asks this host.
     fn write(&mut self, host: usize, key: &'static str, backend: &str) {
-        let (write, made_ns) = (self.number(), self.now_ns());
+        let write = self.number();
+        let made_ns = self.now_ns();
         // A backend whose data directory is lost writes to files that no one will read.
         let mut copies = self.machines.iter_mut().filter_map(|machine| machine.copies.get_mut(key));
-        if let Some(copy) = copies.find(|copy| copy.backend == backend) {
+        if let Some(copy) = copies.find(|copy| copy.note.backend == backend) {
             copy.writes.insert(write);
         }
         let token = observe(|it| it.files_follow_their_key.written(key, write));
@@ -171,12 +174,13 @@ impl World {
         machine: usize,
         key: &'static str,
         change: Option<FilesChange>,
-        reply: oneshot::Sender<(Verdict, FilesRecord)>,
+        reply: oneshot::Sender<FilesReply>,
     ) {
         let session = self.machines[machine].process.as_ref().and_then(|drone| drone.session);
         let session = session.and_then(|(number, _)| self.sessions.get(&number));
         let Some(session) = session.filter(|session| session.is_usable()) else { return };
-        let (owner, place) = (session.owner, self.hosts.len() + machine);
+        let owner = session.owner;
+        let place = self.hosts.len() + machine;
         let drone = Some((session.drone_id, self.machines[machine].data_id.clone()));
         let change =
             change.map(|change| files_command(FilesAction::Change { key: files_key(key), drone, change }));

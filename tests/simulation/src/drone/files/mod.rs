@@ -2,25 +2,23 @@
 //! while the backend runs, and closes the record afterwards. A start cancels the task and begins another, but what the cancelled one
 //! has proposed may still be applied.
 
-mod keeper;
-mod steps;
+mod effects;
+mod operations;
 
 use crate::controller::ALARM_FILES_KEY;
 use crate::dice::Dice;
 use crate::invariants::{WriteIds, observe};
 use crate::runtime::{self, Clock, EXACT_PPM, Process};
 use crate::world::{FILES_KEYS, Job, World};
-use holdfast_agent::{Input, Observation, Spawn};
-use holdfast_api::files_record::Note;
-use keeper::Keeper;
+use effects::{KeyTask, now};
+use holdfast_agent::files::{CopyNote, KeyCopy};
+use holdfast_agent::{Boot, Input, Observation, Spawn};
 use std::sync::Arc;
 use tokio::sync::Notify;
 
 /// A key's directory on a drone's disk.
 pub struct FilesCopy {
-    note: Note,
-    /// The backend that got it last.
-    pub backend: String,
+    pub note: CopyNote,
     pub writes: WriteIds,
     /// Those of them that are sure to survive a power loss.
     synced: WriteIds,
@@ -35,23 +33,41 @@ impl FilesCopy {
     }
 }
 
-/// A key's task in a drone's process.
+/// A key's state and task in a drone's process.
 pub struct KeySlot {
-    task: Process,
+    copy: KeyCopy,
+    task: Option<Process>,
     /// The backend for which the copy is being prepared.
     prepares: Option<String>,
     /// The token of the backend that is being saved while it runs.
     saves: Option<u64>,
-    /// The responses to jobs that wait for the next round of saving.
+    /// The responses to jobs that wait for the next save pass.
     jobs: Vec<Job>,
-    /// Those that wait for the present round.
-    round: Vec<Job>,
+    /// Those that wait for the present pass.
+    pass: Vec<Job>,
     job_arrived: Arc<Notify>,
 }
 
 impl KeySlot {
+    fn new(copy: KeyCopy) -> Self {
+        let (task, prepares, saves, jobs, pass, job_arrived) = Default::default();
+        Self { copy, task, prepares, saves, jobs, pass, job_arrived }
+    }
+
     pub(super) fn cancel(&self) {
-        runtime::kill(self.task);
+        self.task.into_iter().for_each(runtime::kill);
+    }
+
+    /// The waiting jobs join the pass. Returns whether that has any.
+    fn take_jobs(&mut self) -> bool {
+        self.pass.append(&mut self.jobs);
+        !self.pass.is_empty()
+    }
+
+    fn stop_saving(&mut self) {
+        self.saves = None;
+        self.jobs.clear();
+        self.pass.clear();
     }
 }
 
@@ -59,24 +75,22 @@ impl World {
     /// Begins the task of a key, in place of the one that it has. `spawn` is the backend that is to start.
     pub(super) fn keep_files(&mut self, (machine, start): (usize, u64), key: &str, spawn: Option<&Spawn>) {
         let Some(key) = FILES_KEYS.into_iter().chain([ALARM_FILES_KEY]).find(|it| *it == key) else { return };
-        let Some(drone) = self.machines[machine].drone(start) else { return };
+        let it = &mut self.machines[machine];
+        // A process begins with what the disk has.
+        let mut copy = KeyCopy::new(Boot { id: it.boot_id.clone(), data_id: it.data_id.clone() });
+        it.copies.get(key).into_iter().for_each(|found| copy.install(found.note.clone(), now()));
+        let Some(drone) = it.drone(start) else { return };
         let task = runtime::new_process(Clock { offset_ns: 0, speed_ppm: EXACT_PPM });
         let prepares = spawn.map(|spawn| spawn.backend.clone());
-        let slot = KeySlot {
-            task,
-            prepares,
-            saves: None,
-            jobs: Vec::new(),
-            round: Vec::new(),
-            job_arrived: Arc::default(),
-        };
-        if let Some(earlier) = drone.files.insert(key, slot) {
-            earlier.cancel();
+        let slot = drone.files.entry(key).or_insert_with(|| KeySlot::new(copy));
+        slot.task.replace(task).into_iter().for_each(runtime::kill);
+        slot.stop_saving();
+        if let Some(backend) = std::mem::replace(&mut slot.prepares, prepares) {
             // That backend has lost the key.
-            earlier.prepares.into_iter().for_each(|backend| self.give_up_start((machine, start), backend));
+            self.give_up_start((machine, start), backend);
         }
-        let token = spawn.map(|spawn| spawn.token);
-        runtime::spawn_in(task, Keeper { machine, start, key }.run(token));
+        let backend = spawn.map(|spawn| (spawn.backend.clone(), spawn.token));
+        runtime::spawn_in(task, KeyTask { machine, start, key }.run(backend));
         if let Some(spawn) = spawn {
             // Its key is renewed for as long as the preparation takes.
             observe(|it| it.held_for_something.runs(&spawn.backend));
@@ -88,7 +102,7 @@ impl World {
     pub(super) fn tell_preparation(&mut self, (machine, start): (usize, u64), backend: &str) {
         let Some(drone) = self.machines[machine].drone(start) else { return };
         let slot = drone.files.iter().find(|(_, slot)| slot.prepares.as_deref() == Some(backend));
-        let (Some((key, _)), Some(desired)) = (slot, drone.wanted.get(backend)) else { return };
+        let Some(((key, _), desired)) = slot.zip(drone.wanted.get(backend)) else { return };
         if desired.end.is_some() {
             let key = *key;
             return self.keep_files((machine, start), key, None);
@@ -108,7 +122,7 @@ impl World {
         });
     }
 
-    /// `respond` is called once a round that begins later has succeeded. It is dropped if no such backend is being saved here.
+    /// `respond` is called once a save pass that begins later has succeeded. It is dropped if no such backend is being saved here.
     pub fn save_job_arrives(&mut self, machine: usize, key: &str, token: u64, respond: Job) {
         let drone = self.machines[machine].process.as_mut().filter(|drone| drone.session.is_some());
         if let Some(slot) =
