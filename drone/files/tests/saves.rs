@@ -241,12 +241,12 @@ proptest! {
 
     #[test]
     fn every_save_restores_after_random_edits(
-        rounds in prop::collection::vec(prop::collection::vec((0..10u8, 0..6usize, 0..6usize, 0..4 * BLOCK), 0..8), 1..6),
+        batches in prop::collection::vec(prop::collection::vec((0..10u8, 0..6usize, 0..6usize, 0..4 * BLOCK), 0..8), 1..6),
     ) {
         tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
             let (bench, mut saves) = (Bench::new().await, Vec::new());
-            for round in rounds {
-                round.into_iter().for_each(|one| drop(edit(&bench, one)));
+            for batch in batches {
+                batch.into_iter().for_each(|one| drop(edit(&bench, one)));
                 let save = bench.save(saves.last().map(|(save, _)| *save)).await;
                 saves.push((save, snapshot(&bench.dir)));
             }

@@ -76,7 +76,8 @@ impl World {
 
     /// A backend of one of the [`ALARM_KEYS`] has begun to run.
     pub(crate) fn begin_alarms_work(&mut self, machine: usize, backend: &str, key: &'static str, token: u64) {
-        let (work_ns, backend) = (self.dice.below(WORK_NS_MAX), backend.to_owned());
+        let work_ns = self.dice.below(WORK_NS_MAX);
+        let backend = backend.to_owned();
         self.after(work_ns, move |world| {
             if !observe(|it| it.exclusion.running(key) == Some(backend.as_str())) {
                 return;
