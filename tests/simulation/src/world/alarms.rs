@@ -66,7 +66,8 @@ impl World {
     /// Writes a backend's result to its files, and returns the number of that write.
     fn write_result(&mut self, machine: usize, backend: &str, key: &str) -> u64 {
         let write = self.number();
-        if let Some(copy) = self.machines[machine].copies.get_mut(key).filter(|copy| copy.backend == backend)
+        if let Some(copy) =
+            self.machines[machine].copies.get_mut(key).filter(|copy| copy.note.backend == backend)
         {
             copy.writes.insert(write);
         }
@@ -76,7 +77,8 @@ impl World {
 
     /// A backend of one of the [`ALARM_KEYS`] has begun to run.
     pub(crate) fn begin_alarms_work(&mut self, machine: usize, backend: &str, key: &'static str, token: u64) {
-        let (work_ns, backend) = (self.dice.below(WORK_NS_MAX), backend.to_owned());
+        let work_ns = self.dice.below(WORK_NS_MAX);
+        let backend = backend.to_owned();
         self.after(work_ns, move |world| {
             if !observe(|it| it.exclusion.running(key) == Some(backend.as_str())) {
                 return;
