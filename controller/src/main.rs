@@ -103,7 +103,7 @@ fn main() -> ExitCode {
     }
     let flags = match Flags::read(std::env::args_os(), |name| std::env::var_os(name)) {
         Ok(flags) => flags,
-        Err(error) => return holdfast_program::settings::report(&error),
+        Err(error) => return holdfast_settings::report(&error),
     };
     create_private_files();
     holdfast_logging::start(&flags.log, flags.log_format);
@@ -111,7 +111,7 @@ fn main() -> ExitCode {
     let settings = match flags.settle() {
         Ok(settings) => settings,
         Err(error) => {
-            return holdfast_program::settings::report(&holdfast_program::settings::usage_error(&error));
+            return holdfast_settings::report(&holdfast_settings::usage_error(&error));
         }
     };
     for exposure in settings.exposures() {

@@ -5,7 +5,7 @@ use crate::common::{ADMIN, Client, Server, TOKENS, free_addr, wait_until};
 use futures::future::join_all;
 use holdfast_api::machine::ProgramToken;
 use holdfast_api::machines::SharedSettings;
-use holdfast_program::joining::{AuthorityDir, machine_token, program_token, random_hex};
+use holdfast_joining::{AuthorityDir, machine_token, program_token, random_hex};
 use holdfast_tests::harness::files_below;
 use holdfast_tls::authority::PublicKey;
 use holdfast_tls::{ClientTls, ServerFiles, ServerTls};

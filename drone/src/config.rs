@@ -4,11 +4,9 @@ use crate::data_dir::OUTPUT_BYTES_MAX;
 use clap::{Parser, ValueEnum};
 use holdfast_api::names::{check_cluster, check_drone_name, check_pool};
 use holdfast_api::{ControllerUrl, FieldError};
+use holdfast_link::discovery::CONTROLLERS_MAX;
 use holdfast_logging::{Filter, Format};
-use holdfast_program::discovery::CONTROLLERS_MAX;
-use holdfast_program::settings::{
-    ControllerAccess, checked, duration_ms, listen_addr, number, size_bytes, size_text,
-};
+use holdfast_settings::{ControllerAccess, checked, duration_ms, listen_addr, number, size_bytes, size_text};
 use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
@@ -159,14 +157,14 @@ impl Config {
         args: impl IntoIterator<Item = impl Into<OsString>>,
         env: impl Fn(&str) -> Option<OsString>,
     ) -> Result<Self, clap::Error> {
-        let config: Self = holdfast_program::settings::read(
+        let config: Self = holdfast_settings::read(
             CONFIG_VARIABLE,
             args,
-            holdfast_program::settings::with_shared_config(CONFIG_VARIABLE, env),
+            holdfast_settings::with_shared_config(CONFIG_VARIABLE, env),
         )?;
         match config.controllers.len() {
             0..=CONTROLLERS_MAX => Ok(config),
-            count => Err(holdfast_program::settings::usage_error(&format!(
+            count => Err(holdfast_settings::usage_error(&format!(
                 "controller must list at most {CONTROLLERS_MAX} URLs, got {count}"
             ))),
         }

@@ -77,7 +77,7 @@ pub use adopt::Link;
 pub use backend_socket::BackendSocket;
 pub use data_dir::DataDir;
 pub use event::{Event, SessionEvent};
-pub use holdfast_program::discovery::Discovery;
+pub use holdfast_link::discovery::Discovery;
 pub use runtime::process::ProcessRuntime;
 pub use runtime::supervised::Supervised;
 pub use runtime::{BackendSpec, FilesDir, Runtime};

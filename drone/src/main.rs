@@ -23,7 +23,7 @@ fn main() -> ExitCode {
     let clock = DroneClock::start();
     let config = match Config::read(std::env::args_os(), |name| std::env::var_os(name)) {
         Ok(config) => config,
-        Err(e) => return holdfast_program::settings::report(&e),
+        Err(e) => return holdfast_settings::report(&e),
     };
     holdfast_logging::start(&config.log, config.log_format);
     tracing::info!("holdfast-drone {}", Build::current());

@@ -4,7 +4,7 @@ use crate::event::Event;
 use crate::files::FilesKeeper;
 use holdfast_agent::Load;
 use holdfast_api::{BackendStatus, DroneCondition};
-use holdfast_program::metrics::Report;
+use holdfast_metrics::Report;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
@@ -25,10 +25,8 @@ pub async fn serve(
     match TcpListener::bind(address).await {
         Ok(listener) => {
             info!(%address, "serves metrics");
-            holdfast_program::metrics::serve(listener, || {
-                report(events.clone(), condition.clone(), files.clone())
-            })
-            .await;
+            holdfast_metrics::serve(listener, || report(events.clone(), condition.clone(), files.clone()))
+                .await;
         }
         Err(error) => warn!("cannot serve metrics: --metrics-listen {address}: {error}"),
     }

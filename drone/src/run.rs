@@ -23,7 +23,7 @@ use holdfast_api::limits::LABELS_MAX;
 use holdfast_api::{DroneCondition, Offer};
 use holdfast_guard::open_files::{self, OpenFiles};
 use holdfast_guard::{Credentials, own_memory_cgroups, precedence, prepare_groups, probe, processes};
-use holdfast_program::discovery::Discovery;
+use holdfast_link::discovery::Discovery;
 use std::io;
 use std::path::Path;
 use std::process::ExitCode;

@@ -24,10 +24,10 @@ use holdfast_api::drone::{
 use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_api::message;
 use holdfast_api::{DroneCondition, Offer};
-use holdfast_program::discovery::{
+use holdfast_link::discovery::{
     Discovery, Message, Purpose, Socket, SocketError, frame, percent_encoded, receive_frame, send,
 };
-use holdfast_program::link::{BadPart, Parts};
+use holdfast_link::flow_control::{BadPart, Parts};
 use parking_lot::Mutex;
 use rand::Rng;
 use std::net::IpAddr;

@@ -17,7 +17,7 @@ use holdfast_api::names::check_cluster;
 use holdfast_api::watch::KeyPosition;
 use holdfast_api::{ControllerUrl, LeaseConfig, request_id};
 use holdfast_logging::{Filter, Format};
-use holdfast_program::settings::{ControllerAccess, checked, duration_ms, number};
+use holdfast_settings::{ControllerAccess, checked, duration_ms, number};
 use serde_json::{Map, Value};
 use std::ffi::OsString;
 use std::ops::RangeInclusive;
@@ -173,7 +173,7 @@ pub(crate) struct DevArgs {
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
     /// Lease durations of a new cluster; by default these. If given without renew, that is 30s
-    #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_program::settings::lease)]
+    #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_settings::lease)]
     pub(crate) lease: Option<LeaseConfig>,
     /// Longest --ttl of a key in a new cluster; by default the lease's expiry
     #[arg(long = "max-ttl", value_name = "DURATION", value_parser = duration_ms("max-ttl", ANY_MS))]
@@ -480,7 +480,7 @@ Example:
         )]
         members: Vec<String>,
         /// Lease durations of keys without a --ttl; by default these. If given without renew, that is 30s
-        #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_program::settings::lease)]
+        #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_settings::lease)]
         lease: Option<LeaseConfig>,
         /// Longest --ttl of a key; by default the lease's expiry. It never changes, and a restored cluster acquires no key for
         /// this long
@@ -555,10 +555,10 @@ pub(crate) fn read(
     args: impl IntoIterator<Item = impl Into<OsString>>,
     env: impl Fn(&str) -> Option<OsString>,
 ) -> Result<Cli, clap::Error> {
-    holdfast_program::settings::read(
+    holdfast_settings::read(
         CONFIG_VARIABLE,
         args,
-        holdfast_program::settings::with_shared_config(CONFIG_VARIABLE, env),
+        holdfast_settings::with_shared_config(CONFIG_VARIABLE, env),
     )
 }
 
@@ -610,7 +610,7 @@ mod tests {
 
     #[test]
     fn clap_accepts_the_command_line() {
-        holdfast_program::settings::command::<Cli>(CONFIG_VARIABLE).debug_assert();
+        holdfast_settings::command::<Cli>(CONFIG_VARIABLE).debug_assert();
     }
 
     #[test]

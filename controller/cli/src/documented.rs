@@ -30,7 +30,7 @@ fn unknown<'a>(mut command: &Command, arguments: &'a str) -> Option<&'a str> {
 
 #[test]
 fn the_documents_name_only_commands_and_flags_that_exist() {
-    let mut command = holdfast_program::settings::command::<Cli>(CONFIG_VARIABLE);
+    let mut command = holdfast_settings::command::<Cli>(CONFIG_VARIABLE);
     command.build();
     assert_eq!(unknown(&command, "--timeout 1s cluster ad a:1"), Some("ad"));
     assert_eq!(unknown(&command, "cluster add a:1 --json --force"), Some("--force"));

@@ -57,7 +57,7 @@ impl CliError {
         let printed = match self {
             Self::Io { error, .. } if error.kind() == ErrorKind::BrokenPipe => Ok(()),
             Self::Args(error) => error.print(),
-            Self::Usage(problem) => holdfast_program::settings::usage_error(problem).print(),
+            Self::Usage(problem) => holdfast_settings::usage_error(problem).print(),
             Self::Client(ClientError::Refused(error, _)) => {
                 let next = next_step(error).map(|next| format!("\n{next}")).unwrap_or_default();
                 writeln!(stderr, "holdfast: {} ({:?}){next}", clean(&error.message), error.kind)

@@ -7,7 +7,7 @@ use crate::output::Out;
 use holdfast_api::http::KEY_URL_TTL_MS;
 use holdfast_api::templates::KeyUrlRequest;
 use holdfast_client::Client;
-use holdfast_program::settings::duration_ms;
+use holdfast_settings::duration_ms;
 use serde_json::{Map, Value};
 
 #[derive(Debug, clap::Args)]

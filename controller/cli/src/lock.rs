@@ -7,7 +7,7 @@ use crate::run::signals::{Signals, die_of};
 use clap::{Args, Subcommand};
 use holdfast_api::lock::{AcquireLock, HeldLock, LockLease};
 use holdfast_client::Client;
-use holdfast_program::settings::duration_ms;
+use holdfast_settings::duration_ms;
 use nix::unistd::{Pid, getppid};
 use serde_json::json;
 use std::ops::RangeInclusive;

@@ -130,12 +130,12 @@ async fn run(cli: Cli) -> Result<ExitCode, CliError> {
         Command::Doctor(args) => doctor::run(&client()?, &cli.controller, args, &out).await,
         Command::Completions { shell } => {
             let mut script = Vec::new();
-            let mut command = holdfast_program::settings::command::<Cli>(CONFIG_VARIABLE);
+            let mut command = holdfast_settings::command::<Cli>(CONFIG_VARIABLE);
             clap_complete::generate(shell, &mut command, "holdfast", &mut script);
             out.bytes(&script)
         }
         Command::ManPages { dir } => {
-            let command = holdfast_program::settings::command::<Cli>(CONFIG_VARIABLE);
+            let command = holdfast_settings::command::<Cli>(CONFIG_VARIABLE);
             clap_mangen::generate_to(command, &dir)
                 .map_err(|error| CliError::io(format!("writing into {}", dir.display()), error))
         }

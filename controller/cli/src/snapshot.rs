@@ -12,7 +12,7 @@ use clap::{Args, Subcommand};
 use holdfast_api::address::check_host_port;
 use holdfast_backup::{Summary, inspect};
 use holdfast_client::Client;
-use holdfast_program::settings::{checked, number};
+use holdfast_settings::{checked, number};
 use serde_json::json;
 use std::fmt::Display;
 use std::fs::File;

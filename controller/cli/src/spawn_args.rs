@@ -11,7 +11,7 @@ use holdfast_api::lease::{BACKEND_TTL_MS_MIN, parse_duration_ms};
 use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_api::names::{check_cluster, check_name, check_subdomain};
 use holdfast_api::written::read_text;
-use holdfast_program::settings::{checked, duration_ms, size_bytes};
+use holdfast_settings::{checked, duration_ms, size_bytes};
 use serde_json::{Map, Value, json};
 use std::fs::File;
 use std::path::{Path, PathBuf};

@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use holdfast_api::access_tokens::{AccessTokenInfo, CreateAccessToken};
 use holdfast_api::{AccessGrant, AccessRole};
 use holdfast_client::Client;
-use holdfast_program::settings::duration_ms;
+use holdfast_settings::duration_ms;
 use serde_json::json;
 
 const COLUMNS: [Column; 6] = [

@@ -6,7 +6,7 @@ use crate::key_args::KeyArgs;
 use crate::output::Out;
 use holdfast_api::alarms::{AlarmTime, IN_SECONDS_MAX, WakeKey};
 use holdfast_client::Client;
-use holdfast_program::settings::duration_ms;
+use holdfast_settings::duration_ms;
 use serde_json::json;
 
 #[derive(Debug, clap::Args)]

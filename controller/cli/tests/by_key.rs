@@ -3,7 +3,7 @@
 use crate::commands::{assert_fails, command, run, stderr, stdout};
 use axum::response::Response;
 use holdfast_api::ApiErrorKind::NotFound;
-use holdfast_program::fake_controller::{Asked, Fake, json, refusal, sse};
+use holdfast_fake_controller::{Asked, Fake, json, refusal, sse};
 use serde_json::{Value, json as value};
 use std::process::Stdio;
 use std::time::Duration;

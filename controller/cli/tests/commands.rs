@@ -1,7 +1,7 @@
 //! The binary against a controller that answers as the test says: exit codes, what is on stdout and what is not.
 
 use holdfast_api::ApiErrorKind;
-use holdfast_program::fake_controller::{CONNECTED, Fake, closed_url, json, refusal, sse};
+use holdfast_fake_controller::{CONNECTED, Fake, closed_url, json, refusal, sse};
 use serde_json::{Value, json as value};
 use std::process::{Output, Stdio};
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! `holdfast drones lost`.
 
 use crate::commands::{assert_fails, run, stdout};
-use holdfast_program::fake_controller::{Fake, json};
+use holdfast_fake_controller::{Fake, json};
 
 /// A controller with one drone, which was heard of so many milliseconds ago.
 async fn one_drone(heard_ms: u64) -> Fake {

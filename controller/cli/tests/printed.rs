@@ -1,7 +1,7 @@
 //! How logs and names look.
 
 use crate::commands::{run, stderr, stdout};
-use holdfast_program::fake_controller::{Fake, json};
+use holdfast_fake_controller::{Fake, json};
 use serde_json::Value;
 
 const KEYS: &str = r#"{"keys":[{"name":"a\u202eb","namespace":"","tag":"","backend":"ba-1","drone":"dr-a","token":7,

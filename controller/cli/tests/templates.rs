@@ -2,7 +2,7 @@
 
 use crate::commands::{assert_fails, command, run, stderr, stdout};
 use holdfast_api::ApiErrorKind;
-use holdfast_program::fake_controller::{CONNECTED, Fake, json, refusal};
+use holdfast_fake_controller::{CONNECTED, Fake, json, refusal};
 use serde_json::{Value, json as value};
 use std::process::Output;
 use std::sync::Mutex;

@@ -1,7 +1,7 @@
 //! `holdfast tokens` against a controller that answers as the test says.
 
 use crate::commands::{run, stderr, stdout};
-use holdfast_program::fake_controller::{Fake, json};
+use holdfast_fake_controller::{Fake, json};
 use serde_json::{Value, json as value};
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use crate::commands::{assert_fails, command, run, stderr};
 use axum::body::Body;
 use axum::response::Response;
 use holdfast_api::ApiErrorKind::{self, Forbidden, KeyHeld, NotHolder};
-use holdfast_program::fake_controller::{Fake, json, refusal};
+use holdfast_fake_controller::{Fake, json, refusal};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 

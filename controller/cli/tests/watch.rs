@@ -2,7 +2,7 @@
 
 use crate::commands::{run, stderr, stdout};
 use holdfast_api::ApiErrorKind;
-use holdfast_program::fake_controller::{Fake, json, refusal, sse};
+use holdfast_fake_controller::{Fake, json, refusal, sse};
 use serde_json::Value;
 
 const EVENTS: &str = r#"event: acquired

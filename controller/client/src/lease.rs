@@ -78,7 +78,7 @@ pub enum LeaseState {
 /// use holdfast_client::types::AcquireLock;
 /// use holdfast_client::{Client, Lease};
 ///
-/// # use holdfast_program::fake_controller as fake;
+/// # use holdfast_fake_controller as fake;
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # async fn work(token: u64) { assert_eq!(token, 7) }

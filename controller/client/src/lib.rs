@@ -11,7 +11,7 @@
 //! use holdfast_client::Client;
 //! use holdfast_client::types::{ConnectRequest, SpawnConfig};
 //!
-//! # use holdfast_program::fake_controller as fake;
+//! # use holdfast_fake_controller as fake;
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let controller = fake::Fake::start(|_, _| fake::json(fake::CONNECTED)).await;

@@ -11,7 +11,7 @@ use holdfast_api::watch::KeyPosition;
 /// use holdfast_client::types::{KeyEventKind, KeyPosition};
 /// use holdfast_client::{Client, KeyFilter, KeyWatch};
 ///
-/// # use holdfast_program::fake_controller as fake;
+/// # use holdfast_fake_controller as fake;
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let event = r#"{"kind":"expired","id":"9.0","name":"nightly","token":7,"time":1}"#;

@@ -7,7 +7,7 @@ use holdfast_client::types::{
     ApiErrorKind, ConnectRequest, ConnectResponse, FilesConfig, FilesRequest, FilesState, SpawnConfig,
 };
 use holdfast_client::{Client, ClientError, KeyFilter, RequestOptions};
-use holdfast_program::fake_controller::{CONNECTED, Fake, json, refusal};
+use holdfast_fake_controller::{CONNECTED, Fake, json, refusal};
 
 const FILES: &str = r#"{"name":"k","namespace":"n","store":"file:///s","state":"saved"}"#;
 

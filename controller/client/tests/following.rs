@@ -5,9 +5,7 @@
 use futures::TryStreamExt;
 use holdfast_client::types::{ApiErrorKind, BackendStatus, ConnectRequest, SpawnConfig, TerminationKind};
 use holdfast_client::{Client, ClientError, KeyFilter, RequestOptions};
-use holdfast_program::fake_controller::{
-    CONNECTED, Fake, closed_url, json, led_by, refusal, retry_after, sse,
-};
+use holdfast_fake_controller::{CONNECTED, Fake, closed_url, json, led_by, refusal, retry_after, sse};
 use std::time::{Duration, Instant};
 
 fn client(urls: &[&str]) -> Client {

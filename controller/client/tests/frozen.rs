@@ -15,7 +15,7 @@ use holdfast_client::api::http::{
 use holdfast_client::api::proxy::{MessageFromProxy, MessageToProxy, ProxyHandshake};
 use holdfast_client::api::templates::{Extended, Restriction};
 use holdfast_client::{Client, KeyFilter, api, types};
-use holdfast_program::fake_controller::{self as fake, CONNECTED, Fake};
+use holdfast_fake_controller::{self as fake, CONNECTED, Fake};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

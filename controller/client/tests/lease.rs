@@ -5,7 +5,7 @@
 use axum::response::Response;
 use holdfast_client::types::{AcquireLock, ApiErrorKind, ConnectRequest, SpawnConfig};
 use holdfast_client::{Client, ClientError, Lease, LeaseState, Lost, RequestOptions};
-use holdfast_program::fake_controller::{CONNECTED, Fake, json, led_by, refusal, retry_after};
+use holdfast_fake_controller::{CONNECTED, Fake, json, led_by, refusal, retry_after};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};

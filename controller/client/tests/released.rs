@@ -20,7 +20,7 @@ mod names_of_0_4 {
 
 use holdfast_client::wire::http::AddMember;
 use holdfast_client::{Client, normal_url, random_idempotency_key};
-use holdfast_program::fake_controller::{Fake, json};
+use holdfast_fake_controller::{Fake, json};
 
 #[tokio::test]
 async fn the_deprecated_functions_do_what_they_did() {

@@ -5,7 +5,7 @@
 use futures::StreamExt;
 use holdfast_client::types::{ApiErrorKind, KeyEventKind, KeyPosition};
 use holdfast_client::{Client, ClientError, KeyWatch};
-use holdfast_program::fake_controller::{Fake, refusal, sse};
+use holdfast_fake_controller::{Fake, refusal, sse};
 use std::pin::pin;
 
 fn client(controller: &Fake) -> Client {

@@ -6,9 +6,9 @@ use clap::Parser;
 use holdfast_api::names::{check_cluster, check_name};
 use holdfast_api::proxy::SAVE_TIMEOUT_MS_MAX;
 use holdfast_api::{ControllerUrl, FieldError};
+use holdfast_link::discovery::CONTROLLERS_MAX;
 use holdfast_logging::{Filter, Format};
-use holdfast_program::discovery::CONTROLLERS_MAX;
-use holdfast_program::settings::{ControllerAccess, checked, duration_ms, listen_addr};
+use holdfast_settings::{ControllerAccess, checked, duration_ms, listen_addr};
 use hyper::Uri;
 use hyper::header::HeaderValue;
 use std::ffi::OsString;
@@ -90,15 +90,15 @@ impl Config {
         args: impl IntoIterator<Item = impl Into<OsString>>,
         env: impl Fn(&str) -> Option<OsString>,
     ) -> Result<Self, clap::Error> {
-        let config: Self = holdfast_program::settings::read(CONFIG_VARIABLE, args, env)?;
+        let config: Self = holdfast_settings::read(CONFIG_VARIABLE, args, env)?;
         if config.controllers.len() > CONTROLLERS_MAX {
             let count = config.controllers.len();
-            return Err(holdfast_program::settings::usage_error(&format!(
+            return Err(holdfast_settings::usage_error(&format!(
                 "controller must list at most {CONTROLLERS_MAX} URLs, got {count}"
             )));
         }
         if config.tls_cert.is_some() != config.tls_key.is_some() {
-            return Err(holdfast_program::settings::usage_error(
+            return Err(holdfast_settings::usage_error(
                 "tls-cert and tls-key must be given together: a certificate and its key",
             ));
         }

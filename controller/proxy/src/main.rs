@@ -20,7 +20,7 @@ fn main() -> ExitCode {
     Build::set_current(env!("CARGO_PKG_VERSION"), option_env!("HOLDFAST_COMMIT"));
     let config = match Config::read(std::env::args_os(), |name| std::env::var_os(name)) {
         Ok(config) => config,
-        Err(error) => return holdfast_program::settings::report(&error),
+        Err(error) => return holdfast_settings::report(&error),
     };
     holdfast_logging::start(&config.log, config.log_format);
     tracing::info!("holdfast-proxy {}", Build::current());

@@ -12,7 +12,7 @@ use crate::tunnel;
 use crate::workers::Workers;
 use futures::future::OptionFuture;
 use holdfast_api::key_url::Question;
-use holdfast_program::metrics::Report;
+use holdfast_metrics::Report;
 use hyper::header::HeaderValue;
 use hyper::upgrade::OnUpgrade;
 use parking_lot::{Mutex, MutexGuard};

@@ -7,7 +7,7 @@ use crate::proxy::Proxy;
 use crate::session::Session;
 use crate::workers::Workers;
 use holdfast_api::FieldError;
-use holdfast_program::discovery::Discovery;
+use holdfast_link::discovery::Discovery;
 use holdfast_tls::{Reload, ServerFiles, ServerTls, TlsError};
 use std::future::ready;
 use std::io;
@@ -96,7 +96,7 @@ impl Server {
         tasks.spawn(close_idle(proxy.clone()));
         if let Some((listener, _)) = metrics {
             let proxy = proxy.clone();
-            tasks.spawn(holdfast_program::metrics::serve(listener, move || ready(proxy.report())));
+            tasks.spawn(holdfast_metrics::serve(listener, move || ready(proxy.report())));
         }
         Ok(Self { address, metrics_address, proxy, tls, tasks })
     }

@@ -22,7 +22,7 @@ use holdfast_api::message;
 use holdfast_api::proxy::{
     HOLDERS_MAX, MessageFromProxy, MessageToProxy, NoRoute, ProxyHandshake, RouteInfoRequest, TokenHolder,
 };
-use holdfast_program::discovery::{Discovery, Message, Purpose, Socket, SocketError, frame, receive, send};
+use holdfast_link::discovery::{Discovery, Message, Purpose, Socket, SocketError, frame, receive, send};
 use holdfast_types::names::is_same_cluster;
 use std::future::ready;
 use std::sync::Arc;

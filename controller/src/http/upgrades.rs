@@ -22,7 +22,7 @@ use axum::response::Response;
 use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_api::names::{check_cluster, check_pool};
 use holdfast_api::schemas::{Pool, of_type};
-use holdfast_program::link::{PADDING_BYTES, PADDING_HEADER};
+use holdfast_link::flow_control::{PADDING_BYTES, PADDING_HEADER};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use utoipa::PartialSchema;

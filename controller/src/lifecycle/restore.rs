@@ -23,7 +23,7 @@ pub struct RestoreFlags {
     #[arg(long, value_name = "HOST:PORT", required_unless_present = "initial_cluster")]
     pub advertise_peer: Option<String>,
     /// Id of the member
-    #[arg(long, hide = true, value_parser = holdfast_program::settings::number("id", holdfast_raft_store::CHOSEN_IDS))]
+    #[arg(long, hide = true, value_parser = holdfast_settings::number("id", holdfast_raft_store::CHOSEN_IDS))]
     pub id: Option<u64>,
     /// All members. Only the first is restored, and its controller adds the others
     #[arg(long, hide = true, value_parser = Members::parse)]
@@ -36,7 +36,7 @@ pub struct RestoreFlags {
     #[arg(long, value_name = "DURATION")]
     pub quarantine: Option<String>,
     /// Lease durations of the new cluster; by default those of the backup
-    #[arg(long, value_name = "DURATIONS", value_parser = holdfast_program::settings::lease)]
+    #[arg(long, value_name = "DURATIONS", value_parser = holdfast_settings::lease)]
     pub lease: Option<LeaseConfig>,
     /// Longest ttl of a key in the new cluster; by default that of the backup
     #[arg(long, value_name = "DURATION")]

@@ -15,7 +15,7 @@ use holdfast_api::{StartCause, TerminationKind, TerminationReason};
 use holdfast_core::limits::ACTIONS_PER_READ_MAX;
 use holdfast_core::records::{PendingAction, SpawnTarget};
 use holdfast_core::view::DueAction;
-use holdfast_program::link::Lane;
+use holdfast_link::flow_control::Lane;
 use holdfast_types::planted::{Bug, planted};
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::time::{Duration, Instant};

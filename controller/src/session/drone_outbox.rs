@@ -1,11 +1,11 @@
-//! Messages to a drone, and in which order they leave ([`holdfast_program::link`]).
+//! Messages to a drone, and in which order they leave ([`holdfast_link::flow_control`]).
 //!
 //! Responses to renewals go straight to the socket's [`Outbox`]. All else waits for the window first, and there a spawn is
 //! overtaken by smaller messages.
 
 use crate::websocket::{BUSY_BYTES, BUSY_MESSAGES, End, Outbox};
 use axum::extract::ws::Message;
-use holdfast_program::link::{Frame, Lane, Outgoing, SendQueue};
+use holdfast_link::flow_control::{Frame, Lane, Outgoing, SendQueue};
 use std::time::Instant;
 use tokio::sync::mpsc;
 

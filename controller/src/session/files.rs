@@ -8,7 +8,7 @@ use holdfast_api::files_record::FilesChange;
 use holdfast_api::files_socket::{
     FilesFailure, FilesJob, FilesQuery, FilesReply, JobResult, Numbered, QUERIES_MAX,
 };
-use holdfast_program::link::Lane;
+use holdfast_link::flow_control::Lane;
 use std::collections::{BTreeMap, VecDeque};
 use tokio::sync::oneshot;
 

@@ -30,7 +30,7 @@ use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_core::codec::FORMAT_LEVEL_OWN_LEASES;
 use holdfast_core::command::HeartbeatItem;
 use holdfast_core::limits::{RENEWALS_PER_ENTRY_MAX, REPORTS_PER_ENTRY_MAX};
-use holdfast_program::link::Parts;
+use holdfast_link::flow_control::Parts;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 use tokio::time::MissedTickBehavior;

@@ -10,12 +10,12 @@ use holdfast_api::{ControllerUrl, FieldError, LeaseConfig};
 use holdfast_client::{ClientTls, URLS_MAX};
 use holdfast_core::limits::{KEY_EVENTS_KEPT_DEFAULT, TERMINATED_KEEP_MS_DEFAULT};
 use holdfast_logging::{Filter, Format};
-use holdfast_program::settings::{
+use holdfast_raft_store::disk::DISK_RESERVE_BYTES_DEFAULT;
+use holdfast_raft_store::{CHOSEN_IDS, StateMemory, StoreConfig};
+use holdfast_settings::{
     ControllerAccess, checked, duration_ms, duration_text, listen_addr, number, size_bytes, size_text,
     with_shared_config,
 };
-use holdfast_raft_store::disk::DISK_RESERVE_BYTES_DEFAULT;
-use holdfast_raft_store::{CHOSEN_IDS, StateMemory, StoreConfig};
 use reqwest::Url;
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -66,7 +66,7 @@ pub struct Flags {
     #[arg(long, value_name = "ID=HOST:PORT,...", value_parser = Members::parse)]
     initial_cluster: Option<Members>,
     /// Lease durations for --initial-cluster; the controller refuses a cluster that was formed with different ones
-    #[arg(long, value_name = LeaseConfig::OMITTED.to_string(), value_parser = holdfast_program::settings::lease)]
+    #[arg(long, value_name = LeaseConfig::OMITTED.to_string(), value_parser = holdfast_settings::lease)]
     lease: Option<LeaseConfig>,
     /// Controllers of a running cluster to join, if this controller is not a member of a cluster yet
     #[arg(
@@ -321,7 +321,7 @@ impl Flags {
         args: impl IntoIterator<Item = impl Into<OsString>>,
         env: impl Fn(&str) -> Option<OsString>,
     ) -> Result<Self, clap::Error> {
-        holdfast_program::settings::read(CONFIG_VARIABLE, args, with_shared_config(CONFIG_VARIABLE, env))
+        holdfast_settings::read(CONFIG_VARIABLE, args, with_shared_config(CONFIG_VARIABLE, env))
     }
 
     /// Fills in what follows from other flags, and checks that they fit together.
@@ -441,7 +441,7 @@ mod tests {
 
     #[test]
     fn only_tls_flags_are_listed_under_their_heading() {
-        let command = holdfast_program::settings::command::<Flags>(CONFIG_VARIABLE);
+        let command = holdfast_settings::command::<Flags>(CONFIG_VARIABLE);
         let under_tls =
             command.get_arguments().filter(|arg| arg.get_help_heading() == Some("Options for TLS"));
         let mut flags: Vec<_> = under_tls.filter_map(clap::Arg::get_long).collect();

@@ -86,7 +86,7 @@ fn take_note(description: &mut String, label: &str) -> Option<String> {
     Some(value)
 }
 
-/// The variable that sets a flag of a command, by the rule of `holdfast_program::settings`. Arguments have none.
+/// The variable that sets a flag of a command, by the rule of `holdfast_settings`. Arguments have none.
 fn variable(words: &[&str], name: &str) -> Option<String> {
     let flag = name.split_once("--")?.1.split([' ', '[', '=']).next()?;
     let parts = [&["holdfast"], &words[1..], &[flag]].concat();

@@ -4,7 +4,7 @@ use crate::key_args::KeyArgs;
 use crate::listing::Limit;
 use clap::{Args, Subcommand};
 use holdfast_api::files::SaveId;
-use holdfast_program::settings::duration_ms;
+use holdfast_settings::duration_ms;
 use std::path::PathBuf;
 
 /// The variable of the drone's `--files-store`, so that one setting serves both programs.

@@ -5,7 +5,7 @@ use holdfast_api::machine::{MachineRole, check_machine_name};
 use holdfast_api::machines::{JOIN_TOKEN_CONTROLLERS, JOIN_TOKEN_LIFETIME_MS, check_address};
 use holdfast_api::names::{check_cluster, check_name};
 use holdfast_api::{FieldError, LeaseConfig};
-use holdfast_program::settings::{checked, duration_ms, listen_addr, number};
+use holdfast_settings::{checked, duration_ms, listen_addr, number};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -61,7 +61,7 @@ pub(crate) struct InitArgs {
     )]
     pub(super) certificate_lifetime_ms: u64,
     /// Lease durations of keys without a --ttl; by default these. If given without renew, that is 30s
-    #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_program::settings::lease)]
+    #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_settings::lease)]
     pub(super) lease: Option<LeaseConfig>,
     /// Longest --ttl of a key; by default the lease's expiry
     #[arg(long = "max-ttl", value_name = "DURATION", value_parser = duration_ms("max-ttl", 0..=u64::MAX))]

@@ -17,7 +17,7 @@ use holdfast_api::machine::{MachineRole, ProgramToken};
 use holdfast_api::machines::{CreateJoinToken, JoinRequest, SharedSettings};
 use holdfast_client::{Client, ClientError, RequestOptions};
 use holdfast_files::Store;
-use holdfast_program::joining::{AuthorityDir, JoinToken, SETTINGS_FILE, program_token, random_hex};
+use holdfast_joining::{AuthorityDir, JoinToken, SETTINGS_FILE, program_token, random_hex};
 use nix::unistd::Uid;
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -12,7 +12,7 @@ use crate::output::{Out, fields};
 use crate::progress;
 use holdfast_api::machine::{MachineRole, roles_text};
 use holdfast_client::Client;
-use holdfast_program::joining::AuthorityDir;
+use holdfast_joining::AuthorityDir;
 use serde_json::json;
 use std::net::IpAddr;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! `holdfast join`. [`holdfast_program::joining`] shows its requests.
+//! `holdfast join`. [`holdfast_joining`] shows its requests.
 
 use super::args::JoinArgs;
 use super::checks::{self, verdict};
@@ -21,7 +21,7 @@ use holdfast_api::machines::{
 };
 use holdfast_api::written::read_text;
 use holdfast_client::{Client, ClientError, RequestOptions};
-use holdfast_program::joining::{AuthorityDir, JoinToken, program_token, random_hex};
+use holdfast_joining::{AuthorityDir, JoinToken, program_token, random_hex};
 use nix::unistd::Uid;
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -2,7 +2,7 @@
 
 use super::args::DirArgs;
 use crate::error::CliError;
-use holdfast_program::joining::Purpose;
+use holdfast_joining::Purpose;
 use nix::unistd::{Uid, User};
 use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Write};

@@ -5,7 +5,7 @@ use crate::error::CliError;
 use holdfast_api::machine::MachineRole;
 use holdfast_api::machines::{API_PORT, JoinRequest, PEER_PORT};
 use holdfast_client::{Client, RequestOptions};
-use holdfast_program::joining::machine_token;
+use holdfast_joining::machine_token;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};

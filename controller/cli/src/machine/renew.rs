@@ -11,7 +11,7 @@ use crate::output::Out;
 use holdfast_api::machine::MachineRole;
 use holdfast_api::machines::CertificateRequest;
 use holdfast_client::RequestOptions;
-use holdfast_program::joining::{AuthorityDir, Purpose};
+use holdfast_joining::{AuthorityDir, Purpose};
 use holdfast_tls::authority::PublicKey;
 use std::time::{Duration, SystemTime};
 use tokio::time::sleep;

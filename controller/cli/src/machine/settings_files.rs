@@ -9,7 +9,7 @@ use super::record::Machine;
 use crate::format::shell_word;
 use holdfast_api::machine::{MachineRole, ProgramToken, drone_name};
 use holdfast_api::machines::{API_PORT, SharedSettings};
-use holdfast_program::joining::{Purpose, program_token};
+use holdfast_joining::{Purpose, program_token};
 use serde_json::json;
 
 pub(super) const DRONE_METRICS_PORT: u16 = 7180;

@@ -17,7 +17,7 @@ use holdfast_api::template_versions::{TemplateHistory, TemplateVersionState};
 use holdfast_api::templates::KeptKeyInfo;
 use holdfast_api::{BackendStatus, KeyConfig, TerminationKind, TerminationReason};
 use holdfast_client::{BackendFilter, Client, ClientError, RequestOptions};
-use holdfast_program::settings::duration_ms;
+use holdfast_settings::duration_ms;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};

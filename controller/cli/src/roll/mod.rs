@@ -17,7 +17,7 @@ use holdfast_api::limits::LIST_LIMIT_MAX;
 use holdfast_api::template_versions::{WATCH_MS_MIN, watch_ms};
 use holdfast_api::{ApiErrorKind, BackendStatus, KeyConfig, TerminationKind};
 use holdfast_client::Client;
-use holdfast_program::settings::duration_ms;
+use holdfast_settings::duration_ms;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;

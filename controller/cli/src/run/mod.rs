@@ -22,7 +22,7 @@ use holdfast_api::ApiErrorKind;
 use holdfast_api::lock::AcquireLock;
 use holdfast_client::{Client, ClientError, Lease, Lost};
 use holdfast_guard::{Arm, Containment, Job, Method, Update, boot_ms};
-use holdfast_program::settings::duration_ms;
+use holdfast_settings::duration_ms;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use signals::{Signals, die_of};

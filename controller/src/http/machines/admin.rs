@@ -15,7 +15,7 @@ use holdfast_api::machines::{CreateJoinToken, CreatedJoinToken, JoinTokenInfo, J
 use holdfast_api::names::check_name;
 use holdfast_api::schemas::matching;
 use holdfast_core::command::MachineCommand;
-use holdfast_program::joining::JoinToken;
+use holdfast_joining::JoinToken;
 
 const DONE: DrainResult = DrainResult { updated: true, remaining: None };
 

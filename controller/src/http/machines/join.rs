@@ -18,7 +18,7 @@ use holdfast_api::machines::{
 use holdfast_core::command::{Join, MachineCommand};
 use holdfast_core::outcome::Refusal;
 use holdfast_core::view::Admission;
-use holdfast_program::joining::{AuthorityDir, machine_token, program_token};
+use holdfast_joining::{AuthorityDir, machine_token, program_token};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;

@@ -1,4 +1,4 @@
-//! The machines of `holdfast init` and `holdfast join`. [`holdfast_program::joining`] shows the steps of a join.
+//! The machines of `holdfast init` and `holdfast join`. [`holdfast_joining`] shows the steps of a join.
 
 mod admin;
 mod join;
@@ -20,7 +20,7 @@ use holdfast_api::machine::MachineRole;
 use holdfast_api::machines::{API_PORT, ControllerAddresses, JoinTokenInfo, MachineInfo, PEER_PORT};
 use holdfast_core::command::{Command, MachineCommand};
 use holdfast_core::records::{JoinTokenRecord, MachineRecord};
-use holdfast_program::joining::AuthorityDir;
+use holdfast_joining::AuthorityDir;
 use holdfast_raft_store::{MemberChange, MemberStatus, ReadPoint};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;

@@ -16,7 +16,7 @@ use holdfast_api::http::{DrainRequest, DrainResult};
 use holdfast_api::machine::MachineRole;
 use holdfast_api::machines::{CertificateRequest, MachineStatus, SignedCertificate};
 use holdfast_core::records::MachineRecord;
-use holdfast_program::joining::{AuthorityDir, Purpose};
+use holdfast_joining::{AuthorityDir, Purpose};
 use holdfast_raft_store::ReadPoint;
 use holdfast_tls::authority::PublicKey;
 

@@ -1,4 +1,4 @@
-//! Which controller a drone connects to in a run with a lasting fault, as in `holdfast_program::discovery`.
+//! Which controller a drone connects to in a run with a lasting fault, as in `holdfast_link::discovery`.
 //! In other runs it is often
 //! a random one, which searches better for broken safety but says nothing about the time that a drone needs.
 

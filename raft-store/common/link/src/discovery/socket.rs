@@ -1,7 +1,7 @@
 //! The WebSocket of a drone or a proxy to a controller: connecting, the handshake, and frames within time limits.
 
 use crate::discovery::Discovery;
-use crate::link::{PADDING_BYTES, PADDING_HEADER, Silence, SilenceLimit};
+use crate::flow_control::{PADDING_BYTES, PADDING_HEADER, Silence, SilenceLimit};
 use futures::{Sink, SinkExt, Stream, StreamExt};
 use holdfast_api::drone::ControllerHandshake;
 use holdfast_api::{ApiError, message};

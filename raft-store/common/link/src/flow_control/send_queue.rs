@@ -203,7 +203,7 @@ impl SendQueue {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::link::Parts;
+    use crate::flow_control::Parts;
 
     const SPAWN_BYTES: usize = 240 * 1024;
 

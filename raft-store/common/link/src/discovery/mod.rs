@@ -6,10 +6,12 @@
 mod avoided;
 mod complaints;
 mod socket;
+mod trial;
 
 pub use socket::{
     Message, Purpose, Socket, SocketError, frame, percent_encoded, receive, receive_frame, send,
 };
+pub use trial::{Acceptance, try_as_drone};
 
 use avoided::Avoided;
 use complaints::Complaints;

@@ -1,16 +1,16 @@
 //! The settings of Holdfast's programs: flags, environment variables and a TOML file, by one rule for all of them.
 //!
+//! This crate is an unpublished part of the programs, and its items may change.
+//!
 //! A program describes its flags, with their defaults and checks, by clap's derive. [`read`] looks up what the environment
 //! and the file say about each flag and makes that the flag's default. So clap alone knows which value is in force, the
 //! order of precedence follows from its own rules, and `--help` shows the defaults that this very call would use.
 
 mod controllers;
-mod trial;
 mod unknown;
 mod values;
 
 pub use controllers::ControllerAccess;
-pub use trial::{Acceptance, try_as_drone};
 pub use unknown::{UnknownVariable, unknown_variables};
 pub use values::{checked, duration_ms, duration_text, lease, listen_addr, number, size_bytes, size_text};
 

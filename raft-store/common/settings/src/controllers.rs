@@ -71,8 +71,7 @@ mod tests {
 
     fn read(args: &[&str], env: &[(&str, &str)]) -> Result<Program, String> {
         let env = |name: &str| env.iter().find(|(n, _)| *n == name).map(|(_, value)| value.into());
-        crate::settings::read("X_CONFIG", ["program"].iter().chain(args), env)
-            .map_err(|error| error.to_string())
+        crate::read("X_CONFIG", ["program"].iter().chain(args), env).map_err(|error| error.to_string())
     }
 
     fn tokens(program: Program) -> Vec<String> {

@@ -1,4 +1,6 @@
 //! Serves what a drone or a proxy says of itself, for Prometheus and for health checks.
+//!
+//! This crate is an unpublished part of the programs, and its items may change.
 
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};

@@ -1,5 +1,7 @@
 //! What a machine that joins and the controller that admits it must agree on.
 //!
+//! This crate is an unpublished part of the programs, and its items may change.
+//!
 //! ```text
 //!   joiner                                                      controller
 //!     │── TLS handshake: which CA? ───────────────────────────────▶│   compared with the join token's fingerprint
