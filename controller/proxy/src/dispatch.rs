@@ -86,14 +86,14 @@ impl Proxy {
         request::check_service_worker(&parts).map_err(Own::BadRequest)?;
         let until = Instant::now() + hold;
         let route = self.route(token, hold).await?;
-        if !request::is_allowed(&host, &route) {
+        if !route.allows_host(&host) {
             return Err(Own::WrongHost);
         }
         record.set_backend(&route.backend.id);
 
         let (request, relay) = Relay::begin(parts, body, target, |parts, body| {
             prefix::hide_other_tokens(&mut parts.headers, token);
-            request::prepare(parts, body, Some(token), &route, host.clone(), record.id.clone(), from);
+            request::prepare(parts, body, Some(token), &route.headers, host.clone(), record.id.clone(), from);
         });
         let in_use = InUse::new(&route, &self.places).ok_or(Own::Busy)?;
         let responded = self.forward(token, &route, until, request).await?;

@@ -10,7 +10,6 @@
 //! A backend that does not read the body of a request could take it for the next one: see [`crate::backend_request`].
 
 use crate::headers::{remove_hop_headers, remove_reserved};
-use crate::route::Route;
 use holdfast_api::headers::connection_options;
 use hyper::body::Body;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
@@ -111,9 +110,8 @@ pub(crate) fn host(parts: &Parts) -> Result<HeaderValue, Refusal> {
         return Err(Refusal::Method);
     }
     let mut named = parts.headers.get_all(header::HOST).iter();
-    let (named, another) = (named.next(), named.next());
     let in_target = parts.uri.authority().map(Authority::as_str);
-    let host = match (in_target, named, another) {
+    let host = match (in_target, named.next(), named.next()) {
         (_, _, Some(_)) => None,
         (Some(target), Some(named), _) => {
             Some(named).filter(|named| named.as_bytes().eq_ignore_ascii_case(target.as_bytes())).cloned()
@@ -124,25 +122,6 @@ pub(crate) fn host(parts: &Parts) -> Result<HeaderValue, Refusal> {
     // Backends write it into pages and redirects.
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.:[]".contains(byte);
     host.filter(|host| !host.is_empty() && host.as_bytes().iter().all(is_plain)).ok_or(Refusal::Host)
-}
-
-/// Whether a request to this host may follow the route: the host must be the cluster or a subdomain of it, and the route's
-/// subdomain if it has one or [`Route::exact_host`] is set.
-///
-/// Clients leave out the port if the URL's scheme implies it: 80 if that is the cluster's, otherwise
-/// 443, since a cluster without a port is reached by HTTPS.
-pub(crate) fn is_allowed(host: &HeaderValue, route: &Route) -> bool {
-    let Ok(host) = host.to_str() else { return false };
-    let implied = if route.cluster.ends_with(":80") { ":80" } else { ":443" };
-    let without_port = |name: &str| name.strip_suffix(implied).unwrap_or(name).to_ascii_lowercase();
-    let (host, cluster) = (without_port(host), without_port(&route.cluster));
-    let Some(before) = host.strip_suffix(&cluster) else { return false };
-    match (before.strip_suffix('.'), &route.subdomain) {
-        (None, None) => before.is_empty(),
-        (None, Some(_)) => false,
-        (Some(_), None) => !route.exact_host,
-        (Some(named), Some(subdomain)) => named.eq_ignore_ascii_case(subdomain),
-    }
 }
 
 /// Whether the request has this header once, with this value.
@@ -211,12 +190,13 @@ pub(crate) struct Origin {
     pub(crate) is_tls: bool,
 }
 
-/// Makes the headers for the backend from those of the client. `token` is the one in the path, if any.
+/// Makes the headers for the backend from those of the client. `token` is the one in the path, if any, and `verified`
+/// are the headers of its route.
 pub(crate) fn prepare(
     parts: &mut Parts,
     body: &impl Body,
     token: Option<&str>,
-    route: &Route,
+    verified: &[(HeaderName, HeaderValue)],
     host: HeaderValue,
     id: HeaderValue,
     from: Origin,
@@ -236,7 +216,7 @@ pub(crate) fn prepare(
     }
     join_cookies(headers);
     headers.insert(header::HOST, host);
-    for (name, value) in &route.headers {
+    for (name, value) in verified {
         headers.insert(name.clone(), value.clone());
     }
     if let Ok(path) = path {
@@ -259,30 +239,9 @@ pub(crate) fn prepare(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backend::Backend;
+    use crate::route::tests::{info, route_of};
     use holdfast_api::proxy::RouteInfo;
     use hyper::Request;
-    use std::sync::Arc;
-
-    fn route(cluster: &str, subdomain: Option<&str>) -> Route {
-        let info = RouteInfo {
-            backend_id: "ba-1".into(),
-            address: "127.0.0.1:1".parse().unwrap(),
-            secret_token: "secret".into(),
-            cluster: cluster.into(),
-            user: Some("ada".into()),
-            user_data: None,
-            subdomain: subdomain.map(str::to_owned),
-            ttl_ms: None,
-            exact_host: false,
-            save_token: None,
-            proxy_secret: None,
-            allowed_origins: Vec::new(),
-            holder: None,
-        };
-        let backend = Arc::new(Backend::new(info.backend_id.clone(), info.address));
-        Route::new(info, backend)
-    }
 
     fn parts(uri: &str, headers: &[(&'static str, &'static str)]) -> Parts {
         let mut request = Request::get(uri);
@@ -363,43 +322,6 @@ mod tests {
     }
 
     #[test]
-    fn a_route_is_valid_for_its_cluster_and_subdomain_alone() {
-        for (host, cluster, subdomain, allowed) in [
-            ("c.example", "c.example", None, true),
-            ("C.Example:443", "c.example", None, true),
-            ("c.example", "c.example:443", None, true),
-            ("c.example", "c.example:80", None, true),
-            ("s.c.example:80", "c.example:80", Some("s"), true),
-            ("c.example:80", "c.example", None, false),
-            ("c.example:443", "c.example:80", None, false),
-            ("any.c.example", "c.example", None, true),
-            ("evilc.example", "c.example", None, false),
-            ("c.example:81", "c.example", None, false),
-            ("c.example", "c.example:81", None, false),
-            ("s.c.example:81", "c.example:81", Some("s"), true),
-            ("S.c.example", "c.example", Some("s"), true),
-            ("c.example", "c.example", Some("s"), false),
-            ("t.c.example", "c.example", Some("s"), false),
-            ("a.s.c.example", "c.example", Some("s"), false),
-            ("", "c.example", None, false),
-        ] {
-            let host = HeaderValue::from_static(host);
-            assert_eq!(
-                is_allowed(&host, &route(cluster, subdomain)),
-                allowed,
-                "{host:?} {cluster} {subdomain:?}"
-            );
-        }
-    }
-
-    #[test]
-    fn a_tenants_backend_cannot_be_opened_under_the_subdomain_of_another() {
-        let route = Route { exact_host: true, ..route("c.example", None) };
-        let allows = |host| is_allowed(&HeaderValue::from_static(host), &route);
-        assert!(allows("c.example") && !allows("shop.c.example"));
-    }
-
-    #[test]
     fn verified_headers_are_the_proxys_own() {
         let mut parts = parts(
             "/t/a",
@@ -426,8 +348,10 @@ mod tests {
             ],
         );
         let origin = Origin { peer: "::1".parse().unwrap(), is_tls: true };
-        let (host, id) = (HeaderValue::from_static("c"), HeaderValue::from_static("7"));
-        prepare(&mut parts, &String::from("hello"), Some("t"), &route("c", None), host, id, origin);
+        let route = route_of(RouteInfo { user: Some("ada".into()), ..info("ba-1") });
+        let host = HeaderValue::from_static("c");
+        let id = HeaderValue::from_static("7");
+        prepare(&mut parts, &String::from("hello"), Some("t"), &route.headers, host, id, origin);
         let mut headers: Vec<_> = parts
             .headers
             .iter()

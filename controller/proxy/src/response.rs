@@ -3,7 +3,6 @@
 use crate::headers::{ERROR, remove_hop_headers};
 use crate::page::{Sign, page};
 use crate::request::REQUEST_ID;
-use crate::saves::NotSaved;
 use bytes::Bytes;
 use holdfast_api::proxy::NoRoute;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
@@ -117,12 +116,6 @@ impl From<Option<NoRoute>> for Own {
             Some(NoRoute::Asleep) => Self::Asleep,
             Some(NoRoute::Other) | None => Self::Gone,
         }
-    }
-}
-
-impl From<NotSaved> for Own {
-    fn from(NotSaved: NotSaved) -> Self {
-        Self::NotSaved
     }
 }
 

@@ -62,6 +62,26 @@ impl Route {
         }
     }
 
+    /// Whether a request to this host may follow the route: the host must be the cluster or a subdomain of it, and the
+    /// route's subdomain if it has one or [`Self::exact_host`] is set.
+    ///
+    /// Clients leave out the port if the URL's scheme implies it: 80 if that is the cluster's, otherwise
+    /// 443, since a cluster without a port is reached by HTTPS.
+    pub(crate) fn allows_host(&self, host: &HeaderValue) -> bool {
+        let Ok(host) = host.to_str() else { return false };
+        let implied = if self.cluster.ends_with(":80") { ":80" } else { ":443" };
+        let without_port = |name: &str| name.strip_suffix(implied).unwrap_or(name).to_ascii_lowercase();
+        let host = without_port(host);
+        let cluster = without_port(&self.cluster);
+        let Some(before) = host.strip_suffix(&cluster) else { return false };
+        match (before.strip_suffix('.'), &self.subdomain) {
+            (None, None) => before.is_empty(),
+            (None, Some(_)) => false,
+            (Some(_), None) => !self.exact_host,
+            (Some(named), Some(subdomain)) => named.eq_ignore_ascii_case(subdomain),
+        }
+    }
+
     /// Bytes that it takes.
     pub(crate) fn bytes(&self) -> usize {
         let headers = self.headers.iter().map(|(_, value)| value.len());
@@ -97,18 +117,19 @@ fn ascii_json(json: &str) -> String {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use serde_json::json;
 
-    fn headers(user: &str, data: serde_json::Value) -> Vec<(HeaderName, HeaderValue)> {
-        let info = RouteInfo {
-            backend_id: "ba-1".into(),
+    /// The plainest route to a backend.
+    pub(crate) fn info(backend: &str) -> RouteInfo {
+        RouteInfo {
+            backend_id: backend.into(),
             address: "127.0.0.1:1".parse().unwrap(),
-            secret_token: "s".into(),
+            secret_token: "secret".into(),
             cluster: "c".into(),
-            user: Some(user.into()),
-            user_data: Some(data),
+            user: None,
+            user_data: None,
             subdomain: None,
             ttl_ms: None,
             exact_host: false,
@@ -116,9 +137,61 @@ mod tests {
             proxy_secret: None,
             allowed_origins: Vec::new(),
             holder: None,
-        };
-        let backend = Arc::new(Backend::new("ba-1".into(), info.address));
-        Route::new(info, backend).headers
+        }
+    }
+
+    pub(crate) fn route_of(info: RouteInfo) -> Route {
+        let backend = Arc::new(Backend::new(info.backend_id.clone(), info.address));
+        Route::new(info, backend)
+    }
+
+    fn route(cluster: &str, subdomain: Option<&str>) -> Route {
+        route_of(RouteInfo {
+            cluster: cluster.into(),
+            subdomain: subdomain.map(str::to_owned),
+            ..info("ba-1")
+        })
+    }
+
+    fn headers(user: &str, data: serde_json::Value) -> Vec<(HeaderName, HeaderValue)> {
+        route_of(RouteInfo { user: Some(user.into()), user_data: Some(data), ..info("ba-1") }).headers
+    }
+
+    #[test]
+    fn a_route_is_valid_for_its_cluster_and_subdomain_alone() {
+        for (host, cluster, subdomain, allowed) in [
+            ("c.example", "c.example", None, true),
+            ("C.Example:443", "c.example", None, true),
+            ("c.example", "c.example:443", None, true),
+            ("c.example", "c.example:80", None, true),
+            ("s.c.example:80", "c.example:80", Some("s"), true),
+            ("c.example:80", "c.example", None, false),
+            ("c.example:443", "c.example:80", None, false),
+            ("any.c.example", "c.example", None, true),
+            ("evilc.example", "c.example", None, false),
+            ("c.example:81", "c.example", None, false),
+            ("c.example", "c.example:81", None, false),
+            ("s.c.example:81", "c.example:81", Some("s"), true),
+            ("S.c.example", "c.example", Some("s"), true),
+            ("c.example", "c.example", Some("s"), false),
+            ("t.c.example", "c.example", Some("s"), false),
+            ("a.s.c.example", "c.example", Some("s"), false),
+            ("", "c.example", None, false),
+        ] {
+            let host = HeaderValue::from_static(host);
+            assert_eq!(
+                route(cluster, subdomain).allows_host(&host),
+                allowed,
+                "{host:?} {cluster} {subdomain:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_tenants_backend_cannot_be_opened_under_the_subdomain_of_another() {
+        let route = Route { exact_host: true, ..route("c.example", None) };
+        let allows = |host| route.allows_host(&HeaderValue::from_static(host));
+        assert!(allows("c.example") && !allows("shop.c.example"));
     }
 
     #[test]

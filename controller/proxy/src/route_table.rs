@@ -401,21 +401,7 @@ mod tests {
     use tokio_util::task::TaskTracker;
 
     fn info(backend: &str) -> Result<RouteInfo, Own> {
-        Ok(RouteInfo {
-            backend_id: backend.into(),
-            address: "127.0.0.1:1".parse().unwrap(),
-            secret_token: String::new(),
-            cluster: "c".into(),
-            user: None,
-            user_data: None,
-            subdomain: None,
-            ttl_ms: None,
-            exact_host: false,
-            save_token: None,
-            proxy_secret: None,
-            allowed_origins: Vec::new(),
-            holder: None,
-        })
+        Ok(crate::route::tests::info(backend))
     }
 
     /// The backend that the token leads to, if it is known.

@@ -7,6 +7,7 @@
 //! 3. A wait depends neither on the backend nor on the session. It ends with a response, or with the timeout.
 
 use crate::metrics::Metrics;
+use crate::response::Own;
 use holdfast_api::proxy::SaveRequest;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -30,6 +31,12 @@ pub(crate) struct Writer {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the write may not be saved")]
 pub(crate) struct NotSaved;
+
+impl From<NotSaved> for Own {
+    fn from(NotSaved: NotSaved) -> Self {
+        Self::NotSaved
+    }
+}
 
 /// A wait for one save. Dropping it gives it up.
 pub(crate) struct Wait {

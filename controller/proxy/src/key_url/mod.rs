@@ -70,7 +70,7 @@ pub(crate) async fn answer(
         responses::ask_for_whole(&mut parts.headers);
     }
     let (mut request, relay) = Relay::begin(parts, body, access.target.clone(), |parts, body| {
-        request::prepare(parts, body, None, &route, host, record.id.clone(), from);
+        request::prepare(parts, body, None, &route.headers, host, record.id.clone(), from);
     });
     let mut backoff = BACKOFF;
     loop {
