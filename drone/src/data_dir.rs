@@ -17,7 +17,7 @@
 //!   DIR/backends/<id>/container        the id of its container, written before its guard is started
 //!   DIR/backends/<id>/outcome          how it ended, as its guard saw it
 //!   DIR/backends/<id>/guard.sock       where a later drone reaches its guard
-//!   DIR/backends/<id>/api, awake       see `backend_socket/place.rs`
+//!   DIR/backends/<id>/api, awake       see `backend_socket/paths.rs`
 //! ```
 //!
 //! Bounded: directories of finished backends are removed, oldest first, beyond [`FINISHED_MAX`]. A guard keeps its

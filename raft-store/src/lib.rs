@@ -6,7 +6,7 @@
 //!        propose / linearizable                    peers (binary streams, own listener)
 //!                │                                        │            ▲
 //!          ┌─────▼─────┐  not leader: forward             ▼            │
-//!          │   Store   │──────────────────────▶ raft_rpc::server   raft_rpc::network
+//!          │   Store   │──────────────────────▶    peer_server     raft_rpc::network
 //!          └─────┬─────┘                                  │            │
 //!                │ leader                                 ▼            │
 //!                ▼                                ┌────────────────────┴─┐
@@ -69,6 +69,7 @@ mod membership;
 mod open;
 mod orders;
 mod pace;
+mod peer_server;
 mod raft;
 mod raft_rpc;
 mod replica;
@@ -133,7 +134,7 @@ pub mod fuzzed {
 /// What a replica decides without IO, for the simulation in `tests/simulation`. No interface for others.
 #[doc(hidden)]
 pub mod simulated {
-    pub use crate::cluster_view::standing::{AppliedMembers, Standing};
+    pub use crate::cluster_view::membership::{AppliedMembers, Standing};
     pub use crate::election::pulse::Pulse;
     pub use crate::election::run::{Elector, hand_over, run as elect};
     pub use crate::election::shared::Election;

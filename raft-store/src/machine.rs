@@ -3,7 +3,7 @@
 //! Entries are applied on a thread of their own: the database may stall or read the disk, and the thread that runs
 //! Raft must never wait for that. That thread also sends the answers to the proposers.
 
-use crate::cluster_view::standing::AppliedMembers;
+use crate::cluster_view::membership::AppliedMembers;
 use crate::raft::stamper::Stamper;
 use crate::raft::types::{LogId, Response, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::snapshot::build::{SnapshotBuilder, SnapshotOf};

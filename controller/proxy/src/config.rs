@@ -1,7 +1,7 @@
 //! The flags of `holdfast-proxy`.
 
+use crate::http::trusted::Network;
 use crate::limits::Limits;
-use crate::trusted::Network;
 use clap::Parser;
 use holdfast_api::names::{check_cluster, check_name};
 use holdfast_api::proxy::SAVE_TIMEOUT_MS_MAX;

@@ -12,48 +12,28 @@
 //! Invariants:
 //!
 //! 1. A request reaches only the backend to which a controller said that its token leads, and only under the host of that
-//!    backend's cluster, or of its key (see `key_url`).
+//!    backend's cluster, or of its key (see `dispatch::key_url`).
 //! 2. The `x-verified-…` headers that a backend gets are the proxy's own, whatever the client sends.
 //! 3. What one client or backend does wrong ends that request alone. Bodies are passed on in parts and never held as a whole;
-//!    connections, held requests and known routes have bounds, and one key cannot exhaust them (see `places`).
+//!    connections, held requests and known routes have bounds, and one key cannot exhaust them (see `routing::slots`).
 //! 4. Open connections do not depend on the controllers: they outlast the loss of any of them, and of all.
 //! 5. If a route asks for it, each byte of the response to a write waits for a save of the backend's files that began after the byte
-//!    arrived (see `held_body` and `gate`). Such responses are the exception to 4.
+//!    arrived (see `saves`). Such responses are the exception to 4.
 
-mod access_log;
 mod backend;
-mod backend_request;
-mod body;
 mod closing;
 mod config;
-mod cookie;
 mod dispatch;
-mod early_hints;
-mod gate;
-mod half_close;
-mod headers;
-mod held_body;
-mod in_flight;
-mod interim_responses;
-mod key_url;
+mod http;
 mod limits;
 mod listener;
 mod metrics;
-mod page;
-mod places;
-mod prefix;
 mod proxy;
-mod request;
-mod request_body;
-mod response;
-mod route;
-mod route_table;
+mod routing;
 mod saves;
 mod server;
 mod session;
 mod socket;
-mod trusted;
-mod tunnel;
 mod workers;
 
 pub use config::Config;
@@ -63,7 +43,8 @@ pub use server::{Server, StartError};
 /// What reads the requests of clients, for the fuzzer in `tests/fuzz`. No interface for others.
 #[doc(hidden)]
 pub mod fuzzed {
-    use crate::{key_url, prefix, request};
+    use crate::dispatch::key_url;
+    use crate::http::{prefix, request};
     use hyper::http::{request::Parts, uri::PathAndQuery};
 
     /// Reads a head as the proxy does before it knows a route. Returns the token and the backend's target, unless it is refused.

@@ -1,14 +1,14 @@
 //! What all connections share: the routes, for which requests are held, and the tunnels.
 
+use crate::backend::tunnel;
+use crate::http::response::Own;
+use crate::http::trusted::Network;
 use crate::limits::Limits;
 use crate::metrics::{Counted, Metrics, State};
-use crate::places::{InUse, Places};
-use crate::response::Own;
-use crate::route::Route;
-use crate::route_table::{Answer, Found, Lookup, Progress, Routes};
+use crate::routing::route::Route;
+use crate::routing::route_table::{Answer, Found, Lookup, Progress, Routes};
+use crate::routing::slots::{InUse, Places};
 use crate::saves::Saves;
-use crate::trusted::Network;
-use crate::tunnel;
 use crate::workers::Workers;
 use futures::future::OptionFuture;
 use holdfast_api::key_url::Question;

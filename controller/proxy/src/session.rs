@@ -10,9 +10,9 @@
 //! A question has no time-out, since the answer comes only when the backend is ready. So the controller is watched instead:
 //! one that is cut off from the others never answers, and is left.
 
+use crate::http::response::Own;
 use crate::proxy::Proxy;
-use crate::response::Own;
-use crate::route_table::Valid;
+use crate::routing::route_table::Valid;
 use futures::StreamExt;
 use futures::stream::{SplitSink, SplitStream};
 use holdfast_api::backoff::{Backoff, jittered};

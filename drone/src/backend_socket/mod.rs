@@ -1,7 +1,7 @@
 //! The Unix socket on which a backend talks to its drone, in HTTP and JSON.
 //!
 //! ```text
-//!   backend ──▶ place ──▶ server ──▶ routes ─┬─▶ event loop ──▶ agent (awake)
+//!   backend ──▶ paths ──▶ server ──▶ routes ─┬─▶ event loop ──▶ agent (awake)
 //!                           │                ├─▶ alarms ──▶ controller
 //!                         caller             └─▶ files (save)
 //! ```
@@ -17,7 +17,7 @@
 
 mod alarms;
 mod caller;
-mod place;
+mod paths;
 mod rate;
 mod refusal;
 mod routes;
@@ -25,7 +25,7 @@ mod server;
 
 pub use alarms::AlarmLink;
 pub use caller::Members;
-pub use place::{Bound, Reach, SOCKET_NAME, read_awake, remove};
+pub use paths::{Bound, Reach, SOCKET_NAME, read_awake, remove};
 
 use crate::data_dir::BackendsDir;
 use crate::event::Event;
@@ -133,7 +133,7 @@ impl BackendSocket {
     /// Creates the socket, on which connections wait until [`Self::serve`]. A backend without `allow` can do without it.
     pub(crate) async fn create(&self, reach: Reach) -> io::Result<Option<Bound>> {
         let dir = self.dir();
-        match spawn_blocking(move || place::create(&dir, reach)).await? {
+        match spawn_blocking(move || paths::create(&dir, reach)).await? {
             Ok(bound) => Ok(Some(bound)),
             Err(e) if self.options.allow.is_empty() => {
                 warn!(backend = self.backend, "it starts without {ENV_SOCKET}, which cannot be created: {e}");
@@ -155,7 +155,7 @@ impl BackendSocket {
             let mut pauses = server::FAILURE_PAUSES;
             for attempt in 0u64.. {
                 let dir = socket.dir();
-                match blocking(&DISK_THREADS, move || place::bind(&dir)).await {
+                match blocking(&DISK_THREADS, move || paths::bind(&dir)).await {
                     Ok(listener) => return socket.serve(listener, members),
                     Err(e) if e.kind() == io::ErrorKind::NotFound => return,
                     Err(e) if attempt == 0 => {

@@ -1,7 +1,7 @@
 //! The requests that a backend can make on its socket.
 
 use super::refusal::{Refusal, RefusalKind};
-use super::{BackendSocket, DISK_THREADS, blocking, place};
+use super::{BackendSocket, DISK_THREADS, blocking, paths};
 use crate::event::Event;
 use holdfast_api::alarms::AlarmTime;
 use holdfast_api::http::Permission;
@@ -114,7 +114,7 @@ impl BackendSocket {
             Err(_) => return Err(RefusalKind::Unavailable.because("the drone is exiting")),
         };
         let (dir, until_boot_ms) = (self.dir(), self.services.clock.to_boot_ms(until));
-        blocking(&DISK_THREADS, move || (place::write_awake(&dir, until_boot_ms), turn).0).await.map_err(
+        blocking(&DISK_THREADS, move || (paths::write_awake(&dir, until_boot_ms), turn).0).await.map_err(
             |e| RefusalKind::Unavailable.because(format!("it would not outlast a reload of the drone: {e}")),
         )
     }

@@ -6,6 +6,7 @@ pub(crate) mod guard_program;
 mod leftovers;
 mod mount;
 pub mod mount_base;
+mod permit;
 pub mod process;
 mod proof;
 pub mod supervised;

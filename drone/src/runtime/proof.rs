@@ -1,7 +1,7 @@
 //! Collects the [`Evidence`] about a backend whose guard is gone, and checks the [`Proof`] that it allows.
 
-use super::docker::permit;
 use super::leftovers::hunt_down;
+use super::permit;
 use crate::data_dir::{BackendsDir, file_id};
 use crate::small_files;
 use holdfast_agent::{

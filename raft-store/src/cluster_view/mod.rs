@@ -2,4 +2,4 @@
 
 pub mod checksum_notes;
 pub mod checksums;
-pub mod standing;
+pub mod membership;

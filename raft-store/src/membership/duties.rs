@@ -99,7 +99,7 @@ where
     })
 }
 
-/// Keeps [`crate::cluster_view::standing::Standing`] current and does what a leader owes to its members, until the replica stops.
+/// Keeps [`crate::cluster_view::membership::Standing`] current and does what a leader owes to its members, until the replica stops.
 /// The first never waits for the second, because a change that the second waits for may need the members that the
 /// first publishes.
 pub async fn run(replica: Arc<Replica>) {

@@ -22,8 +22,8 @@
 //! is applied here by then, so no id is missed.
 //!
 //! *A removed member* can't disturb the others: with pre-vote it never raises its term while a quorum hears of a
-//! leader, its log is behind, and its peers refuse its hello and say why ([`crate::cluster_view::standing::Standing::is_gone`]). Then, or
-//! when it applies the entry that removes it, it stops serving: [`crate::cluster_view::standing::Standing::dismissed`]. Removal is judged
+//! leader, its log is behind, and its peers refuse its hello and say why ([`crate::cluster_view::membership::Standing::is_gone`]). Then, or
+//! when it applies the entry that removes it, it stops serving: [`crate::cluster_view::membership::Standing::dismissed`]. Removal is judged
 //! by the *applied* membership: an uncommitted one may yet be removed from the log, and then the member's vote may be
 //! needed.
 

@@ -1,5 +1,4 @@
-//! Both ends of Raft's traffic: openraft's network, and the server that takes what peers send.
+//! The sending end of Raft's traffic: openraft's network, and probes of links.
 
 pub mod network;
 pub mod probes;
-pub mod server;

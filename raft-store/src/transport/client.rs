@@ -356,7 +356,7 @@ mod tests {
     use super::super::frames::reply;
     use super::super::opening::Openings;
     use super::*;
-    use crate::cluster_view::standing::Standing;
+    use crate::cluster_view::membership::Standing;
     use crate::identity::naming::{Disk, Me, Starts};
     use tokio::net::TcpListener;
     use tokio::sync::watch;

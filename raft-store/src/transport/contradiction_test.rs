@@ -2,7 +2,7 @@
 //! when a majority has lost what it promised, so a stranger plays it here.
 
 use crate::api::StoreConfig;
-use crate::cluster_view::standing::Standing;
+use crate::cluster_view::membership::Standing;
 use crate::identity::naming::{Disk, DiskIdentity, Me, Starts};
 use crate::membership::init::InitRequest;
 use crate::open::Opened;

@@ -7,7 +7,7 @@ use super::directory::Directory;
 use super::hello::{KnownSender, judge, lacks_level};
 use super::sightings::Sightings;
 use super::wire::{Greeting, Hello, Mode, OpeningReply, Refusal, Versions};
-use crate::cluster_view::standing::Standing;
+use crate::cluster_view::membership::Standing;
 use crate::identity::address::MemberAddrs;
 use crate::identity::naming::{Disk, DiskIdentity, Me, Naming, PEERS_KNOWN_MAX, Start, Starts};
 use crate::raft::types::{Member, StoredMembership};

@@ -53,7 +53,7 @@ where
 mod tests {
     use super::super::empty_append_delay::tests::append;
     use super::*;
-    use crate::cluster_view::standing::Standing;
+    use crate::cluster_view::membership::Standing;
     use crate::election::timing::Timing;
     use crate::identity::naming::{Disk, DiskIdentity, Me, Starts};
     use crate::raft::encoding::WireLogId;

@@ -3,9 +3,9 @@
 use super::engine::{ENGINE_MAX, Engine, is_not_found};
 use super::fields::{ContainerFields, Limits, PullPolicy};
 use super::labels::Owner;
-use super::{DockerConfig, network, permit};
+use super::{DockerConfig, network};
 use crate::backend_socket::{ENV_SOCKET, SOCKET_NAME};
-use crate::runtime::{BackendSpec, own_ip};
+use crate::runtime::{BackendSpec, own_ip, permit};
 use bollard::Docker;
 use bollard::errors::Error as EngineError;
 use bollard::models::{

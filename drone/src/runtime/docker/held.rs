@@ -1,8 +1,8 @@
 //! What the drone knows of a container whose guard it watches.
 
 use super::engine::Engine;
-use super::permit;
 use crate::runtime::guard_process::GuardProcess;
+use crate::runtime::permit;
 use crate::runtime::watcher::Held;
 use holdfast_agent::{Observation, Place};
 use holdfast_guard::Report;

@@ -5,6 +5,7 @@ use super::DockerRuntime;
 use super::end::{self, EndError};
 use super::labels::{self, BACKEND, Owner};
 use crate::data_dir::has_guard;
+use crate::runtime::permit;
 use bollard::models::{ContainerSummary, ContainerSummaryStateEnum as State};
 use bollard::query_parameters::ListContainersOptionsBuilder;
 use futures::stream::{self, StreamExt};
@@ -87,7 +88,7 @@ pub(super) async fn sweep(runtime: &DockerRuntime) -> Result<(), EndError> {
         let dirs: Vec<PathBuf> = seen.iter().filter_map(|container| container.dir.clone()).collect();
         spawn_blocking(move || {
             for dir in dirs {
-                if let Err(e) = super::permit::forbid_copying(&dir) {
+                if let Err(e) = permit::forbid_copying(&dir) {
                     warn!(dir = %dir.display(), "its container can be started again: {e}");
                 }
             }
@@ -109,7 +110,7 @@ async fn carry_out(runtime: &DockerRuntime, container: &Seen, fate: Fate) -> Res
     let done = match fate {
         Fate::End => {
             warn!(backend, container = id, state = %container.state, "it has no guard: ending it");
-            let permit = container.dir.as_deref().map(super::permit::path);
+            let permit = container.dir.as_deref().map(permit::path);
             end::end_and_remove(engine, id, permit.as_deref()).await
         }
         Fate::Remove => {
@@ -134,7 +135,7 @@ pub(super) async fn end_backend(runtime: &DockerRuntime, backend: &str) -> Resul
     let is_left =
         |seen: &Seen| seen.backend == backend && (!seen.guarded || seen.dir.as_ref() == Some(&own_dir));
     for container in see_all(runtime, list).await?.into_iter().filter(is_left) {
-        let permit = container.dir.as_deref().map(super::permit::path);
+        let permit = container.dir.as_deref().map(permit::path);
         end::end_and_remove(&runtime.engine, &container.id, permit.as_deref()).await?;
     }
     Ok(())

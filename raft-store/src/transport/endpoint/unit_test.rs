@@ -1,7 +1,7 @@
 //! What an endpoint concludes from starts and certificates.
 
 use super::*;
-use crate::cluster_view::standing::AppliedMembers;
+use crate::cluster_view::membership::AppliedMembers;
 use crate::identity::naming::Disk;
 use holdfast_tls::PeerFiles;
 

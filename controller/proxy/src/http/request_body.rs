@@ -1,6 +1,6 @@
 //! The body of a request on its way to a backend. Each part is read when the backend has taken the one before.
 
-use crate::headers::remove_reserved;
+use crate::http::headers::remove_reserved;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::http::request::Parts;

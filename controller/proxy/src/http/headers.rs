@@ -1,4 +1,4 @@
-//! The headers that are not passed on. [`crate::request`] says why.
+//! The headers that are not passed on. [`crate::http::request`] says why.
 
 use holdfast_api::headers::remove_connection_headers;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};

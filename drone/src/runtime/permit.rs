@@ -27,7 +27,7 @@ const DEVICE: &str = "permit.device";
 const NULL: &str = "/dev/null";
 
 /// The permit in a backend's directory.
-pub(in crate::runtime) fn path(dir: &Path) -> PathBuf {
+pub(super) fn path(dir: &Path) -> PathBuf {
     dir.join(PERMIT)
 }
 

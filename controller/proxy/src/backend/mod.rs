@@ -1,6 +1,9 @@
 //! One backend, as the proxy sees it: whether it is in use, and the connections to it that wait for the next request.
 
-use crate::request_body::RequestBody;
+pub(crate) mod forward;
+pub(crate) mod tunnel;
+
+use crate::http::request_body::RequestBody;
 use hyper::client::conn::http1::SendRequest;
 use parking_lot::Mutex;
 use std::net::SocketAddr;

@@ -1,9 +1,9 @@
 //! The body of a response to a write. Its head, each piece, the trailers and the end all pass through a [`Gate`], since any of
 //! them may tell the client that the write has succeeded.
 
-use crate::gate::{ASSURED_BYTES, Gate};
-use crate::response::Own;
+use crate::http::response::Own;
 use crate::saves::NotSaved;
+use crate::saves::gate::{ASSURED_BYTES, Gate};
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 use std::future::poll_fn;

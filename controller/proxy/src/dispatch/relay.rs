@@ -1,19 +1,19 @@
 //! The steps before and after forwarding that do not depend on how the backend was found: upgrades, early hints and the
 //! wait for a save.
 
-use crate::access_log::Record;
 use crate::backend::Connection;
-use crate::body::{BackendBody, Content};
 use crate::closing;
-use crate::early_hints::EarlyHints;
-use crate::gate::Gate;
-use crate::held_body::HeldBody;
-use crate::places::InUse;
+use crate::dispatch::access_log::Record;
+use crate::dispatch::early_hints::EarlyHints;
+use crate::dispatch::response_body::{BackendBody, Content};
+use crate::http::request;
+use crate::http::request_body::RequestBody;
+use crate::http::response::{self, Own};
 use crate::proxy::Proxy;
-use crate::request;
-use crate::request_body::RequestBody;
-use crate::response::{self, Own};
-use crate::route::Route;
+use crate::routing::route::Route;
+use crate::routing::slots::InUse;
+use crate::saves::gate::Gate;
+use crate::saves::held_body::HeldBody;
 use holdfast_types::planted::{Bug, planted};
 use hyper::body::{Body, Incoming};
 use hyper::header::{self, HeaderMap, HeaderValue};

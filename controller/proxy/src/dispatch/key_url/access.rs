@@ -1,10 +1,10 @@
 //! What a request to a key's origin asks for, and which of its tokens counts. No IO in here, so a refusal starts nothing.
 
 use super::sender::{is_passed_on, is_visit, may_use_cookie, navigates};
-use crate::cookie::{self, Jar};
-use crate::headers::mentions;
-use crate::request::{self, Refusal, has};
-use crate::response::Own;
+use crate::http::cookie::{self, Jar};
+use crate::http::headers::mentions;
+use crate::http::request::{self, Refusal, has};
+use crate::http::response::Own;
 use holdfast_api::key_url::{PARAMETER, Question, TOKEN_BYTES_MAX, Verb, host_name, label};
 use holdfast_types::KeyConfig;
 use hyper::header::{self, HeaderValue};

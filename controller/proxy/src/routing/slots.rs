@@ -7,7 +7,7 @@
 use crate::backend::{Backend, Connection};
 use crate::closing::{self, Holder};
 use crate::limits::Limits;
-use crate::route::Route;
+use crate::routing::route::Route;
 use hyper::StatusCode;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};

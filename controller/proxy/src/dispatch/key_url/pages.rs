@@ -3,8 +3,8 @@
 //! `framers` are the other origins that may frame a page. With `None` not even its own may.
 
 use super::responses::frame_ancestors;
-use crate::page::{Sign, escape, page, page_with_form};
-use crate::response;
+use crate::http::page::{Sign, escape, page, page_with_form};
+use crate::http::response;
 use bytes::Bytes;
 use hyper::header::{self, HeaderValue};
 use hyper::{Response, StatusCode};

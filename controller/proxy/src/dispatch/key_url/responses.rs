@@ -1,10 +1,10 @@
 //! The headers of responses at a key's origin: cookies, CORS, and who may frame them. No IO in here.
 
 use super::access::{Access, Action};
-use crate::cookie::{self, Jar};
-use crate::headers::{mentions, remove_values};
-use crate::response::{self, Own};
-use crate::route_table::Valid;
+use crate::http::cookie::{self, Jar};
+use crate::http::headers::{mentions, remove_values};
+use crate::http::response::{self, Own};
+use crate::routing::route_table::Valid;
 use bytes::Bytes;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::{Response, StatusCode};

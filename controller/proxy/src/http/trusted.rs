@@ -1,6 +1,6 @@
 //! The load balancers in front of this proxy, whose `X-Forwarded-For` and `X-Forwarded-Proto` are believed. No IO in here.
 
-use crate::request::{FORWARDED_FOR, FORWARDED_PROTO, Origin};
+use crate::http::request::{FORWARDED_FOR, FORWARDED_PROTO, Origin};
 use holdfast_api::FieldError;
 use hyper::header::HeaderMap;
 use ipnet::IpNet;

@@ -1,22 +1,28 @@
 //! Answers requests: those for a key's origin by [`key_url`], all others by the token in their path.
 
-use crate::access_log::{Record, request_id};
+mod access_log;
+mod early_hints;
+pub(crate) mod key_url;
+mod relay;
+mod response_body;
+
 use crate::backend::Connection;
-use crate::backend_request::{Delivery, ForwardError, forward};
-use crate::body::{Content, ResponseBody};
-use crate::interim_responses::Relay;
-use crate::places::InUse;
-use crate::prefix::{self, Prefix};
+use crate::backend::forward::{Delivery, ForwardError, forward};
+use crate::http::prefix::{self, Prefix};
+use crate::http::request::{self, Origin, REQUEST_ID};
+use crate::http::request_body::RequestBody;
+use crate::http::response::{self, Own};
+use crate::http::trusted;
 use crate::proxy::Proxy;
-use crate::request::{self, Origin, REQUEST_ID};
-use crate::request_body::RequestBody;
-use crate::response::{self, Own};
-use crate::route::Route;
-use crate::{key_url, trusted};
+use crate::routing::route::Route;
+use crate::routing::slots::InUse;
+use access_log::{Record, request_id};
 use holdfast_api::key_url::is_key_host;
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode};
+use relay::Relay;
+use response_body::{Content, ResponseBody};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;

@@ -1,8 +1,8 @@
 //! Responses: headers that all of them get, and those of the proxy's own.
 
-use crate::headers::{ERROR, remove_hop_headers};
-use crate::page::{Sign, page};
-use crate::request::REQUEST_ID;
+use crate::http::headers::{ERROR, remove_hop_headers};
+use crate::http::page::{Sign, page};
+use crate::http::request::REQUEST_ID;
 use bytes::Bytes;
 use holdfast_api::proxy::NoRoute;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
@@ -25,7 +25,7 @@ const RELOAD: &str = "Reload the page to try again.";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Own {
     #[error("{0}")]
-    BadRequest(crate::request::Refusal),
+    BadRequest(crate::http::request::Refusal),
     #[error("this address is not valid for this host")]
     WrongHost,
     #[error("this address needs a token: open the key URL, or send holdfast-token or x-holdfast-token")]

@@ -5,10 +5,10 @@
 
 use super::access::{Access, Action};
 use super::{pages, responses, sender};
-use crate::cookie::{self, Jar};
+use crate::http::cookie::{self, Jar};
+use crate::http::response::{self, Own};
 use crate::proxy::Proxy;
-use crate::response::{self, Own};
-use crate::route_table::{Found, Valid};
+use crate::routing::route_table::{Found, Valid};
 use bytes::Bytes;
 use holdfast_api::key_url::Verb;
 use hyper::http::request::Parts;

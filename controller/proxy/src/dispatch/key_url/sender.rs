@@ -14,8 +14,8 @@
 //!
 //! Only `Referer` is true in all of these, though a page can suppress it.
 
-use crate::cookie;
-use crate::request::{has, is_rewritten_navigation};
+use crate::http::cookie;
+use crate::http::request::{has, is_rewritten_navigation};
 use hyper::http::request::Parts;
 use hyper::{Method, header};
 

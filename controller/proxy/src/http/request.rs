@@ -7,9 +7,9 @@
 //!   the backend cannot see another end of the request than the proxy;
 //! - an upgrade to another version of HTTP, in which a client could send requests past the proxy.
 //!
-//! A backend that does not read the body of a request could take it for the next one: see [`crate::backend_request`].
+//! A backend that does not read the body of a request could take it for the next one: see [`crate::backend::forward`].
 
-use crate::headers::{remove_hop_headers, remove_reserved};
+use crate::http::headers::{remove_hop_headers, remove_reserved};
 use holdfast_api::headers::connection_options;
 use hyper::body::Body;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
@@ -239,7 +239,7 @@ pub(crate) fn prepare(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::route::tests::{info, route_of};
+    use crate::routing::route::tests::{info, route_of};
     use holdfast_api::proxy::RouteInfo;
     use hyper::Request;
 

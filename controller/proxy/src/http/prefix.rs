@@ -5,8 +5,8 @@
 //!
 //! Invariant: the token is only added to URLs of the origin that the client has already sent it to.
 
-use crate::headers::mentions;
-use crate::request::{self, STATIC_TOKEN};
+use crate::http::headers::mentions;
+use crate::http::request::{self, STATIC_TOKEN};
 use holdfast_api::key_url::PARAMETER;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;

@@ -22,9 +22,9 @@
 
 use crate::backend::Backend;
 use crate::closing::Holder;
-use crate::places::is_scarce;
-use crate::response::Own;
-use crate::route::Route;
+use crate::http::response::Own;
+use crate::routing::route::Route;
+use crate::routing::slots::is_scarce;
 use holdfast_api::key_url::{Question, Verb};
 use holdfast_api::proxy::{ROUTES_AWAITED_MAX, RouteInfo, TokenHolder};
 use std::collections::{HashMap, HashSet};
@@ -397,11 +397,11 @@ impl Routes {
 mod tests {
     use super::*;
     use crate::limits::Limits;
-    use crate::places::{InUse, Places};
+    use crate::routing::slots::{InUse, Places};
     use tokio_util::task::TaskTracker;
 
     fn info(backend: &str) -> Result<RouteInfo, Own> {
-        Ok(crate::route::tests::info(backend))
+        Ok(crate::routing::route::tests::info(backend))
     }
 
     /// The backend that the token leads to, if it is known.

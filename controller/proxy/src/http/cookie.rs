@@ -1,6 +1,6 @@
 //! The proxy's cookies at a key's origin, which backends neither see nor set. No IO in here.
 
-use crate::headers::{mentions, remove_values};
+use crate::http::headers::{mentions, remove_values};
 use hyper::header::{self, HeaderMap, HeaderValue};
 
 /// Holds the token. With this prefix, browsers accept it only from the host itself, and not from a sibling. The other names begin

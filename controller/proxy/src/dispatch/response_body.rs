@@ -1,12 +1,12 @@
 //! Response bodies on their way to clients. They are never held as a whole: each part is read when the other side has taken the
 //! one before.
 
-use crate::access_log::Record;
 use crate::backend::Connection;
-use crate::cookie;
-use crate::headers::ERROR;
-use crate::held_body::{Aborted, HeldBody};
-use crate::places::InUse;
+use crate::dispatch::access_log::Record;
+use crate::http::cookie;
+use crate::http::headers::ERROR;
+use crate::routing::slots::InUse;
+use crate::saves::held_body::{Aborted, HeldBody};
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use std::pin::Pin;

@@ -1,11 +1,13 @@
 //! Accepts connections of clients, within a bound, and serves HTTP/1.1 and HTTP/2 on them.
 
+mod half_close;
+mod in_flight;
+
 use crate::closing::closable;
-use crate::half_close::{HalfClose, Requests};
-use crate::in_flight::InFlight;
+use crate::http::request::Origin;
 use crate::proxy::Proxy;
-use crate::request::Origin;
 use crate::socket::Socket;
+use half_close::{HalfClose, Requests};
 use holdfast_tls::{ServerTls, Stream};
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
@@ -14,6 +16,7 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper::{Request, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use in_flight::InFlight;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;

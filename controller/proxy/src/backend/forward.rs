@@ -5,9 +5,9 @@
 
 use crate::backend::{Backend, Connection};
 use crate::closing;
+use crate::http::request_body::{BodyError, RequestBody};
+use crate::http::response::Own;
 use crate::limits::Limits;
-use crate::request_body::{BodyError, RequestBody};
-use crate::response::Own;
 use crate::socket::Socket;
 use futures::future::OptionFuture;
 use hyper::body::{Body, Incoming};

@@ -2,8 +2,8 @@
 //!
 //! Tokens are secrets, so the query is left out, and the first part of a path if it can be one.
 
+use crate::http::prefix::STATIC_TOKEN_BYTES_MIN;
 use crate::metrics::Metrics;
-use crate::prefix::STATIC_TOKEN_BYTES_MIN;
 use holdfast_api::key_url::PARAMETER;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode, Uri};

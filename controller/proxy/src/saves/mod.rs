@@ -6,8 +6,11 @@
 //! 2. Each backend has at most one request in flight. The waits that begin meanwhile share the next one.
 //! 3. A wait depends neither on the backend nor on the session. It ends with a response, or with the timeout.
 
+pub(crate) mod gate;
+pub(crate) mod held_body;
+
+use crate::http::response::Own;
 use crate::metrics::Metrics;
-use crate::response::Own;
 use holdfast_api::proxy::SaveRequest;
 use parking_lot::Mutex;
 use std::collections::HashMap;
