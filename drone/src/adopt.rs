@@ -54,21 +54,12 @@ impl AdoptedProcess {
     pub fn has_child(&self, pid: i32) -> io::Result<bool> {
         let Some(child) = processes::one(pid)? else { return Ok(false) };
         // In this order: the child has another parent only once that one has ended.
-        Ok(child.parent == self.pid || self.has_ended())
-    }
-
-    fn has_ended(&self) -> bool {
-        let mut poll = libc::pollfd { fd: self.handle.as_raw_fd(), events: libc::POLLIN, revents: 0 };
-        // SAFETY: one valid pollfd.
-        unsafe { libc::poll(&raw mut poll, 1, 0) > 0 }
+        Ok(child.parent == self.pid || processes::is_readable(self.handle.as_raw_fd()))
     }
 
     /// SIGKILL; one that has ended already is fine.
     pub fn kill(&self) -> io::Result<()> {
-        let (fd, no_info) = (self.handle.as_raw_fd(), std::ptr::null::<libc::siginfo_t>());
-        // SAFETY: an open descriptor, a signal, no information, no flags.
-        let rc = unsafe { libc::syscall(libc::SYS_pidfd_send_signal, fd, libc::SIGKILL, no_info, 0u32) };
-        if rc == 0 || Errno::last() == Errno::ESRCH { Ok(()) } else { Err(Errno::last().into()) }
+        processes::if_there(processes::signal(self.handle.get_ref(), libc::SIGKILL)).map(drop)
     }
 
     /// Waits for its end.
@@ -84,7 +75,8 @@ pub fn pidfd(pid: i32) -> io::Result<OwnedFd> {
 
 /// Connects to a backend's guard, which takes commands from the latest connection.
 async fn connect(dirs: &BackendsDir, backend: &str, disk: &DiskTasks) -> io::Result<Link> {
-    let (dirs, id) = (dirs.clone(), backend.to_owned());
+    let dirs = dirs.clone();
+    let id = backend.to_owned();
     let connected =
         disk.run(move || std::os::unix::net::UnixStream::connect(socket_path(&dirs.open_dir(&id)?)));
     let stream = connected.await.map_err(io::Error::other)??;
@@ -113,7 +105,8 @@ pub async fn reach(dirs: &BackendsDir, backend: &str, disk: &DiskTasks) -> Optio
             Ok(link) => return Some(link),
             Err(e) => debug!(backend, "its guard does not greet: {e}"),
         }
-        let (looked_at, id) = (dirs.clone(), backend.to_owned());
+        let looked_at = dirs.clone();
+        let id = backend.to_owned();
         // A look that failed has not found the guard gone.
         let lives = disk.run(move || looked_at.is_guarded(&id)).await.unwrap_or(true);
         if !lives {

@@ -7,7 +7,7 @@
 
 use crate::backend_socket;
 use crate::data_dir::{ASIDE, BackendsDir, GUARD_LOG, file_id, has_guard, is_over};
-use crate::small_files::{read, write_synced};
+use crate::small_files::{read, replace, write_synced};
 use holdfast_agent::{Content, END, EndNote, Found, JOURNAL, JOURNAL_BYTES_MAX, OUTCOME_BYTES_MAX, Record};
 use holdfast_guard::{OUTCOME, SOCKET, processes};
 use nix::errno::Errno;
@@ -104,11 +104,7 @@ impl BackendsDir {
 
     /// Makes an end that was asked for durable. A later note replaces an earlier one.
     pub fn note_end(&self, backend: &str, note: &EndNote) -> io::Result<()> {
-        let dir = self.path().join(backend);
-        let aside = dir.join("end.new");
-        write_synced(&aside, &note.encode().map_err(io::Error::other)?)?;
-        fs::rename(&aside, dir.join(END))?;
-        File::open(&dir)?.sync_all()
+        replace(&self.path().join(backend), END, &note.encode().map_err(io::Error::other)?)
     }
 
     /// Reads a backend's directory. An error says nothing about the backend: look again.
@@ -171,11 +167,7 @@ fn put_in_place(aside: &Path, dir: &Path) -> Result<(), CreateError> {
 
 /// What is there, links not followed; nothing only if there is certainly nothing.
 fn lstat(path: &Path) -> io::Result<Option<fs::Metadata>> {
-    match fs::symlink_metadata(path) {
-        Ok(meta) => Ok(Some(meta)),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(e),
-    }
+    processes::if_there(fs::symlink_metadata(path))
 }
 
 fn remove_any(path: &Path) -> io::Result<()> {
@@ -184,17 +176,14 @@ fn remove_any(path: &Path) -> io::Result<()> {
         Some(meta) if meta.is_dir() => fs::remove_dir_all(path),
         Some(_) => fs::remove_file(path),
     };
-    match removed {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
-        _ => Ok(()),
-    }
+    processes::if_there(removed).map(drop)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::data_dir::DataDir;
-    use holdfast_agent::{Boot, Fate, judge};
+    use holdfast_agent::{Boot, DirVerdict, judge};
     use holdfast_api::{KeyConfig, TerminationKind, TerminationReason};
     use nix::unistd::{Uid, setfsuid};
     use std::os::unix::fs::PermissionsExt;
@@ -218,15 +207,15 @@ mod tests {
         }
     }
 
-    /// The fate of a backend that was created and has no guard.
-    fn unguarded(dirs: &BackendsDir, backend: &str) -> Fate {
+    /// The verdict on a backend that was created and has no guard.
+    fn unguarded(dirs: &BackendsDir, backend: &str) -> DirVerdict {
         let guard_log = Some(file_id(&fs::metadata(dirs.guard_log(backend)).unwrap()));
-        Fate::Unguarded(Record { guard_log, ..record(backend) })
+        DirVerdict::Unguarded(Record { guard_log, ..record(backend) })
     }
 
-    fn fate(dirs: &BackendsDir, backend: &str) -> Fate {
+    fn verdict(dirs: &BackendsDir, backend: &str) -> DirVerdict {
         let boot = Boot { id: "boot-1".into(), data_id: "di-1".into() };
-        judge(backend, &dirs.look(backend).unwrap(), &boot).fate
+        judge(backend, &dirs.look(backend).unwrap(), &boot).verdict
     }
 
     #[test]
@@ -235,9 +224,9 @@ mod tests {
         let dirs = DataDir::open(dir.path()).unwrap().backends();
         let at = |name: &str| dir.path().join("backends").join(name);
         dirs.create_backend(&record("ba-1")).unwrap();
-        assert_eq!(fate(&dirs, "ba-1"), unguarded(&dirs, "ba-1"));
+        assert_eq!(verdict(&dirs, "ba-1"), unguarded(&dirs, "ba-1"));
         dirs.forget_backend("ba-1").unwrap();
-        assert_eq!(fate(&dirs, "ba-1"), Fate::Finished);
+        assert_eq!(verdict(&dirs, "ba-1"), DirVerdict::Finished);
         fs::create_dir(at("ba-2")).unwrap();
         fs::write(at("ba-3"), "").unwrap();
         std::os::unix::fs::symlink("nowhere", at("ba-4")).unwrap();
@@ -255,7 +244,7 @@ mod tests {
         let backend = "b".repeat(300);
         assert!(dirs.look(&backend).is_err());
         assert!(matches!(dirs.create_backend(&record(&backend)), Err(CreateError::Io(_))));
-        assert_eq!(fate(&dirs, "ba-none"), Fate::Finished);
+        assert_eq!(verdict(&dirs, "ba-none"), DirVerdict::Finished);
     }
 
     #[test]
@@ -276,7 +265,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dirs = DataDir::open(dir.path()).unwrap().backends();
         // Without the right to read it, the parent cannot be synced.
-        let (other, root) = (Uid::from_raw(65_534), Uid::from_raw(0));
+        let other = Uid::from_raw(65_534);
+        let root = Uid::from_raw(0);
         let is_root = nix::unistd::geteuid().is_root();
         for path in [dir.path(), dirs.path()].into_iter().filter(|_| is_root) {
             std::os::unix::fs::chown(path, Some(other.as_raw()), None).unwrap();
@@ -335,12 +325,12 @@ mod tests {
         fs::create_dir_all(at("ba-link")).unwrap();
         std::os::unix::fs::symlink("/dev/zero", at("ba-link").join(JOURNAL)).unwrap();
         for backend in ["ba-fifo", "ba-dir", "ba-link"] {
-            assert!(matches!(fate(&dirs, backend), Fate::Damaged(_)), "{backend}");
+            assert!(matches!(verdict(&dirs, backend), DirVerdict::Damaged(_)), "{backend}");
             dirs.forget_backend(backend).unwrap();
-            assert_eq!(fate(&dirs, backend), Fate::Finished, "{backend}");
+            assert_eq!(verdict(&dirs, backend), DirVerdict::Finished, "{backend}");
         }
         dirs.create_backend(&record("ba-outcome")).unwrap();
         fs::create_dir(at("ba-outcome").join(OUTCOME)).unwrap();
-        assert_eq!(fate(&dirs, "ba-outcome"), unguarded(&dirs, "ba-outcome"));
+        assert_eq!(verdict(&dirs, "ba-outcome"), unguarded(&dirs, "ba-outcome"));
     }
 }

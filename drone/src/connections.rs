@@ -13,7 +13,7 @@
 
 use crate::socket_diag::SocketDiag;
 use crate::usage::{ProbeLog, Socket, Usage};
-use holdfast_agent::{Place, Seen};
+use holdfast_agent::{PortActivity, ScanTarget};
 use parking_lot::Mutex;
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, HashMap};
@@ -90,16 +90,16 @@ fn ip_address(address: &str) -> Option<IpAddr> {
     <[u8; 16]>::try_from(words.as_flattened()).ok().map(|bytes| IpAddr::from(bytes).to_canonical())
 }
 
-/// The addresses on which something listens on a place's port. Blocks: see [`scan`].
-pub fn listeners(place: Place) -> io::Result<Vec<IpAddr>> {
+/// The addresses on which something listens on a target's port. Blocks: see [`scan`].
+pub fn listeners(target: ScanTarget) -> io::Result<Vec<IpAddr>> {
     let mut found = Vec::new();
     for table in ["tcp", "tcp6"] {
-        let table = match std::fs::File::open(net_of(place.pid).join(table)) {
+        let table = match std::fs::File::open(net_of(target.pid).join(table)) {
             Err(error) if error.kind() == ErrorKind::NotFound && table == "tcp6" => continue,
             opened => BufReader::new(opened?),
         };
         for line in table.lines().take(ROWS_MAX) {
-            found.extend(listener(&line?, place.port));
+            found.extend(listener(&line?, target.port));
         }
     }
     Ok(found)
@@ -182,7 +182,7 @@ impl Counters {
 #[derive(Debug)]
 pub struct Polled {
     token: u64,
-    place: Place,
+    target: ScanTarget,
     /// The drone's own connections to it.
     pub probes: ProbeLog,
     /// The counters before the last scan, not counting probes, and that scan's result.
@@ -191,12 +191,12 @@ pub struct Polled {
 
 impl Polled {
     /// A backend with this fencing token, which has not been polled yet.
-    pub fn new(token: u64, place: Place) -> Self {
-        Self { token, place, probes: ProbeLog::default(), last: Mutex::default() }
+    pub fn new(token: u64, target: ScanTarget) -> Self {
+        Self { token, target, probes: ProbeLog::default(), last: Mutex::default() }
     }
 
     /// The result of the last scan, if it still holds.
-    fn unchanged(&self, counters: Counters) -> Option<Seen> {
+    fn unchanged(&self, counters: Counters) -> Option<PortActivity> {
         let (last, usage) = &*self.last.lock();
         usage.unchanged(Instant::now()).filter(|_| *last == Some(counters))
     }
@@ -204,10 +204,10 @@ impl Polled {
 
 /// Polls these backends, with at most one scan for each network namespace. Returns what [`holdfast_agent::Input::Connections`]
 /// holds. Blocks: see [`scan`].
-pub fn poll(backends: &BTreeMap<String, Arc<Polled>>) -> Vec<(String, u64, Option<Seen>)> {
+pub fn poll(backends: &BTreeMap<String, Arc<Polled>>) -> Vec<(String, u64, Option<PortActivity>)> {
     let mut namespaces: BTreeMap<Option<i32>, Vec<(&String, &Polled)>> = BTreeMap::new();
     for (id, polled) in backends {
-        namespaces.entry(polled.place.pid).or_default().push((id, polled));
+        namespaces.entry(polled.target.pid).or_default().push((id, polled));
     }
     let mut found = Vec::with_capacity(backends.len());
     for (pid, backends) in namespaces {
@@ -223,12 +223,12 @@ pub fn poll(backends: &BTreeMap<String, Arc<Polled>>) -> Vec<(String, u64, Optio
             }
         }
         let begun = Instant::now();
-        let scanned = scan(pid, backends.iter().map(|(_, polled)| polled.place.port))
+        let scanned = scan(pid, backends.iter().map(|(_, polled)| polled.target.port))
             .inspect_err(|error| debug!("cannot scan the connections in {}: {error}", net.display()))
             .ok();
         let during = begun..Instant::now();
         for (id, polled) in backends {
-            let sockets = scanned.as_ref().and_then(|scanned| scanned.get(&polled.place.port));
+            let sockets = scanned.as_ref().and_then(|scanned| scanned.get(&polled.target.port));
             let (last, usage) = &mut *polled.last.lock();
             *last = sockets.and(counters);
             let seen = sockets.map(|sockets| usage.scanned(sockets, &during, &polled.probes.recent()));
@@ -262,11 +262,11 @@ mod tests {
    1: 00000000000000000000000001000000:4E23 00000000000000000000000001000000:D441 01 00000000:00000000 00:00000000 00000000     0        0 1 1 0000000000000000 20 4 30 10 -1
 ";
 
-    fn polled(places: &[Place]) -> BTreeMap<String, Arc<Polled>> {
-        places
+    fn polled(targets: &[ScanTarget]) -> BTreeMap<String, Arc<Polled>> {
+        targets
             .iter()
             .enumerate()
-            .map(|(n, place)| (format!("ba-{n}"), Arc::new(Polled::new(1, *place))))
+            .map(|(n, target)| (format!("ba-{n}"), Arc::new(Polled::new(1, *target))))
             .collect()
     }
 
@@ -371,7 +371,7 @@ mod tests {
                 return;
             }
             let listener = TcpListener::bind("127.0.0.1:8080").unwrap();
-            let backends = polled(&[Place { pid: Some(nix::unistd::gettid().as_raw()), port: 8080 }]);
+            let backends = polled(&[ScanTarget { pid: Some(nix::unistd::gettid().as_raw()), port: 8080 }]);
             let backend = &backends["ba-0"];
             // What a poll finds, and whether it has scanned for that.
             let look = || {
@@ -411,8 +411,8 @@ mod tests {
         assert_eq!(found(TABLE, 0x4E21), [] as [IpAddr; 0]);
         for own in ["127.0.0.3", "::1"] {
             let Ok(listener) = TcpListener::bind((own, 0)) else { continue };
-            let place = Place { pid: None, port: listener.local_addr().unwrap().port() };
-            assert_eq!(listeners(place).unwrap(), [own.parse::<IpAddr>().unwrap()]);
+            let target = ScanTarget { pid: None, port: listener.local_addr().unwrap().port() };
+            assert_eq!(listeners(target).unwrap(), [own.parse::<IpAddr>().unwrap()]);
         }
     }
 
@@ -427,17 +427,17 @@ mod tests {
     fn a_real_connection_is_seen_while_it_is_open_and_its_end_is_remembered() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let backends = polled(&[Place { pid: None, port }]);
+        let backends = polled(&[ScanTarget { pid: None, port }]);
         let look = || poll(&backends)[0].2.unwrap();
         // The kernel may still be busy with the last packets.
-        let until = |what: &str, holds: &dyn Fn(Seen) -> bool| {
+        let until = |what: &str, holds: &dyn Fn(PortActivity) -> bool| {
             let end = std::time::Instant::now() + Duration::from_secs(10);
             while !holds(look()) {
                 assert!(std::time::Instant::now() < end, "{what}: {:?}", look());
                 std::thread::sleep(Duration::from_millis(1));
             }
         };
-        assert_eq!(look(), Seen::default());
+        assert_eq!(look(), PortActivity::default());
         let mut client = TcpStream::connect(("127.0.0.1", port)).unwrap();
         let (mut server, _) = listener.accept().unwrap();
         until("opened", &|seen| seen.open == 1);
@@ -460,7 +460,7 @@ mod tests {
 
     #[test]
     fn a_namespace_that_is_gone_is_said_and_leaves_the_others() {
-        let (here, gone) = (Place { pid: None, port: 1 }, Place { pid: Some(i32::MAX), port: 1 });
+        let (here, gone) = (ScanTarget { pid: None, port: 1 }, ScanTarget { pid: Some(i32::MAX), port: 1 });
         let found = poll(&polled(&[here, gone]));
         assert_eq!(found.iter().map(|(_, _, seen)| seen.is_some()).collect::<Vec<_>>(), [true, false]);
     }

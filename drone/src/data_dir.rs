@@ -29,7 +29,7 @@
 //! file). A directory whose guard has outlived its drone is not removed.
 
 use crate::earlier_guards::EarlierGuards;
-use crate::small_files::{self, write_synced};
+use crate::small_files;
 use holdfast_agent::{Content, FileId, JOURNAL};
 use holdfast_guard::WORK;
 use holdfast_guard::output::{FILE_BYTES_MAX, KEPT_BYTES, older, shorten};
@@ -131,13 +131,8 @@ impl DataDir {
 
     /// Keeps a cluster id, durably and in one step.
     pub fn set_cluster_id(&self, id: &str) -> Result<(), DataDirError> {
-        let (path, new) = (self.path.join("cluster_id"), self.path.join("cluster_id.new"));
-        let write = || -> io::Result<()> {
-            write_synced(&new, id.as_bytes())?;
-            fs::rename(&new, &path)?;
-            File::open(&self.path)?.sync_all()
-        };
-        write().map_err(|source| DataDirError::Io { path: path.clone(), source })
+        small_files::replace(&self.path, "cluster_id", id.as_bytes())
+            .map_err(|source| DataDirError::Io { path: self.path.join("cluster_id"), source })
     }
 
     /// Where it is, without links.
@@ -180,7 +175,7 @@ pub struct BackendsDir {
     pub(crate) earlier_guards: Arc<OnceLock<EarlierGuards>>,
 }
 
-/// The places of one backend.
+/// The paths of one backend.
 #[derive(Debug)]
 pub struct BackendPaths {
     /// Its directory, with the control files.
@@ -262,7 +257,8 @@ impl BackendsDir {
             return Ok(());
         }
         let mut failures = Failures::default();
-        let (mut finished, mut outputs) = (Vec::new(), Vec::new());
+        let mut finished = Vec::new();
+        let mut outputs = Vec::new();
         for entry in fs::read_dir(&self.path)? {
             let entry = entry?;
             let Ok(name) = entry.file_name().into_string() else { continue };
@@ -330,13 +326,7 @@ struct Failures {
 
 impl Failures {
     fn note<T>(&mut self, path: &Path, result: io::Result<T>) -> Option<T> {
-        match result {
-            Ok(done) => Some(done),
-            Err(e) => {
-                self.add(path, &e);
-                None
-            }
-        }
+        result.inspect_err(|e| self.add(path, e)).ok()
     }
 
     fn add(&mut self, path: &Path, e: &io::Error) {
@@ -421,7 +411,8 @@ mod tests {
         if holdfast_test_support::lacks_root() {
             return;
         }
-        let (dir, none) = (tempfile::tempdir().unwrap(), None::<&str>);
+        let dir = tempfile::tempdir().unwrap();
+        let none = None::<&str>;
         mount(Some("x"), dir.path(), Some("tmpfs"), MsFlags::empty(), none).unwrap();
         drop(DataDir::open(dir.path()).unwrap());
         mount(none, dir.path(), none, MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY, none).unwrap();
@@ -511,7 +502,8 @@ mod tests {
             fs::write(&log, vec![b'x'; 1_000]).unwrap();
             log
         };
-        let (ended, running) = (write("ended"), write("running"));
+        let ended = write("ended");
+        let running = write("running");
         fs::write(older(&running), vec![b'x'; 1_000]).unwrap();
         backends.tidy(&HashSet::from(["running".to_owned()])).unwrap();
         assert!(!ended.exists() && running.exists() && older(&running).exists());
@@ -566,7 +558,8 @@ mod tests {
             File::open(&paths.dir).unwrap().set_modified(SystemTime::now() - age).unwrap();
         }
         // A mount point for root, who may remove everything else; else a directory that may not be changed.
-        let (oldest, none) = (dir.path().join("backends/ba-0/work"), None::<&str>);
+        let oldest = dir.path().join("backends/ba-0/work");
+        let none = None::<&str>;
         let is_root = nix::unistd::geteuid().is_root();
         if is_root {
             let flags = nix::mount::MsFlags::empty();

@@ -17,10 +17,10 @@
 //! The copy is recognised by the inode of `DIR/backends`, which a rename, a link or a bind mount keeps.
 
 use crate::data_dir::file_id;
-use crate::small_files::{self, write_synced};
+use crate::small_files;
 use holdfast_agent::{Content, FileId};
 use serde::{Deserialize, Serialize};
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::Path;
 use tracing::{info, warn};
@@ -120,7 +120,7 @@ pub fn of_directory(dir: &Path, machine: &Machine, new: String) -> io::Result<St
         info!(data_id = stored.data_id, certain, "this data directory gets a new data id");
     }
     if before.as_ref() != Some(&stored)
-        && let Err(e) = write(dir, &stored)
+        && let Err(e) = small_files::replace(dir, FILE, &serde_json::to_vec(&stored)?)
     {
         warn!("the data id, or this boot beside it, is not durable: {e}");
     }
@@ -158,13 +158,6 @@ fn parse(bytes: &[u8]) -> Result<Stored, String> {
         ));
     }
     serde_json::from_slice(bytes).map_err(|e| e.to_string())
-}
-
-fn write(dir: &Path, stored: &Stored) -> io::Result<()> {
-    let aside = dir.join("data_id.new");
-    write_synced(&aside, &serde_json::to_vec(stored)?)?;
-    fs::rename(&aside, dir.join(FILE))?;
-    File::open(dir)?.sync_all()
 }
 
 #[cfg(test)]
@@ -219,7 +212,8 @@ mod tests {
 
     #[test]
     fn a_copy_of_the_directory_gets_a_new_data_id_in_any_boot() {
-        let (dir, here) = (data_dir(), machine(Some("m"), Some("u"), "boot-1"));
+        let dir = data_dir();
+        let here = machine(Some("m"), Some("u"), "boot-1");
         of_directory(dir.path(), &here, "old".into()).unwrap();
         for boot in ["boot-1", "boot-2"] {
             let copy = data_dir();
@@ -231,7 +225,8 @@ mod tests {
 
     #[test]
     fn another_device_number_means_a_copy_only_within_one_boot() {
-        let (dir, here) = (data_dir(), machine(Some("m"), Some("u"), "boot-1"));
+        let dir = data_dir();
+        let here = machine(Some("m"), Some("u"), "boot-1");
         of_directory(dir.path(), &here, "old".into()).unwrap();
         let stored = read(&dir.path().join(FILE)).unwrap().unwrap();
         let renumbered = FileId { device: u64::MAX, ..stored.directory.unwrap() };

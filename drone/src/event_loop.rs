@@ -20,7 +20,7 @@ use crate::{liveness, orphans, readiness};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Fuse};
 use holdfast_agent::{
-    Agent, Boot, CreateFailure, Desired, DroneClock, Effect, EndNote, Input, Observation, Place, Record,
+    Agent, Boot, CreateFailure, Desired, DroneClock, Effect, EndNote, Input, Observation, Record, ScanTarget,
     Spawn, Start, judge,
 };
 use holdfast_api::drone::{MessageFromDrone, MessageToDrone, ReadLogs};
@@ -103,7 +103,7 @@ pub struct EventLoop {
     /// Guards that have greeted.
     links: HashMap<String, Link>,
     /// The backends whose connections are polled.
-    places: BTreeMap<String, Arc<Polled>>,
+    polled: BTreeMap<String, Arc<Polled>>,
     /// Connections are being looked at.
     looking: bool,
     disk: DiskTasks,
@@ -163,7 +163,7 @@ impl EventLoop {
             alarms: Arc::default(),
             connecting: HashMap::new(),
             links: HashMap::new(),
-            places: BTreeMap::new(),
+            polled: BTreeMap::new(),
             looking: false,
             tidying: Arc::default(),
             files: None,
@@ -438,7 +438,7 @@ impl EventLoop {
                     running.lease
                 });
                 self.desired.remove(&backend);
-                self.places.remove(&backend);
+                self.polled.remove(&backend);
                 if let Some(socket) = self.sockets.remove(&backend) {
                     socket.closed.cancel();
                 }
@@ -446,16 +446,18 @@ impl EventLoop {
                     self.ports.release(address, lease);
                 }
             }
-            Effect::WatchConnections { backend, token, place } => self.watch_ready(backend, token, place),
+            Effect::WatchConnections { backend, token, scan_target } => {
+                self.watch_ready(backend, token, scan_target)
+            }
             Effect::KeepClusterId(id) => self.keep_cluster_id(id),
         }
     }
 
     /// Polls the connections of a ready backend if it may have an idle limit, and probes it if it has a liveness check.
-    fn watch_ready(&mut self, backend: String, token: u64, place: Place) {
-        let polled = Arc::new(Polled::new(token, place));
+    fn watch_ready(&mut self, backend: String, token: u64, target: ScanTarget) {
+        let polled = Arc::new(Polled::new(token, target));
         if self.agent.may_have_idle_limit(&backend) {
-            self.places.insert(backend.clone(), Arc::clone(&polled));
+            self.polled.insert(backend.clone(), Arc::clone(&polled));
         }
         let Some(running) = self.running.get_mut(&backend) else { return };
         running.stop_probing();
@@ -678,14 +680,14 @@ impl EventLoop {
 
     /// Looks for connections, beside everything else. One look at a time.
     fn look_for_connections(&mut self) {
-        if self.looking || self.places.is_empty() {
+        if self.looking || self.polled.is_empty() {
             return;
         }
         self.looking = true;
-        let (places, events) = (self.places.clone(), self.events.clone());
+        let (polled, events) = (self.polled.clone(), self.events.clone());
         tokio::spawn(async move {
             // Not in line with what waits for the disk.
-            let found = tokio::task::spawn_blocking(move || poll(&places)).await.unwrap_or_default();
+            let found = tokio::task::spawn_blocking(move || poll(&polled)).await.unwrap_or_default();
             let _ = events.send(Event::Learned(Input::Connections(found))).await;
         });
     }
@@ -700,8 +702,8 @@ async fn pass_on(
 ) {
     let ready = Fuse::terminated();
     tokio::pin!(ready);
-    // A container's place is observed before its start.
-    let mut place = Place { pid: None, port: address.port() };
+    // A container's scan target is observed before its start.
+    let mut target = ScanTarget { pid: None, port: address.port() };
     loop {
         let observation = tokio::select! {
             observation = observations.recv() => match observation {
@@ -709,12 +711,12 @@ async fn pass_on(
                 None => return,
             },
             answered = &mut ready => {
-                if answered { Observation::Ready } else { readiness::timed_out(address, &options, place).await }
+                if answered { Observation::Ready } else { readiness::timed_out(address, &options, target).await }
             }
         };
         match observation {
-            Observation::Started => ready.set(readiness::gets_ready(address, &options, place).fuse()),
-            Observation::ConnectionsAt(at) => place = at,
+            Observation::Started => ready.set(readiness::gets_ready(address, &options, target).fuse()),
+            Observation::ConnectionsAt(at) => target = at,
             Observation::Ready | Observation::Exited { .. } | Observation::Killing => {
                 // With its connection, which would keep the backend busy.
                 ready.set(Fuse::terminated());

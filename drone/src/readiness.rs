@@ -1,7 +1,7 @@
 //! Whether a backend is ready, and a hint if it never gets so.
 
 use crate::connections::listeners;
-use holdfast_agent::{Observation, Place};
+use holdfast_agent::{Observation, ScanTarget};
 use holdfast_api::backoff::Backoff;
 use holdfast_api::http::{ReadyCheck, RunOptions};
 use std::io;
@@ -24,13 +24,13 @@ const HTTP: &[u8; 5] = b"HTTP/";
 pub const STATUS_BYTES: usize = 12;
 
 /// Waits until the backend is ready; false if it does not get so in time.
-pub async fn gets_ready(address: SocketAddr, options: &RunOptions, place: Place) -> bool {
+pub async fn gets_ready(address: SocketAddr, options: &RunOptions, target: ScanTarget) -> bool {
     let limit = options.ready_timeout();
     let (began, starting) = (Instant::now(), Arc::clone(&STARTING));
     let patience = ANSWER_TIMEOUT.min(limit);
     let mut backoff = BACKOFF;
     loop {
-        let is_ready = is_ready(address, options, place, patience);
+        let is_ready = is_ready(address, options, target, patience);
         let pause = match timeout(patience, is_ready).await {
             Ok(Ok(true)) => return true,
             _ if began.elapsed() >= limit => return false,
@@ -52,13 +52,13 @@ fn pause_while_closed(waited: Duration, starting: usize) -> Duration {
 async fn is_ready(
     address: SocketAddr,
     options: &RunOptions,
-    place: Place,
+    target: ScanTarget,
     patience: Duration,
 ) -> io::Result<bool> {
     let secret = options.proxy_secret.as_deref();
     match &options.ready {
         Some(ReadyCheck::None) => Ok(true),
-        Some(ReadyCheck::Tcp) => accepts(address, place, patience / 2).await,
+        Some(ReadyCheck::Tcp) => accepts(address, target, patience / 2).await,
         Some(ReadyCheck::Http(path)) => {
             let (start, _) = ask(address, secret, "GET", path).await?;
             Ok(matches!(status(&start), Some(200..400)))
@@ -69,12 +69,12 @@ async fn is_ready(
 
 /// Whether the backend itself accepts connections. `docker-proxy` accepts on behalf of a container, and hangs up within
 /// `hang_up_max` if nothing listens in it.
-async fn accepts(address: SocketAddr, place: Place, hang_up_max: Duration) -> io::Result<bool> {
+async fn accepts(address: SocketAddr, target: ScanTarget, hang_up_max: Duration) -> io::Result<bool> {
     let mut stream = TcpStream::connect(address).await?;
-    if place.pid.is_none() {
+    if target.pid.is_none() {
         return Ok(true);
     }
-    let found = tokio::task::spawn_blocking(move || listeners(place)).await?.unwrap_or_default();
+    let found = tokio::task::spawn_blocking(move || listeners(target)).await?.unwrap_or_default();
     // gVisor has its own network stack, so its sockets are in no table.
     Ok(found.iter().any(|ip| !ip.is_loopback())
         || !matches!(timeout(hang_up_max, stream.read(&mut [0])).await, Ok(Ok(0) | Err(_))))
@@ -105,7 +105,7 @@ pub fn status(start: &[u8; STATUS_BYTES]) -> Option<u16> {
 }
 
 /// What is reported of a backend that did not get ready: where it was looked for, and where it listens instead.
-pub async fn timed_out(address: SocketAddr, options: &RunOptions, place: Place) -> Observation {
+pub async fn timed_out(address: SocketAddr, options: &RunOptions, target: ScanTarget) -> Observation {
     let what = match &options.ready {
         Some(ReadyCheck::Http(path)) => format!("answered GET {path} with a status below 400"),
         Some(ReadyCheck::Tcp | ReadyCheck::None) => "accepted a connection".to_owned(),
@@ -113,16 +113,16 @@ pub async fn timed_out(address: SocketAddr, options: &RunOptions, place: Place) 
     };
     let seconds = options.ready_timeout().as_secs();
     let mut problem = format!("nothing {what} at {address} within {seconds} s");
-    let is_elsewhere = |ip: &IpAddr| match place.pid {
+    let is_elsewhere = |ip: &IpAddr| match target.pid {
         // In a namespace of its own the engine leads to all but this.
         Some(_) => ip.is_loopback(),
         None => !ip.is_unspecified() && *ip != address.ip(),
     };
-    match tokio::task::spawn_blocking(move || listeners(place)).await {
+    match tokio::task::spawn_blocking(move || listeners(target)).await {
         Ok(Ok(found)) if found.is_empty() => {
             problem.push_str(&format!(
                 "; nothing listens on port {}: use the variables HOST and PORT",
-                place.port
+                target.port
             ));
         }
         Ok(Ok(found)) if found.iter().all(is_elsewhere) => {
@@ -144,7 +144,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     async fn gets_ready(address: SocketAddr, options: &RunOptions) -> bool {
-        super::gets_ready(address, options, Place { pid: None, port: address.port() }).await
+        super::gets_ready(address, options, ScanTarget { pid: None, port: address.port() }).await
     }
 
     fn within(seconds: u32, ready: Option<ReadyCheck>) -> RunOptions {
@@ -212,9 +212,9 @@ mod tests {
     async fn a_backend_that_listens_elsewhere_is_told_so() {
         let elsewhere = TcpListener::bind("127.0.0.2:0").await.unwrap();
         let port = elsewhere.local_addr().unwrap().port();
-        let place = Place { pid: None, port };
+        let target = ScanTarget { pid: None, port };
         let address = SocketAddr::from(([192, 0, 2, 1], port));
-        let Observation::StartupTimeout(problem) = timed_out(address, &within(7, None), place).await else {
+        let Observation::StartupTimeout(problem) = timed_out(address, &within(7, None), target).await else {
             unreachable!("it timed out")
         };
         assert_eq!(
@@ -225,7 +225,7 @@ mod tests {
             )
         );
         drop(elsewhere);
-        let Observation::StartupTimeout(problem) = timed_out(address, &within(0, None), place).await else {
+        let Observation::StartupTimeout(problem) = timed_out(address, &within(0, None), target).await else {
             unreachable!("it timed out")
         };
         assert!(problem.contains(&format!("nothing listens on port {port}")), "{problem}");

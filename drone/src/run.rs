@@ -55,11 +55,17 @@ const NAME_DIGITS: usize = 12;
 pub const EXIT_USAGE: u8 = 2;
 
 /// Runs a drone until a signal ends it, or it fails. `clock` is that of this process.
-pub fn run(mut config: Config, store_variables: StoreVariables, clock: DroneClock) -> ExitCode {
-    let data_dir = match DataDir::open(&config.data_dir) {
-        Ok(data_dir) => data_dir.with_output_bytes_max(config.output_bytes_max),
-        Err(e) => return usage(&e),
-    };
+pub fn run(config: Config, store_variables: StoreVariables, clock: DroneClock) -> ExitCode {
+    try_run(config, store_variables, clock).unwrap_or_else(|problem| {
+        holdfast_logging::line(&format!("holdfast-drone: {problem}"));
+        ExitCode::from(EXIT_USAGE)
+    })
+}
+
+/// The error says which setting cannot be used.
+fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> Result<ExitCode, String> {
+    let data_dir = DataDir::open(&config.data_dir).map_err(|e| e.to_string())?;
+    let data_dir = data_dir.with_output_bytes_max(config.output_bytes_max);
     // Whether it is to be hidden from backends, and whether that is possible.
     let (hides_data_dir, can_hide) = match config.runtime {
         // A container sees nothing of it.
@@ -79,13 +85,11 @@ pub fn run(mut config: Config, store_variables: StoreVariables, clock: DroneCloc
                 );
                 (true, false)
             }
-            Err(e) => return usage(&isolation_refusal(&e)),
+            Err(e) => return Err(isolation_refusal(&e)),
         },
     };
     if config.runtime == RuntimeKind::Docker && !processes::may_signal_all().unwrap_or(false) {
-        if let Err(e) = check_container_kills(&config) {
-            return usage(&e);
-        }
+        check_container_kills(&config)?;
         warn!("--engine-kills, since this drone cannot end containers itself: {ENGINE_KILLS_LOSS}");
     }
     if own_ip(config.ip).is_unspecified() {
@@ -101,21 +105,13 @@ pub fn run(mut config: Config, store_variables: StoreVariables, clock: DroneCloc
              docs/operating/containers.md are in place"
         );
     }
-    let backend_user = match find_backend_user(&config) {
-        Ok(user) => user,
-        Err(e) => return usage(&e),
-    };
-    let files = match FilesSettings::read(&config, store_variables, data_dir.path()) {
-        Ok(files) => files,
-        Err(e) => return usage(&e),
-    };
+    let backend_user = find_backend_user(&config)?;
+    let files = FilesSettings::read(&config, variables, data_dir.path())?;
     let settings = LastSettings::of(&config);
     let is_adopting = || data_dir.backends().has_unfinished().unwrap_or(true);
     let wait =
         if config.mount_base.is_some() && is_adopting() { MOUNT_BASE_WAIT_ADOPTING } else { MOUNT_BASE_WAIT };
-    if let Err(e) = examine_mount_base(&mut config, data_dir.path(), wait) {
-        return usage(&e);
-    }
+    examine_mount_base(&mut config, data_dir.path(), wait)?;
     let docker = (config.runtime == RuntimeKind::Docker).then(|| DockerConfig {
         socket: config.docker_socket.clone(),
         mount_base: config.mount_base.clone(),
@@ -156,7 +152,7 @@ pub fn run(mut config: Config, store_variables: StoreVariables, clock: DroneCloc
         Ok(runtime) => runtime,
         Err(e) => {
             error!("cannot start: {e}");
-            return ExitCode::from(EXIT_FAILED);
+            return Ok(ExitCode::from(EXIT_FAILED));
         }
     };
     // Backends that wait to be adopted must not wait for this write.
@@ -180,10 +176,10 @@ pub fn run(mut config: Config, store_variables: StoreVariables, clock: DroneCloc
     // They may still end a backend. So the kernel releases the lock, once this process is gone.
     std::mem::forget(data_dir);
     match ran {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(()) => Ok(ExitCode::SUCCESS),
         Err(e) => {
             error!("{e}");
-            ExitCode::from(EXIT_FAILED)
+            Ok(ExitCode::from(EXIT_FAILED))
         }
     }
 }
@@ -277,11 +273,6 @@ pub fn examine_mount_base(config: &mut Config, data_dir: &Path, wait: Duration) 
     // For processes the links are resolved at each start, because the base may appear or move later.
     config.mount_base = Some(if config.runtime == RuntimeKind::Process { given } else { base });
     Ok(())
-}
-
-fn usage(problem: &dyn std::fmt::Display) -> ExitCode {
-    holdfast_logging::line(&format!("holdfast-drone: {problem}"));
-    ExitCode::from(EXIT_USAGE)
 }
 
 async fn run_on(

@@ -3,7 +3,7 @@
 //! The drone's liveness probes do not count. `docker-proxy` hides their source ports, so they are told by time: each probe
 //! accounts for at most one socket that appeared or closed while it lasted.
 
-use holdfast_agent::Seen;
+use holdfast_agent::PortActivity;
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
@@ -103,12 +103,14 @@ pub struct Usage {
 
 impl Usage {
     /// What the last scan says now, given that the counters show no change; `None` if it is time for a scan anyway.
-    pub fn unchanged(&self, now: Instant) -> Option<Seen> {
-        self.rescan_at.is_none_or(|at| now < at).then_some(Seen { open: self.open, closed_ago_ms: None })
+    pub fn unchanged(&self, now: Instant) -> Option<PortActivity> {
+        self.rescan_at
+            .is_none_or(|at| now < at)
+            .then_some(PortActivity { open: self.open, closed_ago_ms: None })
     }
 
     /// Takes the result of a scan that ran `during` that time.
-    pub fn scanned(&mut self, sockets: &[Socket], during: &Range<Instant>, probes: &[Probe]) -> Seen {
+    pub fn scanned(&mut self, sockets: &[Socket], during: &Range<Instant>, probes: &[Probe]) -> PortActivity {
         let (now, before) = (during.end, std::mem::take(&mut self.first_seen));
         let last_scan = self.scanned_at.replace(during.start);
         let mut in_flight: Vec<_> = probes.iter().filter(|probe| probe.lasted_until(during.start)).collect();
@@ -148,7 +150,7 @@ impl Usage {
         self.open = open;
         self.rescan_at =
             if is_certain { (!self.first_seen.is_empty()).then(|| now + REUSE_MAX) } else { Some(now) };
-        Seen { open, closed_ago_ms }
+        PortActivity { open, closed_ago_ms }
     }
 }
 
@@ -178,7 +180,7 @@ mod tests {
                 .insert(0, Probe { begun: self.at(ms.start), ended: Some(self.at(ms.end)), is_closed });
         }
 
-        fn scan(&mut self, ms: u64, sockets: &[Socket]) -> Seen {
+        fn scan(&mut self, ms: u64, sockets: &[Socket]) -> PortActivity {
             self.usage.scanned(sockets, &(self.at(ms)..self.at(ms + 10)), &self.probes)
         }
 

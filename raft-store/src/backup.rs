@@ -21,11 +21,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 /// Backups in progress on one replica. Each occupies a thread and keeps overwritten values on disk.
-const BACKUPS_MAX: usize = 2;
+pub const BACKUPS_MAX: usize = 2;
 /// Frames that wait for the reader of one backup.
 const FRAMES_QUEUED_MAX: usize = 8;
 /// A backup whose reader takes nothing for this long is ended.
@@ -60,15 +60,16 @@ impl Store {
     /// Begins a backup of the state as this replica has it now. (After [`Store::linearizable`], that is everything that
     /// was acknowledged before.)
     pub async fn backup(&self) -> Result<Backup, BackupRefused> {
-        let place = Arc::clone(&self.backups).try_acquire_owned().map_err(|_| BackupRefused::Busy)?;
-        let (state, member) = (self.replica.storage.state.clone(), self.replica.id());
+        let permit = Arc::clone(&self.backups).try_acquire_owned().map_err(|_| BackupRefused::Busy)?;
+        let state = self.replica.storage.state.clone();
+        let member = self.replica.id();
         let cancel = self.replica.life.cancel.clone();
         let (begun, begins) = oneshot::channel();
         let (sender, chunks) = mpsc::channel(FRAMES_QUEUED_MAX);
         let sink =
             Sink { sender, runtime: tokio::runtime::Handle::current(), ends: Instant::now() + BACKUP_MAX };
         tokio::task::spawn_blocking(move || {
-            let _place = place;
+            let _permit = permit;
             write(&state, member, begun, &sink, &|| cancel.is_cancelled());
         });
         match begins.await {
@@ -76,10 +77,6 @@ impl Store {
             Err(_) => Err(BackupRefused::State("the backup ended before it began".to_owned())),
         }
     }
-}
-
-pub fn places() -> Arc<Semaphore> {
-    Arc::new(Semaphore::new(BACKUPS_MAX))
 }
 
 /// Where the frames go.

@@ -29,7 +29,7 @@ pub async fn raise_here(replica: &Replica, level: u32) -> Result<bool, MemberErr
     if !replica.leads(&metrics) || !replica.formed.load(Ordering::Acquire) {
         return Err(MemberError::NotLeader);
     }
-    let now = replica.endpoint.standing.format_level();
+    let now = replica.endpoint.membership.format_level();
     if level == now {
         return Ok(false);
     }

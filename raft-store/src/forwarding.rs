@@ -2,22 +2,15 @@
 //!
 //! A refusal as [`ProposeRefusal::NotLeader`] is definite: nothing was done, and another leader can be looked for.
 
-use crate::api::{LeaderInfo, MemberChange, MemberChanged, MemberError};
-use crate::checksums::accept::accept_here;
-use crate::election::run::Elector;
+use crate::api::LeaderInfo;
 use crate::election::shared::Election;
-use crate::format_level::raise_here;
-use crate::in_flight::{Admitted, InFlight, forward, replaced};
-use crate::membership::changes::change_here;
-use crate::peer_server::Forwarded;
-use crate::raft::lanes::{Lane, Slot};
-use crate::raft::types::{LogId, Proposed};
+use crate::in_flight::{Admitted, forward, replaced};
+use crate::raft::lanes::Slot;
+use crate::raft::types::Proposed;
 use crate::replica::{Replica, until_acknowledged};
 use crate::transport::client::RpcError;
 use crate::transport::confirmations::Moment;
-use crate::transport::early_election::witness;
-use crate::transport::leader_link::Leadership;
-use crate::transport::wire::{ProposeRefusal, ProposedReply, ReadIndexReply, Reply, Request, Witness};
+use crate::transport::wire::{ProposeRefusal, ProposedReply, ReadIndexReply, Reply, Request};
 use bytes::Bytes;
 use holdfast_core::codec::decode;
 use holdfast_core::command::{Command, Proposal};
@@ -26,7 +19,6 @@ use holdfast_types::backoff::Backoff;
 use holdfast_types::planted::{Bug, planted};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::ReadPolicy;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -168,14 +160,15 @@ pub async fn read_index_at(replica: &Replica, leader: u64, timeout: Duration) ->
     }
 }
 
-async fn read_index_here(replica: &Replica) -> Option<ReadIndexReply> {
+pub async fn read_index_here(replica: &Replica) -> Option<ReadIndexReply> {
     // A read makes openraft send heartbeats, which a leader that gives way must not.
     let leads = replica.election.leader() == Some(replica.id());
     if !leads || replica.disk.is_stuck() || replica.checksums.is_stopped() {
         return None;
     }
     if planted(Bug::ReadsAskNoMajority) {
-        let (applied, term) = (*replica.applied.borrow(), replica.metrics().current_term);
+        let applied = *replica.applied.borrow();
+        let term = replica.metrics().current_term;
         return Some(ReadIndexReply { index: applied.index, term, now_ms: applied.cluster_time_ms });
     }
     let number = replica.endpoint.confirmations.next_number();
@@ -199,67 +192,12 @@ async fn is_confirmed(replica: &Replica, since: Moment) -> bool {
     if term != since.term {
         return false;
     }
-    let (me, mut leader) = (replica.id(), replica.leader.subscribe());
+    let me = replica.id();
+    let mut leader = replica.leader.subscribe();
     tokio::select! {
         biased;
         () = replica.endpoint.confirmations.quorum(me, since, membership.get_joint_config()) => true,
         _ = leader.wait_for(|leader| leader.as_ref().is_none_or(|leader| leader.id != me)) => false,
         () = tokio::time::sleep(replica.election.timing.response()) => false,
-    }
-}
-
-/// What a replica does for its peers beyond Raft.
-pub struct PeerRequests {
-    pub replica: Arc<Replica>,
-    /// Bounds what peers forward together with what clients propose here.
-    pub in_flight: Arc<InFlight>,
-}
-
-impl Forwarded for PeerRequests {
-    async fn propose_here(
-        &self,
-        proposal: Bytes,
-        deadline: Duration,
-    ) -> Result<ProposedReply, ProposeRefusal> {
-        let lane = decode::<Proposal>(&proposal).map_or(Lane::Requests, |decoded| Lane::of(&decoded.command));
-        let admitted = self.in_flight.enter(lane, proposal.len()).ok_or(ProposeRefusal::Overloaded)?;
-        propose_at(&self.replica, self.replica.id(), &proposal, &admitted, deadline).await
-    }
-
-    async fn accept_checksum_here(&self, index: u64, value: u64) -> Result<bool, MemberError> {
-        accept_here(&self.replica, index, value).await
-    }
-
-    async fn raise_format_level_here(&self, level: u32) -> Result<bool, MemberError> {
-        raise_here(&self.replica, level).await
-    }
-
-    async fn change_members_here(&self, change: MemberChange) -> Result<MemberChanged, MemberError> {
-        change_here(&self.replica, change).await
-    }
-
-    async fn read_index_here(&self) -> Option<ReadIndexReply> {
-        read_index_here(&self.replica).await
-    }
-
-    async fn relay_here(&self, message: Vec<u8>) -> Option<Vec<u8>> {
-        let response = self.replica.relay_handler.get()?(message);
-        Some(response.await)
-    }
-
-    fn may_lead(&self) -> bool {
-        self.replica.may_lead()
-    }
-
-    fn witness(&self, leader: Leadership) -> Option<Witness> {
-        witness(&*self.replica, leader)
-    }
-
-    fn committed(&self) -> Option<LogId> {
-        self.replica.storage.log.committed()
-    }
-
-    fn fail(&self, why: String) {
-        self.replica.life.fail(why);
     }
 }

@@ -24,8 +24,9 @@
 //!
 //! | module | holds |
 //! | --- | --- |
-//! | `open`, `store`, `status`, `backup` | the handle [`Store`]: opens a replica and uses it |
-//! | `forwarding`, `orders` | proposals, reads and operators' orders, on their way to the leader |
+//! | `open`, `store`, `orders`, `status`, `backup` | the handle [`Store`]: opens a replica and uses it |
+//! | `peer_server` | serves what peers send |
+//! | `forwarding` | proposals and reads, on their way to the leader |
 //! | `tasks`, `checksums`, `format_level` | what a running replica does by itself, or when the leader is asked |
 //! | `membership` | forming the cluster, and changing its members |
 //! | `replica` | a running replica, as all of the above share it |
@@ -134,7 +135,7 @@ pub mod fuzzed {
 /// What a replica decides without IO, for the simulation in `tests/simulation`. No interface for others.
 #[doc(hidden)]
 pub mod simulated {
-    pub use crate::cluster_view::membership::{AppliedMembers, Standing};
+    pub use crate::cluster_view::membership::{AppliedMembers, MembershipView};
     pub use crate::election::pulse::Pulse;
     pub use crate::election::run::{Elector, hand_over, run as elect};
     pub use crate::election::shared::Election;
@@ -152,7 +153,7 @@ pub mod simulated {
     };
     pub use crate::replica::{answer_to, has_answered, leads_with_quorum, until_acknowledged};
     pub use crate::state::entry::apply_entry;
-    pub use crate::system::disk_fitness::{Judge as DiskJudge, Seen as DiskSeen, Waits as DiskWaits};
+    pub use crate::system::disk_fitness::{DiskSample, Judge as DiskJudge, Waits as DiskWaits};
     pub use crate::tasks::leader_duties::{due_ends, due_tick};
     pub use crate::transport::confirmations::Moment;
     pub use crate::transport::contradiction::{contradicts, snapshot_contradicts};

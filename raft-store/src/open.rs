@@ -1,15 +1,15 @@
 //! Opens a data directory and starts the replica in it.
 
 use crate::api::{LeaderInfo, OpenError, StoreConfig, storage};
+use crate::backup::BACKUPS_MAX;
 use crate::checksums::compare;
 use crate::cluster_view::checksums::Checksums;
-use crate::cluster_view::membership::Standing;
+use crate::cluster_view::membership::MembershipView;
 use crate::data_dir::inspect::check_ends;
 use crate::data_dir::lock::lock_whole_dir;
 use crate::election;
 use crate::election::shared::Election;
 use crate::election::timing::Timing;
-use crate::forwarding::PeerRequests;
 use crate::identity::naming::{DiskIdentity, Founding, Me, founders};
 use crate::in_flight::InFlight;
 use crate::log::store::LogStore;
@@ -56,7 +56,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 /// What an opened data directory is.
 pub enum Opened {
@@ -102,7 +102,7 @@ impl Store {
             replica,
             in_flight,
             wakeups,
-            backups: crate::backup::places(),
+            backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
             thread: Arc::new(Mutex::new(Some(thread))),
             background: Arc::new(Mutex::new(vec![watch, scrub])),
         })
@@ -148,12 +148,14 @@ async fn start(
     let me = Me { id: naming.member_id, cluster_id: naming.cluster_id.clone(), disk: log.disk().clone() };
     let id = me.id;
     tracing::info!(id, cluster = %me.cluster_id, disk = %me.disk.identity, start = me.disk.starts.last().number, "this is a member");
-    let endpoint = Endpoint::new(me, config.advertise_url.clone(), Standing::new(members));
+    let endpoint = Endpoint::new(me, config.advertise_url.clone(), MembershipView::new(members));
     let endpoint = Arc::new(endpoint.with_tls(config.peer_tls.clone()));
-    let (checksums, hurries) = (Arc::new(checksums), Arc::<Hurries>::default());
+    let checksums = Arc::new(checksums);
+    let hurries = Arc::<Hurries>::default();
     let timing = Timing::from_ms(config.election_timeout_ms);
     let election = Arc::new(Election::new(id, endpoint.me.disk.starts.last().number, timing, boot_ms));
-    let (election_clients, spares) = (Arc::new(RpcClients::new(endpoint.clone())), Arc::<Spares>::default());
+    let election_clients = Arc::new(RpcClients::new(endpoint.clone()));
+    let spares = Arc::<Spares>::default();
     let network = PeerFactory {
         endpoint: endpoint.clone(),
         checksums: checksums.clone(),
@@ -178,12 +180,12 @@ async fn start(
         election_clients,
         relay_clients: RpcClients::new(endpoint.clone()),
         relay_handler: Default::default(),
-        election: election.clone(),
+        election,
         probes: Probes::default(),
-        endpoint: endpoint.clone(),
-        checksums: checksums.clone(),
+        endpoint,
+        checksums,
         leader_link: Arc::default(),
-        stamper: stamper.clone(),
+        stamper,
         disk: Arc::new(DiskFitness::default()),
         applied: applied_rx,
         leader: watch::Sender::new(None),
@@ -193,20 +195,14 @@ async fn start(
         config,
     });
     let server = Arc::new(PeerServer {
-        endpoint,
-        checksums,
+        replica: replica.clone(),
+        in_flight,
         hurries,
-        leader_link: replica.leader_link.clone(),
-        naming: naming.clone(),
-        raft: raft.clone(),
-        election,
-        forwarded: Arc::new(PeerRequests { replica: replica.clone(), in_flight }),
         receiver: SnapshotReceiver {
             turns: Turns::default(),
             snapshots,
             disk_reserve_bytes: replica.config.disk_reserve_bytes,
         },
-        stamper,
         openings: Openings::new(replica.config.peer_tls.clone()),
     });
     let Lifetime { tasks, cancel, .. } = &replica.life;
@@ -254,7 +250,8 @@ fn check_databases(
     state: &StateHandle,
     snapshots: &Snapshots,
 ) -> Result<bool, OpenError> {
-    let (log_dir, state_dir) = (dir.join("log"), dir.join("state"));
+    let log_dir = dir.join("log");
+    let state_dir = dir.join("state");
     let formed = View(state).cluster().map_err(storage("reading the state", &state_dir))?;
     if let Some(cluster) = formed.as_ref().filter(|cluster| cluster.cluster_id != cluster_id) {
         return Err(storage("comparing log and state", dir)(format!(
@@ -316,7 +313,8 @@ fn initial_membership(founding: &Founding) -> Option<BTreeMap<u64, Member>> {
 }
 
 async fn write_proposals(replica: Arc<Replica>, groups: Groups) {
-    let (raft, election) = (&replica.raft, &replica.election);
+    let raft = &replica.raft;
+    let election = &replica.election;
     let write = |proposed, responder: Responder| async move {
         if election.is_handing_over() {
             // The proposer may have timed out.
@@ -342,7 +340,8 @@ async fn elect(replica: Arc<Replica>, spares: Arc<Spares>) {
 
 async fn keep_spares(replica: &Replica, spares: &Spares) {
     loop {
-        let (metrics, links) = (replica.metrics(), replica.election.links());
+        let metrics = replica.metrics();
+        let links = replica.election.links();
         let membership = metrics.membership_config.membership();
         let linked = membership.voter_ids().filter(|id| links.contains_key(id));
         let voters = linked.filter_map(|id| Some((id, membership.get_node(&id)?.clone())));

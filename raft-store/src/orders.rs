@@ -1,11 +1,12 @@
 //! Orders of an operator go to the leader, once a majority has confirmed it.
 
-use crate::api::{MemberChange, MemberChanged, MemberError};
+use crate::api::{MemberChange, MemberChanged, MemberError, MemberRole};
 use crate::checksums::accept::accept_here;
 use crate::format_level::raise_here;
 use crate::forwarding::{LeaderSearch, read_index_at};
 use crate::membership::changes::change_here;
 use crate::replica::Replica;
+use crate::store::Store;
 use crate::transport::client::RpcError;
 use crate::transport::wire::{Reply, Request};
 use std::time::Duration;
@@ -13,50 +14,61 @@ use std::time::Duration;
 /// How long a leader may take to have itself confirmed before an operator's order. That is up to two round trips.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Has the leader change the membership.
-pub async fn change_members(
-    replica: &Replica,
-    change: &MemberChange,
-    deadline: Duration,
-) -> Result<MemberChanged, MemberError> {
-    let request = Request::ChangeMembers(change.clone());
-    let here = || change_here(replica, change.clone());
-    ask_leader(replica, deadline, &request, here, |reply| match reply {
-        Reply::MembersChanged(result) => result,
-        other => unexpected(&other),
-    })
-    .await
-}
+impl Store {
+    /// Adds, moves or removes a member through the leader, which verifies the change. Retries while the answer is
+    /// "not the leader", until `deadline` from now: the same change has no effect the second time.
+    pub async fn change_members(
+        &self,
+        change: MemberChange,
+        deadline: Duration,
+    ) -> Result<MemberChanged, MemberError> {
+        let id = self.replica.id();
+        let request = Request::ChangeMembers(change.clone());
+        let here = || change_here(&self.replica, change.clone());
+        let asked = ask_leader(&self.replica, deadline, &request, here, |reply| match reply {
+            Reply::MembersChanged(result) => result,
+            other => unexpected(&other),
+        });
+        match asked.await {
+            // This member was removed before it heard the answer.
+            Err(MemberError::Stopped(_) | MemberError::OutcomeUnknown(_))
+                if change == (MemberChange::Remove { id }) && self.removed().is_some() =>
+            {
+                Ok(MemberChanged { id, role: MemberRole::Removed, changed: true })
+            }
+            result => result,
+        }
+    }
 
-/// Has the leader carry out an operator's decision which checksum is right.
-pub async fn accept_checksum(
-    replica: &Replica,
-    index: u64,
-    value: u64,
-    deadline: Duration,
-) -> Result<bool, MemberError> {
-    let request = Request::AcceptChecksum { index, value };
-    let here = || accept_here(replica, index, value);
-    ask_leader(replica, deadline, &request, here, |reply| match reply {
-        Reply::ChecksumAccepted(result) => result,
-        other => unexpected(&other),
-    })
-    .await
-}
+    /// Has the leader carry out an operator's decision: of the checksums at `index`, `value` is right. Voters that
+    /// have another one are removed, and keys can be acquired again. Retries while the answer is "not the leader",
+    /// until `deadline` from now. Returns whether anything changed: the same decision has no effect the second time.
+    pub async fn accept_checksum(
+        &self,
+        index: u64,
+        value: u64,
+        deadline: Duration,
+    ) -> Result<bool, MemberError> {
+        let request = Request::AcceptChecksum { index, value };
+        let here = || accept_here(&self.replica, index, value);
+        ask_leader(&self.replica, deadline, &request, here, |reply| match reply {
+            Reply::ChecksumAccepted(result) => result,
+            other => unexpected(&other),
+        })
+        .await
+    }
 
-/// Has the leader raise the format level.
-pub async fn raise_format_level(
-    replica: &Replica,
-    level: u32,
-    deadline: Duration,
-) -> Result<bool, MemberError> {
-    let request = Request::RaiseFormatLevel { level };
-    let here = || raise_here(replica, level);
-    ask_leader(replica, deadline, &request, here, |reply| match reply {
-        Reply::FormatLevelRaised(result) => result,
-        other => unexpected(&other),
-    })
-    .await
+    /// Has the leader raise the format level ([`holdfast_core::codec`]), if every member knows the new one. Retries while
+    /// the answer is "not the leader", until `deadline` from now. Returns whether it was lower before.
+    pub async fn raise_format_level(&self, level: u32, deadline: Duration) -> Result<bool, MemberError> {
+        let request = Request::RaiseFormatLevel { level };
+        let here = || raise_here(&self.replica, level);
+        ask_leader(&self.replica, deadline, &request, here, |reply| match reply {
+            Reply::FormatLevelRaised(result) => result,
+            other => unexpected(&other),
+        })
+        .await
+    }
 }
 
 fn unexpected<T>(reply: &Reply) -> Result<T, MemberError> {
@@ -109,6 +121,7 @@ async fn ask_leader<T, F: Future<Output = Result<T, MemberError>>>(
 
 /// The known leader, if a majority confirms it now.
 async fn confirmed_leader(replica: &Replica, search: &mut LeaderSearch) -> Option<u64> {
-    let (leader, timeout) = (search.known()?, search.left().min(CONFIRM_TIMEOUT));
+    let leader = search.known()?;
+    let timeout = search.left().min(CONFIRM_TIMEOUT);
     tokio::time::timeout(timeout, read_index_at(replica, leader, timeout)).await.ok()?.map(|_| leader)
 }

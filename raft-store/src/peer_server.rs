@@ -1,35 +1,35 @@
 //! Serving the peers.
 
-use crate::api::{MemberChange, MemberChanged, MemberError};
-use crate::cluster_view::checksums::Checksums;
-use crate::election::shared::Election;
-use crate::identity::naming::Naming;
-use crate::machine::Raft;
+use crate::checksums::accept::accept_here;
+use crate::election::run::Elector;
+use crate::format_level::raise_here;
+use crate::forwarding::{propose_at, read_index_here};
+use crate::in_flight::InFlight;
+use crate::membership::changes::change_here;
+use crate::raft::lanes::Lane;
 use crate::raft::lease::vote_despite_lease;
-use crate::raft::stamper::Stamper;
 use crate::raft::types::{LogId, TypeConfig, Vote};
+use crate::replica::Replica;
 use crate::rocksdb::open_files;
 use crate::snapshot::messages::SnapshotReply;
 use crate::snapshot::receive::{SnapshotReceiver, receive_header};
 use crate::transport::contradiction::{contradicts, snapshot_contradicts};
+use crate::transport::early_election::witness;
 use crate::transport::empty_append_delay::Hurries;
-use crate::transport::endpoint::Endpoint;
-use crate::transport::frames::{APPENDS_IN_FLIGHT_MAX, Frames, reply};
-use crate::transport::leader_link::{LeaderLink, Leadership};
+use crate::transport::frames::{APPENDS_IN_FLIGHT_MAX, Frames, reply, rpc_frame, write_queued};
+use crate::transport::leader_link::Leadership;
 use crate::transport::opening::Openings;
 use crate::transport::protocol_1;
 use crate::transport::wire::{
-    Append, Greeting, Mode, Opening, OpeningReply, ProposeRefusal, ProposedReply, ReadIndexReply, Reply,
-    Request, StreamReply, Witness,
+    Append, Greeting, Mode, Opening, OpeningReply, ProposeRefusal, Reply, Request, StreamReply,
 };
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
 use holdfast_core::codec::{decode, encode};
 use holdfast_core::command::Proposal;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use openraft::storage::Snapshot;
-use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -42,71 +42,21 @@ use tokio_util::sync::CancellationToken;
 /// Requests in flight on one rpc connection.
 const REQUESTS_IN_FLIGHT_MAX: usize = 4096;
 
-/// What the server asks of the replica beyond Raft itself.
-pub trait Forwarded: Send + Sync + 'static {
-    /// Proposes here, if this replica leads.
-    fn propose_here(
-        &self,
-        proposal: Bytes,
-        deadline: Duration,
-    ) -> impl Future<Output = Result<ProposedReply, ProposeRefusal>> + Send;
-
-    /// Changes the membership, if this replica leads.
-    fn change_members_here(
-        &self,
-        change: MemberChange,
-    ) -> impl Future<Output = Result<MemberChanged, MemberError>> + Send;
-
-    /// Carries out an operator's decision which checksum is right, if this replica leads.
-    fn accept_checksum_here(
-        &self,
-        index: u64,
-        value: u64,
-    ) -> impl Future<Output = Result<bool, MemberError>> + Send;
-
-    /// Carries out an operator's order to raise the format level, if this replica leads.
-    fn raise_format_level_here(&self, level: u32) -> impl Future<Output = Result<bool, MemberError>> + Send;
-
-    /// Confirms leadership and says up to where a reader must have applied, if this replica leads.
-    fn read_index_here(&self) -> impl Future<Output = Option<ReadIndexReply>> + Send;
-
-    /// The response of the controller around this replica, if there is one.
-    fn relay_here(&self, message: Vec<u8>) -> impl Future<Output = Option<Vec<u8>>> + Send;
-
-    /// Whether this replica would be a good leader.
-    fn may_lead(&self) -> bool;
-
-    /// Says whether this replica has evidence that the process of that leader has ended.
-    fn witness(&self, leader: Leadership) -> Option<Witness>;
-
-    /// The last entry that this replica knows to be committed.
-    fn committed(&self) -> Option<LogId>;
-
-    /// Stops this replica for good.
-    fn fail(&self, why: String);
-}
-
 /// Serves the peers of one replica.
-pub struct PeerServer<F> {
-    pub endpoint: Arc<Endpoint>,
-    pub checksums: Arc<Checksums>,
+pub struct PeerServer {
+    pub replica: Arc<Replica>,
+    /// Bounds what peers forward together with what clients propose here.
+    pub in_flight: Arc<InFlight>,
     pub hurries: Arc<Hurries>,
-    pub leader_link: Arc<LeaderLink>,
-    pub naming: Naming,
-    pub raft: Raft,
-    pub election: Arc<Election>,
-    pub forwarded: Arc<F>,
     /// Where snapshots arrive.
     pub receiver: SnapshotReceiver,
-    /// Told of every sign of a leader.
-    pub stamper: Arc<Stamper>,
     pub openings: Openings,
 }
 
-impl<F: Forwarded> PeerServer<F> {
+impl PeerServer {
     /// Accepts connections until cancelled.
     pub async fn run(self: Arc<Self>, listener: TcpListener, cancel: CancellationToken) {
-        let places = Arc::new(Semaphore::new(
+        let permits = Arc::new(Semaphore::new(
             usize::try_from(open_files::peers(open_files::limit())).unwrap_or(usize::MAX),
         ));
         loop {
@@ -123,11 +73,12 @@ impl<F: Forwarded> PeerServer<F> {
                     continue;
                 }
             };
-            let Ok(place) = places.clone().try_acquire_owned() else {
+            let Ok(permit) = permits.clone().try_acquire_owned() else {
                 tracing::warn!(%from, "too many peer connections; refused one");
                 continue;
             };
-            let (this, cancel) = (self.clone(), cancel.clone());
+            let this = self.clone();
+            let cancel = cancel.clone();
             tokio::spawn(async move {
                 tokio::select! {
                     result = this.serve(stream, from) => {
@@ -137,30 +88,22 @@ impl<F: Forwarded> PeerServer<F> {
                     }
                     () = cancel.cancelled() => {}
                 }
-                drop(place);
+                drop(permit);
             });
         }
     }
 
     async fn serve(self: &Arc<Self>, stream: TcpStream, from: SocketAddr) -> io::Result<()> {
         let (mut frames, greeting) = self.openings.receive(stream, from).await?;
-        let endpoint = &self.endpoint;
+        let endpoint = &self.replica.endpoint;
         let Greeting { versions, content: opening, .. } = &greeting;
         let hello = match opening {
             Opening::Hello(hello) => hello,
             // A process is named once. The answer to a second attempt says which name it has.
             Opening::Identify | Opening::Bind(_) => {
-                let mut naming = self.naming.clone();
-                if self
-                    .raft
-                    .metrics()
-                    .borrow_watched()
-                    .membership_config
-                    .membership()
-                    .nodes()
-                    .next()
-                    .is_some()
-                {
+                let mut naming = self.replica.naming.clone();
+                let members = self.replica.metrics().membership_config;
+                if members.membership().nodes().next().is_some() {
                     // The cluster is formed, so the asking process must not take the init for one that can be
                     // repeated.
                     naming.founding = None;
@@ -181,7 +124,7 @@ impl<F: Forwarded> PeerServer<F> {
                 return Err(io::Error::other(refusal));
             }
         }
-        let _open = self.leader_link.opened(hello.from);
+        let _open = self.replica.leader_link.opened(hello.from);
         let certificate = frames.get_ref().certificate().cloned();
         let served = async {
             match hello.mode {
@@ -197,25 +140,15 @@ impl<F: Forwarded> PeerServer<F> {
                 Err(io::Error::other(refusal))
             }
             served = served => served,
-            () = endpoint.standing.until_gone(hello.from) => Ok(()),
+            () = endpoint.membership.until_gone(hello.from) => Ok(()),
             () = endpoint.until_newer(hello.from_identity, now) => Ok(()),
         }
     }
 
     async fn serve_rpc(self: &Arc<Self>, frames: Frames, from: u64) -> io::Result<()> {
-        let (mut sink, mut stream) = frames.split();
-        let (answers, mut answered) = mpsc::channel::<Bytes>(REQUESTS_IN_FLIGHT_MAX);
-        let places = Arc::new(Semaphore::new(REQUESTS_IN_FLIGHT_MAX));
-        let writer = async {
-            while let Some(frame) = answered.recv().await {
-                sink.feed(frame).await?;
-                while let Ok(frame) = answered.try_recv() {
-                    sink.feed(frame).await?;
-                }
-                sink.flush().await?;
-            }
-            Ok::<(), io::Error>(())
-        };
+        let (sink, mut stream) = frames.split();
+        let (answers, answered) = mpsc::channel::<Bytes>(REQUESTS_IN_FLIGHT_MAX);
+        let permits = Arc::new(Semaphore::new(REQUESTS_IN_FLIGHT_MAX));
         let reader = async {
             while let Some(frame) = stream.next().await {
                 let frame = frame?;
@@ -224,34 +157,33 @@ impl<F: Forwarded> PeerServer<F> {
                 };
                 let id = u64::from_le_bytes(*id);
                 let request: Request = decode(body).map_err(io::Error::other)?;
-                let place = places.clone().acquire_owned().await.map_err(io::Error::other)?;
-                let (this, answers) = (self.clone(), answers.clone());
+                let permit = permits.clone().acquire_owned().await.map_err(io::Error::other)?;
+                let this = self.clone();
+                let answers = answers.clone();
                 tokio::spawn(async move {
                     let waits_to_apply = matches!(request, Request::Propose { .. } | Request::ReadIndex);
                     let body = encode(&this.handle(request, from).await);
                     // An invented id must not make the directory grow.
-                    if waits_to_apply && this.endpoint.standing.member(from).is_some() {
+                    if waits_to_apply && this.replica.endpoint.membership.member(from).is_some() {
                         this.hurries.of(from).notify_one();
                     }
-                    let mut frame = BytesMut::with_capacity(8 + body.len());
-                    frame.put_u64_le(id);
-                    frame.put_slice(&body);
-                    let _ = answers.send(frame.freeze()).await;
-                    drop(place);
+                    let _ = answers.send(rpc_frame(id, &body)).await;
+                    drop(permit);
                 });
             }
             Ok(())
         };
         tokio::select! {
             result = reader => result,
-            result = writer => result,
+            result = write_queued(sink, answered) => result,
         }
     }
 
     async fn handle(&self, request: Request, from: u64) -> Reply {
+        let replica = &*self.replica;
         match request {
             Request::Append(append) => {
-                self.leader_link.heard(Leadership { term: append.vote.term, id: append.vote.node });
+                replica.leader_link.heard(Leadership { term: append.vote.term, id: append.vote.node });
                 let request = match append.into_request().map_err(io::Error::other).and_then(|request| {
                     self.check_append(&request)?;
                     Ok(request)
@@ -259,10 +191,10 @@ impl<F: Forwarded> PeerServer<F> {
                     Ok(request) => request,
                     Err(error) => return Reply::Failed(error.to_string()),
                 };
-                match self.raft.append_entries(request).await {
+                match replica.raft.append_entries(request).await {
                     Ok(response) => {
                         if response.is_ok() {
-                            self.stamper.heard_of_leader();
+                            replica.stamper.heard_of_leader();
                         }
                         Reply::Append(response.into())
                     }
@@ -270,9 +202,9 @@ impl<F: Forwarded> PeerServer<F> {
                 }
             }
             Request::Vote(ask) => {
-                let voted = match ask.leadership_transfer || self.election.is_free() {
-                    true => vote_despite_lease(&self.raft, ask.into()).await,
-                    false => self.raft.vote(ask.into()).await,
+                let voted = match ask.leadership_transfer || replica.election.is_free() {
+                    true => vote_despite_lease(&replica.raft, ask.into()).await,
+                    false => replica.raft.vote(ask.into()).await,
                 };
                 match voted {
                     Ok(response) => Reply::Vote(response.into()),
@@ -281,9 +213,9 @@ impl<F: Forwarded> PeerServer<F> {
             }
             Request::PreVote(ask) => {
                 let request = VoteRequest::from(ask);
-                match self.raft.pre_vote(request.clone()).await {
+                match replica.raft.pre_vote(request.clone()).await {
                     Ok(mut response) => {
-                        if self.election.is_free() {
+                        if replica.election.is_free() {
                             protocol_1::disregard_lease(&request, &mut response);
                         }
                         Reply::Vote(response.into())
@@ -292,12 +224,12 @@ impl<F: Forwarded> PeerServer<F> {
                 }
             }
             // openraft would stand for election at once, even if this replica must not lead.
-            Request::Transfer { .. } if !self.forwarded.may_lead() => {
+            Request::Transfer { .. } if !replica.may_lead() => {
                 Reply::Transferred(Err("this replica must not lead".to_owned()))
             }
             Request::Transfer { from, to, last_log_id } => {
                 let request = TransferLeaderRequest::new(from.into(), to, last_log_id.map(Into::into));
-                Reply::Transferred(match self.raft.handle_transfer_leader(request).await {
+                Reply::Transferred(match replica.raft.handle_transfer_leader(request).await {
                     Ok(Ok(())) => Ok(()),
                     Ok(Err(error)) => Err(error.to_string()),
                     Err(error) => Err(error.to_string()),
@@ -305,43 +237,48 @@ impl<F: Forwarded> PeerServer<F> {
             }
             Request::Propose { proposal, deadline_ms } => {
                 // A proposal that replicas can't decode must not enter the log: it would stop all of them.
-                if let Err(error) = decode::<Proposal>(&proposal) {
-                    return Reply::Failed(error.to_string());
-                }
+                let lane = match decode::<Proposal>(&proposal) {
+                    Ok(decoded) => Lane::of(&decoded.command),
+                    Err(error) => return Reply::Failed(error.to_string()),
+                };
+                let Some(admitted) = self.in_flight.enter(lane, proposal.len()) else {
+                    return Reply::Proposed(Err(ProposeRefusal::Overloaded));
+                };
                 let deadline = Duration::from_millis(deadline_ms);
-                Reply::Proposed(self.forwarded.propose_here(Bytes::from(proposal), deadline).await)
+                Reply::Proposed(
+                    propose_at(replica, replica.id(), &Bytes::from(proposal), &admitted, deadline).await,
+                )
             }
-            Request::ReadIndex => Reply::ReadIndex(self.forwarded.read_index_here().await),
-            Request::ChangeMembers(change) => {
-                Reply::MembersChanged(self.forwarded.change_members_here(change).await)
-            }
-            Request::MayLead => Reply::MayLead(self.forwarded.may_lead()),
-            Request::LeaderGone(leader) => Reply::LeaderGone(self.forwarded.witness(leader)),
-            Request::Pulse(pulse) => Reply::Pulse(self.election.respond(from, pulse)),
+            Request::ReadIndex => Reply::ReadIndex(read_index_here(replica).await),
+            Request::ChangeMembers(change) => Reply::MembersChanged(change_here(replica, change).await),
+            Request::MayLead => Reply::MayLead(replica.may_lead()),
+            Request::LeaderGone(leader) => Reply::LeaderGone(witness(replica, leader)),
+            Request::Pulse(pulse) => Reply::Pulse(replica.election.respond(from, pulse)),
             Request::Probe(_) => Reply::Probe,
-            Request::Relay(message) => Reply::Relayed(self.forwarded.relay_here(message).await),
+            Request::Relay(message) => match replica.relay_handler.get() {
+                Some(handler) => Reply::Relayed(Some(handler(message).await)),
+                None => Reply::Relayed(None),
+            },
             Request::Checksums { from, published } => {
-                Reply::Checksums(self.checksums.exchange(from, published))
+                Reply::Checksums(replica.checksums.exchange(from, published))
             }
             Request::AcceptChecksum { index, value } => {
-                Reply::ChecksumAccepted(self.forwarded.accept_checksum_here(index, value).await)
+                Reply::ChecksumAccepted(accept_here(replica, index, value).await)
             }
-            Request::RaiseFormatLevel { level } => {
-                Reply::FormatLevelRaised(self.forwarded.raise_format_level_here(level).await)
-            }
+            Request::RaiseFormatLevel { level } => Reply::FormatLevelRaised(raise_here(replica, level).await),
         }
     }
 
     /// Stops this replica if a leader of its term or a later one contradicts what is committed here.
     fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
         let ids = request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
-        let committed = self.forwarded.committed();
+        let committed = self.replica.storage.log.committed();
         self.check_leader(request.vote, contradicts(committed, ids), committed)
     }
 
     fn check_leader(&self, vote: Vote, contradicts: bool, committed: Option<LogId>) -> io::Result<()> {
         // What a deposed leader sends does not matter.
-        if !contradicts || vote < self.raft.metrics().borrow_watched().vote {
+        if !contradicts || vote < self.replica.raft.metrics().borrow_watched().vote {
             return Ok(());
         }
         let why = format!(
@@ -349,18 +286,18 @@ impl<F: Forwarded> PeerServer<F> {
              acknowledged entries were lost elsewhere. Stop all members and compare their logs",
             vote.leader_id.term, committed
         );
-        self.forwarded.fail(why.clone());
+        self.replica.life.fail(why.clone());
         Err(io::Error::other(why))
     }
 
     async fn serve_append(&self, frames: Frames) -> io::Result<()> {
         let (mut sink, mut stream) = frames.split();
         let (requests, queue) = mpsc::channel(APPENDS_IN_FLIGHT_MAX);
-        let mut results = std::pin::pin!(self.raft.stream_append(ReceiverStream::new(queue)));
+        let mut results = std::pin::pin!(self.replica.raft.stream_append(ReceiverStream::new(queue)));
         let reader = async {
             while let Some(frame) = stream.next().await {
                 let append: Append = decode(&frame?).map_err(io::Error::other)?;
-                self.leader_link.heard(Leadership { term: append.vote.term, id: append.vote.node });
+                self.replica.leader_link.heard(Leadership { term: append.vote.term, id: append.vote.node });
                 let request = append.into_request().map_err(io::Error::other)?;
                 self.check_append(&request)?;
                 if requests.send(request).await.is_err() {
@@ -374,7 +311,7 @@ impl<F: Forwarded> PeerServer<F> {
             while let Some(result) = results.next().await {
                 let result = result.map_err(io::Error::other)?;
                 if result.is_ok() {
-                    self.stamper.heard_of_leader();
+                    self.replica.stamper.heard_of_leader();
                 }
                 sink.send(Bytes::from(encode(&StreamReply::from(result)))).await?;
             }
@@ -382,7 +319,8 @@ impl<F: Forwarded> PeerServer<F> {
         };
         // After the peer's last request, the answers to requests in flight are still sent. When there are no more
         // answers, because the leader has changed, the remaining requests are not needed.
-        let (mut reader, mut writer) = (std::pin::pin!(reader), std::pin::pin!(writer));
+        let mut reader = std::pin::pin!(reader);
+        let mut writer = std::pin::pin!(writer);
         tokio::select! {
             read = &mut reader => read.and(writer.await),
             written = &mut writer => written,
@@ -404,19 +342,20 @@ impl<F: Forwarded> PeerServer<F> {
     async fn receive_snapshot(&self, frames: &mut Frames, from: u64) -> io::Result<SnapshotReply> {
         let (header, meta) = receive_header(frames).await?;
         let vote: Vote = header.vote.into();
-        let known = self.raft.metrics().borrow_watched().vote;
+        let known = self.replica.raft.metrics().borrow_watched().vote;
         if known > vote {
             // The sender is deposed, and learns that from this answer.
             return Ok(SnapshotReply::Installed(known.into()));
         }
-        let committed = self.forwarded.committed();
+        let committed = self.replica.storage.log.committed();
         self.check_leader(vote, snapshot_contradicts(committed, meta.last_log_id), committed)?;
         let Some(turn) = self.receiver.turns.enter(vote).await else {
             return Err(io::Error::other("a newer leader is sending a snapshot"));
         };
         let snapshot = self.receiver.receive(frames, from, &header, &meta, &turn.cancelled).await?;
-        self.stamper.heard_of_leader();
+        self.replica.stamper.heard_of_leader();
         let response = self
+            .replica
             .raft
             .install_full_snapshot(vote, Snapshot { meta, snapshot })
             .await

@@ -202,7 +202,7 @@ impl Replica {
     /// Why this member serves no one any more, if it was removed.
     pub fn removed(&self) -> Option<String> {
         self.endpoint
-            .standing
+            .membership
             .dismissed()
             .then(|| format!("member {} was removed from the cluster", self.id()))
     }
@@ -240,7 +240,7 @@ impl Replica {
 
     /// Encodes a proposal at the format level that this replica has applied, which is never above the one in force.
     pub fn encode(&self, proposal: &Proposal) -> Bytes {
-        encode_at(proposal, self.endpoint.standing.format_level()).into()
+        encode_at(proposal, self.endpoint.membership.format_level()).into()
     }
 
     /// Proposes here, whether or not that is of use, and waits until the entry is applied. `anchor_ms` is where cluster time

@@ -175,24 +175,20 @@ impl Store {
     /// This replica and its cluster.
     pub fn status(&self) -> ReplicaStatus {
         let replica = &self.replica;
-        let metrics = replica.raft.metrics().borrow_watched().clone();
+        let metrics = replica.metrics();
+        let membership = metrics.membership_config.membership();
         let id = replica.id();
         let is_leader = metrics.current_leader == Some(id);
-        let voters: Vec<u64> = metrics.membership_config.membership().voter_ids().collect();
+        let voters: Vec<u64> = membership.voter_ids().collect();
         let leader = replica.leader.borrow().clone();
-        let (links, sets) =
-            (replica.election.links(), metrics.membership_config.membership().get_joint_config());
+        let links = replica.election.links();
+        let sets = membership.get_joint_config();
         // Without a leader, what matters is whose votes can elect one.
         let shown = match leader {
-            Some(_) => settled_voters(
-                metrics.membership_config.membership(),
-                metrics.committed_membership_config.membership(),
-            ),
+            Some(_) => settled_voters(membership, metrics.committed_membership_config.membership()),
             None => voters.iter().copied().collect(),
         };
-        let problems: BTreeMap<u64, Problem> = metrics
-            .membership_config
-            .membership()
+        let problems: BTreeMap<u64, Problem> = membership
             .nodes()
             .filter_map(|(member, _)| Some((*member, replica.endpoint.contacts.problem(*member)?)))
             .collect();
@@ -202,14 +198,12 @@ impl Store {
             let Some(problem) = problems.get(&member) else {
                 let refusal = replica.endpoint.contacts.snapshot_refusal(member);
                 let narrow = links.get(&member).filter(|link| link.is_narrow).map(|_| narrow_link(id));
-                return narrow.or(refusal).or_else(|| replica.endpoint.standing.awaits(member));
+                return narrow.or(refusal).or_else(|| replica.endpoint.membership.awaits(member));
             };
             let lost = lost_majority.clone().filter(|_| *problem == Problem::LostDisk);
             Some(lost.unwrap_or_else(|| problem.to_string()))
         };
-        let members = metrics
-            .membership_config
-            .membership()
+        let members = membership
             .nodes()
             .map(|(member, node)| (member, node, replica.endpoint.directory.versions_of(*member)))
             .map(|(member, node, versions)| MemberStatus {
@@ -246,7 +240,7 @@ impl Store {
             snapshot: replica.storage.snapshots.index(),
             members,
             checksums: replica.checksums.status(),
-            format_level: replica.endpoint.standing.format_level(),
+            format_level: replica.endpoint.membership.format_level(),
         }
     }
 
@@ -257,7 +251,7 @@ impl Store {
 
     /// Log index of the membership in force: it changes when a member comes, goes or moves.
     pub fn membership_index(&self) -> u64 {
-        self.replica.endpoint.standing.index()
+        self.replica.endpoint.membership.index()
     }
 
     /// First log index that is still in this replica's log; what comes before is in its snapshot.

@@ -1,13 +1,9 @@
-//! The handle of a running replica: proposes, reads, and asks the leader for changes.
+//! The handle of a running replica: proposes and reads. Operators' orders are in `orders`.
 
-use crate::api::{
-    Answer, LeaderInfo, MemberChange, MemberChanged, MemberError, MemberRole, ProposeError, ReadError,
-    ReadPoint,
-};
+use crate::api::{Answer, LeaderInfo, ProposeError, ReadError, ReadPoint};
 use crate::forwarding::{self, LeaderSearch};
 use crate::in_flight::{InFlight, replaced};
 use crate::membership::hand_over::hand_over;
-use crate::orders;
 use crate::raft::lanes::Lane;
 use crate::replica::Replica;
 use crate::state::wakeups::{RenewalsWanted, Wakeups};
@@ -34,7 +30,7 @@ pub struct Store {
     pub(crate) replica: Arc<Replica>,
     pub(crate) in_flight: Arc<InFlight>,
     pub(crate) wakeups: Arc<Wakeups>,
-    /// Places for backups.
+    /// Permits for backups.
     pub(crate) backups: Arc<Semaphore>,
     /// Not in `Replica`, which the thread's own tasks hold.
     pub(crate) thread: Arc<Mutex<Option<RaftThread>>>,
@@ -194,43 +190,6 @@ impl Store {
     /// at most `deadline`. Returns whether it no longer leads.
     pub async fn transfer_leadership(&self, to: Option<u64>, deadline: Duration) -> bool {
         hand_over(&self.replica, to, deadline).await
-    }
-
-    /// Adds, moves or removes a member through the leader, which verifies the change. Retries while the answer is
-    /// "not the leader", until `deadline` from now: the same change has no effect the second time.
-    pub async fn change_members(
-        &self,
-        change: MemberChange,
-        deadline: Duration,
-    ) -> Result<MemberChanged, MemberError> {
-        let id = self.replica.id();
-        match orders::change_members(&self.replica, &change, deadline).await {
-            // This member was removed before it heard the answer.
-            Err(MemberError::Stopped(_) | MemberError::OutcomeUnknown(_))
-                if change == (MemberChange::Remove { id }) && self.removed().is_some() =>
-            {
-                Ok(MemberChanged { id, role: MemberRole::Removed, changed: true })
-            }
-            result => result,
-        }
-    }
-
-    /// Has the leader carry out an operator's decision: of the checksums at `index`, `value` is right. Voters that
-    /// have another one are removed, and keys can be acquired again. Retries while the answer is "not the leader",
-    /// until `deadline` from now. Returns whether anything changed: the same decision has no effect the second time.
-    pub async fn accept_checksum(
-        &self,
-        index: u64,
-        value: u64,
-        deadline: Duration,
-    ) -> Result<bool, MemberError> {
-        orders::accept_checksum(&self.replica, index, value, deadline).await
-    }
-
-    /// Has the leader raise the format level ([`holdfast_core::codec`]), if every member knows the new one. Retries while
-    /// the answer is "not the leader", until `deadline` from now. Returns whether it was lower before.
-    pub async fn raise_format_level(&self, level: u32, deadline: Duration) -> Result<bool, MemberError> {
-        orders::raise_format_level(&self.replica, level, deadline).await
     }
 
     /// Resolves with the reason when the replica fails for good (disk, damage, other lease durations): the process

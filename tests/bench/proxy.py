@@ -164,12 +164,12 @@ class Client(asyncio.Protocol):
 
 
 async def measure_sockets(name, ports, path, host, count, processes):
-    places, clients = asyncio.Semaphore(AT_ONCE), []
+    permits, clients = asyncio.Semaphore(AT_ONCE), []
 
     async def open_one(number):
         head = f"GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: upgrade\r\nupgrade: websocket\r\n"
         head += "sec-websocket-version: 13\r\nsec-websocket-key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
-        async with places:
+        async with permits:
             # One address has ports for 28,000 connections.
             own, port = (f"127.0.0.{2 + number % 8}", 0), ports[number % len(ports)]
             _, client = await asyncio.get_running_loop().create_connection(Client, "127.0.0.1", port, local_addr=own)
@@ -180,7 +180,7 @@ async def measure_sockets(name, ports, path, host, count, processes):
     async def ask_one(number, client):
         # A masked text frame of eight bytes.
         frame = b"\x81\x88\0\0\0\0" + b"%08d" % number
-        async with places:
+        async with permits:
             begin = time.monotonic()
             assert await client.ask(frame, lambda data: len(data) >= len(frame)) == frame
             return (time.monotonic() - begin) * 1_000

@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 
 /// What one request was like.
 #[derive(Debug, Clone)]
-pub struct Seen {
+pub struct LoadSample {
     /// When it was sent.
     pub began: Instant,
     /// When it was answered.
@@ -28,14 +28,14 @@ pub struct Seen {
 pub struct Load {
     began: Instant,
     stop: Arc<AtomicBool>,
-    clients: Vec<JoinHandle<Vec<Seen>>>,
+    clients: Vec<JoinHandle<Vec<LoadSample>>>,
 }
 
 /// What the clients saw.
 #[derive(Debug)]
 pub struct Report {
     /// All requests, in the order in which they were answered.
-    pub seen: Vec<Seen>,
+    pub seen: Vec<LoadSample>,
 }
 
 /// A connect that starts a backend on a simulated drone.
@@ -81,13 +81,20 @@ impl Load {
     pub async fn stop(self) -> Report {
         self.stop.store(true, Ordering::Relaxed);
         let all = join_all(self.clients).await;
-        let mut seen: Vec<Seen> = all.into_iter().flat_map(|client| client.expect("a client")).collect();
+        let mut seen: Vec<LoadSample> =
+            all.into_iter().flat_map(|client| client.expect("a client")).collect();
         seen.sort_by_key(|request| request.ended);
         Report { seen }
     }
 }
 
-async fn one(client: Client, cluster: String, name: String, pause: Duration, stop: &AtomicBool) -> Vec<Seen> {
+async fn one(
+    client: Client,
+    cluster: String,
+    name: String,
+    pause: Duration,
+    stop: &AtomicBool,
+) -> Vec<LoadSample> {
     let mut seen = Vec::new();
     // Out of step with the others.
     tokio::time::sleep(pause.mul_f64(rand::random_range(0.0..=1.0))).await;
@@ -105,7 +112,7 @@ async fn one(client: Client, cluster: String, name: String, pause: Duration, sto
             };
             let what = format!("{} {key}", if read { "read" } else { "connect" });
             let failure = failure.map(|error| format!("{what}: {error}"));
-            seen.push(Seen { began, ended: Instant::now(), what, failure });
+            seen.push(LoadSample { began, ended: Instant::now(), what, failure });
             tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..=1.5))).await;
         }
     }

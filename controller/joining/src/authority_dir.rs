@@ -50,7 +50,8 @@ impl AuthorityDir {
             let (_, own) = made.map_err(|error| format!("creating a CA failed: {error}"))?;
             Ok::<_, String>(CaFiles { certificate: own.certificate, key: own.key })
         };
-        let (api, peer) = (create(Purpose::Api, None)?, create(Purpose::Peer, None)?);
+        let api = create(Purpose::Api, None)?;
+        let peer = create(Purpose::Peer, None)?;
         let proxy = create(Purpose::Proxy, Some(settings.domain.as_str()))?;
         Ok(Self { settings, cas: ClusterCas { api, peer, proxy } })
     }
@@ -83,7 +84,8 @@ impl AuthorityDir {
     /// Signs a key of the machine at `address`, and reads only the CA that this needs. Returns the certificate and that of its CA,
     /// which joiners look for, in PEM. May wait for a disk.
     pub fn sign(dir: &Path, purpose: Purpose, address: &str, key: &PublicKey) -> Result<String, String> {
-        let (settings, ca) = (read_settings(dir)?, read_ca(dir, purpose)?);
+        let settings = read_settings(dir)?;
+        let ca = read_ca(dir, purpose)?;
         let names = match purpose {
             Purpose::Api | Purpose::Peer => vec![address.to_owned()],
             Purpose::Proxy => vec![format!("*.{}", settings.domain), format!("*.{}", settings.cluster())],

@@ -96,7 +96,8 @@ mod tests {
 
     #[test]
     fn only_the_ca_with_the_fingerprint_is_found() {
-        let (own, other) = (ca(), ca());
+        let own = ca();
+        let other = ca();
         let token = JoinToken::new(vec!["a:1".into()], &own.certificate).unwrap();
         assert_eq!(token.find_ca(std::slice::from_ref(&other.der)), None);
         assert_eq!(token.find_ca(&[other.der, own.der]), Some(own.certificate));

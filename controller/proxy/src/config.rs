@@ -1,6 +1,6 @@
 //! The flags of `holdfast-proxy`.
 
-use crate::http::trusted::Network;
+use crate::http::trusted::parse_network;
 use crate::limits::Limits;
 use clap::Parser;
 use holdfast_api::names::{check_cluster, check_name};
@@ -8,9 +8,10 @@ use holdfast_api::proxy::SAVE_TIMEOUT_MS_MAX;
 use holdfast_api::{ControllerUrl, FieldError};
 use holdfast_link::discovery::CONTROLLERS_MAX;
 use holdfast_logging::{Filter, Format};
-use holdfast_settings::{ControllerAccess, checked, duration_ms, listen_addr};
+use holdfast_settings::{ControllerAccess, checked, duration_ms, listen_addr, usage_error};
 use hyper::Uri;
 use hyper::header::HeaderValue;
+use ipnet::IpNet;
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -55,8 +56,8 @@ pub struct Config {
     #[arg(long, value_name = "URL", value_parser = redirect)]
     pub root_redirect_url: Option<HeaderValue>,
     /// Addresses or CIDR ranges of load balancers whose X-Forwarded-For and X-Forwarded-Proto are passed to backends
-    #[arg(long, value_name = "CIDR,...", value_delimiter = ',', value_parser = Network::parse)]
-    pub(crate) trusted_proxies: Vec<Network>,
+    #[arg(long, value_name = "CIDR,...", value_delimiter = ',', value_parser = parse_network)]
+    pub(crate) trusted_proxies: Vec<IpNet>,
     /// How long a request waits for its backend to be ready before it gets 503; keep it below your load balancer's timeout
     #[arg(
         long = "hold-timeout",
@@ -93,12 +94,12 @@ impl Config {
         let config: Self = holdfast_settings::read(CONFIG_VARIABLE, args, env)?;
         if config.controllers.len() > CONTROLLERS_MAX {
             let count = config.controllers.len();
-            return Err(holdfast_settings::usage_error(&format!(
+            return Err(usage_error(&format!(
                 "controller must list at most {CONTROLLERS_MAX} URLs, got {count}"
             )));
         }
         if config.tls_cert.is_some() != config.tls_key.is_some() {
-            return Err(holdfast_settings::usage_error(
+            return Err(usage_error(
                 "tls-cert and tls-key must be given together: a certificate and its key",
             ));
         }
@@ -107,7 +108,8 @@ impl Config {
 
     /// The limits of a proxy with these flags that may have so many open files.
     pub fn limits(&self, open_files: u64) -> Limits {
-        let (limits, hold) = (Limits::new(open_files), Duration::from_millis(self.hold_timeout_ms));
+        let limits = Limits::new(open_files);
+        let hold = Duration::from_millis(self.hold_timeout_ms);
         Limits { hold, hold_navigation: limits.hold_navigation.min(hold), ..limits }
     }
 

@@ -1,17 +1,27 @@
-//! The Holdfast proxy: leads the URL that a connect returns to the backend behind it.
+//! The Holdfast proxy: routes the URL that a connect returns to the backend behind it.
 //!
 //! This crate is an unpublished part of the programs, and its items may change.
 //!
 //! ```text
-//!   browser ──HTTP/1.1, HTTP/2, WebSocket──▶ listener ──▶ proxy ──forward──▶ backend
-//!                                                           │      tunnel
-//!                                            lookup, hold   ▼
-//!                         any controller ◀──session──▶ routes (no IO)
+//!   client ── HTTP/1.1, HTTP/2, WebSocket
+//!     ▼
+//!   listener    accepts the connection
+//!     ▼
+//!   dispatch    reads the token from the path, or from a key URL, and takes the request through the steps below
+//!     ▼
+//!   routing     holds the request until its route is known, and gives it a slot ◀──┐
+//!     ▼                                                                            │
+//!   backend     forwards it, or tunnels an upgraded connection                  session ◀──▶ any controller
+//!     ▼                                                                            │
+//!   saves       holds the response to a write until the files are saved ◀──────────┘
 //! ```
+//!
+//! Each step is a folder. The folder `http` reads and rewrites the messages for all of them. `server` starts the tasks, and `proxy`
+//! holds the state that they share.
 //!
 //! Invariants:
 //!
-//! 1. A request reaches only the backend to which a controller said that its token leads, and only under the host of that
+//! 1. A request reaches only the backend to which a controller has routed its token, and only under the host of that
 //!    backend's cluster, or of its key (see `dispatch::key_url`).
 //! 2. The `x-verified-…` headers that a backend gets are the proxy's own, whatever the client sends.
 //! 3. What one client or backend does wrong ends that request alone. Bodies are passed on in parts and never held as a whole;

@@ -53,7 +53,8 @@ fn raise_open_files() -> u64 {
 
 async fn run(config: Config, limits: Limits) -> Result<(), String> {
     let listen = |kind| signal(kind).map_err(|error: io::Error| format!("cannot receive signals: {error}"));
-    let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
+    let mut terminate = listen(SignalKind::terminate())?;
+    let mut interrupt = listen(SignalKind::interrupt())?;
     let server = Server::start(config, limits).await.map_err(|error| error.to_string())?;
     holdfast_logging::notify_started("listening");
     tokio::select! {

@@ -3,7 +3,7 @@
 use hyper::StatusCode;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use std::time::Duration;
@@ -66,16 +66,6 @@ impl Drop for Counted<'_> {
     }
 }
 
-/// What is not counted here.
-#[derive(Debug)]
-pub(crate) struct State {
-    pub(crate) is_connected: bool,
-    pub(crate) routes: usize,
-    pub(crate) awaited: usize,
-    /// Open connections of clients, upgraded ones too.
-    pub(crate) connections: usize,
-}
-
 impl Metrics {
     pub(crate) fn answered(&self, status: StatusCode, after: Duration) {
         if let Some(class) = CLASSES.get(usize::from(status.as_u16() / 100).wrapping_sub(1)) {
@@ -88,17 +78,8 @@ impl Metrics {
         self.save_waits.observe(time.as_secs_f64());
     }
 
-    /// With what is not counted here.
-    pub(crate) fn registry(&self, state: &State) -> Registry {
-        let mut registry = Registry::with_prefix("holdfast_proxy");
-        for (name, help, value) in [
-            ("connected", "Whether there is a session with a controller", state.is_connected.into()),
-            ("routes", "Routes that are known", state.routes),
-            ("routes_awaited", "Tokens whose route is awaited", state.awaited),
-            ("connections", "Open connections of clients", state.connections),
-        ] {
-            registry.register(name, help, ConstGauge::new(value));
-        }
+    /// Adds its metrics to those that the proxy measures at this moment.
+    pub(crate) fn register(&self, registry: &mut Registry) {
         registry.register("requests_held", "Requests that wait for a route", self.held.clone());
         let help = "Connections that were upgraded, to WebSockets for example";
         registry.register("connections_upgraded", help, self.upgraded.clone());
@@ -112,6 +93,5 @@ impl Metrics {
         registry.register("save_wait_seconds", help, self.save_waits.clone());
         let help = "Responses that were replaced by a 502 or aborted, because no save was confirmed";
         registry.register("save_failures", help, self.save_failures.clone());
-        registry
     }
 }

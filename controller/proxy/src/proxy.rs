@@ -1,13 +1,13 @@
 //! What all connections share: the routes, for which requests are held, and the tunnels.
 
 use crate::backend::tunnel;
+use crate::config::Config;
 use crate::http::response::Own;
-use crate::http::trusted::Network;
 use crate::limits::Limits;
-use crate::metrics::{Counted, Metrics, State};
+use crate::metrics::{Counted, Metrics};
 use crate::routing::route::Route;
 use crate::routing::route_table::{Answer, Found, Lookup, Progress, Routes};
-use crate::routing::slots::{InUse, Places};
+use crate::routing::slots::{InUse, RequestSlots};
 use crate::saves::Saves;
 use crate::workers::Workers;
 use futures::future::OptionFuture;
@@ -15,9 +15,11 @@ use holdfast_api::key_url::Question;
 use holdfast_metrics::Report;
 use hyper::header::HeaderValue;
 use hyper::upgrade::OnUpgrade;
+use ipnet::IpNet;
 use parking_lot::{Mutex, MutexGuard};
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -30,14 +32,12 @@ pub(crate) struct Proxy {
     pub(crate) limits: Limits,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) root_redirect: Option<HeaderValue>,
-    pub(crate) trusted_proxies: Vec<Network>,
+    pub(crate) trusted_proxies: Vec<IpNet>,
     routes: Mutex<Routes>,
-    pub(crate) places: Arc<Places>,
+    pub(crate) slots: Arc<RequestSlots>,
     /// Notified when a controller must be asked about a token.
     pub(crate) questions: Notify,
     pub(crate) saves: Arc<Saves>,
-    /// Whether there is a session with a controller.
-    is_connected: AtomicBool,
     /// Cancelled when the proxy takes no more connections.
     pub(crate) stopping: CancellationToken,
     /// Cancelled when upgraded connections must end.
@@ -49,26 +49,19 @@ pub(crate) struct Proxy {
 }
 
 impl Proxy {
-    pub(crate) fn new(
-        cluster: String,
-        limits: Limits,
-        root_redirect: Option<HeaderValue>,
-        trusted_proxies: Vec<Network>,
-        save_timeout_ms: u64,
-        workers: Workers,
-    ) -> Self {
-        let (metrics, connections) = (Arc::<Metrics>::default(), TaskTracker::new());
+    pub(crate) fn new(config: &Config, limits: Limits, workers: Workers) -> Self {
+        let metrics = Arc::<Metrics>::default();
+        let connections = TaskTracker::new();
         Self {
-            saves: Arc::new(Saves::new(save_timeout_ms, metrics.clone())),
-            places: Arc::new(Places::new(&limits, connections.clone())),
-            cluster,
+            saves: Arc::new(Saves::new(config.save_timeout_ms, metrics.clone())),
+            slots: Arc::new(RequestSlots::new(&limits, connections.clone())),
+            cluster: config.cluster.clone(),
             limits,
             metrics,
-            root_redirect,
-            trusted_proxies,
-            routes: Mutex::new(Routes::new()),
+            root_redirect: config.root_redirect_url.clone(),
+            trusted_proxies: config.trusted_proxies.clone(),
+            routes: Mutex::default(),
             questions: Notify::new(),
-            is_connected: AtomicBool::new(false),
             stopping: CancellationToken::new(),
             ending: CancellationToken::new(),
             connections,
@@ -86,21 +79,26 @@ impl Proxy {
         u64::try_from(self.epoch.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    pub(crate) fn set_connected(&self, is_connected: bool) {
-        self.is_connected.store(is_connected, Ordering::Relaxed);
-    }
-
     /// Whether requests should come here.
     pub(crate) fn is_ready(&self) -> bool {
-        self.is_connected.load(Ordering::Relaxed) && !self.stopping.is_cancelled()
+        self.routes().is_connected && !self.stopping.is_cancelled()
     }
 
     /// What it says of itself.
     pub(crate) fn report(&self) -> Report {
         let (routes, awaited) = self.routes().counts();
-        let is_connected = self.is_connected.load(Ordering::Relaxed);
-        let state = State { is_connected, routes, awaited, connections: self.connections.len() };
-        Report { metrics: self.metrics.registry(&state), is_ready: self.is_ready() }
+        let is_connected = self.routes().is_connected;
+        let mut metrics = Registry::with_prefix("holdfast_proxy");
+        for (name, help, value) in [
+            ("connected", "Whether there is a session with a controller", usize::from(is_connected)),
+            ("routes", "Routes that are known", routes),
+            ("routes_awaited", "Tokens whose route is awaited", awaited),
+            ("connections", "Open connections of clients", self.connections.len()),
+        ] {
+            metrics.register(name, help, ConstGauge::new(value));
+        }
+        self.metrics.register(&mut metrics);
+        Report { metrics, is_ready: self.is_ready() }
     }
 
     /// Where the token leads. Waits for it at most for `hold`.
@@ -125,7 +123,7 @@ impl Proxy {
         let _waiting = Waiting { proxy: self, token, answer: Some(answer) };
         let host = Question::parse(token).map_or("", |question| question.host);
         let routes_are_scarce = self.routes().are_scarce();
-        let mut slot = self.places.wait(host, routes_are_scarce).ok_or(Own::Busy)?;
+        let mut slot = self.slots.wait(host, routes_are_scarce).ok_or(Own::Busy)?;
         // A browser is told at once that there is no drone, since its page keeps trying.
         let is_over = |progress: &Progress| match progress {
             Progress::Waits(reason) => *reason == Own::NoDrone && hold <= self.limits.hold_navigation,
@@ -139,9 +137,7 @@ impl Proxy {
         let progress = answers.borrow().clone();
         match progress {
             Progress::Answered(answer) => answer,
-            Progress::Waits(_) if is_late && !self.is_connected.load(Ordering::Relaxed) => {
-                Err(Own::NoController)
-            }
+            Progress::Waits(_) if is_late && !self.routes().is_connected => Err(Own::NoController),
             Progress::Waits(reason) => Err(reason),
         }
     }

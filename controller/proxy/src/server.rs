@@ -18,7 +18,7 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::task::JoinSet;
 use tokio::time::{interval, timeout};
 
-/// Time between two looks for idle connections to close.
+/// Time between two checks for idle connections to close.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Connections that may wait to be accepted, as when all clients of another proxy arrive at once. The kernel lowers it to
 /// `net.core.somaxconn`.
@@ -69,30 +69,21 @@ impl Server {
             _ => None,
         };
         let name = config.name();
-        let controllers = config.access.authorise(config.controllers)?;
+        let controllers = config.access.authorise(config.controllers.clone())?;
         let discovery = Discovery::new(controllers, config.access.tls()?)
             .map_err(|error| StartError::Discovery(error.to_string()))?;
         let (listener, address) = listen(config.listen)?;
-        let metrics = match config.metrics_listen {
-            Some(address) => Some(listen(address)?),
-            None => None,
-        };
+        let metrics = config.metrics_listen.map(listen).transpose()?;
         let metrics_address = metrics.as_ref().map(|(_, address)| *address);
-        let proxy = Arc::new(Proxy::new(
-            config.cluster.clone(),
-            limits,
-            config.root_redirect_url,
-            config.trusted_proxies,
-            config.save_timeout_ms,
-            Workers::start().await.map_err(|error| StartError::Listen {
-                address,
-                error: io::Error::other(format!("a worker thread cannot start: {error}")),
-            })?,
-        ));
+        let workers = Workers::start().await.map_err(|error| StartError::Listen {
+            address,
+            error: io::Error::other(format!("a worker thread cannot start: {error}")),
+        })?;
+        let proxy = Arc::new(Proxy::new(&config, limits, workers));
         tracing::info!(name, cluster = config.cluster, %address, tls = tls.is_some(), "proxy starts");
         let mut tasks = JoinSet::new();
         tasks.spawn(listener::serve(proxy.clone(), listener, tls.clone()));
-        tasks.spawn(Session { name, cluster: config.cluster, discovery, proxy: proxy.clone() }.run());
+        tasks.spawn(Session { name, discovery, proxy: proxy.clone() }.run());
         tasks.spawn(close_idle(proxy.clone()));
         if let Some((listener, _)) = metrics {
             let proxy = proxy.clone();

@@ -7,7 +7,7 @@
 //!     └──────────answers─── reader ◀────┘
 //! ```
 //!
-//! A question has no time-out, since the answer comes only when the backend is ready. So the controller is watched instead:
+//! A question has no timeout, since the answer comes only when the backend is ready. So the controller is watched instead:
 //! one that is cut off from the others never answers, and is left.
 
 use crate::http::response::Own;
@@ -30,7 +30,7 @@ use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tracing::{info, warn};
 
-/// Time between two pings, and between two looks for keep-alives that are due.
+/// Time between two pings, and between two checks for keep-alives that are due.
 const TICK: Duration = Duration::from_secs(1);
 /// How often the controller is told whose tokens are in use.
 const IN_USE_INTERVAL: Duration = Duration::from_secs(3);
@@ -57,7 +57,6 @@ enum End {
 /// The session task.
 pub(crate) struct Session {
     pub(crate) name: String,
-    pub(crate) cluster: String,
     pub(crate) discovery: Discovery,
     pub(crate) proxy: Arc<Proxy>,
 }
@@ -75,7 +74,6 @@ impl Session {
                     Err(error) => self.discovery.log_failure(&url, &error),
                     Ok(end) => {
                         self.proxy.routes().end_session(self.proxy.now_ms());
-                        self.proxy.set_connected(false);
                         warn!(controller = url, "session lost: {end}");
                         break;
                     }
@@ -95,7 +93,7 @@ impl Session {
             return Err(End::NotReady);
         }
         let purpose = Purpose {
-            cluster: &self.cluster,
+            cluster: &self.proxy.cluster,
             socket: "proxy-socket",
             message_bytes_max: MESSAGE_BYTES_MAX,
             needs_large_packets: false,
@@ -106,7 +104,6 @@ impl Session {
         info!(controller = url, name = handshake.name, "connected");
         let lease_ms = handshake.lease.map(|lease| lease.expiry_ms);
         self.proxy.routes().begin_session(lease_ms, self.proxy.now_ms());
-        self.proxy.set_connected(true);
         let (sink, stream) = socket.split();
         Ok(tokio::select! {
             end = self.write(sink, handshake.closes) => end.into(),
@@ -174,7 +171,7 @@ impl Session {
             match message::read(text.as_str()) {
                 Ok(MessageToProxy::RouteInfoResponse { token, route_info, reason }) => {
                     let found = match route_info {
-                        Some(route) if is_same_cluster(&route.cluster, &self.cluster) => Ok(*route),
+                        Some(route) if is_same_cluster(&route.cluster, &self.proxy.cluster) => Ok(*route),
                         Some(_) => Err(Own::WrongHost),
                         None => Err(Own::from(reason)),
                     };

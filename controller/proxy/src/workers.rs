@@ -30,7 +30,8 @@ pub(crate) struct Workers {
 
 impl Workers {
     pub(crate) async fn start() -> io::Result<Self> {
-        let (mut runtimes, stop) = (Vec::new(), watch::Sender::new(()));
+        let mut runtimes = Vec::new();
+        let stop = watch::Sender::new(());
         for _ in 0..count() {
             let (started, handle) = oneshot::channel();
             let mut stop = stop.subscribe();

@@ -309,5 +309,5 @@ async fn connections_above_the_bound_are_closed() {
     }
     assert_eq!(get(proxy.address(), "/t/", "").await.status, 0);
     open.pop();
-    until("a free place", async || get(proxy.address(), "/t/", "").await.status == 200).await;
+    until("a free slot", async || get(proxy.address(), "/t/", "").await.status == 200).await;
 }

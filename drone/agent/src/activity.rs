@@ -1,7 +1,7 @@
 //! Which backends have open TCP connections, as the kernel's tables say, and what of that the controllers have to hear.
 //!
 //! ```text
-//!   every second:  /proc/net/tcp{,6} ──look──▶ Seen of each port ──▶ Tracker ──BackendActivity──▶ controller
+//!   every second:  /proc/net/tcp{,6} ──look──▶ PortActivity of each port ──▶ Tracker ──BackendActivity──▶ controller
 //!                  (one read for all backends)                           ▲                            │
 //!                                                                        └──────── AckActivity ◀──────┘
 //! ```
@@ -34,7 +34,7 @@ const LOOK_VALID_MS: i64 = 5_000;
 
 /// What was seen of a port.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Seen {
+pub struct PortActivity {
     /// Open connections.
     pub open: u64,
     /// How long ago the last one ended whose end is remembered, in milliseconds.
@@ -43,7 +43,7 @@ pub struct Seen {
 
 /// Where a backend's connections are seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct ScanTarget {
     /// A process in the network namespace that the backend listens in; `None`: the drone's own.
     pub pid: Option<i32>,
     /// The port it listens on there.
@@ -137,12 +137,12 @@ pub struct Tracker {
 impl Tracker {
     /// A ready backend was looked at. The first look begins its watch: idle since then, if nothing is seen. `None` if the
     /// look failed.
-    pub fn seen(&mut self, backend: &str, token: u64, seen: Option<Seen>, now_ms: i64) {
+    pub fn seen(&mut self, backend: &str, token: u64, seen: Option<PortActivity>, now_ms: i64) {
         if self.backends.get(backend).is_some_and(|known| known.token != token) {
             self.forget(backend);
         }
         let awake = u64::from(self.is_awake(backend, now_ms));
-        let seen = seen.map(|seen| Seen { open: seen.open.saturating_add(awake), ..seen });
+        let seen = seen.map(|seen| PortActivity { open: seen.open.saturating_add(awake), ..seen });
         let new = || Watched {
             token,
             first_seen_ms: now_ms,

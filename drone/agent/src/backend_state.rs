@@ -7,7 +7,7 @@
 //! 2. `terminated` is reported only on [`Observation::Gone`]: nothing of the backend is left.
 //! 3. An end that has begun is never taken back; it can only turn from soft to hard.
 
-use crate::activity::Place;
+use crate::activity::ScanTarget;
 use crate::clock::DroneClock;
 use holdfast_api::backend::message;
 use holdfast_api::{BackendState, BackendStatus, Deadlines, TerminationKind, TerminationReason};
@@ -93,7 +93,7 @@ pub enum Observation {
     /// Nothing of it is left, and its end was not seen: the machine was started again, or its guard was killed.
     Lost,
     /// Where its connections are seen, if not at its port on this machine.
-    ConnectionsAt(Place),
+    ConnectionsAt(ScanTarget),
     /// Its guard has this hard deadline, in milliseconds of `CLOCK_BOOTTIME`, or will be started with it.
     Holds(i64),
     /// What it uses, in the form that the controllers get.

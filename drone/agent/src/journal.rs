@@ -19,7 +19,7 @@
 //! - *A field* is added with `#[serde(default)]` and needs no new version: earlier drones ignore it.
 //! - *A variant* of an end's kind or reason needs none either: an earlier drone reads the note as a soft end.
 //! - *A new version* is for a journal that an earlier drone must not act on. It does not adopt such a backend: the guard ends
-//!   the backend at its deadline, the key expires, and the id is never started again ([`Fate::Newer`]). Raise [`VERSION`],
+//!   the backend at its deadline, the key expires, and the id is never started again ([`DirVerdict::Newer`]). Raise [`VERSION`],
 //!   and read the earlier versions too.
 
 use holdfast_api::http::{LiveCheck, RunOptions};
@@ -193,7 +193,7 @@ impl EndNote {
 
 /// What has become of a backend while no drone was there.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Fate {
+pub enum DirVerdict {
     /// Its end was acknowledged, or it was never taken on.
     Finished,
     /// Its guard lives.
@@ -250,50 +250,50 @@ pub struct Boot {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Judged {
     /// What has become of it.
-    pub fate: Fate,
+    pub verdict: DirVerdict,
     /// The end that was asked for, durably.
     pub end: Option<EndNote>,
 }
 
 /// Judges a directory.
 pub fn judge(backend: &str, found: &Found, boot: &Boot) -> Judged {
-    Judged { fate: fate(backend, found, boot), end: EndNote::read(&found.end, &boot.id) }
+    Judged { verdict: verdict(backend, found, boot), end: EndNote::read(&found.end, &boot.id) }
 }
 
-fn fate(backend: &str, found: &Found, boot: &Boot) -> Fate {
+fn verdict(backend: &str, found: &Found, boot: &Boot) -> DirVerdict {
     let record = match &found.journal {
         Content::Bytes(bytes) => Record::decode(bytes),
         Content::NoFile => Err(Damage::Content("it is no file".into())),
         Content::None if found.guarded => Err(Damage::Missing),
-        Content::None => return Fate::Finished,
+        Content::None => return DirVerdict::Finished,
     };
     let record = match record {
-        Ok(record) if record.backend != backend => return Fate::Damaged(Damage::Other(record.backend)),
+        Ok(record) if record.backend != backend => return DirVerdict::Damaged(Damage::Other(record.backend)),
         Ok(record) => record,
-        Err(Damage::Newer(version)) if found.guarded => return Fate::Newer(version),
-        Err(damage) => return Fate::Damaged(damage),
+        Err(Damage::Newer(version)) if found.guarded => return DirVerdict::Newer(version),
+        Err(damage) => return DirVerdict::Damaged(damage),
     };
     if record.boot_id != boot.id {
         let same_machine = record.data_id.as_ref() == Some(&boot.data_id);
         return match (found.guarded, same_machine) {
             // No lock outlives a boot: then the directory is shared with another machine, which must not be.
-            (true, _) => Fate::Damaged(Damage::Content(
+            (true, _) => DirVerdict::Damaged(Damage::Content(
                 "it is of another boot, but a guard holds the directory".into(),
             )),
-            (false, true) => Fate::OtherBoot(record),
-            (false, false) => Fate::Elsewhere(record),
+            (false, true) => DirVerdict::OtherBoot(record),
+            (false, false) => DirVerdict::Elsewhere(record),
         };
     }
     if found.guarded {
-        return Fate::Guarded(record);
+        return DirVerdict::Guarded(record);
     }
     let reports = match &found.outcome {
         Content::Bytes(bytes) => outcome(bytes),
         Content::None | Content::NoFile => None,
     };
     match reports {
-        Some(reports) => Fate::Ended(record, reports),
-        None => Fate::Unguarded(record),
+        Some(reports) => DirVerdict::Ended(record, reports),
+        None => DirVerdict::Unguarded(record),
     }
 }
 
@@ -380,8 +380,8 @@ pub(crate) mod tests {
         Boot { id: id.into(), data_id: data_id.into() }
     }
 
-    fn fate_of(found: &Found) -> Fate {
-        judge("ba-1", found, &boot("boot-1", "di-1")).fate
+    fn verdict_of(found: &Found) -> DirVerdict {
+        judge("ba-1", found, &boot("boot-1", "di-1")).verdict
     }
 
     #[test]
@@ -403,11 +403,11 @@ pub(crate) mod tests {
     #[test]
     fn a_journal_of_a_newer_version_is_left_to_its_guard() {
         let journal = newer(VERSION + 1, "[\"something else\"]");
-        assert_eq!(fate_of(&found(Some(journal.clone()), true, None)), Fate::Newer(VERSION + 1));
+        assert_eq!(verdict_of(&found(Some(journal.clone()), true, None)), DirVerdict::Newer(VERSION + 1));
         // Without its guard no one else ends what may be left, and nothing is reported, whatever the outcome says.
         for outcome in [None, Some("\"gone\"\n")] {
-            let fate = fate_of(&found(Some(journal.clone()), false, outcome));
-            assert_eq!(fate, Fate::Damaged(Damage::Newer(VERSION + 1)));
+            let verdict = verdict_of(&found(Some(journal.clone()), false, outcome));
+            assert_eq!(verdict, DirVerdict::Damaged(Damage::Newer(VERSION + 1)));
         }
     }
 
@@ -431,52 +431,55 @@ pub(crate) mod tests {
     fn what_is_found_decides_what_becomes_of_a_backend() {
         let whole = || Some(record().encode().unwrap());
         let gone = "{\"version\":1}\n{\"started\":{\"pid\":7}}\n{\"exited\":{\"code\":3,\"signal\":null}}\n\"gone\"\n";
-        let judge = |found: Found| fate_of(&found);
-        assert_eq!(judge(found(None, false, None)), Fate::Finished);
-        assert_eq!(judge(found(None, false, Some(gone))), Fate::Finished);
-        assert_eq!(judge(found(None, true, None)), Fate::Damaged(Damage::Missing));
-        assert_eq!(judge(found(whole(), true, None)), Fate::Guarded(record()));
-        assert_eq!(judge(found(whole(), false, None)), Fate::Unguarded(record()));
+        let judge = |found: Found| verdict_of(&found);
+        assert_eq!(judge(found(None, false, None)), DirVerdict::Finished);
+        assert_eq!(judge(found(None, false, Some(gone))), DirVerdict::Finished);
+        assert_eq!(judge(found(None, true, None)), DirVerdict::Damaged(Damage::Missing));
+        assert_eq!(judge(found(whole(), true, None)), DirVerdict::Guarded(record()));
+        assert_eq!(judge(found(whole(), false, None)), DirVerdict::Unguarded(record()));
         let reports =
             vec![Report::Started { pid: 7 }, Report::Exited { code: Some(3), signal: None }, Report::Gone];
-        assert_eq!(judge(found(whole(), false, Some(gone))), Fate::Ended(record(), reports));
+        assert_eq!(judge(found(whole(), false, Some(gone))), DirVerdict::Ended(record(), reports));
         // An outcome that breaks off is none; unknown reports are ignored.
-        assert_eq!(judge(found(whole(), false, Some(&gone[..55]))), Fate::Unguarded(record()));
+        assert_eq!(judge(found(whole(), false, Some(&gone[..55]))), DirVerdict::Unguarded(record()));
         let newer = gone.replacen('\n', "\n{\"new\":1}\n", 1);
         assert!(
-            matches!(judge(found(whole(), false, Some(&newer))), Fate::Ended(_, reports) if reports.len() == 3)
+            matches!(judge(found(whole(), false, Some(&newer))), DirVerdict::Ended(_, reports) if reports.len() == 3)
         );
         let newer = gone.replacen('1', "2", 1);
-        assert_eq!(judge(found(whole(), false, Some(&newer))), Fate::Unguarded(record()));
+        assert_eq!(judge(found(whole(), false, Some(&newer))), DirVerdict::Unguarded(record()));
         let mut damaged = whole().unwrap();
         damaged[30] ^= 1;
-        assert!(matches!(judge(found(Some(damaged), false, Some(gone))), Fate::Damaged(_)));
-        assert!(matches!(judge(found(Some(Vec::new()), false, None)), Fate::Damaged(_)));
+        assert!(matches!(judge(found(Some(damaged), false, Some(gone))), DirVerdict::Damaged(_)));
+        assert!(matches!(judge(found(Some(Vec::new()), false, None)), DirVerdict::Damaged(_)));
         let no_file = Found { journal: Content::NoFile, ..Found::default() };
-        assert!(matches!(judge(no_file), Fate::Damaged(_)));
+        assert!(matches!(judge(no_file), DirVerdict::Damaged(_)));
         let no_outcome = Found { outcome: Content::NoFile, ..found(whole(), false, None) };
-        assert_eq!(judge(no_outcome), Fate::Unguarded(record()));
+        assert_eq!(judge(no_outcome), DirVerdict::Unguarded(record()));
     }
 
     #[test]
     fn another_boot_proves_an_end_only_on_certainly_the_same_machine() {
         let found = |guarded| found(Some(record().encode().unwrap()), guarded, None);
-        let judge = |guarded, data_id| judge("ba-1", &found(guarded), &boot("boot-2", data_id)).fate;
-        assert_eq!(judge(false, "di-1"), Fate::OtherBoot(record()));
-        assert_eq!(judge(false, "di-2"), Fate::Elsewhere(record()));
+        let judge = |guarded, data_id| judge("ba-1", &found(guarded), &boot("boot-2", data_id)).verdict;
+        assert_eq!(judge(false, "di-1"), DirVerdict::OtherBoot(record()));
+        assert_eq!(judge(false, "di-2"), DirVerdict::Elsewhere(record()));
         // The directory is shared with another machine, which must not be.
-        assert!(matches!(judge(true, "di-1"), Fate::Damaged(_)));
+        assert!(matches!(judge(true, "di-1"), DirVerdict::Damaged(_)));
         // An earlier release does not say which machine it was.
         let older = Record { data_id: None, ..record() };
         let unnamed = Found { journal: Content::Bytes(older.encode().unwrap()), ..Found::default() };
-        assert_eq!(super::judge("ba-1", &unnamed, &boot("boot-2", "di-1")).fate, Fate::Elsewhere(older));
+        assert_eq!(
+            super::judge("ba-1", &unnamed, &boot("boot-2", "di-1")).verdict,
+            DirVerdict::Elsewhere(older)
+        );
     }
 
     #[test]
     fn a_record_in_another_backends_directory_is_damage() {
         let found = found(Some(record().encode().unwrap()), false, None);
-        let fate = judge("ba-2", &found, &boot("boot-1", "di-1")).fate;
-        assert_eq!(fate, Fate::Damaged(Damage::Other("ba-1".into())));
+        let verdict = judge("ba-2", &found, &boot("boot-1", "di-1")).verdict;
+        assert_eq!(verdict, DirVerdict::Damaged(Damage::Other("ba-1".into())));
     }
 
     #[test]

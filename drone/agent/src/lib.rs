@@ -25,12 +25,12 @@ mod proof;
 mod renewal_wait;
 mod tables;
 
-pub use activity::{Place, Seen};
+pub use activity::{PortActivity, ScanTarget};
 pub use agent::{Agent, CreateFailure, Effect, Input, Load, Spawn, Start};
 pub use backend_state::{Desired, Left, Observation};
 pub use clock::DroneClock;
 pub use journal::{
-    Boot, Content, Damage, END, EndNote, Fate, FileId, Found, JOURNAL, JOURNAL_BYTES_MAX, Judged,
+    Boot, Content, Damage, DirVerdict, END, EndNote, FileId, Found, JOURNAL, JOURNAL_BYTES_MAX, Judged,
     OUTCOME_BYTES_MAX, Record, judge,
 };
 pub use outbox::Outbox;

@@ -18,7 +18,7 @@ pub(crate) trait Sink {
     fn tree(&mut self) -> &mut Tree;
 
     /// Is called once for each node, in their order, when the tree has it.
-    fn node(&mut self, number: u32, stat: &Stat, place: &Place<'_>) -> Result<()>;
+    fn node(&mut self, number: u32, stat: &Stat, location: &FileLocation<'_>) -> Result<()>;
 
     /// Is called for each name in a directory.
     fn name(&mut self) -> Result<()>;
@@ -30,13 +30,13 @@ impl Sink for Packer {
         &mut self.tree
     }
 
-    fn node(&mut self, number: u32, stat: &Stat, place: &Place<'_>) -> Result<()> {
+    fn node(&mut self, number: u32, stat: &Stat, location: &FileLocation<'_>) -> Result<()> {
         let size = self.tree.nodes[number as usize].size;
         if size == 0 {
             return Ok(());
         }
-        let file = place.open(inode(stat))?;
-        place.read_blocks(&file, size, |position, data| self.add_block(number, position, data))
+        let file = location.open(inode(stat))?;
+        location.read_blocks(&file, size, |position, data| self.add_block(number, position, data))
     }
 
     fn name(&mut self) -> Result<()> {
@@ -50,7 +50,7 @@ pub(crate) fn walk(root_path: &Path, sink: &mut impl Sink) -> Result<()> {
     let root = open_root(root_path).map_err(|error| failed(b".", error))?;
     let stat = fs::fstat(&root).map_err(|error| failed(b".", error))?;
     sink.tree().nodes[ROOT as usize] = node(Kind::Directory, &stat);
-    sink.node(ROOT, &stat, &Place { root_path, dir: root.as_fd(), dir_path: b".", name: b"." })?;
+    sink.node(ROOT, &stat, &FileLocation { root_path, dir: root.as_fd(), dir_path: b".", name: b"." })?;
     let (mut cursor, mut remaining, mut linked) = (Cursor::new(&root), vec![ROOT], HashMap::new());
     while let Some(parent) = remaining.pop() {
         let path = sink.tree().path(parent);
@@ -58,9 +58,9 @@ pub(crate) fn walk(root_path: &Path, sink: &mut impl Sink) -> Result<()> {
         for name in names(dir).map_err(|error| failed(&path, error))? {
             let name = name.map_err(|error| failed(&path, error))?;
             sink.name()?;
-            let place = Place { root_path, dir, dir_path: &path, name: name.to_bytes() };
-            let Some(node) = place.add_node(sink, &mut linked)? else { continue };
-            let entry = sink.tree().add_entry(parent, place.name, node)?;
+            let location = FileLocation { root_path, dir, dir_path: &path, name: name.to_bytes() };
+            let Some(node) = location.add_node(sink, &mut linked)? else { continue };
+            let entry = sink.tree().add_entry(parent, location.name, node)?;
             if sink.tree().node(entry).kind == Kind::Directory {
                 remaining.push(entry);
             }
@@ -70,14 +70,14 @@ pub(crate) fn walk(root_path: &Path, sink: &mut impl Sink) -> Result<()> {
 }
 
 /// A name in an open directory.
-pub(crate) struct Place<'a> {
+pub(crate) struct FileLocation<'a> {
     pub root_path: &'a Path,
     pub dir: BorrowedFd<'a>,
     pub dir_path: &'a [u8],
     pub name: &'a [u8],
 }
 
-impl Place<'_> {
+impl FileLocation<'_> {
     pub fn failed(&self, error: impl Into<io::Error>) -> FilesError {
         disk_error("read", self.root_path, &[self.dir_path, self.name].join(&b'/'), error)
     }
@@ -165,7 +165,7 @@ pub(crate) fn read_block(root_path: &Path, tree: &Tree, entry: u32, block: &Bloc
     let mut cursor = Cursor::new(&root);
     let (dir, name) = (cursor.directory(tree, tree.parent(entry)).ok()?, tree.name(entry));
     let (_, stat) = inspect(dir, name).ok()?.filter(|(_, stat)| file_type(stat) == FileType::RegularFile)?;
-    let file = Place { root_path, dir, dir_path: b".", name }.open(inode(&stat)).ok()?;
+    let file = FileLocation { root_path, dir, dir_path: b".", name }.open(inode(&stat)).ok()?;
     let mut data = vec![0; tree.block_len(block)];
     file.read_exact_at(&mut data, block.position()).ok().map(|()| data)
 }

@@ -33,10 +33,11 @@ fn compare(saved: &Tree, dir: &Path, turn: &Turn) -> Result<bool> {
     let mut nodes =
         files.iter().map(|(entry, _)| saved_nodes[listing.tree.entries[*entry as usize].node as usize]);
     let mut is_same = true;
-    listing.revisit(dir, &files, |place, stamp| {
+    listing.revisit(dir, &files, |location, stamp| {
         let Some(node) = nodes.next().flatten().filter(|_| is_same) else { return Ok(()) };
-        let place = place?;
-        let found = hash_file(&place, &place.open(stamp.inode)?, stamp, |data, _| turn.step(data.len()))?;
+        let location = location?;
+        let found =
+            hash_file(&location, &location.open(stamp.inode)?, stamp, |data, _| turn.step(data.len()))?;
         let first = saved.blocks.partition_point(|block| block.node < node);
         let blocks = saved.blocks[first..].iter().take_while(|block| block.node == node);
         is_same = found.is_some_and(|found| blocks.map(|block| (block.index, block.hash)).eq(found));

@@ -1,6 +1,6 @@
 //! What a directory's metadata says about changes to its files, and when that can be believed.
 
-use crate::capture::{Place, Sink, walk};
+use crate::capture::{FileLocation, Sink, walk};
 use crate::disk::{Cursor, disk_error, inode, open_root};
 use crate::error::Result;
 use crate::manifest::encode;
@@ -65,7 +65,7 @@ impl<F: FnMut() -> Result<()>> Sink for Lister<F> {
         &mut self.0.tree
     }
 
-    fn node(&mut self, _: u32, stat: &Stat, _: &Place<'_>) -> Result<()> {
+    fn node(&mut self, _: u32, stat: &Stat, _: &FileLocation<'_>) -> Result<()> {
         self.0.stamps.push(Stamp::of(stat));
         Ok(())
     }
@@ -100,7 +100,7 @@ impl Listing {
         &self,
         root_path: &Path,
         files: &[(u32, Stamp)],
-        mut visit: impl FnMut(Result<Place<'_>>, Stamp) -> Result<()>,
+        mut visit: impl FnMut(Result<FileLocation<'_>>, Stamp) -> Result<()>,
     ) -> Result<()> {
         let root = open_root(root_path).map_err(|error| disk_error("read", root_path, b".", error))?;
         let mut cursor = Cursor::new(&root);
@@ -109,7 +109,7 @@ impl Listing {
             let dir_path = &self.tree.path(parent);
             let dir = cursor.directory(&self.tree, parent);
             let dir = dir.map_err(|error| disk_error("read", root_path, dir_path, error));
-            visit(dir.map(|dir| Place { root_path, dir, dir_path, name }), stamp)?;
+            visit(dir.map(|dir| FileLocation { root_path, dir, dir_path, name }), stamp)?;
         }
         Ok(())
     }

@@ -79,12 +79,12 @@ impl LiveFiles {
             is_same && self.known.get(&stamp.inode).is_some_and(|file| !file.is_trusted)
         });
         let settled = Settled::among(&doubtful, writers);
-        listing.revisit(&self.dir, &doubtful, |place, stamp| {
+        listing.revisit(&self.dir, &doubtful, |location, stamp| {
             let Some(file) = self.known.get_mut(&stamp.inode).filter(|_| is_same) else { return Ok(()) };
-            let place = place?;
-            let opened = place.open(stamp.inode)?;
+            let location = location?;
+            let opened = location.open(stamp.inode)?;
             let has_settled = !file.was_mapped && settled.has(&opened, stamp.inode);
-            let blocks = hash_file(&place, &opened, stamp, |_, _| Ok(()))?;
+            let blocks = hash_file(&location, &opened, stamp, |_, _| Ok(()))?;
             is_same = blocks.as_ref() == Some(&file.blocks);
             file.is_trusted = is_same && has_settled;
             Ok(())

@@ -11,7 +11,7 @@
 //! New blocks go to a spool, because a stop must not wait for the store.
 
 use crate::budget::Turn;
-use crate::capture::Place;
+use crate::capture::FileLocation;
 use crate::error::{FilesError, Result};
 use crate::listing::{Inode, Listing, Stamp, TICK, has_trusted_times, is_distant};
 use crate::packer::{Packer, Reusable, is_zeros};
@@ -50,20 +50,20 @@ pub(crate) struct KnownFile {
 
 /// Reads and hashes a file. Returns `None` if it does not have this stamp throughout.
 pub(crate) fn hash_file(
-    place: &Place<'_>,
+    location: &FileLocation<'_>,
     file: &File,
     stamp: Stamp,
     mut each: impl FnMut(&[u8], Option<BlockHash>) -> Result<()>,
 ) -> Result<Option<Vec<(u32, BlockHash)>>> {
     let is_same = || rustix::fs::fstat(file).is_ok_and(|stat| Stamp::of(&stat) == stamp);
     let mut blocks = Vec::new();
-    let read = place.read_blocks(file, stamp.size, |position, data| {
+    let read = location.read_blocks(file, stamp.size, |position, data| {
         let hash = (!is_zeros(data)).then(|| block_hash(data));
         each(data, hash)?;
         blocks.extend(hash.map(|hash| ((position / BLOCK_BYTES as u64) as u32, hash)));
         // A large file is given up early.
         if blocks.len() % 256 == 255 && !is_same() {
-            return Err(place.failed(io::Error::other("it has changed")));
+            return Err(location.failed(io::Error::other("it has changed")));
         }
         Ok(hash.is_some())
     });
@@ -85,15 +85,15 @@ pub(crate) struct LiveCapture<'a> {
 /// The blocks that the parent does not have.
 pub(crate) struct Spool {
     file: SpooledTempFile,
-    places: HashMap<BlockHash, (u64, usize)>,
+    extents: HashMap<BlockHash, (u64, usize)>,
     bytes: u64,
 }
 
 impl Spool {
     fn add(&mut self, hash: BlockHash, data: &[u8]) -> Result<()> {
-        if let Entry::Vacant(place) = self.places.entry(hash) {
+        if let Entry::Vacant(vacant) = self.extents.entry(hash) {
             self.file.write_all(data).map_err(spool_error)?;
-            place.insert((self.bytes, data.len()));
+            vacant.insert((self.bytes, data.len()));
             self.bytes += data.len() as u64;
         }
         Ok(())
@@ -105,7 +105,7 @@ impl Spool {
             return Ok(());
         }
         let &(start, len) =
-            self.places.get(hash).ok_or_else(|| spool_error(io::ErrorKind::NotFound.into()))?;
+            self.extents.get(hash).ok_or_else(|| spool_error(io::ErrorKind::NotFound.into()))?;
         let mut data = vec![0; len];
         self.file
             .seek(SeekFrom::Start(start))
@@ -129,7 +129,7 @@ impl<'a> LiveCapture<'a> {
         known: HashMap<Inode, KnownFile>,
     ) -> Self {
         let file = tempfile::spooled_tempfile_in(SPOOL_MEMORY_MAX, dir.parent().unwrap_or(dir));
-        let spool = Spool { file, places: HashMap::new(), bytes: 0 };
+        let spool = Spool { file, extents: HashMap::new(), bytes: 0 };
         Self { dir, writers, turn, parent, known, spool, busy: HashSet::new() }
     }
 
@@ -200,7 +200,7 @@ impl<'a> LiveCapture<'a> {
     ) -> Result<bool> {
         let (mut are_same, mut bytes) = (true, 0);
         let settled = Settled::among(files, self.writers);
-        listing.revisit(self.dir, files, |place, stamp| {
+        listing.revisit(self.dir, files, |location, stamp| {
             let was_mapped = is_mapped(&stamp);
             let mut is_trusted = false;
             let each = |data: &[u8], hash: Option<BlockHash>| {
@@ -209,10 +209,10 @@ impl<'a> LiveCapture<'a> {
                 step(self.turn, until, data.len())?;
                 hash.filter(|hash| !self.parent.has(hash)).map_or(Ok(()), |hash| self.spool.add(hash, data))
             };
-            let blocks = match place.and_then(|place| Ok((place.open(stamp.inode)?, place))) {
-                Ok((file, place)) => {
+            let blocks = match location.and_then(|location| Ok((location.open(stamp.inode)?, location))) {
+                Ok((file, location)) => {
                     is_trusted = !was_mapped && settled.has(&file, stamp.inode);
-                    hash_file(&place, &file, stamp, each)?
+                    hash_file(&location, &file, stamp, each)?
                 }
                 // After the stop it may have been moved.
                 Err(_) if until.is_none() => None,

@@ -59,8 +59,8 @@ pub fn has_writers(dir: &Path) -> bool {
     let mut is_found = false;
     // A save reports what cannot be read.
     let _ = Listing::of(dir, || Ok(())).and_then(|listing| {
-        listing.revisit(dir, &listing.files(), |place, stamp| {
-            let lease = place.and_then(|place| place.open(stamp.inode)).map(|file| try_lease(&file));
+        listing.revisit(dir, &listing.files(), |location, stamp| {
+            let lease = location.and_then(|location| location.open(stamp.inode)).map(|file| try_lease(&file));
             is_found |= matches!(lease, Ok(Err(error)) if error.kind() == ErrorKind::WouldBlock);
             Ok(())
         })

@@ -290,9 +290,9 @@ impl Tree {
             let is_link = first[entry.node as usize] != Some(number);
             check(!is_link || self.node(number).kind != Kind::Directory, "a directory has two names")?;
         }
-        let place = |&number: &u32| (self.parent(number), self.name(number));
-        numbers.sort_unstable_by_key(place);
-        check(numbers.is_sorted_by(|a, b| place(a) < place(b)), "a name occurs twice")?;
+        let sort_key = |&number: &u32| (self.parent(number), self.name(number));
+        numbers.sort_unstable_by_key(sort_key);
+        check(numbers.is_sorted_by(|a, b| sort_key(a) < sort_key(b)), "a name occurs twice")?;
 
         let is_valid_block = |block: &Block| {
             first.get(block.node as usize).is_some_and(Option::is_some)

@@ -33,7 +33,7 @@ use crate::hunt::{Hunt, Remains};
 use crate::log::log_line;
 use crate::precedence;
 use crate::stop::StopSocket;
-use crate::timeline::{Step, Timeline};
+use crate::timeline::{Timeline, TimelineStep};
 use crate::watchdog::{self, WATCHDOG_NAME};
 use crate::{Arm, ContainerTarget, EndNow, Report, Update};
 use nix::sys::signal::{Signal, kill};
@@ -242,9 +242,9 @@ impl ContainerGuard {
 
     fn go_on(&mut self, now: i64) {
         match self.timeline.due(now) {
-            Step::Wait => {}
-            Step::Term { by_deadline } => self.term(by_deadline),
-            Step::Kill => self.kill(),
+            TimelineStep::Wait => {}
+            TimelineStep::Term { by_deadline } => self.term(by_deadline),
+            TimelineStep::Kill => self.kill(),
         }
         if !matches!(self.phase, Phase::Starting { .. }) {
             // From then on no one can start it.

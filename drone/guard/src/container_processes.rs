@@ -36,14 +36,12 @@ impl Init {
 
     /// Whether it has ended.
     pub fn has_ended(&self) -> bool {
-        let mut poll = libc::pollfd { fd: self.handle.as_raw_fd(), events: libc::POLLIN, revents: 0 };
-        // SAFETY: one valid pollfd.
-        unsafe { libc::poll(&raw mut poll, 1, 0) > 0 }
+        processes::is_readable(self.handle.as_raw_fd())
     }
 
     /// Sends it a signal; EPERM if it is not ours to do. It takes effect later if the container is paused.
     pub fn signal(&self, signal: i32) -> io::Result<()> {
-        signal_by(&self.handle, signal)
+        processes::signal(&self.handle, signal)
     }
 }
 
@@ -56,7 +54,7 @@ pub fn kill_all(container: &str) -> io::Result<usize> {
         if belongs(container, pid)? {
             found += 1;
             // Who may not do this counts what is there all the same, and has the engine do it.
-            let _ = signal_by(&handle, libc::SIGKILL);
+            let _ = processes::signal(&handle, libc::SIGKILL);
         }
     }
     Ok(found)
@@ -83,7 +81,7 @@ pub fn term_all_but(init: &Init, container: &str) -> io::Result<()> {
         if let Some(handle) = processes::handle(process.pid)?
             && belongs(container, process.pid)?
         {
-            let _ = signal_by(&handle, libc::SIGTERM);
+            let _ = processes::signal(&handle, libc::SIGTERM);
         }
         Ok(())
     })
@@ -136,13 +134,6 @@ fn is_first(status: &str) -> bool {
     let numbers = status.lines().find_map(|line| line.strip_prefix("NSpid:"));
     let numbers: Vec<&str> = numbers.map(|line| line.split_ascii_whitespace().collect()).unwrap_or_default();
     numbers.len() > 1 && numbers.last() == Some(&"1")
-}
-
-fn signal_by(handle: &OwnedFd, signal: i32) -> io::Result<()> {
-    let none = std::ptr::null::<libc::siginfo_t>();
-    // SAFETY: a signal to an open handle; a null siginfo means what kill(2) sends.
-    let rc = unsafe { libc::syscall(libc::SYS_pidfd_send_signal, handle.as_raw_fd(), signal, none, 0u32) };
-    if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 #[cfg(test)]

@@ -253,7 +253,7 @@ impl Input {
     /// What the drone that commands now has said.
     fn read_updates(&mut self) -> Vec<Update> {
         let mut lines = Vec::new();
-        while !self.stdin_ended && readable_now(libc::STDIN_FILENO) {
+        while !self.stdin_ended && processes::is_readable(libc::STDIN_FILENO) {
             self.read_stdin();
         }
         lines.extend(std::iter::from_fn(|| self.stdin.take()));
@@ -399,10 +399,4 @@ fn read_all(stream: &mut UnixStream, lines: &mut Lines) -> bool {
             Err(e) => return e.kind() == io::ErrorKind::WouldBlock,
         }
     }
-}
-
-fn readable_now(fd: RawFd) -> bool {
-    let mut poll = libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
-    // SAFETY: one valid pollfd.
-    unsafe { libc::poll(&raw mut poll, 1, 0) > 0 }
 }

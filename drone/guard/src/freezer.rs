@@ -209,7 +209,7 @@ fn is_at_rest(pid: i32, thread: i32, is_signalled: bool) -> io::Result<bool> {
     Ok(match read("stat")?.as_ref().map(|stat| processes::stat_field(stat, 3)) {
         None | Some(Some("T" | "t" | "Z" | "X")) => true,
         Some(Some("D")) if is_signalled => {
-            read("wchan")?.is_some_and(|place| VFORK_WAITS.contains(&&place[..]))
+            read("wchan")?.is_some_and(|function| VFORK_WAITS.contains(&&function[..]))
         }
         Some(_) => false,
     })

@@ -72,9 +72,9 @@ impl Hierarchies {
             groups().find(|(controllers, _)| is_named(controllers) && controller != Controller::Freezer);
         let (_, own) = of_v1.or_else(|| groups().find(|(controllers, _)| controllers.is_empty()))?;
         self.mounts.lines().find_map(|line| {
-            let (place, file_system) = line.split_once(" - ")?;
-            let (mut place, mut file_system) = (place.split(' '), file_system.split(' '));
-            let (root, mount) = (place.nth(3)?, Path::new(place.next()?));
+            let (mount_fields, file_system) = line.split_once(" - ")?;
+            let (mut mount_fields, mut file_system) = (mount_fields.split(' '), file_system.split(' '));
+            let (root, mount) = (mount_fields.nth(3)?, Path::new(mount_fields.next()?));
             let own = Path::new(own).strip_prefix(root).ok()?;
             // A cgroup outside of this process's namespace is shown with `..`.
             if own.components().any(|part| part == Component::ParentDir) {
@@ -124,7 +124,7 @@ impl Hierarchy {
     }
 
     /// Where a backend's cgroup may be. With v1, guards of earlier releases created it directly below the drone's.
-    pub(crate) fn places(&self, group: &str) -> impl Iterator<Item = PathBuf> {
+    pub(crate) fn group_dirs(&self, group: &str) -> impl Iterator<Item = PathBuf> {
         let earlier = (!self.is_v2).then(|| self.own.clone());
         self.parents().into_iter().chain(earlier).map(move |parent| parent.join(group))
     }

@@ -13,7 +13,7 @@
 //! that runs as root loses the rights with which it could undo its mounts, or go round them through its namespace's init,
 //! which has the machine's: see [`WITHHELD`]. The guard also listens to nothing in its backend's PID namespace.
 
-use crate::start_error::Step;
+use crate::start_error::SetupStage;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open, openat};
 use nix::sys::stat::{Mode, umask};
@@ -104,17 +104,17 @@ impl Shown {
 
     /// Puts the copy at the directory's path, once the original is hidden.
     fn attach(&self, tree: libc::c_long) -> io::Result<()> {
-        let mut place = c"";
+        let mut target = c"";
         for path in &self.paths {
             match nix::unistd::mkdir(path.as_c_str(), Mode::from_bits_truncate(0o755)) {
-                Ok(()) | Err(Errno::EEXIST) => place = path,
+                Ok(()) | Err(Errno::EEXIST) => target = path,
                 Err(e) => return Err(e.into()),
             }
         }
         // SAFETY: an open descriptor and valid C strings.
         check(unsafe {
-            let (empty, place) = (c"".as_ptr(), place.as_ptr());
-            libc::syscall(libc::SYS_move_mount, tree, empty, libc::AT_FDCWD, place, MOVE_MOUNT_F_EMPTY_PATH)
+            let (empty, target) = (c"".as_ptr(), target.as_ptr());
+            libc::syscall(libc::SYS_move_mount, tree, empty, libc::AT_FDCWD, target, MOVE_MOUNT_F_EMPTY_PATH)
         })
         .map(drop)
     }
@@ -150,11 +150,11 @@ impl Isolation {
         let work = self.work.detach()?;
         let socket_dir = self.socket_dir.as_ref().map(Shown::detach).transpose()?;
         let own_mount = self.mount.as_ref().map(Shown::detach);
-        let own_mount = Step::MountBase.mark(own_mount.transpose())?;
+        let own_mount = SetupStage::MountBase.mark(own_mount.transpose())?;
         let hide = |path| mount(Some(c"holdfast"), path, Some(c"tmpfs"), HIDING_FLAGS, Some(HIDING_OPTIONS));
         hide(&self.data_dir)?;
         let base = self.mount_base.as_deref();
-        Step::MountBase.mark(base.map(hide).transpose())?;
+        SetupStage::MountBase.mark(base.map(hide).transpose())?;
         // Any user must be able to pass through the directories that are made.
         let mask = umask(Mode::empty());
         self.work.attach(work)?;

@@ -79,7 +79,7 @@ pub use resource_limits::{
     remove_groups,
 };
 pub use stop::{STOP_MAX, Stopper};
-pub use timeline::{Step as TimelineStep, Timeline};
+pub use timeline::{Timeline, TimelineStep};
 pub use user::Credentials;
 pub use watchdog::WATCHDOG_NAME;
 

@@ -15,7 +15,7 @@ use crate::processes;
 use crate::resource_limits::{BackendGroups, ResourceLimits, lift_cpu_limit, remove_groups};
 use crate::start_error;
 use crate::stop::StopSocket;
-use crate::timeline::{Step, Timeline};
+use crate::timeline::{Timeline, TimelineStep};
 use crate::user::Credentials;
 use crate::{Arm, Containment, Job, Method, Report, Streams, tracer};
 use holdfast_types::lease::KILL_MS_MAX;
@@ -202,8 +202,8 @@ impl Guard {
             let now = boot_ms();
             self.take_updates(input)?;
             match self.timeline.due(now) {
-                Step::Wait => {}
-                Step::Term { by_deadline } => {
+                TimelineStep::Wait => {}
+                TimelineStep::Term { by_deadline } => {
                     if self.backend.is_some() {
                         report(if by_deadline { &Report::SoftDeadline } else { &Report::EndAsked });
                     }
@@ -211,7 +211,7 @@ impl Guard {
                         term_all(&self.container, self.backend);
                     }
                 }
-                Step::Kill => {
+                TimelineStep::Kill => {
                     // What outlived the main process of a soft end, too.
                     let was_killing = self.killing;
                     self.kill();
@@ -314,29 +314,29 @@ impl Guard {
         unsafe {
             command.pre_exec(move || {
                 if let Some(groups) = &groups {
-                    start_error::Step::ControlGroup.mark(groups.enter())?;
+                    start_error::SetupStage::ControlGroup.mark(groups.enter())?;
                 }
                 setsid()?;
                 die_with(parent)?;
                 match &isolation {
-                    Some(isolation) => start_error::Step::Isolation.mark(isolation.enter())?,
+                    Some(isolation) => start_error::SetupStage::Isolation.mark(isolation.enter())?,
                     None if parent.is_none() => show_own_processes(),
                     None => {}
                 }
                 // Where the data directory is not hidden, another user cannot pass through it.
                 if let Some(own) = &own {
-                    start_error::Step::WorkingDirectory.mark(change_dir(own))?;
+                    start_error::SetupStage::WorkingDirectory.mark(change_dir(own))?;
                 }
                 if let Some(user) = &user {
-                    start_error::Step::User.mark(user.enter())?;
+                    start_error::SetupStage::User.mark(user.enter())?;
                     // The kernel has forgotten it.
                     die_with(parent)?;
                 }
                 if is_user_forced {
-                    start_error::Step::User.mark(give_up_privileges())?;
+                    start_error::SetupStage::User.mark(give_up_privileges())?;
                 }
                 if let Some(rest) = &rest {
-                    start_error::Step::WorkingDirectory.mark(change_dir(rest))?;
+                    start_error::SetupStage::WorkingDirectory.mark(change_dir(rest))?;
                 }
                 for number in 1..=libc::SIGRTMAX() {
                     libc::signal(number, libc::SIG_DFL);

@@ -39,11 +39,11 @@ pub(super) struct Output {
     pipe: io::PipeReader,
     /// All writers have gone.
     ended: bool,
-    shared: Arc<Shared>,
+    shared: Arc<OutputQueue>,
 }
 
 #[derive(Debug, Default)]
-struct Shared {
+struct OutputQueue {
     buffer: Mutex<Buffer>,
     changed: Condvar,
 }
@@ -59,7 +59,7 @@ struct Buffer {
     has_no_writer: bool,
 }
 
-impl Shared {
+impl OutputQueue {
     fn lock(&self) -> MutexGuard<'_, Buffer> {
         self.buffer.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -140,7 +140,7 @@ impl Output {
 }
 
 /// The writer thread: writes for as long as the process lives.
-fn write_all(shared: &Shared, mut log: Log) {
+fn write_all(shared: &OutputQueue, mut log: Log) {
     loop {
         let mut buffer = shared.lock();
         buffer.is_writing = false;

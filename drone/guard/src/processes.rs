@@ -9,7 +9,7 @@ use nix::sys::signal::{SigSet, Signal};
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::io;
-use std::os::fd::{FromRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
@@ -99,7 +99,8 @@ pub fn one(pid: i32) -> io::Result<Option<Process>> {
 fn parse_stat(pid: i32, stat: &[u8]) -> Option<Process> {
     let number = |field: usize| stat_field(stat, field)?.parse::<u64>().ok();
     // A process of which the first thread alone has ended shows as a zombie, too.
-    let (is_zombie, threads) = (matches!(stat_field(stat, 3)?, "Z" | "X"), number(20)?);
+    let is_zombie = matches!(stat_field(stat, 3)?, "Z" | "X");
+    let threads = number(20)?;
     Some(Process {
         pid,
         parent: stat_field(stat, 4)?.parse().ok()?,
@@ -252,6 +253,21 @@ pub fn handle(pid: i32) -> io::Result<Option<OwnedFd>> {
     }
 }
 
+/// Sends a signal to the process of a [`handle`].
+pub fn signal(handle: &OwnedFd, signal: i32) -> io::Result<()> {
+    let none = std::ptr::null::<libc::siginfo_t>();
+    // SAFETY: a signal to an open handle; a null siginfo means what kill(2) sends.
+    let rc = unsafe { libc::syscall(libc::SYS_pidfd_send_signal, handle.as_raw_fd(), signal, none, 0u32) };
+    if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Whether a read would return at once. For a [`handle`], whether its process has ended.
+pub fn is_readable(fd: RawFd) -> bool {
+    let mut poll = libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
+    // SAFETY: one valid pollfd.
+    unsafe { libc::poll(&raw mut poll, 1, 0) > 0 }
+}
+
 /// Reaps this child, or any, if it has ended. `ECHILD` says that there is none.
 ///
 /// nix's `waitpid` would reap a child that died of a real-time signal and then return an error.
@@ -314,7 +330,8 @@ mod tests {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let pid = i32::try_from(child.id()).unwrap();
         let own = i32::try_from(std::process::id()).unwrap();
-        let (seen, below) = (one(pid).unwrap(), descendants(&all().unwrap(), own));
+        let seen = one(pid).unwrap();
+        let below = descendants(&all().unwrap(), own);
         child.kill().unwrap();
         child.wait().unwrap();
         assert!(seen.is_some_and(|p| (p.pid, p.parent, p.zombie, p.kernel) == (pid, own, false, false)));
@@ -387,7 +404,8 @@ mod tests {
         while read(pid, "environ").unwrap().is_some_and(|environment| !environment.is_empty()) {
             std::thread::sleep(std::time::Duration::from_millis(5));
         }
-        let (seen, path) = (one(pid).unwrap(), variable(pid, "PATH"));
+        let seen = one(pid).unwrap();
+        let path = variable(pid, "PATH");
         // SAFETY: the child's number, which no one else waits for.
         unsafe {
             libc::kill(pid, libc::SIGKILL);

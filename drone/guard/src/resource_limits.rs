@@ -223,7 +223,7 @@ fn share(tasks: u64) -> u64 {
 pub fn lift_cpu_limit(group: &str) {
     let Ok(hierarchy) = Hierarchies::read().find(Controller::Cpu) else { return };
     let (file, unlimited) = if hierarchy.is_v2 { ("cpu.max", "max") } else { ("cpu.cfs_quota_us", "-1") };
-    for dir in hierarchy.places(group) {
+    for dir in hierarchy.group_dirs(group) {
         let _ = write(&dir.join(file), unlimited);
     }
 }
@@ -239,7 +239,7 @@ fn all_hierarchies() -> impl Iterator<Item = Hierarchy> {
 /// Removes the cgroups of a backend that has ended, and their parents if it was the last. A failure is ignored.
 pub fn remove_groups(group: &str) {
     for hierarchy in all_hierarchies() {
-        hierarchy.places(group).for_each(|dir| command_cgroup::remove_subtree(&dir));
+        hierarchy.group_dirs(group).for_each(|dir| command_cgroup::remove_subtree(&dir));
         for dir in hierarchy.parents() {
             let _ = fs::remove_dir(dir);
         }

@@ -18,7 +18,7 @@ const FIRST_LINE_BYTES_MAX: u64 = 256;
 
 /// A step between fork and exec.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Step {
+pub(crate) enum SetupStage {
     Isolation = 1,
     WorkingDirectory = 2,
     User = 3,
@@ -26,7 +26,7 @@ pub(crate) enum Step {
     MountBase = 5,
 }
 
-impl Step {
+impl SetupStage {
     /// Marks an error as that of this step, unless a step within it has marked it. Async-signal-safe.
     pub(crate) fn mark<T>(self, done: io::Result<T>) -> io::Result<T> {
         done.map_err(|e| {
@@ -41,15 +41,15 @@ pub(crate) fn describe(arm: &Arm, error: &io::Error) -> String {
     let Some(number) = error.raw_os_error() else { return error.to_string() };
     let problem = Errno::from_raw(number % MARK).desc();
     match number / MARK {
-        step if step == Step::Isolation as i32 => format!("its mounts cannot be made: {problem}"),
-        step if step == Step::MountBase as i32 => format!("the drone's --mount-base: {problem}"),
-        step if step == Step::WorkingDirectory as i32 => {
+        step if step == SetupStage::Isolation as i32 => format!("its mounts cannot be made: {problem}"),
+        step if step == SetupStage::MountBase as i32 => format!("the drone's --mount-base: {problem}"),
+        step if step == SetupStage::WorkingDirectory as i32 => {
             format!("cwd {}: {problem}", shown(&arm.cwd.to_string_lossy()))
         }
-        step if step == Step::User as i32 => {
+        step if step == SetupStage::User as i32 => {
             format!("user {}: {problem}", shown(arm.user.as_deref().unwrap_or_default()))
         }
-        step if step == Step::ControlGroup as i32 => {
+        step if step == SetupStage::ControlGroup as i32 => {
             format!("its control group cannot be entered: {problem}")
         }
         _ => {

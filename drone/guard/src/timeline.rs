@@ -5,7 +5,7 @@ use holdfast_types::planted::{Bug, planted};
 
 /// What the guard has to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Step {
+pub enum TimelineStep {
     /// Nothing yet.
     Wait,
     /// SIGTERM.
@@ -70,20 +70,20 @@ impl Timeline {
     }
 
     /// What is due now; each step is answered once.
-    pub fn due(&mut self, now: i64) -> Step {
+    pub fn due(&mut self, now: i64) -> TimelineStep {
         match self.phase {
             Phase::Running | Phase::Ending { .. } if now >= self.hard_at => self.kill(),
             Phase::Running if now >= self.soft_at => {
                 self.phase = Phase::Ending { sent: true, kill_at: self.hard_at, by_deadline: true };
-                Step::Term { by_deadline: true }
+                TimelineStep::Term { by_deadline: true }
             }
             Phase::Ending { kill_at, .. } if now >= kill_at => self.kill(),
             Phase::Ending { sent: false, kill_at, by_deadline } => {
                 self.phase = Phase::Ending { sent: true, kill_at, by_deadline };
-                Step::Term { by_deadline }
+                TimelineStep::Term { by_deadline }
             }
             Phase::Killing { sent: false } => self.kill(),
-            _ => Step::Wait,
+            _ => TimelineStep::Wait,
         }
     }
 
@@ -118,9 +118,9 @@ impl Timeline {
         self.soft_at.min(self.hard_at)
     }
 
-    fn kill(&mut self) -> Step {
+    fn kill(&mut self) -> TimelineStep {
         self.phase = Phase::Killing { sent: true };
-        Step::Kill
+        TimelineStep::Kill
     }
 }
 
@@ -140,13 +140,13 @@ mod tests {
     fn left_alone_it_ends_softly_and_then_hard_each_once() {
         let mut timeline = armed();
         assert!(timeline.may_start(99) && !timeline.may_start(100));
-        assert_eq!(timeline.due(99), Step::Wait);
+        assert_eq!(timeline.due(99), TimelineStep::Wait);
         assert_eq!(timeline.next_wake(), Some(100));
-        assert_eq!(timeline.due(100), Step::Term { by_deadline: true });
-        assert_eq!(timeline.due(199), Step::Wait);
+        assert_eq!(timeline.due(100), TimelineStep::Term { by_deadline: true });
+        assert_eq!(timeline.due(199), TimelineStep::Wait);
         assert_eq!(timeline.next_wake(), Some(200));
-        assert_eq!(timeline.due(200), Step::Kill);
-        assert_eq!(timeline.due(300), Step::Wait);
+        assert_eq!(timeline.due(200), TimelineStep::Kill);
+        assert_eq!(timeline.due(300), TimelineStep::Wait);
         assert_eq!(timeline.next_wake(), None);
     }
 
@@ -155,10 +155,10 @@ mod tests {
         let mut timeline = armed();
         timeline.update(update(150, 250, None));
         timeline.update(update(90, 190, None));
-        assert_eq!(timeline.due(149), Step::Wait);
-        assert_eq!(timeline.due(150), Step::Term { by_deadline: true });
+        assert_eq!(timeline.due(149), TimelineStep::Wait);
+        assert_eq!(timeline.due(150), TimelineStep::Term { by_deadline: true });
         timeline.update(update(1_000, 2_000, None));
-        assert_eq!(timeline.due(250), Step::Kill, "an end that has begun is not put off");
+        assert_eq!(timeline.due(250), TimelineStep::Kill, "an end that has begun is not put off");
     }
 
     #[test]
@@ -166,14 +166,14 @@ mod tests {
         let mut timeline = armed();
         timeline.update(update(100, 200, Some(EndNow::Soft { kill_boot_ms: 60 })));
         assert!(!timeline.may_start(10));
-        assert_eq!(timeline.due(10), Step::Term { by_deadline: false });
-        assert_eq!(timeline.due(59), Step::Wait);
-        assert_eq!(timeline.due(60), Step::Kill);
+        assert_eq!(timeline.due(10), TimelineStep::Term { by_deadline: false });
+        assert_eq!(timeline.due(59), TimelineStep::Wait);
+        assert_eq!(timeline.due(60), TimelineStep::Kill);
         let mut timeline = armed();
         timeline.update(update(100, 200, Some(EndNow::Soft { kill_boot_ms: 900 })));
         timeline.due(10);
-        assert_eq!(timeline.due(199), Step::Wait);
-        assert_eq!(timeline.due(200), Step::Kill);
+        assert_eq!(timeline.due(199), TimelineStep::Wait);
+        assert_eq!(timeline.due(200), TimelineStep::Kill);
     }
 
     #[test]
@@ -181,10 +181,10 @@ mod tests {
         let mut timeline = armed();
         let end = Some(EndNow::Soft { kill_boot_ms: 400 });
         timeline.update(update(100, 200, end));
-        assert_eq!(timeline.due(90), Step::Term { by_deadline: false });
+        assert_eq!(timeline.due(90), TimelineStep::Term { by_deadline: false });
         timeline.update(update(400, 500, end));
-        assert_eq!((timeline.due(399), timeline.next_wake()), (Step::Wait, Some(400)));
-        assert_eq!(timeline.due(400), Step::Kill);
+        assert_eq!((timeline.due(399), timeline.next_wake()), (TimelineStep::Wait, Some(400)));
+        assert_eq!(timeline.due(400), TimelineStep::Kill);
         timeline.update(update(600, 700, end));
         assert_eq!(timeline.hard_at(), 500, "a kill is not put off");
     }
@@ -195,14 +195,14 @@ mod tests {
         timeline.update(update(100, 200, Some(EndNow::Soft { kill_boot_ms: 60 })));
         timeline.due(10);
         timeline.update(update(100, 200, Some(EndNow::Hard)));
-        assert_eq!(timeline.due(11), Step::Kill);
-        assert_eq!(timeline.due(12), Step::Wait);
+        assert_eq!(timeline.due(11), TimelineStep::Kill);
+        assert_eq!(timeline.due(12), TimelineStep::Wait);
         timeline.update(update(100, 200, Some(EndNow::Hard)));
-        assert_eq!(timeline.due(13), Step::Kill, "it is asked for again");
+        assert_eq!(timeline.due(13), TimelineStep::Kill, "it is asked for again");
     }
 
     #[test]
     fn after_a_long_suspension_it_kills_without_asking() {
-        assert_eq!(armed().due(5_000), Step::Kill);
+        assert_eq!(armed().due(5_000), TimelineStep::Kill);
     }
 }

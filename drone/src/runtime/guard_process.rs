@@ -49,7 +49,7 @@ impl GuardProcess {
     }
 }
 
-/// The places of a backend, and its guard's log, opened. The disk may hang, so no thread waits for it that others need.
+/// The paths of a backend, and its guard's log, opened. The disk may hang, so no thread waits for it that others need.
 pub(super) async fn open_guard_log(dirs: &BackendsDir, backend: &str) -> io::Result<(BackendPaths, File)> {
     let (dirs, backend) = (dirs.clone(), backend.to_owned());
     let opened = spawn_blocking(move || {

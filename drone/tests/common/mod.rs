@@ -79,7 +79,7 @@ pub struct Setting {
     pub knows_alarms: bool,
 }
 
-struct Shared {
+struct ControllerState {
     /// Handshakes that were answered with a close code.
     refused: tokio::sync::watch::Sender<usize>,
     setting: Mutex<Setting>,
@@ -93,7 +93,7 @@ static SERVERS: LazyLock<Runtime> =
 
 pub struct Fake {
     pub url: String,
-    shared: Arc<Shared>,
+    shared: Arc<ControllerState>,
     conns: UnboundedReceiver<Conn>,
 }
 
@@ -124,7 +124,7 @@ pub struct Conn {
     pub acknowledge: bool,
 }
 
-async fn health(State(shared): State<Arc<Shared>>) -> Response {
+async fn health(State(shared): State<Arc<ControllerState>>) -> Response {
     let leader = shared.setting.lock().leader.clone();
     match leader {
         Some(leader) => ([("x-holdfast-leader", leader)], "ok").into_response(),
@@ -133,7 +133,7 @@ async fn health(State(shared): State<Arc<Shared>>) -> Response {
 }
 
 async fn socket(
-    State(shared): State<Arc<Shared>>,
+    State(shared): State<Arc<ControllerState>>,
     Path(cluster): Path<String>,
     Query(query): Query<HashMap<String, String>>,
     upgrade: WebSocketUpgrade,
@@ -143,7 +143,7 @@ async fn socket(
 
 async fn talk(
     mut socket: WebSocket,
-    shared: Arc<Shared>,
+    shared: Arc<ControllerState>,
     path_cluster: String,
     query: HashMap<String, String>,
 ) {
@@ -256,7 +256,7 @@ impl Fake {
             handshake_takes: Duration::ZERO,
             knows_alarms: true,
         };
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ControllerState {
             refused: tokio::sync::watch::Sender::new(0),
             setting: Mutex::new(setting),
             conns: sender,

@@ -19,7 +19,7 @@
 
 use crate::api::{ChecksumState, ChecksumStatus};
 use crate::cluster_view::checksum_notes::{self, Note};
-use crate::cluster_view::checksums::Seen;
+use crate::cluster_view::checksums::KnownChecksums;
 use crate::membership::hand_over::hand_over;
 use crate::replica::Replica;
 use crate::state::handle::StateHandle;
@@ -72,12 +72,12 @@ pub(super) fn read_state(state: &StateHandle) -> Result<State, StateError> {
 }
 
 impl State {
-    pub(super) fn compare(&self, me: u64, seen: &Seen) -> Comparison {
+    pub(super) fn compare(&self, me: u64, seen: &KnownChecksums) -> Comparison {
         compare(&Known { me, voters: &self.voters, own: &self.own, others: &seen.others })
     }
 
     /// The voters' values at one index, as far as they are known.
-    pub(super) fn values_at(&self, me: u64, seen: &Seen, index: u64) -> Vec<(u64, u64)> {
+    pub(super) fn values_at(&self, me: u64, seen: &KnownChecksums, index: u64) -> Vec<(u64, u64)> {
         let voters: BTreeSet<u64> = self.voters.iter().flatten().copied().collect();
         let value_of =
             |id: &u64| if *id == me { self.own.get(&index) } else { seen.others.get(id)?.get(&index) };

@@ -1,7 +1,7 @@
 //! What a replica stores about checksums in files of their own, because it must be known before any database is
 //! opened and without a leader.
 
-use crate::system::files::{sync_dir, write_durably};
+use crate::system::files::{if_there, sync_dir, write_durably};
 use holdfast_core::codec::{decode, encode};
 use holdfast_core::records::ChecksumSplit;
 use std::io;
@@ -15,17 +15,9 @@ const NOTE: &str = "CHECKSUMS-DIFFER";
 /// The split that a replica has learned of.
 pub type Note = ChecksumSplit;
 
-fn read_if_there(path: &Path) -> io::Result<Option<Vec<u8>>> {
-    match std::fs::read(path) {
-        Ok(bytes) => Ok(Some(bytes)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
-}
-
 /// Why the replica of this data directory was stopped for good, if it was. An unreadable reason counts too.
 pub fn stopped(dir: &Path) -> io::Result<Option<String>> {
-    let why = read_if_there(&dir.join(STOPPED))?;
+    let why = if_there(std::fs::read(dir.join(STOPPED)))?;
     Ok(why.map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned()))
 }
 
@@ -41,7 +33,7 @@ pub fn mark_stopped(dir: &Path, why: &str) -> io::Result<()> {
 /// The note, if there is one. A damaged note is an error.
 pub fn read_note(dir: &Path) -> io::Result<Option<Note>> {
     let path = dir.join(NOTE);
-    let Some(bytes) = read_if_there(&path)? else { return Ok(None) };
+    let Some(bytes) = if_there(std::fs::read(&path))? else { return Ok(None) };
     let note = decode(&bytes).map_err(|error| {
         let what = format!("{}: {error}; remove it to let this replica acquire keys again", path.display());
         io::Error::new(io::ErrorKind::InvalidData, what)
@@ -54,10 +46,7 @@ pub fn write_note(dir: &Path, note: Option<&Note>) -> io::Result<()> {
     let path = dir.join(NOTE);
     match note {
         Some(note) => write_durably(&path, &encode(note)),
-        None => match std::fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => sync_dir(dir),
-        },
+        None => if_there(std::fs::remove_file(&path)).and_then(|_| sync_dir(dir)),
     }
 }
 

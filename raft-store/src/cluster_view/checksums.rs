@@ -19,7 +19,7 @@ const CONFIRM_WAIT: Duration = Duration::from_secs(5);
 /// What this replica knows of the checksums.
 #[derive(Debug, Default)]
 pub struct Checksums {
-    known: Mutex<Seen>,
+    known: Mutex<KnownChecksums>,
     /// The newest index at which a majority has this replica's value.
     pub agreed: watch::Sender<u64>,
     /// This replica is in the minority.
@@ -29,7 +29,7 @@ pub struct Checksums {
 }
 
 #[derive(Debug, Default)]
-pub struct Seen {
+pub struct KnownChecksums {
     pub own: Published,
     pub others: BTreeMap<u64, Published>,
     pub status: ChecksumStatus,
@@ -66,7 +66,7 @@ impl Checksums {
     }
 
     /// Everything, locked.
-    pub fn seen(&self) -> MutexGuard<'_, Seen> {
+    pub fn seen(&self) -> MutexGuard<'_, KnownChecksums> {
         self.known.lock()
     }
 

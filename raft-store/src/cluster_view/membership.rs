@@ -32,8 +32,8 @@ impl AppliedMembers {
 }
 
 /// Who belongs to the cluster and where, as the peer transport needs it.
-#[derive(Debug)]
-pub struct Standing {
+#[derive(Debug, Default)]
+pub struct MembershipView {
     /// By the membership in force, be it committed or not.
     members: Mutex<BTreeMap<u64, Member>>,
     /// Those of them that do not vote.
@@ -49,18 +49,10 @@ pub struct Standing {
     leads: AtomicBool,
 }
 
-impl Standing {
+impl MembershipView {
     /// What is known at the start. The thread that applies entries publishes to `applied`.
     pub fn new(applied: watch::Sender<AppliedMembers>) -> Self {
-        Self {
-            members: Mutex::default(),
-            learners: Mutex::default(),
-            applied,
-            dismissed: watch::Sender::new(false),
-            awaits: Mutex::default(),
-            leads: AtomicBool::new(false),
-            index: AtomicU64::new(0),
-        }
+        Self { applied, ..Self::default() }
     }
 
     /// Sets the membership in force.

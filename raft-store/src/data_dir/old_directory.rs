@@ -1,6 +1,6 @@
 //! Reads a data directory of [`format0`] as a backup, without changing it.
 
-use crate::log::tables::{CF_LOG, CF_META, KEY_COMMITTED};
+use crate::log::tables::{CF_LOG, CF_META, KEY_COMMITTED, table};
 use crate::raft::encoding::WireLogId;
 use crate::rocksdb::database::Database;
 use crate::state::bulk::is_position;
@@ -11,7 +11,7 @@ use crate::system::files::io_error;
 use holdfast_backup::{Writer, format0};
 use holdfast_core::codec::decode;
 use holdfast_core::kv::{StateError, Table};
-use rocksdb::{ColumnFamily, Direction, IteratorMode};
+use rocksdb::{Direction, IteratorMode};
 use std::fs::{File, TryLockError};
 use std::io;
 use std::path::Path;
@@ -21,10 +21,6 @@ const NOT_OLD: &str = "this directory is not a data directory of format 0. A con
 const NOT_STOPPED: &str = "its log has entries that its state lacks: its controller was not stopped cleanly. Restore from another \
                            member's directory; or start the cluster with the version that wrote it, and run \
                            \"holdfast snapshot save\" or stop it with SIGTERM";
-
-fn table<'a>(db: &'a Database, name: &str) -> io::Result<&'a ColumnFamily> {
-    db.cf_handle(name).ok_or_else(|| io_error(format!("table {name} is missing")))
-}
 
 fn get(db: &Database, name: &str, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
     db.get_cf(table(db, name)?, key).map_err(io_error)

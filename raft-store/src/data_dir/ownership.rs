@@ -17,8 +17,8 @@ impl Owner {
     /// That of `dir` or, if it is missing, of the nearest directory above it.
     pub fn of(dir: &Path) -> io::Result<Self> {
         let dir = std::path::absolute(dir)?;
-        for place in dir.ancestors() {
-            match fs::metadata(place) {
+        for ancestor in dir.ancestors() {
+            match fs::metadata(ancestor) {
                 Ok(found) => return Ok(Self { uid: found.uid(), gid: found.gid() }),
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 Err(error) => return Err(error),

@@ -116,9 +116,9 @@ impl Starts {
     /// Whether that start is one of this history, as far as it is remembered.
     pub fn include(&self, start: Start) -> bool {
         let Some(back) = self.count.checked_sub(start.number) else { return false };
-        let place =
+        let position =
             usize::try_from(back).ok().and_then(|back| self.recent.len().checked_sub(back.checked_add(1)?));
-        place.is_none_or(|place| self.recent[place] == start.random)
+        position.is_none_or(|position| self.recent[position] == start.random)
     }
 }
 
@@ -207,12 +207,12 @@ impl Founding {
     }
 }
 
-/// Ids and peer addresses of founding members. Each is `HOST:PORT`, and its id is its place in the list, from 1. From
+/// Ids and peer addresses of founding members. Each is `HOST:PORT`, and its id is its position in the list, from 1. From
 /// [`CHOSEN_IDS_LEVEL`] on it may be `ID=HOST:PORT`: a new field would change the greeting of peers, which must stay as it is.
 pub fn founders(members: &[String]) -> impl Iterator<Item = (u64, &str)> {
-    (1..).zip(members).filter(|(_, entry)| !entry.starts_with(MAX_TTL_ENTRY)).map(|(place, member)| {
+    (1..).zip(members).filter(|(_, entry)| !entry.starts_with(MAX_TTL_ENTRY)).map(|(position, member)| {
         let chosen = member.split_once('=').and_then(|(id, addr)| Some((id.parse().ok()?, addr)));
-        chosen.unwrap_or((place, member))
+        chosen.unwrap_or((position, member))
     })
 }
 

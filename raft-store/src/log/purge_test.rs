@@ -36,7 +36,7 @@ fn end_file(log: &LogStore) -> Vec<String> {
 
 async fn purge_and_wait(log: &mut LogStore, upto: LogId) {
     log.purge(upto).await.unwrap();
-    log.shared.purger().take().unwrap().join().unwrap();
+    log.shared.purger.lock().take().unwrap().join().unwrap();
 }
 
 fn reopen(dir: &TempDir, log: LogStore) -> LogStore {

@@ -220,7 +220,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let this = self.clone();
         let (done, purged) = oneshot::channel();
         {
-            let mut purger = self.shared.purger();
+            let mut purger = self.shared.purger.lock();
             let earlier = purger.take();
             let thread = std::thread::Builder::new().name("log-purger".into()).spawn(move || {
                 // Purges run in order, because the purge point must never move back.

@@ -11,21 +11,19 @@
 
 use super::tables::{
     CF_LOG, CF_META, KEY_COMMITTED, KEY_NAMING, KEY_PURGED, KEY_STARTS, KEY_VOTE, check_first_after,
-    index_key, last_on_disk, open_db, read_disk,
+    index_key, last_on_disk, open_db, read_disk, read_meta, table, write_meta,
 };
 use super::tail::Tail;
-use super::writer::{BeforePurge, Op, Shared, write_batch};
+use super::writer::{BeforePurge, LogInner, Op, write_batch};
 use crate::identity::naming::{Disk, Naming};
 use crate::raft::encoding::{WireLogId, WireVote, decode_entry};
 use crate::raft::stamper::Stamper;
 use crate::raft::types::{LogEntry, LogId, Vote};
 use crate::rocksdb::health::{background_errors, check_tables, read_through};
-use crate::rocksdb::options::synced;
 use crate::system::files::{io_error, make_dir_whole, sync_parent};
 use crate::system::io_timing::IoTimer;
 use crate::system::raft_thread::may_wait_for_disk;
 use bytes::Bytes;
-use holdfast_core::codec::{decode, encode};
 use parking_lot::Mutex;
 use rocksdb::{Direction, IteratorMode};
 use std::io;
@@ -37,7 +35,7 @@ use std::sync::{Arc, mpsc};
 /// The log of one replica. Cloning it is cheap.
 #[derive(Clone)]
 pub struct LogStore {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<LogInner>,
 }
 
 impl LogStore {
@@ -49,24 +47,11 @@ impl LogStore {
         }
         let db = open_db(dir)?;
         sync_parent(dir)?;
-        let meta = db.cf_handle(CF_META).ok_or_else(|| io_error("the log has no meta table"))?;
         let disk = read_disk(&db)?;
-        let naming = db
-            .get_cf(meta, KEY_NAMING)
-            .map_err(io_error)?
-            .map(|b| decode::<Naming>(&b).map_err(io_error))
-            .transpose()?;
-        let read_id = |key| -> io::Result<Option<LogId>> {
-            let bytes = db.get_cf(meta, key).map_err(io_error)?;
-            bytes.map(|b| decode::<WireLogId>(&b).map(Into::into).map_err(io_error)).transpose()
-        };
-        let purged = read_id(KEY_PURGED)?;
-        let committed = read_id(KEY_COMMITTED)?;
-        let vote = db
-            .get_cf(meta, KEY_VOTE)
-            .map_err(io_error)?
-            .map(|b| decode::<WireVote>(&b).map(Vote::from).map_err(io_error))
-            .transpose()?;
+        let naming = read_meta::<Naming>(&db, KEY_NAMING)?;
+        let purged = read_meta::<WireLogId>(&db, KEY_PURGED)?.map(LogId::from);
+        let committed = read_meta::<WireLogId>(&db, KEY_COMMITTED)?.map(LogId::from);
+        let vote = read_meta::<WireVote>(&db, KEY_VOTE)?.map(Vote::from);
         let last = last_on_disk(&db, purged)?.map(|entry| entry.log_id);
         let last = last.max(purged);
         let next = last.map_or(0, |id| id.index + 1);
@@ -85,7 +70,7 @@ impl LogStore {
             ..Tail::default()
         };
         let (queue, ops) = mpsc::channel();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(LogInner {
             db,
             appended_bytes: AtomicU64::new(0),
             tail: Mutex::new(tail),
@@ -119,11 +104,9 @@ impl LogStore {
     /// shows the new count only after the log is opened again. Blocks on the disk.
     pub fn count_start(&self) -> io::Result<()> {
         may_wait_for_disk();
-        let db = &self.shared.db;
-        let meta = db.cf_handle(CF_META).ok_or_else(|| io_error("the meta table is gone"))?;
         let mut starts = self.shared.disk.starts.clone();
         starts.begin();
-        db.put_cf_opt(meta, KEY_STARTS, encode(&starts), &synced()).map_err(io_error)
+        write_meta(&self.shared.db, KEY_STARTS, &starts)
     }
 
     /// Identity and starts of this disk.
@@ -133,22 +116,20 @@ impl LogStore {
 
     /// Which member this disk is, if it was named.
     pub fn naming(&self) -> Option<Naming> {
-        self.shared.naming().clone()
+        self.shared.naming.lock().clone()
     }
 
     /// Names this disk, durably, and returns the name that it has now: its earlier name if it had one. Only the
     /// coordinator of an init may complete its own name. Blocks on the disk.
     pub fn name(&self, naming: &Naming) -> io::Result<Naming> {
         may_wait_for_disk();
-        let mut held = self.shared.naming();
+        let mut held = self.shared.naming.lock();
         if let Some(before) = held.as_ref()
             && !(before.is_same_member(naming) && before.is_unfinished_init())
         {
             return Ok(before.clone());
         }
-        let db = &self.shared.db;
-        let meta = db.cf_handle(CF_META).ok_or_else(|| io_error("the meta table is gone"))?;
-        db.put_cf_opt(meta, KEY_NAMING, encode(naming), &synced()).map_err(io_error)?;
+        write_meta(&self.shared.db, KEY_NAMING, naming)?;
         *held = Some(naming.clone());
         Ok(naming.clone())
     }
@@ -167,7 +148,7 @@ impl LogStore {
 
     /// Stops the writer thread after everything queued so far, and waits for it.
     pub fn stop(&self) {
-        let purger = self.shared.purger().take();
+        let purger = self.shared.purger.lock().take();
         if let Some(purger) = purger {
             let _ = purger.join();
         }
@@ -203,7 +184,7 @@ impl LogStore {
     pub fn scrub(&self, mut pause: impl FnMut() -> bool) -> io::Result<()> {
         let db = &self.shared.db;
         for name in [CF_LOG, CF_META] {
-            let cf = db.cf_handle(name).ok_or_else(|| io_error(format!("the {name} table is gone")))?;
+            let cf = table(db, name)?;
             read_through(db, cf, &mut pause)?;
         }
         check_tables(db, db.path(), &mut pause)
@@ -285,7 +266,7 @@ impl LogStore {
         bytes_max: usize,
     ) -> io::Result<(Vec<LogEntry>, bool)> {
         may_wait_for_disk();
-        let cf = self.shared.db.cf_handle(CF_LOG).ok_or_else(|| io_error("the log table is gone"))?;
+        let cf = table(&self.shared.db, CF_LOG)?;
         let mut entries = Vec::new();
         let mut bytes = 0;
         let mut expected = None;

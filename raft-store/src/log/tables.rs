@@ -9,8 +9,8 @@ use crate::rocksdb::sst_check::with_damaged_tables;
 use crate::rocksdb::wal_check::{Wal, check_db};
 use crate::system::files::io_error;
 use bytes::Bytes;
-use holdfast_core::codec::{decode, encode};
-use rocksdb::{ColumnFamilyDescriptor, DB, Direction, IteratorMode, Options};
+use holdfast_core::codec::{Format, SameAtAllLevels, decode, encode};
+use rocksdb::{ColumnFamily, ColumnFamilyDescriptor, DB, Direction, IteratorMode, Options};
 use std::io;
 use std::path::Path;
 
@@ -58,17 +58,28 @@ pub fn open_db(dir: &Path) -> io::Result<Database> {
 
 /// Reads the disk's identity and starts; makes the identity if the database is new.
 pub fn read_disk(db: &DB) -> io::Result<Disk> {
-    let meta = db.cf_handle(CF_META).ok_or_else(|| io_error("the log has no meta table"))?;
-    let read = |key: &[u8]| db.get_cf(meta, key).map_err(io_error);
-    let identity = read(KEY_IDENTITY)?.map(|b| decode::<DiskIdentity>(&b).map_err(io_error)).transpose()?;
-    let starts = read(KEY_STARTS)?.map(|b| decode::<Starts>(&b).map_err(io_error)).transpose()?;
-    let starts = starts.unwrap_or_default();
+    let identity = read_meta::<DiskIdentity>(db, KEY_IDENTITY)?;
+    let starts = read_meta::<Starts>(db, KEY_STARTS)?.unwrap_or_default();
     if let Some(identity) = identity {
         return Ok(Disk { identity, starts });
     }
     let identity = DiskIdentity::random();
-    db.put_cf_opt(meta, KEY_IDENTITY, encode(&identity), &synced()).map_err(io_error)?;
+    write_meta(db, KEY_IDENTITY, &identity)?;
     Ok(Disk { identity, starts })
+}
+
+pub fn table<'a>(db: &'a DB, name: &str) -> io::Result<&'a ColumnFamily> {
+    db.cf_handle(name).ok_or_else(|| io_error(format!("table {name} is missing")))
+}
+
+pub fn read_meta<T: Format>(db: &DB, key: &[u8]) -> io::Result<Option<T>> {
+    let bytes = db.get_cf(table(db, CF_META)?, key).map_err(io_error)?;
+    bytes.map(|bytes| decode(&bytes).map_err(io_error)).transpose()
+}
+
+/// The row is durable when this returns.
+pub fn write_meta(db: &DB, key: &[u8], value: &impl SameAtAllLevels) -> io::Result<()> {
+    db.put_cf_opt(table(db, CF_META)?, key, encode(value), &synced()).map_err(io_error)
 }
 
 /// Deletes the table files that hold nothing after the index `purged`, which must be durable as the purge point. Files that
@@ -78,14 +89,14 @@ pub fn read_disk(db: &DB) -> io::Result<Disk> {
 /// whole log again. So rows up to the purge point may remain, with holes, and even rows that a truncation had deleted. They are
 /// not entries, and nothing may read them.
 pub fn delete_purged_files(db: &DB, purged: u64) -> io::Result<()> {
-    let cf = db.cf_handle(CF_LOG).ok_or_else(|| io_error("the log table is missing"))?;
+    let cf = table(db, CF_LOG)?;
     db.delete_file_in_range_cf(cf, index_key(0), index_key(purged))
         .map_err(|error| io_error(format!("deleting the log's files up to index {purged} failed: {error}")))
 }
 
 /// The last entry, unless everything is purged.
 pub fn last_on_disk(db: &DB, purged: Option<LogId>) -> io::Result<Option<LogEntry>> {
-    let cf = db.cf_handle(CF_LOG).ok_or_else(|| io_error("the log table is missing"))?;
+    let cf = table(db, CF_LOG)?;
     let Some(row) = db.iterator_cf(cf, IteratorMode::End).next() else { return Ok(None) };
     let (key, value) = row.map_err(io_error)?;
     let index = u64::from_be_bytes(key.as_ref().try_into().map_err(io_error)?);
@@ -97,7 +108,7 @@ pub fn last_on_disk(db: &DB, purged: Option<LogId>) -> io::Result<Option<LogEntr
 
 /// Checks that the log continues right after its purged part.
 pub fn check_first_after(db: &DB, purged: u64) -> io::Result<()> {
-    let cf = db.cf_handle(CF_LOG).ok_or_else(|| io_error("the log table is missing"))?;
+    let cf = table(db, CF_LOG)?;
     match db.iterator_cf(cf, IteratorMode::From(&index_key(purged + 1), Direction::Forward)).next() {
         Some(Ok((key, _))) if *key == index_key(purged + 1) => Ok(()),
         Some(Err(error)) => Err(io_error(error)),

@@ -1,6 +1,6 @@
 //! The thread that writes the log: it takes what is queued into one batch with one sync.
 
-use super::tables::{CF_LOG, CF_META, KEY_COMMITTED, KEY_PURGED, KEY_VOTE, index_key};
+use super::tables::{CF_LOG, CF_META, KEY_COMMITTED, KEY_PURGED, KEY_VOTE, index_key, table};
 use super::tail::Tail;
 use crate::identity::naming::{Disk, Naming};
 use crate::raft::encoding::{WireLogId, WireVote};
@@ -66,7 +66,7 @@ impl Op {
 }
 
 /// What the writer and the callers of the log share.
-pub struct Shared {
+pub struct LogInner {
     pub db: Database,
     /// Bytes of entries appended since the start.
     pub appended_bytes: AtomicU64,
@@ -82,21 +82,13 @@ pub struct Shared {
     pub timer: IoTimer,
 }
 
-impl Shared {
+impl LogInner {
     pub fn tail(&self) -> MutexGuard<'_, Tail> {
         self.tail.lock()
     }
-
-    pub fn naming(&self) -> MutexGuard<'_, Option<Naming>> {
-        self.naming.lock()
-    }
-
-    pub fn purger(&self) -> MutexGuard<'_, Option<std::thread::JoinHandle<()>>> {
-        self.purger.lock()
-    }
 }
 
-impl Drop for Shared {
+impl Drop for LogInner {
     /// Waits for the writer, so that the database is closed before the directory is opened again.
     fn drop(&mut self) {
         let _ = self.queue.send(Op::Stop);
@@ -111,7 +103,7 @@ impl Drop for Shared {
 
 /// Writes `first` and whatever else is queued as one batch. Returns false to stop.
 pub fn write_batch(
-    shared: &Shared,
+    shared: &LogInner,
     ops: &mpsc::Receiver<Op>,
     first: Op,
     failed: &mut Option<String>,
@@ -158,10 +150,10 @@ pub fn write_batch(
     go_on
 }
 
-fn commit(shared: &Shared, ops: &[Op]) -> io::Result<()> {
+fn commit(shared: &LogInner, ops: &[Op]) -> io::Result<()> {
     let db = &shared.db;
-    let log = db.cf_handle(CF_LOG).ok_or_else(|| io_error("the log table is gone"))?;
-    let meta = db.cf_handle(CF_META).ok_or_else(|| io_error("the meta table is gone"))?;
+    let log = table(db, CF_LOG)?;
+    let meta = table(db, CF_META)?;
     let mut batch = WriteBatch::default();
     let mut sync = false;
     for op in ops {

@@ -93,7 +93,7 @@ pub async fn change_here(replica: &Replica, change: MemberChange) -> Result<Memb
         nodes: membership.nodes().map(|(id, node)| (*id, node.clone())).collect(),
         voters: settled_voters(membership, membership),
         is_joint: membership.get_joint_config().len() > 1,
-        used: replica.endpoint.standing.applied_changes().borrow().used.clone(),
+        used: replica.endpoint.membership.applied_changes().borrow().used.clone(),
         log_id: *effective.log_id(),
     };
     match change {
@@ -155,7 +155,7 @@ impl Present<'_> {
                 cluster_id: naming.cluster_id,
             });
         }
-        let level = self.replica.endpoint.standing.format_level();
+        let level = self.replica.endpoint.membership.format_level();
         if !versions.has_level(level) {
             return Err(MemberError::Unsafe(lacks_level(&peer_addr, &versions, level)));
         }

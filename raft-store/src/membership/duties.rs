@@ -17,7 +17,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// What a leader does next about the membership. Pure.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum DutyStep {
     /// The last change is not committed, or there is nothing to do.
     Nothing,
     /// Take a joint membership to its end.
@@ -29,7 +29,7 @@ pub enum Step {
 }
 
 /// What [`next_step`] looks at.
-pub struct Seen<'a> {
+pub struct DutyInput<'a> {
     pub committed: bool,
     pub joint: bool,
     pub learners: &'a [u64],
@@ -40,30 +40,32 @@ pub struct Seen<'a> {
 }
 
 /// Decides that.
-pub fn next_step(seen: &Seen<'_>) -> Step {
+pub fn next_step(seen: &DutyInput<'_>) -> DutyStep {
     if !seen.committed {
-        return Step::Nothing;
+        return DutyStep::Nothing;
     }
     if seen.joint {
-        return Step::Flatten;
+        return DutyStep::Flatten;
     }
     let caught_up = |id: u64| {
         let lag = (seen.matched)(id).map(|at| seen.last_log.saturating_sub(at));
         lag.is_some_and(|lag| lag <= PROMOTE_LAG_MAX) && (seen.answers)(id)
     };
-    let Some(learner) = seen.learners.iter().copied().find(|id| caught_up(*id)) else { return Step::Nothing };
+    let Some(learner) = seen.learners.iter().copied().find(|id| caught_up(*id)) else {
+        return DutyStep::Nothing;
+    };
     // The change that makes a learner a voter must not need the learner's own vote. If its disk were lost at that
     // moment, the majority of the earlier voters could not continue (found by the model).
     let voters_then = seen.voters.len() + 1;
     let wanted = seen.voters.len().min(voters_then / 2 + 1);
     let silent: Vec<u64> = seen.voters.iter().copied().filter(|voter| !(seen.answers)(*voter)).collect();
     if seen.voters.len() - silent.len() < wanted {
-        return Step::Await { learner, silent };
+        return DutyStep::Await { learner, silent };
     }
-    Step::Promote(learner)
+    DutyStep::Promote(learner)
 }
 
-impl Step {
+impl DutyStep {
     /// What openraft is asked to change.
     pub fn change(&self) -> Option<ChangeMembers<u64, Member>> {
         match self {
@@ -76,7 +78,7 @@ impl Step {
 
 /// What the leader with these metrics does next about the membership. `answers` says whether a member has answered lately.
 /// Shared with the simulation.
-pub fn next_of<C>(metrics: &RaftMetrics<C>, answers: &dyn Fn(u64) -> bool) -> Step
+pub fn next_of<C>(metrics: &RaftMetrics<C>, answers: &dyn Fn(u64) -> bool) -> DutyStep
 where
     C: RaftTypeConfig<NodeId = u64, Node = Member, Membership = Membership>,
 {
@@ -88,7 +90,7 @@ where
         let at = metrics.replication.as_ref().and_then(|all| all.get(&id)?.as_ref());
         at.map(|at| at.index)
     };
-    next_step(&Seen {
+    next_step(&DutyInput {
         committed: metrics.committed_membership_config.log_id() == effective.log_id(),
         joint: membership.get_joint_config().len() > 1,
         learners: &learners,
@@ -99,7 +101,7 @@ where
     })
 }
 
-/// Keeps [`crate::cluster_view::membership::Standing`] current and does what a leader owes to its members, until the replica stops.
+/// Keeps the membership view current and does what a leader owes to its members, until the replica stops.
 /// The first never waits for the second, because a change that the second waits for may need the members that the
 /// first publishes.
 pub async fn run(replica: Arc<Replica>) {
@@ -108,7 +110,7 @@ pub async fn run(replica: Arc<Replica>) {
 
 async fn keep_current(replica: &Replica) {
     let mut role = RoleChanges::of(&replica.raft);
-    let mut applied = replica.endpoint.standing.applied_changes();
+    let mut applied = replica.endpoint.membership.applied_changes();
     loop {
         // The change is marked as seen before the value is read, so that no change is missed.
         applied.mark_unchanged();
@@ -140,13 +142,13 @@ async fn do_duties(replica: &Replica) {
 async fn lead(replica: &Replica) {
     let metrics = replica.metrics();
     if !replica.leads(&metrics) || !replica.formed.load(Ordering::Acquire) {
-        replica.endpoint.standing.set_awaits(None);
+        replica.endpoint.membership.set_awaits(None);
         return;
     }
     let step = next_of(&metrics, &|id| replica.answers(&metrics, id));
-    let standing = &replica.endpoint.standing;
-    standing.set_awaits(match &step {
-        Step::Await { learner, silent } => Some((
+    let membership = &replica.endpoint.membership;
+    membership.set_awaits(match &step {
+        DutyStep::Await { learner, silent } => Some((
             *learner,
             format!(
                 "has caught up, but is not promoted to voter while voters {silent:?} do not respond: start or remove them"
@@ -169,24 +171,32 @@ mod tests {
         joint: bool,
         matched: &'a dyn Fn(u64) -> Option<u64>,
         answers: &'a dyn Fn(u64) -> bool,
-    ) -> Seen<'a> {
-        Seen { committed, joint, learners: &[4, 5], voters: &[1, 2, 3], last_log: 1_000, matched, answers }
+    ) -> DutyInput<'a> {
+        DutyInput {
+            committed,
+            joint,
+            learners: &[4, 5],
+            voters: &[1, 2, 3],
+            last_log: 1_000,
+            matched,
+            answers,
+        }
     }
 
     #[test]
     fn a_learner_that_has_caught_up_and_answers_is_promoted() {
         let all = |_| true;
         let near = |id| (id == 5).then_some(1_000 - PROMOTE_LAG_MAX);
-        assert_eq!(next_step(&seen(true, false, &near, &all)), Step::Promote(5));
-        assert_eq!(next_step(&seen(false, false, &near, &all)), Step::Nothing);
-        assert_eq!(next_step(&seen(true, true, &near, &all)), Step::Flatten);
-        assert_eq!(next_step(&seen(false, true, &near, &all)), Step::Nothing);
-        assert_eq!(next_step(&seen(true, false, &near, &|_| false)), Step::Nothing);
+        assert_eq!(next_step(&seen(true, false, &near, &all)), DutyStep::Promote(5));
+        assert_eq!(next_step(&seen(false, false, &near, &all)), DutyStep::Nothing);
+        assert_eq!(next_step(&seen(true, true, &near, &all)), DutyStep::Flatten);
+        assert_eq!(next_step(&seen(false, true, &near, &all)), DutyStep::Nothing);
+        assert_eq!(next_step(&seen(true, false, &near, &|_| false)), DutyStep::Nothing);
         let far = |_| Some(1_000 - PROMOTE_LAG_MAX - 1);
-        assert_eq!(next_step(&seen(true, false, &far, &all)), Step::Nothing);
+        assert_eq!(next_step(&seen(true, false, &far, &all)), DutyStep::Nothing);
         assert_eq!(
             next_step(&seen(true, false, &|_| None, &all)),
-            Step::Nothing,
+            DutyStep::Nothing,
             "nothing has arrived there"
         );
     }
@@ -196,13 +206,13 @@ mod tests {
         let near = |_| Some(1_000);
         let step = |voters: &[u64], silent: u64| {
             let answers = move |id| id != silent;
-            next_step(&Seen { voters, ..seen(true, false, &near, &answers) })
+            next_step(&DutyInput { voters, ..seen(true, false, &near, &answers) })
         };
-        assert_eq!(step(&[1, 2, 3], 0), Step::Promote(4));
+        assert_eq!(step(&[1, 2, 3], 0), DutyStep::Promote(4));
         let waits = step(&[1, 2, 3], 3);
-        assert_eq!(waits, Step::Await { learner: 4, silent: vec![3] }, "3 of 4 are needed, and 2 answer");
-        assert_eq!(step(&[1, 2, 3, 6], 3), Step::Promote(4), "3 of 5 are needed");
-        assert_eq!(step(&[1], 0), Step::Promote(4), "a lone voter has no choice");
-        assert_eq!(step(&[1, 2], 2), Step::Await { learner: 4, silent: vec![2] });
+        assert_eq!(waits, DutyStep::Await { learner: 4, silent: vec![3] }, "3 of 4 are needed, and 2 answer");
+        assert_eq!(step(&[1, 2, 3, 6], 3), DutyStep::Promote(4), "3 of 5 are needed");
+        assert_eq!(step(&[1], 0), DutyStep::Promote(4), "a lone voter has no choice");
+        assert_eq!(step(&[1, 2], 2), DutyStep::Await { learner: 4, silent: vec![2] });
     }
 }

@@ -13,7 +13,7 @@
 //! emptied: nothing was served yet. After step 4 a restarted coordinator continues by itself. Only the coordinator
 //! writes the initial membership. If others could, a member that had lost its disk could write it a second time.
 
-use super::waiting::{Shared, Waiting};
+use super::waiting::{Waiting, WaitingInner};
 use crate::identity::naming::{
     CHOSEN_IDS, CHOSEN_IDS_LEVEL, DiskIdentity, Founding, MEMBERS_MAX, Naming, founders, with_max_ttl,
 };
@@ -128,7 +128,7 @@ fn check(request: &InitRequest) -> Result<(), InitError> {
 }
 
 /// Which of the members the process with this identity is. Checks that no process answers at two addresses.
-fn own_place(own: DiskIdentity, members: &[String], answers: &[Identified]) -> Result<usize, InitError> {
+fn own_position(own: DiskIdentity, members: &[String], answers: &[Identified]) -> Result<usize, InitError> {
     for (at, answer) in answers.iter().enumerate() {
         if let Some(first) = answers[..at].iter().position(|other| other.identity == answer.identity) {
             let problem = format!("names one process twice: {} and {}", members[first], members[at]);
@@ -203,14 +203,14 @@ impl Waiting {
     }
 }
 
-async fn init(here: &Shared, request: &InitRequest) -> Result<Initialised, InitError> {
+async fn init(here: &WaitingInner, request: &InitRequest) -> Result<Initialised, InitError> {
     let Ok(_alone) = here.initiating.try_lock() else { return Err(InitError::Busy) };
     check(request)?;
     let (ids, members): &(Vec<u64>, Vec<String>) =
         &founders(&request.members).map(|(id, addr)| (id, addr.to_owned())).unzip();
     let tls = here.config.peer_tls.as_ref();
     let answers = ask_all(members, tls, vec![Opening::Identify; members.len()]).await?;
-    let own = own_place(here.log.disk().identity, members, &answers)?;
+    let own = own_position(here.log.disk().identity, members, &answers)?;
     let began = here.log.naming();
     if let Some(began) = began.as_ref().filter(|began| !began.is_unfinished_init()) {
         return Err(InitError::AlreadyInitialised {
@@ -334,10 +334,10 @@ mod tests {
         let members = addrs(&["a:1", "b:1"]);
         let waiting = |identity| Identified { identity, naming: None, versions: Versions::own() };
         let other = waiting(DiskIdentity::random());
-        assert_eq!(own_place(own, &members, &[other.clone(), waiting(own)]), Ok(1));
-        assert!(own_place(own, &members, &[other.clone(), waiting(DiskIdentity::random())]).is_err());
+        assert_eq!(own_position(own, &members, &[other.clone(), waiting(own)]), Ok(1));
+        assert!(own_position(own, &members, &[other.clone(), waiting(DiskIdentity::random())]).is_err());
         assert!(
-            own_place(own, &members, &[waiting(own), waiting(own)]).is_err(),
+            own_position(own, &members, &[waiting(own), waiting(own)]).is_err(),
             "one process, two addresses"
         );
     }

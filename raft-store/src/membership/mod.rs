@@ -12,9 +12,9 @@
 //! be removed from the logs, and the id given to another.
 //!
 //! *What survives a change of leader.* All of it is in the membership entries of the log: a learner exists only to be
-//! promoted, so each leader promotes every learner that has caught up (`duties::Step::Promote`), while so many voters
+//! promoted, so each leader promotes every learner that has caught up (`duties::DutyStep::Promote`), while so many voters
 //! answer that its vote is not needed; a joint membership whose leader was lost is completed by the next one
-//! (`duties::Step::Flatten`).
+//! (`duties::DutyStep::Flatten`).
 //!
 //! *Used ids.* Applying a membership entry records the ids in it ([`holdfast_core::records::MemberIdsRecord`]); the
 //! record is part of every snapshot. An id that is recorded and not in the membership was removed. A change is
@@ -22,8 +22,8 @@
 //! is applied here by then, so no id is missed.
 //!
 //! *A removed member* can't disturb the others: with pre-vote it never raises its term while a quorum hears of a
-//! leader, its log is behind, and its peers refuse its hello and say why ([`crate::cluster_view::membership::Standing::is_gone`]). Then, or
-//! when it applies the entry that removes it, it stops serving: [`crate::cluster_view::membership::Standing::dismissed`]. Removal is judged
+//! leader, its log is behind, and its peers refuse its hello and say why ([`crate::cluster_view::membership::MembershipView::is_gone`]). Then, or
+//! when it applies the entry that removes it, it stops serving: [`crate::cluster_view::membership::MembershipView::dismissed`]. Removal is judged
 //! by the *applied* membership: an uncommitted one may yet be removed from the log, and then the member's vote may be
 //! needed.
 

@@ -124,7 +124,7 @@ async fn own_problem(replica: &Replica) -> Option<String> {
     if silent_ms <= LEADERLESS_TIMEOUTS * replica.config.election_timeout_ms {
         return None;
     }
-    let node = replica.endpoint.standing.member(replica.id())?;
+    let node = replica.endpoint.membership.member(replica.id())?;
     let why = check_leads_to(replica, replica.id(), &node).await.err()?;
     Some(format!(
         "it listens on {}, and cannot reach itself at its recorded peer address ({why})",

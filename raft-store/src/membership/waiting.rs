@@ -33,13 +33,13 @@ const CONNECTIONS_MAX: usize = 64;
 /// A waiting process. Each clone keeps the data directory open; [`Waiting::close`] waits for all of them.
 #[derive(Clone)]
 pub struct Waiting {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<WaitingInner>,
 }
 
 /// A handle of a waiting process that does not keep the data directory open.
 #[derive(Clone)]
 pub struct WeakWaiting {
-    shared: Weak<Shared>,
+    shared: Weak<WaitingInner>,
 }
 
 impl WeakWaiting {
@@ -50,7 +50,7 @@ impl WeakWaiting {
 }
 
 /// What the clones of a waiting process share.
-pub struct Shared {
+pub struct WaitingInner {
     /// How it was opened.
     pub config: StoreConfig,
     /// The log of its disk, which has the disk's name.
@@ -100,7 +100,7 @@ impl Waiting {
         let listener = TcpListener::bind(config.peer_listen)
             .await
             .map_err(|error| OpenError::Listen { addr: config.peer_listen, error })?;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(WaitingInner {
             config: config.clone(),
             log,
             naming: watch::Sender::new(naming),
@@ -140,7 +140,7 @@ impl Waiting {
     /// Stops waiting and closes the data directory, so that it can be opened as the member that it is now. Waits until the
     /// last clone is dropped: an init that is in progress ends first, which takes a few seconds at most.
     pub async fn close(self) {
-        let Shared { cancel, tasks, log, closed, .. } = &*self.shared;
+        let WaitingInner { cancel, tasks, log, closed, .. } = &*self.shared;
         let closed = closed.token().clone();
         cancel.cancel();
         tasks.close();
@@ -154,7 +154,7 @@ impl Waiting {
     }
 }
 
-impl Shared {
+impl WaitingInner {
     async fn named(&self) {
         let mut naming = self.naming.subscribe();
         let named =
@@ -187,8 +187,8 @@ impl Shared {
     }
 }
 
-async fn run(shared: Arc<Shared>, listener: TcpListener) {
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+async fn run(shared: Arc<WaitingInner>, listener: TcpListener) {
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -205,7 +205,7 @@ async fn run(shared: Arc<Shared>, listener: TcpListener) {
                 continue;
             }
         };
-        let Ok(place) = places.clone().try_acquire_owned() else {
+        let Ok(permit) = permits.clone().try_acquire_owned() else {
             tracing::warn!(%from, "too many connections; refused one");
             continue;
         };
@@ -215,12 +215,12 @@ async fn run(shared: Arc<Shared>, listener: TcpListener) {
             if let Err(error) = serve(&serving, stream, from).await {
                 tracing::debug!(%from, %error, "a connection ended");
             }
-            drop(place);
+            drop(permit);
         });
     }
 }
 
-async fn serve(shared: &Shared, stream: TcpStream, from: SocketAddr) -> io::Result<()> {
+async fn serve(shared: &WaitingInner, stream: TcpStream, from: SocketAddr) -> io::Result<()> {
     let (mut frames, greeting) = shared.openings.receive(stream, from).await?;
     let identity = shared.log.disk().identity;
     if let Opening::Bind(Bind { naming, .. }) = &greeting.content

@@ -16,11 +16,7 @@ use std::convert::Infallible;
 use std::fmt;
 use std::sync::Arc;
 
-pub type CommittedLeader = leader_id_std_committed::CommittedLeaderId;
-mod leader_id_std_committed {
-    use openraft::vote::RaftLeaderId;
-    pub type CommittedLeaderId = <super::LeaderId as RaftLeaderId>::Committed;
-}
+pub type CommittedLeader = <LeaderId as openraft::vote::RaftLeaderId>::Committed;
 pub type LeaderId = leader_id_std::LeaderId<u64, u64>;
 pub type LogId = openraft::LogId<CommittedLeader>;
 pub type Vote = openraft::impls::Vote<LeaderId>;

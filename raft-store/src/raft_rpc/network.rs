@@ -130,7 +130,7 @@ impl PeerNetwork {
         let (under_way, sent) = mpsc::channel(APPENDS_IN_FLIGHT_MAX);
         let hurry = self.hurries.of(self.target);
         let (endpoint, target) = (self.endpoint.clone(), self.target);
-        let to_voter = move || endpoint.standing.is_voter(target);
+        let to_voter = move || endpoint.membership.is_voter(target);
         let endpoint = self.endpoint.clone();
         let next_number = move || endpoint.confirmations.next_number();
         let writer = AbortOnDropHandle::new(tokio::spawn(write_appends(

@@ -32,7 +32,7 @@ impl Probes {
     ) -> Option<Duration> {
         let idle = {
             let mut idle = self.0.lock();
-            idle.retain(|id, _| !endpoint.standing.is_gone(*id));
+            idle.retain(|id, _| !endpoint.membership.is_gone(*id));
             idle.remove(&target).filter(|(to, _)| *to == node)
         };
         let mut connection = match idle {

@@ -6,7 +6,7 @@
 //!
 //! The format (RocksDB, `table/format.cc`, versions 6 and 7 of the footer): the file ends with a footer of 53 bytes, and in
 //! front of it is the *metaindex* block, whose rows give offset and size of every other block of the description. Behind
-//! each block stand a byte (its compression) and four bytes of checksum, which depends on the place too. The format of a
+//! each block stand a byte (its compression) and four bytes of checksum, which depends on the offset too. The format of a
 //! later RocksDB is not judged: it has checksums of its own.
 
 use crate::rocksdb::wal_check::Damage;
@@ -34,7 +34,7 @@ fn checksum(content: &[u8], last_byte: u8) -> u32 {
     (xxh3_64(content) as u32) ^ u32::from(last_byte).wrapping_mul(LAST_BYTE_FACTOR)
 }
 
-fn of_place(base: u32, offset: u64) -> u32 {
+fn offset_salt(base: u32, offset: u64) -> u32 {
     base ^ (offset as u32).wrapping_add((offset >> 32) as u32)
 }
 
@@ -68,8 +68,8 @@ pub fn listed(block: &[u8]) -> Option<Vec<(String, u64, u64)>> {
         key.extend_from_slice(rows.get(..own)?);
         let mut handle = rows.get(own..own.checked_add(value)?)?;
         rows = rows.get(own + value..)?;
-        let place = (varint(&mut handle)?, varint(&mut handle)?);
-        found.push((String::from_utf8_lossy(&key).into_owned(), place.0, place.1));
+        let extent = (varint(&mut handle)?, varint(&mut handle)?);
+        found.push((String::from_utf8_lossy(&key).into_owned(), extent.0, extent.1));
     }
     Some(found)
 }
@@ -79,7 +79,7 @@ struct Table<'a> {
     file: File,
     /// Where the footer begins.
     footer_at: u64,
-    /// Makes checksums depend on the file and the place.
+    /// Makes checksums depend on the file and the offset.
     base: u32,
 }
 
@@ -97,7 +97,7 @@ impl Table<'_> {
         let mut content = vec![0; size as usize + TRAILER_BYTES];
         self.file.read_exact_at(&mut content, offset)?;
         let trailer = content.split_off(size as usize);
-        let found = checksum(&content, trailer[0]).wrapping_add(of_place(self.base, offset));
+        let found = checksum(&content, trailer[0]).wrapping_add(offset_salt(self.base, offset));
         if word(&trailer, 1) != Some(found) {
             return Err(self.damaged(format!("the checksum of its {name} at offset {offset} does not match")));
         }
@@ -125,7 +125,7 @@ pub fn check_table(path: &Path) -> io::Result<()> {
     let mut without = footer;
     without[5..9].fill(0);
     let (last, rest) = (without[FOOTER_BYTES - 1], &without[..FOOTER_BYTES - 1]);
-    let found = checksum(rest, last).wrapping_add(of_place(base, footer_at));
+    let found = checksum(rest, last).wrapping_add(offset_salt(base, footer_at));
     if footer[0] != XXH3 || footer[1..5] != EXTENDED_MAGIC || found != stored {
         return Err(damaged("the checksum of its footer does not match"));
     }

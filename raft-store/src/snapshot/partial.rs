@@ -15,7 +15,7 @@
 use crate::raft::encoding::WireVote;
 use crate::snapshot::messages::SnapshotHeader;
 use crate::system::disk_space::{check_room, free_bytes};
-use crate::system::files::{remove_dir_if_there, remove_entry, sync_dir, write_durably};
+use crate::system::files::{if_there, remove_dir_if_there, remove_entry, sync_dir, write_durably};
 use crate::system::raft_thread::may_wait_for_disk;
 use holdfast_core::codec::encode;
 use std::fs::File;
@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 const READ_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Place {
+pub struct ResumePoint {
     /// Number of the file in the header that comes next.
     pub file: usize,
     /// Bytes of it that are there.
@@ -66,7 +66,7 @@ fn add_file(hash: &mut crc32fast::Hasher, path: &Path, bytes: u64) -> io::Result
     }
 }
 
-/// Checksum of `files` in `dir` before `place`. An error if they are shorter than that.
+/// Checksum of `files` in `dir` before that offset. An error if they are shorter than that.
 pub fn checksum_before(dir: &Path, files: &[(String, u64)], file: usize, offset: u64) -> io::Result<u32> {
     let mut hash = crc32fast::Hasher::new();
     for (number, (name, size)) in files.iter().enumerate().take(file.saturating_add(1)) {
@@ -81,7 +81,7 @@ pub fn checksum_before(dir: &Path, files: &[(String, u64)], file: usize, offset:
 impl Partial {
     /// Opens what has arrived of this snapshot from `sender`, or an empty directory for it. Removes the pieces of
     /// every other snapshot.
-    pub fn open(root: &Path, sender: u64, header: &SnapshotHeader) -> io::Result<(Self, Place)> {
+    pub fn open(root: &Path, sender: u64, header: &SnapshotHeader) -> io::Result<(Self, ResumePoint)> {
         let name = format!("incoming-{sender}");
         let this = Self {
             dir: root.join(&name),
@@ -101,26 +101,22 @@ impl Partial {
         let same = std::fs::read(&this.header).is_ok_and(|found| found == described);
         if same
             && this.dir.is_dir()
-            && let Some(place) = this.place()?
+            && let Some(resume) = this.resume_point()?
         {
-            return Ok((this, place));
+            return Ok((this, resume));
         }
         this.remove()?;
         std::fs::create_dir_all(&this.dir)?;
         write_durably(&this.header, &described)?;
-        Ok((this, Place::default()))
+        Ok((this, ResumePoint::default()))
     }
 
     /// The position after the last piece; `None` if the files can't be those of this snapshot.
-    fn place(&self) -> io::Result<Option<Place>> {
+    fn resume_point(&self) -> io::Result<Option<ResumePoint>> {
         let mut hash = crc32fast::Hasher::new();
         for (file, (name, size)) in self.files.iter().enumerate() {
             let path = self.dir.join(name);
-            let there = match std::fs::metadata(&path) {
-                Ok(meta) => meta.len(),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
-                Err(error) => return Err(error),
-            };
+            let there = if_there(std::fs::metadata(&path))?.map_or(0, |meta| meta.len());
             if there > *size {
                 return Ok(None);
             }
@@ -128,14 +124,14 @@ impl Partial {
                 add_file(&mut hash, &path, there)?;
             }
             if there < *size {
-                return Ok(Some(Place { file, offset: there, crc: hash.finalize() }));
+                return Ok(Some(ResumePoint { file, offset: there, crc: hash.finalize() }));
             }
             // An empty file is complete once it is there.
             if *size == 0 {
                 File::create(&path)?;
             }
         }
-        Ok(Some(Place { file: self.files.len(), offset: 0, crc: hash.finalize() }))
+        Ok(Some(ResumePoint { file: self.files.len(), offset: 0, crc: hash.finalize() }))
     }
 
     /// Refuses `missing` more bytes if they do not fit above the reserve, and removes what has arrived: this replica
@@ -164,10 +160,7 @@ impl Partial {
 
     /// Removes the description, once the directory has become a snapshot (or is gone).
     pub fn forget(&self) -> io::Result<()> {
-        match std::fs::remove_file(&self.header) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
+        if_there(std::fs::remove_file(&self.header)).map(drop)
     }
 
     /// Removes everything.
@@ -198,31 +191,32 @@ mod tests {
 
     #[test]
     fn a_transfer_continues_where_it_stopped_if_the_checksums_agree() {
-        let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let here = tempfile::tempdir().unwrap();
+        let there = tempfile::tempdir().unwrap();
         let files = [("a", 5), ("b", 0), ("c", 6)];
         for (name, content) in [("a", "12345"), ("b", ""), ("c", "abcdef")] {
             std::fs::write(there.path().join(name), content).unwrap();
         }
         let wanted = header(7, &files);
-        let (partial, place) = Partial::open(here.path(), 2, &wanted).unwrap();
-        assert_eq!(place, Place::default());
+        let (partial, resume) = Partial::open(here.path(), 2, &wanted).unwrap();
+        assert_eq!(resume, ResumePoint::default());
         std::fs::write(partial.dir.join("a"), "12345").unwrap();
         std::fs::write(partial.dir.join("c"), "abc").unwrap();
         // Also in another term, and after a restart.
         let mut again = wanted.clone();
         again.vote.term = 9;
-        let (partial, place) = Partial::open(here.path(), 2, &again).unwrap();
-        assert_eq!((place.file, place.offset), (2, 3));
-        let sent = checksum_before(there.path(), &wanted.files, place.file, place.offset).unwrap();
-        assert_eq!(place.crc, sent);
+        let (partial, resume) = Partial::open(here.path(), 2, &again).unwrap();
+        assert_eq!((resume.file, resume.offset), (2, 3));
+        let sent = checksum_before(there.path(), &wanted.files, resume.file, resume.offset).unwrap();
+        assert_eq!(resume.crc, sent);
         // A changed byte is noticed.
         std::fs::write(partial.dir.join("c"), "abX").unwrap();
-        let (_, place) = Partial::open(here.path(), 2, &wanted).unwrap();
-        assert_ne!(place.crc, checksum_before(there.path(), &wanted.files, 2, 3).unwrap());
+        let (_, resume) = Partial::open(here.path(), 2, &wanted).unwrap();
+        assert_ne!(resume.crc, checksum_before(there.path(), &wanted.files, 2, 3).unwrap());
         std::fs::write(partial.dir.join("c"), "abcdef").unwrap();
-        let (_, place) = Partial::open(here.path(), 2, &wanted).unwrap();
-        assert_eq!((place.file, place.offset), (3, 0));
-        assert_eq!(place.crc, checksum_before(there.path(), &wanted.files, 3, 0).unwrap());
+        let (_, resume) = Partial::open(here.path(), 2, &wanted).unwrap();
+        assert_eq!((resume.file, resume.offset), (3, 0));
+        assert_eq!(resume.crc, checksum_before(there.path(), &wanted.files, 3, 0).unwrap());
     }
 
     #[test]
@@ -231,12 +225,12 @@ mod tests {
         let wanted = header(7, &[("a", 5)]);
         let (partial, _) = Partial::open(root.path(), 2, &wanted).unwrap();
         std::fs::write(partial.dir.join("a"), "123456").unwrap();
-        assert_eq!(Partial::open(root.path(), 2, &wanted).unwrap().1, Place::default());
+        assert_eq!(Partial::open(root.path(), 2, &wanted).unwrap().1, ResumePoint::default());
         std::fs::write(partial.dir.join("a"), "123").unwrap();
-        assert_eq!(Partial::open(root.path(), 2, &header(8, &[("a", 5)])).unwrap().1, Place::default());
+        assert_eq!(Partial::open(root.path(), 2, &header(8, &[("a", 5)])).unwrap().1, ResumePoint::default());
         std::fs::write(partial.dir.join("a"), "123").unwrap();
         // Another leader's begins; at most one is kept.
-        assert_eq!(Partial::open(root.path(), 3, &wanted).unwrap().1, Place::default());
+        assert_eq!(Partial::open(root.path(), 3, &wanted).unwrap().1, ResumePoint::default());
         let names: Vec<_> = std::fs::read_dir(root.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
         assert_eq!(names.len(), 2, "{names:?}");
         assert!(!partial.dir.exists());
@@ -255,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_beyond_the_senders_files_is_an_error() {
+    fn a_resume_point_beyond_the_senders_files_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("a"), "123").unwrap();
         assert!(checksum_before(dir.path(), &[("a".to_owned(), 3)], 0, 4).is_err());

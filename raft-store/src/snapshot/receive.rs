@@ -24,7 +24,7 @@ const SNAPSHOT_FILES_MAX: usize = 100_000;
 /// One transfer at a time. A newer connection takes over from one that may be dead.
 #[derive(Default)]
 pub struct Turns {
-    place: AsyncMutex<()>,
+    exclusive: AsyncMutex<()>,
     current: Mutex<Option<(Vote, CancellationToken)>>,
 }
 
@@ -32,7 +32,7 @@ pub struct Turns {
 pub struct Turn<'a> {
     /// Cancelled when another transfer wants to begin.
     pub cancelled: CancellationToken,
-    _place: MutexGuard<'a, ()>,
+    _guard: MutexGuard<'a, ()>,
 }
 
 impl Turns {
@@ -49,7 +49,7 @@ impl Turns {
             }
             *current = Some((vote, cancelled.clone()));
         }
-        Some(Turn { cancelled, _place: self.place.lock().await })
+        Some(Turn { cancelled, _guard: self.exclusive.lock().await })
     }
 }
 
@@ -109,17 +109,17 @@ impl SnapshotReceiver {
         let (root, wanted) = (self.snapshots.root().to_owned(), header.clone());
         let reserve = self.disk_reserve_bytes;
         let opened = tokio::task::spawn_blocking(move || {
-            let (partial, place) = Partial::open(&root, from, &wanted)?;
-            let missing = wanted.bytes_after(place.file, place.offset);
+            let (partial, resume) = Partial::open(&root, from, &wanted)?;
+            let missing = wanted.bytes_after(resume.file, resume.offset);
             partial.check_room(missing, reserve)?;
-            Ok::<_, io::Error>((Arc::new(partial), place, missing))
+            Ok::<_, io::Error>((Arc::new(partial), resume, missing))
         });
-        let (partial, place, mut missing) = opened.await.map_err(io::Error::other)??;
-        let go = SnapshotReply::Go { file: place.file as u64, offset: place.offset, crc: place.crc };
+        let (partial, resume, mut missing) = opened.await.map_err(io::Error::other)??;
+        let go = SnapshotReply::Go { file: resume.file as u64, offset: resume.offset, crc: resume.crc };
         frames.send(Bytes::from(encode(&go))).await?;
         let begin: SnapshotBegin = decode(&next_frame(frames, cancelled).await?).map_err(io::Error::other)?;
         let (mut offset, mut unsynced) = (begin.offset, 0);
-        if (begin.file, begin.offset) != (place.file as u64, place.offset) {
+        if (begin.file, begin.offset) != (resume.file as u64, resume.offset) {
             if (begin.file, begin.offset) != (0, 0) {
                 return Err(io::Error::other("a snapshot begins at a place that was not named"));
             }

@@ -3,7 +3,7 @@
 //! It is durable before anything of that level is written to the state, so a program that is too old is refused before it
 //! opens a database. Its layout never changes: the level in the first line, the program in the second.
 
-use crate::system::files::{io_error, write_durably};
+use crate::system::files::{if_there, io_error, write_durably};
 use holdfast_core::codec::{PROGRAM, check_level};
 use std::io;
 use std::path::Path;
@@ -12,10 +12,7 @@ const NAME: &str = "format";
 
 /// The level and the program, if anything was written.
 fn read(dir: &Path) -> io::Result<Option<(u32, String)>> {
-    let text = match std::fs::read_to_string(dir.join(NAME)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        text => text?,
-    };
+    let Some(text) = if_there(std::fs::read_to_string(dir.join(NAME)))? else { return Ok(None) };
     let mut lines = text.lines();
     let level = lines.next().and_then(|level| level.parse().ok());
     let level =
@@ -39,10 +36,7 @@ pub fn note(dir: &Path, level: u32) -> io::Result<()> {
 
 /// Forgets the level, with the databases that it speaks of. The caller syncs the directory.
 pub fn remove(dir: &Path) -> io::Result<()> {
-    match std::fs::remove_file(dir.join(NAME)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
+    if_there(std::fs::remove_file(dir.join(NAME))).map(drop)
 }
 
 #[cfg(test)]

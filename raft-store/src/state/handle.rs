@@ -45,10 +45,10 @@ const CACHED_SCAN_ROWS_MAX: usize = 2048;
 /// Cheap, cloneable read access to the applied state.
 #[derive(Clone)]
 pub struct StateHandle {
-    shared: Arc<Shared>,
+    shared: Arc<StateInner>,
 }
 
-struct Shared {
+struct StateInner {
     current: RwLock<Arc<OpenDb>>,
     root: PathBuf,
     memory: StateMemory,
@@ -61,13 +61,13 @@ struct Shared {
     activity: Activity,
 }
 
-impl Shared {
+impl StateInner {
     fn current(&self) -> Arc<OpenDb> {
         self.current.read().clone()
     }
 }
 
-impl Drop for Shared {
+impl Drop for StateInner {
     /// Waits for the flusher, so that the database is closed before the directory is opened again.
     fn drop(&mut self) {
         self.wake.get_mut().take();
@@ -81,7 +81,7 @@ impl Drop for Shared {
 }
 
 /// Writes what is committed to the database when it is woken, and at least every [`FLUSH_EVERY`].
-fn run_flusher(shared: &Weak<Shared>, woken: &std::sync::mpsc::Receiver<()>) {
+fn run_flusher(shared: &Weak<StateInner>, woken: &std::sync::mpsc::Receiver<()>) {
     while !matches!(woken.recv_timeout(FLUSH_EVERY), Err(RecvTimeoutError::Disconnected)) {
         let Some(shared) = shared.upgrade() else { return };
         if let Err(error) = shared.current().flush() {
@@ -120,7 +120,7 @@ impl StateHandle {
         let timer = Arc::new(IoTimer::default());
         let db = OpenDb::open(root, number, memory, timer.clone())?;
         level_of(&db)?;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(StateInner {
             current: RwLock::new(Arc::new(db)),
             root: root.to_owned(),
             memory,

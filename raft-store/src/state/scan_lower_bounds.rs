@@ -19,20 +19,20 @@ use holdfast_core::kv::Table;
 use parking_lot::{Mutex, MutexGuard};
 
 #[derive(Debug)]
-struct Known {
+struct VersionedBounds {
     /// Odd while something is being written.
     generation: u64,
     bounds: [Vec<u8>; Table::ALL.len()],
 }
 
-impl Default for Known {
+impl Default for VersionedBounds {
     fn default() -> Self {
         Self { generation: 0, bounds: Table::ALL.map(|_| Vec::new()) }
     }
 }
 
 #[derive(Debug, Default)]
-pub struct LowerBounds(Mutex<Known>);
+pub struct LowerBounds(Mutex<VersionedBounds>);
 
 /// A bound and the generation in which it was read.
 #[derive(Debug)]
@@ -61,7 +61,7 @@ impl Drop for Writing<'_> {
 }
 
 impl LowerBounds {
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn known(&self) -> MutexGuard<'_, VersionedBounds> {
         self.0.lock()
     }
 

@@ -30,16 +30,16 @@ const ROW_EXTRA_BYTES: usize = 96;
 /// Most keys are so short that they need no allocation.
 type Key = SmallVec<[u8; 32]>;
 /// Where a value is in [`Layer::values`]; `None` for a deletion.
-type Place = Option<Range<usize>>;
+type ValueRange = Option<Range<usize>>;
 /// A key, and its value unless it is deleted.
 type RowRef<'a> = (&'a [u8], Option<&'a [u8]>);
 
 #[derive(Debug)]
 enum Rows {
     /// In order, for tables that are scanned all the time.
-    Ordered(BTreeMap<Key, Place>),
+    Ordered(BTreeMap<Key, ValueRange>),
     /// For large tables of which mostly single rows are read; a scan sorts what it finds.
-    Hashed(HashMap<Key, Place, foldhash::fast::RandomState>),
+    Hashed(HashMap<Key, ValueRange, foldhash::fast::RandomState>),
 }
 
 impl Rows {
@@ -57,15 +57,15 @@ impl Rows {
         }
     }
 
-    fn get(&self, key: &[u8]) -> Option<&Place> {
+    fn get(&self, key: &[u8]) -> Option<&ValueRange> {
         match self {
             Self::Ordered(rows) => rows.get(key),
             Self::Hashed(rows) => rows.get(key),
         }
     }
 
-    /// The place of a row. One that is not there is added as a deletion.
-    fn entry(&mut self, key: &[u8]) -> &mut Place {
+    /// The range of a row. One that is not there is added as a deletion.
+    fn entry(&mut self, key: &[u8]) -> &mut ValueRange {
         match self {
             Self::Ordered(rows) => rows.entry(Key::from_slice(key)).or_default(),
             Self::Hashed(rows) => rows.entry(Key::from_slice(key)).or_default(),
@@ -92,7 +92,7 @@ impl Rows {
     }
 
     /// All rows from `start` to before `end`, in order.
-    fn range(&self, start: &[u8], end: Option<&[u8]>) -> Box<dyn Iterator<Item = (&Key, &Place)> + '_> {
+    fn range(&self, start: &[u8], end: Option<&[u8]>) -> Box<dyn Iterator<Item = (&Key, &ValueRange)> + '_> {
         match self {
             Self::Ordered(rows) => {
                 let end = end.map_or(Bound::Unbounded, Bound::Excluded);
@@ -166,8 +166,8 @@ impl Layer {
             self.key_bytes -= (before - rows.len()) * row_bytes;
             return;
         }
-        let place = rows.entry(key);
-        *place = value.map(|value| match place {
+        let range = rows.entry(key);
+        *range = value.map(|value| match range {
             Some(old) if value.len() <= old.len() => {
                 let new = old.start..old.start + value.len();
                 self.values[new.clone()].copy_from_slice(value);
@@ -201,12 +201,12 @@ impl Layer {
         self.tables[table as usize].first_written().map(|key| (table, key))
     }
 
-    fn value(&self, place: &Place) -> Option<&[u8]> {
-        place.clone().map(|place| &self.values[place])
+    fn value(&self, range: &ValueRange) -> Option<&[u8]> {
+        range.clone().map(|range| &self.values[range])
     }
 
     fn get(&self, table: Table, key: &[u8]) -> Option<Option<&[u8]>> {
-        self.tables[table as usize].get(key).map(|place| self.value(place))
+        self.tables[table as usize].get(key).map(|range| self.value(range))
     }
 
     fn range<'a>(
@@ -215,7 +215,7 @@ impl Layer {
         start: &[u8],
         end: Option<&[u8]>,
     ) -> impl Iterator<Item = RowRef<'a>> + use<'a> {
-        self.tables[table as usize].range(start, end).map(|(key, place)| (key.as_slice(), self.value(place)))
+        self.tables[table as usize].range(start, end).map(|(key, range)| (key.as_slice(), self.value(range)))
     }
 }
 

@@ -70,7 +70,7 @@ pub struct Waits {
 
 /// What the decision depends on.
 #[derive(Debug, Clone, Copy)]
-pub struct Seen {
+pub struct DiskSample {
     /// Now, as `boot_ms`.
     pub now_ms: u64,
     /// Unknown until it was first asked, or while it can't be.
@@ -97,18 +97,20 @@ impl Judge {
     }
 
     /// Why the disk is unfit, if it is.
-    pub fn judge(&mut self, seen: Seen) -> Option<Unfit> {
-        if let Some(free) = seen.free {
+    pub fn judge(&mut self, sample: DiskSample) -> Option<Unfit> {
+        if let Some(free) = sample.free {
             let enough =
                 if self.full { self.reserve.saturating_mul(ROOM_PERCENT) / 100 } else { self.reserve };
             self.full = free < enough;
         }
-        let waits = [("the log", seen.waits.log_ms), ("the state", seen.waits.state_ms)];
+        let waits = [("the log", sample.waits.log_ms), ("the state", sample.waits.state_ms)];
         let longest = waits.into_iter().filter_map(|(what, ms)| Some((what, ms?))).max_by_key(|(_, ms)| *ms);
         match (longest, self.stuck) {
-            (Some((what, ms)), _) if ms >= self.stuck_after_ms => self.stuck = Some((what, ms, seen.now_ms)),
+            (Some((what, ms)), _) if ms >= self.stuck_after_ms => {
+                self.stuck = Some((what, ms, sample.now_ms))
+            }
             (_, Some((_, _, last_ms)))
-                if seen.now_ms.saturating_sub(last_ms) >= self.stuck_after_ms * WELL_AGAIN_LIMITS =>
+                if sample.now_ms.saturating_sub(last_ms) >= self.stuck_after_ms * WELL_AGAIN_LIMITS =>
             {
                 self.stuck = None;
             }
@@ -117,7 +119,7 @@ impl Judge {
         // A stuck disk says more than a full one: nothing can be written at all.
         match (self.stuck, self.full) {
             (Some((what, ms, _)), _) => Some(Unfit::Stuck { what, ms }),
-            (None, true) => Some(Unfit::Full { free: seen.free.unwrap_or(0), reserve: self.reserve }),
+            (None, true) => Some(Unfit::Full { free: sample.free.unwrap_or(0), reserve: self.reserve }),
             (None, false) => None,
         }
     }
@@ -205,8 +207,8 @@ impl DiskFitness {
 mod tests {
     use super::*;
 
-    fn seen(now_ms: u64, free: Option<u64>, log_ms: Option<u64>) -> Seen {
-        Seen { now_ms, free, waits: Waits { log_ms, state_ms: None } }
+    fn seen(now_ms: u64, free: Option<u64>, log_ms: Option<u64>) -> DiskSample {
+        DiskSample { now_ms, free, waits: Waits { log_ms, state_ms: None } }
     }
 
     #[test]
@@ -244,7 +246,7 @@ mod tests {
     fn a_stuck_state_counts_like_a_stuck_log_and_before_a_full_disk() {
         let mut judge = Judge::new(100, 200);
         let waits = Waits { log_ms: Some(3), state_ms: Some(1_500) };
-        let unfit = judge.judge(Seen { now_ms: 0, free: Some(1), waits });
+        let unfit = judge.judge(DiskSample { now_ms: 0, free: Some(1), waits });
         assert_eq!(unfit, Some(Unfit::Stuck { what: "the state", ms: 1_500 }));
     }
 }

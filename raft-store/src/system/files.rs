@@ -10,6 +10,14 @@ pub fn io_error(error: impl std::fmt::Display) -> io::Error {
     io::Error::other(error.to_string())
 }
 
+/// Turns the error of a missing file into `None`.
+pub fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 /// Syncs a directory, so that names made or removed in it are durable.
 #[track_caller]
 pub fn sync_dir(dir: &Path) -> io::Result<()> {
@@ -34,10 +42,7 @@ pub fn write_durably(path: &Path, content: &[u8]) -> io::Result<()> {
     file.write_all(content)?;
     file.sync_all()?;
     fs::rename(&aside, path)?;
-    match path.parent() {
-        Some(parent) => sync_dir(parent),
-        None => Ok(()),
-    }
+    path.parent().map_or(Ok(()), sync_dir)
 }
 
 /// Makes a flat directory whole or not at all: `make` fills one beside it, which gets its name once all of it is durable. What
@@ -51,20 +56,14 @@ pub fn make_dir_whole(dir: &Path, make: impl FnOnce(&Path) -> io::Result<()>) ->
     }
     sync_dir(&aside)?;
     fs::rename(&aside, dir)?;
-    match dir.parent() {
-        Some(parent) => sync_dir(parent),
-        None => Ok(()),
-    }
+    dir.parent().map_or(Ok(()), sync_dir)
 }
 
 /// Removes a directory with all that it holds, if it exists.
 #[track_caller]
 pub fn remove_dir_if_there(dir: &Path) -> io::Result<()> {
     may_wait_for_disk();
-    match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    if_there(fs::remove_dir_all(dir)).map(drop)
 }
 
 /// Removes what a directory holds, be it a directory or a file.

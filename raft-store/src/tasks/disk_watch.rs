@@ -18,7 +18,7 @@
 use crate::replica::Replica;
 use crate::system::background::Background;
 use crate::system::boot_clock::boot_ms;
-use crate::system::disk_fitness::{Judge, Seen, Waits};
+use crate::system::disk_fitness::{DiskSample, Judge, Waits};
 use crate::system::disk_space::free_bytes;
 use std::io;
 use std::sync::Arc;
@@ -78,7 +78,7 @@ async fn run(replica: Arc<Replica>) {
         let (log, state) = (replica.storage.log.timer(), replica.storage.state.timer());
         let waits = Waits { log_ms: log.under_way_ms(), state_ms: state.under_way_ms() };
         let free = replica.disk.free_bytes();
-        replica.disk.set(judge.judge(Seen { now_ms: boot_ms(), free, waits }));
+        replica.disk.set(judge.judge(DiskSample { now_ms: boot_ms(), free, waits }));
         tokio::select! {
             () = tokio::time::sleep(LOOK_EVERY) => {}
             () = replica.life.cancel.cancelled() => return,

@@ -3,7 +3,7 @@
 use super::certificates;
 use super::contacts::Problem;
 use super::endpoint::Endpoint;
-use super::frames::{Frames, HELLO_TIMEOUT};
+use super::frames::{Frames, HELLO_TIMEOUT, rpc_frame, write_queued};
 use super::opening::{OpenError, open, open_member};
 use super::wire::{Bind, Greeting, Mode, Opening, OpeningReply, Refusal, Reply, Request, Versions};
 use crate::election::pulse::Pulse;
@@ -12,8 +12,8 @@ use crate::identity::naming::{DiskIdentity, Naming};
 use crate::raft::types::Member;
 use crate::system::boot_clock::{boot_ms, since_ms};
 use crate::transport::protocol_1;
-use bytes::{BufMut, Bytes, BytesMut};
-use futures::{SinkExt, StreamExt};
+use bytes::Bytes;
+use futures::StreamExt;
 use holdfast_core::codec::{decode, encode};
 use holdfast_tls::PeerTls;
 use parking_lot::Mutex;
@@ -184,13 +184,10 @@ impl RpcClient {
         let (answer, answered) = oneshot::channel();
         live.pending.lock().insert(id, answer);
         let _forget = Forget { live: &live, id };
-        let body = encode(request);
-        let mut frame = BytesMut::with_capacity(8 + body.len());
-        frame.put_u64_le(id);
-        frame.put_slice(&body);
+        let frame = rpc_frame(id, &encode(request));
         let exchange = async {
             live.writes
-                .send(frame.freeze())
+                .send(frame)
                 .await
                 .map_err(|_| RpcError::NotSent("the connection has just broken".into()))?;
             answered.await.map_err(|_| RpcError::NoAnswer("the connection broke".into()))
@@ -206,7 +203,8 @@ impl RpcClient {
 
     /// Sends a pulse, and returns the response. A member of protocol 1 knows no pulses, and a pre-vote shows as much of it.
     pub async fn exchange(&self, pulse: Pulse, timeout: Duration) -> Option<Pulse> {
-        let (me, request) = (self.endpoint.me.id, Request::Pulse(pulse));
+        let me = self.endpoint.me.id;
+        let request = Request::Pulse(pulse);
         let protocol = tokio::time::timeout(timeout, self.live()).await.ok()?.ok()?.protocol;
         let request = if protocol >= request.protocol() { request } else { protocol_1::question(me) };
         match self.request(&request, timeout).await.ok()? {
@@ -233,7 +231,9 @@ impl RpcClient {
             return Ok(live.clone());
         }
         *slot = None;
-        let (endpoint, target, node) = (self.endpoint.clone(), self.target, self.node.clone());
+        let endpoint = self.endpoint.clone();
+        let target = self.target;
+        let node = self.node.clone();
         // A task of its own: the caller may give up before the peer has answered, and the next request needs the connection.
         let connecting = tokio::spawn(async move {
             let live = Arc::new(start(connect(&endpoint, target, &node, Mode::Rpc).await?));
@@ -297,8 +297,8 @@ impl Drop for Forget<'_> {
 }
 
 fn start(Connection { frames, protocol, .. }: Connection) -> Live {
-    let (mut sink, mut stream) = frames.split();
-    let (writes, mut queue) = mpsc::channel::<Bytes>(WRITE_QUEUE_MAX);
+    let (sink, mut stream) = frames.split();
+    let (writes, queue) = mpsc::channel::<Bytes>(WRITE_QUEUE_MAX);
     let live = Live {
         protocol,
         writes,
@@ -308,8 +308,10 @@ fn start(Connection { frames, protocol, .. }: Connection) -> Live {
         closed: Arc::default(),
         cancel: CancellationToken::new(),
     };
-    let (pending, heard, closed, cancel) =
-        (live.pending.clone(), live.heard_boot_ms.clone(), live.closed.clone(), live.cancel.clone());
+    let pending = live.pending.clone();
+    let heard = live.heard_boot_ms.clone();
+    let closed = live.closed.clone();
+    let cancel = live.cancel.clone();
     let reader = async move {
         while let Some(Ok(frame)) = stream.next().await {
             heard.store(boot_ms(), Ordering::Relaxed);
@@ -322,26 +324,11 @@ fn start(Connection { frames, protocol, .. }: Connection) -> Live {
         }
         pending
     };
-    let writer = async move {
-        while let Some(frame) = queue.recv().await {
-            if sink.feed(frame).await.is_err() {
-                return;
-            }
-            while let Ok(frame) = queue.try_recv() {
-                if sink.feed(frame).await.is_err() {
-                    return;
-                }
-            }
-            if sink.flush().await.is_err() {
-                return;
-            }
-        }
-    };
     let pending = live.pending.clone();
     tokio::spawn(async move {
         tokio::select! {
             _ = reader => {}
-            () = writer => {}
+            _ = write_queued(sink, queue) => {}
             () = cancel.cancelled() => {}
         }
         closed.store(true, Ordering::Release);
@@ -356,8 +343,9 @@ mod tests {
     use super::super::frames::reply;
     use super::super::opening::Openings;
     use super::*;
-    use crate::cluster_view::membership::Standing;
+    use crate::cluster_view::membership::MembershipView;
     use crate::identity::naming::{Disk, Me, Starts};
+    use futures::SinkExt;
     use tokio::net::TcpListener;
     use tokio::sync::watch;
 
@@ -389,11 +377,12 @@ mod tests {
     #[tokio::test]
     async fn a_request_that_gave_up_leaves_its_connection_to_the_next() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (peer_addr, peer) = (listener.local_addr().unwrap().to_string(), disk());
+        let peer_addr = listener.local_addr().unwrap().to_string();
+        let peer = disk();
         let node = Member { peer_addr, identity: peer.identity };
         tokio::spawn(busy_peer(listener, peer));
         let me = Me { id: 1, cluster_id: "c".into(), disk: disk() };
-        let endpoint = Endpoint::new(me, String::new(), Standing::new(watch::Sender::default()));
+        let endpoint = Endpoint::new(me, String::new(), MembershipView::new(watch::Sender::default()));
         let clients = RpcClients::new(Arc::new(endpoint));
         let ask = |patience| {
             let client = clients.get(2, node.clone());

@@ -2,7 +2,7 @@
 //! when a majority has lost what it promised, so a stranger plays it here.
 
 use crate::api::StoreConfig;
-use crate::cluster_view::membership::Standing;
+use crate::cluster_view::membership::MembershipView;
 use crate::identity::naming::{Disk, DiskIdentity, Me, Starts};
 use crate::membership::init::InitRequest;
 use crate::open::Opened;
@@ -60,7 +60,8 @@ fn stranger(store: &Store) -> RpcClient {
     starts.begin();
     let disk = Disk { identity: DiskIdentity::random(), starts };
     let me = Me { id: 2, cluster_id: store.replica.naming.cluster_id.clone(), disk };
-    let endpoint = Endpoint::new(me, "http://127.0.0.1:2".into(), Standing::new(watch::Sender::default()));
+    let endpoint =
+        Endpoint::new(me, "http://127.0.0.1:2".into(), MembershipView::new(watch::Sender::default()));
     let identity = store.replica.endpoint.me.disk.identity;
     let peer_addr = store.replica.config.peer_listen.to_string();
     RpcClient::new(Arc::new(endpoint), 1, Member { peer_addr, identity })

@@ -7,7 +7,7 @@ use super::directory::Directory;
 use super::hello::{KnownSender, judge, lacks_level};
 use super::sightings::Sightings;
 use super::wire::{Greeting, Hello, Mode, OpeningReply, Refusal, Versions};
-use crate::cluster_view::membership::Standing;
+use crate::cluster_view::membership::MembershipView;
 use crate::identity::address::MemberAddrs;
 use crate::identity::naming::{Disk, DiskIdentity, Me, Naming, PEERS_KNOWN_MAX, Start, Starts};
 use crate::raft::types::{Member, StoredMembership};
@@ -21,7 +21,7 @@ pub struct Endpoint {
     pub me: Me,
     pub url: String,
     /// Who belongs to the cluster, and where.
-    pub standing: Standing,
+    pub membership: MembershipView,
     /// For connections to other members; none if they are plain.
     pub tls: Option<PeerTls>,
     /// Where members are, as each of the others has told: by it certificates are checked of members that this one does not know
@@ -42,13 +42,13 @@ pub struct Endpoint {
 
 impl Endpoint {
     /// An endpoint that knows this member only.
-    pub fn new(me: Me, url: String, standing: Standing) -> Self {
+    pub fn new(me: Me, url: String, membership: MembershipView) -> Self {
         let directory = Directory::default();
         directory.learn(me.id, &url, &Versions::own());
         Self {
             me,
             url,
-            standing,
+            membership,
             confirmations: Confirmations::default(),
             tls: None,
             told_addrs: Mutex::default(),
@@ -71,8 +71,8 @@ impl Endpoint {
         KnownSender {
             // The membership in force could come from an entry that is never committed. It may name another disk for
             // this id, and would keep away the leader that can remove that entry (found by the model).
-            recorded: self.standing.committed_identity(id),
-            removed: self.standing.is_gone(id),
+            recorded: self.membership.committed_identity(id),
+            removed: self.membership.is_gone(id),
             seen: self.seen.borrow().get(&identity).copied(),
         }
     }
@@ -96,7 +96,7 @@ impl Endpoint {
         let mut greeting = Greeting::new(content);
         self.sightings.report(&mut greeting);
         if self.tls.is_some() {
-            certificates::tell(&mut greeting, &self.standing.committed_addrs());
+            certificates::tell(&mut greeting, &self.membership.committed_addrs());
         }
         greeting
     }
@@ -114,15 +114,15 @@ impl Endpoint {
     /// Checks the certificate of a member that connects; none without TLS.
     fn check_certificate(&self, id: u64, certificate: Option<&CertificateDer<'_>>) -> Result<(), Refusal> {
         let Some(certificate) = certificate else { return Ok(()) };
-        if !self.standing.has_joined(self.me.id) {
+        if !self.membership.has_joined(self.me.id) {
             // A new member gets the log from a leader that it can't know, as it got its name: see `membership::waiting`. It
             // checks later: see `until_refuted`.
             return Ok(());
         }
-        let here = self.standing.member(id).map(|member| member.peer_addr);
+        let here = self.membership.member(id).map(|member| member.peer_addr);
         let mut told = self.told_addrs.lock();
-        told.retain(|by, _| !self.standing.is_gone(*by));
-        let newer = told.values().filter(|told| told.index > self.standing.index());
+        told.retain(|by, _| !self.membership.is_gone(*by));
+        let newer = told.values().filter(|told| told.index > self.membership.index());
         let addrs = here.iter().chain(newer.filter_map(|told| told.addrs.get(&id))).map(String::as_str);
         let names = certificates::names(&self.me.cluster_id, id, addrs);
         certificates::check(certificate, &format!("member {id}, which connects,"), &names)
@@ -155,7 +155,7 @@ impl Endpoint {
         certificate: Option<&CertificateDer<'_>>,
     ) -> Result<OpeningReply, Refusal> {
         let sender = self.sender(hello.from, hello.from_identity);
-        let judged = judge(&self.me, versions, hello, &sender, self.standing.format_level());
+        let judged = judge(&self.me, versions, hello, &sender, self.membership.format_level());
         let judged = judged.and_then(|()| self.check_certificate(hello.from, certificate)).and_then(|()| {
             let newest = self.saw(hello.from_identity, &hello.starts);
             newest.then_some(()).ok_or(Refusal::SetBack(hello.starts.last().number))
@@ -187,7 +187,7 @@ impl Endpoint {
             return Err(format!("{addr}: {}", Problem::SetBack));
         }
         let protocol = Versions::own().common_protocol(versions);
-        let level = self.standing.format_level();
+        let level = self.membership.format_level();
         let Some(protocol) = protocol.filter(|_| versions.format_level_max >= level) else {
             let why = lacks_level(addr, versions, level);
             self.contacts.dialled(target, dial, Some(Problem::Refuses(why.clone())));
@@ -216,11 +216,11 @@ impl Endpoint {
                 Problem::LostDisk
             ));
         }
-        if !self.standing.leads() {
+        if !self.membership.leads() {
             // A follower that lags may still know the process by an id that was removed since.
             return Err(format!("{addr} has no name yet: its leader will name it"));
         }
-        if self.standing.committed_identity(target).is_none_or(|recorded| recorded.differs(identity)) {
+        if self.membership.committed_identity(target).is_none_or(|recorded| recorded.differs(identity)) {
             return Err(format!(
                 "{addr} has no name yet: the entry that adds member {target} is not committed"
             ));
@@ -231,7 +231,7 @@ impl Endpoint {
     /// A member refuses the connection.
     pub fn was_refused(&self, (target, node): (u64, &Member), dial: Dial, refusal: &Refusal) -> String {
         if *refusal == Refusal::Removed {
-            self.standing.dismiss();
+            self.membership.dismiss();
         }
         let why = format!("{} refused us: {refusal}", node.peer_addr);
         self.contacts.dialled(target, dial, Some(Problem::Refuses(why.clone())));
@@ -277,14 +277,14 @@ impl Endpoint {
 
     /// Takes over the membership in force, and whether this member leads. Shared with the simulation.
     pub fn keep_current(&self, in_force: &StoredMembership, leads: bool) {
-        self.standing.set_in_force(in_force);
-        if self.standing.has_joined(self.me.id) {
+        self.membership.set_in_force(in_force);
+        if self.membership.has_joined(self.me.id) {
             self.knows_members.send_if_modified(|knows| !std::mem::replace(knows, true));
         }
-        if self.standing.is_gone(self.me.id) {
-            self.standing.dismiss();
+        if self.membership.is_gone(self.me.id) {
+            self.membership.dismiss();
         }
-        self.standing.set_leads(leads);
+        self.membership.set_leads(leads);
         if !leads {
             self.contacts.forget_losses();
         }

@@ -1,14 +1,16 @@
 //! Framed connections between members.
 
 use super::wire::{Greeting, OpeningReply};
-use bytes::Bytes;
+use bytes::{BufMut, Bytes, BytesMut};
 use futures::SinkExt;
+use futures::stream::SplitSink;
 use holdfast_core::codec::encode;
 use holdfast_tls::Stream;
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
 use std::time::Duration;
 use tokio::net::TcpStream;
+use tokio::sync::mpsc;
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
 /// Longest frame in bytes: an append of the largest batch, with room.
@@ -31,6 +33,29 @@ pub fn frames(stream: Stream<TcpStream>) -> Frames {
         stream,
         LengthDelimitedCodec::builder().little_endian().max_frame_length(FRAME_BYTES_MAX).new_codec(),
     )
+}
+
+/// A request or a reply on an rpc connection, which begins with the request's id.
+pub fn rpc_frame(id: u64, body: &[u8]) -> Bytes {
+    let mut frame = BytesMut::with_capacity(8 + body.len());
+    frame.put_u64_le(id);
+    frame.put_slice(body);
+    frame.freeze()
+}
+
+/// Writes frames until the queue is closed. Those that wait together share one flush.
+pub async fn write_queued(
+    mut sink: SplitSink<Frames, Bytes>,
+    mut queue: mpsc::Receiver<Bytes>,
+) -> io::Result<()> {
+    while let Some(frame) = queue.recv().await {
+        sink.feed(frame).await?;
+        while let Ok(frame) = queue.try_recv() {
+            sink.feed(frame).await?;
+        }
+        sink.flush().await?;
+    }
+    Ok(())
 }
 
 /// Sets the options of a socket that has just connected or was accepted.

@@ -53,7 +53,7 @@ where
 mod tests {
     use super::super::empty_append_delay::tests::append;
     use super::*;
-    use crate::cluster_view::membership::Standing;
+    use crate::cluster_view::membership::MembershipView;
     use crate::election::timing::Timing;
     use crate::identity::naming::{Disk, DiskIdentity, Me, Starts};
     use crate::raft::encoding::WireLogId;
@@ -63,13 +63,16 @@ mod tests {
     impl Leader {
         fn new() -> Self {
             let disk = Disk { identity: DiskIdentity::random(), starts: Starts::default() };
-            let (me, standing) =
-                (Me { id: 1, cluster_id: "c".into(), disk }, Standing::new(Default::default()));
-            Self(Election::new(1, 1, Timing::from_ms(200), || 0), Endpoint::new(me, String::new(), standing))
+            let (me, membership) =
+                (Me { id: 1, cluster_id: "c".into(), disk }, MembershipView::new(Default::default()));
+            Self(
+                Election::new(1, 1, Timing::from_ms(200), || 0),
+                Endpoint::new(me, String::new(), membership),
+            )
         }
 
         /// What is known of the entries of term 1 after `prev` up to `last`, sent in `term`.
-        fn probe(&self, term: u64, prev: u64, last: u64) -> Known {
+        fn probe(&self, term: u64, prev: u64, last: u64) -> ProbeResult {
             let mut request = append(prev, last, 0);
             request.vote.leader_id.term = term;
             request.prev_log_id = Some(WireLogId { term: 1, index: prev }.into());
@@ -83,12 +86,12 @@ mod tests {
     }
 
     #[derive(Debug, PartialEq)]
-    enum Known {
+    enum ProbeResult {
         Has(u64),
         EndsAt(u64),
         Nothing,
     }
-    use Known::{EndsAt, Has, Nothing};
+    use ProbeResult::{EndsAt, Has, Nothing};
 
     #[test]
     fn a_pulse_speaks_only_for_earlier_terms_and_to_no_deposed_leader() {

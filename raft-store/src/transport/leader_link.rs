@@ -21,14 +21,14 @@ enum Link {
 }
 
 #[derive(Default)]
-struct Known {
+struct PeerConnections {
     /// The number of open connections from each member that has any.
     open: BTreeMap<u64, usize>,
     /// The newest leader that has sent anything.
     leader: Option<(Leadership, Link)>,
 }
 
-impl Known {
+impl PeerConnections {
     /// Sets the link if member `id` is the leader. Returns whether that changed anything.
     fn set(&mut self, id: u64, to: Link) -> bool {
         match &mut self.leader {
@@ -40,12 +40,12 @@ impl Known {
 
 /// Follows the newest leader, and whether it is connected to this member.
 #[derive(Default)]
-pub struct LeaderLink(watch::Sender<Known>);
+pub struct LeaderLink(watch::Sender<PeerConnections>);
 
 /// An accepted connection from a member. It counts as open until this is dropped.
 pub struct Incoming {
     from: u64,
-    known: watch::Sender<Known>,
+    known: watch::Sender<PeerConnections>,
 }
 
 impl Drop for Incoming {

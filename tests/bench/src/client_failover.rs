@@ -7,7 +7,7 @@
 use crate::holdfast::Cluster;
 use crate::holdfast::fleet::Following;
 use crate::load::Times;
-use crate::place::Place;
+use crate::place::NodeChoice;
 use crate::problem::{During, Result};
 use holdfast_api::http::ClusterInfo;
 use holdfast_client::{Client, RequestOptions};
@@ -54,7 +54,7 @@ async fn kill_leader(cluster: &mut Cluster, run: usize) -> Result<(Duration, Dur
     // As in a running program, the client has found the leader before.
     client.connect_to(&request("before")).await.during("a connect before the kill")?;
 
-    let (plain, plain_key) = (Following::new(cluster, 0, Place::Leader), format!("plain-{run}"));
+    let (plain, plain_key) = (Following::new(cluster, 0, NodeChoice::Leader), format!("plain-{run}"));
     let ours = request("ours");
     let begin = Instant::now();
     cluster.inner.controllers[cluster.leader].kill9();
@@ -82,7 +82,7 @@ async fn kill_leader(cluster: &mut Cluster, run: usize) -> Result<(Duration, Dur
 pub async fn run(options: &Options) -> Result<()> {
     let mut cluster = Cluster::start(options.election_timeout.as_deref(), &[]).await?;
     let drones = drones(&cluster.inner.name, DRONES, &cluster.inner.urls());
-    cluster.wait_ready("", Place::Leader).await?;
+    cluster.wait_ready("", NodeChoice::Leader).await?;
     println!("from kill -9 of the leader to the next acknowledged connect to a free key, ms:");
     let (mut plain, mut ours) = (Times::default(), Times::default());
     for run in 0..options.runs {

@@ -9,7 +9,7 @@ use crate::holdfast::fleet::{Fleet, Rounds};
 use crate::holdfast::long_locks::{LockRenewer, LongLocker};
 use crate::holdfast::lookup::Finder;
 use crate::load::{self, Measured, Span};
-use crate::place::Place;
+use crate::place::NodeChoice;
 use crate::problem::{During, Result, problem, write_json};
 use crate::report::{self, Operation, Row, System};
 use crate::summary::{self, first_line};
@@ -58,11 +58,11 @@ pub struct Options {
     #[arg(long, default_value_t = 1, value_parser = positive)]
     repeat: usize,
     /// Where the clients of Holdfast connect
-    #[arg(long, value_enum, default_value_t = Place::Leader)]
-    holdfast_place: Place,
+    #[arg(long, value_enum, default_value_t = NodeChoice::Leader)]
+    holdfast_place: NodeChoice,
     /// Where the clients of etcd connect
-    #[arg(long, value_enum, default_value_t = Place::Leader)]
-    etcd_place: Place,
+    #[arg(long, value_enum, default_value_t = NodeChoice::Leader)]
+    etcd_place: NodeChoice,
     /// The program of the system etcd35; that of etcd is found in PATH
     #[arg(long, default_value = "target/etcd-3.5/etcd")]
     etcd35_program: PathBuf,

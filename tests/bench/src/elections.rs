@@ -3,7 +3,7 @@
 use crate::holdfast::Cluster;
 use crate::holdfast::fleet::{Fleet, Following, Notes, Rounds, Sample, fill};
 use crate::load::{Times, float};
-use crate::place::Place;
+use crate::place::NodeChoice;
 use crate::problem::{During, Result, problem, write_json};
 use crate::usage;
 use holdfast_api::http::ClusterInfo;
@@ -41,8 +41,8 @@ pub struct Options {
     #[arg(long, default_value_t = 10)]
     keep_seconds: u64,
     /// Where clients and drones connect
-    #[arg(long, value_enum, default_value_t = Place::Leader)]
-    place: Place,
+    #[arg(long, value_enum, default_value_t = NodeChoice::Leader)]
+    place: NodeChoice,
     /// The controllers' --election-timeout, if not their default
     #[arg(long)]
     election_timeout: Option<String>,

@@ -4,7 +4,7 @@ use crate::holdfast::Cluster;
 use crate::holdfast::http::{HttpClient, lock_headers};
 use crate::load::{Times, float};
 use crate::locks::post;
-use crate::place::Place;
+use crate::place::NodeChoice;
 use crate::problem::{During, Result, problem};
 use holdfast_api::LeaseConfig;
 use holdfast_api::lock::LockLease;
@@ -92,7 +92,7 @@ pub async fn run(options: &Options) -> Result<()> {
     let cluster = Cluster::start_with_lease(&LeaseConfig::default().to_string(), None, &[]).await?;
     let mut holders = Vec::new();
     for number in 0..CLIENTS {
-        let http = HttpClient::open(cluster.addr(0, Place::Leader)).await?;
+        let http = HttpClient::open(cluster.addr(0, NodeChoice::Leader)).await?;
         holders.push(Holder { http, number, locks: BinaryHeap::new() });
     }
     let each = options.step.div_ceil(CLIENTS);

@@ -3,7 +3,7 @@
 use crate::holdfast::Cluster;
 use crate::holdfast::http::{HttpClient, lock_headers};
 use crate::load::{Times, float};
-use crate::place::Place;
+use crate::place::NodeChoice;
 use crate::problem::{During, Result, problem};
 use crate::usage::memory;
 use holdfast_api::lock::LockLease;
@@ -58,7 +58,7 @@ pub async fn run(options: &Options) -> Result<()> {
     let cluster = Cluster::start(None, &[]).await?;
     let mut clients = Vec::new();
     for _ in 0..CLIENTS {
-        clients.push(HttpClient::open(cluster.addr(0, Place::Leader)).await?);
+        clients.push(HttpClient::open(cluster.addr(0, NodeChoice::Leader)).await?);
     }
     println!(
         "{:>6} {:>10} {:>10} {:>7} {:>18}",

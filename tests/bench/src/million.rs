@@ -12,7 +12,7 @@ use crate::arrivals::Arrivals;
 use crate::holdfast::Cluster;
 use crate::holdfast::fleet::{Fleet, Notes, Probes, Rounds, Sample, fill};
 use crate::load::{Times, float};
-use crate::place::Place;
+use crate::place::NodeChoice;
 use crate::plot;
 use crate::problem::{During, Result, problem, write_json};
 use crate::usage::{self, Memory, Steal};
@@ -78,8 +78,8 @@ pub struct Options {
     #[arg(long)]
     kill_leader: bool,
     /// Where clients and drones connect
-    #[arg(long, value_enum, default_value_t = Place::Leader)]
-    place: Place,
+    #[arg(long, value_enum, default_value_t = NodeChoice::Leader)]
+    place: NodeChoice,
     /// The controllers' --election-timeout, if not their default
     #[arg(long)]
     election_timeout: Option<String>,

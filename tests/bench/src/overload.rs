@@ -13,7 +13,7 @@ use crate::holdfast::fleet::{Fleet, Notes, Probes, Published, Rounds, fill};
 use crate::holdfast::http::HttpClient;
 use crate::holdfast::{Cluster, LEASE};
 use crate::load::{Times, float};
-use crate::place::Place;
+use crate::place::NodeChoice;
 use crate::problem::{During, Result, problem, write_json};
 use clap::ValueEnum;
 use holdfast_api::LeaseConfig;
@@ -67,8 +67,8 @@ pub struct Options {
     #[arg(long, default_value_t = 240)]
     patience_seconds: u64,
     /// Where drones connect. Floods go to all controllers
-    #[arg(long, value_enum, default_value_t = Place::Leader)]
-    place: Place,
+    #[arg(long, value_enum, default_value_t = NodeChoice::Leader)]
+    place: NodeChoice,
     /// File for the result
     #[arg(long, default_value = "target/overload.json")]
     json: PathBuf,
@@ -140,7 +140,7 @@ impl Run<'_> {
         let mut filling = Box::pin(fill(
             &self.cluster,
             self.options.clients.into(),
-            Place::Leader,
+            NodeChoice::Leader,
             prefix,
             0..keys,
             &notes,
@@ -157,7 +157,7 @@ impl Run<'_> {
 
     /// Acquires a key without a drone, once the cluster has recovered from the last flood. Returns the body of its renewal.
     async fn take_lock(&self, prefix: &str) -> Result<(HttpClient, String)> {
-        let mut http = HttpClient::open(self.cluster.addr(0, Place::Leader)).await?;
+        let mut http = HttpClient::open(self.cluster.addr(0, NodeChoice::Leader)).await?;
         let (began, patience) = (Instant::now(), Duration::from_secs(self.options.patience_seconds));
         loop {
             let (asked, name) = (Instant::now(), format!("{prefix}-{}", began.elapsed().as_millis()));
@@ -254,7 +254,8 @@ impl Run<'_> {
         tokio::time::sleep_until(back.into()).await;
         // They ask for the expired keys, and fail if one is still held.
         let keep = Duration::from_secs(self.options.patience_seconds);
-        let probes = Probes::start(&self.cluster, &self.fleet.orders(), 32, Place::Leader, 20, keep, "fill");
+        let probes =
+            Probes::start(&self.cluster, &self.fleet.orders(), 32, NodeChoice::Leader, 20, keep, "fill");
         self.settle("mass expiry", self.options.drones, back).await;
         let (until, notes) = (Instant::now(), probes.stop().await?);
         let (samples, (failed, first_error)) = (notes.take(), notes.errors());

@@ -2,14 +2,14 @@
 
 /// Which node of a cluster a client talks to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Place {
+pub enum NodeChoice {
     /// All clients connect to the leader.
     Leader,
     /// The clients connect to all nodes in turn.
     Spread,
 }
 
-impl Place {
+impl NodeChoice {
     /// The index of the node for a client.
     pub fn node(self, client: usize, leader: usize, nodes: usize) -> usize {
         match self {
@@ -25,7 +25,10 @@ mod tests {
 
     #[test]
     fn clients_are_spread_or_follow_the_leader() {
-        assert_eq!((0..4).map(|client| Place::Spread.node(client, 1, 3)).collect::<Vec<_>>(), [0, 1, 2, 0]);
-        assert_eq!(Place::Leader.node(2, 1, 3), 1);
+        assert_eq!(
+            (0..4).map(|client| NodeChoice::Spread.node(client, 1, 3)).collect::<Vec<_>>(),
+            [0, 1, 2, 0]
+        );
+        assert_eq!(NodeChoice::Leader.node(2, 1, 3), 1);
     }
 }

@@ -1,7 +1,7 @@
 //! `bench rolling`: how long clients pause while each controller is stopped by SIGTERM and started again, under load.
 
 use crate::holdfast::Cluster;
-use crate::place::Place;
+use crate::place::NodeChoice;
 use crate::problem::{Result, problem};
 use holdfast_tests::harness::LONG;
 use holdfast_tests::load::{Load, Report, drones};
@@ -67,7 +67,7 @@ pub async fn run(options: &Options) -> Result<()> {
     let mut cluster = Cluster::start(options.election_timeout.as_deref(), &[]).await?;
     let urls = cluster.inner.urls();
     let drones = drones(&cluster.inner.name, DRONES, &urls);
-    cluster.wait_ready("", Place::Leader).await?;
+    cluster.wait_ready("", NodeChoice::Leader).await?;
     let cluster = &mut cluster.inner;
     let pause = Duration::from_millis(options.pause_ms);
     let load = Load::start("rolling", &cluster.name, &urls, options.clients, pause);

@@ -4,7 +4,7 @@ use crate::holdfast::Cluster;
 use crate::holdfast::http::{HttpClient, lock_headers};
 use crate::load::float;
 use crate::locks::post;
-use crate::place::Place;
+use crate::place::NodeChoice;
 use crate::problem::{During, Result, problem};
 use holdfast_api::lock::LockLease;
 use std::net::SocketAddr;
@@ -73,7 +73,8 @@ async fn change_keys(addr: SocketAddr, client: u32, options: &Options) -> Result
 /// Prints and returns the number of events, and the cores that the controllers used.
 async fn measure(cluster: &Cluster, watches: u32, options: &Options) -> Result<(u64, f64)> {
     let (began, cpu_before_s) = (Instant::now(), cluster.servers().cpu_s()?);
-    let clients = (0..CLIENTS).map(|client| change_keys(cluster.addr(0, Place::Leader), client, options));
+    let clients =
+        (0..CLIENTS).map(|client| change_keys(cluster.addr(0, NodeChoice::Leader), client, options));
     let events: u64 = futures::future::try_join_all(clients).await?.into_iter().sum();
     let seconds = began.elapsed().as_secs_f64();
     let cores = (cluster.servers().cpu_s()? - cpu_before_s) / seconds;
@@ -87,7 +88,7 @@ pub async fn run(options: &Options) -> Result<()> {
     let (_, without) = measure(&cluster, 0, options).await?;
     let received = Arc::new(AtomicU64::new(0));
     for namespace in 0..options.watches {
-        watch(cluster.addr(0, Place::Leader), namespace, Arc::clone(&received)).await?;
+        watch(cluster.addr(0, NodeChoice::Leader), namespace, Arc::clone(&received)).await?;
     }
     let (events, with) = measure(&cluster, options.watches, options).await?;
     let end = Instant::now() + ARRIVAL_MAX;

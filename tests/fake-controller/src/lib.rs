@@ -52,12 +52,14 @@ impl Fake {
         let answer = Arc::new(answer);
         let log = Arc::clone(&asked);
         let app = Router::new().fallback(move |request: Request| {
-            let (answer, log) = (Arc::clone(&answer), Arc::clone(&log));
+            let answer = Arc::clone(&answer);
+            let log = Arc::clone(&log);
             async move {
                 let (head, body) = request.into_parts();
                 let text = |name: &str| head.headers.get(name).map(|v| v.to_str().unwrap().to_owned());
                 let line = format!("{} {}", head.method, head.uri);
-                let (idempotency_key, last_event_id) = (text("idempotency-key"), text("last-event-id"));
+                let idempotency_key = text("idempotency-key");
+                let last_event_id = text("last-event-id");
                 let body = axum::body::to_bytes(body, 1 << 20).await.unwrap();
                 let body = String::from_utf8(body.to_vec()).unwrap();
                 let authorization = text("authorization");

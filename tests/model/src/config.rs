@@ -121,7 +121,7 @@ impl Limits {
 
 /// One step of one process, of a pair of processes, of an operator or of fate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Step {
+pub enum RaftStep {
     /// The coordinator of an init dies and starts again from its disk.
     Crash(Slot),
     /// The disk at this address is lost; a new process waits there.

@@ -55,7 +55,7 @@ pub struct State {
 
 /// One step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Step {
+pub enum LevelStep {
     /// A process is started again with the new version.
     Upgrade(u8),
     /// A process goes back to the earlier version. An operator does that only while the level is not being raised.
@@ -83,24 +83,24 @@ pub struct Levels {
 }
 
 impl Levels {
-    fn step(&self, state: &State, step: Step) -> Option<State> {
+    fn step(&self, state: &State, step: LevelStep) -> Option<State> {
         let mut next = state.clone();
         match step {
-            Step::Upgrade(process) => next.upgraded |= bit(process),
-            Step::GoBack(process) => {
+            LevelStep::Upgrade(process) => next.upgraded |= bit(process),
+            LevelStep::GoBack(process) => {
                 let is_raising = next.log.iter().any(|entry| matches!(entry, Entry::Raise(_)));
                 if next.is_raised || is_raising || next.raise.is_some() {
                     return None;
                 }
                 next.upgraded &= !bit(process);
             }
-            Step::Ask if next.members & !next.upgraded == 0 => next.raise = Some(next.members),
-            Step::Ask => return None,
-            Step::Propose { again } => {
+            LevelStep::Ask if next.members & !next.upgraded == 0 => next.raise = Some(next.members),
+            LevelStep::Ask => return None,
+            LevelStep::Propose { again } => {
                 next.log.push(Entry::Raise(next.raise?));
                 next.raise = next.raise.filter(|_| again);
             }
-            Step::Change(change) => {
+            LevelStep::Change(change) => {
                 // The hello of a process that does not know the level in force is refused, so it cannot catch up either.
                 let is_welcome = !next.is_raised || next.upgraded & bit(JOINING) != 0;
                 // One change of the members at a time.
@@ -114,13 +114,13 @@ impl Levels {
                 }
                 next.log.push(change);
             }
-            Step::Apply if next.log.is_empty() => return None,
-            Step::Apply => match next.log.remove(0) {
+            LevelStep::Apply if next.log.is_empty() => return None,
+            LevelStep::Apply => match next.log.remove(0) {
                 Entry::Raise(asked) => next.is_raised |= self.ignores_members || next.members & !asked == 0,
                 Entry::Add => next.members |= bit(JOINING),
                 Entry::Promote => next.voters |= bit(JOINING),
             },
-            Step::Truncate => {
+            LevelStep::Truncate => {
                 next.log.pop()?;
             }
         }
@@ -132,7 +132,7 @@ impl Explored for Levels {}
 
 impl Model for Levels {
     type State = State;
-    type Action = Step;
+    type Action = LevelStep;
 
     fn init_states(&self) -> Vec<State> {
         let founders = bit(JOINING) - 1;
@@ -146,14 +146,16 @@ impl Model for Levels {
         }]
     }
 
-    fn actions(&self, _: &State, steps: &mut Vec<Step>) {
-        steps.extend((0..PROCESSES).flat_map(|process| [Step::Upgrade(process), Step::GoBack(process)]));
-        steps.extend([false, true].map(|again| Step::Propose { again }));
-        steps.extend([Entry::Add, Entry::Promote].map(Step::Change));
-        steps.extend([Step::Ask, Step::Apply, Step::Truncate]);
+    fn actions(&self, _: &State, steps: &mut Vec<LevelStep>) {
+        steps.extend(
+            (0..PROCESSES).flat_map(|process| [LevelStep::Upgrade(process), LevelStep::GoBack(process)]),
+        );
+        steps.extend([false, true].map(|again| LevelStep::Propose { again }));
+        steps.extend([Entry::Add, Entry::Promote].map(LevelStep::Change));
+        steps.extend([LevelStep::Ask, LevelStep::Apply, LevelStep::Truncate]);
     }
 
-    fn next_state(&self, state: &State, step: Step) -> Option<State> {
+    fn next_state(&self, state: &State, step: LevelStep) -> Option<State> {
         self.step(state, step).filter(|next| next != state)
     }
 

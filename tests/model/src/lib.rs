@@ -24,14 +24,14 @@
 //!
 //! # A step
 //!
-//! A [`Step`] is an event at one process, or a request that one process sends and another handles at once.
+//! A [`RaftStep`] is an event at one process, or a request that one process sends and another handles at once.
 //! *Answers* are not part of that step. A granted vote or an acknowledged append stays in flight, and its
 //! candidate or leader counts it at any later moment or never. So each answer may be lost, may be late, and
 //! may arrive after the disk that gave it is gone, which is the dangerous case. A crash, a lost disk or an
 //! operator's command may come between any two steps. A process that takes no steps is a paused one, and a
 //! pair that exchanges no requests is partitioned. A crash of a member loses its role and nothing else; from
 //! then on it behaves like a candidate or leader that takes no steps until it stands again, so
-//! [`Step::Stand`] covers it. Only the coordinator of an init has a crash of its own.
+//! [`RaftStep::Stand`] covers it. Only the coordinator of an init has a crash of its own.
 //!
 //! Every request passes the hello first, which names the cluster, the sender and the receiver with their
 //! identities. A refusal that looks at the *sender* may come too late, for a connection that was accepted
@@ -136,7 +136,7 @@ use std::sync::Arc;
 
 use stateright::{Model, Property};
 
-pub use config::{Limits, Start, Step, Variant};
+pub use config::{Limits, RaftStep, Start, Variant};
 pub use properties::{ADDED_LEADS, GRANTED_AFTER_LOSS, SECOND_LEADER, SERVES, Violation};
 pub use run::{Explored, Outcome, check};
 pub use state::State;
@@ -152,7 +152,7 @@ pub struct Holdfast {
     /// Only this violation is looked for: a run passes the others by, to see what they lead to.
     pub watch: Option<Violation>,
     /// Steps that have been taken before the run begins.
-    pub script: Vec<Step>,
+    pub script: Vec<RaftStep>,
 }
 
 impl Holdfast {
@@ -174,7 +174,7 @@ impl Holdfast {
     }
 
     /// Begins after these steps.
-    pub fn after(mut self, script: Vec<Step>) -> Holdfast {
+    pub fn after(mut self, script: Vec<RaftStep>) -> Holdfast {
         self.script = script;
         self
     }
@@ -199,111 +199,116 @@ impl Holdfast {
     }
 
     /// The state after a step, or none if the step is not possible.
-    pub fn step(&self, state: &State, step: Step) -> Option<State> {
+    pub fn step(&self, state: &State, step: RaftStep) -> Option<State> {
         match step {
-            Step::Crash(slot) => self.crash(state, slot),
-            Step::Lose(slot) => self.lose(state, slot),
-            Step::Stand(slot) => self.stand(state, slot),
-            Step::AskVote { from, id, held } => self.ask_vote(state, from, id, held),
-            Step::Lead(slot) => self.lead(state, slot),
-            Step::Append { from, id, len, held } => self.append(state, from, id, len, held),
-            Step::SendLate { from, id } => self.send_late(state, from, id),
-            Step::DeliverLate => self.deliver_late(state),
-            Step::Commit(slot) => self.commit(state, slot),
-            Step::Acquire(slot) => self.acquire(state, slot),
-            Step::LeaseEnds(number) => self.lease_ends(state, number),
-            Step::Release(slot) => self.release(state, slot),
-            Step::Add { leader, slot } => self.add(state, leader, slot),
-            Step::Bind { from, id } => self.bind(state, from, id),
-            Step::Promote { leader, id } => self.promote(state, leader, id),
-            Step::Remove { leader, id } => self.remove(state, leader, id),
-            Step::Finish(slot) => self.finish(state, slot),
-            Step::Relocate { from, to } => self.relocate(state, from, to),
-            Step::Move { leader, id, slot } => self.move_member(state, leader, id, slot),
-            Step::Ask { init, slot } => self.ask(state, init, slot),
-            Step::Name { init } => self.name(state, init),
-            Step::BindFounder { init, slot } => self.bind_founder(state, init, slot),
-            Step::Initialise { init } => self.initialise(state, init),
-            Step::InitialiseSelf(slot) => self.initialise_self(state, slot),
-            Step::Restore(slot) => self.restore(state, slot),
-            Step::QuarantineEnds(cluster) => self.quarantine_ends(state, cluster),
+            RaftStep::Crash(slot) => self.crash(state, slot),
+            RaftStep::Lose(slot) => self.lose(state, slot),
+            RaftStep::Stand(slot) => self.stand(state, slot),
+            RaftStep::AskVote { from, id, held } => self.ask_vote(state, from, id, held),
+            RaftStep::Lead(slot) => self.lead(state, slot),
+            RaftStep::Append { from, id, len, held } => self.append(state, from, id, len, held),
+            RaftStep::SendLate { from, id } => self.send_late(state, from, id),
+            RaftStep::DeliverLate => self.deliver_late(state),
+            RaftStep::Commit(slot) => self.commit(state, slot),
+            RaftStep::Acquire(slot) => self.acquire(state, slot),
+            RaftStep::LeaseEnds(number) => self.lease_ends(state, number),
+            RaftStep::Release(slot) => self.release(state, slot),
+            RaftStep::Add { leader, slot } => self.add(state, leader, slot),
+            RaftStep::Bind { from, id } => self.bind(state, from, id),
+            RaftStep::Promote { leader, id } => self.promote(state, leader, id),
+            RaftStep::Remove { leader, id } => self.remove(state, leader, id),
+            RaftStep::Finish(slot) => self.finish(state, slot),
+            RaftStep::Relocate { from, to } => self.relocate(state, from, to),
+            RaftStep::Move { leader, id, slot } => self.move_member(state, leader, id, slot),
+            RaftStep::Ask { init, slot } => self.ask(state, init, slot),
+            RaftStep::Name { init } => self.name(state, init),
+            RaftStep::BindFounder { init, slot } => self.bind_founder(state, init, slot),
+            RaftStep::Initialise { init } => self.initialise(state, init),
+            RaftStep::InitialiseSelf(slot) => self.initialise_self(state, slot),
+            RaftStep::Restore(slot) => self.restore(state, slot),
+            RaftStep::QuarantineEnds(cluster) => self.quarantine_ends(state, cluster),
         }
     }
 
     /// Every step that might be possible; [`Holdfast::step`] decides.
-    fn steps(&self, state: &State, steps: &mut Vec<Step>) {
+    fn steps(&self, state: &State, steps: &mut Vec<RaftStep>) {
         let slots = 0..state.slots.len() as Slot;
         for (slot, process) in state.processes() {
             if process.asked.is_some() {
-                steps.push(Step::Crash(slot));
+                steps.push(RaftStep::Crash(slot));
             }
-            steps.extend([Step::Lose(slot), Step::Stand(slot), Step::Lead(slot)]);
-            steps.extend([Step::Commit(slot), Step::Acquire(slot), Step::Release(slot), Step::Finish(slot)]);
+            steps.extend([RaftStep::Lose(slot), RaftStep::Stand(slot), RaftStep::Lead(slot)]);
+            steps.extend([
+                RaftStep::Commit(slot),
+                RaftStep::Acquire(slot),
+                RaftStep::Release(slot),
+                RaftStep::Finish(slot),
+            ]);
             if self.limits.restores > 0 {
-                steps.push(Step::Restore(slot));
+                steps.push(RaftStep::Restore(slot));
             }
             if self.limits.moves {
-                steps.extend(slots.clone().map(|to| Step::Relocate { from: slot, to }));
+                steps.extend(slots.clone().map(|to| RaftStep::Relocate { from: slot, to }));
             }
             if self.is(Variant::EveryoneInitialises) {
-                steps.push(Step::InitialiseSelf(slot));
+                steps.push(RaftStep::InitialiseSelf(slot));
             }
             if process.role == state::Role::Follower {
                 continue;
             }
             if self.limits.adds {
-                steps.extend(slots.clone().map(|other| Step::Add { leader: slot, slot: other }));
+                steps.extend(slots.clone().map(|other| RaftStep::Add { leader: slot, slot: other }));
             }
             let members = process.effective().into_iter().flat_map(|m| m.members());
             for id in members.map(|(id, _)| id) {
                 self.steps_to(slot, id, process.log.len() as u8, steps);
             }
         }
-        steps.push(Step::DeliverLate);
+        steps.push(RaftStep::DeliverLate);
         for number in 0..state.acquires {
-            steps.push(Step::LeaseEnds(number));
+            steps.push(RaftStep::LeaseEnds(number));
         }
         for cluster in 1..state.clusters.len() as ClusterId {
-            steps.push(Step::QuarantineEnds(cluster));
+            steps.push(RaftStep::QuarantineEnds(cluster));
         }
         if !self.is(Variant::EveryoneInitialises) {
             for (at, (_, list)) in self.inits().iter().enumerate() {
                 let init = at as u8 + 1;
-                steps.extend([Step::Name { init }, Step::Initialise { init }]);
+                steps.extend([RaftStep::Name { init }, RaftStep::Initialise { init }]);
                 for slot in list.iter().copied() {
-                    steps.extend([Step::Ask { init, slot }, Step::BindFounder { init, slot }]);
+                    steps.extend([RaftStep::Ask { init, slot }, RaftStep::BindFounder { init, slot }]);
                 }
             }
         }
     }
 
     /// The steps of a candidate or leader that concern one member.
-    fn steps_to(&self, from: Slot, id: MemberId, len: u8, steps: &mut Vec<Step>) {
+    fn steps_to(&self, from: Slot, id: MemberId, len: u8, steps: &mut Vec<RaftStep>) {
         for held in [false, true] {
-            steps.push(Step::AskVote { from, id, held });
+            steps.push(RaftStep::AskVote { from, id, held });
             let shortest = if self.limits.partial_appends { 1 } else { len };
-            steps.extend((shortest..=len).map(|len| Step::Append { from, id, len, held }));
+            steps.extend((shortest..=len).map(|len| RaftStep::Append { from, id, len, held }));
         }
-        steps.extend([Step::Bind { from, id }, Step::SendLate { from, id }]);
+        steps.extend([RaftStep::Bind { from, id }, RaftStep::SendLate { from, id }]);
         if self.limits.changes > 0 {
-            steps.extend([Step::Promote { leader: from, id }, Step::Remove { leader: from, id }]);
+            steps.extend([RaftStep::Promote { leader: from, id }, RaftStep::Remove { leader: from, id }]);
         }
         if self.limits.moves {
             let slots = 0..self.limits.slots;
-            steps.extend(slots.map(|slot| Step::Move { leader: from, id, slot }));
+            steps.extend(slots.map(|slot| RaftStep::Move { leader: from, id, slot }));
         }
     }
 }
 
 impl Explored for Holdfast {
-    fn script(&self) -> Vec<Step> {
+    fn script(&self) -> Vec<RaftStep> {
         self.script.clone()
     }
 }
 
 impl Model for Holdfast {
     type State = State;
-    type Action = Step;
+    type Action = RaftStep;
 
     fn init_states(&self) -> Vec<State> {
         let mut state = self.start();
@@ -316,13 +321,13 @@ impl Model for Holdfast {
         vec![state]
     }
 
-    fn actions(&self, state: &State, actions: &mut Vec<Step>) {
+    fn actions(&self, state: &State, actions: &mut Vec<RaftStep>) {
         if state.violations.is_empty() {
             self.steps(state, actions);
         }
     }
 
-    fn next_state(&self, state: &State, step: Step) -> Option<State> {
+    fn next_state(&self, state: &State, step: RaftStep) -> Option<State> {
         self.step(state, step).map(|next| self.representative(next)).filter(|next| next != state)
     }
 

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use crate::Holdfast;
-use crate::config::Step;
+use crate::config::RaftStep;
 use crate::state::{ClusterId, Entry, Kind, MemberId, Membership, Naming, Node, Process, Slot, State};
 
 /// Bounds that no recovery reaches.
@@ -107,7 +107,7 @@ impl Holdfast {
         };
         *state = next;
         for id in self.members_known_at(state, slot) {
-            self.take(state, Step::AskVote { from: slot, id, held: false });
+            self.take(state, RaftStep::AskVote { from: slot, id, held: false });
         }
         let led = self.lead(state, slot);
         if let Some(next) = led {
@@ -121,12 +121,12 @@ impl Holdfast {
     fn leads_to_service(&self, state: &mut State, slot: Slot) -> bool {
         for _ in 0..4 {
             for id in self.members_known_at(state, slot) {
-                self.take(state, Step::Bind { from: slot, id });
+                self.take(state, RaftStep::Bind { from: slot, id });
                 let len = state.at(slot).map_or(0, |p| p.log.len() as u8);
-                self.take(state, Step::Append { from: slot, id, len, held: false });
+                self.take(state, RaftStep::Append { from: slot, id, len, held: false });
             }
-            self.take(state, Step::Commit(slot));
-            self.take(state, Step::Finish(slot));
+            self.take(state, RaftStep::Commit(slot));
+            self.take(state, RaftStep::Finish(slot));
             if state.at(slot).is_some_and(|p| usize::from(p.applied) == p.log.len() && p.membership_settled())
             {
                 return true;
@@ -136,7 +136,7 @@ impl Holdfast {
     }
 
     /// Takes a step if it is possible.
-    fn take(&self, state: &mut State, step: Step) {
+    fn take(&self, state: &mut State, step: RaftStep) {
         if let Some(next) = self.step(state, step) {
             *state = next;
         }

@@ -1,6 +1,6 @@
 //! The runs: the protocol within several bounds, and each broken rule within bounds that show what it breaks.
 
-use crate::config::{Limits, Start, Step, Variant};
+use crate::config::{Limits, RaftStep, Start, Variant};
 use crate::state::{MemberId, Slot};
 use crate::{Holdfast, Outcome, SERVES, Violation};
 
@@ -189,12 +189,12 @@ fn stuck(name: &'static str, model: Holdfast, variant: Variant) -> Scenario {
     Scenario { name, model: model.with(variant), violates: Some(SERVES) }
 }
 
-fn vote(from: Slot, id: MemberId) -> Step {
-    Step::AskVote { from, id, held: false }
+fn vote(from: Slot, id: MemberId) -> RaftStep {
+    RaftStep::AskVote { from, id, held: false }
 }
 
-fn append(from: Slot, id: MemberId, len: u8) -> Step {
-    Step::Append { from, id, len, held: false }
+fn append(from: Slot, id: MemberId, len: u8) -> RaftStep {
+    RaftStep::Append { from, id, len, held: false }
 }
 
 /// Member 1 leads term 1 and its log alone holds `add 4`, for the process at address 4. Member 2 leads term 2
@@ -211,12 +211,18 @@ fn stale_add() -> Holdfast {
         recovery: true,
         ..Limits::formed(3)
     };
-    let mut script = vec![Step::Stand(0), vote(0, 2), Step::Lead(0), Step::Add { leader: 0, slot: 4 }];
-    script.extend([Step::Stand(1), vote(1, 3), Step::Lead(1), Step::Add { leader: 1, slot: 3 }]);
-    script.extend([append(1, 3, 3), Step::Commit(1), Step::Bind { from: 1, id: 4 }, append(1, 4, 3)]);
+    let mut script =
+        vec![RaftStep::Stand(0), vote(0, 2), RaftStep::Lead(0), RaftStep::Add { leader: 0, slot: 4 }];
+    script.extend([RaftStep::Stand(1), vote(1, 3), RaftStep::Lead(1), RaftStep::Add { leader: 1, slot: 3 }]);
+    script.extend([append(1, 3, 3), RaftStep::Commit(1), RaftStep::Bind { from: 1, id: 4 }, append(1, 4, 3)]);
     script.push(append(1, 1, 1));
-    script.extend([Step::Promote { leader: 1, id: 4 }, append(1, 3, 4), append(1, 4, 4), Step::Commit(1)]);
-    script.extend([Step::Finish(1), append(1, 3, 5), append(1, 4, 5), Step::Commit(1)]);
+    script.extend([
+        RaftStep::Promote { leader: 1, id: 4 },
+        append(1, 3, 4),
+        append(1, 4, 4),
+        RaftStep::Commit(1),
+    ]);
+    script.extend([RaftStep::Finish(1), append(1, 3, 5), append(1, 4, 5), RaftStep::Commit(1)]);
     Holdfast::new(limits).after(script)
 }
 
@@ -225,10 +231,14 @@ fn stale_add() -> Holdfast {
 /// from then on.
 fn deposed_leader() -> Holdfast {
     let Holdfast { limits, .. } = growing();
-    let mut script = vec![Step::Stand(0), vote(0, 2), Step::Lead(0), append(0, 3, 2)];
-    script.extend([Step::Add { leader: 0, slot: 3 }, append(0, 2, 3), Step::Commit(0)]);
-    script.extend([Step::Bind { from: 0, id: 4 }, append(0, 4, 3), Step::Promote { leader: 0, id: 4 }]);
-    script.extend([Step::Stand(1), vote(1, 3), Step::Lead(1)]);
+    let mut script = vec![RaftStep::Stand(0), vote(0, 2), RaftStep::Lead(0), append(0, 3, 2)];
+    script.extend([RaftStep::Add { leader: 0, slot: 3 }, append(0, 2, 3), RaftStep::Commit(0)]);
+    script.extend([
+        RaftStep::Bind { from: 0, id: 4 },
+        append(0, 4, 3),
+        RaftStep::Promote { leader: 0, id: 4 },
+    ]);
+    script.extend([RaftStep::Stand(1), vote(1, 3), RaftStep::Lead(1)]);
     Holdfast::new(Limits { terms: 3, symmetry: false, ..limits }).after(script)
 }
 
@@ -245,11 +255,17 @@ fn lagging_follower() -> Holdfast {
         recovery: true,
         ..Limits::formed(3)
     };
-    let mut script = vec![Step::Stand(0), vote(0, 2), Step::Lead(0), Step::Add { leader: 0, slot: 3 }];
-    script.extend([append(0, 2, 3), Step::Commit(0), Step::Bind { from: 0, id: 4 }, append(0, 4, 3)]);
+    let mut script =
+        vec![RaftStep::Stand(0), vote(0, 2), RaftStep::Lead(0), RaftStep::Add { leader: 0, slot: 3 }];
+    script.extend([append(0, 2, 3), RaftStep::Commit(0), RaftStep::Bind { from: 0, id: 4 }, append(0, 4, 3)]);
     script.push(append(0, 3, 1));
-    script.extend([Step::Promote { leader: 0, id: 4 }, append(0, 3, 4), append(0, 4, 4), Step::Commit(0)]);
-    script.extend([Step::Finish(0), append(0, 3, 5), append(0, 4, 5), Step::Commit(0)]);
+    script.extend([
+        RaftStep::Promote { leader: 0, id: 4 },
+        append(0, 3, 4),
+        append(0, 4, 4),
+        RaftStep::Commit(0),
+    ]);
+    script.extend([RaftStep::Finish(0), append(0, 3, 5), append(0, 4, 5), RaftStep::Commit(0)]);
     Holdfast::new(limits).after(script)
 }
 
@@ -268,12 +284,17 @@ fn returning_id() -> Holdfast {
         recovery: true,
         ..Limits::formed(3)
     };
-    let mut script = vec![Step::Stand(0), vote(0, 2), Step::Lead(0), Step::Add { leader: 0, slot: 3 }];
-    script.extend([append(0, 2, 3), Step::Commit(0), append(0, 3, 3)]);
-    script.extend([Step::Remove { leader: 0, id: 4 }, append(0, 2, 4), Step::Commit(0)]);
-    script.extend([Step::Add { leader: 0, slot: 4 }, append(0, 2, 5), Step::Commit(0)]);
-    script.extend([Step::Bind { from: 0, id: 4 }, append(0, 4, 5), Step::Promote { leader: 0, id: 4 }]);
-    script.extend([append(0, 2, 6), append(0, 4, 6), Step::Commit(0)]);
-    script.extend([Step::Finish(0), append(0, 2, 7), append(0, 4, 7), Step::Commit(0)]);
+    let mut script =
+        vec![RaftStep::Stand(0), vote(0, 2), RaftStep::Lead(0), RaftStep::Add { leader: 0, slot: 3 }];
+    script.extend([append(0, 2, 3), RaftStep::Commit(0), append(0, 3, 3)]);
+    script.extend([RaftStep::Remove { leader: 0, id: 4 }, append(0, 2, 4), RaftStep::Commit(0)]);
+    script.extend([RaftStep::Add { leader: 0, slot: 4 }, append(0, 2, 5), RaftStep::Commit(0)]);
+    script.extend([
+        RaftStep::Bind { from: 0, id: 4 },
+        append(0, 4, 5),
+        RaftStep::Promote { leader: 0, id: 4 },
+    ]);
+    script.extend([append(0, 2, 6), append(0, 4, 6), RaftStep::Commit(0)]);
+    script.extend([RaftStep::Finish(0), append(0, 2, 7), append(0, 4, 7), RaftStep::Commit(0)]);
     Holdfast::new(limits).after(script)
 }

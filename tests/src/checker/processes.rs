@@ -70,7 +70,7 @@ struct Renewals {
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct ProcessHistory {
     /// By token.
     renewals: BTreeMap<u64, Renewals>,
     looks: u64,
@@ -82,7 +82,7 @@ struct Seen {
     problems: Vec<String>,
 }
 
-impl Seen {
+impl ProcessHistory {
     fn problem(&mut self, problem: String) {
         if self.problems.len() < PROBLEMS_MAX {
             self.problems.push(problem);
@@ -161,7 +161,7 @@ impl Seen {
 /// Looks at the process table until the last handle is dropped.
 #[derive(Debug)]
 pub struct ProcessWatch {
-    seen: Arc<Mutex<Seen>>,
+    seen: Arc<Mutex<ProcessHistory>>,
     stop: Arc<AtomicBool>,
 }
 
@@ -240,7 +240,7 @@ impl ProcessWatch {
         self.holders(asked_ms, came_ms, held);
     }
 
-    /// See [`Seen::holders`].
+    /// See [`ProcessHistory::holders`].
     fn holders(&self, asked_ms: u64, came_ms: u64, held: BTreeMap<String, u64>) {
         self.seen.lock().holders(asked_ms, came_ms, &held);
     }
@@ -275,7 +275,7 @@ fn owner(pid: u32, mark: &[u8]) -> Option<Owner> {
     Some(Owner { key: key?, token: token?, backend: backend? })
 }
 
-fn look(seen: &Mutex<Seen>, mark: &[u8], skip: Option<&BTreeSet<u32>>) {
+fn look(seen: &Mutex<ProcessHistory>, mark: &[u8], skip: Option<&BTreeSet<u32>>) {
     let begin_ms = boot_ms();
     let mut found: BTreeMap<Owner, Vec<u32>> = BTreeMap::new();
     for pid in pids().into_iter().filter(|pid| skip.is_none_or(|skip| !skip.contains(pid))) {
@@ -391,7 +391,7 @@ mod tests {
 
     #[test]
     fn a_key_that_is_renewed_for_nothing_is_seen_and_one_that_expires_is_not() {
-        let mut seen = Seen::default();
+        let mut seen = ProcessHistory::default();
         let owner =
             |token| (Owner { key: format!("k{token}"), token, backend: format!("ba-{token}") }, vec![1]);
         seen.found(0, 0, &BTreeMap::from([owner(1), owner(2)]));

@@ -11,7 +11,7 @@
 //! and never meet. A cut line loses what is sent: the sender sees silence, as on a broken wire.
 
 use super::line::{Line, Lines};
-use super::switch::{DEVICE, Places, Switch, open_device};
+use super::switch::{DEVICE, HostIndexes, Switch, open_device};
 use crate::harness::{NAMESPACES, Namespace};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -147,17 +147,18 @@ impl Network {
     fn build(prefix: &str, hosts: usize) -> Result<Self, String> {
         let named = (0..hosts).map(|at| (format!("{prefix}-h{at}"), host_addr(at)));
         let named = named.chain([(format!("{prefix}-net"), LISTENER)]);
-        let (mut namespaces, mut devices, mut places) = (Namespaces::default(), Vec::new(), Places::new());
+        let (mut namespaces, mut devices, mut indexes) =
+            (Namespaces::default(), Vec::new(), HostIndexes::new());
         for (at, (name, addr)) in named.enumerate() {
             let namespace = make_namespace(&name)?;
             namespaces.0.push(namespace.clone());
             devices.push(open_device(&namespace).map_err(|error| format!("a TAP device: {error}"))?);
-            places.insert(addr.octets()[3], at);
+            indexes.insert(addr.octets()[3], at);
             ip(&["-n", &name, "addr", "add", &format!("{addr}/24"), "dev", DEVICE])?;
             ip(&["-n", &name, "link", "set", DEVICE, "up"])?;
             ip(&["-n", &name, "link", "set", "lo", "up"])?;
         }
-        Ok(Self { namespaces, switch: Switch::start(devices, places) })
+        Ok(Self { namespaces, switch: Switch::start(devices, indexes) })
     }
 
     /// The address of a host.

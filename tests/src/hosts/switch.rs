@@ -69,7 +69,7 @@ pub(super) fn open_device(namespace: &Namespace) -> io::Result<File> {
 }
 
 /// Hosts by the last byte of their address, which is all that the switch looks at.
-pub(super) type Places = HashMap<u8, usize>;
+pub(super) type HostIndexes = HashMap<u8, usize>;
 
 /// A packet that waits for its time.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -95,12 +95,12 @@ impl Drop for Switch {
 
 impl Switch {
     /// Moves packets between these devices from now on.
-    pub(super) fn start(devices: Vec<File>, places: Places) -> Self {
+    pub(super) fn start(devices: Vec<File>, indexes: HostIndexes) -> Self {
         let switch = Self { lines: Arc::default(), stop: Arc::default() };
         let (lines, stop) = (Arc::clone(&switch.lines), Arc::clone(&switch.stop));
         let mut work = Work {
             devices,
-            places,
+            indexes,
             delayed: BinaryHeap::new(),
             delayed_bytes: 0,
             next_number: 0,
@@ -122,7 +122,7 @@ impl Switch {
 
 struct Work {
     devices: Vec<File>,
-    places: Places,
+    indexes: HostIndexes,
     delayed: BinaryHeap<Reverse<Delayed>>,
     delayed_bytes: usize,
     next_number: u64,
@@ -162,7 +162,7 @@ impl Work {
         for _ in 0..PACKETS_IN_TURN {
             let Ok(bytes) = (&self.devices[from]).read(&mut frame) else { return };
             let frame = &frame[..bytes];
-            let Some(to) = target(frame).and_then(|address| self.places.get(&address)).copied() else {
+            let Some(to) = target(frame).and_then(|address| self.indexes.get(&address)).copied() else {
                 continue;
             };
             let line = lines.lock().get(&(from, to)).copied();

@@ -74,7 +74,7 @@ pub(super) fn list_problems(problems: &[String]) -> String {
 }
 
 /// Everything that a report is made of.
-pub(super) struct Seen<'a> {
+pub(super) struct RunRecord<'a> {
     pub(super) operations: &'a [Operation],
     pub(super) made: &'a [Made],
     pub(super) began_us: u64,
@@ -118,7 +118,7 @@ fn spread(mut times_us: Vec<u64>) -> String {
     }
 }
 
-impl Seen<'_> {
+impl RunRecord<'_> {
     fn answered(&self) -> usize {
         let is_request = |operation: &&Operation| !matches!(operation.action, Action::Spawn { .. });
         self.operations.iter().filter(is_request).filter(|operation| operation.ended_us.is_some()).count()

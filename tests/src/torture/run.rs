@@ -5,7 +5,7 @@ use super::faults::Made;
 use super::file_keys::FileKeys;
 use super::holders::HolderDrone;
 use super::progress::{self, LastingPlan};
-use super::report::{Seen, judge, list_problems, panics};
+use super::report::{RunRecord, judge, list_problems, panics};
 use super::schedule::{Bars, Fault, Focus, Planned, schedule};
 use super::site::{Site, patiently};
 use super::templates::TemplateKeys;
@@ -243,7 +243,7 @@ async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Resul
     }
     problems.extend(site.checker.problems().into_iter().chain(site.ended_proxies()));
     let (looks, operations) = (site.checker.processes.looks(), site.history.operations());
-    let seen = Seen { operations: &operations, made: &made, began_us, ended_us, looks };
+    let seen = RunRecord { operations: &operations, made: &made, began_us, ended_us, looks };
     let of_templates = template_keys.judge(&seen, &visits, &mut problems);
     let of_files = file_keys.judge(&made, Bars::of_minutes(minutes).file_writes, &mut problems);
     let of_power = site.power_cuts.line();

@@ -3,7 +3,7 @@
 //! Their backends exit after a few seconds, so that starts meet all kinds of faults. Requests go to one kept key too, for which
 //! the proxies then race with the leader. After the faults they must also get past a drone that lacks their program.
 
-use super::report::{Seen, is_write};
+use super::report::{RunRecord, is_write};
 use super::site::{EXPIRY_MS, PROXIES, Site, patiently};
 use crate::checker::Life;
 use crate::checker::kept::KeptPeriod;
@@ -127,7 +127,7 @@ impl<'a> TemplateKeys<'a> {
     }
 
     /// `None` if the run stopped early, and so has no record of its last faults.
-    fn period(&self, seen: &Seen) -> Option<KeptPeriod> {
+    fn period(&self, seen: &RunRecord) -> Option<KeptPeriod> {
         let lost_ms = self.drone_lost_ms.get()?;
         let faults = seen.made.iter().filter(|made| made.disturbs_cluster());
         let mut disturbances: Vec<_> = faults.map(|made| ms(made.began_us, made.recovered_us)).collect();
@@ -141,7 +141,7 @@ impl<'a> TemplateKeys<'a> {
     }
 
     /// Adds what is wrong to `problems`, and returns a line for the report.
-    pub(super) fn judge(self, seen: &Seen, visits: &[Visits], problems: &mut Vec<String>) -> String {
+    pub(super) fn judge(self, seen: &RunRecord, visits: &[Visits], problems: &mut Vec<String>) -> String {
         problems.extend(visits.iter().filter_map(wrong_response));
         let repeated = deliveries(&self.requests).into_iter().filter(|(_, count)| *count > 1);
         problems.extend(repeated.map(|(path, count)| format!("POST {path} was delivered {count} times")));
@@ -171,7 +171,7 @@ fn ms(from_us: u64, to_us: u64) -> Range<u64> {
 
 /// When no client got a prompt write, in milliseconds. On an overloaded machine that happens without a fault, and leases then
 /// end before their backends have started.
-fn stalls(seen: &Seen) -> Vec<Range<u64>> {
+fn stalls(seen: &RunRecord) -> Vec<Range<u64>> {
     let writes = seen.operations.iter().filter(|operation| is_write(operation));
     let prompt = writes
         .filter_map(|write| write.ended_us.filter(|at_us| at_us - write.began_us <= PROMPT_WRITE_US_MAX));

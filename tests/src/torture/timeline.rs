@@ -1,6 +1,6 @@
 //! A picture of a run: how many requests were answered, and which host had which fault when.
 
-use super::report::{Seen, is_write};
+use super::report::{RunRecord, is_write};
 use super::schedule::Fault;
 use crate::svg::{self, Svg};
 use std::collections::BTreeMap;
@@ -53,7 +53,7 @@ fn rows_of(target: &str) -> Vec<&str> {
 }
 
 /// Answers and acknowledged writes a second, as two curves.
-fn curves(svg: &mut Svg, seen: &Seen<'_>, x_of: impl Fn(u64) -> f64) {
+fn curves(svg: &mut Svg, seen: &RunRecord<'_>, x_of: impl Fn(u64) -> f64) {
     let (from, column_us) = (seen.began_us, (seen.ended_us - seen.began_us).div_ceil(COLUMNS as u64).max(1));
     let mut counts = [[0_u64; COLUMNS]; 2];
     for operation in seen.operations {
@@ -77,7 +77,7 @@ fn curves(svg: &mut Svg, seen: &Seen<'_>, x_of: impl Fn(u64) -> f64) {
 }
 
 /// Draws a run as SVG.
-pub(super) fn draw(seen: &Seen<'_>) -> String {
+pub(super) fn draw(seen: &RunRecord<'_>) -> String {
     let length_us = float((seen.ended_us - seen.began_us).max(1));
     let x_of = |at_us: u64| LEFT + PLOT_WIDTH * float(at_us.saturating_sub(seen.began_us)) / length_us;
     let mut rows: BTreeMap<&str, f64> = BTreeMap::new();

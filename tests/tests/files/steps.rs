@@ -24,7 +24,7 @@ enum Outage {
 
 /// Where the drone is stopped.
 #[derive(Debug, Clone, Copy)]
-struct Step {
+struct CrashPoint {
     /// How many requests and responses pass before.
     after: u64,
     /// The rest passes too, but the controller does not respond.
@@ -43,7 +43,7 @@ async fn site_for(outage: Outage) -> Option<(Store, Site)> {
 }
 
 /// Strikes `dr-0`, and starts it again.
-async fn strike(store: &Store, site: &mut Site, outage: Outage, step: Step) {
+async fn strike(store: &Store, site: &mut Site, outage: Outage, step: CrashPoint) {
     if step.is_in_log {
         site.cluster.controllers[0].signal(Signal::SIGSTOP);
         store.gate.release();
@@ -59,14 +59,14 @@ async fn strike(store: &Store, site: &mut Site, outage: Outage, step: Step) {
 }
 
 /// Runs `attempt`, which says whether the drone got as far as that step, until it was struck after its last one and in the log.
-async fn at_every_step(mut attempt: impl AsyncFnMut(Step) -> bool) {
+async fn at_every_step(mut attempt: impl AsyncFnMut(CrashPoint) -> bool) {
     let mut after = 0;
-    while attempt(Step { after, is_in_log: false }).await {
+    while attempt(CrashPoint { after, is_in_log: false }).await {
         after += 1;
         assert!(after < STEPS_MAX, "the steps do not end");
     }
     assert!(after >= 2, "the store was not used");
-    attempt(Step { after: after - 1, is_in_log: true }).await;
+    attempt(CrashPoint { after: after - 1, is_in_log: true }).await;
 }
 
 async fn strike_downloads(outage: Outage) {
@@ -126,7 +126,7 @@ async fn strike_saves(outage: Outage) {
             }
         })
         .await;
-        strike(&store, &mut site, outage, Step { is_in_log: step.is_in_log && is_held, ..step }).await;
+        strike(&store, &mut site, outage, CrashPoint { is_in_log: step.is_in_log && is_held, ..step }).await;
 
         site.steer(1).await;
         let (backend, found) = site.read(&key).await;

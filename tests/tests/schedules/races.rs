@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 /// Cluster time and the keys' tokens and expiries, as one linearizable look after the other sees them.
 #[derive(Default)]
-struct Seen {
+struct ReadHistory {
     /// First look: cluster time and when it was asked for.
     first: Option<(u64, Instant)>,
     /// Term and cluster time of the last look.
@@ -27,7 +27,7 @@ struct Seen {
     keys: BTreeMap<String, (u64, u64)>,
 }
 
-impl Seen {
+impl ReadHistory {
     /// Invariant 3 of the design, and that a token's expiry only moves ahead.
     fn look(&mut self, asked: Instant, info: &ClusterInfo, page: KeyPage) {
         let now_ms = info.cluster_time;
@@ -80,7 +80,7 @@ async fn a_proposal_appended_in_a_later_term_makes_no_key_expire_early() {
     let spawn = with_old.next_spawn(SOON).await.unwrap();
     super::support::start_backend(&mut with_old, &spawn).await;
 
-    let seen = Arc::new(Mutex::new(Seen::default()));
+    let seen = Arc::new(Mutex::new(ReadHistory::default()));
     let done = Arc::new(AtomicBool::new(false));
     let watcher = {
         let (client, seen, done) = (client.clone(), Arc::clone(&seen), Arc::clone(&done));

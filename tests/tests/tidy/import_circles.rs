@@ -1,4 +1,5 @@
-//! The files of a production crate do not import each other in a circle.
+//! The files and folders of a production crate do not import each other in a circle, at any depth. A folder imports whatever
+//! a file below it imports.
 //!
 //! Comments and tests do not count, nor do imports between a module and the files below it.
 
@@ -73,25 +74,28 @@ fn origin(modules: &Modules, module: &str, name: &str) -> Option<String> {
     })
 }
 
-/// The imports that are part of a circle: of files, or of the folders at the top of the crate.
-fn circular_imports(modules: &Modules, by_folder: bool) -> Vec<String> {
-    let is_within = |inner: &str, outer: &str| inner == outer || inner.starts_with(&format!("{outer}::"));
+/// The two files or folders with a common parent that hold these modules. `None` if one module is within the other.
+fn siblings(from: &str, to: &str) -> Option<(String, String)> {
+    let depth = from.split("::").zip(to.split("::")).position(|(one, other)| one != other)?;
+    let ancestor = |module: &str| module.split("::").take(depth + 1).collect::<Vec<_>>().join("::");
+    Some((ancestor(from), ancestor(to)))
+}
+
+/// The imports that are part of a circle.
+fn circular_imports(modules: &Modules) -> Vec<String> {
     let mut arrows: BTreeMap<(String, String), BTreeSet<String>> = BTreeMap::new();
     for (from, code) in modules {
         let starts = code.match_indices("crate::").chain(code.match_indices("super::"));
         let starts = starts.filter(|(at, _)| !code[..*at].ends_with("::"));
         for path in starts.flat_map(|(at, _)| take_paths(&mut &code[at..])) {
-            let to = resolve(modules, from, &path);
-            let folder = |module: &str| module.split("::").take(2).collect::<Vec<_>>().join("::");
-            if by_folder && folder(from) != folder(&to) && ![from, &to].contains(&&"crate".to_owned()) {
-                arrows.entry((folder(from), folder(&to))).or_default().insert(path);
-            } else if !by_folder && !is_within(from, &to) && !is_within(&to, from) {
-                arrows.entry((from.clone(), to)).or_default().insert(path);
+            if let Some(arrow) = siblings(from, &resolve(modules, from, &path)) {
+                arrows.entry(arrow).or_default().insert(path);
             }
         }
     }
     let reaches = |start: &String, goal: &String| {
-        let (mut seen, mut next) = (BTreeSet::new(), vec![start]);
+        let mut seen = BTreeSet::new();
+        let mut next = vec![start];
         while let Some(module) = next.pop() {
             if seen.insert(module) {
                 next.extend(arrows.keys().filter(|(from, _)| from == module).map(|(_, to)| to));
@@ -123,11 +127,7 @@ fn modules_form_no_import_circle() {
     assert!(crates["raft-store"].len() > 50, "the modules of raft-store were not found");
     let mut problems = Vec::new();
     for (folder, modules) in &crates {
-        let mut circular = circular_imports(modules, false);
-        if ["raft-store", "controller"].contains(&folder.as_str()) {
-            circular.extend(circular_imports(modules, true));
-        }
-        problems.extend(circular.iter().map(|import| format!("{folder}: {import}")));
+        problems.extend(circular_imports(modules).iter().map(|import| format!("{folder}: {import}")));
     }
     assert!(
         problems.is_empty(),
@@ -140,12 +140,21 @@ fn modules_form_no_import_circle() {
 fn a_circle_is_found_through_groups_and_re_exports() {
     let imports_with = |b: &str| {
         let files = [("crate", "pub use a::A;"), ("crate::a", "use super::{b::{self, B}};"), ("crate::b", b)];
-        circular_imports(
-            &files.map(|(module, text)| (module.to_owned(), production_code(text))).into(),
-            false,
-        )
-        .len()
+        circular_imports(&files.map(|(module, text)| (module.to_owned(), production_code(text))).into()).len()
     };
     assert_eq!(imports_with("#[cfg(test)]\nmod tests;\nuse crate::A;"), 2);
     assert_eq!(imports_with("/// See [`crate::A`].\n#[cfg(test)]\nmod tests {\n    use crate::A;\n}"), 0);
+}
+
+#[test]
+fn a_circle_of_folders_is_found_although_their_files_form_none() {
+    let files = [
+        ("crate::top", ""),
+        ("crate::top::a", ""),
+        ("crate::top::a::high", "use crate::top::b::Middle;"),
+        ("crate::top::a::low", ""),
+        ("crate::top::b", "use super::a::low::Low;"),
+    ];
+    let modules = files.map(|(module, text)| (module.to_owned(), text.to_owned())).into();
+    assert_eq!(circular_imports(&modules).len(), 2);
 }

@@ -10,7 +10,7 @@
 //! They never change. `make fixtures NAME=…` writes those of a new release beside them.
 
 use crate::backup::json;
-use holdfast_agent::{Boot, Fate, Judged, Record, judge};
+use holdfast_agent::{Boot, DirVerdict, Judged, Record, judge};
 use holdfast_api::http::{ClusterInfo, KeyInfo};
 use holdfast_api::{BackendStatus, KeyConfig, TerminationKind};
 use holdfast_drone::DataDir;
@@ -68,14 +68,14 @@ fn left_by_a_drone(dir: &Path) -> String {
     names.sort();
     let shown = |record: &Record| format!("key={} token={}", record.key.name, record.token);
     let line = |name: String| {
-        let Judged { fate, end } = judge(&name, &backends.look(&name).unwrap(), &boot);
-        let fate = match fate {
-            Fate::Finished => "finished".to_owned(),
-            Fate::Unguarded(record) => format!("running {}", shown(&record)),
-            Fate::Ended(record, reports) => format!("ended {} {:?}", shown(&record), reports.last()),
+        let Judged { verdict, end } = judge(&name, &backends.look(&name).unwrap(), &boot);
+        let verdict = match verdict {
+            DirVerdict::Finished => "finished".to_owned(),
+            DirVerdict::Unguarded(record) => format!("running {}", shown(&record)),
+            DirVerdict::Ended(record, reports) => format!("ended {} {:?}", shown(&record), reports.last()),
             other => panic!("{name}: {other:?}"),
         };
-        format!("{name} {fate} end={:?}\n", end.map(|end| end.kind))
+        format!("{name} {verdict} end={:?}\n", end.map(|end| end.kind))
     };
     names.into_iter().map(line).collect()
 }

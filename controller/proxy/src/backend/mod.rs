@@ -1,4 +1,4 @@
-//! One backend, as the proxy sees it: whether it is in use, and the connections to it that wait for the next request.
+//! One backend, as the proxy sees it: whether it is in use, and its pool of idle connections. [`forward`] sends requests over them.
 
 pub(crate) mod forward;
 pub(crate) mod tunnel;
@@ -41,7 +41,7 @@ pub(crate) struct Connection {
 struct Idle {
     connection: Connection,
     since: Instant,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// See the module.
@@ -147,7 +147,8 @@ impl Backend {
 
     /// Prefers a connection of this worker. Another worker's is better than a new one: a backend may serve only one at a time.
     fn take_idle(&self, idle_max: Duration) -> Option<Connection> {
-        let (worker, now) = (thread::current().id(), Instant::now());
+        let worker = thread::current().id();
+        let now = Instant::now();
         let mut idle = self.idle.lock();
         let old = idle.partition_point(|waiting| now.duration_since(waiting.since) > idle_max);
         while idle.len() > old {
@@ -161,13 +162,13 @@ impl Backend {
         None
     }
 
-    /// Keeps a connection for the next request, if there is a place.
-    pub(crate) fn return_connection(&self, connection: Connection, places: &Arc<Semaphore>) {
+    /// Keeps a connection for the next request, if there is a permit for it.
+    pub(crate) fn return_connection(&self, connection: Connection, permits: &Arc<Semaphore>) {
         if connection.sender.is_closed() || self.ended.is_cancelled() {
             return;
         }
-        if let Ok(place) = places.clone().try_acquire_owned() {
-            self.idle.lock().push(Idle { connection, since: Instant::now(), _place: place });
+        if let Ok(permit) = permits.clone().try_acquire_owned() {
+            self.idle.lock().push(Idle { connection, since: Instant::now(), _permit: permit });
         }
     }
 

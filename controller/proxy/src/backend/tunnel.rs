@@ -16,12 +16,9 @@ const BUSY_BYTES: usize = 32 * 1024;
 const CLOSING_MAX: Duration = Duration::from_secs(5);
 
 /// Passes on what both sides send until both have ended, or one has failed.
-pub(crate) async fn run(
-    client: OnUpgrade,
-    backend: OnUpgrade,
-    is_websocket: bool,
-) -> Result<(), TunnelError> {
-    let (client, backend) = tokio::try_join!(client, backend)?;
+pub(crate) async fn run(client: OnUpgrade, backend: OnUpgrade, is_websocket: bool) -> io::Result<()> {
+    let (client, backend) = tokio::try_join!(client, backend)
+        .map_err(|error| io::Error::other(format!("the connection could not be upgraded: {error}")))?;
     let (mut from_client, mut to_client) = tokio::io::split(TokioIo::new(client));
     let (mut from_backend, mut to_backend) = tokio::io::split(TokioIo::new(backend));
     let mut up: BoxFuture<'_, _> = Box::pin(pass_on(&mut from_client, &mut to_backend));
@@ -32,20 +29,10 @@ pub(crate) async fn run(
     };
     if is_websocket {
         // A side that does not close its half is left behind.
-        timeout(CLOSING_MAX, rest).await.unwrap_or(Ok(()))?;
+        timeout(CLOSING_MAX, rest).await.unwrap_or(Ok(()))
     } else {
-        rest.await?;
+        rest.await
     }
-    Ok(())
-}
-
-/// Why an upgraded connection has ended early.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum TunnelError {
-    #[error("the connection could not be upgraded: {0}")]
-    Upgrade(#[from] hyper::Error),
-    #[error("{0}")]
-    Io(#[from] io::Error),
 }
 
 /// Passes on one direction until its end.

@@ -6,6 +6,7 @@ use crate::http::prefix::STATIC_TOKEN_BYTES_MIN;
 use crate::metrics::Metrics;
 use holdfast_api::key_url::PARAMETER;
 use hyper::header::HeaderValue;
+use hyper::http::request::Parts;
 use hyper::{Method, StatusCode, Uri};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -52,21 +53,15 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    pub(crate) fn new(
-        id: HeaderValue,
-        metrics: Arc<Metrics>,
-        peer: IpAddr,
-        method: Method,
-        uri: Uri,
-    ) -> Self {
+    pub(crate) fn new(id: HeaderValue, metrics: Arc<Metrics>, peer: IpAddr, request: &Parts) -> Self {
         Self {
             id,
             for_key: false,
             metrics,
             begun: Instant::now(),
             peer,
-            method,
-            uri,
+            method: request.method.clone(),
+            uri: request.uri.clone(),
             status: None,
             backend: None,
             bytes: 0,

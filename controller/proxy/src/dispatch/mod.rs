@@ -1,4 +1,4 @@
-//! Answers requests: those for a key's origin by [`key_url`], all others by the token in their path.
+//! Dispatches requests: those for a key's origin by [`key_url`], all others by the token in their path.
 
 mod access_log;
 mod early_hints;
@@ -38,10 +38,8 @@ impl Proxy {
         let from = trusted::origin(&self.trusted_proxies, from, request.headers());
         let id = request_id(request.headers().get(REQUEST_ID));
         let (parts, body) = request.into_parts();
-        let body =
-            RequestBody::new(&parts, body, self.limits.client_silence, self.places.lacks_connections());
-        let metrics = self.metrics.clone();
-        let mut record = Record::new(id, metrics, from.peer, parts.method.clone(), parts.uri.clone());
+        let body = RequestBody::new(&parts, body, self.limits.client_silence, self.slots.lacks_connections());
+        let mut record = Record::new(id, self.metrics.clone(), from.peer, &parts);
         let for_person = request::is_navigation(&parts);
         let hold = if for_person { self.limits.hold_navigation } else { self.limits.hold };
         let for_key = request::named_host(&parts).is_some_and(|host| is_key_host(host, &self.cluster));
@@ -101,7 +99,7 @@ impl Proxy {
             prefix::hide_other_tokens(&mut parts.headers, token);
             request::prepare(parts, body, Some(token), &route.headers, host.clone(), record.id.clone(), from);
         });
-        let in_use = InUse::new(&route, &self.places).ok_or(Own::Busy)?;
+        let in_use = InUse::new(&route, &self.slots).ok_or(Own::Busy)?;
         let responded = self.forward(token, &route, until, request).await?;
         let mut response = relay.finish(self, &route, responded, Some(token), in_use, record).await?;
         Prefix::new(token, &host, from.is_tls, route.backend.address).add_to(response.headers_mut());

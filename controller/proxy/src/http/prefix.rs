@@ -196,7 +196,8 @@ mod tests {
     fn rewritten(name: &'static str, value: &str, is_tls: bool) -> String {
         let mut headers = HeaderMap::new();
         headers.insert(name, with_tokens(value).try_into().unwrap());
-        let (token, host) = (with_tokens("TOKEN"), HeaderValue::from_static("c.example"));
+        let token = with_tokens("TOKEN");
+        let host = HeaderValue::from_static("c.example");
         Prefix::new(&token, &host, is_tls, "10.0.0.5:4000".parse().unwrap()).add_to(&mut headers);
         String::from_utf8(headers[name].as_bytes().to_vec()).unwrap()
     }

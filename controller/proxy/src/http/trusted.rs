@@ -6,36 +6,27 @@ use hyper::header::HeaderMap;
 use ipnet::IpNet;
 use std::net::{IpAddr, SocketAddr};
 
-/// An address, or a range of them in CIDR notation.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Network(IpNet);
-
-impl Network {
-    pub(crate) fn parse(text: &str) -> Result<Self, FieldError> {
-        let read = || {
-            // `IpNet` alone would refuse a single address, and take `010.0.0.1/8`, which other programs read as octal.
-            let mut parts = text.trim().splitn(2, '/');
-            let address: IpAddr = parts.next()?.parse().ok()?;
-            let single = IpNet::from(address);
-            let prefix_bits = parts.next().map_or(Ok(single.prefix_len()), str::parse).ok()?;
-            // Peers' addresses are canonical, so `::ffff:10.0.0.0/104` must become `10.0.0.0/8`.
-            let mapped_bits = single.prefix_len() - IpNet::from(address.to_canonical()).prefix_len();
-            IpNet::new(address.to_canonical(), prefix_bits.saturating_sub(mapped_bits)).ok()
-        };
-        read().map(Self).ok_or_else(|| {
-            let problem = format!("must list IP addresses or ranges such as 10.0.0.0/8, got {text:?}");
-            FieldError::new("trusted-proxies", problem)
-        })
-    }
-
-    fn contains(self, address: IpAddr) -> bool {
-        self.0.contains(&address)
-    }
+/// Reads an address, or a range of them in CIDR notation.
+pub(crate) fn parse_network(text: &str) -> Result<IpNet, FieldError> {
+    let read = || {
+        // `IpNet` alone would refuse a single address, and take `010.0.0.1/8`, which other programs read as octal.
+        let mut parts = text.trim().splitn(2, '/');
+        let address: IpAddr = parts.next()?.parse().ok()?;
+        let single = IpNet::from(address);
+        let prefix_bits = parts.next().map_or(Ok(single.prefix_len()), str::parse).ok()?;
+        // Peers' addresses are canonical, so `::ffff:10.0.0.0/104` must become `10.0.0.0/8`.
+        let mapped_bits = single.prefix_len() - IpNet::from(address.to_canonical()).prefix_len();
+        IpNet::new(address.to_canonical(), prefix_bits.saturating_sub(mapped_bits)).ok()
+    };
+    read().ok_or_else(|| {
+        let problem = format!("must list IP addresses or ranges such as 10.0.0.0/8, got {text:?}");
+        FieldError::new("trusted-proxies", problem)
+    })
 }
 
 /// Where a request really comes from, given the other end of its connection.
-pub(crate) fn origin(trusted: &[Network], mut from: Origin, headers: &HeaderMap) -> Origin {
-    let is_trusted = |address| trusted.iter().any(|network| network.contains(address));
+pub(crate) fn origin(trusted: &[IpNet], mut from: Origin, headers: &HeaderMap) -> Origin {
+    let is_trusted = |address: IpAddr| trusted.iter().any(|network| network.contains(&address));
     if !is_trusted(from.peer) {
         return from;
     }
@@ -79,19 +70,19 @@ mod tests {
             ("fc00::/7", "fe80::1", false),
         ] {
             assert_eq!(
-                Network::parse(range).unwrap().contains(address.parse().unwrap()),
+                parse_network(range).unwrap().contains(&address.parse::<IpAddr>().unwrap()),
                 contains,
                 "{range}"
             );
         }
         for bad in ["", "ingress", "10.0.0.0/", "10.0.0.0/33", "::/129", "10.0.0.1:80"] {
-            assert!(Network::parse(bad).is_err(), "{bad}");
+            assert!(parse_network(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
     fn the_client_is_the_last_address_that_is_not_trusted() {
-        let trusted = [Network::parse("10.0.0.0/8").unwrap()];
+        let trusted = [parse_network("10.0.0.0/8").unwrap()];
         for (peer, forwarded_for, client, is_tls) in [
             ("10.0.0.1", &["1.1.1.1"][..], "1.1.1.1", true),
             ("10.0.0.1", &["10.6.6.6, 1.1.1.1, 10.0.0.2"], "1.1.1.1", true),

@@ -1,7 +1,6 @@
 //! Accepts connections of clients, within a bound, and serves HTTP/1.1 and HTTP/2 on them.
 
 mod half_close;
-mod in_flight;
 
 use crate::closing::closable;
 use crate::http::request::Origin;
@@ -16,7 +15,6 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper::{Request, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use in_flight::InFlight;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
@@ -87,13 +85,10 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, listener: TcpListener, tls: Option<
             }
         };
         let origin = Origin { peer: from.ip().to_canonical(), is_tls: tls.is_some() };
-        let (shared, tls) = (proxy.clone(), tls.clone());
+        let shared = proxy.clone();
+        let tls = tls.clone();
         proxy.connections.spawn(closable(async move {
-            let served = match tls {
-                Some(tls) => serve_tls(shared, stream, &tls, origin).await,
-                None => serve_plain(shared, stream, origin).await,
-            };
-            if let Err(error) = served {
+            if let Err(error) = serve_connection(shared, stream, tls, origin).await {
                 tracing::debug!(peer = %origin.peer, %error, "a connection has ended");
             }
         }));
@@ -111,6 +106,23 @@ enum ConnectionError {
     Silent(#[from] Elapsed),
 }
 
+/// A request in flight on a connection, which counts it: from its head to the end of its response.
+#[derive(Debug)]
+struct InFlight(Arc<watch::Sender<usize>>);
+
+impl InFlight {
+    fn new(requests: &Arc<watch::Sender<usize>>) -> Self {
+        requests.send_modify(|count| *count += 1);
+        Self(requests.clone())
+    }
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        self.0.send_modify(|count| *count -= 1);
+    }
+}
+
 /// Completes when no request has been in flight for that long.
 async fn unused(requests: &watch::Sender<usize>, longest: Duration) -> Elapsed {
     let mut requests = requests.subscribe();
@@ -123,32 +135,24 @@ async fn unused(requests: &watch::Sender<usize>, longest: Duration) -> Elapsed {
     }
 }
 
-async fn serve_plain(proxy: Arc<Proxy>, stream: Socket, origin: Origin) -> Result<(), ConnectionError> {
-    let mut begun = [0; HTTP2_PREFACE.len()];
-    let peeked = tokio::select! {
-        peeked = timeout(proxy.limits.head, stream.stream.peek(&mut begun)) => peeked??,
-        () = proxy.stopping.cancelled() => return Ok(()),
-    };
-    let stream = Stream::Plain(stream);
-    if peeked == begun.len() && begun == HTTP2_PREFACE {
-        serve_http2(proxy, stream, origin).await
-    } else {
-        serve_http1(proxy, stream, origin).await
-    }
-}
-
-async fn serve_tls(
+async fn serve_connection(
     proxy: Arc<Proxy>,
-    stream: Socket,
-    tls: &ServerTls,
+    socket: Socket,
+    tls: Option<ServerTls>,
     origin: Origin,
 ) -> Result<(), ConnectionError> {
-    let stream = timeout(proxy.limits.head, tls.accept(stream)).await??;
-    if stream.is_http2() {
-        serve_http2(proxy, stream, origin).await
+    let (is_http2, stream) = if let Some(tls) = tls {
+        let stream = timeout(proxy.limits.head, tls.accept(socket)).await??;
+        (stream.is_http2(), stream)
     } else {
-        serve_http1(proxy, stream, origin).await
-    }
+        let mut begun = [0; HTTP2_PREFACE.len()];
+        let peeked = tokio::select! {
+            peeked = timeout(proxy.limits.head, socket.stream.peek(&mut begun)) => peeked??,
+            () = proxy.stopping.cancelled() => return Ok(()),
+        };
+        (peeked == begun.len() && begun == HTTP2_PREFACE, Stream::Plain(socket))
+    };
+    if is_http2 { serve_http2(proxy, stream, origin).await } else { serve_http1(proxy, stream, origin).await }
 }
 
 async fn serve_http1(
@@ -164,7 +168,7 @@ async fn serve_http1(
             let lacks_chunks = request.version() == Version::HTTP_10;
             let mut response = proxy.clone().answer(request, origin, unfinished).await;
             must_reset.store(lacks_chunks && response.body().is_held_stream(), Ordering::Relaxed);
-            if proxy.places.closes_after(response.status()) {
+            if proxy.slots.closes_after(response.status()) {
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
             drop(unanswered);
@@ -212,12 +216,15 @@ async fn serve_streams(
     stream: Stream<Socket>,
     origin: Origin,
 ) -> Result<(), ConnectionError> {
-    let (requests, must_close) = (Arc::new(watch::Sender::new(0)), Arc::new(Notify::new()));
+    let requests = Arc::new(watch::Sender::new(0));
+    let must_close = Arc::new(Notify::new());
     let service = service_fn(|request| {
-        let (proxy, in_flight, must_close) = (proxy.clone(), InFlight::new(&requests), must_close.clone());
+        let proxy = proxy.clone();
+        let in_flight = InFlight::new(&requests);
+        let must_close = must_close.clone();
         async move {
             let response = proxy.clone().answer(request, origin, in_flight).await;
-            if proxy.places.closes_after(response.status()) {
+            if proxy.slots.closes_after(response.status()) {
                 must_close.notify_one();
             }
             Ok::<_, Infallible>(response)

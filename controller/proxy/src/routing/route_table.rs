@@ -1,4 +1,4 @@
-//! Where connection tokens lead: what is known, what a controller must be asked, and what can be forgotten. Nothing in here
+//! The routes of connection tokens: what is known, what a controller must be asked, and what can be forgotten. Nothing in here
 //! waits or does IO.
 //!
 //! ```text
@@ -14,7 +14,7 @@
 //!
 //! 1. That a token leads nowhere is never remembered: the next request asks again.
 //! 2. A route is used for at most [`CONFIRMED_WITHIN_MS`] after a controller's last answer, so that a revoked token soon leads
-//!    nowhere, and while no controller is connected for longer. But never for longer than [`Known::trust_ms`].
+//!    nowhere, and while no controller is connected for longer. But never for longer than [`CachedRoute::trust_ms`].
 //! 3. For each token there is at most one question in flight, however many requests wait for its answer. It is repeated every
 //!    [`ASK_AGAIN_AFTER_MS`], since a controller may have dropped it.
 //! 4. Each map has a bound, in number and in bytes.
@@ -82,7 +82,7 @@ pub(crate) enum Lookup {
     TooMany,
 }
 
-struct Known {
+struct CachedRoute {
     route: Arc<Route>,
     /// When a controller last confirmed it.
     confirmed_ms: u64,
@@ -95,7 +95,7 @@ struct Known {
     last_use: u64,
 }
 
-impl Known {
+impl CachedRoute {
     /// Invariant 2.
     fn is_usable(&self, now_ms: u64, is_connected: bool) -> bool {
         let age_ms = now_ms.saturating_sub(self.confirmed_ms);
@@ -111,8 +111,9 @@ struct Awaited {
 }
 
 /// See the module.
+#[derive(Default)]
 pub(crate) struct Routes {
-    known: HashMap<Arc<str>, Known>,
+    known: HashMap<Arc<str>, CachedRoute>,
     known_bytes: usize,
     awaited: HashMap<Arc<str>, Awaited>,
     /// Bytes of the awaited tokens.
@@ -123,28 +124,14 @@ pub(crate) struct Routes {
     holders: HashMap<TokenHolder, Arc<Holder>>,
     /// Tokens that the controller must be asked about.
     to_ask: HashSet<Arc<str>>,
-    is_connected: bool,
-    /// The trust in a route that names no ttl.
-    default_trust_ms: u64,
+    /// Whether there is a session with a controller.
+    pub(crate) is_connected: bool,
+    /// The trust in a route that names no ttl, if the controller has said how long a lease lives.
+    lease_ms: Option<u64>,
     uses: u64,
 }
 
 impl Routes {
-    pub(crate) fn new() -> Self {
-        Self {
-            known: HashMap::new(),
-            known_bytes: 0,
-            awaited: HashMap::new(),
-            awaited_bytes: 0,
-            backends: HashMap::new(),
-            holders: HashMap::new(),
-            to_ask: HashSet::new(),
-            is_connected: false,
-            default_trust_ms: TRUST_MS_DEFAULT,
-            uses: 0,
-        }
-    }
-
     /// Where the token leads. If that must be asked, [`Self::take_questions`] has a new question afterwards.
     pub(crate) fn lookup(&mut self, token: &str, now_ms: u64) -> Lookup {
         // The other question is not refreshed from here, since that could start the key.
@@ -177,8 +164,8 @@ impl Routes {
         if self.awaited.len() >= ROUTES_AWAITED_MAX || self.awaited_bytes + token.len() > AWAITED_BYTES_MAX {
             return Lookup::TooMany;
         }
-        let (token, answer): (Arc<str>, _) =
-            (Arc::from(token), Arc::new(watch::Sender::new(Progress::Waits(Own::Starting))));
+        let token: Arc<str> = Arc::from(token);
+        let answer = Arc::new(watch::Sender::new(Progress::Waits(Own::Starting)));
         if asked_ms.is_none() {
             self.to_ask.insert(token.clone());
         }
@@ -227,14 +214,15 @@ impl Routes {
             return;
         }
         self.forget(token);
-        let trust_ms = found.as_ref().ok().and_then(|found| found.ttl_ms).unwrap_or(self.default_trust_ms);
+        let ttl_ms = found.as_ref().ok().and_then(|found| found.ttl_ms);
+        let trust_ms = ttl_ms.or(self.lease_ms).unwrap_or(TRUST_MS_DEFAULT);
         let route = found.map(|found| Arc::new(self.route(found)));
         if let Ok(route) = &route {
             if Question::parse(token).is_some() {
                 route.backend.set_serving();
             }
             self.known_bytes += token.len() + route.bytes();
-            let known = Known {
+            let known = CachedRoute {
                 route: route.clone(),
                 confirmed_ms: now_ms,
                 trust_ms,
@@ -314,7 +302,7 @@ impl Routes {
         }
     }
 
-    fn retain(&mut self, keep: impl Fn(&str, &Known) -> bool) {
+    fn retain(&mut self, keep: impl Fn(&str, &CachedRoute) -> bool) {
         let bytes = &mut self.known_bytes;
         self.known.retain(|token, known| {
             let keeps = keep(token, known);
@@ -338,7 +326,7 @@ impl Routes {
     /// A new session with a controller has begun, in which nothing was asked yet. The end of a backend may have been missed
     /// meanwhile, so all routes are asked again when they are used.
     pub(crate) fn begin_session(&mut self, lease_ms: Option<u64>, now_ms: u64) {
-        self.default_trust_ms = lease_ms.unwrap_or(TRUST_MS_DEFAULT).max(CONFIRMED_WITHIN_MS);
+        self.lease_ms = lease_ms.map(|ms| ms.max(CONFIRMED_WITHIN_MS));
         for known in self.known.values_mut() {
             known.asked_ms = None;
             known.confirmed_ms = known.confirmed_ms.min(now_ms.saturating_sub(CONFIRMED_WITHIN_MS));
@@ -397,7 +385,7 @@ impl Routes {
 mod tests {
     use super::*;
     use crate::limits::Limits;
-    use crate::routing::slots::{InUse, Places};
+    use crate::routing::slots::{InUse, RequestSlots};
     use tokio_util::task::TaskTracker;
 
     fn info(backend: &str) -> Result<RouteInfo, Own> {
@@ -442,7 +430,7 @@ mod tests {
     }
 
     fn with_routes(tokens: &[(&str, &str)]) -> Routes {
-        let mut routes = Routes::new();
+        let mut routes = Routes::default();
         for (token, backend) in tokens {
             let _waiting = awaited(&mut routes, token);
             routes.answered(token, info(backend), 0);
@@ -453,7 +441,7 @@ mod tests {
 
     #[test]
     fn many_requests_for_one_token_are_one_question() {
-        let mut routes = Routes::new();
+        let mut routes = Routes::default();
         let waiting = [awaited(&mut routes, "t"), awaited(&mut routes, "t")];
         assert_eq!(questions(&mut routes), ["t"]);
         assert_eq!(questions(&mut routes), [""; 0]);
@@ -467,7 +455,7 @@ mod tests {
 
     #[test]
     fn that_a_token_leads_nowhere_is_not_remembered() {
-        let mut routes = Routes::new();
+        let mut routes = Routes::default();
         let answer = awaited(&mut routes, "t");
         questions(&mut routes);
         routes.answered("t", Err(Own::Revoked), 0);
@@ -478,8 +466,9 @@ mod tests {
 
     #[test]
     fn a_token_that_no_request_awaits_is_forgotten() {
-        let mut routes = Routes::new();
-        let (one, other) = (awaited(&mut routes, "t"), awaited(&mut routes, "t"));
+        let mut routes = Routes::default();
+        let one = awaited(&mut routes, "t");
+        let other = awaited(&mut routes, "t");
         drop(one);
         routes.leave("t");
         assert_eq!(routes.counts(), (0, 1));
@@ -552,7 +541,7 @@ mod tests {
 
     #[test]
     fn nothing_is_kept_of_requests_that_have_left() {
-        let mut routes = Routes::new();
+        let mut routes = Routes::default();
         for number in 0..100 {
             assert_eq!(known(&mut routes, &(number % 50).to_string(), 0), None);
         }
@@ -644,7 +633,7 @@ mod tests {
 
     #[test]
     fn long_tokens_have_a_bound_in_bytes() {
-        let mut routes = Routes::new();
+        let mut routes = Routes::default();
         for number in 0..3 {
             let token = number.to_string() + &"x".repeat(ROUTES_BYTES_MAX / 2 - 2 * 1024);
             let _waiting = awaited(&mut routes, &token);
@@ -656,7 +645,7 @@ mod tests {
 
     #[test]
     fn more_awaited_tokens_than_allowed_are_refused() {
-        let mut routes = Routes::new();
+        let mut routes = Routes::default();
         let _waiting: Vec<_> =
             (0..ROUTES_AWAITED_MAX).map(|number| awaited(&mut routes, &number.to_string())).collect();
         assert!(routes.are_scarce());
@@ -666,7 +655,7 @@ mod tests {
 
     #[test]
     fn awaited_tokens_have_a_bound_in_bytes() {
-        let mut routes = Routes::new();
+        let mut routes = Routes::default();
         let [first, second] = ["a", "b"].map(|letter| letter.repeat(AWAITED_BYTES_MAX / 2 + 1));
         let waiting = awaited(&mut routes, &first);
         assert!(matches!(routes.lookup(&second, 0), Lookup::TooMany));
@@ -685,7 +674,7 @@ mod tests {
         }
         assert_eq!(routes.holders_in_use(TRUST_MS_DEFAULT - 1), [holder]);
         let Lookup::Known(route) = routes.lookup("a", 0) else { panic!() };
-        let open = InUse::new(&route, &Arc::new(Places::new(&Limits::new(1024), TaskTracker::new())));
+        let open = InUse::new(&route, &Arc::new(RequestSlots::new(&Limits::new(1024), TaskTracker::new())));
         drop(route);
         assert_eq!((routes.holders_in_use(TRUST_MS_DEFAULT).len(), routes.counts()), (1, (0, 0)));
         drop(open);
@@ -708,15 +697,15 @@ mod tests {
         let mut routes = with_routes(&[("t", "ba-1")]);
         let Lookup::Known(route) = routes.lookup("t", 0) else { panic!() };
         assert_eq!(routes.take_keep_alives(0), [""; 0]);
-        let places = Arc::new(Places::new(&Limits::new(1024), TaskTracker::new()));
-        let open = InUse::new(&route, &places);
+        let slots = Arc::new(RequestSlots::new(&Limits::new(1024), TaskTracker::new()));
+        let open = InUse::new(&route, &slots);
         assert!(open.is_some());
         let due = [0, 1_000, 6_999, 7_000, 13_999, 14_000].map(|ms| routes.take_keep_alives(ms).len());
         assert_eq!(due, [1, 0, 0, 1, 0, 1]);
         drop(open);
         // It was in use since the last one.
         assert_eq!([21_000, 28_000].map(|ms| routes.take_keep_alives(ms).len()), [1, 0]);
-        let _open = InUse::new(&route, &places);
+        let _open = InUse::new(&route, &slots);
         assert_eq!(routes.take_keep_alives(29_000), ["ba-1"]);
         routes.begin_session(None, 30_000);
         assert_eq!(routes.take_keep_alives(30_000), ["ba-1"], "its end may have been missed");

@@ -30,7 +30,7 @@ pub(crate) fn is_scarce(used: usize, max: usize) -> bool {
 
 /// See the module.
 #[derive(Debug)]
-pub(crate) struct Places {
+pub(crate) struct RequestSlots {
     /// The bound on client connections, on waiting requests, and on requests in progress.
     max: usize,
     connections: TaskTracker,
@@ -49,7 +49,7 @@ struct Waiters {
     arrivals: u64,
 }
 
-impl Places {
+impl RequestSlots {
     pub(crate) fn new(limits: &Limits, connections: TaskTracker) -> Self {
         Self {
             max: limits.connections,
@@ -95,13 +95,13 @@ impl Places {
         waiters.arrivals += 1;
         let (sender, displaced) = oneshot::channel();
         waiters.by_host.entry(host.to_owned()).or_default().insert(waiters.arrivals, sender);
-        Some(WaitSlot { places: self, host, arrival: waiters.arrivals, displaced })
+        Some(WaitSlot { slots: self, host, arrival: waiters.arrivals, displaced })
     }
 }
 
 /// The slot of a request that waits for a route.
 pub(crate) struct WaitSlot<'a> {
-    places: &'a Places,
+    slots: &'a RequestSlots,
     host: &'a str,
     arrival: u64,
     /// Completes when a newer request has taken the slot.
@@ -110,10 +110,10 @@ pub(crate) struct WaitSlot<'a> {
 
 impl Drop for WaitSlot<'_> {
     fn drop(&mut self) {
-        let mut waiters = self.places.waiters.lock();
+        let mut waiters = self.slots.waiters.lock();
         let Some(of_host) = waiters.by_host.get_mut(self.host) else { return };
         if of_host.remove(&self.arrival).is_some() {
-            self.places.waiting.fetch_sub(1, Ordering::Relaxed);
+            self.slots.waiting.fetch_sub(1, Ordering::Relaxed);
         }
         if of_host.is_empty() {
             waiters.by_host.remove(self.host);
@@ -127,26 +127,27 @@ impl Drop for WaitSlot<'_> {
 pub(crate) struct InUse {
     pub(crate) backend: Arc<Backend>,
     pub(crate) holder: Option<Arc<Holder>>,
-    places: Arc<Places>,
-    _place: OwnedSemaphorePermit,
+    slots: Arc<RequestSlots>,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl InUse {
     /// None if there is no slot for one more connection to this backend.
-    pub(crate) fn new(route: &Route, places: &Arc<Places>) -> Option<Self> {
-        if !places.is_within_share(route.backend.uses()) {
+    pub(crate) fn new(route: &Route, slots: &Arc<RequestSlots>) -> Option<Self> {
+        if !slots.is_within_share(route.backend.uses()) {
             return None;
         }
-        let place = places.in_use.clone().try_acquire_owned().ok()?;
+        let permit = slots.in_use.clone().try_acquire_owned().ok()?;
         route.backend.begin_use();
         closing::serve(route.holder.clone());
-        let (backend, holder) = (route.backend.clone(), route.holder.clone());
-        Some(Self { backend, holder, places: places.clone(), _place: place })
+        let backend = route.backend.clone();
+        let holder = route.holder.clone();
+        Some(Self { backend, holder, slots: slots.clone(), _permit: permit })
     }
 
     /// Keeps the connection for the next request to this backend.
     pub(crate) fn return_connection(&self, connection: Connection) {
-        self.backend.return_connection(connection, &self.places.idle);
+        self.backend.return_connection(connection, &self.slots.idle);
     }
 }
 
@@ -166,15 +167,15 @@ mod tests {
     /// The table has fewer entries than a large proxy has slots.
     #[test]
     fn the_last_awaited_routes_are_for_hosts_with_few_waiting_requests() {
-        let places = Places::new(&Limits::new(1 << 20), TaskTracker::new());
-        let mut slots: Vec<_> = (0..=FEW_AWAITED).map(|_| places.wait("busy", true).unwrap()).collect();
-        slots.extend([places.wait("quiet", true).unwrap(), places.wait("busy", false).unwrap()]);
+        let slots = RequestSlots::new(&Limits::new(1 << 20), TaskTracker::new());
+        let mut taken: Vec<_> = (0..=FEW_AWAITED).map(|_| slots.wait("busy", true).unwrap()).collect();
+        taken.extend([slots.wait("quiet", true).unwrap(), slots.wait("busy", false).unwrap()]);
         let is_displaced = |slot: &mut WaitSlot<'_>| slot.displaced.try_recv() == Err(TryRecvError::Closed);
-        let displaced: Vec<_> = slots.iter_mut().map(is_displaced).collect();
+        let displaced: Vec<_> = taken.iter_mut().map(is_displaced).collect();
         assert!(displaced[0] && !displaced[1..].contains(&true));
-        assert_eq!(places.waiting.load(Ordering::Relaxed), FEW_AWAITED + 2);
-        drop(slots);
-        assert_eq!(places.waiting.load(Ordering::Relaxed), 0);
-        assert!(places.waiters.lock().by_host.is_empty());
+        assert_eq!(slots.waiting.load(Ordering::Relaxed), FEW_AWAITED + 2);
+        drop(taken);
+        assert_eq!(slots.waiting.load(Ordering::Relaxed), 0);
+        assert!(slots.waiters.lock().by_host.is_empty());
     }
 }

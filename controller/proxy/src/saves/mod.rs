@@ -234,7 +234,8 @@ mod tests {
     #[test]
     fn a_later_backend_with_the_same_id_has_its_own_requests() {
         let saves = saves();
-        let (old, new) = (join(&saves, 7), join(&saves, 9));
+        let old = join(&saves, 7);
+        let new = join(&saves, 9);
         assert_eq!(take(&saves), [(1, 7), (2, 9)]);
         saves.responded(2, true);
         assert!(*new.borrow() && !*old.borrow());

@@ -19,7 +19,7 @@ use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 
 /// What the controllers of a cluster share.
-pub struct Shared {
+pub struct FakeCluster {
     /// The response for each token. Tokens that are not in here are held until they are.
     routes: Mutex<HashMap<String, Value>>,
     received: Mutex<Vec<MessageFromProxy>>,
@@ -32,7 +32,7 @@ pub struct Shared {
 /// A controller. It ends when this is dropped, and its sockets with it.
 pub struct Controller {
     pub url: String,
-    shared: Arc<Shared>,
+    shared: Arc<FakeCluster>,
     is_ready: Arc<AtomicBool>,
     /// How often proxies have connected.
     sessions: Arc<AtomicUsize>,
@@ -49,7 +49,7 @@ impl Drop for Controller {
 
 #[derive(Clone)]
 struct App {
-    shared: Arc<Shared>,
+    shared: Arc<FakeCluster>,
     is_ready: Arc<AtomicBool>,
     sessions: Arc<AtomicUsize>,
     ready_checks: Arc<AtomicUsize>,
@@ -60,7 +60,8 @@ impl Controller {
     pub async fn start() -> Self {
         let to_proxies = broadcast::channel(64).0;
         let (routes, received) = (Mutex::default(), Mutex::default());
-        Self::with(Arc::new(Shared { routes, received, closes: AtomicBool::new(true), to_proxies })).await
+        Self::with(Arc::new(FakeCluster { routes, received, closes: AtomicBool::new(true), to_proxies }))
+            .await
     }
 
     /// Another controller of the same cluster.
@@ -68,7 +69,7 @@ impl Controller {
         Self::with(self.shared.clone()).await
     }
 
-    async fn with(shared: Arc<Shared>) -> Self {
+    async fn with(shared: Arc<FakeCluster>) -> Self {
         let (is_ready, end) = (Arc::new(AtomicBool::new(true)), CancellationToken::new());
         let (sessions, ready_checks) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
         let app = App {

@@ -2,8 +2,8 @@
 
 use super::*;
 
-fn seen(open: u64, closed_ago_ms: Option<u64>) -> Seen {
-    Seen { open, closed_ago_ms }
+fn seen(open: u64, closed_ago_ms: Option<u64>) -> PortActivity {
+    PortActivity { open, closed_ago_ms }
 }
 
 /// What a message says of one backend.

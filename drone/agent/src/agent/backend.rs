@@ -1,7 +1,7 @@
 //! What the agent knows of one backend.
 
 use super::Spawn;
-use crate::activity::Place;
+use crate::activity::ScanTarget;
 use crate::backend_state::{Desired, Lifecycle};
 use holdfast_api::http::RunOptions;
 use holdfast_api::{BackendState, LeaseConfig, TerminationKind, TerminationReason};
@@ -78,7 +78,7 @@ pub(super) struct Backend {
     /// It has a directory.
     pub(super) on_disk: bool,
     /// Where its connections are seen, once that is known.
-    pub(super) place: Option<Place>,
+    pub(super) scan_target: Option<ScanTarget>,
     pub(super) connections_watched: bool,
 }
 
@@ -101,7 +101,7 @@ impl Backend {
             spawn_acks: Vec::new(),
             end_acks: Vec::new(),
             on_disk,
-            place: None,
+            scan_target: None,
             connections_watched: false,
         }
     }

@@ -3,7 +3,7 @@
 use super::guards::GUARD_PATIENCE_MS;
 use super::{Agent, Backend, Effect, End, Phase, RETRY_MS};
 use crate::backend_state::{Changes, Desired, Left, Lifecycle, Observation};
-use crate::journal::{Fate, Judged, Record};
+use crate::journal::{DirVerdict, Judged, Record};
 use holdfast_api::lease::EXPIRY_MS_MAX;
 use holdfast_api::{TerminationKind, TerminationReason};
 use holdfast_types::guard::{EndNow, Update};
@@ -25,7 +25,7 @@ impl Agent {
         if !matches!(backend.phase, Phase::Unread) {
             return;
         }
-        let Some(Judged { fate, end }) = judged else {
+        let Some(Judged { verdict, end }) = judged else {
             // A look that failed has not found nothing.
             self.timers.set(&id.to_owned(), Some(now.saturating_add(RETRY_MS)));
             return;
@@ -41,9 +41,9 @@ impl Agent {
             let kind = asked.map_or(note.kind, |end| end.kind);
             backend.end = Some(End { kind, reason: note.reason, kill_at });
         }
-        match fate {
-            Fate::Finished => self.was_finished(id, now),
-            Fate::Guarded(record) => {
+        match verdict {
+            DirVerdict::Finished => self.was_finished(id, now),
+            DirVerdict::Guarded(record) => {
                 let address = record.address;
                 self.know(id, &record, now);
                 info!(backend = id, key = record.key.name, token = record.token, "left by an earlier drone");
@@ -56,27 +56,27 @@ impl Agent {
                 let Record { lease, live, .. } = record;
                 self.effects.push(Effect::Connect { backend: id.to_owned(), address, lease, live });
             }
-            Fate::Ended(record, reports) => {
+            DirVerdict::Ended(record, reports) => {
                 self.know(id, &record, now);
                 let observations: Vec<_> = reports.iter().filter_map(Observation::of).collect();
                 self.ended(id, observations, now);
             }
-            Fate::OtherBoot(record) => {
+            DirVerdict::OtherBoot(record) => {
                 self.know(id, &record, now);
                 self.ended(id, vec![Observation::Lost], now);
             }
-            Fate::Unguarded(record) => {
+            DirVerdict::Unguarded(record) => {
                 warn!(backend = id, "no guard holds its directory: ending what can be found of it");
                 self.know(id, &record, now);
                 self.delay_spawns(id, &record);
                 self.end_left(id);
             }
-            Fate::Damaged(damage) => {
+            DirVerdict::Damaged(damage) => {
                 warn!(backend = id, "its journal cannot be used: {damage}; ending whatever is left of it");
                 self.end_left(id);
             }
-            Fate::Elsewhere(record) => self.is_elsewhere(id, &record, now),
-            Fate::Newer(version) => {
+            DirVerdict::Elsewhere(record) => self.is_elsewhere(id, &record, now),
+            DirVerdict::Newer(version) => {
                 warn!(
                     backend = id,
                     "a newer holdfast-drone has started it, with a journal of version {version}: this one cannot renew its \

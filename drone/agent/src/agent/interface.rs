@@ -1,6 +1,6 @@
 //! What goes into the agent and what comes out.
 
-use crate::activity::{Place, Seen};
+use crate::activity::{PortActivity, ScanTarget};
 use crate::backend_state::{Desired, Left, Observation};
 use crate::journal::{EndNote, Judged};
 use holdfast_api::drone::{ControllerHandshake, MessageFromDrone, MessageToDrone};
@@ -88,7 +88,7 @@ pub enum Input {
         problem: String,
     },
     /// Connections were looked at: of which backends with which tokens, and what was seen; nothing if the look failed.
-    Connections(Vec<(String, u64, Option<Seen>)>),
+    Connections(Vec<(String, u64, Option<PortActivity>)>),
     /// [`Effect::KeepClusterId`] is done.
     ClusterIdKept {
         /// Whether it is durable.
@@ -214,7 +214,7 @@ pub enum Effect {
         /// Its token.
         token: u64,
         /// Where its connections are seen.
-        place: Place,
+        scan_target: ScanTarget,
     },
     /// Make the cluster's id durable.
     KeepClusterId(String),

@@ -48,7 +48,7 @@ mod tests;
 pub use interface::{CreateFailure, Effect, Input, Spawn};
 pub use load::Load;
 
-use crate::activity::{Place, Seen, Tracker};
+use crate::activity::{PortActivity, ScanTarget, Tracker};
 use crate::admission::Admission;
 use crate::backend_state::{Changes, Desired, Observation};
 use crate::clock::DroneClock;
@@ -477,8 +477,8 @@ impl Agent {
         if !matches!(backend.phase, Phase::Watched) {
             return;
         }
-        if let Observation::ConnectionsAt(place) = observation {
-            backend.place = Some(place);
+        if let Observation::ConnectionsAt(target) = observation {
+            backend.scan_target = Some(target);
             if backend.connections_watched {
                 self.watch_connections(id);
             }
@@ -525,11 +525,11 @@ impl Agent {
         let Some(backend) = self.backends.get_mut(id) else { return };
         let (Some(token), Some(address)) = (backend.token, backend.address) else { return };
         backend.connections_watched = true;
-        let place = backend.place.unwrap_or(Place { pid: None, port: address.port() });
-        self.effects.push(Effect::WatchConnections { backend: id.to_owned(), token, place });
+        let scan_target = backend.scan_target.unwrap_or(ScanTarget { pid: None, port: address.port() });
+        self.effects.push(Effect::WatchConnections { backend: id.to_owned(), token, scan_target });
     }
 
-    fn connections(&mut self, found: Vec<(String, u64, Option<Seen>)>, now: i64) {
+    fn connections(&mut self, found: Vec<(String, u64, Option<PortActivity>)>, now: i64) {
         for (id, token, seen) in found {
             if self.backends.get(&id).is_some_and(|backend| backend.connections_watched) {
                 self.activity.seen(&id, token, seen, now);

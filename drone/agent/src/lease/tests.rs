@@ -248,7 +248,7 @@ fn deadlines_out_of_order_are_malformed() {
 
 /// One step of a random run.
 #[derive(Debug, Clone)]
-enum Step {
+enum LeaseEvent {
     Pass(i64),
     Renew { ago: i64 },
     Garbage { renew_at: i64, soft_ms: i64, hard_ms: i64 },
@@ -257,15 +257,15 @@ enum Step {
     NewSession,
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = LeaseEvent> {
     prop_oneof![
-        8 => (1i64..12_000).prop_map(Step::Pass),
-        6 => (0i64..20_000).prop_map(|ago| Step::Renew { ago }),
+        8 => (1i64..12_000).prop_map(LeaseEvent::Pass),
+        6 => (0i64..20_000).prop_map(|ago| LeaseEvent::Renew { ago }),
         1 => (-100_000i64..1_000_000, -10i64..50_000, -10i64..50_000)
-            .prop_map(|(renew_at, soft_ms, hard_ms)| Step::Garbage { renew_at, soft_ms, hard_ms }),
-        1 => prop_oneof![Just(RenewalPrevented), Just(NotHolder), Just(Unknown)].prop_map(Step::Refuse),
-        1 => prop_oneof![Just(Soft), Just(Hard)].prop_map(Step::Ending),
-        1 => Just(Step::NewSession),
+            .prop_map(|(renew_at, soft_ms, hard_ms)| LeaseEvent::Garbage { renew_at, soft_ms, hard_ms }),
+        1 => prop_oneof![Just(RenewalPrevented), Just(NotHolder), Just(Unknown)].prop_map(LeaseEvent::Refuse),
+        1 => prop_oneof![Just(Soft), Just(Hard)].prop_map(LeaseEvent::Ending),
+        1 => Just(LeaseEvent::NewSession),
     ]
 }
 
@@ -282,7 +282,7 @@ proptest! {
         let (mut softened, mut killed, mut stopped, mut ending) = (false, false, false, false);
         for step in steps {
             match step {
-                Step::Pass(ms) => {
+                LeaseEvent::Pass(ms) => {
                     // Stop at every wake-up on the way, as the drone does.
                     let until = now + ms;
                     while let Some(at) = keeper.next_wake().filter(|at| *at <= until) {
@@ -308,7 +308,7 @@ proptest! {
                     }
                     now = until;
                 }
-                Step::Renew { ago } => {
+                LeaseEvent::Renew { ago } => {
                     let before = keeper.deadlines("ba").unwrap();
                     let answer = keeper.renewed("ba", LEASE.deadlines(now - ago), now);
                     let after = keeper.deadlines("ba").unwrap();
@@ -320,7 +320,7 @@ proptest! {
                         prop_assert_eq!(before, after);
                     }
                 }
-                Step::Garbage { renew_at, soft_ms, hard_ms } => {
+                LeaseEvent::Garbage { renew_at, soft_ms, hard_ms } => {
                     let before = keeper.deadlines("ba").unwrap();
                     let soft_terminate_at = renew_at + soft_ms;
                     let hard_terminate_at = soft_terminate_at + hard_ms;
@@ -331,19 +331,19 @@ proptest! {
                     prop_assert!(after.hard_terminate_at >= before.hard_terminate_at);
                     latest = after;
                 }
-                Step::Refuse(refusal) => {
+                LeaseEvent::Refuse(refusal) => {
                     stopped = true;
                     if keeper.refused("ba", refusal).is_some() {
                         prop_assert!(!killed);
                         killed = true;
                     }
                 }
-                Step::Ending(kind) => {
+                LeaseEvent::Ending(kind) => {
                     keeper.ending("ba", kind);
                     ending = true;
                     stopped |= kind == Hard;
                 }
-                Step::NewSession => keeper.ask_again(now),
+                LeaseEvent::NewSession => keeper.ask_again(now),
             }
             prop_assert!(
                 killed || now < latest.hard_terminate_at,

@@ -135,13 +135,13 @@ fn limits(value: &Value) -> Result<Limits, FieldError> {
             warn!("executable.resource_limits.{name} is unknown: there is no such limit");
         }
     }
-    let cpu_period_us = positive(limits, "cpu_period", "executable.resource_limits.cpu_period")?;
+    let cpu_period_us = positive(limits, "executable.resource_limits.cpu_period")?;
     if cpu_period_us.is_some_and(|period| !CPU_PERIOD_US.contains(&period)) {
         let problem = format!("must be {} to {} microseconds", CPU_PERIOD_US.start(), CPU_PERIOD_US.end());
         return Err(FieldError::new("executable.resource_limits.cpu_period", problem));
     }
     const PERCENT: &str = "executable.resource_limits.cpu_period_percent";
-    let cpu_quota_us = match positive(limits, "cpu_period_percent", PERCENT)? {
+    let cpu_quota_us = match positive(limits, PERCENT)? {
         None => None,
         // Plane's type. More than one CPU is more than 100.
         Some(percent) if percent > i64::from(u8::MAX) => {
@@ -160,19 +160,15 @@ fn limits(value: &Value) -> Result<Limits, FieldError> {
     Ok(Limits {
         cpu_period_us,
         cpu_quota_us,
-        cpu_time_s: positive(limits, "cpu_time_limit", "executable.resource_limits.cpu_time_limit")?,
-        memory_bytes: positive(
-            limits,
-            "memory_limit_bytes",
-            "executable.resource_limits.memory_limit_bytes",
-        )?,
-        disk_bytes: positive(limits, "disk_limit_bytes", "executable.resource_limits.disk_limit_bytes")?,
+        cpu_time_s: positive(limits, "executable.resource_limits.cpu_time_limit")?,
+        memory_bytes: positive(limits, "executable.resource_limits.memory_limit_bytes")?,
+        disk_bytes: positive(limits, "executable.resource_limits.disk_limit_bytes")?,
     })
 }
 
 /// A whole number above 0. To the engine 0 means no limit, which a caller who gives 0 does not mean.
-fn positive(limits: &Map<String, Value>, name: &str, field: &'static str) -> Result<Option<i64>, FieldError> {
-    match limits.get(name) {
+fn positive(limits: &Map<String, Value>, field: &'static str) -> Result<Option<i64>, FieldError> {
+    match limits.get(field.trim_start_matches("executable.resource_limits.")) {
         None | Some(Value::Null) => Ok(None),
         Some(value) => match value.as_i64() {
             Some(number) if number > 0 => Ok(Some(number)),

@@ -4,7 +4,7 @@ use super::engine::Engine;
 use crate::runtime::guard_process::GuardProcess;
 use crate::runtime::permit;
 use crate::runtime::watcher::Held;
-use holdfast_agent::{Observation, Place};
+use holdfast_agent::{Observation, ScanTarget};
 use holdfast_guard::Report;
 use holdfast_guard::container_processes::Init;
 use std::path::{Path, PathBuf};
@@ -54,7 +54,7 @@ impl Held for HeldContainer<'_> {
                 }
                 self.seen = matches!(Init::open(self.container, *pid), Ok(Some(_)));
                 // Connections from elsewhere come by the kernel's address translation, and are in its tables alone.
-                Some(Observation::ConnectionsAt(Place {
+                Some(Observation::ConnectionsAt(ScanTarget {
                     pid: Some(*pid),
                     port: super::create::CONTAINER_PORT,
                 }))

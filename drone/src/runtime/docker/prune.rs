@@ -26,7 +26,7 @@ const AT_A_TIME_MAX: usize = 8;
 
 /// A container of this drone.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Seen {
+struct OwnContainer {
     id: String,
     backend: String,
     dir: Option<PathBuf>,
@@ -42,7 +42,7 @@ struct Seen {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum PruneAction {
     /// It has no guard, so nothing ends it at its deadline.
     End,
     /// It has ended, and there are enough of those, or it has for long.
@@ -50,18 +50,23 @@ enum Fate {
 }
 
 /// Who has to go: of the ended, the oldest beyond `ended_max`, and those that have been so since before `ended_since`.
-fn plan(seen: &[Seen], ended_max: usize, ended_since: Option<SystemTime>) -> Vec<(&Seen, Fate)> {
+fn plan(
+    seen: &[OwnContainer],
+    ended_max: usize,
+    ended_since: Option<SystemTime>,
+) -> Vec<(&OwnContainer, PruneAction)> {
     let ours = seen.iter().filter(|container| !container.watched && !container.guarded);
-    let (mut ended, alive): (Vec<&Seen>, Vec<&Seen>) =
+    let (mut ended, alive): (Vec<&OwnContainer>, Vec<&OwnContainer>) =
         ours.partition(|container| matches!(container.state, State::EXITED | State::DEAD));
     // The oldest first.
     ended.sort_by_key(|container| container.created);
     let surplus = ended.len().saturating_sub(ended_max);
-    let is_old =
-        |container: &Seen| ended_since.is_some_and(|since| container.settled.is_none_or(|at| at < since));
-    let end = alive.into_iter().map(|container| (container, Fate::End));
+    let is_old = |container: &OwnContainer| {
+        ended_since.is_some_and(|since| container.settled.is_none_or(|at| at < since))
+    };
+    let end = alive.into_iter().map(|container| (container, PruneAction::End));
     let remove = ended.into_iter().enumerate().filter(|(at, container)| *at < surplus || is_old(container));
-    end.chain(remove.map(|(_, container)| (container, Fate::Remove))).collect()
+    end.chain(remove.map(|(_, container)| (container, PruneAction::Remove))).collect()
 }
 
 /// Does it once. An error says that something may be left.
@@ -76,10 +81,10 @@ pub(super) async fn sweep(runtime: &DockerRuntime) -> Result<(), EndError> {
     }
     // Taken on, or let go of, while the engine made its list: either is left to the next time.
     let watched_after = runtime.watched();
-    let seen: Vec<Seen> = see_all(runtime, list)
+    let seen: Vec<OwnContainer> = see_all(runtime, list)
         .await?
         .into_iter()
-        .map(|seen| Seen {
+        .map(|seen| OwnContainer {
             watched: watched_before.contains(&seen.backend) || watched_after.contains(&seen.backend),
             ..seen
         })
@@ -99,21 +104,25 @@ pub(super) async fn sweep(runtime: &DockerRuntime) -> Result<(), EndError> {
     let ended_since = runtime.config.prune_after.and_then(|age| SystemTime::now().checked_sub(age));
     let ends: Vec<_> = plan(&seen, ENDED_MAX, ended_since)
         .into_iter()
-        .map(|(container, fate)| carry_out(runtime, container, fate))
+        .map(|(container, action)| carry_out(runtime, container, action))
         .collect();
     let done: Vec<Result<(), EndError>> = stream::iter(ends).buffer_unordered(AT_A_TIME_MAX).collect().await;
     done.into_iter().collect()
 }
 
-async fn carry_out(runtime: &DockerRuntime, container: &Seen, fate: Fate) -> Result<(), EndError> {
+async fn carry_out(
+    runtime: &DockerRuntime,
+    container: &OwnContainer,
+    action: PruneAction,
+) -> Result<(), EndError> {
     let (engine, backend, id) = (&runtime.engine, &container.backend, &container.id);
-    let done = match fate {
-        Fate::End => {
+    let done = match action {
+        PruneAction::End => {
             warn!(backend, container = id, state = %container.state, "it has no guard: ending it");
             let permit = container.dir.as_deref().map(permit::path);
             end::end_and_remove(engine, id, permit.as_deref()).await
         }
-        Fate::Remove => {
+        PruneAction::Remove => {
             info!(backend, container = id, "removing what has ended");
             end::remove(engine, id).await
         }
@@ -132,8 +141,9 @@ pub(super) async fn end_backend(runtime: &DockerRuntime, backend: &str) -> Resul
     let list = list.await.map_err(|_| EndError::TooLong)??;
     // On a copy of a data directory, the container may have a guard in the original, and a drone too.
     let own_dir = runtime.dirs.path().join(backend);
-    let is_left =
-        |seen: &Seen| seen.backend == backend && (!seen.guarded || seen.dir.as_ref() == Some(&own_dir));
+    let is_left = |seen: &OwnContainer| {
+        seen.backend == backend && (!seen.guarded || seen.dir.as_ref() == Some(&own_dir))
+    };
     for container in see_all(runtime, list).await?.into_iter().filter(is_left) {
         let permit = container.dir.as_deref().map(permit::path);
         end::end_and_remove(&runtime.engine, &container.id, permit.as_deref()).await?;
@@ -143,19 +153,22 @@ pub(super) async fn end_backend(runtime: &DockerRuntime, backend: &str) -> Resul
 
 /// Those of this drone. Whether they are guarded is read from the disk, which may hang: no thread waits for it that others
 /// need.
-async fn see_all(runtime: &DockerRuntime, list: Vec<ContainerSummary>) -> Result<Vec<Seen>, EndError> {
+async fn see_all(
+    runtime: &DockerRuntime,
+    list: Vec<ContainerSummary>,
+) -> Result<Vec<OwnContainer>, EndError> {
     let owner = runtime.owner.clone();
     let look = move || list.into_iter().filter_map(|summary| see(&owner, summary)).collect();
     Ok(spawn_blocking(look).await?)
 }
 
-fn see(owner: &Owner, summary: ContainerSummary) -> Option<Seen> {
+fn see(owner: &Owner, summary: ContainerSummary) -> Option<OwnContainer> {
     let labels = summary.labels.unwrap_or_default();
     if !owner.owns(&labels) {
         return None;
     }
     let dir = labels::dir(&labels);
-    Some(Seen {
+    Some(OwnContainer {
         id: summary.id?,
         backend: labels.get(BACKEND)?.clone(),
         guarded: dir.as_deref().is_some_and(is_guarded),
@@ -176,10 +189,10 @@ fn is_guarded(dir: &Path) -> bool {
 mod tests {
     use super::*;
 
-    fn seen(id: &str, created: i64, state: State) -> Seen {
+    fn seen(id: &str, created: i64, state: State) -> OwnContainer {
         let backend = format!("ba-{id}");
         let settled = Some(SystemTime::UNIX_EPOCH + Duration::from_secs(100 + created.unsigned_abs()));
-        Seen {
+        OwnContainer {
             id: id.to_owned(),
             backend,
             dir: None,
@@ -201,19 +214,19 @@ mod tests {
             seen("paused", 3, State::PAUSED),
             seen("never-started", 3, State::CREATED),
             seen("odd", 3, State::EMPTY),
-            Seen { watched: true, ..seen("watched", 0, State::RUNNING) },
-            Seen { watched: true, ..seen("just-ended", 0, State::EXITED) },
-            Seen { guarded: true, ..seen("of-an-earlier-drone", 0, State::RUNNING) },
+            OwnContainer { watched: true, ..seen("watched", 0, State::RUNNING) },
+            OwnContainer { watched: true, ..seen("just-ended", 0, State::EXITED) },
+            OwnContainer { guarded: true, ..seen("of-an-earlier-drone", 0, State::RUNNING) },
         ];
-        let planned: Vec<(&str, Fate)> =
-            plan(&all, 1, None).iter().map(|(c, fate)| (c.id.as_str(), *fate)).collect();
+        let planned: Vec<(&str, PruneAction)> =
+            plan(&all, 1, None).iter().map(|(c, action)| (c.id.as_str(), *action)).collect();
         let expected = [
-            ("running", Fate::End),
-            ("paused", Fate::End),
-            ("never-started", Fate::End),
-            ("odd", Fate::End),
-            ("oldest", Fate::Remove),
-            ("older", Fate::Remove),
+            ("running", PruneAction::End),
+            ("paused", PruneAction::End),
+            ("never-started", PruneAction::End),
+            ("odd", PruneAction::End),
+            ("oldest", PruneAction::Remove),
+            ("older", PruneAction::Remove),
         ];
         assert_eq!(planned, expected);
         assert!(plan(&all[..3], 3, None).is_empty());

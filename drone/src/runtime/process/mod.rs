@@ -88,8 +88,8 @@ impl ProcessRuntime {
 
     /// Name of a backend's control groups. Drones of several clusters may share a machine, so its id is not enough.
     fn group(&self, backend: &str) -> String {
-        let place = BuildHasherDefault::<DefaultHasher>::new().hash_one(self.dirs.mark(backend));
-        format!("holdfast-{backend}-{place:016x}")
+        let dir_hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(self.dirs.mark(backend));
+        format!("holdfast-{backend}-{dir_hash:016x}")
     }
 
     /// Sets the user that the process runs as, creates the directory of its `mount`, and decides what to hide from it.

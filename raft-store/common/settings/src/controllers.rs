@@ -84,7 +84,8 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "of-file\n").unwrap();
         let path = file.path().to_str().unwrap();
-        let (urls, env) = ("--controller=https://own@a,https://b", [("HOLDFAST_TOKEN", "of-env")]);
+        let urls = "--controller=https://own@a,https://b";
+        let env = [("HOLDFAST_TOKEN", "of-env")];
         assert_eq!(tokens(read(&[urls], &[]).unwrap()), ["own", ""]);
         assert_eq!(tokens(read(&[urls], &env).unwrap()), ["own", "of-env"]);
         assert_eq!(tokens(read(&[urls, "--token-file", path], &env).unwrap()), ["own", "of-file"]);

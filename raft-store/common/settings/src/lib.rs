@@ -343,7 +343,9 @@ mod tests {
 
     #[test]
     fn the_first_source_that_has_a_value_wins() {
-        let (args, env, file) = (["--data-dir=flag"], [("HOLDFAST_DATA_DIR", "env")], "data-dir = \"file\"");
+        let args = ["--data-dir=flag"];
+        let env = [("HOLDFAST_DATA_DIR", "env")];
+        let file = "data-dir = \"file\"";
         assert_eq!(parse(&args, &env, file).unwrap().data_dir, "flag");
         assert_eq!(parse(&[], &env, file).unwrap().data_dir, "env");
         assert_eq!(parse(&[], &[("HOLDFAST_DATA_DIR", "")], file).unwrap().data_dir, "file");
@@ -357,7 +359,8 @@ mod tests {
             let args = [&["--data-dir=d"], args].concat();
             parse(&args, env, file).map(|program| program.log.to_string())
         };
-        let (rust_log, file) = (("RUST_LOG", "debug"), "log = \"warn\"");
+        let rust_log = ("RUST_LOG", "debug");
+        let file = "log = \"warn\"";
         assert_eq!(log(&[], &[("HOLDFAST_LOG", "error"), rust_log], file).unwrap(), "error");
         assert_eq!(log(&[], &[("HOLDFAST_LOG", ""), rust_log], file).unwrap(), "warn");
         assert_eq!(log(&[], &[rust_log], "").unwrap(), "debug");

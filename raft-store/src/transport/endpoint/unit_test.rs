@@ -8,7 +8,7 @@ use holdfast_tls::PeerFiles;
 fn endpoint() -> Endpoint {
     let disk = Disk { identity: DiskIdentity::default(), starts: Starts::default() };
     let me = Me { id: 1, cluster_id: "c".into(), disk };
-    Endpoint::new(me, "http://a".into(), Standing::new(watch::Sender::default()))
+    Endpoint::new(me, "http://a".into(), MembershipView::new(watch::Sender::default()))
 }
 
 #[test]
@@ -50,7 +50,8 @@ fn certificates_from_before_members_were_known_are_checked_later() {
     let (certificate, key) = (file("cert", &right.certificate), file("key", &right.key));
     let tls = PeerTls::load(PeerFiles { certificate, key, ca: file("ca", &ca.certificate) }).unwrap();
     let published = watch::Sender::new(applied(&[3, 4]));
-    let endpoint = Endpoint { standing: Standing::new(published.clone()), ..endpoint() }.with_tls(Some(tls));
+    let endpoint =
+        Endpoint { membership: MembershipView::new(published.clone()), ..endpoint() }.with_tls(Some(tls));
 
     let member = |id: u64| Member { peer_addr: format!("10.0.0.{id}:1"), ..Member::default() };
     let hello = Hello { from: 2, ..endpoint.hello(1, &member(1), Mode::Rpc) };
@@ -85,7 +86,7 @@ fn a_certificate_must_be_that_of_the_member_that_shows_it() {
     let new = endpoint();
     assert_eq!(new.check_certificate(9, Some(&by_host)), Ok(()), "a new member knows no one");
     let applied = watch::Sender::new(applied(&[1]));
-    let endpoint = Endpoint { standing: Standing::new(applied), ..new };
+    let endpoint = Endpoint { membership: MembershipView::new(applied), ..new };
     let refused = |id, certificate: &CertificateDer<'_>| {
         endpoint.check_certificate(id, Some(certificate)).err().map(|refusal| refusal.to_string())
     };

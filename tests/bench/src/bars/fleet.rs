@@ -8,7 +8,7 @@ use crate::beats::phase_ms;
 use crate::holdfast::Cluster;
 use crate::holdfast::fleet::{Notes, fill};
 use crate::load::float;
-use crate::place::Place;
+use crate::place::NodeChoice;
 use crate::problem::{During, Result, problem};
 use crate::results::{median_and_max, median_and_worst};
 use crate::usage::own_cpu_s;
@@ -54,9 +54,9 @@ pub async fn measure(keys: u64, drones: usize, runs: u16) -> Result<Verdict> {
         connected => Err(connected),
     })
     .await;
-    cluster.wait_ready("", Place::Leader).await?;
+    cluster.wait_ready("", NodeChoice::Leader).await?;
     let (began, notes) = (Instant::now(), Arc::new(Notes::default()));
-    fill(&cluster, FILLERS, Place::Leader, "fill", 0..keys, &notes).await?;
+    fill(&cluster, FILLERS, NodeChoice::Leader, "fill", 0..keys, &notes).await?;
     if let (failed, Some(first)) = notes.errors() {
         return problem(format!("{failed} connects failed; the first: {first}"));
     }

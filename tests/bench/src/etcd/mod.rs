@@ -16,7 +16,7 @@ mod messages;
 
 use crate::child::{Server, command};
 use crate::load::Client;
-use crate::place::Place;
+use crate::place::NodeChoice;
 use crate::problem::{During, Result, problem};
 use crate::usage::Servers;
 use grpc::{Connection, Stream};
@@ -106,7 +106,7 @@ impl Cluster {
         Servers::new(self.nodes.iter().map(Server::pid).collect(), &self.dir)
     }
 
-    async fn connect(&self, client: usize, place: Place) -> Result<Connection> {
+    async fn connect(&self, client: usize, place: NodeChoice) -> Result<Connection> {
         Connection::open(self.addrs[place.node(client, self.leader, NODES)]).await
     }
 
@@ -114,7 +114,7 @@ impl Cluster {
     pub async fn acquirers(
         &self,
         count: usize,
-        place: Place,
+        place: NodeChoice,
         renew_every: Duration,
     ) -> Result<Vec<Acquirer>> {
         let mut clients = Vec::with_capacity(count);

@@ -6,7 +6,7 @@
 
 use super::http::HttpClient;
 use super::{Cluster, connect, connect_body_with};
-use crate::place::Place;
+use crate::place::NodeChoice;
 use crate::problem::{During, Problem, Result};
 use holdfast_tests::sim_drone::{Behaviour, Counts, Identity, LeanDrone as Drone};
 use parking_lot::Mutex;
@@ -70,7 +70,7 @@ pub struct Published {
     waiting_since: Option<Instant>,
 }
 
-struct Shared {
+struct FleetState {
     published: Vec<Mutex<Published>>,
     /// How long each round of renewals took until all its keys were answered.
     round_times: Mutex<Vec<Duration>>,
@@ -80,7 +80,7 @@ struct Shared {
 
 /// All drones of a run.
 pub struct Fleet {
-    shared: Arc<Shared>,
+    shared: Arc<FleetState>,
     orders: Vec<mpsc::UnboundedSender<Order>>,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -113,7 +113,7 @@ struct Life {
     timed: Option<(Instant, u64)>,
     ends: VecDeque<(String, Instant)>,
     orders: mpsc::UnboundedReceiver<Order>,
-    shared: Arc<Shared>,
+    shared: Arc<FleetState>,
     lost_sessions: u64,
 }
 
@@ -269,7 +269,7 @@ impl Life {
 
 impl Fleet {
     /// Starts `count` drones.
-    pub fn start(cluster: &Cluster, count: usize, rounds: Rounds, place: Place) -> Self {
+    pub fn start(cluster: &Cluster, count: usize, rounds: Rounds, place: NodeChoice) -> Self {
         Self::start_on(cluster, count, rounds, place, |_| Handle::current())
     }
 
@@ -278,10 +278,10 @@ impl Fleet {
         cluster: &Cluster,
         count: usize,
         rounds: Rounds,
-        place: Place,
+        place: NodeChoice,
         runtime: impl Fn(usize) -> Handle,
     ) -> Self {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(FleetState {
             published: (0..count).map(|_| Mutex::default()).collect(),
             round_times: Mutex::default(),
             complained: Mutex::default(),
@@ -441,7 +441,7 @@ pub struct Following {
 
 impl Following {
     /// Makes client number `client` of a cluster.
-    pub fn new(cluster: &Cluster, client: usize, place: Place) -> Self {
+    pub fn new(cluster: &Cluster, client: usize, place: NodeChoice) -> Self {
         Self {
             addrs: cluster.addrs.clone(),
             at: place.node(client, cluster.leader, cluster.addrs.len()),
@@ -475,7 +475,7 @@ impl Following {
 pub async fn fill(
     cluster: &Cluster,
     clients: usize,
-    place: Place,
+    place: NodeChoice,
     prefix: &'static str,
     numbers: Range<u64>,
     notes: &Arc<Notes>,
@@ -519,7 +519,7 @@ impl Probes {
         cluster: &Cluster,
         orders: &Orders,
         clients: usize,
-        place: Place,
+        place: NodeChoice,
         per_second: u32,
         keep: Duration,
         prefix: &str,

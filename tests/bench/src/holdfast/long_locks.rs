@@ -4,7 +4,7 @@ use super::Cluster;
 use super::http::{HttpClient, lock_headers};
 use crate::load::Client;
 use crate::locks::post;
-use crate::place::Place;
+use crate::place::NodeChoice;
 use crate::problem::{During, Result};
 use holdfast_api::lock::LockLease;
 use std::collections::VecDeque;
@@ -22,7 +22,7 @@ pub struct LongLocker {
 
 impl LongLocker {
     /// Returns `count` clients. Each renews a lock after it has acquired `lag` further ones.
-    pub async fn open(cluster: &Cluster, count: usize, place: Place, lag: usize) -> Result<Vec<Self>> {
+    pub async fn open(cluster: &Cluster, count: usize, place: NodeChoice, lag: usize) -> Result<Vec<Self>> {
         let mut clients = Vec::with_capacity(count);
         for client in 0..count {
             let http = HttpClient::open(cluster.addr(client, place)).await?;

@@ -4,7 +4,7 @@ use super::http::HttpClient;
 use super::{Cluster, Connected};
 use crate::load::{self, Client};
 use crate::locks::post;
-use crate::place::Place;
+use crate::place::NodeChoice;
 use crate::problem::{During, Result, problem};
 
 /// The idle limit of the backends. A connect writes a log entry only after a tenth of it has passed, so none in a run does.
@@ -26,7 +26,12 @@ fn connect_body(cluster: &str, key: &str) -> String {
 
 impl Finder {
     /// Returns `count` clients that have started `keys` backends each. `keys` must not be 0.
-    pub async fn prepare(cluster: &Cluster, count: usize, place: Place, keys: usize) -> Result<Vec<Self>> {
+    pub async fn prepare(
+        cluster: &Cluster,
+        count: usize,
+        place: NodeChoice,
+        keys: usize,
+    ) -> Result<Vec<Self>> {
         let mut clients = Vec::with_capacity(count);
         for client in 0..count {
             let http = HttpClient::open(cluster.addr(client, place)).await?;

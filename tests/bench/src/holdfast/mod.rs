@@ -25,7 +25,7 @@ pub mod long_locks;
 pub mod lookup;
 
 use crate::load::Client;
-use crate::place::Place;
+use crate::place::NodeChoice;
 use crate::problem::{During, Result, problem};
 use crate::usage::Servers;
 use holdfast_tests::harness;
@@ -137,7 +137,7 @@ impl Cluster {
     }
 
     /// Returns the address that client number `client` connects to.
-    pub fn addr(&self, client: usize, place: Place) -> SocketAddr {
+    pub fn addr(&self, client: usize, place: NodeChoice) -> SocketAddr {
         self.addrs[place.node(client, self.leader, self.addrs.len())]
     }
 
@@ -149,7 +149,7 @@ impl Cluster {
     pub async fn drones(
         &self,
         count: usize,
-        place: Place,
+        place: NodeChoice,
         pool: impl Fn(usize) -> String,
     ) -> Result<Vec<Drone>> {
         let mut drones = Vec::with_capacity(count);
@@ -162,7 +162,7 @@ impl Cluster {
     }
 
     /// Waits until a drone of `pool` takes a backend, for which its first heartbeat must have been recorded.
-    pub async fn wait_ready(&self, pool: &str, place: Place) -> Result<()> {
+    pub async fn wait_ready(&self, pool: &str, place: NodeChoice) -> Result<()> {
         let mut http = HttpClient::open(self.addr(0, place)).await?;
         let end = Instant::now() + READY_MAX;
         for number in 0.. {
@@ -178,7 +178,7 @@ impl Cluster {
     }
 
     /// Returns clients that acquire keys.
-    pub async fn acquirers(&self, count: usize, place: Place) -> Result<Vec<Acquirer>> {
+    pub async fn acquirers(&self, count: usize, place: NodeChoice) -> Result<Vec<Acquirer>> {
         let mut clients = Vec::with_capacity(count);
         for client in 0..count {
             clients.push(Acquirer {
@@ -192,7 +192,12 @@ impl Cluster {
     }
 
     /// Returns clients that send that request.
-    pub async fn lockers(&self, count: usize, place: Place, request: LockRequest) -> Result<Vec<Locker>> {
+    pub async fn lockers(
+        &self,
+        count: usize,
+        place: NodeChoice,
+        request: LockRequest,
+    ) -> Result<Vec<Locker>> {
         let mut clients = Vec::with_capacity(count);
         for client in 0..count {
             let http = HttpClient::open(self.addr(client, place)).await?;
@@ -202,7 +207,7 @@ impl Cluster {
     }
 
     /// Returns `count` drones that hold `keys` keys each.
-    pub async fn holders(&self, count: usize, keys: usize, place: Place) -> Result<Vec<Drone>> {
+    pub async fn holders(&self, count: usize, keys: usize, place: NodeChoice) -> Result<Vec<Drone>> {
         let pool = |at: usize| format!("p{at}");
         let working: Vec<Working> =
             self.drones(count, place, pool).await?.into_iter().map(Working::start).collect();

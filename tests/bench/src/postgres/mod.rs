@@ -136,7 +136,7 @@ impl Database {
         for _ in 0..size {
             connections.push(Connection::open(&self.settings).await?);
         }
-        Ok(Arc::new(Pool { places: Semaphore::new(size), free: Mutex::new(connections) }))
+        Ok(Arc::new(Pool { permits: Semaphore::new(size), free: Mutex::new(connections) }))
     }
 
     /// Returns clients that acquire keys over at most `connections` connections.
@@ -168,16 +168,16 @@ impl Database {
 
 /// Connections that the clients share.
 struct Pool {
-    places: Semaphore,
+    permits: Semaphore,
     free: Mutex<Vec<Connection>>,
 }
 
 impl Pool {
     /// Waits for a free connection. Clients get theirs in the order in which they ask.
     async fn take(&self) -> Result<Lent<'_>> {
-        let place = self.places.acquire().await.during("the pool")?;
-        let connection = self.free().pop().during("a place without a connection")?;
-        Ok(Lent { pool: self, connection: Some(connection), _place: place })
+        let permit = self.permits.acquire().await.during("the pool")?;
+        let connection = self.free().pop().during("a permit without a connection")?;
+        Ok(Lent { pool: self, connection: Some(connection), _permit: permit })
     }
 
     fn free(&self) -> MutexGuard<'_, Vec<Connection>> {
@@ -189,7 +189,7 @@ impl Pool {
 struct Lent<'a> {
     pool: &'a Pool,
     connection: Option<Connection>,
-    _place: SemaphorePermit<'a>,
+    _permit: SemaphorePermit<'a>,
 }
 
 impl Deref for Lent<'_> {

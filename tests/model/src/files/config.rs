@@ -59,11 +59,11 @@ pub enum Fault {
     CopyDeleted,
     /// The drone deletes a closed copy to make room.
     Eviction,
-    /// No controller hears from the drone until [`Step::Recover`].
+    /// No controller hears from the drone until [`FilesStep::Recover`].
     Silence,
-    /// The drone cannot reach the store until [`Step::Recover`].
+    /// The drone cannot reach the store until [`FilesStep::Recover`].
     StoreDown,
-    /// An operator runs `drones lost`. The drone may be restarted by [`Step::Recover`].
+    /// An operator runs `drones lost`. The drone may be restarted by [`FilesStep::Recover`].
     DeclaredLost,
     /// An object of the head is corrupted.
     Damage,
@@ -71,7 +71,7 @@ pub enum Fault {
 
 /// One event. A number is that of a drone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum FilesStep {
     /// The key is acquired for a backend on the drone.
     Acquire(usize),
     /// The drone takes its next step, or looks for something to do.

@@ -60,7 +60,7 @@ use stateright::{Model, Property};
 
 use crate::Explored;
 use config::Milestone;
-pub use config::{Fault, Limits, Step, Variant, Violation};
+pub use config::{Fault, FilesStep, Limits, Variant, Violation};
 use drone::Worker;
 pub use state::State;
 use state::{DRONES, Link, Stage};
@@ -101,42 +101,42 @@ impl Files {
     }
 
     /// Returns `None` if the step is not possible.
-    fn take(&self, state: &mut State, step: Step) -> Option<()> {
+    fn take(&self, state: &mut State, step: FilesStep) -> Option<()> {
         match step {
-            Step::Acquire(drone) => self.acquire(state, drone)?,
-            Step::Work(drone) => Worker { model: self, state, drone, fault: None }.work()?,
-            Step::Write(drone) => self.write(state, drone)?,
-            Step::Ask(at) => state.ask(at)?,
-            Step::Save(drone) => Worker { model: self, state, drone, fault: None }.save()?,
-            Step::Listed(drone) => self.listed(state, drone)?,
-            Step::Sync(drone) => self.sync(state, drone)?,
-            Step::Recover(drone) => {
+            FilesStep::Acquire(drone) => self.acquire(state, drone)?,
+            FilesStep::Work(drone) => Worker { model: self, state, drone, fault: None }.work()?,
+            FilesStep::Write(drone) => self.write(state, drone)?,
+            FilesStep::Ask(at) => state.ask(at)?,
+            FilesStep::Save(drone) => Worker { model: self, state, drone, fault: None }.save()?,
+            FilesStep::Listed(drone) => self.listed(state, drone)?,
+            FilesStep::Sync(drone) => self.sync(state, drone)?,
+            FilesStep::Recover(drone) => {
                 (state.drones[drone].link, state.drones[drone].lacks_store) = (Link::Heard, false)
             }
-            Step::Fail(drone, fault) => self.fail(state, drone, fault)?,
-            Step::Free if state.working_holder().is_some() => return None,
-            Step::Free => state.log.holder = None,
-            Step::Deliver(at) => {
+            FilesStep::Fail(drone, fault) => self.fail(state, drone, fault)?,
+            FilesStep::Free if state.working_holder().is_some() => return None,
+            FilesStep::Free => state.log.holder = None,
+            FilesStep::Deliver(at) => {
                 let request = (at < state.in_flight.len()).then(|| state.in_flight.remove(at))?;
                 self.apply(state, &request);
             }
-            Step::Arrive(at) => {
+            FilesStep::Arrive(at) => {
                 let manifest = state.store.in_flight.remove(at);
                 state.store.put(manifest);
             }
-            Step::Replace(kind) => self.replace(state, kind)?,
-            Step::Backup => state.backup = Some(state.log.record.clone()),
-            Step::Restore => state.restore(),
-            Step::TakeOver => state.log.is_restored.then(|| state.take_over())?,
-            Step::StopWaiting => state.stop_waiting()?,
-            Step::Age => state.store.manifests.iter_mut().for_each(|it| it.parent = None),
-            Step::Mark => self.mark(state)?,
-            Step::Sweep => self.sweep(state)?,
+            FilesStep::Replace(kind) => self.replace(state, kind)?,
+            FilesStep::Backup => state.backup = Some(state.log.record.clone()),
+            FilesStep::Restore => state.restore(),
+            FilesStep::TakeOver => state.log.is_restored.then(|| state.take_over())?,
+            FilesStep::StopWaiting => state.stop_waiting()?,
+            FilesStep::Age => state.store.manifests.iter_mut().for_each(|it| it.parent = None),
+            FilesStep::Mark => self.mark(state)?,
+            FilesStep::Sweep => self.sweep(state)?,
         }
         Some(())
     }
 
-    fn drone_steps(&self, state: &State, drone: usize, steps: &mut Vec<Step>) {
+    fn drone_steps(&self, state: &State, drone: usize, steps: &mut Vec<FilesStep>) {
         // The drones are alike, so the first start is on the first one.
         if state.used.starts == 0 && drone > 0 && state.used.take_overs == 0 {
             return;
@@ -144,17 +144,17 @@ impl Files {
         let own = &state.drones[drone];
         let is_running = own.job.as_ref().is_some_and(|job| job.next == Stage::End);
         let possible = [
-            (Step::Work(drone), true),
-            (Step::Write(drone), is_running && state.used.writes < self.limits.writes),
-            (Step::Save(drone), is_running && self.has_responses()),
-            (Step::Acquire(drone), state.used.starts < self.limits.starts && state.log.holder.is_none()),
-            (Step::Listed(drone), state.log.awaited[drone]),
-            (Step::Sync(drone), self.may_reboot(state) || self.breaks(Variant::SyncsEarlierBoot)),
-            (Step::Recover(drone), own.link != Link::Heard || own.lacks_store),
+            (FilesStep::Work(drone), true),
+            (FilesStep::Write(drone), is_running && state.used.writes < self.limits.writes),
+            (FilesStep::Save(drone), is_running && self.has_responses()),
+            (FilesStep::Acquire(drone), state.used.starts < self.limits.starts && state.log.holder.is_none()),
+            (FilesStep::Listed(drone), state.log.awaited[drone]),
+            (FilesStep::Sync(drone), self.may_reboot(state) || self.breaks(Variant::SyncsEarlierBoot)),
+            (FilesStep::Recover(drone), own.link != Link::Heard || own.lacks_store),
         ];
         steps.extend(possible.into_iter().filter_map(|(step, is_possible)| is_possible.then_some(step)));
         if state.used.faults < self.limits.faults_max {
-            steps.extend(self.limits.faults.iter().map(|fault| Step::Fail(drone, *fault)));
+            steps.extend(self.limits.faults.iter().map(|fault| FilesStep::Fail(drone, *fault)));
         }
     }
 
@@ -170,7 +170,7 @@ impl Explored for Files {
 
 impl Model for Files {
     type State = State;
-    type Action = Step;
+    type Action = FilesStep;
 
     fn init_states(&self) -> Vec<State> {
         let mut state = State::default();
@@ -178,37 +178,37 @@ impl Model for Files {
         vec![state]
     }
 
-    fn actions(&self, state: &State, steps: &mut Vec<Step>) {
+    fn actions(&self, state: &State, steps: &mut Vec<FilesStep>) {
         if state.violation.is_some() {
             return;
         }
         for drone in 0..DRONES {
             self.drone_steps(state, drone, steps);
         }
-        steps.extend((0..state.responses.len()).map(Step::Ask));
-        steps.extend((0..state.in_flight.len()).map(Step::Deliver));
-        steps.extend((0..state.store.in_flight.len()).map(Step::Arrive));
+        steps.extend((0..state.responses.len()).map(FilesStep::Ask));
+        steps.extend((0..state.in_flight.len()).map(FilesStep::Deliver));
+        steps.extend((0..state.store.in_flight.len()).map(FilesStep::Arrive));
         let (used, limits, log) = (state.used, &self.limits, &state.log);
         let may_restore = used.take_overs < limits.take_overs && used.starts > 0 && !log.is_restored;
         let may_replace = used.replacements < limits.replacements && used.starts > 0;
         let may_collect = used.collections < limits.collections && !log.is_restored;
         let is_replacing = state.in_flight.iter().any(|it| matches!(it.change, FilesChange::Replace { .. }));
         let possible = [
-            (Step::Free, log.holder.is_some()),
-            (Step::Replace(SaveKind::Restore), may_replace),
-            (Step::Replace(SaveKind::Delete), may_replace),
-            (Step::Backup, may_restore && state.backup.is_none() && log.record.generation.epoch > 0),
-            (Step::Restore, may_restore),
-            (Step::TakeOver, log.is_restored),
-            (Step::StopWaiting, log.awaited != [false; DRONES]),
-            (Step::Age, may_collect && !(is_replacing && log.holder.is_some())),
-            (Step::Mark, may_collect && state.marked.is_none()),
-            (Step::Sweep, state.marked.is_some()),
+            (FilesStep::Free, log.holder.is_some()),
+            (FilesStep::Replace(SaveKind::Restore), may_replace),
+            (FilesStep::Replace(SaveKind::Delete), may_replace),
+            (FilesStep::Backup, may_restore && state.backup.is_none() && log.record.generation.epoch > 0),
+            (FilesStep::Restore, may_restore),
+            (FilesStep::TakeOver, log.is_restored),
+            (FilesStep::StopWaiting, log.awaited != [false; DRONES]),
+            (FilesStep::Age, may_collect && !(is_replacing && log.holder.is_some())),
+            (FilesStep::Mark, may_collect && state.marked.is_none()),
+            (FilesStep::Sweep, state.marked.is_some()),
         ];
         steps.extend(possible.into_iter().filter_map(|(step, is_possible)| is_possible.then_some(step)));
     }
 
-    fn next_state(&self, state: &State, step: Step) -> Option<State> {
+    fn next_state(&self, state: &State, step: FilesStep) -> Option<State> {
         let mut next = State { reached: None, ..state.clone() };
         self.take(&mut next, step)?;
         next.watch_record();

@@ -3,7 +3,7 @@
 use holdfast_types::files::{OnLoss, SaveKind, TroubleKind};
 
 use super::state::{DRONES, Link, State};
-use super::{Files, Step};
+use super::{Files, FilesStep};
 
 /// More steps than a start or a save takes if nothing interferes.
 const STEPS_MAX: usize = 16;
@@ -17,7 +17,7 @@ impl Files {
         for drone in &mut state.drones {
             (drone.link, drone.lacks_store) = (Link::Heard, false);
         }
-        self.take(&mut state, Step::TakeOver);
+        self.take(&mut state, FilesStep::TakeOver);
         for attempt in 0..ATTEMPTS_MAX {
             self.settle(&mut state);
             // A drain would wait for this record forever.
@@ -29,9 +29,9 @@ impl Files {
             let runs = state.truth.runs;
             let mut drones = (0..DRONES).map(|drone| (drone + attempt) % DRONES);
             if let Some(drone) = drones.find(|drone| self.may_place(&state, *drone, true)) {
-                self.take(&mut state, Step::Acquire(drone));
+                self.take(&mut state, FilesStep::Acquire(drone));
                 self.finish(&mut state, drone);
-                self.take(&mut state, Step::Free);
+                self.take(&mut state, FilesStep::Free);
             }
             if state.truth.runs > runs {
                 self.settle(&mut state);
@@ -61,7 +61,7 @@ impl Files {
             && !state.log.record.is_current(state.log.epoch)
             && state.head().is_some_and(|head| head.is_intermediate());
         if is_damaged || awaits_unknown_home {
-            for step in [Step::Replace(SaveKind::Delete), Step::Deliver(0), Step::Free] {
+            for step in [FilesStep::Replace(SaveKind::Delete), FilesStep::Deliver(0), FilesStep::Free] {
                 self.take(state, step);
             }
         } else if let Some(home) = state.home()
@@ -69,7 +69,7 @@ impl Files {
             && self.may_be_missing(state)
         {
             state.declare_lost(home);
-            self.take(state, Step::Recover(home));
+            self.take(state, FilesStep::Recover(home));
         }
     }
 
@@ -79,13 +79,13 @@ impl Files {
             self.finish(state, drone);
             self.finish(state, drone);
             self.finish(state, drone);
-            self.take(state, Step::Listed(drone));
+            self.take(state, FilesStep::Listed(drone));
         }
     }
 
     fn finish(&self, state: &mut State, drone: usize) {
         for _ in 0..STEPS_MAX {
-            self.take(state, Step::Work(drone));
+            self.take(state, FilesStep::Work(drone));
             if state.drones[drone].job.is_none() {
                 return;
             }

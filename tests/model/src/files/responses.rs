@@ -4,7 +4,7 @@
 //! since the write: the response is released as soon as one says `Saved`, and a job may be sent for any token that one has named.
 //! It never gives up. A later release or a refusal would promise less.
 
-use holdfast_types::files::Writes as Known;
+use holdfast_types::files::Writes as WritesStatus;
 
 use super::saver::Round;
 use super::state::{State, Writes};
@@ -65,12 +65,13 @@ impl State {
         let record = self.log.record.clone();
         let epoch = if self.log.is_restored { 0 } else { self.log.epoch };
         for response in &mut self.responses {
-            if let Known::AtHome { token } = record.writes_of(response.token, epoch) {
+            if let WritesStatus::AtHome { token } = record.writes_of(response.token, epoch) {
                 response.at_home |= 1 << token;
             }
         }
         self.release(|response| {
-            let head = record.head.filter(|_| record.writes_of(response.token, epoch) == Known::Saved)?;
+            let head =
+                record.head.filter(|_| record.writes_of(response.token, epoch) == WritesStatus::Saved)?;
             let is_own = head.id.generation.token == response.token;
             Some(if is_own { Milestone::ClosingSave } else { Milestone::SuccessorsSave })
         });

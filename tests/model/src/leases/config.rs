@@ -120,7 +120,7 @@ pub enum Way {
 
 /// One step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Step {
+pub enum LeaseStep {
     /// A tick passes, and what is overdue ends.
     Tick,
     /// A client connects, and the key is free or expired: a new backend is scheduled on the drone.

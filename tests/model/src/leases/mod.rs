@@ -106,7 +106,7 @@ use stateright::{Model, Property};
 
 use crate::Explored;
 
-pub use config::{Limits, Step, Variant, Way};
+pub use config::{LeaseStep, Limits, Variant, Way};
 pub use state::State;
 use state::{BACKENDS, Backend, BackendNumber, DRONES, Drone, Host, HostNumber, Message, Request};
 
@@ -235,7 +235,7 @@ impl Leases {
     }
 
     /// Every step that might be possible; [`Leases::step`] decides.
-    fn steps(&self, state: &State, steps: &mut Vec<Step>) {
+    fn steps(&self, state: &State, steps: &mut Vec<LeaseStep>) {
         let limits = &self.limits;
         let has_room = state.network.len() < limits.in_flight;
         let commits = state.cut.is_none();
@@ -243,23 +243,23 @@ impl Leases {
         let late = has_room.then_some(Way::Late);
         let now = commits.then_some(Way::AtOnce).or(appends.then_some(Way::Uncommitted));
         let ways = || now.into_iter().chain(late);
-        steps.push(Step::Tick);
+        steps.push(LeaseStep::Tick);
         if state.acquired < limits.acquires {
             // Drones whose clocks have the same rate are exchangeable until one of them has a backend.
             let is_first =
                 state.acquired == 0 && limits.drone_rates_permille[0] == limits.drone_rates_permille[1];
             let drones = if is_first { 1 } else { DRONES as Drone };
-            steps.extend((0..drones).flat_map(|drone| now.map(|way| Step::Acquire { drone, way })));
+            steps.extend((0..drones).flat_map(|drone| now.map(|way| LeaseStep::Acquire { drone, way })));
         }
         for due in &state.store.spawns {
             let (drone, backend) = (due.drone, due.backend);
-            steps.extend([Some(Way::AtOnce), late].into_iter().flatten().map(|way| Step::Spawn {
+            steps.extend([Some(Way::AtOnce), late].into_iter().flatten().map(|way| LeaseStep::Spawn {
                 drone,
                 backend,
                 way,
             }));
             if limits.refusals {
-                steps.push(Step::Refuse { drone, backend });
+                steps.push(LeaseStep::Refuse { drone, backend });
             }
         }
         for (number, host) in state.hosts() {
@@ -269,31 +269,33 @@ impl Leases {
                 // A registration is proposed once. One that follows a lost one stands for another session.
                 let is_own = |request: &Request| matches!(request, Request::Register { session, .. } if *session == host.session);
                 if !state.pending().any(is_own) {
-                    steps.extend(ways().map(|way| Step::Register { host: number, way }));
+                    steps.extend(ways().map(|way| LeaseStep::Register { host: number, way }));
                 }
             } else if registered.session == host.session && !registered.is_listed {
                 let lists = (0..1 << BACKENDS).filter(|ended| ended & !host.running() == 0);
                 steps.extend(
-                    lists.flat_map(|ended| ways().map(move |way| Step::List { host: number, ended, way })),
+                    lists.flat_map(|ended| {
+                        ways().map(move |way| LeaseStep::List { host: number, ended, way })
+                    }),
                 );
             }
             for (backend, known) in host.backends.iter().enumerate() {
                 let backend = backend as u8;
                 if matches!(known, Backend::Runs { .. }) {
-                    steps.extend(ways().map(|way| Step::Exit { host: number, backend, way }));
-                    steps.extend(ways().map(|way| Step::Renew { host: number, backend, way }));
+                    steps.extend(ways().map(|way| LeaseStep::Exit { host: number, backend, way }));
+                    steps.extend(ways().map(|way| LeaseStep::Renew { host: number, backend, way }));
                     if commits && has_room {
-                        steps.push(Step::Renew { host: number, backend, way: Way::AnswerLate });
+                        steps.push(LeaseStep::Renew { host: number, backend, way: Way::AnswerLate });
                     }
                 }
                 if known.reported_as_over().is_some() {
-                    steps.extend(ways().map(|way| Step::Report { host: number, backend, way }));
+                    steps.extend(ways().map(|way| LeaseStep::Report { host: number, backend, way }));
                 }
             }
         }
         for (message, in_flight) in state.network.iter().enumerate() {
             let message = message as u8;
-            steps.push(Step::Lose { message });
+            steps.push(LeaseStep::Lose { message });
             let repeats = match in_flight {
                 Message::ToLog(_) if !commits => continue,
                 Message::ToLog(Request::Renew { .. } | Request::Register { .. })
@@ -301,55 +303,55 @@ impl Leases {
                 | Message::Renewed { .. } => false,
                 Message::ToLog(_) => true,
             };
-            steps.push(Step::Arrive { message, again: false });
+            steps.push(LeaseStep::Arrive { message, again: false });
             if repeats {
-                steps.push(Step::Arrive { message, again: true });
+                steps.push(LeaseStep::Arrive { message, again: true });
             }
         }
         self.steps_of_controllers(state, steps);
     }
 
     /// What can happen to a drone process.
-    fn steps_of(&self, state: &State, number: HostNumber, host: &Host, steps: &mut Vec<Step>) {
+    fn steps_of(&self, state: &State, number: HostNumber, host: &Host, steps: &mut Vec<LeaseStep>) {
         if state.restarts < self.limits.restarts {
-            steps.push(Step::Restart(number));
+            steps.push(LeaseStep::Restart(number));
             if self.limits.downgrades && host.own_leases {
-                steps.push(Step::Downgrade(number));
+                steps.push(LeaseStep::Downgrade(number));
             }
             if self.limits.other_machines {
-                steps.push(Step::StartElsewhere(number));
+                steps.push(LeaseStep::StartElsewhere(number));
             }
         }
         if state.reconnects < self.limits.reconnects && host.is_registered {
-            steps.push(Step::Reconnect(number));
+            steps.push(LeaseStep::Reconnect(number));
         }
     }
 
     /// What can happen to the controllers.
-    fn steps_of_controllers(&self, state: &State, steps: &mut Vec<Step>) {
+    fn steps_of_controllers(&self, state: &State, steps: &mut Vec<LeaseStep>) {
         if state.restores < self.limits.restores && state.acquired > 0 {
-            steps.push(Step::Restore);
+            steps.push(LeaseStep::Restore);
         }
         let may_change = state.leader_changes < self.limits.leader_changes;
         if may_change && state.lost_disks < self.limits.lost_disks && !state.is_vacant {
-            steps.push(Step::LoseDisk);
+            steps.push(LeaseStep::LoseDisk);
         }
         let Some(cut) = &state.cut else {
             if may_change {
-                steps.push(Step::CutOff);
+                steps.push(LeaseStep::CutOff);
             }
             if state.is_vacant {
-                steps.push(Step::Replace);
+                steps.push(LeaseStep::Replace);
             }
             return;
         };
-        steps.push(Step::Heal);
+        steps.push(LeaseStep::Heal);
         if may_change && cut.appended.is_some() {
-            steps.push(Step::ElectAgain);
+            steps.push(LeaseStep::ElectAgain);
         }
         // With one disk lost, the vote of the deposed leader is needed, which has a longer log then.
         if may_change && (!state.is_vacant || cut.appended.is_none()) {
-            steps.push(Step::Elect);
+            steps.push(LeaseStep::Elect);
         }
     }
 }
@@ -361,7 +363,7 @@ impl Explored for Leases {
 
 impl Model for Leases {
     type State = State;
-    type Action = Step;
+    type Action = LeaseStep;
 
     fn init_states(&self) -> Vec<State> {
         let host = |drone| Host::first(drone, self.limits.has_own_timelines());
@@ -386,13 +388,13 @@ impl Model for Leases {
         }]
     }
 
-    fn actions(&self, state: &State, actions: &mut Vec<Step>) {
+    fn actions(&self, state: &State, actions: &mut Vec<LeaseStep>) {
         if state.violations.is_empty() && !self.is_over(state) {
             self.steps(state, actions);
         }
     }
 
-    fn next_state(&self, state: &State, step: Step) -> Option<State> {
+    fn next_state(&self, state: &State, step: LeaseStep) -> Option<State> {
         self.step(state, step).filter(|next| next != state)
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::config::{Step, Variant, Way};
+use super::config::{LeaseStep, Variant, Way};
 use super::drone::{Grant, Spawned};
 use super::state::{
     Appended, Backend, BackendNumber, Cut, DRONES, Drone, Host, HostNumber, Message, Request, State,
@@ -12,59 +12,59 @@ use super::{Leases, Violation, commands};
 
 impl Leases {
     /// The state after a step, or none if the step is not possible.
-    pub(crate) fn step(&self, state: &State, step: Step) -> Option<State> {
+    pub(crate) fn step(&self, state: &State, step: LeaseStep) -> Option<State> {
         let mut next = state.clone();
         match step {
-            Step::Tick => self.tick(&mut next),
-            Step::Acquire { drone, way } => {
+            LeaseStep::Tick => self.tick(&mut next),
+            LeaseStep::Acquire { drone, way } => {
                 let backend = next.acquired;
                 self.send(&mut next, Request::Acquire { drone, backend }, way)?;
             }
-            Step::Spawn { drone, backend, way } => self.send_spawn(&mut next, drone, backend, way)?,
-            Step::Refuse { drone, backend } => {
+            LeaseStep::Spawn { drone, backend, way } => self.send_spawn(&mut next, drone, backend, way)?,
+            LeaseStep::Refuse { drone, backend } => {
                 *self.spawned_on(&mut next, drone, backend)?.0 = Backend::Refused;
             }
-            Step::Renew { host, backend, way } => self.renew(&mut next, host, backend, way)?,
-            Step::Report { host, backend, way } => self.report(&mut next, host, backend, way)?,
-            Step::Exit { host, backend, way } => {
+            LeaseStep::Renew { host, backend, way } => self.renew(&mut next, host, backend, way)?,
+            LeaseStep::Report { host, backend, way } => self.report(&mut next, host, backend, way)?,
+            LeaseStep::Exit { host, backend, way } => {
                 *next.host_mut(host)?.backends.get_mut(usize::from(backend))? = Backend::Over;
                 self.report(&mut next, host, backend, way)?;
             }
-            Step::Restart(host) => self.restart(&mut next, host)?,
-            Step::Downgrade(host) => self.downgrade(&mut next, host)?,
-            Step::StartElsewhere(host) => self.start_elsewhere(&mut next, host)?,
-            Step::Reconnect(host) => {
+            LeaseStep::Restart(host) => self.restart(&mut next, host)?,
+            LeaseStep::Downgrade(host) => self.downgrade(&mut next, host)?,
+            LeaseStep::StartElsewhere(host) => self.start_elsewhere(&mut next, host)?,
+            LeaseStep::Reconnect(host) => {
                 let session = next.sessions;
                 let host = next.host_mut(host)?;
                 (host.session, host.is_registered) = (session, false);
                 next.sessions += 1;
                 next.reconnects += 1;
             }
-            Step::Register { host, way } => {
+            LeaseStep::Register { host, way } => {
                 let host = *next.host_mut(host)?;
                 let may_resume = host.own_leases && self.limits.reconnects > 0;
                 let request = host.registration(may_resume.then(|| host.digested(&next.store)));
                 self.send(&mut next, request, way)?;
             }
-            Step::List { host, ended, way } => self.list(&mut next, host, ended, way)?,
-            Step::Arrive { message, again } => self.arrive(&mut next, message, again)?,
-            Step::Lose { message } => {
+            LeaseStep::List { host, ended, way } => self.list(&mut next, host, ended, way)?,
+            LeaseStep::Arrive { message, again } => self.arrive(&mut next, message, again)?,
+            LeaseStep::Lose { message } => {
                 next.network.remove(usize::from(message));
             }
-            Step::CutOff => next.cut = Some(Cut::default()),
-            Step::Heal => self.heal(&mut next, false)?,
-            Step::ElectAgain => {
+            LeaseStep::CutOff => next.cut = Some(Cut::default()),
+            LeaseStep::Heal => self.heal(&mut next, false)?,
+            LeaseStep::ElectAgain => {
                 self.heal(&mut next, true)?;
                 next.leader_changes += 1;
             }
-            Step::Elect => self.elect(&mut next),
-            Step::LoseDisk => {
+            LeaseStep::Elect => self.elect(&mut next),
+            LeaseStep::LoseDisk => {
                 self.elect(&mut next);
                 next.lost_disks += 1;
                 next.is_vacant = true;
             }
-            Step::Replace => next.is_vacant = false,
-            Step::Restore => self.restore(&mut next),
+            LeaseStep::Replace => next.is_vacant = false,
+            LeaseStep::Restore => self.restore(&mut next),
         }
         self.settle(&mut next);
         Some(next)

@@ -142,7 +142,7 @@ pub(crate) fn sound<T>(result: Result<T, StateError>) -> T {
 }
 
 #[derive(Default)]
-struct Known {
+struct StoreCache {
     stores: HashMap<u64, Arc<Store>>,
     changes: HashMap<(u64, Change), (Arc<Store>, Effect)>,
 }
@@ -151,7 +151,7 @@ struct Known {
 pub(crate) struct Machine {
     limits: Limits,
     variants: Vec<Variant>,
-    known: Mutex<Known>,
+    known: Mutex<StoreCache>,
 }
 
 impl Machine {
@@ -226,7 +226,7 @@ impl Machine {
         after
     }
 
-    fn intern(&self, known: &mut Known, rows: &MemState) -> Arc<Store> {
+    fn intern(&self, known: &mut StoreCache, rows: &MemState) -> Arc<Store> {
         let store = self.read(self.canonical(rows));
         match known.stores.entry(store.digest) {
             Entry::Occupied(same) => same.get().clone(),

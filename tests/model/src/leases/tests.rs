@@ -20,11 +20,11 @@ fn with_all_disks(state: &State) -> State {
 }
 
 /// What leads to the same state without the loss of a disk.
-fn without_loss(state: &State, step: Step) -> Vec<Step> {
+fn without_loss(state: &State, step: LeaseStep) -> Vec<LeaseStep> {
     match step {
-        Step::LoseDisk if state.cut.is_none() => vec![Step::CutOff, Step::Elect],
-        Step::LoseDisk => vec![Step::Elect],
-        Step::Replace => Vec::new(),
+        LeaseStep::LoseDisk if state.cut.is_none() => vec![LeaseStep::CutOff, LeaseStep::Elect],
+        LeaseStep::LoseDisk => vec![LeaseStep::Elect],
+        LeaseStep::Replace => Vec::new(),
         step => vec![step],
     }
 }
@@ -47,7 +47,7 @@ fn a_lost_disk_allows_nothing_that_a_leader_change_does_not() {
             }
             let step = steps[random.below(steps.len() as u64) as usize];
             let Some(next) = model.step(&state, step) else { continue };
-            losses += usize::from(step == Step::LoseDisk);
+            losses += usize::from(step == LeaseStep::LoseDisk);
             let mut other = with_all_disks(&state);
             for step in without_loss(&state, step) {
                 let mut steps = Vec::new();

@@ -3,7 +3,7 @@
 use super::Controller;
 use crate::raft::{Answer, Ask, AskError, REFUSED, Raft, Simulated, StateMachine, ask};
 use crate::runtime::boot_ms;
-use holdfast_raft_store::simulated::{DiskSeen, DiskWaits, Election, Elector, Follower, LeaderLink, Pulse};
+use holdfast_raft_store::simulated::{DiskSample, DiskWaits, Election, Elector, Follower, LeaderLink, Pulse};
 use openraft::raft::TransferLeaderRequest;
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ impl Elector for Controller {
     fn may_lead(&self) -> bool {
         let waits = DiskWaits { log_ms: self.log.syncing_ms(), state_ms: None };
         let mut disk = self.disk.lock();
-        disk.judge(DiskSeen { now_ms: boot_ms(), free: None, waits }).is_none() && self.stopped().is_none()
+        disk.judge(DiskSample { now_ms: boot_ms(), free: None, waits }).is_none() && self.stopped().is_none()
     }
 
     async fn exchange(&self, member: u64, pulse: Pulse) -> Option<Pulse> {

@@ -49,7 +49,7 @@ pub struct Controller {
 impl Controller {
     /// The leader that this member follows, or is.
     pub fn leader(&self) -> Option<u64> {
-        self.election.leader().filter(|_| !self.endpoint.standing.dismissed())
+        self.election.leader().filter(|_| !self.endpoint.membership.dismissed())
     }
 
     /// Whether this member leads and can do so.
@@ -59,7 +59,7 @@ impl Controller {
 
     /// Why this member serves no one any more, if so.
     pub fn stopped(&self) -> Option<String> {
-        if self.endpoint.standing.dismissed() {
+        if self.endpoint.membership.dismissed() {
             return Some("it was removed".to_owned());
         }
         self.raft.metrics().borrow_watched().running_state.as_ref().err().map(ToString::to_string)

@@ -267,7 +267,7 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin + Send> Pipeline<'_, S> {
             } else {
                 Some(self.input.next().await)
             };
-            let to_voter = self.link.endpoint.standing.is_voter(self.link.target);
+            let to_voter = self.link.endpoint.membership.is_voter(self.link.target);
             match next {
                 Some(Some(request)) => {
                     let requests = self.gate.offer(real(request), to_voter);

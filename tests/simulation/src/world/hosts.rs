@@ -6,8 +6,8 @@ use crate::dice::Dice;
 use crate::raft::{Disk, Links, LogStore, Owner, Raft, SharedDisk, SharedState, StateMachine, shared};
 use crate::runtime::{self, Clock, boot_ms, spawn_in};
 use holdfast_raft_store::simulated::{
-    Disk as DiskName, DiskJudge, Election, Endpoint, Me, Member, Naming, Stamper, Standing, Timing, elect,
-    elect_early, raft_config,
+    Disk as DiskName, DiskJudge, Election, Endpoint, Me, Member, MembershipView, Naming, Stamper, Timing,
+    elect, elect_early, raft_config,
 };
 use holdfast_raft_store::{DiskIdentity, StoreConfig};
 use parking_lot::MutexGuard;
@@ -149,8 +149,8 @@ impl World {
         spawn_in(process, async move {
             let stamper = Arc::new(Stamper::with_clock(boot_ms));
             let members = tokio::sync::watch::Sender::default();
-            let standing = Standing::new(members.clone());
-            let endpoint = Arc::new(Endpoint::new(me, format!("http://h{host}"), standing));
+            let membership = MembershipView::new(members.clone());
+            let endpoint = Arc::new(Endpoint::new(me, format!("http://h{host}"), membership));
             let state = SharedState::open(owner, &disk, stamper.clone(), members);
             let log = LogStore::open(owner.member, &disk, state.clone(), stamper.clone());
             let start = endpoint.me.disk.starts.last().number;

@@ -119,7 +119,7 @@ impl World {
             return self.answer_peer(to, from, Err(AskError::NotSent("it is starting".to_owned())), reply);
         };
         self.connected.entry((from.start, start)).or_insert_with(|| receiver.leader_link.opened(from.member));
-        if self.options.checks_identity && receiver.endpoint.standing.is_gone(from.member) {
+        if self.options.checks_identity && receiver.endpoint.membership.is_gone(from.member) {
             self.connected.remove(&(from.start, start));
         }
         match &ask {

@@ -405,7 +405,7 @@ impl World {
         let registers_again = session.awaits_level && controller.format_level() >= FORMAT_LEVEL_OWN_LEASES;
         if fails
             || registers_again
-            || controller.endpoint.standing.dismissed()
+            || controller.endpoint.membership.dismissed()
             || now_ns - heard_ns > SILENCE_MAX_NS
         {
             return self.end_session(number, false);

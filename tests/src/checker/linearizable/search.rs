@@ -1,6 +1,6 @@
 //! The search for an order of steps.
 
-use super::steps::{Kind, Step};
+use super::steps::{Kind, TimedStep};
 use super::{Events, NotLinearizable, Rules};
 use crate::checker::history::Operation;
 use std::collections::HashSet;
@@ -59,7 +59,7 @@ pub(super) struct Stuck {
 
 /// What a step makes of a state, if it can happen in it. All steps that are left end after `soonest_end_us`, so an expiry that
 /// is possible by then can come before them.
-fn apply(state: State, step: &Step, rules: Rules, soonest_end_us: u64) -> Option<(State, Events)> {
+fn apply(state: State, step: &TimedStep, rules: Rules, soonest_end_us: u64) -> Option<(State, Events)> {
     let (lease, none) = (state.lease, Events::default());
     let may_be_over = match lease {
         Lease::Held { until_us, .. } => until_us <= soonest_end_us,
@@ -117,7 +117,7 @@ impl Point {
     }
 
     /// The steps that are left, and the soonest end of them.
-    fn left(&self, steps: &[Step]) -> (Vec<usize>, u64) {
+    fn left(&self, steps: &[TimedStep]) -> (Vec<usize>, u64) {
         let mut soonest_end_us = u64::MAX;
         let mut left = Vec::new();
         for (at, step) in steps.iter().enumerate() {
@@ -136,7 +136,7 @@ impl Point {
 }
 
 /// Looks for an order, and counts what happens in it.
-pub(super) fn search(steps: &[Step], rules: Rules) -> Result<Events, Stuck> {
+pub(super) fn search(steps: &[TimedStep], rules: Rules) -> Result<Events, Stuck> {
     let state = State { lease: Lease::Free, token: 0 };
     let done = vec![0; steps.len().div_ceil(64)].into_boxed_slice();
     let begin = Point { done, count: 0, state, events: Events::default() };
@@ -176,7 +176,7 @@ pub(super) fn search(steps: &[Step], rules: Rules) -> Result<Events, Stuck> {
 
 impl Stuck {
     /// Says how far an order goes and what cannot follow.
-    pub(super) fn explain(&self, steps: &[Step], operations: &[Operation]) -> NotLinearizable {
+    pub(super) fn explain(&self, steps: &[TimedStep], operations: &[Operation]) -> NotLinearizable {
         if self.given_up {
             return NotLinearizable::Undecided(self.states);
         }

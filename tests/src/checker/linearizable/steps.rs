@@ -35,7 +35,7 @@ pub(super) enum Kind {
 
 /// Something that happened at one moment from `call_us` to `return_us`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Step {
+pub(super) struct TimedStep {
     pub(super) call_us: u64,
     /// `u64::MAX` if it may not have happened at all.
     pub(super) return_us: u64,
@@ -46,7 +46,7 @@ pub(super) struct Step {
 
 /// What the history says of a backend.
 #[derive(Debug, Clone, Copy)]
-struct Known {
+struct BackendFacts {
     number: usize,
     token: u64,
     /// By then it had got the key.
@@ -67,13 +67,14 @@ fn named(operation: &Operation) -> Option<(&Holder, u64)> {
     }
 }
 
-fn known_backends(operations: &[Operation]) -> Result<BTreeMap<&str, Known>, String> {
-    let mut known: BTreeMap<&str, Known> = BTreeMap::new();
+fn known_backends(operations: &[Operation]) -> Result<BTreeMap<&str, BackendFacts>, String> {
+    let mut known: BTreeMap<&str, BackendFacts> = BTreeMap::new();
     let mut owners: BTreeMap<u64, &str> = BTreeMap::new();
     for operation in operations {
         let Some((Holder { backend, token }, by_us)) = named(operation) else { continue };
         let number = known.len();
-        let entry = known.entry(backend).or_insert(Known { number, token: *token, acquired_by_us: by_us });
+        let entry =
+            known.entry(backend).or_insert(BackendFacts { number, token: *token, acquired_by_us: by_us });
         if entry.token != *token {
             return Err(format!("{backend} has the tokens {} and {token}: {operation:?}", entry.token));
         }
@@ -87,13 +88,13 @@ fn known_backends(operations: &[Operation]) -> Result<BTreeMap<&str, Known>, Str
 }
 
 /// The steps in the order of their beginnings; an error is a history that no order can explain.
-pub(super) fn steps_of(operations: &[Operation]) -> Result<Vec<Step>, String> {
+pub(super) fn steps_of(operations: &[Operation]) -> Result<Vec<TimedStep>, String> {
     let known = known_backends(operations)?;
     let number = |holder: &Holder| known[holder.backend.as_str()].number;
     let (mut steps, mut acquired) = (Vec::new(), vec![false; known.len()]);
     for (at, operation) in operations.iter().enumerate() {
         let (call_us, answered_us) = (operation.began_us, operation.ended_us);
-        let mut add = |return_us, kind| steps.push(Step { call_us, return_us, kind, operation: at });
+        let mut add = |return_us, kind| steps.push(TimedStep { call_us, return_us, kind, operation: at });
         match (&operation.action, answered_us) {
             (Action::Connect { offered, holder }, _) => {
                 let found_other = holder.as_ref().filter(|holder| holder.backend != *offered);

@@ -76,7 +76,7 @@ pub(crate) async fn answer(
     loop {
         let backend = &route.backend;
         record.set_backend(&backend.id);
-        let in_use = InUse::new(&route, &proxy.places).ok_or(Own::Busy)?;
+        let in_use = InUse::new(&route, &proxy.slots).ok_or(Own::Busy)?;
         let delivery = Delivery::Once { connect_within: left() };
         request = match forward(backend, request, delivery, &proxy.limits).await {
             Ok(responded) => {

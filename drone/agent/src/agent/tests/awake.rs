@@ -18,7 +18,7 @@ fn poll(script: &mut Script, seconds: u32) -> Option<(i64, u64, u64)> {
     let mut last = None;
     for _ in 0..seconds {
         script.now += 1_000;
-        script.step(Input::Connections(vec![("ba".into(), 7, Some(Seen::default()))]));
+        script.step(Input::Connections(vec![("ba".into(), 7, Some(PortActivity::default()))]));
         let notice = script.messages().find_map(|message| match message {
             MessageFromDrone::BackendActivity(it) => {
                 Some((it.activity_id, it.backends[0].connections, it.backends[0].idle_ms))

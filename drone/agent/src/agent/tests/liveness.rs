@@ -2,7 +2,7 @@
 
 use super::script::{Script, record};
 use super::*;
-use crate::journal::Fate;
+use crate::journal::DirVerdict;
 use holdfast_api::BackendState;
 use holdfast_api::http::LiveCheck;
 
@@ -69,7 +69,7 @@ fn the_check_comes_from_the_spawn_or_from_the_journal() {
     let live = Some(check);
     assert!(first.effects.iter().any(|e| matches!(e, Effect::Create(spawn) if spawn.options.live == live)));
     let mut next = Script::new(&["ba"]);
-    next.looked("ba", Fate::Guarded(Record { live: live.clone(), ..record("ba", "k") }), None);
+    next.looked("ba", DirVerdict::Guarded(Record { live: live.clone(), ..record("ba", "k") }), None);
     assert!(next.effects.iter().any(|e| matches!(e, Effect::Connect { live: its, .. } if *its == live)));
 }
 

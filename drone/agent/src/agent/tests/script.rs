@@ -1,7 +1,7 @@
 //! An agent that is led step by step.
 
 use super::*;
-use crate::journal::Fate;
+use crate::journal::DirVerdict;
 use holdfast_api::drone::BackendsPage;
 
 /// An agent and what it did in the latest step.
@@ -68,14 +68,19 @@ impl Script {
         self.step(Input::EndNoted { backend: id.into(), kind: Some(kind) })
     }
 
-    pub(super) fn looked(&mut self, id: &str, fate: Fate, end: Option<TerminationKind>) -> &mut Self {
+    pub(super) fn looked(
+        &mut self,
+        id: &str,
+        verdict: DirVerdict,
+        end: Option<TerminationKind>,
+    ) -> &mut Self {
         let end = end.map(|kind| EndNote {
             boot_id: "boot-1".into(),
             kind,
             reason: TerminationReason::External,
             kill_boot_ms: self.now + 5_000,
         });
-        let judged = Some(Box::new(Judged { fate, end }));
+        let judged = Some(Box::new(Judged { verdict, end }));
         self.step(Input::Looked { backend: id.into(), judged })
     }
 
@@ -156,6 +161,6 @@ pub(super) fn record(id: &str, key: &str) -> Record {
     }
 }
 
-pub(super) fn guarded(id: &str) -> Fate {
-    Fate::Guarded(record(id, &format!("key-{id}")))
+pub(super) fn guarded(id: &str) -> DirVerdict {
+    DirVerdict::Guarded(record(id, &format!("key-{id}")))
 }

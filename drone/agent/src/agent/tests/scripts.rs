@@ -2,7 +2,7 @@
 
 use super::script::{Script, guarded, record};
 use super::*;
-use crate::journal::{Boot, Content, Damage, Fate, Found, judge};
+use crate::journal::{Boot, Content, Damage, DirVerdict, Found, judge};
 use holdfast_api::drone::{RenewKeysResponse, RenewedKey};
 
 use TerminationKind::{Hard, Soft};
@@ -280,9 +280,9 @@ fn only_the_newest_session_counts() {
 #[test]
 fn one_bad_directory_delays_nothing_else() {
     let mut script = Script::new(&["damaged", "stuck", "ending", "well"]);
-    script.looked("damaged", Fate::Damaged(Damage::Missing), None);
+    script.looked("damaged", DirVerdict::Damaged(Damage::Missing), None);
     assert!(script.effects.contains(&Effect::EndLeft { backend: "damaged".into() }));
-    script.looked("ending", Fate::Unguarded(record("ending", "key-ending")), None);
+    script.looked("ending", DirVerdict::Unguarded(record("ending", "key-ending")), None);
     script.looked("well", guarded("well"), None);
     script.greeted("well");
     assert!(script.effects.iter().any(|e| matches!(e, Effect::Adopt { backend, .. } if backend == "well")));
@@ -306,7 +306,7 @@ fn one_bad_directory_delays_nothing_else() {
 #[test]
 fn a_remnant_that_does_not_end_delays_its_key_only_until_the_expiry() {
     let mut script = Script::new(&["ba"]);
-    script.looked("ba", Fate::Unguarded(record("ba", "k")), None);
+    script.looked("ba", DirVerdict::Unguarded(record("ba", "k")), None);
     script.after(59_000);
     script.spawn("bb", "k").does_nothing();
     // The expiry, and the time that the lease allows for a kill.
@@ -323,7 +323,8 @@ fn a_connection_does_not_take_back_an_idle_end_that_has_begun() {
         .created("ba")
         .observe("ba", Observation::Started)
         .observe("ba", Observation::Ready);
-    let seen = |open| Input::Connections(vec![("ba".into(), 7, Some(Seen { open, closed_ago_ms: None }))]);
+    let seen =
+        |open| Input::Connections(vec![("ba".into(), 7, Some(PortActivity { open, closed_ago_ms: None }))]);
     script.step(seen(0));
     let notice = script.messages().find_map(|message| match message {
         MessageFromDrone::BackendActivity(activity) => Some(activity.activity_id),
@@ -406,7 +407,7 @@ fn a_backend_that_turns_out_to_be_finished_delays_its_key_no_more() {
     script.looked("ba", guarded("ba"), None);
     script.spawn("bb", "key-ba").does_nothing();
     script.step(Input::GuardEnded { backend: "ba".into() });
-    script.looked("ba", Fate::Finished, None);
+    script.looked("ba", DirVerdict::Finished, None);
     script.spawn("bb", "key-ba").created("bb");
     assert!(script.starts("bb"));
 }
@@ -426,18 +427,18 @@ fn a_guard_that_is_to_kill_and_does_not_greet_is_killed() {
 
 #[test]
 fn what_may_run_on_another_machine_is_named_and_never_reported() {
-    left_to_its_expiry(Fate::Elsewhere(record("ba", "k")));
+    left_to_its_expiry(DirVerdict::Elsewhere(record("ba", "k")));
 }
 
 #[test]
 fn what_a_newer_drone_has_started_is_named_and_never_reported() {
-    left_to_its_expiry(Fate::Newer(2));
+    left_to_its_expiry(DirVerdict::Newer(2));
 }
 
 /// Nothing of it is started, ended or reported until its key has certainly expired.
-fn left_to_its_expiry(fate: Fate) {
+fn left_to_its_expiry(verdict: DirVerdict) {
     let mut script = Script::new(&["ba"]);
-    script.looked("ba", fate, None);
+    script.looked("ba", verdict, None);
     assert!(!script.effects.iter().any(|e| matches!(e, Effect::EndLeft { .. } | Effect::Connect { .. })));
     assert!(script.reported().is_empty());
     assert_eq!(script.page().map(|page| page.backends.len()), Some(1));
@@ -455,7 +456,7 @@ fn left_to_its_expiry(fate: Fate) {
 #[test]
 fn what_may_have_left_unmarked_processes_is_never_reported() {
     let mut script = Script::new(&["ba"]);
-    script.looked("ba", Fate::Unguarded(record("ba", "k")), None);
+    script.looked("ba", DirVerdict::Unguarded(record("ba", "k")), None);
     assert_eq!(script.page().map(|page| page.backends.len()), Some(1));
     script.step(Input::LeftEnded { backend: "ba".into(), left: Left::Unknown });
     assert!(script.reported().is_empty());
@@ -502,7 +503,7 @@ fn the_shorter_lease_of_another_cluster_does_not_apply_to_an_adopted_backend() {
 #[test]
 fn a_remnant_delays_a_move_to_another_cluster_only_until_its_key_expires() {
     let mut script = Script::new(&["ba"]);
-    script.looked("ba", Fate::Unguarded(record("ba", "k")), None);
+    script.looked("ba", DirVerdict::Unguarded(record("ba", "k")), None);
     script.step(Input::Connected { session: 2, handshake: handshake("c-2") });
     // A later session does not make it longer.
     script.after(30_000);

@@ -70,7 +70,7 @@ impl Drone {
     }
 
     fn seen(&mut self, id: &str, open: u64) {
-        let seen = Some(Seen { open, closed_ago_ms: None });
+        let seen = Some(PortActivity { open, closed_ago_ms: None });
         self.step("connections of one", Input::Connections(vec![(id.into(), 7, seen)]));
         let (activity_id, again) = (self.activity_id, Vec::new());
         self.step("activity acknowledged", message(1, MessageToDrone::AckActivity { activity_id, again }));

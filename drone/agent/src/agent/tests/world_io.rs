@@ -4,7 +4,7 @@ use super::script::record;
 use super::world::{Dir, Guard, Io, World};
 use super::*;
 use crate::FileId;
-use crate::journal::Fate;
+use crate::journal::DirVerdict;
 use crate::proof::{Evidence, Proof};
 use holdfast_types::guard::Report;
 
@@ -148,17 +148,17 @@ impl World {
     fn judge(&self, backend: &str) -> Judged {
         let dir = self.disk.get(backend).cloned().unwrap_or_default();
         let guarded = self.is_reachable(backend);
-        let fate = match dir.record {
-            None if guarded => Fate::Damaged(crate::journal::Damage::Missing),
-            None => Fate::Finished,
-            Some(_) if dir.damaged => Fate::Damaged(crate::journal::Damage::Content("damaged".into())),
-            Some(record) if record.boot_id != self.boot_id() => Fate::OtherBoot(record),
-            Some(record) if guarded => Fate::Guarded(record),
+        let verdict = match dir.record {
+            None if guarded => DirVerdict::Damaged(crate::journal::Damage::Missing),
+            None => DirVerdict::Finished,
+            Some(_) if dir.damaged => DirVerdict::Damaged(crate::journal::Damage::Content("damaged".into())),
+            Some(record) if record.boot_id != self.boot_id() => DirVerdict::OtherBoot(record),
+            Some(record) if guarded => DirVerdict::Guarded(record),
             Some(record) => match dir.outcome {
-                Some(reports) => Fate::Ended(record, reports),
-                None => Fate::Unguarded(record),
+                Some(reports) => DirVerdict::Ended(record, reports),
+                None => DirVerdict::Unguarded(record),
             },
         };
-        Judged { fate, end: dir.note }
+        Judged { verdict, end: dir.note }
     }
 }

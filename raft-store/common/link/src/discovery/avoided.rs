@@ -59,7 +59,8 @@ mod tests {
 
     #[test]
     fn a_controller_that_keeps_failing_is_tried_ever_more_rarely() {
-        let (mut avoided, mut now) = (Avoided::default(), Instant::now());
+        let mut avoided = Avoided::default();
+        let mut now = Instant::now();
         assert_eq!([(); 6].map(|()| fail(&mut avoided, &mut now)), [5, 20, 80, 320, 600, 600]);
         now += PROBATION;
         assert_eq!(fail(&mut avoided, &mut now), 5);
@@ -67,7 +68,8 @@ mod tests {
 
     #[test]
     fn failures_in_quick_succession_count_as_one() {
-        let (mut avoided, mut now) = (Avoided::default(), Instant::now());
+        let mut avoided = Avoided::default();
+        let mut now = Instant::now();
         for _ in 0..100 {
             avoided.failed("a", now);
             now += Duration::from_secs(2);

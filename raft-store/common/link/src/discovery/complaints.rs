@@ -34,7 +34,8 @@ mod tests {
 
     #[test]
     fn a_lasting_problem_is_due_once_a_minute_for_each_controller() {
-        let (mut complaints, start) = (Complaints::default(), Instant::now());
+        let mut complaints = Complaints::default();
+        let start = Instant::now();
         assert!(complaints.is_due("a", "refused", start) && complaints.is_due("b", "refused", start));
         assert!(!complaints.is_due("a", "refused", start + REPEAT_AFTER / 2));
         assert!(complaints.is_due("b", "expired", start + REPEAT_AFTER / 2));

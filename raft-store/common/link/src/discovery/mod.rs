@@ -93,16 +93,17 @@ impl Answer {
     }
 }
 
+/// A client that talks to controllers directly: it uses no HTTP proxy and follows no redirect.
+fn http_client(tls: &ClientTls, connect: Duration, total: Duration) -> reqwest::Result<reqwest::Client> {
+    let builder = holdfast_resolver::http::client(connect).use_preconfigured_tls(tls.config());
+    builder.timeout(total).redirect(reqwest::redirect::Policy::none()).no_proxy().build()
+}
+
 impl Discovery {
     /// Knows these controllers.
     pub fn new(mut given: Vec<ControllerUrl>, tls: ClientTls) -> Result<Self, reqwest::Error> {
         given.truncate(CONTROLLERS_MAX);
-        let http = holdfast_resolver::http::client(CONNECT_TIMEOUT)
-            .use_preconfigured_tls(tls.config())
-            .timeout(ANSWER_TIMEOUT)
-            .redirect(reqwest::redirect::Policy::none())
-            .no_proxy()
-            .build()?;
+        let http = http_client(&tls, CONNECT_TIMEOUT, ANSWER_TIMEOUT)?;
         let learned = Learned { members: Vec::new(), version: 0, credentials: Credentials::new(&given) };
         Ok(Self {
             http,
@@ -190,7 +191,8 @@ impl Discovery {
             let Some(answer) = answer.filter(wanted) else { continue };
             pending.extend(answer.leader.clone().and_then(&mut ask_once));
             // An avoided controller must not end the wait at once: a broken one nearby would hide a working one far away.
-            let (is_usable, leads) = (!self.is_avoided(&answer.url), answer.leads());
+            let is_usable = !self.is_avoided(&answer.url);
+            let leads = answer.leads();
             answers.push(answer);
             if is_usable && leads {
                 break;

@@ -196,10 +196,7 @@ impl Discovery {
         body: &[u8],
     ) -> String {
         // The body is missing if it did not arrive together with the head.
-        let reason = match serde_json::from_slice::<ApiError>(body) {
-            Ok(error) => format!("HTTP {status}: {:.REASON_CHARS_MAX$}", error.message),
-            Err(_) => format!("HTTP {status}"),
-        };
+        let reason = refusal_text(status, body);
         if self.complaints.lock().is_due(controller, &reason, Instant::now()) {
             let refused = match self.learned.lock().credentials.token(controller) {
                 Some(_) => "this program with the access token from --token-file, HOLDFAST_TOKEN or its URL",
@@ -213,6 +210,14 @@ impl Discovery {
             );
         }
         reason
+    }
+}
+
+/// The status of a controller's refusal, with its reason if the body has one.
+pub(super) fn refusal_text(status: StatusCode, body: &[u8]) -> String {
+    match serde_json::from_slice::<ApiError>(body) {
+        Ok(error) => format!("HTTP {status}: {:.REASON_CHARS_MAX$}", error.message),
+        Err(_) => format!("HTTP {status}"),
     }
 }
 

@@ -1,8 +1,9 @@
 //! Asks a controller whether it accepts a drone's URL, certificates and token. It opens the drone's socket but sends no handshake,
 //! which would replace the session of the drone that is running.
 
-use crate::discovery::percent_encoded;
-use holdfast_api::{ApiError, ControllerUrl};
+use super::http_client;
+use super::socket::{percent_encoded, refusal_text};
+use holdfast_api::ControllerUrl;
 use holdfast_tls::ClientTls;
 use reqwest::{RequestBuilder, Response, StatusCode};
 use serde_json::Value;
@@ -11,8 +12,6 @@ use std::time::Duration;
 
 /// Longest time for each of the three requests.
 const REQUEST_MAX: Duration = Duration::from_secs(5);
-/// Most characters that are shown of a controller's reason for a refusal.
-const REASON_CHARS_MAX: usize = 512;
 
 /// What a controller that accepts a drone's socket says. A `--forward-auth` service may withhold both fields.
 #[derive(Debug)]
@@ -25,13 +24,7 @@ pub struct Acceptance {
 
 /// Tries the controller at `url` as a drone of `cluster`. The error says why that drone would get no session there.
 pub async fn try_as_drone(url: &ControllerUrl, tls: &ClientTls, cluster: &str) -> Result<Acceptance, String> {
-    let http = holdfast_resolver::http::client(REQUEST_MAX)
-        .use_preconfigured_tls(tls.config())
-        .timeout(REQUEST_MAX)
-        .redirect(reqwest::redirect::Policy::none())
-        .no_proxy()
-        .build()
-        .map_err(|error| cause(&error))?;
+    let http = http_client(tls, REQUEST_MAX, REQUEST_MAX).map_err(|error| cause(&error))?;
     let get = |path: &str| {
         let request = http.get(format!("{}{path}", url.as_str()));
         match url.token() {
@@ -70,10 +63,7 @@ async fn field(request: RequestBuilder, name: &str) -> Result<Option<String>, St
 
 async fn refusal(response: Response) -> String {
     let status = response.status();
-    match response.json::<ApiError>().await {
-        Ok(error) => format!("HTTP {status}: {:.REASON_CHARS_MAX$}", error.message),
-        Err(_) => format!("HTTP {status}"),
-    }
+    refusal_text(status, &response.bytes().await.unwrap_or_default())
 }
 
 /// reqwest's own text only says that a request failed.

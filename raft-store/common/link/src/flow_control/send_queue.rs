@@ -155,7 +155,8 @@ impl SendQueue {
         }
         let open = if self.is_first_lane_only { 1 } else { LANES };
         let (lane, waiting) = (0..).zip(&mut self.lanes[..open]).find(|(_, it)| !it.messages.is_empty())?;
-        let (text, step) = (&waiting.messages.front()?.text, self.window.step(now));
+        let text = &waiting.messages.front()?.text;
+        let step = self.window.step(now);
         let (frame, backend) = if waiting.sent_bytes > 0 || (self.sends_parts && text.len() > step) {
             let (part, end) = part(lane, text, waiting.sent_bytes, step);
             self.window.count(part.len());
@@ -230,7 +231,8 @@ mod tests {
 
     impl Link {
         fn new(kbit: u32, round_trip_ms: u64, sends_parts: bool) -> Self {
-            let (mut queue, now) = (SendQueue::new(sends_parts), Instant::now());
+            let mut queue = SendQueue::new(sends_parts);
+            let now = Instant::now();
             queue.ping();
             Self {
                 queue,
@@ -288,7 +290,8 @@ mod tests {
                 link.queue.push(action(&name.to_string(), SPAWN_BYTES));
             }
             assert_eq!(link.names_at_end().concat(), "abcdefghij");
-            let (wait_ms, seconds) = (link.longest_wait.as_millis(), (link.now - began).as_secs_f64());
+            let wait_ms = link.longest_wait.as_millis();
+            let seconds = (link.now - began).as_secs_f64();
             assert!(wait_ms <= wait_ms_max && seconds <= seconds_max, "{kbit}: {wait_ms} ms, {seconds} s");
         }
     }

@@ -63,12 +63,12 @@ pub struct Limits {
     /// How many commands are in flight at a time.
     pub in_flight: usize,
     /// The steps that may happen besides ticks, sweeps and renewals, each any number of times.
-    pub faults: Vec<Step>,
+    pub faults: Vec<RenewalStep>,
 }
 
 /// One step. A key is known by its position, and `named` has a bit for each key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Step {
+pub enum RenewalStep {
     /// Cluster time advances.
     Tick,
     /// The leader sweeps, if a sweep is due.
@@ -162,52 +162,52 @@ impl LeaseRounds {
         LeaseRounds { limits, formed, keys, first }
     }
 
-    fn step(&self, state: &State, step: Step) -> Option<State> {
+    fn step(&self, state: &State, step: RenewalStep) -> Option<State> {
         let mut next = state.clone();
         match step {
-            Step::Tick => {
+            RenewalStep::Tick => {
                 next.store.now_ms += TICK_MS;
                 next.held = next.store.held(&self.keys);
             }
-            Step::Sweep => {
+            RenewalStep::Sweep => {
                 if let Some(sweep) = sound(next.store.view().due_sweep(next.store.now_ms)) {
                     self.enter(&mut next, sweep, 0);
                 }
                 next.check(!next.has_expired_key(), SWEPT);
             }
-            Step::Renew { named } => {
+            RenewalStep::Renew { named } => {
                 let mut waiting = VecDeque::from(Proposed::plan(&next.store, &self.keys, named));
                 while let Some(proposed) = waiting.pop_front() {
                     waiting.extend(self.renew(&mut next, &proposed));
                 }
             }
-            Step::Delay { named, command } => {
+            RenewalStep::Delay { named, command } => {
                 next.in_flight.push(Proposed::plan(&next.store, &self.keys, named).into_iter().nth(command)?);
             }
-            Step::Arrive(at) => {
+            RenewalStep::Arrive(at) => {
                 if let Some(by_name) = self.renew(&mut next, &state.in_flight[at]) {
                     next.in_flight[at] = by_name;
                 }
             }
-            Step::Lose(at) => {
+            RenewalStep::Lose(at) => {
                 next.in_flight.remove(at);
             }
-            Step::SetAllowRenew { key, allow } => {
+            RenewalStep::SetAllowRenew { key, allow } => {
                 state.held[key].filter(|held| held.is_prevented == allow)?;
                 let name = self.keys[key].name.clone();
                 self.enter(&mut next, Command::SetAllowRenew { namespace: String::new(), name, allow }, 0);
             }
-            Step::Unlist(key) => {
+            RenewalStep::Unlist(key) => {
                 state.held[key].filter(|held| !held.is_leaving)?;
                 let Key { backend, token, .. } = self.keys[key];
                 self.enter(&mut next, commands::absent(DRONE, SESSION, backend, token), 0);
             }
-            Step::Exit(key) => {
+            RenewalStep::Exit(key) => {
                 state.held[key]?;
                 let Key { backend, token, .. } = self.keys[key];
                 self.enter(&mut next, commands::report(DRONE, SESSION, backend, true, Some(token)), 1 << key);
             }
-            Step::DeclareLost => self.enter(&mut next, commands::declare_lost(DRONE, 0), u8::MAX),
+            RenewalStep::DeclareLost => self.enter(&mut next, commands::declare_lost(DRONE, 0), u8::MAX),
         }
         Some(next.with_digest())
     }
@@ -243,7 +243,7 @@ impl Explored for LeaseRounds {}
 
 impl Model for LeaseRounds {
     type State = State;
-    type Action = Step;
+    type Action = RenewalStep;
 
     fn init_states(&self) -> Vec<State> {
         let first = State {
@@ -257,23 +257,27 @@ impl Model for LeaseRounds {
         vec![first.with_digest()]
     }
 
-    fn actions(&self, state: &State, steps: &mut Vec<Step>) {
+    fn actions(&self, state: &State, steps: &mut Vec<RenewalStep>) {
         if state.violated.is_some() {
             return;
         }
-        steps.extend([Step::Tick, Step::Sweep]);
+        steps.extend([RenewalStep::Tick, RenewalStep::Sweep]);
         for named in 1..1u8 << self.keys.len() {
-            steps.push(Step::Renew { named });
+            steps.push(RenewalStep::Renew { named });
             if state.in_flight.len() < self.limits.in_flight {
                 // Each command is for at least one key.
-                steps.extend((0..named.count_ones() as usize).map(|command| Step::Delay { named, command }));
+                steps.extend(
+                    (0..named.count_ones() as usize).map(|command| RenewalStep::Delay { named, command }),
+                );
             }
         }
-        steps.extend((0..state.in_flight.len()).flat_map(|at| [Step::Arrive(at), Step::Lose(at)]));
+        steps.extend(
+            (0..state.in_flight.len()).flat_map(|at| [RenewalStep::Arrive(at), RenewalStep::Lose(at)]),
+        );
         steps.extend(&self.limits.faults);
     }
 
-    fn next_state(&self, state: &State, step: Step) -> Option<State> {
+    fn next_state(&self, state: &State, step: RenewalStep) -> Option<State> {
         self.step(state, step).filter(|next| next != state)
     }
 
@@ -293,7 +297,11 @@ impl Model for LeaseRounds {
             state.has_live_round()
                 && state.in_flight.iter().any(|proposed| proposed.is_outdated(&state.rounds))
         }));
-        if self.limits.faults.iter().any(|step| matches!(step, Step::SetAllowRenew { .. } | Step::Unlist(_)))
+        if self
+            .limits
+            .faults
+            .iter()
+            .any(|step| matches!(step, RenewalStep::SetAllowRenew { .. } | RenewalStep::Unlist(_)))
         {
             properties.push(Property::sometimes(BARRED, |_, state: &State| {
                 state.has_live_round() && state.held.iter().flatten().any(|held| held.is_barred())

@@ -1,18 +1,18 @@
 //! The runs of the rounds, and the bounds of each.
 
-use super::{LeaseRounds, Limits, Step};
+use super::{LeaseRounds, Limits, RenewalStep};
 use crate::scenarios::Scenario;
 
 fn holds(name: &'static str, limits: Limits) -> Scenario<LeaseRounds> {
     Scenario { name, model: LeaseRounds::new(limits), violates: None }
 }
 
-fn prevention(key: usize) -> Vec<Step> {
-    [false, true].map(|allow| Step::SetAllowRenew { key, allow }).to_vec()
+fn prevention(key: usize) -> Vec<RenewalStep> {
+    [false, true].map(|allow| RenewalStep::SetAllowRenew { key, allow }).to_vec()
 }
 
-fn ends(key: usize) -> Vec<Step> {
-    vec![Step::Unlist(key), Step::Exit(key), Step::DeclareLost]
+fn ends(key: usize) -> Vec<RenewalStep> {
+    vec![RenewalStep::Unlist(key), RenewalStep::Exit(key), RenewalStep::DeclareLost]
 }
 
 /// `long` are the bounds of `make model`, the others fit into the tests.
