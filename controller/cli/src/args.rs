@@ -23,7 +23,7 @@ use crate::common::{ANY_MS, MACHINE_CONFIG};
 use clap::{Parser, Subcommand};
 use holdfast_api::{ControllerUrl, request_id};
 use holdfast_logging::{Filter, Format};
-use holdfast_program::settings::{ControllerAccess, checked, duration_ms};
+use holdfast_settings::{ControllerAccess, checked, duration_ms};
 use std::ffi::OsString;
 use std::path::PathBuf;
 
@@ -159,10 +159,10 @@ pub(crate) fn read(
     args: impl IntoIterator<Item = impl Into<OsString>>,
     env: impl Fn(&str) -> Option<OsString>,
 ) -> Result<Cli, clap::Error> {
-    holdfast_program::settings::read(
+    holdfast_settings::read(
         CONFIG_VARIABLE,
         args,
-        holdfast_program::settings::with_shared_config(CONFIG_VARIABLE, env),
+        holdfast_settings::with_shared_config(CONFIG_VARIABLE, env),
     )
 }
 
@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn clap_accepts_the_command_line() {
-        holdfast_program::settings::command::<Cli>(CONFIG_VARIABLE).debug_assert();
+        holdfast_settings::command::<Cli>(CONFIG_VARIABLE).debug_assert();
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use crate::commands::{assert_fails, run, stdout};
 use axum::response::Response;
 use holdfast_api::ApiErrorKind::{ChangeUnsafe, InvalidRequest, KeyHeld, NoLeader, NotFound};
-use holdfast_program::fake_controller::{Asked, CONNECTED, Fake, json, refusal};
+use holdfast_fake_controller::{Asked, CONNECTED, Fake, json, refusal};
 use serde_json::{Value, json as value};
 use std::process::Output;
 use std::sync::{Arc, Mutex};

@@ -20,7 +20,7 @@ fn main() -> ExitCode {
     Build::set_current(env!("CARGO_PKG_VERSION"), option_env!("HOLDFAST_COMMIT"));
     let config = match Config::read(std::env::args_os(), |name| std::env::var_os(name)) {
         Ok(config) => config,
-        Err(error) => return holdfast_program::settings::report(&error),
+        Err(error) => return holdfast_settings::report(&error),
     };
     holdfast_logging::start(&config.log, config.log_format);
     tracing::info!("holdfast-proxy {}", Build::current());
@@ -53,7 +53,8 @@ fn raise_open_files() -> u64 {
 
 async fn run(config: Config, limits: Limits) -> Result<(), String> {
     let listen = |kind| signal(kind).map_err(|error: io::Error| format!("cannot receive signals: {error}"));
-    let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
+    let mut terminate = listen(SignalKind::terminate())?;
+    let mut interrupt = listen(SignalKind::interrupt())?;
     let server = Server::start(config, limits).await.map_err(|error| error.to_string())?;
     holdfast_logging::notify_started("listening");
     tokio::select! {

@@ -10,7 +10,7 @@ use holdfast_api::lease::CLOCK_RATE_TOLERANCE_PERCENT;
 use holdfast_api::limits::LIST_LIMIT_MAX;
 use holdfast_api::names::check_cluster;
 use holdfast_client::{Client, DroneFilter};
-use holdfast_program::settings::{checked, duration_ms};
+use holdfast_settings::{checked, duration_ms};
 use std::time::{Duration, Instant};
 
 /// How often `drain --wait` asks how many backends are left.

@@ -18,8 +18,8 @@ use holdfast_api::names::check_cluster;
 use holdfast_api::{ApiErrorKind, FieldError, LeaseConfig};
 use holdfast_client::{Client, ClientError, RequestOptions};
 use holdfast_files::Store;
-use holdfast_program::joining::{AuthorityDir, JoinToken, SETTINGS_FILE, program_token, random_hex};
-use holdfast_program::settings::duration_ms;
+use holdfast_joining::{AuthorityDir, JoinToken, SETTINGS_FILE, program_token, random_hex};
+use holdfast_settings::duration_ms;
 use nix::unistd::Uid;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -58,7 +58,7 @@ pub(crate) struct InitArgs {
     )]
     certificate_lifetime_ms: u64,
     /// Lease durations of keys without a --ttl; by default these. If given without renew, that is 30s
-    #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_program::settings::lease)]
+    #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_settings::lease)]
     lease: Option<LeaseConfig>,
     /// Longest --ttl of a key; by default the lease's expiry
     #[arg(long = "max-ttl", value_name = "DURATION", value_parser = duration_ms("max-ttl", 0..=u64::MAX))]

@@ -9,7 +9,7 @@ use holdfast_api::machines::{
 };
 use holdfast_api::names::check_name;
 use holdfast_client::Client;
-use holdfast_program::settings::{checked, duration_ms, number};
+use holdfast_settings::{checked, duration_ms, number};
 use serde_json::json;
 
 #[derive(Debug, Subcommand)]

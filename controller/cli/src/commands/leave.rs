@@ -15,7 +15,7 @@ use holdfast_api::http::DrainRequest;
 use holdfast_api::machine::{MachineRole, drone_name};
 use holdfast_api::time::WallTime;
 use holdfast_client::{Client, ClientError, RequestOptions};
-use holdfast_program::settings::duration_ms;
+use holdfast_settings::duration_ms;
 use serde_json::json;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};

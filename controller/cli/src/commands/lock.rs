@@ -7,7 +7,7 @@ use crate::common::{ANY_MS, CliError, Out};
 use clap::{Args, Subcommand};
 use holdfast_api::lock::{AcquireLock, HeldLock, LockLease};
 use holdfast_client::Client;
-use holdfast_program::settings::duration_ms;
+use holdfast_settings::duration_ms;
 use nix::unistd::getppid;
 use serde_json::json;
 use std::process::ExitCode;

@@ -11,7 +11,7 @@ use holdfast_api::ApiErrorKind;
 use holdfast_api::machine::{MachineRole, check_machine_name, drone_name, roles_text};
 use holdfast_api::machines::MachineInfo;
 use holdfast_client::{Client, RequestOptions};
-use holdfast_program::settings::checked;
+use holdfast_settings::checked;
 use serde_json::json;
 
 #[derive(Debug, Subcommand)]

@@ -4,7 +4,7 @@ use clap::Args;
 use holdfast_api::FieldError;
 use holdfast_api::machine::{MachineRole, check_machine_name};
 use holdfast_api::machines::check_address;
-use holdfast_program::settings::{checked, listen_addr};
+use holdfast_settings::{checked, listen_addr};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 

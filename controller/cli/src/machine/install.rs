@@ -10,7 +10,7 @@ use crate::common::format::{clean, count, shell_word};
 use crate::common::{CliError, Out, fields, progress};
 use holdfast_api::machine::{MachineRole, roles_text};
 use holdfast_client::Client;
-use holdfast_program::joining::AuthorityDir;
+use holdfast_joining::AuthorityDir;
 use serde_json::json;
 use std::net::IpAddr;
 use std::time::Duration;

@@ -4,7 +4,7 @@ use crate::common::ANY_MS;
 use clap::Subcommand;
 use holdfast_api::LeaseConfig;
 use holdfast_api::address::check_host_port;
-use holdfast_program::settings::{checked, duration_ms};
+use holdfast_settings::{checked, duration_ms};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
@@ -39,7 +39,7 @@ Example:
         )]
         members: Vec<String>,
         /// Lease durations of keys without a --ttl; by default these. If given without renew, that is 30s
-        #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_program::settings::lease)]
+        #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_settings::lease)]
         lease: Option<LeaseConfig>,
         /// Longest --ttl of a key; by default the lease's expiry. It never changes, and a restored cluster acquires no key for
         /// this long

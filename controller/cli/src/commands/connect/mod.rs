@@ -12,7 +12,7 @@ use holdfast_api::http::{
 };
 use holdfast_api::{ApiErrorKind, BackendStatus, KeyConfig};
 use holdfast_client::{Client, ClientError, RequestOptions};
-use holdfast_program::settings::duration_ms;
+use holdfast_settings::duration_ms;
 use serde_json::{Map, Value};
 use spawn_args::SpawnArgs;
 use std::pin::pin;

@@ -19,7 +19,7 @@ use futures::TryStreamExt;
 use futures::future::join_all;
 use holdfast_api::{ApiErrorKind, LeaseConfig};
 use holdfast_client::{Client, ClientError, DroneFilter, RequestOptions};
-use holdfast_program::settings::{duration_ms, number};
+use holdfast_settings::{duration_ms, number};
 use nix::sys::signal::Signal;
 use plan::Plan;
 use std::io::{Read, Seek, SeekFrom};
@@ -73,7 +73,7 @@ pub(crate) struct DevArgs {
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
     /// Lease durations of a new cluster; by default these. If given without renew, that is 30s
-    #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_program::settings::lease)]
+    #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_settings::lease)]
     pub(crate) lease: Option<LeaseConfig>,
     /// Longest --ttl of a key in a new cluster; by default the lease's expiry
     #[arg(long = "max-ttl", value_name = "DURATION", value_parser = duration_ms("max-ttl", ANY_MS))]

@@ -18,7 +18,7 @@ use holdfast_api::templates::KeptKeyInfo;
 use holdfast_api::time::ClusterTime;
 use holdfast_api::{ApiErrorKind, BackendStatus, KeyConfig};
 use holdfast_client::Client;
-use holdfast_program::settings::duration_ms;
+use holdfast_settings::duration_ms;
 use serde_json::json;
 use std::collections::BTreeMap;
 

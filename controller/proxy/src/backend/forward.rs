@@ -1,0 +1,181 @@
+//! Sends a request to its backend, over a connection that waits for one or over a new one.
+//!
+//! A request with a body has a connection of its own, which the backend is asked to close. Many simple servers do not read a
+//! body that they do not expect, and would take it for the next request: with verified headers that the client has written.
+
+use crate::backend::{Backend, Connection};
+use crate::closing;
+use crate::http::request_body::{BodyError, RequestBody};
+use crate::http::response::Own;
+use crate::limits::Limits;
+use crate::socket::Socket;
+use futures::future::OptionFuture;
+use hyper::body::{Body, Incoming};
+use hyper::client::conn::http1;
+use hyper::header::{self, HeaderValue};
+use hyper::{Method, Request, Response};
+use hyper_util::rt::TokioIo;
+use std::error::Error as _;
+use std::io;
+use std::pin::pin;
+use std::thread;
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+/// Largest head of a response, and most bytes of a body that are read ahead of the client.
+const BUFFER_BYTES_MAX: usize = 64 * 1024;
+
+/// How often a request may be sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Delivery {
+    /// One that changes nothing is sent again if the backend closes an idle connection at that moment.
+    Repeatable,
+    /// At most once, and not to a backend that is ending. Whenever it was not sent, it is returned.
+    Once { connect_within: Duration },
+}
+
+/// Why there is no response.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ForwardError {
+    /// The backend has seen nothing of the request, which is returned.
+    #[error("cannot connect: {error}")]
+    NotConnected { error: io::Error, request: Box<Request<RequestBody>> },
+    #[error("no connection within {0:?}")]
+    ConnectTimedOut(Duration),
+    #[error("no response within {0:?}")]
+    ResponseTimedOut(Duration),
+    #[error("the token was revoked")]
+    Revoked,
+    #[error("{0}")]
+    Http(#[from] hyper::Error),
+}
+
+impl ForwardError {
+    /// Logs it, and returns what the client gets.
+    pub(crate) fn report(&self, backend: &Backend, delivery: Delivery) -> Own {
+        tracing::info!(backend = backend.id, address = %backend.address, error = %self, "no response");
+        match self {
+            Self::NotConnected { .. } | Self::ConnectTimedOut(_) => Own::Unreachable,
+            Self::ResponseTimedOut(_) => Own::TimedOut,
+            // A 410 would tell the client that the request was not sent.
+            Self::Revoked => Own::Interrupted,
+            Self::Http(error) => {
+                let mut cause = error.source();
+                while let Some(error) = cause {
+                    if let Some(BodyError::TooSlow(_)) = error.downcast_ref() {
+                        return Own::SlowBody;
+                    }
+                    cause = error.source();
+                }
+                let is_cut_off = delivery != Delivery::Repeatable || backend.ended.is_cancelled();
+                if is_cut_off && !error.is_parse() { Own::Interrupted } else { Own::Invalid }
+            }
+        }
+    }
+}
+
+/// Returns the head of the response, and the connection if it can take the next request after the end of the body.
+pub(crate) async fn forward(
+    backend: &Backend,
+    mut request: Request<RequestBody>,
+    delivery: Delivery,
+    limits: &Limits,
+) -> Result<(Response<Incoming>, Option<Connection>), ForwardError> {
+    let has_body = !request.body().is_end_stream();
+    if has_body {
+        request.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+    let is_once = delivery != Delivery::Repeatable;
+    let is_repeatable = !is_once && matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
+    let take =
+        || if is_once { backend.take_fresh_connection() } else { backend.take_connection(is_repeatable) };
+    while !has_body && let Some(mut connection) = take() {
+        let copy = is_repeatable.then(|| copy(&request));
+        match answer(connection.sender.try_send_request(request), None, limits).await? {
+            Ok(response) => return Ok((response, Some(connection))),
+            Err(mut error) => {
+                // The backend has closed the connection at this moment.
+                let has_ended = error.error().is_incomplete_message() || error.error().is_canceled();
+                request = match (error.take_message(), copy) {
+                    (Some(request), _) => request,
+                    (None, Some(copy)) if has_ended => copy,
+                    _ => return Err(error.into_error().into()),
+                };
+            }
+        }
+    }
+    let progress = request.body_mut().watch_progress();
+    let mut socket = match connect(backend, delivery, limits).await {
+        Ok(stream) => Socket::new(stream, limits).until(backend.ended.clone()),
+        Err(error) if error.kind() == io::ErrorKind::TimedOut && !is_once => {
+            return Err(ForwardError::ConnectTimedOut(limits.connect));
+        }
+        Err(error) => return Err(ForwardError::NotConnected { error, request: Box::new(request) }),
+    };
+    socket.ignores_reset = has_body;
+    let mut builder = http1::Builder::new();
+    let (sender, driver) = builder.max_buf_size(BUFFER_BYTES_MAX).handshake(TokioIo::new(socket)).await?;
+    let mut connection = Connection { sender, worker: thread::current().id() };
+    // Its errors reach the request that they concern. If the request is given up, it would first wait to send the rest.
+    let driver = driver.with_upgrades();
+    let driver = AbortOnDropHandle::new(match has_body.then(closing::holder).flatten() {
+        // An upload can outlast its response.
+        Some(holder) => {
+            tokio::spawn(async move { holder.closed.run_until_cancelled(driver).await.unwrap_or(Ok(())) })
+        }
+        None => tokio::spawn(driver),
+    });
+    let sent = answer(connection.sender.try_send_request(request), progress.as_deref(), limits).await?;
+    let response =
+        sent.map_err(|mut error| match error.take_message().filter(|_| is_once).map(Box::new) {
+            Some(request) => {
+                ForwardError::NotConnected { error: io::Error::other(error.into_error()), request }
+            }
+            None => error.into_error().into(),
+        })?;
+    drop(driver.detach());
+    Ok((response, Some(connection).filter(|_| !has_body)))
+}
+
+async fn connect(backend: &Backend, delivery: Delivery, limits: &Limits) -> io::Result<TcpStream> {
+    let (within, gone) = match delivery {
+        Delivery::Repeatable => (limits.connect, backend.ended.clone()),
+        Delivery::Once { connect_within } => (limits.connect.min(connect_within), backend.ending()),
+    };
+    tokio::select! {
+        biased;
+        () = gone.cancelled() => Err(io::Error::other("the backend is ending or has ended")),
+        connected = timeout(within, TcpStream::connect(backend.address)) => connected?,
+    }
+}
+
+/// Waits for the head of the response. The backend's time begins again with each part of the request's body that it takes.
+async fn answer<T>(
+    response: impl Future<Output = T>,
+    progress: Option<&Notify>,
+    limits: &Limits,
+) -> Result<T, ForwardError> {
+    let mut response = pin!(response);
+    loop {
+        tokio::select! {
+            biased;
+            () = closing::closed() => return Err(ForwardError::Revoked),
+            response = &mut response => return Ok(response),
+            Some(()) = OptionFuture::from(progress.map(Notify::notified)) => {}
+            () = sleep(limits.response) => return Err(ForwardError::ResponseTimedOut(limits.response)),
+        }
+    }
+}
+
+/// The same request, which has no body.
+fn copy(request: &Request<RequestBody>) -> Request<RequestBody> {
+    let mut copy = Request::new(RequestBody::default());
+    *copy.method_mut() = request.method().clone();
+    *copy.uri_mut() = request.uri().clone();
+    *copy.headers_mut() = request.headers().clone();
+    *copy.extensions_mut() = request.extensions().clone();
+    copy
+}

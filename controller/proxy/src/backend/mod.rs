@@ -1,0 +1,181 @@
+//! One backend, as the proxy sees it: whether it is in use, and its pool of idle connections. [`forward`] sends requests over them.
+
+pub(crate) mod forward;
+pub(crate) mod tunnel;
+
+use crate::http::request_body::RequestBody;
+use hyper::client::conn::http1::SendRequest;
+use parking_lot::Mutex;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::thread::{self, ThreadId};
+use std::time::Duration;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// Time between two keep-alives for a backend in use. Plane's proxies have the same.
+const KEEP_ALIVE_MS: u64 = 7_000;
+/// How long a connection waits for the next request. It is short because drones take a backend with an open connection for
+/// one in use.
+const IDLE_MAX: Duration = Duration::from_secs(2);
+/// How long it waits for a request that cannot be repeated, in case the backend is just closing it.
+const IDLE_MAX_FOR_CHANGES: Duration = Duration::from_millis(500);
+/// How long it waits for a request by key URL. One that is written to a dead machine is lost, whereas one that cannot connect
+/// goes to the next backend. So only bursts of requests share connections.
+const IDLE_MAX_FOR_KEYS: Duration = Duration::from_millis(50);
+
+const NEVER: u64 = u64::MAX;
+
+/// A connection to a backend. Closed when it is dropped.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    pub(crate) sender: SendRequest<RequestBody>,
+    /// The thread that runs its task.
+    pub(crate) worker: ThreadId,
+}
+
+/// A connection that waits for the next request.
+#[derive(Debug)]
+struct Idle {
+    connection: Connection,
+    since: Instant,
+    _permit: OwnedSemaphorePermit,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(crate) struct Backend {
+    pub(crate) id: String,
+    pub(crate) address: SocketAddr,
+    /// Requests in flight, and upgraded connections.
+    uses: AtomicUsize,
+    /// Whether there was a request since the last keep-alive.
+    was_used: AtomicBool,
+    /// When the last keep-alive was taken, or [`NEVER`].
+    kept_alive_ms: AtomicU64,
+    /// What the gates of its responses hold.
+    pub(crate) held_bytes: AtomicUsize,
+    /// Cancelled when a controller says that it has ended.
+    pub(crate) ended: CancellationToken,
+    ending: Mutex<CancellationToken>,
+    /// The last one was used last.
+    idle: Mutex<Vec<Idle>>,
+}
+
+impl Backend {
+    pub(crate) fn new(id: String, address: SocketAddr) -> Self {
+        Self {
+            id,
+            address,
+            uses: AtomicUsize::new(0),
+            was_used: AtomicBool::new(false),
+            kept_alive_ms: AtomicU64::new(NEVER),
+            held_bytes: AtomicUsize::new(0),
+            ended: CancellationToken::new(),
+            ending: Mutex::default(),
+            idle: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn uses(&self) -> usize {
+        self.uses.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn begin_use(&self) {
+        self.uses.fetch_add(1, Ordering::Relaxed);
+        self.was_used.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn end_use(&self) {
+        self.was_used.store(true, Ordering::Relaxed);
+        self.uses.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    /// Whether a keep-alive is due now, which then counts as sent.
+    pub(crate) fn take_keep_alive(&self, now_ms: u64) -> bool {
+        let last_ms = self.kept_alive_ms.load(Ordering::Relaxed);
+        if last_ms != NEVER && now_ms.saturating_sub(last_ms) < KEEP_ALIVE_MS {
+            return false;
+        }
+        let was_used = self.was_used.swap(false, Ordering::Relaxed);
+        let is_used = was_used || self.uses() > 0;
+        if is_used {
+            self.kept_alive_ms.store(now_ms, Ordering::Relaxed);
+        }
+        is_used
+    }
+
+    /// Makes the next keep-alive due at once. A controller responds to it if the backend has ended.
+    pub(crate) fn forget_keep_alive(&self) {
+        self.kept_alive_ms.store(NEVER, Ordering::Relaxed);
+    }
+
+    /// Cancelled when it must get no more requests by key URL.
+    pub(crate) fn ending(&self) -> CancellationToken {
+        self.ending.lock().clone()
+    }
+
+    /// A controller has routed a key URL here, which overrides an earlier notice that it is ending.
+    pub(crate) fn set_serving(&self) {
+        let mut ending = self.ending.lock();
+        if ending.is_cancelled() {
+            *ending = CancellationToken::new();
+        }
+    }
+
+    pub(crate) fn set_ended(&self) {
+        self.ended.cancel();
+        self.ending().cancel();
+        self.idle.lock().clear();
+    }
+
+    /// A connection that waits. A request that `is_repeatable` can be sent again if the backend closes it at this moment.
+    pub(crate) fn take_connection(&self, is_repeatable: bool) -> Option<Connection> {
+        self.take_idle(if is_repeatable { IDLE_MAX } else { IDLE_MAX_FOR_CHANGES })
+    }
+
+    /// A connection for a request by key URL. Older ones are closed, since a backend may serve only one at a time.
+    pub(crate) fn take_fresh_connection(&self) -> Option<Connection> {
+        let fresh = self.take_idle(IDLE_MAX_FOR_KEYS).filter(|_| !self.ending.lock().is_cancelled());
+        if fresh.is_none() {
+            self.idle.lock().clear();
+        }
+        fresh
+    }
+
+    /// Prefers a connection of this worker. Another worker's is better than a new one: a backend may serve only one at a time.
+    fn take_idle(&self, idle_max: Duration) -> Option<Connection> {
+        let worker = thread::current().id();
+        let now = Instant::now();
+        let mut idle = self.idle.lock();
+        let old = idle.partition_point(|waiting| now.duration_since(waiting.since) > idle_max);
+        while idle.len() > old {
+            let own = idle.iter().rposition(|waiting| waiting.connection.worker == worker);
+            let index = own.filter(|index| *index >= old).unwrap_or(idle.len() - 1);
+            let connection = idle.remove(index).connection;
+            if connection.sender.is_ready() {
+                return Some(connection);
+            }
+        }
+        None
+    }
+
+    /// Keeps a connection for the next request, if there is a permit for it.
+    pub(crate) fn return_connection(&self, connection: Connection, permits: &Arc<Semaphore>) {
+        if connection.sender.is_closed() || self.ended.is_cancelled() {
+            return;
+        }
+        if let Ok(permit) = permits.clone().try_acquire_owned() {
+            self.idle.lock().push(Idle { connection, since: Instant::now(), _permit: permit });
+        }
+    }
+
+    /// Closes connections that have waited for too long.
+    pub(crate) fn close_idle(&self) {
+        let mut idle = self.idle.lock();
+        let old = idle.partition_point(|waiting| waiting.since.elapsed() > IDLE_MAX);
+        idle.drain(..old);
+    }
+}

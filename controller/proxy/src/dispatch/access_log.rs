@@ -1,0 +1,152 @@
+//! One log line for each request, written when its response has been sent or has failed.
+//!
+//! Tokens are secrets, so the query is left out, and the first part of a path if it can be one.
+
+use crate::http::prefix::STATIC_TOKEN_BYTES_MIN;
+use crate::metrics::Metrics;
+use holdfast_api::key_url::PARAMETER;
+use hyper::header::HeaderValue;
+use hyper::http::request::Parts;
+use hyper::{Method, StatusCode, Uri};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+/// Longest id that is taken over from a request, in bytes.
+const ID_BYTES_MAX: usize = 64;
+/// Status of a request whose client has gone before the response. nginx logs the same.
+const CLIENT_GONE: u16 = 499;
+
+/// The id of a request: in its log line, for the backend, and in the response.
+///
+/// A proxy in front of this one may have given it.
+pub(crate) fn request_id(given: Option<&HeaderValue>) -> HeaderValue {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    let is_sound = |id: &&HeaderValue| {
+        (1..=ID_BYTES_MAX).contains(&id.len())
+            && id.as_bytes().iter().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
+    };
+    if let Some(id) = given.filter(is_sound) {
+        return id.clone();
+    }
+    // Random at the first request, so that ids of two proxies differ.
+    let _ = NEXT.compare_exchange(0, rand::random::<u64>() | 1, Ordering::Relaxed, Ordering::Relaxed);
+    let id = format!("{:016x}", NEXT.fetch_add(1, Ordering::Relaxed));
+    HeaderValue::try_from(id).unwrap_or_else(|_| HeaderValue::from_static("0"))
+}
+
+/// What is known of a request. Dropping it writes the line.
+#[derive(Debug)]
+pub(crate) struct Record {
+    pub(crate) id: HeaderValue,
+    /// Whether the request is to a key's host.
+    pub(crate) for_key: bool,
+    metrics: Arc<Metrics>,
+    begun: Instant,
+    peer: IpAddr,
+    method: Method,
+    uri: Uri,
+    status: Option<StatusCode>,
+    backend: Option<String>,
+    bytes: u64,
+}
+
+impl Record {
+    pub(crate) fn new(id: HeaderValue, metrics: Arc<Metrics>, peer: IpAddr, request: &Parts) -> Self {
+        Self {
+            id,
+            for_key: false,
+            metrics,
+            begun: Instant::now(),
+            peer,
+            method: request.method.clone(),
+            uri: request.uri.clone(),
+            status: None,
+            backend: None,
+            bytes: 0,
+        }
+    }
+
+    /// The head of the response is known.
+    pub(crate) fn answered(&mut self, status: StatusCode) {
+        self.status = Some(status);
+        self.metrics.answered(status, self.begun.elapsed());
+    }
+
+    pub(crate) fn set_backend(&mut self, id: &str) {
+        self.backend = Some(id.to_owned());
+    }
+
+    pub(crate) fn add_bytes(&mut self, bytes: usize) {
+        self.bytes += bytes as u64;
+    }
+}
+
+impl Drop for Record {
+    fn drop(&mut self) {
+        tracing::info!(
+            target: "holdfast_proxy::access",
+            id = self.id.to_str().unwrap_or_default(),
+            peer = %self.peer,
+            method = %self.method,
+            path = if self.for_key { key_path(self.uri.path()) } else { without_token(self.uri.path()) },
+            status = self.status.map_or(CLIENT_GONE, |status| status.as_u16()),
+            backend = self.backend.as_deref().unwrap_or("-"),
+            bytes = self.bytes,
+            ms = self.begun.elapsed().as_millis(),
+        );
+    }
+}
+
+/// The path without its first part.
+fn without_token(path: &str) -> &str {
+    // `//TOKEN/path` comes from a base URL with a `/` too many.
+    let rest = path.trim_start_matches('/');
+    rest.find('/').map_or("/", |slash| &rest[slash..])
+}
+
+/// The path at a key's host, where a token can be only by mistake: as `/TOKEN/`, or behind an encoded `?`.
+fn key_path(path: &str) -> &str {
+    let path = path.split(PARAMETER).next().unwrap_or_default();
+    let first = path.split('/').find(|part| !part.is_empty()).unwrap_or_default();
+    if first.len() < STATIC_TOKEN_BYTES_MIN { path } else { without_token(path) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_log_line_holds_no_token() {
+        for (path, logged) in [
+            ("/secret/a/b", "/a/b"),
+            ("/secret", "/"),
+            ("/s.secret/", "/"),
+            ("/", "/"),
+            ("*", "/"),
+            ("//secret/a", "/a"),
+        ] {
+            assert_eq!(without_token(path), logged);
+        }
+    }
+
+    #[test]
+    fn a_keys_path_is_logged_whole_unless_it_holds_a_token() {
+        assert_eq!(key_path("/api/kernels"), "/api/kernels");
+        assert_eq!(key_path("/a/%3Fholdfast-token=secret"), "/a/%3F");
+        assert_eq!(key_path(&format!("//{}/a", "secret".repeat(6))), "/a");
+    }
+
+    #[test]
+    fn only_a_sound_id_is_taken_over() {
+        let given = HeaderValue::from_static("lb-7_x");
+        assert_eq!(request_id(Some(&given)), given);
+        let first = request_id(None);
+        assert_eq!(first.len(), 16);
+        for bad in ["", "a b", "status=200"] {
+            let id = request_id(Some(&HeaderValue::from_static(bad)));
+            assert!(id != bad && id != first);
+        }
+    }
+}

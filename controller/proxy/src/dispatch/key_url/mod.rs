@@ -1,0 +1,123 @@
+//! Requests to a key's own origin, `LABEL.KEY_DOMAIN`. They go to whichever backend holds the key, and start one if none does.
+//!
+//! Invariants:
+//!
+//! 1. A route is looked up only after [`Access::read`] has accepted where the request comes from.
+//! 2. A backend never gets the token, and cannot set the cookie.
+//! 3. A request is written to at most one connection. Until then it can wait for the key's next backend.
+//! 4. A request gives up after [`BACKENDS_MAX`] backends, since it may have started each of them.
+
+mod access;
+mod exchange;
+mod pages;
+mod responses;
+mod sender;
+
+pub(crate) use access::Access;
+pub(crate) use sender::navigates;
+
+use crate::backend::forward::{Delivery, ForwardError, forward};
+use crate::dispatch::access_log::Record;
+use crate::dispatch::relay::Relay;
+use crate::dispatch::response_body::Content;
+use crate::http::cookie;
+use crate::http::prefix::hide_other_tokens;
+use crate::http::request::{self, Origin};
+use crate::http::request_body::RequestBody;
+use crate::http::response::Own;
+use crate::proxy::Proxy;
+use crate::routing::route::Route;
+use crate::routing::slots::InUse;
+use access::Action;
+use exchange::Exchange;
+use holdfast_api::backoff::{Backoff, jittered};
+use hyper::Response;
+use hyper::http::request::Parts;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
+
+/// Pauses between attempts to connect to a backend that the controllers still take for ready.
+const BACKOFF: Backoff = Backoff::from_ms(50, 1_000);
+/// Most backends that one request tries to connect to.
+const BACKENDS_MAX: usize = 4;
+
+pub(crate) async fn answer(
+    proxy: &Arc<Proxy>,
+    mut parts: Parts,
+    body: RequestBody,
+    from: Origin,
+    hold: Duration,
+    record: &mut Record,
+) -> Result<Response<Content>, Own> {
+    let host = request::host(&parts).map_err(Own::BadRequest)?;
+    let access = Access::read(&parts, host.to_str().unwrap_or_default(), from.is_tls)?;
+    let until = Instant::now() + hold;
+    let exchange = Exchange { proxy, parts: &parts, access: &access, until };
+    // Boxed, or the future of every other request would be as large.
+    if !matches!(access.action, Action::Bearer | Action::Cookie)
+        && let Some(response) = Box::pin(exchange.respond()).await?
+    {
+        return Ok(response.map(Content::own));
+    }
+    let question = access.question(&access.token, access.verb);
+    let left = || until.saturating_duration_since(Instant::now());
+    let mut tried = 0;
+    let mut route = next_route(proxy, &question, until, None, &mut tried).await?;
+    cookie::hide(&mut parts.headers);
+    hide_other_tokens(&mut parts.headers, "");
+    if !route.allowed_origins.is_empty() && navigates(&parts) && !sender::is_for_tab(&parts) {
+        responses::ask_for_whole(&mut parts.headers);
+    }
+    let (mut request, relay) = Relay::begin(parts, body, access.target.clone(), |parts, body| {
+        request::prepare(parts, body, None, &route.headers, host, record.id.clone(), from);
+    });
+    let mut backoff = BACKOFF;
+    loop {
+        let backend = &route.backend;
+        record.set_backend(&backend.id);
+        let in_use = InUse::new(&route, &proxy.slots).ok_or(Own::Busy)?;
+        let delivery = Delivery::Once { connect_within: left() };
+        request = match forward(backend, request, delivery, &proxy.limits).await {
+            Ok(responded) => {
+                let mut response = relay.finish(proxy, &route, responded, None, in_use, record).await?;
+                responses::isolate(&mut response, &access, &route.allowed_origins);
+                return Ok(response);
+            }
+            Err(ForwardError::NotConnected { request, .. }) => *request,
+            Err(error) => return Err(error.report(backend, delivery)),
+        };
+        let pause = jittered(backoff.next_pause(), rand::random()).min(left());
+        let _ = timeout(pause, backend.ending().cancelled()).await;
+        drop(in_use);
+        if left().is_zero() {
+            return Err(Own::NotReplaced);
+        }
+        // Once this backend is ending, asking for the route starts one more.
+        if tried + usize::from(backend.ending().is_cancelled()) > BACKENDS_MAX {
+            return Err(Own::Exited);
+        }
+        route = next_route(proxy, &question, until, Some(backend.id.as_str()), &mut tried).await?;
+        // The token is the same, so the names of these headers are too.
+        for (name, value) in &route.headers {
+            request.headers_mut().insert(name, value.clone());
+        }
+    }
+}
+
+/// Waits for the key's backend. `tried` counts each one other than `last`, also those that exit before they can be routed to.
+async fn next_route(
+    proxy: &Proxy,
+    question: &str,
+    until: Instant,
+    last: Option<&str>,
+    tried: &mut usize,
+) -> Result<Arc<Route>, Own> {
+    loop {
+        let routed = proxy.route(question, until.saturating_duration_since(Instant::now())).await;
+        *tried += usize::from(!routed.as_ref().is_ok_and(|route| Some(route.backend.id.as_str()) == last));
+        if !matches!(routed, Err(Own::Exited)) || *tried >= BACKENDS_MAX {
+            return routed;
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! The steps before and after forwarding that do not depend on how the backend was found: upgrades, early hints and the
+//! wait for a save.
+
+use crate::backend::Connection;
+use crate::closing;
+use crate::dispatch::access_log::Record;
+use crate::dispatch::early_hints::EarlyHints;
+use crate::dispatch::response_body::{BackendBody, Content};
+use crate::http::request;
+use crate::http::request_body::RequestBody;
+use crate::http::response::{self, Own};
+use crate::proxy::Proxy;
+use crate::routing::route::Route;
+use crate::routing::slots::InUse;
+use crate::saves::gate::Gate;
+use crate::saves::held_body::HeldBody;
+use holdfast_types::planted::{Bug, planted};
+use hyper::body::{Body, Incoming};
+use hyper::header::{self, HeaderMap, HeaderValue};
+use hyper::http::{request::Parts, uri::PathAndQuery};
+use hyper::upgrade::OnUpgrade;
+use hyper::{Method, Request, Response, StatusCode, Uri};
+use std::future::poll_fn;
+use std::sync::Arc;
+
+/// What is kept of a request until its response comes.
+pub(crate) struct Relay {
+    method: Method,
+    client: Option<OnUpgrade>,
+    hints: EarlyHints,
+}
+
+impl Relay {
+    /// Makes the request for the backend. `prepare` rewrites its headers.
+    pub(crate) fn begin(
+        mut parts: Parts,
+        body: RequestBody,
+        target: PathAndQuery,
+        prepare: impl FnOnce(&mut Parts, &RequestBody),
+    ) -> (Request<RequestBody>, Self) {
+        // The backend is asked to close a connection on which it gets a body.
+        let protocol = request::upgrade(&parts).filter(|_| body.is_end_stream());
+        let client = protocol.is_some().then(|| parts.extensions.remove::<OnUpgrade>()).flatten();
+        prepare(&mut parts, &body);
+        if let Some(protocol) = protocol {
+            add_upgrade(&mut parts.headers, protocol);
+        }
+        parts.uri = Uri::from(target);
+        let method = parts.method.clone();
+        let mut request = Request::from_parts(parts, body);
+        let hints = EarlyHints::collect(&mut request);
+        (request, Self { method, client, hints })
+    }
+
+    /// Makes the response for the client, once its head may be sent. `token` is the one in the path, if any.
+    pub(crate) async fn finish(
+        self,
+        proxy: &Arc<Proxy>,
+        route: &Route,
+        (response, connection): (Response<Incoming>, Option<Connection>),
+        token: Option<&str>,
+        in_use: InUse,
+        record: &Record,
+    ) -> Result<Response<Content>, Own> {
+        let (mut parts, body) = response.into_parts();
+        let protocol = parts.headers.get(header::UPGRADE).cloned();
+        self.hints.add_to(&mut parts.headers);
+        response::prepare(&mut parts, &self.method, token, &in_use.backend.id);
+        let is_read = matches!(self.method, Method::GET | Method::HEAD | Method::OPTIONS);
+        let writer = route.writer.as_ref().filter(|_| !is_read && !planted(Bug::ResponseDoesNotWait));
+        let gate = writer
+            .map(|writer| Box::new(Gate::new(proxy.saves.clone(), writer.clone(), route.backend.clone())));
+        let mut response = if parts.status == StatusCode::SWITCHING_PROTOCOLS {
+            let backend = parts.extensions.remove::<OnUpgrade>();
+            let (Some(client), Some(backend), Some(protocol)) = (self.client, backend, protocol) else {
+                tracing::info!(id = ?record.id, backend = in_use.backend.id, "changed the protocol unasked");
+                return Err(Own::Invalid);
+            };
+            if let Some(mut gate) = gate {
+                gate.cover();
+                unless_closed(poll_fn(|cx| gate.poll_save(cx).map_err(Own::from))).await?;
+            }
+            let is_websocket = protocol.as_bytes().eq_ignore_ascii_case(b"websocket");
+            add_upgrade(&mut parts.headers, protocol);
+            proxy.spawn_tunnel(client, backend, is_websocket, in_use);
+            Response::new(Content::own(""))
+        } else {
+            let body = BackendBody::new(body, connection, in_use);
+            Response::new(match gate {
+                // Boxed, or the future of every other request would be as large.
+                Some(gate) => {
+                    Content::Held(Box::new(unless_closed(Box::pin(HeldBody::hold_head(body, *gate))).await?))
+                }
+                None => Content::Backend(body),
+            })
+        };
+        *response.status_mut() = parts.status;
+        *response.headers_mut() = parts.headers;
+        Ok(response)
+    }
+}
+
+/// Gives up the wait of a head if its token is revoked.
+async fn unless_closed<T>(held: impl Future<Output = Result<T, Own>>) -> Result<T, Own> {
+    tokio::select! {
+        held = held => held,
+        () = closing::closed() => Err(Own::NotSaved),
+    }
+}
+
+fn add_upgrade(headers: &mut HeaderMap, protocol: HeaderValue) {
+    headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+    headers.insert(header::UPGRADE, protocol);
+}

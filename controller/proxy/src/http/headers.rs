@@ -1,0 +1,62 @@
+//! The headers that are not passed on. [`crate::http::request`] says why.
+
+use holdfast_api::headers::remove_connection_headers;
+use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
+
+/// Names the reason of a refusal by the proxy, for programs.
+pub(crate) const ERROR: &str = "x-holdfast-error";
+
+/// Whether a backend could take the name for one that only the proxy may set or read.
+fn is_reserved(name: &HeaderName) -> bool {
+    /// How such names begin, without `-`.
+    const RESERVED: [&[u8]; 10] = [
+        b"xholdfasttoken",
+        b"xholdfastwake",
+        b"xholdfasterror",
+        b"xverified",
+        b"xforwarded",
+        b"xrequestid",
+        b"xrealip",
+        b"forwarded",
+        b"contentlength",
+        b"transferencoding",
+    ];
+    let name = name.as_str().as_bytes();
+    if !matches!(name.first(), Some(b'x' | b'f' | b'c' | b't')) {
+        return false;
+    }
+    let letters = || name.iter().copied().filter(u8::is_ascii_alphanumeric);
+    RESERVED.iter().any(|reserved| letters().take(reserved.len()).eq(reserved.iter().copied()))
+}
+
+/// Removes the headers, or trailers, that only the proxy may set.
+pub(crate) fn remove_reserved(headers: &mut HeaderMap) {
+    let reserved: Vec<HeaderName> = headers.keys().filter(|name| is_reserved(name)).cloned().collect();
+    for name in reserved {
+        headers.remove(name);
+    }
+}
+
+/// Removes the headers that concern one connection, but keeps `Trailer`: the HTTP library sends only the trailers named there.
+pub(crate) fn remove_hop_headers(headers: &mut HeaderMap) {
+    let trailers: Vec<HeaderValue> = headers.get_all(header::TRAILER).iter().cloned().collect();
+    remove_connection_headers(headers);
+    for names in trailers {
+        headers.append(header::TRAILER, names);
+    }
+}
+
+/// Whether the value contains the word, in any case.
+pub(crate) fn mentions(value: &[u8], word: &str) -> bool {
+    value.windows(word.len()).any(|part| part.eq_ignore_ascii_case(word.as_bytes()))
+}
+
+/// Removes some of a header's lines, and keeps the others in their order.
+pub(crate) fn remove_values(headers: &mut HeaderMap, name: &'static str, is_removed: impl Fn(&[u8]) -> bool) {
+    let kept: Vec<_> =
+        headers.get_all(name).iter().filter(|value| !is_removed(value.as_bytes())).cloned().collect();
+    headers.remove(name);
+    for value in kept {
+        headers.append(name, value);
+    }
+}

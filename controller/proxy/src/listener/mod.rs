@@ -1,0 +1,255 @@
+//! Accepts connections of clients, within a bound, and serves HTTP/1.1 and HTTP/2 on them.
+
+mod half_close;
+
+use crate::closing::closable;
+use crate::http::request::Origin;
+use crate::proxy::Proxy;
+use crate::socket::Socket;
+use half_close::{HalfClose, Requests};
+use holdfast_tls::{ServerTls, Stream};
+use hyper::body::Incoming;
+use hyper::header::{self, HeaderValue};
+use hyper::rt::Executor;
+use hyper::server::conn::{http1, http2};
+use hyper::service::service_fn;
+use hyper::{Request, Version};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Notify, watch};
+use tokio::time::error::Elapsed;
+use tokio::time::{Instant, sleep, timeout};
+
+/// Largest head of a request, and most bytes that are read ahead of the backend.
+const BUFFER_BYTES_MAX: usize = 64 * 1024;
+/// Most requests at once on one connection of HTTP/2.
+const STREAMS_MAX: u32 = 100;
+/// Most bytes of one body that a client of HTTP/2 may send ahead of the backend. The proxy holds them.
+const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
+/// The same for all bodies of a connection together: uploads that wait for their backends leave room for others.
+///
+/// The HTTP/2 library also derives from it how many small DATA frames it buffers before it ends the connection. Each counts as
+/// 256 bytes less its length, against half of this window. So a stream's window fits in frames of 8 bytes.
+const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
+/// Most streams that a client may cancel in one turn of reading, which is more than fit into a turn. Also the most that may be
+/// refused or reset for errors in the life of a connection, as happens when an upload arrives long after its refusal.
+const RESETS_MAX: usize = 8_192;
+/// Pause after a connection could not be accepted, in which open files may become free.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// Shortest time between two log lines about refused connections.
+const COMPLAIN_EVERY: Duration = Duration::from_secs(10);
+/// How a client of HTTP/2 begins that has not agreed on it by TLS.
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0";
+
+/// Serves clients until the proxy is stopping.
+pub(crate) async fn serve(proxy: Arc<Proxy>, listener: TcpListener, tls: Option<ServerTls>) {
+    let mut complained: Option<Instant> = None;
+    let mut complain = |problem: &dyn std::fmt::Display| {
+        proxy.metrics.refused.inc();
+        if complained.is_none_or(|at| at.elapsed() >= COMPLAIN_EVERY) {
+            complained = Some(Instant::now());
+            tracing::warn!(%problem, "connections are refused");
+        }
+    };
+    loop {
+        let accepted = tokio::select! {
+            accepted = listener.accept() => accepted,
+            () = proxy.stopping.cancelled() => return,
+        };
+        let (stream, from) = match accepted {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                complain(&error);
+                sleep(ACCEPT_PAUSE).await;
+                continue;
+            }
+        };
+        if proxy.connections.len() >= proxy.limits.connections {
+            complain(&format_args!("{} are already open", proxy.limits.connections));
+            continue;
+        }
+        // The socket, its timer and its task all go to the runtime that is entered.
+        let _worker = proxy.workers.next().enter();
+        let stream = match stream.into_std().and_then(TcpStream::from_std) {
+            Ok(stream) => Socket::new(stream, &proxy.limits),
+            Err(error) => {
+                complain(&error);
+                continue;
+            }
+        };
+        let origin = Origin { peer: from.ip().to_canonical(), is_tls: tls.is_some() };
+        let shared = proxy.clone();
+        let tls = tls.clone();
+        proxy.connections.spawn(closable(async move {
+            if let Err(error) = serve_connection(shared, stream, tls, origin).await {
+                tracing::debug!(peer = %origin.peer, %error, "a connection has ended");
+            }
+        }));
+    }
+}
+
+/// Why a connection of a client has ended early.
+#[derive(Debug, thiserror::Error)]
+enum ConnectionError {
+    #[error("{0}")]
+    Io(#[from] io::Error),
+    #[error("{0}")]
+    Http(#[from] hyper::Error),
+    #[error("the client sent nothing for too long")]
+    Silent(#[from] Elapsed),
+}
+
+/// A request in flight on a connection, which counts it: from its head to the end of its response.
+#[derive(Debug)]
+struct InFlight(Arc<watch::Sender<usize>>);
+
+impl InFlight {
+    fn new(requests: &Arc<watch::Sender<usize>>) -> Self {
+        requests.send_modify(|count| *count += 1);
+        Self(requests.clone())
+    }
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        self.0.send_modify(|count| *count -= 1);
+    }
+}
+
+/// Completes when no request has been in flight for that long.
+async fn unused(requests: &watch::Sender<usize>, longest: Duration) -> Elapsed {
+    let mut requests = requests.subscribe();
+    loop {
+        // Neither wait fails while the sender is borrowed.
+        let _ = requests.wait_for(|count| *count == 0).await;
+        if let Err(elapsed) = timeout(longest, requests.changed()).await {
+            return elapsed;
+        }
+    }
+}
+
+async fn serve_connection(
+    proxy: Arc<Proxy>,
+    socket: Socket,
+    tls: Option<ServerTls>,
+    origin: Origin,
+) -> Result<(), ConnectionError> {
+    let (is_http2, stream) = if let Some(tls) = tls {
+        let stream = timeout(proxy.limits.head, tls.accept(socket)).await??;
+        (stream.is_http2(), stream)
+    } else {
+        let mut begun = [0; HTTP2_PREFACE.len()];
+        let peeked = tokio::select! {
+            peeked = timeout(proxy.limits.head, socket.stream.peek(&mut begun)) => peeked??,
+            () = proxy.stopping.cancelled() => return Ok(()),
+        };
+        (peeked == begun.len() && begun == HTTP2_PREFACE, Stream::Plain(socket))
+    };
+    if is_http2 { serve_http2(proxy, stream, origin).await } else { serve_http1(proxy, stream, origin).await }
+}
+
+async fn serve_http1(
+    proxy: Arc<Proxy>,
+    stream: Stream<Socket>,
+    origin: Origin,
+) -> Result<(), ConnectionError> {
+    let (stream, requests) = HalfClose::new(stream);
+    let service = service_fn(|request: Request<Incoming>| {
+        let proxy = proxy.clone();
+        let Requests { unanswered, unfinished, must_reset } = requests.clone();
+        async move {
+            let lacks_chunks = request.version() == Version::HTTP_10;
+            let mut response = proxy.clone().answer(request, origin, unfinished).await;
+            must_reset.store(lacks_chunks && response.body().is_held_stream(), Ordering::Relaxed);
+            if proxy.slots.closes_after(response.status()) {
+                response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+            }
+            drop(unanswered);
+            Ok::<_, Infallible>(response)
+        }
+    });
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(proxy.limits.head).max_buf_size(BUFFER_BYTES_MAX);
+    let mut serving = pin!(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
+    tokio::select! {
+        served = &mut serving => return Ok(served?),
+        () = proxy.stopping.cancelled() => serving.as_mut().graceful_shutdown(),
+    }
+    Ok(serving.await?)
+}
+
+/// Runs each HTTP/2 stream in a task that a revocation can abort.
+#[derive(Clone)]
+struct StreamExecutor;
+
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for StreamExecutor {
+    fn execute(&self, stream: F) {
+        tokio::spawn(closable(stream));
+    }
+}
+
+/// The HTTP/2 library decodes all that it can read before it hands over a request, and keeps the cancelled ones until then.
+/// Reading in turns bounds that memory, however many requests a client cancels.
+async fn serve_http2(
+    proxy: Arc<Proxy>,
+    stream: Stream<Socket>,
+    origin: Origin,
+) -> Result<(), ConnectionError> {
+    let turn_bytes = stream.socket().read_in_turns();
+    let mut serving = Box::pin(serve_streams(proxy, stream, origin));
+    poll_fn(|cx| {
+        turn_bytes.store(0, Ordering::Relaxed);
+        serving.as_mut().poll(cx)
+    })
+    .await
+}
+
+async fn serve_streams(
+    proxy: Arc<Proxy>,
+    stream: Stream<Socket>,
+    origin: Origin,
+) -> Result<(), ConnectionError> {
+    let requests = Arc::new(watch::Sender::new(0));
+    let must_close = Arc::new(Notify::new());
+    let service = service_fn(|request| {
+        let proxy = proxy.clone();
+        let in_flight = InFlight::new(&requests);
+        let must_close = must_close.clone();
+        async move {
+            let response = proxy.clone().answer(request, origin, in_flight).await;
+            if proxy.slots.closes_after(response.status()) {
+                must_close.notify_one();
+            }
+            Ok::<_, Infallible>(response)
+        }
+    });
+    let mut http = http2::Builder::new(StreamExecutor);
+    http.timer(TokioTimer::new())
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_pending_accept_reset_streams(RESETS_MAX)
+        .max_local_error_reset_streams(RESETS_MAX)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .max_header_list_size(BUFFER_BYTES_MAX as u32)
+        .max_send_buf_size(BUFFER_BYTES_MAX);
+    let mut serving = pin!(http.serve_connection(TokioIo::new(stream), service));
+    tokio::select! {
+        served = &mut serving => return Ok(served?),
+        () = proxy.stopping.cancelled() => {}
+        () = must_close.notified() => {}
+        _ = unused(&requests, proxy.limits.head) => {}
+    }
+    serving.as_mut().graceful_shutdown();
+    // A client that has not even begun to speak HTTP/2 is not told, and another one may ignore it.
+    tokio::select! {
+        served = &mut serving => Ok(served?),
+        elapsed = unused(&requests, proxy.limits.head) => Err(elapsed.into()),
+    }
+}

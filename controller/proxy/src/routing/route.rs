@@ -1,0 +1,210 @@
+//! One route, with what its backend learns about the holder of the token.
+
+use crate::backend::Backend;
+use crate::closing::Holder;
+use crate::saves::Writer;
+use holdfast_api::proxy::RouteInfo;
+use hyper::header::{HeaderName, HeaderValue};
+use std::sync::Arc;
+
+const USERNAME: HeaderName = HeaderName::from_static("x-verified-username");
+const USER_DATA: HeaderName = HeaderName::from_static("x-verified-user-data");
+const BACKEND: HeaderName = HeaderName::from_static("x-verified-backend");
+const SECRET: HeaderName = HeaderName::from_static("x-verified-secret");
+const PROXY_SECRET: HeaderName = HeaderName::from_static("x-verified-proxy-secret");
+/// What a route takes beside its texts, in bytes; a rough figure.
+const FIXED_BYTES: usize = 512;
+
+/// Where a token leads.
+#[derive(Debug)]
+pub(crate) struct Route {
+    pub(crate) backend: Arc<Backend>,
+    /// The cluster, whose name requests must be sent to.
+    pub(crate) cluster: String,
+    /// If set, requests must be sent to this subdomain of the cluster.
+    pub(crate) subdomain: Option<String>,
+    /// Whether a route without a subdomain is refused under all subdomains.
+    pub(crate) exact_host: bool,
+    /// For a key URL, the origins that may frame and call it.
+    pub(crate) allowed_origins: Vec<String>,
+    /// The `x-verified-…` headers that are the same for all requests.
+    pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
+    /// Set if responses wait for saves.
+    pub(crate) writer: Option<Arc<Writer>>,
+    /// Set by the route table, unless the token cannot be revoked.
+    pub(crate) holder: Option<Arc<Holder>>,
+}
+
+impl Route {
+    pub(crate) fn new(info: RouteInfo, backend: Arc<Backend>) -> Self {
+        let mut headers = Vec::with_capacity(5);
+        if let Some(user) = &info.user {
+            headers.push((USERNAME, header_value(user)));
+        }
+        if let Some(data) = &info.user_data {
+            headers.push((USER_DATA, header_value(&ascii_json(&data.to_string()))));
+        }
+        headers.push((BACKEND, header_value(&info.backend_id)));
+        headers.push((SECRET, header_value(&info.secret_token)));
+        // Even an empty one replaces the secret of the backend that a request has tried before.
+        headers.push((PROXY_SECRET, header_value(info.proxy_secret.as_deref().unwrap_or_default())));
+        Self {
+            backend,
+            holder: None,
+            cluster: info.cluster,
+            subdomain: info.subdomain,
+            exact_host: info.exact_host,
+            allowed_origins: info.allowed_origins,
+            headers,
+            writer: info
+                .save_token
+                .map(|save_token| Arc::new(Writer { backend: info.backend_id, save_token })),
+        }
+    }
+
+    /// Whether a request to this host may follow the route: the host must be the cluster or a subdomain of it, and the
+    /// route's subdomain if it has one or [`Self::exact_host`] is set.
+    ///
+    /// Clients leave out the port if the URL's scheme implies it: 80 if that is the cluster's, otherwise
+    /// 443, since a cluster without a port is reached by HTTPS.
+    pub(crate) fn allows_host(&self, host: &HeaderValue) -> bool {
+        let Ok(host) = host.to_str() else { return false };
+        let implied = if self.cluster.ends_with(":80") { ":80" } else { ":443" };
+        let without_port = |name: &str| name.strip_suffix(implied).unwrap_or(name).to_ascii_lowercase();
+        let host = without_port(host);
+        let cluster = without_port(&self.cluster);
+        let Some(before) = host.strip_suffix(&cluster) else { return false };
+        match (before.strip_suffix('.'), &self.subdomain) {
+            (None, None) => before.is_empty(),
+            (None, Some(_)) => false,
+            (Some(_), None) => !self.exact_host,
+            (Some(named), Some(subdomain)) => named.eq_ignore_ascii_case(subdomain),
+        }
+    }
+
+    /// Bytes that it takes.
+    pub(crate) fn bytes(&self) -> usize {
+        let headers = self.headers.iter().map(|(_, value)| value.len());
+        FIXED_BYTES + headers.chain(self.allowed_origins.iter().map(String::len)).sum::<usize>()
+    }
+}
+
+/// The text as the value of a header, in UTF-8. Controllers allow no control characters; a space stands for one that comes all
+/// the same, since leaving the header out could make a user anonymous.
+fn header_value(text: &str) -> HeaderValue {
+    HeaderValue::from_str(text).or_else(|_| HeaderValue::from_bytes(text.as_bytes())).unwrap_or_else(|_| {
+        let clean = text.replace(char::is_control, " ");
+        HeaderValue::from_bytes(clean.as_bytes()).unwrap_or_else(|_| HeaderValue::from_static(""))
+    })
+}
+
+/// The same JSON in ASCII, so that no backend has to guess the encoding of a header.
+fn ascii_json(json: &str) -> String {
+    if json.is_ascii() {
+        return json.to_owned();
+    }
+    let mut ascii = String::with_capacity(json.len() * 2);
+    for c in json.chars() {
+        if c.is_ascii() {
+            ascii.push(c);
+        } else {
+            for unit in c.encode_utf16(&mut [0; 2]) {
+                ascii.push_str(&format!("\\u{unit:04x}"));
+            }
+        }
+    }
+    ascii
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use serde_json::json;
+
+    /// The plainest route to a backend.
+    pub(crate) fn info(backend: &str) -> RouteInfo {
+        RouteInfo {
+            backend_id: backend.into(),
+            address: "127.0.0.1:1".parse().unwrap(),
+            secret_token: "secret".into(),
+            cluster: "c".into(),
+            user: None,
+            user_data: None,
+            subdomain: None,
+            ttl_ms: None,
+            exact_host: false,
+            save_token: None,
+            proxy_secret: None,
+            allowed_origins: Vec::new(),
+            holder: None,
+        }
+    }
+
+    pub(crate) fn route_of(info: RouteInfo) -> Route {
+        let backend = Arc::new(Backend::new(info.backend_id.clone(), info.address));
+        Route::new(info, backend)
+    }
+
+    fn route(cluster: &str, subdomain: Option<&str>) -> Route {
+        route_of(RouteInfo {
+            cluster: cluster.into(),
+            subdomain: subdomain.map(str::to_owned),
+            ..info("ba-1")
+        })
+    }
+
+    fn headers(user: &str, data: serde_json::Value) -> Vec<(HeaderName, HeaderValue)> {
+        route_of(RouteInfo { user: Some(user.into()), user_data: Some(data), ..info("ba-1") }).headers
+    }
+
+    #[test]
+    fn a_route_is_valid_for_its_cluster_and_subdomain_alone() {
+        for (host, cluster, subdomain, allowed) in [
+            ("c.example", "c.example", None, true),
+            ("C.Example:443", "c.example", None, true),
+            ("c.example", "c.example:443", None, true),
+            ("c.example", "c.example:80", None, true),
+            ("s.c.example:80", "c.example:80", Some("s"), true),
+            ("c.example:80", "c.example", None, false),
+            ("c.example:443", "c.example:80", None, false),
+            ("any.c.example", "c.example", None, true),
+            ("evilc.example", "c.example", None, false),
+            ("c.example:81", "c.example", None, false),
+            ("c.example", "c.example:81", None, false),
+            ("s.c.example:81", "c.example:81", Some("s"), true),
+            ("S.c.example", "c.example", Some("s"), true),
+            ("c.example", "c.example", Some("s"), false),
+            ("t.c.example", "c.example", Some("s"), false),
+            ("a.s.c.example", "c.example", Some("s"), false),
+            ("", "c.example", None, false),
+        ] {
+            let host = HeaderValue::from_static(host);
+            assert_eq!(
+                route(cluster, subdomain).allows_host(&host),
+                allowed,
+                "{host:?} {cluster} {subdomain:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_tenants_backend_cannot_be_opened_under_the_subdomain_of_another() {
+        let route = Route { exact_host: true, ..route("c.example", None) };
+        let allows = |host| route.allows_host(&HeaderValue::from_static(host));
+        assert!(allows("c.example") && !allows("shop.c.example"));
+    }
+
+    #[test]
+    fn names_and_data_in_any_language_reach_the_backend() {
+        let data = json!({"name": "Zoë 🦀"});
+        let headers = headers("Zoë", data.clone());
+        assert_eq!(headers[0].1.as_bytes(), "Zoë".as_bytes());
+        let sent = headers[1].1.to_str().unwrap();
+        assert_eq!(serde_json::from_str::<serde_json::Value>(sent).unwrap(), data);
+    }
+
+    #[test]
+    fn a_user_with_a_line_break_adds_no_header() {
+        assert_eq!(headers("a\r\nx-verified-username: root", json!(1))[0].1, "a  x-verified-username: root");
+    }
+}

@@ -1,0 +1,715 @@
+//! The routes of connection tokens: what is known, what a controller must be asked, and what can be forgotten. Nothing in here
+//! waits or does IO.
+//!
+//! ```text
+//!              lookup                                     answered: a route
+//!   (nothing) ────────▶ awaited, requests are held ─────────────────────────▶ known ──┐ lookup: used at once;
+//!       ▲                        │ answered: none                              │  ▲   │ asked again if it is not fresh
+//!       └────────────────────────┴───── BackendRemoved, answered: none ────────┘  └───┘
+//! ```
+//!
+//! For a key URL, the text of a [`Question`] takes the place of the token.
+//!
+//! Invariants:
+//!
+//! 1. That a token leads nowhere is never remembered: the next request asks again.
+//! 2. A route is used for at most [`CONFIRMED_WITHIN_MS`] after a controller's last answer, so that a revoked token soon leads
+//!    nowhere, and while no controller is connected for longer. But never for longer than [`CachedRoute::trust_ms`].
+//! 3. For each token there is at most one question in flight, however many requests wait for its answer. It is repeated every
+//!    [`ASK_AGAIN_AFTER_MS`], since a controller may have dropped it.
+//! 4. Each map has a bound, in number and in bytes.
+//! 5. No request waits for a route that may be used.
+
+use crate::backend::Backend;
+use crate::closing::Holder;
+use crate::http::response::Own;
+use crate::routing::route::Route;
+use crate::routing::slots::is_scarce;
+use holdfast_api::key_url::{Question, Verb};
+use holdfast_api::proxy::{ROUTES_AWAITED_MAX, RouteInfo, TokenHolder};
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// Most routes that are known at once.
+const ROUTES_MAX: usize = 20_000;
+/// Most bytes of tokens and headers in them.
+const ROUTES_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Most bytes of tokens whose route is awaited.
+const AWAITED_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// After this time, or half of a shorter ttl, a controller is asked again at the next use of a route. Requests do not wait for
+/// that answer.
+const REFRESH_AFTER_MS: u64 = 5_000;
+/// After this time requests wait for the answer, if a controller is connected.
+const CONFIRMED_WITHIN_MS: u64 = 10_000;
+/// A controller that has too much to do drops questions, so each is repeated after this time.
+const ASK_AGAIN_AFTER_MS: u64 = 5_000;
+/// How long a route is used without an answer if the controller does not say how long a lease lives.
+const TRUST_MS_DEFAULT: u64 = 60_000;
+
+/// Informs those who wait for a route.
+pub(crate) type Answer = watch::Sender<Progress>;
+
+#[derive(Debug, Clone)]
+pub(crate) enum Progress {
+    /// No answer yet. A request whose time runs out gets this response.
+    Waits(Own),
+    /// The route, or the response that the requests get instead.
+    Answered(Result<Found, Own>),
+}
+
+/// A controller's answer about a valid token.
+#[derive(Debug, Clone)]
+pub(crate) enum Found {
+    Route(Arc<Route>),
+    Valid(Valid),
+}
+
+/// The answer to a [`Question`] that only checks a token.
+#[derive(Debug, Clone)]
+pub(crate) struct Valid {
+    pub(crate) user: Option<String>,
+    pub(crate) expires_in_ms: u64,
+    pub(crate) allowed_origins: Vec<String>,
+}
+
+/// The result of [`Routes::lookup`].
+pub(crate) enum Lookup {
+    Known(Arc<Route>),
+    /// The answer comes here. A request that waits for it calls [`Routes::leave`] after dropping it.
+    Awaited(Arc<Answer>),
+    /// Too many routes are awaited.
+    TooMany,
+}
+
+struct CachedRoute {
+    route: Arc<Route>,
+    /// When a controller last confirmed it.
+    confirmed_ms: u64,
+    /// Invariant 2: the ttl of the backend's key. After that time the backend can have ended without the controllers, and its
+    /// port can belong to another one.
+    trust_ms: u64,
+    /// When a controller was asked again. None: it has answered since, or the session has ended.
+    asked_ms: Option<u64>,
+    /// Number of the last lookup that used it.
+    last_use: u64,
+}
+
+impl CachedRoute {
+    /// Invariant 2.
+    fn is_usable(&self, now_ms: u64, is_connected: bool) -> bool {
+        let age_ms = now_ms.saturating_sub(self.confirmed_ms);
+        age_ms < self.trust_ms && (age_ms < CONFIRMED_WITHIN_MS || !is_connected)
+    }
+}
+
+/// A token for whose route requests wait.
+struct Awaited {
+    answer: Arc<Answer>,
+    /// When a controller was last asked.
+    asked_ms: u64,
+}
+
+/// See the module.
+#[derive(Default)]
+pub(crate) struct Routes {
+    known: HashMap<Arc<str>, CachedRoute>,
+    known_bytes: usize,
+    awaited: HashMap<Arc<str>, Awaited>,
+    /// Bytes of the awaited tokens.
+    awaited_bytes: usize,
+    /// Backends of the known routes, and those that are still in use.
+    backends: HashMap<String, Arc<Backend>>,
+    /// Holders of the known routes, and those that still have open requests.
+    holders: HashMap<TokenHolder, Arc<Holder>>,
+    /// Tokens that the controller must be asked about.
+    to_ask: HashSet<Arc<str>>,
+    /// Whether there is a session with a controller.
+    pub(crate) is_connected: bool,
+    /// The trust in a route that names no ttl, if the controller has said how long a lease lives.
+    lease_ms: Option<u64>,
+    uses: u64,
+}
+
+impl Routes {
+    /// Where the token leads. If that must be asked, [`Self::take_questions`] has a new question afterwards.
+    pub(crate) fn lookup(&mut self, token: &str, now_ms: u64) -> Lookup {
+        // The other question is not refreshed from here, since that could start the key.
+        if let Some(find) = Question::parse(token).filter(|question| question.verb == Verb::Find) {
+            let start = Question { verb: Verb::Start, ..find }.to_string();
+            let known = self.known.get(start.as_str());
+            if let Some(known) = known.filter(|known| known.is_usable(now_ms, self.is_connected)) {
+                return Lookup::Known(known.route.clone());
+            }
+        }
+        // Invariant 5: if there is a route, it is too old.
+        if let Some(awaited) = self.awaited.get(token) {
+            return Lookup::Awaited(awaited.answer.clone());
+        }
+        self.uses += 1;
+        let mut asked_ms = None;
+        if let Some(known) = self.known.get_mut(token) {
+            let age_ms = now_ms.saturating_sub(known.confirmed_ms);
+            let is_asked = known.asked_ms.is_some_and(|at_ms| now_ms < at_ms + ASK_AGAIN_AFTER_MS);
+            if age_ms >= REFRESH_AFTER_MS.min(known.trust_ms / 2) && !is_asked {
+                known.asked_ms = Some(now_ms);
+                self.to_ask.insert(Arc::from(token));
+            }
+            if known.is_usable(now_ms, self.is_connected) {
+                known.last_use = self.uses;
+                return Lookup::Known(known.route.clone());
+            }
+            asked_ms = known.asked_ms;
+        }
+        if self.awaited.len() >= ROUTES_AWAITED_MAX || self.awaited_bytes + token.len() > AWAITED_BYTES_MAX {
+            return Lookup::TooMany;
+        }
+        let token: Arc<str> = Arc::from(token);
+        let answer = Arc::new(watch::Sender::new(Progress::Waits(Own::Starting)));
+        if asked_ms.is_none() {
+            self.to_ask.insert(token.clone());
+        }
+        self.awaited_bytes += token.len();
+        let awaited = Awaited { answer: answer.clone(), asked_ms: asked_ms.unwrap_or(now_ms) };
+        self.awaited.insert(token, awaited);
+        Lookup::Awaited(answer)
+    }
+
+    /// Whether the table of awaited routes is nearly full.
+    pub(crate) fn are_scarce(&self) -> bool {
+        is_scarce(self.awaited.len(), ROUTES_AWAITED_MAX) || is_scarce(self.awaited_bytes, AWAITED_BYTES_MAX)
+    }
+
+    /// Asks again about the awaited tokens whose question a controller may have dropped.
+    pub(crate) fn ask_again(&mut self, now_ms: u64) {
+        for (token, awaited) in &mut self.awaited {
+            if now_ms >= awaited.asked_ms + ASK_AGAIN_AFTER_MS {
+                awaited.asked_ms = now_ms;
+                self.to_ask.insert(token.clone());
+            }
+        }
+    }
+
+    /// A request no longer waits for this token, and has dropped its [`Answer`]. If it was the last one, the token is
+    /// forgotten.
+    pub(crate) fn leave(&mut self, token: &str) {
+        if self.awaited.get(token).is_some_and(|awaited| Arc::strong_count(&awaited.answer) == 1) {
+            self.take_awaited(token);
+            if !self.known.contains_key(token) {
+                self.to_ask.remove(token);
+            }
+        }
+    }
+
+    fn take_awaited(&mut self, token: &str) -> Option<Arc<Answer>> {
+        let awaited = self.awaited.remove(token)?;
+        self.awaited_bytes -= token.len();
+        Some(awaited.answer)
+    }
+
+    /// Records a controller's answer. One that no request needs any more is ignored.
+    pub(crate) fn answered(&mut self, token: &str, found: Result<RouteInfo, Own>, now_ms: u64) {
+        let awaited = self.take_awaited(token);
+        if awaited.is_none() && !self.known.contains_key(token) {
+            return;
+        }
+        self.forget(token);
+        let ttl_ms = found.as_ref().ok().and_then(|found| found.ttl_ms);
+        let trust_ms = ttl_ms.or(self.lease_ms).unwrap_or(TRUST_MS_DEFAULT);
+        let route = found.map(|found| Arc::new(self.route(found)));
+        if let Ok(route) = &route {
+            if Question::parse(token).is_some() {
+                route.backend.set_serving();
+            }
+            self.known_bytes += token.len() + route.bytes();
+            let known = CachedRoute {
+                route: route.clone(),
+                confirmed_ms: now_ms,
+                trust_ms,
+                asked_ms: None,
+                last_use: self.uses,
+            };
+            self.known.insert(Arc::from(token), known);
+            self.evict();
+        }
+        if let Some(answer) = awaited {
+            answer.send_replace(Progress::Answered(route.map(Found::Route)));
+        }
+    }
+
+    /// Records what the requests for a key URL wait for.
+    pub(crate) fn set_reason(&self, token: &str, reason: Own) {
+        if let Some(awaited) = self.awaited.get(token) {
+            awaited.answer.send_replace(Progress::Waits(reason));
+        }
+    }
+
+    /// Tells those who wait that a token is valid. This is not remembered.
+    pub(crate) fn validated(&mut self, token: &str, valid: Valid) {
+        if let Some(answer) = self.take_awaited(token) {
+            answer.send_replace(Progress::Answered(Ok(Found::Valid(valid))));
+        }
+    }
+
+    fn route(&mut self, mut info: RouteInfo) -> Route {
+        let known = self.backends.get(&info.backend_id).filter(|backend| backend.address == info.address);
+        let backend = known.cloned().unwrap_or_else(|| {
+            let backend = Arc::new(Backend::new(info.backend_id.clone(), info.address));
+            self.backends.insert(info.backend_id.clone(), backend.clone());
+            backend
+        });
+        let holder = info.holder.take().map(|holder| self.holders.entry(holder).or_default().clone());
+        Route { holder, ..Route::new(info, backend) }
+    }
+
+    /// The holders that have open requests, or a route that may still be used. All others are forgotten.
+    pub(crate) fn holders_in_use(&mut self, now_ms: u64) -> Vec<TokenHolder> {
+        self.retain(|_, known| known.is_usable(now_ms, false));
+        self.holders.retain(|_, holder| Arc::strong_count(holder) > 1);
+        self.holders.keys().cloned().collect()
+    }
+
+    /// Aborts what these holders have open, and forgets their routes.
+    pub(crate) fn close(&mut self, holders: &[TokenHolder]) {
+        for holder in holders.iter().filter_map(|holder| self.holders.remove(holder)) {
+            holder.closed.cancel();
+        }
+        self.retain(|_, known| {
+            known.route.holder.as_ref().is_none_or(|holder| !holder.closed.is_cancelled())
+        });
+    }
+
+    /// Forgets a route, so that the next request asks a controller.
+    pub(crate) fn forget(&mut self, token: &str) {
+        if let Some(known) = self.known.remove(token) {
+            self.known_bytes -= token.len() + known.route.bytes();
+        }
+    }
+
+    /// A backend has ended. This looks at all routes, which takes a tenth of a millisecond when the table is full.
+    pub(crate) fn remove_backend(&mut self, id: &str) {
+        if let Some(backend) = self.backends.remove(id) {
+            backend.set_ended();
+            self.retain(|_, known| known.route.backend.id != id);
+        }
+    }
+
+    /// A backend is about to end. Key URLs wait for the next one; its connection tokens have no other.
+    pub(crate) fn drain_backend(&mut self, id: &str) {
+        if let Some(backend) = self.backends.get(id) {
+            backend.ending().cancel();
+            self.retain(|token, known| known.route.backend.id != id || Question::parse(token).is_none());
+        }
+    }
+
+    fn retain(&mut self, keep: impl Fn(&str, &CachedRoute) -> bool) {
+        let bytes = &mut self.known_bytes;
+        self.known.retain(|token, known| {
+            let keeps = keep(token, known);
+            if !keeps {
+                *bytes -= token.len() + known.route.bytes();
+            }
+            keeps
+        });
+    }
+
+    /// Drops the quarter that was not used for the longest time when there are too many.
+    fn evict(&mut self) {
+        while self.known.len() > ROUTES_MAX || self.known_bytes > ROUTES_BYTES_MAX {
+            let mut uses: Vec<u64> = self.known.values().map(|known| known.last_use).collect();
+            let quarter = uses.len() / 4;
+            let (_, &mut last, _) = uses.select_nth_unstable(quarter);
+            self.retain(|_, known| known.last_use > last);
+        }
+    }
+
+    /// A new session with a controller has begun, in which nothing was asked yet. The end of a backend may have been missed
+    /// meanwhile, so all routes are asked again when they are used.
+    pub(crate) fn begin_session(&mut self, lease_ms: Option<u64>, now_ms: u64) {
+        self.lease_ms = lease_ms.map(|ms| ms.max(CONFIRMED_WITHIN_MS));
+        for known in self.known.values_mut() {
+            known.asked_ms = None;
+            known.confirmed_ms = known.confirmed_ms.min(now_ms.saturating_sub(CONFIRMED_WITHIN_MS));
+        }
+        self.awaited.values_mut().for_each(|awaited| awaited.asked_ms = now_ms);
+        self.backends.values().for_each(|backend| backend.forget_keep_alive());
+        self.to_ask = self.awaited.keys().cloned().collect();
+        self.is_connected = true;
+    }
+
+    /// The session with the controller is over. From now on older routes may be used, also by the requests that wait for a
+    /// confirmation.
+    pub(crate) fn end_session(&mut self, now_ms: u64) {
+        self.is_connected = false;
+        let usable = |token: &Arc<str>| {
+            let known = self.known.get(token)?;
+            known.is_usable(now_ms, false).then(|| (token.clone(), known.route.clone()))
+        };
+        let usable: Vec<_> = self.awaited.keys().filter_map(usable).collect();
+        for (token, route) in usable {
+            if let Some(answer) = self.take_awaited(&token) {
+                answer.send_replace(Progress::Answered(Ok(Found::Route(route))));
+            }
+        }
+    }
+
+    /// The tokens to ask the controller about, each once.
+    pub(crate) fn take_questions(&mut self) -> Vec<Arc<str>> {
+        let questions = std::mem::take(&mut self.to_ask).into_iter();
+        let is_wanted = |token: &Arc<str>| {
+            self.awaited.contains_key(token)
+                || self.known.get(token).is_some_and(|known| known.asked_ms.is_some())
+        };
+        questions.filter(is_wanted).collect()
+    }
+
+    /// The backends for which a keep-alive is due.
+    pub(crate) fn take_keep_alives(&mut self, now_ms: u64) -> Vec<String> {
+        let due = self.backends.values().filter(|backend| backend.take_keep_alive(now_ms));
+        due.map(|backend| backend.id.clone()).collect()
+    }
+
+    /// All backends. Those to which nothing leads any more, and which are not in use, are forgotten.
+    pub(crate) fn backends(&mut self) -> Vec<Arc<Backend>> {
+        self.backends.retain(|_, backend| Arc::strong_count(backend) > 1);
+        self.backends.values().cloned().collect()
+    }
+
+    /// Numbers of known and of awaited routes.
+    pub(crate) fn counts(&self) -> (usize, usize) {
+        (self.known.len(), self.awaited.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::limits::Limits;
+    use crate::routing::slots::{InUse, RequestSlots};
+    use tokio_util::task::TaskTracker;
+
+    fn info(backend: &str) -> Result<RouteInfo, Own> {
+        Ok(crate::routing::route::tests::info(backend))
+    }
+
+    /// The backend that the token leads to, if it is known.
+    fn known(routes: &mut Routes, token: &str, now_ms: u64) -> Option<String> {
+        match routes.lookup(token, now_ms) {
+            Lookup::Known(route) => Some(route.backend.id.clone()),
+            Lookup::Awaited(answer) => {
+                drop(answer);
+                routes.leave(token);
+                None
+            }
+            Lookup::TooMany => panic!("too many"),
+        }
+    }
+
+    fn awaited(routes: &mut Routes, token: &str) -> Arc<Answer> {
+        awaited_at(routes, token, 0)
+    }
+
+    fn awaited_at(routes: &mut Routes, token: &str, now_ms: u64) -> Arc<Answer> {
+        match routes.lookup(token, now_ms) {
+            Lookup::Awaited(answer) => answer,
+            _ => panic!("{token} is not awaited"),
+        }
+    }
+
+    fn backend_of(answer: &Answer) -> String {
+        let Progress::Answered(Ok(Found::Route(route))) = answer.borrow().clone() else { panic!("no route") };
+        route.backend.id.clone()
+    }
+
+    fn is_answered(answer: &Answer) -> bool {
+        matches!(*answer.borrow(), Progress::Answered(_))
+    }
+
+    fn questions(routes: &mut Routes) -> Vec<String> {
+        routes.take_questions().iter().map(|token| token.to_string()).collect()
+    }
+
+    fn with_routes(tokens: &[(&str, &str)]) -> Routes {
+        let mut routes = Routes::default();
+        for (token, backend) in tokens {
+            let _waiting = awaited(&mut routes, token);
+            routes.answered(token, info(backend), 0);
+        }
+        routes.take_questions();
+        routes
+    }
+
+    #[test]
+    fn many_requests_for_one_token_are_one_question() {
+        let mut routes = Routes::default();
+        let waiting = [awaited(&mut routes, "t"), awaited(&mut routes, "t")];
+        assert_eq!(questions(&mut routes), ["t"]);
+        assert_eq!(questions(&mut routes), [""; 0]);
+        routes.answered("t", info("ba-1"), 0);
+        for answer in waiting {
+            assert_eq!(backend_of(&answer), "ba-1");
+        }
+        assert_eq!(known(&mut routes, "t", 1), Some("ba-1".into()));
+        assert_eq!(questions(&mut routes), [""; 0]);
+    }
+
+    #[test]
+    fn that_a_token_leads_nowhere_is_not_remembered() {
+        let mut routes = Routes::default();
+        let answer = awaited(&mut routes, "t");
+        questions(&mut routes);
+        routes.answered("t", Err(Own::Revoked), 0);
+        assert!(matches!(*answer.borrow(), Progress::Answered(Err(Own::Revoked))));
+        let _again = awaited(&mut routes, "t");
+        assert_eq!(questions(&mut routes), ["t"]);
+    }
+
+    #[test]
+    fn a_token_that_no_request_awaits_is_forgotten() {
+        let mut routes = Routes::default();
+        let one = awaited(&mut routes, "t");
+        let other = awaited(&mut routes, "t");
+        drop(one);
+        routes.leave("t");
+        assert_eq!(routes.counts(), (0, 1));
+        drop(other);
+        routes.leave("t");
+        assert_eq!(routes.counts(), (0, 0));
+        assert_eq!(questions(&mut routes), [""; 0]);
+        // An answer that comes now is of no use.
+        routes.answered("t", info("ba-1"), 0);
+        assert_eq!(routes.counts(), (0, 0));
+    }
+
+    #[test]
+    fn a_used_route_is_asked_again_and_a_revoked_token_ends() {
+        let mut routes = with_routes(&[("t", "ba-1")]);
+        assert_eq!(known(&mut routes, "t", REFRESH_AFTER_MS - 1), Some("ba-1".into()));
+        assert_eq!(questions(&mut routes), [""; 0]);
+        for _ in 0..3 {
+            assert_eq!(known(&mut routes, "t", REFRESH_AFTER_MS), Some("ba-1".into()));
+        }
+        assert_eq!(questions(&mut routes), ["t"]);
+        routes.answered("t", Err(Own::Revoked), REFRESH_AFTER_MS);
+        assert_eq!(known(&mut routes, "t", REFRESH_AFTER_MS), None);
+    }
+
+    #[test]
+    fn a_route_is_used_only_if_it_was_confirmed_lately() {
+        let mut routes = with_routes(&[("t", "ba-1")]);
+        routes.begin_session(None, 0);
+        routes.answered("t", info("ba-1"), 0);
+        assert_eq!(known(&mut routes, "t", CONFIRMED_WITHIN_MS - 1), Some("ba-1".into()));
+        assert_eq!(questions(&mut routes), ["t"]);
+        assert_eq!(known(&mut routes, "t", CONFIRMED_WITHIN_MS), None);
+        assert_eq!(questions(&mut routes), [""; 0], "the question is in flight");
+        assert_eq!(known(&mut routes, "t", CONFIRMED_WITHIN_MS - 1 + ASK_AGAIN_AFTER_MS), None);
+        assert_eq!(questions(&mut routes), ["t"], "the question was dropped");
+        routes.end_session(CONFIRMED_WITHIN_MS);
+        assert_eq!(known(&mut routes, "t", CONFIRMED_WITHIN_MS), Some("ba-1".into()));
+    }
+
+    /// A controller that loses its leader answers no more questions.
+    #[test]
+    fn the_end_of_a_session_releases_requests_whose_route_is_known() {
+        let mut routes = with_routes(&[("known", "ba-1"), ("old", "ba-1")]);
+        routes.answered("known", info("ba-1"), 20_000);
+        routes.begin_session(None, TRUST_MS_DEFAULT);
+        let [known, old, unknown] =
+            ["known", "old", "unknown"].map(|token| awaited_at(&mut routes, token, TRUST_MS_DEFAULT));
+        routes.end_session(TRUST_MS_DEFAULT);
+        assert_eq!(backend_of(&known), "ba-1");
+        assert!(!is_answered(&old) && !is_answered(&unknown));
+        assert_eq!(routes.counts(), (2, 2));
+    }
+
+    /// A controller drops questions when it has too many.
+    #[test]
+    fn a_question_without_an_answer_is_repeated() {
+        let mut routes = with_routes(&[("stale", "ba-1")]);
+        routes.begin_session(None, 20_000);
+        let _waiting = ["new", "stale"].map(|token| awaited_at(&mut routes, token, 20_000));
+        let mut asked_after = |ms| {
+            routes.ask_again(20_000 + ms);
+            questions(&mut routes).len()
+        };
+        let asked =
+            [0, ASK_AGAIN_AFTER_MS - 1, ASK_AGAIN_AFTER_MS, ASK_AGAIN_AFTER_MS + 1].map(&mut asked_after);
+        assert_eq!(asked, [2, 0, 2, 0]);
+        assert_eq!(asked_after(2 * ASK_AGAIN_AFTER_MS), 2);
+    }
+
+    #[test]
+    fn nothing_is_kept_of_requests_that_have_left() {
+        let mut routes = Routes::default();
+        for number in 0..100 {
+            assert_eq!(known(&mut routes, &(number % 50).to_string(), 0), None);
+        }
+        assert!(routes.to_ask.is_empty() && routes.awaited.is_empty());
+    }
+
+    #[test]
+    fn without_a_controller_a_route_lives_as_long_as_a_lease() {
+        let mut routes = with_routes(&[("t", "ba-1")]);
+        assert_eq!(known(&mut routes, "t", TRUST_MS_DEFAULT - 1), Some("ba-1".into()));
+        assert_eq!(known(&mut routes, "t", TRUST_MS_DEFAULT), None);
+        routes.begin_session(Some(3 * TRUST_MS_DEFAULT), 0);
+        routes.answered("t", info("ba-1"), 0);
+        routes.end_session(0);
+        assert_eq!(known(&mut routes, "t", 2 * TRUST_MS_DEFAULT), Some("ba-1".into()));
+    }
+
+    /// With a session, and a route for the token `t` whose key has this ttl.
+    fn with_ttl(ttl_ms: u64) -> Routes {
+        let mut routes = with_routes(&[("t", "ba-1")]);
+        routes.begin_session(Some(60_000), 0);
+        routes.answered("t", info("ba-1").map(|route| RouteInfo { ttl_ms: Some(ttl_ms), ..route }), 0);
+        routes
+    }
+
+    #[test]
+    fn without_a_controller_a_route_lives_as_long_as_its_own_ttl() {
+        for ttl_ms in [6_000, 600_000] {
+            let mut routes = with_ttl(ttl_ms);
+            routes.end_session(0);
+            assert_eq!([ttl_ms - 1, ttl_ms].map(|ms| known(&mut routes, "t", ms).is_some()), [true, false]);
+        }
+    }
+
+    #[test]
+    fn a_short_ttl_is_confirmed_sooner_and_a_long_one_no_later() {
+        for (ttl_ms, refresh_ms, end_ms) in
+            [(6_000, 3_000, 6_000), (600_000, REFRESH_AFTER_MS, CONFIRMED_WITHIN_MS)]
+        {
+            let mut routes = with_ttl(ttl_ms);
+            let mut used_at = |ms| (known(&mut routes, "t", ms).is_some(), questions(&mut routes).len());
+            let used = [refresh_ms - 1, refresh_ms, end_ms - 1, end_ms].map(&mut used_at);
+            let repeated = usize::from(end_ms - refresh_ms >= ASK_AGAIN_AFTER_MS);
+            assert_eq!(used, [(true, 0), (true, 1), (true, 0), (false, repeated)], "ttl {ttl_ms}");
+            let held = awaited_at(&mut routes, "t", end_ms);
+            routes.end_session(end_ms);
+            assert_eq!(is_answered(&held), ttl_ms > end_ms, "ttl {ttl_ms}");
+        }
+    }
+
+    #[test]
+    fn a_new_session_asks_for_what_is_awaited_and_what_is_used() {
+        let mut routes = with_routes(&[("known", "ba-1"), ("unused", "ba-1")]);
+        let _waiting = awaited(&mut routes, "awaited");
+        questions(&mut routes);
+        routes.begin_session(None, 20_000);
+        assert_eq!(questions(&mut routes), ["awaited"]);
+        assert_eq!(known(&mut routes, "known", 20_000), None, "its backend may have ended meanwhile");
+        assert_eq!(questions(&mut routes), ["known"]);
+    }
+
+    #[test]
+    fn the_end_of_a_backend_ends_all_its_routes() {
+        let mut routes = with_routes(&[("a", "ba-1"), ("b", "ba-1"), ("c", "ba-2")]);
+        routes.remove_backend("ba-1");
+        routes.remove_backend("ba-unknown");
+        assert_eq!(
+            ["a", "b", "c"].map(|token| known(&mut routes, token, 0)),
+            [None, None, Some("ba-2".into())]
+        );
+        for token in ["a", "b", "c"] {
+            routes.forget(token);
+        }
+        assert_eq!(routes.known_bytes, 0);
+    }
+
+    #[test]
+    fn the_routes_that_were_not_used_for_longest_make_room() {
+        let mut routes = with_routes(&[("used", "ba-1"), ("unused", "ba-1")]);
+        for number in 0..ROUTES_MAX - 1 {
+            let token = number.to_string();
+            let _waiting = awaited(&mut routes, &token);
+            assert!(known(&mut routes, "used", 0).is_some());
+            routes.answered(&token, info("ba-2"), 0);
+        }
+        assert!(routes.known.len() <= ROUTES_MAX);
+        assert!(known(&mut routes, "used", 0).is_some() && known(&mut routes, "unused", 0).is_none());
+    }
+
+    #[test]
+    fn long_tokens_have_a_bound_in_bytes() {
+        let mut routes = Routes::default();
+        for number in 0..3 {
+            let token = number.to_string() + &"x".repeat(ROUTES_BYTES_MAX / 2 - 2 * 1024);
+            let _waiting = awaited(&mut routes, &token);
+            routes.answered(&token, info("ba-1"), 0);
+        }
+        assert_eq!(routes.known.len(), 2);
+        assert!(routes.known_bytes <= ROUTES_BYTES_MAX);
+    }
+
+    #[test]
+    fn more_awaited_tokens_than_allowed_are_refused() {
+        let mut routes = Routes::default();
+        let _waiting: Vec<_> =
+            (0..ROUTES_AWAITED_MAX).map(|number| awaited(&mut routes, &number.to_string())).collect();
+        assert!(routes.are_scarce());
+        assert!(matches!(routes.lookup("one more", 0), Lookup::TooMany));
+        assert!(matches!(routes.lookup("0", 0), Lookup::Awaited(_)));
+    }
+
+    #[test]
+    fn awaited_tokens_have_a_bound_in_bytes() {
+        let mut routes = Routes::default();
+        let [first, second] = ["a", "b"].map(|letter| letter.repeat(AWAITED_BYTES_MAX / 2 + 1));
+        let waiting = awaited(&mut routes, &first);
+        assert!(matches!(routes.lookup(&second, 0), Lookup::TooMany));
+        drop(waiting);
+        routes.leave(&first);
+        assert!(matches!(routes.lookup(&second, 0), Lookup::Awaited(_)));
+    }
+
+    #[test]
+    fn a_holder_is_in_use_while_its_route_may_be_used_or_a_request_is_open() {
+        let mut routes = with_routes(&[("a", "ba-1"), ("b", "ba-1")]);
+        let holder = TokenHolder { backend: "ba-1".into(), user: None, issuer: None, issued_index: 1 };
+        for token in ["a", "b"] {
+            let route = info("ba-1").map(|route| RouteInfo { holder: Some(holder.clone()), ..route });
+            routes.answered(token, route, 0);
+        }
+        assert_eq!(routes.holders_in_use(TRUST_MS_DEFAULT - 1), [holder]);
+        let Lookup::Known(route) = routes.lookup("a", 0) else { panic!() };
+        let open = InUse::new(&route, &Arc::new(RequestSlots::new(&Limits::new(1024), TaskTracker::new())));
+        drop(route);
+        assert_eq!((routes.holders_in_use(TRUST_MS_DEFAULT).len(), routes.counts()), (1, (0, 0)));
+        drop(open);
+        assert!(routes.holders_in_use(TRUST_MS_DEFAULT).is_empty());
+    }
+
+    #[test]
+    fn a_find_uses_the_route_of_a_start_and_never_asks_for_a_start() {
+        let mut routes = with_routes(&[("start/h/t", "ba-1"), ("find/h/u", "ba-1"), ("t", "ba-1")]);
+        assert_eq!(known(&mut routes, "find/h/t", REFRESH_AFTER_MS), Some("ba-1".into()));
+        assert_eq!(questions(&mut routes), [""; 0]);
+        assert_eq!(known(&mut routes, "find/h/t", TRUST_MS_DEFAULT), None);
+        routes.drain_backend("ba-1");
+        let found = ["find/h/t", "find/h/u", "t"].map(|token| known(&mut routes, token, 0).is_some());
+        assert_eq!(found, [false, false, true]);
+    }
+
+    #[test]
+    fn a_keep_alive_is_due_every_seven_seconds_while_in_use() {
+        let mut routes = with_routes(&[("t", "ba-1")]);
+        let Lookup::Known(route) = routes.lookup("t", 0) else { panic!() };
+        assert_eq!(routes.take_keep_alives(0), [""; 0]);
+        let slots = Arc::new(RequestSlots::new(&Limits::new(1024), TaskTracker::new()));
+        let open = InUse::new(&route, &slots);
+        assert!(open.is_some());
+        let due = [0, 1_000, 6_999, 7_000, 13_999, 14_000].map(|ms| routes.take_keep_alives(ms).len());
+        assert_eq!(due, [1, 0, 0, 1, 0, 1]);
+        drop(open);
+        // It was in use since the last one.
+        assert_eq!([21_000, 28_000].map(|ms| routes.take_keep_alives(ms).len()), [1, 0]);
+        let _open = InUse::new(&route, &slots);
+        assert_eq!(routes.take_keep_alives(29_000), ["ba-1"]);
+        routes.begin_session(None, 30_000);
+        assert_eq!(routes.take_keep_alives(30_000), ["ba-1"], "its end may have been missed");
+        routes.remove_backend("ba-1");
+        assert_eq!(routes.take_keep_alives(40_000), [""; 0]);
+    }
+}

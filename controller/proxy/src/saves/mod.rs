@@ -1,0 +1,257 @@
+//! Waits for saves of backends' files, and decides when a controller is asked for one.
+//!
+//! Invariants:
+//!
+//! 1. A wait is released only by a request that was taken for sending after the wait began.
+//! 2. Each backend has at most one request in flight. The waits that begin meanwhile share the next one.
+//! 3. A wait depends neither on the backend nor on the session. It ends with a response, or with the timeout.
+
+pub(crate) mod gate;
+pub(crate) mod held_body;
+
+use crate::http::response::Own;
+use crate::metrics::Metrics;
+use holdfast_api::proxy::SaveRequest;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, timeout};
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+
+/// A backend whose responses wait for saves.
+#[derive(Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Writer {
+    pub(crate) backend: String,
+    pub(crate) save_token: u64,
+}
+
+/// No save was confirmed in time.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the write may not be saved")]
+pub(crate) struct NotSaved;
+
+impl From<NotSaved> for Own {
+    fn from(NotSaved: NotSaved) -> Self {
+        Self::NotSaved
+    }
+}
+
+/// A wait for one save. Dropping it gives it up.
+pub(crate) struct Wait {
+    request: watch::Receiver<bool>,
+    /// Absent once it has completed.
+    task: Option<AbortOnDropHandle<bool>>,
+    writer: Arc<Writer>,
+    metrics: Arc<Metrics>,
+}
+
+impl Wait {
+    /// Succeeds at most once. The first failure is counted here, since a response can have several waits that fail.
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NotSaved>> {
+        let Some(task) = &mut self.task else { return Poll::Ready(Err(NotSaved)) };
+        let is_saved = ready!(Pin::new(task).poll(cx)).unwrap_or(false);
+        self.task = None;
+        if is_saved {
+            return Poll::Ready(Ok(()));
+        }
+        self.metrics.save_failures.inc();
+        tracing::info!(
+            backend = self.writer.backend,
+            "a response is dropped, since its write may not be saved"
+        );
+        Poll::Ready(Err(NotSaved))
+    }
+}
+
+/// The waits that share one request. A yes sets it to true; anything else drops it.
+type Waits = watch::Sender<bool>;
+
+struct Asked {
+    writer: Arc<Writer>,
+    waits: Waits,
+    at: Instant,
+}
+
+#[derive(Default)]
+struct SaveQueue {
+    /// The waits for each backend's next request. A backend is in here exactly while it is in `due` or in `asked`.
+    next: HashMap<Arc<Writer>, Waits>,
+    due: Vec<Arc<Writer>>,
+    /// The requests in flight, by id.
+    asked: HashMap<u64, Asked>,
+    last_id: u64,
+}
+
+/// See the module.
+pub(crate) struct Saves {
+    queue: Mutex<SaveQueue>,
+    /// Notified when [`Self::take_requests`] may have something.
+    pub(crate) is_due: Notify,
+    /// What the gates of all backends hold.
+    pub(crate) held_bytes: AtomicUsize,
+    /// Counts the waits, for a proxy that stops.
+    waiting: TaskTracker,
+    timeout_ms: u64,
+    metrics: Arc<Metrics>,
+}
+
+impl Saves {
+    pub(crate) fn new(timeout_ms: u64, metrics: Arc<Metrics>) -> Self {
+        Self {
+            queue: Mutex::default(),
+            is_due: Notify::new(),
+            held_bytes: AtomicUsize::new(0),
+            waiting: TaskTracker::new(),
+            timeout_ms,
+            metrics,
+        }
+    }
+
+    fn timeout(&self) -> Duration {
+        Duration::from_millis(self.timeout_ms)
+    }
+
+    /// Begins to wait until all that the backend has written so far is saved.
+    pub(crate) fn wait(self: &Arc<Self>, writer: &Arc<Writer>) -> Wait {
+        let began = Instant::now();
+        let request = self.join(writer);
+        let mut response = request.clone();
+        let saves = self.clone();
+        // In a task of its own, since a body is not polled while its client is not reading.
+        let task = AbortOnDropHandle::new(self.waiting.spawn(async move {
+            let is_saved =
+                matches!(timeout(saves.timeout(), response.wait_for(|saved| *saved)).await, Ok(Ok(_)));
+            saves.metrics.waited_for_save(began.elapsed());
+            is_saved
+        }));
+        Wait { request, task: Some(task), writer: writer.clone(), metrics: self.metrics.clone() }
+    }
+
+    /// Whether the request of this wait has yet to be sent, so that it also covers what the backend has written since.
+    pub(crate) fn is_next(&self, wait: &Wait) -> bool {
+        let queue = self.queue.lock();
+        queue.next.get(&wait.writer).is_some_and(|waits| waits.subscribe().same_channel(&wait.request))
+    }
+
+    fn join(&self, writer: &Arc<Writer>) -> watch::Receiver<bool> {
+        let queue = &mut *self.queue.lock();
+        let waits = queue.next.entry(writer.clone()).or_insert_with(|| {
+            queue.due.push(writer.clone());
+            self.is_due.notify_one();
+            Waits::default()
+        });
+        waits.subscribe()
+    }
+
+    /// The requests to send now, which then count as in flight.
+    pub(crate) fn take_requests(&self) -> Vec<SaveRequest> {
+        let queue = &mut *self.queue.lock();
+        let mut requests = Vec::new();
+        for writer in queue.due.drain(..) {
+            let Some(waits) = queue.next.remove(&writer).filter(|waits| !waits.is_closed()) else { continue };
+            queue.next.insert(writer.clone(), Waits::default());
+            queue.last_id += 1;
+            requests.push(self.request(queue.last_id, &writer));
+            queue.asked.insert(queue.last_id, Asked { writer, waits, at: Instant::now() });
+        }
+        requests
+    }
+
+    /// The requests that a new session must repeat.
+    pub(crate) fn in_flight(&self) -> Vec<SaveRequest> {
+        self.queue.lock().asked.iter().map(|(id, asked)| self.request(*id, &asked.writer)).collect()
+    }
+
+    fn request(&self, id: u64, Writer { backend, save_token }: &Writer) -> SaveRequest {
+        SaveRequest { id, backend: backend.clone(), save_token: *save_token, timeout_ms: self.timeout_ms }
+    }
+
+    pub(crate) fn responded(&self, id: u64, saved: bool) {
+        let mut queue = self.queue.lock();
+        if let Some(Asked { writer, waits, .. }) = queue.asked.remove(&id) {
+            waits.send_replace(saved);
+            queue.due.push(writer);
+            self.is_due.notify_one();
+        }
+    }
+
+    /// Gives up the requests whose waits have all timed out, so that a lost response does not block its backend.
+    pub(crate) fn expire(&self, now: Instant) {
+        let queue = &mut *self.queue.lock();
+        let expired = queue.asked.extract_if(|_, asked| now >= asked.at + self.timeout());
+        queue.due.extend(expired.map(|(_, asked)| asked.writer));
+    }
+
+    /// Returns when nothing waits, at the latest after one timeout.
+    pub(crate) async fn drain(&self) {
+        self.waiting.close();
+        let _ = timeout(self.timeout(), self.waiting.wait()).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUT_MS: u64 = 30_000;
+
+    fn saves() -> Saves {
+        Saves::new(TIMEOUT_MS, Arc::default())
+    }
+
+    fn join(saves: &Saves, save_token: u64) -> watch::Receiver<bool> {
+        saves.join(&Arc::new(Writer { backend: "ba-1".into(), save_token }))
+    }
+
+    /// The id and the token of each.
+    fn take(saves: &Saves) -> Vec<(u64, u64)> {
+        saves.take_requests().iter().map(|request| (request.id, request.save_token)).collect()
+    }
+
+    #[test]
+    fn waits_share_the_first_request_that_is_sent_after_they_begin() {
+        let saves = saves();
+        let early = [join(&saves, 7), join(&saves, 7)];
+        assert_eq!(take(&saves), [(1, 7)]);
+        let late = [join(&saves, 7), join(&saves, 7)];
+        assert_eq!(take(&saves), []);
+        for _ in 0..2 {
+            saves.responded(1, true);
+        }
+        assert!(early.iter().all(|wait| *wait.borrow()) && late.iter().all(|wait| !*wait.borrow()));
+        assert_eq!(take(&saves), [(2, 7)]);
+        saves.responded(2, true);
+        assert!(late.iter().all(|wait| *wait.borrow()));
+        assert_eq!(take(&saves), []);
+        assert!(saves.queue.lock().next.is_empty());
+    }
+
+    #[test]
+    fn a_later_backend_with_the_same_id_has_its_own_requests() {
+        let saves = saves();
+        let old = join(&saves, 7);
+        let new = join(&saves, 9);
+        assert_eq!(take(&saves), [(1, 7), (2, 9)]);
+        saves.responded(2, true);
+        assert!(*new.borrow() && !*old.borrow());
+    }
+
+    #[test]
+    fn a_request_without_a_response_is_given_up_and_a_late_yes_releases_nothing() {
+        let saves = saves();
+        let _first = join(&saves, 7);
+        assert_eq!(take(&saves), [(1, 7)]);
+        let second = join(&saves, 7);
+        saves.expire(Instant::now());
+        assert_eq!(take(&saves), []);
+        saves.expire(Instant::now() + Duration::from_millis(TIMEOUT_MS));
+        assert_eq!(take(&saves), [(2, 7)]);
+        saves.responded(1, true);
+        assert!(!*second.borrow());
+    }
+}

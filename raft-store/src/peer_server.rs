@@ -1,0 +1,365 @@
+//! Serving the peers.
+
+use crate::checksums::accept::accept_here;
+use crate::election::run::Elector;
+use crate::format_level::raise_here;
+use crate::forwarding::{propose_at, read_index_here};
+use crate::in_flight::InFlight;
+use crate::membership::changes::change_here;
+use crate::raft::lanes::Lane;
+use crate::raft::lease::vote_despite_lease;
+use crate::raft::types::{LogId, TypeConfig, Vote};
+use crate::replica::Replica;
+use crate::rocksdb::open_files;
+use crate::snapshot::messages::SnapshotReply;
+use crate::snapshot::receive::{SnapshotReceiver, receive_header};
+use crate::transport::contradiction::{contradicts, snapshot_contradicts};
+use crate::transport::early_election::witness;
+use crate::transport::empty_append_delay::Hurries;
+use crate::transport::frames::{APPENDS_IN_FLIGHT_MAX, Frames, reply, rpc_frame, write_queued};
+use crate::transport::leader_link::Leadership;
+use crate::transport::opening::Openings;
+use crate::transport::protocol_1;
+use crate::transport::wire::{
+    Append, Greeting, Mode, Opening, OpeningReply, ProposeRefusal, Reply, Request, StreamReply,
+};
+use bytes::Bytes;
+use futures::{SinkExt, StreamExt};
+use holdfast_core::codec::{decode, encode};
+use holdfast_core::command::Proposal;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
+use openraft::storage::Snapshot;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Semaphore, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+
+/// Requests in flight on one rpc connection.
+const REQUESTS_IN_FLIGHT_MAX: usize = 4096;
+
+/// Serves the peers of one replica.
+pub struct PeerServer {
+    pub replica: Arc<Replica>,
+    /// Bounds what peers forward together with what clients propose here.
+    pub in_flight: Arc<InFlight>,
+    pub hurries: Arc<Hurries>,
+    /// Where snapshots arrive.
+    pub receiver: SnapshotReceiver,
+    pub openings: Openings,
+}
+
+impl PeerServer {
+    /// Accepts connections until cancelled.
+    pub async fn run(self: Arc<Self>, listener: TcpListener, cancel: CancellationToken) {
+        let permits = Arc::new(Semaphore::new(
+            usize::try_from(open_files::peers(open_files::limit())).unwrap_or(usize::MAX),
+        ));
+        loop {
+            let accepted = tokio::select! {
+                accepted = listener.accept() => accepted,
+                () = cancel.cancelled() => return,
+            };
+            let (stream, from) = match accepted {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    tracing::warn!(%error, "a peer's connection can't be accepted");
+                    // The process may have no free descriptors: wait until some are closed.
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                    continue;
+                }
+            };
+            let Ok(permit) = permits.clone().try_acquire_owned() else {
+                tracing::warn!(%from, "too many peer connections; refused one");
+                continue;
+            };
+            let this = self.clone();
+            let cancel = cancel.clone();
+            tokio::spawn(async move {
+                tokio::select! {
+                    result = this.serve(stream, from) => {
+                        if let Err(error) = result {
+                            tracing::debug!(%from, %error, "a peer connection ended");
+                        }
+                    }
+                    () = cancel.cancelled() => {}
+                }
+                drop(permit);
+            });
+        }
+    }
+
+    async fn serve(self: &Arc<Self>, stream: TcpStream, from: SocketAddr) -> io::Result<()> {
+        let (mut frames, greeting) = self.openings.receive(stream, from).await?;
+        let endpoint = &self.replica.endpoint;
+        let Greeting { versions, content: opening, .. } = &greeting;
+        let hello = match opening {
+            Opening::Hello(hello) => hello,
+            // A process is named once. The answer to a second attempt says which name it has.
+            Opening::Identify | Opening::Bind(_) => {
+                let mut naming = self.replica.naming.clone();
+                let members = self.replica.metrics().membership_config;
+                if members.membership().nodes().next().is_some() {
+                    // The cluster is formed, so the asking process must not take the init for one that can be
+                    // repeated.
+                    naming.founding = None;
+                }
+                let identity = endpoint.me.disk.identity;
+                let identified = OpeningReply::Identified { identity, naming: Some(naming) };
+                return reply(&mut frames, Greeting::new(identified)).await;
+            }
+        };
+        let now = hello.starts.last();
+        match endpoint.welcome(versions, hello, frames.get_ref().certificate()) {
+            Ok(welcome) => {
+                endpoint.sightings.saw(hello.from, from.ip());
+                reply(&mut frames, endpoint.greeting(welcome)).await?;
+            }
+            Err(refusal) => {
+                reply(&mut frames, Greeting::new(OpeningReply::Refused(refusal.clone()))).await?;
+                return Err(io::Error::other(refusal));
+            }
+        }
+        let _open = self.replica.leader_link.opened(hello.from);
+        let certificate = frames.get_ref().certificate().cloned();
+        let served = async {
+            match hello.mode {
+                Mode::Rpc => self.serve_rpc(frames, hello.from).await,
+                Mode::Append => self.serve_append(frames).await,
+                Mode::Snapshot => self.serve_snapshot(frames, hello.from).await,
+            }
+        };
+        tokio::select! {
+            // The first one also takes in what the greeting tells, which some connections are opened for alone.
+            biased;
+            refusal = endpoint.until_refuted(hello, &greeting, certificate.as_ref()) => {
+                Err(io::Error::other(refusal))
+            }
+            served = served => served,
+            () = endpoint.membership.until_gone(hello.from) => Ok(()),
+            () = endpoint.until_newer(hello.from_identity, now) => Ok(()),
+        }
+    }
+
+    async fn serve_rpc(self: &Arc<Self>, frames: Frames, from: u64) -> io::Result<()> {
+        let (sink, mut stream) = frames.split();
+        let (answers, answered) = mpsc::channel::<Bytes>(REQUESTS_IN_FLIGHT_MAX);
+        let permits = Arc::new(Semaphore::new(REQUESTS_IN_FLIGHT_MAX));
+        let reader = async {
+            while let Some(frame) = stream.next().await {
+                let frame = frame?;
+                let Some((id, body)) = frame.split_first_chunk::<8>() else {
+                    return Err(io::Error::other("a request without an id"));
+                };
+                let id = u64::from_le_bytes(*id);
+                let request: Request = decode(body).map_err(io::Error::other)?;
+                let permit = permits.clone().acquire_owned().await.map_err(io::Error::other)?;
+                let this = self.clone();
+                let answers = answers.clone();
+                tokio::spawn(async move {
+                    let waits_to_apply = matches!(request, Request::Propose { .. } | Request::ReadIndex);
+                    let body = encode(&this.handle(request, from).await);
+                    // An invented id must not make the directory grow.
+                    if waits_to_apply && this.replica.endpoint.membership.member(from).is_some() {
+                        this.hurries.of(from).notify_one();
+                    }
+                    let _ = answers.send(rpc_frame(id, &body)).await;
+                    drop(permit);
+                });
+            }
+            Ok(())
+        };
+        tokio::select! {
+            result = reader => result,
+            result = write_queued(sink, answered) => result,
+        }
+    }
+
+    async fn handle(&self, request: Request, from: u64) -> Reply {
+        let replica = &*self.replica;
+        match request {
+            Request::Append(append) => {
+                replica.leader_link.heard(Leadership { term: append.vote.term, id: append.vote.node });
+                let request = match append.into_request().map_err(io::Error::other).and_then(|request| {
+                    self.check_append(&request)?;
+                    Ok(request)
+                }) {
+                    Ok(request) => request,
+                    Err(error) => return Reply::Failed(error.to_string()),
+                };
+                match replica.raft.append_entries(request).await {
+                    Ok(response) => {
+                        if response.is_ok() {
+                            replica.stamper.heard_of_leader();
+                        }
+                        Reply::Append(response.into())
+                    }
+                    Err(error) => Reply::Failed(error.to_string()),
+                }
+            }
+            Request::Vote(ask) => {
+                let voted = match ask.leadership_transfer || replica.election.is_free() {
+                    true => vote_despite_lease(&replica.raft, ask.into()).await,
+                    false => replica.raft.vote(ask.into()).await,
+                };
+                match voted {
+                    Ok(response) => Reply::Vote(response.into()),
+                    Err(error) => Reply::Failed(error.to_string()),
+                }
+            }
+            Request::PreVote(ask) => {
+                let request = VoteRequest::from(ask);
+                match replica.raft.pre_vote(request.clone()).await {
+                    Ok(mut response) => {
+                        if replica.election.is_free() {
+                            protocol_1::disregard_lease(&request, &mut response);
+                        }
+                        Reply::Vote(response.into())
+                    }
+                    Err(error) => Reply::Failed(error.to_string()),
+                }
+            }
+            // openraft would stand for election at once, even if this replica must not lead.
+            Request::Transfer { .. } if !replica.may_lead() => {
+                Reply::Transferred(Err("this replica must not lead".to_owned()))
+            }
+            Request::Transfer { from, to, last_log_id } => {
+                let request = TransferLeaderRequest::new(from.into(), to, last_log_id.map(Into::into));
+                Reply::Transferred(match replica.raft.handle_transfer_leader(request).await {
+                    Ok(Ok(())) => Ok(()),
+                    Ok(Err(error)) => Err(error.to_string()),
+                    Err(error) => Err(error.to_string()),
+                })
+            }
+            Request::Propose { proposal, deadline_ms } => {
+                // A proposal that replicas can't decode must not enter the log: it would stop all of them.
+                let lane = match decode::<Proposal>(&proposal) {
+                    Ok(decoded) => Lane::of(&decoded.command),
+                    Err(error) => return Reply::Failed(error.to_string()),
+                };
+                let Some(admitted) = self.in_flight.enter(lane, proposal.len()) else {
+                    return Reply::Proposed(Err(ProposeRefusal::Overloaded));
+                };
+                let deadline = Duration::from_millis(deadline_ms);
+                Reply::Proposed(
+                    propose_at(replica, replica.id(), &Bytes::from(proposal), &admitted, deadline).await,
+                )
+            }
+            Request::ReadIndex => Reply::ReadIndex(read_index_here(replica).await),
+            Request::ChangeMembers(change) => Reply::MembersChanged(change_here(replica, change).await),
+            Request::MayLead => Reply::MayLead(replica.may_lead()),
+            Request::LeaderGone(leader) => Reply::LeaderGone(witness(replica, leader)),
+            Request::Pulse(pulse) => Reply::Pulse(replica.election.respond(from, pulse)),
+            Request::Probe(_) => Reply::Probe,
+            Request::Relay(message) => match replica.relay_handler.get() {
+                Some(handler) => Reply::Relayed(Some(handler(message).await)),
+                None => Reply::Relayed(None),
+            },
+            Request::Checksums { from, published } => {
+                Reply::Checksums(replica.checksums.exchange(from, published))
+            }
+            Request::AcceptChecksum { index, value } => {
+                Reply::ChecksumAccepted(accept_here(replica, index, value).await)
+            }
+            Request::RaiseFormatLevel { level } => Reply::FormatLevelRaised(raise_here(replica, level).await),
+        }
+    }
+
+    /// Stops this replica if a leader of its term or a later one contradicts what is committed here.
+    fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
+        let ids = request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
+        let committed = self.replica.storage.log.committed();
+        self.check_leader(request.vote, contradicts(committed, ids), committed)
+    }
+
+    fn check_leader(&self, vote: Vote, contradicts: bool, committed: Option<LogId>) -> io::Result<()> {
+        // What a deposed leader sends does not matter.
+        if !contradicts || vote < self.replica.raft.metrics().borrow_watched().vote {
+            return Ok(());
+        }
+        let why = format!(
+            "the leader of term {} has another log than this replica up to {:?}, which is committed and applied here: \
+             acknowledged entries were lost elsewhere. Stop all members and compare their logs",
+            vote.leader_id.term, committed
+        );
+        self.replica.life.fail(why.clone());
+        Err(io::Error::other(why))
+    }
+
+    async fn serve_append(&self, frames: Frames) -> io::Result<()> {
+        let (mut sink, mut stream) = frames.split();
+        let (requests, queue) = mpsc::channel(APPENDS_IN_FLIGHT_MAX);
+        let mut results = std::pin::pin!(self.replica.raft.stream_append(ReceiverStream::new(queue)));
+        let reader = async {
+            while let Some(frame) = stream.next().await {
+                let append: Append = decode(&frame?).map_err(io::Error::other)?;
+                self.replica.leader_link.heard(Leadership { term: append.vote.term, id: append.vote.node });
+                let request = append.into_request().map_err(io::Error::other)?;
+                self.check_append(&request)?;
+                if requests.send(request).await.is_err() {
+                    break;
+                }
+            }
+            drop(requests);
+            Ok::<(), io::Error>(())
+        };
+        let writer = async {
+            while let Some(result) = results.next().await {
+                let result = result.map_err(io::Error::other)?;
+                if result.is_ok() {
+                    self.replica.stamper.heard_of_leader();
+                }
+                sink.send(Bytes::from(encode(&StreamReply::from(result)))).await?;
+            }
+            Ok::<(), io::Error>(())
+        };
+        // After the peer's last request, the answers to requests in flight are still sent. When there are no more
+        // answers, because the leader has changed, the remaining requests are not needed.
+        let mut reader = std::pin::pin!(reader);
+        let mut writer = std::pin::pin!(writer);
+        tokio::select! {
+            read = &mut reader => read.and(writer.await),
+            written = &mut writer => written,
+        }
+    }
+
+    async fn serve_snapshot(&self, mut frames: Frames, from: u64) -> io::Result<()> {
+        let received = self.receive_snapshot(&mut frames, from).await;
+        let reply = match received {
+            Ok(reply) => reply,
+            Err(error) => {
+                tracing::warn!(from, %error, "a snapshot did not arrive whole");
+                SnapshotReply::Failed(error.to_string())
+            }
+        };
+        frames.send(Bytes::from(encode(&reply))).await
+    }
+
+    async fn receive_snapshot(&self, frames: &mut Frames, from: u64) -> io::Result<SnapshotReply> {
+        let (header, meta) = receive_header(frames).await?;
+        let vote: Vote = header.vote.into();
+        let known = self.replica.raft.metrics().borrow_watched().vote;
+        if known > vote {
+            // The sender is deposed, and learns that from this answer.
+            return Ok(SnapshotReply::Installed(known.into()));
+        }
+        let committed = self.replica.storage.log.committed();
+        self.check_leader(vote, snapshot_contradicts(committed, meta.last_log_id), committed)?;
+        let Some(turn) = self.receiver.turns.enter(vote).await else {
+            return Err(io::Error::other("a newer leader is sending a snapshot"));
+        };
+        let snapshot = self.receiver.receive(frames, from, &header, &meta, &turn.cancelled).await?;
+        self.replica.stamper.heard_of_leader();
+        let response = self
+            .replica
+            .raft
+            .install_full_snapshot(vote, Snapshot { meta, snapshot })
+            .await
+            .map_err(io::Error::other)?;
+        Ok(SnapshotReply::Installed(response.vote.into()))
+    }
+}
