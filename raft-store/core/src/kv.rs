@@ -1,4 +1,4 @@
-//! The tables of the state, their keys, and how they are read and written.
+//! The tables of the state, their keys, and how they are read.
 //!
 //! | table | key | value |
 //! | --- | --- | --- |
@@ -60,9 +60,7 @@
 //! Names hold no control characters, so `\0` separates them and keeps the order of (namespace, name). Records are encoded by
 //! [`crate::codec`].
 
-use crate::codec::{FORMAT_LEVEL_FIRST, decode, encode_at};
-use crate::records::{ChecksumsRecord, ClusterRecord, ProgressRecord};
-use std::cell::RefCell;
+use crate::codec::FORMAT_LEVEL_FIRST;
 use std::collections::BTreeMap;
 
 pub use crate::state_error::StateError;
@@ -318,176 +316,6 @@ pub(crate) fn drone_of(table: Table, entry: &[u8]) -> Result<i32, StateError> {
 
 /// The writes of a transaction: a new value, or `None` for a deletion.
 pub type Writes = BTreeMap<(Table, Vec<u8>), Option<Vec<u8>>>;
-
-/// The records that every entry reads. A transaction keeps them decoded from one entry to the next.
-#[derive(Debug, Clone)]
-pub struct Head {
-    pub(crate) format_level: u32,
-    pub(crate) cluster: Option<ClusterRecord>,
-    pub(crate) progress: ProgressRecord,
-    pub(crate) checksums: ChecksumsRecord,
-}
-
-impl Head {
-    /// The format level in force.
-    pub fn format_level(&self) -> u32 {
-        self.format_level
-    }
-}
-
-/// Reads a state as if the writes of the transaction were already in it. The caller commits them.
-pub struct Txn<'a, R: ReadState + ?Sized> {
-    base: &'a R,
-    writes: Writes,
-    /// Writes since [`Txn::begin_entry`], for the checksum.
-    entry_writes: Writes,
-    /// Replaces `meta/progress` once an entry was applied. The other two are also written when they change.
-    head: Option<Head>,
-    tells_renewals: bool,
-    /// The row that is being looked for, so that no read allocates a key.
-    wanted: RefCell<(Table, Vec<u8>)>,
-}
-
-impl<'a, R: ReadState + ?Sized> Txn<'a, R> {
-    /// An empty transaction on `base`.
-    pub fn new(base: &'a R) -> Self {
-        let (writes, entry_writes) = (Writes::new(), Writes::new());
-        let wanted = RefCell::new((Table::Meta, Vec::new()));
-        Self { base, writes, entry_writes, head: None, tells_renewals: false, wanted }
-    }
-
-    /// Begins the next entry, for [`Self::entry_writes`].
-    pub fn begin_entry(&mut self) {
-        let done = std::mem::take(&mut self.entry_writes);
-        if self.writes.is_empty() {
-            self.writes = done;
-        } else {
-            self.writes.extend(done);
-        }
-    }
-
-    /// What the current entry has written so far.
-    pub fn entry_writes(&self) -> &Writes {
-        &self.entry_writes
-    }
-
-    pub fn put(&mut self, table: Table, key: Vec<u8>, value: Vec<u8>) {
-        self.entry_writes.insert((table, key), Some(value));
-    }
-
-    pub fn delete(&mut self, table: Table, key: Vec<u8>) {
-        self.entry_writes.insert((table, key), None);
-    }
-
-    /// Continues after a transaction whose writes are in `base` now; `head` is that of its end.
-    pub fn after(base: &'a R, head: Option<Head>) -> Self {
-        Self { head, ..Self::new(base) }
-    }
-
-    /// Lets every renewal of a key or a round give a [`crate::outcome::Wakeup::Renewed`]. There are so many that they are told only while
-    /// someone wants to know. What is written does not depend on it.
-    pub fn tell_renewals(&mut self) {
-        self.tells_renewals = true;
-    }
-
-    pub(crate) fn tells_renewals(&self) -> bool {
-        self.tells_renewals
-    }
-
-    /// See [`Self::after`].
-    pub fn head(&self) -> Option<Head> {
-        self.head.clone()
-    }
-
-    /// Takes the head for one entry, which returns it by [`Self::put_head`] unless it fails.
-    pub(crate) fn take_head(&mut self) -> Result<Head, StateError> {
-        if let Some(head) = self.head.take() {
-            return Ok(head);
-        }
-        let read = |key| self.get(Table::Meta, key);
-        let format_level = format_level(read(keys::FORMAT)?.as_deref())?;
-        let cluster = read(keys::CLUSTER)?.map(|bytes| decode(&bytes)).transpose()?;
-        let progress = read(keys::PROGRESS)?.map(|bytes| decode(&bytes)).transpose()?.unwrap_or_default();
-        let checksums = read(keys::CHECKSUMS)?.map(|bytes| decode(&bytes)).transpose()?.unwrap_or_default();
-        Ok(Head { format_level, cluster, progress, checksums })
-    }
-
-    pub(crate) fn put_head(&mut self, head: Head) {
-        self.head = Some(head);
-    }
-
-    /// What this transaction has made of a row: a value, deleted, or nothing.
-    fn written(&self, table: Table, key: &[u8]) -> Option<Option<Vec<u8>>> {
-        let at = &mut *self.wanted.borrow_mut();
-        at.0 = table;
-        key.clone_into(&mut at.1);
-        self.entry_writes.get(at).or_else(|| self.writes.get(at)).cloned()
-    }
-
-    fn progress_row(&self) -> Option<Vec<u8>> {
-        self.head.as_ref().map(|head| encode_at(&head.progress, head.format_level))
-    }
-
-    /// All writes, for the commit.
-    pub fn into_writes(mut self) -> Writes {
-        self.begin_entry();
-        if let Some(progress) = self.progress_row() {
-            self.writes.insert((Table::Meta, keys::PROGRESS.to_vec()), Some(progress));
-        }
-        self.writes
-    }
-}
-
-impl<R: ReadState + ?Sized> ReadState for Txn<'_, R> {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
-        if table == Table::Meta && key == keys::PROGRESS && self.head.is_some() {
-            return Ok(self.progress_row());
-        }
-        self.written(table, key).map_or_else(|| self.base.get(table, key), Ok)
-    }
-
-    fn scan(
-        &self,
-        table: Table,
-        start: &[u8],
-        end: Option<&[u8]>,
-        limit: usize,
-    ) -> Result<Vec<Row>, StateError> {
-        if end.is_some_and(|end| end <= start) || limit == 0 {
-            return Ok(Vec::new());
-        }
-        let lower = (table, start.to_vec());
-        let in_range =
-            |key: &(Table, Vec<u8>)| key.0 == table && end.is_none_or(|end| key.1.as_slice() < end);
-        let mut overlay: BTreeMap<&[u8], Option<&Vec<u8>>> = BTreeMap::new();
-        for writes in [&self.writes, &self.entry_writes] {
-            for (key, value) in writes.range(lower.clone()..).take_while(|(key, _)| in_range(key)) {
-                overlay.insert(&key.1, value.as_ref());
-            }
-        }
-        let progress = self.progress_row().filter(|_| table == Table::Meta);
-        if progress.is_some() && keys::PROGRESS >= start && end.is_none_or(|end| keys::PROGRESS < end) {
-            overlay.insert(keys::PROGRESS, progress.as_ref());
-        }
-        // Every deletion on top can hide one row below, so ask for that many more.
-        let hidden = overlay.values().filter(|v| v.is_none()).count();
-        let base = self.base.scan(table, start, end, limit.saturating_add(hidden))?;
-        let base_full = base.len() == limit.saturating_add(hidden);
-        let base_last = base.last().map(|(key, _)| key.clone());
-        let mut rows: BTreeMap<Vec<u8>, Vec<u8>> = base.into_iter().collect();
-        for (key, value) in overlay {
-            // Past the last base row read, rows below are not known; what lies there is beyond the limit anyway.
-            if base_full && base_last.as_deref().is_some_and(|last| key > last) {
-                continue;
-            }
-            match value {
-                Some(value) => rows.insert(key.to_vec(), value.clone()),
-                None => rows.remove(key),
-            };
-        }
-        Ok(rows.into_iter().take(limit).collect())
-    }
-}
 
 /// A state in memory, for tests.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

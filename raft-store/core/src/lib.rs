@@ -125,5 +125,6 @@ pub mod outcome;
 pub mod records;
 pub mod renewal;
 mod state_error;
+pub mod txn;
 pub mod view;
 pub mod wall_clock;

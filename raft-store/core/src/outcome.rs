@@ -326,7 +326,7 @@ pub enum Wakeup {
     },
     /// There are new events in `key_events`.
     KeyEvents,
-    /// See [`crate::kv::Txn::tell_renewals`].
+    /// See [`crate::txn::Txn::tell_renewals`].
     Renewed(Renewal),
     /// The drone has a newer session.
     Session {

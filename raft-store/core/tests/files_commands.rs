@@ -11,8 +11,9 @@ use crate::common::{Replica, files, key};
 use goldenscript::ArgumentConsumer;
 use holdfast_core::codec::encode_at;
 use holdfast_core::command::{Command, FilesAction};
-use holdfast_core::kv::{Table, Txn};
+use holdfast_core::kv::Table;
 use holdfast_core::records::FilesStoreRecord;
+use holdfast_core::txn::Txn;
 use holdfast_types::files::{FilesChange, Generation, Save, SaveKind, TroubleKind};
 use std::error::Error;
 

@@ -8,9 +8,9 @@ use crate::common::{
 use holdfast_core::apply::{Position, apply_encoded};
 use holdfast_core::codec::{FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX, encode_at};
 use holdfast_core::command::{Command, Proposal, RegisterDrone, Stamp};
-use holdfast_core::kv::Txn;
 use holdfast_core::limits::SWEEP_RECORDS_MAX;
 use holdfast_core::outcome::{Outcome, Refusal};
+use holdfast_core::txn::Txn;
 
 /// A proposal of version 1 with variant 250.
 const UNKNOWN_COMMAND: [u8; 3] = [1, 250, 0];

@@ -7,9 +7,10 @@ use crate::common::{
 use holdfast_core::apply::{Position, apply};
 use holdfast_core::codec::encode;
 use holdfast_core::command::Command;
-use holdfast_core::kv::{StateError, Table, Txn, Writes, keys};
+use holdfast_core::kv::{StateError, Table, Writes, keys};
 use holdfast_core::outcome::{Outcome, RenewOutcome};
 use holdfast_core::records::{KeyHolder, KeyRecord};
+use holdfast_core::txn::Txn;
 use holdfast_types::BackendStatus;
 
 /// Backend `b1` holds key `k` on drone 1 with token 4; its spawn is pending.

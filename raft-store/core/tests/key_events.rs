@@ -5,9 +5,9 @@ use crate::common::{
 };
 use holdfast_core::apply::{Position, apply};
 use holdfast_core::command::{Command, Lock, LockToken, Proposal, Sweep};
-use holdfast_core::kv::Txn;
 use holdfast_core::outcome::{Renewal, RenewedKey, Wakeup};
 use holdfast_core::records::{KeyChange, KeyEventRecord, KeyHolder};
+use holdfast_core::txn::Txn;
 use holdfast_types::BackendStatus;
 use proptest::prelude::*;
 use std::collections::BTreeMap;

@@ -9,9 +9,10 @@ use holdfast_core::apply::{Applied, Position, apply, apply_blank};
 use holdfast_core::command::{
     ActivityReport, Command, FromDrone, Proposal, Renew, RenewKey, Stamp, Sweep, SweepKey,
 };
-use holdfast_core::kv::{MemState, Txn};
+use holdfast_core::kv::MemState;
 use holdfast_core::limits::{CHECKSUM_EVERY, CHECKSUMS_KEPT};
 use holdfast_core::records::ProgressRecord;
+use holdfast_core::txn::Txn;
 use holdfast_core::view::View;
 use holdfast_types::{TerminationKind, TerminationReason};
 use proptest::prelude::*;

@@ -3,9 +3,10 @@
 use crate::common::{LEASE, Replica, acquire, form, heartbeat, key, plain, register, spawn, stamp};
 use holdfast_core::codec::encode;
 use holdfast_core::command::Command;
-use holdfast_core::kv::{MemState, ReadState, Table, Txn, keys};
+use holdfast_core::kv::{MemState, ReadState, Table, keys};
 use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_core::records::{ProgressRecord, RestoredRecord};
+use holdfast_core::txn::Txn;
 use holdfast_types::LeaseConfig;
 
 /// Cluster time of the backup, in milliseconds.

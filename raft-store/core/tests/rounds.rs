@@ -6,10 +6,11 @@ use crate::common::{
 };
 use holdfast_core::apply::{Position, Tally, apply};
 use holdfast_core::command::{Command, FormCluster, FromDrone, Renew, RenewKey, RenewRound};
-use holdfast_core::kv::{ReadState, Table, Txn, Writes, keys};
+use holdfast_core::kv::{ReadState, Table, Writes, keys};
 use holdfast_core::limits::{ROUNDS_PER_DRONE_MAX, SWEEP_EXPIRED_ROUNDS_MAX};
 use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome, RenewedKey, Wakeup};
 use holdfast_core::renewal::RenewalPlan;
+use holdfast_core::txn::Txn;
 use holdfast_types::BackendStatus;
 use proptest::prelude::*;
 use std::collections::BTreeMap;

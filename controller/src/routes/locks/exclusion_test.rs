@@ -12,9 +12,10 @@ use holdfast_core::codec::encode;
 use holdfast_core::command::{
     Command, FormCluster, Idempotency, Lock, LockToken, Proposal, Stamp, Withdrawal,
 };
-use holdfast_core::kv::{MemState, Table, Txn, keys};
+use holdfast_core::kv::{MemState, Table, keys};
 use holdfast_core::outcome::Outcome;
 use holdfast_core::records::{ProgressRecord, RestoredRecord};
+use holdfast_core::txn::Txn;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;

@@ -47,9 +47,10 @@ mod versions;
 
 use crate::codec::encode_at;
 use crate::command::{Command, FromDrone, Proposal, Stamp};
-use crate::kv::{Head, ReadState, StateError, Table, Txn, keys};
+use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::BATCH_ITEMS_MAX;
 use crate::outcome::{Outcome, Refusal, Wakeup};
+use crate::txn::{Head, Txn};
 use crate::view::View;
 use holdfast_types::StartCause;
 use holdfast_types::time::{ClusterTime, WallTime};

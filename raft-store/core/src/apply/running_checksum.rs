@@ -1,9 +1,10 @@
 //! The running checksum (invariant 6). Replicas that applied the same entries to the same state have the same one.
 
 use super::Position;
-use crate::kv::{Head, ReadState, Txn, Writes};
+use crate::kv::{ReadState, Writes};
 use crate::limits::{CHECKSUM_EVERY, CHECKSUM_LEVEL_FACTOR, CHECKSUM_LEVELS, CHECKSUMS_PER_LEVEL};
 use crate::records::ProgressRecord;
+use crate::txn::{Head, Txn};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Enough for the writes of an acquisition.

@@ -2,12 +2,13 @@
 
 use super::{Position, Tally};
 use crate::codec::{Format, encode_at};
-use crate::kv::{Head, ReadState, StateError, Table, Txn, damaged, keys};
+use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::outcome::{Renewal, RenewedKey, Wakeup};
 use crate::records::{
     ActionRecord, BackendRecord, ChecksumsRecord, ClusterRecord, DroneRecord, KeyChange, KeyEventRecord,
     KeyRecord, ProgressRecord,
 };
+use crate::txn::{Head, Txn};
 use crate::view::View;
 use holdfast_types::planted::{Bug, planted, wall_ms};
 use std::collections::BTreeSet;

@@ -13,7 +13,7 @@ use holdfast_core::command::{
     Acquire, Command, FormCluster, FromDrone, HeartbeatItem, Idempotency, Proposal, RegisterDrone, Renew,
     RenewKey, ReportStates, Spawn, Stamp, StateReport,
 };
-use holdfast_core::kv::{MemState, Table, Txn, Writes, keys};
+use holdfast_core::kv::{MemState, Table, Writes, keys};
 use holdfast_core::limits::{DEMOTIONS_MAX, HEARD_REFILE_MS, KEY_EVENTS_KEPT_DEFAULT};
 use holdfast_core::listing::{Differences, Listing};
 use holdfast_core::outcome::Outcome;
@@ -21,6 +21,7 @@ use holdfast_core::records::{
     ActionRecord, BackendRecord, ConnectedProxy, DroneRecord, IdempotencyRecord, KeyHolder, KeyRecord,
     Launch, LeasePage, PendingAction, Presence, ProgressRecord, Renewable, SubdomainRecord,
 };
+use holdfast_core::txn::Txn;
 use holdfast_core::view::View;
 use holdfast_types::ListedBackend;
 use holdfast_types::{

@@ -20,13 +20,14 @@ use std::sync::Arc;
 use holdfast_core::apply::{Position, apply};
 use holdfast_core::codec::{decode, encode};
 use holdfast_core::command::{Command, Proposal, Stamp};
-use holdfast_core::kv::{MemState, StateError, Table, Txn, Writes, keys};
+use holdfast_core::kv::{MemState, StateError, Table, Writes, keys};
 use holdfast_core::listing::Listing;
 use holdfast_core::outcome::{Outcome, RenewOutcome};
 use holdfast_core::records::{
     ActionRecord, BackendRecord, DroneRecord, HeartbeatRecord, KeyHolder, KeyRecord, LeasePage,
     PendingAction, ProgressRecord, RestoredRecord, Rounds,
 };
+use holdfast_core::txn::Txn;
 use holdfast_core::view::View;
 use holdfast_types::{BackendState, BackendStatus, LeaseConfig, ListedBackend, TerminationReason};
 

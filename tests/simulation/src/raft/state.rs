@@ -9,8 +9,9 @@ use crate::world::later;
 use futures::{Stream, StreamExt};
 use holdfast_core::codec::decode;
 use holdfast_core::command::Proposal;
-use holdfast_core::kv::{Head, MemState, Table, Txn};
+use holdfast_core::kv::{MemState, Table};
 use holdfast_core::outcome::Wakeup;
+use holdfast_core::txn::{Head, Txn};
 use holdfast_core::view::View;
 use holdfast_raft_store::simulated::{
     AppliedMembers, LogEntry, LogId, Response, SnapshotMeta, Stamper, StoredMembership, apply_entry,
