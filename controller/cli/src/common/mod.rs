@@ -10,7 +10,6 @@ pub(crate) mod listing;
 mod output;
 mod programs;
 pub(crate) mod progress;
-pub(crate) mod template_config;
 
 pub(crate) use args::{ANY_MS, KeyArgs, json_object};
 pub(crate) use clock::{Clock, cluster_now};

@@ -3,10 +3,10 @@
 use super::decisions::{TemplateKey, is_worth_going_back};
 use super::{RETRY, Restarted, Restarter};
 use crate::common::format::{cause, count, named};
-use crate::common::template_config::has_own_data;
 use crate::common::{CliError, progress};
 use holdfast_api::http::BackendInfo;
 use holdfast_api::template_versions::RollbackRequest;
+use holdfast_api::templates::TemplateConfig;
 use holdfast_api::{BackendStatus, TerminationKind};
 use holdfast_client::ClientError;
 use std::collections::VecDeque;
@@ -166,7 +166,8 @@ impl Restarter<'_> {
             let mut keys = self.survey(None, &[broken]).await?;
             keys.retain(|key| key.version() == Some(broken));
             let all = keys.len();
-            if has_own_data(self.client.template_versions(self.name).await?.spawn_config(broken)) {
+            let history = self.client.template_versions(self.name).await?;
+            if TemplateConfig::of_shown(history.spawn_config(broken)).has_own_data() {
                 keys.retain(|key| !key.is_ready());
             }
             if let left @ 1.. = all - keys.len() {

@@ -6,7 +6,6 @@ pub(crate) mod many_keys;
 
 use crate::common::format::{clean, duration, named};
 use crate::common::listing::newest_backends;
-use crate::common::template_config::serves;
 use crate::common::{Out, cluster_now};
 use decisions::{TemplateKey, key_id, keys_of, suspect_versions};
 use futures::TryStreamExt;
@@ -14,7 +13,7 @@ use holdfast_api::ApiErrorKind::{BackendFailing, Forbidden, InvalidRequest, KeyH
 use holdfast_api::http::{BackendInfo, ConnectRequest};
 use holdfast_api::limits::LIST_LIMIT_MAX;
 use holdfast_api::template_versions::TemplateHistory;
-use holdfast_api::templates::KeptKeyInfo;
+use holdfast_api::templates::{KeptKeyInfo, TemplateConfig};
 use holdfast_api::{BackendStatus, KeyConfig, TerminationKind, TerminationReason};
 use holdfast_client::{BackendQuery, Client, ClientError, RequestOptions};
 use holdfast_settings::duration_ms;
@@ -115,7 +114,8 @@ impl<'a> Restarter<'a> {
         suspect: Option<u64>,
     ) -> Result<Vec<TemplateKey>, ClientError> {
         let mut keys = self.survey(None, &suspect_versions(history, suspect)).await?;
-        keys.retain(|it| serves(history.spawn_config(history.current), &it.key.namespace));
+        let config = TemplateConfig::of_shown(history.spawn_config(history.current));
+        keys.retain(|it| config.serves(&it.key.namespace));
         Ok(keys)
     }
 

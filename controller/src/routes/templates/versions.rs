@@ -149,7 +149,8 @@ async fn start_trial(
     if let Some(reason) = never_fits(&draft.template, &draft.drones) {
         return Err(Failure::invalid("the template", format!("cannot be tried: {reason}")));
     }
-    let (watch_ms, template) = (watch_ms(&draft.spawn_config), Box::new(draft.template));
+    let (watch_ms, template) =
+        (watch_ms(draft.template.launch.options().live.as_ref()), Box::new(draft.template));
     let command = Command::TryTemplate { name, template, key: key.clone(), watch_ms };
     let answer = app.propose(command, write.idempotency).await?;
     let Outcome::Stored { version, .. } = answer.outcome else {

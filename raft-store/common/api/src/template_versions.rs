@@ -13,9 +13,9 @@ pub const WATCH_MS_MIN: u64 = 10_000;
 /// Time for a drone to report a failed liveness check, in milliseconds.
 const REPORT_MS: u64 = 2_000;
 
-/// How long a backend of this template must stay ready to prove its version: long enough for its `live` check to fail.
-pub fn watch_ms(spawn_config: &Value) -> u64 {
-    let Ok(live) = LiveCheck::deserialize(&spawn_config["live"]) else { return WATCH_MS_MIN };
+/// How long a backend must stay ready to prove its version: long enough for its `live` check to fail.
+pub fn watch_ms(live: Option<&LiveCheck>) -> u64 {
+    let Some(live) = live else { return WATCH_MS_MIN };
     // The first probe is sent after one interval, and the last one may take another to time out.
     let probes_ms = (live.interval().as_millis() as u64).saturating_mul(u64::from(live.failures_max()) + 1);
     probes_ms.saturating_add(REPORT_MS).max(WATCH_MS_MIN)
@@ -173,12 +173,11 @@ impl RollbackRequest {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     #[test]
     fn a_version_is_watched_until_its_liveness_check_could_have_failed() {
-        assert_eq!(watch_ms(&json!({})), 10_000);
-        assert_eq!(watch_ms(&json!({"live": {"http": "/", "every_seconds": 1}})), 10_000);
-        assert_eq!(watch_ms(&json!({"live": {"http": "/"}})), 42_000);
+        assert_eq!(watch_ms(None), 10_000);
+        assert_eq!(watch_ms(Some(&LiveCheck::new("/").with_every_seconds(1))), 10_000);
+        assert_eq!(watch_ms(Some(&LiveCheck::new("/"))), 42_000);
     }
 }

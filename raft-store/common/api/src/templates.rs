@@ -7,7 +7,7 @@ use holdfast_types::builders;
 use holdfast_types::names::check_text;
 use holdfast_types::{BackendStatus, FieldError, KeyConfig};
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use utoipa::openapi::schema::AdditionalProperties;
 use utoipa::openapi::{Object, RefOr, Schema};
 use utoipa::{PartialSchema, ToSchema};
@@ -58,6 +58,30 @@ impl TemplateConfig {
         }
         flat.properties.retain(|name, _| !Self::EXCLUDED_FIELDS.contains(&name.as_str()));
         flat
+    }
+
+    /// Reads a template as a controller shows it. A newer one may show values that this version cannot read. Those are left out,
+    /// except that such `files` count as `true`.
+    pub fn of_shown(shown: &Value) -> Self {
+        let mut readable = json!({"executable": {}});
+        for (name, value) in shown.as_object().into_iter().flatten() {
+            if Self::deserialize(json!({"executable": {}, name: value})).is_ok() {
+                readable[name] = value.clone();
+            } else if name == "files" {
+                readable[name] = true.into();
+            }
+        }
+        Self::deserialize(readable).unwrap_or_default()
+    }
+
+    /// Whether the keys of a namespace may use it.
+    pub fn serves(&self, namespace: &str) -> bool {
+        self.namespaces.as_ref().is_none_or(|only| only.iter().any(|it| it == namespace))
+    }
+
+    /// Whether its keys have data that outlasts their backends, which a version may have migrated.
+    pub fn has_own_data(&self) -> bool {
+        self.spawn.files.is_some() || self.spawn.has_mount()
     }
 
     /// Checks every field that can be checked without the controller's settings.
@@ -285,4 +309,17 @@ pub struct KeptKeyPage {
     /// Pass as `cursor` for the next page; absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_cursor: Option<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_that_only_a_newer_version_can_read_hides_no_other() {
+        let shown = json!({"executable": {}, "files": {"new": 1}, "allow": ["new"], "namespaces": ["a"]});
+        let config = TemplateConfig::of_shown(&shown);
+        assert!(config.has_own_data() && config.serves("a") && !config.serves("b"));
+        assert!(!TemplateConfig::of_shown(&Value::Null).has_own_data());
+    }
 }

@@ -9,12 +9,12 @@ mod wake;
 use crate::commands::backends::logs;
 use crate::commands::files;
 use crate::common::format::{clean, duration, key, outcome, started_from, time_left, yes_no};
-use crate::common::template_config::has_ready_check;
 use crate::common::{Cell, CliError, Clock, KeyArgs, Out, fields, listing, table};
 use args::KeysCommand;
 use futures::StreamExt;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{BackendInfo, KeyInfo, KeyStatus};
+use holdfast_api::templates::TemplateConfig;
 use holdfast_api::templates::{KeepKey, RevokeKeyTokens};
 use holdfast_api::watch::KeyEvent;
 use holdfast_client::{Client, KeyFilter, KeyWatch};
@@ -80,7 +80,11 @@ pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Res
                 format!("{} is kept: it starts from {template} whenever it is free", key(&namespace, &name));
             let request = KeepKey { name, namespace, tag, template };
             client.keep_key(&request).await?;
-            if client.template(&request.template).await.is_ok_and(|it| !has_ready_check(&it.spawn_config)) {
+            if client
+                .template(&request.template)
+                .await
+                .is_ok_and(|it| TemplateConfig::of_shown(&it.spawn_config).spawn.ready.is_none())
+            {
                 out.note(
                     r#"a backend that serves no HTTP is terminated, unless its template has "ready": "none""#,
                 );

@@ -1,11 +1,11 @@
 //! `holdfast keys restart`.
 
 use crate::common::format::{cause, key, started_from};
-use crate::common::template_config::serves;
 use crate::common::{CliError, KeyArgs, Out, progress};
 use crate::rollout::{Restarted, Restarter, StartTimeout};
 use holdfast_api::ApiErrorKind::NotFound;
 use holdfast_api::KeyConfig;
+use holdfast_api::templates::TemplateConfig;
 use holdfast_client::Client;
 
 #[derive(Debug, clap::Args)]
@@ -28,7 +28,7 @@ pub(crate) async fn run(client: &Client, args: RestartArgs, out: &Out) -> Result
     let refused = |why: &str| CliError::Failed(format!("{named} is left as it is: {why}"));
     let template = held.template.ok_or_else(|| refused("its holder was not started from a template"))?;
     // Without its template it could not start again.
-    if !serves(&client.template(&template).await?.spawn_config, &held.namespace) {
+    if !TemplateConfig::of_shown(&client.template(&template).await?.spawn_config).serves(&held.namespace) {
         return Err(refused("its template no longer serves its namespace"));
     }
     let restarter = Restarter::new(client, &template, args.timeout.timeout_ms, out);

@@ -7,11 +7,11 @@ mod roll;
 
 use crate::common::format::{count, or_dash};
 use crate::common::listing::{self, Limit};
-use crate::common::{Cell, CliError, Out, template_config};
+use crate::common::{Cell, CliError, Out};
 use clap::Subcommand;
 use deploy::{DeployArgs, RollbackArgs};
 use file::{read, warn};
-use holdfast_api::templates::TemplateInfo;
+use holdfast_api::templates::{TemplateConfig, TemplateInfo};
 use holdfast_client::Client;
 use roll::RollArgs;
 use serde_json::json;
@@ -104,11 +104,12 @@ pub(crate) async fn run(client: &Client, command: TemplatesCommand, out: &Out) -
 }
 
 fn row(template: &TemplateInfo) -> Vec<Cell> {
+    let config = TemplateConfig::of_shown(&template.spawn_config);
     vec![
         Cell::Left("NAME", template.name.clone()),
         Cell::Right("VERSION", template.version.to_string()),
         Cell::Right("KEPT KEYS", or_dash(template.kept_keys)),
-        Cell::Left("CLUSTER", template_config::cluster(&template.spawn_config).to_owned()),
-        Cell::Maybe("KEY DOMAIN", template_config::key_domain(&template.spawn_config).to_owned()),
+        Cell::Left("CLUSTER", config.spawn.cluster.unwrap_or_default()),
+        Cell::Maybe("KEY DOMAIN", config.key_domain.unwrap_or_default()),
     ]
 }

@@ -5,7 +5,6 @@
 
 use crate::commands::keys::kept::state;
 use crate::common::format::{cause, count, named};
-use crate::common::template_config::serves;
 use crate::common::{CliError, Out, cluster_now};
 use crate::rollout::decisions::{TemplateKey, is_broken, key_id, keys_of, suspect_versions};
 use crate::rollout::many_keys::Setback;
@@ -13,8 +12,8 @@ use crate::rollout::{POLL, Restarted, Restarter};
 use futures::TryStreamExt;
 use holdfast_api::http::BackendInfo;
 use holdfast_api::limits::LIST_LIMIT_MAX;
-use holdfast_api::template_versions::{TemplateHistory, WATCH_MS_MIN, watch_ms};
-use holdfast_api::templates::KeptKeyInfo;
+use holdfast_api::template_versions::{TemplateHistory, watch_ms};
+use holdfast_api::templates::{KeptKeyInfo, TemplateConfig};
 use holdfast_api::time::ClusterTime;
 use holdfast_api::{ApiErrorKind, BackendStatus, KeyConfig};
 use holdfast_client::Client;
@@ -61,8 +60,9 @@ pub(crate) async fn run(client: &Client, args: RollArgs, out: &Out) -> Result<()
         }
         history => Some(history?),
     };
-    let default_ms = history.as_ref().map_or(WATCH_MS_MIN, |it| watch_ms(it.spawn_config(it.current)));
-    let settle_ms = settle_ms.unwrap_or(default_ms);
+    let live =
+        history.as_ref().and_then(|it| TemplateConfig::of_shown(it.spawn_config(it.current)).spawn.live);
+    let settle_ms = settle_ms.unwrap_or(watch_ms(live.as_ref()));
     let mut restarter = Restarter::new(client, &name, timeout_ms, out);
     restarter.times_each_start = true;
     restarter.has_history = history.is_some();
@@ -132,7 +132,8 @@ impl KeptKeys {
         let now = cluster_now(client).await?;
         // A key that only its alarm keeps may be a job that never settles, and others can become due at any time.
         listed.retain(|kept| !kept.by_alarm && !failing.contains_key(&kept.key));
-        listed.retain(|kept| serves(&template.spawn_config, &kept.key.namespace));
+        let config = TemplateConfig::of_shown(&template.spawn_config);
+        listed.retain(|kept| config.serves(&kept.key.namespace));
         let (skipped, listed): (Vec<_>, Vec<_>) = listed.into_iter().partition(|kept| {
             kept.suspended || kept.backend.as_ref().map_or(kept.held, |it| it.from.template != kept.template)
         });

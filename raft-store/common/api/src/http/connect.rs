@@ -217,6 +217,10 @@ impl SpawnConfig {
         with_allow(allow: impl IntoIterator<Item = Permission>) = allow.into_iter().collect();
     }
 
+    pub(crate) fn has_mount(&self) -> bool {
+        !matches!(self.executable["mount"], Value::Null | Value::Bool(false))
+    }
+
     /// How the drone watches and ends the backend.
     pub fn run_options(&self) -> RunOptions {
         RunOptions {
@@ -256,9 +260,7 @@ impl SpawnConfig {
         }
         check_labels("spawn_config.labels", &self.labels)?;
         self.run_options().check()?;
-        if self.files.is_some()
-            && !matches!(self.executable.get("mount"), None | Some(Value::Null | Value::Bool(false)))
-        {
+        if self.files.is_some() && self.has_mount() {
             return Err(FieldError::new(
                 "spawn_config.files",
                 "cannot be given together with executable.mount",

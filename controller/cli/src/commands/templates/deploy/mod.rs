@@ -8,12 +8,12 @@ mod trial;
 
 use super::file::{read, warn};
 use crate::common::format::named;
-use crate::common::template_config::{has_own_data, restart_ms};
 use crate::common::{CliError, Out};
 use crate::rollout::decisions::TemplateKey;
 use crate::rollout::{Restarter, StartTimeout};
 use files::TrialFiles;
 use holdfast_api::template_versions::{RollbackRequest, TemplateVersionState, watch_ms};
+use holdfast_api::templates::TemplateConfig;
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_client::Client;
 use serde_json::json;
@@ -68,7 +68,10 @@ pub(crate) async fn run(client: &Client, args: DeployArgs, out: &Out) -> Result<
         history => history?,
     };
     // The default timeout covers only the default grace period and ready timeout.
-    let restarter = Restarter::new(client, &name, timeout.timeout_ms.max(restart_ms(&config)), out);
+    let spawn = TemplateConfig::of_shown(&config).spawn;
+    let restart_seconds = spawn.grace_seconds.unwrap_or(0) + spawn.ready_timeout_seconds.unwrap_or(0);
+    let restarter =
+        Restarter::new(client, &name, timeout.timeout_ms.max(u64::from(restart_seconds) * 1000), out);
     let pending = history.trial.clone().filter(|trial| *history.spawn_config(trial.version) == config);
     if pending.is_none() && !force && *history.spawn_config(history.current) == config {
         if history.trial.is_some() && client.withdraw_trial(&name).await? {
@@ -154,8 +157,9 @@ async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliErro
         restarter.keys(&history, Some(version)).await?.into_iter().partition(is_outdated);
     let working = others.iter().filter(|key| key.is_ready()).count().max(proven);
     let is_rollback = change == Change::RolledBack;
-    let watch_ms = if is_rollback { 0 } else { watch_ms(config) };
-    let mut rollout = restarter.restart_all(outdated, working, watch_ms, has_own_data(config)).await?;
+    let config = TemplateConfig::of_shown(config);
+    let watch_ms = if is_rollback { 0 } else { watch_ms(config.spawn.live.as_ref()) };
+    let mut rollout = restarter.restart_all(outdated, working, watch_ms, config.has_own_data()).await?;
     // Keys that were failing before are not blamed on a version, but a rollback is meant to mend some of them.
     let none_works = rollout.restarted > 0 && rollout.failing.len() as u64 >= rollout.restarted;
     let has_failed = rollout.blamed > 0 || (is_rollback && none_works);

@@ -2,13 +2,13 @@
 
 use super::files::TrialFiles;
 use crate::common::format::{cause, clean, duration, named};
-use crate::common::template_config::serves;
 use crate::common::{CliError, progress};
 use crate::rollout::decisions::{TemplateKey, key_id};
 use crate::rollout::{RETRY, Restarted, Restarter, STARTS_MAX};
 use holdfast_api::template_versions::{
     TemplateHistory, TemplateVersionInfo, TemplateVersionState, TrialInfo, TrialRequest, watch_ms,
 };
+use holdfast_api::templates::TemplateConfig;
 use holdfast_api::{KeyConfig, TerminationKind};
 use serde_json::Value;
 use std::time::Instant;
@@ -33,7 +33,8 @@ pub(super) async fn run(
 ) -> Result<Tried, CliError> {
     let Restarter { client, name, out, .. } = restarter;
     let mut known = restarter.keys(history, None).await?;
-    known.retain(|it| serves(&config, &it.key.namespace));
+    let tried = TemplateConfig::of_shown(&config);
+    known.retain(|it| tried.serves(&it.key.namespace));
     let chosen = pending.as_ref().and_then(|trial| {
         let trying = known.iter().find(|key| key.version() == Some(trial.version));
         trial.key.as_ref().or(trying.map(|key| &key.key)).cloned()
@@ -91,7 +92,8 @@ pub(super) async fn run(
         if let Some(advice) = files.advice(restarter).await {
             out.note(&advice);
         }
-        let end = match restarter.restart(&key, watch_ms(history.spawn_config(old))).await? {
+        let live = TemplateConfig::of_shown(history.spawn_config(old)).spawn.live;
+        let end = match restarter.restart(&key, watch_ms(live.as_ref())).await? {
             Restarted::Works(_) => {
                 format!("{named} is back on version {old}, and no other key got the new one")
             }
