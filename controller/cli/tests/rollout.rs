@@ -32,6 +32,7 @@ struct Model {
     after_start: Hook,
     /// Called before each request.
     before_request: Hook,
+    suspended: &'static str,
     began: Instant,
 }
 
@@ -46,6 +47,7 @@ impl Model {
             hangs: false,
             after_start: |_| {},
             before_request: |_| {},
+            suspended: "paused",
             began: Instant::now(),
         };
         for key in keys {
@@ -94,7 +96,7 @@ impl Model {
             backend["age_ms"] = value!(self.now_ms());
             backend
         });
-        value!({"name": key, "template": "t", "suspended": key == "paused", "held": backend.is_some(), "quick_ends": 0,
+        value!({"name": key, "template": "t", "suspended": key == self.suspended, "held": backend.is_some(), "quick_ends": 0,
             "backend": backend})
     }
 
@@ -161,7 +163,8 @@ impl Model {
             }
             ["keys", "kept"] => self.kept_keys(),
             ["key"] => {
-                value!({"name": parameter("name"), "namespace": "", "tag": "", "token": 1, "allow_renew": true,
+                value!({"name": parameter("name"), "namespace": "", "tag": "", "token": 1,
+                "allow_renew": parameter("name") != Some(self.suspended),
                 "acquired_at": 0, "expires_at": 1, "expires_in_ms": 1, "template": "t"})
             }
             ["key", "status"] if !self.is_old => {
@@ -285,6 +288,15 @@ async fn a_roll_follows_a_newer_version_through_elections_and_names_what_it_skip
         (&result["skipped"][1]["name"], &result["outdated"][0]["id"]),
         (&value!("paused"), &value!("ba-4"))
     );
+}
+
+#[tokio::test]
+async fn a_key_that_is_suspended_during_a_rollout_is_not_restarted() {
+    let mut model = Model::new(&["a", "b"]);
+    model.after_start = |model| model.suspended = "b";
+    let site = Site::start(model).await;
+    assert!(stdout(&site.roll().await).contains("skipped b: it is suspended"));
+    assert_eq!(site.starts(), "a1 b1 a2");
 }
 
 #[tokio::test]

@@ -82,6 +82,15 @@ impl Restarter<'_> {
                 if now.is_none_or(|now| now.status > BackendStatus::Ready) {
                     continue;
                 }
+                // An operator may have suspended it since the rollout began, and a connect would start it all the same.
+                if self
+                    .client
+                    .get_key(&key.key.name, &key.key.namespace)
+                    .await
+                    .is_ok_and(|it| !it.allow_renew)
+                {
+                    continue;
+                }
                 rollout.restarted += 1;
                 if key.was_failing && !key.is_ready() {
                     self.client.terminate(&old.id, TerminationKind::Soft).await?;
