@@ -57,9 +57,9 @@ const LOOK_AHEAD_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Shared by all requests and sessions. Cloning it is cheap.
 #[derive(Clone)]
-pub struct App(Arc<Shared>);
+pub struct App(Arc<AppState>);
 
-pub struct Shared {
+pub struct AppState {
     pub store: Store,
     pub settings: Settings,
     pub wakeups: Wakeups,
@@ -105,9 +105,9 @@ pub struct Shared {
 }
 
 impl Deref for App {
-    type Target = Shared;
+    type Target = AppState;
 
-    fn deref(&self) -> &Shared {
+    fn deref(&self) -> &AppState {
         &self.0
     }
 }
@@ -180,7 +180,7 @@ impl App {
         spawn_until(&tasks, &stopping, keep_names_resolved(store.clone(), forward_auth));
         let sessions = LiveSessions::default();
         relayed_jobs::serve(&store, sessions.clone());
-        Self(Arc::new(Shared {
+        Self(Arc::new(AppState {
             http: http_client(
                 holdfast_resolver::http::client(CONNECT_TIMEOUT),
                 settings.controllers_tls.as_ref(),

@@ -213,7 +213,7 @@ pub struct AsOf {
 
 /// Where a connect stands after it has read the key or proposed to acquire it.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum ConnectState {
     Done {
         holder: Box<Holder>,
         spawned: bool,
@@ -227,8 +227,8 @@ pub enum Step {
 }
 
 /// What the outcome of a proposal or of a read means for a connect.
-pub fn step(outcome: Outcome, as_of: AsOf, replayed: bool) -> Result<Step, Failure> {
-    let done = |holder, spawned, own_ttl_ms| Step::Done {
+pub fn step(outcome: Outcome, as_of: AsOf, replayed: bool) -> Result<ConnectState, Failure> {
+    let done = |holder, spawned, own_ttl_ms| ConnectState::Done {
         holder: Box::new(holder),
         spawned,
         own_ttl_ms,
@@ -239,13 +239,13 @@ pub fn step(outcome: Outcome, as_of: AsOf, replayed: bool) -> Result<Step, Failu
         Outcome::Acquired(holder) => Ok(done(holder, true, None)),
         Outcome::Found(holder) => Ok(done(holder, false, None)),
         Outcome::HeldFor { holder, is_new, ttl_ms } => Ok(done(holder, is_new, Some(ttl_ms))),
-        Outcome::Leaving(holder) => Ok(Step::Leaving(Box::new(holder))),
+        Outcome::Leaving(holder) => Ok(ConnectState::Leaving(Box::new(holder))),
         other => Err(Failure::unexpected(&other)),
     }
 }
 
 /// `None` if the key is free.
-fn look(plan: &Plan, point: &ReadPoint) -> Result<Option<Step>, Failure> {
+fn look(plan: &Plan, point: &ReadPoint) -> Result<Option<ConnectState>, Failure> {
     let found = match &plan.template {
         None => point.view.find_backend(&plan.key, point.now_ms)?,
         Some(template) => {
@@ -320,7 +320,7 @@ pub async fn connect(
             // The next read of the template also brings this replica up to date.
             continue;
         }
-        let step = match round(app, &plan, idempotency.as_ref(), deadline).await {
+        let step = match attempt_connect(app, &plan, idempotency.as_ref(), deadline).await {
             Err(Failure { files: Some(Outage::Brief), .. }) if Instant::now() < deadline => {
                 Box::pin(files::wait(app, &plan, deadline)).await?;
                 continue;
@@ -328,7 +328,7 @@ pub async fn connect(
             step => step?,
         };
         match step {
-            Step::Done { holder, spawned, own_ttl_ms, as_of, replayed } => {
+            ConnectState::Done { holder, spawned, own_ttl_ms, as_of, replayed } => {
                 let cluster = app.cluster().await?;
                 let issued = plan.visitor.issue_token(&cluster.token_secret, &holder, spawned, as_of)?;
                 let url_as_of = AsOf { index: as_of.index.max(holder.token), ..as_of };
@@ -354,11 +354,11 @@ pub async fn connect(
                 }
                 return Ok(Connected { body, replayed });
             }
-            Step::Leaving(holder) => match &mut waiting_for {
+            ConnectState::Leaving(holder) => match &mut waiting_for {
                 Some(leaving) if leaving.id == holder.backend_id => {
                     wait(app, leaving, deadline, &holder).await?;
                 }
-                // The subscriptions must begin before the read that finds the key held, so there is one more round. A
+                // The subscriptions must begin before the read that finds the key held, so there is one more attempt. A
                 // drone can also turn out to have a backend that seemed lost.
                 _ => {
                     waiting_for = Some(LeavingBackend {
@@ -379,7 +379,7 @@ async fn wait(
     deadline: Instant,
     holder: &Holder,
 ) -> Result<(), Failure> {
-    let _place = app.open.waiting_connects.take()?;
+    let _slot = app.open.waiting_connects.take()?;
     tokio::select! {
         () = leaving.key_changes.changed() => Ok(()),
         () = leaving.state_changes.changed() => Ok(()),
@@ -405,12 +405,12 @@ fn still_held(holder: &Holder) -> Failure {
     )
 }
 
-async fn round(
+async fn attempt_connect(
     app: &App,
     plan: &Plan,
     idempotency: Option<&Idempotency>,
     deadline: Instant,
-) -> Result<Step, Failure> {
+) -> Result<ConnectState, Failure> {
     // A proposal would use up the Idempotency-Key for a request that is then refused.
     if let (Some(idempotency), Err(refusal)) = (idempotency, plan.visitor.check_static())
         && would_record_static(plan, &app.store.local(), idempotency)?
@@ -448,8 +448,7 @@ async fn round(
 
 /// Whether a proposal would find a backend with a static token, and be the first under its `Idempotency-Key`.
 fn would_record_static(plan: &Plan, point: &ReadPoint, idempotency: &Idempotency) -> Result<bool, Failure> {
-    let is_static =
-        matches!(look(plan, point), Ok(Some(Step::Done { holder, .. })) if holder.static_token.is_some());
+    let is_static = matches!(look(plan, point), Ok(Some(ConnectState::Done { holder, .. })) if holder.static_token.is_some());
     Ok(is_static && plan.recorded(point, idempotency)?.is_none())
 }
 
@@ -458,7 +457,7 @@ async fn propose(
     plan: &Plan,
     idempotency: Option<&Idempotency>,
     deadline: Instant,
-) -> Result<Step, Failure> {
+) -> Result<ConnectState, Failure> {
     let known = app.drone_list().await?;
     let mut placed = plan.place(app, &known, None)?;
     let mut refusals = 0_u32;
@@ -525,7 +524,7 @@ async fn wait_for_drone(
     own_term: Option<u64>,
     deadline: Instant,
 ) -> Result<Placement, Failure> {
-    let _place = app.open.waiting_connects.take()?;
+    let _slot = app.open.waiting_connects.take()?;
     let mut interrupted = std::pin::pin!(app.interrupted());
     while shortage == Shortage::Connecting && Instant::now() < deadline {
         // All that wait share one reading of this replica's state, ten times a second.

@@ -15,10 +15,10 @@ const RECORD_EVERY: Duration = Duration::from_millis(PROXIES_KEEP_MS / 3);
 
 /// Clones share the list.
 #[derive(Debug, Clone, Default)]
-pub struct ConnectedProxies(Arc<Shared>);
+pub struct ConnectedProxies(Arc<ProxyRegistry>);
 
 #[derive(Debug, Default)]
-struct Shared {
+struct ProxyRegistry {
     list: Mutex<List>,
     changed: Notify,
 }

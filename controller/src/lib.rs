@@ -62,11 +62,13 @@ mod websocket;
 /// What a controller decides without IO, for the simulation in `tests/simulation`. No interface for others.
 #[doc(hidden)]
 pub mod simulated {
-    pub use crate::connect::{AsOf, Step, step};
+    pub use crate::connect::{AsOf, ConnectState, step};
     pub use crate::drones::name_owner::is_owned_elsewhere;
     pub use crate::drones::schedule::{DroneList, DronePresence};
     pub use crate::session::decisions::*;
-    pub use crate::starts::{PlacedStart, Placer, ROUND, Rounds, are_frozen, due_starts, passed_trials};
+    pub use crate::starts::{
+        PlacedStart, Placer, START_INTERVAL, StartLoop, are_frozen, due_starts, passed_trials,
+    };
     pub use crate::unsaved_alarms::{SETTLE_PAUSE, settlements};
 }
 /// The endpoints below `/ctrl`, each with the roles whose access tokens may use it, for the test of the documentation.

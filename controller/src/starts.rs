@@ -28,13 +28,13 @@ use std::convert::Infallible;
 use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 
-/// Time between two rounds in which the leader starts kept keys.
-pub const ROUND: Duration = Duration::from_millis(100);
-/// Time until the next round, if keys whose alarms are due had to wait for starts in flight. A drone would otherwise get at most
-/// [`STARTS_PER_DRONE_MAX`] in each [`ROUND`] however fast it is, and fewer since a start counts for all of its candidates.
-const HURRIED_ROUND: Duration = Duration::from_millis(25);
-/// Most starts of one round. They take at most half of the lane that they share with connects.
-const STARTS_PER_ROUND_MAX: usize = 128;
+/// Time between two passes in which the leader starts kept keys.
+pub const START_INTERVAL: Duration = Duration::from_millis(100);
+/// Time until the next pass, if keys whose alarms are due had to wait for starts in flight. A drone would otherwise get at most
+/// [`STARTS_PER_DRONE_MAX`] in each [`START_INTERVAL`] however fast it is, and fewer since a start counts for all of its candidates.
+const HURRIED_INTERVAL: Duration = Duration::from_millis(25);
+/// Most starts of one pass. They take at most half of the lane that they share with connects.
+const STARTS_PER_PASS_MAX: usize = 128;
 /// Most starts in flight at one drone. After a mass failure it must go on renewing its other keys: each that lapsed would be one
 /// more to start.
 const STARTS_PER_DRONE_MAX: usize = 16;
@@ -162,24 +162,24 @@ fn in_flight<R: ReadState>(
     Ok(load)
 }
 
-/// What one round of starts leaves to the next.
+/// What one pass of starts leaves to the next.
 #[derive(Debug, Default)]
-pub struct Rounds {
+pub struct StartLoop {
     /// The keys of recent starts.
     started: Vec<KeyConfig>,
     /// By queue and template; see [`KeptFiles::next_due`].
     cursors: BTreeMap<(StartQueue, String), Vec<u8>>,
-    /// See [`HURRIED_ROUND`].
+    /// See [`HURRIED_INTERVAL`].
     is_hurried: bool,
 }
 
-/// The starts of one round. Templates take turns at random, so one without a drone, or with many failing keys, blocks no other.
+/// The starts of one pass. Templates take turns at random, so one without a drone, or with many failing keys, blocks no other.
 /// Keys that an operator keeps come before those that only their alarm keeps.
 pub fn due_starts<R: ReadState>(
     view: &View<R>,
     drones: &DroneList,
     presence: &DronePresence<impl Fn(i32) -> bool>,
-    Rounds { started, cursors, is_hurried }: &mut Rounds,
+    StartLoop { started, cursors, is_hurried }: &mut StartLoop,
     rng: &mut impl Rng,
 ) -> Result<Vec<PlacedStart>, StateError> {
     let now_ms = presence.now_ms;
@@ -196,7 +196,7 @@ pub fn due_starts<R: ReadState>(
     let mut last_cursors = std::mem::take(cursors);
     for (queue, template) in awaited {
         let Some(record) = view.template(&template)? else { continue };
-        let limit = STARTS_PER_ROUND_MAX - starts.len();
+        let limit = STARTS_PER_PASS_MAX - starts.len();
         let files = KeptFiles::of(view, &template, &record.template, now_ms)?;
         let due = match &files {
             Some(files) => {
@@ -245,37 +245,37 @@ pub async fn keep_keys(app: App) {
 }
 
 async fn keep_starting(app: App) {
-    let mut rounds = tokio::time::interval(ROUND);
-    rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut carried = Rounds::default();
+    let mut passes = tokio::time::interval(START_INTERVAL);
+    passes.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut carried = StartLoop::default();
     while app.until_leader().await {
         alarms::ring(&app).await;
         let ended = tokio::select! {
-            ended = round(&app, carried) => ended,
+            ended = start_pass(&app, carried) => ended,
             never = keep_ringing(&app) => match never {},
         };
         carried = ended.unwrap_or_else(|error| {
             tracing::warn!(%error, "kept keys cannot be started");
-            Rounds::default()
+            StartLoop::default()
         });
         if std::mem::take(&mut carried.is_hurried) {
-            rounds.reset_after(HURRIED_ROUND);
+            passes.reset_after(HURRIED_INTERVAL);
         }
-        rounds.tick().await;
+        passes.tick().await;
     }
 }
 
 /// Starts can wait for seconds behind connects. That must not delay the alarms of backends that are already running.
 async fn keep_ringing(app: &App) -> Infallible {
     loop {
-        tokio::time::sleep(ROUND).await;
+        tokio::time::sleep(START_INTERVAL).await;
         alarms::ring(app).await;
     }
 }
 
-async fn round(app: &App, mut carried: Rounds) -> Result<Rounds, StateError> {
+async fn start_pass(app: &App, mut carried: StartLoop) -> Result<StartLoop, StateError> {
     let local = app.store.local();
-    // What is not released now is found again in the next round.
+    // What is not released now is found again in the next pass.
     join_all(passed_trials(&local.view)?.into_iter().map(|release| propose(app, release))).await;
     if local.view.template_counts()?.due_starts == 0
         && (local.view.alarm_counts()?.rung == 0

@@ -230,7 +230,7 @@ async fn the_record_of_a_drone_follows_its_condition_and_a_problem_is_bounded() 
     assert_eq!(drone.read().await["conditions"], true);
     let recorded = || {
         let (_, record) = server.store.local().view.drone_by_name(CLUSTER, "dr-a").unwrap().unwrap();
-        json!(record.standing().condition)
+        json!(record.scheduling().condition)
     };
     assert_eq!(recorded(), json!({"memory_bytes": 5, "ip": "10.0.0.5"}));
     for change in 0..100 {

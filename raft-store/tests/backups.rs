@@ -518,7 +518,7 @@ async fn a_restore_keeps_versions_and_leaves_a_trial_to_the_next_start() {
     let view = || new.store(1).local().view;
     assert_eq!(view().template_versions("t").unwrap(), versions);
     assert_eq!(view().trial("t").unwrap(), Some(trial));
-    assert_eq!(view().drone(drone_id).unwrap().unwrap().standing().declared_bytes, 0);
+    assert_eq!(view().drone(drone_id).unwrap().unwrap().scheduling().declared_bytes, 0);
     new.stop_all().await;
 }
 
@@ -692,7 +692,7 @@ async fn a_restored_cluster_knows_its_stores_and_their_drones_but_owns_none() {
     new.open(1).await;
     let view = new.store(1).local().view;
     assert_eq!(view.owned_files_store(STORE).unwrap(), None);
-    assert_eq!(view.drone(drone_id).unwrap().unwrap().standing().condition.files_store(), Some(STORE));
+    assert_eq!(view.drone(drone_id).unwrap().unwrap().scheduling().condition.files_store(), Some(STORE));
     drop(view);
     new.stop_all().await;
 }

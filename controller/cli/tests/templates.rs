@@ -232,9 +232,9 @@ async fn a_token_whose_restriction_was_ignored_is_revoked_and_its_secret_not_sho
     let create = || holdfast(&controller, "tokens create web --role connect --templates t,u");
     assert_eq!(stdout(&create().await), "hf-x\n");
     assert_eq!(last_request(&controller).1["templates"], value!(["t", "u"]));
-    for fate in ["which is now revoked", "which you must revoke"] {
+    for ending in ["which is now revoked", "which you must revoke"] {
         let output = create().await;
-        assert_fails(&output, 1, fate);
+        assert_fails(&output, 1, ending);
         assert!(!stderr(&output).contains("hf-x"));
         assert_eq!(last_request(&controller).0, "DELETE /ctrl/tokens?name=web");
     }

@@ -413,12 +413,12 @@ impl Client {
         if created.token.templates == request.templates {
             return Ok(created);
         }
-        let fate = match self.revoke_access_token(&request.name).await {
+        let outcome = match self.revoke_access_token(&request.name).await {
             Ok(()) => "which is now revoked".to_owned(),
             Err(error) => format!("which you must revoke, since that failed here ({error})"),
         };
         let detail = format!(
-            "its version does not support templates, and has created the unrestricted token {:?}, {fate}. Upgrade the controllers",
+            "its version does not support templates, and has created the unrestricted token {:?}, {outcome}. Upgrade the controllers",
             request.name
         );
         Err(ClientError::BadResponse { url: reply.url, detail })

@@ -17,7 +17,7 @@ const APPLY_DEADLINE: Duration = Duration::from_secs(2);
 
 /// Waits until another attempt may get another response than that the files are briefly unavailable, or until the deadline.
 pub(super) async fn wait(app: &App, plan: &Plan, deadline: Instant) -> Result<(), Failure> {
-    let _place = app.open.waiting_connects.take()?;
+    let _slot = app.open.waiting_connects.take()?;
     let mut changes = app.wakeups.subscribe(plan.topic());
     let mut interrupted = std::pin::pin!(app.interrupted());
     while Instant::now() < deadline {

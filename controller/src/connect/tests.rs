@@ -32,7 +32,7 @@ fn planned(request: Value, default_cluster: Option<&str>) -> Result<Plan, Failur
 fn a_held_key_is_found_waited_for_or_refused() {
     let at = AsOf { now_ms: 5, index: 9 };
     let ready = holder("t", BackendState::Ready { address: "127.0.0.1:1".parse().unwrap() });
-    let done = |spawned| Step::Done {
+    let done = |spawned| ConnectState::Done {
         holder: Box::new(ready.clone()),
         spawned,
         own_ttl_ms: None,
@@ -41,7 +41,7 @@ fn a_held_key_is_found_waited_for_or_refused() {
     };
     assert_eq!(step(Outcome::Found(ready.clone()), at, false), Ok(done(false)));
     assert_eq!(step(Outcome::Acquired(ready.clone()), at, false), Ok(done(true)));
-    assert_eq!(step(Outcome::Leaving(ready.clone()), at, false), Ok(Step::Leaving(Box::new(ready))));
+    assert_eq!(step(Outcome::Leaving(ready.clone()), at, false), Ok(ConnectState::Leaving(Box::new(ready))));
     let refused = step(Outcome::Refused(Refusal::Held { holder: "cron".into() }), at, false).unwrap_err();
     assert!(refused.kind == ApiErrorKind::KeyHeld && refused.message.contains("cron"));
 }

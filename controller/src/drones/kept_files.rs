@@ -1,7 +1,7 @@
 //! Free kept keys with files. Any number of them may wait for a lost drone, and must hold up neither starts nor room.
 
 use holdfast_api::KeyConfig;
-use holdfast_api::files_record::{FilesConfig, OnLoss, Whereabouts};
+use holdfast_api::files_record::{FilesConfig, OnLoss, StartScope};
 use holdfast_core::kv::{ReadState, StateError, keys};
 use holdfast_core::records::{StartQueue, Template};
 use holdfast_core::view::View;
@@ -41,7 +41,7 @@ impl<'a, R: ReadState> KeptFiles<'a, R> {
             return Ok(true);
         };
         let home = self.view.home_state(&record, self.ttl_ms, self.now_ms)?;
-        Ok(record.whereabouts(self.on_loss, home, true, false) != Whereabouts::Unavailable
+        Ok(record.start_scope(self.on_loss, home, true, false) != StartScope::Unavailable
             && is_offered(&record.store)
             && self.view.owned_files_store(&record.store)?.is_some())
     }

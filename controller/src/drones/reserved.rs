@@ -11,14 +11,14 @@ pub struct Reserved {
 impl Reserved {
     /// Whether a drone can be full.
     pub fn is_limited(drone: &DroneRecord) -> bool {
-        drone.offer.max_backends.is_some() || drone.standing().condition.limits_memory
+        drone.offer.max_backends.is_some() || drone.scheduling().condition.limits_memory
     }
 
     /// Whether the drone can take one more backend with this memory limit, beside the reserved ones.
     pub fn leaves_room(&self, drone: &DroneRecord, bytes: u64) -> bool {
-        let standing = drone.standing();
+        let scheduling = drone.scheduling();
         drone.offer.has_room(drone.backend_count + self.backends)
-            && (!standing.condition.limits_memory || standing.has_memory_for(bytes, self.bytes))
+            && (!scheduling.condition.limits_memory || scheduling.has_memory_for(bytes, self.bytes))
     }
 
     /// Reserves room for up to `wanted` backends with this memory limit, and returns for how many.

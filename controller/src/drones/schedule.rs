@@ -203,14 +203,14 @@ impl DroneList {
             let Some(pool) = self.pools.get_mut(&(template.cluster, template.pool)) else { continue };
             let drones = pool.drones.iter().filter(|drone| drone.record.offer.has(&template.labels));
             // The keys would not go to a drone that has a problem.
-            let drones = drones.filter(|drone| drone.record.standing().condition.problem.is_none());
+            let drones = drones.filter(|drone| drone.record.scheduling().condition.problem.is_none());
             let drones =
-                drones.filter(|drone| files.is_none() || drone.record.standing().condition.files.is_some());
+                drones.filter(|drone| files.is_none() || drone.record.scheduling().condition.files.is_some());
             if !drones.clone().all(is_limited) {
                 continue;
             }
             let is_offered = |store: &str| {
-                drones.clone().any(|drone| drone.record.standing().condition.files_store() == Some(store))
+                drones.clone().any(|drone| drone.record.scheduling().condition.files_store() == Some(store))
             };
             let mut waiting = match &files {
                 Some(files) => files.lacking_room(is_offered)?,
@@ -250,7 +250,7 @@ impl<'a> SuitableDrones<'a> {
             return Some(Shortage::Labels);
         }
         let needed = self.need?.files.as_ref()?.store.as_deref();
-        match record.standing().condition.files_store() {
+        match record.scheduling().condition.files_store() {
             None => Some(Shortage::NoStore),
             Some(offered) => {
                 needed.filter(|url| *url != offered).map(|url| Shortage::OtherStore(url.to_owned()))
@@ -564,7 +564,7 @@ mod tests {
 
     fn with_condition(condition: DroneCondition) -> DroneRecord {
         let mut drone = fit();
-        drone.change_standing(|standing| standing.condition = condition);
+        drone.change_scheduling(|scheduling| scheduling.condition = condition);
         drone
     }
 
@@ -585,7 +585,7 @@ mod tests {
         let demotion =
             Demotion { namespace: namespace.into(), workload, since_ms: 0, probes: 0, probe_at_ms };
         let mut drone = fit();
-        drone.change_standing(|standing| standing.demotions.push(demotion));
+        drone.change_scheduling(|scheduling| scheduling.demotions.push(demotion));
         drone
     }
 

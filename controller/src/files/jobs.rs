@@ -20,12 +20,12 @@ const DRONE_DEADLINE: Duration = Duration::from_secs(6);
 const DRONES_MAX: usize = 3;
 
 /// The drones that can do a job in a store, the best first.
-pub struct Crew(Vec<DroneRecord>);
+pub struct StoreDrones(Vec<DroneRecord>);
 
-impl Crew {
+impl StoreDrones {
     /// `drones` are the [`super::status::store_drones`].
     pub fn of(app: &App, store: &str, mut drones: Vec<(i32, DroneRecord)>) -> Result<Self, Failure> {
-        drones.retain(|(_, drone)| drone.standing().condition.files_store() == Some(store));
+        drones.retain(|(_, drone)| drone.scheduling().condition.files_store() == Some(store));
         if drones.is_empty() {
             return Err(Failure::files_unavailable(format!(
                 "no connected drone has the --files-store {store}"
@@ -34,7 +34,7 @@ impl Crew {
         drones.shuffle(&mut rand::rng());
         drones.sort_by_key(|(id, drone)| {
             let has_problem =
-                drone.standing().condition.files.as_ref().is_some_and(|it| it.problem.is_some());
+                drone.scheduling().condition.files.as_ref().is_some_and(|it| it.problem.is_some());
             (app.closed_sessions.contains(*id), has_problem, drone.session.controller != app.store.id())
         });
         Ok(Self(drones.into_iter().map(|(_, drone)| drone).collect()))

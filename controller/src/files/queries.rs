@@ -202,7 +202,7 @@ impl Asker {
         epoch: u64,
         mut change: FilesChange,
     ) -> Result<(Verdict, FilesRecord), FilesFailure> {
-        if let FilesChange::Trouble { message: text, .. } = &mut change {
+        if let FilesChange::SaveProblem { message: text, .. } = &mut change {
             *text = message(text);
         }
         let (opens, drone) =
@@ -278,7 +278,7 @@ impl Asker {
     fn data_ids(&self, point: &ReadPoint) -> Result<Vec<String>, StateError> {
         let mut drones = Vec::new();
         point.view.each_drone_heard(0, |_, drone| {
-            if drone.standing().condition.files_store() == Some(&self.store)
+            if drone.scheduling().condition.files_store() == Some(&self.store)
                 && drones.len() < FILES_AWAITED_MAX - 1
             {
                 drones.push(drone);

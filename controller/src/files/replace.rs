@@ -1,6 +1,6 @@
 //! An operator replaces a key's files, under a lock on the key. The lock's token outdates every copy.
 
-use super::jobs::{Crew, suggest};
+use super::jobs::{StoreDrones, suggest};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use holdfast_api::files::FilesCommit;
@@ -32,7 +32,7 @@ fn lock(key: &KeyConfig, token: u64) -> LockToken {
 
 /// Waits while the key is held by a backend that is ending. After [`END_DEADLINE`] the caller finds it held.
 pub async fn wait_for_end(app: &App, key: &KeyConfig) -> Result<(), Failure> {
-    let _place = app.open.waiting_connects.take()?;
+    let _slot = app.open.waiting_connects.take()?;
     let deadline = Instant::now() + END_DEADLINE;
     while Instant::now() < deadline && is_ending(app, key).await? {
         sleep(END_POLL).await;
@@ -95,7 +95,7 @@ pub async fn by_drone(
     app: &App,
     key: &KeyConfig,
     (store, epoch): (&str, u64),
-    crew: &Crew,
+    store_drones: &StoreDrones,
     job: impl FnOnce(u64) -> FilesJob,
 ) -> Result<(), Failure> {
     let home = app.store.local().view.files(key)?.and_then(|record| record.home);
@@ -109,7 +109,7 @@ pub async fn by_drone(
     };
     let job = job(token);
     let done = tokio::select! {
-        done = crew.run(app, &job) => done,
+        done = store_drones.run(app, &job) => done,
         never = renewals => never,
     };
     unlock(app, key, token).await;

@@ -2,7 +2,7 @@
 
 use holdfast_api::KeyConfig;
 use holdfast_api::files::{FilesInfo, FilesLoss, FilesState, FilesStoreInfo};
-use holdfast_api::files_record::{FilesRecord, HomeState, TroubleKind};
+use holdfast_api::files_record::{FilesRecord, HomeState, SaveProblemKind};
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::outcome::Refusal;
 use holdfast_core::records::{DroneRecord, KeyHolder};
@@ -51,13 +51,13 @@ pub fn info<R: ReadState>(
         None => FilesState::Saved,
         Some(None) => FilesState::Running,
         Some(Some(HomeState::Gone | HomeState::Declared)) => FilesState::Lost,
-        Some(_) if record.has_trouble(TroubleKind::Missing) => FilesState::Lost,
-        Some(_) if record.trouble.is_some() => FilesState::Unsaved,
+        Some(_) if record.has_save_problem(SaveProblemKind::Missing) => FilesState::Lost,
+        Some(_) if record.save_problem.is_some() => FilesState::Unsaved,
         Some(_) => FilesState::Saving,
     };
-    let problem = match record.trouble {
+    let problem = match record.save_problem {
         _ if view.owned_files_store(&record.store)?.is_none() => Some(not_owned(&record.store)),
-        Some(trouble) => Some(trouble.message),
+        Some(save_problem) => Some(save_problem.message),
         None if state == FilesState::Lost => Some("the drone that has the unsaved changes is lost".to_owned()),
         None => record.is_damaged.then(|| {
             "an object of the last save is missing or corrupt; see `holdfast files history` for earlier saves".to_owned()
@@ -95,8 +95,8 @@ pub fn why_unavailable<R: ReadState>(
     view.need_files(key, &mut view.need(key, workload, None, 0)?, wanted, now_ms)
 }
 
-/// Calls `each` for the keys whose home reports trouble or is lost, and for which no operator has declared that drone lost.
-pub fn each_troubled<R: ReadState>(
+/// Calls `each` for the keys whose home reports a problem or is lost, and for which no operator has declared that drone lost.
+pub fn each_with_save_problem<R: ReadState>(
     view: &View<R>,
     now_ms: u64,
     mut each: impl FnMut(KeyConfig, FilesRecord) -> Result<(), StateError>,
@@ -104,7 +104,9 @@ pub fn each_troubled<R: ReadState>(
     for (_, key) in view.unsaved_files(None, COUNTED_MAX)? {
         let Some(record) = view.files(&key)?.filter(|record| record.is_open) else { continue };
         let home = ended_at(view, &key, &record, now_ms)?;
-        if home == Some(HomeState::Gone) || (record.trouble.is_some() && home != Some(HomeState::Declared)) {
+        if home == Some(HomeState::Gone)
+            || (record.save_problem.is_some() && home != Some(HomeState::Declared))
+        {
             each(key, record)?;
         }
     }
@@ -127,12 +129,12 @@ pub fn unsaved_on<R: ReadState>(
         if !matches!(holder, Some(KeyHolder::Backend { drone_id, .. }) if drone_id == id)
             && let Some(record) = view.files(&key)?.filter(|record| record.is_open_at(data_id))
         {
-            let is_gone = record.has_trouble(TroubleKind::Missing)
+            let is_gone = record.has_save_problem(SaveProblemKind::Missing)
                 || view.home_state(&record, u64::MAX, now_ms)? == HomeState::Declared;
             count += u64::from(!is_gone);
         }
     }
-    Ok((count > 0 || drone.standing().condition.files.is_some()).then_some(count))
+    Ok((count > 0 || drone.scheduling().condition.files.is_some()).then_some(count))
 }
 
 /// The drones with a store that are heard from, by id.
@@ -145,7 +147,7 @@ pub fn store_drones<R: ReadState>(
     view.each_drone_heard(now_ms.saturating_sub(demand.any_heartbeat_age_ms_max()), |id, drone| {
         // A drone that came with a backup has no session.
         let is_heard = !drone.session.id.is_empty() && !demand.is_silent(&drone, now_ms);
-        if is_heard && drone.standing().condition.files.is_some() {
+        if is_heard && drone.scheduling().condition.files.is_some() {
             found.push((id, drone));
         }
     })?;
@@ -172,7 +174,7 @@ pub fn stores<R: ReadState>(
         found.insert(url, info);
     }
     for (_, drone) in drones {
-        let Some(files) = &drone.standing().condition.files else { continue };
+        let Some(files) = &drone.scheduling().condition.files else { continue };
         let store = found.entry(files.store.clone()).or_insert_with(|| unknown(&files.store));
         store.drones += 1;
         if let Some(problem) = &files.problem {

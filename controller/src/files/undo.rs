@@ -1,7 +1,7 @@
 //! Has a drone restore the files of a key whose trial never became ready. The state says when that is due, and `apply` checks it
 //! again, so a job that comes late or twice does no harm.
 
-use super::jobs::Crew;
+use super::jobs::StoreDrones;
 use super::replace::tell_home;
 use super::status::store_drones;
 use crate::app::App;
@@ -47,7 +47,7 @@ fn read_due(ReadPoint { view, now_ms, .. }: &ReadPoint) -> Result<(Vec<DueUndo>,
 async fn attempt(app: &App, undo: &DueUndo, drones: &Drones) {
     let DueUndo { key, save, store, .. } = undo;
     // This is no failure: the next poll finds the drone as soon as it connects, and other undos need not pause.
-    if !drones.iter().any(|(_, drone)| drone.standing().condition.files_store() == Some(store)) {
+    if !drones.iter().any(|(_, drone)| drone.scheduling().condition.files_store() == Some(store)) {
         return;
     }
     match restore(app, undo, drones).await {
@@ -64,7 +64,7 @@ async fn attempt(app: &App, undo: &DueUndo, drones: &Drones) {
 async fn restore(app: &App, undo: &DueUndo, drones: &Drones) -> Result<(), Failure> {
     let home = app.store.local().view.files(&undo.key)?.and_then(|record| record.home);
     let job = FilesJob::Restore { key: undo.key.clone(), token: undo.token, save: Some(undo.save) };
-    Crew::of(app, &undo.store, drones.clone())?.run(app, &job).await?;
+    StoreDrones::of(app, &undo.store, drones.clone())?.run(app, &job).await?;
     tell_home(app, &undo.key, home);
     Ok(())
 }

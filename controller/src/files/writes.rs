@@ -113,7 +113,7 @@ fn next_move(
         }
         Writes::AtHome { token } => {
             match record.home.map(|home| view.home_drone(&home)).transpose()?.flatten() {
-                Some((_, drone)) if drone.standing().condition.files.is_some() => {
+                Some((_, drone)) if drone.scheduling().condition.files.is_some() => {
                     let job = FilesJob::Save { key: key.clone(), token };
                     NextMove::Ask(RelayedJob::new(&drone, job, Duration::from_millis(request.timeout_ms)))
                 }

@@ -33,7 +33,7 @@ pub fn drone_state(drone: &DroneRecord, now_ms: u64, demand: &Demand) -> &'stati
 pub fn drone_problem(drone: &DroneRecord) -> Option<String> {
     let loopback = "it offers its backends at a loopback address, which proxies on other machines cannot reach; set its --ip";
     drone
-        .standing()
+        .scheduling()
         .condition
         .problem
         .clone()
@@ -42,7 +42,7 @@ pub fn drone_problem(drone: &DroneRecord) -> Option<String> {
 
 /// The workloads that a drone is demoted for.
 pub fn demotions(drone: &DroneRecord) -> Vec<String> {
-    let each = drone.standing().demotions.iter().map(|demotion| match demotion.namespace.as_str() {
+    let each = drone.scheduling().demotions.iter().map(|demotion| match demotion.namespace.as_str() {
         "" => demotion.workload.to_string(),
         namespace => format!("{} in namespace {namespace:?}", demotion.workload),
     });

@@ -3,7 +3,7 @@
 use super::NAMED_MAX;
 use super::drone_state::{drone_state, shown_drones};
 use crate::drones::schedule::DroneList;
-use crate::files::status::{each_troubled, info};
+use crate::files::status::{each_with_save_problem, info};
 use crate::key_status::why_not_running;
 use holdfast_api::files_record::Handover;
 use holdfast_api::{BackendStatus, KeyConfig, Labels};
@@ -52,7 +52,7 @@ pub struct Fleet {
     pub late_drones: Vec<String>,
     /// How many further awaited data directories there are, which no drone has any more.
     pub replaced_homes: usize,
-    /// Keys whose home reports trouble or is lost.
+    /// Keys whose home reports a problem or is lost.
     pub unsaved: KeySample,
 }
 
@@ -148,14 +148,15 @@ impl Fleet {
         for (state, drone) in self.drones.values() {
             let is_settled =
                 *state != "silent" && now_ms.saturating_sub(drone.registered_at_ms) > CLAIM_MS_MAX;
-            stores.extend(drone.standing().condition.files_store().filter(|_| is_settled).map(str::to_owned));
+            stores
+                .extend(drone.scheduling().condition.files_store().filter(|_| is_settled).map(str::to_owned));
         }
         for url in stores {
             if view.owned_files_store(&url)?.is_none() {
                 self.foreign_stores.insert(url);
             }
         }
-        each_troubled(view, now_ms, |key, record| {
+        each_with_save_problem(view, now_ms, |key, record| {
             self.unsaved.add(&key, || {
                 let info = info(view, key.clone(), record, now_ms)?;
                 Ok(format!("on {}: {}", info.drone.unwrap_or_default(), info.problem.unwrap_or_default()))

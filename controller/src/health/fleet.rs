@@ -24,7 +24,7 @@ pub fn judge(fleet: &Fleet) -> Health {
         problems.extend(unwell(state, drone, fleet.now_ms));
         let name = &drone.name;
         let demoted = demotions(drone);
-        if drone.standing().condition.is_short_of_memory {
+        if drone.scheduling().condition.is_short_of_memory {
             notes.push(Finding::of(
                 Kind::DroneShortOfMemory,
                 format!("drone {name} is short of memory, so others are preferred"),
@@ -106,7 +106,7 @@ fn judge_files(fleet: &Fleet, problems: &mut Vec<Finding>, notes: &mut Vec<Findi
     }
     for store in &fleet.filled_stores {
         let mut heard = fleet.drones.values().filter(|(state, _)| *state != "silent");
-        if !heard.any(|(_, drone)| drone.standing().condition.files_store() == Some(store.as_str())) {
+        if !heard.any(|(_, drone)| drone.scheduling().condition.files_store() == Some(store.as_str())) {
             let message = format!("no drone offers the store {store}, so keys with files there cannot start");
             let advice = "start a drone with that --files-store, or move the keys to another store";
             notes.push(Finding::of(Kind::FilesStoreNotOffered, message).with_advice(advice));
@@ -114,7 +114,7 @@ fn judge_files(fleet: &Fleet, problems: &mut Vec<Finding>, notes: &mut Vec<Findi
     }
     for (state, drone) in fleet.drones.values() {
         let name = &drone.name;
-        let Some(files) = &drone.standing().condition.files else { continue };
+        let Some(files) = &drone.scheduling().condition.files else { continue };
         if let Some(problem) = files.problem.as_ref().filter(|_| *state != "silent") {
             let message = format!("drone {name} cannot use its store for files: {problem}");
             problems.push(Finding::of(Kind::FilesStoreFailing, message));
@@ -207,7 +207,7 @@ fn separate_mount_bases(name: &str, pool: &Pool) -> Option<Finding> {
 fn separate_stores(name: &str, pool: &Pool) -> Option<Finding> {
     let mut stores = BTreeMap::<String, Vec<String>>::new();
     for (_, drone) in pool.iter().filter(|(state, _)| *state == "ready") {
-        if let Some(store) = drone.standing().condition.files_store() {
+        if let Some(store) = drone.scheduling().condition.files_store() {
             stores.entry(store.to_owned()).or_default().push(drone.name.clone());
         }
     }
@@ -331,9 +331,10 @@ mod tests {
     #[test]
     fn a_failing_drone_is_not_ready() {
         let mut full_disk = drone("dr-a", |drone| drone.backend_count = 1);
-        full_disk.change_standing(|standing| standing.condition.problem = Some("its disk is full".into()));
+        full_disk
+            .change_scheduling(|scheduling| scheduling.condition.problem = Some("its disk is full".into()));
         let mut loopback = drone("dr-b", |drone| drone.session.address = "10.0.0.2".into());
-        loopback.change_standing(|standing| standing.condition.ip = Some([127, 0, 0, 1].into()));
+        loopback.change_scheduling(|scheduling| scheduling.condition.ip = Some([127, 0, 0, 1].into()));
         let said = said(&fleet(vec![full_disk, loopback]));
         for part in ["(2 failing)", "dr-a is failing: its disk is full", "dr-b is failing: it offers"] {
             assert!(said.contains(part), "{said}");
@@ -346,9 +347,9 @@ mod tests {
         let mut strained = drone("dr-a", |_| {});
         let workload = Workload::Template("db".into());
         let demotion = Demotion { namespace: "n".into(), workload, since_ms: 0, probes: 0, probe_at_ms: 0 };
-        strained.change_standing(|standing| {
-            standing.condition.is_short_of_memory = true;
-            standing.demotions.push(demotion);
+        strained.change_scheduling(|scheduling| {
+            scheduling.condition.is_short_of_memory = true;
+            scheduling.demotions.push(demotion);
         });
         let health = judge(&Fleet { suspended: 2, trials: vec![("db".into(), 7)], ..fleet(vec![strained]) });
         let kinds: Vec<&str> = health.notes.iter().map(|note| note.kind.as_str()).collect();
@@ -386,7 +387,7 @@ mod tests {
         let notes = |second: &str| {
             let drones = [("dr-a", "s3://b/files"), ("dr-b", second)].map(|(name, store)| {
                 let mut drone = drone(name, |_| {});
-                drone.change_standing(|it| it.condition.files.get_or_insert_default().store = store.into());
+                drone.change_scheduling(|it| it.condition.files.get_or_insert_default().store = store.into());
                 drone
             });
             let filled_stores = vec!["s3://b/files".into(), "s3://b/flies".into()];

@@ -6,7 +6,7 @@ use super::spelling::Spelling;
 use crate::app::Consistency;
 use crate::error::Failure;
 use crate::limits::client_limits::Client;
-use crate::limits::open_requests::Places;
+use crate::limits::open_requests::Slots;
 use axum::body::{Body, HttpBody};
 use axum::extract::rejection::PathRejection;
 use axum::extract::{ConnectInfo, FromRequest, FromRequestParts, Path, Request};
@@ -36,8 +36,8 @@ const GROWING_BYTES_MAX: usize = 64 * 1024;
 /// Most longer bodies that arrive at a time. Their senders decide when they end, and each takes [`BODY_BYTES_MAX`] until then.
 const LARGE_BODIES_MAX: usize = 256;
 /// Of the process, since it bounds its memory.
-static LARGE_BODIES: LazyLock<Places> =
-    LazyLock::new(|| Places::new(LARGE_BODIES_MAX, "large bodies that are arriving"));
+static LARGE_BODIES: LazyLock<Slots> =
+    LazyLock::new(|| Slots::new(LARGE_BODIES_MAX, "large bodies that are arriving"));
 /// How long a body may take to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Of UTF-8 and of UTF-16.
@@ -226,7 +226,7 @@ async fn read_body(body: Body, client_waits: bool) -> Result<Bytes, Failure> {
     let mut stream = body.into_data_stream();
     let mut kept = BytesMut::new();
     let mut seen_bytes = 0usize;
-    let mut place = None;
+    let mut slot = None;
     while let Some(chunk) = stream.next().await {
         let chunk = chunk.map_err(|error| {
             Failure::new(ApiErrorKind::InvalidRequest, format!("the body could not be read: {error}"))
@@ -237,15 +237,15 @@ async fn read_body(body: Body, client_waits: bool) -> Result<Bytes, Failure> {
         }
         if seen_bytes <= GROWING_BYTES_MAX {
             kept.extend_from_slice(&chunk);
-        } else if seen_bytes <= BODY_BYTES_MAX && place.get_or_insert_with(|| LARGE_BODIES.take()).is_ok() {
+        } else if seen_bytes <= BODY_BYTES_MAX && slot.get_or_insert_with(|| LARGE_BODIES.take()).is_ok() {
             kept.reserve(BODY_BYTES_MAX - kept.len());
             kept.extend_from_slice(&chunk);
         } else {
             kept = BytesMut::new();
-            place.take_if(|place| place.is_ok());
+            slot.take_if(|slot| slot.is_ok());
         }
     }
-    match place {
+    match slot {
         _ if seen_bytes > BODY_BYTES_MAX => Err(too_large()),
         Some(Err(overloaded)) => Err(overloaded),
         _ => Ok(kept.freeze()),
@@ -254,7 +254,7 @@ async fn read_body(body: Body, client_waits: bool) -> Result<Bytes, Failure> {
 
 /// Parses a JSON object; the error names the field.
 pub fn parse_object<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
-    // serde would accept an array in place of an object, and read the fields in their order.
+    // serde would accept an array instead of an object, and read the fields in their order.
     if body.trim_ascii_start().starts_with(b"[") {
         return Err(Failure::new(ApiErrorKind::InvalidRequest, "body: an object is expected, not an array"));
     }

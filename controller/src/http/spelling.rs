@@ -21,7 +21,7 @@ const GUESSES: [(&str, &str); 4] =
     [("ns", "namespace"), ("nspace", "namespace"), ("namesp", "namespace"), ("id", "save")];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Place {
+enum Location {
     Query,
     /// In the object at this path, such as `key.`. That of the body itself is empty.
     Body(String),
@@ -29,21 +29,21 @@ enum Place {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Name {
-    place: Place,
+    location: Location,
     name: String,
 }
 
 impl Name {
     /// The name with the objects above it.
     fn path(&self) -> String {
-        match &self.place {
-            Place::Query => self.name.clone(),
-            Place::Body(above) => format!("{above}{}", self.name),
+        match &self.location {
+            Location::Query => self.name.clone(),
+            Location::Body(above) => format!("{above}{}", self.name),
         }
     }
 
-    fn inside(&self) -> Place {
-        Place::Body(format!("{}.", self.path()))
+    fn inside(&self) -> Location {
+        Location::Body(format!("{}.", self.path()))
     }
 }
 
@@ -54,22 +54,23 @@ pub struct Spelling(Vec<Name>);
 impl Spelling {
     /// `body` is a JSON schema, and `schemas` has those that it refers to, by name.
     pub fn new(parameters: &[&str], body: &Value, schemas: &BTreeMap<String, Value>) -> Self {
-        let names = parameters.iter().map(|name| Name { place: Place::Query, name: (*name).to_owned() });
+        let names =
+            parameters.iter().map(|name| Name { location: Location::Query, name: (*name).to_owned() });
         let mut spelling = Self(names.collect());
-        spelling.add_fields(&Place::Body(String::new()), body, schemas);
+        spelling.add_fields(&Location::Body(String::new()), body, schemas);
         spelling
     }
 
-    fn add_fields(&mut self, place: &Place, schema: &Value, schemas: &BTreeMap<String, Value>) {
+    fn add_fields(&mut self, location: &Location, schema: &Value, schemas: &BTreeMap<String, Value>) {
         let target = schema["$ref"].as_str().and_then(|path| path.rsplit('/').next());
         // `routes/templates/fields.rs` names all unknown fields of a template, however far from a valid one.
         let target = target.filter(|name| *name != TemplateConfig::name()).and_then(|name| schemas.get(name));
         let parts = ["oneOf", "allOf"].into_iter().filter_map(|word| schema[word].as_array()).flatten();
         for part in parts.chain(target) {
-            self.add_fields(place, part, schemas);
+            self.add_fields(location, part, schemas);
         }
         for (name, inner) in schema["properties"].as_object().into_iter().flatten() {
-            let field = Name { place: place.clone(), name: name.clone() };
+            let field = Name { location: location.clone(), name: name.clone() };
             self.add_fields(&field.inside(), inner, schemas);
             self.0.push(field);
         }
@@ -79,9 +80,9 @@ impl Spelling {
     pub fn check(&self, query: &[(String, String)], body: &[u8]) -> Result<(), Failure> {
         let parameters = query
             .iter()
-            .map(|(name, value)| (Name { place: Place::Query, name: name.clone() }, value.clone()));
+            .map(|(name, value)| (Name { location: Location::Query, name: name.clone() }, value.clone()));
         let mut given: Vec<(Name, String)> = parameters.collect();
-        self.read_fields(&Place::Body(String::new()), body, &mut given);
+        self.read_fields(&Location::Body(String::new()), body, &mut given);
         let (known, unknown): (Vec<_>, Vec<_>) = given.iter().partition(|(name, _)| self.0.contains(name));
         let value_of =
             |real: &Name| known.iter().find(|(name, _)| name == real).map(|(_, value)| value.as_str());
@@ -90,10 +91,10 @@ impl Spelling {
             let near = self.0.iter().filter_map(|real| Some((nearness(&wrong.name, &real.name)?, real)));
             let meant = near.filter(|(nearness, real)| match value_of(real).filter(|it| !it.is_empty()) {
                 Some(real_value) => real_value != value && *nearness < Nearness::Possible,
-                None => !value.is_empty() || wrong.place == Place::Query,
+                None => !value.is_empty() || wrong.location == Location::Query,
             });
             if let Some((_, real)) =
-                meant.min_by_key(|(nearness, real)| (*nearness, real.place != wrong.place))
+                meant.min_by_key(|(nearness, real)| (*nearness, real.location != wrong.location))
             {
                 return Err(refusal(wrong, real));
             }
@@ -104,18 +105,18 @@ impl Spelling {
     /// Whether it is an object of a known form. Others, such as `auth`, may hold anything.
     fn has_fields(&self, field: &Name) -> bool {
         let inside = field.inside();
-        self.0.iter().any(|real| real.place == inside)
+        self.0.iter().any(|real| real.location == inside)
     }
 
     /// Adds the fields that are set, each with its value as a query would have it.
-    fn read_fields(&self, place: &Place, object: &[u8], given: &mut Vec<(Name, String)>) {
+    fn read_fields(&self, location: &Location, object: &[u8], given: &mut Vec<(Name, String)>) {
         let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(object).unwrap_or_default();
         for (name, json) in fields {
             let json = json.get();
             if matches!(json, "null" | "false") {
                 continue;
             }
-            let field = Name { place: place.clone(), name };
+            let field = Name { location: location.clone(), name };
             // Some operations take the name and namespace in `key`, and others beside it.
             if json.starts_with('{') && (self.has_fields(&field) || field.name == "key") {
                 self.read_fields(&field.inside(), json.as_bytes(), given);
@@ -127,14 +128,14 @@ impl Spelling {
 }
 
 fn refusal(wrong: &Name, real: &Name) -> Failure {
-    let meant = match (&wrong.place, &real.place) {
-        (Place::Query, Place::Body(_)) => format!("the field `{}` of the body", real.path()),
-        (Place::Body(_), Place::Query) => format!("the query parameter `{}`", real.path()),
+    let meant = match (&wrong.location, &real.location) {
+        (Location::Query, Location::Body(_)) => format!("the field `{}` of the body", real.path()),
+        (Location::Body(_), Location::Query) => format!("the query parameter `{}`", real.path()),
         _ => format!("`{}`", real.path()),
     };
-    let problem = match wrong.place {
-        Place::Query => format!("query: unknown parameter `{}`", wrong.name),
-        Place::Body(_) => format!("{}: unknown field `{}`", wrong.path(), wrong.name),
+    let problem = match wrong.location {
+        Location::Query => format!("query: unknown parameter `{}`", wrong.name),
+        Location::Body(_) => format!("{}: unknown field `{}`", wrong.path(), wrong.name),
     };
     Failure::new(ApiErrorKind::InvalidRequest, format!("{problem}; did you mean {meant}?"))
 }

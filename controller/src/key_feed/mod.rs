@@ -32,7 +32,7 @@ use tokio::time::sleep;
 const RING_MAX: u32 = 32_768;
 /// Rows that are read before other tasks get a turn.
 const ROWS_PER_TURN: usize = 128;
-/// Pause after each round, so that a busy cluster's events are read and sent in batches.
+/// Pause after each pass, so that a busy cluster's events are read and sent in batches.
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// Clones share the rings.

@@ -1,4 +1,4 @@
-//! Keeps one client from taking all places: the holder of an access token, or an address.
+//! Keeps one client from taking all slots: the holder of an access token, or an address.
 
 use crate::error::Failure;
 use holdfast_api::ApiErrorKind;
@@ -46,9 +46,9 @@ pub struct ClientLimit {
     kind: (&'static str, &'static str),
 }
 
-/// A place that a client has taken, until it is dropped.
+/// A slot that a client has taken, until it is dropped.
 #[derive(Debug)]
-pub struct ClientPlace {
+pub struct ClientSlot {
     of: ClientLimit,
     client: Client,
 }
@@ -58,12 +58,12 @@ impl ClientLimit {
         Self { counts: Arc::default(), max, kind }
     }
 
-    /// Takes a place for each of those that a request counts for.
-    pub fn begin(&self, clients: impl IntoIterator<Item = Client>) -> Result<Vec<ClientPlace>, Failure> {
+    /// Takes a slot for each of those that a request counts for.
+    pub fn begin(&self, clients: impl IntoIterator<Item = Client>) -> Result<Vec<ClientSlot>, Failure> {
         clients.into_iter().map(|client| self.take(client)).collect()
     }
 
-    fn take(&self, client: Client) -> Result<ClientPlace, Failure> {
+    fn take(&self, client: Client) -> Result<ClientSlot, Failure> {
         let mut counts = self.counts.lock();
         let count = counts.entry(client.clone()).or_default();
         if *count >= self.max {
@@ -74,11 +74,11 @@ impl ClientLimit {
             return Err(Failure::new(ApiErrorKind::Overloaded, message));
         }
         *count += 1;
-        Ok(ClientPlace { of: self.clone(), client })
+        Ok(ClientSlot { of: self.clone(), client })
     }
 }
 
-impl Drop for ClientPlace {
+impl Drop for ClientSlot {
     fn drop(&mut self) {
         let mut counts = self.of.counts.lock();
         if let Some(count) = counts.get_mut(&self.client) {

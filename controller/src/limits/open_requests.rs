@@ -12,35 +12,35 @@ const OPEN_REQUESTS_MAX: usize = 10_000;
 const DNS_SOCKETS_MAX: usize = 100;
 
 pub struct OpenRequests {
-    pub waiting_connects: Places,
-    pub status_streams: Places,
-    pub key_watches: Places,
-    pub drone_sockets: Places,
-    pub proxy_sockets: Places,
-    pub dns_sockets: Places,
+    pub waiting_connects: Slots,
+    pub status_streams: Slots,
+    pub key_watches: Slots,
+    pub drone_sockets: Slots,
+    pub proxy_sockets: Slots,
+    pub dns_sockets: Slots,
 }
 
 impl Default for OpenRequests {
     fn default() -> Self {
         Self {
-            waiting_connects: Places::new(OPEN_REQUESTS_MAX, "requests that wait for a key or a drone"),
-            status_streams: Places::new(OPEN_REQUESTS_MAX, "status streams"),
-            key_watches: Places::new(OPEN_REQUESTS_MAX, "watches of keys"),
-            drone_sockets: Places::new(OPEN_REQUESTS_MAX, "drone sockets"),
-            proxy_sockets: Places::new(PROXIES_PER_CONTROLLER_MAX, "proxy sockets"),
-            dns_sockets: Places::new(DNS_SOCKETS_MAX, "sockets of DNS servers"),
+            waiting_connects: Slots::new(OPEN_REQUESTS_MAX, "requests that wait for a key or a drone"),
+            status_streams: Slots::new(OPEN_REQUESTS_MAX, "status streams"),
+            key_watches: Slots::new(OPEN_REQUESTS_MAX, "watches of keys"),
+            drone_sockets: Slots::new(OPEN_REQUESTS_MAX, "drone sockets"),
+            proxy_sockets: Slots::new(PROXIES_PER_CONTROLLER_MAX, "proxy sockets"),
+            dns_sockets: Slots::new(DNS_SOCKETS_MAX, "sockets of DNS servers"),
         }
     }
 }
 
 /// A bound on open requests of one kind.
-pub struct Places {
+pub struct Slots {
     free: Arc<Semaphore>,
     max: usize,
     kind: &'static str,
 }
 
-impl Places {
+impl Slots {
     pub fn new(max: usize, kind: &'static str) -> Self {
         Self { free: Arc::new(Semaphore::new(max)), max, kind }
     }
@@ -50,7 +50,7 @@ impl Places {
         (self.kind, self.max.saturating_sub(self.free.available_permits()))
     }
 
-    /// Takes a place, until the result is dropped.
+    /// Takes a slot, until the result is dropped.
     pub fn take(&self) -> Result<OwnedSemaphorePermit, Failure> {
         Arc::clone(&self.free).try_acquire_owned().map_err(|_| {
             let message = format!(

@@ -166,7 +166,7 @@ async fn follow(
             },
             None => tokio::select! {
                 () = freed.changed() => {}
-                () = sleep(starts::ROUND) => {}
+                () = sleep(starts::START_INTERVAL) => {}
             },
         }
         point = app.store.local();
@@ -402,9 +402,9 @@ mod tests {
     #[test]
     fn the_grace_for_a_drone_begins_again_after_one_was_connecting() {
         let (mut search, begun) = (Search::default(), Instant::now());
-        let rounds =
+        let passes =
             [(0, Shortage::Full), (2, Shortage::Connecting), (4, Shortage::Full), (5, Shortage::Full)];
-        let gave_up = rounds.map(|(at, shortage)| search.gives_up_on(&shortage, begun + NO_DRONE_GRACE * at));
+        let gave_up = passes.map(|(at, shortage)| search.gives_up_on(&shortage, begun + NO_DRONE_GRACE * at));
         assert_eq!(gave_up, [false, false, false, true]);
     }
 }

@@ -14,10 +14,10 @@ const KEPT_MAX: usize = 50;
 
 /// Clones share the list.
 #[derive(Debug, Clone)]
-pub struct SeenLeaders(Arc<Mutex<Seen>>);
+pub struct SeenLeaders(Arc<Mutex<LeaderHistory>>);
 
 #[derive(Debug)]
-struct Seen {
+struct LeaderHistory {
     since: Instant,
     /// Since when no leader was heard of, while none is known.
     leaderless: Option<Instant>,
@@ -37,7 +37,7 @@ fn ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-impl Seen {
+impl LeaderHistory {
     /// Takes notice of who leads now. If no one does, a leader was last heard of `silent` ago.
     fn notice(&mut self, leader: Option<u64>, term: u64, silent: Duration, now: Instant) {
         let Some(leader) = leader else {
@@ -59,7 +59,11 @@ impl Seen {
 impl SeenLeaders {
     pub fn new() -> Self {
         let now = Instant::now();
-        Self(Arc::new(Mutex::new(Seen { since: now, leaderless: Some(now), changes: VecDeque::new() })))
+        Self(Arc::new(Mutex::new(LeaderHistory {
+            since: now,
+            leaderless: Some(now),
+            changes: VecDeque::new(),
+        })))
     }
 
     /// Watches who leads, until the store has closed.

@@ -54,12 +54,12 @@ impl EarlyBytes {
     }
 }
 
-/// A client's socket, with its place among the connections.
+/// A client's socket, with its slot among the connections.
 pub struct Socket {
     stream: TcpStream,
     early: Arc<EarlyBytes>,
-    /// Dropped after the stream, since fields are dropped in their order: so the place is free once the socket is closed.
-    _place: OwnedSemaphorePermit,
+    /// Dropped after the stream, since fields are dropped in their order: so the slot is free once the socket is closed.
+    _slot: OwnedSemaphorePermit,
 }
 
 impl Socket {
@@ -71,8 +71,8 @@ impl Socket {
     }
 
     /// A socket that reads no more than `early` allows.
-    pub fn new(stream: TcpStream, early: Arc<EarlyBytes>, place: OwnedSemaphorePermit) -> Self {
-        Self { stream, early, _place: place }
+    pub fn new(stream: TcpStream, early: Arc<EarlyBytes>, slot: OwnedSemaphorePermit) -> Self {
+        Self { stream, early, _slot: slot }
     }
 }
 
@@ -129,9 +129,9 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (stream, _) = listener.accept().await.unwrap();
-        let place = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
+        let slot = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
         let early = Arc::new(EarlyBytes::default());
-        let mut socket = Socket::new(stream, early.clone(), place);
+        let mut socket = Socket::new(stream, early.clone(), slot);
         early.limit(Some(100));
         client.write_all(&[7; 300]).await.unwrap();
         let mut bytes = [0; 50];

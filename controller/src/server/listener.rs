@@ -6,10 +6,10 @@
 //! - A connection *waits* while its client has not sent a whole request, head and body. Otherwise it is busy.
 //! - A waiting connection is closed after [`IDLE_TIMEOUT`], counted from when it was opened, from the end of its last
 //!   response or from the end of a request's head. So a client that sends its request byte by byte gains no time.
-//! - When all places are taken, a new connection gets the place of the one that has waited longest, so requests are
+//! - When all slots are taken, a new connection gets the slot of the one that has waited longest, so requests are
 //!   served at once however many clients are silent. If all are busy, the new connection is closed, and its client
 //!   tries another controller.
-//! - A connection keeps its place until its socket is closed, also after an upgrade.
+//! - A connection keeps its slot until its socket is closed, also after an upgrade.
 //! - With TLS a connection also waits during its handshake.
 
 use crate::server::client_stream::{EarlyBytes, Socket};
@@ -85,8 +85,8 @@ pub async fn serve(
     limits: Limits,
     stopping: CancellationToken,
 ) {
-    let places = Arc::new(Semaphore::new(limits.connections));
-    let all = Arc::new(Connections { limits, places, waiting: Mutex::default() });
+    let slots = Arc::new(Semaphore::new(limits.connections));
+    let all = Arc::new(Connections { limits, slots, waiting: Mutex::default() });
     let tasks = TaskTracker::new();
     let mut refusals = Refusals::default();
     for id in 0.. {
@@ -102,13 +102,13 @@ pub async fn serve(
                 continue;
             }
         };
-        let Some(place) = all.place().await else {
+        let Some(slot) = all.slot().await else {
             refusals.add(&format_args!("all {} connections are in use", limits.connections));
             continue;
         };
         set_options(&stream);
         let early = Arc::new(EarlyBytes::default());
-        let socket = Socket::new(stream, early.clone(), place);
+        let socket = Socket::new(stream, early.clone(), slot);
         let connection = Arc::new(Connection::new(id, all.clone()));
         let (tls, router, stopping) = (tls.clone(), router.clone(), stopping.clone());
         tasks.spawn(async move {
@@ -155,20 +155,20 @@ impl Refusals {
 /// All connections of a listener.
 struct Connections {
     limits: Limits,
-    places: Arc<Semaphore>,
+    slots: Arc<Semaphore>,
     /// Those that wait for their clients, by deadline and id.
     waiting: Mutex<BTreeMap<(Instant, u64), Arc<Notify>>>,
 }
 
 impl Connections {
-    /// A place for a new connection, if need be that of a waiting one.
-    async fn place(&self) -> Option<OwnedSemaphorePermit> {
-        if let Ok(place) = self.places.clone().try_acquire_owned() {
-            return Some(place);
+    /// A slot for a new connection, if need be that of a waiting one.
+    async fn slot(&self) -> Option<OwnedSemaphorePermit> {
+        if let Ok(slot) = self.slots.clone().try_acquire_owned() {
+            return Some(slot);
         }
         let (_, evicted) = self.waiting.lock().pop_first()?;
         evicted.notify_one();
-        tokio::time::timeout(EVICTION_TIMEOUT, self.places.clone().acquire_owned()).await.ok()?.ok()
+        tokio::time::timeout(EVICTION_TIMEOUT, self.slots.clone().acquire_owned()).await.ok()?.ok()
     }
 }
 

@@ -25,7 +25,7 @@ const RESEND_AFTER: Duration = Duration::from_secs(2);
 /// Actions that are queued in one turn, new ones and repeated ones each: a few dozen MiB if all of them are the
 /// largest.
 pub const PER_TURN_MAX: usize = 128;
-/// Pages of older actions that one round reads.
+/// Pages of older actions that one pass reads.
 const RESEND_PAGES_MAX: usize = 4;
 /// Backends without a key that wait to be ended. A whole list of them fits beside others.
 const UNHELD_QUEUED_MAX: usize = 2 * BACKENDS_LISTED_MAX;
@@ -46,7 +46,7 @@ pub struct Actions {
     /// Backends that the drone has although they hold no key.
     unheld: VecDeque<String>,
     unheld_ended: u64,
-    /// Backends whose actions were still on their way at the previous round of repetitions.
+    /// Backends whose actions were still on their way at the previous pass of repetitions.
     were_underway: HashSet<String>,
 }
 
@@ -135,7 +135,7 @@ fn send(due: Vec<DueAction>, now_ms: u64, drone: &mut Drone) -> Result<(), End> 
             }
             PendingAction::Terminate { .. } => (Lane::FIRST, None),
         };
-        // A round of repetitions sends it. To wait for room instead would delay the smaller actions behind it.
+        // A pass of repetitions sends it. To wait for room instead would delay the smaller actions behind it.
         if lane != Lane::FIRST && drone.outbox.is_full(lane) && is_repeated(&action) {
             continue;
         }
@@ -172,7 +172,7 @@ fn before((index, sub): At) -> Option<At> {
 #[derive(Debug, Default)]
 pub struct Tracker {
     newest: Option<At>,
-    /// Where the next round of repetitions continues.
+    /// Where the next pass of repetitions continues.
     resend_after: Option<At>,
     /// The actions that may still be due, with the times at which they were sent.
     sent: BTreeMap<At, Instant>,
@@ -235,7 +235,7 @@ impl Tracker {
                 *sent = now;
                 due.push(action);
                 if due.len() == room {
-                    // The next round continues behind this one, so that every action gets its turn.
+                    // The next pass continues behind this one, so that every action gets its turn.
                     self.resend_after = Some(at);
                     return Ok(due);
                 }
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn actions_that_find_no_room_are_sent_in_the_next_round() {
+    fn actions_that_find_no_room_are_sent_in_the_next_pass() {
         let start = Instant::now();
         let mut tracker = Tracker::default();
         assert_eq!(indexes(tracker.fresh(start, 2, state(1..=3))), [1, 2]);
@@ -391,7 +391,7 @@ mod tests {
         assert_eq!(all, (1..=count).collect::<Vec<_>>());
     }
 
-    /// A round with room for a few actions continues where the last one ended.
+    /// A pass with room for a few actions continues where the last one ended.
     #[test]
     fn every_unacknowledged_action_is_sent_again_with_little_room() {
         let mut now = Instant::now();

@@ -72,7 +72,7 @@ impl Condition {
         let Some(latest) = &self.latest else { return Ok(None) };
         let view = drone.app.store.local().view;
         let record = view.drone(drone.id)?.filter(|record| record.session.id == drone.session);
-        if record.is_none_or(|record| record.standing().condition == *latest)
+        if record.is_none_or(|record| record.scheduling().condition == *latest)
             || view.format_level()? < FORMAT_LEVEL_PLACEMENT
         {
             return Ok(None);

@@ -192,8 +192,8 @@ impl FilesDrone {
     }
 
     async fn fail_to_save(&mut self, name: &str, token: u64) {
-        let trouble = json!({"generation": {"epoch": 1, "token": token}, "kind": "TooLarge", "message": "too many files"});
-        assert_eq!(self.change(name, json!({"Trouble": trouble})).await, "Done");
+        let save_problem = json!({"generation": {"epoch": 1, "token": token}, "kind": "TooLarge", "message": "too many files"});
+        assert_eq!(self.change(name, json!({"Trouble": save_problem})).await, "Done");
     }
 
     /// Returns `remaining`.
@@ -206,7 +206,7 @@ impl FilesDrone {
         wait_until("the condition", || {
             let (_, drone) =
                 self.server.store.local().view.drone_by_name(CLUSTER, self.name).unwrap().unwrap();
-            json!(drone.standing().condition.files) == files
+            json!(drone.scheduling().condition.files) == files
         })
         .await;
     }

@@ -184,7 +184,7 @@ async fn a_request_gets_a_no_after_its_timeout_and_for_a_backend_that_is_not_the
 }
 
 #[tokio::test]
-async fn an_operator_sees_the_trouble_of_a_running_key_and_has_it_saved() {
+async fn an_operator_sees_the_save_problem_of_a_running_key_and_has_it_saved() {
     let server = Server::start_with_tokens().await;
     let mut drone = FilesDrone::owner(&server, "dr-a", STORE).await;
     let (_, token) = run(&mut drone).await;

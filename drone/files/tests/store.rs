@@ -4,7 +4,7 @@ use holdfast_files::{FilesError, KEEP_MS_DEFAULT, KeyStore, NewSave, Owner, Prog
 use holdfast_test_s3::{Fault, S3};
 use holdfast_types::files::SaveKind::{Delete, End, Import, Restore, Resume};
 use holdfast_types::files::{
-    Circumstances, FilesChange, FilesRecord, Generation, Holding, Home, HomeState, OnLoss, Save, SaveId,
+    ChangeContext, FilesChange, FilesRecord, Generation, Holding, Home, HomeState, OnLoss, Save, SaveId,
     SaveKind, Verdict,
 };
 use rand::rngs::StdRng;
@@ -515,7 +515,7 @@ struct Simulation {
 impl Simulation {
     fn change(&mut self, change: FilesChange) {
         let on_loss = (!matches!(change, FilesChange::Replace { .. })).then_some(OnLoss::Resume);
-        let now = Circumstances {
+        let now = ChangeContext {
             now_ms: self.now_ms,
             index: self.token,
             epoch: 1,

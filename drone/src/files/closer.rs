@@ -57,7 +57,7 @@ async fn keep_closing(keeper: Arc<FilesKeeper>, slot: Arc<KeySlot>) {
                 info!(namespace, key, "its files no longer wait to be saved")
             }
             Ok(()) => {}
-            Err(failure) if failure.is_trouble() || matches!(failure, Failure::Refused(_)) => {
+            Err(failure) if failure.is_save_problem() || matches!(failure, Failure::Refused(_)) => {
                 if failed_until.replace(Instant::now() + pauses.next_pause()).is_none() {
                     warn!(namespace, key, "cannot save or check its files, and will try again: {failure}");
                 }

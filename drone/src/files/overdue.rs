@@ -4,7 +4,7 @@ use super::keeper::FilesKeeper;
 use super::slot::KeySlot;
 use holdfast_agent::files::Result;
 use holdfast_api::KeyConfig;
-use holdfast_api::files_record::{FilesChange, TroubleKind};
+use holdfast_api::files_record::{FilesChange, SaveProblemKind};
 use std::time::{Duration, Instant};
 use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
@@ -44,11 +44,14 @@ pub(super) async fn reporting_overdue<T>(
 
 async fn report_overdue(keeper: &FilesKeeper, key: &KeyConfig, limit: Duration) -> Result<()> {
     let logged = keeper.read(key).await?;
-    if logged.record.trouble.is_some() || !logged.record.is_open_at(&keeper.boot.data_id) {
+    if logged.record.save_problem.is_some() || !logged.record.is_open_at(&keeper.boot.data_id) {
         return Ok(());
     }
     let message = format!("a save is overdue: it has not finished within {limit:?}, and continues");
-    let trouble =
-        FilesChange::Trouble { generation: logged.record.generation, kind: TroubleKind::Pending, message };
-    keeper.apply(key, logged.log.epoch, trouble).await.map(drop)
+    let save_problem = FilesChange::SaveProblem {
+        generation: logged.record.generation,
+        kind: SaveProblemKind::Pending,
+        message,
+    };
+    keeper.apply(key, logged.log.epoch, save_problem).await.map(drop)
 }

@@ -11,7 +11,7 @@ pub type Published = BTreeMap<u64, u64>;
 
 /// What one replica knows.
 #[derive(Debug, Clone, Copy)]
-pub struct Known<'a> {
+pub struct ChecksumReports<'a> {
     /// This replica's member id.
     pub me: u64,
     /// The voters of the applied membership. Two sets while it changes; a majority must then be one of both.
@@ -60,7 +60,7 @@ fn is_majority(voters: &[BTreeSet<u64>], of: impl Fn(&u64) -> bool) -> bool {
 }
 
 /// Compares this replica's values with all others, from the oldest index to the newest.
-pub fn compare(known: &Known<'_>) -> Comparison {
+pub fn compare(known: &ChecksumReports<'_>) -> Comparison {
     let mut differing = BTreeSet::new();
     if known.voters.is_empty() || known.voters.iter().any(BTreeSet::is_empty) {
         return Comparison { verdict: Verdict::Waiting, differing, agreed: None };

@@ -22,7 +22,7 @@ pub use key_event::{KeyChange, KeyEventRecord};
 pub use launch::Launch;
 pub use lease_page::{LeasePage, PagedId, PagedLease, Renewable};
 pub use machine::{JoinTokenRecord, MachineRecord};
-pub use placement::{Demotion, DroneStanding, StartRecord, Workload};
+pub use placement::{Demotion, SchedulingState, StartRecord, Workload};
 pub use rounds::{Round, Rounds};
 pub use template::{
     BackendTemplate, Due, Keep, KeyRevocation, KeyRules, StartQueue, Template, TemplateCounts,
@@ -51,7 +51,7 @@ appended_field!(
     ended_alarm_ms: Option<u64>
 );
 appended_field!(AccessTokenRecord, templates: Option<Vec<String>>);
-appended_field!(DroneRecord, own_leases: bool, backends_digest: Option<BackendsDigest>, standing: Option<DroneStanding>);
+appended_field!(DroneRecord, own_leases: bool, backends_digest: Option<BackendsDigest>, scheduling: Option<SchedulingState>);
 appended_field!(RestoredRecord, max_ttl_ms: Option<u64>);
 impl OneVersion for ProgressRecord {}
 impl OneVersion for ChecksumsRecord {}
@@ -518,8 +518,8 @@ pub struct DroneRecord {
     pub own_leases: bool,
     /// The digest of its backends that have not terminated. Kept with `own_leases`, once a list of this incarnation was applied.
     pub backends_digest: Option<BackendsDigest>,
-    /// Read it by [`Self::standing`]. `None` below format level 3.
-    pub standing: Option<DroneStanding>,
+    /// Read it by [`Self::scheduling`]. `None` below format level 3.
+    pub scheduling: Option<SchedulingState>,
 }
 
 /// The connection of a drone to one controller.

@@ -58,8 +58,8 @@ impl RenewalPlan {
         // Before the pages: if a round still has this serial when its command is applied, they have shown its members.
         let rounds = view.rounds(drone_id)?.rounds;
         let mut pages: [NamedPage; PAGES_PER_DRONE as usize] = Default::default();
-        for (place, page) in view.lease_pages(drone_id)? {
-            if let Some(named) = place.last().and_then(|number| pages.get_mut(usize::from(*number))) {
+        for (row_key, page) in view.lease_pages(drone_id)? {
+            if let Some(named) = row_key.last().and_then(|number| pages.get_mut(usize::from(*number))) {
                 *named = NamedPage { is_named: vec![false; page.leases.len()], page };
             }
         }

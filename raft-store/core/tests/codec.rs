@@ -24,17 +24,17 @@ use holdfast_core::records::Launch;
 use holdfast_core::records::{
     AcceptedChecksum, AccessTokenRecord, ActionRecord, ActivityRecord, AlarmCounts, AlarmRecord,
     BackendAccess, BackendDrone, BackendLimits, BackendRecord, BackendTemplate, CertificateRecord,
-    ChecksumSplit, ChecksumsRecord, Claim, ClusterRecord, Demotion, DroneRecord, DroneSession, DroneStanding,
-    Due, FilesStoreRecord, HeartbeatRecord, IdempotencyRecord, JoinTokenRecord, Keep, KeyChange,
-    KeyEventRecord, KeyHolder, KeyRecord, KeyRevocation, KeyRules, LaterAlarm, LeasePage, LostDroneRecord,
-    MachineRecord, MemberIdsRecord, PagedLease, PendingAction, Presence, ProgressRecord, ProxiesRecord,
-    Renewable, RestoredRecord, Revocation, Round, Rounds, SpawnTarget, StartRecord, SubdomainRecord,
+    ChecksumSplit, ChecksumsRecord, Claim, ClusterRecord, Demotion, DroneRecord, DroneSession, Due,
+    FilesStoreRecord, HeartbeatRecord, IdempotencyRecord, JoinTokenRecord, Keep, KeyChange, KeyEventRecord,
+    KeyHolder, KeyRecord, KeyRevocation, KeyRules, LaterAlarm, LeasePage, LostDroneRecord, MachineRecord,
+    MemberIdsRecord, PagedLease, PendingAction, Presence, ProgressRecord, ProxiesRecord, Renewable,
+    RestoredRecord, Revocation, Round, Rounds, SchedulingState, SpawnTarget, StartRecord, SubdomainRecord,
     Template, TemplateCounts, TemplateRecord, TemplateVersion, Trial, Undo, UnsavedAlarm, VersionState,
     Workload,
 };
 use holdfast_types::files::{
     Collection, FilesChange, FilesConfig, FilesRecord, Generation, Home, Loss, OnLoss, Save, SaveId,
-    SaveKind, SaveMode, Trouble, TroubleKind, Verdict,
+    SaveKind, SaveMode, SaveProblem, SaveProblemKind, Verdict,
 };
 use holdfast_types::machine::{MachineRole, ProgramToken};
 use holdfast_types::run_options::{LiveCheck, Permission, ReadyCheck, RunOptions};
@@ -327,7 +327,11 @@ fn files_commands() -> impl Iterator<Item = (&'static str, Command)> {
         ("files_reopen", change(FilesChange::Reopen { head })),
         (
             "files_trouble",
-            change(FilesChange::Trouble { generation, kind: TroubleKind::Failing, message: text("full") }),
+            change(FilesChange::SaveProblem {
+                generation,
+                kind: SaveProblemKind::Failing,
+                message: text("full"),
+            }),
         ),
         ("files_rebooted", change(FilesChange::Rebooted { generation, head: parent })),
         ("files_damaged", change(FilesChange::Damaged { head: end.id })),
@@ -348,8 +352,8 @@ fn files_records(out: &mut String) {
         abandoned: Generation { epoch: 2, token: 70 },
         needs_marker: false,
         is_damaged: true,
-        trouble: Some(Trouble {
-            kind: TroubleKind::Failing,
+        save_problem: Some(SaveProblem {
+            kind: SaveProblemKind::Failing,
             message: text("full"),
             since_ms: 2000,
             claim: Some((79, 3000)),
@@ -387,7 +391,12 @@ fn files_records(out: &mut String) {
         SaveKind::Running,
     ];
     part(out, "files", "save-kinds", &kinds);
-    part(out, "files", "troubles", &[TroubleKind::Failing, TroubleKind::TooLarge, TroubleKind::Missing]);
+    part(
+        out,
+        "files",
+        "troubles",
+        &[SaveProblemKind::Failing, SaveProblemKind::TooLarge, SaveProblemKind::Missing],
+    );
     part(out, "files", "on-loss", &[OnLoss::Resume, OnLoss::Wait]);
 }
 
@@ -871,9 +880,9 @@ fn records_of_level_3(out: &mut String, drone: DroneRecord) {
     let workload = Workload::Template(text("t"));
     let demotion =
         Demotion { namespace: text("games"), workload, since_ms: 1000, probes: 2, probe_at_ms: 31_000 };
-    let standing =
-        DroneStanding { condition: condition(), declared_bytes: 1 << 30, demotions: vec![demotion] };
-    line(out, "record", "drone-with-standing", &DroneRecord { standing: Some(standing), ..drone });
+    let scheduling =
+        SchedulingState { condition: condition(), declared_bytes: 1 << 30, demotions: vec![demotion] };
+    line(out, "record", "drone-with-standing", &DroneRecord { scheduling: Some(scheduling), ..drone });
     for (name, state) in [
         ("version-released", VersionState::Released),
         ("version-on-trial", VersionState::OnTrial),
@@ -1013,7 +1022,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
         heard_filed_at_ms: Some(1500),
         own_leases: false,
         backends_digest: None,
-        standing: None,
+        scheduling: None,
     };
     line(&mut out, "record", "drone-with-leases", &DroneRecord { own_leases: true, ..drone.clone() });
     let backends_digest = Some(["ba-1"].into_iter().collect());

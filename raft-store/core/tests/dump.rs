@@ -18,8 +18,8 @@ use std::fmt::Write as _;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-fn show_page(place: &[u8]) -> Result<String> {
-    Ok(format!("drone={} page={}", keys::split_drone(&place[..4]).ok_or("a drone")?, place[4]))
+fn show_page(row_key: &[u8]) -> Result<String> {
+    Ok(format!("drone={} page={}", keys::split_drone(&row_key[..4]).ok_or("a drone")?, row_key[4]))
 }
 
 pub fn dump(replica: &Replica, table: &str) -> Result<String> {
@@ -78,8 +78,8 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
                 format!("{}:{}", show_page(&key)?, leases.collect::<String>())
             }
             Table::PageExpiry => {
-                let (at, place) = keys::split_timed(&key).ok_or("an entry")?;
-                format!("{} {}", seconds(at), show_page(place)?)
+                let (at, row_key) = keys::split_timed(&key).ok_or("an entry")?;
+                format!("{} {}", seconds(at), show_page(row_key)?)
             }
             Table::Rounds => {
                 let rounds = decode::<Rounds>(&value)?.rounds.into_iter().map(|round| {

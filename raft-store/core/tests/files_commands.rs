@@ -14,7 +14,7 @@ use holdfast_core::command::{Command, FilesAction};
 use holdfast_core::kv::Table;
 use holdfast_core::records::FilesStoreRecord;
 use holdfast_core::txn::Txn;
-use holdfast_types::files::{FilesChange, Generation, Save, SaveKind, TroubleKind};
+use holdfast_types::files::{FilesChange, Generation, Save, SaveKind, SaveProblemKind};
 use std::error::Error;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
@@ -77,12 +77,12 @@ fn change(name: &str, epoch: u64, args: &mut ArgumentConsumer<'_>) -> Result<Fil
             let generation = Generation { epoch, token: next(args)?.parse()? };
             let message = next(args)?;
             let kind = match message.as_str() {
-                "failing" => TroubleKind::Failing,
-                "too_large" => TroubleKind::TooLarge,
-                "missing" => TroubleKind::Missing,
+                "failing" => SaveProblemKind::Failing,
+                "too_large" => SaveProblemKind::TooLarge,
+                "missing" => SaveProblemKind::Missing,
                 other => return Err(format!("{other} is no trouble").into()),
             };
-            FilesChange::Trouble { generation, kind, message }
+            FilesChange::SaveProblem { generation, kind, message }
         }
     })
 }

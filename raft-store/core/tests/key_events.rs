@@ -38,7 +38,7 @@ enum Op {
 
 /// What happens to the replicas and to the reader.
 #[derive(Debug, Clone)]
-enum Step {
+enum ReplicaEvent {
     Apply { replica: usize, entries: usize },
     InstallSnapshot { from: usize, to: usize },
     Reconnect { replica: usize },
@@ -56,12 +56,12 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
     prop::collection::vec(op, 1..120)
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn steps() -> impl Strategy<Value = Vec<ReplicaEvent>> {
     let step = prop_oneof![
-        4 => (0..3usize, 1..12usize).prop_map(|(replica, entries)| Step::Apply { replica, entries }),
-        1 => (0..3usize, 0..3usize).prop_map(|(from, to)| Step::InstallSnapshot { from, to }),
-        2 => (0..3usize).prop_map(|replica| Step::Reconnect { replica }),
-        5 => (1..5usize).prop_map(|limit| Step::Read { limit }),
+        4 => (0..3usize, 1..12usize).prop_map(|(replica, entries)| ReplicaEvent::Apply { replica, entries }),
+        1 => (0..3usize, 0..3usize).prop_map(|(from, to)| ReplicaEvent::InstallSnapshot { from, to }),
+        2 => (0..3usize).prop_map(|replica| ReplicaEvent::Reconnect { replica }),
+        5 => (1..5usize).prop_map(|limit| ReplicaEvent::Read { limit }),
     ];
     prop::collection::vec(step, 0..120)
 }
@@ -238,19 +238,19 @@ proptest! {
         let mut reader = Reader { at: (0, u32::MAX), held: Held::new(), seen: 0, connection: None };
         for step in steps {
             match step {
-                Step::Apply { replica, entries } => history.apply(&mut replicas[replica], entries),
-                Step::InstallSnapshot { from, to } if replicas[from].index > replicas[to].index => {
+                ReplicaEvent::Apply { replica, entries } => history.apply(&mut replicas[replica], entries),
+                ReplicaEvent::InstallSnapshot { from, to } if replicas[from].index > replicas[to].index => {
                     replicas[to] = replicas[from].clone();
                 }
-                Step::InstallSnapshot { .. } => {}
-                Step::Reconnect { replica } => {
+                ReplicaEvent::InstallSnapshot { .. } => {}
+                ReplicaEvent::Reconnect { replica } => {
                     // The controller answers only once it has what any other had when it was asked.
                     let committed = replicas.iter().map(|replica| replica.index).max().unwrap();
                     let behind = committed - replicas[replica].index;
                     history.apply(&mut replicas[replica], behind as usize);
                     reader.connect(&history, kept, replica, &replicas[replica]);
                 }
-                Step::Read { limit } => reader.read(&history, limit, &replicas),
+                ReplicaEvent::Read { limit } => reader.read(&history, limit, &replicas),
             }
         }
         history.apply(&mut replicas[0], usize::MAX);

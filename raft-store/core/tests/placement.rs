@@ -33,7 +33,7 @@ fn chosen(fleet: &mut Fleet, namespace: &str, program: &str) -> i32 {
 }
 
 fn demotions(fleet: &Fleet) -> [usize; 2] {
-    [1, 2].map(|id| fleet.drone(id).standing().demotions.len())
+    [1, 2].map(|id| fleet.drone(id).scheduling().demotions.len())
 }
 
 fn time_out(fleet: &mut Fleet, id: &str) -> i32 {
@@ -97,7 +97,7 @@ fn after_a_failed_start_a_template_or_kept_key_goes_elsewhere() {
         let second = fleet.start("k", BOTH).unwrap();
         assert_eq!((fleet.drone_of(&second), demotions(&fleet)), (2, [0, 0]));
         fleet.ready(&second);
-        assert!(fleet.drone(1).standing().demotion("", &Workload::Template("t".to_owned())).is_some());
+        assert!(fleet.drone(1).scheduling().demotion("", &Workload::Template("t".to_owned())).is_some());
     }
 }
 
@@ -233,7 +233,7 @@ fn a_drone_that_has_the_memory_is_preferred_and_max_memory_is_a_limit() {
         .map(|(name, bytes)| fleet.spawn(key(name, ""), "", bytes, BOTH).unwrap());
     assert_eq!(ids.each_ref().map(|id| fleet.drone_of(id)), [1, 2, 1]);
     let overcommitted = fleet.spawn(key("d", ""), "", 10, &[1]).unwrap();
-    assert_eq!([1, 2].map(|id| fleet.drone(id).standing().declared_bytes), [110, 41]);
+    assert_eq!([1, 2].map(|id| fleet.drone(id).scheduling().declared_bytes), [110, 41]);
 
     fleet.set_condition(1, DroneCondition { limits_memory: true, ..capacity });
     fleet.stop(&overcommitted);

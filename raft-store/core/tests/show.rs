@@ -206,9 +206,9 @@ pub fn show_files(record: &FilesRecord) -> String {
     if record.is_damaged {
         out.push_str(" damaged");
     }
-    if let Some(trouble) = &record.trouble {
-        write!(out, " trouble={:?}", trouble.kind).unwrap();
-        if let Some((token, since_ms)) = trouble.claim {
+    if let Some(save_problem) = &record.save_problem {
+        write!(out, " trouble={:?}", save_problem.kind).unwrap();
+        if let Some((token, since_ms)) = save_problem.claim {
             write!(out, " claimed by {token} since {}", seconds(since_ms)).unwrap();
         }
     }

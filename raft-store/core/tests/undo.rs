@@ -12,7 +12,7 @@ use holdfast_core::records::Launch;
 use holdfast_core::records::Template;
 use holdfast_core::view::DueUndo;
 use holdfast_types::files::{
-    FilesChange, FilesRecord, Generation, Save, SaveId, SaveKind, TroubleKind, Verdict,
+    FilesChange, FilesRecord, Generation, Save, SaveId, SaveKind, SaveProblemKind, Verdict,
 };
 
 /// The template `t` has files, and a version on trial. The key `k` is free, and its last backend's files are not saved yet.
@@ -123,8 +123,9 @@ fn a_trial_waits_for_the_final_save_and_then_gives_way_to_the_current_version() 
 fn a_trial_does_not_wait_for_a_home_that_cannot_save() {
     let mut site = Site::new();
     let generation = site.record().generation;
-    let trouble = FilesChange::Trouble { generation, kind: TroubleKind::Failing, message: String::new() };
-    site.change(site.fleet.drone_of(&site.old), trouble);
+    let save_problem =
+        FilesChange::SaveProblem { generation, kind: SaveProblemKind::Failing, message: String::new() };
+    site.change(site.fleet.drone_of(&site.old), save_problem);
     assert!(!is_brief(site.fleet.start("k", BOTH)));
 }
 

@@ -141,7 +141,7 @@ fn a_version_fails_after_two_failures_and_its_key_gets_the_current_one_again() {
         assert_eq!((fleet.trial(), fleet.history()), (None, vec![(new, failed), (old, Released)]));
         let id = fleet.start_as("k", old);
         fleet.ready(&id);
-        assert!(BOTH.iter().all(|id| fleet.drone(*id).standing().demotions.is_empty()));
+        assert!(BOTH.iter().all(|id| fleet.drone(*id).scheduling().demotions.is_empty()));
     }
 }
 
@@ -155,7 +155,7 @@ fn a_failure_on_one_drone_is_not_blamed_on_a_version_that_works_on_another() {
     fleet.ready(&id);
     fleet.advance(WATCH_MS);
     assert!(fleet.release(new));
-    assert_eq!(fleet.drone(fleet.drone_of(&failed)).standing().demotions.len(), 1);
+    assert_eq!(fleet.drone(fleet.drone_of(&failed)).scheduling().demotions.len(), 1);
 }
 
 #[test]

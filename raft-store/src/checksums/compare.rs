@@ -25,7 +25,9 @@ use crate::replica::Replica;
 use crate::state::handle::StateHandle;
 use crate::transport::wire::{Reply, Request};
 use futures::future::join_all;
-use holdfast_core::checksums::{Comparison, Known, Published, Verdict, compare, show_value, show_values};
+use holdfast_core::checksums::{
+    ChecksumReports, Comparison, Published, Verdict, compare, show_value, show_values,
+};
 use holdfast_core::command::{Command, Proposal};
 use holdfast_core::kv::StateError;
 use holdfast_core::records::{ChecksumSplit, ChecksumsRecord};
@@ -73,7 +75,7 @@ pub(super) fn read_state(state: &StateHandle) -> Result<State, StateError> {
 
 impl State {
     pub(super) fn compare(&self, me: u64, seen: &KnownChecksums) -> Comparison {
-        compare(&Known { me, voters: &self.voters, own: &self.own, others: &seen.others })
+        compare(&ChecksumReports { me, voters: &self.voters, own: &self.own, others: &seen.others })
     }
 
     /// The voters' values at one index, as far as they are known.

@@ -454,11 +454,11 @@ impl<'a> Carry<'a> {
                 drone.backend_count = 0;
                 drone.backends_digest = None;
                 // A take-over of its store must wait for it, since it may have unsaved files.
-                let store = drone.standing().condition.files_store().map(str::to_owned);
-                drone.standing = None;
+                let store = drone.scheduling().condition.files_store().map(str::to_owned);
+                drone.scheduling = None;
                 if let Some(store) = store {
                     let files = FilesCondition { store, ..FilesCondition::default() };
-                    drone.change_standing(|standing| standing.condition.files = Some(Box::new(files)));
+                    drone.change_scheduling(|scheduling| scheduling.condition.files = Some(Box::new(files)));
                 }
                 // No backend is left on it.
                 drone.drain_deadline_ms = None;

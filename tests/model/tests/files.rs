@@ -43,7 +43,7 @@ fn a_lost_disk_is_a_recorded_loss() {
 #[test]
 fn a_home_that_is_silent_or_cannot_save_is_given_up_only_as_configured() {
     run(scenarios::quick(), "homes");
-    run(scenarios::quick(), "troubles");
+    run(scenarios::quick(), "save problems");
 }
 
 #[test]

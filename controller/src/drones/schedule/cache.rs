@@ -11,7 +11,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
 
 #[derive(Debug, Clone)]
-struct Known {
+struct CachedList {
     /// When the read began.
     at: Instant,
     valid_for: Duration,
@@ -34,13 +34,13 @@ impl TimedView<StateHandle> {
 /// serve requests.
 #[derive(Debug, Default)]
 pub struct DroneCache {
-    known: RwLock<Option<Known>>,
+    known: RwLock<Option<CachedList>>,
     /// Held while a new list is read. Requests use the older one meanwhile.
     reading: Arc<Mutex<()>>,
 }
 
 impl DroneCache {
-    fn known(&self) -> Option<Known> {
+    fn known(&self) -> Option<CachedList> {
         self.known.read().clone()
     }
 
@@ -52,7 +52,7 @@ impl DroneCache {
         self: &Arc<Self>,
         state: impl FnOnce() -> TimedView<R>,
     ) -> Result<Arc<DroneList>, StateError> {
-        let valid = |known: &Known| known.at.elapsed() <= known.valid_for;
+        let valid = |known: &CachedList| known.at.elapsed() <= known.valid_for;
         let reading = match self.known() {
             Some(known) if known.at.elapsed() <= (known.valid_for * 3 / 4).max(LIST_VALID) => {
                 return Ok(known.list);
@@ -104,7 +104,7 @@ impl DroneCache {
         let list =
             read.await.unwrap_or_else(|error| Err(StateError::Read(format!("the drones: {error}"))))?;
         let list = Arc::new(list);
-        *self.known.write() = Some(Known { at, valid_for: list.valid_for(), list: Arc::clone(&list) });
+        *self.known.write() = Some(CachedList { at, valid_for: list.valid_for(), list: Arc::clone(&list) });
         Ok(list)
     }
 }

@@ -97,7 +97,7 @@ async fn logs(
     }
     // The address of a request that was forwarded is that of a controller.
     let client = client.filter(|_| caller.token().is_some() || !was_forwarded(&headers));
-    let place =
+    let slot =
         app.log_readers.begin(client.map(|client| Client::On(drone.name.clone(), Box::new(client))))?;
     let (to, mut lines) = mpsc::channel(WAITING_MAX);
     let wanted = LogsWanted { backend: id.to_owned(), tail, follow, to };
@@ -110,10 +110,10 @@ async fn logs(
         return Err(Failure::not_found(format!("{} has no output of {id}: {problem}", drone.name)));
     }
     let keeps_alive = headers.get(header::ACCEPT).is_some_and(|accept| accept == OUTPUT_WITH_KEEP_ALIVES);
-    let messages = stream::unfold(Some((Some(first), lines, place)), move |open| {
+    let messages = stream::unfold(Some((Some(first), lines, slot)), move |open| {
         let (app, caller) = (app.clone(), caller.clone());
         async move {
-            let (next, mut lines, place) = open?;
+            let (next, mut lines, slot) = open?;
             let next = match next {
                 Some(next) => next,
                 None => tokio::select! {
@@ -121,13 +121,13 @@ async fn logs(
                         cut_short("the drone's session has ended, or the output was not read in time")
                     }),
                     () = sleep(KEEP_ALIVE), if keeps_alive => {
-                        return Some(((vec![OUTPUT_KEEP_ALIVE], None), Some((None, lines, place))));
+                        return Some(((vec![OUTPUT_KEEP_ALIVE], None), Some((None, lines, slot))));
                     }
                     () = app.stopping.cancelled() => cut_short("this controller is stopping"),
                     () = caller.withdrawn(&app) => cut_short("the access token was revoked or has expired"),
                 },
             };
-            Some(((text(&next).into_bytes(), next.problem), (!next.last).then_some((None, lines, place))))
+            Some(((text(&next).into_bytes(), next.problem), (!next.last).then_some((None, lines, slot))))
         }
     });
     let stream = messages.flat_map(|(bytes, problem)| {

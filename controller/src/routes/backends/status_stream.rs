@@ -9,7 +9,7 @@ use crate::error::Failure;
 use crate::http::args::{Clients, PathArgs, QueryArgs, backend_in_path};
 use crate::http::operation::{Operation, Route};
 use crate::http::responses::{KEEP_ALIVE, UNBUFFERED};
-use crate::limits::client_limits::ClientPlace;
+use crate::limits::client_limits::ClientSlot;
 use crate::wakeups::{Subscription, Topic};
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
@@ -48,7 +48,7 @@ struct Follow {
     subscription: Subscription,
     last: Option<BackendStatus>,
     due: VecDeque<(u64, BackendState)>,
-    _places: (OwnedSemaphorePermit, Vec<ClientPlace>),
+    _slots: (OwnedSemaphorePermit, Vec<ClientSlot>),
 }
 
 impl Follow {
@@ -103,7 +103,7 @@ async fn status_stream(
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
     let id = backend_in_path(&id)?.to_owned();
-    let places = (app.open.status_streams.take()?, app.status_streams.begin(clients)?);
+    let slots = (app.open.status_streams.take()?, app.status_streams.begin(clients)?);
     // Before the read, so that no change after it is missed.
     let subscription = app.wakeups.subscribe(Topic::Backend(id.clone()));
     let backend = app.read(query.consistency()?).await?.view.backend(&id)?;
@@ -114,7 +114,7 @@ async fn status_stream(
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     let due = after(&backend, last);
-    let follow = Follow { app, id, subscription, last, due, _places: places };
+    let follow = Follow { app, id, subscription, last, due, _slots: slots };
     let stream = futures::stream::unfold(follow, |mut follow| async move {
         let (time_ms, state) = follow.next().await?;
         let message = status_message(time_ms, &state);

@@ -7,11 +7,11 @@ use super::health::for_scrape;
 use crate::app::App;
 use crate::drones::drone_clocks::SHOWN_MAX;
 use crate::error::Failure;
-use crate::files::status::each_troubled;
+use crate::files::status::each_with_save_problem;
 use crate::health::PROBLEM_KINDS;
 use crate::health::drone_state::{DRONE_STATES, drone_state, shown_drones};
 use crate::http::operation::{Operation, Route};
-use crate::limits::open_requests::Places;
+use crate::limits::open_requests::Slots;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use holdfast_api::ApiErrorKind;
@@ -253,7 +253,7 @@ impl StateCounts {
         let Some(demand) = view.demand()? else { return Ok(counts) };
         counts.alarms = view.alarm_counts()?;
         counts.files_stores = view.files_stores()?.into_iter().map(|(_, store)| store).collect();
-        each_troubled(view, now_ms, |_, _| {
+        each_with_save_problem(view, now_ms, |_, _| {
             counts.files_unsaved += 1;
             Ok(())
         })?;
@@ -401,7 +401,7 @@ async fn metrics(State(app): State<App>) -> Scrape {
         "open_requests",
         "Open requests and sockets, of each kind that has a bound",
         kinds
-            .map(Places::taken)
+            .map(Slots::taken)
             .map(|(kind, count)| (vec![("kind", kind.to_owned())], i64::try_from(count).unwrap_or(i64::MAX))),
     );
     let ends = |(file, at_s): (String, u64)| (vec![("file", file)], i64::try_from(at_s).unwrap_or(i64::MAX));

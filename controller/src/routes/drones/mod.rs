@@ -66,8 +66,8 @@ fn state(drone: DroneRecord, now_ms: u64, demand: &Demand) -> DroneState {
 }
 
 pub fn info(id: i32, drone: DroneRecord, lost: bool, now_ms: u64, demand: &Demand) -> DroneInfo {
-    let (state, standing) = (drone_state(&drone, now_ms, demand), drone.standing());
-    let files_problem = standing.condition.files.as_ref().and_then(|files| files.problem.as_ref());
+    let (state, scheduling) = (drone_state(&drone, now_ms, demand), drone.scheduling());
+    let files_problem = scheduling.condition.files.as_ref().and_then(|files| files.problem.as_ref());
     let files_problem = files_problem.map(|problem| format!("it cannot use its store for files: {problem}"));
     DroneInfo {
         id,
@@ -76,9 +76,9 @@ pub fn info(id: i32, drone: DroneRecord, lost: bool, now_ms: u64, demand: &Deman
         state: Some(state.to_owned()),
         problem: drone_problem(&drone).or(files_problem),
         demotions: demotions(&drone),
-        memory_bytes: standing.condition.memory_bytes,
-        declared_memory_bytes: standing.declared_bytes,
-        short_of_memory: standing.condition.is_short_of_memory,
+        memory_bytes: scheduling.condition.memory_bytes,
+        declared_memory_bytes: scheduling.declared_bytes,
+        short_of_memory: scheduling.condition.is_short_of_memory,
         unsaved_files: None,
         offer: drone.offer,
         draining: drone.draining || drone.stopping,

@@ -7,7 +7,7 @@ use crate::http::args::{PathArgs, QueryArgs};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
-use crate::limits::open_requests::Places;
+use crate::limits::open_requests::Slots;
 use crate::proxies::{self, Client};
 use crate::server::client_stream::EarlyBytes;
 use crate::session::{self, Origin};
@@ -57,12 +57,12 @@ impl<S: Send + Sync> FromRequestParts<S> for Upgrade {
 }
 
 impl Upgrade {
-    /// Opens the socket if there is a place for it, and has it served.
+    /// Opens the socket if there is a slot for it, and has it served.
     fn serve<F: Future<Output = ()> + Send + 'static>(
         self,
         app: &App,
         caller: Caller,
-        places: &Places,
+        slots: &Slots,
         serve: impl FnOnce(Arc<EarlyBytes>, WebSocket) -> F + Send + 'static,
     ) -> Result<Response, Failure> {
         let upgrade = self.upgrade.map_err(|rejection| {
@@ -72,7 +72,7 @@ impl Upgrade {
         if app.stopping.is_cancelled() {
             return Err(Failure::stopping());
         }
-        let place = places.take()?;
+        let slot = slots.take()?;
         // The library's bounds can't be changed once the socket is open, so they are those of a client that is known.
         // Until then the listener reads less: a handshake, and the head of its frame or the excess for which it is
         // refused with a reason.
@@ -94,7 +94,7 @@ impl Upgrade {
                     tracing::info!(name, "closed a socket, since its access token was revoked or has expired");
                 }
             }
-            drop(place);
+            drop(slot);
         });
         if let Some(padding) = self.padding {
             response.headers_mut().insert(PADDING_HEADER, padding);

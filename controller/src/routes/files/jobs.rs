@@ -3,7 +3,7 @@
 use crate::app::{App, Consistency};
 use crate::drones::relayed_jobs::RelayedJob;
 use crate::error::Failure;
-use crate::files::jobs::{Crew, JOBS_DEADLINE};
+use crate::files::jobs::{JOBS_DEADLINE, StoreDrones};
 use crate::files::{replace, status};
 use crate::http::args::{Clients, QueryArgs, Write};
 use crate::http::caller::Caller;
@@ -134,9 +134,9 @@ async fn to_the_end<T: Send + 'static>(
     app: &App,
     work: impl Future<Output = Result<T, Failure>> + Send + 'static,
 ) -> Result<T, Failure> {
-    let place = app.open.waiting_connects.take()?;
+    let slot = app.open.waiting_connects.take()?;
     let task = app.tasks.spawn(async move {
-        let _place = place;
+        let _slot = slot;
         work.await
     });
     task.await.map_err(|error| Failure::new(ApiErrorKind::OutcomeUnknown, error.to_string()))?
@@ -149,10 +149,10 @@ async fn history(
     query: QueryArgs,
 ) -> Result<Json<FilesHistory>, Failure> {
     let key = named_key(&caller, &query)?;
-    let _place = app.history_readers.begin(client)?;
+    let _slot = app.history_readers.begin(client)?;
     let (store, drones) = find_store(&app, Some(&key), query.text("store")?).await?;
-    let crew = Crew::of(&app, &store.url, drones)?;
-    Ok(Json(FilesHistory { saves: crew.run(&app, &FilesJob::History { key }).await? }))
+    let store_drones = StoreDrones::of(&app, &store.url, drones)?;
+    Ok(Json(FilesHistory { saves: store_drones.run(&app, &FilesJob::History { key }).await? }))
 }
 
 async fn save(State(app): State<App>, write: Write) -> Result<Json<FilesInfo>, Failure> {
@@ -172,7 +172,8 @@ async fn save(State(app): State<App>, write: Write) -> Result<Json<FilesInfo>, F
     let home = record.home.unwrap_or_default();
     let not_saved =
         |why: &str| Failure::files_unavailable(format!("drone {} cannot save them: {why}", home.drone));
-    let drone = point.view.home_drone(&home)?.filter(|(_, drone)| drone.standing().condition.files.is_some());
+    let drone =
+        point.view.home_drone(&home)?.filter(|(_, drone)| drone.scheduling().condition.files.is_some());
     let (_, drone) = drone.ok_or_else(|| not_saved("it is gone, or has no --files-store"))?;
     // The job's own timeout is the longer one, so that a slow save is told from a failed one.
     let job = RelayedJob::new(&drone, job, 2 * JOBS_DEADLINE);
@@ -207,13 +208,13 @@ async fn replace_by_drone(
     replace::wait_for_end(&app, &key).await?;
     let (store, drones) = find_store(&app, Some(&key), store.as_deref()).await?;
     let epoch = owned_epoch(&store)?;
-    let crew = Crew::of(&app, &store.url, drones)?;
+    let store_drones = StoreDrones::of(&app, &store.url, drones)?;
     let replaced = to_the_end(&app.clone(), async move {
         let job = |token| match kind {
             SaveKind::Delete => FilesJob::Delete { key: key.clone(), token },
             _ => FilesJob::Restore { key: key.clone(), token, save },
         };
-        replace::by_drone(&app, &key, (&store.url, epoch), &crew, job).await?;
+        replace::by_drone(&app, &key, (&store.url, epoch), &store_drones, job).await?;
         info(&app.read_back().await?, key)
     })
     .await?;
@@ -262,13 +263,13 @@ async fn commit(State(app): State<App>, write: Write) -> Result<Json<FilesInfo>,
 async fn take_over(State(app): State<App>, write: Write) -> Result<Json<FilesStoreInfo>, Failure> {
     let TakeOver { store } = write.optional_json()?;
     let (store, drones) = find_store(&app, None, store.as_deref()).await?;
-    let crew = Crew::of(&app, &store.url, drones)?;
-    crew.run(&app, &FilesJob::TakeOver {}).await?;
+    let store_drones = StoreDrones::of(&app, &store.url, drones)?;
+    store_drones.run(&app, &FilesJob::TakeOver {}).await?;
     let owned = app.read_back().await?.view.owned_files_store(&store.url)?;
     if let Some(epoch) =
         store.epoch.filter(|epoch| *epoch > 1 && owned.as_ref().is_some_and(|it| it.epoch == *epoch))
     {
-        replace::await_files(&app, &store.url, epoch, crew.data_ids()).await?;
+        replace::await_files(&app, &store.url, epoch, store_drones.data_ids()).await?;
     }
     Ok(Json(FilesStoreInfo { epoch: owned.map(|store| store.epoch), ..store }))
 }

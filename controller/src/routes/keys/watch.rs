@@ -12,7 +12,7 @@ use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
 use crate::http::responses::UNBUFFERED;
 use crate::key_feed::{FeedError, FeedEvent, FeedReader};
-use crate::limits::client_limits::ClientPlace;
+use crate::limits::client_limits::ClientSlot;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::sse::{Event, Sse};
@@ -42,7 +42,7 @@ struct Watch {
     positions: Interval,
     /// See [`interruption`].
     interruption: BoxFuture<'static, &'static str>,
-    _places: (OwnedSemaphorePermit, Vec<ClientPlace>),
+    _slots: (OwnedSemaphorePermit, Vec<ClientSlot>),
 }
 
 /// What a watch sends.
@@ -159,9 +159,9 @@ async fn watch(
     let filter = super::filter_in_query(&caller, &query)?;
     let (with_renewals, with_files) = (query.flag("renewals")?, query.flag("files")?);
     let from = start(&query, &headers)?;
-    let mut client_places = app.key_watches.begin(client.clone())?;
-    client_places.extend(app.renewal_watches.begin(client.filter(|_| with_renewals))?);
-    let places = (app.open.key_watches.take()?, client_places);
+    let mut client_slots = app.key_watches.begin(client.clone())?;
+    client_slots.extend(app.renewal_watches.begin(client.filter(|_| with_renewals))?);
+    let slots = (app.open.key_watches.take()?, client_slots);
     // Every index that a client can have from a controller of this cluster is applied here after this.
     let point = app.read(Consistency::Linearizable).await?;
     let at = from.unwrap_or(KeyPosition::end_of(point.applied));
@@ -183,7 +183,7 @@ async fn watch(
         due: VecDeque::new(),
         positions,
         interruption: interruption(app, caller).boxed(),
-        _places: places,
+        _slots: slots,
     };
     let stream = futures::stream::unfold(Some(watch), |watch| async move {
         let mut watch = watch?;

@@ -2,7 +2,7 @@
 
 use crate::app::App;
 use crate::error::Failure;
-use crate::limits::client_limits::ClientPlace;
+use crate::limits::client_limits::ClientSlot;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use holdfast_api::ApiErrorKind;
@@ -34,13 +34,13 @@ pub struct Attempt {
     in_flight: Option<BoxFuture<'static, Result<Answer, Failure>>>,
     may_hold: bool,
     /// The attempt counts against its client until it is withdrawn.
-    places: Vec<ClientPlace>,
+    slots: Vec<ClientSlot>,
 }
 
 impl Attempt {
     pub fn new(
         app: &App,
-        places: Vec<ClientPlace>,
+        slots: Vec<ClientSlot>,
         lock: Lock,
         claim: Option<&str>,
         mut idempotency: Option<Idempotency>,
@@ -59,7 +59,7 @@ impl Attempt {
             };
             Command::Claim { lock, claim, attempt: rand::random() }
         };
-        Ok(Self { app: app.clone(), command, idempotency, in_flight: None, may_hold: false, places })
+        Ok(Self { app: app.clone(), command, idempotency, in_flight: None, may_hold: false, slots })
     }
 
     pub async fn propose(&mut self) -> Result<Answer, Failure> {
@@ -117,9 +117,9 @@ impl Drop for Attempt {
         let what = Withdrawal::Attempt { attempt: *attempt, recorded_as };
         let command = Command::Withdraw { namespace: key.namespace.clone(), name: key.name.clone(), what };
         let (proposer, stopping) = (self.app.proposals.proposer.clone(), self.app.stopping.clone());
-        let places = std::mem::take(&mut self.places);
+        let slots = std::mem::take(&mut self.slots);
         let withdrawal = async move {
-            let _places = places;
+            let _slots = slots;
             if let Some(proposal) = in_flight {
                 may_hold |= may_have_acquired(&proposal.await);
             }

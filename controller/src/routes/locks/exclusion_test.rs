@@ -40,7 +40,7 @@ struct Rule {
 const RIGHT: Rule = Rule { granted, renews_replays: true };
 
 #[derive(Debug, Clone)]
-enum Step {
+enum LockEvent {
     /// Real time passes. Without a leader the rate is 0.
     Pass {
         ms: u64,
@@ -70,19 +70,19 @@ enum Step {
     Restore,
 }
 
-fn schedules() -> impl Strategy<Value = Vec<Step>> {
+fn schedules() -> impl Strategy<Value = Vec<LockEvent>> {
     let rate = || prop_oneof![Just(95), Just(FASTEST), 95..=FASTEST];
     let tenths_of_seconds = prop_oneof![6 => 0..200_u64, 3 => 0..1_200_u64, 1 => 0..100_000_u64];
     let step = prop_oneof![
         8 => (tenths_of_seconds, prop_oneof![5 => rate(), 1 => Just(0)])
-            .prop_map(|(tenths, leader_rate)| Step::Pass { ms: tenths * 100, leader_rate }),
+            .prop_map(|(tenths, leader_rate)| LockEvent::Pass { ms: tenths * 100, leader_rate }),
         4 => (prop_oneof![3 => Just(LEASE.expiry_ms), 2 => 0..100_000_u64], rate(), any::<(bool, bool)>())
-            .prop_map(|(ttl_ms, rate, under)| Step::Acquire { ttl_ms, rate, under }),
-        3 => (0..RECENT).prop_map(Step::Renew),
-        2 => (0..RECENT).prop_map(Step::Release),
-        10 => (0..RECENT, rate()).prop_map(|(request, rate)| Step::Arrive { request, rate }),
-        16 => (0..RECENT, prop::bool::weighted(0.3)).prop_map(|(attempt, closes)| Step::Propose { attempt, closes }),
-        1 => Just(Step::Restore),
+            .prop_map(|(ttl_ms, rate, under)| LockEvent::Acquire { ttl_ms, rate, under }),
+        3 => (0..RECENT).prop_map(LockEvent::Renew),
+        2 => (0..RECENT).prop_map(LockEvent::Release),
+        10 => (0..RECENT, rate()).prop_map(|(request, rate)| LockEvent::Arrive { request, rate }),
+        16 => (0..RECENT, prop::bool::weighted(0.3)).prop_map(|(attempt, closes)| LockEvent::Propose { attempt, closes }),
+        1 => Just(LockEvent::Restore),
     ];
     prop::collection::vec(step, 0..80)
 }
@@ -214,13 +214,13 @@ fn recent<T: Clone>(all: &[T], back: usize) -> Option<T> {
 
 impl World {
     /// `None` if the step is not possible now, or is refused.
-    fn step(&mut self, step: &Step, rule: Rule) -> Option<()> {
+    fn step(&mut self, step: &LockEvent, rule: Rule) -> Option<()> {
         match *step {
-            Step::Pass { ms, leader_rate } => {
+            LockEvent::Pass { ms, leader_rate } => {
                 self.now_ms += ms;
                 self.store.cluster_time_ms += ms * leader_rate / 100;
             }
-            Step::Acquire { ttl_ms, rate, under: (has_claim, has_key) } => {
+            LockEvent::Acquire { ttl_ms, rate, under: (has_claim, has_key) } => {
                 // The state machine must bound a ttl by itself, without the check of the handler.
                 let (lock, id) = (lock(Some(ttl_ms)), self.requests.len());
                 let command = if has_claim {
@@ -231,18 +231,18 @@ impl World {
                 let idempotency = has_key.then(|| Idempotency { key: id.to_string(), body_digest: [0; 16] });
                 self.requests.push(Request { command, idempotency, rate });
             }
-            Step::Renew(back) => {
+            LockEvent::Renew(back) => {
                 let Work { token, rate, .. } = recent(&self.works, back)?;
                 let command = Command::RenewLock(held(token));
                 self.requests.push(Request { command, idempotency: None, rate });
             }
-            Step::Release(back) => {
+            LockEvent::Release(back) => {
                 let Work { token, rate, .. } = recent(&self.works, back)?;
                 self.released.insert(token);
                 let command = Command::Unlock(held(token));
                 self.requests.push(Request { command, idempotency: None, rate });
             }
-            Step::Arrive { request, rate } => {
+            LockEvent::Arrive { request, rate } => {
                 let mut request = recent(&self.requests, request)?;
                 if let Command::Claim { attempt, .. } = &mut request.command {
                     *attempt = self.attempts.len() as u64;
@@ -253,11 +253,11 @@ impl World {
                     next: Next::Ask,
                 });
             }
-            Step::Propose { attempt, closes } => {
+            LockEvent::Propose { attempt, closes } => {
                 let number = (0..self.attempts.len()).rev().cycle().nth(attempt)?;
                 self.attempts[number].next = self.propose(number, closes, rule);
             }
-            Step::Restore => self.store = self.store.restored(self.lease),
+            LockEvent::Restore => self.store = self.store.restored(self.lease),
         }
         Some(())
     }
@@ -309,7 +309,7 @@ impl World {
 }
 
 /// The number of the first step after which two programs can work.
-fn first_overlap(steps: &[Step], lease: LeaseConfig, rule: Rule) -> Option<usize> {
+fn first_overlap(steps: &[LockEvent], lease: LeaseConfig, rule: Rule) -> Option<usize> {
     let mut world = World { lease, store: Store::default().formed(lease), ..World::default() };
     steps.iter().position(|step| {
         world.step(step, rule);

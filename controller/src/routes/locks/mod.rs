@@ -82,7 +82,7 @@ async fn acquire(
     headers: HeaderMap,
     write: Write,
 ) -> Result<Replayable<Json<LockLease>>, Failure> {
-    let places = app.connects.begin(clients)?;
+    let slots = app.connects.begin(clients)?;
     let request: AcquireLock = write.json()?;
     let key = request.key()?;
     caller.check_namespace(&key.namespace)?;
@@ -92,7 +92,7 @@ async fn acquire(
     let expiry_ms = request.ttl_ms.map(|ttl_ms| checked_ttl(ttl_ms, cluster, level)).transpose()?;
     let wait = Duration::from_millis(waited.share_of(request.wait_ms.unwrap_or(0)));
     let lock = Lock { key: key.clone(), holder: request.holder, expiry_ms };
-    let attempt = Attempt::new(&app, places, lock, claim.as_deref(), write.idempotency)?;
+    let attempt = Attempt::new(&app, slots, lock, claim.as_deref(), write.idempotency)?;
     tokio::select! {
         lock = wait_for_lock(&app, &key, attempt, wait, waited) => lock,
         () = caller.withdrawn(&app) => Err(Failure::withdrawn()),

@@ -32,7 +32,7 @@ pub async fn matching(app: &App, template: &Template) -> Result<Vec<DroneRecord>
 pub fn never_fits(template: &Template, drones: &[DroneRecord]) -> Option<&'static str> {
     let bytes = template.launch.memory_bytes();
     let is_too_small = |drone: &DroneRecord| {
-        let condition = &drone.standing().condition;
+        let condition = &drone.scheduling().condition;
         condition.limits_memory && condition.memory_bytes.is_some_and(|capacity| capacity < bytes)
     };
     if drones.is_empty() {
@@ -46,7 +46,7 @@ pub fn never_fits(template: &Template, drones: &[DroneRecord]) -> Option<&'stati
 /// Says so if the template has `files`, and there are drones, but none with a store.
 pub fn lacks_store(template: &Template, drones: &[DroneRecord]) -> Option<&'static str> {
     template.launch.options().files?;
-    (!drones.is_empty() && drones.iter().all(|drone| drone.standing().condition.files.is_none()))
+    (!drones.is_empty() && drones.iter().all(|drone| drone.scheduling().condition.files.is_none()))
         .then_some("it has `files`, and no drone with its cluster, pool and labels has a --files-store")
 }
 

@@ -5,7 +5,7 @@ use super::copy::{FinalSave, KeyCopy};
 use super::effect::{FilesEffect, FilesEvent, Logged, NextEffects, SavePlan, Tenant};
 use super::failure::{Failure, Result};
 use super::review::Review;
-use holdfast_types::files::{Fate, FilesChange, FilesError, FilesRecord, Save, TroubleKind};
+use holdfast_types::files::{CopyVerdict, FilesChange, FilesError, FilesRecord, Save, SaveProblemKind};
 use std::ops::ControlFlow::{Break, Continue};
 use std::time::Instant;
 
@@ -24,7 +24,7 @@ enum ClosePhase {
     Verify(Review),
     Choose(Review),
     Judge(Review),
-    CloseUnused(Review, Result<Option<Fate>>),
+    CloseUnused(Review, Result<Option<CopyVerdict>>),
     Reopen(Review),
     NoteReopened(Review),
     PlanSave(Box<Logged>),
@@ -81,21 +81,25 @@ impl CopyClose {
                 self.then(Verify(review), effects)
             }
             (Verify(review) | Choose(review), Err(failure))
-                if failure.is_trouble() && review.logged.is_current() && review.is_open_here(copy) =>
+                if failure.is_save_problem() && review.logged.is_current() && review.is_open_here(copy) =>
             {
-                self.report(&review.logged, TroubleKind::Failing, failure)
+                self.report(&review.logged, SaveProblemKind::Failing, failure)
             }
             (Verify(review), Ok(event)) => {
                 let effects = review.verify(copy, event.is_yes());
                 self.then(Choose(review), effects)
             }
-            (Choose(review), Ok(_)) if review.fate(copy) == Some(Fate::Home) => self.close_home(copy, review),
+            (Choose(review), Ok(_)) if review.copy_verdict(copy) == Some(CopyVerdict::Home) => {
+                self.close_home(copy, review)
+            }
             (Choose(review), Ok(_)) => self.then(Judge(review), vec![FilesEffect::FailIfDisowned]),
             (Judge(review), Ok(_)) => {
-                let (fate, effects) = review.judge(copy);
-                self.then(CloseUnused(review, fate), effects)
+                let (copy_verdict, effects) = review.judge(copy);
+                self.then(CloseUnused(review, copy_verdict), effects)
             }
-            (CloseUnused(review, fate), Ok(_)) => self.close_unused(copy, review, fate?.is_some()),
+            (CloseUnused(review, copy_verdict), Ok(_)) => {
+                self.close_unused(copy, review, copy_verdict?.is_some())
+            }
             (Reopen(review), Ok(_)) => {
                 // A current record is reopened only to heal its head.
                 if review.logged.is_current() && review.logged.held_by.is_some() {
@@ -123,8 +127,10 @@ impl CopyClose {
                 Err(failure) => self.fail_save(copy, logged, failure),
             },
             // A store that is nearly full still takes another drone's probe.
-            (ReportProbed(logged, failure), Ok(_)) => self.report(&logged, TroubleKind::Pending, failure),
-            (ReportProbed(logged, failure), Err(_)) => self.report(&logged, TroubleKind::Failing, failure),
+            (ReportProbed(logged, failure), Ok(_)) => self.report(&logged, SaveProblemKind::Pending, failure),
+            (ReportProbed(logged, failure), Err(_)) => {
+                self.report(&logged, SaveProblemKind::Failing, failure)
+            }
             (Finish, Ok(_)) => {
                 copy.may_be_open = false;
                 copy.backlog = Backlog::default();
@@ -208,7 +214,8 @@ impl CopyClose {
     /// Commits an earlier upload if that fits the record, and otherwise prepares for another.
     fn plan_save(&mut self, copy: &mut KeyCopy, logged: Box<Logged>) -> NextEffects<()> {
         let record = &logged.record;
-        let is_claimed = record.trouble.as_ref().is_some_and(|trouble| trouble.claim.is_some());
+        let is_claimed =
+            record.save_problem.as_ref().is_some_and(|save_problem| save_problem.claim.is_some());
         match copy.vacate().final_save {
             FinalSave::Uploaded { save, parent, reuses } => {
                 if save.id.generation == record.generation
@@ -223,11 +230,12 @@ impl CopyClose {
             FinalSave::Due | FinalSave::TooLarge(_) => {}
         }
         let mut effects = Vec::new();
-        if record.has_trouble(TroubleKind::Failing) && !copy.has_disk_failed {
+        if record.has_save_problem(SaveProblemKind::Failing) && !copy.has_disk_failed {
             // The store is back for everyone at once, and the upload may take longer than a claim waits.
             effects.push(FilesEffect::Heal(Tenant::of(&logged.log)));
             effects.extend(
-                logged.report(TroubleKind::Pending, "the store has failed, and the save is being repeated"),
+                logged
+                    .report(SaveProblemKind::Pending, "the store has failed, and the save is being repeated"),
             );
         }
         self.then(ClosePhase::Upload(logged), effects)
@@ -240,18 +248,20 @@ impl CopyClose {
     }
 
     fn fail_save(&mut self, copy: &mut KeyCopy, logged: Box<Logged>, failure: Failure) -> NextEffects<()> {
-        if !failure.is_trouble() {
+        if !failure.is_save_problem() {
             return Err(failure);
         }
         copy.has_disk_failed = matches!(failure, Failure::Disk(_) | Failure::Files(FilesError::Disk(_)));
         match failure {
-            Failure::Files(FilesError::TooLarge(_)) => self.report(&logged, TroubleKind::TooLarge, failure),
-            _ if copy.has_disk_failed => self.report(&logged, TroubleKind::Failing, failure),
+            Failure::Files(FilesError::TooLarge(_)) => {
+                self.report(&logged, SaveProblemKind::TooLarge, failure)
+            }
+            _ if copy.has_disk_failed => self.report(&logged, SaveProblemKind::Failing, failure),
             _ => self.then(ClosePhase::ReportProbed(logged, failure), vec![FilesEffect::Probe]),
         }
     }
 
-    fn report(&mut self, logged: &Logged, kind: TroubleKind, failure: Failure) -> NextEffects<()> {
+    fn report(&mut self, logged: &Logged, kind: SaveProblemKind, failure: Failure) -> NextEffects<()> {
         let effects = logged.report(kind, &failure);
         self.then(ClosePhase::Fail(failure), effects)
     }

@@ -3,7 +3,7 @@
 use super::failure::{Failure, Result};
 use super::note::{CopyNote, NoteUpdate};
 use holdfast_api::files_socket::{FilesReply, KeyFiles};
-use holdfast_types::files::{FilesChange, FilesRecord, Generation, Save, SaveId, TroubleKind};
+use holdfast_types::files::{FilesChange, FilesRecord, Generation, Save, SaveId, SaveProblemKind};
 use std::ops::ControlFlow;
 use std::time::Duration;
 
@@ -149,10 +149,10 @@ impl Logged {
     }
 
     /// Tells the log why the home has not saved its changes, unless it knows.
-    pub(super) fn report(&self, kind: TroubleKind, why: impl ToString) -> Vec<FilesEffect> {
-        let trouble =
-            FilesChange::Trouble { generation: self.record.generation, kind, message: why.to_string() };
-        if self.record.has_trouble(kind) { vec![] } else { vec![self.apply(trouble)] }
+    pub(super) fn report(&self, kind: SaveProblemKind, why: impl ToString) -> Vec<FilesEffect> {
+        let save_problem =
+            FilesChange::SaveProblem { generation: self.record.generation, kind, message: why.to_string() };
+        if self.record.has_save_problem(kind) { vec![] } else { vec![self.apply(save_problem)] }
     }
 
     /// A save on top of the record's head.

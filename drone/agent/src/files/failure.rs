@@ -39,7 +39,7 @@ pub enum Failure {
 
 impl Failure {
     /// Whether it lies with the store, the disk or the files, and not with the controllers.
-    pub fn is_trouble(&self) -> bool {
+    pub fn is_save_problem(&self) -> bool {
         matches!(self, Self::Files(_) | Self::Disk(_) | Self::Other(_))
     }
 

@@ -7,7 +7,7 @@ use super::copy::KeyCopy;
 use super::effect::{FilesEffect, FilesEvent, Logged};
 use super::failure::{Failure, Result};
 use super::note::NoteUpdate;
-use holdfast_types::files::{Fate, FilesChange, Save, SaveId, SaveKind, TroubleKind};
+use holdfast_types::files::{CopyVerdict, FilesChange, Save, SaveId, SaveKind, SaveProblemKind};
 
 /// What a copy is judged by.
 pub(super) struct Review {
@@ -76,33 +76,38 @@ impl Review {
     }
 
     /// Returns `None` without a copy.
-    pub(super) fn fate(&self, copy: &KeyCopy) -> Option<Fate> {
+    pub(super) fn copy_verdict(&self, copy: &KeyCopy) -> Option<CopyVerdict> {
         let note = copy.note.as_ref()?;
         Some(match self.logged.is_foreign {
-            true if note.is_open() => Fate::Unsaved,
-            true => Fate::Outdated,
-            false => note.facts.fate(&self.logged.record, self.head, self.logged.log.epoch, copy.here()),
+            true if note.is_open() => CopyVerdict::Unsaved,
+            true => CopyVerdict::Outdated,
+            false => {
+                note.facts.copy_verdict(&self.logged.record, self.head, self.logged.log.epoch, copy.here())
+            }
         })
     }
 
     /// Moves away a copy that cannot be used, and tells the log if the record's files are not here. That comes before any download,
     /// which could otherwise pass for those files. Once the effects have succeeded, the result is the fate of the copy that is left.
-    pub(super) fn judge(&self, copy: &mut KeyCopy) -> (Result<Option<Fate>>, Vec<FilesEffect>) {
+    pub(super) fn judge(&self, copy: &mut KeyCopy) -> (Result<Option<CopyVerdict>>, Vec<FilesEffect>) {
         let logged = &self.logged;
         if self.may_be_torn(copy) && !logged.is_current() {
             // After a take-over only this drone knows that the key ran here last. As its home, it can report the loss.
             copy.may_be_open = true;
             return (Err(Failure::Changed), vec![logged.apply(FilesChange::Reopen { head: self.head })]);
         }
-        let mut fate = self.fate(copy);
+        let mut copy_verdict = self.copy_verdict(copy);
         let mut effects = Vec::new();
-        if let Some(useless) = fate.take_if(|fate| matches!(fate, Fate::Outdated | Fate::Unsaved)) {
-            effects.push(FilesEffect::GiveUp { is_unsaved: useless == Fate::Unsaved });
+        if let Some(useless) = copy_verdict
+            .take_if(|copy_verdict| matches!(copy_verdict, CopyVerdict::Outdated | CopyVerdict::Unsaved))
+        {
+            effects.push(FilesEffect::GiveUp { is_unsaved: useless == CopyVerdict::Unsaved });
         }
         let expects_copy = self.is_open_here(copy) && self.outdating_head().is_none() && !logged.is_foreign;
-        if fate != Some(Fate::Home) && expects_copy {
-            effects.extend(logged.report(TroubleKind::Missing, "the drone has no usable copy of the files"));
+        if copy_verdict != Some(CopyVerdict::Home) && expects_copy {
+            effects
+                .extend(logged.report(SaveProblemKind::Missing, "the drone has no usable copy of the files"));
         }
-        (Ok(fate), effects)
+        (Ok(copy_verdict), effects)
     }
 }

@@ -13,7 +13,7 @@ use super::failure::{Failure, Result};
 use holdfast_api::KeyConfig;
 use holdfast_api::backoff::Backoff;
 use holdfast_api::files_socket::JobResult;
-use holdfast_types::files::{FilesChange, FilesError, Generation, Save, SaveId, TroubleKind};
+use holdfast_types::files::{FilesChange, FilesError, Generation, Save, SaveId, SaveProblemKind};
 use holdfast_types::planted::{Bug, planted};
 use std::time::{Duration, Instant};
 use tracing::{debug, info, warn};
@@ -196,7 +196,7 @@ impl Saver {
             Report(failure) => {
                 let logged = event.logged()?;
                 let is_too_large = matches!(failure, Failure::Files(FilesError::TooLarge(_)));
-                let kind = if is_too_large { TroubleKind::TooLarge } else { TroubleKind::Pending };
+                let kind = if is_too_large { SaveProblemKind::TooLarge } else { SaveProblemKind::Pending };
                 let is_ours = logged.record.generation == self.generation;
                 let report = if is_ours { logged.report(kind, failure) } else { vec![] };
                 (Reported, report.into_iter().map(SaverEffect::Common).collect())
@@ -251,7 +251,7 @@ impl Saver {
                 key, "cannot save the files of its running backend, and will try again: {failure}"
             );
         }
-        if self.failures == 1 || !failure.is_trouble() {
+        if self.failures == 1 || !failure.is_save_problem() {
             return (PassPhase::Wait, effects);
         }
         effects.push(SaverEffect::Common(FilesEffect::Read));

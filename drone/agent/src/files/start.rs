@@ -6,7 +6,7 @@ use super::failure::{Failure, Result, Retry};
 use super::note::{CopyNote, NoteUpdate};
 use super::review::Review;
 use holdfast_types::files::{
-    Fate, FilesChange, Generation, Note, Save, SaveId, SaveKind, TroubleKind, Verdict,
+    CopyVerdict, FilesChange, Generation, Note, Save, SaveId, SaveKind, SaveProblemKind, Verdict,
 };
 use std::ops::ControlFlow::{Break, Continue};
 use std::time::{Duration, Instant};
@@ -44,7 +44,7 @@ enum StartPhase {
     Compare(Box<Logged>),
     Verify(Review),
     Judge(Review),
-    Fetch(Review, Result<Option<Fate>>),
+    Fetch(Review, Result<Option<CopyVerdict>>),
     Open {
         head: Option<Save>,
         epoch: u64,
@@ -150,10 +150,10 @@ impl CopyStart {
                 self.then(Judge(review), effects)
             }
             Judge(review) => {
-                let (fate, effects) = review.judge(copy);
-                self.then(Fetch(review, fate), effects)
+                let (copy_verdict, effects) = review.judge(copy);
+                self.then(Fetch(review, copy_verdict), effects)
             }
-            Fetch(review, fate) => self.fetch(copy, &review, fate?),
+            Fetch(review, copy_verdict) => self.fetch(copy, &review, copy_verdict?),
             Open { head, epoch, continues } => {
                 copy.may_be_open = true;
                 let open = FilesChange::Open { token: self.token, head, continues };
@@ -192,14 +192,19 @@ impl CopyStart {
     }
 
     /// Gives the key a copy if it has none, and does what else has to precede the opening of the record.
-    fn fetch(&mut self, copy: &KeyCopy, review: &Review, fate: Option<Fate>) -> NextEffects<Prepared> {
+    fn fetch(
+        &mut self,
+        copy: &KeyCopy,
+        review: &Review,
+        copy_verdict: Option<CopyVerdict>,
+    ) -> NextEffects<Prepared> {
         let Review { ref logged, head } = *review;
-        let continues = fate == Some(Fate::Home);
+        let continues = copy_verdict == Some(CopyVerdict::Home);
         if !logged.is_current() && !logged.log.is_settled && !continues {
             return Err(NEWER_FILES);
         }
         let mut effects = Vec::new();
-        if fate.is_none() {
+        if copy_verdict.is_none() {
             let facts = Note {
                 data_id: copy.boot.data_id.clone(),
                 boot_id: copy.boot.id.clone(),
@@ -221,9 +226,9 @@ impl CopyStart {
     fn open_note(&mut self, copy: &KeyCopy, opened: &Logged) -> NextEffects<Prepared> {
         let record = &opened.record;
         let has_stray_writer = copy.vacancy().is_some_and(|it| it.has_stray_writer == Some(true));
-        // Only a commit clears the record's trouble.
+        // Only a commit clears the record's problem.
         let is_saved = !record.is_damaged
-            && record.trouble.is_none()
+            && record.save_problem.is_none()
             && !has_stray_writer
             && copy.note.as_ref().is_some_and(|it| !it.is_open() && it.facts.base == record.head_id());
         let is_turned_back = record.needs_marker
@@ -253,7 +258,7 @@ fn check_opened(after: &Logged, generation: Generation, head: Option<Save>) -> R
         Verdict::Done | Verdict::Changed => Failure::Changed,
         Verdict::Wait => NEWER_FILES,
         Verdict::Fenced => Failure::Other("this backend does not hold the key any more".to_owned()),
-        Verdict::Unavailable if record.has_trouble(TroubleKind::Pending) => {
+        Verdict::Unavailable if record.has_save_problem(SaveProblemKind::Pending) => {
             Failure::NotYet("another drone is still saving them; try again")
         }
         Verdict::Unavailable if !after.is_current() => Failure::Other(

@@ -67,7 +67,7 @@ impl Bench {
         match effect {
             Read | ReadBriefly | ReadOwned => return self.reply(Verdict::Done),
             Propose(_, change) | Apply(_, change) | Commit(_, change) => {
-                let now = Circumstances {
+                let now = ChangeContext {
                     now_ms: 0,
                     index: 9,
                     epoch: 1,
@@ -146,7 +146,7 @@ fn a_final_save_is_uploaded_once_without_a_controller_and_committed_later() {
 fn files_that_are_too_large_are_not_read_again_until_someone_asks() {
     let mut bench = Bench::running();
     bench.failing = Some(("UploadFinal", || FilesError::TooLarge("limit".into()).into()));
-    assert!(bench.close().ends_with("UploadFinal Trouble: limit") && !bench.copy.awaits_save());
+    assert!(bench.close().ends_with("UploadFinal SaveProblem: limit") && !bench.copy.awaits_save());
     assert!(bench.close().ends_with("RequestSync: limit"));
     bench.copy.check_again();
     assert!(bench.close().ends_with("UploadFinal: limit"));
@@ -156,8 +156,8 @@ fn files_that_are_too_large_are_not_read_again_until_someone_asks() {
 fn a_copy_that_differs_from_the_head_after_a_power_loss_is_set_aside_and_reported() {
     let mut bench = Bench::running();
     bench.copy.boot.id = "next boot".into();
-    assert!(bench.close().ends_with("Compare FailIfDisowned GiveUp Trouble"));
-    assert!(bench.record.has_trouble(TroubleKind::Missing));
+    assert!(bench.close().ends_with("Compare FailIfDisowned GiveUp SaveProblem"));
+    assert!(bench.record.has_save_problem(SaveProblemKind::Missing));
 }
 
 #[test]

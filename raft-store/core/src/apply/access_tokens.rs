@@ -1,6 +1,6 @@
 //! Access tokens, which say who may use a controller's API.
 
-use super::step::{Step, count_down};
+use super::applier::{Applier, count_down};
 use crate::codec::FORMAT_LEVEL_TOKEN_NAMES;
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::ACCESS_TOKENS_MAX;
@@ -12,7 +12,7 @@ fn is_admin(token: &AccessTokenRecord) -> bool {
     token.grant.role == AccessRole::Admin
 }
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     pub(super) fn create_access_token(
         &mut self,
         digest: &str,

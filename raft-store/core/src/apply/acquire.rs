@@ -1,7 +1,7 @@
 //! Acquiring a key: in one step it is held and its backend scheduled.
 
+use super::applier::{Applier, SPAWN_SUB, ensure};
 use super::placement::Chosen;
-use super::step::{SPAWN_SUB, Step, ensure};
 use crate::codec::FORMAT_LEVEL_PLACEMENT;
 use crate::command::{Acquire, Spawn};
 use crate::kv::{ReadState, StateError, Table, keys};
@@ -15,7 +15,7 @@ use crate::view::{Demand, Wanted, holder_of, was_failing};
 use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{BackendState, KeyConfig, StartCause};
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     /// `template` is set for a start, which [`crate::view::View::prospect`] has allowed.
     pub(super) fn acquire(
         &mut self,
@@ -191,7 +191,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         drone.backend_count += 1;
         drone.backends_digest = drone.backends_digest.map(|digest| digest.with(&spawn.backend_id));
         if let Some(start) = &base.start {
-            drone.change_standing(|standing| standing.add(&key.namespace, start, self.now_ms));
+            drone.change_scheduling(|scheduling| scheduling.add(&key.namespace, start, self.now_ms));
         }
         self.put_drone(drone_id, &drone);
 

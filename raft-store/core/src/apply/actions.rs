@@ -4,7 +4,7 @@
 //! An action is kept until the drone has acknowledged it. Its place is the log index of its entry with a number within it, so
 //! a drone gets actions in the order of the log, and a `Terminate` never overtakes the `Spawn` of its backend.
 
-use super::step::{SPAWN_SUB, Step};
+use super::applier::{Applier, SPAWN_SUB};
 use crate::codec::{FORMAT_LEVEL_TENANTS, decode};
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::{DRAIN_REQUESTS_MS, REVOCATION_KEEP_MS, REVOKED_USERS_MAX};
@@ -12,7 +12,7 @@ use crate::outcome::{Outcome, Refusal, Wakeup};
 use crate::records::{ActionRecord, BackendRecord, PendingAction, Revocation};
 use holdfast_types::{BackendStatus, TerminationKind, TerminationReason};
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     pub(super) fn ack_actions(
         &mut self,
         drone_id: i32,
@@ -23,8 +23,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             if action_ids.is_empty() {
                 self.wake(Wakeup::SessionClosed { drone_id });
             }
-            for place in action_ids.iter().filter_map(|id| keys::split_action_id(id)) {
-                self.delete_action(drone_id, place)?;
+            for row_key in action_ids.iter().filter_map(|id| keys::split_action_id(id)) {
+                self.delete_action(drone_id, row_key)?;
             }
         }
         Ok(Outcome::Done)
@@ -85,8 +85,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             return Ok(false);
         }
         backend.termination_asked = None;
-        if let Some(place) = backend.terminate_action.take() {
-            self.delete_action(backend.drone.id, place)?;
+        if let Some(row_key) = backend.terminate_action.take() {
+            self.delete_action(backend.drone.id, row_key)?;
         }
         Ok(true)
     }
@@ -111,17 +111,21 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                 self.delete_action(backend.drone.id, (index, sub))?;
             }
         }
-        let place = self.next_terminate_place();
-        backend.terminate_action = Some(place);
+        let row_key = self.next_terminate_key();
+        backend.terminate_action = Some(row_key);
         let action = PendingAction::Terminate { kind, reason };
-        self.put_action(backend.drone.id, place, &ActionRecord { backend_id: backend_id.to_owned(), action });
+        self.put_action(
+            backend.drone.id,
+            row_key,
+            &ActionRecord { backend_id: backend_id.to_owned(), action },
+        );
         Ok(true)
     }
 
     pub(super) fn delete_actions_of(&mut self, backend: &BackendRecord) -> Result<(), StateError> {
         self.delete_action(backend.drone.id, (backend.token, SPAWN_SUB))?;
         match backend.terminate_action {
-            Some(place) => self.delete_action(backend.drone.id, place),
+            Some(row_key) => self.delete_action(backend.drone.id, row_key),
             None => Ok(()),
         }
     }

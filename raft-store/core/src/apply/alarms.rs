@@ -14,7 +14,7 @@
 //! Each template has a cursor into `alarm_times`, before which none of its alarms is waiting. A scan from the template's beginning
 //! would read the tombstone of every alarm that has rung since the last compaction.
 
-use super::step::{Step, count_down};
+use super::applier::{Applier, count_down};
 use crate::codec::FORMAT_LEVEL_LASTING_ALARMS;
 use crate::command::AlarmCommand;
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
@@ -47,7 +47,7 @@ impl<'a> TimeEntry<'a> {
     }
 }
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     pub(super) fn alarm(&mut self, command: &AlarmCommand) -> Result<Outcome, StateError> {
         match command {
             AlarmCommand::Wake { key, template, at_ms } => {

@@ -4,14 +4,14 @@
 //! The record depends on the entries alone and not on this replica's own checksum, so even replicas that differ give the same
 //! answer to an acquisition.
 
-use super::step::Step;
+use super::applier::Applier;
 use crate::checksums::show_values;
 use crate::kv::{ReadState, StateError};
 use crate::limits::CHECKSUM_SPLIT_VALUES_MAX;
 use crate::outcome::{Outcome, Refusal};
 use crate::records::{AcceptedChecksum, ChecksumSplit, ChecksumsRecord};
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     pub(super) fn note_checksum_split(
         &mut self,
         index: u64,

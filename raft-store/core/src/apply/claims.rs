@@ -4,7 +4,7 @@
 //! as a *replay*. A controller renews the key before it responds to a replay. So until the first renewal only the acquiring
 //! attempt can have handed out the token, and if that attempt did not, the key can be freed at once (invariant 1).
 
-use super::step::Step;
+use super::applier::Applier;
 use crate::command::{Lock, Withdrawal};
 use crate::kv::{ReadState, StateError};
 use crate::limits::IDEMPOTENCY_RECORDS_MAX;
@@ -17,7 +17,7 @@ fn tombstone(claim: u128) -> String {
     format!("claim {claim:x}")
 }
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     pub(super) fn claim(&mut self, lock: &Lock, id: u128, attempt: u64) -> Result<Outcome, StateError> {
         if self.progress.idempotency_records > 0 && self.view().idempotency(&tombstone(id))?.is_some() {
             return Ok(Outcome::Refused(Refusal::NotHolder));

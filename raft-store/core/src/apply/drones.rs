@@ -1,6 +1,6 @@
 //! Drones register, send heartbeats, are drained and shut down.
 
-use super::step::Step;
+use super::applier::Applier;
 use crate::codec::decode;
 use crate::command::{HeartbeatItem, RegisterDrone};
 use crate::kv::{ReadState, StateError, Table, damaged, each_row, keys};
@@ -15,7 +15,7 @@ use crate::records::{
 use holdfast_types::BackendsDigest;
 use holdfast_types::planted::{Bug, planted};
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     pub(super) fn register_drone(&mut self, register: &RegisterDrone) -> Result<Outcome, StateError> {
         let (drone_id, old) = match self.view().drone_by_name(&register.cluster, &register.name)? {
             Some((drone_id, drone)) if drone.session.id == register.session => {
@@ -82,10 +82,14 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             backends_digest,
             ..old
         };
-        record.change_standing(|standing| {
-            standing.condition = register.condition.clone();
+        record.change_scheduling(|scheduling| {
+            scheduling.condition = register.condition.clone();
             // A restart often follows a repair.
-            standing.demotions.iter_mut().filter(|_| restarted).for_each(|demotion| demotion.probe_at_ms = 0);
+            scheduling
+                .demotions
+                .iter_mut()
+                .filter(|_| restarted)
+                .for_each(|demotion| demotion.probe_at_ms = 0);
         });
         self.file_drone(drone_id, &mut record);
         self.put_drone(drone_id, &record);
@@ -131,7 +135,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             }
             Ok(true)
         })?;
-        for (place, mut record) in spawns {
+        for (row_key, mut record) in spawns {
             let id = record.backend_id.clone();
             let mut backend = self.view().known_backend(&id)?;
             if self.may_repeat(&record, &backend, register)? {
@@ -141,9 +145,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                     session.clone_from(&register.session);
                 }
                 backend.drone.spawn_repeated = true;
-                self.put_action(drone_id, place, &record);
+                self.put_action(drone_id, row_key, &record);
             } else {
-                self.delete_action(drone_id, place)?;
+                self.delete_action(drone_id, row_key)?;
                 if backend.drone.presence == Presence::Expected {
                     backend.drone.presence = Presence::Doubtful;
                 }

@@ -1,6 +1,6 @@
 //! The records of keys' files and of their stores. [`holdfast_types::files`] has the rules.
 
-use super::step::Step;
+use super::applier::Applier;
 use crate::codec::FORMAT_LEVEL_LATE_HOMES;
 use crate::command::{FilesAction, FilesCommand};
 use crate::kv::{ReadState, StateError, Table, keys};
@@ -8,7 +8,7 @@ use crate::limits::{FILES_AWAITED_MAX, FILES_CLAIM_MS_MIN, FILES_KEYS_MAX, FILES
 use crate::outcome::{Outcome, Refusal, Wakeup};
 use crate::records::{DroneRecord, FilesStoreRecord, KeyChange, KeyHolder};
 use holdfast_types::KeyConfig;
-use holdfast_types::files::{Circumstances, FilesChange, FilesRecord, Holding, Home, Verdict};
+use holdfast_types::files::{ChangeContext, FilesChange, FilesRecord, Holding, Home, Verdict};
 use std::collections::BTreeSet;
 
 /// What holds a key while an operator replaces its files.
@@ -24,7 +24,7 @@ fn index_entries(record: &FilesRecord, row: &[u8]) -> impl Iterator<Item = (Tabl
     home.into_iter().chain(due)
 }
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     pub(super) fn files(
         &mut self,
         FilesCommand { store: url, epoch, action }: &FilesCommand,
@@ -117,7 +117,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         for (url, mut store) in self.view().files_stores()? {
             // After a restore, the declaration may come before the take-over.
             let is_to_be_taken =
-                store.cluster_id != cluster_id && drone.standing().condition.files_store() == Some(&url);
+                store.cluster_id != cluster_id && drone.scheduling().condition.files_store() == Some(&url);
             if is_to_be_taken || (is_declared && store.awaited.contains(data_id)) {
                 store.awaited.retain(|awaited| awaited != data_id);
                 store.given_up_by = Some(cluster_id.clone());
@@ -165,7 +165,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             }
             _ => FilesRecord { store: url.to_owned(), ..FilesRecord::default() },
         };
-        let now = self.circumstances(&store, key, drone, &before)?;
+        let now = self.change_context(&store, key, drone, &before)?;
         let mut record = before.clone();
         let verdict = record.change(change, &now);
         if record == before {
@@ -210,13 +210,13 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         Ok(Outcome::Files(verdict, Box::new(record)))
     }
 
-    fn circumstances(
+    fn change_context(
         &self,
         store: &FilesStoreRecord,
         key: &KeyConfig,
         drone: Option<&(i32, String)>,
         record: &FilesRecord,
-    ) -> Result<Circumstances, StateError> {
+    ) -> Result<ChangeContext, StateError> {
         let (view, now_ms, lease) = (self.view(), self.now_ms, self.cluster()?.lease);
         let caller = match drone {
             Some((id, data_id)) => {
@@ -251,7 +251,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                 claim_ms: 0,
             }),
         };
-        Ok(Circumstances {
+        Ok(ChangeContext {
             now_ms,
             index: self.at.index,
             epoch: store.epoch,

@@ -1,6 +1,6 @@
 //! The first command of a cluster.
 
-use super::step::Step;
+use super::applier::Applier;
 use crate::codec::FORMAT_LEVEL_OWN_LEASES;
 use crate::command::FormCluster;
 use crate::kv::{ReadState, StateError, Table, keys};
@@ -8,7 +8,7 @@ use crate::outcome::{Outcome, Refusal, Wakeup};
 use crate::records::{ClusterRecord, FIRST_ACCESS_TOKEN};
 use holdfast_types::AccessGrant;
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     pub(super) fn form_cluster(&mut self, form: &FormCluster) -> Result<Outcome, StateError> {
         if self.cluster.is_some() {
             return Ok(Outcome::Formed(false));

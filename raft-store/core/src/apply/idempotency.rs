@@ -2,7 +2,7 @@
 //! tells of. The answer to [`Command::Lock`] is repeated only while the key is held under its token, because a program begins its
 //! work with it (invariant 1).
 
-use super::step::{Step, count_down};
+use super::applier::{Applier, count_down};
 use crate::codec::FORMAT_LEVEL_CLAIMS;
 use crate::command::{Command, Idempotency, Starter};
 use crate::kv::{ReadState, StateError, Table, keys};
@@ -11,7 +11,7 @@ use crate::outcome::{Outcome, Refusal};
 use crate::records::IdempotencyRecord;
 use holdfast_types::planted::{Bug, planted};
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     /// Runs a command unless an answer is recorded under its key.
     pub(super) fn run_once(
         &mut self,

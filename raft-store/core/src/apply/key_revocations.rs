@@ -1,6 +1,6 @@
 //! Revoking the key URLs and connection tokens of a key.
 
-use super::step::{Step, count_down};
+use super::applier::{Applier, count_down};
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::limits::{
     ISSUER_REVOCATIONS_MAX, KEY_REVOCATION_KEEP_MS, KEY_REVOCATIONS_MAX, REVOCATIONS_PER_ISSUER_MAX,
@@ -10,7 +10,7 @@ use crate::outcome::{Outcome, Refusal};
 use crate::records::KeyRevocation;
 use holdfast_types::planted::{Bug, planted};
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     pub(super) fn revoke_key_tokens(
         &mut self,
         namespace: &str,

@@ -2,14 +2,14 @@
 //!
 //! A kept key is in its [`StartQueue`] exactly while it is free and not suspended, so a new leader knows what to start without a search.
 
-use super::step::{Step, count_down};
+use super::applier::{Applier, count_down};
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::limits::{KEY_RULES_MAX, START_FAILS_MS};
 use crate::outcome::{Outcome, Refusal, Wakeup};
 use crate::records::{BackendRecord, Due, Keep, KeyRecord, KeyRules, StartQueue, back_off_ms};
 use holdfast_types::KeyConfig;
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     /// Whether an operator keeps the key.
     pub(super) fn is_kept(&self, key: &KeyConfig) -> Result<bool, StateError> {
         Ok(self.view().key_rules(&key.namespace, &key.name)?.operators_keep().is_some())

@@ -10,14 +10,14 @@
 //! entry behind, and the sweep moves it on. A lease that expires sooner moves it back. The sweep deletes empty pages. One
 //! that had only members of rounds is never due, so it is deleted with its last lease.
 
-use super::step::Step;
+use super::applier::Applier;
 use crate::codec::FORMAT_LEVEL_OWN_LEASES;
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::limits::{SWEEP_KEYS_MAX, SWEEP_PAGES_MAX};
 use crate::records::{BackendRecord, KeyRecord, LeasePage, PagedLease, Presence, Renewable};
 use holdfast_types::planted::{Bug, planted};
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     /// Takes a key out of its page or out of the expiry index, whichever has it.
     pub(super) fn unfile_key(
         &mut self,
@@ -53,8 +53,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         id: &str,
         change: impl FnOnce(&mut Vec<PagedLease>, usize),
     ) -> Result<(), StateError> {
-        let place = keys::lease_page(drone_id, id);
-        let mut page = self.view().lease_page(&place)?.unwrap_or_default();
+        let row_key = keys::lease_page(drone_id, id);
+        let mut page = self.view().lease_page(&row_key)?.unwrap_or_default();
         let Ok(at) = page.find(id) else { return Ok(()) };
         if page.leases[at].is_in_round() {
             let mut rounds = self.view().rounds(drone_id)?;
@@ -62,35 +62,35 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             self.store_rounds(drone_id, rounds);
         }
         change(&mut page.leases, at);
-        self.store_page(place, page, false);
+        self.store_page(row_key, page, false);
         Ok(())
     }
 
     /// Writes a page, and files it if it `is_new` or is due sooner than its entry says.
-    pub(super) fn store_page(&mut self, place: Vec<u8>, mut page: LeasePage, is_new: bool) {
+    pub(super) fn store_page(&mut self, row_key: Vec<u8>, mut page: LeasePage, is_new: bool) {
         if page.leases.is_empty() && page.filed_at_ms == Some(LeasePage::NEVER) {
-            self.txn.delete(Table::PageExpiry, keys::timed(LeasePage::NEVER, &place));
-            return self.txn.delete(Table::LeasePages, place);
+            self.txn.delete(Table::PageExpiry, keys::timed(LeasePage::NEVER, &row_key));
+            return self.txn.delete(Table::LeasePages, row_key);
         }
         let due_at_ms = page.due_at_ms();
         if is_new || page.filed_at_ms.is_some_and(|at_ms| due_at_ms < at_ms) {
-            self.file_page(&place, &mut page, due_at_ms);
+            self.file_page(&row_key, &mut page, due_at_ms);
         }
-        self.put_page(place, &page);
+        self.put_page(row_key, &page);
     }
 
-    fn put_page(&mut self, place: Vec<u8>, page: &LeasePage) {
-        self.txn.put(Table::LeasePages, place, self.encode(page));
+    fn put_page(&mut self, row_key: Vec<u8>, page: &LeasePage) {
+        self.txn.put(Table::LeasePages, row_key, self.encode(page));
     }
 
     /// Files a page under `at_ms` instead of the time that it knows. The caller writes the page.
-    fn file_page(&mut self, place: &[u8], page: &mut LeasePage, at_ms: u64) {
+    fn file_page(&mut self, row_key: &[u8], page: &mut LeasePage, at_ms: u64) {
         if self.format_level >= FORMAT_LEVEL_OWN_LEASES
             && let Some(before_ms) = page.filed_at_ms.replace(at_ms)
         {
-            self.txn.delete(Table::PageExpiry, keys::timed(before_ms, place));
+            self.txn.delete(Table::PageExpiry, keys::timed(before_ms, row_key));
         }
-        self.txn.put(Table::PageExpiry, keys::timed(at_ms, place), Vec::new());
+        self.txn.put(Table::PageExpiry, keys::timed(at_ms, row_key), Vec::new());
     }
 
     /// Frees the expired keys of the pages that are due, and files those pages under their next expiry.
@@ -98,8 +98,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         let (end, mut freed) = (keys::after_time(self.now_ms), 0);
         for (entry, _) in self.txn.scan(Table::PageExpiry, &[], Some(&end), SWEEP_PAGES_MAX)? {
             let no_page = || damaged("an entry of page_expiry leads to no page");
-            let (_, place) = keys::split_timed(&entry).ok_or_else(no_page)?;
-            let page = self.view().lease_page(place)?.ok_or_else(no_page)?;
+            let (_, row_key) = keys::split_timed(&entry).ok_or_else(no_page)?;
+            let page = self.view().lease_page(row_key)?.ok_or_else(no_page)?;
             let (expired, held): (Vec<_>, Vec<_>) = page.leases.into_iter().partition(|lease| {
                 (lease.expires_at_ms <= self.now_ms && !lease.is_in_round())
                     || planted(Bug::SweepTrustsItsProposer)
@@ -117,12 +117,12 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             }
             let mut page = LeasePage { leases: held, filed_at_ms: None };
             if page.leases.is_empty() {
-                self.txn.delete(Table::LeasePages, place.to_vec());
+                self.txn.delete(Table::LeasePages, row_key.to_vec());
             } else {
                 let due_at_ms = page.due_at_ms();
-                self.file_page(place, &mut page, due_at_ms);
+                self.file_page(row_key, &mut page, due_at_ms);
                 if page.filed_at_ms.is_some() {
-                    self.put_page(place.to_vec(), &page);
+                    self.put_page(row_key.to_vec(), &page);
                 }
             }
             self.txn.delete(Table::PageExpiry, entry);

@@ -1,6 +1,6 @@
 //! What follows from a drone's complete list of its backends ([`crate::listing`]).
 
-use super::step::{SPAWN_SUB, Step};
+use super::applier::{Applier, SPAWN_SUB};
 use crate::codec::decode;
 use crate::command::Listed;
 use crate::kv::{ReadState, StateError, Table, keys};
@@ -10,7 +10,7 @@ use crate::records::{ActionRecord, BackendRecord, DroneRecord, PendingAction, Pr
 use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{BackendStatus, TerminationKind, TerminationReason};
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     pub(super) fn listed(&mut self, listed: &Listed) -> Result<Outcome, StateError> {
         let drone_id = listed.drone_id;
         let drone = self.drone_of_session(drone_id, &listed.session)?;
@@ -102,8 +102,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         id: &str,
         backend: &BackendRecord,
     ) -> Result<bool, StateError> {
-        let place = (backend.token, SPAWN_SUB);
-        let Some(bytes) = self.txn.get(Table::Actions, &keys::action(drone_id, place.0, place.1))? else {
+        let row_key = (backend.token, SPAWN_SUB);
+        let Some(bytes) = self.txn.get(Table::Actions, &keys::action(drone_id, row_key.0, row_key.1))? else {
             return Ok(false);
         };
         let mut record: ActionRecord = decode(&bytes)?;
@@ -116,7 +116,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             return Ok(false);
         }
         *target = SpawnTarget::Incarnation(drone.incarnation.clone());
-        self.put_action(drone_id, place, &record);
+        self.put_action(drone_id, row_key, &record);
         Ok(true)
     }
 }

@@ -3,7 +3,7 @@
 //! They share everything with the keys of backends: names, tokens, expiry, sweep. A program counts its deadlines from the
 //! moment when it sent the request, and ends what relies on the key by itself.
 
-use super::step::Step;
+use super::applier::Applier;
 use crate::command::{Command, Lock, LockToken};
 use crate::kv::{ReadState, StateError};
 use crate::limits::KEYS_HELD_FOR_LOCK_MAX;
@@ -11,7 +11,7 @@ use crate::outcome::{Outcome, Refusal};
 use crate::records::{Claim, KeyHolder, KeyRecord};
 use holdfast_types::planted::{Bug, planted};
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     /// A held key is never acquired, not even by the program that holds it: only the token tells who that is.
     pub(super) fn lock(
         &mut self,

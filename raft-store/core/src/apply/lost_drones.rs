@@ -12,14 +12,14 @@
 //! One entry frees a bounded number of keys. Until all are free no one else can register under the name, because a new
 //! incarnation would adopt the remaining backends.
 
-use super::step::Step;
+use super::applier::Applier;
 use crate::command::RegisterDrone;
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::limits::{LOST_BACKENDS_PER_ENTRY_MAX, LOST_DRONES_MAX, LOST_INCARNATIONS_MAX, NAME_HELD_MS};
 use crate::outcome::{Outcome, Refusal, Wakeup};
 use crate::records::{DroneRecord, LostDroneRecord};
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     pub(super) fn declare_drone_lost(
         &mut self,
         cluster: &str,
@@ -103,8 +103,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         name: &str,
         lost: &LostDroneRecord,
     ) -> Result<(), StateError> {
-        let place = keys::pair(cluster, name);
-        if self.txn.get(Table::LostDrones, &place)?.is_none() {
+        let row_key = keys::pair(cluster, name);
+        if self.txn.get(Table::LostDrones, &row_key)?.is_none() {
             let known = self.view().lost_drones(LOST_DRONES_MAX)?;
             if known.len() >= LOST_DRONES_MAX
                 && let Some((oldest, _)) = known.into_iter().min_by_key(|(_, lost)| lost.at_ms)
@@ -112,7 +112,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                 self.txn.delete(Table::LostDrones, oldest);
             }
         }
-        self.txn.put(Table::LostDrones, place, self.encode(lost));
+        self.txn.put(Table::LostDrones, row_key, self.encode(lost));
         Ok(())
     }
 }

@@ -1,6 +1,6 @@
 //! Join tokens, and the machines that join with them.
 
-use super::step::Step;
+use super::applier::Applier;
 use crate::command::{Join, MachineCommand};
 use crate::kv::{ReadState, StateError, Table};
 use crate::limits::JOIN_TOKENS_MAX;
@@ -10,7 +10,7 @@ use crate::view::Admission;
 use holdfast_types::machine::{ProgramToken, token_prefix};
 use holdfast_types::planted::{Bug, planted};
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     pub(super) fn machine(&mut self, command: &MachineCommand) -> Result<Outcome, StateError> {
         match command {
             MachineCommand::CreateJoinToken { digest, name, roles, controllers, expires_in_ms } => {

@@ -16,6 +16,7 @@ mod access_tokens;
 mod acquire;
 mod actions;
 mod alarms;
+mod applier;
 mod checksum_split;
 mod claims;
 mod drones;
@@ -38,7 +39,6 @@ mod renew;
 mod reports;
 mod rounds;
 mod running_checksum;
-mod step;
 mod sweep;
 mod templates;
 mod time_limits;
@@ -52,9 +52,9 @@ use crate::limits::BATCH_ITEMS_MAX;
 use crate::outcome::{Outcome, Refusal, Wakeup};
 use crate::txn::{Head, Txn};
 use crate::view::View;
+use applier::Applier;
 use holdfast_types::StartCause;
 use holdfast_types::time::{ClusterTime, WallTime};
-use step::Step;
 
 /// Where an entry stands in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,16 +123,18 @@ fn apply_if_known<R: ReadState + ?Sized>(
     if is_formed {
         head.progress.cluster_time_ms = head.progress.cluster_time_ms.max(stamp.cluster_time_ms);
     }
-    let mut step = Step::new(txn, at, stamp.own_term_only, head);
-    let cluster_time_ms = step.now_ms;
+    let mut applier = Applier::new(txn, at, stamp.own_term_only, head);
+    let cluster_time_ms = applier.now_ms;
     let outcome = match allowed {
         _ if !is_formed => Outcome::Refused(Refusal::NotFormed),
         None => Outcome::Refused(Refusal::LevelTooLow),
-        Some(Proposal { command, idempotency: Some(idempotency) }) => step.run_once(idempotency, command)?,
-        Some(Proposal { command, idempotency: None }) => step.run(command)?,
+        Some(Proposal { command, idempotency: Some(idempotency) }) => {
+            applier.run_once(idempotency, command)?
+        }
+        Some(Proposal { command, idempotency: None }) => applier.run(command)?,
     };
-    let replayed = step.replayed;
-    let (head, wakeups, tally) = step.finish();
+    let replayed = applier.replayed;
+    let (head, wakeups, tally) = applier.finish();
     running_checksum::seal(txn, at, head);
     Ok(Applied { outcome, replayed, wakeups, cluster_time_ms, tally })
 }
@@ -163,7 +165,7 @@ pub fn apply_membership<R: ReadState + ?Sized>(
     Ok(())
 }
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     fn run(&mut self, command: &Command) -> Result<Outcome, StateError> {
         match command {
             Command::FormCluster(form) => self.form_cluster(form),

@@ -7,7 +7,7 @@
 //! Format level 1 has neither index. The entry that puts level 2 in force begins a *backfill* of the backends that exist, and
 //! sweeps continue it.
 
-use super::step::{Step, count_down};
+use super::applier::{Applier, count_down};
 use crate::codec::FORMAT_LEVEL_TENANTS;
 use crate::command::Spawn;
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
@@ -19,7 +19,7 @@ fn host_of(backend: &BackendRecord) -> Option<Vec<u8>> {
     backend.access.subdomain.as_ref().map(|subdomain| keys::host(subdomain, &backend.cluster))
 }
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     /// Refuses the subdomain of another namespace, if either side is a tenant. Callers that may use all namespaces may also share
     /// a subdomain between them.
     pub(super) fn check_subdomain(

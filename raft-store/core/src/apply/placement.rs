@@ -1,6 +1,6 @@
 //! Choosing a drone, and learning from how starts end there.
 
-use super::step::Step;
+use super::applier::Applier;
 use crate::command::Spawn;
 use crate::kv::{ReadState, StateError};
 use crate::limits::CANDIDATES_MAX;
@@ -16,7 +16,7 @@ pub(super) struct Chosen {
     pub(super) heartbeat: HeartbeatRecord,
 }
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     /// Of the eligible candidates with the best rank, the one with the fewest backends; the earlier one of equals. Below format
     /// level 3 there is no `need`, and all have the same rank.
     pub(super) fn choose_drone(
@@ -45,13 +45,15 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         let Some(start) = &backend.start else { return Ok(()) };
         let (namespace, workload, now_ms) = (&backend.key.namespace, &start.workload, self.now_ms);
         let mut own = self.view().known_drone(backend.drone.id)?;
-        if own.standing().demotion(namespace, workload).is_some() {
-            own.change_standing(|standing| standing.demotions.retain(|it| !it.is_for(namespace, workload)));
+        if own.scheduling().demotion(namespace, workload).is_some() {
+            own.change_scheduling(|scheduling| {
+                scheduling.demotions.retain(|it| !it.is_for(namespace, workload))
+            });
             self.put_drone(backend.drone.id, &own);
         }
         for &drone_id in start.suspects.iter().filter(|id| **id != backend.drone.id) {
             if let Some(mut drone) = self.view().drone(drone_id)? {
-                drone.change_standing(|standing| standing.demote(namespace, workload, now_ms));
+                drone.change_scheduling(|scheduling| scheduling.demote(namespace, workload, now_ms));
                 self.put_drone(drone_id, &drone);
             }
         }
@@ -65,7 +67,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         condition: &DroneCondition,
     ) -> Result<Outcome, StateError> {
         if let Some(mut drone) = self.view().drone(drone_id)?.filter(|drone| drone.session.id == session) {
-            drone.change_standing(|standing| standing.condition = condition.clone());
+            drone.change_scheduling(|scheduling| scheduling.condition = condition.clone());
             self.put_drone(drone_id, &drone);
         }
         Ok(Outcome::Done)

@@ -1,6 +1,6 @@
 //! What proxies say: which backends are in use, that they are connected, and that they obtain a certificate.
 
-use super::step::Step;
+use super::applier::Applier;
 use crate::command::CertificateRequest;
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::{
@@ -10,7 +10,7 @@ use crate::limits::{
 use crate::outcome::{Outcome, Refusal};
 use crate::records::{CertificateRecord, ConnectedProxy, ProxiesRecord};
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     /// Records that backends with an idle limit are in use.
     pub(super) fn keep_alives(&mut self, backend_ids: &[String]) -> Result<Outcome, StateError> {
         if backend_ids.len() > KEEP_ALIVES_PER_ENTRY_MAX {

@@ -1,11 +1,11 @@
 //! The format level in force ([`crate::codec`]).
 
-use super::step::Step;
+use super::applier::Applier;
 use crate::codec::{FORMAT_LEVEL_TENANTS, check_level};
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::outcome::{Outcome, Refusal};
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     /// Puts a level in force. What this entry writes from here on has its layouts.
     pub(super) fn set_format_level(&mut self, level: u32) -> Result<(), StateError> {
         check_level(level, || format!("the log sets the format level {level}"))?;

@@ -1,6 +1,6 @@
 //! The end of a backend, and of its key.
 
-use super::step::{SPAWN_SUB, Step, count_down, ensure};
+use super::applier::{Applier, SPAWN_SUB, count_down, ensure};
 use crate::codec::FORMAT_LEVEL_PLACEMENT;
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::SUPPLIED_ID_KEEP_MS;
@@ -9,7 +9,7 @@ use crate::records::{BackendRecord, KeyChange, KeyHolder, KeyRecord};
 use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{BackendState, BackendStatus, TerminationKind, TerminationReason};
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     pub(super) fn revoke_key(&mut self, namespace: &str, name: &str) -> Result<Outcome, StateError> {
         let Some(key) = self.view().key(namespace, name)? else {
             return Ok(Outcome::Refused(Refusal::NoSuchKey));
@@ -120,8 +120,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             count_down(&mut drone.backend_count, "backends of a drone")?;
             drone.backends_digest = drone.backends_digest.map(|digest| digest.without(id));
             let bytes = backend.start.as_ref().map_or(0, |start| start.memory_bytes);
-            drone.change_standing(|standing| {
-                standing.declared_bytes = standing.declared_bytes.saturating_sub(bytes)
+            drone.change_scheduling(|scheduling| {
+                scheduling.declared_bytes = scheduling.declared_bytes.saturating_sub(bytes)
             });
             self.put_drone(backend.drone.id, &drone);
             self.judge_trial(id, backend, &drone)?;

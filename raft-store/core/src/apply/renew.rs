@@ -1,6 +1,6 @@
 //! Renewing keys, and preventing it.
 
-use super::step::Step;
+use super::applier::Applier;
 use crate::command::{Renew, RenewKey};
 use crate::kv::{ReadState, StateError, keys};
 use crate::limits::LEASES_PER_PAGE_MAX;
@@ -13,7 +13,7 @@ pub(super) fn renewed(own_ttl_ms: Option<u64>) -> RenewOutcome {
     own_ttl_ms.map_or(RenewOutcome::Renewed, RenewOutcome::RenewedFor)
 }
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     /// Renews keys by name. Reads and writes each of the drone's pages once at most. `joins`: they join the drone's rounds.
     pub(super) fn renew(
         &mut self,
@@ -28,8 +28,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             items.iter().map(|item| keys::page_number(&item.backend_id)).zip(0..).collect();
         by_page.sort_unstable();
         for of_page in by_page.chunk_by(|a, b| a.0 == b.0) {
-            let place = keys::numbered_page(*drone_id, of_page[0].0);
-            let stored = self.view().lease_page(&place)?;
+            let row_key = keys::numbered_page(*drone_id, of_page[0].0);
+            let stored = self.view().lease_page(&row_key)?;
             let (is_new, mut page) = (stored.is_none(), stored.unwrap_or_default());
             // A key that leaves its round may have to move the page's entry back.
             let joins = joins && (is_new || page.filed_at_ms.is_some());
@@ -56,7 +56,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                 }
             }
             if of_page.iter().any(|&(_, at)| outcomes[at].granted(&formed).is_some()) {
-                self.store_page(place, page, is_new);
+                self.store_page(row_key, page, is_new);
             }
         }
         if has_joined {

@@ -5,7 +5,7 @@
 //! Two reports of Plane drones do not prove it, and the key stays held until it expires. If a spawn was sent twice, a second
 //! process may run. And `lost` says only that the drone does not know the backend, which the spawn may still reach.
 
-use super::step::{SPAWN_SUB, Step};
+use super::applier::{Applier, SPAWN_SUB};
 use crate::command::{ReportStates, StateReport};
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::outcome::{Outcome, ReportOutcome};
@@ -13,7 +13,7 @@ use crate::records::{BackendRecord, DroneRecord, Presence};
 use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{BackendState, BackendStatus, TerminationKind, TerminationReason};
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     pub(super) fn report_states(&mut self, report: &ReportStates) -> Result<Outcome, StateError> {
         let Some(drone) = self.drone_of_session(report.drone_id, &report.session)? else {
             return Ok(Outcome::Reported(Vec::new()));

@@ -12,8 +12,8 @@
 //! Each row of `rounds` has one entry in `round_expiry`, no later than its first expiry. The sweep moves that entry on, or
 //! dissolves the round; its keys are then swept with their pages.
 
+use super::applier::Applier;
 use super::renew::renewed;
-use super::step::Step;
 use crate::command::RenewRound;
 use crate::kv::{ReadState, StateError, Table, damaged, drone_of, keys};
 use crate::limits::{ROUNDS_PER_DRONE_MAX, SWEEP_EXPIRED_ROUNDS_MAX, SWEEP_ROUNDS_MAX};
@@ -23,7 +23,7 @@ use holdfast_types::planted::{Bug, planted};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     pub(super) fn renew_round(&mut self, asked: &RenewRound) -> Result<Outcome, StateError> {
         let &RenewRound { drone_id, own_ttl_ms, serial, ref leave, members } = asked;
         let mut rounds = self.view().rounds(drone_id)?;
@@ -50,8 +50,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         }) else {
             return Ok(Outcome::Updated(false));
         };
-        for (place, page) in pages {
-            self.store_page(place, page, false);
+        for (row_key, page) in pages {
+            self.store_page(row_key, page, false);
         }
         let lease = self.cluster()?.lease.or_ttl(own_ttl_ms);
         if self.is_late(round.expires_at_ms, &lease) {
@@ -147,12 +147,12 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         rounds: &mut Rounds,
         expired: &[Renewable],
     ) -> Result<(), StateError> {
-        for (place, mut page) in self.view().lease_pages(drone_id)? {
+        for (row_key, mut page) in self.view().lease_pages(drone_id)? {
             if page.leases.iter().any(|lease| expired.contains(&lease.renewable)) {
                 for lease in page.leases.iter_mut().filter(|lease| expired.contains(&lease.renewable)) {
                     self.leave_round(rounds, lease)?;
                 }
-                self.store_page(place, page, false);
+                self.store_page(row_key, page, false);
             }
         }
         Ok(())

@@ -1,7 +1,7 @@
 //! Expired keys are freed and old records deleted, in bounded batches. Nothing depends on it but memory and those who wait: an
 //! expired key can be acquired without a sweep.
 
-use super::step::{Step, count_down};
+use super::applier::{Applier, count_down};
 use crate::codec::FORMAT_LEVEL_PLACEMENT;
 use crate::command::{Sweep, SweepKey};
 use crate::kv::{ReadState, StateError, Table, drone_of, keys, name_of};
@@ -9,7 +9,7 @@ use crate::limits::{DRAINED_DRONE_KEEP_MS, DRONE_KEEP_MS, SWEEP_KEYS_MAX, SWEEP_
 use crate::outcome::Outcome;
 use holdfast_types::planted::{Bug, planted};
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     pub(super) fn sweep(&mut self, sweep: &Sweep) -> Result<Outcome, StateError> {
         for seen in sweep.keys.iter().take(SWEEP_KEYS_MAX) {
             self.sweep_key(seen)?;

@@ -1,6 +1,6 @@
 //! Storing templates, and starting them.
 
-use super::step::{Step, count_down};
+use super::applier::{Applier, count_down};
 use crate::codec::FORMAT_LEVEL_PLACEMENT;
 use crate::command::{Acquire, Spawn, Start, Starter};
 use crate::kv::{ReadState, StateError, Table, keys};
@@ -10,10 +10,10 @@ use crate::records::{BackendTemplate, Template, TemplateCounts, TemplateRecord, 
 use crate::view::Prospect;
 use holdfast_types::StartCause;
 
-/// A trial passes only with its drone's next heartbeat, and the leader's next round.
+/// A trial passes only with its drone's next heartbeat, and the leader's next pass.
 const TRIAL_IDLE_MARGIN_SECONDS: u64 = 5;
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     pub(super) fn put_counts(&mut self, counts: &TemplateCounts) {
         self.txn.put(Table::Meta, keys::TEMPLATE_COUNTS.to_vec(), self.encode(counts));
     }

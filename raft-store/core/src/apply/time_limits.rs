@@ -11,7 +11,7 @@
 //!
 //! Plane's drones send no notices. Their backends have an entry in the time index, which each keep-alive of a proxy moves.
 
-use super::step::Step;
+use super::applier::Applier;
 use crate::command::ActivityReport;
 use crate::kv::{ReadState, StateError, Table, damaged, drone_of, keys, name_of};
 use crate::limits::{DRAIN_ENDS_PER_ENTRY_MAX, DRAINS_PER_ENTRY_MAX, ENDS_PER_ENTRY_MAX};
@@ -25,7 +25,7 @@ const REASON: TerminationReason = TerminationReason::Swept;
 /// No backend is ended as idle while its alarm is due. Its drone reports it again after the idle limit, but no sooner than this.
 const RUNG_ASK_AGAIN_MS_MIN: u64 = 2_000;
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     pub(super) fn enforce_time_limits(&mut self) -> Result<Outcome, StateError> {
         let until = keys::after_time(self.now_ms);
         for (entry, _) in self.txn.scan(Table::BackendEnds, &[], Some(&until), ENDS_PER_ENTRY_MAX)? {

@@ -9,13 +9,13 @@
 //! [`crate::command::AlarmCommand::Settle`] for what the log cannot see: that the home has fallen silent, or that a save began after the
 //! alarm had ended while its backend keeps running.
 
-use super::step::{Step, count_down};
+use super::applier::{Applier, count_down};
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::records::{AlarmRecord, BackendRecord, KeyRecord, UnsavedAlarm};
 use crate::view::AlarmResults;
 use holdfast_types::planted::{Bug, planted};
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     /// Remembers that a backend has ended its alarm of this time. Returns false if there is nothing to wait for.
     pub(super) fn await_save(&mut self, backend: &BackendRecord, at_ms: u64) -> Result<bool, StateError> {
         let files = backend.start.as_ref().and_then(|start| start.files);

@@ -2,7 +2,7 @@
 //!
 //! A trial is decided here and not by the command line that began it, so it ends safely when that is interrupted.
 
-use super::step::Step;
+use super::applier::Applier;
 use crate::codec::{FORMAT_LEVEL_UNDO, FORMAT_LEVEL_VERSIONS};
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::limits::{TEMPLATE_VERSIONS_MAX, UNDOS_MAX};
@@ -18,7 +18,7 @@ const STRIKES_PER_FAILURE: u32 = 2;
 /// A version has failed at this weight. One failure may be its drone's, and the next start goes to another.
 const STRIKES_MAX: u32 = 2 * STRIKES_PER_FAILURE;
 
-impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     /// Adds the version of this entry to a template's history, before the template's own record changes.
     pub(super) fn add_version(
         &mut self,
@@ -183,7 +183,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         }
         if has_failed
             && start.is_evidence
-            && drone.standing().condition.problem.is_none()
+            && drone.scheduling().condition.problem.is_none()
             && !self.view().lacked_files(backend, drone)?
         {
             let need = Need {

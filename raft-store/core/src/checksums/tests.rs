@@ -14,7 +14,7 @@ fn of(me: u64, voters: &[&[u64]], values: Values<'_>) -> Comparison {
     let mut all: BTreeMap<u64, Published> =
         values.iter().map(|(id, published)| (*id, published.iter().copied().collect())).collect();
     let own = all.remove(&me).unwrap_or_default();
-    compare(&Known { me, voters: &voters, own: &own, others: &all })
+    compare(&ChecksumReports { me, voters: &voters, own: &own, others: &all })
 }
 
 fn verdict(me: u64, voters: &[&[u64]], values: Values<'_>) -> Verdict {

@@ -53,7 +53,7 @@ pub struct StartRecord {
 
 /// What decides how much a drone is preferred.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
-pub struct DroneStanding {
+pub struct SchedulingState {
     pub condition: DroneCondition,
     /// The sum of the memory limits of its backends that have not terminated.
     pub declared_bytes: u64,
@@ -83,7 +83,7 @@ impl Demotion {
     }
 }
 
-impl DroneStanding {
+impl SchedulingState {
     pub fn demotion(&self, namespace: &str, workload: &Workload) -> Option<&Demotion> {
         self.demotions.iter().find(|demotion| demotion.is_for(namespace, workload))
     }
@@ -126,8 +126,8 @@ impl DroneStanding {
 }
 
 impl DroneRecord {
-    pub fn standing(&self) -> &DroneStanding {
-        static UNKNOWN: DroneStanding = DroneStanding {
+    pub fn scheduling(&self) -> &SchedulingState {
+        static UNKNOWN: SchedulingState = SchedulingState {
             condition: DroneCondition {
                 problem: None,
                 memory_bytes: None,
@@ -139,20 +139,20 @@ impl DroneRecord {
             declared_bytes: 0,
             demotions: Vec::new(),
         };
-        self.standing.as_ref().unwrap_or(&UNKNOWN)
+        self.scheduling.as_ref().unwrap_or(&UNKNOWN)
     }
 
-    /// Changes its standing. The default is not stored, so that nothing is written that format level 2 lacks.
-    pub fn change_standing(&mut self, change: impl FnOnce(&mut DroneStanding)) {
-        change(self.standing.get_or_insert_default());
-        self.standing.take_if(|standing| *standing == DroneStanding::default());
+    /// Changes its scheduling state. The default is not stored, so that nothing is written that format level 2 lacks.
+    pub fn change_scheduling(&mut self, change: impl FnOnce(&mut SchedulingState)) {
+        change(self.scheduling.get_or_insert_default());
+        self.scheduling.take_if(|scheduling| *scheduling == SchedulingState::default());
     }
 
     /// Whether it offers its backends at a loopback address although it connects from another. Only a proxy on its own machine
     /// can reach them.
     pub fn offers_only_loopback(&self) -> bool {
         let is_loopback = |ip: IpAddr| ip.to_canonical().is_loopback();
-        self.standing().condition.ip.is_some_and(is_loopback)
+        self.scheduling().condition.ip.is_some_and(is_loopback)
             && self.session.address.parse().is_ok_and(|from| !is_loopback(from))
     }
 }

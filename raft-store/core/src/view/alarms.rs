@@ -5,7 +5,7 @@ use crate::codec::decode;
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::records::{AlarmCounts, AlarmRecord, BackendRecord, UnsavedAlarm};
 use holdfast_types::KeyConfig;
-use holdfast_types::files::{HomeState, OnLoss, TroubleKind, Writes};
+use holdfast_types::files::{HomeState, OnLoss, SaveProblemKind, Writes};
 
 /// What has become of the files that an [`UnsavedAlarm`] waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,7 +90,7 @@ impl<R: ReadState> View<R> {
             HomeState::Declared => true,
             _ if alarm.on_loss != OnLoss::Resume => false,
             HomeState::Gone => true,
-            HomeState::Present => record.has_trouble(TroubleKind::Missing),
+            HomeState::Present => record.has_save_problem(SaveProblemKind::Missing),
         };
         Ok(if is_lost { AlarmResults::Lost } else { AlarmResults::AtHome })
     }

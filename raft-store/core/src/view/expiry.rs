@@ -40,15 +40,15 @@ impl<R: ReadState> View<R> {
     }
 
     /// The page at [`keys::lease_page`].
-    pub(crate) fn lease_page(&self, place: &[u8]) -> Result<Option<LeasePage>, StateError> {
-        read(&self.0, Table::LeasePages, place)
+    pub(crate) fn lease_page(&self, row_key: &[u8]) -> Result<Option<LeasePage>, StateError> {
+        read(&self.0, Table::LeasePages, row_key)
     }
 
-    /// All pages of a drone, with their places.
+    /// All pages of a drone, with their keys.
     pub(crate) fn lease_pages(&self, drone_id: i32) -> Result<Vec<(Vec<u8>, LeasePage)>, StateError> {
         let (start, end) = (keys::drone(drone_id), keys::after_drone(drone_id));
         let rows = self.0.scan(Table::LeasePages, &start, Some(&end), PAGES_PER_DRONE.into())?;
-        rows.into_iter().map(|(place, page)| Ok((place, decode(&page)?))).collect()
+        rows.into_iter().map(|(row_key, page)| Ok((row_key, decode(&page)?))).collect()
     }
 
     pub fn rounds(&self, drone_id: i32) -> Result<Rounds, StateError> {

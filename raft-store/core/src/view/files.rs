@@ -7,7 +7,7 @@ use crate::limits::FILES_STORES_MAX;
 use crate::outcome::Refusal;
 use crate::records::{BackendRecord, DroneRecord, FilesStoreRecord};
 use holdfast_types::files::{
-    FilesConfig, FilesRecord, Handover, Home, HomeState, OnLoss, TroubleKind, Whereabouts,
+    FilesConfig, FilesRecord, Handover, Home, HomeState, OnLoss, SaveProblemKind, StartScope,
 };
 use holdfast_types::{KeyConfig, Labels};
 
@@ -108,12 +108,12 @@ impl<R: ReadState> View<R> {
         let lost = self.lost_drone(&home.cluster, &home.drone)?.filter(|lost| lost.at_ms >= home.since_ms);
         // A drone that was declared lost may have been restarted since, with its files or without.
         let has_returned = |drone: &DroneRecord| {
-            !record.has_trouble(TroubleKind::Missing)
+            !record.has_save_problem(SaveProblemKind::Missing)
                 && lost.as_ref().is_some_and(|lost| !lost.names(&drone.incarnation))
         };
         let is_present = |drone: &DroneRecord| {
             // One that was restarted without the store can neither start the key nor close the record.
-            let has_store = drone.standing().condition.files_store() == Some(&record.store);
+            let has_store = drone.scheduling().condition.files_store() == Some(&record.store);
             now_ms.saturating_sub(if has_store { drone.heard_at_ms() } else { drone.registered_at_ms })
                 < ttl_ms
         };
@@ -182,10 +182,10 @@ impl<R: ReadState> View<R> {
         });
         let has_failed = files.home.is_some() && need.start.failed_on.last() == files.home.as_ref();
         let state = self.home_state(&record, wanted.demand.lease().expiry_ms, now_ms)?;
-        let whereabouts = record.whereabouts(on_loss, state, can_start, has_failed);
-        need.files = Some(FilesNeed { is_only_at_home: whereabouts == Whereabouts::OnlyAtHome, ..files });
+        let start_scope = record.start_scope(on_loss, state, can_start, has_failed);
+        need.files = Some(FilesNeed { is_only_at_home: start_scope == StartScope::OnlyAtHome, ..files });
         // Only a drone can see whether the store has outdated a record from a backup. If it has not, the start fails there.
-        let is_unavailable = whereabouts == Whereabouts::Unavailable && record.is_current(store.epoch);
+        let is_unavailable = start_scope == StartScope::Unavailable && record.is_current(store.epoch);
         Ok(is_unavailable.then(|| unavailable(&record, on_loss, state)))
     }
 
@@ -202,9 +202,9 @@ impl<R: ReadState> View<R> {
         if record.generation.token == backend.token && !record.needs_marker {
             return Ok(false);
         }
-        let lacks_store = drone.standing().condition.files.as_ref().is_some_and(|it| it.problem.is_some());
+        let lacks_store = drone.scheduling().condition.files.as_ref().is_some_and(|it| it.problem.is_some());
         let is_elsewhere = record.is_open && !drone.data_id.as_ref().is_some_and(|id| record.is_open_at(id));
-        let store = drone.standing().condition.files_store().map(|url| self.owned_files_store(url));
+        let store = drone.scheduling().condition.files_store().map(|url| self.owned_files_store(url));
         let awaits_home = self.format_level()? >= FORMAT_LEVEL_LATE_HOMES
             && store.transpose()?.flatten().is_some_and(|it| it.epoch > 1 && !record.is_current(it.epoch));
         Ok(lacks_store || is_elsewhere || awaits_home || record.is_damaged || record.needs_marker)
@@ -228,16 +228,16 @@ impl<R: ReadState> View<R> {
 fn unavailable(record: &FilesRecord, on_loss: OnLoss, state: HomeState) -> Refusal {
     let drone = record.home.as_ref().map_or("", |home| &home.drone);
     let restore = "`holdfast files restore` goes on from the last save";
-    let (why, is_brief) = match &record.trouble {
+    let (why, is_brief) = match &record.save_problem {
         _ if state != HomeState::Present => {
             (format!("is lost; the key waits for it, and `holdfast drones lost {drone}` or {restore}"), false)
         }
-        Some(trouble) if trouble.kind == TroubleKind::Pending => {
-            (format!("is still saving them: {}", trouble.message), true)
+        Some(save_problem) if save_problem.kind == SaveProblemKind::Pending => {
+            (format!("is still saving them: {}", save_problem.message), true)
         }
         // Declaring a drone lost that lives could give each of its other keys a second backend.
-        Some(trouble) => {
-            (format!("can neither start the key nor save them: {}; {restore}", trouble.message), false)
+        Some(save_problem) => {
+            (format!("can neither start the key nor save them: {}; {restore}", save_problem.message), false)
         }
         None if on_loss == OnLoss::Wait => ("has not saved them yet".to_owned(), true),
         None => ("has not saved them yet, and is not counted as lost yet".to_owned(), true),

@@ -97,28 +97,29 @@ impl Need {
 
     /// `None` if the drone's memory limit or the key's files forbid the start.
     pub fn rank(&self, drone_id: i32, drone: &DroneRecord, now_ms: u64) -> Option<Rank> {
-        let (standing, start) = (drone.standing(), &self.start);
+        let (scheduling, start) = (drone.scheduling(), &self.start);
         let is_away = self.files.as_ref().is_some_and(|files| files.home != Some(drone_id));
         if let Some(files) = &self.files {
-            let offered = standing.condition.files_store()?;
+            let offered = scheduling.condition.files_store()?;
             if files.store.as_ref().is_some_and(|store| store != offered)
                 || (files.is_only_at_home && is_away)
             {
                 return None;
             }
         }
-        let has_memory = standing.has_memory_for(start.memory_bytes, 0);
+        let has_memory = scheduling.has_memory_for(start.memory_bytes, 0);
         // A key that has just failed, and a version on trial, need a drone that is known to work.
         let may_probe = start.failed_on.is_empty() && !start.is_evidence;
-        let demotion = standing.demotion(&self.namespace, &start.workload);
-        (has_memory || !standing.condition.limits_memory).then(|| Rank {
+        let demotion = scheduling.demotion(&self.namespace, &start.workload);
+        (has_memory || !scheduling.condition.limits_memory).then(|| Rank {
             is_unwell: drone.offers_only_loopback()
-                || (standing.condition.problem.is_some() && start.never_ready < FAILURES_BEFORE_UNWELL),
-            lacks_store: is_away && standing.condition.files.as_ref().is_some_and(|it| it.problem.is_some()),
+                || (scheduling.condition.problem.is_some() && start.never_ready < FAILURES_BEFORE_UNWELL),
+            lacks_store: is_away
+                && scheduling.condition.files.as_ref().is_some_and(|it| it.problem.is_some()),
             failed_here: start.failed_on.iter().position(|id| *id == drone_id).map_or(0, |at| at + 1),
             is_demoted: demotion.is_some_and(|demotion| !may_probe || now_ms < demotion.probe_at_ms),
             was_cut_short_here: start.cut_short_on == Some(drone_id),
-            is_short_of_memory: standing.condition.is_short_of_memory,
+            is_short_of_memory: scheduling.condition.is_short_of_memory,
             is_overcommitted: !has_memory,
             is_away_from_files: is_away,
         })

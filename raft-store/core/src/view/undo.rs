@@ -15,7 +15,7 @@ use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::limits::{TRIAL_SAVE_WAIT_MS, UNDO_WAIT_MS, UNDOS_MAX};
 use crate::outcome::Refusal;
 use crate::records::{BackendRecord, Undo};
-use holdfast_types::files::{FilesRecord, HomeState, SaveId, TroubleKind};
+use holdfast_types::files::{FilesRecord, HomeState, SaveId, SaveProblemKind};
 use holdfast_types::{BackendStatus, KeyConfig};
 
 /// A restore that a drone is to make now.
@@ -101,7 +101,7 @@ impl<R: ReadState> View<R> {
     ) -> Result<bool, StateError> {
         let ttl_ms = self.cluster()?.map_or(0, |cluster| cluster.lease.or_ttl(last.ttl_ms).expiry_ms);
         Ok(record.is_open
-            && (record.trouble.is_none() || record.has_trouble(TroubleKind::Pending))
+            && (record.save_problem.is_none() || record.has_save_problem(SaveProblemKind::Pending))
             && (!has_ended(last) || now_ms < changed_at_ms(last).saturating_add(TRIAL_SAVE_WAIT_MS))
             && self.home_state(record, ttl_ms, now_ms)? == HomeState::Present)
     }

@@ -35,7 +35,7 @@ pub(super) fn tables_agree(state: &MemState) {
         let (_, store) = stores.iter().find(|(url, _)| *url == record.store).unwrap();
         assert!((1..=store.epoch).contains(&record.generation.epoch), "{record:?}");
         assert!(if record.is_open { record.home.is_some() } else { record.head.is_some() }, "{record:?}");
-        assert!(record.is_open || (record.trouble.is_none() && !record.needs_marker), "{record:?}");
+        assert!(record.is_open || (record.save_problem.is_none() && !record.needs_marker), "{record:?}");
         if let Some(home) = record.home.as_ref().filter(|_| record.is_open || record.is_damaged) {
             homes.insert([home.data_id.as_bytes(), &[0], &row].concat());
         }

@@ -309,20 +309,21 @@ pub fn tables_agree(state: &MemState) {
 
     // Each page has one entry in its index, which is never late.
     let mut filed_pages: BTreeMap<&[u8], u64> = BTreeMap::new();
-    for (at_ms, place) in table(Table::PageExpiry).into_keys().map(|entry| keys::split_timed(entry).unwrap())
+    for (at_ms, row_key) in
+        table(Table::PageExpiry).into_keys().map(|entry| keys::split_timed(entry).unwrap())
     {
-        assert_eq!(filed_pages.insert(place, at_ms), None);
+        assert_eq!(filed_pages.insert(row_key, at_ms), None);
     }
     assert!(filed_pages.keys().eq(table(Table::LeasePages).keys()));
     let mut leases = BTreeMap::new();
-    for (place, bytes) in table(Table::LeasePages) {
+    for (row_key, bytes) in table(Table::LeasePages) {
         let page: LeasePage = decode(bytes).unwrap();
         assert!(page.leases.is_sorted_by(|a, b| a.backend_id < b.backend_id));
-        assert!(page.filed_at_ms.is_none_or(|at_ms| at_ms == filed_pages[place]));
-        assert!(filed_pages[place] <= page.due_at_ms());
+        assert!(page.filed_at_ms.is_none_or(|at_ms| at_ms == filed_pages[row_key]));
+        assert!(filed_pages[row_key] <= page.due_at_ms());
         for lease in page.leases {
-            assert!(lease.is_in_round() || filed_pages[place] <= lease.expires_at_ms);
-            leases.insert((place.to_vec(), lease.backend_id.as_str().to_owned()), lease);
+            assert!(lease.is_in_round() || filed_pages[row_key] <= lease.expires_at_ms);
+            leases.insert((row_key.to_vec(), lease.backend_id.as_str().to_owned()), lease);
         }
     }
 
@@ -330,8 +331,8 @@ pub fn tables_agree(state: &MemState) {
     let mut filed = BTreeSet::new();
     for (name, bytes) in table(Table::Keys) {
         let key: KeyRecord = decode(bytes).unwrap();
-        if let Some((place, id)) = key.page() {
-            let lease = leases.remove(&(place, id.to_owned())).unwrap();
+        if let Some((row_key, id)) = key.page() {
+            let lease = leases.remove(&(row_key, id.to_owned())).unwrap();
             let rounds = View(state).rounds(backends[id].drone.id).unwrap();
             assert!(lease.token == key.token && rounds.expiry_of(&lease) >= key.expires_at_ms);
             assert!(
@@ -433,9 +434,9 @@ pub fn tables_agree(state: &MemState) {
             .filter(|backend| backend.drone.id == id && backend.state().status() < BackendStatus::Terminated)
             .filter_map(|backend| backend.start.as_ref())
             .map(|start| start.memory_bytes);
-        assert_eq!(drone.standing().declared_bytes, declared.sum::<u64>(), "drone {id}");
-        assert!(drone.standing().demotions.len() <= DEMOTIONS_MAX);
-        assert!(has_ranks || drone.standing.is_none(), "a released replica cannot read {drone:?}");
+        assert_eq!(drone.scheduling().declared_bytes, declared.sum::<u64>(), "drone {id}");
+        assert!(drone.scheduling().demotions.len() <= DEMOTIONS_MAX);
+        assert!(has_ranks || drone.scheduling.is_none(), "a released replica cannot read {drone:?}");
         if let Some(digest) = drone.backends_digest {
             let backends = View(state).drone_backends(id, None, usize::MAX).unwrap();
             assert_eq!(digest, backends.into_iter().map(|(id, _)| id).collect(), "drone {id}");
@@ -478,11 +479,11 @@ pub fn tables_agree(state: &MemState) {
     }
 
     // Every action is that of its backend's records, and stands where they say.
-    for (place, bytes) in table(Table::Actions) {
+    for (row_key, bytes) in table(Table::Actions) {
         let action: ActionRecord = decode(bytes).unwrap();
         let backend = &backends[&action.backend_id];
-        assert_eq!(keys::drone(backend.drone.id), place[..4]);
-        let (index, sub) = keys::split_action(place).unwrap();
+        assert_eq!(keys::drone(backend.drone.id), row_key[..4]);
+        let (index, sub) = keys::split_action(row_key).unwrap();
         match action.action {
             PendingAction::Spawn { token, .. } => {
                 assert_eq!((token, index, sub), (backend.token, backend.token, 0));

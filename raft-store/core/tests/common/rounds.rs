@@ -12,8 +12,8 @@ pub fn tables_agree(state: &MemState) {
 
     // A round is renewed without reading its members, so each of them must be allowed to renew with that ttl.
     let mut members: BTreeMap<(i32, Option<u64>), u32> = BTreeMap::new();
-    for (place, bytes) in rows(Table::LeasePages) {
-        let drone_id = keys::split_drone(&place[..4]).unwrap();
+    for (row_key, bytes) in rows(Table::LeasePages) {
+        let drone_id = keys::split_drone(&row_key[..4]).unwrap();
         let page: LeasePage = decode(&bytes).unwrap();
         for lease in &page.leases {
             let Renewable::InRound(own_ttl_ms) = lease.renewable else { continue };

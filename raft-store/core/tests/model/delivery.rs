@@ -110,9 +110,9 @@ impl Sim {
     ) -> Result<(), String> {
         let drone_id = self.drones[drone].id;
         let filed_at_ms = |sim: &Self| {
-            let place = lease_page(drone_id, &keys.first()?.backend_id);
+            let row_key = lease_page(drone_id, &keys.first()?.backend_id);
             let (_, bytes) =
-                sim.replica.state.rows().find(|(row, _)| row.0 == Table::LeasePages && row.1 == place)?;
+                sim.replica.state.rows().find(|(row, _)| row.0 == Table::LeasePages && row.1 == row_key)?;
             decode::<LeasePage>(bytes).unwrap().filed_at_ms
         };
         let before_ms = filed_at_ms(self);

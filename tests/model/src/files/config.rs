@@ -165,8 +165,8 @@ pub enum Variant {
     RepeatsOpen,
     /// An `Open` continues on a copy that was reported missing.
     ContinuesOnMissing,
-    /// A reopened record keeps the trouble that it had in the backup.
-    KeepsOldTrouble,
+    /// A reopened record keeps the problem that it had in the backup.
+    KeepsOldSaveProblem,
     /// A restore leaves the anchor of the next collection as it is.
     KeepsOldAnchor,
     /// A response is released without a save.

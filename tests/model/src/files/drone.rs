@@ -3,15 +3,16 @@
 use std::sync::Arc;
 
 use holdfast_types::files::{
-    Fate, FilesChange, FilesRecord, Generation, Handover, Note, Save, SaveKind, TroubleKind, Verdict,
+    CopyVerdict, FilesChange, FilesRecord, Generation, Handover, Note, Save, SaveKind, SaveProblemKind,
+    Verdict,
 };
 
 use super::state::{Directory, Job, Request, Stage, State};
 use super::store::{Manifest, writes_of};
 use super::{Fault, Files, Milestone, Variant, Violation};
 
-fn trouble(generation: Generation, kind: TroubleKind) -> Stage {
-    Stage::Send(FilesChange::Trouble { generation, kind, message: String::new() })
+fn save_problem(generation: Generation, kind: SaveProblemKind) -> Stage {
+    Stage::Send(FilesChange::SaveProblem { generation, kind, message: String::new() })
 }
 
 /// One step of one drone. A method that returns `None` ends the job.
@@ -52,8 +53,9 @@ impl Worker<'_> {
                     self.state.store.largest().filter(|_| !self.model.breaks(Variant::NoStoreCheck));
                 job.head = record.head_by(job.epoch, largest);
                 self.state.truth.saved |= writes_of(job.head);
-                let fate = self.model.fate(self.state, self.drone, &record, job.head, job.epoch);
-                let is_early = job.token.is_some() && !is_settled && fate != Some(Fate::Home);
+                let copy_verdict =
+                    self.model.copy_verdict(self.state, self.drone, &record, job.head, job.epoch);
+                let is_early = job.token.is_some() && !is_settled && copy_verdict != Some(CopyVerdict::Home);
                 if is_early { Some(Stage::Read) } else { self.decide(job, &record) }
             }
             Stage::Download => self.download(job),
@@ -82,7 +84,7 @@ impl Worker<'_> {
                 self.upload(store.copy(generation, SaveKind::Resume, parent, from))
             }
             Stage::Save { generation, .. } if self.store().is_none() => {
-                Some(trouble(generation, TroubleKind::Failing))
+                Some(save_problem(generation, SaveProblemKind::Failing))
             }
             Stage::Save { generation, reuses } => {
                 let Directory { writes, is_torn, .. } = *self.copy()?;
@@ -140,7 +142,7 @@ impl Worker<'_> {
         let is_home = record.is_current(job.epoch) && record.is_open_at(here.data_id);
         if self.store().is_none() {
             let reports = is_home && job.token.is_none();
-            return Some(reports.then(|| trouble(record.generation, TroubleKind::Failing)));
+            return Some(reports.then(|| save_problem(record.generation, SaveProblemKind::Failing)));
         }
         if !is_equal && !self.model.breaks(Variant::NoComparison) {
             return None;
@@ -159,17 +161,17 @@ impl Worker<'_> {
         if let Some(next) = self.check_after_reboot(job, record) {
             return next;
         }
-        let fate = self.model.fate(self.state, self.drone, record, job.head, job.epoch);
+        let copy_verdict = self.model.copy_verdict(self.state, self.drone, record, job.head, job.epoch);
         let here = self.state.here(self.drone);
         let is_torn = self.copy().is_some_and(|copy| copy.note.needs_comparison(job.head, here));
-        if fate == Some(Fate::Unsaved) && is_torn && !record.is_current(job.epoch) {
+        if copy_verdict == Some(CopyVerdict::Unsaved) && is_torn && !record.is_current(job.epoch) {
             self.request(job.epoch, FilesChange::Reopen { head: job.head });
             return job.token.map(|_| Stage::Read);
         }
-        match fate {
-            Some(Fate::Outdated) => self.state.delete_copy(self.drone),
+        match copy_verdict {
+            Some(CopyVerdict::Outdated) => self.state.delete_copy(self.drone),
             // What is set aside is never looked at again.
-            Some(Fate::Unsaved) => {
+            Some(CopyVerdict::Unsaved) => {
                 self.state.drones[self.drone].copy = None;
                 // A backup may still name it as the home.
                 self.state.truth.has_lost_copy |= self.state.backup.is_some();
@@ -177,30 +179,33 @@ impl Worker<'_> {
             _ => {}
         }
         let is_current = record.is_current(job.epoch);
-        if is_current && fate == Some(Fate::Home) && self.must_report_reboot(record) {
+        if is_current && copy_verdict == Some(CopyVerdict::Home) && self.must_report_reboot(record) {
             let (generation, head) = (record.generation, record.head_id());
             return Some(Stage::Send(FilesChange::Rebooted { generation, head }));
         }
         let is_open_here = record.is_open_at(self.state.caller(self.drone).1);
         let outdating = job.head.filter(|head| !is_current && head.outdates(record.generation));
-        let is_missing =
-            is_open_here && outdating.is_none() && !matches!(fate, Some(Fate::Home | Fate::Equal));
+        let is_missing = is_open_here
+            && outdating.is_none()
+            && !matches!(copy_verdict, Some(CopyVerdict::Home | CopyVerdict::Equal));
         let reopen = Stage::Send(FilesChange::Reopen { head: job.head });
-        match (job.token, fate) {
-            (Some(token), Some(Fate::Home | Fate::Equal)) => self.open(job, token, fate == Some(Fate::Home)),
+        match (job.token, copy_verdict) {
+            (Some(token), Some(CopyVerdict::Home | CopyVerdict::Equal)) => {
+                self.open(job, token, copy_verdict == Some(CopyVerdict::Home))
+            }
             _ if is_missing && !self.model.breaks(Variant::NoMissing) => {
-                Some(trouble(record.generation, TroubleKind::Missing))
+                Some(save_problem(record.generation, SaveProblemKind::Missing))
             }
             (Some(_), _) => Some(Stage::Download),
-            (None, Some(Fate::Home)) if !is_current => Some(reopen),
-            (None, Some(Fate::Home)) => {
+            (None, Some(CopyVerdict::Home)) if !is_current => Some(reopen),
+            (None, Some(CopyVerdict::Home)) => {
                 Some(Stage::Save { generation: record.generation, reuses: !record.is_damaged })
             }
-            (None, Some(Fate::Equal)) if self.copy()?.note.opened.is_some() => {
+            (None, Some(CopyVerdict::Equal)) if self.copy()?.note.opened.is_some() => {
                 self.write_note(None, job.head, false)?;
                 None
             }
-            (None, Some(Fate::Equal))
+            (None, Some(CopyVerdict::Equal))
                 if record.is_damaged && (is_current || self.model.breaks(Variant::HealsOldRecord)) =>
             {
                 Some(reopen)
@@ -292,7 +297,9 @@ impl Worker<'_> {
         let Some(verdict) = self.request(job.epoch, change.clone()) else { return again };
         let FilesRecord { generation, needs_marker, .. } = *self.state.log.record;
         match (verdict, change) {
-            (Verdict::Changed | Verdict::Wait, _) | (Verdict::Fenced, FilesChange::Trouble { .. }) => again,
+            (Verdict::Changed | Verdict::Wait, _) | (Verdict::Fenced, FilesChange::SaveProblem { .. }) => {
+                again
+            }
             (Verdict::Fenced | Verdict::Unavailable, _) => None,
             (_, FilesChange::Open { .. } | FilesChange::Reopen { .. }) => {
                 Some(Stage::OpenNote { generation, needs_marker })
@@ -306,7 +313,7 @@ impl Worker<'_> {
                 self.state.reached = is_running.then_some(Milestone::Rebooted);
                 Some(Stage::Read)
             }
-            (_, FilesChange::Trouble { .. }) => job.token.map(|_| Stage::Download),
+            (_, FilesChange::SaveProblem { .. }) => job.token.map(|_| Stage::Download),
             _ => None,
         }
     }
@@ -337,19 +344,19 @@ impl Worker<'_> {
 }
 
 impl Files {
-    fn fate(
+    fn copy_verdict(
         &self,
         state: &State,
         drone: usize,
         record: &FilesRecord,
         head: Option<Save>,
         epoch: u64,
-    ) -> Option<Fate> {
+    ) -> Option<CopyVerdict> {
         let mut note = state.drones[drone].copy.as_ref()?.note.clone();
         if self.breaks(Variant::TrustsUnsynced) {
             Arc::make_mut(&mut note).is_synced = true;
         }
-        Some(note.fate(record, head, epoch, state.here(drone)))
+        Some(note.copy_verdict(record, head, epoch, state.here(drone)))
     }
 
     pub(super) fn listed(&self, state: &mut State, drone: usize) -> Option<()> {
@@ -360,7 +367,7 @@ impl Files {
         let must_reopen = is_open
             && !record.is_current(epoch)
             && (state.drones[drone].lacks_store
-                || self.fate(state, drone, record, state.head(), epoch) == Some(Fate::Home)
+                || self.copy_verdict(state, drone, record, state.head(), epoch) == Some(CopyVerdict::Home)
                 || state.drones[drone]
                     .copy
                     .as_ref()

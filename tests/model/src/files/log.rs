@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use holdfast_types::files::{
-    Circumstances, Fate, FilesChange, FilesRecord, Generation, Handover, Holding, Home, HomeState, OnLoss,
-    SaveKind, Sender, TroubleKind, Verdict, Whereabouts,
+    ChangeContext, CopyVerdict, FilesChange, FilesRecord, Generation, Handover, Holding, Home, HomeState,
+    OnLoss, SaveKind, SaveProblemKind, Sender, StartScope, Verdict,
 };
 
 use super::saver::Saver;
@@ -20,8 +20,8 @@ impl State {
         let record = &self.log.record;
         let drone = self.home().filter(|drone| record.is_open_at(self.caller(*drone).1));
         let link = drone.map(|drone| self.drones[drone].link);
-        let has_returned =
-            link.is_some_and(|link| link != Link::DeclaredLost) && !record.has_trouble(TroubleKind::Missing);
+        let has_returned = link.is_some_and(|link| link != Link::DeclaredLost)
+            && !record.has_save_problem(SaveProblemKind::Missing);
         match link {
             _ if self.log.is_declared && !has_returned => HomeState::Declared,
             Some(Link::Heard) => HomeState::Present,
@@ -100,11 +100,11 @@ impl Files {
     /// `is_home_fit`: the home has room for the key, and its last start has not failed there.
     pub(super) fn may_place(&self, state: &State, drone: usize, is_home_fit: bool) -> bool {
         let record = &state.log.record;
-        match record.whereabouts(self.limits.on_loss, state.home_state(), is_home_fit, !is_home_fit) {
-            Whereabouts::Anywhere => true,
-            Whereabouts::OnlyAtHome => record.is_open_at(state.caller(drone).1),
+        match record.start_scope(self.limits.on_loss, state.home_state(), is_home_fit, !is_home_fit) {
+            StartScope::Anywhere => true,
+            StartScope::OnlyAtHome => record.is_open_at(state.caller(drone).1),
             // Only a drone can see whether the store has outdated a record from a backup.
-            Whereabouts::Unavailable => !record.is_current(state.log.epoch),
+            StartScope::Unavailable => !record.is_current(state.log.epoch),
         }
     }
 
@@ -163,7 +163,7 @@ impl Files {
             return Verdict::Fenced;
         }
         let mut record = FilesRecord::clone(&state.log.record);
-        let verdict = record.change(&request.change, &self.circumstances(state, request));
+        let verdict = record.change(&request.change, &self.change_context(state, request));
         let verdict = self.break_rule(&state.log.record, &request.change, &mut record).unwrap_or(verdict);
         // No decision reads the last loss, and without it more states are equal.
         if record.loss.take().is_some() && !matches!(request.change, FilesChange::Replace { .. }) {
@@ -194,20 +194,20 @@ impl Files {
             {
                 after.head = Some(*save);
             }
-            (Variant::ForgetsMissing, FilesChange::Trouble { generation, kind, .. })
+            (Variant::ForgetsMissing, FilesChange::SaveProblem { generation, kind, .. })
                 if *generation == before.generation =>
             {
-                after.trouble.as_mut()?.kind = *kind
+                after.save_problem.as_mut()?.kind = *kind
             }
             (Variant::RepeatsOpen, FilesChange::Open { token, .. })
                 if before.is_open && *token == before.generation.token => {}
             (Variant::ContinuesOnMissing, FilesChange::Open { token, continues: true, .. })
-                if before.has_trouble(TroubleKind::Missing) =>
+                if before.has_save_problem(SaveProblemKind::Missing) =>
             {
-                (after.generation.token, after.trouble) = (*token, None);
+                (after.generation.token, after.save_problem) = (*token, None);
             }
-            (Variant::KeepsOldTrouble, FilesChange::Reopen { .. }) if after != before => {
-                after.trouble = before.trouble.clone();
+            (Variant::KeepsOldSaveProblem, FilesChange::Reopen { .. }) if after != before => {
+                after.save_problem = before.save_problem.clone();
             }
             (Variant::KeepsOldAnchor, FilesChange::Replace { .. }) if after != before => {
                 after.collection = before.collection.or(after.collection);
@@ -230,7 +230,7 @@ impl Files {
         }
     }
 
-    fn circumstances(&self, state: &State, request: &Request) -> Circumstances {
+    fn change_context(&self, state: &State, request: &Request) -> ChangeContext {
         let caller = request.caller.filter(|caller| *caller == state.caller(caller.0));
         let holder = state.log.holder.filter(|holder| !holder.is_forgotten);
         // Without a ttl a claim succeeds at any moment, which covers every length of its wait.
@@ -240,7 +240,7 @@ impl Files {
                 on_loss: holder.drone.map(|_| self.limits.on_loss),
                 claim_ms: 0,
             });
-        Circumstances {
+        ChangeContext {
             now_ms: 0,
             index: state.log.index + 1,
             epoch: state.log.epoch,
@@ -267,11 +267,12 @@ impl Files {
         let has_copy = state.home().is_some_and(|home| {
             state.drones[home].copy.as_ref().is_some_and(|copy| {
                 copy.note.opened.is_some()
-                    && copy.note.fate(&record, record.head, epoch, state.here(home)) == Fate::Home
+                    && copy.note.copy_verdict(&record, record.head, epoch, state.here(home))
+                        == CopyVerdict::Home
             })
         });
         let is_healthy =
-            state.home_state() == HomeState::Present && !record.has_trouble(TroubleKind::Failing);
+            state.home_state() == HomeState::Present && !record.has_save_problem(SaveProblemKind::Failing);
         state.forbid(Violation::NeedlessLoss, has_copy && is_healthy);
         state.truth.at_least = state.truth.committed;
     }

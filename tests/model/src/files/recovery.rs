@@ -1,6 +1,6 @@
 //! Whether a state is stuck: a fair schedule without further faults must start the key and close its record.
 
-use holdfast_types::files::{OnLoss, SaveKind, TroubleKind};
+use holdfast_types::files::{OnLoss, SaveKind, SaveProblemKind};
 
 use super::state::{DRONES, Link, State};
 use super::{Files, FilesStep};
@@ -23,7 +23,8 @@ impl Files {
             // A drain would wait for this record forever.
             let record = &state.log.record;
             let is_open = (0..DRONES).any(|drone| record.is_open_at(state.caller(drone).1));
-            if is_open && !(record.has_trouble(TroubleKind::Missing) && self.may_be_missing(&state)) {
+            if is_open && !(record.has_save_problem(SaveProblemKind::Missing) && self.may_be_missing(&state))
+            {
                 return false;
             }
             let runs = state.truth.runs;

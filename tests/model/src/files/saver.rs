@@ -1,6 +1,6 @@
 //! The saver of a running backend, one step at a time. The backend's end, and any other event, may come between two steps.
 
-use holdfast_types::files::{FilesChange, Generation, Save, SaveId, SaveKind, TroubleKind, Verdict};
+use holdfast_types::files::{FilesChange, Generation, Save, SaveId, SaveKind, SaveProblemKind, Verdict};
 
 use super::drone::Worker;
 use super::state::{Job, Stage, State, Writes};
@@ -33,7 +33,7 @@ pub(super) enum Round {
         parent: Option<SaveId>,
         save: Save,
     },
-    ReportTrouble,
+    ReportSaveProblem,
 }
 
 impl State {
@@ -59,9 +59,9 @@ impl Worker<'_> {
                 }
                 Round::Scan
             }
-            Round::ReportTrouble => {
-                let (kind, message) = (TroubleKind::Pending, String::new());
-                self.request(job.epoch, FilesChange::Trouble { generation, kind, message });
+            Round::ReportSaveProblem => {
+                let (kind, message) = (SaveProblemKind::Pending, String::new());
+                self.request(job.epoch, FilesChange::SaveProblem { generation, kind, message });
                 Round::Scan
             }
         };
@@ -110,7 +110,7 @@ impl Worker<'_> {
 
     fn upload_capture(&mut self, job: &Job, generation: Generation, writes: Writes) -> Round {
         if self.state.drones[self.drone].lacks_store {
-            return Round::ReportTrouble;
+            return Round::ReportSaveProblem;
         }
         let reuses = !self.state.log.record.is_damaged;
         let (parent, store) = (job.head.map(|head| head.id), &mut self.state.store);
@@ -118,7 +118,7 @@ impl Worker<'_> {
         manifest.save.kind = SaveKind::Running;
         if self.fault.take_if(|fault| *fault == Fault::Late).is_some() {
             store.in_flight.push(manifest);
-            return Round::ReportTrouble;
+            return Round::ReportSaveProblem;
         }
         store.put(manifest);
         Round::Commit { parent, save: manifest.save }

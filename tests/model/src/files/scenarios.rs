@@ -18,7 +18,7 @@ const REBOOTS: &[Fault] = &[LOSES_ALL, LOSES_DATA, LOSES_NOTE, Tear, Late];
 const DISKS: &[Fault] = &[DiskLost, NewDataId, CopyDeleted, Eviction, LostReply, Late];
 const HOMES: &[Fault] = &[Silence, StoreDown, DeclaredLost, Late];
 const LATE_HOMES: &[Fault] = &[Silence, StoreDown, DeclaredLost];
-const TROUBLES: &[Fault] = &[StoreDown, Late, CopyDeleted];
+const SAVE_PROBLEMS: &[Fault] = &[StoreDown, Late, CopyDeleted];
 const DAMAGE: &[Fault] = &[Damage, Eviction, Restart, Duplicate];
 const SAVER: &[Fault] = &[Reload, StopEnds, LostReply, Late, Duplicate];
 const POWER: &[Fault] = &[LOSES_ALL, LOSES_DATA, LOSES_NOTE, Tear];
@@ -103,7 +103,7 @@ pub fn quick() -> Vec<Scenario<Files>> {
         ("files: disks, wait", Limits::new(2, 2, DISKS).waiting()),
         ("files: homes", Limits::new(2, 2, HOMES)),
         ("files: homes, wait", Limits::new(2, 2, HOMES).waiting()),
-        ("files: troubles", Limits::new(2, 3, TROUBLES)),
+        ("files: save problems", Limits::new(2, 3, SAVE_PROBLEMS)),
         ("files: damage", Limits::new(3, 2, DAMAGE)),
         ("files: replace", Limits::new(2, 1, ALL).replaced()),
         ("files: collect", Limits::new(3, 0, &[]).replaced().collected().collected()),
@@ -196,10 +196,20 @@ pub fn variants() -> Vec<Scenario<Files>> {
         ("files: evicts an open copy", EvictsOpenCopy, UnsavedDeleted, one(&[Eviction])),
         ("files: no fence", NoFence, LateSave, one(&[Late])),
         ("files: collects by the largest", CollectsByLargest, Collected, calm.replaced().collected()),
-        ("files: forgets a missing copy", ForgetsMissing, WrongFiles, Limits::new(2, 4, TROUBLES)),
+        ("files: forgets a missing copy", ForgetsMissing, WrongFiles, Limits::new(2, 4, SAVE_PROBLEMS)),
         ("files: repeats an open", RepeatsOpen, WrongFiles, Limits::new(2, 2, &[LostReply, CopyDeleted])),
-        ("files: continues on a missing copy", ContinuesOnMissing, WrongFiles, Limits::new(2, 2, TROUBLES)),
-        ("files: keeps old trouble", KeepsOldTrouble, NeedlessLoss, one(&[CopyDeleted]).restored()),
+        (
+            "files: continues on a missing copy",
+            ContinuesOnMissing,
+            WrongFiles,
+            Limits::new(2, 2, SAVE_PROBLEMS),
+        ),
+        (
+            "files: keeps an old save problem",
+            KeepsOldSaveProblem,
+            NeedlessLoss,
+            one(&[CopyDeleted]).restored(),
+        ),
         ("files: keeps the old anchor", KeepsOldAnchor, Collected, REPLACED_TWICE),
         ("saves: a response does not wait", ResponseDoesNotWait, LostWrite, saving(&[DiskLost], 1)),
         ("saves: a save begins too early", SaveBeginsTooEarly, LostWrite, saving(&[DiskLost], 2)),

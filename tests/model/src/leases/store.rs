@@ -398,7 +398,7 @@ impl Machine {
                     encode(&DroneRecord {
                         registered_at_ms: 0,
                         heard_filed_at_ms: None,
-                        standing: None,
+                        scheduling: None,
                         heartbeat: record.heartbeat.map(|heartbeat| HeartbeatRecord {
                             at_ms: shifted(heartbeat.at_ms),
                             term: 0,

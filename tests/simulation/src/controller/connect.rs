@@ -6,7 +6,7 @@ use crate::invariants::{Choice, observe};
 use crate::runtime::{SimInstant, SimRuntime, random};
 use crate::world::FILES_KEYS;
 use holdfast_api::{BackendStatus, KeyConfig, Labels};
-use holdfast_controller::simulated::{AsOf, DroneList, Step, step};
+use holdfast_controller::simulated::{AsOf, ConnectState, DroneList, step};
 use holdfast_core::codec::FORMAT_LEVEL_PLACEMENT;
 use holdfast_core::command::{Acquire, Command, Spawn};
 use holdfast_core::outcome::{Holder, Outcome, Refusal};
@@ -88,15 +88,15 @@ pub async fn connect(controller: &Controller, request: &Connect) -> Connected {
     let until = SimInstant::now() + request.wait;
     loop {
         match round(controller, request).await {
-            Ok(Step::Done { holder, spawned: true, .. }) => {
+            Ok(ConnectState::Done { holder, spawned: true, .. }) => {
                 return Connected::Acquired { backend: holder.backend_id, token: holder.token };
             }
-            Ok(Step::Done { holder, .. }) => {
+            Ok(ConnectState::Done { holder, .. }) => {
                 let is_ready = holder.state.status() == BackendStatus::Ready;
                 return Connected::Found { backend: holder.backend_id, token: holder.token, is_ready };
             }
-            Ok(Step::Leaving(_)) if SimInstant::now() < until => SimRuntime::sleep(WAIT_POLL).await,
-            Ok(Step::Leaving(_)) => return Connected::Refused("the key is still held".to_owned()),
+            Ok(ConnectState::Leaving(_)) if SimInstant::now() < until => SimRuntime::sleep(WAIT_POLL).await,
+            Ok(ConnectState::Leaving(_)) => return Connected::Refused("the key is still held".to_owned()),
             Err(answer) => return answer,
         }
     }
@@ -106,7 +106,7 @@ fn refused(why: impl ToString) -> Connected {
     Connected::Refused(why.to_string())
 }
 
-async fn round(controller: &Controller, request: &Connect) -> Result<Step, Connected> {
+async fn round(controller: &Controller, request: &Connect) -> Result<ConnectState, Connected> {
     let now_ms = controller.now_ms();
     let held = controller.state.read(|view| view.key("", &request.key).expect("the state can be read"));
     if held.is_some_and(|key| key.expires_at_ms > now_ms)
@@ -118,7 +118,10 @@ async fn round(controller: &Controller, request: &Connect) -> Result<Step, Conne
 }
 
 /// Reads who holds the key, linearizably. Also returns cluster time and term of the read.
-async fn look(controller: &Controller, request: &Connect) -> Result<(Option<Step>, u64, u64), Connected> {
+async fn look(
+    controller: &Controller,
+    request: &Connect,
+) -> Result<(Option<ConnectState>, u64, u64), Connected> {
     let at = read(controller, DEADLINE).await.ok_or_else(|| refused("no leader confirmed the read"))?;
     let key = request.key_config();
     let found =
@@ -158,7 +161,7 @@ fn pick(controller: &Controller, request: &Connect, now_ms: u64, term: Option<u6
     candidates
 }
 
-async fn acquire(controller: &Controller, request: &Connect) -> Result<Step, Connected> {
+async fn acquire(controller: &Controller, request: &Connect) -> Result<ConnectState, Connected> {
     let mut candidates = pick(controller, request, controller.now_ms(), None);
     let mut no_drone_tries = 0;
     loop {
@@ -186,7 +189,7 @@ async fn acquire(controller: &Controller, request: &Connect) -> Result<Step, Con
                 Outcome::Found(holder) | Outcome::HeldFor { holder, .. } => {
                     return Ok(done(holder, false, answer.cluster_time_ms));
                 }
-                Outcome::Leaving(holder) => return Ok(Step::Leaving(Box::new(holder))),
+                Outcome::Leaving(holder) => return Ok(ConnectState::Leaving(Box::new(holder))),
                 Outcome::Refused(Refusal::NoDrone) if no_drone_tries < NO_DRONE_TRIES_MAX => {
                     no_drone_tries += 1;
                     candidates.clear();
@@ -207,8 +210,8 @@ async fn acquire(controller: &Controller, request: &Connect) -> Result<Step, Con
 }
 
 /// Clients do not look at the ttl: `keeps_its_timeline` checks it in the outcome.
-fn done(holder: Holder, spawned: bool, now_ms: u64) -> Step {
-    Step::Done {
+fn done(holder: Holder, spawned: bool, now_ms: u64) -> ConnectState {
+    ConnectState::Done {
         holder: Box::new(holder),
         spawned,
         own_ttl_ms: None,

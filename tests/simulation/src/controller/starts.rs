@@ -10,7 +10,7 @@ use crate::world::wall_ms;
 use futures::future::join_all;
 use holdfast_api::KeyConfig;
 use holdfast_controller::simulated::{
-    DroneList, DronePresence, PlacedStart, Placer, ROUND, Rounds, due_starts, passed_trials,
+    DroneList, DronePresence, PlacedStart, Placer, START_INTERVAL, StartLoop, due_starts, passed_trials,
 };
 use holdfast_core::command::{AlarmCommand, Command, Starter};
 use holdfast_core::kv::StateError;
@@ -27,14 +27,14 @@ const FOLLOWER_POLL: Duration = Duration::from_millis(500);
 
 /// Rings alarms, starts kept keys, and releases versions that have passed their trials, while this member leads.
 pub async fn keep_keys(controller: Arc<Controller>) {
-    let mut rounds = Rounds::default();
+    let mut passes = StartLoop::default();
     loop {
         if !controller.leads() {
             SimRuntime::sleep(FOLLOWER_POLL).await;
             continue;
         }
         let passed = controller.state.read(|view| passed_trials(view).expect("the state can be read"));
-        // What is not released now is found again in the next round.
+        // What is not released now is found again in the next pass.
         join_all(passed.into_iter().map(|release| propose(&controller, release, DEADLINE))).await;
         ring_alarms(&controller).await;
         let now_ms = controller.now_ms();
@@ -46,18 +46,18 @@ pub async fn keep_keys(controller: Arc<Controller>) {
                 view,
                 &DroneList::read(view, now_ms)?,
                 &DronePresence { now_ms, has_closed: |_| false },
-                &mut rounds,
+                &mut passes,
                 &mut Dice::new(random()),
             )
         });
         let due = due.expect("the state can be read");
         due.iter().for_each(|placed| observe_choice(&controller, placed, now_ms));
         join_all(due.into_iter().map(|due| propose_start(&controller, due, Starter::Leader))).await;
-        SimRuntime::sleep(ROUND).await;
+        SimRuntime::sleep(START_INTERVAL).await;
     }
 }
 
-/// What does not ring now is found again in the next round.
+/// What does not ring now is found again in the next pass.
 async fn ring_alarms(controller: &Controller) {
     let wall_ms = wall_ms(controller.owner.host);
     let counts = controller.state.read(|view| view.alarm_counts().expect("the state can be read"));

@@ -44,13 +44,13 @@ impl Choice<'_> {
         let avoids_demoted = last.is_some_and(|(_, last)| last.was_cut_short());
         let has_files = FILES_KEYS.contains(&self.key.name.as_str()) || self.key.name == ALARM_FILES_KEY;
         let is_sound = |drone: &DroneRecord| {
-            let condition = &drone.standing().condition;
+            let condition = &drone.scheduling().condition;
             let heartbeat = is_eligible(drone, self.now_ms, &demand, self.own_term);
             heartbeat.is_some_and(|heartbeat| self.now_ms <= heartbeat.at_ms + 2 * demand.heartbeat_ms())
                 && condition.problem.is_none()
                 && !condition.limits_memory
                 && (condition.files.is_some() || !has_files)
-                && (!avoids_demoted || drone.standing().demotions.is_empty())
+                && (!avoids_demoted || drone.scheduling().demotions.is_empty())
         };
         drones(self.rows).into_iter().filter(|(_, drone)| is_sound(drone)).map(|(id, _)| id).collect()
     }
@@ -91,12 +91,12 @@ pub(super) fn scheduled(committed: &Committed<'_>, backend: &BackendRecord) -> C
     let (view, drone_id) = (View(committed.rows), backend.drone.id);
     let Some(start) = &backend.start else { return Ok(()) };
     if let Some(drone) = view.drone(drone_id).expect("the state can be read")
-        && let standing = drone.standing()
-        && standing.condition.limits_memory
+        && let scheduling = drone.scheduling()
+        && scheduling.condition.limits_memory
         && start.memory_bytes > 0
-        && standing.condition.memory_bytes.is_some_and(|limit| standing.declared_bytes > limit)
+        && scheduling.condition.memory_bytes.is_some_and(|limit| scheduling.declared_bytes > limit)
     {
-        return Err(format!("{} exceeds the memory of drone {drone_id}: {standing:?}", backend.key.name));
+        return Err(format!("{} exceeds the memory of drone {drone_id}: {scheduling:?}", backend.key.name));
     }
     let previous = start.previous.as_ref().and_then(|id| view.backend(id).expect("the state can be read"));
     if previous.is_none_or(|previous| previous.has_worked() || previous.drone.id != drone_id) {
@@ -123,7 +123,7 @@ pub(super) fn memory_adds_up(rows: &MemState) -> Check {
         *sums.entry(backend.drone.id).or_default() += backend.start.map_or(0, |start| start.memory_bytes);
     }
     for (id, drone) in drones(rows) {
-        let (declared, sum) = (drone.standing().declared_bytes, sums.get(&id).copied().unwrap_or(0));
+        let (declared, sum) = (drone.scheduling().declared_bytes, sums.get(&id).copied().unwrap_or(0));
         if declared != sum {
             return Err(format!(
                 "drone {id} has {declared} declared bytes, and its live backends have {sum}"

@@ -102,7 +102,7 @@ impl World {
             let (drone_id, condition) = (session.drone_id, self.condition(session.machine));
             let record = controller.state.read(|view| view.drone(drone_id)).expect("the state can be read");
             if controller.format_level() >= FORMAT_LEVEL_PLACEMENT
-                && record.is_some_and(|record| record.standing().condition != condition)
+                && record.is_some_and(|record| record.scheduling().condition != condition)
             {
                 let command = Command::DroneCondition { drone_id, session: session.name.clone(), condition };
                 self.propose_and_forget(session.owner.host, command);

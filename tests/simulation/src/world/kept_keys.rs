@@ -61,7 +61,7 @@ impl World {
                 leader.state.read(|view| view.drone(session.drone_id)).expect("the state can be read");
             session.is_usable()
                 && self.machines[machine].breakage.is_none()
-                && record.as_ref().is_some_and(|record| record.standing().has_memory_for(TEMPLATE_BYTES, 0))
+                && record.as_ref().is_some_and(|record| record.scheduling().has_memory_for(TEMPLATE_BYTES, 0))
                 && self.answers(session.owner.host, leader.owner.host)
                 && self.net.round_trip_ns(session.owner.host, leader.owner.host) <= ROUND_TRIP_NS_MAX
                 && record.is_some_and(|record| !record.stopping && (record.own_leases || !timeline.is_own))

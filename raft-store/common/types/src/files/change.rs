@@ -1,8 +1,8 @@
 //! How a [`FilesRecord`] changes. Any change may arrive late or twice.
 
 use super::{
-    Collection, FilesRecord, Generation, Home, HomeState, Loss, OnLoss, Save, SaveId, SaveKind, Trouble,
-    TroubleKind,
+    Collection, FilesRecord, Generation, Home, HomeState, Loss, OnLoss, Save, SaveId, SaveKind, SaveProblem,
+    SaveProblemKind,
 };
 use crate::backend::message;
 use crate::planted::{Bug, planted};
@@ -18,7 +18,7 @@ const UNKNOWN_DRONE: &str = "an unknown drone";
 /// Wherever a `head` or `parent` is given, it is the result of [`FilesRecord::head_by`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub enum FilesChange {
-    /// The drone's copy is ready for the backend with this token. If the copy `continues`, it is that of [`super::Fate::Home`];
+    /// The drone's copy is ready for the backend with this token. If the copy `continues`, it is that of [`super::CopyVerdict::Home`];
     /// otherwise it equals the head. Before a copy that does not continue takes the place of an open one, the drone must have shown
     /// that it can write to the store. Without `continues`, a record that is not current needs a `head` that was asked for after
     /// the store was settled: until then a home may still add a save that closes its own note.
@@ -30,7 +30,8 @@ pub enum FilesChange {
     /// copy of the damaged head of a current record.
     Reopen { head: Option<Save> },
     /// The home cannot save its changes.
-    Trouble { generation: Generation, kind: TroubleKind, message: String },
+    #[serde(rename = "Trouble")]
+    SaveProblem { generation: Generation, kind: SaveProblemKind, message: String },
     /// An object of this save is missing or corrupt.
     Damaged { head: SaveId },
     /// A [`Collection`] is done. `again_in_ms` is when a save that the anchor keeps expires.
@@ -84,7 +85,7 @@ pub enum Handover {
 
 /// What the rest of the state says when a change is applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Circumstances {
+pub struct ChangeContext {
     pub now_ms: u64,
     /// Of the log entry.
     pub index: u64,
@@ -101,7 +102,7 @@ pub struct Circumstances {
 
 impl FilesRecord {
     /// Applies a change. The record may change with a verdict other than [`Verdict::Done`] too.
-    pub fn change(&mut self, change: &FilesChange, now: &Circumstances) -> Verdict {
+    pub fn change(&mut self, change: &FilesChange, now: &ChangeContext) -> Verdict {
         let is_home = now.caller.as_ref().is_some_and(|caller| self.is_open_at(&caller.data_id));
         match *change {
             FilesChange::Open { token, head, continues } => self.open(token, head, continues, is_home, now),
@@ -115,7 +116,8 @@ impl FilesRecord {
                     return Verdict::Fenced;
                 }
                 // The record stays in its epoch, since another drone may still bring newer files.
-                (self.head, self.is_open, self.needs_marker, self.trouble) = (Some(save), false, false, None);
+                (self.head, self.is_open, self.needs_marker, self.save_problem) =
+                    (Some(save), false, false, None);
                 Verdict::Done
             }
             FilesChange::Commit { parent, save } => {
@@ -146,18 +148,18 @@ impl FilesRecord {
                 self.open_at(now.index, head, now);
                 Verdict::Done
             }
-            FilesChange::Trouble { generation, kind, message: ref text } => {
+            FilesChange::SaveProblem { generation, kind, message: ref text } => {
                 if !is_home || generation != self.generation {
                     return Verdict::Fenced;
                 }
                 // A late report of a failed save must not make a download pass for the copy that is missing.
-                if self.has_trouble(TroubleKind::Missing) {
+                if self.has_save_problem(SaveProblemKind::Missing) {
                     return Verdict::Done;
                 }
                 let (since_ms, claim) =
-                    self.trouble.as_ref().map_or((now.now_ms, None), |it| (it.since_ms, it.claim));
-                let claim = claim.filter(|_| kind == TroubleKind::Failing);
-                self.trouble = Some(Trouble { kind, message: message(text), since_ms, claim });
+                    self.save_problem.as_ref().map_or((now.now_ms, None), |it| (it.since_ms, it.claim));
+                let claim = claim.filter(|_| kind == SaveProblemKind::Failing);
+                self.save_problem = Some(SaveProblem { kind, message: message(text), since_ms, claim });
                 Verdict::Done
             }
             FilesChange::Rebooted { generation, head } => {
@@ -193,7 +195,7 @@ impl FilesRecord {
         head: Option<Save>,
         continues: bool,
         is_home: bool,
-        now: &Circumstances,
+        now: &ChangeContext,
     ) -> Verdict {
         let generation = Generation { epoch: now.epoch, token };
         let Some(Holding { on_loss: Some(on_loss), claim_ms, .. }) =
@@ -204,15 +206,15 @@ impl FilesRecord {
         if self.generation >= generation {
             // A copy that has gone missing since the first attempt is a loss, which only a later token can record.
             let is_repeated =
-                self.generation == generation && is_home && !self.has_trouble(TroubleKind::Missing);
+                self.generation == generation && is_home && !self.has_save_problem(SaveProblemKind::Missing);
             return if is_repeated { Verdict::Done } else { Verdict::Fenced };
         }
         let is_current = self.is_current(now.epoch);
         if !self.follows(head.map(|it| it.id), now) || (continues && is_current && !is_home) {
             return Verdict::Changed;
         }
-        if is_current && continues && self.has_trouble(TroubleKind::Missing) {
-            // The request may be older than the report. A copy that has reappeared is saved first, which ends the trouble.
+        if is_current && continues && self.has_save_problem(SaveProblemKind::Missing) {
+            // The request may be older than the report. A copy that has reappeared is saved first, which ends the problem.
             return Verdict::Unavailable;
         }
         let leaves_home =
@@ -233,16 +235,17 @@ impl FilesRecord {
             }
         }
         if leaves_home && !self.may_resume(on_loss, now.home) {
-            if now.home == HomeState::Present && self.trouble.is_none() && is_current && !is_home {
+            if now.home == HomeState::Present && self.save_problem.is_none() && is_current && !is_home {
                 // It has reopened the record since this start was placed, and is about to close it.
                 return Verdict::Wait;
             }
             let may_be_claimed = self.may_be_claimed(on_loss);
-            let Some(trouble) = self.trouble.as_mut().filter(|_| may_be_claimed) else {
+            let Some(save_problem) = self.save_problem.as_mut().filter(|_| may_be_claimed) else {
                 return Verdict::Unavailable;
             };
-            let (_, since_ms) = trouble.claim.filter(|(by, _)| *by == token).unwrap_or((token, now.now_ms));
-            trouble.claim = Some((token, since_ms));
+            let (_, since_ms) =
+                save_problem.claim.filter(|(by, _)| *by == token).unwrap_or((token, now.now_ms));
+            save_problem.claim = Some((token, since_ms));
             if now.now_ms < since_ms.saturating_add(claim_ms) {
                 return Verdict::Wait;
             }
@@ -253,13 +256,13 @@ impl FilesRecord {
             self.loss = Some(Loss { at_ms: now.now_ms, drone, resumed_from: head });
             (self.abandoned, self.needs_marker) = (self.generation, true);
         }
-        // A home that starts the key and still cannot save it stays in trouble.
-        self.trouble.take_if(|_| !continues);
+        // A home that starts the key and still cannot save it stays failing.
+        self.save_problem.take_if(|_| !continues);
         self.open_at(token, head, now);
         Verdict::Done
     }
 
-    fn replace(&mut self, parent: Option<SaveId>, save: Save, now: &Circumstances) -> Verdict {
+    fn replace(&mut self, parent: Option<SaveId>, save: Save, now: &ChangeContext) -> Verdict {
         let lock = now.holding.filter(|holding| holding.on_loss.is_none());
         let generation = lock.map(|lock| Generation { epoch: now.epoch, token: lock.token });
         if generation != Some(save.id.generation) || self.generation >= save.id.generation {
@@ -284,7 +287,7 @@ impl FilesRecord {
     }
 
     /// Whether a writer that builds on this save loses nothing that the record knows of.
-    fn follows(&self, head: Option<SaveId>, now: &Circumstances) -> bool {
+    fn follows(&self, head: Option<SaveId>, now: &ChangeContext) -> bool {
         if self.is_current(now.epoch) { head == self.head_id() } else { head >= self.head_id() }
     }
 
@@ -292,18 +295,18 @@ impl FilesRecord {
         if !self.is_current(generation.epoch) {
             // What became of earlier backends is not known, whichever epoch they are taken to be of.
             self.abandoned = Generation { token: generation.token.saturating_sub(1), ..generation };
-            (self.collection, self.trouble) = (None, None);
+            (self.collection, self.save_problem) = (None, None);
         }
         self.generation = generation;
     }
 
-    fn open_at(&mut self, token: u64, head: Option<Save>, now: &Circumstances) {
+    fn open_at(&mut self, token: u64, head: Option<Save>, now: &ChangeContext) {
         self.enter(Generation { epoch: now.epoch, token });
         (self.head, self.home, self.is_open) = (head, now.caller.clone(), true);
     }
 
-    fn set_head(&mut self, save: Save, now: &Circumstances) {
-        (self.head, self.needs_marker, self.trouble) = (Some(save), false, None);
+    fn set_head(&mut self, save: Save, now: &ChangeContext) {
+        (self.head, self.needs_marker, self.save_problem) = (Some(save), false, None);
         let at_ms = now.now_ms.saturating_add(COLLECTION_DELAY_MS);
         self.collection.take_if(|due| due.at_ms > at_ms);
         self.collection.get_or_insert(Collection { at_ms, anchor: save.id });
@@ -313,7 +316,7 @@ impl FilesRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::files::{Fate, Here, Note, Writes};
+    use crate::files::{CopyVerdict, Here, Note, Writes};
 
     fn save(token: u64, kind: SaveKind) -> Save {
         let id = SaveId { generation: Generation { epoch: 1, token }, sequence: 0 };
@@ -321,8 +324,8 @@ mod tests {
     }
 
     /// The backend with this token asks, on the drone with this data id.
-    fn asks(data_id: &str, epoch: u64, token: u64) -> Circumstances {
-        Circumstances {
+    fn asks(data_id: &str, epoch: u64, token: u64) -> ChangeContext {
+        ChangeContext {
             now_ms: 0,
             index: token,
             epoch,
@@ -343,9 +346,10 @@ mod tests {
         record
     }
 
-    fn report(record: &mut FilesRecord, kind: TroubleKind) {
-        let trouble = FilesChange::Trouble { generation: record.generation, kind, message: String::new() };
-        assert_eq!(record.change(&trouble, &asks("a", 1, 5)), Verdict::Done);
+    fn report(record: &mut FilesRecord, kind: SaveProblemKind) {
+        let save_problem =
+            FilesChange::SaveProblem { generation: record.generation, kind, message: String::new() };
+        assert_eq!(record.change(&save_problem, &asks("a", 1, 5)), Verdict::Done);
     }
 
     fn commit(record: &mut FilesRecord, token: u64, kind: SaveKind) -> Verdict {
@@ -375,7 +379,7 @@ mod tests {
     #[test]
     fn no_later_save_acknowledges_writes_after_a_loss_a_reboot_or_a_take_over() {
         let (mut lost, mut rebooted, mut taken) = (open(), open(), open());
-        let elsewhere = Circumstances { home: HomeState::Gone, ..asks("b", 1, 7) };
+        let elsewhere = ChangeContext { home: HomeState::Gone, ..asks("b", 1, 7) };
         lost.change(&FilesChange::Open { token: 7, head: None, continues: false }, &elsewhere);
         lost.change(&FilesChange::Commit { parent: None, save: save(7, SaveKind::Resume) }, &elsewhere);
         rebooted
@@ -394,14 +398,14 @@ mod tests {
         let claim = |record: &mut FilesRecord, now_ms| {
             let holding = Some(Holding { token: 7, on_loss: Some(OnLoss::Resume), claim_ms: 10 });
             let open = FilesChange::Open { token: 7, head: None, continues: false };
-            record.change(&open, &Circumstances { now_ms, holding, ..asks("b", 1, 7) })
+            record.change(&open, &ChangeContext { now_ms, holding, ..asks("b", 1, 7) })
         };
         assert_eq!(claim(&mut record, 0), Verdict::Wait);
-        report(&mut record, TroubleKind::Failing);
+        report(&mut record, SaveProblemKind::Failing);
         assert_eq!(claim(&mut record, 0), Verdict::Wait);
-        report(&mut record, TroubleKind::Pending);
+        report(&mut record, SaveProblemKind::Pending);
         assert_eq!(claim(&mut record, 10), Verdict::Unavailable);
-        report(&mut record, TroubleKind::Failing);
+        report(&mut record, SaveProblemKind::Failing);
         assert_eq!(claim(&mut record, 20), Verdict::Wait);
         assert_eq!(claim(&mut record, 30), Verdict::Done);
     }
@@ -409,39 +413,39 @@ mod tests {
     #[test]
     fn a_late_report_of_a_failed_save_leaves_a_copy_missing() {
         let mut record = open();
-        report(&mut record, TroubleKind::Missing);
-        report(&mut record, TroubleKind::Failing);
-        assert!(record.has_trouble(TroubleKind::Missing));
+        report(&mut record, SaveProblemKind::Missing);
+        report(&mut record, SaveProblemKind::Failing);
+        assert!(record.has_save_problem(SaveProblemKind::Missing));
     }
 
     #[test]
     fn an_open_is_not_repeated_once_the_copy_is_missing() {
         let mut record = open();
         assert_eq!(record.change(&OPEN, &asks("a", 1, 5)), Verdict::Done);
-        report(&mut record, TroubleKind::Missing);
+        report(&mut record, SaveProblemKind::Missing);
         assert_eq!(record.change(&OPEN, &asks("a", 1, 5)), Verdict::Fenced);
     }
 
     #[test]
     fn a_late_open_does_not_continue_on_a_copy_that_is_missing() {
         let mut record = open();
-        report(&mut record, TroubleKind::Missing);
+        report(&mut record, SaveProblemKind::Missing);
         let continues = FilesChange::Open { token: 7, head: None, continues: true };
         assert_eq!(record.change(&continues, &asks("a", 1, 7)), Verdict::Unavailable);
-        assert!(record.has_trouble(TroubleKind::Missing));
+        assert!(record.has_save_problem(SaveProblemKind::Missing));
     }
 
     #[test]
     fn a_closed_copy_is_the_home_of_an_open_record_from_a_backup_unless_the_store_outdates_that() {
         let here = Here { data_id: "a", boot_id: "1" };
-        let fate = |head: Option<Save>| {
+        let copy_verdict = |head: Option<Save>| {
             let base = head.map(|head| head.id);
             let note =
                 Note { data_id: "a".into(), boot_id: "1".into(), base, opened: None, is_synced: false };
-            note.fate(&open(), head, 2, here)
+            note.copy_verdict(&open(), head, 2, here)
         };
-        assert_eq!(fate(None), Fate::Home);
-        assert_eq!(fate(Some(save(5, SaveKind::End))), Fate::Equal);
+        assert_eq!(copy_verdict(None), CopyVerdict::Home);
+        assert_eq!(copy_verdict(Some(save(5, SaveKind::End))), CopyVerdict::Equal);
     }
 
     #[test]
@@ -449,15 +453,18 @@ mod tests {
         let (mut record, base) = (FilesRecord::default(), Some(save(5, SaveKind::End).id));
         assert_eq!(record.change(&FilesChange::Reopen { head: None }, &asks("a", 2, 9)), Verdict::Done);
         let note = Note { data_id: "a".into(), boot_id: "1".into(), base, opened: None, is_synced: false };
-        assert_eq!(note.fate(&record, None, 2, Here { data_id: "a", boot_id: "1" }), Fate::Home);
+        assert_eq!(
+            note.copy_verdict(&record, None, 2, Here { data_id: "a", boot_id: "1" }),
+            CopyVerdict::Home
+        );
     }
 
     #[test]
-    fn a_new_epoch_forgets_the_trouble_of_the_home_in_the_backup() {
+    fn a_new_epoch_forgets_the_save_problem_of_the_home_in_the_backup() {
         let mut record = open();
-        report(&mut record, TroubleKind::Missing);
+        report(&mut record, SaveProblemKind::Missing);
         assert_eq!(record.change(&FilesChange::Reopen { head: None }, &asks("b", 2, 9)), Verdict::Done);
-        assert_eq!(record.trouble, None);
+        assert_eq!(record.save_problem, None);
     }
 
     #[test]
@@ -478,7 +485,7 @@ mod tests {
             let holding = Some(Holding { token: 7, on_loss: Some(on_loss), claim_ms: 0 });
             let open = FilesChange::Open { token: 7, head: Some(save(5, kind)), continues: false };
             let mut record = FilesRecord::default();
-            let verdict = record.change(&open, &Circumstances { handover, holding, ..asks("b", 2, 7) });
+            let verdict = record.change(&open, &ChangeContext { handover, holding, ..asks("b", 2, 7) });
             assert_eq!(record.needs_marker, record.loss.is_some());
             (verdict, record.loss.is_some())
         };
@@ -501,7 +508,7 @@ mod tests {
     fn a_restore_over_unsaved_files_is_a_loss() {
         let (mut record, restore) = (open(), save(7, SaveKind::Restore));
         let holding = Some(Holding { token: 7, on_loss: None, claim_ms: 0 });
-        let operator = Circumstances { caller: None, holding, ..asks("a", 1, 7) };
+        let operator = ChangeContext { caller: None, holding, ..asks("a", 1, 7) };
         record.change(&FilesChange::Replace { parent: None, save: restore }, &operator);
         assert_eq!(record.loss.and_then(|loss| loss.resumed_from), Some(restore));
     }
@@ -511,7 +518,7 @@ mod tests {
         let (mut record, end, restore) = (open(), save(5, SaveKind::End), save(7, SaveKind::Restore));
         record.change(&FilesChange::Commit { parent: None, save: end }, &asks("a", 1, 5));
         let holding = Some(Holding { token: 7, on_loss: None, claim_ms: 0 });
-        let operator = Circumstances { caller: None, holding, ..asks("a", 1, 7) };
+        let operator = ChangeContext { caller: None, holding, ..asks("a", 1, 7) };
         let replace = FilesChange::Replace { parent: Some(end.id), save: restore };
         assert_eq!(record.change(&replace, &operator), Verdict::Done);
         assert_eq!(record.collection.map(|due| due.anchor), Some(restore.id));

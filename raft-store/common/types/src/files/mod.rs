@@ -13,10 +13,10 @@ mod save;
 mod writes;
 
 pub use authority::Sender;
-pub use change::{Circumstances, FilesChange, Handover, Holding, Verdict};
+pub use change::{ChangeContext, FilesChange, Handover, Holding, Verdict};
 pub use config::{EVERY_SECONDS_MAX, FilesConfig, OnLoss, SaveMode};
 pub use error::FilesError;
-pub use note::{Fate, Here, Note};
-pub use record::{Collection, FilesRecord, Home, HomeState, Loss, Trouble, TroubleKind, Whereabouts};
+pub use note::{CopyVerdict, Here, Note};
+pub use record::{Collection, FilesRecord, Home, HomeState, Loss, SaveProblem, SaveProblemKind, StartScope};
 pub use save::{Generation, Save, SaveId, SaveKind};
 pub use writes::Writes;

@@ -1,6 +1,6 @@
 //! What a drone knows of its copy of a key's files, and what the copy is good for.
 
-use super::{FilesRecord, Generation, Save, SaveId, TroubleKind};
+use super::{FilesRecord, Generation, Save, SaveId, SaveProblemKind};
 use serde::{Deserialize, Serialize};
 
 /// It is stored beside the copy, and is renamed and deleted with it.
@@ -28,7 +28,7 @@ pub struct Here<'a> {
 
 /// What a copy is good for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Fate {
+pub enum CopyVerdict {
     /// It is the key's files, and may be ahead of the head. A start continues on it; without one it must be saved.
     Home,
     /// It equals the head.
@@ -41,7 +41,13 @@ pub enum Fate {
 
 impl Note {
     /// `head` is the result of [`FilesRecord::head_by`], and `epoch` that of the store.
-    pub fn fate(&self, record: &FilesRecord, head: Option<Save>, epoch: u64, here: Here<'_>) -> Fate {
+    pub fn copy_verdict(
+        &self,
+        record: &FilesRecord,
+        head: Option<Save>,
+        epoch: u64,
+        here: Here<'_>,
+    ) -> CopyVerdict {
         let is_current = record.is_current(epoch);
         // No one takes the place of an open home without a save that outdates it, so this holds for a record from a backup too.
         let is_home =
@@ -51,14 +57,14 @@ impl Note {
         let Some(opened) = self.opened else {
             // A late `Reopen` may have opened the record after the store had shown this copy to be saved.
             let is_ahead = is_home && is_current && self.base > head.map(|head| head.id);
-            if is_ahead && is_whole && !record.has_trouble(TroubleKind::Missing) {
-                return Fate::Home;
+            if is_ahead && is_whole && !record.has_save_problem(SaveProblemKind::Missing) {
+                return CopyVerdict::Home;
             }
             return match has_base && is_whole {
                 // The drone ended between the log's entry and its own note. A copy in place of a missing one is no such case.
-                true if is_home && !record.has_trouble(TroubleKind::Missing) => Fate::Home,
-                true => Fate::Equal,
-                false => Fate::Outdated,
+                true if is_home && !record.has_save_problem(SaveProblemKind::Missing) => CopyVerdict::Home,
+                true => CopyVerdict::Equal,
+                false => CopyVerdict::Outdated,
             };
         };
         let written = head.map(|head| head.id.generation);
@@ -66,11 +72,11 @@ impl Note {
         let is_closed = head.is_some_and(|head| head.closes(opened));
         let was_closed = is_current && written > Some(opened) && opened > record.abandoned;
         match () {
-            () if is_usable && is_home => Fate::Home,
-            () if is_usable && is_closed => Fate::Equal,
-            () if is_usable && !is_current => Fate::Home,
-            () if is_closed || was_closed => Fate::Outdated,
-            () => Fate::Unsaved,
+            () if is_usable && is_home => CopyVerdict::Home,
+            () if is_usable && is_closed => CopyVerdict::Equal,
+            () if is_usable && !is_current => CopyVerdict::Home,
+            () if is_closed || was_closed => CopyVerdict::Outdated,
+            () => CopyVerdict::Unsaved,
         }
     }
 

@@ -24,7 +24,8 @@ pub struct FilesRecord {
     /// An object of the head is missing or corrupt. The next save reuses nothing.
     pub is_damaged: bool,
     /// Why the home has not saved its changes.
-    pub trouble: Option<Trouble>,
+    #[serde(rename = "trouble")]
+    pub save_problem: Option<SaveProblem>,
     /// The last time that the key went on without its home.
     pub loss: Option<Loss>,
     /// The next deletion of objects that no kept save needs.
@@ -42,8 +43,8 @@ pub struct Home {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
-pub struct Trouble {
-    pub kind: TroubleKind,
+pub struct SaveProblem {
+    pub kind: SaveProblemKind,
     /// For people.
     pub message: String,
     pub since_ms: u64,
@@ -52,7 +53,7 @@ pub struct Trouble {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
-pub enum TroubleKind {
+pub enum SaveProblemKind {
     /// The home cannot write to the store, or cannot read its own disk.
     Failing,
     /// The directory exceeds a limit. The key stays at home.
@@ -93,7 +94,7 @@ pub enum HomeState {
 
 /// Where a free key may start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Whereabouts {
+pub enum StartScope {
     /// On any drone of its store, preferably at home.
     Anywhere,
     OnlyAtHome,
@@ -122,8 +123,8 @@ impl FilesRecord {
         !self.is_open && self.head.is_some_and(|head| head.kind == SaveKind::Delete)
     }
 
-    pub fn has_trouble(&self, kind: TroubleKind) -> bool {
-        self.trouble.as_ref().is_some_and(|trouble| trouble.kind == kind)
+    pub fn has_save_problem(&self, kind: SaveProblemKind) -> bool {
+        self.save_problem.as_ref().is_some_and(|save_problem| save_problem.kind == kind)
     }
 
     /// The save to start from. `largest` is the store's, which is needed only if the record is not current. A store that lacks the
@@ -135,33 +136,34 @@ impl FilesRecord {
 
     /// Whether the open home may be given up at once.
     pub(super) fn may_resume(&self, on_loss: OnLoss, home: HomeState) -> bool {
-        let is_lost = home == HomeState::Gone || self.has_trouble(TroubleKind::Missing);
+        let is_lost = home == HomeState::Gone || self.has_save_problem(SaveProblemKind::Missing);
         home == HomeState::Declared || (is_lost && on_loss == OnLoss::Resume)
     }
 
     /// Whether a home that lives may be given up, once another drone has waited for it.
     pub(super) fn may_be_claimed(&self, on_loss: OnLoss) -> bool {
-        on_loss == OnLoss::Resume && self.has_trouble(TroubleKind::Failing)
+        on_loss == OnLoss::Resume && self.has_save_problem(SaveProblemKind::Failing)
     }
 
     /// `can_start`: the home takes the key. `has_failed`: the key's last start has failed there.
-    pub fn whereabouts(
+    pub fn start_scope(
         &self,
         on_loss: OnLoss,
         home: HomeState,
         can_start: bool,
         has_failed: bool,
-    ) -> Whereabouts {
+    ) -> StartScope {
         if !self.is_open || self.may_resume(on_loss, home) {
-            return Whereabouts::Anywhere;
+            return StartScope::Anywhere;
         }
-        let can_start = can_start && home == HomeState::Present && !self.has_trouble(TroubleKind::Missing);
+        let can_start =
+            can_start && home == HomeState::Present && !self.has_save_problem(SaveProblemKind::Missing);
         match (can_start, has_failed) {
-            (true, false) => Whereabouts::OnlyAtHome,
-            _ if self.may_be_claimed(on_loss) => Whereabouts::Anywhere,
-            // Without trouble the record is about to be closed, and then the key can try another drone.
-            (true, true) if self.trouble.is_some() => Whereabouts::OnlyAtHome,
-            _ => Whereabouts::Unavailable,
+            (true, false) => StartScope::OnlyAtHome,
+            _ if self.may_be_claimed(on_loss) => StartScope::Anywhere,
+            // Without a problem the record is about to be closed, and then the key can try another drone.
+            (true, true) if self.save_problem.is_some() => StartScope::OnlyAtHome,
+            _ => StartScope::Unavailable,
         }
     }
 }

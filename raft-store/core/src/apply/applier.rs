@@ -16,7 +16,8 @@ use std::collections::BTreeSet;
 /// Number of the `Spawn` action within its entry. `Terminate` actions are numbered from 1.
 pub(super) const SPAWN_SUB: u32 = 0;
 
-pub(super) struct Step<'s, 'b, R: ReadState + ?Sized> {
+/// Applies one entry. Each file of this folder adds the methods for its commands.
+pub(super) struct Applier<'s, 'b, R: ReadState + ?Sized> {
     pub(super) txn: &'s mut Txn<'b, R>,
     pub(super) at: Position,
     /// Cluster time of this entry, in milliseconds.
@@ -50,7 +51,7 @@ pub(super) fn count_down(count: &mut u64, what: &str) -> Result<(), StateError> 
     Ok(())
 }
 
-impl<'s, 'b, R: ReadState + ?Sized> Step<'s, 'b, R> {
+impl<'s, 'b, R: ReadState + ?Sized> Applier<'s, 'b, R> {
     pub(super) fn new(
         txn: &'s mut Txn<'b, R>,
         at: Position,
@@ -224,7 +225,7 @@ impl<'s, 'b, R: ReadState + ?Sized> Step<'s, 'b, R> {
         Ok(())
     }
 
-    pub(super) fn next_terminate_place(&mut self) -> (u64, u32) {
+    pub(super) fn next_terminate_key(&mut self) -> (u64, u32) {
         let sub = self.next_terminate_sub;
         self.next_terminate_sub += 1;
         (self.at.index, sub)
