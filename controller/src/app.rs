@@ -153,9 +153,11 @@ pub fn spawn_until(
 impl App {
     /// Starts the shared tasks. They end when `stopping` is cancelled.
     pub fn start(store: Store, settings: Settings, stopping: CancellationToken) -> Self {
-        let (wakeups, closed_sessions) = (Wakeups::default(), ClosedSessions::default());
+        let wakeups = Wakeups::default();
+        let closed_sessions = ClosedSessions::default();
         store.listen({
-            let (wakeups, closed_sessions) = (wakeups.clone(), closed_sessions.clone());
+            let wakeups = wakeups.clone();
+            let closed_sessions = closed_sessions.clone();
             move |effects| {
                 closed_sessions.follow(effects);
                 wakeups.wake(effects);

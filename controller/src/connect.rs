@@ -339,7 +339,8 @@ pub async fn connect(
                 if let Some(template) = plan.template {
                     if let Some(ttl_ms) = plan.key_url_ttl_ms {
                         // A replay has the key that was generated for the first attempt.
-                        let (key, secret) = (&body.key, body.secret_token.clone().unwrap_or_default());
+                        let key = &body.key;
+                        let secret = body.secret_token.clone().unwrap_or_default();
                         let url = template.key_url(
                             &cluster.token_secret,
                             key,

@@ -183,7 +183,8 @@ pub fn due_starts<R: ReadState>(
     rng: &mut impl Rng,
 ) -> Result<Vec<PlacedStart>, StateError> {
     let now_ms = presence.now_ms;
-    let (mut starts, mut load) = (Vec::new(), in_flight(view, now_ms, started)?);
+    let mut starts = Vec::new();
+    let mut load = in_flight(view, now_ms, started)?;
     let mut awaited = Vec::new();
     if !are_frozen(view, now_ms)? {
         for queue in [StartQueue::Kept, StartQueue::Alarms] {

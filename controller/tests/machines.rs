@@ -77,7 +77,8 @@ impl Site {
         for (name, text) in authority.files() {
             fs::write(dir.path().join(name), text).unwrap();
         }
-        let (data_dir, public) = (OnceLock::new(), free_addr());
+        let data_dir = OnceLock::new();
+        let public = free_addr();
         let server = Server::start_with(TOKENS, |settings| {
             settings.authority_dir = Some(dir.path().to_owned());
             settings.audit_log = Some(dir.path().join("audit.log"));
@@ -117,8 +118,8 @@ impl Site {
 
     /// Admits a machine with a join token of its own, which is called `for-NAME`.
     async fn admit(&self, name: &str, roles: &[&str]) -> (Joiner, Value) {
-        let (token, joiner) =
-            (self.join_token(&format!("for-{name}"), roles).await, Joiner::new(name, roles));
+        let token = self.join_token(&format!("for-{name}"), roles).await;
+        let joiner = Joiner::new(name, roles);
         let (status, joined) = self.try_join(&token, &joiner).await;
         assert_eq!(status, 200, "{joined}");
         (joiner, joined)
@@ -147,7 +148,8 @@ impl Site {
     }
 
     async fn assert_unauthorized(&self, what: &str, token: &str, routes: &[&str]) {
-        let (before, joiner) = (self.state(), Joiner::new("stranger", &["drone"]));
+        let before = self.state();
+        let joiner = Joiner::new("stranger", &["drone"]);
         for route in routes {
             let (status, response) = self.ask(token, route, joiner.body(route)).await;
             assert_eq!((status, &response["code"]), (401, &json!("Unauthorized")), "{what}: {route}");
@@ -244,8 +246,8 @@ async fn a_machine_can_drain_its_drone_but_not_undo_that() {
     let (machine, _) = site.admit("worker", &["drone"]).await;
     let handshake = json!({"version": {"version": "1", "git_hash": "x"}, "name": "dr-worker",
         "incarnation": "one", "data_id": "disk"});
-    let (path, token) =
-        (format!("/ctrl/c/{CLUSTER}/drone-socket"), program_token(&machine.seed, ProgramToken::Drone));
+    let path = format!("/ctrl/c/{CLUSTER}/drone-socket");
+    let token = program_token(&machine.seed, ProgramToken::Drone);
     let _socket = Client::open_with_token(&site.server, &path, &token, Some(handshake)).await.unwrap();
     let is_draining = || {
         let found = site.server.store.local().view.drone_by_name(CLUSTER, "dr-worker").unwrap();
@@ -366,7 +368,8 @@ async fn removing_and_leaving_revoke_the_tokens_of_that_machine_alone() {
 async fn a_join_is_audited_and_leaves_no_secret_in_the_data_a_backup_or_the_audit_log() {
     const TOKEN_NAME: &str = "token-of-the-audit";
     let site = Site::start().await;
-    let (token, joiner) = (site.join_token(TOKEN_NAME, &ALL_ROLES).await, Joiner::new("one", &ALL_ROLES));
+    let token = site.join_token(TOKEN_NAME, &ALL_ROLES).await;
+    let joiner = Joiner::new("one", &ALL_ROLES);
     // The body of a refused request has a seed too.
     let misnamed = Joiner { name: "Not a name".to_owned(), ..joiner.clone() };
     assert_eq!(site.try_join(&token, &misnamed).await.0, 400);
@@ -411,8 +414,10 @@ async fn a_join_is_audited_and_leaves_no_secret_in_the_data_a_backup_or_the_audi
 async fn the_listener_for_the_internet_serves_no_route_of_machines() {
     let site = Site::start().await;
     let (machine, _) = site.admit("one", &ALL_ROLES).await;
-    let (join_token, own_token) = (site.join_token("open", &ALL_ROLES).await, machine.token());
-    let (client, joiner) = (reqwest::Client::new(), Joiner::new("two", &["drone"]));
+    let join_token = site.join_token("open", &ALL_ROLES).await;
+    let own_token = machine.token();
+    let client = reqwest::Client::new();
+    let joiner = Joiner::new("two", &["drone"]);
     let joins = JOIN_ROUTES.map(|route| (route, &join_token));
     for (route, token) in joins.into_iter().chain(OWN_ROUTES.map(|route| (route, &own_token))) {
         let (method, path) = route.split_once(' ').unwrap();

@@ -47,7 +47,8 @@ fn row(line: &str) -> Option<(u16, Socket)> {
     let hex = |text| u64::from_str_radix(text, 16).ok();
     let mut fields = line.split_ascii_whitespace().skip(1);
     let port = u16::from_str_radix(fields.next()?.rsplit_once(':')?.1, 16).ok()?;
-    let (peer, state) = (fields.next()?, u8::from_str_radix(fields.next()?, 16).ok()?);
+    let peer = fields.next()?;
+    let state = u8::from_str_radix(fields.next()?, 16).ok()?;
     let (unsent, unread) = fields.next()?.split_once(':')?;
     let id = |unread: Option<&str>| BuildHasherDefault::<DefaultHasher>::new().hash_one((peer, unread));
     let socket = match state {
@@ -211,7 +212,8 @@ pub fn poll(backends: &BTreeMap<String, Arc<Polled>>) -> Vec<(String, u64, Optio
     }
     let mut found = Vec::with_capacity(backends.len());
     for (pid, backends) in namespaces {
-        let (net, mut counters) = (net_of(pid), None);
+        let net = net_of(pid);
+        let mut counters = None;
         // The machine's own counters change all the time, and one scan serves all processes.
         if let (Some(_), [(id, polled)]) = (pid, backends.as_slice()) {
             let read = std::fs::read_to_string(net.join("snmp")).ok().and_then(|snmp| Counters::parse(&snmp));
@@ -294,7 +296,8 @@ mod tests {
         for sends in ["08 00000100:00000000", "01 00000100:00010000", "01 00000000:00000100"] {
             assert_eq!(socket(sends), socket("01 00000000:00000000"), "{sends}");
         }
-        let (full, reading) = (socket("01 00000000:00010000"), socket("01 00000000:0000F000"));
+        let full = socket("01 00000000:00010000");
+        let reading = socket("01 00000000:0000F000");
         assert!(matches!((full, reading), (Some(Socket::Stalled(a)), Some(Socket::Stalled(b))) if a != b));
         assert_eq!(socket("06 00000000:00000000 03:00000000"), None, "its age is not known");
     }
@@ -350,7 +353,8 @@ mod tests {
         let scan_port = |pid, port| scan(pid, [port].into_iter()).unwrap().remove(&port).unwrap();
         check(None, &scan_port);
         // As a drone does, this thread scans a container from outside its namespace.
-        let ((ask, asked), (respond, responses)) = (mpsc::channel(), mpsc::channel());
+        let (ask, asked) = mpsc::channel();
+        let (respond, responses) = mpsc::channel();
         let container = std::thread::spawn(move || {
             if enter_new_namespace() {
                 check(Some(nix::unistd::gettid().as_raw()), &|pid, port| {
@@ -460,7 +464,8 @@ mod tests {
 
     #[test]
     fn a_namespace_that_is_gone_is_said_and_leaves_the_others() {
-        let (here, gone) = (ScanTarget { pid: None, port: 1 }, ScanTarget { pid: Some(i32::MAX), port: 1 });
+        let here = ScanTarget { pid: None, port: 1 };
+        let gone = ScanTarget { pid: Some(i32::MAX), port: 1 };
         let found = poll(&polled(&[here, gone]));
         assert_eq!(found.iter().map(|(_, _, seen)| seen.is_some()).collect::<Vec<_>>(), [true, false]);
     }

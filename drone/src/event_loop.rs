@@ -245,7 +245,8 @@ impl EventLoop {
 
     fn step(&mut self, input: Input) {
         let effects = self.agent.step(input, self.clock.now_ms());
-        let (renewal_room_ms, digest) = (self.agent.renewal_room_ms(), self.agent.backends_digest());
+        let renewal_room_ms = self.agent.renewal_room_ms();
+        let digest = self.agent.backends_digest();
         self.holdings.send_replace(Holdings { renewal_room_ms, digest });
         for effect in effects {
             self.carry_out(effect);
@@ -462,7 +463,8 @@ impl EventLoop {
         let Some(running) = self.running.get_mut(&backend) else { return };
         running.stop_probing();
         let (address, Some(live)) = (running.address, running.live.clone()) else { return };
-        let (events, secret) = (self.events.clone(), self.agent.proxy_secret(&backend).map(str::to_owned));
+        let events = self.events.clone();
+        let secret = self.agent.proxy_secret(&backend).map(str::to_owned);
         let prober = tokio::spawn(async move {
             let problem =
                 liveness::until_failed(&backend, address, secret.as_deref(), &live, &polled.probes).await;
@@ -484,7 +486,9 @@ impl EventLoop {
 
     /// Does something with the disk, and passes on what comes of it; `failed` if it panics.
     fn ask_disk(&self, work: impl FnOnce(BackendsDir) -> Event + Send + 'static, failed: Event) {
-        let (dirs, events, disk) = (self.dirs.clone(), self.events.clone(), self.disk.clone());
+        let dirs = self.dirs.clone();
+        let events = self.events.clone();
+        let disk = self.disk.clone();
         tokio::spawn(async move {
             let done = disk.run(move || work(dirs)).await;
             // Without a listener the drone is ending.
@@ -503,7 +507,8 @@ impl EventLoop {
             }
         };
         let mut options = spawn.options;
-        let (lease, live) = (options.lease.take(), options.live.take());
+        let lease = options.lease.take();
+        let live = options.live.take();
         let record = Record {
             boot_id: self.boot.id.clone(),
             data_id: Some(self.boot.data_id.clone()),
@@ -582,7 +587,9 @@ impl EventLoop {
     }
 
     fn connect(&mut self, backend: String) {
-        let (dirs, events, id) = (self.dirs.clone(), self.events.clone(), backend.clone());
+        let dirs = self.dirs.clone();
+        let events = self.events.clone();
+        let id = backend.clone();
         let disk = self.disk.clone();
         let task = tokio::spawn(async move {
             let event = match reach(&dirs, &id, &disk).await {
@@ -598,7 +605,8 @@ impl EventLoop {
         if let Some(connecting) = self.connecting.remove(&backend) {
             connecting.abort();
         }
-        let (events, end_left) = (self.events.clone(), self.runtime.end_left(backend.clone()));
+        let events = self.events.clone();
+        let end_left = self.runtime.end_left(backend.clone());
         self.unexamined.remove(&backend);
         tokio::spawn(async move {
             let left = end_left.await;
@@ -613,7 +621,8 @@ impl EventLoop {
         self.running.insert(backend.clone(), running);
         let socket = self.add_socket(&backend, spawn.key.clone(), spawn.token, spawn.options.clone());
         self.show_deadline(&backend, desired);
-        let (files_config, proxy_secret) = (spawn.options.files, spawn.options.proxy_secret.clone());
+        let files_config = spawn.options.files;
+        let proxy_secret = spawn.options.proxy_secret.clone();
         let watched = (address, spawn.options);
         let spec = BackendSpec {
             id: spawn.backend,
@@ -669,7 +678,8 @@ impl EventLoop {
     /// Tidies the backends' directories, beside everything else. Once at a time: the disk may hang.
     fn tidy(&self) {
         let Ok(turn) = Arc::clone(&self.tidying).try_lock_owned() else { return };
-        let (dirs, in_use) = (self.dirs.clone(), self.agent.in_use().cloned().collect());
+        let dirs = self.dirs.clone();
+        let in_use = self.agent.in_use().cloned().collect();
         tokio::task::spawn_blocking(move || {
             let _turn = turn;
             if let Err(e) = dirs.tidy(&in_use) {
@@ -684,7 +694,8 @@ impl EventLoop {
             return;
         }
         self.looking = true;
-        let (polled, events) = (self.polled.clone(), self.events.clone());
+        let polled = self.polled.clone();
+        let events = self.events.clone();
         tokio::spawn(async move {
             // Not in line with what waits for the disk.
             let found = tokio::task::spawn_blocking(move || poll(&polled)).await.unwrap_or_default();

@@ -26,7 +26,8 @@ pub const STATUS_BYTES: usize = 12;
 /// Waits until the backend is ready; false if it does not get so in time.
 pub async fn gets_ready(address: SocketAddr, options: &RunOptions, target: ScanTarget) -> bool {
     let limit = options.ready_timeout();
-    let (began, starting) = (Instant::now(), Arc::clone(&STARTING));
+    let began = Instant::now();
+    let starting = Arc::clone(&STARTING);
     let patience = ANSWER_TIMEOUT.min(limit);
     let mut backoff = BACKOFF;
     loop {

@@ -176,7 +176,8 @@ impl Session {
                 debug!("no controller answers");
             }
             for url in candidates {
-                let (started, previous_session) = (Instant::now(), self.session);
+                let started = Instant::now();
+                let previous_session = self.session;
                 let (url, end) = match self.open(&url, false).await {
                     Ok(opened) => self.keep(opened, &stop).await,
                     Err(error) => (url, error.into()),
@@ -288,7 +289,8 @@ impl Session {
         talk: impl Future<Output = End>,
     ) -> Result<Opened, (String, End)> {
         tokio::pin!(talk);
-        let (mut backoff, mut pause) = (BACKOFF, Duration::ZERO);
+        let mut backoff = BACKOFF;
+        let mut pause = Duration::ZERO;
         loop {
             let (other, is_optional) = tokio::select! {
                 end = &mut talk => return Err((url, end)),

@@ -111,13 +111,16 @@ impl Usage {
 
     /// Takes the result of a scan that ran `during` that time.
     pub fn scanned(&mut self, sockets: &[Socket], during: &Range<Instant>, probes: &[Probe]) -> PortActivity {
-        let (now, before) = (during.end, std::mem::take(&mut self.first_seen));
+        let now = during.end;
+        let before = std::mem::take(&mut self.first_seen);
         let last_scan = self.scanned_at.replace(during.start);
         let mut in_flight: Vec<_> = probes.iter().filter(|probe| probe.lasted_until(during.start)).collect();
         let is_abandoned =
             |probe: &&Probe| !probe.is_closed && last_scan.is_none_or(|at| probe.lasted_until(at));
         let mut abandoned: Vec<_> = probes.iter().filter(is_abandoned).collect();
-        let (mut open, mut is_certain, mut ages_ms) = (0, true, Vec::new());
+        let mut open = 0;
+        let mut is_certain = true;
+        let mut ages_ms = Vec::new();
         for socket in sockets {
             match *socket {
                 Socket::Open(id) => {

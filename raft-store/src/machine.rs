@@ -103,8 +103,8 @@ impl Applier {
     /// later membership, a new member would look removed.
     fn publish_members(&self, membership: &StoredMembership) -> io::Result<()> {
         let view = holdfast_core::view::View(&self.state);
-        let (used, format_level) =
-            (view.member_ids().map_err(io_error)?, view.format_level().map_err(io_error)?);
+        let used = view.member_ids().map_err(io_error)?;
+        let format_level = view.format_level().map_err(io_error)?;
         let members = membership.membership().nodes().map(|(id, node)| (*id, node.identity)).collect();
         self.members.send_replace(AppliedMembers { used, members, format_level });
         Ok(())
@@ -204,7 +204,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
-        let (applier, meta) = (self.applier.clone(), meta.clone());
+        let applier = self.applier.clone();
+        let meta = meta.clone();
         let work = move || {
             let (applied, _) = applier.state.applied().map_err(io_error)?;
             if applied >= meta.last_log_id {

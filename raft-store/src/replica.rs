@@ -279,7 +279,8 @@ impl Replica {
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(%error, "the replica did not stop cleanly");
         }
-        let (log, state) = (self.storage.log.clone(), self.storage.state.clone());
+        let log = self.storage.log.clone();
+        let state = self.storage.state.clone();
         let closed = tokio::task::spawn_blocking(move || {
             log.stop();
             state.make_durable()
@@ -322,7 +323,8 @@ impl Elector for Replica {
     async fn ask_to_lead(&self, request: TransferLeaderRequest<TypeConfig>) -> bool {
         let to = *request.to_node_id();
         let Some(node) = self.node(to) else { return false };
-        let (client, within) = (self.election_clients.get(to, node), self.election.timing.response());
+        let client = self.election_clients.get(to, node);
+        let within = self.election.timing.response();
         matches!(client.request(&Request::from(&request), within).await, Ok(Reply::Transferred(Ok(()))))
     }
 }

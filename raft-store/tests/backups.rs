@@ -63,7 +63,8 @@ async fn backups_are_of_one_instant_and_the_same_on_every_member() {
     hold(cluster.store(2), drone_id, "k", 2_000, 1_000).await;
     let stop = Arc::new(AtomicBool::new(false));
     // Changes the number of keys all the time: a backup that saw two instants would not count right.
-    let (store, stopped) = (cluster.store(1).clone(), stop.clone());
+    let store = cluster.store(1).clone();
+    let stopped = stop.clone();
     let writer = tokio::spawn(async move {
         let mut n = 0;
         while !stopped.load(Ordering::Relaxed) {
@@ -109,7 +110,8 @@ async fn an_abandoned_backup_ends_and_frees_its_place() {
     let drone_id = drone(cluster.store(1), "s1").await;
     hold(cluster.store(1), drone_id, "k", 1_000, 4_000).await;
     let store = cluster.store(1);
-    let (first, second) = (store.backup().await.unwrap(), store.backup().await.unwrap());
+    let first = store.backup().await.unwrap();
+    let second = store.backup().await.unwrap();
     assert!(store.backup().await.unwrap_err().to_string().contains("backups are in progress"));
     drop(first);
     // The place is free as soon as its thread has noticed.
@@ -532,7 +534,8 @@ async fn two_restores_of_one_backup_never_mix_and_added_members_agree() {
     save(old.store(1), &file).await;
     old.stop_all().await;
 
-    let (mut new, mut twin) = (Cluster::plan(10_000), Cluster::plan(10_000));
+    let mut new = Cluster::plan(10_000);
+    let mut twin = Cluster::plan(10_000);
     let first = restore(&options(&file, &new)).await.unwrap();
     let second = restore(&options(&file, &twin)).await.unwrap();
     assert_ne!(first.cluster_id, second.cluster_id);
@@ -576,7 +579,8 @@ async fn a_restore_keeps_backends_and_subdomains_with_their_namespace() {
     shop.key.namespace = "a".into();
     shop.spawn.as_mut().unwrap().subdomain = Some("shop".into());
     take(old.store(1), drone_id, "s1", Command::Acquire(shop)).await;
-    let (file, leader) = (old.dir.path().join("backup"), old.leader().await);
+    let file = old.dir.path().join("backup");
+    let leader = old.leader().await;
     assert_eq!(save(old.store(leader), &file).await.format_level, 1);
     old.stop_all().await;
     for _ in 0..2 {
@@ -601,8 +605,8 @@ async fn a_restore_with_a_shorter_lease_waits_for_the_backups_ceiling() {
     let file = old.dir.path().join("backup");
     let backup = save(old.store(1), &file).await;
     old.stop_all().await;
-    let (new, lease) =
-        (Cluster::plan(10_000), Some(backup.lease.with_expiry(backup.max_ttl_ms / 2).unwrap()));
+    let new = Cluster::plan(10_000);
+    let lease = Some(backup.lease.with_expiry(backup.max_ttl_ms / 2).unwrap());
     let restored = restore(&RestoreOptions { lease, ..options(&file, &new) }).await.unwrap();
     assert_eq!(restored.quarantine_ms, backup.max_ttl_ms);
 }

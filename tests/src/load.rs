@@ -64,7 +64,8 @@ impl Load {
         let clients = (0..count)
             .map(|i| {
                 let client = Client::new(urls.to_vec()).expect("URLs of controllers");
-                let (cluster, stop) = (cluster.to_owned(), Arc::clone(&stop));
+                let cluster = cluster.to_owned();
+                let stop = Arc::clone(&stop);
                 let name = format!("{name}-{i}");
                 tokio::spawn(async move { one(client, cluster, name, pause, &stop).await })
             })

@@ -318,7 +318,8 @@ async fn cluster_status_asks_each_controller_how_far_it_is() {
             "members":[{"id":2,"url":null,"peer_addr":"p:2","role":"follower","last_log":9,"applied":8,"lag":null}]}"#)
     })
     .await;
-    let (member_url, gone_url) = (member.url.clone(), closed_url().await);
+    let member_url = member.url.clone();
+    let gone_url = closed_url().await;
     // As a controller of version 0.3, it gives no verdict.
     let leader = Fake::start(move |_, asked| {
         if asked.line == "GET /ctrl/health" {
@@ -584,11 +585,9 @@ async fn a_closed_reader_of_stdout_is_no_error() {
 
 #[tokio::test]
 async fn settings_come_from_the_flags_then_the_environment_then_the_file() {
-    let (first, second, third) = (
-        Fake::start(|_, _| json(r#"{"keys":[]}"#)).await,
-        Fake::start(|_, _| json(r#"{"keys":[]}"#)).await,
-        Fake::start(|_, _| json(r#"{"keys":[]}"#)).await,
-    );
+    let first = Fake::start(|_, _| json(r#"{"keys":[]}"#)).await;
+    let second = Fake::start(|_, _| json(r#"{"keys":[]}"#)).await;
+    let third = Fake::start(|_, _| json(r#"{"keys":[]}"#)).await;
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(
         &file,

@@ -197,7 +197,8 @@ async fn an_import_commits_only_an_archive_and_says_if_that_empties_the_key() {
 
 #[tokio::test]
 async fn an_export_to_a_closed_pipe_ends_silently() {
-    let (site, controller) = (Site::new().await, Fake::start(|_, _| refusal(NotFound)).await);
+    let site = Site::new().await;
+    let controller = Fake::start(|_, _| refusal(NotFound)).await;
     // A shutdown holds even if another test's child has inherited the socket for a moment.
     let (reader, writer) = std::os::unix::net::UnixStream::pair().unwrap();
     reader.shutdown(std::net::Shutdown::Both).unwrap();

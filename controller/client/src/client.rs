@@ -486,7 +486,8 @@ impl Client {
         filter: Vec<(&'static str, Option<String>)>,
         page_rows: Option<usize>,
     ) -> impl Stream<Item = Result<T, ClientError>> + Send + use<T> {
-        let (client, call) = (self.clone(), self.get(path.iter().copied()));
+        let client = self.clone();
+        let call = self.get(path.iter().copied());
         rows(move |cursor| {
             let client = client.clone();
             let call = Call { query: query(filter.clone(), page_rows, cursor), ..call.clone() };

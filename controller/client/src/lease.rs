@@ -214,7 +214,8 @@ async fn renew(client: Client, held: HeldLock, state: watch::Sender<LeaseState>)
 async fn renew_once(client: &Client, held: &HeldLock, deadlines: Deadlines) -> Result<Deadlines, Lost> {
     sleep_until(deadlines.renew_at_ms).await;
     let left_ms = || deadlines.soft_at_ms.saturating_sub(boot_ms());
-    let (mut in_flight, mut asked) = (FuturesUnordered::new(), Vec::new());
+    let mut in_flight = FuturesUnordered::new();
+    let mut asked = Vec::new();
     loop {
         let url = client.transport.next_in_turn(&mut asked);
         // Only one attempt waits as long as the lease allows, so that they do not pile up during an outage.

@@ -44,7 +44,8 @@ async fn a_restore_or_deletion_is_retried_only_while_nothing_was_done() {
         _ => json(FILES),
     })
     .await;
-    let (client, request) = (client(&controller), FilesRequest::new("k", "n"));
+    let client = client(&controller);
+    let request = FilesRequest::new("k", "n");
     assert!(matches!(client.restore_files(&request).await, Err(ClientError::OutcomeUnknown { .. })));
     assert!(matches!(client.delete_files(&request).await, Err(ClientError::OutcomeUnknown { .. })));
     assert_eq!(client.save_files(&request).await.unwrap().state, FilesState::Saved);

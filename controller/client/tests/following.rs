@@ -55,7 +55,8 @@ async fn a_retry_after_a_lost_leader_has_the_same_idempotency_key() {
         let alive = Fake::start(|_, _| json(CONNECTED)).await;
         let client = client(&[&dying.url, &alive.url]);
         client.connect_to(&keyless()).await.unwrap();
-        let (first, second) = (dying.asked(), alive.asked());
+        let first = dying.asked();
+        let second = alive.asked();
         assert_eq!((first.len(), second.len()), (1, 1), "{bytes:?}");
         assert!(first[0].idempotency_key.is_some());
         assert_eq!(first[0].idempotency_key, second[0].idempotency_key);
@@ -184,10 +185,8 @@ async fn listings_have_all_pages_and_names_are_escaped() {
                 "allow_renew":true,"acquired_at":1,"expires_at":2,"expires_in_ms":1}}"#
         )
     };
-    let (first, second) = (
-        format!(r#"{{"keys":[{},{}],"next_cursor":"c &1"}}"#, key("a"), key("b")),
-        format!(r#"{{"keys":[{}]}}"#, key("c")),
-    );
+    let first = format!(r#"{{"keys":[{},{}],"next_cursor":"c &1"}}"#, key("a"), key("b"));
+    let second = format!(r#"{{"keys":[{}]}}"#, key("c"));
     let one = key("a/b?ü");
     let controller = Fake::start(move |number, _| {
         json(match number {

@@ -242,8 +242,8 @@ async fn a_cancelled_acquisition_is_withdrawn_unless_the_idempotency_key_is_the_
         })
         .await;
         let options = RequestOptions { idempotency_key: own_key.clone(), ..RequestOptions::default() };
-        let (client, request) =
-            (Client::new(vec![controller.url.clone()]).unwrap().with_options(options), job());
+        let client = Client::new(vec![controller.url.clone()]).unwrap().with_options(options);
+        let request = job();
         tokio::select! {
             acquired = client.acquire_lock(&request) => panic!("{acquired:?}"),
             _ = arrivals.recv() => {}

@@ -10,7 +10,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// A proxy whose token `t` leads to a backend that shows each request.
 async fn to_echo() -> (Controller, Backend, Server) {
-    let (controller, backend) = (Controller::start().await, echo().await);
+    let controller = Controller::start().await;
+    let backend = echo().await;
     let proxy = start(&controller).await;
     controller.set_route("t", route(backend.address));
     (controller, backend, proxy)
@@ -66,7 +67,8 @@ async fn no_other_spelling_tells_the_backend_of_a_body() {
 #[tokio::test]
 async fn the_time_of_an_upload_does_not_count_against_the_backend() {
     const PARTS: u32 = 40;
-    let (controller, backend) = (Controller::start().await, echo().await);
+    let controller = Controller::start().await;
+    let backend = echo().await;
     let response = Duration::from_secs(3);
     let proxy = start_with(&[&controller], Limits { response, ..limits() }, &[]).await;
     controller.set_route("t", route(backend.address));
@@ -84,7 +86,8 @@ async fn the_time_of_an_upload_does_not_count_against_the_backend() {
 /// Many simple servers leave a body that they do not expect, and read it as the next request.
 #[tokio::test]
 async fn a_body_that_the_backend_does_not_read_is_no_request() {
-    let (controller, seen) = (Controller::start().await, Arc::new(Mutex::new(Vec::new())));
+    let controller = Controller::start().await;
+    let seen = Arc::new(Mutex::new(Vec::new()));
     let record = seen.clone();
     let backend = Backend::start(move |mut stream| {
         let seen = record.clone();
@@ -178,7 +181,8 @@ async fn a_head_without_end_is_refused() {
 
 #[tokio::test]
 async fn a_client_that_sends_too_slowly_is_dropped() {
-    let (controller, backend) = (Controller::start().await, echo().await);
+    let controller = Controller::start().await;
+    let backend = echo().await;
     let short = Duration::from_millis(300);
     let proxy =
         start_with(&[&controller], Limits { head: short, client_silence: short, ..limits() }, &[]).await;
@@ -194,7 +198,8 @@ async fn a_client_that_sends_too_slowly_is_dropped() {
 
 #[tokio::test]
 async fn a_backend_that_answers_nonsense_costs_one_request() {
-    let (controller, backend) = (Controller::start().await, echo().await);
+    let controller = Controller::start().await;
+    let backend = echo().await;
     let proxy = start(&controller).await;
     controller.set_route("t", route(backend.address));
     for (number, answer) in [
@@ -221,7 +226,8 @@ async fn a_backend_that_answers_nonsense_costs_one_request() {
 
 #[tokio::test]
 async fn a_backend_that_closes_early_or_hangs_costs_one_request() {
-    let (controller, backend) = (Controller::start().await, echo().await);
+    let controller = Controller::start().await;
+    let backend = echo().await;
     let response = Duration::from_millis(300);
     let proxy = start_with(&[&controller], Limits { response, ..limits() }, &[]).await;
     controller.set_route("t", route(backend.address));
@@ -297,7 +303,8 @@ async fn a_gibibyte_passes_without_being_held() {
 
 #[tokio::test]
 async fn connections_above_the_bound_are_closed() {
-    let (controller, backend) = (Controller::start().await, echo().await);
+    let controller = Controller::start().await;
+    let backend = echo().await;
     let proxy = start_with(&[&controller], Limits { connections: 3, ..limits() }, &[]).await;
     controller.set_route("t", route(backend.address));
     let mut open = Vec::new();

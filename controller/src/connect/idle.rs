@@ -20,7 +20,8 @@ pub(super) async fn restart(
     idempotency: Option<&Idempotency>,
 ) -> Result<bool, Failure> {
     let id = {
-        let (local, key) = (app.store.local(), &plan.key);
+        let local = app.store.local();
+        let key = &plan.key;
         let held = local.view.key(&key.namespace, &key.name)?.filter(|held| held.tag == key.tag);
         let Some(id) = held.as_ref().and_then(|held| held.backend_id()) else { return Ok(false) };
         if !local

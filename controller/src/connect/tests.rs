@@ -165,7 +165,8 @@ fn each_connect_gets_a_token_and_a_secret_of_its_own_unless_it_is_static() {
             plan.visitor.issue_token(&[1; 32], holder, false, AsOf { now_ms: 5, index: 19 }).unwrap();
         (issued.token, issued.secret)
     };
-    let ((one, secret), (other, other_secret)) = (issue(&plan, &found), issue(&plan, &found));
+    let (one, secret) = issue(&plan, &found);
+    let (other, other_secret) = issue(&plan, &found);
     assert!(one != other && secret != other_secret);
     let Some(connection_token::Token::Issued(payload)) = connection_token::read(&[1; 32], &one) else {
         panic!("{one}")

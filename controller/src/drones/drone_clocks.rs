@@ -77,7 +77,8 @@ impl Drift {
 
     /// Between the first and the last bucket, both complete.
     fn slope(&self) -> Option<i64> {
-        let (first, last) = (self.buckets.front()?, self.buckets.back()?);
+        let first = self.buckets.front()?;
+        let last = self.buckets.back()?;
         let span_ms = last.at_ms - first.at_ms;
         if span_ms < SPAN_MS_MIN {
             return None;

@@ -96,7 +96,8 @@ mod tests {
 
     #[test]
     fn every_due_key_gets_its_turn_however_many_wait_in_front_of_it() {
-        let (waiting, mut writes) = (2 * EXAMINED_MAX, Writes::new());
+        let waiting = 2 * EXAMINED_MAX;
+        let mut writes = Writes::new();
         for number in 0..waiting + 3 {
             let row = keys::pair("", &number.to_string());
             let rules = KeyRules { keep: Some(Keep::default()), ..KeyRules::default() };

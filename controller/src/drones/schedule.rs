@@ -298,7 +298,8 @@ impl<'a> SuitableDrones<'a> {
         presence: &DronePresence<impl Fn(i32) -> bool>,
         rng: &mut impl Rng,
     ) -> Vec<i32> {
-        let (all, pool) = (self.among(cluster, pool), self.pool(cluster, pool));
+        let all = self.among(cluster, pool);
+        let pool = self.pool(cluster, pool);
         let demand = self.list.demand.map(|demand| demand.with_own_ttl(self.own_ttl_ms));
         let age_ms_max = demand.map_or(u64::MAX, |demand| demand.any_heartbeat_age_ms_max());
         // Whether it is away, and its rank.
@@ -664,7 +665,8 @@ mod tests {
 
     #[test]
     fn visitors_leave_the_slots_that_free_kept_keys_need() {
-        let (drones, need) = ([with_slots(2, &NO_LABELS), with_slots(1, &NO_LABELS)], need_of(0));
+        let drones = [with_slots(2, &NO_LABELS), with_slots(1, &NO_LABELS)];
+        let need = need_of(0);
         for (free_keys, visitor) in [(1, Ok(vec![1, 2])), (2, Ok(vec![2])), (3, Err(Shortage::Reserved))] {
             let list = read_with(&drones, free_keys, &NO_LABELS, 0);
             assert_eq!(picked(&list.any().needing(&need, false)), visitor);
@@ -684,7 +686,8 @@ mod tests {
 
     #[test]
     fn room_is_reserved_only_where_the_kept_keys_must_go() {
-        let (gpu, need) = (Labels::from([("gpu".to_owned(), String::new())]), need_of(0));
+        let gpu = Labels::from([("gpu".to_owned(), String::new())]);
+        let need = need_of(0);
         for (other, labels, visitor) in [
             (with_slots(1, &NO_LABELS), &gpu, Ok(vec![2])),
             (fit(), &gpu, Ok(vec![2])),
@@ -699,7 +702,8 @@ mod tests {
 
     #[test]
     fn a_shortage_is_that_of_the_drone_that_comes_closest() {
-        let (gpu, need) = (Labels::from([("gpu".to_owned(), String::new())]), need_of(10));
+        let gpu = Labels::from([("gpu".to_owned(), String::new())]);
+        let need = need_of(10);
         let able = |drone: DroneRecord| DroneRecord {
             offer: Offer { labels: gpu.clone(), max_backends: drone.offer.max_backends },
             own_leases: true,

@@ -66,7 +66,8 @@ impl Asker {
         if self.app.store.local().view.format_level().map_err(failed)? < FORMAT_LEVEL_FILES {
             return Err(FilesFailure::Refused(Refusal::LevelTooLow.to_string()));
         }
-        let (mut verdict, mut keys) = (Verdict::Done, Vec::new());
+        let mut verdict = Verdict::Done;
+        let mut keys = Vec::new();
         match query {
             FilesQuery::Read { key } => {
                 let point = self.app.read(Consistency::Linearizable).await.map_err(failed)?;
@@ -205,8 +206,8 @@ impl Asker {
         if let FilesChange::SaveProblem { message: text, .. } = &mut change {
             *text = message(text);
         }
-        let (opens, drone) =
-            (matches!(change, FilesChange::Open { .. }), Some((self.drone_id, self.data_id.clone())));
+        let opens = matches!(change, FilesChange::Open { .. });
+        let drone = Some((self.drone_id, self.data_id.clone()));
         let answer = self.propose(epoch, FilesAction::Change { key: key.clone(), drone, change }).await?;
         let Outcome::Files(verdict, record) = &answer.outcome else {
             return Err(failed(Failure::unexpected(&answer.outcome)));
@@ -214,7 +215,9 @@ impl Asker {
         if let Some(loss) = record.loss.as_ref().filter(|loss| opens && loss.at_ms == answer.cluster_time_ms)
         {
             let save = loss.resumed_from.map_or_else(|| "none".to_owned(), |save| save.id.to_string());
-            let (namespace, key, lost) = (&key.namespace, &key.name, &loss.drone);
+            let namespace = &key.namespace;
+            let key = &key.name;
+            let lost = &loss.drone;
             tracing::warn!(
                 namespace,
                 key,
@@ -236,7 +239,8 @@ impl Asker {
         &self,
         read: fn(&Self, &ReadPoint) -> Result<T, StateError>,
     ) -> Result<T, FilesFailure> {
-        let (permit, asker) = (SCANS.acquire().await, self.clone());
+        let permit = SCANS.acquire().await;
+        let asker = self.clone();
         let scanned = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             read(&asker, &asker.app.store.local())

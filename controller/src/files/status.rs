@@ -65,7 +65,8 @@ pub fn info<R: ReadState>(
     };
     let loss =
         record.loss.map(|it| FilesLoss { at_ms: it.at_ms, drone: it.drone, resumed_from: it.resumed_from });
-    let (KeyConfig { name, namespace, .. }, drone) = (key, record.home.map(|home| home.drone));
+    let KeyConfig { name, namespace, .. } = key;
+    let drone = record.home.map(|home| home.drone);
     Ok(FilesInfo { name, namespace, store: record.store, state, drone, head: record.head, problem, loss })
 }
 

@@ -107,7 +107,8 @@ impl Fleet {
             page = view.templates(&after, SCAN_ROWS)?;
         }
         let drones = DroneList::read(view, now_ms)?;
-        let (mut page, mut checked) = (view.ruled_keys(&[], SCAN_ROWS)?, 0);
+        let mut page = view.ruled_keys(&[], SCAN_ROWS)?;
+        let mut checked = 0;
         while let Some(after) = page.last().map(|(key, _)| keys::pair(&key.namespace, &key.name)) {
             if checked >= CHECKED_KEYS_MAX {
                 fleet.has_unchecked_keys = true;
@@ -172,7 +173,8 @@ impl Fleet {
         keep: &Keep,
         is_by_alarm: bool,
     ) -> Result<(), StateError> {
-        let (now_ms, last) = (self.now_ms, view.last_backend(key)?.map(|(_, backend)| backend));
+        let now_ms = self.now_ms;
+        let last = view.last_backend(key)?.map(|(_, backend)| backend);
         let is_down = if is_by_alarm { self.is_overdue(keep) } else { self.is_down(keep, last.as_ref()) };
         if is_down {
             let reason = || why_not_running(view, drones, now_ms, key);
@@ -246,7 +248,8 @@ mod tests {
 
     #[test]
     fn a_sample_counts_all_keys_and_explains_few() {
-        let (mut sample, mut explained) = (KeySample::default(), 0);
+        let mut sample = KeySample::default();
+        let mut explained = 0;
         let key = KeyConfig { name: "k".into(), namespace: "n".into(), tag: String::new() };
         for _ in 0..100 {
             let reason = || {

@@ -279,7 +279,8 @@ async fn authorise<'a>(
         Rule::Tokens(known) => {
             let token = known.find(&request.headers, users).await?;
             if !users.include(&token.grant) {
-                let (role, method) = (token.grant.role.as_str(), &request.method);
+                let role = token.grant.role.as_str();
+                let method = &request.method;
                 let message = format!(
                     "the role {role} of this access token does not allow {method} {}",
                     shortened(path)

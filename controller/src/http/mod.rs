@@ -37,7 +37,8 @@ async fn wrong_method(request: Request) -> Failure {
 }
 
 fn no_such_method(request: &Parts) -> Failure {
-    let (method, path) = (shortened(request.method.as_str()), shortened(request.uri.path()));
+    let method = shortened(request.method.as_str());
+    let path = shortened(request.uri.path());
     Failure::invalid_with(
         StatusCode::METHOD_NOT_ALLOWED,
         format!("{path:?} does not allow the method {method}"),

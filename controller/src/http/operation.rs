@@ -395,7 +395,8 @@ pub fn router_of<S>(routes: impl IntoIterator<Item = Route<S>>) -> (Router<S>, A
 where
     S: Clone + Send + Sync + 'static,
 {
-    let (mut router, mut endpoints) = (Router::new(), Vec::new());
+    let mut router = Router::new();
+    let mut endpoints = Vec::new();
     for route in routes {
         router = router.route(route.operation.path, route.handler);
         endpoints.extend(route.endpoint);

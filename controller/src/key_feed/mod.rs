@@ -52,7 +52,8 @@ impl KeyFeed {
 
     /// Fills the rings, forever.
     pub async fn run(self, wakeups: Wakeups) {
-        let (mut changes, mut renewals) = (wakeups.subscribe(Topic::KeyEvents), wakeups.renewals());
+        let mut changes = wakeups.subscribe(Topic::KeyEvents);
+        let mut renewals = wakeups.renewals();
         loop {
             let mut renewed = Vec::new();
             tokio::select! {
@@ -110,7 +111,8 @@ impl KeyFeed {
     }
 
     async fn push_renewals(&self, renewals: &[Arc<Renewal>]) -> Result<(), StateError> {
-        let (view, mut rows) = (self.store.local().view, 0);
+        let view = self.store.local().view;
+        let mut rows = 0;
         for renewal in renewals {
             for key in view.renewed_keys(renewal)? {
                 self.renewals.push(renewal_event(renewal, key), RING_MAX as usize);

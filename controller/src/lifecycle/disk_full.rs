@@ -27,7 +27,8 @@ const CHECK_EVERY: Duration = Duration::from_millis(250);
 pub async fn wait(settings: &Settings, reason: &str, stop: impl Future<Output = ()>) -> bool {
     tracing::error!(%reason, dir = %settings.store.data_dir.display(), "waiting for disk space");
     holdfast_logging::notify_started("waiting for disk space");
-    let (dir, reserve) = (settings.store.data_dir.clone(), settings.store.disk_reserve_bytes);
+    let dir = settings.store.data_dir.clone();
+    let reserve = settings.store.disk_reserve_bytes;
     let space = async {
         let mut has_leftovers = true;
         loop {
@@ -75,7 +76,8 @@ async fn remove_leftovers_in(dir: &Path) -> std::io::Result<()> {
 }
 
 fn router(settings: &Settings, reason: &str) -> Router {
-    let (dir, reserve) = (settings.store.data_dir.clone(), settings.store.disk_reserve_bytes);
+    let dir = settings.store.data_dir.clone();
+    let reserve = settings.store.disk_reserve_bytes;
     let metrics = move |scrape: &mut Scrape, reason: &str| {
         scrape.reason("failed", "Whether this replica has failed, and why", Some(reason));
         scrape.gauge("disk_full", "Whether less than the reserve is free", 1);

@@ -81,7 +81,8 @@ impl RestoreFlags {
         let admin_secret =
             admin_secret.map_err(|problem| FieldError::new("bootstrap-token-file", problem))?;
         let listed = self.initial_cluster.as_ref().map(|members| members.address_of(self.id)).transpose()?;
-        let (member_id, first) = (self.id.unwrap_or(1), self.initial_cluster.as_ref().map(Members::first));
+        let member_id = self.id.unwrap_or(1);
+        let first = self.initial_cluster.as_ref().map(Members::first);
         if let Some(first) = first.filter(|first| *first != member_id) {
             if self.file.is_dir() {
                 let problem = format!(

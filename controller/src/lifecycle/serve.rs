@@ -136,7 +136,8 @@ pub async fn serve_on(
     let stopping = CancellationToken::new();
     // However this function ends, also if it is dropped, everything that it started ends too.
     let _end_all = stopping.clone().drop_guard();
-    let (tls, public_tls) = (settings.tls.api.clone(), settings.tls.public());
+    let tls = settings.tls.api.clone();
+    let public_tls = settings.tls.public();
     let mut limits = Limits::of_process();
     let public = match settings.pub_listen {
         None => None,

@@ -115,7 +115,8 @@ async fn follow(
     let Some(token) = KeyToken::read(super::routes::token_secret(app).await?, question.token) else {
         return Ok(Found::Route(Err(NoRoute::Unknown)));
     };
-    let (namespace, name) = (token.key.namespace.clone(), token.key.name.clone());
+    let namespace = token.key.namespace.clone();
+    let name = token.key.name.clone();
     let mut freed = app.wakeups.subscribe(Topic::Key { namespace, name });
     let mut awaited: Option<(String, Subscription)> = None;
     let mut point = match search.ends_at {
@@ -401,7 +402,8 @@ mod tests {
 
     #[test]
     fn the_grace_for_a_drone_begins_again_after_one_was_connecting() {
-        let (mut search, begun) = (Search::default(), Instant::now());
+        let mut search = Search::default();
+        let begun = Instant::now();
         let passes =
             [(0, Shortage::Full), (2, Shortage::Connecting), (4, Shortage::Full), (5, Shortage::Full)];
         let gave_up = passes.map(|(at, shortage)| search.gives_up_on(&shortage, begun + NO_DRONE_GRACE * at));

@@ -110,7 +110,9 @@ pub async fn serve(
         let early = Arc::new(EarlyBytes::default());
         let socket = Socket::new(stream, early.clone(), slot);
         let connection = Arc::new(Connection::new(id, all.clone()));
-        let (tls, router, stopping) = (tls.clone(), router.clone(), stopping.clone());
+        let tls = tls.clone();
+        let router = router.clone();
+        let stopping = stopping.clone();
         tasks.spawn(async move {
             let Some(stream) = secure(socket, from, tls.as_ref(), &connection, &stopping).await else {
                 return;
@@ -389,9 +391,11 @@ mod tests {
     async fn start_secure(limits: Limits, tls: Option<ServerTls>) -> Server {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
-        let (arrived, finish) = (Arc::new(Semaphore::new(0)), Arc::new(Semaphore::new(0)));
+        let arrived = Arc::new(Semaphore::new(0));
+        let finish = Arc::new(Semaphore::new(0));
         let slow = {
-            let (arrived, finish) = (arrived.clone(), finish.clone());
+            let arrived = arrived.clone();
+            let finish = finish.clone();
             async move |_: Bytes| {
                 arrived.add_permits(1);
                 finish.acquire().await.unwrap().forget();
@@ -532,7 +536,8 @@ mod tests {
             std::fs::write(dir.path().join(name), text).unwrap();
             dir.path().join(name)
         };
-        let (certificate, key) = (write("cert", &issued.certificate), write("key", &issued.key));
+        let certificate = write("cert", &issued.certificate);
+        let key = write("key", &issued.key);
         let files = holdfast_tls::ServerFiles { certificate, key, client_ca: None };
         let client = holdfast_tls::ClientTls::new(Some(&write("ca", &ca.certificate)), None).unwrap();
         let idle = Duration::from_secs(2);

@@ -69,7 +69,8 @@ impl Acknowledgements {
 /// Tells all replicas that the drone has closed its socket: by an acknowledgement of nothing, which changes no state, so that
 /// controllers of every version can apply it.
 pub fn closed(drone: &Drone) -> impl Future<Output = ()> + Send + use<> {
-    let (app, session) = (drone.app.clone(), drone.session.clone());
+    let app = drone.app.clone();
+    let session = drone.session.clone();
     let command = FromDrone::AckActions { drone_id: drone.id, session, action_ids: Vec::new() };
     // If it is lost, the missing heartbeats say the same.
     async move { drop(app.proposals.batcher.propose_once(command, true).await) }

@@ -77,7 +77,8 @@ impl Condition {
         {
             return Ok(None);
         }
-        let (app, session) = (drone.app.clone(), drone.session.clone());
+        let app = drone.app.clone();
+        let session = drone.session.clone();
         let command = Command::DroneCondition { drone_id: drone.id, session, condition: latest.clone() };
         // The next tick compares again, so a failed proposal is repeated.
         (self.is_in_flight, self.has_proposed, self.is_due) = (true, true, true);

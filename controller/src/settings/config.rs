@@ -497,7 +497,8 @@ mod tests {
 
     #[test]
     fn other_machines_reach_a_controller_without_authentication_only_if_asked() {
-        let (listen, forward) = ("--listen=10.0.0.1:1", "--forward-auth=http://127.0.0.1:9/");
+        let listen = "--listen=10.0.0.1:1";
+        let forward = "--forward-auth=http://127.0.0.1:9/";
         for fine in [
             &[listen, "--insecure"][..],
             &[listen, forward],

@@ -84,9 +84,11 @@ impl FilesDrone {
         let path = format!("/ctrl/c/{CLUSTER}/drone-socket");
         let mut client = Client::open_with_token(server, &path, token, Some(handshake)).await.unwrap();
         assert_eq!(client.read().await["files"], true);
-        let ((to, mut outgoing), (incoming, from)) = (unbounded_channel(), unbounded_channel());
+        let (to, mut outgoing) = unbounded_channel();
+        let (incoming, from) = unbounded_channel();
         tokio::spawn(async move {
-            let (began, mut heartbeats) = (Instant::now(), tokio::time::interval(Duration::from_secs(1)));
+            let began = Instant::now();
+            let mut heartbeats = tokio::time::interval(Duration::from_secs(1));
             loop {
                 let message = tokio::select! {
                     message = outgoing.recv() => message,

@@ -73,7 +73,8 @@ async fn only_a_proxy_that_holds_responses_gets_a_route_whose_responses_wait() {
             for asked in [connected["token"].as_str().unwrap(), by_key.as_str()] {
                 proxy.send(&json!({"RouteInfoRequest": {"token": asked}})).await;
                 let response = proxy.next("RouteInfoResponse").await;
-                let (waits, route) = (save == "response", &response["route_info"]);
+                let waits = save == "response";
+                let route = &response["route_info"];
                 let reason = reason.filter(|_| waits || cluster != CLUSTER);
                 assert_eq!((response["reason"].as_str(), route.is_null()), (reason, reason.is_some()));
                 assert_eq!(route["save_token"].as_u64(), (waits && reason.is_none()).then_some(token));

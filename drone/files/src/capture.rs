@@ -51,7 +51,9 @@ pub(crate) fn walk(root_path: &Path, sink: &mut impl Sink) -> Result<()> {
     let stat = fs::fstat(&root).map_err(|error| failed(b".", error))?;
     sink.tree().nodes[ROOT as usize] = node(Kind::Directory, &stat);
     sink.node(ROOT, &stat, &FileLocation { root_path, dir: root.as_fd(), dir_path: b".", name: b"." })?;
-    let (mut cursor, mut remaining, mut linked) = (Cursor::new(&root), vec![ROOT], HashMap::new());
+    let mut cursor = Cursor::new(&root);
+    let mut remaining = vec![ROOT];
+    let mut linked = HashMap::new();
     while let Some(parent) = remaining.pop() {
         let path = sink.tree().path(parent);
         let dir = cursor.directory(sink.tree(), parent).map_err(|error| failed(&path, error))?;
@@ -126,7 +128,8 @@ impl FileLocation<'_> {
     ) -> Result<()> {
         let mut buffer = vec![0; size.min(BLOCK_BYTES as u64) as usize];
         // Seeking pays only where a hole is likely: at the start of a long file, and after a block of zeros.
-        let (mut position, mut seek) = (0, size > BLOCK_BYTES as u64);
+        let mut position = 0;
+        let mut seek = size > BLOCK_BYTES as u64;
         while position < size {
             if std::mem::take(&mut seek) {
                 position = match fs::seek(file, SeekFrom::Data(position)) {
@@ -163,7 +166,8 @@ fn node(kind: Kind, stat: &Stat) -> Node {
 pub(crate) fn read_block(root_path: &Path, tree: &Tree, entry: u32, block: &Block) -> Option<Vec<u8>> {
     let root = open_root(root_path).ok()?;
     let mut cursor = Cursor::new(&root);
-    let (dir, name) = (cursor.directory(tree, tree.parent(entry)).ok()?, tree.name(entry));
+    let dir = cursor.directory(tree, tree.parent(entry)).ok()?;
+    let name = tree.name(entry);
     let (_, stat) = inspect(dir, name).ok()?.filter(|(_, stat)| file_type(stat) == FileType::RegularFile)?;
     let file = FileLocation { root_path, dir, dir_path: b".", name }.open(inode(&stat)).ok()?;
     let mut data = vec![0; tree.block_len(block)];

@@ -105,7 +105,8 @@ impl Listing {
         let root = open_root(root_path).map_err(|error| disk_error("read", root_path, b".", error))?;
         let mut cursor = Cursor::new(&root);
         for &(entry, stamp) in files {
-            let (parent, name) = (self.tree.parent(entry), self.tree.name(entry));
+            let parent = self.tree.parent(entry);
+            let name = self.tree.name(entry);
             let dir_path = &self.tree.path(parent);
             let dir = cursor.directory(&self.tree, parent);
             let dir = dir.map_err(|error| disk_error("read", root_path, dir_path, error));

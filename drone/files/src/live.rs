@@ -139,7 +139,8 @@ impl LiveFiles {
         let mut writer = SaveWriter::new(key, new, parent, turn);
         writer.live_dir = Some(next.dir.clone());
         let (manifest, blocks) = writer.write(reusable, source).await?;
-        let (save, objects) = (manifest.save, manifest.sources.clone());
+        let save = manifest.save;
+        let objects = manifest.sources.clone();
         let reusable = blocking(move || Ok(Reusable::new(objects, blocks))).await?;
         next.last = Some(LastSave { manifest, reusable, digest, checked_ms });
         Ok((Some(save), next))

@@ -198,7 +198,8 @@ impl<'a> LiveCapture<'a> {
         until: Option<Instant>,
         is_mapped: impl Fn(&Stamp) -> bool,
     ) -> Result<bool> {
-        let (mut are_same, mut bytes) = (true, 0);
+        let mut are_same = true;
+        let mut bytes = 0;
         let settled = Settled::among(files, self.writers);
         listing.revisit(self.dir, files, |location, stamp| {
             let was_mapped = is_mapped(&stamp);

@@ -62,7 +62,8 @@ pub(crate) struct Node {
 impl Node {
     /// A directory of which nothing but its time is known.
     pub fn directory(mode: u32, now_ms: u64) -> Self {
-        let (mtime_seconds, target) = ((now_ms / 1000) as i64, Text::default());
+        let mtime_seconds = (now_ms / 1000) as i64;
+        let target = Text::default();
         Self { kind: Kind::Directory, mode, uid: 0, gid: 0, mtime_seconds, mtime_nanos: 0, size: 0, target }
     }
 }

@@ -17,7 +17,8 @@ async fn an_odd_tree_is_restored_exactly_and_nothing_outside_it_is_touched() {
     let before = snapshot(&outside);
 
     let save = bench.save(None).await;
-    let (restored, progress) = (bench.unused_path(), Progress::default());
+    let restored = bench.unused_path();
+    let progress = Progress::default();
     bench.key.download(save.id, &restored, &progress).await.unwrap();
 
     assert_eq!(snapshot(&restored), snapshot(&bench.dir));
@@ -51,7 +52,8 @@ async fn sockets_devices_and_setuid_bits_are_not_restored() {
 #[tokio::test]
 async fn neither_a_save_nor_a_download_follows_a_link_in_place_of_the_directory() {
     let bench = Bench::new().await;
-    let (save, link) = (bench.save(None).await, bench.unused_path());
+    let save = bench.save(None).await;
+    let link = bench.unused_path();
     symlink(&bench.dir, &link).unwrap();
     let progress = Progress::default();
     assert!(matches!(bench.key.save(&link, bench.next(None), &progress).await, Err(FilesError::Disk(_))));
@@ -87,14 +89,16 @@ async fn only_new_blocks_are_uploaded() {
     assert!(uploaded() - before < 3 * BLOCK, "{}", uploaded() - before);
     bench.assert_restores(second).await;
 
-    let (before, all) = (uploaded(), NewSave { reuses: false, ..bench.next(Some(second)) });
+    let before = uploaded();
+    let all = NewSave { reuses: false, ..bench.next(Some(second)) };
     bench.key.save(&bench.dir, all, &Progress::default()).await.unwrap();
     assert!(uploaded() - before > 20 * MIB);
 }
 
 #[tokio::test]
 async fn a_download_needs_few_objects_after_many_small_saves() {
-    let (bench, mut head) = (Bench::new().await, None);
+    let bench = Bench::new().await;
+    let mut head = None;
     for number in 0..45 {
         bench.write(&number.to_string(), noise(number, 10_000));
         head = Some(bench.save(head).await);
@@ -150,7 +154,8 @@ async fn a_change_to_any_byte_of_a_manifest_is_reported_as_damage() {
     let bench = Bench::new().await;
     bench.write("a", "data");
     let save = bench.save(None).await;
-    let (object, good) = (&bench.objects()[0], fs::read(&bench.objects()[0]).unwrap());
+    let object = &bench.objects()[0];
+    let good = fs::read(&bench.objects()[0]).unwrap();
     let file = File::options().write(true).open(object).unwrap();
     let put = |at: usize, byte| std::os::unix::fs::FileExt::write_all_at(&file, &[byte], at as u64).unwrap();
     for (at, &byte) in good.iter().enumerate() {
@@ -187,7 +192,8 @@ async fn a_save_heals_a_corrupt_block_that_it_has_to_move() {
 async fn a_copy_has_the_content_and_the_time_of_its_source() {
     let bench = Bench::new().await;
     bench.write("a", noise(1, 4 * MIB + BLOCK));
-    let (mut head, before) = (bench.save(None).await, bench.store.stats().uploaded_bytes);
+    let mut head = bench.save(None).await;
+    let before = bench.store.stats().uploaded_bytes;
     for _ in 0..2 {
         let new = NewSave { kind: SaveKind::Restore, ..bench.next(Some(head)) };
         let copy = bench.key.copy(Some(head.id), new).await.unwrap();
@@ -244,7 +250,8 @@ proptest! {
         batches in prop::collection::vec(prop::collection::vec((0..10u8, 0..6usize, 0..6usize, 0..4 * BLOCK), 0..8), 1..6),
     ) {
         tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
-            let (bench, mut saves) = (Bench::new().await, Vec::new());
+            let bench = Bench::new().await;
+            let mut saves = Vec::new();
             for batch in batches {
                 batch.into_iter().for_each(|one| drop(edit(&bench, one)));
                 let save = bench.save(saves.last().map(|(save, _)| *save)).await;

@@ -43,7 +43,8 @@ fn variables_with(s3: &S3, name: &str, value: &str) -> Vec<(String, String)> {
 }
 
 async fn on_both_kinds(test: impl AsyncFn(Store)) {
-    let (s3, root) = (S3::start().await, scratch());
+    let s3 = S3::start().await;
+    let root = scratch();
     test(on_s3(&s3)).await;
     test(in_directory(&root.path().join("store"))).await;
 }
@@ -213,9 +214,11 @@ async fn a_cluster_that_is_not_the_owner_deletes_nothing() {
 
 #[tokio::test]
 async fn a_directory_that_was_never_claimed_is_an_error_and_not_an_empty_store() {
-    let (parent, mount_point) = (scratch(), scratch());
+    let parent = scratch();
+    let mount_point = scratch();
     for root in [&parent.path().join("a b/store"), mount_point.path()] {
-        let (store, existed) = (in_directory(root), root.exists());
+        let store = in_directory(root);
+        let existed = root.exists();
         let key = store.key("", "k");
         assert_store_error(key.largest().await, "no such store");
         assert_store_error(key.history(id_at(1), None, at(1), 0).await, "no such store");
@@ -255,7 +258,8 @@ async fn each_fault_has_a_short_error_that_names_its_cause() {
         (Fault::Down, "cannot connect to 127.0.0.1:"),
     ] {
         s3.set_fault(Some(fault));
-        let (requests, failed) = (s3.requests(), store.stats().failed_requests);
+        let requests = s3.requests();
+        let failed = store.stats().failed_requests;
         let message = assert_store_error(store.probe("drone").await, cause);
         assert!(s3.requests() - requests <= 3 && store.stats().failed_requests == failed + 1);
         let secrets = s3.variables().into_iter().filter(|(name, _)| name.contains("KEY"));
@@ -302,10 +306,13 @@ async fn a_web_server_is_not_taken_for_an_empty_store() {
 #[tokio::test]
 #[ignore = "waits for the timeout of 15 s"]
 async fn a_silent_store_gives_an_error_after_one_timeout() {
-    let (reads, writes) = (S3::start().await, S3::start().await);
+    let reads = S3::start().await;
+    let writes = S3::start().await;
     reads.set_fault(Some(Fault::HoldGets));
     writes.set_fault(Some(Fault::HoldPuts));
-    let (reader, writer, began) = (on_s3(&reads), on_s3(&writes), Instant::now());
+    let reader = on_s3(&reads);
+    let writer = on_s3(&writes);
+    let began = Instant::now();
     let (read, written) = tokio::join!(reader.owner(), writer.probe("drone"));
     assert_store_error(read, "no response for 15 s");
     assert_store_error(written, "no response for");
@@ -317,7 +324,8 @@ async fn a_silent_store_gives_an_error_after_one_timeout() {
 async fn an_upload_that_waits_in_buffers_is_busy_and_not_taken_for_a_silent_store() {
     let s3 = S3::start().await;
     let store = on_s3(&s3);
-    let (key, blocks) = (claimed_key(&store).await, Vec::from_iter(0..16));
+    let key = claimed_key(&store).await;
+    let blocks = Vec::from_iter(0..16);
     s3.set_fault(Some(Fault::HoldPuts));
     let release = async {
         tokio::time::sleep(Duration::from_secs(20)).await;
@@ -432,7 +440,8 @@ async fn the_history_has_recent_daily_and_displaced_saves() {
     let store = in_directory(root.path());
     store.claim("a", 1).await.unwrap();
     for (row, (saves, now_hour, expected)) in table.iter().enumerate() {
-        let (key, mut head) = (store.key("", &row.to_string()), None);
+        let key = store.key("", &row.to_string());
+        let mut head = None;
         for &(hour, kind) in saves {
             head = Some(key.copy(None, new_save(id_at(hour), kind, head)).await.unwrap().id);
         }
@@ -539,7 +548,8 @@ impl Simulation {
     }
 
     fn next_save(&self, kind: SaveKind) -> NewSave {
-        let (generation, head) = (Generation { epoch: 1, token: self.token }, self.record.head_id());
+        let generation = Generation { epoch: 1, token: self.token };
+        let head = self.record.head_id();
         new_save(SaveId::next(generation, head, self.now_ms), kind, head)
     }
 

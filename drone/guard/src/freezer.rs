@@ -54,7 +54,8 @@ impl Freezer {
         match self {
             Self::Cgroup(top) => {
                 // A threaded cgroup does not list processes. One thread stands for each.
-                let (mut members, mut seen) = (Vec::new(), HashSet::new());
+                let mut members = Vec::new();
+                let mut seen = HashSet::new();
                 for dir in subtree(top) {
                     for thread in fs::read_to_string(dir.join("cgroup.threads"))?.lines().flat_map(str::parse)
                     {

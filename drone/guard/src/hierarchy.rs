@@ -73,8 +73,10 @@ impl Hierarchies {
         let (_, own) = of_v1.or_else(|| groups().find(|(controllers, _)| controllers.is_empty()))?;
         self.mounts.lines().find_map(|line| {
             let (mount_fields, file_system) = line.split_once(" - ")?;
-            let (mut mount_fields, mut file_system) = (mount_fields.split(' '), file_system.split(' '));
-            let (root, mount) = (mount_fields.nth(3)?, Path::new(mount_fields.next()?));
+            let mut mount_fields = mount_fields.split(' ');
+            let mut file_system = file_system.split(' ');
+            let root = mount_fields.nth(3)?;
+            let mount = Path::new(mount_fields.next()?);
             let own = Path::new(own).strip_prefix(root).ok()?;
             // A cgroup outside of this process's namespace is shown with `..`.
             if own.components().any(|part| part == Component::ParentDir) {

@@ -113,7 +113,8 @@ impl Shown {
         }
         // SAFETY: an open descriptor and valid C strings.
         check(unsafe {
-            let (empty, target) = (c"".as_ptr(), target.as_ptr());
+            let empty = c"".as_ptr();
+            let target = target.as_ptr();
             libc::syscall(libc::SYS_move_mount, tree, empty, libc::AT_FDCWD, target, MOVE_MOUNT_F_EMPTY_PATH)
         })
         .map(drop)

@@ -272,8 +272,10 @@ impl Guard {
         let work = self.arm.work();
         let isolation = match (&self.arm.hide, &work) {
             (Some(hidden), Some(work)) => {
-                let (base, mount) = (self.arm.mount_base.as_deref(), self.arm.mount.as_deref());
-                let (files, socket_dir) = (self.arm.files.as_deref(), self.arm.socket_dir.as_deref());
+                let base = self.arm.mount_base.as_deref();
+                let mount = self.arm.mount.as_deref();
+                let files = self.arm.files.as_deref();
+                let socket_dir = self.arm.socket_dir.as_deref();
                 Some(
                     Isolation::new(hidden, work, base, mount, files, socket_dir)
                         .map_err(NotStarted::from_io)?,
@@ -299,7 +301,8 @@ impl Guard {
             let text = path.map(|path| CString::new(path.as_os_str().as_bytes()));
             text.transpose().map_err(|e| NotStarted::from_io(e.into()))
         };
-        let (own, rest) = (text(own.map(|(own, _)| own))?, text(rest)?);
+        let own = text(own.map(|(own, _)| own))?;
+        let rest = text(rest)?;
         let is_user_forced = self.arm.is_user_forced;
         let user = match &self.arm.user {
             Some(user) => {

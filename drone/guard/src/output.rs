@@ -92,7 +92,8 @@ impl Output {
     /// Starts the thread that writes to `log`. This process must have forked all that it has to fork before, and must
     /// not have a PID namespace waiting for its children, with which there are no threads.
     pub(super) fn write_to(&self, log: &Path) {
-        let (shared, log) = (Arc::clone(&self.shared), Log::new(log.to_owned()));
+        let shared = Arc::clone(&self.shared);
+        let log = Log::new(log.to_owned());
         let write = move || write_all(&shared, log);
         if let Err(e) = thread::Builder::new().stack_size(STACK_BYTES).spawn(write) {
             crate::log::log_line(&format!("no thread to write the backend's output, which is dropped: {e}"));
@@ -107,7 +108,8 @@ impl Output {
 
     /// Takes what is there, up to a bound, without waiting.
     pub(super) fn take(&mut self) {
-        let (mut taken, mut chunk) = (0, [0u8; CHUNK_BYTES]);
+        let mut taken = 0;
+        let mut chunk = [0u8; CHUNK_BYTES];
         while !self.ended && taken < READ_BYTES_MAX {
             match self.pipe.read(&mut chunk) {
                 Ok(0) => self.ended = true,
@@ -149,7 +151,8 @@ fn write_all(shared: &OutputQueue, mut log: Log) {
             buffer = shared.changed.wait(buffer).unwrap_or_else(PoisonError::into_inner);
         }
         buffer.is_writing = true;
-        let (bytes, dropped) = (std::mem::take(&mut buffer.bytes), std::mem::take(&mut buffer.dropped));
+        let bytes = std::mem::take(&mut buffer.bytes);
+        let dropped = std::mem::take(&mut buffer.dropped);
         drop(buffer);
         log.append(&bytes, dropped);
     }
@@ -225,7 +228,8 @@ impl Log {
 
     /// Begins a new file. The path leads to a file at all times, so that a reader can follow.
     fn rotate(&self, full: File) -> io::Result<File> {
-        let (older, new) = (older(&self.path), self.path.with_extension("log.new"));
+        let older = older(&self.path);
+        let new = self.path.with_extension("log.new");
         let rotated = || -> io::Result<File> {
             match fs::remove_file(&older) {
                 Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),

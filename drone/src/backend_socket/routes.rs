@@ -113,7 +113,8 @@ impl BackendSocket {
             Ok(None) => return Err(RefusalKind::Refused.because("the backend is already terminating")),
             Err(_) => return Err(RefusalKind::Unavailable.because("the drone is exiting")),
         };
-        let (dir, until_boot_ms) = (self.dir(), self.services.clock.to_boot_ms(until));
+        let dir = self.dir();
+        let until_boot_ms = self.services.clock.to_boot_ms(until);
         blocking(&DISK_THREADS, move || (paths::write_awake(&dir, until_boot_ms), turn).0).await.map_err(
             |e| RefusalKind::Unavailable.because(format!("it would not outlast a reload of the drone: {e}")),
         )
@@ -131,7 +132,9 @@ impl BackendSocket {
         let Some(files) = self.services.files.clone().filter(|_| self.options.files.is_some()) else {
             return Err(RefusalKind::NoFiles.because("the backend was started without `files`"));
         };
-        let (key, token, saves) = (self.key.clone(), self.token, Arc::clone(&self.saves));
+        let key = self.key.clone();
+        let token = self.token;
+        let saves = Arc::clone(&self.saves);
         let saved = async move {
             let permit = saves.acquire_owned().await;
             tokio::spawn(async move { (files.save_for_backend(key, token).await, permit).0 }).await

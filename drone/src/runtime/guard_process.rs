@@ -51,7 +51,8 @@ impl GuardProcess {
 
 /// The paths of a backend, and its guard's log, opened. The disk may hang, so no thread waits for it that others need.
 pub(super) async fn open_guard_log(dirs: &BackendsDir, backend: &str) -> io::Result<(BackendPaths, File)> {
-    let (dirs, backend) = (dirs.clone(), backend.to_owned());
+    let dirs = dirs.clone();
+    let backend = backend.to_owned();
     let opened = spawn_blocking(move || {
         let paths = dirs.create(&backend)?;
         let log = BackendsDir::open_guard_log(&paths)?;
@@ -131,7 +132,9 @@ fn exec_unawaited(command: &mut Command, program: &Path, arguments: [&str; 3]) -
     const FAILED: &[u8] = b"the guard's program cannot be run\n";
     let program = CString::new(program.as_os_str().as_bytes())?;
     let [name, first, second] = arguments.map(CString::new);
-    let (name, first, second) = (name?, first?, second?);
+    let name = name?;
+    let first = first?;
+    let second = second?;
     let small = GuardProgram::found();
     // SAFETY: only system calls between fork and exec, on strings that the closure owns. It never returns.
     unsafe {

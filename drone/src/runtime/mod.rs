@@ -77,7 +77,8 @@ impl FilesDir {
 
     /// Gives the files to `USER[:GROUP]`, whose number may differ from that on the drone that has saved them.
     async fn hand_over(&self, user: &str) -> io::Result<()> {
-        let (files, name) = (self.clone(), user.to_owned());
+        let files = self.clone();
+        let name = user.to_owned();
         let given = tokio::task::spawn_blocking(move || {
             let given = Credentials::find(&name)
                 .and_then(|user| holdfast_files::hand_over(&files.path, user.uid(), user.gid()));

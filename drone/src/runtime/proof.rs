@@ -45,7 +45,8 @@ fn evidence(dirs: &BackendsDir, backend: &str) -> io::Result<Evidence> {
 /// Says what is left of a backend, after killing its container if it has one. Call it once nothing holds the lock on the guard's
 /// log. `asks_engine`: the caller also removes whatever container the engine has of the backend.
 pub(super) async fn prove_end(dirs: &BackendsDir, backend: &str, asks_engine: bool) -> Left {
-    let (read_dirs, id) = (dirs.clone(), backend.to_owned());
+    let read_dirs = dirs.clone();
+    let id = backend.to_owned();
     let evidence =
         spawn_blocking(move || evidence(&read_dirs, &id)).await.map_err(io::Error::other).flatten();
     let evidence = evidence.inspect_err(|e| warn!(backend, "its directory cannot be read: {e}"));

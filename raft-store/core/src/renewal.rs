@@ -63,7 +63,8 @@ impl RenewalPlan {
                 *named = NamedPage { is_named: vec![false; page.leases.len()], page };
             }
         }
-        let (mut of_rounds, mut others) = (vec![Vec::new(); rounds.len()], Vec::new());
+        let mut of_rounds = vec![Vec::new(); rounds.len()];
+        let mut others = Vec::new();
         for (position, key) in keys.iter().enumerate() {
             let page = &mut pages[usize::from(keys::page_number(&key.backend_id))];
             page.mark(key, &rounds).map_or(&mut others, |round| &mut of_rounds[round]).push(position);

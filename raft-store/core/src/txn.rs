@@ -38,7 +38,8 @@ pub struct Txn<'a, R: ReadState + ?Sized> {
 impl<'a, R: ReadState + ?Sized> Txn<'a, R> {
     /// An empty transaction on `base`.
     pub fn new(base: &'a R) -> Self {
-        let (writes, entry_writes) = (Writes::new(), Writes::new());
+        let writes = Writes::new();
+        let entry_writes = Writes::new();
         let wanted = RefCell::new((Table::Meta, Vec::new()));
         Self { base, writes, entry_writes, head: None, tells_renewals: false, wanted }
     }

@@ -30,7 +30,8 @@ fn raise(level: u32) -> Command {
 }
 
 fn create_as(role: AccessRole, name: &str, digest: &str, expires_in_ms: Option<u64>) -> Command {
-    let (digest, name) = (digest.to_owned(), name.to_owned());
+    let digest = digest.to_owned();
+    let name = name.to_owned();
     let grant = AccessGrant { role, drone: None, namespace: None };
     Command::CreateAccessToken { digest, name, grant, expires_in_ms, templates: None }
 }
@@ -101,7 +102,8 @@ fn only_the_revocation_of_an_administrator_scans_the_tokens() {
         (revoke("root"), Outcome::Refused(Refusal::LastAdmin), true),
     ] {
         let state = CountingScans { state: &replica.state, scans: Cell::new(0) };
-        let (at, proposal) = (Position { term: 1, index: replica.index + 1 }, plain(command));
+        let at = Position { term: 1, index: replica.index + 1 };
+        let proposal = plain(command);
         let applied = apply(&mut Txn::new(&state), at, stamp(0), &proposal).unwrap();
         assert_eq!((applied.outcome, state.scans.get() > 0), (expected, scans), "{proposal:?}");
     }
@@ -133,7 +135,8 @@ fn the_sweep_of_an_expired_token_frees_its_name() {
 
 #[test]
 fn a_join_that_gives_one_digest_twice_counts_one_token() {
-    let (mut replica, text) = (at_level(3), str::to_owned);
+    let mut replica = at_level(3);
+    let text = str::to_owned;
     run(&mut replica, create("ci", "hash of ci"));
     let roles = [MachineRole::Drone, MachineRole::Proxy];
     let join_token = MachineCommand::CreateJoinToken {

@@ -99,7 +99,8 @@ fn proposals() -> Vec<(&'static str, Proposal)> {
     full.subdomain = Some("sub".to_owned());
     let text = str::to_owned;
     let start = |by| plain(start(key(), "t", by, "b1", &[1, 300]));
-    let (user, issuer) = (Some(text("alice")), Some(text("ab12")));
+    let user = Some(text("alice"));
+    let issuer = Some(text("ab12"));
     vec![
         ("form_cluster", plain(form(LEASE, 3_600_000))),
         ("acquire", plain(acquire(key(), Some(full)))),
@@ -314,8 +315,11 @@ fn save(kind: SaveKind) -> Save {
 }
 
 fn files_commands() -> impl Iterator<Item = (&'static str, Command)> {
-    let (end, text) = (save(SaveKind::End), str::to_owned);
-    let (head, parent, generation) = (Some(end), Some(end.id), end.id.generation);
+    let end = save(SaveKind::End);
+    let text = str::to_owned;
+    let head = Some(end);
+    let parent = Some(end.id);
+    let generation = end.id.generation;
     let by = |drone, change| FilesAction::Change { key: key(), drone, change };
     let change = |change| by(Some((3, text("m1"))), change);
     let actions = [
@@ -342,7 +346,8 @@ fn files_commands() -> impl Iterator<Item = (&'static str, Command)> {
 }
 
 fn files_records(out: &mut String) {
-    let (end, text) = (save(SaveKind::End), str::to_owned);
+    let end = save(SaveKind::End);
+    let text = str::to_owned;
     let record = FilesRecord {
         store: text("s3://b/p"),
         generation: Generation { epoch: 2, token: 78 },
@@ -401,7 +406,8 @@ fn files_records(out: &mut String) {
 }
 
 fn alarm_commands() -> [(&'static str, Command); 4] {
-    let (text, at_ms) = (str::to_owned, 1_700_000_000_000);
+    let text = str::to_owned;
+    let at_ms = 1_700_000_000_000;
     let cancel = AlarmCommand::Cancel {
         namespace: text("games"),
         name: text("room"),
@@ -520,7 +526,8 @@ fn options_that_a_caller_puts_into_the_executable_are_dropped() {
 }
 
 fn alarm_records(out: &mut String) {
-    let (text, at_ms) = (str::to_owned, 1_700_000_000_000);
+    let text = str::to_owned;
+    let at_ms = 1_700_000_000_000;
     let alarm = AlarmRecord {
         template: text("t"),
         template_id: 70,
@@ -1118,7 +1125,8 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
         ("key-event-released", KeyChange::Released),
         ("key-event-expired", KeyChange::Expired),
     ] {
-        let (namespace, name_of_key) = ("games".to_owned(), "room".to_owned());
+        let namespace = "games".to_owned();
+        let name_of_key = "room".to_owned();
         let event =
             KeyEventRecord { at: (78, 1), time_ms: 1000, namespace, name: name_of_key, token: 77, change };
         line(&mut out, "record", name, &event);

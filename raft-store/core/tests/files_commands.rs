@@ -55,7 +55,8 @@ fn save_arg(args: &mut ArgumentConsumer<'_>, name: &str) -> Result<Option<Save>>
 }
 
 fn change(name: &str, epoch: u64, args: &mut ArgumentConsumer<'_>) -> Result<FilesChange> {
-    let (head, parent) = (save_arg(args, "head")?, save_arg(args, "parent")?.map(|parent| parent.id));
+    let head = save_arg(args, "head")?;
+    let parent = save_arg(args, "parent")?.map(|parent| parent.id);
     Ok(match name {
         "open" => {
             let continues = args.lookup_parse("continues")?.unwrap_or(false);
@@ -108,7 +109,8 @@ pub fn command(replica: &Replica, name: &str, args: &mut ArgumentConsumer<'_>) -
 
 /// Makes the records of the stores those of another cluster, as they are after a restore.
 pub fn disown_stores(replica: &mut Replica) -> Result<()> {
-    let (mut txn, level) = (Txn::new(&replica.state), replica.view().format_level()?);
+    let mut txn = Txn::new(&replica.state);
+    let level = replica.view().format_level()?;
     for (url, store) in replica.view().files_stores()? {
         let store = FilesStoreRecord { cluster_id: "earlier".to_owned(), ..store };
         txn.put(Table::FilesStores, url.into_bytes(), encode_at(&store, level));

@@ -86,7 +86,8 @@ fn the_extensible_layout_is_refused_below_its_level() {
 
 #[test]
 fn a_field_that_is_set_below_its_level_is_refused() {
-    let (acquire, register) = (acquire(key("room", ""), None), register("d1", "i1", "s1", true));
+    let acquire = acquire(key("room", ""), None);
+    let register = register("d1", "i1", "s1", true);
     let Command::RegisterDrone(resumed) = resuming(register.clone(), &["b1"]) else { unreachable!() };
     for (command, level) in [
         (with_ttl(acquire.clone(), 6_000), 2),

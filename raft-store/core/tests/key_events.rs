@@ -293,7 +293,8 @@ fn renewals_are_told_only_if_asked_for() {
         let applied = apply(&mut txn, Position { term: 1, index: 3 }, stamp(5), &renewal).unwrap();
         (applied.wakeups, txn.into_writes())
     };
-    let ((told, writes), (untold, same_writes)) = (renew(true), renew(false));
+    let (told, writes) = renew(true);
+    let (untold, same_writes) = renew(false);
     let renewed = Renewal {
         key: RenewedKey::Named { namespace: String::new(), name: "k".to_owned(), token: 2 },
         at_ms: 5,

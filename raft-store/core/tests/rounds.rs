@@ -262,7 +262,8 @@ fn a_request_for_a_few_members_names_them_and_leaves_the_round_as_it_is() {
 #[test]
 fn a_round_whose_members_have_changed_is_refused() {
     let (mut leader, held) = Leader::with_round(3);
-    let (plan, stale) = (leader.plan(&held), leader.commands(&held));
+    let plan = leader.plan(&held);
+    let stale = leader.commands(&held);
     // One goes and one comes, so only the serial shows the change.
     leader.report(&held[0], BackendStatus::Terminated);
     let newcomer = leader.hold(1);
@@ -398,7 +399,8 @@ fn a_watch_is_told_of_each_renewed_key_once() {
     let writes = txn.into_writes();
     leader.replica.state.commit(writes);
 
-    let (mut told, mut rounds) = (Vec::new(), 0);
+    let mut told = Vec::new();
+    let mut rounds = 0;
     for wakeup in wakeups {
         let Wakeup::Renewed(renewal) = wakeup else { continue };
         assert_eq!(renewal.expires_at_ms, leader.now_ms + LEASE.expiry_ms);
@@ -422,7 +424,8 @@ fn a_plan_names_keys_page_by_page_and_returns_outcomes_in_the_order_asked() {
             _ => (unknown(number), RenewOutcome::Unknown),
         })
         .unzip();
-    let (commands, mut pages) = (leader.commands(&asked), Vec::new());
+    let commands = leader.commands(&asked);
+    let mut pages = Vec::new();
     assert!(commands.len() > 1);
     for command in commands {
         let FromDrone::RenewAndJoin(renew) = command else { panic!("{command:?}") };
@@ -552,7 +555,8 @@ struct Twins {
 
 impl Twins {
     fn new() -> Self {
-        let (in_rounds, by_name) = (Leader::at_level(3), Leader::at_level(3));
+        let in_rounds = Leader::at_level(3);
+        let by_name = Leader::at_level(3);
         Self { in_rounds, by_name, backends: BTreeMap::new(), plans: Vec::new() }
     }
 
@@ -577,7 +581,8 @@ impl Twins {
         match event {
             Event::Acquire { first, count, ttl_ms, ttl_step_ms } => {
                 for number in 0..count {
-                    let (name, ttl_ms) = ((first + number) % NAMES, ttl_ms + ttl_step_ms * number as u64);
+                    let name = (first + number) % NAMES;
+                    let ttl_ms = ttl_ms + ttl_step_ms * number as u64;
                     let [one, other] = self.both(|leader| {
                         leader.acquire(&name.to_string(), &format!("b{}", leader.replica.index), ttl_ms)
                     });

@@ -174,8 +174,9 @@ fn template_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Comma
         }
         "delete" => Command::DeleteTemplate { name: next(args, "the template")? },
         "start" => {
-            let (key, template, id) =
-                (key_arg(args)?, next(args, "the template")?, next(args, "the backend")?);
+            let key = key_arg(args)?;
+            let template = next(args, "the template")?;
+            let id = next(args, "the backend")?;
             let drones =
                 rest(args).iter().map(|id| id.parse()).collect::<std::result::Result<Vec<_>, _>>()?;
             templates::start(key, &template, starter_arg(args)?, &id, &drones)
@@ -235,7 +236,8 @@ impl World {
                 let pool = text_arg(args, "pool");
                 let offer =
                     Offer { labels: labels_arg(args), max_backends: args.lookup_parse("max_backends")? };
-                let (data, from) = (data_arg(args), text_arg(args, "from"));
+                let data = data_arg(args);
+                let from = text_arg(args, "from");
                 let condition = args.lookup("store").map(|arg| common::files::condition(&arg.value, None));
                 let name = next(args, "the name")?;
                 let incarnation = next(args, "the incarnation")?;
@@ -415,9 +417,11 @@ impl World {
                 },
             },
             "lock" => {
-                let (namespace, tag) = (text_arg(args, "ns"), text_arg(args, "tag"));
+                let namespace = text_arg(args, "ns");
+                let tag = text_arg(args, "tag");
                 let expiry_ms = time_arg(args, "expiry")?;
-                let (claim, attempt) = (args.lookup_parse("claim")?, args.lookup_parse("attempt")?);
+                let claim = args.lookup_parse("claim")?;
+                let attempt = args.lookup_parse("attempt")?;
                 let key = KeyConfig { name: next(args, "the key")?, namespace, tag };
                 let lock = Lock { key, holder: next(args, "the program")?, expiry_ms };
                 match claim.zip(attempt) {
@@ -524,7 +528,8 @@ impl World {
     }
 
     fn due_keys(&self) -> Result<String> {
-        let (view, mut due) = (self.replica.view(), Vec::new());
+        let view = self.replica.view();
+        let mut due = Vec::new();
         for template in view.awaited_templates(StartQueue::Kept)? {
             let version = view.template(&template)?.ok_or("no such template")?.version;
             let keys = view.due_keys(StartQueue::Kept, &template, version, self.clock_ms, 100)?;

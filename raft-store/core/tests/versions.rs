@@ -233,7 +233,8 @@ fn an_open_trial_goes_to_one_start_at_a_time_that_was_placed_for_it() {
 #[test]
 fn a_backend_that_is_interrupted_neither_passes_nor_fails_its_trial() {
     let declare_lost: fn(&mut Fleet, &str) = |fleet, id| {
-        let (cluster, drone) = ("c".to_owned(), fleet.backend(id).drone.name);
+        let cluster = "c".to_owned();
+        let drone = fleet.backend(id).drone.name;
         fleet.apply(Command::DeclareDroneLost { cluster, drone, incarnation: "i1".to_owned() });
     };
     for interrupt in [declare_lost, Fleet::stop, Fleet::lose] {

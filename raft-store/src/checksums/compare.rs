@@ -265,7 +265,8 @@ async fn keep_note(
         *unwritten = true;
     }
     if *unwritten {
-        let (dir, to_write) = (replica.config.data_dir.clone(), wanted.clone());
+        let dir = replica.config.data_dir.clone();
+        let to_write = wanted.clone();
         let written =
             tokio::task::spawn_blocking(move || checksum_notes::write_note(&dir, to_write.as_ref())).await;
         match written.map_err(std::io::Error::other).and_then(|written| written) {
@@ -328,7 +329,8 @@ fn say(watch: &mut Watch, status: &ChecksumStatus) {
     if watch.said == Some(status.state) {
         return;
     }
-    let (index, values) = (status.index, show_values(&status.values));
+    let index = status.index;
+    let values = show_values(&status.values);
     match status.state {
         ChecksumState::Split => tracing::error!(
             index,
@@ -362,7 +364,8 @@ async fn stop_for_good(replica: &Replica, Stop { why, successors }: Stop) {
     replica.checksums.stopped.store(true, Ordering::Release);
     replica.storage.snapshots.close();
     replica.raft.runtime_config().elect(false);
-    let (dir, text) = (replica.config.data_dir.clone(), why.clone());
+    let dir = replica.config.data_dir.clone();
+    let text = why.clone();
     let mark = async {
         let marked = tokio::task::spawn_blocking(move || checksum_notes::mark_stopped(&dir, &text));
         let marked = tokio::time::timeout(MARK_DEADLINE, marked).await.map_err(std::io::Error::other);

@@ -234,7 +234,8 @@ impl Plan {
         let at = LogId { leader_id: CommittedLeader::new(backup.term), index };
         let cluster_id = format!("{:032x}", rand::random::<u128>());
         let level_needed = if max_ttl_ms.is_some() { FORMAT_LEVEL_OWN_LEASES } else { FORMAT_LEVEL_FIRST };
-        let (format_level, member_id) = (backup.format_level.max(level_needed), options.member_id);
+        let format_level = backup.format_level.max(level_needed);
+        let member_id = options.member_id;
         Ok(Self {
             in_memory,
             backup,
@@ -350,7 +351,8 @@ struct Carry<'a> {
 
 impl<'a> Carry<'a> {
     fn new(plan: &Plan, options: &'a RestoreOptions) -> Self {
-        let (now_ms, format_level) = (plan.backup.cluster_time, plan.format_level);
+        let now_ms = plan.backup.cluster_time;
+        let format_level = plan.format_level;
         Self {
             options,
             access_tokens: Vec::new(),

@@ -290,7 +290,8 @@ pub async fn change_jointly<E: Elector>(
         let committed: Option<LogId> = now.local_committed;
         !now.state.is_leader() || committed.is_some_and(|at| at.leader_id.term == now.current_term)
     };
-    let (raft, mut metrics) = (leader.raft(), leader.raft().metrics());
+    let raft = leader.raft();
+    let mut metrics = leader.raft().metrics();
     // If openraft has stopped, the proposal says so.
     let _ = metrics.wait_until(is_settled).await;
     loop {
@@ -341,8 +342,10 @@ mod tests {
             let nodes = BTreeMap::from([1, 2, 3].map(|id| (id, node.clone())));
             Membership::new(configs.iter().map(|ids| ids.iter().copied().collect()).collect(), nodes).unwrap()
         };
-        let (two, three) = (of(&[&[1, 2]]), of(&[&[1, 2, 3]]));
-        let (joins, leaves) = (of(&[&[1, 2], &[1, 2, 3]]), of(&[&[1, 2, 3], &[1, 2]]));
+        let two = of(&[&[1, 2]]);
+        let three = of(&[&[1, 2, 3]]);
+        let joins = of(&[&[1, 2], &[1, 2, 3]]);
+        let leaves = of(&[&[1, 2, 3], &[1, 2]]);
         for (effective, committed) in [(&joins, &two), (&joins, &joins), (&three, &joins)] {
             assert_eq!(settled_voters(effective, committed), [1, 2].into());
         }

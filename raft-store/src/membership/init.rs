@@ -353,7 +353,8 @@ mod tests {
             let members: Vec<_> = all.iter().map(|versions| ("a:1", versions)).collect();
             first_level(&members, begun, max)
         };
-        let (own, next) = (knows(1, FORMAT_LEVEL_MAX), knows(1, FORMAT_LEVEL_MAX + 1));
+        let own = knows(1, FORMAT_LEVEL_MAX);
+        let next = knows(1, FORMAT_LEVEL_MAX + 1);
         assert_eq!(first(&[own.clone(), next.clone()], None, None), Ok(FORMAT_LEVEL_MAX));
         assert_eq!(first(&[own.clone(), next.clone()], None, Some(1)), Ok(1));
         let later = knows(FORMAT_LEVEL_MAX + 1, FORMAT_LEVEL_MAX + 1);

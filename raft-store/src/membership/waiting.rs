@@ -72,7 +72,8 @@ pub struct WaitingInner {
 impl Waiting {
     /// Opens the data directory as far as to know whether it is a member's. `None` if it is.
     pub async fn open(config: &StoreConfig) -> Result<Option<Self>, OpenError> {
-        let (dir, log_dir) = (config.data_dir.clone(), config.data_dir.join("log"));
+        let dir = config.data_dir.clone();
+        let log_dir = config.data_dir.join("log");
         let lock = lock_whole_dir(&dir)?;
         // A replica that was stopped for good is refused before it can be given another name.
         Checksums::open(&dir)?;

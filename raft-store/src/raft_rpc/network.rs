@@ -129,7 +129,8 @@ impl PeerNetwork {
         let (sink, replies) = frames.split();
         let (under_way, sent) = mpsc::channel(APPENDS_IN_FLIGHT_MAX);
         let hurry = self.hurries.of(self.target);
-        let (endpoint, target) = (self.endpoint.clone(), self.target);
+        let endpoint = self.endpoint.clone();
+        let target = self.target;
         let to_voter = move || endpoint.membership.is_voter(target);
         let endpoint = self.endpoint.clone();
         let next_number = move || endpoint.confirmations.next_number();
@@ -239,7 +240,8 @@ where
     S: Stream<Item = AppendEntriesRequest<C>> + Unpin,
     W: Sink<Bytes, Error = io::Error> + Unpin,
 {
-    let (mut gate, mut hold) = (LearnerGate::default(), EmptyAppendDelay::default());
+    let mut gate = LearnerGate::default();
+    let mut hold = EmptyAppendDelay::default();
     let mut held_long = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
     loop {
         let held = hold.is_holding();
@@ -300,7 +302,8 @@ impl RaftNetworkV2<C> for PeerNetwork {
         option: RPCOption,
     ) -> Result<AppendResult<C>, RPCError<C>> {
         let request = Request::Append(Append::of(&rpc).map_err(network)?);
-        let (term, confirmations) = (rpc.vote.leader_id.term, &self.endpoint.confirmations);
+        let term = rpc.vote.leader_id.term;
+        let confirmations = &self.endpoint.confirmations;
         let sent = Moment { term, number: confirmations.next_number() };
         let reply = match self.ask(&request, option.hard_ttl()).await? {
             Reply::Append(reply) => reply,

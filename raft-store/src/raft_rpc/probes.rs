@@ -47,7 +47,8 @@ impl Probes {
         let mut took = Duration::ZERO;
         if request.protocol() <= connection.protocol {
             // One request is in flight at a time, so its id does not matter.
-            let (frame, began) = ([&[0_u8; 8][..], &encode(&request)].concat(), Instant::now());
+            let frame = [&[0_u8; 8][..], &encode(&request)].concat();
+            let began = Instant::now();
             connection.frames.send(Bytes::from(frame)).await.ok()?;
             connection.frames.next().await?.ok()?;
             took = began.elapsed();

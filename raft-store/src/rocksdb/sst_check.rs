@@ -60,11 +60,16 @@ fn varint(bytes: &mut &[u8]) -> Option<u64> {
 pub fn listed(block: &[u8]) -> Option<Vec<(String, u64, u64)>> {
     let restarts = word(block, block.len().checked_sub(4)?)? & !RESTARTS_FLAGS;
     let rows_end = block.len().checked_sub(4 + 4 * restarts as usize)?;
-    let (mut rows, mut found, mut key) = (block.get(..rows_end)?, Vec::new(), Vec::<u8>::new());
+    let mut rows = block.get(..rows_end)?;
+    let mut found = Vec::new();
+    let mut key = Vec::<u8>::new();
     while !rows.is_empty() {
-        let (shared, own, value) = (varint(&mut rows)?, varint(&mut rows)?, varint(&mut rows)?);
+        let shared = varint(&mut rows)?;
+        let own = varint(&mut rows)?;
+        let value = varint(&mut rows)?;
         key.truncate(usize::try_from(shared).ok()?);
-        let (own, value) = (usize::try_from(own).ok()?, usize::try_from(value).ok()?);
+        let own = usize::try_from(own).ok()?;
+        let value = usize::try_from(value).ok()?;
         key.extend_from_slice(rows.get(..own)?);
         let mut handle = rows.get(own..own.checked_add(value)?)?;
         rows = rows.get(own + value..)?;
@@ -121,10 +126,13 @@ pub fn check_table(path: &Path) -> io::Result<()> {
     if !VERSIONS.contains(&word_at(41)) {
         return Ok(());
     }
-    let (stored, base, metaindex_bytes) = (word_at(5), word_at(9), u64::from(word_at(13)));
+    let stored = word_at(5);
+    let base = word_at(9);
+    let metaindex_bytes = u64::from(word_at(13));
     let mut without = footer;
     without[5..9].fill(0);
-    let (last, rest) = (without[FOOTER_BYTES - 1], &without[..FOOTER_BYTES - 1]);
+    let last = without[FOOTER_BYTES - 1];
+    let rest = &without[..FOOTER_BYTES - 1];
     let found = checksum(rest, last).wrapping_add(offset_salt(base, footer_at));
     if footer[0] != XXH3 || footer[1..5] != EXTENDED_MAGIC || found != stored {
         return Err(damaged("the checksum of its footer does not match"));
@@ -188,7 +196,8 @@ mod tests {
         let path = table(&dir.path().join("db"), 300);
         check_table(&path).unwrap();
         let content = fs::read(&path).unwrap();
-        let (mut in_description, mut first) = (0, content.len());
+        let mut in_description = 0;
+        let mut first = content.len();
         for at in 0..content.len() {
             let mut flipped = content.clone();
             flipped[at] ^= 1 << (at % 8);

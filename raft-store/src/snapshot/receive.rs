@@ -75,7 +75,8 @@ impl SnapshotReceiver {
     ) -> io::Result<SnapshotData> {
         let partial = self.receive_files(frames, from, header, cancelled).await?;
         // The snapshot must hold what was announced, or the log would continue at the wrong index.
-        let (snapshots, meta) = (self.snapshots.clone(), meta.clone());
+        let snapshots = self.snapshots.clone();
+        let meta = meta.clone();
         let dir = tokio::task::spawn_blocking(move || {
             let held = partial.sync().and_then(|()| read_meta(&partial.dir));
             if held.as_ref().is_ok_and(|held| *held == meta) {
@@ -106,7 +107,8 @@ impl SnapshotReceiver {
         header: &SnapshotHeader,
         cancelled: &CancellationToken,
     ) -> io::Result<Arc<Partial>> {
-        let (root, wanted) = (self.snapshots.root().to_owned(), header.clone());
+        let root = self.snapshots.root().to_owned();
+        let wanted = header.clone();
         let reserve = self.disk_reserve_bytes;
         let opened = tokio::task::spawn_blocking(move || {
             let (partial, resume) = Partial::open(&root, from, &wanted)?;
@@ -118,7 +120,8 @@ impl SnapshotReceiver {
         let go = SnapshotReply::Go { file: resume.file as u64, offset: resume.offset, crc: resume.crc };
         frames.send(Bytes::from(encode(&go))).await?;
         let begin: SnapshotBegin = decode(&next_frame(frames, cancelled).await?).map_err(io::Error::other)?;
-        let (mut offset, mut unsynced) = (begin.offset, 0);
+        let mut offset = begin.offset;
+        let mut unsynced = 0;
         if (begin.file, begin.offset) != (resume.file as u64, resume.offset) {
             if (begin.file, begin.offset) != (0, 0) {
                 return Err(io::Error::other("a snapshot begins at a place that was not named"));

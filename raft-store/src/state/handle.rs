@@ -498,7 +498,9 @@ mod tests {
     fn a_replaced_state_has_every_table_of_its_source() {
         let dir = tempfile::tempdir().unwrap();
         let open = |name: &str| StateHandle::open(&dir.path().join(name), StateMemory::default()).unwrap();
-        let (source, state, copy) = (open("source"), open("state"), dir.path().join("copy"));
+        let source = open("source");
+        let state = open("state");
+        let copy = dir.path().join("copy");
         let writes = Writes::from(Table::ALL.map(|table| ((table, b"k".to_vec()), Some(b"v".to_vec()))));
         source.commit(writes, WireLogId { term: 1, index: 1 }.into(), None).unwrap();
         source.checkpoint(&copy).unwrap();

@@ -159,7 +159,8 @@ impl Layer {
 
     fn write(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) {
         let leaves_nothing = value.is_none() && self.is_new(table, key);
-        let (rows, row_bytes) = (&mut self.tables[table as usize], key.len() + ROW_EXTRA_BYTES);
+        let rows = &mut self.tables[table as usize];
+        let row_bytes = key.len() + ROW_EXTRA_BYTES;
         let before = rows.len();
         if leaves_nothing {
             rows.remove(key);
@@ -276,7 +277,8 @@ impl Layers {
         let mut upper = self.fresh.range(table, start, end).peekable();
         let mut lower =
             self.flushing.as_ref().into_iter().flat_map(|layer| layer.range(table, start, end)).peekable();
-        let (mut rows, mut live) = (Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut live = 0;
         while live < live_max {
             let row = match (upper.peek(), lower.peek()) {
                 (None, None) => break,

@@ -31,8 +31,9 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 /// Starts the thread and the task; both end with the replica.
 pub fn start(replica: &Arc<Replica>) -> io::Result<Background> {
-    let (weak, fitness, dir) =
-        (Arc::downgrade(replica), replica.disk.clone(), replica.config.data_dir.clone());
+    let weak = Arc::downgrade(replica);
+    let fitness = replica.disk.clone();
+    let dir = replica.config.data_dir.clone();
     let thread = Background::start("disk-watch", move |ended| {
         loop {
             match free_bytes(&dir) {
@@ -56,8 +57,10 @@ pub fn start(replica: &Arc<Replica>) -> io::Result<Background> {
 
 /// What RocksDB has failed at by itself. May wait for the disk.
 fn background_errors(replica: &Replica) -> Option<String> {
-    let (storage, config) = (&replica.storage, &replica.config);
-    let (log, state) = (storage.log.background_errors(), storage.state.background_errors());
+    let storage = &replica.storage;
+    let config = &replica.config;
+    let log = storage.log.background_errors();
+    let state = storage.state.background_errors();
     if log == 0 && state == 0 {
         return None;
     }
@@ -75,7 +78,8 @@ fn background_errors(replica: &Replica) -> Option<String> {
 async fn run(replica: Arc<Replica>) {
     let mut judge = Judge::new(replica.config.disk_reserve_bytes, replica.config.election_timeout_ms);
     loop {
-        let (log, state) = (replica.storage.log.timer(), replica.storage.state.timer());
+        let log = replica.storage.log.timer();
+        let state = replica.storage.state.timer();
         let waits = Waits { log_ms: log.under_way_ms(), state_ms: state.under_way_ms() };
         let free = replica.disk.free_bytes();
         replica.disk.set(judge.judge(DiskSample { now_ms: boot_ms(), free, waits }));

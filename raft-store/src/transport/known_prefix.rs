@@ -63,8 +63,8 @@ mod tests {
     impl Leader {
         fn new() -> Self {
             let disk = Disk { identity: DiskIdentity::random(), starts: Starts::default() };
-            let (me, membership) =
-                (Me { id: 1, cluster_id: "c".into(), disk }, MembershipView::new(Default::default()));
+            let me = Me { id: 1, cluster_id: "c".into(), disk };
+            let membership = MembershipView::new(Default::default());
             Self(
                 Election::new(1, 1, Timing::from_ms(200), || 0),
                 Endpoint::new(me, String::new(), membership),

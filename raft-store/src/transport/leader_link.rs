@@ -123,7 +123,9 @@ mod tests {
 
     fn gone() -> LeaderLink {
         let link = LeaderLink::default();
-        let (heartbeats, appends, _other) = (link.opened(2), link.opened(2), link.opened(3));
+        let heartbeats = link.opened(2);
+        let appends = link.opened(2);
+        let _other = link.opened(3);
         link.heard(LEADER);
         drop(heartbeats);
         link.refused(LEADER);
@@ -147,7 +149,8 @@ mod tests {
 
     #[test]
     fn evidence_counts_for_one_term() {
-        let (link, next) = (gone(), Leadership { term: 5, ..LEADER });
+        let link = gone();
+        let next = Leadership { term: 5, ..LEADER };
         assert!(!link.is_gone(next));
         link.heard(Leadership { term: 3, id: 3 });
         assert!(link.is_gone(LEADER), "a deposed leader changes nothing");

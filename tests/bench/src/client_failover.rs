@@ -84,7 +84,8 @@ pub async fn run(options: &Options) -> Result<()> {
     let drones = drones(&cluster.inner.name, DRONES, &cluster.inner.urls());
     cluster.wait_ready("", NodeChoice::Leader).await?;
     println!("from kill -9 of the leader to the next acknowledged connect to a free key, ms:");
-    let (mut plain, mut ours) = (Times::default(), Times::default());
+    let mut plain = Times::default();
+    let mut ours = Times::default();
     for run in 0..options.runs {
         let (plain_time, ours_time) = kill_leader(&mut cluster, run).await?;
         println!(
@@ -98,7 +99,8 @@ pub async fn run(options: &Options) -> Result<()> {
     }
     drop(drones);
     for (name, times) in [("plain client", plain), ("holdfast-client", ours)] {
-        let (median, worst) = (times.quantile_ms(0.5), times.quantile_ms(1.0));
+        let median = times.quantile_ms(0.5);
+        let worst = times.quantile_ms(1.0);
         println!("{name:<16} median {median:>6.0}, worst {worst:>6.0}, {} runs", times.count());
     }
     Ok(())

@@ -301,7 +301,8 @@ pub async fn run(options: &Options) -> Result<()> {
         WARM_UP.as_secs(),
         options.repeat,
     );
-    let (mut facts, steal) = (options.facts()?, Steal::read()?);
+    let mut facts = options.facts()?;
+    let steal = Steal::read()?;
     println!("{}", report::head());
     let mut rows = Vec::new();
     for &clients in &options.clients {

@@ -125,11 +125,14 @@ pub async fn run(options: &Options) -> Result<()> {
     let end = begin + Duration::from_secs_f64(options.minutes * 60.0);
     let stop = Arc::new(AtomicBool::new(false));
     let notes = Arc::new(Notes::default());
-    let (orders, keep) = (fleet.orders(), Duration::from_secs(options.keep_seconds));
+    let orders = fleet.orders();
+    let keep = Duration::from_secs(options.keep_seconds);
     let clients: Vec<_> = (0..options.clients)
         .map(|client| {
             let mut http = Following::new(&cluster, client, options.place);
-            let (stop, notes, orders) = (Arc::clone(&stop), Arc::clone(&notes), orders.clone());
+            let stop = Arc::clone(&stop);
+            let notes = Arc::clone(&notes);
+            let orders = orders.clone();
             tokio::spawn(async move {
                 let mut number = 0u64;
                 while !stop.load(Ordering::Relaxed) {
@@ -151,7 +154,9 @@ pub async fn run(options: &Options) -> Result<()> {
         .collect();
 
     let mut leader_changes = 0;
-    let (mut times, mut last, mut longest) = (Times::default(), begin, (Duration::ZERO, begin));
+    let mut times = Times::default();
+    let mut last = begin;
+    let mut longest = (Duration::ZERO, begin);
     let mut resident_bytes = 0;
     let mut print_at = begin + PRINT_EVERY;
     let mut printed = 0;
@@ -240,7 +245,8 @@ mod tests {
     fn the_longest_pause_is_found_across_batches() {
         let begin = Instant::now();
         let at = |ms| Sample { answered: begin + Duration::from_millis(ms), took: Duration::ZERO };
-        let (mut last, mut longest) = (begin, (Duration::ZERO, begin));
+        let mut last = begin;
+        let mut longest = (Duration::ZERO, begin);
         longest_pause(&[at(10), at(30)], &mut last, &mut longest);
         longest_pause(&[at(80), at(90)], &mut last, &mut longest);
         assert_eq!(longest, (Duration::from_millis(50), begin + Duration::from_millis(30)));

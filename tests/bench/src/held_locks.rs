@@ -68,7 +68,8 @@ impl Holder {
                 None => ("/ctrl/key/acquire", lock_headers(true), r#""holder":"bench""#.to_owned()),
                 Some(token) => ("/ctrl/key/renew", String::new(), format!(r#""token":{token}"#)),
             };
-            let (sent, body) = (Instant::now(), format!(r#"{{"name":"{name}",{field}}}"#));
+            let sent = Instant::now();
+            let body = format!(r#"{{"name":"{name}",{field}}}"#);
             let response = post(&mut self.http, path, &headers, &body).await?;
             let lease: LockLease = serde_json::from_slice(response).during("a lease")?;
             lateness.add(due.elapsed());
@@ -79,7 +80,8 @@ impl Holder {
 }
 
 async fn hold(holders: &mut [Holder], duration: Duration) -> Result<Times> {
-    let (end, mut all) = (Instant::now() + duration, Times::default());
+    let end = Instant::now() + duration;
+    let mut all = Times::default();
     let holding = holders.iter_mut().map(|holder| holder.hold_until(end));
     for lateness in futures::future::try_join_all(holding).await? {
         all.merge(&lateness)?;
@@ -105,10 +107,12 @@ pub async fn run(options: &Options) -> Result<()> {
         let start = Instant::now();
         holders.iter_mut().for_each(|holder| holder.plan_acquisitions(each, start));
         hold(&mut holders, FILL).await?;
-        let (start, cpu_before_s) = (Instant::now(), cluster.servers().cpu_s()?);
+        let start = Instant::now();
+        let cpu_before_s = cluster.servers().cpu_s()?;
         let lateness = hold(&mut holders, Duration::from_secs(options.seconds)).await?;
         let seconds = start.elapsed().as_secs_f64();
-        let (locks, late_ms) = (held + each * CLIENTS, lateness.quantile_ms(1.0));
+        let locks = held + each * CLIENTS;
+        let late_ms = lateness.quantile_ms(1.0);
         println!(
             "{locks:>8} {:>11.0} {:>14.1} {late_ms:>14.1} {:>6.2}",
             float(lateness.count()) / seconds,

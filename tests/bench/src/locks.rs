@@ -36,12 +36,14 @@ pub async fn post<'a>(http: &'a mut HttpClient, path: &str, headers: &str, body:
 
 /// One client's locks for a minute, in a namespace of its own. After a delay it catches up.
 async fn minute(http: &mut HttpClient, client: u32, options: &Options) -> Result<Times> {
-    let (began, mut times) = (Instant::now(), Times::default());
+    let began = Instant::now();
+    let mut times = Times::default();
     let step = Duration::from_secs(1) / options.rate;
     let mut due = began + step * client;
     while due < began + MINUTE && began.elapsed() < MINUTE {
         tokio::time::sleep_until(due.into()).await;
-        let (asked, key) = (Instant::now(), format!(r#""name":"job","namespace":"tenant-{client}""#));
+        let asked = Instant::now();
+        let key = format!(r#""name":"job","namespace":"tenant-{client}""#);
         let headers = lock_headers(client >= options.released_percent);
         let lease =
             post(http, "/ctrl/key/acquire", &headers, &format!(r#"{{{key},"holder":"bench"}}"#)).await?;
@@ -65,12 +67,14 @@ pub async fn run(options: &Options) -> Result<()> {
         "minute", "locks/s", "p99 (ms)", "cores", "largest RSS (MiB)"
     );
     for number in 1..=options.minutes {
-        let (cpu_before_s, mut all) = (cluster.servers().cpu_s()?, Times::default());
+        let cpu_before_s = cluster.servers().cpu_s()?;
+        let mut all = Times::default();
         let working = clients.iter_mut().zip(0..).map(|(http, client)| minute(http, client, options));
         for times in futures::future::try_join_all(working).await? {
             all.merge(&times)?;
         }
-        let (rate, cores) = (float(all.count()) / 60.0, (cluster.servers().cpu_s()? - cpu_before_s) / 60.0);
+        let rate = float(all.count()) / 60.0;
+        let cores = (cluster.servers().cpu_s()? - cpu_before_s) / 60.0;
         let resident =
             cluster.pids().into_iter().filter_map(memory).map(|memory| memory.resident_bytes >> 20).max();
         println!(

@@ -209,7 +209,8 @@ fn cuts(keys: u64) -> Vec<u64> {
 /// Cuts the samples of a fill that began at `first` keys into parts. They are in the order of their answers.
 fn filled(samples: &[Sample], begin: Instant, first: u64, keys: u64) -> Vec<Filled> {
     let mut rows = Vec::new();
-    let (mut from, mut since) = (0usize, begin);
+    let mut from = 0usize;
+    let mut since = begin;
     for cut in cuts(keys) {
         let Ok(to) = usize::try_from(cut.saturating_sub(first)) else { break };
         if to <= from || to > samples.len() {
@@ -254,7 +255,8 @@ impl Looker<'_> {
     async fn look(&mut self, samples: &[Sample]) -> Result<()> {
         let published = self.fleet.published();
         let memory = self.cluster.inner.controllers.iter().map(memory_of).collect::<Result<Vec<_>>>()?;
-        let (times, steal) = (times(samples), Steal::read()?);
+        let times = times(samples);
+        let steal = Steal::read()?;
         let look = Look {
             at_s: self.begin.elapsed().as_secs_f64(),
             held: published.held,
@@ -337,9 +339,12 @@ async fn hold(
         prefix,
     );
     let servers = looker.cluster.servers();
-    let (cpu_s, written) = (servers.cpu_s()?, servers.written_bytes()?);
-    let (own, renewed) = (usage::own_cpu_s(std::process::id())?, looker.fleet.published().counts.renewed);
-    let (begin, steal) = (Instant::now(), Steal::read()?);
+    let cpu_s = servers.cpu_s()?;
+    let written = servers.written_bytes()?;
+    let own = usage::own_cpu_s(std::process::id())?;
+    let renewed = looker.fleet.published().counts.renewed;
+    let begin = Instant::now();
+    let steal = Steal::read()?;
     let end = begin + Duration::from_secs_f64(seconds);
     let mut all = Vec::new();
     let first_look = looker.looks.len();
@@ -350,7 +355,8 @@ async fn hold(
         all.extend(samples);
     }
     let took = begin.elapsed().as_secs_f64();
-    let (cpu_s, written) = (servers.cpu_s()? - cpu_s, servers.written_bytes()?.saturating_sub(written));
+    let cpu_s = servers.cpu_s()? - cpu_s;
+    let written = servers.written_bytes()?.saturating_sub(written);
     let driver = usage::own_cpu_s(std::process::id())? - own;
     let renewed = looker.fleet.published().counts.renewed - renewed;
     let notes = probes.stop().await?;
@@ -359,7 +365,9 @@ async fn hold(
         println!("{failed} connects failed; the first: {first}");
     }
     let times = times(&all);
-    let (p50_ms, p99_ms, max_ms) = (times.quantile_ms(0.5), times.quantile_ms(0.99), times.quantile_ms(1.0));
+    let p50_ms = times.quantile_ms(0.5);
+    let p99_ms = times.quantile_ms(0.99);
+    let max_ms = times.quantile_ms(1.0);
     let resident = looker.looks[first_look..].iter().flat_map(|look| &look.resident_bytes).max();
     let holding = Holding {
         keys,
@@ -411,7 +419,8 @@ async fn lapsed(cluster: &Cluster, fleet: &Fleet, keys: u64) -> Result<u64> {
     let begin = Instant::now();
     let held: HashMap<String, u64> = fleet.keys().await?.into_iter().collect();
     let leader = cluster.inner.leader().await;
-    let (mut right, mut cursor) = (0, None::<String>);
+    let mut right = 0;
+    let mut cursor = None::<String>;
     loop {
         let after = cursor.map(|cursor| format!("&cursor={cursor}")).unwrap_or_default();
         let url = format!("{}/ctrl/keys?prefix=fill-&limit=1000{after}", cluster.inner.url(leader));
@@ -433,10 +442,13 @@ pub async fn run(options: &Options) -> Result<()> {
         Rounds { every: Duration::from_secs(options.round_seconds), batch: options.batch, end_after: None };
     let fleet = Fleet::start(&cluster, options.drones, rounds, options.place);
     cluster.wait_ready("", options.place).await?;
-    let (begin, steal) = (Instant::now(), Steal::read()?);
+    let begin = Instant::now();
+    let steal = Steal::read()?;
     let mut looker = Looker { cluster: &cluster, fleet: &fleet, begin, renewed: 0, steal, looks: vec![] };
     let first_term = cluster.inner.info().await.term;
-    let (mut fills, mut holds, mut failed) = (Vec::new(), Vec::new(), 0);
+    let mut fills = Vec::new();
+    let mut holds = Vec::new();
+    let mut failed = 0;
     let fill_notes = Arc::new(Notes::default());
     let mut stages: Vec<u64> = options.stages.iter().copied().filter(|stage| *stage < options.keys).collect();
     stages.push(options.keys);

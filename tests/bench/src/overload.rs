@@ -131,7 +131,8 @@ impl Run<'_> {
     /// Describes the rounds of renewals since the last call. Also returns the longest, in seconds.
     fn renewals(&self) -> (String, f64) {
         let times: Times = self.fleet.take_round_times().into_iter().collect();
-        let (p50, max) = (times.quantile_ms(0.5), times.quantile_ms(1.0));
+        let p50 = times.quantile_ms(0.5);
+        let max = times.quantile_ms(1.0);
         (format!("{} renewal rounds, p50 {p50:.0} ms, max {max:.0} ms", times.count()), max / 1e3)
     }
 
@@ -147,7 +148,8 @@ impl Run<'_> {
         ));
         loop {
             let done = tokio::time::timeout(Duration::from_secs(30), &mut filling).await;
-            let (held, failed) = (self.fleet.published().held, notes.errors().0);
+            let held = self.fleet.published().held;
+            let failed = notes.errors().0;
             self.say(format!("{prefix}: {held} keys held, {failed} connects failed; {}", self.renewals().0));
             if let Ok(done) = done {
                 return done;
@@ -158,9 +160,11 @@ impl Run<'_> {
     /// Acquires a key without a drone, once the cluster has recovered from the last flood. Returns the body of its renewal.
     async fn take_lock(&self, prefix: &str) -> Result<(HttpClient, String)> {
         let mut http = HttpClient::open(self.cluster.addr(0, NodeChoice::Leader)).await?;
-        let (began, patience) = (Instant::now(), Duration::from_secs(self.options.patience_seconds));
+        let began = Instant::now();
+        let patience = Duration::from_secs(self.options.patience_seconds);
         loop {
-            let (asked, name) = (Instant::now(), format!("{prefix}-{}", began.elapsed().as_millis()));
+            let asked = Instant::now();
+            let name = format!("{prefix}-{}", began.elapsed().as_millis());
             let (_, body) =
                 http.post("/ctrl/key/acquire", &format!(r#"{{"name":"{name}","holder":"bench"}}"#)).await?;
             match serde_json::from_slice::<LockLease>(body) {
@@ -175,7 +179,8 @@ impl Run<'_> {
 
     /// Renews a key without a drone until `end`. Returns the longest time from a request to a granted renewal.
     async fn hold_lock(&self, mut http: HttpClient, renewal: String, end: Instant) -> Result<Duration> {
-        let (mut longest, mut asked) = (Duration::ZERO, Instant::now());
+        let mut longest = Duration::ZERO;
+        let mut asked = Instant::now();
         while Instant::now() < end {
             let (status, _) = http.post("/ctrl/key/renew", &renewal).await?;
             longest = longest.max(asked.elapsed());
@@ -228,8 +233,8 @@ impl Run<'_> {
     async fn mass_end(&mut self) -> u64 {
         let ending = self.options.ending();
         let others = ending..self.options.drones;
-        let (keys, before) =
-            (self.fleet.published_of(0..ending).held, self.fleet.published_of(others.clone()));
+        let keys = self.fleet.published_of(0..ending).held;
+        let before = self.fleet.published_of(others.clone());
         self.say(format!("mass end: {ending} drones end {keys} backends"));
         let began = Instant::now();
         self.fleet.end_all(0..ending, None);
@@ -257,8 +262,10 @@ impl Run<'_> {
         let probes =
             Probes::start(&self.cluster, &self.fleet.orders(), 32, NodeChoice::Leader, 20, keep, "fill");
         self.settle("mass expiry", self.options.drones, back).await;
-        let (until, notes) = (Instant::now(), probes.stop().await?);
-        let (samples, (failed, first_error)) = (notes.take(), notes.errors());
+        let until = Instant::now();
+        let notes = probes.stop().await?;
+        let samples = notes.take();
+        let (failed, first_error) = notes.errors();
         let served: Vec<_> = samples.iter().map(|sample| sample.answered).collect();
         let first = served.iter().min().map(|first| *first - back);
         let times: Times = samples.iter().map(|sample| sample.took).collect();

@@ -54,9 +54,11 @@ async fn watch(addr: SocketAddr, namespace: u32, received: Arc<AtomicU64>) -> Re
 /// One client's share of the locks. Returns the number of events.
 async fn change_keys(addr: SocketAddr, client: u32, options: &Options) -> Result<u64> {
     let mut http = HttpClient::open(addr).await?;
-    let (began, span) = (Instant::now(), Duration::from_secs(options.seconds));
+    let began = Instant::now();
+    let span = Duration::from_secs(options.seconds);
     let step = Duration::from_secs(2) / options.rate;
-    let (mut number, mut events) = (client, 0);
+    let mut number = client;
+    let mut events = 0;
     while step * number < span && began.elapsed() < span {
         tokio::time::sleep_until((began + step * number).into()).await;
         let key = format!(r#""name":"job-{client}","namespace":"tenant-{}""#, number % options.watches);
@@ -72,7 +74,8 @@ async fn change_keys(addr: SocketAddr, client: u32, options: &Options) -> Result
 
 /// Prints and returns the number of events, and the cores that the controllers used.
 async fn measure(cluster: &Cluster, watches: u32, options: &Options) -> Result<(u64, f64)> {
-    let (began, cpu_before_s) = (Instant::now(), cluster.servers().cpu_s()?);
+    let began = Instant::now();
+    let cpu_before_s = cluster.servers().cpu_s()?;
     let clients =
         (0..CLIENTS).map(|client| change_keys(cluster.addr(0, NodeChoice::Leader), client, options));
     let events: u64 = futures::future::try_join_all(clients).await?.into_iter().sum();

@@ -43,13 +43,16 @@ pub fn entries() -> Seeds {
 ///
 /// A leader appends every forwarded proposal that decodes. If applying it failed, it would stop all replicas at every start.
 pub fn apply_all(mut input: &[u8]) -> bool {
-    let (mut state, mut now_ms, mut index) = (MemState::default(), 1_700_000_000_000, 0);
+    let mut state = MemState::default();
+    let mut now_ms = 1_700_000_000_000;
+    let mut index = 0;
     while let [pause, version, body @ ..] = input
         && let Ok((proposal, left)) = Proposal::read(*version, body)
     {
         input = &body[body.len() - left..];
         (now_ms, index) = (now_ms + u64::from(*pause).pow(4), index + 1);
-        let (mut txn, stamp) = (Txn::new(&state), Stamp { cluster_time_ms: now_ms, own_term_only: false });
+        let mut txn = Txn::new(&state);
+        let stamp = Stamp { cluster_time_ms: now_ms, own_term_only: false };
         match apply(&mut txn, Position { term: 1, index }, stamp, &proposal) {
             Ok(_) => state.commit(txn.into_writes()),
             // A replica stops on purpose at a format level that it does not know.

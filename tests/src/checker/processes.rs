@@ -119,8 +119,8 @@ impl ProcessHistory {
     /// Notes how long the key with this token has left.
     fn expires(&mut self, (asked_ms, came_ms): (u64, u64), token: u64, left_ms: u64) {
         let Some((backend, life)) = self.lives.iter().find(|(_, life)| life.token == token) else { return };
-        let (known, idle_ms) =
-            (self.renewals.entry(token).or_default(), self.last_look_ms.saturating_sub(life.last_ms));
+        let known = self.renewals.entry(token).or_default();
+        let idle_ms = self.last_look_ms.saturating_sub(life.last_ms);
         // Answers to questions that overlap may be of either order.
         if asked_ms <= known.came_ms {
             return;
@@ -175,7 +175,8 @@ impl ProcessWatch {
     /// Watches backends that have `mark`, a variable and its value, in their environment: those of one cluster.
     pub fn start(mark: (String, String)) -> Arc<Self> {
         let watch = Arc::new(Self { seen: Arc::default(), stop: Arc::default() });
-        let (seen, stop) = (Arc::clone(&watch.seen), Arc::clone(&watch.stop));
+        let seen = Arc::clone(&watch.seen);
+        let stop = Arc::clone(&watch.stop);
         spawn(move || {
             let mark = format!("{}={}", mark.0, mark.1).into_bytes();
             let others = pids();
@@ -232,7 +233,8 @@ impl ProcessWatch {
 
     /// Notes the answer, which has just come, to a linearizable read of all keys.
     pub(crate) fn keys(&self, asked_ms: u64, page: KeyPage) {
-        let (came_ms, mut held) = (boot_ms(), BTreeMap::new());
+        let came_ms = boot_ms();
+        let mut held = BTreeMap::new();
         for key in page.keys.into_iter().filter(|key| key.expires_in_ms > 0) {
             self.seen.lock().expires((asked_ms, came_ms), key.token, key.expires_in_ms.unsigned_abs());
             held.insert(key.name, key.token);
@@ -262,7 +264,9 @@ fn environ_with(pid: u32, mark: &[u8]) -> Option<Vec<u8>> {
 /// Whose a process is, if it lives and has the mark.
 fn owner(pid: u32, mark: &[u8]) -> Option<Owner> {
     let environ = environ_with(pid, mark)?;
-    let (mut key, mut token, mut backend) = (None, None, None);
+    let mut key = None;
+    let mut token = None;
+    let mut backend = None;
     for variable in environ.split(|byte| *byte == 0) {
         let Ok(text) = std::str::from_utf8(variable) else { continue };
         match text.split_once('=') {

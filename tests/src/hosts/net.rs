@@ -147,8 +147,9 @@ impl Network {
     fn build(prefix: &str, hosts: usize) -> Result<Self, String> {
         let named = (0..hosts).map(|at| (format!("{prefix}-h{at}"), host_addr(at)));
         let named = named.chain([(format!("{prefix}-net"), LISTENER)]);
-        let (mut namespaces, mut devices, mut indexes) =
-            (Namespaces::default(), Vec::new(), HostIndexes::new());
+        let mut namespaces = Namespaces::default();
+        let mut devices = Vec::new();
+        let mut indexes = HostIndexes::new();
         for (at, (name, addr)) in named.enumerate() {
             let namespace = make_namespace(&name)?;
             namespaces.0.push(namespace.clone());

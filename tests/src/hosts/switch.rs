@@ -97,7 +97,8 @@ impl Switch {
     /// Moves packets between these devices from now on.
     pub(super) fn start(devices: Vec<File>, indexes: HostIndexes) -> Self {
         let switch = Self { lines: Arc::default(), stop: Arc::default() };
-        let (lines, stop) = (Arc::clone(&switch.lines), Arc::clone(&switch.stop));
+        let lines = Arc::clone(&switch.lines);
+        let stop = Arc::clone(&switch.stop);
         let mut work = Work {
             devices,
             indexes,
@@ -147,7 +148,8 @@ impl Work {
         let wait_ms = next.unwrap_or(LOOK_EVERY).min(LOOK_EVERY).as_micros().div_ceil(1_000);
         let poll = |device: &File| libc::pollfd { fd: device.as_raw_fd(), events: libc::POLLIN, revents: 0 };
         let mut polled: Vec<libc::pollfd> = self.devices.iter().map(poll).collect();
-        let (count, wait_ms) = (polled.len() as libc::nfds_t, i32::try_from(wait_ms).unwrap_or(i32::MAX));
+        let count = polled.len() as libc::nfds_t;
+        let wait_ms = i32::try_from(wait_ms).unwrap_or(i32::MAX);
         // SAFETY: the kernel writes to the elements of `polled`, as many as there are. An error leaves none readable.
         unsafe { libc::poll(polled.as_mut_ptr(), count, wait_ms) };
         let readable = polled.iter().enumerate().filter(|(_, device)| device.revents & libc::POLLIN != 0);

@@ -100,7 +100,8 @@ pub(super) fn is_write(operation: &Operation) -> bool {
 fn longest_pause_us(moments: &[u64], from: u64, to: u64) -> u64 {
     let first = moments.partition_point(|moment| *moment <= from);
     let within = moments[first..].iter().copied().take_while(|moment| *moment < to);
-    let (mut last, mut longest) = (from, 0);
+    let mut last = from;
+    let mut longest = 0;
     for moment in within.chain([to]) {
         longest = longest.max(moment - last);
         last = moment;
@@ -162,7 +163,8 @@ impl RunRecord<'_> {
             let made: Vec<&Made> = self.made.iter().filter(|made| made.fault == fault).collect();
             let pauses = made.iter().map(|made| longest_pause_us(&writes, made.began_us, made.recovered_us));
             let recoveries = made.iter().map(|made| made.recovered_us - made.healed_us);
-            let (pauses, recoveries) = (spread(pauses.collect()), spread(recoveries.collect()));
+            let pauses = spread(pauses.collect());
+            let recoveries = spread(recoveries.collect());
             line(format_args!("{:22} {:>5}  {pauses}  {recoveries}", fault.label(), made.len()));
         }
         let unknown = self.operations.iter().filter(|operation| operation.ended_us.is_none()).count();

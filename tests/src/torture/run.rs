@@ -52,10 +52,13 @@ pub struct Options {
 
 /// Makes the faults at their times. Ends early if something is wrong or a signal asks for it.
 async fn make_faults(site: &Site, planned: &[Planned], problems: &mut Vec<String>) -> io::Result<Vec<Made>> {
-    let (begin, mut made, mut running) = (Instant::now(), Vec::new(), FuturesUnordered::new());
-    let (mut say, mut look) = (interval(SAY_EVERY), interval(LOOK_EVERY));
-    let (mut interrupted, mut terminated) =
-        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let begin = Instant::now();
+    let mut made = Vec::new();
+    let mut running = FuturesUnordered::new();
+    let mut say = interval(SAY_EVERY);
+    let mut look = interval(LOOK_EVERY);
+    let mut interrupted = signal(SignalKind::interrupt())?;
+    let mut terminated = signal(SignalKind::terminate())?;
     let mut todo = planned.iter().peekable();
     while todo.peek().is_some() || !running.is_empty() {
         let next = todo.peek().map(|planned| begin + Duration::from_millis(planned.at_ms));
@@ -107,8 +110,8 @@ async fn all_agree(site: &Site) -> Result<(), String> {
 pub async fn run(options: &Options) -> io::Result<bool> {
     fs::create_dir_all(&options.dir)?;
     let dir = &options.dir.canonicalize()?;
-    let (mut interrupted, mut terminated) =
-        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupted = signal(SignalKind::interrupt())?;
+    let mut terminated = signal(SignalKind::terminate())?;
     let (mut report, mut is_well) = tokio::select! {
         judged = progress::run(&options.lasting, dir) => judged?,
         _ = interrupted.recv() => return Ok(false),
@@ -160,7 +163,9 @@ async fn faults_around_files(options: &Options, minutes: f64, dir: &Path) -> io:
     if problems.is_empty() {
         problems.extend(file_keys.start().await.err());
     }
-    let (began, stop, mut made) = (Instant::now(), AtomicBool::new(false), Vec::new());
+    let began = Instant::now();
+    let stop = AtomicBool::new(false);
+    let mut made = Vec::new();
     if problems.is_empty() {
         let faults = async {
             let made = make_faults(&site, &planned, &mut problems).await;
@@ -181,7 +186,8 @@ async fn faults_around_files(options: &Options, minutes: f64, dir: &Path) -> io:
     drop(site);
     problems.extend(panics(dir)?);
     fs::write(dir.join("faults.json"), serde_json::to_string_pretty(&made)?)?;
-    let (faults, seconds) = (made.len(), began.elapsed().as_secs());
+    let faults = made.len();
+    let seconds = began.elapsed().as_secs();
     let report = format!(
         "{faults} faults healed in {seconds} s\n{of_files}\n{of_power}\n{}",
         list_problems(&problems)
@@ -194,16 +200,19 @@ async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Resul
     let planned = plan(options, minutes, dir)?;
     let site = Site::make(dir, planned.iter().any(|planned| planned.fault == Fault::EngineRestart)).await?;
     let mut problems: Vec<String> = site.form().await.err().into_iter().collect();
-    let (mut template_keys, mut file_keys) = (TemplateKeys::new(&site), FileKeys::new(&site));
+    let mut template_keys = TemplateKeys::new(&site);
+    let mut file_keys = FileKeys::new(&site);
     if problems.is_empty() {
         problems.extend(file_keys.start().await.err());
         problems.extend(template_keys.start().await.err());
     }
-    let (began_us, stop) = (boot_us(), Arc::new(AtomicBool::new(false)));
+    let began_us = boot_us();
+    let stop = Arc::new(AtomicBool::new(false));
     let urls: Vec<String> = site.controllers.iter().map(|node| node.url.clone()).collect();
     let holders: Vec<_> = (0..HOLDERS)
         .map(|number| {
-            let (history, stop) = (Arc::clone(&site.history), Arc::clone(&stop));
+            let history = Arc::clone(&site.history);
+            let stop = Arc::clone(&stop);
             let seed = options.seed ^ (1_000 + number as u64);
             let drone = HolderDrone::new(&format!("dr-sim-{number}"), seed, history, stop);
             site.clients[number % site.clients.len()].handle().spawn(drone.run(urls.clone()))
@@ -242,7 +251,8 @@ async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Resul
         problems.extend(file_keys.destroy_all_copies().await.err());
     }
     problems.extend(site.checker.problems().into_iter().chain(site.ended_proxies()));
-    let (looks, operations) = (site.checker.processes.looks(), site.history.operations());
+    let looks = site.checker.processes.looks();
+    let operations = site.history.operations();
     let seen = RunRecord { operations: &operations, made: &made, began_us, ended_us, looks };
     let of_templates = template_keys.judge(&seen, &visits, &mut problems);
     let of_files = file_keys.judge(&made, Bars::of_minutes(minutes).file_writes, &mut problems);

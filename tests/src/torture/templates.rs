@@ -82,7 +82,8 @@ impl<'a> TemplateKeys<'a> {
     pub(super) async fn visit(&self, stop: &AtomicBool) -> Vec<Visits> {
         let pairs = self.urls.iter().flat_map(|url| (0..PROXIES).map(move |proxy| (url, proxy)));
         join_all(pairs.map(|(url, proxy)| async move {
-            let (client, mut responders) = (self.site.clients[proxy].client(), Vec::new());
+            let client = self.site.clients[proxy].client();
+            let mut responders = Vec::new();
             for number in (0_u64..).take_while(|_| !stop.load(Ordering::Relaxed)) {
                 let path = format!("/{}/{proxy}/{number}", url.key);
                 if let Ok(response) =
@@ -146,7 +147,8 @@ impl<'a> TemplateKeys<'a> {
         let repeated = deliveries(&self.requests).into_iter().filter(|(_, count)| *count > 1);
         problems.extend(repeated.map(|(path, count)| format!("POST {path} was delivered {count} times")));
         let Some(period) = self.period(seen) else { return "kept keys were not judged".to_owned() };
-        let (lives, mut longest_ms) = (self.lives(), 0);
+        let lives = self.lives();
+        let mut longest_ms = 0;
         for key in KEPT {
             match period.check(key, &lives) {
                 Ok(down_ms) => longest_ms = longest_ms.max(down_ms),

@@ -54,7 +54,8 @@ fn rows_of(target: &str) -> Vec<&str> {
 
 /// Answers and acknowledged writes a second, as two curves.
 fn curves(svg: &mut Svg, seen: &RunRecord<'_>, x_of: impl Fn(u64) -> f64) {
-    let (from, column_us) = (seen.began_us, (seen.ended_us - seen.began_us).div_ceil(COLUMNS as u64).max(1));
+    let from = seen.began_us;
+    let column_us = (seen.ended_us - seen.began_us).div_ceil(COLUMNS as u64).max(1);
     let mut counts = [[0_u64; COLUMNS]; 2];
     for operation in seen.operations {
         let Some(ended_us) = operation.ended_us.filter(|ended_us| *ended_us >= from) else { continue };
@@ -100,7 +101,9 @@ pub(super) fn draw(seen: &RunRecord<'_>) -> String {
     curves(&mut svg, seen, x_of);
     rows.iter().for_each(|(name, y)| svg.text((5.0, y + 14.0), "start", name));
     for made in seen.made {
-        let (began, healed, recovered) = (x_of(made.began_us), x_of(made.healed_us), x_of(made.recovered_us));
+        let began = x_of(made.began_us);
+        let healed = x_of(made.healed_us);
+        let recovered = x_of(made.recovered_us);
         let tooltip = format!("{}: {}", made.fault.label(), made.target);
         for row in rows_of(&made.target) {
             // Pale until what was hit works again.
@@ -110,7 +113,8 @@ pub(super) fn draw(seen: &RunRecord<'_>) -> String {
             }
         }
     }
-    let (x, mut y) = (LEFT + PLOT_WIDTH + 10.0, first_row);
+    let x = LEFT + PLOT_WIDTH + 10.0;
+    let mut y = first_row;
     for fault in Fault::ALL {
         svg.bar((x, y), (10.0, 10.0), colour(fault), 1.0, fault.label());
         svg.text((x + 16.0, y + 10.0), "start", fault.label());

@@ -49,7 +49,9 @@ impl Help {
         let (about, rest) = text.split_at(text.find("Usage: ").expect(text));
         let (usage, rest) = rest.split_once("\n\n").expect(text);
         let lines: Vec<&str> = rest.lines().collect();
-        let (mut entries, mut section, mut notes) = (Vec::<Entry>::new(), "", String::new());
+        let mut entries = Vec::<Entry>::new();
+        let mut section = "";
+        let mut notes = String::new();
         for (at, line) in lines.iter().enumerate().filter(|(_, line)| !line.trim().is_empty()) {
             let content = line.trim();
             if line.starts_with(DESCRIPTION_INDENT) {

@@ -83,12 +83,15 @@ async fn a_proposal_appended_in_a_later_term_makes_no_key_expire_early() {
     let seen = Arc::new(Mutex::new(ReadHistory::default()));
     let done = Arc::new(AtomicBool::new(false));
     let watcher = {
-        let (client, seen, done) = (client.clone(), Arc::clone(&seen), Arc::clone(&done));
+        let client = client.clone();
+        let seen = Arc::clone(&seen);
+        let done = Arc::clone(&done);
         tokio::spawn(async move {
             while !done.load(Ordering::Relaxed) {
                 let asked = Instant::now();
                 let filter = holdfast_client::KeyFilter::default();
-                let (page, info) = (client.list_keys_page(&filter, None).await, client.get_cluster().await);
+                let page = client.list_keys_page(&filter, None).await;
+                let info = client.get_cluster().await;
                 if let (Ok(page), Ok(info)) = (page, info) {
                     seen.lock().look(asked, &info, page);
                 }
@@ -100,10 +103,14 @@ async fn a_proposal_appended_in_a_later_term_makes_no_key_expire_early() {
     let mut acknowledged = BTreeMap::new();
     let own = [(renewed.backend_id.clone(), renewed.fencing_token)];
     // In flight at the leader that is stopped: acquisitions at all stages of their way, and a renewal.
-    let (stopped, answered) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    let stopped = Arc::new(AtomicBool::new(false));
+    let answered = Arc::new(AtomicUsize::new(0));
     let connects = (0..IN_FLIGHT).map(|client| {
-        let (http, url, name) = (cluster.http.clone(), url.clone(), cluster.name.clone());
-        let (stopped, answered) = (Arc::clone(&stopped), Arc::clone(&answered));
+        let http = cluster.http.clone();
+        let url = url.clone();
+        let name = cluster.name.clone();
+        let stopped = Arc::clone(&stopped);
+        let answered = Arc::clone(&answered);
         tokio::spawn(async move {
             let mut answers = Vec::new();
             while !stopped.load(Ordering::Relaxed) {
@@ -301,7 +308,8 @@ async fn concurrent_releases_and_acquisitions_leave_one_holder_at_a_time() {
     let end = Instant::now() + Duration::from_secs(6);
     let connectors: Vec<_> = (0..12)
         .map(|at| {
-            let (http, url) = (cluster.http.clone(), cluster.url(at % 3));
+            let http = cluster.http.clone();
+            let url = cluster.url(at % 3);
             let request = request(&cluster, "k");
             tokio::spawn(async move {
                 let mut got: Vec<ConnectResponse> = Vec::new();
@@ -485,7 +493,8 @@ async fn a_connect_waits_for_the_end_of_a_leaving_backend() {
     let refused = client.connect_to(&impatient).await.map_err(|error| error.kind());
     assert_eq!(refused, Err(Some(ApiErrorKind::KeyHeld)), "a leaving backend was handed out");
     let waiting = {
-        let (client, request) = (client.clone(), request(&cluster, "k"));
+        let client = client.clone();
+        let request = request(&cluster, "k");
         tokio::spawn(async move { client.connect_to(&request).await })
     };
     // Long enough for it to be waiting; if it is not yet, the test still holds.

@@ -307,7 +307,10 @@ fn a_test_runs_each_block_of_commands_in_the_documents() {
             continue;
         }
         let is_included = files["tests/tests/examples.rs"].contains(&format!("\"../../{path}\""));
-        let (mut heading, mut previous, mut number, mut in_block) = ("", "", 0, false);
+        let mut heading = "";
+        let mut previous = "";
+        let mut number = 0;
+        let mut in_block = false;
         for (at, line) in text.lines().enumerate().map(|(at, line)| (at + 1, line.trim_start())) {
             if let Some(language) = line.strip_prefix("```") {
                 in_block = !in_block;

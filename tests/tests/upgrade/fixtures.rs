@@ -97,7 +97,8 @@ async fn check(files: &Path) {
 
     cluster.controllers[0].kill9();
     fs::remove_dir_all(&data_dir).unwrap();
-    let (file, into) = (dir.join("backup").display().to_string(), data_dir.display().to_string());
+    let file = dir.join("backup").display().to_string();
+    let into = data_dir.display().to_string();
     let addr = cluster.peer_addr(0);
     json(&["snapshot", "restore", &file, "--data-dir", &into, "--advertise-peer", &addr]).await;
     cluster.restart_controller(0);
@@ -121,7 +122,8 @@ async fn what_version_0_1_wrote_is_read() {
 #[tokio::test]
 async fn what_this_version_writes_is_read() {
     let mut cluster = Cluster::builder().controllers(1).lease(LEASE).start().await;
-    let (client, dir) = (cluster.client(), cluster.dir());
+    let client = cluster.client();
+    let dir = cluster.dir();
     let mut ids = Vec::new();
     for (namespace, name, tag) in [("", "plain", ""), ("space", "tagged", "tag"), ("", "ended", "")] {
         let key = KeyConfig { namespace: namespace.into(), name: name.into(), tag: tag.into() };

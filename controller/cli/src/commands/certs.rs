@@ -94,7 +94,9 @@ pub(crate) fn run(args: &CertsArgs, out: &Out) -> Result<(), CliError> {
         .map(|(host, files)| json!({ "host": host, "certificate": files.certificate, "key": files.key }))
         .collect();
     let flags = files.iter().map(|(host, files)| {
-        let (certificate, key, ca) = (files.certificate.display(), files.key.display(), ca.certificate.display());
+        let certificate = files.certificate.display();
+        let key = files.key.display();
+        let ca = ca.certificate.display();
         format!(
             "holdfast-controller on {host}:\n  --tls-cert {certificate} --tls-key {key} \\\n  --peer-tls-cert {certificate} \
              --peer-tls-key {key} --peer-ca {ca} \\\n  --ca {ca}\n"

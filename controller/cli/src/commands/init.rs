@@ -215,7 +215,8 @@ async fn set_up(
     out: &Out,
 ) -> Result<String, CliError> {
     let Plan { layout, machine, .. } = *plan;
-    let (api_ca, proxy_ca) = (&authority.cas.api.certificate, &authority.cas.proxy.certificate);
+    let api_ca = &authority.cas.api.certificate;
+    let proxy_ca = &authority.cas.proxy.certificate;
     machine.write(layout)?;
     install::write_authority(layout, authority)?;
     let bootstrap = layout.read(BOOTSTRAP_TOKEN)?.unwrap_or_else(random_hex);

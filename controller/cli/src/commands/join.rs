@@ -73,7 +73,8 @@ pub(crate) async fn run(args: JoinArgs, options: RequestOptions, out: &Out) -> R
     let mut controllers: Vec<_> = terms.controllers.iter().map(|controller| controller.url.clone()).collect();
     let joiner = client_of(&controllers)?;
 
-    let (given, is_resumed) = (&args.machine, earlier.is_some());
+    let given = &args.machine;
+    let is_resumed = earlier.is_some();
     let (earlier, unfinished) = earlier.unzip();
     let request = JoinRequest {
         seed: unfinished.map_or_else(random_hex, |unfinished| unfinished.seed),
@@ -202,7 +203,8 @@ async fn check_network(
     }
 
     let check = async |member: &ControllerAddresses| {
-        let (url, address) = (&member.url, machine.address);
+        let url = &member.url;
+        let address = machine.address;
         if is_controller && member.peer_addr == machine.peer_addr() {
             let taken = format!(
                 "a member of the cluster has the address {address}; remove its machine first: `holdfast machines list`"

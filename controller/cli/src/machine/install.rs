@@ -129,7 +129,9 @@ pub(crate) fn finish(plan: &Plan<'_>, join_token: Option<&str>, out: &Out) -> Re
             text += &format!("\nFor the command line:\n  export HOLDFAST_CLI_CONFIG={settings}\n");
         }
     }
-    let (name, address, roles) = (&machine.name, machine.address, &machine.roles);
+    let name = &machine.name;
+    let address = machine.address;
+    let roles = &machine.roles;
     let mut value = json!({"name": name, "address": address, "roles": roles, "controllers": controllers, "start": commands});
     let mut text = text.trim_end().to_owned();
     if let Some(token) = join_token {

@@ -32,7 +32,8 @@ fn is_due(written: SystemTime, expiry: SystemTime, now: SystemTime) -> bool {
 }
 
 fn needs_renewal(layout: &Layout, purpose: Purpose) -> Result<bool, CliError> {
-    let (name, path) = (certificate(purpose), layout.path(certificate(purpose)));
+    let name = certificate(purpose);
+    let path = layout.path(certificate(purpose));
     let written = path.metadata().and_then(|file| file.modified()).ok();
     let Some((written, expiry)) = written.zip(holdfast_tls::expiry(&path)) else { return Ok(true) };
     let is_operators =

@@ -99,7 +99,8 @@ impl Service {
         let as_user = user.filter(|_| layout.trial_dir.is_none()).map(|user| {
             format!("setpriv --reuid {user} --regid {user} --clear-groups --pdeathsig keep {capabilities}")
         });
-        let (settings, program) = (word(&layout.path(settings)), word(&beside_this(self.program())?));
+        let settings = word(&layout.path(settings));
+        let program = word(&beside_this(self.program())?);
         Ok(format!("set -a && . {settings} && exec {}{program}{arguments}", as_user.unwrap_or_default()))
     }
 }

@@ -76,12 +76,15 @@ impl Plan<'_> {
         let token = ProgramToken::ALL.into_iter().find(|token| self.machine.has(token.role()));
         let token = token.map(|token| program_token(self.seed, token)).unwrap_or_default();
         // Strings and their arrays are the same in JSON and in TOML.
-        let (urls, ca, token) = (json!(self.controllers), json!(self.path(CA)), json!(token));
+        let urls = json!(self.controllers);
+        let ca = json!(self.path(CA));
+        let token = json!(token);
         format!("{KEPT_CURRENT}\ncontroller = {urls}\nca = {ca}\ntoken = {token}\n")
     }
 
     fn controller(&self, entry: Entry) -> String {
-        let (api, peer) = (self.path(certificate(Purpose::Api)), self.path(certificate(Purpose::Peer)));
+        let api = self.path(certificate(Purpose::Api));
+        let peer = self.path(certificate(Purpose::Peer));
         let [peer_ca, _] = Purpose::Peer.ca_files();
         let always = lines([
             ("LISTEN", self.machine.at(API_PORT).to_string()),

@@ -59,7 +59,8 @@ struct App {
 impl Controller {
     pub async fn start() -> Self {
         let to_proxies = broadcast::channel(64).0;
-        let (routes, received) = (Mutex::default(), Mutex::default());
+        let routes = Mutex::default();
+        let received = Mutex::default();
         Self::with(Arc::new(FakeCluster { routes, received, closes: AtomicBool::new(true), to_proxies }))
             .await
     }
@@ -70,8 +71,10 @@ impl Controller {
     }
 
     async fn with(shared: Arc<FakeCluster>) -> Self {
-        let (is_ready, end) = (Arc::new(AtomicBool::new(true)), CancellationToken::new());
-        let (sessions, ready_checks) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+        let is_ready = Arc::new(AtomicBool::new(true));
+        let end = CancellationToken::new();
+        let sessions = Arc::new(AtomicUsize::new(0));
+        let ready_checks = Arc::new(AtomicUsize::new(0));
         let app = App {
             shared: shared.clone(),
             is_ready: is_ready.clone(),

@@ -59,7 +59,8 @@ impl DroneCache {
             }
             Some(known) => match self.reading.clone().try_lock_owned() {
                 Ok(reading) if valid(&known) => {
-                    let (cache, state) = (self.clone(), state());
+                    let cache = self.clone();
+                    let state = state();
                     // After an error the list expires, and the request that reads then gets the error.
                     tokio::spawn(async move { cache.read(&reading, state).await });
                     return Ok(known.list);
@@ -185,7 +186,8 @@ mod tests {
         for (drones, age, reads) in
             [(3, 2 * LIST_VALID, 1), (2_500, 2 * LIST_VALID, 0), (2_500, LIST_VALID_MAX, 1)]
         {
-            let (cache, read_again) = (Arc::new(DroneCache::default()), AtomicU32::new(0));
+            let cache = Arc::new(DroneCache::default());
+            let read_again = AtomicU32::new(0);
             cache.get(|| at_100_ms(state(drones))).await.unwrap();
             cache.known.write().as_mut().unwrap().at = Instant::now() - age - Duration::from_millis(1);
             let again = || {

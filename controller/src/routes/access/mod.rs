@@ -61,7 +61,8 @@ pub fn routes() -> Vec<Route> {
 
 /// GET `/ctrl/tokens`, in the order of names.
 async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<AccessTokenPage>, Failure> {
-    let (limit, cursor) = (query.limit()?, query.cursor()?);
+    let limit = query.limit()?;
+    let cursor = query.cursor()?;
     let point = app.read(query.consistency()?).await?;
     let page = scan(move || {
         // There are few enough to read them all.
@@ -97,7 +98,8 @@ pub async fn change(app: &App, command: Command) -> Result<u64, Failure> {
 async fn create(State(app): State<App>, write: Write) -> Result<Json<CreatedAccessToken>, Failure> {
     let request: CreateAccessToken = write.json()?;
     request.check()?;
-    let (secret, grant) = (ids::access_secret(), request.grant());
+    let secret = ids::access_secret();
+    let grant = request.grant();
     let CreateAccessToken { name, expires_in_ms, templates, .. } = request;
     if let Some(templates) = &templates {
         check_templates(&app, grant.role, templates)?;

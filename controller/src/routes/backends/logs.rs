@@ -111,7 +111,8 @@ async fn logs(
     }
     let keeps_alive = headers.get(header::ACCEPT).is_some_and(|accept| accept == OUTPUT_WITH_KEEP_ALIVES);
     let messages = stream::unfold(Some((Some(first), lines, slot)), move |open| {
-        let (app, caller) = (app.clone(), caller.clone());
+        let app = app.clone();
+        let caller = caller.clone();
         async move {
             let (next, mut lines, slot) = open?;
             let next = match next {

@@ -165,7 +165,8 @@ struct Filter {
 impl Filter {
     fn read(query: &QueryArgs, caller: &Caller) -> Result<Self, Failure> {
         let prefix = query.text("prefix")?.unwrap_or_default();
-        let (key, template) = (query.text("key")?, query.text("template")?);
+        let key = query.text("key")?;
+        let template = query.text("template")?;
         let namespace = query.text("namespace")?.or(caller.namespace()).or(key.map(|_| ""));
         check_name_or_empty("prefix", prefix)?;
         check_text("key", key.unwrap_or_default(), KEY_NAME_BYTES_MAX)?;
@@ -232,7 +233,8 @@ async fn list(
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
     let filter = Filter::read(&query, &caller)?;
-    let (limit, cursor) = (query.limit()?, query.cursor()?);
+    let limit = query.limit()?;
+    let cursor = query.cursor()?;
     let point = app.read(query.consistency()?).await?;
     let (rows, next) = if caller.namespace().is_none() && caller.templates().is_none() {
         if let Some(cursor) = &cursor {

@@ -217,7 +217,8 @@ fn overdue_backends<R: ReadState>(
         return Ok(0);
     }
     let is_overdue = |own_ttl_ms| silent_ms > demand.with_own_ttl(own_ttl_ms).lease().renew_ms;
-    let (mut overdue, mut unread) = (0, drone.backend_count);
+    let mut overdue = 0;
+    let mut unread = drone.backend_count;
     if drone.own_leases && unread > 0 && *reads_left > 0 {
         for (id, _) in view.drone_backends(drone_id, None, *reads_left)? {
             overdue += u64::from(view.backend(&id)?.is_some_and(|backend| is_overdue(backend.ttl_ms)));
@@ -373,7 +374,8 @@ pub fn routes() -> Vec<Route> {
 
 async fn metrics(State(app): State<App>) -> Scrape {
     let mut scrape = Scrape::default();
-    let (status, of_store) = (app.store.status(), app.store.metrics());
+    let status = app.store.status();
+    let of_store = app.store.metrics();
     // Without a leader the state here may be out of date, and all drones would look silent.
     let counts = async { if of_store.leader.is_some() { state_counts(&app).await } else { None } };
     let (counts, health) = tokio::join!(counts, for_scrape(&app));

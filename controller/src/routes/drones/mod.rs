@@ -66,7 +66,8 @@ fn state(drone: DroneRecord, now_ms: u64, demand: &Demand) -> DroneState {
 }
 
 pub fn info(id: i32, drone: DroneRecord, lost: bool, now_ms: u64, demand: &Demand) -> DroneInfo {
-    let (state, scheduling) = (drone_state(&drone, now_ms, demand), drone.scheduling());
+    let state = drone_state(&drone, now_ms, demand);
+    let scheduling = drone.scheduling();
     let files_problem = scheduling.condition.files.as_ref().and_then(|files| files.problem.as_ref());
     let files_problem = files_problem.map(|problem| format!("it cannot use its store for files: {problem}"));
     DroneInfo {
@@ -238,7 +239,8 @@ fn check_drone(cluster: &str, drone: &str) -> Result<(), Failure> {
     if check_cluster("cluster", cluster).is_ok() && check_drone_name("drone", drone).is_ok() {
         return Ok(());
     }
-    let (drone, cluster) = (shortened(drone), shortened(cluster));
+    let drone = shortened(drone);
+    let cluster = shortened(cluster);
     Err(Failure::not_found(format!("there is no drone {drone:?} in cluster {cluster:?}")))
 }
 
@@ -251,7 +253,8 @@ pub async fn drain(
     let request: DrainRequest = write.json_or_default()?;
     request.check()?;
     check_drone(&cluster, &drone)?;
-    let (draining, deadline_in_ms) = (!request.undo, request.deadline_ms);
+    let draining = !request.undo;
+    let deadline_in_ms = request.deadline_ms;
     let command = Command::Drain { cluster: cluster.clone(), drone: drone.clone(), draining, deadline_in_ms };
     let mut drained = update(&app, command, write).await?;
     // The keys are counted after the backends, so that a backend that ends in between is not missed.
@@ -305,7 +308,8 @@ async fn declare_lost(
     };
     // Only the first entry is recorded under the request's key. A repeated request continues where that one has ended.
     let mut idempotency = write.idempotency;
-    let (mut any_updated, mut any_replayed) = (false, false);
+    let mut any_updated = false;
+    let mut any_replayed = false;
     let command = Command::DeclareDroneLost {
         cluster: cluster.clone(),
         drone: drone.clone(),

@@ -63,7 +63,8 @@ async fn show(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
 async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Json<FilesPage>, Failure> {
     let prefix = query.text("prefix")?.unwrap_or_default().to_owned();
     check_text("prefix", &prefix, KEY_NAME_BYTES_MAX)?;
-    let (limit, mut start) = (query.limit()?, query.cursor()?.unwrap_or_default().into_bytes());
+    let limit = query.limit()?;
+    let mut start = query.cursor()?.unwrap_or_default().into_bytes();
     let mut end = None;
     if let Some(namespace) = query.text("namespace")?.or(caller.namespace()) {
         check_text("namespace", namespace, KEY_NAMESPACE_BYTES_MAX)?;

@@ -69,7 +69,9 @@ async fn wake(
 ) -> Result<Replayable<Json<AlarmInfo>>, Failure> {
     let _in_progress = app.connects.begin(clients)?;
     let request: WakeKey = write.json()?;
-    let (key, time, template) = (request.key(), request.time(), request.template);
+    let key = request.key();
+    let time = request.time();
+    let template = request.template;
     check_key(&key.name, &key.namespace)?;
     check_text("tag", &key.tag, KEY_TAG_BYTES_MAX)?;
     check_name("template", &template)?;

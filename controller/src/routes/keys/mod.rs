@@ -45,7 +45,8 @@ fn info<R: ReadState>(
     drones: &mut HashMap<i32, String>,
     key: NamedKey,
 ) -> Result<KeyInfo, Failure> {
-    let (record, mut from) = (key.record, StartedFrom::default());
+    let record = key.record;
+    let mut from = StartedFrom::default();
     let (backend, drone, holder, ttl_ms) = match record.holder {
         KeyHolder::Program { name, expiry_ms } => (String::new(), String::new(), Some(name), Some(expiry_ms)),
         KeyHolder::Backend { id, drone_id } => {
@@ -271,7 +272,8 @@ async fn status(
     let point = app.read(query.consistency()?).await?;
     let drones = app.drone_list().await?;
     let status = scan(move || {
-        let (view, key) = (&point.view, KeyConfig { name, namespace, tag: String::new() });
+        let view = &point.view;
+        let key = KeyConfig { name, namespace, tag: String::new() };
         let held = view.key(&key.namespace, &key.name)?;
         let kept = view.key_rules(&key.namespace, &key.name)?.keep.map(|keep| keep.template);
         let alarm = shown_alarm(view, &key.namespace, &key.name)?;

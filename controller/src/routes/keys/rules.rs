@@ -140,7 +140,8 @@ fn info(
         }),
         None => None,
     };
-    let (is_kept, keep) = (rules.keep.is_some(), rules.keep.unwrap_or_default());
+    let is_kept = rules.keep.is_some();
+    let keep = rules.keep.unwrap_or_default();
     let starts_in_ms = match keep.due {
         Some(due) => view.template(&keep.template)?.map(|template| due.wait_ms(template.version, *now_ms)),
         None => None,
@@ -164,7 +165,8 @@ fn info(
 async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<KeptKeyPage>, Failure> {
     let template = query.text("template")?.map(str::to_owned);
     template.iter().try_for_each(|name| check_name("template", name))?;
-    let (limit, after) = (query.limit()?, query.cursor()?.unwrap_or_default());
+    let limit = query.limit()?;
+    let after = query.cursor()?.unwrap_or_default();
     let point = app.read(query.consistency()?).await?;
     let drones = app.drone_list().await?;
     let page = scan(move || {

@@ -157,7 +157,8 @@ async fn watch(
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
     let filter = super::filter_in_query(&caller, &query)?;
-    let (with_renewals, with_files) = (query.flag("renewals")?, query.flag("files")?);
+    let with_renewals = query.flag("renewals")?;
+    let with_files = query.flag("files")?;
     let from = start(&query, &headers)?;
     let mut client_slots = app.key_watches.begin(client.clone())?;
     client_slots.extend(app.renewal_watches.begin(client.filter(|_| with_renewals))?);

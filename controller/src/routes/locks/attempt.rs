@@ -63,7 +63,9 @@ impl Attempt {
     }
 
     pub async fn propose(&mut self) -> Result<Answer, Failure> {
-        let (app, command, idempotency) = (self.app.clone(), self.command.clone(), self.idempotency.clone());
+        let app = self.app.clone();
+        let command = self.command.clone();
+        let idempotency = self.idempotency.clone();
         let answer =
             self.in_flight.insert(async move { app.propose(command, idempotency).await }.boxed()).await;
         self.in_flight = None;
@@ -78,7 +80,9 @@ impl Attempt {
 
     /// Resolves when this replica knows that another attempt of the request has acquired the key.
     pub fn held_already(&self) -> impl Future<Output = ()> + Send + use<> {
-        let (app, command, idempotency) = (self.app.clone(), self.command.clone(), self.idempotency.clone());
+        let app = self.app.clone();
+        let command = self.command.clone();
+        let idempotency = self.idempotency.clone();
         async move {
             while !has_acquired(&app, &command, idempotency.as_ref()) {
                 sleep(POLL_EVERY).await;
@@ -109,14 +113,16 @@ fn may_have_acquired(answer: &Result<Answer, Failure>) -> bool {
 impl Drop for Attempt {
     fn drop(&mut self) {
         let Command::Claim { lock: Lock { key, .. }, attempt, .. } = &self.command else { return };
-        let (in_flight, mut may_hold) = (self.in_flight.take(), self.may_hold);
+        let in_flight = self.in_flight.take();
+        let mut may_hold = self.may_hold;
         if in_flight.is_none() && !may_hold {
             return;
         }
         let recorded_as = self.idempotency.take().map(|idempotency| idempotency.key);
         let what = Withdrawal::Attempt { attempt: *attempt, recorded_as };
         let command = Command::Withdraw { namespace: key.namespace.clone(), name: key.name.clone(), what };
-        let (proposer, stopping) = (self.app.proposals.proposer.clone(), self.app.stopping.clone());
+        let proposer = self.app.proposals.proposer.clone();
+        let stopping = self.app.stopping.clone();
         let slots = std::mem::take(&mut self.slots);
         let withdrawal = async move {
             let _slots = slots;

@@ -222,7 +222,8 @@ impl World {
             }
             LockEvent::Acquire { ttl_ms, rate, under: (has_claim, has_key) } => {
                 // The state machine must bound a ttl by itself, without the check of the handler.
-                let (lock, id) = (lock(Some(ttl_ms)), self.requests.len());
+                let lock = lock(Some(ttl_ms));
+                let id = self.requests.len();
                 let command = if has_claim {
                     Command::Claim { lock, claim: id as u128, attempt: 0 }
                 } else {

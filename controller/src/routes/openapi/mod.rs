@@ -97,7 +97,8 @@ fn document() -> OpenApi {
     for (status, name, about) in COMMON_REFUSALS {
         components.responses.insert(name.to_owned(), refusal(status, about).into());
     }
-    let (mut paths, mut tags) = (Paths::new(), Vec::new());
+    let mut paths = Paths::new();
+    let mut tags = Vec::new();
     for (tag, routes) in super::sections() {
         tags.push(Tag::new(tag));
         for route in routes {

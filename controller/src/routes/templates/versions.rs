@@ -111,7 +111,8 @@ async fn history(
                 (TemplateVersionState::Failed, Some(cause), backend_id)
             }
         };
-        let (stored_at_ms, spawn_config) = (stored.stored_at_ms, shown(&caller, &stored.template));
+        let stored_at_ms = stored.stored_at_ms;
+        let spawn_config = shown(&caller, &stored.template);
         TemplateVersionInfo { version, state, stored_at_ms, cause, backend, spawn_config }
     };
     let (seen, hidden): (Vec<_>, Vec<_>) =
@@ -149,8 +150,8 @@ async fn start_trial(
     if let Some(reason) = never_fits(&draft.template, &draft.drones) {
         return Err(Failure::invalid("the template", format!("cannot be tried: {reason}")));
     }
-    let (watch_ms, template) =
-        (watch_ms(draft.template.launch.options().live.as_ref()), Box::new(draft.template));
+    let watch_ms = watch_ms(draft.template.launch.options().live.as_ref());
+    let template = Box::new(draft.template);
     let command = Command::TryTemplate { name, template, key: key.clone(), watch_ms };
     let answer = app.propose(command, write.idempotency).await?;
     let Outcome::Stored { version, .. } = answer.outcome else {
@@ -192,7 +193,8 @@ async fn roll_back(
     let current = view.template(&name)?.map_or(0, |record| record.version);
     let to = to.or(previous(&view.template_versions(&name)?, current));
     // It is proposed without a target too, so that a retry gets the recorded response.
-    let (from, cause) = (from.unwrap_or(current), cause.as_deref().map(message));
+    let from = from.unwrap_or(current);
+    let cause = cause.as_deref().map(message);
     let command = Command::RollBack { name: name.clone(), from, to: to.unwrap_or(0), cause };
     let answer = app.propose(command, write.idempotency).await?;
     let (version, kept_keys) = match &answer.outcome {

@@ -259,7 +259,8 @@ impl Agent {
         backend.phase = Phase::Watched;
         backend.desired = Some(desired);
         let noted_kill_at = backend.end.map(|end| end.kill_at);
-        let (options, own_lease) = (backend.options.clone(), backend.lease);
+        let options = backend.options.clone();
+        let own_lease = backend.lease;
         info!(backend = id, token, "adopted");
         self.timers.set(&id.to_owned(), None);
         self.keeper.acquired(id, token, deadlines, own_lease);

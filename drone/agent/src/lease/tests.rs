@@ -279,7 +279,10 @@ proptest! {
         let mut now = 0;
         keeper.acquired("ba", 7, LEASE.deadlines(now), None);
         let mut latest = LEASE.deadlines(now);
-        let (mut softened, mut killed, mut stopped, mut ending) = (false, false, false, false);
+        let mut softened = false;
+        let mut killed = false;
+        let mut stopped = false;
+        let mut ending = false;
         for step in steps {
             match step {
                 LeaseEvent::Pass(ms) => {
@@ -355,7 +358,8 @@ proptest! {
 
 #[test]
 fn a_round_renews_only_the_keys_of_its_timeline() {
-    let (mut keeper, short) = (LeaseKeeper::default(), LeaseConfig::of_ttl(6_000));
+    let mut keeper = LeaseKeeper::default();
+    let short = LeaseConfig::of_ttl(6_000);
     keeper.acquired("formed", 7, LEASE.deadlines(0), None);
     assert_eq!(keeper.room_ms(Some(LEASE)), Some(LEASE.soft_terminate_ms - LEASE.renew_ms));
     keeper.acquired("a", 8, short.deadlines(0), Some(short));

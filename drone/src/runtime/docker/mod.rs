@@ -316,7 +316,8 @@ impl DockerRuntime {
 
     /// Makes the backend's directory, with a permit in it.
     async fn make_permit(&self, backend: &str) -> io::Result<PathBuf> {
-        let (dirs, backend) = (self.dirs.clone(), backend.to_owned());
+        let dirs = self.dirs.clone();
+        let backend = backend.to_owned();
         let make = move || {
             let dir = dirs.create(&backend)?.dir;
             permit::create(&dir)?;
@@ -337,7 +338,8 @@ impl DockerRuntime {
         if self.config.isolate {
             fields.isolate()?;
         }
-        let (base, user) = (self.config.mount_base.as_deref(), self.config.backend_user.as_deref());
+        let base = self.config.mount_base.as_deref();
+        let user = self.config.backend_user.as_deref();
         if let Some(user) = user.filter(|_| executable.user.is_some()) {
             let problem = format!("must be omitted, because this drone runs with --backend-user {user}");
             return Err(FieldError::new("executable.user", problem).into());

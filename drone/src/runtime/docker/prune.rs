@@ -115,7 +115,9 @@ async fn carry_out(
     container: &OwnContainer,
     action: PruneAction,
 ) -> Result<(), EndError> {
-    let (engine, backend, id) = (&runtime.engine, &container.backend, &container.id);
+    let engine = &runtime.engine;
+    let backend = &container.backend;
+    let id = &container.id;
     let done = match action {
         PruneAction::End => {
             warn!(backend, container = id, state = %container.state, "it has no guard: ending it");

@@ -314,7 +314,8 @@ impl Runtime for ProcessRuntime {
     }
 
     fn end_left(&self, id: String) -> BoxFuture<'static, Left> {
-        let (dirs, group) = (self.dirs.clone(), self.group(&id));
+        let dirs = self.dirs.clone();
+        let group = self.group(&id);
         lift_cpu_limit(&group);
         Box::pin(async move {
             end_left(dirs.clone(), id.clone()).await;

@@ -227,7 +227,8 @@ fn check_variables(env: &BTreeMap<String, String>) -> Result<(), FieldError> {
     match env.iter().find(|variable| bytes(variable) > EXEC_STRING_BYTES_MAX) {
         None => Ok(()),
         Some(long) => {
-            let (name, bytes) = (shown_name(long.0), bytes(&long));
+            let name = shown_name(long.0);
+            let bytes = bytes(&long);
             let problem = format!(
                 "has {bytes} bytes in {name:?}, and Linux allows {EXEC_STRING_BYTES_MAX} for one variable"
             );
@@ -286,7 +287,8 @@ mod tests {
     /// Linux would refuse the exec each time (`MAX_ARG_STRLEN`).
     #[test]
     fn a_string_that_no_exec_takes_is_refused_by_its_field() {
-        let (fits, long) = ("x".repeat(EXEC_STRING_BYTES_MAX), "x".repeat(EXEC_STRING_BYTES_MAX + 1));
+        let fits = "x".repeat(EXEC_STRING_BYTES_MAX);
+        let long = "x".repeat(EXEC_STRING_BYTES_MAX + 1);
         let field = |executable| Executable::parse(&executable).map_err(|error| error.field).err();
         assert_eq!(field(json!({"command": ["a", fits]})), None);
         assert_eq!(field(json!({"command": ["a", long]})), Some(COMMAND));

@@ -245,7 +245,8 @@ mod tests {
 
     #[test]
     fn a_digest_is_the_sum_of_xxh3_hashes() {
-        let (of_empty_id, of_a) = (0x2d06_8005_38d3_94c2_u64, 0xe6c6_32b6_1e96_4e1f);
+        let of_empty_id = 0x2d06_8005_38d3_94c2_u64;
+        let of_a = 0xe6c6_32b6_1e96_4e1f;
         let digest = BackendsDigest::from_iter(["a", "b", ""]).without("b");
         assert_eq!(serde_json::to_value(digest).unwrap(), of_empty_id.wrapping_add(of_a));
     }

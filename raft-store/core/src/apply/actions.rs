@@ -62,7 +62,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         let may_drain = asked.is_none()
             && kind == TerminationKind::Soft
             && backend.state().status() == BackendStatus::Ready;
-        let (mut drains, mut has_drained) = (false, false);
+        let mut drains = false;
+        let mut has_drained = false;
         if let Some(template) = &mut backend.template {
             if kind == TerminationKind::Soft && template.drains_until_ms > Some(self.now_ms) {
                 return Ok(false);
@@ -152,7 +153,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             revocations.drain(..oldest);
             Revocation::EVERY_USER.clone_into(&mut revocations[0].user);
         }
-        let (index, at_ms) = (self.at.index, self.now_ms);
+        let index = self.at.index;
+        let at_ms = self.now_ms;
         revocations.push(Revocation { user: user.to_owned(), index, at_ms });
         self.put_backend(backend_id, &mut backend);
         Ok(Outcome::Updated(true))

@@ -205,7 +205,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         if old == new {
             return Ok(Outcome::Updated(false));
         }
-        let (row, mut counts) = (keys::pair(namespace, name), self.view().alarm_counts()?);
+        let row = keys::pair(namespace, name);
+        let mut counts = self.view().alarm_counts()?;
         let mut of_namespace = self.view().namespace_alarms(namespace)?;
         if let Some(old) = &old {
             self.txn.delete(Table::AlarmTimes, old.time_entry(&row));
@@ -273,7 +274,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
 
     /// Templates get equal shares of the entry, so that one with a burst of alarms delays no other.
     fn ring_alarms(&mut self, wall_ms: u64) -> Result<Outcome, StateError> {
-        let (mut due, mut next_at_ms) = (Vec::new(), Vec::new());
+        let mut due = Vec::new();
+        let mut next_at_ms = Vec::new();
         for (row, cursor) in self.txn.scan(Table::AlarmCursors, &[], None, CURSORS_PER_ENTRY_MAX)? {
             let TimeEntry { template, template_id, at_ms, .. } = TimeEntry::split(&cursor)?;
             let is_void = !self.view().has_template(template, template_id)?;
@@ -287,7 +289,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         if due.len() + next_at_ms.len() == CURSORS_PER_ENTRY_MAX {
             next_at_ms.push(0);
         }
-        let (share, mut has_changed) = ((ALARMS_PER_ENTRY_MAX / due.len().max(1)).max(1), false);
+        let share = (ALARMS_PER_ENTRY_MAX / due.len().max(1)).max(1);
+        let mut has_changed = false;
         for (row, range, is_void) in due {
             let mut next = None;
             let entries = self.txn.scan(Table::AlarmTimes, &range.start, Some(&range.end), share + 1)?;

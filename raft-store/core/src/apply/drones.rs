@@ -107,7 +107,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         offered: BackendsDigest,
         mut known: BackendsDigest,
     ) -> Result<bool, StateError> {
-        let (start, end) = (keys::drone(drone_id), keys::after_drone(drone_id));
+        let start = keys::drone(drone_id);
+        let end = keys::after_drone(drone_id);
         if self.txn.scan(Table::Actions, &start, Some(&end), RESUME_ACTIONS_MAX + 1)?.len()
             > RESUME_ACTIONS_MAX
         {
@@ -126,7 +127,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     /// the spawn is sent. A spawn that may not be repeated is deleted; the drone may have received it all the same.
     fn repeat_spawns(&mut self, drone_id: i32, register: &RegisterDrone) -> Result<(), StateError> {
         let mut spawns = Vec::new();
-        let (start, end) = (keys::drone(drone_id), keys::after_drone(drone_id));
+        let start = keys::drone(drone_id);
+        let end = keys::after_drone(drone_id);
         each_row(&*self.txn, Table::Actions, start, Some(&end), |key, value| {
             let record: ActionRecord = decode(value)?;
             if matches!(record.action, PendingAction::Spawn { .. }) {

@@ -217,7 +217,9 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         drone: Option<&(i32, String)>,
         record: &FilesRecord,
     ) -> Result<ChangeContext, StateError> {
-        let (view, now_ms, lease) = (self.view(), self.now_ms, self.cluster()?.lease);
+        let view = self.view();
+        let now_ms = self.now_ms;
+        let lease = self.cluster()?.lease;
         let caller = match drone {
             Some((id, data_id)) => {
                 view.drone(*id)?.filter(|it| it.data_id.as_ref() == Some(data_id)).map(|it| Home {

@@ -28,7 +28,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         if new == old {
             return Ok(Outcome::Updated(false));
         }
-        let (row, mut counts) = (keys::pair(namespace, name), self.view().template_counts()?);
+        let row = keys::pair(namespace, name);
+        let mut counts = self.view().template_counts()?;
         if new.is_by_operator() && !old.is_by_operator() {
             if counts.key_rules >= KEY_RULES_MAX {
                 let what = format!("the number of kept and suspended keys ({KEY_RULES_MAX})");
@@ -156,7 +157,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         else {
             return Ok(false);
         };
-        let (version, now_ms) = (current.version.saturating_add(1), self.now_ms);
+        let version = current.version.saturating_add(1);
+        let now_ms = self.now_ms;
         let defer = |rules: &mut KeyRules| {
             if let Some(keep) = rules.keep.as_mut().filter(|keep| keep.template == template) {
                 keep.due = keep.due.map(|due| Due { version, at_ms: due.at_ms.min(now_ms) });

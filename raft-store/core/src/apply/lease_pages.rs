@@ -95,7 +95,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
 
     /// Frees the expired keys of the pages that are due, and files those pages under their next expiry.
     pub(super) fn sweep_pages(&mut self) -> Result<(), StateError> {
-        let (end, mut freed) = (keys::after_time(self.now_ms), 0);
+        let end = keys::after_time(self.now_ms);
+        let mut freed = 0;
         for (entry, _) in self.txn.scan(Table::PageExpiry, &[], Some(&end), SWEEP_PAGES_MAX)? {
             let no_page = || damaged("an entry of page_expiry leads to no page");
             let (_, row_key) = keys::split_timed(&entry).ok_or_else(no_page)?;

@@ -43,7 +43,9 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     /// A backend has become ready. So its workload works on its drone, and the drones on which it has just failed were at fault.
     pub(super) fn start_has_worked(&mut self, backend: &BackendRecord) -> Result<(), StateError> {
         let Some(start) = &backend.start else { return Ok(()) };
-        let (namespace, workload, now_ms) = (&backend.key.namespace, &start.workload, self.now_ms);
+        let namespace = &backend.key.namespace;
+        let workload = &start.workload;
+        let now_ms = self.now_ms;
         let mut own = self.view().known_drone(backend.drone.id)?;
         if own.scheduling().demotion(namespace, workload).is_some() {
             own.change_scheduling(|scheduling| {

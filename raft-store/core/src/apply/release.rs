@@ -53,7 +53,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             let lost = BackendState::lost(backend.state().status());
             self.record_state(id, &mut backend, lost)?;
             self.delete_action(backend.drone.id, (backend.token, SPAWN_SUB))?;
-            let (kind, reason) = (TerminationKind::Hard, TerminationReason::KeyExpired);
+            let kind = TerminationKind::Hard;
+            let reason = TerminationReason::KeyExpired;
             self.queue_terminate(id, &mut backend, kind, reason)?;
         }
         if !planted(Bug::LostBackendsStayForever) {

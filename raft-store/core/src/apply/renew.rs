@@ -30,7 +30,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         for of_page in by_page.chunk_by(|a, b| a.0 == b.0) {
             let row_key = keys::numbered_page(*drone_id, of_page[0].0);
             let stored = self.view().lease_page(&row_key)?;
-            let (is_new, mut page) = (stored.is_none(), stored.unwrap_or_default());
+            let is_new = stored.is_none();
+            let mut page = stored.unwrap_or_default();
             // A key that leaves its round may have to move the page's entry back.
             let joins = joins && (is_new || page.filed_at_ms.is_some());
             for &(_, at) in of_page {
@@ -118,7 +119,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         if backend.drone.id != drone_id || backend.drone.presence == Presence::Leaving {
             return Ok(RenewOutcome::NotHolder);
         }
-        let (namespace, name) = (&backend.key.namespace, &backend.key.name);
+        let namespace = &backend.key.namespace;
+        let name = &backend.key.name;
         let Some(key) = self.view().key_row(namespace, name)? else { return Ok(RenewOutcome::NotHolder) };
         let found = page.find(id);
         let expires_at_ms = found.map_or(key.expires_at_ms, |at| page.leases[at].expires_at_ms);

@@ -101,7 +101,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             return self.mark_leaving(id, backend);
         }
         self.file_terminated(id, backend);
-        let (namespace, name) = (&backend.key.namespace, &backend.key.name);
+        let namespace = &backend.key.namespace;
+        let name = &backend.key.name;
         if let Some(key) = self.view().key(namespace, name)?
             && key.backend_id() == Some(id)
             && key.token == backend.token

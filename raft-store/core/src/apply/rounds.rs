@@ -122,7 +122,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
 
     /// Dissolves the rounds that have expired, and files the others of their drones under their next expiry.
     pub(super) fn sweep_rounds(&mut self) -> Result<(), StateError> {
-        let (end, mut dissolved) = (keys::after_time(self.now_ms), 0);
+        let end = keys::after_time(self.now_ms);
+        let mut dissolved = 0;
         for (entry, _) in self.txn.scan(Table::RoundExpiry, &[], Some(&end), SWEEP_ROUNDS_MAX)? {
             let drone_id = drone_of(Table::RoundExpiry, &entry)?;
             let mut rounds = Rounds { filed_at_ms: None, ..self.view().rounds(drone_id)? };

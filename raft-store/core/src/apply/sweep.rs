@@ -31,7 +31,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     }
 
     fn sweep_key(&mut self, seen: &SweepKey) -> Result<(), StateError> {
-        let (namespace, name) = (&seen.namespace, &seen.name);
+        let namespace = &seen.namespace;
+        let name = &seen.name;
         let entry = keys::timed(seen.indexed_at_ms, &keys::pair(namespace, name));
         if self.txn.get(Table::KeyExpiry, &entry)? != Some(seen.token.to_be_bytes().to_vec()) {
             return Ok(());

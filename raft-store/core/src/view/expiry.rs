@@ -46,7 +46,8 @@ impl<R: ReadState> View<R> {
 
     /// All pages of a drone, with their keys.
     pub(crate) fn lease_pages(&self, drone_id: i32) -> Result<Vec<(Vec<u8>, LeasePage)>, StateError> {
-        let (start, end) = (keys::drone(drone_id), keys::after_drone(drone_id));
+        let start = keys::drone(drone_id);
+        let end = keys::after_drone(drone_id);
         let rows = self.0.scan(Table::LeasePages, &start, Some(&end), PAGES_PER_DRONE.into())?;
         rows.into_iter().map(|(row_key, page)| Ok((row_key, decode(&page)?))).collect()
     }
@@ -84,8 +85,8 @@ impl<R: ReadState> View<R> {
 
     /// The sweep that a leader should propose at `now_ms`, if it would find anything.
     pub fn due_sweep(&self, now_ms: u64) -> Result<Option<Command>, StateError> {
-        let (keys, records) =
-            (self.expired_candidates(now_ms, SWEEP_KEYS_MAX)?, self.has_old_records(now_ms)?);
+        let keys = self.expired_candidates(now_ms, SWEEP_KEYS_MAX)?;
+        let records = self.has_old_records(now_ms)?;
         let is_due = !keys.is_empty()
             || records
             || self.is_due(Table::PageExpiry, now_ms)?
@@ -99,7 +100,8 @@ impl<R: ReadState> View<R> {
         let candidate = |(entry, token): (Vec<u8>, Vec<u8>)| {
             let (indexed_at_ms, pair) = keys::split_timed(&entry)?;
             let (namespace, name) = keys::split_pair(pair)?;
-            let (namespace, name) = (namespace.to_owned(), name.to_owned());
+            let namespace = namespace.to_owned();
+            let name = name.to_owned();
             Some(SweepKey { indexed_at_ms, namespace, name, token: keys::split_token(&token)? })
         };
         rows.into_iter().map(|row| candidate(row).ok_or_else(|| damaged("an entry of key_expiry"))).collect()

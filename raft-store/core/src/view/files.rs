@@ -71,8 +71,8 @@ impl<R: ReadState> View<R> {
         now_ms: u64,
         limit: usize,
     ) -> Result<Vec<KeyConfig>, StateError> {
-        let (start, end) =
-            (keys::collection(store, 0, &[]), keys::collection(store, now_ms.saturating_add(1), &[]));
+        let start = keys::collection(store, 0, &[]);
+        let end = keys::collection(store, now_ms.saturating_add(1), &[]);
         let rows = self.0.scan(Table::FilesCollections, &start, Some(&end), limit)?;
         rows.iter().map(|(row, _)| key_of(row.get(start.len()..).unwrap_or_default())).collect()
     }

@@ -48,7 +48,8 @@ impl<R: ReadState> View<R> {
             return Ok(Admission::Refused(Refusal::JoinTokenUnknown));
         };
         if !join.roles.is_subset(&token.roles) && !planted(Bug::JoinIgnoresRoles) {
-            let (allowed, asked) = (roles_text(&token.roles), roles_text(&join.roles));
+            let allowed = roles_text(&token.roles);
+            let asked = roles_text(&join.roles);
             return refused(format!("this join token allows only the roles {allowed}, not {asked}"));
         }
         if let Some(known) = self.machine(&join.digest)? {
@@ -75,7 +76,9 @@ impl<R: ReadState> View<R> {
             join_token: token.name.clone(),
             joined_at_ms: now_ms,
         };
-        let (machines, tokens, name) = (self.machines()?, self.access_tokens()?, &join.name);
+        let machines = self.machines()?;
+        let tokens = self.access_tokens()?;
+        let name = &join.name;
         if machines.iter().any(|(_, other)| other.name == *name) {
             return refused(format!(
                 "there is already a machine {name}; choose another --name, or if that one is dead, run \"holdfast machines \

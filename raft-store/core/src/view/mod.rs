@@ -249,7 +249,8 @@ impl<R: ReadState> View<R> {
             KeyHolder::Backend { id, .. } => id,
         };
         let backend = self.known_backend(&id)?;
-        let (own_ttl_ms, holder) = (backend.ttl_ms, holder_of(&id, backend));
+        let own_ttl_ms = backend.ttl_ms;
+        let holder = holder_of(&id, backend);
         Ok(if holder.is_waited_for {
             Outcome::Leaving(holder)
         } else {

@@ -97,7 +97,8 @@ impl Need {
 
     /// `None` if the drone's memory limit or the key's files forbid the start.
     pub fn rank(&self, drone_id: i32, drone: &DroneRecord, now_ms: u64) -> Option<Rank> {
-        let (scheduling, start) = (drone.scheduling(), &self.start);
+        let scheduling = drone.scheduling();
+        let start = &self.start;
         let is_away = self.files.as_ref().is_some_and(|files| files.home != Some(drone_id));
         if let Some(files) = &self.files {
             let offered = scheduling.condition.files_store()?;

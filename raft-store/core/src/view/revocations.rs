@@ -45,7 +45,8 @@ impl<R: ReadState> View<R> {
         user: Option<&str>,
         issuer: Option<&str>,
     ) -> Result<Vec<KeyRevocation>, StateError> {
-        let (counts, mut found) = (self.template_counts()?, Vec::new());
+        let counts = self.template_counts()?;
+        let mut found = Vec::new();
         let by_admin = (counts.key_revocations > 0).then_some(None);
         let by_issuer = (counts.issuer_revocations > 0 && issuer.is_some()).then_some(issuer);
         for by in by_admin.into_iter().chain(by_issuer) {

@@ -11,7 +11,8 @@ use holdfast_types::KeyConfig;
 impl<R: ReadState> View<R> {
     /// The versions that are kept of a template, newest first. The current one is among them.
     pub fn template_versions(&self, name: &str) -> Result<Vec<(u64, TemplateVersion)>, StateError> {
-        let (start, end) = (keys::template_version(name, 0), keys::template_version(name, u64::MAX));
+        let start = keys::template_version(name, 0);
+        let end = keys::template_version(name, u64::MAX);
         let mut versions = Vec::new();
         for (row, value) in
             self.0.scan(Table::TemplateVersions, &start, Some(&end), TEMPLATE_VERSIONS_MAX + 1)?

@@ -27,9 +27,11 @@ pub fn condition(store: &str, problem: Option<&str>) -> DroneCondition {
 /// The indexes have exactly the entries of the records, and each store's counts are those of its records.
 pub(super) fn tables_agree(state: &MemState) {
     let view = View(state);
-    let (records, stores) = (view.files_from(&[], None, usize::MAX).unwrap(), view.files_stores().unwrap());
+    let records = view.files_from(&[], None, usize::MAX).unwrap();
+    let stores = view.files_stores().unwrap();
     assert!(stores.is_empty() || view.format_level().unwrap() >= FORMAT_LEVEL_FILES);
-    let (mut homes, mut collections) = (BTreeSet::new(), BTreeSet::new());
+    let mut homes = BTreeSet::new();
+    let mut collections = BTreeSet::new();
     for (key, record) in &records {
         let row = keys::pair(&key.namespace, &key.name);
         let (_, store) = stores.iter().find(|(url, _)| *url == record.store).unwrap();

@@ -362,7 +362,8 @@ pub fn tables_agree(state: &MemState) {
     // Live backends hold their keys and are counted by their drones; the others are filed to be swept.
     let mut live: BTreeMap<i32, u64> = BTreeMap::new();
     let mut of_drones = BTreeMap::new();
-    let (mut terminated, mut supplied) = (BTreeSet::new(), BTreeSet::new());
+    let mut terminated = BTreeSet::new();
+    let mut supplied = BTreeSet::new();
     for (id, backend) in &backends {
         if backend.id_supplied {
             assert!(table(Table::SuppliedIds).contains_key(id.as_bytes()), "{id}");

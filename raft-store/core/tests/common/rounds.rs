@@ -8,7 +8,8 @@ use holdfast_core::view::View;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub fn tables_agree(state: &MemState) {
-    let (view, rows) = (View(state), |table| state.scan(table, &[], None, usize::MAX).unwrap());
+    let view = View(state);
+    let rows = |table| state.scan(table, &[], None, usize::MAX).unwrap();
 
     // A round is renewed without reading its members, so each of them must be allowed to renew with that ttl.
     let mut members: BTreeMap<(i32, Option<u64>), u32> = BTreeMap::new();

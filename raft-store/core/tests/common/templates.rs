@@ -82,8 +82,10 @@ pub(super) fn tables_agree(state: &MemState) {
     let index = |table| -> BTreeSet<Vec<u8>> { rows(table).into_iter().map(|(entry, _)| entry).collect() };
     let templates = BTreeMap::from_iter(view.templates("", usize::MAX).unwrap());
 
-    let (mut due_starts, mut due_alarms) = (BTreeSet::new(), BTreeSet::new());
-    let (mut kept, mut key_rules) = (Vec::new(), 0);
+    let mut due_starts = BTreeSet::new();
+    let mut due_alarms = BTreeSet::new();
+    let mut kept = Vec::new();
+    let mut key_rules = 0;
     for (row, bytes) in rows(Table::KeyRules) {
         let rules: KeyRules = decode(&bytes).unwrap();
         assert_ne!(rules, KeyRules::default());

@@ -475,7 +475,8 @@ impl World {
             End::Clean => self.fleet.exit(&id, 0),
             End::Crash => self.fleet.exit(&id, 1),
             End::Asked => {
-                let (kind, reason) = (TerminationKind::Soft, TerminationReason::External);
+                let kind = TerminationKind::Soft;
+                let reason = TerminationReason::External;
                 self.fleet.apply(Command::Terminate { backend_id: id.clone(), kind, reason });
                 self.fleet.exit(&id, 0);
             }
@@ -486,14 +487,16 @@ impl World {
 
 #[test]
 fn alarms_ring_change_and_end_only_for_their_reasons() {
-    let (mut runner, mut events) = (TestRunner::deterministic(), Vec::new());
+    let mut runner = TestRunner::deterministic();
+    let mut events = Vec::new();
     let runs = prop::collection::vec(op(), 50..120);
     for run in 0..600 {
         let ops = runs.new_tree(&mut runner).unwrap().current();
         let mut world = World::at_level(3 + run % 2);
         for (step, op) in ops.iter().enumerate() {
             world.step(*op);
-            let (view, so_far) = (world.fleet.replica.view(), &ops[..=step]);
+            let view = world.fleet.replica.view();
+            let so_far = &ops[..=step];
             for key in KEYS {
                 assert_eq!(view.alarm("", key).unwrap().as_ref(), world.alarms.get(key), "{key}: {so_far:?}");
                 let unsaved = view.unsaved_alarm("", key).unwrap().map(|it| (it.at_ms, it.token));

@@ -200,7 +200,8 @@ impl Sim {
             let (backends, _) = sim.replica.view().backends("", None, 10_000).unwrap();
             backends.iter().filter(|(_, backend)| backend.drone.presence == Presence::Leaving).count() as u64
         };
-        let (leaving_before, listed_before) = (leaving(self), self.is_listed(id));
+        let leaving_before = leaving(self);
+        let listed_before = self.is_listed(id);
         let ending: usize = differences.entries.iter().map(|entry| entry.ending.len()).sum();
         for entry in differences.entries {
             self.propose(from_drone(FromDrone::Listed(entry)));

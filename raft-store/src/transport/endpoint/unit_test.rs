@@ -13,7 +13,8 @@ fn endpoint() -> Endpoint {
 
 #[test]
 fn an_older_process_of_a_member_is_not_taken_for_it() {
-    let (endpoint, disk) = (endpoint(), DiskIdentity::random());
+    let endpoint = endpoint();
+    let disk = DiskIdentity::random();
     let mut starts = Starts::default();
     starts.begin();
     let mut copy = starts.clone();
@@ -41,13 +42,15 @@ fn certificates_from_before_members_were_known_are_checked_later() {
     let until = std::time::SystemTime::now() + std::time::Duration::from_secs(3_600);
     let (authority, ca) = holdfast_tls::authority::Authority::create(until).unwrap();
     let issue = |name: &str| authority.issue(&[name], until).unwrap();
-    let (right, wrong) = (issue("10.0.0.2"), issue("10.0.0.9"));
+    let right = issue("10.0.0.2");
+    let wrong = issue("10.0.0.9");
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str, text: &str| {
         std::fs::write(dir.path().join(name), text).unwrap();
         dir.path().join(name)
     };
-    let (certificate, key) = (file("cert", &right.certificate), file("key", &right.key));
+    let certificate = file("cert", &right.certificate);
+    let key = file("key", &right.key);
     let tls = PeerTls::load(PeerFiles { certificate, key, ca: file("ca", &ca.certificate) }).unwrap();
     let published = watch::Sender::new(applied(&[3, 4]));
     let endpoint =
@@ -82,7 +85,8 @@ fn a_certificate_must_be_that_of_the_member_that_shows_it() {
     let until = std::time::SystemTime::now() + std::time::Duration::from_secs(3_600);
     let (authority, _) = Authority::create(until).unwrap();
     let issued = |names: &[&str]| CertificateDer::from(authority.issue(names, until).unwrap().der);
-    let (by_id, by_host) = (issued(&["member-2.c"]), issued(&["10.0.0.2"]));
+    let by_id = issued(&["member-2.c"]);
+    let by_host = issued(&["10.0.0.2"]);
     let new = endpoint();
     assert_eq!(new.check_certificate(9, Some(&by_host)), Ok(()), "a new member knows no one");
     let applied = watch::Sender::new(applied(&[1]));

@@ -55,22 +55,24 @@ pub async fn measure(keys: u64, drones: usize, runs: u16) -> Result<Verdict> {
     })
     .await;
     cluster.wait_ready("", NodeChoice::Leader).await?;
-    let (began, notes) = (Instant::now(), Arc::new(Notes::default()));
+    let began = Instant::now();
+    let notes = Arc::new(Notes::default());
     fill(&cluster, FILLERS, NodeChoice::Leader, "fill", 0..keys, &notes).await?;
     if let (failed, Some(first)) = notes.errors() {
         return problem(format!("{failed} connects failed; the first: {first}"));
     }
     // Prints the progress, and returns the least margin since the last call.
     let progress = |what: String| {
-        let (lapsed, margin_ms) =
-            (fleet.stats.lapsed.load(Relaxed), fleet.stats.least_margin_ms.swap(i64::MAX, Relaxed));
+        let lapsed = fleet.stats.lapsed.load(Relaxed);
+        let margin_ms = fleet.stats.least_margin_ms.swap(i64::MAX, Relaxed);
         println!("{what}; least margin {margin_ms} ms, {lapsed} lapses and refusals so far");
         margin_ms
     };
     let mut margin_ms = progress(format!("acquired {keys} keys in {:.0?}", began.elapsed()));
 
-    let (began, before_s, own_s) =
-        (Instant::now(), cluster.servers().cpu_s()?, own_cpu_s(std::process::id())?);
+    let began = Instant::now();
+    let before_s = cluster.servers().cpu_s()?;
+    let own_s = own_cpu_s(std::process::id())?;
     sleep(CALM).await;
     let calm = (cluster.servers().cpu_s()? - before_s) / began.elapsed().as_secs_f64();
     let own = (own_cpu_s(std::process::id())? - own_s) / began.elapsed().as_secs_f64();

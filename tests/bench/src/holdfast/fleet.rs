@@ -288,7 +288,8 @@ impl Fleet {
             stop: AtomicBool::new(false),
         });
         let start = Instant::now();
-        let (mut orders, mut tasks) = (Vec::new(), Vec::new());
+        let mut orders = Vec::new();
+        let mut tasks = Vec::new();
         for number in 0..count {
             let (order, ordered) = mpsc::unbounded_channel();
             orders.push(order);
@@ -484,7 +485,8 @@ pub async fn fill(
     let mut tasks = Vec::new();
     for client in 0..clients {
         let mut http = Following::new(cluster, client, place);
-        let (next, notes) = (Arc::clone(&next), Arc::clone(notes));
+        let next = Arc::clone(&next);
+        let notes = Arc::clone(notes);
         tasks.push(tokio::spawn(async move {
             loop {
                 let number = next.fetch_add(1, Ordering::Relaxed);
@@ -524,14 +526,18 @@ impl Probes {
         keep: Duration,
         prefix: &str,
     ) -> Self {
-        let (stop, notes) = (Arc::new(AtomicBool::new(false)), Arc::new(Notes::default()));
+        let stop = Arc::new(AtomicBool::new(false));
+        let notes = Arc::new(Notes::default());
         let next = Arc::new(AtomicU64::new(0));
         let begin = Instant::now();
         let tasks = (0..clients)
             .map(|client| {
                 let mut http = Following::new(cluster, client, place);
-                let (stop, notes, next) = (Arc::clone(&stop), Arc::clone(&notes), Arc::clone(&next));
-                let (orders, prefix) = (orders.clone(), prefix.to_owned());
+                let stop = Arc::clone(&stop);
+                let notes = Arc::clone(&notes);
+                let next = Arc::clone(&next);
+                let orders = orders.clone();
+                let prefix = prefix.to_owned();
                 tokio::spawn(async move {
                     while !stop.load(Ordering::Relaxed) {
                         let number = next.fetch_add(1, Ordering::Relaxed);

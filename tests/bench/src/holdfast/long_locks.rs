@@ -47,7 +47,8 @@ impl Client for LongLocker {
         }
         self.number += 1;
         let name = format!("load-{}-{}", self.client, self.number);
-        let (headers, body) = (lock_headers(true), format!(r#"{{"name":"{name}","holder":"bench"}}"#));
+        let headers = lock_headers(true);
+        let body = format!(r#"{{"name":"{name}","holder":"bench"}}"#);
         let lease = post(&mut self.http, "/ctrl/key/acquire", &headers, &body).await?;
         let LockLease { token, .. } = serde_json::from_slice(lease).during("a lease")?;
         self.renewals.push_back(format!(r#"{{"name":"{name}","token":{token}}}"#));

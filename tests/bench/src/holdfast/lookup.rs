@@ -46,7 +46,8 @@ impl Finder {
 
 impl Client for Finder {
     async fn once(&mut self) -> Result<u64> {
-        let (at, is_first) = (self.sent % self.bodies.len(), self.sent < self.bodies.len());
+        let at = self.sent % self.bodies.len();
+        let is_first = self.sent < self.bodies.len();
         self.sent += 1;
         let response = post(&mut self.http, "/ctrl/connect", "", &self.bodies[at]).await?;
         let connected: Connected<'_> = serde_json::from_slice(response).during("a response to connect")?;

@@ -58,7 +58,8 @@ pub fn programs() -> Result<PathBuf> {
 impl Database {
     /// Starts a server with its data below `dir` and creates the rows of a controller and `drones` drones of Plane.
     pub async fn start(dir: &Path, drones: usize) -> Result<Self> {
-        let (programs, user) = (programs()?, unprivileged()?);
+        let programs = programs()?;
+        let user = unprivileged()?;
         let home = dir.join("postgres");
         std::fs::create_dir_all(&home).during(home.display())?;
         if let Some(user) = &user {
@@ -149,7 +150,8 @@ impl Database {
     /// Returns clients that renew `keys` keys each over at most `connections` connections.
     pub async fn renewers(&self, count: usize, keys: usize, connections: usize) -> Result<Vec<Renewer>> {
         let client = statements::connect(&self.settings).await?;
-        let (clients_last, keys_last) = (count.saturating_sub(1), keys.saturating_sub(1));
+        let clients_last = count.saturating_sub(1);
+        let keys_last = keys.saturating_sub(1);
         client
             .batch_execute(&format!(
                 "INSERT INTO backend (id, cluster, last_status, last_status_time, last_status_number, drone_id, last_keepalive, state)
@@ -223,10 +225,8 @@ impl Client for Acquirer {
             return Ok(0);
         }
         self.number += 1;
-        let (key, backend) = (
-            format!("load-{}-{}", self.client, self.number),
-            format!("ba-load-{}-{}", self.client, self.number),
-        );
+        let key = format!("load-{}-{}", self.client, self.number);
+        let backend = format!("ba-load-{}-{}", self.client, self.number);
         self.pool.take().await?.acquire(&key, &backend).await?;
         self.to_renew = Some(backend);
         Ok(1)

@@ -122,7 +122,8 @@ impl Worker<'_> {
     /// Uploads under the note's generation, and commits nothing.
     fn save_without_log(&mut self) -> Option<Stage> {
         self.store()?;
-        let (here, copy) = (self.state.here(self.drone), self.copy()?.clone());
+        let here = self.state.here(self.drone);
+        let copy = self.copy()?.clone();
         let Note { data_id, boot_id, base, opened, .. } = &*copy.note;
         let generation = opened.filter(|_| data_id == here.data_id && boot_id == here.boot_id)?;
         let store = &self.state.store;
@@ -180,7 +181,8 @@ impl Worker<'_> {
         }
         let is_current = record.is_current(job.epoch);
         if is_current && copy_verdict == Some(CopyVerdict::Home) && self.must_report_reboot(record) {
-            let (generation, head) = (record.generation, record.head_id());
+            let generation = record.generation;
+            let head = record.head_id();
             return Some(Stage::Send(FilesChange::Rebooted { generation, head }));
         }
         let is_open_here = record.is_open_at(self.state.caller(self.drone).1);
@@ -231,7 +233,8 @@ impl Worker<'_> {
             return Some(Stage::Send(FilesChange::Damaged { head }));
         }
         let here = self.state.here(self.drone);
-        let (data_id, boot_id) = (here.data_id.to_owned(), here.boot_id.to_owned());
+        let data_id = here.data_id.to_owned();
+        let boot_id = here.boot_id.to_owned();
         let note = Arc::new(Note { data_id, boot_id, base, opened: None, is_synced: false });
         let writes = writes_of(job.head);
         self.state.drones[self.drone].copy =
@@ -255,10 +258,12 @@ impl Worker<'_> {
         base: Option<Save>,
         is_durable: bool,
     ) -> Option<()> {
-        let (here, base) = (self.state.here(self.drone), base.map(|save| save.id));
+        let here = self.state.here(self.drone);
+        let base = base.map(|save| save.id);
         let copy = self.copy()?;
         let is_synced = copy.note.is_synced;
-        let (data_id, boot_id) = (here.data_id.to_owned(), here.boot_id.to_owned());
+        let data_id = here.data_id.to_owned();
+        let boot_id = here.boot_id.to_owned();
         copy.note = Arc::new(Note { data_id, boot_id, base, opened, is_synced });
         if is_durable {
             copy.synced_note = Some(copy.note.clone());
@@ -323,7 +328,8 @@ impl Worker<'_> {
         let token = self.state.log.holder.map(|holder| holder.token).filter(|it| Some(*it) == job.token)?;
         let write = if self.model.has_responses() { 0 } else { 1 << self.state.truth.runs };
         let copy = self.copy()?;
-        let (found, is_torn) = (copy.writes, copy.is_torn);
+        let found = copy.writes;
+        let is_torn = copy.is_torn;
         copy.writes |= write;
         let truth = &mut self.state.truth;
         let is_right = truth.at_least & !found == 0 && found & !truth.at_most == 0;
@@ -360,7 +366,8 @@ impl Files {
     }
 
     pub(super) fn listed(&self, state: &mut State, drone: usize) -> Option<()> {
-        let (record, epoch) = (&state.log.record, state.log.epoch);
+        let record = &state.log.record;
+        let epoch = state.log.epoch;
         let is_behind = |job: &Job| job.next != Stage::Read && job.epoch != epoch;
         let may_open = state.drones[drone].job.as_ref().is_some_and(is_behind);
         let is_open = state.drones[drone].copy.as_ref().is_some_and(|copy| copy.note.opened.is_some());

@@ -253,7 +253,8 @@ impl Files {
     }
 
     fn judge_loss(&self, state: &mut State) {
-        let (record, epoch) = (state.log.record.clone(), state.log.epoch);
+        let record = state.log.record.clone();
+        let epoch = state.log.epoch;
         state.forbid(
             Violation::LossWithoutOperator,
             self.limits.on_loss == OnLoss::Wait && !state.log.is_declared && !state.log.has_given_up,
@@ -292,10 +293,12 @@ fn is_permitted(state: &State, caller: Caller, change: &FilesChange) -> bool {
 
 /// Updates the truth for a change that turns the state's record into `after`.
 fn judge_change(state: &mut State, change: &FilesChange, after: &FilesRecord) {
-    let (before, writes) = (state.log.record.clone(), writes_of(after.head));
+    let before = state.log.record.clone();
+    let writes = writes_of(after.head);
     let is_new = |generation| state.truth.writer.is_none_or(|(_, last)| last <= generation);
     let is_newest = after.head.is_none_or(|head| is_new(head.id.generation));
-    let (was_current, is_current) = (before.is_current(state.log.epoch), after.is_current(state.log.epoch));
+    let was_current = before.is_current(state.log.epoch);
+    let is_current = after.is_current(state.log.epoch);
     let truth = &mut state.truth;
     truth.saved |= writes;
     match change {

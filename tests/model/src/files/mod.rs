@@ -188,7 +188,9 @@ impl Model for Files {
         steps.extend((0..state.responses.len()).map(FilesStep::Ask));
         steps.extend((0..state.in_flight.len()).map(FilesStep::Deliver));
         steps.extend((0..state.store.in_flight.len()).map(FilesStep::Arrive));
-        let (used, limits, log) = (state.used, &self.limits, &state.log);
+        let used = state.used;
+        let limits = &self.limits;
+        let log = &state.log;
         let may_restore = used.take_overs < limits.take_overs && used.starts > 0 && !log.is_restored;
         let may_replace = used.replacements < limits.replacements && used.starts > 0;
         let may_collect = used.collections < limits.collections && !log.is_restored;

@@ -60,7 +60,8 @@ impl Worker<'_> {
                 Round::Scan
             }
             Round::ReportSaveProblem => {
-                let (kind, message) = (SaveProblemKind::Pending, String::new());
+                let kind = SaveProblemKind::Pending;
+                let message = String::new();
                 self.request(job.epoch, FilesChange::SaveProblem { generation, kind, message });
                 Round::Scan
             }
@@ -113,7 +114,8 @@ impl Worker<'_> {
             return Round::ReportSaveProblem;
         }
         let reuses = !self.state.log.record.is_damaged;
-        let (parent, store) = (job.head.map(|head| head.id), &mut self.state.store);
+        let parent = job.head.map(|head| head.id);
+        let store = &mut self.state.store;
         let mut manifest = store.capture(generation, parent, writes, reuses);
         manifest.save.kind = SaveKind::Running;
         if self.fault.take_if(|fault| *fault == Fault::Late).is_some() {

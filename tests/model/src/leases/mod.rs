@@ -252,7 +252,8 @@ impl Leases {
             steps.extend((0..drones).flat_map(|drone| now.map(|way| LeaseStep::Acquire { drone, way })));
         }
         for due in &state.store.spawns {
-            let (drone, backend) = (due.drone, due.backend);
+            let drone = due.drone;
+            let backend = due.backend;
             steps.extend([Some(Way::AtOnce), late].into_iter().flatten().map(|way| LeaseStep::Spawn {
                 drone,
                 backend,

@@ -297,7 +297,8 @@ impl Leases {
             Request::Register { drone, session, .. } => {
                 let Some(host) = next.of_session(session) else { return };
                 host.is_registered = true;
-                let (host, registered) = (*host, next.store.drones[usize::from(drone)]);
+                let host = *host;
+                let registered = next.store.drones[usize::from(drone)];
                 if host.own_leases && registered.session == session && registered.is_listed {
                     let (absent, _) = self.compare(&next.store, &host);
                     let due = next.store.spawns.iter().filter(|due| due.drone == drone);

@@ -188,7 +188,8 @@ impl Machine {
     /// The cluster that is made from a backup of this state. It chooses the lowest ceiling. The quarantine restates the rule of
     /// `raft-store/src/data_dir/restore.rs`; the state machine enforces it.
     fn restored(&self, backup: &Store) -> MemState {
-        let (view, lease) = (backup.view(), self.limits.lease);
+        let view = backup.view();
+        let lease = self.limits.lease;
         let cluster = sound(view.cluster()).filter(|_| !self.is(Variant::QuarantineOfFormedExpiry));
         let ceiling_ms = cluster.map_or(lease.expiry_ms, |cluster| cluster.ceiling_ms());
         let left_ms =
@@ -309,7 +310,8 @@ impl Machine {
         let Some(record) = sound(view.drone(drone_id(drone))) else { return (0, 0) };
         let mut listing = sound(Listing::begin(&view, drone_id(drone), &record));
         sound(listing.page(&view, list));
-        let (mut absent, mut received) = (0, 0);
+        let mut absent = 0;
+        let mut received = 0;
         for entry in listing.finish().entries {
             absent |= commands::set(entry.absent.iter().map(|(id, _)| id));
             received |= commands::set(&entry.received);
@@ -509,7 +511,8 @@ impl Machine {
         });
         let is_held = sound(view.key("", commands::KEY)).is_some();
         let has_spawns = rows.rows().any(|((table, _), _)| *table == Table::Actions);
-        let (digest, next_index) = (digest.finish(), 1 + indexes(&rows).len() as u64);
+        let digest = digest.finish();
+        let next_index = 1 + indexes(&rows).len() as u64;
         Store { digest, next_index, drones, spawns, statuses, has_expired, is_held, has_spawns, rows }
     }
 }

@@ -137,8 +137,9 @@ fn pick(controller: &Controller, request: &Connect, now_ms: u64, term: Option<u6
     let drones = controller.state.read(|view| DroneList::read(view, now_ms).expect("the state can be read"));
     let cluster = controller.state.read(|view| view.cluster().expect("the state can be read"));
     let own_ttl_ms = cluster.and_then(|cluster| cluster.own_ttl_ms(request.ttl_ms));
-    let (key, labels, (program, memory_bytes)) =
-        (request.key_config(), Labels::new(), request.workload(controller));
+    let key = request.key_config();
+    let labels = Labels::new();
+    let (program, memory_bytes) = request.workload(controller);
     let need = controller.state.read(|view| view.need(&key, Workload::Program(program), None, memory_bytes));
     let mut need = need.expect("the state can be read");
     let refusal = controller.state.read(|view| {

@@ -123,15 +123,16 @@ impl Controller {
             return None;
         }
         if planted(Bug::ReadsAskNoMajority) {
-            let (index, term) =
-                (index_of(self.state.applied()), self.raft.metrics().borrow_watched().current_term);
+            let index = index_of(self.state.applied());
+            let term = self.raft.metrics().borrow_watched().current_term;
             return Some(ReadIndexReply { index, term, now_ms: self.state.cluster_time_ms() });
         }
         let confirmations = &self.endpoint.confirmations;
         let number = confirmations.next_number();
         let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await.ok()?;
         let log_id = *linearizer.read_log_id().log_id();
-        let (index, term) = (log_id.index, log_id.leader_id.term);
+        let index = log_id.index;
+        let term = log_id.leader_id.term;
         let membership = self.raft.metrics().borrow_watched().membership_config.clone();
         let quorum =
             confirmations.quorum(self.owner.member, Moment { term, number }, membership.get_joint_config());
@@ -212,7 +213,8 @@ impl Controller {
         if !contradicts || vote < self.raft.metrics().borrow_watched().vote {
             return None;
         }
-        let (owner, committed) = (self.owner, self.log.committed());
+        let owner = self.owner;
+        let committed = self.log.committed();
         let why = format!("the leader of {vote} has another log than this member up to {committed:?}");
         let what = why.clone();
         crate::world::later(move |world| world.contradicted(owner, &what));

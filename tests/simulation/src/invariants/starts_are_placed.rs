@@ -88,7 +88,8 @@ pub(super) fn live_backends(rows: &MemState) -> impl Iterator<Item = BackendReco
 
 /// An entry has scheduled this backend.
 pub(super) fn scheduled(committed: &Committed<'_>, backend: &BackendRecord) -> Check {
-    let (view, drone_id) = (View(committed.rows), backend.drone.id);
+    let view = View(committed.rows);
+    let drone_id = backend.drone.id;
     let Some(start) = &backend.start else { return Ok(()) };
     if let Some(drone) = view.drone(drone_id).expect("the state can be read")
         && let scheduling = drone.scheduling()
@@ -123,7 +124,8 @@ pub(super) fn memory_adds_up(rows: &MemState) -> Check {
         *sums.entry(backend.drone.id).or_default() += backend.start.map_or(0, |start| start.memory_bytes);
     }
     for (id, drone) in drones(rows) {
-        let (declared, sum) = (drone.scheduling().declared_bytes, sums.get(&id).copied().unwrap_or(0));
+        let declared = drone.scheduling().declared_bytes;
+        let sum = sums.get(&id).copied().unwrap_or(0);
         if declared != sum {
             return Err(format!(
                 "drone {id} has {declared} declared bytes, and its live backends have {sum}"

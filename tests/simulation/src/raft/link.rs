@@ -187,7 +187,8 @@ impl Link {
 
     async fn append(&self, request: AppendEntriesRequest<C>, turn: Option<Turn>, within: Duration) -> Item {
         let term = request.vote.leader_id.term;
-        let (prev, last) = (request.prev_log_id, request.last_log_id());
+        let prev = request.prev_log_id;
+        let last = request.last_log_id();
         let sent = Moment { term, number: self.endpoint.confirmations.next_number() };
         match self.ask(Ask::Append(request, turn), within).await? {
             Answer::Append(response) => {
@@ -294,7 +295,8 @@ impl<'s, S: Stream<Item = AppendEntriesRequest<C>> + Unpin + Send + 's> Pipeline
         }
         self.passed.push_front(first);
         let appends = stream::unfold((self, None), move |(mut this, mut turns)| async move {
-            let (request, turn) = (this.next().await?, Turn::after(&mut turns));
+            let request = this.next().await?;
+            let turn = Turn::after(&mut turns);
             let append: BoxFuture<'s, Item> =
                 Box::pin(link.append(request, Some(turn), link.election.timing.lease()));
             Some((append, (this, turns)))

@@ -48,7 +48,8 @@ impl World {
         let numbers = |state: VersionState| -> Vec<u64> {
             versions.iter().filter(|(_, version)| version.state == state).map(|(number, _)| *number).collect()
         };
-        let (on_trial, released) = (numbers(VersionState::OnTrial), numbers(VersionState::Released));
+        let on_trial = numbers(VersionState::OnTrial);
+        let released = numbers(VersionState::Released);
         let command = match (on_trial.first(), self.dice.below(10)) {
             // A release is refused unless the version has passed.
             (Some(&version), roll @ 0..2) => Command::EndTrial { name, version, releases: roll == 0 },

@@ -99,7 +99,8 @@ impl World {
     pub(super) fn report_conditions(&mut self) {
         for session in self.sessions.values() {
             let Some(controller) = self.controller(session.owner) else { continue };
-            let (drone_id, condition) = (session.drone_id, self.condition(session.machine));
+            let drone_id = session.drone_id;
+            let condition = self.condition(session.machine);
             let record = controller.state.read(|view| view.drone(drone_id)).expect("the state can be read");
             if controller.format_level() >= FORMAT_LEVEL_PLACEMENT
                 && record.is_some_and(|record| record.scheduling().condition != condition)

@@ -87,7 +87,8 @@ impl World {
             None => 5,
         };
         for _ in 0..members {
-            let (clock, dice) = (random_clock(&mut self.dice), Dice::new(self.dice.roll()));
+            let clock = random_clock(&mut self.dice);
+            let dice = Dice::new(self.dice.roll());
             let host = Host { clock, disk: shared(dice), running: None, starved_ns: 0 };
             host.disk().lies = self.options.disks_lie;
             self.hosts.push(host);
@@ -140,9 +141,11 @@ impl World {
         let owner = Owner { host, start, member: naming.member_id };
         self.note(|| format!("host {host} starts as member {}", owner.member));
         let me = Me { id: owner.member, cluster_id: naming.cluster_id, disk: me };
-        let (config, sweep_pause_ms) = (self.raft_config(host), self.sweep_pause_ms);
-        let (timeout_ms, formation, checks) =
-            (self.election_timeout_ms, self.formation, self.options.checks_identity);
+        let config = self.raft_config(host);
+        let sweep_pause_ms = self.sweep_pause_ms;
+        let timeout_ms = self.election_timeout_ms;
+        let formation = self.formation;
+        let checks = self.options.checks_identity;
         let keeps_keys =
             (self.options.has_templates || self.options.has_alarms) && self.options.starts_kept_keys;
         let settles_alarms = self.options.has_alarms && self.options.has_files;
@@ -178,7 +181,8 @@ impl World {
             });
             let started = controller.clone();
             super::later(move |world| world.started(started));
-            let (elector, follower) = (controller.clone(), controller.clone());
+            let elector = controller.clone();
+            let follower = controller.clone();
             spawn_in(process, async move { elect(&*elector).await });
             spawn_in(process, async move { elect_early(&*follower).await });
             spawn_in(process, watch(controller.clone()));
@@ -295,7 +299,8 @@ impl World {
         let dice = Dice::new(self.dice.roll());
         let new = shared(dice);
         {
-            let (old, mut new) = (self.hosts[host].disk(), new.lock());
+            let old = self.hosts[host].disk();
+            let mut new = new.lock();
             new.lies = self.options.disks_lie;
             if !self.options.checks_identity {
                 new.identity = old.identity;

@@ -83,7 +83,8 @@ impl World {
         let late_ns = if matches!(ask, Ask::Vote(_)) { self.straggles() } else { None };
         if let Some(again_ns) = late_ns.or(is_repeated.then_some(trip_ns * 3)) {
             self.counts.messages_duplicated += 1;
-            let (again, node) = (ask.clone(), node.clone());
+            let again = ask.clone();
+            let node = node.clone();
             let (no_reply, _) = oneshot::channel();
             self.after(again_ns, move |world| world.peer_asked((from, to), target, &node, again, no_reply));
         }
@@ -102,7 +103,8 @@ impl World {
         let Some(running) = self.hosts[to].running.as_ref().filter(|_| !is_rejected) else {
             return self.answer_peer(to, from, Err(AskError::NotSent(REFUSED.to_owned())), reply);
         };
-        let (start, process) = (running.start, running.process);
+        let start = running.start;
+        let process = running.process;
         if !self.connected.contains_key(&(from.start, start)) {
             if self.hosts[to].is_paused() {
                 // The kernel accepts the connection, and no one says hello.

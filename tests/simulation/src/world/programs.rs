@@ -27,7 +27,8 @@ const YIELDS_AFTER_NS: u64 = 30 * SECOND;
 
 impl World {
     pub(super) fn make_program(&mut self) {
-        let (mut dice, formation) = (Dice::new(self.dice.roll()), self.formation);
+        let mut dice = Dice::new(self.dice.roll());
+        let formation = self.formation;
         spawn_in(new_process(self.random_clock()), async move {
             loop {
                 SimRuntime::sleep(Duration::from_millis(dice.below(PAUSE_MS_MAX))).await;
@@ -51,7 +52,8 @@ async fn ask(command: Command, idempotency: Option<Idempotency>) -> Option<Outco
         if idempotency.is_none() {
             world.repeat_late(&command);
         }
-        let (host, is_lost) = (world.dice.index(world.hosts.len()), world.dice.chance(200));
+        let host = world.dice.index(world.hosts.len());
+        let is_lost = world.dice.chance(200);
         // The controller notices that the connection is lost, and its withdrawal may take long.
         let withdraw_after = (is_lost && world.dice.chance(700)).then(|| world.dice.below(WITHDRAW_MS_MAX));
         let Some(running) = &world.hosts[host].running else { return };
@@ -96,7 +98,8 @@ async fn hold(dice: &mut Dice, formation: Formation) {
     // A lock may be shorter than a backend's key.
     let expiry_ms =
         if dice.chance(100) { Some(dice.within(1_000..=6_000)) } else { formation.draw_ttl_ms(dice) };
-    let (lock, claim) = (Lock { key, holder: "program".to_owned(), expiry_ms }, u128::from(dice.roll()));
+    let lock = Lock { key, holder: "program".to_owned(), expiry_ms };
+    let claim = u128::from(dice.roll());
     // Released clients send only an `Idempotency-Key`, and a controller that has not seen the level rise makes no claim of it.
     let idempotency = dice.chance(500).then(|| Idempotency { key: claim.to_string(), body_digest: [0; 16] });
     let attempt = |dice: &mut Dice| match idempotency.is_some() && dice.chance(300) {

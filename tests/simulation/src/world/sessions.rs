@@ -133,7 +133,9 @@ impl World {
             return;
         };
         session.is_broken = true;
-        let (machine, start, host) = (session.machine, session.drone_start, session.owner.host);
+        let machine = session.machine;
+        let start = session.drone_start;
+        let host = session.owner.host;
         self.after(DRONE_SILENCE_NS, move |world| world.drone_lost(machine, start, number, false));
         // A controller that was paused handles first what had arrived, however old it is by then.
         self.after(SILENCE_MAX_NS, move |world| {
@@ -144,7 +146,8 @@ impl World {
     /// The controller closes a session, or its process has ended.
     pub fn end_session(&mut self, number: u64, waits: bool) {
         let Some(session) = self.sessions.remove(&number) else { return };
-        let (machine, start) = (session.machine, session.drone_start);
+        let machine = session.machine;
+        let start = session.drone_start;
         let to = self.hosts.len() + machine;
         let trip_ns = self.net.trip(&mut self.dice, session.owner.host, to).unwrap_or(DRONE_SILENCE_NS);
         // The drone first gets what was sent before, and so the answer to its handshake.
@@ -155,7 +158,9 @@ impl World {
     /// Sends a message to the drone.
     fn tell(&mut self, number: u64, message: MessageToDrone) {
         let Some(session) = self.sessions.get(&number).filter(|session| !session.is_broken) else { return };
-        let (host, machine, start) = (session.owner.host, session.machine, session.drone_start);
+        let host = session.owner.host;
+        let machine = session.machine;
+        let start = session.drone_start;
         let drone = self.machines[machine].process.as_ref().filter(|drone| drone.start == start);
         check_timelines(&message, drone.is_none_or(|drone| !drone.is_released));
         let to = self.hosts.len() + machine;
@@ -172,7 +177,8 @@ impl World {
     /// A drone sends a message in a session.
     pub fn drone_says(&mut self, number: u64, message: MessageFromDrone) {
         let Some(session) = self.sessions.get(&number).filter(|session| !session.is_broken) else { return };
-        let (host, from) = (session.owner.host, self.hosts.len() + session.machine);
+        let host = session.owner.host;
+        let from = self.hosts.len() + session.machine;
         let Some(trip_ns) = self.net.trip(&mut self.dice, from, host) else {
             return self.break_session(number);
         };
@@ -189,7 +195,9 @@ impl World {
         let now_ns = self.now_ns();
         let Some(session) = self.sessions.get_mut(&number) else { return };
         session.heard_ns = now_ns;
-        let (owner, drone_id, name) = (session.owner, session.drone_id, session.name.clone());
+        let owner = session.owner;
+        let drone_id = session.drone_id;
+        let name = session.name.clone();
         match message {
             MessageFromDrone::Heartbeat(heartbeat) => {
                 let item = HeartbeatItem {
@@ -254,7 +262,8 @@ impl World {
         }
         session.is_reporting = true;
         let events: Vec<BackendEvent> = session.events.drain(..).collect();
-        let (drone_id, name) = (session.drone_id, session.name.clone());
+        let drone_id = session.drone_id;
+        let name = session.name.clone();
         let command =
             FromDrone::ReportStates(ReportStates { drone_id, session: name, reports: reports(&events) });
         let then = move |world: &mut World, answer: Result<Outcome, ProposeError>| {
@@ -294,7 +303,8 @@ impl World {
         let Some(controller) = self.controller(session.owner) else { return };
         let Some(session) = self.sessions.get_mut(&number) else { return };
         let Some(page) = session.pages.pop_front() else { return };
-        let (drone_id, name) = (session.drone_id, session.name.clone());
+        let drone_id = session.drone_id;
+        let name = session.name.clone();
         let earlier = session.listing.take();
         let listing = controller.state.read(|view| {
             let mut listing = match earlier {
@@ -362,9 +372,12 @@ impl World {
         let Some(process) = self.hosts[owner.host].running.as_ref().map(|running| running.process) else {
             return;
         };
-        let (now, now_ms) = (self.instant(owner.host), enter(process, || controller.now_ms()));
+        let now = self.instant(owner.host);
+        let now_ms = enter(process, || controller.now_ms());
         let Some(session) = self.sessions.get_mut(&number) else { return };
-        let (drone_id, name, tracker) = (session.drone_id, &session.name, &mut session.actions);
+        let drone_id = session.drone_id;
+        let name = &session.name;
+        let tracker = &mut session.actions;
         let due = controller.state.read(|view| {
             let drone = view.drone(drone_id).expect("the state can be read");
             if drone.is_none_or(|drone| drone.session.id != *name) {
@@ -397,7 +410,8 @@ impl World {
 
     fn tick(&mut self, number: u64) {
         let Some(session) = self.sessions.get(&number) else { return };
-        let (owner, heard_ns) = (session.owner, session.heard_ns);
+        let owner = session.owner;
+        let heard_ns = session.heard_ns;
         let Some(controller) = self.controller(owner) else { return };
         let now_ns = self.now_ns();
         let failing_since = self.hosts[owner.host].running.as_ref().and_then(|running| running.failing_since);
@@ -451,7 +465,8 @@ mod tests {
         let number = world.number();
         world.sessions.insert(number, session);
         let until_answered = |world: &World| world.events.range(..=(answered_ns, u64::MAX)).count();
-        let (count, earlier) = (world.events.len(), until_answered(&world));
+        let count = world.events.len();
+        let earlier = until_answered(&world);
         world.end_session(number, false);
         assert_eq!((world.events.len(), until_answered(&world)), (count + 1, earlier));
     }

@@ -89,7 +89,8 @@ impl World {
 
     /// Proposes what is missing in a new or restored cluster, or after a [change](Self::change).
     fn set_up(&mut self, host: usize, number: usize, template: &str) {
-        let (key, must_be_kept) = (key(number), number == KEPT);
+        let key = key(number);
+        let must_be_kept = number == KEPT;
         let issuer = Command::CreateAccessToken {
             digest: self.number().to_string(),
             name: ISSUER.to_owned(),
@@ -113,7 +114,8 @@ impl World {
     }
 
     fn change(&mut self, number: usize, template: &str) {
-        let (namespace, name) = (String::new(), key_name(number));
+        let namespace = String::new();
+        let name = key_name(number);
         let command = match self.dice.below(10) {
             0 => self.put(template),
             1 => Command::DeleteTemplate { name: template.to_owned() },

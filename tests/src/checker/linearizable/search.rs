@@ -60,7 +60,8 @@ pub(super) struct Stuck {
 /// What a step makes of a state, if it can happen in it. All steps that are left end after `soonest_end_us`, so an expiry that
 /// is possible by then can come before them.
 fn apply(state: State, step: &TimedStep, rules: Rules, soonest_end_us: u64) -> Option<(State, Events)> {
-    let (lease, none) = (state.lease, Events::default());
+    let lease = state.lease;
+    let none = Events::default();
     let may_be_over = match lease {
         Lease::Held { until_us, .. } => until_us <= soonest_end_us,
         Lease::Free | Lease::Expired { .. } => true,
@@ -140,7 +141,9 @@ pub(super) fn search(steps: &[TimedStep], rules: Rules) -> Result<Events, Stuck>
     let state = State { lease: Lease::Free, token: 0 };
     let done = vec![0; steps.len().div_ceil(64)].into_boxed_slice();
     let begin = Point { done, count: 0, state, events: Events::default() };
-    let (mut best, mut todo, mut tried) = (begin.clone(), vec![begin], HashSet::new());
+    let mut best = begin.clone();
+    let mut todo = vec![begin];
+    let mut tried = HashSet::new();
     while let Some(point) = todo.pop() {
         let (mut left, soonest_end_us) = point.left(steps);
         // Only steps that may not have happened.

@@ -91,9 +91,11 @@ fn known_backends(operations: &[Operation]) -> Result<BTreeMap<&str, BackendFact
 pub(super) fn steps_of(operations: &[Operation]) -> Result<Vec<TimedStep>, String> {
     let known = known_backends(operations)?;
     let number = |holder: &Holder| known[holder.backend.as_str()].number;
-    let (mut steps, mut acquired) = (Vec::new(), vec![false; known.len()]);
+    let mut steps = Vec::new();
+    let mut acquired = vec![false; known.len()];
     for (at, operation) in operations.iter().enumerate() {
-        let (call_us, answered_us) = (operation.began_us, operation.ended_us);
+        let call_us = operation.began_us;
+        let answered_us = operation.ended_us;
         let mut add = |return_us, kind| steps.push(TimedStep { call_us, return_us, kind, operation: at });
         match (&operation.action, answered_us) {
             (Action::Connect { offered, holder }, _) => {

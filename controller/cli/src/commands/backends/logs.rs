@@ -93,7 +93,8 @@ async fn follow_key(
 ) -> Result<(), CliError> {
     let reader =
         client.with_options(RequestOptions { deadline_ms: DRONE_DEADLINE_MS, ..client.options().clone() });
-    let (mut announced, mut last_problem) = (None, String::new());
+    let mut announced = None;
+    let mut last_problem = String::new();
     loop {
         if let Some(backend) = next_backend(client, of, from).await?.filter(has_started) {
             if announced.replace(backend.fencing_token) != Some(backend.fencing_token) {

@@ -275,7 +275,8 @@ mod tests {
     #[test]
     fn every_field_of_a_process_and_of_a_container_has_a_flag() {
         let dir = tempfile::tempdir().unwrap();
-        let (env, auth) = (dir.path().join("env"), dir.path().join("auth"));
+        let env = dir.path().join("env");
+        let auth = dir.path().join("auth");
         std::fs::write(&env, "\u{feff}A=file\r\nB=2\r\n").unwrap();
         std::fs::write(&auth, "me:s:? \n").unwrap();
         let spawn = |flags: String| {
@@ -401,7 +402,8 @@ mod tests {
     #[test]
     fn a_namespace_or_tag_without_a_key_gets_a_random_name() {
         let name = |argv: &[&str]| parsed(argv).unwrap().key.unwrap().name;
-        let (a, b) = (name(&["--namespace", "n", "--", "x"]), name(&["--tag", "t", "--", "x"]));
+        let a = name(&["--namespace", "n", "--", "x"]);
+        let b = name(&["--tag", "t", "--", "x"]);
         assert!(a.starts_with("lk-") && b.starts_with("lk-") && a != b);
     }
 

@@ -83,7 +83,8 @@ impl Plan {
         let controllers: Vec<Controller> = addresses
             .into_iter()
             .map(|(id, listen, peer_listen)| {
-                let (name, url) = (format!("controller-{id}"), format!("http://{listen}"));
+                let name = format!("controller-{id}");
+                let url = format!("http://{listen}");
                 let flags = vec![
                     ("--data-dir", path(&name)),
                     ("--listen", listen.to_string()),
@@ -106,7 +107,8 @@ impl Plan {
         let drones = (1..=args.drones)
             .zip('a'..='z')
             .map(|(number, letter)| {
-                let (name, directory) = (format!("dr-{letter}"), format!("drone-{number}"));
+                let name = format!("dr-{letter}");
+                let directory = format!("drone-{number}");
                 let flags = vec![
                     ("--name", name.clone()),
                     ("--controller", urls.clone()),
@@ -131,7 +133,8 @@ impl Plan {
         ];
         let process = Process { label: "proxy".to_owned(), args: words(flags), log: dir.join("proxy.log") };
         let proxy = Proxy { url: format!("http://{cluster}"), listen: proxy_listen, process };
-        let (lease, max_ttl_ms) = (args.lease, args.max_ttl_ms);
+        let lease = args.lease;
+        let max_ttl_ms = args.max_ttl_ms;
         Ok(Self { cluster, controllers, drones, proxy, mount_base, store_dir, store_url, lease, max_ttl_ms })
     }
 

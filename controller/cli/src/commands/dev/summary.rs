@@ -22,7 +22,8 @@ pub(crate) struct Summary<'a> {
 
 impl Summary<'_> {
     pub(crate) fn json(&self) -> Value {
-        let (plan, dir) = (self.plan, self.dir);
+        let plan = self.plan;
+        let dir = self.dir;
         let pids = |from: usize| self.children.iter().skip(from).map(|running| running.pid);
         let controllers: Vec<Value> = plan
             .controllers

@@ -29,7 +29,8 @@ pub(super) async fn run(args: ExportArgs, out: &Out) -> Result<(), CliError> {
             "{output} is not a regular file; omit -o and redirect the output"
         )));
     }
-    let (store, named) = (store::open(&files_store)?, key(&of.namespace, &of.name));
+    let store = store::open(&files_store)?;
+    let named = key(&of.namespace, &of.name);
     let save = store::find(&store, &of, save).await?;
     if save.kind == SaveKind::Delete {
         return Err(CliError::Failed(format!(
@@ -68,7 +69,8 @@ async fn replace(files: &KeyStore, save: &Save, target: &Path) -> Result<(), Cli
 }
 
 async fn write(files: &KeyStore, save: &Save, file: File, doing: &str) -> Result<(), CliError> {
-    let (progress, failure) = (Progress::default(), Arc::new(OnceLock::new()));
+    let progress = Progress::default();
+    let failure = Arc::new(OnceLock::new());
     let sink = Sink { file, failure: Arc::clone(&failure) };
     let export = files.export(save.id, sink, &progress);
     let exported = store::with_bar("exporting", Some(save.bytes), || progress.done(), export).await;

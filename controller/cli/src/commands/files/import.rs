@@ -22,10 +22,12 @@ use tokio::time::timeout;
 const RELEASE_MAX: Duration = Duration::from_secs(10);
 
 pub(super) async fn run(client: &Client, args: ImportArgs, out: &Out) -> Result<(), CliError> {
-    let (store, archive) = (store::open(&args.files_store)?, open(&args.file)?);
+    let store = store::open(&args.files_store)?;
+    let archive = open(&args.file)?;
     let request = FilesRequest::new(args.key.name, args.key.namespace).with_store(store.url());
     let named = key(&request.namespace, &request.name);
-    let (interrupted, mut lock) = (interrupt::catch()?, None);
+    let interrupted = interrupt::catch()?;
+    let mut lock = None;
     let import = async {
         let begun = progress::until("locking", client.begin_files_import(&request)).await?;
         let held =
@@ -37,7 +39,8 @@ pub(super) async fn run(client: &Client, args: ImportArgs, out: &Out) -> Result<
                 "the lock of {named} could not be renewed, so nothing was imported; see `holdfast cluster status`, and try again"
             ))),
         };
-        let (name, namespace) = (request.name.clone(), request.namespace.clone());
+        let name = request.name.clone();
+        let namespace = request.namespace.clone();
         let commit = FilesCommit { name, namespace, store: store.url().to_owned(), parent, save };
         let info = progress::until("committing", client.commit_files_import(&commit)).await?;
         Ok::<(FilesInfo, FilesCommit), CliError>((info, commit))

@@ -31,7 +31,8 @@ pub(super) fn normal_url(url: Option<&str>) -> Result<Option<String>, CliError> 
 pub(super) async fn find(store: &Store, of: &KeyArgs, id: Option<SaveId>) -> Result<Save, CliError> {
     let _spinner = progress::spinner("reading the store");
     let files = store.key(&of.namespace, &of.name);
-    let (url, key) = (store.url(), key(&of.namespace, &of.name));
+    let url = store.url();
+    let key = key(&of.namespace, &of.name);
     let Some(id) = id else {
         return match files.largest().await {
             Err(FilesError::Damaged(why)) => {
@@ -85,7 +86,8 @@ pub(super) async fn with_bar<T>(
     done_bytes: impl Fn() -> u64,
     work: impl Future<Output = T>,
 ) -> T {
-    let (bar, mut work) = (progress::bytes(doing, total), pin!(work));
+    let bar = progress::bytes(doing, total);
+    let mut work = pin!(work);
     loop {
         match tokio::time::timeout(UPDATE, &mut work).await {
             Ok(done) => return done,

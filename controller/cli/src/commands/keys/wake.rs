@@ -54,7 +54,8 @@ pub(crate) async fn run(client: &Client, args: WakeArgs, out: &Out) -> Result<()
     };
     let alarm =
         client.wake_key(&WakeKey::new(name, template, time).with_namespace(namespace).with_tag(tag)).await?;
-    let (template, at) = (clean(&alarm.template), clean(&alarm.at));
+    let template = clean(&alarm.template);
+    let at = clean(&alarm.at);
     let then = "it is then kept until its backend moves or deletes the alarm, or exits with 0";
     out.result(&alarm, &format!("{named} starts from {template} at {at}; {then}"))
 }

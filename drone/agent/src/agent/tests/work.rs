@@ -25,7 +25,8 @@ impl Drone {
             seed: 1,
         };
         let (agent, _) = Agent::new(start, START);
-        let (events, cost) = (Vec::new(), BTreeMap::new());
+        let events = Vec::new();
+        let cost = BTreeMap::new();
         let mut drone = Self { agent, now: START, events, activity_id: 0, cost };
         drone.step("connect", Input::Connected { session: 1, handshake: handshake("c-1") });
         drone.step("page", message(1, MessageToDrone::AckBackends {}));
@@ -72,7 +73,8 @@ impl Drone {
     fn seen(&mut self, id: &str, open: u64) {
         let seen = Some(PortActivity { open, closed_ago_ms: None });
         self.step("connections of one", Input::Connections(vec![(id.into(), 7, seen)]));
-        let (activity_id, again) = (self.activity_id, Vec::new());
+        let activity_id = self.activity_id;
+        let again = Vec::new();
         self.step("activity acknowledged", message(1, MessageToDrone::AckActivity { activity_id, again }));
     }
 
@@ -122,7 +124,8 @@ fn the_work_per_input_does_not_grow_with_the_number_of_backends() {
         drone.exercise();
         drone.cost
     };
-    let (few, many) = (cost(100), cost(10_000));
+    let few = cost(100);
+    let many = cost(10_000);
     assert_eq!(few.len(), 12, "{few:?}");
     for (what, cost) in &many {
         assert!(*cost <= few[what] + 2, "{what}: {cost} entries at 10,000 backends, {} at 100", few[what]);

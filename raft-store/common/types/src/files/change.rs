@@ -353,7 +353,8 @@ mod tests {
     }
 
     fn commit(record: &mut FilesRecord, token: u64, kind: SaveKind) -> Verdict {
-        let (parent, mut save) = (record.head_id(), save(token, kind));
+        let parent = record.head_id();
+        let mut save = save(token, kind);
         save.id = SaveId::next(save.id.generation, parent, 0);
         record.change(&FilesChange::Commit { parent, save }, &asks("a", 1, token))
     }
@@ -378,7 +379,9 @@ mod tests {
 
     #[test]
     fn no_later_save_acknowledges_writes_after_a_loss_a_reboot_or_a_take_over() {
-        let (mut lost, mut rebooted, mut taken) = (open(), open(), open());
+        let mut lost = open();
+        let mut rebooted = open();
+        let mut taken = open();
         let elsewhere = ChangeContext { home: HomeState::Gone, ..asks("b", 1, 7) };
         lost.change(&FilesChange::Open { token: 7, head: None, continues: false }, &elsewhere);
         lost.change(&FilesChange::Commit { parent: None, save: save(7, SaveKind::Resume) }, &elsewhere);
@@ -450,7 +453,8 @@ mod tests {
 
     #[test]
     fn a_copy_that_was_closed_before_a_late_reopen_is_the_home() {
-        let (mut record, base) = (FilesRecord::default(), Some(save(5, SaveKind::End).id));
+        let mut record = FilesRecord::default();
+        let base = Some(save(5, SaveKind::End).id);
         assert_eq!(record.change(&FilesChange::Reopen { head: None }, &asks("a", 2, 9)), Verdict::Done);
         let note = Note { data_id: "a".into(), boot_id: "1".into(), base, opened: None, is_synced: false };
         assert_eq!(
@@ -489,8 +493,9 @@ mod tests {
             assert_eq!(record.needs_marker, record.loss.is_some());
             (verdict, record.loss.is_some())
         };
-        let (clean, loss, waits) =
-            ((Verdict::Done, false), (Verdict::Done, true), (Verdict::Unavailable, false));
+        let clean = (Verdict::Done, false);
+        let loss = (Verdict::Done, true);
+        let waits = (Verdict::Unavailable, false);
         for (handover, kind, resuming, waiting) in [
             (Handover::Overdue, SaveKind::End, loss, waits),
             (Handover::Complete, SaveKind::End, clean, clean),
@@ -506,7 +511,8 @@ mod tests {
 
     #[test]
     fn a_restore_over_unsaved_files_is_a_loss() {
-        let (mut record, restore) = (open(), save(7, SaveKind::Restore));
+        let mut record = open();
+        let restore = save(7, SaveKind::Restore);
         let holding = Some(Holding { token: 7, on_loss: None, claim_ms: 0 });
         let operator = ChangeContext { caller: None, holding, ..asks("a", 1, 7) };
         record.change(&FilesChange::Replace { parent: None, save: restore }, &operator);
@@ -515,7 +521,9 @@ mod tests {
 
     #[test]
     fn a_restore_becomes_the_anchor_of_the_next_collection() {
-        let (mut record, end, restore) = (open(), save(5, SaveKind::End), save(7, SaveKind::Restore));
+        let mut record = open();
+        let end = save(5, SaveKind::End);
+        let restore = save(7, SaveKind::Restore);
         record.change(&FilesChange::Commit { parent: None, save: end }, &asks("a", 1, 5));
         let holding = Some(Holding { token: 7, on_loss: None, claim_ms: 0 });
         let operator = ChangeContext { caller: None, holding, ..asks("a", 1, 7) };
