@@ -56,63 +56,60 @@ impl CopyWorker {
     }
 
     pub(super) async fn carry_out(&self, effect: FilesEffect) -> Result<FilesEvent> {
+        use FilesEffect::*;
         let Self { keeper, turn } = self;
         let health = &keeper.health;
         let slot = &turn.slot;
         let key = &slot.key;
         match effect {
-            FilesEffect::Pause(pause) => sleep(pause).await,
-            FilesEffect::Read => return Ok(keeper.read(key).await?.into()),
-            FilesEffect::ReadBriefly => {
+            Pause(pause) => sleep(pause).await,
+            Read => return Ok(keeper.read(key).await?.into()),
+            ReadBriefly => {
                 let reply =
                     keeper.link.ask_within(BRIEF_READ_MAX, FilesQuery::Read { key: key.clone() }).await?;
                 return Ok(keeper.logged(reply)?.into());
             }
-            FilesEffect::ReadOwned => return Ok(keeper.read_owned(key).await?.into()),
-            FilesEffect::Propose(epoch, change) => {
-                return Ok(keeper.propose(key, epoch, change).await?.into());
-            }
-            FilesEffect::Apply(epoch, change) => return Ok(keeper.apply(key, epoch, change).await?.into()),
-            FilesEffect::Commit(epoch, change) => {
+            ReadOwned => return Ok(keeper.read_owned(key).await?.into()),
+            Propose(epoch, change) => return Ok(keeper.propose(key, epoch, change).await?.into()),
+            Apply(epoch, change) => return Ok(keeper.apply(key, epoch, change).await?.into()),
+            Commit(epoch, change) => {
                 let logged = keeper.apply(key, epoch, change).await?;
                 keeper.counters.saves.inc();
                 return Ok(logged.into());
             }
-            FilesEffect::Refresh => turn.on_disk(KeySlot::refresh).await?,
-            FilesEffect::WriteNote(update) => self.write_note(update).await?,
-            FilesEffect::RequestSync => keeper.needs_sync.notify_one(),
-            FilesEffect::FindBackend(backend) => {
-                return Ok(FilesEvent::Answer(self.find_backend(backend).await?));
-            }
-            FilesEffect::CheckStrayWriters => self.check_stray_writers().await?,
-            FilesEffect::CountSetback => {
+            Refresh => turn.on_disk(KeySlot::refresh).await?,
+            WriteNote(update) => self.write_note(update).await?,
+            RequestSync => keeper.needs_sync.notify_one(),
+            FindBackend(backend) => return Ok(FilesEvent::Answer(self.find_backend(backend).await?)),
+            CheckStrayWriters => self.check_stray_writers().await?,
+            CountSetback => {
                 if slot.upload.lock().await.as_ref().is_none_or(LiveUpload::is_finished) {
                     slot.copy.lock().backlog.setbacks += 1;
                 }
             }
-            FilesEffect::GiveUp { is_unsaved } => {
+            GiveUp { is_unsaved } => {
                 *slot.upload.lock().await = None;
                 slot.copy.lock().backlog = Backlog::default();
                 turn.on_disk(move |slot| slot.give_up(is_unsaved)).await?;
             }
-            FilesEffect::FindLargest(tenant) => {
+            FindLargest(tenant) => {
                 let store = keeper.store_of(key);
                 let owned = health.check_owner(&tenant, Duration::ZERO);
                 let ((), largest) = tokio::try_join!(owned, health.request(store.largest()))?;
                 return Ok(FilesEvent::Save(largest));
             }
-            FilesEffect::Compare(save) => return Ok(FilesEvent::Answer(self.equals(save).await?)),
-            FilesEffect::Download { tenant, head, note } => self.fetch(&tenant, head, &note).await?,
-            FilesEffect::Probe => health.probe().await?,
-            FilesEffect::Heal(tenant) => health.heal(&tenant).await?,
-            FilesEffect::FailIfDisowned if health.is_disowned() => health.usable()?,
-            FilesEffect::FailIfDisowned => {}
-            FilesEffect::UploadMarker { generation, parent } => {
+            Compare(save) => return Ok(FilesEvent::Answer(self.equals(save).await?)),
+            Download(tenant, head, note) => self.fetch(&tenant, head, &note).await?,
+            Probe => health.probe().await?,
+            Heal(tenant) => health.heal(&tenant).await?,
+            FailIfDisowned if health.is_disowned() => health.usable()?,
+            FailIfDisowned => {}
+            UploadMarker(generation, parent) => {
                 let marker = keeper.new_save(slot, generation, SaveKind::Resume, parent);
                 let save = health.request(keeper.store_of(key).copy(parent, marker)).await?;
                 return Ok(FilesEvent::Save(Some(save)));
             }
-            FilesEffect::UploadFinal(plan) => {
+            UploadFinal(plan) => {
                 let uploaded = reporting_overdue(keeper, slot, self.upload_final(plan)).await;
                 keeper.counters.save_failures.inc_by(uploaded.is_err().into());
                 return Ok(FilesEvent::Save(Some(uploaded?)));
@@ -190,9 +187,8 @@ impl CopyWorker {
                 // Storage that is not mounted lacks every object too.
                 keeper.health.check_owner(tenant, Duration::ZERO).await?;
                 // The next start reports it if this one cannot.
-                let _ = keeper
-                    .propose(&turn.slot.key, tenant.epoch, FilesChange::Damaged { head: head.id })
-                    .await;
+                let damaged = FilesChange::Damaged { head: head.id };
+                let _ = keeper.propose(&turn.slot.key, tenant.epoch, damaged).await;
             }
         }
         result

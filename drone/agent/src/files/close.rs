@@ -5,6 +5,7 @@ use super::copy::{FinalSave, KeyCopy};
 use super::effect::{FilesEffect, FilesEvent, Logged, NextEffects, SavePlan, Tenant};
 use super::failure::{Failure, Result};
 use super::review::Review;
+use holdfast_types::files::SaveProblemKind::{Failing, Pending, TooLarge};
 use holdfast_types::files::{CopyVerdict, FilesChange, FilesError, FilesRecord, Save, SaveProblemKind};
 use std::ops::ControlFlow::{Break, Continue};
 use std::time::Instant;
@@ -53,12 +54,11 @@ impl CopyClose {
     pub fn step(&mut self, copy: &mut KeyCopy, outcome: Result<FilesEvent>, now: Instant) -> NextEffects<()> {
         use ClosePhase::*;
         match (std::mem::take(&mut self.phase), outcome) {
-            (Refresh, Ok(_)) => self.then(Read, vec![FilesEffect::Refresh]),
+            (Refresh, Ok(_)) => self.emit(vec![FilesEffect::Refresh], Read),
             (Read, Ok(_)) => self.read(copy, now),
             // The controllers may be gone permanently, so the files go to the store all the same.
             (FindBackend(Some(plan)), Err(failure @ Failure::NoReply(_))) => {
-                let effects = upload(copy, plan.clone())?;
-                self.then(KeepUpload(plan, failure), effects)
+                self.emit(upload(copy, plan.clone())?, KeepUpload(plan, failure))
             }
             (KeepUpload(plan, failure), outcome) => keep_upload(copy, &plan, outcome).and(Err(failure)),
             (FindBackend(_), Ok(event)) => self.find_backend(copy, event.logged()?),
@@ -66,40 +66,34 @@ impl CopyClose {
             (Vacate(logged), Ok(_)) => {
                 self.compared = Some((logged.log.epoch, logged.record.clone()));
                 if copy.open_note().is_none() && copy.is_settled(logged.log.epoch, &logged.record) {
-                    return self.then(Finish, vec![]);
+                    return self.emit(vec![], Finish);
                 }
                 copy.vacate();
                 copy.await_sync(now);
                 let mut effects = vec![FilesEffect::RequestSync];
                 effects.extend(logged.find_head());
-                self.then(Compare(logged), effects)
+                self.emit(effects, Compare(logged))
             }
             (Compare(logged), outcome) => {
                 copy.awaits_operator = outcome.as_ref().is_err_and(Failure::is_damage);
                 let review = Review::new(logged, outcome?);
-                let effects = review.compare(copy);
-                self.then(Verify(review), effects)
+                self.emit(review.compare(copy), Verify(review))
             }
             (Verify(review) | Choose(review), Err(failure))
                 if failure.is_save_problem() && review.logged.is_current() && review.is_open_here(copy) =>
             {
-                self.report(&review.logged, SaveProblemKind::Failing, failure)
+                self.report(&review.logged, Failing, failure)
             }
-            (Verify(review), Ok(event)) => {
-                let effects = review.verify(copy, event.is_yes());
-                self.then(Choose(review), effects)
-            }
+            (Verify(review), Ok(event)) => self.emit(review.verify(copy, event.is_yes()), Choose(review)),
             (Choose(review), Ok(_)) if review.copy_verdict(copy) == Some(CopyVerdict::Home) => {
                 self.close_home(copy, review)
             }
-            (Choose(review), Ok(_)) => self.then(Judge(review), vec![FilesEffect::FailIfDisowned]),
+            (Choose(review), Ok(_)) => self.emit(vec![FilesEffect::FailIfDisowned], Judge(review)),
             (Judge(review), Ok(_)) => {
-                let (copy_verdict, effects) = review.judge(copy);
-                self.then(CloseUnused(review, copy_verdict), effects)
+                let (verdict, effects) = review.judge(copy);
+                self.emit(effects, CloseUnused(review, verdict))
             }
-            (CloseUnused(review, copy_verdict), Ok(_)) => {
-                self.close_unused(copy, review, copy_verdict?.is_some())
-            }
+            (CloseUnused(review, verdict), Ok(_)) => self.close_unused(copy, review, verdict?.is_some()),
             (Reopen(review), Ok(_)) => {
                 // A current record is reopened only to heal its head.
                 if review.logged.is_current() && review.logged.held_by.is_some() {
@@ -107,7 +101,7 @@ impl CopyClose {
                 }
                 copy.may_be_open = true;
                 let reopen = review.logged.apply(FilesChange::Reopen { head: review.head });
-                self.then(NoteReopened(review), vec![reopen])
+                self.emit(vec![reopen], NoteReopened(review))
             }
             (NoteReopened(review), Ok(event)) => {
                 let after = event.logged()?;
@@ -115,11 +109,11 @@ impl CopyClose {
                     return Err(Failure::Changed);
                 }
                 let update = copy.note_update(review.head_id(), Some(after.record.generation));
-                self.then(PlanSave(after), vec![FilesEffect::WriteNote(update)])
+                self.emit(vec![FilesEffect::WriteNote(update)], PlanSave(after))
             }
             (PlanSave(logged), Ok(_)) => self.plan_save(copy, logged),
             (Upload(logged), outcome) => match outcome.and_then(|_| upload(copy, logged.plan())) {
-                Ok(effects) => self.then(Commit(logged), effects),
+                Ok(effects) => self.emit(effects, Commit(logged)),
                 Err(failure) => self.fail_save(copy, logged, failure),
             },
             (Commit(logged), outcome) => match keep_upload(copy, &logged.plan(), outcome) {
@@ -127,10 +121,8 @@ impl CopyClose {
                 Err(failure) => self.fail_save(copy, logged, failure),
             },
             // A store that is nearly full still takes another drone's probe.
-            (ReportProbed(logged, failure), Ok(_)) => self.report(&logged, SaveProblemKind::Pending, failure),
-            (ReportProbed(logged, failure), Err(_)) => {
-                self.report(&logged, SaveProblemKind::Failing, failure)
-            }
+            (ReportProbed(logged, failure), Ok(_)) => self.report(&logged, Pending, failure),
+            (ReportProbed(logged, failure), Err(_)) => self.report(&logged, Failing, failure),
             (Finish, Ok(_)) => {
                 copy.may_be_open = false;
                 copy.backlog = Backlog::default();
@@ -143,8 +135,8 @@ impl CopyClose {
         }
     }
 
-    fn then(&mut self, phase: ClosePhase, effects: Vec<FilesEffect>) -> NextEffects<()> {
-        self.phase = phase;
+    fn emit(&mut self, effects: Vec<FilesEffect>, next: ClosePhase) -> NextEffects<()> {
+        self.phase = next;
         Ok(Continue(effects))
     }
 
@@ -157,7 +149,7 @@ impl CopyClose {
         }
         let plan = plan_without_controller(copy).filter(|_| self.is_due);
         effects.push(if plan.is_some() { FilesEffect::ReadBriefly } else { FilesEffect::Read });
-        self.then(ClosePhase::FindBackend(plan), effects)
+        self.emit(effects, ClosePhase::FindBackend(plan))
     }
 
     fn find_backend(&mut self, copy: &KeyCopy, logged: Box<Logged>) -> NextEffects<()> {
@@ -172,7 +164,7 @@ impl CopyClose {
         if is_held && copy.vacancy().is_none() {
             return Err(IN_USE);
         }
-        self.then(ClosePhase::Vacate(logged), copy.find_backend())
+        self.emit(copy.find_backend(), ClosePhase::Vacate(logged))
     }
 
     /// The copy is the key's files, and is saved under a current record.
@@ -180,15 +172,14 @@ impl CopyClose {
         let logged = &review.logged;
         let mut effects = review.report_reboot(copy);
         if !logged.is_current() {
-            return self.then(ClosePhase::Reopen(review), effects);
+            return self.emit(effects, ClosePhase::Reopen(review));
         }
         // The reply to an earlier `Reopen` may have been lost.
         if copy.opened().is_some_and(|opened| opened.epoch != logged.log.epoch) {
-            effects.push(FilesEffect::WriteNote(
-                copy.note_update(review.head_id(), Some(logged.record.generation)),
-            ));
+            let update = copy.note_update(review.head_id(), Some(logged.record.generation));
+            effects.push(FilesEffect::WriteNote(update));
         }
-        self.then(ClosePhase::PlanSave(review.logged), effects)
+        self.emit(effects, ClosePhase::PlanSave(review.logged))
     }
 
     /// The copy equals the head, or there is none.
@@ -197,9 +188,8 @@ impl CopyClose {
         let record = &logged.record;
         let mut effects = Vec::new();
         // A record from a backup may be open here although the store shows that the key has gone on.
-        if let Some(save) =
-            review.outdating_head().filter(|_| !logged.is_current() && review.is_open_here(copy))
-        {
+        let is_open_in_backup = !logged.is_current() && review.is_open_here(copy);
+        if let Some(save) = review.outdating_head().filter(|_| is_open_in_backup) {
             effects.push(logged.apply(FilesChange::Commit { parent: record.head_id(), save }));
         }
         if copy.open_note().is_some() {
@@ -208,20 +198,17 @@ impl CopyClose {
         // The equal copy of the last home heals a damaged head, unless another drone may still bring newer files.
         let was_home = record.home.as_ref().is_some_and(|home| home.data_id == copy.boot.data_id);
         let heals = has_copy && was_home && record.is_damaged && !record.is_open && logged.is_current();
-        self.then(if heals { ClosePhase::Reopen(review) } else { ClosePhase::Finish }, effects)
+        self.emit(effects, if heals { ClosePhase::Reopen(review) } else { ClosePhase::Finish })
     }
 
     /// Commits an earlier upload if that fits the record, and otherwise prepares for another.
     fn plan_save(&mut self, copy: &mut KeyCopy, logged: Box<Logged>) -> NextEffects<()> {
         let record = &logged.record;
-        let is_claimed =
-            record.save_problem.as_ref().is_some_and(|save_problem| save_problem.claim.is_some());
+        let is_claimed = record.save_problem.as_ref().is_some_and(|problem| problem.claim.is_some());
         match copy.vacate().final_save {
             FinalSave::Uploaded { save, parent, reuses } => {
-                if save.id.generation == record.generation
-                    && parent == record.head_id()
-                    && !(reuses && record.is_damaged)
-                {
+                let follows_head = save.id.generation == record.generation && parent == record.head_id();
+                if follows_head && !(reuses && record.is_damaged) {
                     return self.commit(copy, &logged, save);
                 }
                 copy.vacate().final_save = FinalSave::Due;
@@ -230,21 +217,18 @@ impl CopyClose {
             FinalSave::Due | FinalSave::TooLarge(_) => {}
         }
         let mut effects = Vec::new();
-        if record.has_save_problem(SaveProblemKind::Failing) && !copy.has_disk_failed {
+        if record.has_save_problem(Failing) && !copy.has_disk_failed {
             // The store is back for everyone at once, and the upload may take longer than a claim waits.
             effects.push(FilesEffect::Heal(Tenant::of(&logged.log)));
-            effects.extend(
-                logged
-                    .report(SaveProblemKind::Pending, "the store has failed, and the save is being repeated"),
-            );
+            effects.extend(logged.report(Pending, "the store has failed, and the save is being repeated"));
         }
-        self.then(ClosePhase::Upload(logged), effects)
+        self.emit(effects, ClosePhase::Upload(logged))
     }
 
     fn commit(&mut self, copy: &KeyCopy, logged: &Logged, save: Save) -> NextEffects<()> {
         let commit = FilesChange::Commit { parent: logged.record.head_id(), save };
         let close_note = FilesEffect::WriteNote(copy.note_update(Some(save.id), None));
-        self.then(ClosePhase::Finish, vec![FilesEffect::Commit(logged.log.epoch, commit), close_note])
+        self.emit(vec![FilesEffect::Commit(logged.log.epoch, commit), close_note], ClosePhase::Finish)
     }
 
     fn fail_save(&mut self, copy: &mut KeyCopy, logged: Box<Logged>, failure: Failure) -> NextEffects<()> {
@@ -253,17 +237,14 @@ impl CopyClose {
         }
         copy.has_disk_failed = matches!(failure, Failure::Disk(_) | Failure::Files(FilesError::Disk(_)));
         match failure {
-            Failure::Files(FilesError::TooLarge(_)) => {
-                self.report(&logged, SaveProblemKind::TooLarge, failure)
-            }
-            _ if copy.has_disk_failed => self.report(&logged, SaveProblemKind::Failing, failure),
-            _ => self.then(ClosePhase::ReportProbed(logged, failure), vec![FilesEffect::Probe]),
+            Failure::Files(FilesError::TooLarge(_)) => self.report(&logged, TooLarge, failure),
+            _ if copy.has_disk_failed => self.report(&logged, Failing, failure),
+            _ => self.emit(vec![FilesEffect::Probe], ClosePhase::ReportProbed(logged, failure)),
         }
     }
 
     fn report(&mut self, logged: &Logged, kind: SaveProblemKind, failure: Failure) -> NextEffects<()> {
-        let effects = logged.report(kind, &failure);
-        self.then(ClosePhase::Fail(failure), effects)
+        self.emit(logged.report(kind, &failure), ClosePhase::Fail(failure))
     }
 }
 

@@ -45,23 +45,16 @@ pub enum FilesEffect {
     FindLargest(Tenant),
     /// Yields an `Answer`: whether the copy equals this save, or is empty if there is none.
     Compare(Option<SaveId>),
-    /// Gives the key a copy of the head with this note, and tells the log if the head is damaged.
-    Download {
-        tenant: Tenant,
-        head: Option<Save>,
-        note: Box<CopyNote>,
-    },
+    /// Gives the key a copy of this head with this note, and tells the log if the head is damaged.
+    Download(Tenant, Option<Save>, Box<CopyNote>),
     /// Shows that this drone can write to the store.
     Probe,
     /// Fails unless the store works, or works again.
     Heal(Tenant),
     /// Fails if the store is known to have another owner.
     FailIfDisowned,
-    /// Copies the parent to a save of the kind `Resume`, and yields that `Save`.
-    UploadMarker {
-        generation: Generation,
-        parent: Option<SaveId>,
-    },
+    /// Copies this parent to a save of the kind `Resume`, and yields that `Save`.
+    UploadMarker(Generation, Option<SaveId>),
     /// Reads all of the copy into a save of the kind `End`, and yields that `Save`.
     UploadFinal(SavePlan),
 }

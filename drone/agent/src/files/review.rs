@@ -78,17 +78,16 @@ impl Review {
     /// Returns `None` without a copy.
     pub(super) fn copy_verdict(&self, copy: &KeyCopy) -> Option<CopyVerdict> {
         let note = copy.note.as_ref()?;
-        Some(match self.logged.is_foreign {
+        let Logged { log, record, is_foreign, .. } = &*self.logged;
+        Some(match *is_foreign {
             true if note.is_open() => CopyVerdict::Unsaved,
             true => CopyVerdict::Outdated,
-            false => {
-                note.facts.copy_verdict(&self.logged.record, self.head, self.logged.log.epoch, copy.here())
-            }
+            false => note.facts.copy_verdict(record, self.head, log.epoch, copy.here()),
         })
     }
 
     /// Moves away a copy that cannot be used, and tells the log if the record's files are not here. That comes before any download,
-    /// which could otherwise pass for those files. Once the effects have succeeded, the result is the fate of the copy that is left.
+    /// which could otherwise pass for those files. Once the effects have succeeded, the result is the verdict on the copy that is left.
     pub(super) fn judge(&self, copy: &mut KeyCopy) -> (Result<Option<CopyVerdict>>, Vec<FilesEffect>) {
         let logged = &self.logged;
         if self.may_be_torn(copy) && !logged.is_current() {
@@ -96,18 +95,18 @@ impl Review {
             copy.may_be_open = true;
             return (Err(Failure::Changed), vec![logged.apply(FilesChange::Reopen { head: self.head })]);
         }
-        let mut copy_verdict = self.copy_verdict(copy);
+        let mut verdict = self.copy_verdict(copy);
         let mut effects = Vec::new();
-        if let Some(useless) = copy_verdict
-            .take_if(|copy_verdict| matches!(copy_verdict, CopyVerdict::Outdated | CopyVerdict::Unsaved))
+        if let Some(useless) =
+            verdict.take_if(|it| matches!(it, CopyVerdict::Outdated | CopyVerdict::Unsaved))
         {
             effects.push(FilesEffect::GiveUp { is_unsaved: useless == CopyVerdict::Unsaved });
         }
         let expects_copy = self.is_open_here(copy) && self.outdating_head().is_none() && !logged.is_foreign;
-        if copy_verdict != Some(CopyVerdict::Home) && expects_copy {
+        if verdict != Some(CopyVerdict::Home) && expects_copy {
             effects
                 .extend(logged.report(SaveProblemKind::Missing, "the drone has no usable copy of the files"));
         }
-        (Ok(copy_verdict), effects)
+        (Ok(verdict), effects)
     }
 }

@@ -217,9 +217,8 @@ impl Saver {
         if planted(Bug::SaveBeginsTooEarly) {
             effects.push(SaverEffect::AwaitJobs { not_before: now, due: now });
         }
-        effects.push(SaverEffect::Respond(
-            result.as_ref().map(|()| Vec::new()).map_err(Failure::for_controller),
-        ));
+        let response = result.as_ref().map(|()| Vec::new()).map_err(Failure::for_controller);
+        effects.push(SaverEffect::Respond(response));
         let failure = match result {
             Ok(()) => {
                 copy.backlog = Backlog::default();

@@ -45,15 +45,9 @@ enum StartPhase {
     Verify(Review),
     Judge(Review),
     Fetch(Review, Result<Option<CopyVerdict>>),
-    Open {
-        head: Option<Save>,
-        epoch: u64,
-        continues: bool,
-    },
-    CheckVerdict {
-        head: Option<Save>,
-        epoch: u64,
-    },
+    /// With whether the copy continues.
+    Open(Review, bool),
+    CheckVerdict(Review),
     OpenNote(Box<Logged>),
     UploadMarker(Prepared),
     TakeMarker(Prepared),
@@ -69,7 +63,7 @@ impl StartPhase {
             Self::Vacate => Some(Self::FindBackend),
             // A copy that was downloaded is equal to the head the next time, unless the head has moved.
             Self::FindHead | Self::Compare(_) | Self::Verify(_) | Self::Judge(_) => Some(Self::Read),
-            Self::Fetch(..) | Self::Open { .. } | Self::CheckVerdict { .. } => Some(Self::Read),
+            Self::Fetch(..) | Self::Open(..) | Self::CheckVerdict(_) => Some(Self::Read),
             Self::NoteMarker(prepared, save) => Some(Self::CommitMarker(*prepared, *save)),
             _ => None,
         }
@@ -89,14 +83,8 @@ pub struct CopyStart {
 impl CopyStart {
     pub fn new(backend: String, token: u64, every_seconds: u32, ttl: Duration) -> Self {
         let patience = PATIENCE_MIN.max(ttl.saturating_mul(PATIENCE_TTLS));
-        Self {
-            backend,
-            token,
-            every_seconds,
-            patience,
-            retry: Retry::new(patience),
-            phase: StartPhase::Refresh,
-        }
+        let retry = Retry::new(patience);
+        Self { backend, token, every_seconds, patience, retry, phase: StartPhase::Refresh }
     }
 
     pub fn step(
@@ -109,22 +97,22 @@ impl CopyStart {
         match (outcome.and_then(|event| self.advance(copy, event)), again) {
             (Err(failure), Some(again)) => {
                 let pause = self.retry.pause_after(failure, now)?;
-                self.then(again, if pause.is_zero() { vec![] } else { vec![FilesEffect::Pause(pause)] })
+                self.emit(if pause.is_zero() { vec![] } else { vec![FilesEffect::Pause(pause)] }, again)
             }
             (next, _) => next,
         }
     }
 
-    fn then(&mut self, phase: StartPhase, effects: Vec<FilesEffect>) -> NextEffects<Prepared> {
-        self.phase = phase;
+    fn emit(&mut self, effects: Vec<FilesEffect>, next: StartPhase) -> NextEffects<Prepared> {
+        self.phase = next;
         Ok(Continue(effects))
     }
 
     fn advance(&mut self, copy: &mut KeyCopy, event: FilesEvent) -> NextEffects<Prepared> {
         use StartPhase::*;
         match std::mem::take(&mut self.phase) {
-            Refresh => self.then(FindBackend, vec![FilesEffect::Refresh]),
-            FindBackend => self.then(Vacate, copy.find_backend()),
+            Refresh => self.emit(vec![FilesEffect::Refresh], FindBackend),
+            FindBackend => self.emit(copy.find_backend(), Vacate),
             Vacate if event.is_yes() => Err(Failure::NotYet("the key's previous backend has not ended")),
             Vacate => {
                 // This backend holds the key, so the previous one's lease is over.
@@ -132,38 +120,33 @@ impl CopyStart {
                 vacancy.final_save = FinalSave::Due;
                 vacancy.settled = None;
                 self.retry = Retry::new(self.patience);
-                self.then(Read, vec![])
+                self.emit(vec![], Read)
             }
-            Read => self.then(FindHead, vec![FilesEffect::ReadOwned]),
+            Read => self.emit(vec![FilesEffect::ReadOwned], FindHead),
             FindHead => {
                 let logged = event.logged()?;
-                let effects = logged.find_head();
-                self.then(Compare(logged), effects)
+                self.emit(logged.find_head(), Compare(logged))
             }
             Compare(logged) => {
                 let review = Review::new(logged, event);
-                let effects = review.compare(copy);
-                self.then(Verify(review), effects)
+                self.emit(review.compare(copy), Verify(review))
             }
-            Verify(review) => {
-                let effects = review.verify(copy, event.is_yes());
-                self.then(Judge(review), effects)
-            }
+            Verify(review) => self.emit(review.verify(copy, event.is_yes()), Judge(review)),
             Judge(review) => {
-                let (copy_verdict, effects) = review.judge(copy);
-                self.then(Fetch(review, copy_verdict), effects)
+                let (verdict, effects) = review.judge(copy);
+                self.emit(effects, Fetch(review, verdict))
             }
-            Fetch(review, copy_verdict) => self.fetch(copy, &review, copy_verdict?),
-            Open { head, epoch, continues } => {
+            Fetch(review, verdict) => self.fetch(copy, review, verdict?),
+            Open(review, continues) => {
                 copy.may_be_open = true;
-                let open = FilesChange::Open { token: self.token, head, continues };
-                self.then(CheckVerdict { head, epoch }, vec![FilesEffect::Propose(epoch, open)])
+                let open = FilesChange::Open { token: self.token, head: review.head, continues };
+                self.emit(vec![FilesEffect::Propose(review.logged.log.epoch, open)], CheckVerdict(review))
             }
-            CheckVerdict { head, epoch } => {
+            CheckVerdict(Review { logged, head }) => {
                 let after = event.logged()?;
-                check_opened(&after, Generation { epoch, token: self.token }, head)?;
+                check_opened(&after, Generation { epoch: logged.log.epoch, token: self.token }, head)?;
                 self.retry = Retry::new(self.patience);
-                self.then(OpenNote(after), vec![FilesEffect::CheckStrayWriters])
+                self.emit(vec![FilesEffect::CheckStrayWriters], OpenNote(after))
             }
             OpenNote(opened) => self.open_note(copy, &opened),
             UploadMarker(prepared @ Prepared { generation, head: parent, .. }) => {
@@ -171,21 +154,19 @@ impl CopyStart {
                 if !prepared.has_lost_home {
                     return Ok(Break(prepared));
                 }
-                self.then(TakeMarker(prepared), vec![FilesEffect::UploadMarker { generation, parent }])
+                self.emit(vec![FilesEffect::UploadMarker(generation, parent)], TakeMarker(prepared))
             }
             TakeMarker(prepared) => {
-                self.then(CommitMarker(prepared, event.save().ok_or(Failure::Changed)?), vec![])
+                self.emit(vec![], CommitMarker(prepared, event.save().ok_or(Failure::Changed)?))
             }
             CommitMarker(prepared, save) => {
+                let epoch = prepared.generation.epoch;
                 let commit = FilesChange::Commit { parent: prepared.head, save };
-                self.then(
-                    NoteMarker(prepared, save),
-                    vec![FilesEffect::Apply(prepared.generation.epoch, commit)],
-                )
+                self.emit(vec![FilesEffect::Apply(epoch, commit)], NoteMarker(prepared, save))
             }
             NoteMarker(prepared, save) => {
                 let update = copy.note_update(Some(save.id), Some(prepared.generation));
-                self.then(Finish(prepared), vec![FilesEffect::WriteNote(update)])
+                self.emit(vec![FilesEffect::WriteNote(update)], Finish(prepared))
             }
             Finish(prepared) => Ok(Break(prepared)),
         }
@@ -195,16 +176,16 @@ impl CopyStart {
     fn fetch(
         &mut self,
         copy: &KeyCopy,
-        review: &Review,
-        copy_verdict: Option<CopyVerdict>,
+        review: Review,
+        verdict: Option<CopyVerdict>,
     ) -> NextEffects<Prepared> {
-        let Review { ref logged, head } = *review;
-        let continues = copy_verdict == Some(CopyVerdict::Home);
+        let logged = &review.logged;
+        let continues = verdict == Some(CopyVerdict::Home);
         if !logged.is_current() && !logged.log.is_settled && !continues {
             return Err(NEWER_FILES);
         }
         let mut effects = Vec::new();
-        if copy_verdict.is_none() {
+        if verdict.is_none() {
             let facts = Note {
                 data_id: copy.boot.data_id.clone(),
                 boot_id: copy.boot.id.clone(),
@@ -213,14 +194,14 @@ impl CopyStart {
                 is_synced: review.content().is_none(),
             };
             let note = Box::new(CopyNote::new(facts, &self.backend));
-            effects.push(FilesEffect::Download { tenant: Tenant::of(&logged.log), head, note });
+            effects.push(FilesEffect::Download(Tenant::of(&logged.log), review.head, note));
         }
         if continues {
             effects.extend(review.report_reboot(copy));
         } else if logged.record.is_open {
             effects.push(FilesEffect::Probe);
         }
-        self.then(StartPhase::Open { head, epoch: logged.log.epoch, continues }, effects)
+        self.emit(effects, StartPhase::Open(review, continues))
     }
 
     fn open_note(&mut self, copy: &KeyCopy, opened: &Logged) -> NextEffects<Prepared> {
@@ -245,7 +226,7 @@ impl CopyStart {
         let update = NoteUpdate { lent_to, ..copy.note_update(prepared.head, Some(prepared.generation)) };
         let mut effects = if is_saved { vec![] } else { vec![FilesEffect::CountSetback] };
         effects.push(FilesEffect::WriteNote(update));
-        self.then(StartPhase::UploadMarker(prepared), effects)
+        self.emit(effects, StartPhase::UploadMarker(prepared))
     }
 }
 

@@ -90,7 +90,7 @@ impl Bench {
                     files: 0,
                 })));
             }
-            Download { note, .. } => self.copy.install(*note, Instant::now()),
+            Download(_, _, note) => self.copy.install(*note, Instant::now()),
             WriteNote(update) => self.copy.note.as_mut().unwrap().update(update),
             GiveUp { is_unsaved } => assert!(is_unsaved && self.copy.note.take().is_some()),
             _ => {}

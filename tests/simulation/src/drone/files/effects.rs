@@ -115,7 +115,7 @@ impl KeyTask {
                 let equals = move |world: &mut World| self.content(world, save) == self.disk(world).writes;
                 return Ok(FilesEvent::Answer(self.on_disk(equals).await));
             }
-            FilesEffect::Download { head, note, .. } => {
+            FilesEffect::Download(_, head, note) => {
                 if head.is_some() {
                     self.request().await?;
                 }
@@ -128,7 +128,7 @@ impl KeyTask {
                 self.on_disk(install).await;
             }
             FilesEffect::Probe | FilesEffect::Heal(_) => self.request().await?,
-            FilesEffect::UploadMarker { generation, parent } => {
+            FilesEffect::UploadMarker(generation, parent) => {
                 let writes = self.act(move |world| self.content(world, parent)).await;
                 return self.upload(generation, SaveKind::Resume, parent, writes).await;
             }
