@@ -42,12 +42,7 @@ pub struct StoreConfig {
 pub enum OpenError {
     /// A setting is wrong.
     #[error("{field} {problem}")]
-    Config {
-        /// The setting.
-        field: &'static str,
-        /// What is wrong.
-        problem: String,
-    },
+    Config { field: &'static str, problem: String },
     /// Another process uses the data directory.
     #[error("the data directory {0} is in use by another process")]
     Locked(PathBuf),
@@ -56,17 +51,11 @@ pub enum OpenError {
     Storage {
         /// What was being done, and the file or directory.
         what: String,
-        /// The cause.
         error: String,
     },
     /// The peer listener can't be bound.
     #[error("can't listen for peers on {addr}: {error}")]
-    Listen {
-        /// The address.
-        addr: SocketAddr,
-        /// The cause.
-        error: std::io::Error,
-    },
+    Listen { addr: SocketAddr, error: std::io::Error },
 }
 
 /// Makes an [`OpenError::Storage`] of an error that came up while `path` was being used.
@@ -75,8 +64,8 @@ pub(crate) fn storage<E: Display>(what: &str, path: &Path) -> impl FnOnce(E) -> 
     move |error| OpenError::Storage { what, error: error.to_string() }
 }
 
-/// The answer to a proposal that was applied.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The answer to a proposal that was applied. Peers send it, so the order of its fields is part of their protocol.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Answer {
     /// The result of applying it.
     pub outcome: Outcome,
@@ -99,16 +88,12 @@ pub enum MemberChange {
     /// Changes a member's address. Its id and its disk stay. If no member ever had the id, and a process waits at the address,
     /// that process is added under it.
     Move {
-        /// The member.
         id: u64,
         /// Its new peer address, `HOST:PORT`; it must answer there.
         peer_addr: String,
     },
     /// Removes a member, forever.
-    Remove {
-        /// The member.
-        id: u64,
-    },
+    Remove { id: u64 },
 }
 
 /// What a member is.
@@ -116,16 +101,13 @@ pub enum MemberChange {
 pub enum MemberRole {
     /// Receives the log; becomes a voter when it has caught up.
     Learner,
-    /// Votes.
     Voter,
-    /// Was removed.
     Removed,
 }
 
 /// A change that was made, or was not needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct MemberChanged {
-    /// The member.
     pub id: u64,
     /// What the member is now.
     pub role: MemberRole,
@@ -159,21 +141,14 @@ pub enum MemberError {
          its data directory first"
     )]
     Named {
-        /// The address.
         peer_addr: String,
         /// The member that answers there.
         member: u64,
-        /// Its cluster.
         cluster_id: String,
     },
     /// A field breaks a rule.
     #[error("{field} {problem}")]
-    Invalid {
-        /// The field.
-        field: String,
-        /// What is wrong with it.
-        problem: String,
-    },
+    Invalid { field: String, problem: String },
     /// There never was a member with this id.
     #[error("there is no member {0}")]
     NoSuchMember(u64),
@@ -258,7 +233,6 @@ impl ReadPoint {
 /// The leader, as this replica knows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaderInfo {
-    /// Member id.
     pub id: u64,
     /// URL of its HTTP API, once it is known.
     pub url: Option<String>,
@@ -294,7 +268,6 @@ pub enum ChecksumState {
 }
 
 impl ChecksumState {
-    /// All of them.
     pub const ALL: [Self; 5] = [Self::Waiting, Self::Agrees, Self::Undecided, Self::Split, Self::Minority];
 
     /// Its name in the API and in metrics.
@@ -312,9 +285,7 @@ impl ChecksumState {
 /// A member, as this replica knows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberStatus {
-    /// Member id.
     pub id: u64,
-    /// Peer address.
     pub peer_addr: String,
     /// Its disk.
     pub identity: DiskIdentity,
@@ -355,13 +326,10 @@ impl NoLeader {
 pub struct ReplicaStatus {
     /// This member.
     pub id: u64,
-    /// Current term.
     pub term: u64,
-    /// The leader, if known.
     pub leader: Option<LeaderInfo>,
     /// Why there is no `leader`.
     pub no_leader: Option<NoLeader>,
-    /// Whether this replica leads.
     pub is_leader: bool,
     /// Last log index here.
     pub last_log: u64,
@@ -369,7 +337,6 @@ pub struct ReplicaStatus {
     pub applied: u64,
     /// Index of the last snapshot here.
     pub snapshot: u64,
-    /// Members.
     pub members: Vec<MemberStatus>,
     /// How the replicas' checksums compare.
     pub checksums: ChecksumStatus,

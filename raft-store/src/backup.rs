@@ -36,7 +36,6 @@ const BACKUP_MAX: Duration = Duration::from_secs(3600);
 /// A backup that has begun.
 #[derive(Debug)]
 pub struct Backup {
-    /// What it is of.
     pub header: Header,
     /// Its bytes. An error ends them early. A backup without its last bytes is refused when it is read.
     pub chunks: mpsc::Receiver<io::Result<Bytes>>,

@@ -2,7 +2,7 @@
 //!
 //! A refusal as [`ProposeRefusal::NotLeader`] is definite: nothing was done, and another leader can be looked for.
 
-use crate::api::LeaderInfo;
+use crate::api::{Answer, LeaderInfo};
 use crate::election::shared::Election;
 use crate::in_flight::{Admitted, forward, replaced};
 use crate::raft::lanes::Slot;
@@ -10,7 +10,7 @@ use crate::raft::types::Proposed;
 use crate::replica::{Replica, until_acknowledged};
 use crate::transport::client::RpcError;
 use crate::transport::confirmations::Moment;
-use crate::transport::wire::{ProposeRefusal, ProposedReply, ReadIndexReply, Reply, Request};
+use crate::transport::wire::{ProposeRefusal, ReadIndexReply, Reply, Request};
 use bytes::Bytes;
 use holdfast_core::codec::decode;
 use holdfast_core::command::{Command, Proposal};
@@ -59,10 +59,10 @@ impl LeaderSearch {
 
 /// The answer to an acquisition while the replicas' checksums differ and the state has no record of it yet. (A command of a
 /// later format level is refused by the state machine alone: a replica that lags does not know the level in force.)
-pub fn refused_before(replica: &Replica, command: &Command) -> Option<ProposedReply> {
+pub fn refused_before(replica: &Replica, command: &Command) -> Option<Answer> {
     let refusal = replica.checksums.refusal().filter(|_| command.acquires())?;
     let applied = *replica.applied.borrow();
-    Some(ProposedReply {
+    Some(Answer {
         outcome: Outcome::Refused(refusal),
         replayed: false,
         index: applied.index,
@@ -86,7 +86,7 @@ pub async fn propose_at(
     proposal: &Bytes,
     admitted: &Admitted<'_>,
     deadline: Duration,
-) -> Result<ProposedReply, ProposeRefusal> {
+) -> Result<Answer, ProposeRefusal> {
     let (slot, deadline) =
         admitted.slot((replica.id(), leader), replica.leader.subscribe(), deadline).await?;
     if leader == replica.id() {
@@ -130,7 +130,7 @@ async fn propose_here(
     proposal: Bytes,
     slot: Slot,
     deadline: Duration,
-) -> Result<ProposedReply, ProposeRefusal> {
+) -> Result<Answer, ProposeRefusal> {
     // The first command of a cluster forms it, and anchors its time; nothing may come before.
     if !replica.formed.load(Ordering::Acquire)
         || !replica.disk.may_lead()

@@ -163,9 +163,7 @@ pub mod simulated {
     pub use crate::transport::known_prefix::skip_known;
     pub use crate::transport::leader_link::{Incoming, LeaderLink, Leadership};
     pub use crate::transport::learner_gate::LearnerGate;
-    pub use crate::transport::wire::{
-        Mode, OpeningReply, ProposeRefusal, ProposedReply, ReadIndexReply, Refusal, Versions,
-    };
+    pub use crate::transport::wire::{Mode, OpeningReply, ProposeRefusal, ReadIndexReply, Refusal, Versions};
 }
 
 #[doc(hidden)]

@@ -1,6 +1,6 @@
 //! A running replica, as its tasks, the requests of its peers and its handle ([`crate::store::Store`]) share it.
 
-use crate::api::{LeaderInfo, StoreConfig};
+use crate::api::{Answer, LeaderInfo, StoreConfig};
 use crate::cluster_view::checksums::Checksums;
 use crate::election::pulse::Pulse;
 use crate::election::run::Elector;
@@ -21,7 +21,7 @@ use crate::transport::client::{RpcClient, RpcClients};
 use crate::transport::early_election::Follower;
 use crate::transport::endpoint::Endpoint;
 use crate::transport::leader_link::LeaderLink;
-use crate::transport::wire::{ProposeRefusal, ProposedReply, Reply, Request};
+use crate::transport::wire::{ProposeRefusal, Reply, Request};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use holdfast_core::codec::encode_at;
@@ -144,11 +144,11 @@ pub async fn until_acknowledged<E: Elector>(elector: &E, within: Duration) {
 /// What openraft's answer to a proposal means for its proposer.
 pub fn answer_to<C: RaftTypeConfig<R = Response>>(
     written: Result<ClientWriteResponse<C>, RaftError<C, ClientWriteError<C>>>,
-) -> Result<ProposedReply, ProposeRefusal> {
+) -> Result<Answer, ProposeRefusal> {
     let unknown = |why: String| Err(ProposeRefusal::Unknown(why));
     match written {
         Ok(written) => match written.data.0 {
-            Some(applied) => Ok(ProposedReply {
+            Some(applied) => Ok(Answer {
                 outcome: applied.outcome,
                 replayed: applied.replayed,
                 index: written.log_id.index,
@@ -174,7 +174,6 @@ impl Replica {
         self.raft.metrics().borrow_watched().clone()
     }
 
-    /// Whether this replica leads.
     pub fn leads(&self, metrics: &Metrics) -> bool {
         metrics.current_leader == Some(self.id()) && metrics.state.is_leader()
     }
@@ -250,7 +249,7 @@ impl Replica {
         proposal: Bytes,
         anchor_ms: Option<u64>,
         deadline: Duration,
-    ) -> Result<ProposedReply, ProposeRefusal> {
+    ) -> Result<Answer, ProposeRefusal> {
         self.write_in(None, Proposed::new(proposal, self.stamper.clone(), anchor_ms), deadline).await
     }
 
@@ -260,7 +259,7 @@ impl Replica {
         slot: Option<Slot>,
         proposed: Proposed,
         deadline: Duration,
-    ) -> Result<ProposedReply, ProposeRefusal> {
+    ) -> Result<Answer, ProposeRefusal> {
         match tokio::time::timeout(deadline, self.proposals.propose(proposed, slot)).await {
             Err(_) if planted(Bug::TimeoutCalledNotDone) => Err(ProposeRefusal::NotLeader),
             Err(_) => {

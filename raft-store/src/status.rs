@@ -23,9 +23,7 @@ use std::time::Duration;
 pub struct StoreMetrics {
     /// Whether this replica leads and a quorum answers it.
     pub is_leader: bool,
-    /// The leader's id, if known.
     pub leader: Option<u64>,
-    /// Current term.
     pub term: u64,
     /// Last log index here.
     pub last_log: u64,
@@ -68,7 +66,6 @@ pub struct StoreMetrics {
 }
 
 impl Store {
-    /// See [`StoreMetrics`].
     pub fn metrics(&self) -> StoreMetrics {
         let replica = &self.replica;
         let status = self.status();
@@ -127,7 +124,6 @@ impl Store {
         Duration::from_millis(boot_ms().saturating_sub(heard_boot_ms))
     }
 
-    /// This member's id.
     pub fn id(&self) -> u64 {
         self.replica.id()
     }

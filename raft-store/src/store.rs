@@ -9,7 +9,7 @@ use crate::replica::Replica;
 use crate::state::wakeups::{RenewalsWanted, Wakeups};
 use crate::system::background::Background;
 use crate::system::raft_thread::RaftThread;
-use crate::transport::wire::{ProposeRefusal, ProposedReply, Reply, Request};
+use crate::transport::wire::{ProposeRefusal, Reply, Request};
 use futures::future::BoxFuture;
 use holdfast_core::command::Proposal;
 use holdfast_core::outcome::Wakeup;
@@ -38,11 +38,6 @@ pub struct Store {
     pub(crate) background: Arc<Mutex<Vec<Background>>>,
 }
 
-fn answer(reply: ProposedReply) -> Answer {
-    let ProposedReply { outcome, replayed, index, cluster_time_ms } = reply;
-    Answer { outcome, replayed, index, cluster_time_ms }
-}
-
 impl Store {
     /// Proposes a command through the leader (followers forward it over the peer transport) and waits until it is
     /// applied there. Retries while the answer is a definite "not done", until `deadline` from now.
@@ -61,7 +56,7 @@ impl Store {
                 return Err(ProposeError::Stopped(why));
             }
             if let Some(refused) = forwarding::refused_before(replica, &proposal.command) {
-                return Ok(answer(refused));
+                return Ok(refused);
             }
             let left = search.left();
             if let Some(why) = forwarding::no_use_waiting(replica, left) {
@@ -75,7 +70,7 @@ impl Store {
                 None => Err(ProposeRefusal::NotLeader),
             };
             match proposed {
-                Ok(reply) => return Ok(answer(reply)),
+                Ok(answer) => return Ok(answer),
                 Err(ProposeRefusal::Overloaded) => return Err(ProposeError::Overloaded),
                 Err(ProposeRefusal::Unknown(why)) => return Err(ProposeError::OutcomeUnknown(why)),
                 Err(ProposeRefusal::NotLeader) => search.changed().await,

@@ -67,7 +67,6 @@ pub struct RestoreOptions {
     pub data_dir: PathBuf,
     /// Peer address of the member, `HOST:PORT`, at which those that are added will reach it.
     pub peer_addr: String,
-    /// Id of the member.
     pub member_id: u64,
     /// New tokens are larger than this too: for when a wall clock was wrong at this restore or an earlier one.
     pub above_token: u64,
@@ -115,23 +114,13 @@ pub enum RestoreError {
     Arguments(String),
     /// The backup can't be used.
     #[error("{file}: {error}")]
-    Backup {
-        /// The file.
-        file: PathBuf,
-        /// What is wrong with it.
-        error: BackupError,
-    },
+    Backup { file: PathBuf, error: BackupError },
     /// The directory is in use, or there is something in it.
     #[error("{0}")]
     DataDir(String),
     /// Writing the directory failed. It stays marked: run the restore again.
     #[error("{dir}: {error}")]
-    Write {
-        /// Where.
-        dir: PathBuf,
-        /// The cause.
-        error: io::Error,
-    },
+    Write { dir: PathBuf, error: io::Error },
 }
 
 /// Restores. Blocks on the disk and needs a runtime; nothing else may run in it.

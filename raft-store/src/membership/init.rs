@@ -31,7 +31,6 @@ use std::collections::BTreeMap;
 pub struct InitRequest {
     /// Peer addresses of the members, whose ids will be 1..n in this order; or `ID=HOST:PORT`.
     pub members: Vec<String>,
-    /// Lease durations.
     pub lease: LeaseConfig,
     /// The longest ttl of a key, in milliseconds; by default the lease's expiry.
     pub max_ttl_ms: Option<u64>,
@@ -44,7 +43,6 @@ pub struct InitRequest {
 /// A cluster that is formed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Initialised {
-    /// The cluster's id.
     pub cluster_id: String,
     /// Id and peer address of each member.
     pub members: BTreeMap<u64, String>,
@@ -55,31 +53,16 @@ pub struct Initialised {
 pub enum InitError {
     /// A field breaks a rule.
     #[error("{field} {problem}")]
-    Invalid {
-        /// The field.
-        field: &'static str,
-        /// What is wrong with it.
-        problem: String,
-    },
+    Invalid { field: &'static str, problem: String },
     /// A member could not be asked.
     #[error("member {addr} does not respond: {why}. Nothing was formed; repeat the init at this controller")]
-    NoAnswer {
-        /// Its address.
-        addr: String,
-        /// The cause.
-        why: String,
-    },
+    NoAnswer { addr: String, why: String },
     /// A member belongs to something else.
     #[error(
         "member {addr} is bound to {to}; nothing was done. If that was never formed, repeat its init where it began. Do \
          not empty any data directory until \"holdfast cluster status\" shows that none of its members is serving"
     )]
-    Bound {
-        /// Its address.
-        addr: String,
-        /// To what.
-        to: String,
-    },
+    Bound { addr: String, to: String },
     /// The first attempt had another first access token.
     #[error(
         "the init began here with another bootstrap token: repeat it with that one, or empty the data directories of all its \
@@ -91,12 +74,7 @@ pub enum InitError {
     Busy,
     /// This process is a member of a formed cluster.
     #[error("this controller is already member {member} of cluster {cluster_id}")]
-    AlreadyInitialised {
-        /// Its id.
-        member: u64,
-        /// Its cluster.
-        cluster_id: String,
-    },
+    AlreadyInitialised { member: u64, cluster_id: String },
     /// The disk failed.
     #[error("naming this controller failed: {0}")]
     Storage(String),

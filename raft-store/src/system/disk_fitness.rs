@@ -15,16 +15,17 @@ const STUCK_MS_MIN: u64 = 1_000;
 const WELL_AGAIN_LIMITS: u64 = 2;
 
 /// Why a replica must not lead.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unfit {
     /// Less space is free than the reserve.
+    #[error("the disk is full: {free} bytes are free, and {reserve} are reserved")]
     Full {
-        /// Bytes that are free.
         free: u64,
         /// Bytes that should be.
         reserve: u64,
     },
     /// A write has been in flight for too long, or was a moment ago.
+    #[error("the disk is stuck: a write of {what} has been waiting for it (the longest: {ms} ms)")]
     Stuck {
         /// What waits: `the log` or `the state`.
         what: &'static str,
@@ -39,22 +40,6 @@ impl Unfit {
         match self {
             Self::Full { .. } => "the disk is full",
             Self::Stuck { .. } => "the disk is stuck",
-        }
-    }
-}
-
-impl std::fmt::Display for Unfit {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Full { free, reserve } => {
-                write!(f, "the disk is full: {free} bytes are free, and {reserve} are reserved")
-            }
-            Self::Stuck { what, ms } => {
-                write!(
-                    f,
-                    "the disk is stuck: a write of {what} has been waiting for it (the longest: {ms} ms)"
-                )
-            }
         }
     }
 }
@@ -150,7 +135,6 @@ impl DiskFitness {
         self.unfit.borrow().clone()
     }
 
-    /// Whether this replica may lead.
     pub fn may_lead(&self) -> bool {
         self.unfit.borrow().is_none()
     }
@@ -168,7 +152,6 @@ impl DiskFitness {
         }
     }
 
-    /// Free bytes, if known.
     pub fn free_bytes(&self) -> Option<u64> {
         Some(self.free.load(Ordering::Relaxed)).filter(|free| *free != u64::MAX)
     }

@@ -11,7 +11,7 @@
 //!   format level can cause, such as a new refusal, needs no new protocol.
 
 use super::leader_link::Leadership;
-use crate::api::{MemberChange, MemberChanged, MemberError};
+use crate::api::{Answer, MemberChange, MemberChanged, MemberError};
 use crate::election::pulse::Pulse;
 use crate::identity::naming::{DiskIdentity, Naming, Starts};
 use crate::raft::encoding::{WireLogId, WireVote, decode_entry, encode_entry};
@@ -20,7 +20,6 @@ use bincode::{Decode, Encode};
 use bytes::Bytes;
 use holdfast_core::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX, OneVersion, PROGRAM};
 use holdfast_core::kv::StateError;
-use holdfast_core::outcome::Outcome;
 use holdfast_types::planted::{Bug, planted};
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
@@ -246,7 +245,7 @@ pub enum Reply {
     Append(AppendReply),
     Vote(VoteReply),
     Transferred(Result<(), String>),
-    Proposed(Result<ProposedReply, ProposeRefusal>),
+    Proposed(Result<Answer, ProposeRefusal>),
     ReadIndex(Option<ReadIndexReply>),
     /// The peer could not handle the request.
     Failed(String),
@@ -311,14 +310,6 @@ pub struct VoteReply {
     pub vote: WireVote,
     pub granted: bool,
     pub last_log_id: Option<WireLogId>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct ProposedReply {
-    pub outcome: Outcome,
-    pub replayed: bool,
-    pub index: u64,
-    pub cluster_time_ms: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]

@@ -5,9 +5,9 @@ use crate::round_trip::binary;
 use crate::{Seeds, log};
 use holdfast_api::LeaseConfig;
 use holdfast_core::codec::{FORMAT_LEVEL_FIRST, decode_small, encode, read_body};
-use holdfast_raft_store::DiskIdentity;
 use holdfast_raft_store::fuzzed::*;
 use holdfast_raft_store::simulated::{Disk, Me, Naming, Starts};
+use holdfast_raft_store::{Answer, DiskIdentity};
 use std::path::Path;
 
 pub const VOTE: WireVote = WireVote { term: 3, node: 1, committed: true };
@@ -110,12 +110,7 @@ pub fn frames() -> Seeds {
     ];
     seeds.extend(pinned("outcome").iter().map(|bytes| {
         let (outcome, _) = read_body(&bytes[1..]).unwrap();
-        encode(&Reply::Proposed(Ok(ProposedReply {
-            outcome,
-            replayed: false,
-            index: 7,
-            cluster_time_ms: 1_000,
-        })))
+        encode(&Reply::Proposed(Ok(Answer { outcome, replayed: false, index: 7, cluster_time_ms: 1_000 })))
     }));
     seeds
 }

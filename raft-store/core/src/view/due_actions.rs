@@ -15,7 +15,6 @@ pub struct DueAction {
     pub index: u64,
     /// Number within that entry.
     pub sub: u32,
-    /// The record.
     pub record: ActionRecord,
     /// The backend it is about.
     pub backend: BackendRecord,

@@ -7,8 +7,8 @@ use crate::runtime::{SimInstant, SimRuntime};
 use bytes::Bytes;
 use holdfast_core::codec::encode_at;
 use holdfast_core::command::{Command, Proposal};
-use holdfast_raft_store::ProposeError;
-use holdfast_raft_store::simulated::{ProposeRefusal, ProposedReply, ReadIndexReply};
+use holdfast_raft_store::simulated::{ProposeRefusal, ReadIndexReply};
+use holdfast_raft_store::{Answer as StoreAnswer, ProposeError};
 use openraft::async_runtime::{AsyncRuntime, Instant, Select2};
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ pub async fn propose(
     controller: &Controller,
     command: Command,
     within: Duration,
-) -> Result<ProposedReply, ProposeError> {
+) -> Result<StoreAnswer, ProposeError> {
     submit(controller, &Proposal { command, idempotency: None }, within).await
 }
 
@@ -52,7 +52,7 @@ pub async fn submit(
     controller: &Controller,
     proposal: &Proposal,
     within: Duration,
-) -> Result<ProposedReply, ProposeError> {
+) -> Result<StoreAnswer, ProposeError> {
     let bytes = Bytes::from(encode_at(proposal, controller.format_level()));
     let mut search = Search::new(within);
     loop {
@@ -76,7 +76,7 @@ async fn propose_at(
     controller: &Controller,
     proposal: &Bytes,
     within: Duration,
-) -> Result<ProposedReply, ProposeRefusal> {
+) -> Result<StoreAnswer, ProposeRefusal> {
     let leader = controller.leader().ok_or(ProposeRefusal::NotLeader)?;
     if leader == controller.owner.member {
         return controller.propose_here(proposal.clone(), within).await;

@@ -21,10 +21,11 @@ use crate::raft::{Answer, Ask, LogStore, Owner, Raft, SharedState, Snapshot};
 use crate::runtime::SimRuntime;
 use bytes::Bytes;
 use holdfast_core::records::Launch;
+use holdfast_raft_store::Answer as StoreAnswer;
 use holdfast_raft_store::simulated::{
     DiskJudge, Election, Endpoint, LeaderLink, Leadership, LogId, Member, Moment, ProposeRefusal, Proposed,
-    ProposedReply, ReadIndexReply, Stamper, Vote, answer_to, contradicts, snapshot_contradicts,
-    until_acknowledged, vote_despite_lease,
+    ReadIndexReply, Stamper, Vote, answer_to, contradicts, snapshot_contradicts, until_acknowledged,
+    vote_despite_lease,
 };
 use holdfast_types::files::FilesConfig;
 use holdfast_types::planted::{Bug, planted};
@@ -98,7 +99,7 @@ impl Controller {
         proposal: Bytes,
         anchor_ms: Option<u64>,
         within: Duration,
-    ) -> Result<ProposedReply, ProposeRefusal> {
+    ) -> Result<StoreAnswer, ProposeRefusal> {
         if self.election.is_handing_over() {
             return Err(ProposeRefusal::NotLeader);
         }
@@ -110,7 +111,7 @@ impl Controller {
         }
     }
 
-    async fn propose_here(&self, proposal: Bytes, within: Duration) -> Result<ProposedReply, ProposeRefusal> {
+    async fn propose_here(&self, proposal: Bytes, within: Duration) -> Result<StoreAnswer, ProposeRefusal> {
         if !self.state.is_formed() || !self.leads() {
             return Err(ProposeRefusal::NotLeader);
         }

@@ -7,9 +7,10 @@ use crate::runtime::SimRuntime;
 use crate::world::later;
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
+use holdfast_raft_store::Answer as StoreAnswer;
 use holdfast_raft_store::simulated::{
-    APPENDS_IN_FLIGHT_MAX, Election, Endpoint, LearnerGate, Member, Moment, ProposeRefusal, ProposedReply,
-    Pulse, ReadIndexReply, TypeConfig, Vote, skip_known,
+    APPENDS_IN_FLIGHT_MAX, Election, Endpoint, LearnerGate, Member, Moment, ProposeRefusal, Pulse,
+    ReadIndexReply, TypeConfig, Vote, skip_known,
 };
 use holdfast_types::planted::{Bug, planted};
 use openraft::OptionalSend;
@@ -85,7 +86,7 @@ pub enum Answer {
     Vote(VoteResponse<Simulated>),
     Transferred(bool),
     Installed(Vote),
-    Proposed(Result<ProposedReply, ProposeRefusal>),
+    Proposed(Result<StoreAnswer, ProposeRefusal>),
     ReadIndex(Option<ReadIndexReply>),
     Connected,
     Pulse(Pulse),

@@ -7,8 +7,7 @@ use crate::raft::Owner;
 use crate::runtime::spawn_in;
 use holdfast_core::command::{Command, FromDrone, HeartbeatItem};
 use holdfast_core::outcome::Outcome;
-use holdfast_raft_store::ProposeError;
-use holdfast_raft_store::simulated::ProposedReply;
+use holdfast_raft_store::{Answer, ProposeError};
 use std::time::Duration;
 
 /// How long a command waits for others.
@@ -80,11 +79,11 @@ impl World {
         });
     }
 
-    fn entry_made(&mut self, owner: Owner, number: u64, answer: Result<ProposedReply, ProposeError>) {
+    fn entry_made(&mut self, owner: Owner, number: u64, answer: Result<Answer, ProposeError>) {
         let Some(commands) = self.waiting.remove(&number) else { return };
         self.note_contact(owner, &answer);
         let outcomes = match answer {
-            Ok(ProposedReply { outcome: Outcome::Batch(outcomes), .. }) => outcomes,
+            Ok(Answer { outcome: Outcome::Batch(outcomes), .. }) => outcomes,
             Ok(other) => {
                 for waiting in commands {
                     (waiting.then)(self, Ok(other.outcome.clone()));
@@ -110,7 +109,7 @@ impl World {
     }
 
     /// Notes since when the proposals of a process find no leader.
-    fn note_contact(&mut self, owner: Owner, answer: &Result<ProposedReply, ProposeError>) {
+    fn note_contact(&mut self, owner: Owner, answer: &Result<Answer, ProposeError>) {
         let now_ns = self.now_ns();
         let running = self.hosts[owner.host].running.as_mut().filter(|running| running.start == owner.start);
         let Some(running) = running else { return };
