@@ -1,7 +1,7 @@
 //! Connections to the guards that earlier drones have started.
 
 use crate::data_dir::BackendsDir;
-use crate::disk_tasks::DiskTasks;
+use crate::disk_tasks;
 use holdfast_api::backoff::Backoff;
 use holdfast_guard::{Hello, LINE_BYTES_MAX, processes, socket_path};
 use nix::errno::Errno;
@@ -23,7 +23,6 @@ pub struct Link {
     pub reader: BufReader<OwnedReadHalf>,
     /// For updates.
     pub writer: OwnedWriteHalf,
-    /// Its process.
     pub process: AdoptedProcess,
     /// What it said first.
     pub hello: Hello,
@@ -44,7 +43,6 @@ impl AdoptedProcess {
         Ok(Self { pid, handle })
     }
 
-    /// Its number.
     pub fn pid(&self) -> i32 {
         self.pid
     }
@@ -62,7 +60,6 @@ impl AdoptedProcess {
         processes::if_there(processes::signal(self.handle.get_ref(), libc::SIGKILL)).map(drop)
     }
 
-    /// Waits for its end.
     pub async fn ended(&self) -> io::Result<()> {
         self.handle.readable().await.map(drop)
     }
@@ -74,11 +71,11 @@ pub fn pidfd(pid: i32) -> io::Result<OwnedFd> {
 }
 
 /// Connects to a backend's guard, which takes commands from the latest connection.
-async fn connect(dirs: &BackendsDir, backend: &str, disk: &DiskTasks) -> io::Result<Link> {
+async fn connect(dirs: &BackendsDir, backend: &str) -> io::Result<Link> {
     let dirs = dirs.clone();
     let id = backend.to_owned();
     let connected =
-        disk.run(move || std::os::unix::net::UnixStream::connect(socket_path(&dirs.open_dir(&id)?)));
+        disk_tasks::run(move || std::os::unix::net::UnixStream::connect(socket_path(&dirs.open_dir(&id)?)));
     let stream = connected.await.map_err(io::Error::other)??;
     stream.set_nonblocking(true)?;
     let stream = UnixStream::from_std(stream)?;
@@ -98,17 +95,17 @@ async fn connect(dirs: &BackendsDir, backend: &str, disk: &DiskTasks) -> io::Res
 
 /// Reaches a backend's guard, for as long as that takes: one that is stopped or slow holds the deadline meanwhile. `None`
 /// once the guard has ended.
-pub async fn reach(dirs: &BackendsDir, backend: &str, disk: &DiskTasks) -> Option<Link> {
+pub async fn reach(dirs: &BackendsDir, backend: &str) -> Option<Link> {
     let mut backoff = BACKOFF;
     loop {
-        match connect(dirs, backend, disk).await {
+        match connect(dirs, backend).await {
             Ok(link) => return Some(link),
             Err(e) => debug!(backend, "its guard does not greet: {e}"),
         }
         let looked_at = dirs.clone();
         let id = backend.to_owned();
         // A look that failed has not found the guard gone.
-        let lives = disk.run(move || looked_at.is_guarded(&id)).await.unwrap_or(true);
+        let lives = disk_tasks::run(move || looked_at.is_guarded(&id)).await.unwrap_or(true);
         if !lives {
             return None;
         }

@@ -94,16 +94,21 @@ fn ip_address(address: &str) -> Option<IpAddr> {
 /// The addresses on which something listens on a target's port. Blocks: see [`scan`].
 pub fn listeners(target: ScanTarget) -> io::Result<Vec<IpAddr>> {
     let mut found = Vec::new();
-    for table in ["tcp", "tcp6"] {
-        let table = match std::fs::File::open(net_of(target.pid).join(table)) {
-            Err(error) if error.kind() == ErrorKind::NotFound && table == "tcp6" => continue,
-            opened => BufReader::new(opened?),
-        };
-        for line in table.lines().take(ROWS_MAX) {
+    for table in tables(target.pid) {
+        for line in table?.lines().take(ROWS_MAX) {
             found.extend(listener(&line?, target.port));
         }
     }
     Ok(found)
+}
+
+/// Opens the TCP tables of a network namespace, each when its turn comes.
+fn tables(pid: Option<i32>) -> impl Iterator<Item = io::Result<BufReader<std::fs::File>>> {
+    ["tcp", "tcp6"].into_iter().filter_map(move |table| match std::fs::File::open(net_of(pid).join(table)) {
+        // A kernel without IPv6.
+        Err(error) if error.kind() == ErrorKind::NotFound && table == "tcp6" => None,
+        opened => Some(opened.map(BufReader::new)),
+    })
 }
 
 /// The tables of a network namespace: that of a process, or this one's.
@@ -150,12 +155,8 @@ fn scan(pid: Option<i32>, ports: impl Iterator<Item = u16>) -> io::Result<HashMa
         diag.as_ref()?.bytes_acked(addresses.next()?, addresses.next()?)
     };
     let mut sockets = ports.map(|port| (port, Vec::new())).collect();
-    add(BufReader::new(std::fs::File::open(net.join("tcp"))?), &mut sockets, bytes_acked)?;
-    match std::fs::File::open(net.join("tcp6")) {
-        Ok(table) => add(BufReader::new(table), &mut sockets, bytes_acked)?,
-        // A kernel without IPv6.
-        Err(error) if error.kind() == ErrorKind::NotFound => {}
-        Err(error) => return Err(error),
+    for table in tables(pid) {
+        add(table?, &mut sockets, bytes_acked)?;
     }
     Ok(sockets)
 }

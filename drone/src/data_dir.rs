@@ -64,17 +64,10 @@ const CLUSTER_ID_BYTES_MAX: u64 = 1_024;
 /// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
-    /// Another drone has it.
     #[error("--data-dir {0} is in use by another drone")]
     InUse(PathBuf),
-    /// Something failed in it.
     #[error("--data-dir {path}: {source}")]
-    Io {
-        /// Where.
-        path: PathBuf,
-        /// What.
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
 }
 
 /// An open data directory; others are kept out until it is dropped.
@@ -233,7 +226,6 @@ impl BackendsDir {
         self.output_bytes_max
     }
 
-    /// Where the directories are.
     pub fn path(&self) -> &Path {
         &self.path
     }

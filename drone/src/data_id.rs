@@ -39,7 +39,6 @@ const CONTAINER_MARKS: [&str; 3] = ["/.dockerenv", "/run/.containerenv", "/run/s
 /// What tells this machine and its boot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Machine {
-    /// This boot's id.
     pub boot_id: String,
     /// `/etc/machine-id`, if it is readable.
     pub machine_id: Option<String>,

@@ -21,7 +21,6 @@ pub enum Event {
     Greeted(String, Box<Link>),
     /// The directory of an earlier drone's backend was read.
     Looked {
-        /// The backend.
         backend: String,
         /// What the directory says; nothing if it could not be read.
         judged: Option<Box<Judged>>,
@@ -32,7 +31,6 @@ pub enum Event {
     },
     /// A backend asks to stay awake.
     Awake {
-        /// The backend.
         backend: String,
         /// For how long from now.
         for_ms: i64,
@@ -64,7 +62,6 @@ pub enum SessionEvent {
     Connected {
         /// The number of the session; each has a larger one.
         session: u64,
-        /// What it said.
         handshake: ControllerHandshake,
         /// Takes messages for it.
         sender: mpsc::Sender<MessageFromDrone>,
@@ -72,15 +69,7 @@ pub enum SessionEvent {
         output: mpsc::Sender<LogLines>,
     },
     /// It has sent something.
-    Message {
-        /// The number of the session.
-        session: u64,
-        /// What it has sent.
-        message: MessageToDrone,
-    },
+    Message { session: u64, message: MessageToDrone },
     /// The session is over.
-    Lost {
-        /// The number of the session.
-        session: u64,
-    },
+    Lost { session: u64 },
 }

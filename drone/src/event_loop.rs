@@ -9,14 +9,13 @@ use crate::boot_timer::AsyncBootTimer;
 use crate::condition::Checks;
 use crate::connections::{LOOK_EVERY, Polled, poll};
 use crate::data_dir::{BackendsDir, DataDir};
-use crate::disk_tasks::DiskTasks;
 use crate::event::{Event, SessionEvent};
 use crate::files::{BackendWatch, FilesKeeper, take_job};
 use crate::log_readers::LogReaders;
 use crate::ports::Ports;
 use crate::runtime::{BackendSpec, Runtime};
 use crate::session::Holdings;
-use crate::{liveness, orphans, readiness};
+use crate::{disk_tasks, liveness, orphans, readiness};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Fuse};
 use holdfast_agent::{
@@ -51,10 +50,8 @@ const STOP_SAVE_POLL: Duration = Duration::from_millis(25);
 /// Why a drone gives up.
 #[derive(Debug, thiserror::Error)]
 pub enum EventLoopError {
-    /// The timer failed.
     #[error("the deadline timer failed: {0}")]
     Timer(#[from] io::Error),
-    /// The directories of the backends cannot be listed.
     #[error("cannot list the backends of --data-dir: {0}")]
     List(io::Error),
 }
@@ -106,7 +103,6 @@ pub struct EventLoop {
     polled: BTreeMap<String, Arc<Polled>>,
     /// Connections are being looked at.
     looking: bool,
-    disk: DiskTasks,
     log_readers: LogReaders,
     /// Held while the directories are being tidied.
     tidying: Arc<Mutex<()>>,
@@ -146,7 +142,6 @@ impl EventLoop {
         Ok(Self {
             clock,
             data_dir,
-            disk: DiskTasks::new(),
             log_readers: LogReaders::default(),
             dirs,
             runtime,
@@ -488,9 +483,8 @@ impl EventLoop {
     fn ask_disk(&self, work: impl FnOnce(BackendsDir) -> Event + Send + 'static, failed: Event) {
         let dirs = self.dirs.clone();
         let events = self.events.clone();
-        let disk = self.disk.clone();
         tokio::spawn(async move {
-            let done = disk.run(move || work(dirs)).await;
+            let done = disk_tasks::run(move || work(dirs)).await;
             // Without a listener the drone is ending.
             let _ = events.send(done.unwrap_or(failed)).await;
         });
@@ -590,9 +584,8 @@ impl EventLoop {
         let dirs = self.dirs.clone();
         let events = self.events.clone();
         let id = backend.clone();
-        let disk = self.disk.clone();
         let task = tokio::spawn(async move {
-            let event = match reach(&dirs, &id, &disk).await {
+            let event = match reach(&dirs, &id).await {
                 Some(link) => Event::Greeted(id, Box::new(link)),
                 None => Event::Learned(Input::GuardEnded { backend: id }),
             };

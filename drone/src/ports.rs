@@ -34,24 +34,17 @@ pub(crate) fn between_trials<T>(start: impl FnOnce() -> T) -> T {
 
 /// Keeps the other drones of this network namespace (two on one machine) from choosing a port before its backend listens:
 /// a socket by the port's name, which the kernel forgets with the drone.
-#[derive(Debug)]
-struct Claim {
-    _socket: UnixDatagram,
-}
-
-impl Claim {
-    /// Fails with `AddrInUse` while another has it.
-    fn new(port: u16) -> io::Result<Self> {
-        let name = std::os::unix::net::SocketAddr::from_abstract_name(format!("holdfast-drone/port/{port}"))?;
-        Ok(Self { _socket: UnixDatagram::bind_addr(&name)? })
-    }
+/// Fails with `AddrInUse` while another has it.
+fn claim(port: u16) -> io::Result<UnixDatagram> {
+    let name = std::os::unix::net::SocketAddr::from_abstract_name(format!("holdfast-drone/port/{port}"))?;
+    UnixDatagram::bind_addr(&name)
 }
 
 /// Whose a port is.
 #[derive(Debug)]
 enum Owner {
     /// A backend that has not ended.
-    Backend { _claim: Option<Claim> },
+    Backend { _claim: Option<UnixDatagram> },
     /// A backend that ended then, and how long the ttl of its own makes its port rest.
     Ended(Instant, Duration),
 }
@@ -71,7 +64,6 @@ pub struct Ports {
 }
 
 impl Ports {
-    /// Ports of this address.
     pub fn new(ip: IpAddr) -> Self {
         let mut ports =
             Self { ip, preferred: PREFERRED, owners: HashMap::new(), reuse_after: Duration::ZERO };
@@ -99,7 +91,7 @@ impl Ports {
             let within = if attempt < PREFERRED_ATTEMPTS_MAX { self.reuse_after } else { Duration::ZERO };
             let port = rand::random_range(self.preferred.clone());
             if self.is_unused(port, within)
-                && let Ok(claim) = Claim::new(port)
+                && let Ok(claim) = claim(port)
                 && self.try_bind(port).is_ok()
             {
                 self.owners.insert(port, Owner::Backend { _claim: Some(claim) });
@@ -109,7 +101,7 @@ impl Ports {
         for _ in 0..ATTEMPTS_MAX {
             let port = self.try_bind(0)?;
             if self.is_unused(port, Duration::ZERO)
-                && let Ok(claim) = Claim::new(port)
+                && let Ok(claim) = claim(port)
             {
                 self.owners.insert(port, Owner::Backend { _claim: Some(claim) });
                 return Ok(SocketAddr::new(self.ip, port));
@@ -136,7 +128,7 @@ impl Ports {
     pub fn keep(&mut self, address: SocketAddr) {
         // If the earlier drone is still on its way out its claim stands a moment longer; the backend listens already, which
         // keeps others away as well.
-        let claim = Claim::new(address.port()).ok();
+        let claim = claim(address.port()).ok();
         self.owners.insert(address.port(), Owner::Backend { _claim: claim });
     }
 
@@ -206,7 +198,8 @@ mod tests {
     #[test]
     fn two_drones_of_one_machine_never_choose_the_same_port() {
         let few = || Ports { preferred: FEW, reuse_after: Duration::ZERO, ..Ports::new(HERE) };
-        let (mut one, mut other) = (few(), few());
+        let mut one = few();
+        let mut other = few();
         for _ in 0..5 {
             let taken = one.take().unwrap();
             for _ in 0..20 {

@@ -57,11 +57,8 @@ const MESSAGE_BYTES_MAX: usize = 2 * BODY_BYTES_MAX;
 /// Who connects.
 #[derive(Debug, Clone)]
 pub struct Identity {
-    /// The drone's name.
     pub name: String,
-    /// Its cluster.
     pub cluster: String,
-    /// Its pool.
     pub pool: String,
     /// What it offers to backends.
     pub offer: Offer,

@@ -67,7 +67,7 @@ struct Sent {
     backoff: Backoff,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Watched {
     token: u64,
     first_seen_ms: i64,
@@ -143,18 +143,7 @@ impl Tracker {
         }
         let awake = u64::from(self.is_awake(backend, now_ms));
         let seen = seen.map(|seen| PortActivity { open: seen.open.saturating_add(awake), ..seen });
-        let new = || Watched {
-            token,
-            first_seen_ms: now_ms,
-            looked_at_ms: now_ms,
-            open: 0,
-            unseen: false,
-            active_ms: None,
-            acknowledged: None,
-            said: None,
-            sent: None,
-            ask_at_ms: None,
-        };
+        let new = || Watched { token, first_seen_ms: now_ms, looked_at_ms: now_ms, ..Watched::default() };
         let watched = self.backends.entry(backend.to_owned()).or_insert_with(new);
         let was_unseen = watched.is_unseen(now_ms);
         watched.unseen = seen.is_none();

@@ -51,7 +51,7 @@ pub enum TimeBase {
 }
 
 /// Ids that were accepted, and how long they must be remembered.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Admission {
     /// Drone time at which this process started, in milliseconds.
     started_at: i64,
@@ -68,13 +68,7 @@ pub struct Admission {
 impl Admission {
     /// For a process that started at this drone time.
     pub fn new(started_at: i64) -> Self {
-        Self {
-            started_at,
-            accepted: Table::default(),
-            forget_at: Schedule::default(),
-            ended: Table::default(),
-            ended_until: Schedule::default(),
-        }
+        Self { started_at, ..Self::default() }
     }
 
     /// Judges a spawn, and remembers the id if it is to be started. `lease` is its key's, if it is known.

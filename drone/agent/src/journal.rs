@@ -57,11 +57,8 @@ pub struct Record {
     /// The data id of the directory that it was started from; missing in what earlier releases have written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_id: Option<String>,
-    /// The backend.
     pub backend: String,
-    /// The key it holds.
     pub key: KeyConfig,
-    /// The fencing token.
     pub token: u64,
     /// Where it has to listen.
     pub address: SocketAddr,
@@ -120,7 +117,6 @@ pub enum Damage {
 pub struct EndNote {
     /// The boot whose moments these are.
     pub boot_id: String,
-    /// How to end it.
     pub kind: TerminationKind,
     /// Why, as it is reported.
     pub reason: TerminationReason,
@@ -215,10 +211,8 @@ pub enum DirVerdict {
 /// What is read of one file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Content {
-    /// There is none.
     #[default]
     None,
-    /// This.
     Bytes(Vec<u8>),
     /// It is no file (a directory, a FIFO), or cannot be a file that a drone has written.
     NoFile,
@@ -227,11 +221,9 @@ pub enum Content {
 /// What is found in a backend's directory.
 #[derive(Debug, Clone, Default)]
 pub struct Found {
-    /// The journal.
     pub journal: Content,
     /// A guard holds the directory.
     pub guarded: bool,
-    /// The outcome.
     pub outcome: Content,
     /// The note of an end.
     pub end: Content,

@@ -50,23 +50,12 @@ pub enum Duty {
     RenewNow {
         /// The backend that holds the key.
         backend: String,
-        /// Its fencing token.
         token: u64,
     },
     /// End the backend gracefully; it is killed at the hard deadline.
-    SoftTerminate {
-        /// The backend.
-        backend: String,
-        /// Why.
-        reason: TerminationReason,
-    },
+    SoftTerminate { backend: String, reason: TerminationReason },
     /// Kill the backend.
-    HardTerminate {
-        /// The backend.
-        backend: String,
-        /// Why.
-        reason: TerminationReason,
-    },
+    HardTerminate { backend: String, reason: TerminationReason },
 }
 
 /// What became of an answer to a renewal.

@@ -56,7 +56,6 @@ pub enum Proof {
 }
 
 impl Evidence {
-    /// What this evidence allows.
     pub fn proof(&self) -> Proof {
         let Some(record) = &self.record else { return Proof::Missing };
         if self.guard_log.is_none() || self.guard_log != record.guard_log {

@@ -34,7 +34,6 @@ impl<K, V> Default for Table<K, V> {
 }
 
 impl<K: Ord, V> Table<K, V> {
-    /// The entry of a key.
     pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
     where
         K: Borrow<Q>,
@@ -43,7 +42,6 @@ impl<K: Ord, V> Table<K, V> {
         self.0.get(key)
     }
 
-    /// The entry of a key, to change it.
     pub fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
     where
         K: Borrow<Q>,
@@ -58,7 +56,6 @@ impl<K: Ord, V> Table<K, V> {
         self.0.entry(key)
     }
 
-    /// Whether a key has an entry.
     pub fn contains<Q: Ord + ?Sized>(&self, key: &Q) -> bool
     where
         K: Borrow<Q>,
@@ -73,7 +70,6 @@ impl<K: Ord, V> Table<K, V> {
         self.0.insert(key, value)
     }
 
-    /// Removes the entry of a key.
     pub fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,
@@ -82,12 +78,10 @@ impl<K: Ord, V> Table<K, V> {
         self.0.remove(key)
     }
 
-    /// The number of entries.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is no entry.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -170,12 +164,10 @@ impl<K: Ord + Clone> Schedule<K> {
             .map(|(_, key)| key)
     }
 
-    /// The number of keys.
     pub fn len(&self) -> usize {
         self.moments.len()
     }
 
-    /// Whether there is no key.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.moments.is_empty()

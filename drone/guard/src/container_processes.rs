@@ -34,7 +34,6 @@ impl Init {
         }
     }
 
-    /// Whether it has ended.
     pub fn has_ended(&self) -> bool {
         processes::is_readable(self.handle.as_raw_fd())
     }

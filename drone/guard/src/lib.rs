@@ -129,7 +129,6 @@ pub struct Arm {
     pub command: Vec<String>,
     /// The whole environment; with [`Streams::Passed`], what is added to the guard's.
     pub env: BTreeMap<String, String>,
-    /// Working directory.
     pub cwd: PathBuf,
     /// `USER` or `USER:GROUP` to run as, names or numbers; the guard's if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -37,7 +37,6 @@ pub enum Container {
     },
     /// Only the process tree below the guard.
     Tree {
-        /// Why.
         problem: String,
         /// Kills the tree at the hard deadline if the guard does not; missing if it could not be forked.
         watchdog: Option<Pid>,
@@ -82,7 +81,8 @@ pub(crate) fn unshare_as_user() -> io::Result<()> {
 }
 
 fn enter_user_namespace() -> io::Result<()> {
-    let (user, group) = (geteuid(), getegid());
+    let user = geteuid();
+    let group = getegid();
     unshare(CloneFlags::CLONE_NEWUSER)?;
     // Without the right to change its groups, a process may name its own.
     fs::write("/proc/self/setgroups", "deny")?;
@@ -137,7 +137,8 @@ fn until_deadline(deadline: &SharedDeadline, mut is_done: impl FnMut(&[siginfo])
         awaited.add(signal);
     }
     let signals = SignalFd::with_flags(&awaited, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
-    let (timer, continued) = (BootTimer::new()?, Alarm::new(Signal::SIGCONT)?);
+    let timer = BootTimer::new()?;
+    let continued = Alarm::new(Signal::SIGCONT)?;
     let mut received = Vec::new();
     loop {
         if is_done(&received) {

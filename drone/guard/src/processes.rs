@@ -23,7 +23,6 @@ const KERNEL_THREAD: u64 = 0x0020_0000;
 /// A process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Process {
-    /// Its number.
     pub pid: i32,
     /// Its parent's number; 0 for one that cannot be seen.
     pub parent: i32,

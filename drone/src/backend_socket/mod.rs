@@ -68,7 +68,6 @@ pub trait SavesFiles: Send + Sync {
 pub struct SocketServices {
     /// The clock of deadlines.
     pub clock: DroneClock,
-    /// The backends' directories.
     pub dirs: BackendsDir,
     /// To the event loop.
     pub events: mpsc::Sender<Event>,

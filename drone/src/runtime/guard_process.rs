@@ -32,7 +32,6 @@ impl GuardProcess {
         }
     }
 
-    /// Kills it.
     pub(super) fn start_kill(&mut self) -> io::Result<()> {
         match self {
             Self::Child(child) => child.start_kill(),
@@ -40,7 +39,6 @@ impl GuardProcess {
         }
     }
 
-    /// Waits for its end.
     pub(super) async fn wait(&mut self) -> io::Result<()> {
         match self {
             Self::Child(child) => child.wait().await.map(drop),
@@ -152,29 +150,14 @@ fn exec_unawaited(command: &mut Command, program: &Path, arguments: [&str; 3]) -
     Ok(())
 }
 
-/// The rest of a line to the guard.
-pub(super) struct Unsent {
-    bytes: Vec<u8>,
-    sent: usize,
-}
-
-impl Unsent {
-    pub(super) fn new(bytes: Vec<u8>) -> Self {
-        Self { bytes, sent: 0 }
+/// Sends the guard a part of `unsent`, and removes that part. Nothing was sent if this is dropped before it is done.
+pub(super) async fn send_part(
+    pipe: &mut Option<Box<dyn AsyncWrite + Send + Unpin>>,
+    unsent: &mut Vec<u8>,
+) -> io::Result<()> {
+    if let Some(pipe) = pipe {
+        let sent = pipe.write(unsent.as_slice()).await?;
+        unsent.drain(..sent);
     }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.sent >= self.bytes.len()
-    }
-
-    /// Sends a part of it. Nothing was sent if this is dropped before it is done.
-    pub(super) async fn send(
-        &mut self,
-        pipe: &mut Option<Box<dyn AsyncWrite + Send + Unpin>>,
-    ) -> io::Result<()> {
-        if let (Some(pipe), Some(rest)) = (pipe, self.bytes.get(self.sent..)) {
-            self.sent += pipe.write(rest).await?;
-        }
-        Ok(())
-    }
+    Ok(())
 }

@@ -32,11 +32,8 @@ use tokio::sync::{OwnedMutexGuard, mpsc, watch};
 pub struct BackendSpec {
     /// Its name; safe as a file name.
     pub id: String,
-    /// What to run.
     pub executable: Executable,
-    /// The key it holds.
     pub key: KeyConfig,
-    /// The fencing token.
     pub token: u64,
     /// One token for all connections.
     pub static_token: Option<String>,
@@ -96,7 +93,7 @@ impl BackendSpec {
         let mut env = vec![
             ("HOST".to_owned(), own_ip(self.address.ip()).to_string()),
             ("PORT".to_owned(), self.address.port().to_string()),
-            (ENV_BACKEND_ID.to_owned(), self.id.clone()),
+            ("SESSION_BACKEND_ID".to_owned(), self.id.clone()),
             ("SESSION_BACKEND_KEY".to_owned(), self.key.name.clone()),
             ("SESSION_BACKEND_FENCING_TOKEN".to_owned(), self.token.to_string()),
             ("HOLDFAST_KEY_ID".to_owned(), holdfast_api::key_url::label(&self.key)),
@@ -130,9 +127,6 @@ pub(crate) fn own_ip(ip: IpAddr) -> IpAddr {
         _ => ip,
     }
 }
-
-/// Names a backend in its own environment.
-pub const ENV_BACKEND_ID: &str = "SESSION_BACKEND_ID";
 
 /// A way to run backends.
 ///

@@ -23,7 +23,6 @@ pub struct Supervised {
 }
 
 impl Supervised {
-    /// Supervises this runtime.
     pub fn new(inner: Arc<dyn Runtime>) -> Self {
         Self { inner }
     }
@@ -69,7 +68,8 @@ impl Runtime for Supervised {
         desired: watch::Receiver<Desired>,
         observations: mpsc::Sender<Observation>,
     ) -> BoxFuture<'static, ()> {
-        let (id, of_task) = (spec.id.clone(), observations.clone());
+        let id = spec.id.clone();
+        let of_task = observations.clone();
         self.supervise(id, observations, move |runtime| runtime.run(spec, desired, of_task))
     }
 

@@ -1,7 +1,7 @@
 //! The drone's watch over one guard: passes on what the guard reports and what the drone wants, and kills a guard that does
 //! not kill in time. What a dead guard has left is ended by the runtime, which knows what the guard held.
 
-use super::guard_process::{Guard, GuardProcess, Unsent};
+use super::guard_process::{Guard, GuardProcess, send_part};
 use holdfast_agent::{Desired, DroneClock, Observation};
 use holdfast_api::TerminationKind;
 use holdfast_guard::{Report, line};
@@ -63,7 +63,7 @@ impl Watcher<'_> {
         let Guard { mut process, known, mut input, output, arm_line, acknowledges } = guard;
         let mut lines = output.lines();
         let mut said = Ended { gone: false, exited: false };
-        let mut unsent = Unsent::new(arm_line);
+        let mut unsent = arm_line;
         // `told` is not in `unsent` yet. Only the latest counts, so a guard that does not read delays nothing.
         let mut is_newer = false;
         // The end of the sender does not make the backend end: its guard continues without this drone.
@@ -78,7 +78,7 @@ impl Watcher<'_> {
             if is_newer && unsent.is_empty() {
                 is_newer = false;
                 match line(&told.update(self.clock)) {
-                    Ok(bytes) => unsent = Unsent::new(bytes),
+                    Ok(bytes) => unsent = bytes,
                     Err(e) => warn!(backend = self.backend, "an update that is no JSON: {e}"),
                 }
             }
@@ -118,7 +118,7 @@ impl Watcher<'_> {
                         out_of_patience.as_mut().reset(Instant::now() + patience(told.kill_ms));
                     }
                 }
-                written = unsent.send(&mut input), if input.is_some() && !unsent.is_empty() => {
+                written = send_part(&mut input, &mut unsent), if input.is_some() && !unsent.is_empty() => {
                     if written.is_err() {
                         input = None;
                     }

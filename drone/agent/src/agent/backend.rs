@@ -8,9 +8,10 @@ use holdfast_api::{BackendState, LeaseConfig, TerminationKind, TerminationReason
 use std::net::SocketAddr;
 
 /// Where a backend stands.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) enum Phase {
     /// Its directory was found at the start and is being read.
+    #[default]
     Unread,
     /// Its record is being made durable, which is tried again after a failure.
     Preparing {
@@ -47,7 +48,7 @@ pub(super) struct Noted {
     pub(super) writing: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Backend {
     pub(super) phase: Phase,
     /// Missing as long as its record is not known.
@@ -84,26 +85,7 @@ pub(super) struct Backend {
 
 impl Backend {
     pub(super) fn new(phase: Phase, on_disk: bool) -> Self {
-        Self {
-            phase,
-            lifecycle: None,
-            latest: None,
-            token: None,
-            address: None,
-            lease: None,
-            options: RunOptions::default(),
-            delays: None,
-            desired: None,
-            guarded_until: i64::MIN,
-            overdue_since: None,
-            end: None,
-            noted: Noted::default(),
-            spawn_acks: Vec::new(),
-            end_acks: Vec::new(),
-            on_disk,
-            scan_target: None,
-            connections_watched: false,
-        }
+        Self { phase, on_disk, guarded_until: i64::MIN, ..Self::default() }
     }
 
     /// Whether something of it may be left that this drone has to end or to wait for.

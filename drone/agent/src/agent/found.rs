@@ -90,7 +90,7 @@ impl Agent {
 
     /// Its record is known. An end that is noted or was asked for meanwhile is begun.
     fn know(&mut self, id: &str, record: &Record, now: i64) {
-        let deadlines = self.deadlines_of(record, now);
+        let deadlines = self.deadlines_from_boot(record.soft_boot_ms, record.hard_boot_ms, now);
         let Some(backend) = self.backends.get_mut(id) else { return };
         backend.token = Some(record.token);
         backend.lease = record.lease;

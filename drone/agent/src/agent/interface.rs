@@ -15,74 +15,47 @@ pub enum Input {
     /// Nothing but the time.
     Tick,
     /// A controller has answered the handshake. Sessions are numbered in the order of their handshakes.
-    Connected {
-        /// The session.
-        session: u64,
-        /// The controller's handshake.
-        handshake: ControllerHandshake,
-    },
+    Connected { session: u64, handshake: ControllerHandshake },
     /// A controller has sent something.
-    Message {
-        /// The session that it came in.
-        session: u64,
-        /// What was sent.
-        message: Box<MessageToDrone>,
-    },
+    Message { session: u64, message: Box<MessageToDrone> },
     /// A session is over.
-    Lost {
-        /// The session.
-        session: u64,
-    },
+    Lost { session: u64 },
     /// [`Effect::Create`] is done.
     Created {
-        /// The backend.
         backend: String,
         /// Its address, or why it is not durable.
         result: Result<SocketAddr, CreateFailure>,
     },
     /// [`Effect::NoteEnd`] is done.
     EndNoted {
-        /// The backend.
         backend: String,
         /// What is durable now; nothing if the disk failed.
         kind: Option<TerminationKind>,
     },
     /// [`Effect::Look`] is done. Nothing if the look failed.
     Looked {
-        /// The backend.
         backend: String,
         /// What its directory says.
         judged: Option<Box<Judged>>,
     },
     /// The guard of an earlier drone's backend has greeted, and waits for [`Effect::Adopt`].
     Greeted {
-        /// The backend.
         backend: String,
         /// What the guard was told last.
         told: Update,
     },
     /// The guard of an earlier drone's backend has ended before it greeted.
-    GuardEnded {
-        /// The backend.
-        backend: String,
-    },
+    GuardEnded { backend: String },
     /// [`Effect::EndLeft`] is done.
     LeftEnded {
-        /// The backend.
         backend: String,
         /// What is left of it all the same.
         left: Left,
     },
     /// The watch over a backend has found something out.
-    Observed {
-        /// The backend.
-        backend: String,
-        /// What was found out.
-        observation: Observation,
-    },
+    Observed { backend: String, observation: Observation },
     /// A backend has failed its liveness check.
     NotLive {
-        /// The backend.
         backend: String,
         /// How it has failed, for people.
         problem: String,
@@ -90,10 +63,7 @@ pub enum Input {
     /// Connections were looked at: of which backends with which tokens, and what was seen; nothing if the look failed.
     Connections(Vec<(String, u64, Option<PortActivity>)>),
     /// [`Effect::KeepClusterId`] is done.
-    ClusterIdKept {
-        /// Whether it is durable.
-        durable: bool,
-    },
+    ClusterIdKept { durable: bool },
     /// The drone is to stop; the second time, at once.
     Stop,
     /// The drone is to exit and end nothing: guards hold the deadlines until the next drone adopts them.
@@ -107,7 +77,6 @@ pub enum CreateFailure {
     Exists,
     /// No port was free, or the disk failed.
     Failed {
-        /// What failed.
         problem: String,
         /// Its directory may be there all the same. Another attempt could not tell it from an earlier process's.
         left: bool,
@@ -119,11 +88,8 @@ pub enum CreateFailure {
 pub struct Spawn {
     /// Its id.
     pub backend: String,
-    /// What to run.
     pub executable: Executable,
-    /// The key it holds.
     pub key: KeyConfig,
-    /// The fencing token.
     pub token: u64,
     /// One token for all connections.
     pub static_token: Option<String>,
@@ -142,7 +108,6 @@ pub enum Effect {
     Create(Box<Spawn>),
     /// Start a backend that is durable.
     Start {
-        /// The backend.
         spawn: Box<Spawn>,
         /// Where it has to listen.
         address: SocketAddr,
@@ -150,34 +115,16 @@ pub enum Effect {
         desired: Desired,
     },
     /// Pass on what is wanted of a backend by now.
-    SetDesired {
-        /// The backend.
-        backend: String,
-        /// What is wanted.
-        desired: Desired,
-    },
+    SetDesired { backend: String, desired: Desired },
     /// Make an end durable.
-    NoteEnd {
-        /// The backend.
-        backend: String,
-        /// The end.
-        note: EndNote,
-    },
+    NoteEnd { backend: String, note: EndNote },
     /// Remove what is durable of a backend, which is over.
-    Forget {
-        /// The backend.
-        backend: String,
-    },
+    Forget { backend: String },
     /// Read a backend's directory.
-    Look {
-        /// The backend.
-        backend: String,
-    },
+    Look { backend: String },
     /// Connect to the guard of an earlier drone's backend, for as long as it takes.
     Connect {
-        /// The backend.
         backend: String,
-        /// Where it listens.
         address: SocketAddr,
         /// Its key's own timeline, if it has one.
         lease: Option<LeaseConfig>,
@@ -186,32 +133,24 @@ pub enum Effect {
     },
     /// Watch over a backend whose guard has greeted.
     Adopt {
-        /// The backend.
         backend: String,
         /// What its guard was told last.
         desired: Desired,
-        /// Where it listens.
         address: SocketAddr,
         /// How it is watched.
         options: RunOptions,
     },
     /// End whatever is left of a backend, its guard first, for as long as that takes.
-    EndLeft {
-        /// The backend.
-        backend: String,
-    },
+    EndLeft { backend: String },
     /// Nothing of a backend is left: it is watched no more, and its port is free again.
     Release {
-        /// The backend.
         backend: String,
         /// Its address, if it has one.
         address: Option<SocketAddr>,
     },
     /// Look for connections to this backend from now on.
     WatchConnections {
-        /// The backend.
         backend: String,
-        /// Its token.
         token: u64,
         /// Where its connections are seen.
         scan_target: ScanTarget,

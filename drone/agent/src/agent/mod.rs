@@ -52,7 +52,6 @@ use crate::activity::{PortActivity, ScanTarget, Tracker};
 use crate::admission::Admission;
 use crate::backend_state::{Changes, Desired, Observation};
 use crate::clock::DroneClock;
-use crate::journal::Record;
 use crate::lease::{Duty, LeaseKeeper};
 use crate::outbox::Outbox;
 use crate::tables::{Schedule, Table};
@@ -93,7 +92,7 @@ struct Stopping {
 }
 
 /// Which cluster's keys the backends hold.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Cluster {
     /// As it is durable.
     known: Option<String>,
@@ -112,9 +111,7 @@ struct Cluster {
 pub struct Start {
     /// Turns drone time into `CLOCK_BOOTTIME` and back.
     pub clock: DroneClock,
-    /// This process's incarnation.
     pub incarnation: String,
-    /// This boot's id.
     pub boot_id: String,
     /// The cluster whose id is durable.
     pub cluster_id: Option<String>,
@@ -196,13 +193,7 @@ impl Agent {
             listing: None,
             lease: None,
             max_ttl_ms: None,
-            cluster: Cluster {
-                known: cluster_id,
-                keeping: None,
-                keep_again_at: None,
-                moving_to: None,
-                session: None,
-            },
+            cluster: Cluster { known: cluster_id, ..Cluster::default() },
             stopping: None,
             left: false,
             say_draining_at: None,
@@ -573,11 +564,7 @@ impl Agent {
         }
     }
 
-    /// The record of an earlier drone's backend, turned into this process's time.
-    fn deadlines_of(&self, record: &Record, now: i64) -> Deadlines {
-        self.deadlines_from_boot(record.soft_boot_ms, record.hard_boot_ms, now)
-    }
-
+    /// The deadlines of an earlier drone's backend, turned into this process's time.
     fn deadlines_from_boot(&self, soft_boot_ms: i64, hard_boot_ms: i64, now: i64) -> Deadlines {
         let soft_terminate_at = self.clock.of_boot_ms(soft_boot_ms);
         Deadlines {

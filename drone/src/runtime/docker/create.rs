@@ -60,20 +60,9 @@ pub(super) enum CreateError {
     Field(#[from] FieldError),
     /// The engine refused or failed.
     #[error("the engine cannot {what}: {source}")]
-    Engine {
-        /// What it was asked to.
-        what: String,
-        /// What it said.
-        source: EngineError,
-    },
-    /// The engine took too long.
+    Engine { what: String, source: EngineError },
     #[error("the engine did not {what} within {within:?}")]
-    TooLong {
-        /// What it was asked to.
-        what: String,
-        /// The limit.
-        within: Duration,
-    },
+    TooLong { what: String, within: Duration },
     /// The drone's own files.
     #[error("{0}")]
     Io(#[from] io::Error),

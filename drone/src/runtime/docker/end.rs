@@ -22,10 +22,8 @@ const REMOVE_INTERVAL: Duration = Duration::from_millis(500);
 /// Why a container may be left.
 #[derive(Debug, thiserror::Error)]
 pub enum EndError {
-    /// The engine failed.
     #[error("the engine: {0}")]
     Engine(#[from] EngineError),
-    /// The engine took too long.
     #[error("the engine does not answer")]
     TooLong,
     /// A look at the drone's own files panicked.

@@ -15,24 +15,14 @@ const CONNECT_MAX: Duration = Duration::from_secs(10);
 pub(super) enum PreflightError {
     /// The engine does not answer, so that nothing is known.
     #[error("--docker-socket {socket}: {source}")]
-    Unreachable {
-        /// The engine's socket.
-        socket: PathBuf,
-        /// What failed.
-        source: io::Error,
-    },
+    Unreachable { socket: PathBuf, source: io::Error },
     /// They cannot be seen.
     #[error(
         "--runtime docker: the process of the engine at {socket} is not visible ({source}), so the drone could not verify \
          that containers have exited: run the drone in the engine's PID namespace (docker run --pid=host), with /proc \
          mounted without hidepid or with CAP_SYS_PTRACE"
     )]
-    Invisible {
-        /// The engine's socket.
-        socket: PathBuf,
-        /// What failed.
-        source: io::Error,
-    },
+    Invisible { socket: PathBuf, source: io::Error },
 }
 
 /// Checks that the process at the other end of the engine's socket is visible and readable in this `/proc`. Where it is not

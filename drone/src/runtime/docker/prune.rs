@@ -4,12 +4,12 @@
 use super::DockerRuntime;
 use super::end::{self, EndError};
 use super::labels::{self, BACKEND, Owner};
-use crate::data_dir::has_guard;
+use crate::data_dir::{GUARD_LOG, has_guard};
 use crate::runtime::permit;
 use bollard::models::{ContainerSummary, ContainerSummaryStateEnum as State};
 use bollard::query_parameters::ListContainersOptionsBuilder;
 use futures::stream::{self, StreamExt};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -173,7 +173,7 @@ fn see(owner: &Owner, summary: ContainerSummary) -> Option<OwnContainer> {
     Some(OwnContainer {
         id: summary.id?,
         backend: labels.get(BACKEND)?.clone(),
-        guarded: dir.as_deref().is_some_and(is_guarded),
+        guarded: dir.as_deref().is_some_and(|dir| has_guard(&dir.join(GUARD_LOG))),
         settled: dir.as_deref().and_then(|dir| dir.metadata().ok()?.modified().ok()),
         dir,
         created: summary.created.unwrap_or_default(),
@@ -181,10 +181,6 @@ fn see(owner: &Owner, summary: ContainerSummary) -> Option<OwnContainer> {
         state: summary.state.unwrap_or(State::EMPTY),
         watched: false,
     })
-}
-
-fn is_guarded(dir: &Path) -> bool {
-    has_guard(&dir.join(crate::data_dir::GUARD_LOG))
 }
 
 #[cfg(test)]

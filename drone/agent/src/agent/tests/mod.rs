@@ -14,7 +14,7 @@ mod world_io;
 
 use super::*;
 use crate::backend_state::Left;
-use crate::journal::{EndNote, Judged};
+use crate::journal::{EndNote, Judged, Record};
 use holdfast_api::drone::{
     AcquiredKey, Action, ActionMessage, ControllerHandshake, MessageToDrone, VersionInfo,
 };
