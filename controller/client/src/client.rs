@@ -5,7 +5,6 @@ use crate::listing::{BackendQuery, DroneFilter, KeyFilter, query, rows};
 use crate::policy::RequestOptions;
 use crate::targets::normal_url;
 use crate::transport::{Attempts, Body, Call, Reply, Transport, Wait, random_idempotency_key, with_causes};
-use crate::watch::KeyWatch;
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
 use holdfast_api::access_tokens::{AccessTokenInfo, CreateAccessToken, CreatedAccessToken};
@@ -19,7 +18,7 @@ use holdfast_api::http::{
 };
 use holdfast_api::limits::WAIT_SLICE_MS;
 use holdfast_api::lock::{HeldLock, LockLease};
-use holdfast_api::{ApiError, ApiErrorKind, BackendStatus, ControllerUrl, TerminationKind};
+use holdfast_api::{ApiError, ApiErrorKind, ControllerUrl, TerminationKind};
 use holdfast_tls::ClientTls;
 use reqwest::Method;
 use serde::Serialize;
@@ -137,18 +136,6 @@ impl Client {
         self.run(&self.get(["pub", "b", backend, "status"])).await?.json()
     }
 
-    /// Opens the stream, from after the status that was seen last.
-    pub(crate) async fn open_status_stream(
-        &self,
-        backend: &str,
-        last: Option<BackendStatus>,
-    ) -> Result<Reply, ClientError> {
-        let mut call = self.get(["pub", "b", backend, "status-stream"]);
-        call.last_event_id = last.map(|status| status.as_str().to_owned());
-        call.stream = true;
-        self.run(&call).await
-    }
-
     /// Ends a backend: `Soft` gives it its grace period, `Hard` kills it at once.
     pub async fn terminate(&self, backend: &str, kind: TerminationKind) -> Result<(), ClientError> {
         let verb = match kind {
@@ -197,7 +184,7 @@ impl Client {
         cursor: Option<String>,
     ) -> Result<KeyPage, ClientError> {
         let fields = [("namespace", filter.namespace.clone()), ("prefix", filter.prefix.clone())];
-        self.list(["ctrl", "keys"], query(fields, filter.page_rows, cursor)).await
+        self.fetch(["ctrl", "keys"], query(fields, filter.page_rows, cursor)).await
     }
 
     /// Streams all held keys, page by page.
@@ -209,24 +196,14 @@ impl Client {
         self.listing(&["ctrl", "keys"], "keys", fields, filter.page_rows)
     }
 
-    pub(crate) async fn open_watch(&self, watch: &KeyWatch) -> Result<Reply, ClientError> {
-        let mut call = self.get(["ctrl", "keys", "watch"]);
-        call.query = watch.query();
-        call.stream = true;
-        self.run(&call).await
-    }
-
     /// Gets one held key. If it is free, the request is refused as `NotFound`.
     pub async fn get_key(&self, name: &str, namespace: &str) -> Result<KeyInfo, ClientError> {
-        let mut call = self.get(["ctrl", "key"]);
-        call.query = key_query(name, namespace);
-        self.run(&call).await?.json()
+        self.fetch(["ctrl", "key"], key_query(name, namespace)).await
     }
 
     /// Gets why a key is not running, and its last backends. The key may be free.
     pub async fn key_status(&self, name: &str, namespace: &str) -> Result<KeyStatus, ClientError> {
-        let call = Call { query: key_query(name, namespace), ..self.get(["ctrl", "key", "status"]) };
-        self.run(&call).await?.json()
+        self.fetch(["ctrl", "key", "status"], key_query(name, namespace)).await
     }
 
     /// Refuses further renewals of a key, so that its backend ends when the lease does. Its starts by the leader and by key URLs
@@ -242,10 +219,7 @@ impl Client {
 
     /// Frees an expired key. If it has not expired, the request is refused.
     pub async fn revoke_key(&self, name: &str, namespace: &str) -> Result<(), ClientError> {
-        let mut call = self.post_without_body(["ctrl", "key"]);
-        call.method = Method::DELETE;
-        call.query = key_query(name, namespace);
-        self.run(&call).await.map(drop)
+        self.run(&Call { query: key_query(name, namespace), ..self.delete(["ctrl", "key"]) }).await.map(drop)
     }
 
     /// Renews a key that this program holds. The deadlines count as those of [`Self::acquire_lock`].
@@ -265,7 +239,7 @@ impl Client {
         filter: &BackendQuery,
         cursor: Option<String>,
     ) -> Result<BackendPage, ClientError> {
-        self.list(["ctrl", "backends"], query(filter.fields(), filter.page_rows, cursor)).await
+        self.fetch(["ctrl", "backends"], query(filter.fields(), filter.page_rows, cursor)).await
     }
 
     /// Streams all backends, page by page.
@@ -294,7 +268,7 @@ impl Client {
         cursor: Option<String>,
     ) -> Result<DronePage, ClientError> {
         let fields = [("cluster", filter.cluster.clone())];
-        self.list(["ctrl", "drones"], query(fields, filter.page_rows, cursor)).await
+        self.fetch(["ctrl", "drones"], query(fields, filter.page_rows, cursor)).await
     }
 
     /// Streams all drones, page by page.
@@ -333,15 +307,8 @@ impl Client {
     /// Streams a backup of the state at one instant, which includes everything acknowledged before. A stream that breaks is not
     /// resumed: the backup is incomplete, readers refuse it, and the caller has to start again.
     pub async fn snapshot(&self) -> Result<SnapshotStream, ClientError> {
-        let mut call = self.get(["ctrl", "snapshot"]);
-        call.stream = true;
-        let reply = self.run(&call).await?;
-        match reply.body {
-            Body::Stream(response) => Ok(SnapshotStream { url: reply.url, response }),
-            Body::Whole(_) => {
-                Err(ClientError::BadResponse { url: reply.url, detail: "is no stream".to_owned() })
-            }
-        }
+        let (url, response) = self.open_stream(self.get(["ctrl", "snapshot"])).await?;
+        Ok(SnapshotStream { url, response })
     }
 
     /// Gets the last `tail` lines of a backend's output and, with `follow`, what comes until the backend has ended.
@@ -349,14 +316,8 @@ impl Client {
         let mut call = self.get(["ctrl", "b", backend, "logs"]);
         call.query = vec![("tail", tail.to_string()), ("follow", follow.to_string())];
         call.accept = Some(OUTPUT_WITH_KEEP_ALIVES);
-        call.stream = true;
-        let reply = self.run(&call).await?;
-        match reply.body {
-            Body::Stream(response) => Ok(OutputStream { url: reply.url, response }),
-            Body::Whole(_) => {
-                Err(ClientError::BadResponse { url: reply.url, detail: "is no stream".to_owned() })
-            }
-        }
+        let (url, response) = self.open_stream(call).await?;
+        Ok(OutputStream { url, response })
     }
 
     /// Adds a member, or changes a member's address. A repeated request changes nothing.
@@ -372,8 +333,7 @@ impl Client {
 
     /// Removes a member forever. A repeated request changes nothing.
     pub async fn remove_member(&self, id: u64) -> Result<MemberChangeResult, ClientError> {
-        let mut call = self.post_without_body(["ctrl", "cluster", "members", &id.to_string()]);
-        call.method = Method::DELETE;
+        let call = self.delete(["ctrl", "cluster", "members", &id.to_string()]);
         self.run(&call).await?.json()
     }
 
@@ -434,8 +394,7 @@ impl Client {
 
     /// Revokes the access token of that name: it is refused from now on, and its sockets are closed.
     pub async fn revoke_access_token(&self, name: &str) -> Result<(), ClientError> {
-        let mut call = self.post_without_body(["ctrl", "tokens"]);
-        call.method = Method::DELETE;
+        let mut call = self.delete(["ctrl", "tokens"]);
         call.query = vec![("name", name.to_owned())];
         self.run(&call).await.map(drop)
     }
@@ -468,14 +427,22 @@ impl Client {
         self.run(&self.post(["ctrl", "key", verb], &body)?).await.map(drop)
     }
 
-    async fn list<T: DeserializeOwned>(
+    pub(crate) async fn fetch<T: DeserializeOwned, const N: usize>(
         &self,
-        path: [&str; 2],
+        path: [&str; N],
         query: Vec<(&'static str, String)>,
     ) -> Result<T, ClientError> {
-        let mut call = self.get(path);
-        call.query = query;
+        let call = Call { query, ..self.get(path) };
         self.run(&call).await?.json()
+    }
+
+    /// Returns the URL of the controller that responds, and its response with the body unread.
+    pub(crate) async fn open_stream(&self, call: Call) -> Result<(String, reqwest::Response), ClientError> {
+        let Reply { url, body } = self.run(&Call { stream: true, ..call }).await?;
+        match body {
+            Body::Stream(response) => Ok((url, response)),
+            Body::Whole(_) => Err(ClientError::BadResponse { url, detail: "is no stream".to_owned() }),
+        }
     }
 
     /// Streams the rows that the pages of a listing have in `field`.
@@ -511,24 +478,20 @@ impl Client {
         Call {
             method: Method::GET,
             path: path.into_iter().map(str::to_owned).collect(),
-            query: Vec::new(),
-            body: None,
-            last_event_id: None,
-            accept: None,
-            changes_state: false,
             is_repeatable: true,
-            idempotency_key: None,
-            claim: None,
-            wait: None,
             request_id: self.options.request_id.clone(),
             attempt_ms: self.options.attempt_ms,
-            stream: false,
+            ..Call::default()
         }
     }
 
     pub(crate) fn post_without_body<'a>(&self, path: impl IntoIterator<Item = &'a str>) -> Call {
         let idempotency_key = self.options.idempotency_key.clone();
         Call { method: Method::POST, changes_state: true, idempotency_key, ..self.get(path) }
+    }
+
+    pub(crate) fn delete<'a>(&self, path: impl IntoIterator<Item = &'a str>) -> Call {
+        Call { method: Method::DELETE, ..self.post_without_body(path) }
     }
 
     pub(crate) fn post<'a>(

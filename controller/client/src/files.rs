@@ -17,8 +17,7 @@ const STORE_ATTEMPT_MS_MIN: u64 = 60_000;
 impl Client {
     /// Gets how far a key's files are saved. If the key has never had files, the request is refused as `NotFound`.
     pub async fn files(&self, name: &str, namespace: &str) -> Result<FilesInfo, ClientError> {
-        let call = Call { query: key_query(name, namespace), ..self.get(["ctrl", "key", "files"]) };
-        self.run(&call).await?.json()
+        self.fetch(["ctrl", "key", "files"], key_query(name, namespace)).await
     }
 
     /// Streams the keys that have files, page by page.

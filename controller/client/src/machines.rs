@@ -9,7 +9,6 @@ use holdfast_api::machines::{
     CertificateRequest, CreateJoinToken, CreatedJoinToken, JoinCheck, JoinChecked, JoinRequest, JoinTerms,
     JoinTokenInfo, JoinTokenList, Joined, MachineInfo, MachineList, MachineStatus, SignedCertificate,
 };
-use reqwest::Method;
 
 impl Client {
     /// Creates a token with which machines can run `holdfast join`.
@@ -27,7 +26,7 @@ impl Client {
 
     /// Revokes a join token. Machines that have joined with it stay.
     pub async fn revoke_join_token(&self, name: &str) -> Result<(), ClientError> {
-        self.delete(["ctrl", "join-tokens", name]).await
+        self.run(&self.delete(["ctrl", "join-tokens", name])).await.map(drop)
     }
 
     /// Lists the machines that have joined.
@@ -37,7 +36,7 @@ impl Client {
 
     /// Removes a machine's controller from the members, and revokes the machine's tokens.
     pub async fn remove_machine(&self, name: &str) -> Result<(), ClientError> {
-        self.delete(["ctrl", "machines", name]).await
+        self.run(&self.delete(["ctrl", "machines", name])).await.map(drop)
     }
 
     #[doc(hidden)]
@@ -78,10 +77,6 @@ impl Client {
 
     #[doc(hidden)]
     pub async fn leave(&self) -> Result<(), ClientError> {
-        self.delete(["machine", "self"]).await
-    }
-
-    async fn delete<'a>(&self, path: impl IntoIterator<Item = &'a str>) -> Result<(), ClientError> {
-        self.run(&Call { method: Method::DELETE, ..self.post_without_body(path) }).await.map(drop)
+        self.run(&self.delete(["machine", "self"])).await.map(drop)
     }
 }

@@ -4,7 +4,7 @@ use crate::client::Client;
 use crate::error::ClientError;
 use crate::policy::backoff_ms;
 use crate::sse::{Event, Parser};
-use crate::transport::{Body, Reply, with_causes};
+use crate::transport::{Call, with_causes};
 use crate::watch::KeyWatch;
 use futures::{Stream, stream};
 use holdfast_api::BackendStatus;
@@ -26,13 +26,9 @@ struct Events {
 }
 
 impl Events {
-    fn new(reply: Reply) -> Result<Self, ClientError> {
-        match reply.body {
-            Body::Stream(response) => Ok(Self { url: reply.url, response, parser: Parser::default() }),
-            Body::Whole(_) => {
-                Err(ClientError::BadResponse { url: reply.url, detail: "is no stream".to_owned() })
-            }
-        }
+    async fn open(client: &Client, call: Call) -> Result<Self, ClientError> {
+        let (url, response) = client.open_stream(call).await?;
+        Ok(Self { url, response, parser: Parser::default() })
     }
 
     /// The next event; `None` once the connection has ended or must be replaced.
@@ -102,7 +98,18 @@ impl Client {
         &self,
         backend: &str,
     ) -> impl Stream<Item = Result<BackendStatusMessage, ClientError>> + Send + use<> {
-        follow(self.clone(), backend.to_owned())
+        let client = self.clone();
+        let backend = backend.to_owned();
+        let follow =
+            Follow { client, backend, last: None, open: None, pauses: Pauses::default(), ended: false };
+        stream::unfold(follow, |mut follow| async move {
+            if follow.ended {
+                return None;
+            }
+            let next = follow.next().await;
+            follow.ended = next.as_ref().map_or(true, |m| m.status == BackendStatus::Terminated);
+            Some((next, follow))
+        })
     }
 
     /// Watches who acquires and who frees which key. Each event comes once and in order, also over changes of the leader.
@@ -116,21 +123,16 @@ impl Client {
         &self,
         watch: KeyWatch,
     ) -> impl Stream<Item = Result<KeyEvent, ClientError>> + Send + use<> {
-        self::watch(self.clone(), watch)
+        let watching = Watching { client: self.clone(), watch, open: None, pauses: Pauses::default() };
+        stream::unfold(watching, |mut watching| async move {
+            let next = watching.next().await;
+            if next.is_err() {
+                // The next call connects again.
+                watching.open = None;
+            }
+            Some((next, watching))
+        })
     }
-}
-
-/// See [`Client::status_stream`].
-fn follow(client: Client, backend: String) -> impl Stream<Item = Result<BackendStatusMessage, ClientError>> {
-    let follow = Follow { client, backend, last: None, open: None, pauses: Pauses::default(), ended: false };
-    stream::unfold(follow, |mut follow| async move {
-        if follow.ended {
-            return None;
-        }
-        let next = follow.next().await;
-        follow.ended = next.as_ref().map_or(true, |m| m.status == BackendStatus::Terminated);
-        Some((next, follow))
-    })
 }
 
 impl Follow {
@@ -138,8 +140,9 @@ impl Follow {
         loop {
             let Some(open) = &mut self.open else {
                 self.pauses.before_connection().await;
-                let reply = self.client.open_status_stream(&self.backend, self.last).await?;
-                self.open = Some(Events::new(reply)?);
+                let mut call = self.client.get(["pub", "b", self.backend.as_str(), "status-stream"]);
+                call.last_event_id = self.last.map(|status| status.as_str().to_owned());
+                self.open = Some(Events::open(&self.client, call).await?);
                 continue;
             };
             let Some(event) = open.next(&self.client).await? else {
@@ -165,25 +168,13 @@ struct Watching {
     pauses: Pauses,
 }
 
-/// See [`Client::watch_keys`].
-fn watch(client: Client, watch: KeyWatch) -> impl Stream<Item = Result<KeyEvent, ClientError>> {
-    let watching = Watching { client, watch, open: None, pauses: Pauses::default() };
-    stream::unfold(watching, |mut watching| async move {
-        let next = watching.next().await;
-        if next.is_err() {
-            // The next call connects again.
-            watching.open = None;
-        }
-        Some((next, watching))
-    })
-}
-
 impl Watching {
     async fn next(&mut self) -> Result<KeyEvent, ClientError> {
         loop {
             let Some(open) = &mut self.open else {
                 self.pauses.before_connection().await;
-                self.open = Some(Events::new(self.client.open_watch(&self.watch).await?)?);
+                let call = Call { query: self.watch.query(), ..self.client.get(["ctrl", "keys", "watch"]) };
+                self.open = Some(Events::open(&self.client, call).await?);
                 continue;
             };
             if let Some(event) = open.next(&self.client).await? {

@@ -59,7 +59,7 @@ impl Client {
 
     /// Withdraws the version on trial, and leaves its backend running. Returns whether there was one.
     pub async fn withdraw_trial(&self, name: &str) -> Result<bool, ClientError> {
-        let call = Call { method: Method::DELETE, ..self.post_without_body(below(name, "trial")?) };
+        let call = self.delete(below(name, "trial")?);
         Ok(self.change_once::<DrainResult>(call).await?.updated)
     }
 
@@ -87,7 +87,7 @@ impl Client {
 
     /// Deletes a template that no kept key names, which ends its key URLs and deletes its alarms. Its backends keep running.
     pub async fn delete_template(&self, name: &str) -> Result<(), ClientError> {
-        let call = Call { method: Method::DELETE, ..self.post_without_body(path(name)?) };
+        let call = self.delete(path(name)?);
         self.change_once::<DrainResult>(call).await.map(drop)
     }
 

@@ -90,7 +90,7 @@ pub(crate) struct Attempts {
 }
 
 /// One request, without the controller that it goes to.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Call {
     pub(crate) method: Method,
     /// Segments of the path, not escaped.
@@ -419,11 +419,8 @@ impl Transport {
                 Err(attempt) => attempt,
             }
         };
-        let attempt = match timeout(Duration::from_millis(limit_ms), exchange).await {
-            Ok(attempt) => attempt,
-            Err(_) => Attempt::Lost(format!("no response within {limit_ms} ms")),
-        };
-        (attempt, leader)
+        let ended = timeout(Duration::from_millis(limit_ms), exchange).await;
+        (ended.unwrap_or_else(|_| Attempt::Lost(format!("no response within {limit_ms} ms"))), leader)
     }
 
     /// Requests the list of members in the background if `version` is newer than the known one.
@@ -465,12 +462,10 @@ impl Transport {
 
     fn request(&self, call: &Call, url: &str) -> Result<reqwest::Request, String> {
         let mut full = Url::parse(url).map_err(|error| error.to_string())?;
-        match full.path_segments_mut() {
-            Ok(mut segments) => {
-                segments.pop_if_empty().extend(&call.path);
-            }
-            Err(()) => return Err("the URL cannot have a path".to_owned()),
-        }
+        full.path_segments_mut()
+            .map_err(|()| "the URL cannot have a path")?
+            .pop_if_empty()
+            .extend(&call.path);
         if !call.query.is_empty() {
             full.query_pairs_mut().extend_pairs(&call.query);
         }
@@ -478,23 +473,18 @@ impl Transport {
         if let Some(body) = &call.body {
             request = request.header(CONTENT_TYPE, "application/json").body(body.clone());
         }
-        if let Some(key) = &call.idempotency_key {
-            request = request.header(IDEMPOTENCY_HEADER, key);
-        }
-        if let Some(claim) = &call.claim {
-            request = request.header(CLAIM_HEADER, claim);
-        }
-        if let Some(wait) = call.wait {
-            request = request.header(WAITED_HEADER, wait.waited_ms());
-        }
-        if let Some(id) = &call.request_id {
-            request = request.header(REQUEST_ID_HEADER, id);
-        }
-        if let Some(media_type) = call.accept {
-            request = request.header("accept", media_type);
-        }
-        if let Some(id) = &call.last_event_id {
-            request = request.header("last-event-id", id);
+        let waited_ms = call.wait.map(|wait| wait.waited_ms().to_string());
+        for (name, value) in [
+            (IDEMPOTENCY_HEADER, call.idempotency_key.as_deref()),
+            (CLAIM_HEADER, call.claim.as_deref()),
+            (WAITED_HEADER, waited_ms.as_deref()),
+            (REQUEST_ID_HEADER, call.request_id.as_deref()),
+            ("accept", call.accept),
+            ("last-event-id", call.last_event_id.as_deref()),
+        ] {
+            if let Some(value) = value {
+                request = request.header(name, value);
+            }
         }
         request.build().map_err(|error| with_causes(&error))
     }
@@ -529,18 +519,13 @@ async fn read(response: Response, stream: bool) -> Result<Body, Attempt> {
 
 async fn read_bounded(mut response: Response) -> Result<Bytes, Attempt> {
     let mut body = BytesMut::new();
-    loop {
-        match response.chunk().await {
-            Ok(None) => return Ok(body.freeze()),
-            Ok(Some(chunk)) if body.len() + chunk.len() > RESPONSE_BYTES_MAX => {
-                return Err(Attempt::Garbled(format!(
-                    "the answer is longer than {RESPONSE_BYTES_MAX} bytes"
-                )));
-            }
-            Ok(Some(chunk)) => body.extend_from_slice(&chunk),
-            Err(error) => return Err(Attempt::Lost(with_causes(&error))),
+    while let Some(chunk) = response.chunk().await.map_err(|error| Attempt::Lost(with_causes(&error)))? {
+        if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
+            return Err(Attempt::Garbled(format!("the answer is longer than {RESPONSE_BYTES_MAX} bytes")));
         }
+        body.extend_from_slice(&chunk);
     }
+    Ok(body.freeze())
 }
 
 fn member_urls(info: &ClusterInfo) -> Vec<String> {

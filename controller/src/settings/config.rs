@@ -207,19 +207,15 @@ pub enum Access {
     },
 }
 
-/// What `--forward-auth` takes.
-const FORWARD_AUTH_FORM: &str = "must be http(s)://HOST:PORT/PATH";
-
 fn forward_url(text: &str) -> Result<Url, FieldError> {
     // Without the value: it may hold a secret.
     let wrong = |problem| Err(FieldError::new("forward-auth", problem));
-    match Url::parse(text) {
-        Ok(url) if !matches!(url.scheme(), "http" | "https") || !url.has_host() => wrong(FORWARD_AUTH_FORM),
-        Ok(url) if !url.username().is_empty() || url.password().is_some() => wrong(
+    match Url::parse(text).ok().filter(|url| matches!(url.scheme(), "http" | "https") && url.has_host()) {
+        Some(url) if !url.username().is_empty() || url.password().is_some() => wrong(
             "must not include a user name: the service receives the Authorization header of each request",
         ),
-        Ok(url) => Ok(url),
-        Err(_) => wrong(FORWARD_AUTH_FORM),
+        Some(url) => Ok(url),
+        None => wrong("must be http(s)://HOST:PORT/PATH"),
     }
 }
 

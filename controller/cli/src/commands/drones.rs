@@ -232,10 +232,6 @@ fn left(backends: u64, unsaved: u64) -> String {
     }
 }
 
-fn unknown(name: &str) -> CliError {
-    CliError::Failed(format!("there is no drone {name}; `holdfast drones list` shows them"))
-}
-
 /// The cluster that was given, or else the one cluster that has a drone of that name.
 async fn cluster_of(client: &Client, name: &str, given: Option<String>) -> Result<String, CliError> {
     match given {
@@ -256,7 +252,8 @@ async fn find(client: &Client, name: &str, cluster: Option<String>) -> Result<Dr
             "several clusters have a drone {name}; choose one with --cluster: {clusters}"
         )));
     }
-    found.into_iter().next().ok_or_else(|| unknown(name))
+    let unknown = format!("there is no drone {name}; `holdfast drones list` shows them");
+    found.into_iter().next().ok_or(CliError::Failed(unknown))
 }
 
 fn state(drone: &DroneInfo) -> &str {

@@ -5,7 +5,7 @@ use crate::commands::run::signals::{catch_forwarded, die_of};
 use crate::common::format::{duration, key};
 use crate::common::{ANY_MS, CliError, Out};
 use clap::{Args, Subcommand};
-use holdfast_api::lock::{AcquireLock, HeldLock, LockLease};
+use holdfast_api::lock::{AcquireLock, HeldLock};
 use holdfast_client::Client;
 use holdfast_settings::duration_ms;
 use nix::unistd::getppid;
@@ -97,12 +97,9 @@ pub(crate) async fn run(client: &Client, command: LockCommand, out: &Out) -> Res
             return acquire(client, request, out).await;
         }
         LockCommand::Renew(HeldArgs { name, namespace, token }) => {
-            let text = |lease: &LockLease| {
-                format!("{} is held for another {}", key(&namespace, &name), duration(lease.soft_in_ms))
-            };
-            let held = HeldLock { name: name.clone(), namespace: namespace.clone(), token };
-            let lease = client.renew_lock(&held).await?;
-            out.result(&lease, &text(&lease))
+            let named = key(&namespace, &name);
+            let lease = client.renew_lock(&HeldLock { name, namespace, token }).await?;
+            out.result(&lease, &format!("{named} is held for another {}", duration(lease.soft_in_ms)))
         }
         LockCommand::Release(HeldArgs { name, namespace, token }) => {
             let text = key(&namespace, &name);

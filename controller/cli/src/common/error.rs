@@ -62,20 +62,17 @@ impl CliError {
                 let next = next_step(error).map(|next| format!("\n{next}")).unwrap_or_default();
                 writeln!(stderr, "holdfast: {} ({:?}){next}", clean(&error.message), error.kind)
             }
-            Self::Client(ClientError::Unreachable { .. })
-                if std::fs::File::open(MACHINE_CONFIG)
-                    .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) =>
-            {
-                writeln!(
-                    stderr,
-                    "holdfast: {self}; this machine's cluster is named in {MACHINE_CONFIG}, which only root can read"
-                )
-            }
             Self::Client(ClientError::Unreachable { .. }) => {
-                writeln!(
-                    stderr,
-                    "holdfast: {self}; use --controller to name others, or `holdfast dev` to start a local cluster"
-                )
+                let next = match std::fs::File::open(MACHINE_CONFIG) {
+                    Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                        format!(
+                            "this machine's cluster is named in {MACHINE_CONFIG}, which only root can read"
+                        )
+                    }
+                    _ => "use --controller to name others, or `holdfast dev` to start a local cluster"
+                        .to_owned(),
+                };
+                writeln!(stderr, "holdfast: {self}; {next}")
             }
             error => writeln!(stderr, "holdfast: {error}"),
         };

@@ -66,7 +66,6 @@ pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
-/// `yes` or `no`.
 pub(crate) fn yes_no(truth: bool) -> String {
     if truth { "yes" } else { "no" }.to_owned()
 }

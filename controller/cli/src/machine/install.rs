@@ -64,9 +64,9 @@ pub(crate) async fn start(
         let problem = info.drone_problem.as_deref().map(clean);
         match info.drone_state.as_deref() {
             Some("ready") => {
-                problem
-                    .into_iter()
-                    .for_each(|problem| out.note(&format!("warning: the drone is ready, but {problem}")));
+                if let Some(problem) = problem {
+                    out.note(&format!("warning: the drone is ready, but {problem}"));
+                }
                 break;
             }
             state if Instant::now() >= until => {

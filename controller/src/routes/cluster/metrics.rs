@@ -18,8 +18,7 @@ use holdfast_api::ApiErrorKind;
 use holdfast_api::health::Health;
 use holdfast_api::schemas::of_type;
 use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::records::TemplateCounts;
-use holdfast_core::records::{AlarmCounts, DroneRecord, FilesStoreRecord};
+use holdfast_core::records::{AlarmCounts, DroneRecord, FilesStoreRecord, TemplateCounts};
 use holdfast_core::view::{Demand, View};
 use holdfast_raft_store::{ChecksumState, MemberStatus, NoLeader, StoreMetrics};
 use prometheus_client::encoding::{EncodeGaugeValue, prometheus_text};
@@ -69,10 +68,22 @@ impl Scrape {
         self.0.register(name, help, family);
     }
 
+    /// As [`Self::gauges`], with a single label.
+    fn gauges_by<L: ToString, N: TryInto<i64>>(
+        &mut self,
+        label: &'static str,
+        name: &str,
+        help: &str,
+        samples: impl IntoIterator<Item = (L, N)>,
+    ) {
+        let sample =
+            |(of, value): (L, N)| (vec![(label, of.to_string())], value.try_into().unwrap_or(i64::MAX));
+        self.gauges(name, help, samples.into_iter().map(sample));
+    }
+
     /// Whether something is so, and why.
     pub fn reason(&mut self, name: &str, help: &str, reason: Option<&str>) {
-        let labels = vec![("reason", reason.unwrap_or_default().to_owned())];
-        self.gauges(name, help, [(labels, i64::from(reason.is_some()))]);
+        self.gauges_by("reason", name, help, [(reason.unwrap_or_default(), reason.is_some())]);
     }
 
     fn counter(&mut self, name: &str, help: &str, value: u64) {
@@ -107,12 +118,9 @@ fn store(scrape: &mut Scrape, of: StoreMetrics) {
     scrape.reason("failed", "Whether this replica has failed for good, and why", of.failed.as_deref());
     let help = "Whether this replica must not lead because of its disk, and why";
     scrape.reason("unfit_to_lead", help, of.unfit);
-    scrape.gauges(
-        "checksum_agreement",
-        "How the replicas' checksums compare here: 1 for the state that holds",
-        ChecksumState::ALL
-            .map(|state| (vec![("state", state.name().to_owned())], i64::from(of.checksums.state == state))),
-    );
+    let states = ChecksumState::ALL.map(|state| (state.name(), of.checksums.state == state));
+    let help = "How the replicas' checksums compare here: 1 for the state that holds";
+    scrape.gauges_by("state", "checksum_agreement", help, states);
     scrape.gauge("checksum_compared_index", "Log index at which that was found", of.checksums.index);
     scrape.gauge(
         "checksum_differing_members",
@@ -153,15 +161,9 @@ fn store(scrape: &mut Scrape, of: StoreMetrics) {
 /// What this replica knows of the members.
 fn members(scrape: &mut Scrape, last_log: u64, members: &[MemberStatus]) {
     let id = |member: &MemberStatus| ("member", member.id.to_string());
-    let lag = |member: &MemberStatus| {
-        let lag = last_log.saturating_sub(member.last_log?);
-        Some((vec![id(member)], i64::try_from(lag).unwrap_or(i64::MAX)))
-    };
-    scrape.gauges(
-        "member_lag_entries",
-        "Log entries that a member lacks. Only the leader knows that of others",
-        members.iter().filter_map(lag),
-    );
+    let lag = |member: &MemberStatus| Some((member.id, last_log.saturating_sub(member.last_log?)));
+    let help = "Log entries that a member lacks. Only the leader knows that of others";
+    scrape.gauges_by("member", "member_lag_entries", help, members.iter().filter_map(lag));
     let problem = |member: &MemberStatus| {
         let reason = member.problem.clone().unwrap_or_default();
         (vec![id(member), ("reason", reason)], i64::from(member.problem.is_some()))
@@ -183,11 +185,8 @@ fn members(scrape: &mut Scrape, last_log: u64, members: &[MemberStatus]) {
 
 /// Each cause is shown, so that a query sees zeros.
 fn no_leader(scrape: &mut Scrape, cause: Option<&str>) {
-    scrape.gauges(
-        "no_leader",
-        "Why this replica knows no usable leader: 1 for the cause that holds",
-        NoLeader::CAUSES.map(|each| (vec![("cause", each.to_owned())], i64::from(cause == Some(each)))),
-    );
+    let help = "Why this replica knows no usable leader: 1 for the cause that holds";
+    scrape.gauges_by("cause", "no_leader", help, NoLeader::CAUSES.map(|each| (each, cause == Some(each))));
 }
 
 /// Each kind is shown, so that a query sees zeros.
@@ -195,11 +194,8 @@ fn verdict(scrape: &mut Scrape, health: &Health) {
     let help = "Whether this controller finds none of the problems that `holdfast cluster status` reports";
     scrape.gauge("healthy", help, u32::from(health.healthy));
     let is_found = |kind| health.problems.iter().any(|problem| problem.known_kind() == Some(kind));
-    scrape.gauges(
-        "health_problem",
-        "Whether this controller finds a problem of this kind",
-        PROBLEM_KINDS.map(|kind| (vec![("kind", kind.to_string())], i64::from(is_found(kind)))),
-    );
+    let help = "Whether this controller finds a problem of this kind";
+    scrape.gauges_by("kind", "health_problem", help, PROBLEM_KINDS.map(|kind| (kind, is_found(kind))));
 }
 
 /// Counts the backends of a drone whose keys were due for renewal while it was silent, each by its own timeline.
@@ -310,11 +306,9 @@ impl StateCounts {
         );
         let help = "How often a key has gone on from its last save, without a lost drone's changes";
         scrape.counter("files_resumed", help, sum(|it| it.losses));
-        let drones = DRONE_STATES.map(|state| {
-            let count = self.drones.get(state).copied().unwrap_or(0);
-            (vec![("state", state.to_owned())], count)
-        });
-        scrape.gauges("drones", "Drones that have backends or were heard from within ten minutes", drones);
+        let drones = DRONE_STATES.map(|state| (state, self.drones.get(state).copied().unwrap_or(0)));
+        let help = "Drones that have backends or were heard from within ten minutes";
+        scrape.gauges_by("state", "drones", help, drones);
         scrape.gauges(
             "drone_heartbeat_age_seconds",
             "Time since the last sign of life of a drone; the fifty most silent ones",
@@ -350,11 +344,8 @@ async fn state_counts(app: &App) -> Option<StateCounts> {
 
 fn clocks(scrape: &mut Scrape, app: &App) {
     let (worst, faults) = app.clocks.worst();
-    scrape.gauges(
-        "drone_clock_rate_error_ppm",
-        "Millionths by which a drone's clock runs faster than this controller's; the worst ones",
-        worst.into_iter().map(|(drone, ppm)| (vec![("drone", drone)], ppm)),
-    );
+    let help = "Millionths by which a drone's clock runs faster than this controller's; the worst ones";
+    scrape.gauges_by("drone", "drone_clock_rate_error_ppm", help, worst);
     scrape.counter(
         "drone_clock_faults",
         "How often a drone's clock was found to run at a rate that leases don't allow for",
@@ -399,19 +390,10 @@ async fn metrics(State(app): State<App>) -> Scrape {
         &open.proxy_sockets,
         &open.dns_sockets,
     ];
-    scrape.gauges(
-        "open_requests",
-        "Open requests and sockets, of each kind that has a bound",
-        kinds
-            .map(Slots::taken)
-            .map(|(kind, count)| (vec![("kind", kind.to_owned())], i64::try_from(count).unwrap_or(i64::MAX))),
-    );
-    let ends = |(file, at_s): (String, u64)| (vec![("file", file)], i64::try_from(at_s).unwrap_or(i64::MAX));
-    scrape.gauges(
-        "certificate_expiry_timestamp_seconds",
-        "When the certificate in a file expires, in seconds since 1970",
-        app.settings.tls.expiries().into_iter().map(ends),
-    );
+    let help = "Open requests and sockets, of each kind that has a bound";
+    scrape.gauges_by("kind", "open_requests", help, kinds.map(Slots::taken));
+    let help = "When the certificate in a file expires, in seconds since 1970";
+    scrape.gauges_by("file", "certificate_expiry_timestamp_seconds", help, app.settings.tls.expiries());
     scrape
 }
 

@@ -33,7 +33,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::ParseError;
-use tracing_subscriber::fmt::MakeWriter;
 
 /// Most bytes of lines that wait for the writer.
 const BUFFER_BYTES_MAX: usize = 1024 * 1024;
@@ -183,14 +182,6 @@ impl Write for Stderr {
     }
 }
 
-impl<'a> MakeWriter<'a> for Stderr {
-    type Writer = Self;
-
-    fn make_writer(&'a self) -> Self::Writer {
-        Self
-    }
-}
-
 /// What to log: a level, or a filter in the form of `RUST_LOG`, such as `info,openraft=error`.
 #[derive(Debug, Clone)]
 pub struct Filter(String);
@@ -226,7 +217,7 @@ pub fn start(filter: &Filter, format: Format) {
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter.directives())
         .with_ansi(format::has_colours(io::stderr().is_terminal(), |name| std::env::var_os(name)))
-        .with_writer(Stderr)
+        .with_writer(|| Stderr)
         // The subscriber would report its own errors with `eprintln!`, which can panic.
         .log_internal_errors(false);
     // It fails only if there is a log already.

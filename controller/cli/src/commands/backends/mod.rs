@@ -68,7 +68,8 @@ pub(crate) async fn run(client: &Client, command: BackendsCommand, out: &Out) ->
             listing::print(&backends, out, "no backends", |backend| row(backend, now))
         }
         BackendsCommand::Show { id } => {
-            let info = find(client, &id).await?;
+            let missing = format!("there is no backend {}; `holdfast backends list` shows them", clean(&id));
+            let info = client.get_backend(&id).await?.ok_or(CliError::Failed(missing))?;
             out.result(&info, &shown(&info, &Clock::read(client, out).await.unwrap_or_default()))
         }
         BackendsCommand::Logs(args) => logs::run(client, args, out).await,
@@ -79,12 +80,6 @@ pub(crate) async fn run(client: &Client, command: BackendsCommand, out: &Out) ->
             out.result(&json!({ "id": id, "kind": kind }), &format!("{id} {text}"))
         }
     }
-}
-
-async fn find(client: &Client, id: &str) -> Result<BackendInfo, CliError> {
-    client.get_backend(id).await?.ok_or_else(|| {
-        CliError::Failed(format!("there is no backend {}; `holdfast backends list` shows them", clean(id)))
-    })
 }
 
 fn row(backend: &BackendInfo, now: Option<u64>) -> Vec<Cell> {

@@ -234,13 +234,8 @@ async fn follow(
 /// The status, with its cause in parentheses, and what the drone says of it.
 fn described(message: &BackendStatusMessage) -> String {
     let mut text = message.status.to_string();
-    let mut causes = Vec::new();
-    if let Some(kind) = message.termination_kind {
-        causes.push(word(&kind));
-    }
-    if let Some(reason) = message.termination_reason {
-        causes.push(word(&reason));
-    }
+    let mut causes = Vec::from_iter(message.termination_kind.map(|kind| word(&kind)));
+    causes.extend(message.termination_reason.map(|reason| word(&reason)));
     causes.extend(exit(message.exit_code.filter(|code| *code != 0), message.signal));
     if !causes.is_empty() {
         text.push_str(&format!(" ({})", causes.join(", ")));

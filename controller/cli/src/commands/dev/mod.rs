@@ -18,7 +18,7 @@ use clap::Args;
 use futures::TryStreamExt;
 use futures::future::join_all;
 use holdfast_api::{ApiErrorKind, LeaseConfig};
-use holdfast_client::{Client, ClientError, DroneFilter, RequestOptions};
+use holdfast_client::{Client, DroneFilter, RequestOptions};
 use holdfast_settings::{duration_ms, number};
 use nix::sys::signal::Signal;
 use plan::Plan;
@@ -114,14 +114,6 @@ impl DataDir {
     }
 }
 
-/// The processes that were started.
-#[derive(Default)]
-struct Cluster {
-    /// Controllers first, the proxy last.
-    children: Vec<Running>,
-    controllers: usize,
-}
-
 pub(crate) async fn run(args: DevArgs, out: &Out) -> Result<(), CliError> {
     // Checks the flags before a directory is made.
     Plan::new(&args, Path::new("/"))?;
@@ -139,9 +131,10 @@ pub(crate) async fn run(args: DevArgs, out: &Out) -> Result<(), CliError> {
     }
     let mut signals =
         Signals::catch([SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()])?;
-    let mut cluster = Cluster::default();
-    let lived = live(&plan, &programs, &dir, &mut cluster, &mut signals, out).await;
-    end(&mut cluster, &mut signals, out).await;
+    // Controllers first, the proxy last.
+    let mut children = Vec::new();
+    let lived = live(&plan, &programs, &dir, &mut children, &mut signals, out).await;
+    end(&plan, &mut children, &mut signals, out).await;
     let removed = dir.remove();
     lived.and(removed)
 }
@@ -158,7 +151,7 @@ async fn live(
     plan: &Plan,
     programs: &Programs,
     dir: &DataDir,
-    cluster: &mut Cluster,
+    children: &mut Vec<Running>,
     signals: &mut Signals,
     out: &Out,
 ) -> Result<(), CliError> {
@@ -170,10 +163,8 @@ async fn live(
         ..RequestOptions::default()
     });
     for controller in &plan.controllers {
-        cluster.children.push(start(&programs.controller, &controller.process, CONTROLLER_ORPHANED)?);
-        cluster.controllers += 1;
+        children.push(start(&programs.controller, &controller.process, CONTROLLER_ORPHANED)?);
     }
-    let children = &mut cluster.children;
     if !get_ready("the cluster", formed(&client, plan), children, signals).await? {
         return Ok(());
     }
@@ -243,9 +234,7 @@ async fn formed(client: &Client, plan: &Plan) {
     loop {
         match client.init_cluster_at(&first.url, &init).await {
             Ok(_) => return,
-            Err(ClientError::Refused(refusal, _)) if refusal.kind == ApiErrorKind::AlreadyInitialised => {
-                return;
-            }
+            Err(error) if error.kind() == Some(ApiErrorKind::AlreadyInitialised) => return,
             Err(error) => tracing::debug!(%error, "the cluster is not formed yet"),
         }
         sleep(READY_POLL).await;
@@ -303,12 +292,12 @@ async fn watch(children: &mut [Running], signals: &mut Signals, out: &Out) -> Re
 
 /// Ends the drones and the proxy first, so that drones can still report the end of their backends. A further signal
 /// shortens the wait.
-async fn end(cluster: &mut Cluster, signals: &mut Signals, out: &Out) {
-    if any_alive(&cluster.children) {
+async fn end(plan: &Plan, children: &mut [Running], signals: &mut Signals, out: &Out) {
+    if any_alive(children) {
         out.note("stopping all processes (Ctrl-C again to force)");
     }
-    let at = cluster.controllers.min(cluster.children.len());
-    let (controllers, others) = cluster.children.split_at_mut(at);
+    let at = plan.controllers.len().min(children.len());
+    let (controllers, others) = children.split_at_mut(at);
     stop(others, DRONE_PATIENCE, signals.next()).await;
     stop(controllers, CONTROLLER_PATIENCE, signals.next()).await;
 }

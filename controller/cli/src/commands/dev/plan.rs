@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 /// Distance from a controller's HTTP port to its peer port.
 const PEER_PORT_OFFSET: u16 = 100;
 
-/// One process to start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Process {
     /// Its name in messages.
@@ -19,7 +18,6 @@ pub(crate) struct Process {
     pub(crate) log: PathBuf,
 }
 
-/// One controller to start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Controller {
     pub(crate) id: u16,
@@ -29,14 +27,12 @@ pub(crate) struct Controller {
     pub(crate) process: Process,
 }
 
-/// One drone to start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Drone {
     pub(crate) name: String,
     pub(crate) process: Process,
 }
 
-/// The proxy to start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Proxy {
     pub(crate) url: String,
@@ -76,56 +72,50 @@ impl Plan {
         let cluster = format!("localhost:{}", args.base_port);
         let proxy_listen = address(0)?;
         let path = |name: &str| dir.join(name).display().to_string();
-        let mut addresses = Vec::new();
+        let mut controllers = Vec::new();
         for id in 1..=args.controllers {
-            addresses.push((id, address(id)?, address(PEER_PORT_OFFSET + id)?));
+            let listen = address(id)?;
+            let peer_listen = address(PEER_PORT_OFFSET + id)?;
+            let name = format!("controller-{id}");
+            let url = format!("http://{listen}");
+            let flags = vec![
+                ("--data-dir", path(&name)),
+                ("--listen", listen.to_string()),
+                ("--peer-listen", peer_listen.to_string()),
+                ("--advertise-url", url.clone()),
+                ("--default-cluster", cluster.clone()),
+                ("--default-key-domain", format!("keys.{cluster}")),
+                // Only this machine reaches it.
+                ("--auth", "none".to_owned()),
+            ];
+            let log = dir.join(format!("{name}.log"));
+            let process = Process { label: format!("controller {id}"), args: words(flags), log };
+            controllers.push(Controller { id, url, listen, peer_listen, process });
         }
-        let controllers: Vec<Controller> = addresses
-            .into_iter()
-            .map(|(id, listen, peer_listen)| {
-                let name = format!("controller-{id}");
-                let url = format!("http://{listen}");
-                let flags = vec![
-                    ("--data-dir", path(&name)),
-                    ("--listen", listen.to_string()),
-                    ("--peer-listen", peer_listen.to_string()),
-                    ("--advertise-url", url.clone()),
-                    ("--default-cluster", cluster.clone()),
-                    ("--default-key-domain", format!("keys.{cluster}")),
-                    // Only this machine reaches it.
-                    ("--auth", "none".to_owned()),
-                ];
-                let log = dir.join(format!("{name}.log"));
-                let process = Process { label: format!("controller {id}"), args: words(flags), log };
-                Controller { id, url, listen, peer_listen, process }
-            })
-            .collect();
         let urls = controllers.iter().map(|c| c.url.as_str()).collect::<Vec<_>>().join(",");
         let mount_base = dir.join("mounts");
         let store_dir = dir.join("files-store");
         let store_url = file_url(&store_dir);
-        let drones = (1..=args.drones)
-            .zip('a'..='z')
-            .map(|(number, letter)| {
-                let name = format!("dr-{letter}");
-                let directory = format!("drone-{number}");
-                let flags = vec![
-                    ("--name", name.clone()),
-                    ("--controller", urls.clone()),
-                    ("--cluster", cluster.clone()),
-                    ("--data-dir", path(&directory)),
-                    ("--mount-base", mount_base.display().to_string()),
-                    ("--files-store", store_url.clone()),
-                    ("--runtime", "process".to_owned()),
-                    ("--ip", Ipv4Addr::LOCALHOST.to_string()),
-                    // It starts without root too.
-                    ("--shared-user", "true".to_owned()),
-                ];
-                let log = dir.join(format!("{directory}.log"));
-                let process = Process { label: format!("drone {name}"), args: words(flags), log };
-                Drone { name, process }
-            })
-            .collect();
+        let mut drones = Vec::new();
+        for (number, letter) in (1..=args.drones).zip('a'..='z') {
+            let name = format!("dr-{letter}");
+            let directory = format!("drone-{number}");
+            let flags = vec![
+                ("--name", name.clone()),
+                ("--controller", urls.clone()),
+                ("--cluster", cluster.clone()),
+                ("--data-dir", path(&directory)),
+                ("--mount-base", mount_base.display().to_string()),
+                ("--files-store", store_url.clone()),
+                ("--runtime", "process".to_owned()),
+                ("--ip", Ipv4Addr::LOCALHOST.to_string()),
+                // It starts without root too.
+                ("--shared-user", "true".to_owned()),
+            ];
+            let log = dir.join(format!("{directory}.log"));
+            let process = Process { label: format!("drone {name}"), args: words(flags), log };
+            drones.push(Drone { name, process });
+        }
         let flags = vec![
             ("--controller", urls),
             ("--cluster", cluster.clone()),
@@ -146,7 +136,6 @@ impl Plan {
         init
     }
 
-    /// The controllers' URLs.
     pub(crate) fn urls(&self) -> Vec<String> {
         self.controllers.iter().map(|controller| controller.url.clone()).collect()
     }

@@ -4,7 +4,6 @@ use super::children::Running;
 use super::plan::Plan;
 use crate::common::format::{count, duration, shell_word};
 use serde_json::{Value, json};
-use std::ffi::OsStr;
 use std::path::Path;
 
 pub(crate) struct Summary<'a> {
@@ -102,5 +101,5 @@ fn sample_backend() -> &'static str {
 
 fn on_path(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(AsRef::<OsStr>::as_ref(&path)).any(|dir| dir.join(program).is_file())
+    std::env::split_paths(&path).any(|dir| dir.join(program).is_file())
 }

@@ -14,8 +14,7 @@ use args::KeysCommand;
 use futures::StreamExt;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{BackendInfo, KeyInfo, KeyStatus};
-use holdfast_api::templates::TemplateConfig;
-use holdfast_api::templates::{KeepKey, RevokeKeyTokens};
+use holdfast_api::templates::{KeepKey, RevokeKeyTokens, TemplateConfig};
 use holdfast_api::watch::KeyEvent;
 use holdfast_client::{Client, KeyFilter, KeyWatch};
 use serde_json::json;
@@ -172,7 +171,7 @@ fn row(info: &KeyInfo) -> Vec<Cell> {
         Cell::Maybe("NAMESPACE", info.namespace.clone()),
         Cell::Left("NAME", info.name.clone()),
         Cell::Maybe("TAG", info.tag.clone()),
-        Cell::Left("BACKEND", holder(info)),
+        Cell::Left("BACKEND", info.holder.as_ref().unwrap_or(&info.backend).clone()),
         Cell::Left("DRONE", info.drone.clone()),
         Cell::Right("TOKEN", info.token.to_string()),
         Cell::Left("RENEWS", yes_no(info.allow_renew)),
@@ -180,11 +179,6 @@ fn row(info: &KeyInfo) -> Vec<Cell> {
         Cell::Maybe("TTL", info.ttl_ms.map(duration).unwrap_or_default()),
         Cell::Maybe("TEMPLATE", started_from(info.template.as_deref(), info.template_version)),
     ]
-}
-
-/// The backend's id, or what the program calls itself.
-fn holder(info: &KeyInfo) -> String {
-    info.holder.clone().unwrap_or_else(|| info.backend.clone())
 }
 
 async fn watch(client: &Client, what: KeyWatch, out: &Out) -> Result<(), CliError> {

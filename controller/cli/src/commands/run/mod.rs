@@ -227,7 +227,6 @@ pub(crate) fn holder(process: Pid) -> String {
     format!("{}:{process}", host.as_deref().unwrap_or("unknown"))
 }
 
-/// Acquires the key.
 async fn acquire(client: &Client, args: &RunArgs) -> Result<Lease, ClientError> {
     let request = AcquireLock {
         name: args.name.clone(),
