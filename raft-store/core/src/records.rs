@@ -570,6 +570,7 @@ pub struct ActionRecord {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[expect(clippy::large_enum_variant, reason = "most actions are spawns, and few are decoded at a time")]
 pub enum PendingAction {
     /// Start the backend.
     Spawn {
