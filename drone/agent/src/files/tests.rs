@@ -9,12 +9,14 @@ use std::time::{Duration, Instant};
 
 const TOKEN: u64 = 5;
 
+type MakeFailure = fn() -> Failure;
+
 /// A drone with one key, and the log. It records the names of the effects.
 struct Bench {
     copy: KeyCopy,
     record: FilesRecord,
     /// Effects whose names begin with this fail.
-    failing: Option<(&'static str, fn() -> Failure)>,
+    failing: Option<(&'static str, MakeFailure)>,
     trace: Vec<String>,
 }
 
