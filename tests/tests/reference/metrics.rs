@@ -61,10 +61,12 @@ fn registered_names(program: &Program) -> BTreeSet<String> {
         if !source.contains("Registry") && !source.contains("Scrape") {
             continue;
         }
-        for call in [".register(", ".gauge(", ".gauges(", ".counter(", ".reason("] {
+        for call in [".register(", ".gauge(", ".gauges(", ".gauges_by(", ".counter(", ".reason("] {
             let arguments = source.split(call).skip(1);
+            // There the name follows the label.
+            let skipped = if call == ".gauges_by(" { 2 } else { 0 };
             let literals =
-                arguments.filter_map(|rest| rest.trim_start().strip_prefix('"')?.split('"').next());
+                arguments.filter_map(|rest| rest.trim_start().strip_prefix('"')?.split('"').nth(skipped));
             names.extend(literals.map(|name| format!("{}_{name}", program.prefix)));
         }
     }
