@@ -104,6 +104,30 @@ bugs! {
     CaptureWithoutStop,
     /// A save of an earlier token is committed and becomes the head.
     CommitIgnoresToken,
+    /// Under `always`, the proxy passes the bytes of an upgraded connection on without waiting for a save.
+    TunnelDoesNotWait,
+
+    // Finding changed files.
+    /// Opening a watched file does not make it a candidate.
+    OpenIsNoEvent,
+    /// A file that is open for writing is left to its watch.
+    WatchWithoutLease,
+    /// The stamp of a file that may be mapped is trusted although its dirty pages were not written back.
+    TrustWithoutWriteback,
+    /// A stamp is trusted although it is less than a tick old.
+    TrustFreshStamp,
+    /// The stamp of a file is trusted although a direct write may be in flight.
+    TrustDuringDirectIo,
+    /// A stamp lacks the change time, so a write whose modification time is set back goes unnoticed.
+    StampWithoutCtime,
+    /// An overflow of the queue of events is ignored.
+    OverflowIsIgnored,
+    /// An inode for which no watch is left counts as watched.
+    FailedWatchCounts,
+    /// A capture relies on the events that it has read before the stop.
+    NoDrainInStop,
+    /// The patterns of `exclude` are not applied again below a directory that was renamed.
+    RenameKeepsExclusions,
 
     // Alarms.
     /// A backend that has lost its key can still change the key's alarm.

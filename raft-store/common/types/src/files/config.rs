@@ -35,6 +35,8 @@ pub enum SaveMode {
     Response,
     /// Responses do not wait.
     Interval,
+    /// The proxy holds every byte for a client, also of reads, streams and WebSockets, until the files are saved.
+    Always,
 }
 
 /// Gives a key a directory that follows it from drone to drone.

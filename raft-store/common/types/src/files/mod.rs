@@ -18,5 +18,5 @@ pub use config::{EVERY_SECONDS_MAX, FilesConfig, OnLoss, SaveMode};
 pub use error::FilesError;
 pub use note::{CopyVerdict, Here, Note};
 pub use record::{Collection, FilesRecord, Home, HomeState, Loss, SaveProblem, SaveProblemKind, StartScope};
-pub use save::{Generation, Save, SaveId, SaveKind};
+pub use save::{Generation, Save, SaveFormat, SaveId, SaveKind};
 pub use writes::Writes;

@@ -73,6 +73,18 @@ impl From<SaveId> for String {
     }
 }
 
+/// The layout of a save in the store. `docs/internals/files-format.md` describes both.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
+)]
+pub enum SaveFormat {
+    /// Every release with files reads it. Each save has the whole listing.
+    #[default]
+    V1,
+    /// The listing is a tree of pages that saves share, and data may be compressed. It needs format level 4.
+    V2,
+}
+
 /// Why a save was made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode, ToSchema)]
 #[serde(rename_all = "lowercase")]
