@@ -28,7 +28,7 @@
 //!    connections, held requests and known routes have bounds, and one key cannot exhaust them (see `routing::slots`).
 //! 4. Open connections do not depend on the controllers: they outlast the loss of any of them, and of all.
 //! 5. If a route asks for it, each byte of the response to a write waits for a save of the backend's files that began after the byte
-//!    arrived (see `saves`). Such responses are the exception to 4.
+//!    arrived (see `saves`). Under `save: always` so does every other byte from the backend. These connections are the exception to 4.
 
 mod backend;
 mod closing;

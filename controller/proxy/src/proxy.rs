@@ -9,7 +9,10 @@ use crate::routing::route::Route;
 use crate::routing::route_table::{Answer, Found, Lookup, Progress, Routes};
 use crate::routing::slots::{InUse, RequestSlots};
 use crate::saves::Saves;
+use crate::saves::gate::Gate;
+use crate::saves::held_stream::HeldStream;
 use crate::workers::Workers;
+use bytes::Bytes;
 use futures::future::OptionFuture;
 use holdfast_api::key_url::Question;
 use holdfast_metrics::Report;
@@ -148,14 +151,25 @@ impl Proxy {
         client: OnUpgrade,
         backend: OnUpgrade,
         is_websocket: bool,
+        gate: Option<Box<Gate<Bytes>>>,
         in_use: InUse,
     ) {
         let proxy = self.clone();
         self.connections.spawn(async move {
             let _counted = Counted::new(&proxy.metrics.upgraded);
             let closed = OptionFuture::from(in_use.holder.as_ref().map(|holder| holder.closed.cancelled()));
+            let run = async move {
+                let [client, backend] = tunnel::upgrade(client, backend).await?;
+                match gate {
+                    // Boxed, or the future of every other tunnel would be as large.
+                    Some(gate) => {
+                        tunnel::run(client, Box::new(HeldStream::new(backend, *gate)), is_websocket).await
+                    }
+                    None => tunnel::run(client, backend, is_websocket).await,
+                }
+            };
             tokio::select! {
-                ended = tunnel::run(client, backend, is_websocket) => if let Err(error) = ended {
+                ended = run => if let Err(error) = ended {
                     tracing::debug!(backend = in_use.backend.id, %error, "an upgraded connection has ended");
                 },
                 () = proxy.ending.cancelled() => {}

@@ -98,8 +98,12 @@ impl Session {
             message_bytes_max: MESSAGE_BYTES_MAX,
             needs_large_packets: false,
         };
-        let handshake =
-            ProxyHandshake { version: VersionInfo::current(), name: self.name.clone(), saves: true };
+        let handshake = ProxyHandshake {
+            version: VersionInfo::current(),
+            name: self.name.clone(),
+            saves: true,
+            saves_always: true,
+        };
         let (socket, handshake) = self.discovery.open_socket(url, purpose, &handshake).await?;
         info!(controller = url, name = handshake.name, "connected");
         let lease_ms = handshake.lease.map(|lease| lease.expiry_ms);

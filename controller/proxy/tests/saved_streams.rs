@@ -11,13 +11,13 @@ use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{sleep, timeout};
 
-const CHUNKED: &str = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\ntrailer: x-sum\r\n\r\n";
-const EVENT: &str = "6\r\nstored\r\n";
-const END: &str = "0\r\n\r\n";
+pub const CHUNKED: &str = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\ntrailer: x-sum\r\n\r\n";
+pub const EVENT: &str = "6\r\nstored\r\n";
+pub const END: &str = "0\r\n\r\n";
 
 /// A site whose backend is the test itself.
-struct Stage {
-    site: Site,
+pub struct Stage {
+    pub site: Site,
     requests: mpsc::Receiver<TcpStream>,
     saves: usize,
     _backend: Backend,
@@ -25,6 +25,10 @@ struct Stage {
 
 impl Stage {
     async fn start(flags: &[&str]) -> Self {
+        Self::start_in_mode(false, flags).await
+    }
+
+    pub async fn start_in_mode(saves_always: bool, flags: &[&str]) -> Self {
         let (sender, requests) = mpsc::channel(1);
         let backend = Backend::start(move |mut stream| {
             let sender = sender.clone();
@@ -35,31 +39,32 @@ impl Stage {
             }
         })
         .await;
-        Self { site: Site::start(&backend, flags).await, requests, saves: 0, _backend: backend }
+        let site = Site::start_in_mode(&backend, saves_always, flags).await;
+        Self { site, requests, saves: 0, _backend: backend }
     }
 
     /// Responds to the next request with this text, and returns the backend's side of its connection.
-    async fn begin(&mut self, text: &str) -> TcpStream {
+    pub async fn begin(&mut self, text: &str) -> TcpStream {
         let mut backend = timeout(PATIENCE, self.requests.recv()).await.unwrap().unwrap();
         write(&mut backend, text).await;
         backend
     }
 
     /// Waits until the proxy asks for one more save, and returns the id.
-    async fn next_save(&mut self) -> u64 {
+    pub async fn next_save(&mut self) -> u64 {
         self.saves += 1;
         asked(&self.site.controller, self.saves).await
     }
 
     /// Checks that the client gets nothing before the next save has this outcome.
-    async fn finish_save(&mut self, client: &mut TcpStream, saved: bool) {
+    pub async fn finish_save(&mut self, client: &mut TcpStream, saved: bool) {
         let id = self.next_save().await;
         assert_held(client).await;
         respond(&self.site.controller, id, saved);
     }
 
     /// Sends a request whose response begins with `head`. Returns the client once it has that, and the backend.
-    async fn open(&mut self, request: &str, head: &str) -> (TcpStream, TcpStream) {
+    pub async fn open(&mut self, request: &str, head: &str) -> (TcpStream, TcpStream) {
         let mut client = connect(self.site.proxy.address()).await;
         write(&mut client, request).await;
         let backend = self.begin(head).await;
@@ -73,11 +78,11 @@ fn post(headers: &str) -> String {
     format!("POST /t/ HTTP/1.1\r\nhost: {CLUSTER}\r\nte: trailers\r\n{headers}\r\n")
 }
 
-async fn write(stream: &mut TcpStream, text: &str) {
+pub async fn write(stream: &mut TcpStream, text: &str) {
     stream.write_all(text.as_bytes()).await.unwrap();
 }
 
-async fn assert_gets(client: &mut TcpStream, text: &str) {
+pub async fn assert_gets(client: &mut TcpStream, text: &str) {
     let mut bytes = vec![0; text.len()];
     timeout(PATIENCE, client.read_exact(&mut bytes)).await.unwrap().unwrap();
     assert_eq!(String::from_utf8_lossy(&bytes), text);

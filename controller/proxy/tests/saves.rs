@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 const EMPTY: &str = "HTTP/1.1 204 No Content\r\n\r\n";
 
-/// A proxy whose token `t` and whose key URL lead to a backend with `save: response`.
+/// A proxy whose token `t` and whose key URL lead to a backend whose responses wait for saves.
 pub struct Site {
     pub controller: Controller,
     pub proxy: Server,
@@ -23,10 +23,16 @@ fn saving_route(backend: &Backend) -> Option<RouteInfo> {
 }
 
 impl Site {
+    /// With `save: response`.
     pub async fn start(backend: &Backend, flags: &[&str]) -> Self {
+        Self::start_in_mode(backend, false, flags).await
+    }
+
+    pub async fn start_in_mode(backend: &Backend, saves_always: bool, flags: &[&str]) -> Self {
         let controller = Controller::start().await;
-        controller.set_route("t", saving_route(backend));
-        controller.set_route(&key::question(), saving_route(backend));
+        let route = saving_route(backend).map(|route| RouteInfo { saves_always, ..route });
+        controller.set_route("t", route.clone());
+        controller.set_route(&key::question(), route);
         let proxy = start_with(&[&controller], limits(), flags).await;
         Self { controller, proxy }
     }

@@ -31,9 +31,14 @@ enum NextMove {
     Wait,
 }
 
+/// Absent if the backend has no files.
+pub fn save_mode(backend: &BackendRecord) -> Option<SaveMode> {
+    Some(backend.start.as_ref()?.files.as_ref()?.save)
+}
+
 /// The `save_token` of this backend's routes.
 pub fn save_token(backend: &BackendRecord) -> Option<u64> {
-    (backend.start.as_ref()?.files?.save == SaveMode::Response).then_some(backend.token)
+    matches!(save_mode(backend)?, SaveMode::Response | SaveMode::Always).then_some(backend.token)
 }
 
 /// Whether a committed save has all that the backend has written so far. False if that is not known within the request's timeout.

@@ -1,5 +1,6 @@
 //! What a lookup needs to know about the proxy that asks.
 
+use holdfast_api::files_record::SaveMode;
 use holdfast_api::names::is_same_cluster;
 
 #[derive(Debug)]
@@ -9,12 +10,20 @@ pub struct AskingProxy {
     pub is_old: bool,
     /// Whether it holds responses until their writes are saved.
     pub holds_responses: bool,
+    /// Whether it also holds reads and upgraded connections, which proxies of version 0.4 do not.
+    pub holds_everything: bool,
 }
 
 impl AskingProxy {
     /// Whether this is its cluster. Names that give the same URLs are the same: case and the port 443 do not matter.
     pub fn serves(&self, cluster: &str) -> bool {
         is_same_cluster(&self.cluster, cluster)
+    }
+
+    /// Whether it holds all that must wait for a save in this mode.
+    pub fn can_hold(&self, mode: SaveMode) -> bool {
+        mode == SaveMode::Interval
+            || (self.holds_responses && (mode == SaveMode::Response || self.holds_everything))
     }
 }
 
@@ -24,7 +33,12 @@ mod tests {
 
     #[test]
     fn a_cluster_is_the_same_in_any_case_and_with_the_port_of_https() {
-        let proxy = AskingProxy { cluster: "Apps.Example:443".into(), is_old: true, holds_responses: false };
+        let proxy = AskingProxy {
+            cluster: "Apps.Example:443".into(),
+            is_old: true,
+            holds_responses: false,
+            holds_everything: false,
+        };
         let clusters = ["apps.example", "apps.example:443", "apps.example:8443", "eu.apps.example"];
         assert_eq!(clusters.map(|cluster| proxy.serves(cluster)), [true, true, false, false]);
     }

@@ -6,7 +6,7 @@ use super::asking_proxy::AskingProxy;
 use crate::app::App;
 use crate::drones::schedule::DronePresence;
 use crate::drones::shortage::Shortage;
-use crate::files::writes::save_token;
+use crate::files::writes::{save_mode, save_token};
 use crate::secrets::key_url::{self, KeyToken};
 use crate::secrets::proxy_secret;
 use crate::starts::{self, PlacedStart, Placer};
@@ -238,7 +238,7 @@ fn decide<R: ReadState>(
         Prospect::Free(current) if !proxy.serves(&current.template.cluster) => {
             return nowhere(NoRoute::WrongHost);
         }
-        Prospect::Free(current) if !proxy.holds_responses && waits_for_saves(&current.template) => {
+        Prospect::Free(current) if !can_hold(proxy, &current.template) => {
             return Ok(Next::Respond(Found::CannotHold));
         }
         Prospect::Free(_) if starts::are_frozen(view, now_ms)? => {
@@ -283,6 +283,7 @@ fn decide<R: ReadState>(
         ttl_ms,
         exact_host: true,
         save_token: save_token(&backend),
+        saves_always: save_mode(&backend) == Some(SaveMode::Always),
         proxy_secret: proxy_secret::of(view, backend.token)?,
         allowed_origins,
         holder: Some(TokenHolder {
@@ -302,8 +303,8 @@ fn runs_at<R: ReadState>(view: &View<R>, key: &KeyConfig, proxy: &AskingProxy) -
     Ok(backend.is_some_and(|backend| proxy.serves(&backend.cluster)))
 }
 
-fn waits_for_saves(template: &Template) -> bool {
-    template.launch.options().files.is_some_and(|files| files.save == SaveMode::Response)
+fn can_hold(proxy: &AskingProxy, template: &Template) -> bool {
+    template.launch.options().files.as_ref().is_none_or(|files| proxy.can_hold(files.save))
 }
 
 /// Why a question that has waited for these starts waits for no further one. `version` is the template's current one. A failure

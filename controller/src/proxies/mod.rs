@@ -61,7 +61,7 @@ async fn converse(app: &App, client: Client, early_bytes: &EarlyBytes, connectio
         }
     };
     let greeted = handshake::receive(app, &mut connection.stream, check).await;
-    let (ProxyHandshake { version, name, saves }, answer) =
+    let (ProxyHandshake { version, name, saves, saves_always }, answer) =
         match greeted.and_then(|greeting| Ok((greeting, handshake::answer(app, false)?))) {
             Ok(greeted) => greeted,
             Err(end) => return end,
@@ -77,7 +77,12 @@ async fn converse(app: &App, client: Client, early_bytes: &EarlyBytes, connectio
         Client::Proxy { cluster } => {
             let (version, git_hash) = (version.version, version.git_hash);
             let is_old = version == VERSION_UP_TO_0_3;
-            let proxy = AskingProxy { cluster: cluster.clone(), is_old, holds_responses: saves };
+            let proxy = AskingProxy {
+                cluster: cluster.clone(),
+                is_old,
+                holds_responses: saves,
+                holds_everything: saves_always,
+            };
             let session = ProxySession::new(app.clone(), name.clone(), proxy);
             let _connected = app.proxies.enter(ConnectedProxy { cluster, name, version, git_hash });
             service::run(app, session, stream, out).await

@@ -5,13 +5,14 @@
 
 use super::asking_proxy::AskingProxy;
 use crate::app::App;
-use crate::files::writes::save_token;
+use crate::files::writes::{save_mode, save_token};
 use crate::secrets::connection_token::{self, Token};
 use crate::secrets::proxy_secret;
 use crate::settings::config::Access;
 use crate::wakeups::Topic;
 use crate::websocket::End;
 use holdfast_api::BackendState;
+use holdfast_api::files_record::SaveMode;
 use holdfast_api::proxy::{NoRoute, RouteInfo, TokenHolder};
 use holdfast_core::codec::FORMAT_LEVEL_TENANTS;
 use holdfast_core::kv::{ReadState, StateError};
@@ -124,6 +125,7 @@ fn route(id: &str, backend: BackendRecord, address: SocketAddr, token: &Token) -
     };
     RouteInfo {
         save_token: save_token(&backend),
+        saves_always: save_mode(&backend) == Some(SaveMode::Always),
         backend_id: id.to_owned(),
         address,
         secret_token: payload.map(|payload| payload.secret.clone()).unwrap_or_default(),
@@ -159,7 +161,12 @@ mod tests {
 
     /// For a proxy of the cluster of [`ready`].
     fn look(view: &View<MemState>, now_ms: u64, text: &str, token: &Token) -> Result<Route, StateError> {
-        let proxy = AskingProxy { cluster: "c:1".into(), is_old: false, holds_responses: true };
+        let proxy = AskingProxy {
+            cluster: "c:1".into(),
+            is_old: false,
+            holds_responses: true,
+            holds_everything: true,
+        };
         super::look(view, now_ms, &proxy, text, token)
     }
 

@@ -25,6 +25,7 @@ use crate::websocket::service::Service;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use holdfast_api::files_record::SaveMode;
 use holdfast_api::key_url::{Question, Verb};
 use holdfast_api::proxy::{
     CertManagerRequest, CertManagerResponse, HOLDERS_MAX, MessageFromProxy, MessageToProxy, NoRoute,
@@ -271,7 +272,7 @@ impl ProxySession {
     /// Why this proxy must not get the route (invariant 5).
     fn withhold(&mut self, route: &RouteInfo) -> Option<NoRoute> {
         route.save_token?;
-        if !self.proxy.holds_responses {
+        if !self.proxy.can_hold(if route.saves_always { SaveMode::Always } else { SaveMode::Response }) {
             return Some(self.cannot_hold());
         }
         if route.cluster == self.proxy.cluster {
@@ -282,7 +283,11 @@ impl ProxySession {
     }
 
     fn cannot_hold(&mut self) -> NoRoute {
-        self.warn_withheld("cannot hold responses; upgrade it, or use `save: interval`");
+        self.warn_withheld(if self.proxy.holds_responses {
+            "cannot hold reads and WebSockets for `save: always`; upgrade it, or use `save: response`"
+        } else {
+            "cannot hold responses; upgrade it, or use `save: interval`"
+        });
         // Either is a 503, so that the client may try another proxy.
         if self.proxy.is_old { NoRoute::Failing } else { NoRoute::FilesUnavailable }
     }

@@ -1,7 +1,7 @@
 //! Upgraded connections: WebSockets, and any other protocol. The proxy passes the bytes on and does not look at them.
 
 use futures::future::BoxFuture;
-use hyper::upgrade::OnUpgrade;
+use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use std::io;
 use std::time::Duration;
@@ -15,12 +15,21 @@ const BUSY_BYTES: usize = 32 * 1024;
 /// How long the other direction of a WebSocket may continue when one has ended. Its ends close both.
 const CLOSING_MAX: Duration = Duration::from_secs(5);
 
-/// Passes on what both sides send until both have ended, or one has failed.
-pub(crate) async fn run(client: OnUpgrade, backend: OnUpgrade, is_websocket: bool) -> io::Result<()> {
+/// Returns the client's connection and the backend's, once both are upgraded.
+pub(crate) async fn upgrade(client: OnUpgrade, backend: OnUpgrade) -> io::Result<[TokioIo<Upgraded>; 2]> {
     let (client, backend) = tokio::try_join!(client, backend)
         .map_err(|error| io::Error::other(format!("the connection could not be upgraded: {error}")))?;
-    let (mut from_client, mut to_client) = tokio::io::split(TokioIo::new(client));
-    let (mut from_backend, mut to_backend) = tokio::io::split(TokioIo::new(backend));
+    Ok([client, backend].map(TokioIo::new))
+}
+
+/// Passes on what both sides send until both have ended, or one has failed.
+pub(crate) async fn run(
+    client: impl AsyncRead + AsyncWrite + Send,
+    backend: impl AsyncRead + AsyncWrite + Send,
+    is_websocket: bool,
+) -> io::Result<()> {
+    let (mut from_client, mut to_client) = tokio::io::split(client);
+    let (mut from_backend, mut to_backend) = tokio::io::split(backend);
     let mut up: BoxFuture<'_, _> = Box::pin(pass_on(&mut from_client, &mut to_backend));
     let mut down: BoxFuture<'_, _> = Box::pin(pass_on(&mut from_backend, &mut to_client));
     let rest = tokio::select! {

@@ -13,7 +13,8 @@ use crate::proxy::Proxy;
 use crate::routing::route::Route;
 use crate::routing::slots::InUse;
 use crate::saves::gate::Gate;
-use crate::saves::held_body::HeldBody;
+use crate::saves::held_body::{HeldBody, Pace};
+use crate::saves::held_stream::HeldUpgrade;
 use holdfast_types::planted::{Bug, planted};
 use hyper::body::{Body, Incoming};
 use hyper::header::{self, HeaderMap, HeaderValue};
@@ -67,30 +68,36 @@ impl Relay {
         self.hints.add_to(&mut parts.headers);
         response::prepare(&mut parts, &self.method, token, &in_use.backend.id);
         let is_read = matches!(self.method, Method::GET | Method::HEAD | Method::OPTIONS);
-        let writer = route.writer.as_ref().filter(|_| !is_read && !planted(Bug::ResponseDoesNotWait));
-        let gate = writer
-            .map(|writer| Box::new(Gate::new(proxy.saves.clone(), writer.clone(), route.backend.clone())));
+        let waits = (route.saves_always || !is_read) && !planted(Bug::ResponseDoesNotWait);
         let mut response = if parts.status == StatusCode::SWITCHING_PROTOCOLS {
             let backend = parts.extensions.remove::<OnUpgrade>();
             let (Some(client), Some(backend), Some(protocol)) = (self.client, backend, protocol) else {
                 tracing::info!(id = ?record.id, backend = in_use.backend.id, "changed the protocol unasked");
                 return Err(Own::Invalid);
             };
-            if let Some(mut gate) = gate {
+            let mut gate = if waits { new_gate(proxy, route) } else { None };
+            if let Some(gate) = &mut gate {
                 gate.cover();
                 unless_closed(poll_fn(|cx| gate.poll_save(cx).map_err(Own::from))).await?;
             }
             let is_websocket = protocol.as_bytes().eq_ignore_ascii_case(b"websocket");
             add_upgrade(&mut parts.headers, protocol);
-            proxy.spawn_tunnel(client, backend, is_websocket, in_use);
-            Response::new(Content::own(""))
+            let gate = gate.filter(|_| route.saves_always && !planted(Bug::TunnelDoesNotWait));
+            let mut response = Response::new(Content::own(""));
+            if gate.is_some() {
+                response.extensions_mut().insert(HeldUpgrade);
+            }
+            proxy.spawn_tunnel(client, backend, is_websocket, gate, in_use);
+            response
         } else {
             let body = BackendBody::new(body, connection, in_use);
+            let gate = if waits { new_gate(proxy, route) } else { None };
+            let pace = if route.saves_always { Pace::Prompt } else { Pace::Batched };
             Response::new(match gate {
                 // Boxed, or the future of every other request would be as large.
-                Some(gate) => {
-                    Content::Held(Box::new(unless_closed(Box::pin(HeldBody::hold_head(body, *gate))).await?))
-                }
+                Some(gate) => Content::Held(Box::new(
+                    unless_closed(Box::pin(HeldBody::hold_head(body, *gate, pace))).await?,
+                )),
                 None => Content::Backend(body),
             })
         };
@@ -98,6 +105,12 @@ impl Relay {
         *response.headers_mut() = parts.headers;
         Ok(response)
     }
+}
+
+/// Absent if nothing waits for this backend's saves.
+fn new_gate<T>(proxy: &Proxy, route: &Route) -> Option<Box<Gate<T>>> {
+    let writer = route.writer.clone()?;
+    Some(Box::new(Gate::new(proxy.saves.clone(), writer, route.backend.clone())))
 }
 
 /// Gives up the wait of a head if its token is revoked.

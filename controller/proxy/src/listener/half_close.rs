@@ -29,7 +29,7 @@ pub(crate) struct Requests {
     /// Held until the end of the response's body.
     pub(crate) unfinished: Arc<()>,
     /// Set for a response whose client would take a FIN for a confirmation. Unless that response is completed, the connection
-    /// then ends with a reset, even if the proxy is killed.
+    /// then ends with a reset, even if the proxy is killed. Also set when a response is aborted because its save has failed.
     pub(crate) must_reset: Arc<AtomicBool>,
 }
 
@@ -83,6 +83,14 @@ impl HalfClose {
             closed.quiet_since = Instant::now();
             std::mem::take(&mut closed.is_ahead)
         })
+    }
+}
+
+impl Drop for HalfClose {
+    fn drop(&mut self) {
+        if self.requests.must_reset.load(Ordering::Relaxed) {
+            self.stream.socket().set_resets(true);
+        }
     }
 }
 
@@ -170,6 +178,7 @@ impl AsyncWrite for HalfClose {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.requests.must_reset.store(false, Ordering::Relaxed);
         if self.resets {
             self.stream.socket().set_resets(false);
         }

@@ -5,6 +5,8 @@ mod half_close;
 use crate::closing::closable;
 use crate::http::request::Origin;
 use crate::proxy::Proxy;
+use crate::saves::held_body::Aborted;
+use crate::saves::held_stream::HeldUpgrade;
 use crate::socket::Socket;
 use half_close::{HalfClose, Requests};
 use holdfast_tls::{ServerTls, Stream};
@@ -16,6 +18,7 @@ use hyper::service::service_fn;
 use hyper::{Request, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use std::convert::Infallible;
+use std::error::Error as _;
 use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
@@ -167,7 +170,9 @@ async fn serve_http1(
         async move {
             let lacks_chunks = request.version() == Version::HTTP_10;
             let mut response = proxy.clone().answer(request, origin, unfinished).await;
-            must_reset.store(lacks_chunks && response.body().is_held_stream(), Ordering::Relaxed);
+            let fin_confirms = response.extensions().get::<HeldUpgrade>().is_some()
+                || (lacks_chunks && response.body().is_held_stream());
+            must_reset.store(fin_confirms, Ordering::Relaxed);
             if proxy.slots.closes_after(response.status()) {
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
@@ -178,11 +183,19 @@ async fn serve_http1(
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(proxy.limits.head).max_buf_size(BUFFER_BYTES_MAX);
     let mut serving = pin!(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
-    tokio::select! {
-        served = &mut serving => return Ok(served?),
-        () = proxy.stopping.cancelled() => serving.as_mut().graceful_shutdown(),
+    let served = tokio::select! {
+        served = &mut serving => served,
+        () = proxy.stopping.cancelled() => {
+            serving.as_mut().graceful_shutdown();
+            serving.as_mut().await
+        }
+    };
+    if let Err(error) = &served
+        && let Some(Aborted::NotSaved(_)) = error.source().and_then(|cause| cause.downcast_ref::<Aborted>())
+    {
+        requests.must_reset.store(true, Ordering::Relaxed);
     }
-    Ok(serving.await?)
+    Ok(served?)
 }
 
 /// Runs each HTTP/2 stream in a task that a revocation can abort.

@@ -31,6 +31,8 @@ pub(crate) struct Route {
     pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
     /// Set if responses wait for saves.
     pub(crate) writer: Option<Arc<Writer>>,
+    /// Whether reads and upgraded connections wait too.
+    pub(crate) saves_always: bool,
     /// Set by the route table, unless the token cannot be revoked.
     pub(crate) holder: Option<Arc<Holder>>,
 }
@@ -56,6 +58,7 @@ impl Route {
             exact_host: info.exact_host,
             allowed_origins: info.allowed_origins,
             headers,
+            saves_always: info.saves_always,
             writer: info
                 .save_token
                 .map(|save_token| Arc::new(Writer { backend: info.backend_id, save_token })),
@@ -134,6 +137,7 @@ pub(crate) mod tests {
             ttl_ms: None,
             exact_host: false,
             save_token: None,
+            saves_always: false,
             proxy_secret: None,
             allowed_origins: Vec::new(),
             holder: None,

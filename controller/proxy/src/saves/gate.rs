@@ -24,6 +24,8 @@ const BACKEND_BYTES_MAX: usize = 16 << 20;
 const PROXY_BYTES_MAX: usize = 256 << 20;
 /// What a piece takes beside its data; a rough figure. It also bounds the number of pieces.
 const PIECE_BYTES: usize = 256;
+/// An empty gate keeps space for this many pieces, so that a connection which has become quiet is small again.
+const QUIET_PIECES: usize = 8;
 
 /// See the module.
 pub(crate) struct Gate<T> {
@@ -110,6 +112,10 @@ impl<T> Gate<T> {
         let Some((piece, bytes)) = self.pieces.pop_front() else { return Poll::Pending };
         self.saved -= 1;
         self.release(bytes);
+        if self.pieces.is_empty() {
+            self.pieces.shrink_to(QUIET_PIECES);
+            self.waits.shrink_to(QUIET_PIECES);
+        }
         Poll::Ready(Ok(piece))
     }
 

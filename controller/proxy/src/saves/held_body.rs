@@ -1,5 +1,5 @@
-//! The body of a response to a write. Its head, each piece, the trailers and the end all pass through a [`Gate`], since any of
-//! them may tell the client that the write has succeeded.
+//! The body of a response that waits for saves. Its head, each piece, the trailers and the end all pass through a [`Gate`], since any
+//! of them may tell the client that a write has succeeded.
 
 use crate::http::response::Own;
 use crate::saves::NotSaved;
@@ -17,6 +17,16 @@ const SMALL_BODY_WITHIN: Duration = Duration::from_millis(5);
 /// Shortest time between two saves that a stream of small pieces asks for. Even a save that finds no change takes a round trip to
 /// the drone and a scan of the files, which is too much for every token of a language model.
 const TRICKLE_PAUSE: Duration = Duration::from_millis(50);
+
+/// When the pieces of a body ask for their save.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Pace {
+    /// After [`SMALL_BODY_WITHIN`] and [`TRICKLE_PAUSE`], which makes saves fewer.
+    Batched,
+    /// At once, since under `save: always` a pause would delay reads and events that follow no write. Only the head of a body with
+    /// a known length waits for [`SMALL_BODY_WITHIN`].
+    Prompt,
+}
 
 /// Why a body is aborted.
 #[derive(Debug, thiserror::Error)]
@@ -38,6 +48,7 @@ pub(crate) struct HeldBody<B> {
     gate: Gate<Piece>,
     /// Bytes of the body that are in the gate.
     held_bytes: u64,
+    pace: Pace,
     /// Runs for [`TRICKLE_PAUSE`] after pieces of the body have asked for a save.
     pause: Option<Pin<Box<Sleep>>>,
     /// Reported one poll late: at an error the HTTP library drops what it has not sent yet, even the head.
@@ -46,10 +57,15 @@ pub(crate) struct HeldBody<B> {
 
 impl<B: Body<Data = Bytes, Error = hyper::Error> + Unpin> HeldBody<B> {
     /// Returns when the head may be sent.
-    pub(crate) async fn hold_head(body: B, gate: Gate<Piece>) -> Result<Self, Own> {
+    pub(crate) async fn hold_head(body: B, gate: Gate<Piece>, pace: Pace) -> Result<Self, Own> {
         let has_ended = body.is_end_stream();
-        let mut held = Self { body, has_ended, gate, held_bytes: 0, pause: None, aborted: None };
-        if let Ok(Err(_)) = timeout(SMALL_BODY_WITHIN, poll_fn(|cx| held.poll_small_body(cx))).await {
+        let awaits_body = pace == Pace::Batched || body.size_hint().exact().is_some();
+        let mut held = Self { body, has_ended, gate, held_bytes: 0, pace, pause: None, aborted: None };
+        let small_body = poll_fn(|cx| match held.poll_small_body(cx) {
+            Poll::Pending if !awaits_body => Poll::Ready(Ok(())),
+            polled => polled,
+        });
+        if let Ok(Err(_)) = timeout(SMALL_BODY_WITHIN, small_body).await {
             return Err(Own::Interrupted);
         }
         held.gate.cover();
@@ -83,7 +99,7 @@ impl<B: Body<Data = Bytes, Error = hyper::Error> + Unpin> HeldBody<B> {
         let is_trickle = !self.has_ended && self.gate.uncovered_bytes() < ASSURED_BYTES;
         if !is_trickle || self.pause.as_mut().is_none_or(|pause| pause.as_mut().poll(cx).is_ready()) {
             self.gate.cover();
-            self.pause = Some(Box::pin(sleep(TRICKLE_PAUSE)));
+            self.pause = (self.pace == Pace::Batched).then(|| Box::pin(sleep(TRICKLE_PAUSE)));
         }
     }
 

@@ -8,6 +8,7 @@
 
 pub(crate) mod gate;
 pub(crate) mod held_body;
+pub(crate) mod held_stream;
 
 use crate::http::response::Own;
 use crate::metrics::Metrics;

@@ -203,7 +203,7 @@ async fn socket(
 async fn serve(app: &App, mut socket: WebSocket) {
     let Some(Ok(Message::Text(text))) = socket.recv().await else { return };
     let handshake: ProxyHandshake = serde_json::from_str(&text).unwrap();
-    assert!(handshake.name.starts_with("px-") && handshake.saves);
+    assert!(handshake.name.starts_with("px-") && handshake.saves && handshake.saves_always);
     let answer = ControllerHandshake {
         version: VersionInfo::current(),
         name: "co-1".into(),

@@ -59,6 +59,7 @@ pub fn route(address: SocketAddr) -> Option<RouteInfo> {
         ttl_ms: None,
         exact_host: false,
         save_token: None,
+        saves_always: false,
         proxy_secret: None,
         allowed_origins: Vec::new(),
         holder: None,

@@ -25,6 +25,9 @@ pub struct ProxyHandshake {
     /// Ours: the proxy holds responses as [`RouteInfo::save_token`] asks. Other proxies get no route that has one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub saves: bool,
+    /// Ours: the proxy also holds all that [`RouteInfo::saves_always`] asks for. Other proxies get no route that has it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub saves_always: bool,
 }
 
 /// From the proxy.
@@ -186,6 +189,9 @@ pub struct RouteInfo {
     /// Ours: set if responses to anything but GET, HEAD and OPTIONS must wait for a [`SaveRequest`] that repeats it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub save_token: Option<u64>,
+    /// Ours: with a `save_token`, every byte from the backend must wait, also for those methods and on upgraded connections.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub saves_always: bool,
     /// Ours: the backend's `HOLDFAST_PROXY_SECRET`, which it gets back in `x-verified-proxy-secret`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxy_secret: Option<String>,
@@ -332,6 +338,7 @@ mod tests {
             ttl_ms: None,
             exact_host: false,
             save_token: None,
+            saves_always: false,
             proxy_secret: None,
             allowed_origins: Vec::new(),
             holder: None,

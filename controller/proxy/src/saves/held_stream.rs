@@ -1,0 +1,103 @@
+//! The backend's side of an upgraded connection under `save: always`. Its bytes and its end pass through a [`Gate`], unparsed.
+
+use crate::saves::gate::Gate;
+use bytes::Bytes;
+use std::io;
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// Most bytes in one piece. They are read on the stack, so a quiet connection keeps no buffer for them.
+const PIECE_BYTES_MAX: usize = 32 * 1024;
+
+/// Marks a 101 whose connection is held. Since the end of the stream is held too, the client's connection must end with a reset
+/// unless that end was saved.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct HeldUpgrade;
+
+/// See the module.
+pub(crate) struct HeldStream<S> {
+    stream: S,
+    /// An empty piece is the end of the stream.
+    gate: Gate<Bytes>,
+    /// The rest of the piece that has left the gate last.
+    saved: Bytes,
+    /// Whether the backend has nothing more to read.
+    has_ended: bool,
+    /// Reported after the pieces that came before it. It confirms nothing, so it needs no save.
+    failure: Option<io::Error>,
+}
+
+impl<S> HeldStream<S> {
+    pub(crate) fn new(stream: S, gate: Gate<Bytes>) -> Self {
+        Self { stream, gate, saved: Bytes::new(), has_ended: false, failure: None }
+    }
+
+    fn is_drained(&self) -> bool {
+        self.has_ended && self.gate.is_empty() && self.saved.is_empty()
+    }
+
+    /// A backend that has closed its socket refuses writes while its last bytes still wait for a save. The error would end the
+    /// tunnel without them, so until they have left, what the client sends is discarded.
+    fn unless_holding<T>(&self, written: io::Result<T>, discarded: T) -> io::Result<T> {
+        if self.is_drained() { written } else { Ok(written.unwrap_or(discarded)) }
+    }
+}
+
+impl<S: AsyncRead + Unpin> HeldStream<S> {
+    /// Reads what has arrived and fits into the gate, and asks for its save.
+    fn read_ahead(&mut self, cx: &mut Context<'_>) {
+        let mut space = [MaybeUninit::<u8>::uninit(); PIECE_BYTES_MAX];
+        while !self.has_ended && self.gate.has_room() {
+            let mut piece = ReadBuf::uninit(&mut space);
+            let Poll::Ready(read) = Pin::new(&mut self.stream).poll_read(cx, &mut piece) else { break };
+            let piece = piece.filled();
+            self.has_ended = read.is_err() || piece.is_empty();
+            match read {
+                Ok(()) => self.gate.push(Bytes::copy_from_slice(piece), piece.len()),
+                Err(error) => self.failure = Some(error),
+            }
+        }
+        if self.gate.uncovered_bytes() > 0 {
+            self.gate.cover();
+        }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for HeldStream<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let this = &mut *self;
+        this.read_ahead(cx);
+        if this.is_drained() {
+            return Poll::Ready(this.failure.take().map_or(Ok(()), Err));
+        }
+        if this.saved.is_empty() {
+            this.saved = ready!(this.gate.poll_next(cx)).map_err(io::Error::other)?;
+        }
+        let count = this.saved.len().min(buffer.remaining());
+        buffer.put_slice(&this.saved.split_to(count));
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for HeldStream<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        let written = ready!(Pin::new(&mut self.stream).poll_write(cx, data));
+        Poll::Ready(self.unless_holding(written, data.len()))
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let flushed = ready!(Pin::new(&mut self.stream).poll_flush(cx));
+        Poll::Ready(self.unless_holding(flushed, ()))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let closed = ready!(Pin::new(&mut self.stream).poll_shutdown(cx));
+        Poll::Ready(self.unless_holding(closed, ()))
+    }
+}
