@@ -24,14 +24,13 @@ use crate::app::{App, Consistency};
 use crate::drones::schedule::TimedView;
 use crate::drones::shortage::Shortage;
 use crate::error::{Failure, Outage};
+use crate::files::settings::{check_patterns, require_level};
 use crate::secrets::ids;
 use crate::wakeups::{Subscription, Topic};
 use holdfast_api::http::{ConnectRequest, ConnectResponse, Permission, RunOptions, SpawnConfig};
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;
 use holdfast_api::{ApiErrorKind, BackendState, BackendStatus, KeyConfig};
-use holdfast_core::codec::{
-    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_FILES, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_TENANTS,
-};
+use holdfast_core::codec::{FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_TENANTS};
 use holdfast_core::command::{Idempotency, Starter};
 use holdfast_core::limits::CONNECTION_TOKEN_VALID_MS;
 use holdfast_core::outcome::{Holder, Outcome, Refusal};
@@ -49,7 +48,7 @@ use visitor::{Issued, Visitor};
 /// `1e15` becomes `1000000000000000.0`.
 const EXECUTABLE_BYTES_MAX: usize = 256 * 1024;
 /// Most bytes of a spawn message besides its executable. Key, tag, names and options are at most some KiB, escapes included.
-const SPAWN_EXTRA_BYTES_MAX: usize = 16 * 1024;
+const SPAWN_EXTRA_BYTES_MAX: usize = 32 * 1024;
 /// Most levels of objects and lists in an executable. JSON readers stop at 127, and the spawn message that carries it
 /// to the drone has some levels more than the request that brought it here.
 const EXECUTABLE_DEPTH_MAX: usize = 100;
@@ -95,6 +94,7 @@ impl PlannedSpawn {
                     "spawn_config.cluster is missing, and this controller has no --default-cluster",
                 )
             })?;
+        config.files.iter().try_for_each(|files| check_patterns(&files.exclude))?;
         let options = RunOptions { request_id: request_id.map(str::to_owned), ..config.run_options() };
         Ok(Self { launch: checked_launch(&config.executable, options)?, config, cluster })
     }
@@ -303,8 +303,8 @@ pub async fn connect(
         app.require_level(FORMAT_LEVEL_OWN_LEASES).await?;
         plan.own_ttl_ms = app.cluster().await?.own_ttl_ms(Some(ttl_ms));
     }
-    if plan.may_have_files() {
-        app.require_level(FORMAT_LEVEL_FILES).await?;
+    if let Some(config) = plan.spawn.as_ref().and_then(|spawn| spawn.config.files.as_ref()) {
+        require_level(app, config).await?;
     }
     if plan.spawn.as_ref().is_some_and(|spawn| !spawn.config.allow.is_empty()) {
         app.require_level(FORMAT_LEVEL_ALARMS).await?;

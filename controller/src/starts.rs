@@ -125,8 +125,15 @@ impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
         let need = view.need(key, Workload::Template(name.to_owned()), Some(version), memory_bytes)?;
         let own_ttl_ms = view.cluster()?.and_then(|cluster| cluster.own_ttl_ms(*ttl_ms));
         let is_kept = view.key_rules(&key.namespace, &key.name)?.operators_keep().is_some();
-        let wanted =
-            WantedStart { key, cluster, pool, labels, files: launch.options().files, own_ttl_ms, is_kept };
+        let wanted = WantedStart {
+            key,
+            cluster,
+            pool,
+            labels,
+            files: launch.options().files.as_ref(),
+            own_ttl_ms,
+            is_kept,
+        };
         let (candidates, shortage) = match drones.candidates(view, wanted, need, *own_term, presence, rng)? {
             Ok(candidates) => (candidates, None),
             Err(shortage) => (Vec::new(), Some(shortage)),

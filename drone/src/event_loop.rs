@@ -425,7 +425,7 @@ impl EventLoop {
                 self.connect(backend);
             }
             Effect::Adopt { backend, desired, address, options } => {
-                self.adopt(backend, desired, (address, options));
+                self.adopt(backend, desired, (address, *options));
             }
             Effect::EndLeft { backend } => self.end_left(backend),
             Effect::Release { backend, address } => {
@@ -614,7 +614,7 @@ impl EventLoop {
         self.running.insert(backend.clone(), running);
         let socket = self.add_socket(&backend, spawn.key.clone(), spawn.token, spawn.options.clone());
         self.show_deadline(&backend, desired);
-        let files_config = spawn.options.files;
+        let files_config = spawn.options.files.clone();
         let proxy_secret = spawn.options.proxy_secret.clone();
         let watched = (address, spawn.options);
         let spec = BackendSpec {

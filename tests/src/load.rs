@@ -109,7 +109,7 @@ async fn one(
             let failure = if read {
                 client.get_key(&key, "").await.err()
             } else {
-                client.connect_to(&request(&cluster, &key)).await.err()
+                client.connect_key(&request(&cluster, &key)).await.err()
             };
             let what = format!("{} {key}", if read { "read" } else { "connect" });
             let failure = failure.map(|error| format!("{what}: {error}"));

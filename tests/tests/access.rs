@@ -33,9 +33,9 @@ async fn tokens_and_tls_hold_while_a_member_is_replaced() {
         })
     };
     let (of_its_own, of_another) = (request("shop"), request("office"));
-    let connected = shop.connect_to(&of_its_own).await.unwrap();
+    let connected = shop.connect_key(&of_its_own).await.unwrap();
     cluster.assert_ready(&connected.backend_id).await;
-    let refused = shop.connect_to(&of_another).await.unwrap_err();
+    let refused = shop.connect_key(&of_another).await.unwrap_err();
     assert_eq!(refused.kind(), Some(ApiErrorKind::Forbidden), "{refused}");
     let is_reached = async |cluster: &Cluster| {
         wait_until("the proxy leads to the backend", LONG, async || {
@@ -56,7 +56,7 @@ async fn tokens_and_tls_hold_while_a_member_is_replaced() {
     let id = cluster.id(old);
     cluster.controllers[old].kill9();
     cluster.remove(id).await;
-    let again = shop.connect_to(&of_its_own).await.unwrap();
+    let again = shop.connect_key(&of_its_own).await.unwrap();
     assert_eq!((&again.backend_id, again.spawned), (&connected.backend_id, false));
     is_reached(&cluster).await;
     // The drone's session is with one controller. The others pass the request on, by TLS and with the caller's token.
@@ -72,7 +72,7 @@ async fn tokens_and_tls_hold_while_a_member_is_replaced() {
     }
 
     cluster.client().revoke_access_token("shop").await.unwrap();
-    let refused = shop.connect_to(&of_its_own).await.unwrap_err();
+    let refused = shop.connect_key(&of_its_own).await.unwrap_err();
     assert_eq!(refused.kind(), Some(ApiErrorKind::Unauthorized), "{refused}");
     let logs = cluster.controllers.iter().chain(&cluster.drones).map(|process| process.log());
     let logs: String = logs.chain(std::fs::read_to_string(log.path())).collect();
@@ -107,7 +107,7 @@ async fn no_secret_is_in_logs_metrics_listings_errors_or_arguments() {
         let spawn = request.spawn_config.as_mut().unwrap();
         spawn.executable["env"]["PASSWORD"] = json!(variable);
         spawn.use_static_token = is_static;
-        let connected = cluster.client().connect_to(&request).await.unwrap();
+        let connected = cluster.client().connect_key(&request).await.unwrap();
         let page = reqwest::Client::new().get(format!("http://{address}/{}/", connected.token));
         page.header(HOST, &cluster.name).send().await.unwrap().error_for_status().unwrap();
         secrets.extend(connected.secret_token.into_iter().chain([connected.token]));

@@ -90,7 +90,7 @@ async fn listings_give_every_row_once_page_after_page() {
     let cluster = Cluster::builder().start().await;
     let client = cluster.client();
     for i in 0..7 {
-        client.connect_to(&cluster.backend().request(&format!("k-{i}"))).await.unwrap();
+        client.connect_key(&cluster.backend().request(&format!("k-{i}"))).await.unwrap();
     }
     let (mut keys, mut cursor, mut pages) = (Vec::new(), None::<String>, 0);
     loop {
@@ -168,7 +168,7 @@ async fn without_a_majority_only_local_reads_are_served() {
         cluster.restart_controller(index);
     }
     cluster.wait_controller(left).await;
-    let again = cluster.client().connect_to(&cluster.backend().request("k")).await.unwrap();
+    let again = cluster.client().connect_key(&cluster.backend().request("k")).await.unwrap();
     assert_eq!((again.backend_id, again.fencing_token), (held.backend_id, held.fencing_token));
 }
 

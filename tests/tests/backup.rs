@@ -196,7 +196,7 @@ async fn no_key_gets_a_second_backend_after_a_restore() {
             let name = file.display().to_string();
             json(&["--controller", &cluster.urls().join(","), "snapshot", "save", &name]).await;
         }
-        let answer = client.connect_to(&backend.request(&name)).await.unwrap();
+        let answer = client.connect_key(&backend.request(&name)).await.unwrap();
         cluster.assert_ready(&answer.backend_id).await;
         old.push((name, answer));
     }

@@ -53,7 +53,7 @@ async fn each_key_is_drawn_with_its_own_timeline() {
         ("short", LeaseConfig::of_ttl(12_000), "12s"),
     ] {
         let request = cluster.backend().request_with_ttl(name, lease.expiry_ms);
-        cluster.client().connect_to(&request).await.unwrap();
+        cluster.client().connect_key(&request).await.unwrap();
         let row = format!(
             "[...document.querySelectorAll('tbody tr')].find((row) => row.innerText.includes('{name}'))"
         );

@@ -41,7 +41,7 @@ fn outcome(what: &str, dir: &Path, held: &BTreeMap<String, u64>) -> Result<(), S
 /// Acquires a key and notes its token.
 async fn connect(cluster: &Cluster, n: usize, held: &mut BTreeMap<String, u64>) {
     let request = cluster.backend().request(&format!("key-{n}"));
-    let answer = cluster.client().connect_to(&request).await.unwrap();
+    let answer = cluster.client().connect_key(&request).await.unwrap();
     held.insert(answer.key.name, answer.fencing_token);
 }
 

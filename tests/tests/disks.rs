@@ -127,7 +127,7 @@ async fn a_leader_whose_disk_is_stuck_hands_over_and_comes_back_as_a_follower() 
                 if stop.load(Ordering::Relaxed) {
                     return;
                 }
-                let answer = client.connect_to(&backend.request(&format!("new-{n}"))).await;
+                let answer = client.connect_key(&backend.request(&format!("new-{n}"))).await;
                 answer.unwrap_or_else(|e| panic!("new-{n}: {e}"));
                 acquired.fetch_add(1, Ordering::Relaxed);
                 // Not faster than the drone can start them.
@@ -286,7 +286,7 @@ async fn a_full_disk_costs_its_controller_the_lead_and_then_its_service() {
         n += 1;
         held.insert(
             key.clone(),
-            cluster.client().connect_to(&cluster.backend().request(&key)).await.unwrap(),
+            cluster.client().connect_key(&cluster.backend().request(&key)).await.unwrap(),
         );
         let failure = async || match not_ready_reason(&cluster, 0).await {
             Ok(reason) if reason.contains("No space left") => Ok(reason),

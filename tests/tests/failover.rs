@@ -23,7 +23,7 @@ async fn hold(cluster: &Cluster, count: usize) -> BTreeMap<String, ConnectRespon
     let client = cluster.client();
     let names: Vec<_> = (0..count).map(|i| format!("held-{i:02}")).collect();
     let requests: Vec<_> = names.iter().map(|name| cluster.backend().request(name)).collect();
-    let answers = join_all(requests.iter().map(|request| client.connect_to(request))).await;
+    let answers = join_all(requests.iter().map(|request| client.connect_key(request))).await;
     let held: BTreeMap<_, _> = names.into_iter().zip(answers.into_iter().map(Result::unwrap)).collect();
     for answer in held.values() {
         cluster.assert_ready(&answer.backend_id).await;
@@ -67,10 +67,10 @@ async fn keep_connecting(
         if stop.load(Ordering::Relaxed) {
             return;
         }
-        let answer = client.connect_to(&backend.request(&format!("{name}-{i}"))).await;
+        let answer = client.connect_key(&backend.request(&format!("{name}-{i}"))).await;
         let answer = answer.unwrap_or_else(|e| panic!("{name}-{i}: {e}"));
         acknowledged.lock().push(answer.clone());
-        let again = client.connect_to(&backend.request(held_name)).await;
+        let again = client.connect_key(&backend.request(held_name)).await;
         let again = again.unwrap_or_else(|e| panic!("{held_name}: {e}"));
         assert_eq!((&again.backend_id, again.spawned), (&holder.backend_id, false));
         // Not faster than drones can start them. A backend that waits may not have written anything yet.

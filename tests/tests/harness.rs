@@ -30,7 +30,7 @@ async fn two_backends_under_one_lock_are_noticed() {
     let connect = async |key: &str| {
         let mut request: ConnectRequest = cluster.backend().request(key);
         request.spawn_config = Some(cluster.backend().spawn_config("one lock"));
-        cluster.client().connect_to(&request).await.unwrap().backend_id
+        cluster.client().connect_key(&request).await.unwrap().backend_id
     };
     let first = connect("a").await;
     cluster.wait_status(&first, BackendStatus::Ready).await;

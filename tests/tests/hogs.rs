@@ -130,7 +130,7 @@ async fn hog_runs_after(cluster: &Cluster, at_ms: u64) {
 
 async fn start_hog(cluster: &Cluster, what: &str) -> String {
     let request = hog(cluster, what).request("hog");
-    let backend = cluster.client().connect_to(&request).await.unwrap().backend_id;
+    let backend = cluster.client().connect_key(&request).await.unwrap().backend_id;
     hog_runs_after(cluster, 0).await;
     backend
 }

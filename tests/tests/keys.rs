@@ -35,7 +35,7 @@ async fn the_same_key_twice_is_the_same_backend() {
     }
     // To a held key no spawn_config is needed; to a free one it is.
     let held = ConnectRequest::default().with_key(key("", "k", ""));
-    assert_eq!(cluster.client().connect_to(&held).await.unwrap().backend_id, first.backend_id);
+    assert_eq!(cluster.client().connect_key(&held).await.unwrap().backend_id, first.backend_id);
     let free = ConnectRequest::default().with_key(key("", "free", ""));
     let refused = cluster.http.connect(&cluster.url(1), &free).await;
     refused.refused(ApiErrorKind::KeyUnheldNoSpawnConfig);
@@ -46,7 +46,7 @@ async fn the_same_key_twice_is_the_same_backend() {
 async fn another_tag_is_refused_and_changes_nothing() {
     let cluster = Cluster::builder().start().await;
     let request = cluster.backend().request_for(key("", "k", "blue"));
-    let first = cluster.client().connect_to(&request).await.unwrap();
+    let first = cluster.client().connect_key(&request).await.unwrap();
     cluster.wait_status(&first.backend_id, BackendStatus::Ready).await;
     let before = cluster.key("k").await.unwrap();
     let begin = Instant::now();
@@ -69,7 +69,7 @@ async fn another_namespace_is_another_backend() {
     // The last two differ only in where the namespace ends.
     for (namespace, name) in [("", "k"), ("a", "k"), ("b", "k"), ("x", "yz"), ("xy", "z")] {
         let answer =
-            client.connect_to(&cluster.backend().request_for(key(namespace, name, ""))).await.unwrap();
+            client.connect_key(&cluster.backend().request_for(key(namespace, name, ""))).await.unwrap();
         assert!(answer.spawned, "{namespace}/{name}");
         assert_eq!(answer.key, key(namespace, name, ""));
         cluster.wait_status(&answer.backend_id, BackendStatus::Ready).await;
@@ -94,7 +94,7 @@ async fn without_a_key_the_answer_names_a_random_one() {
         assert_eq!(held.backend, answer.backend_id);
         // The name is good for a later connect.
         let again = ConnectRequest::default().with_key(answer.key.clone());
-        assert_eq!(cluster.client().connect_to(&again).await.unwrap().backend_id, answer.backend_id);
+        assert_eq!(cluster.client().connect_key(&again).await.unwrap().backend_id, answer.backend_id);
         names.insert(answer.key.name);
     }
     assert_eq!(names.len(), 3);
@@ -164,7 +164,7 @@ async fn a_backend_gets_the_environment_of_the_contract_whatever_the_user_sets()
         .env("SESSION_BACKEND_FENCING_TOKEN", "999999999");
     let mut request = backend.request_for(key("space-of-keys", "the key ☃", "tag-of-key"));
     request.spawn_config.as_mut().unwrap().use_static_token = true;
-    let answer = cluster.client().connect_to(&request).await.unwrap();
+    let answer = cluster.client().connect_key(&request).await.unwrap();
     let info = cluster.wait_status(&answer.backend_id, BackendStatus::Ready).await;
     let said = cluster.ask(&answer.backend_id).await;
     assert_eq!(said["MINE"], "yes");
@@ -194,7 +194,7 @@ async fn every_state_is_reported_in_order_and_terminated_frees_the_key_at_once()
     ] {
         let backend = cluster.backend();
         let backend = if end.is_none() { backend.exit_after_ms(3_000) } else { backend };
-        let answer = client.connect_to(&backend.request(name)).await.unwrap();
+        let answer = client.connect_key(&backend.request(name)).await.unwrap();
         let mut stream = std::pin::pin!(client.status_stream(&answer.backend_id));
         let mut seen = Vec::new();
         let mut last_time = 0;
@@ -226,7 +226,7 @@ async fn every_state_is_reported_in_order_and_terminated_frees_the_key_at_once()
 async fn a_backend_that_ignores_a_soft_end_keeps_its_key_until_a_hard_one() {
     let cluster = Cluster::builder().start().await;
     let client = cluster.client();
-    let answer = client.connect_to(&cluster.backend().ignoring_sigterm().request("k")).await.unwrap();
+    let answer = client.connect_key(&cluster.backend().ignoring_sigterm().request("k")).await.unwrap();
     cluster.wait_status(&answer.backend_id, BackendStatus::Ready).await;
     client.terminate(&answer.backend_id, TerminationKind::Soft).await.unwrap();
     cluster.wait_status(&answer.backend_id, BackendStatus::Terminating).await;
@@ -285,7 +285,7 @@ async fn a_connect_waits_for_an_ending_backend_and_acquires_its_key() {
     let client = cluster.client();
     // It is ending until the test kills it.
     let backend = cluster.backend().ignoring_sigterm();
-    let first = client.connect_to(&backend.request("k")).await.unwrap();
+    let first = client.connect_key(&backend.request("k")).await.unwrap();
     cluster.wait_status(&first.backend_id, BackendStatus::Ready).await;
     client.terminate(&first.backend_id, TerminationKind::Soft).await.unwrap();
     cluster.journal.wait_for(&first.backend_id, EventKind::Term, SHORT).await;
@@ -332,7 +332,7 @@ async fn a_draining_drone_takes_no_new_backends_and_keeps_those_it_has() {
     assert!(client.drain(&cluster.name, "dr-0").await.unwrap().updated);
     assert!(!client.drain(&cluster.name, "dr-0").await.unwrap().updated);
     for i in 0..8 {
-        let answer = client.connect_to(&cluster.backend().request(&format!("after-{i}"))).await.unwrap();
+        let answer = client.connect_key(&cluster.backend().request(&format!("after-{i}"))).await.unwrap();
         assert_eq!(answer.drone.as_deref(), Some("dr-1"));
     }
     assert_eq!(
@@ -353,7 +353,7 @@ async fn a_key_whose_renewal_is_prevented_ends_on_the_timeline() {
     let cluster = Cluster::builder().drones(2).lease(lease).start().await;
     let client = cluster.client();
     let backend = cluster.backend().ignoring_sigterm();
-    let first = client.connect_to(&backend.request("k")).await.unwrap();
+    let first = client.connect_key(&backend.request("k")).await.unwrap();
     cluster.wait_status(&first.backend_id, BackendStatus::Ready).await;
     client.prevent_renewal("k", "").await.unwrap();
     let prevented = cluster.key("k").await.unwrap();
@@ -365,7 +365,7 @@ async fn a_key_whose_renewal_is_prevented_ends_on_the_timeline() {
     assert_eq!(end.termination_kind, Some(TerminationKind::Hard));
     assert!(end.status_at <= prevented.expires_at, "it ended before its key could: {end:?} {prevented:?}");
 
-    let second = client.connect_to(&backend.request("k")).await.unwrap();
+    let second = client.connect_key(&backend.request("k")).await.unwrap();
     cluster.wait_status(&second.backend_id, BackendStatus::Ready).await;
     assert!(second.spawned && second.fencing_token > first.fencing_token);
     assert!(cluster.key("k").await.unwrap().allow_renew);
@@ -433,19 +433,19 @@ async fn a_backend_id_is_used_once() {
     let cluster = Cluster::builder().start().await;
     let client = cluster.client();
     let backend = cluster.backend().id("my-own-id");
-    let first = client.connect_to(&backend.request("k")).await.unwrap();
+    let first = client.connect_key(&backend.request("k")).await.unwrap();
     assert_eq!(first.backend_id, "my-own-id");
     cluster.wait_status("my-own-id", BackendStatus::Ready).await;
     // For its own key it is that backend; for another key it is refused, also after its end.
-    assert_eq!(client.connect_to(&backend.request("k")).await.unwrap().backend_id, "my-own-id");
+    assert_eq!(client.connect_key(&backend.request("k")).await.unwrap().backend_id, "my-own-id");
     assert_eq!(
-        kind(&client.connect_to(&backend.request("j")).await.unwrap_err()),
+        kind(&client.connect_key(&backend.request("j")).await.unwrap_err()),
         ApiErrorKind::BackendIdUsed
     );
     client.terminate("my-own-id", TerminationKind::Hard).await.unwrap();
     cluster.wait_free("k").await;
     assert_eq!(
-        kind(&client.connect_to(&backend.request("k")).await.unwrap_err()),
+        kind(&client.connect_key(&backend.request("k")).await.unwrap_err()),
         ApiErrorKind::BackendIdUsed
     );
     assert!(cluster.keys().await.is_empty());
@@ -468,7 +468,7 @@ async fn a_connect_without_a_drone_or_cluster_leaves_the_key_free() {
     cluster.drones[0].kill9();
     cluster.drones[0].set_flag("--pool", "gpu");
     let (client, request) = (cluster.client(), pool.request("k"));
-    let connect = tokio::spawn(async move { client.connect_to(&request).await });
+    let connect = tokio::spawn(async move { client.connect_key(&request).await });
     cluster.restart_drone(0);
     assert!(connect.await.unwrap().unwrap().spawned);
 }

@@ -26,7 +26,7 @@ async fn a_backend_ends_softly_when_its_lifetime_is_over_and_its_key_is_free() {
     let cluster = Cluster::builder().lease(LEASE).start().await;
     let request = request(&cluster, "short-lived", |spawn| spawn.lifetime_limit_seconds = Some(3));
     let began = Instant::now();
-    let answer = cluster.client().connect_to(&request).await.unwrap();
+    let answer = cluster.client().connect_key(&request).await.unwrap();
     cluster.wait_status(&answer.backend_id, BackendStatus::Ready).await;
     let ended = cluster.wait_status(&answer.backend_id, BackendStatus::Terminated).await;
     // Cluster time may stand still, never run ahead by more than the tolerance.
@@ -44,7 +44,7 @@ async fn a_backend_ends_softly_when_its_lifetime_is_over_and_its_key_is_free() {
 async fn a_backend_ends_when_no_one_was_connected_for_its_idle_time() {
     let cluster = Cluster::builder().lease(LEASE).start().await;
     let request = request(&cluster, "visited", |spawn| spawn.max_idle_seconds = Some(3));
-    let answer = cluster.client().connect_to(&request).await.unwrap();
+    let answer = cluster.client().connect_key(&request).await.unwrap();
     let ready = cluster.wait_status(&answer.backend_id, BackendStatus::Ready).await;
     let visitor = TcpStream::connect(ready.address.unwrap()).await.unwrap();
     // Beyond its time; there is nothing to await in that nothing happens.

@@ -81,7 +81,7 @@ async fn four_machines_form_a_cluster_that_serves_https_and_one_leaves() {
     let admin = one.client();
     admin.put_template("app", &template).await.unwrap();
     let request: ConnectRequest = serde_json::from_value(KeyUrl::connect_body("k", "app")).unwrap();
-    let connected = admin.connect_to(&request).await.unwrap();
+    let connected = admin.connect_key(&request).await.unwrap();
     assert!(connected.url.starts_with(&format!("https://{CLUSTER}/")), "{}", connected.url);
     let key_url = connected.key_url.clone().unwrap();
     let (origin, key_token) = key_url.split_once(&format!("?{PARAMETER}=")).unwrap();

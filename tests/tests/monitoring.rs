@@ -58,7 +58,7 @@ fn alerts_fire_when_they_should() {
 async fn an_operator_sees_that_a_long_key_outlasts_the_clusters_lease() {
     let cluster = Cluster::builder().controllers(1).max_ttl_ms(600_000).start().await;
     let request = cluster.backend().request_with_ttl("long", 300_000);
-    cluster.client().connect_to(&request).await.unwrap();
+    cluster.client().connect_key(&request).await.unwrap();
     let url = cluster.url(0);
     let metrics = cluster.http.raw.get(format!("{url}/metrics")).send().await.unwrap().text().await.unwrap();
     assert!(metrics.contains("holdfast_acquisitions_total{holder=\"backend\"} 1\n"), "{metrics}");

@@ -22,13 +22,13 @@ async fn urls_open_without_the_leader_and_without_a_majority() {
     let mut cluster = Cluster::builder().lease(lease).start().await;
     let (proxy, address) = cluster.start_proxy();
     let client = cluster.client();
-    let first = client.connect_to(&cluster.backend().request("first")).await.unwrap();
+    let first = client.connect_key(&cluster.backend().request("first")).await.unwrap();
     assert_opens(&cluster, address, &first).await;
 
     let leader = cluster.leader().await;
     cluster.controllers[leader].kill9();
     assert_opens(&cluster, address, &first).await;
-    let second = client.connect_to(&cluster.backend().request("second")).await.unwrap();
+    let second = client.connect_key(&cluster.backend().request("second")).await.unwrap();
     assert_opens(&cluster, address, &second).await;
 
     let next = cluster.leader_other_than(leader).await;
@@ -43,7 +43,7 @@ async fn urls_open_without_the_leader_and_without_a_majority() {
     .await;
 
     cluster.restart_controller(next);
-    let third = client.connect_to(&cluster.backend().request("third")).await.unwrap();
+    let third = client.connect_key(&cluster.backend().request("third")).await.unwrap();
     assert_opens(&cluster, address, &third).await;
 }
 
@@ -60,7 +60,7 @@ async fn a_link_that_leaves_the_token_is_led_back_or_told_that_there_is_no_such_
     for is_static in [false, true] {
         let mut request = cluster.backend().request(&format!("static-{is_static}"));
         request.spawn_config.as_mut().unwrap().use_static_token = is_static;
-        let connected = cluster.client().connect_to(&request).await.unwrap();
+        let connected = cluster.client().connect_key(&request).await.unwrap();
         let answer = stray().header("referer", &connected.url).send().await.unwrap();
         assert_eq!(answer.headers()["location"], format!("/{}/app.js", connected.token));
     }
@@ -69,7 +69,7 @@ async fn a_link_that_leaves_the_token_is_led_back_or_told_that_there_is_no_such_
 
 async fn connect_ready(cluster: &Cluster, key: &str, ttl_ms: u64) -> ConnectResponse {
     let request = cluster.backend().request_with_ttl(key, ttl_ms);
-    let connected = cluster.client().connect_to(&request).await.unwrap();
+    let connected = cluster.client().connect_key(&request).await.unwrap();
     cluster.assert_ready(&connected.backend_id).await;
     connected
 }

@@ -66,7 +66,7 @@ async fn a_thousand_drones_survive_the_death_of_their_leader() {
     let acquired: Vec<_> = futures::stream::iter(0..KEYS)
         .map(|i| {
             let (client, request) = (client.clone(), request(&cluster.name, &format!("k-{i}")));
-            async move { client.connect_to(&request).await }
+            async move { client.connect_key(&request).await }
         })
         .buffer_unordered(AT_ONCE)
         .try_collect()

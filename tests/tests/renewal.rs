@@ -28,7 +28,7 @@ async fn a_backend_of_a_drone_cut_off_ends_on_the_timeline(cut: impl Fn(&ProxySe
     let cluster = Cluster::builder().drones(2).lease(LEASE).proxied_drones().start().await;
     let client = cluster.client();
     let request = cluster.backend().ignoring_sigterm().request("k");
-    let first = client.connect_to(&request).await.unwrap();
+    let first = client.connect_key(&request).await.unwrap();
     let info = cluster.wait_status(&first.backend_id, BackendStatus::Ready).await;
     let address = info.address.unwrap();
     let drone = if info.drone == "dr-0" { 0 } else { 1 };
@@ -55,7 +55,7 @@ async fn a_backend_of_a_drone_cut_off_ends_on_the_timeline(cut: impl Fn(&ProxySe
     let takes_over = async {
         wait_until("another backend", SHORT, async || {
             let at_boot_ms = boot_ms();
-            let answer: ConnectResponse = client.connect_to(&request).await.unwrap();
+            let answer: ConnectResponse = client.connect_key(&request).await.unwrap();
             if answer.backend_id == first.backend_id {
                 assert!(!answer.spawned && answer.fencing_token == first.fencing_token);
                 return Err((at_boot_ms, answer));
@@ -116,7 +116,7 @@ async fn a_backend_outlives_its_killed_drone_only_until_the_hard_deadline() {
     let mut cluster = Cluster::builder().drones(2).lease(LEASE).start().await;
     let client = cluster.client();
     let request = cluster.backend().ignoring_sigterm().request("k");
-    let first = client.connect_to(&request).await.unwrap();
+    let first = client.connect_key(&request).await.unwrap();
     let info = cluster.wait_status(&first.backend_id, BackendStatus::Ready).await;
     let drone = if info.drone == "dr-0" { 0 } else { 1 };
     cluster.drones[drone].kill9();
@@ -131,7 +131,7 @@ async fn a_backend_outlives_its_killed_drone_only_until_the_hard_deadline() {
     let hard_boot_ms = expiry_boot_ms - lease.expiry_ms + lease.hard_terminate_ms;
     assert!(dead_boot_ms <= hard_boot_ms + LATE_MS, "{dead_boot_ms} is late for {hard_boot_ms}");
     let second = wait_until("another backend", SHORT, async || {
-        let answer = client.connect_to(&request).await.unwrap();
+        let answer = client.connect_key(&request).await.unwrap();
         if answer.backend_id == first.backend_id { Err(answer) } else { Ok(answer) }
     })
     .await;

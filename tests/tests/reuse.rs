@@ -26,7 +26,7 @@ async fn a_drone_at_the_address_of_a_dead_one_avoids_the_ports_that_are_still_ro
     let connects = stream::iter(ROUTED).for_each_concurrent(64, async |number: u16| {
         let mut request = load::request(&cluster.name, &format!("old-{number}"));
         request.spawn_config.as_mut().unwrap().pool = "old".into();
-        client.connect_to(&request).await.unwrap();
+        client.connect_key(&request).await.unwrap();
     });
     let reports = async {
         let (mut seen, mut last_event) = (HashSet::new(), 0);
@@ -62,7 +62,7 @@ async fn whoever_supplies_a_forgotten_id_does_not_get_its_output() {
     let mut request = cluster.backend().request("first");
     request.spawn_config.as_mut().unwrap().executable =
         json!({"command": ["sh", "-c", "echo private; exec sleep 100"]});
-    let id = client.connect_to(&request).await.unwrap().backend_id;
+    let id = client.connect_key(&request).await.unwrap().backend_id;
     wait_until("it has written", LONG, async || match output(&id).await {
         answer if answer.text == "private\n" => Ok(()),
         answer => Err(answer),
@@ -72,7 +72,7 @@ async fn whoever_supplies_a_forgotten_id_does_not_get_its_output() {
     wait_until("it is forgotten", LONG, async || client.get_backend(&id).await.unwrap().map_or(Ok(()), Err))
         .await;
 
-    client.connect_to(&cluster.backend().id(&id).request("second")).await.unwrap();
+    client.connect_key(&cluster.backend().id(&id).request("second")).await.unwrap();
     let answer = output(&id).await;
     assert!(answer.status == 404 && !answer.text.contains("private"), "{answer:?}");
 }

@@ -53,7 +53,7 @@ async fn all_programs_use_tls_through_the_death_of_the_leader() {
 
     // Certificates are replaced under load: no request fails, no socket breaks.
     let client = cluster.client();
-    let connected = client.connect_to(&cluster.backend().request("k")).await.unwrap();
+    let connected = client.connect_key(&cluster.backend().request("k")).await.unwrap();
     cluster.assert_ready(&connected.backend_id).await;
     let stop = Arc::new(AtomicBool::new(false));
     let load = tokio::spawn({
@@ -80,9 +80,9 @@ async fn all_programs_use_tls_through_the_death_of_the_leader() {
 
     let old = cluster.leader().await;
     cluster.controllers[old].kill9();
-    let again = client.connect_to(&cluster.backend().request("k")).await.unwrap();
+    let again = client.connect_key(&cluster.backend().request("k")).await.unwrap();
     assert_eq!((again.backend_id, again.spawned), (connected.backend_id, false));
-    let next = client.connect_to(&cluster.backend().request("next")).await.unwrap();
+    let next = client.connect_key(&cluster.backend().request("next")).await.unwrap();
     cluster.assert_ready(&next.backend_id).await;
     wait_until("the proxy is connected again", LONG, async || {
         if cluster_ready(&cluster, address).await { Ok(()) } else { Err("the proxy is not ready") }
@@ -162,7 +162,7 @@ impl Migration {
     async fn start(controllers: usize) -> Self {
         let mut cluster = Cluster::builder().controllers(controllers).tokens().start().await;
         let request = cluster.backend().env("OUTPUT", OUTPUT).request("k");
-        let backend = cluster.client().connect_to(&request).await.unwrap();
+        let backend = cluster.client().connect_key(&request).await.unwrap();
         cluster.assert_ready(&backend.backend_id).await;
 
         let certificates = Certificates::make(cluster.dir().join("certs"));

@@ -9,7 +9,7 @@ use nix::sys::signal::Signal;
 
 async fn connect(cluster: &Cluster, key: &str, ttl_ms: u64) -> Result<ConnectResponse, ClientError> {
     let request = cluster.backend().ignoring_sigterm().request_with_ttl(key, ttl_ms);
-    cluster.client().connect_to(&request).await
+    cluster.client().connect_key(&request).await
 }
 
 /// Waits until the key was renewed later than its ttl from now: every lease that was granted before is over then.

@@ -6,7 +6,8 @@
 
 use futures::TryStreamExt;
 use holdfast_client::Client;
-use holdfast_client::types::{BackendStatus, ConnectRequest, SpawnConfig};
+use holdfast_client::types::BackendStatus;
+use holdfast_client::types::connect::{ConnectRequest, SpawnConfig};
 use serde_json::json;
 use std::error::Error;
 use std::pin::pin;
@@ -23,7 +24,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let client = Client::new(urls.split(',').map(str::to_owned).collect())?;
     // The `spawn_config` is not used if the key is held.
     let request = ConnectRequest::new(key).with_spawn_config(SpawnConfig::new(json!({"command": command})));
-    let backend = client.connect_to(&request).await?.backend_id;
+    let backend = client.connect_key(&request).await?.backend_id;
 
     let mut statuses = pin!(client.status_stream(&backend));
     while let Some(now) = statuses.try_next().await? {
@@ -34,7 +35,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         }
     }
     // Connecting again is always safe. Now that the backend is ready, the answer holds its address.
-    let address = client.connect_to(&request).await?.address.ok_or("the backend has ended meanwhile")?;
+    let address = client.connect_key(&request).await?.address.ok_or("the backend has ended meanwhile")?;
     println!("{address}");
     Ok(())
 }

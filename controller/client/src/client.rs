@@ -72,7 +72,7 @@ impl Client {
     /// The ttl in the response may differ from the one asked for: it is lowered to the cluster's ceiling, and a held key keeps its
     /// own. A controller that is too old to know a field of the request ignores it, which is a [`ClientError::BadResponse`].
     /// A request with `files` is refused as `KeyHeld` if the key's backend was started without them.
-    pub async fn connect_to(&self, request: &ConnectRequest) -> Result<ConnectResponse, ClientError> {
+    pub async fn connect_key(&self, request: &ConnectRequest) -> Result<ConnectResponse, ClientError> {
         // A `Value` sorts the fields, as version 0.3 did. A repetition under one `Idempotency-Key` must have the same bytes.
         let mut call = self.post(["ctrl", "connect"], &serde_json::to_value(request).map_err(not_json)?)?;
         if request.key.is_none() && call.idempotency_key.is_none() {

@@ -1,6 +1,6 @@
 //! The client of Holdfast, which keeps at most one running backend per key.
 //!
-//! - [`Client::connect_to`] leads to the backend of a key, and has a drone start one if there is none.
+//! - [`Client::connect_key`] leads to the backend of a key, and has a drone start one if there is none.
 //! - [`Lease`] holds a key for this program itself, without a drone, and says in time when it is lost.
 //! - The other methods of [`Client`] are one call of the HTTP API each, with the requests and responses of [`types`].
 //! - [`api`] has the types of version 0.3, for programs that were written with them.
@@ -9,7 +9,7 @@
 //!
 //! ```
 //! use holdfast_client::Client;
-//! use holdfast_client::types::{ConnectRequest, SpawnConfig};
+//! use holdfast_client::types::connect::{ConnectRequest, SpawnConfig};
 //!
 //! # use holdfast_fake_controller as fake;
 //! # #[tokio::main(flavor = "current_thread")]
@@ -19,7 +19,7 @@
 //! let client = Client::new(vec![url])?;
 //! // The `spawn_config` is not used if the key is held.
 //! let editor = SpawnConfig::new(serde_json::json!({"image": "editor"})).with_max_idle_seconds(600);
-//! let backend = client.connect_to(&ConnectRequest::new("notes").with_spawn_config(editor)).await?;
+//! let backend = client.connect_key(&ConnectRequest::new("notes").with_spawn_config(editor)).await?;
 //! println!("{} is at {}", backend.backend_id, backend.url);
 //! # assert_eq!(backend.fencing_token, 7);
 //! # Ok(())
@@ -31,7 +31,7 @@
 //! # How it works
 //!
 //! ```text
-//!   connect_to(), list_keys(), …    one call of the API, typed by holdfast-api
+//!   connect_key(), list_keys(), …   one call of the API, typed by holdfast-api
 //!        │
 //!        ▼
 //!   transport: attempt ──HTTP──▶ a controller ──▶ answer + x-holdfast-leader

@@ -3,20 +3,21 @@
 //! A type that is `#[non_exhaustive]` can gain fields in any version. Make such a request with `new` and its `with_…` methods, or
 //! assign to its fields.
 
+pub use crate::released::connect_0_4::{ConnectRequest, ConnectResponse, FilesConfig, SpawnConfig};
 pub use holdfast_api::access_tokens::{AccessTokenInfo, CreateAccessToken, CreatedAccessToken};
 pub use holdfast_api::alarms::{AlarmInfo, AlarmTime, WakeKey};
 pub use holdfast_api::files::{
-    FilesCommit, FilesConfig, FilesImport, FilesInfo, FilesLoss, FilesRequest, FilesState, FilesStoreInfo,
-    OnLoss, Save, SaveId, SaveKind, SaveMode,
+    FilesCommit, FilesImport, FilesInfo, FilesLoss, FilesRequest, FilesState, FilesStoreInfo, OnLoss, Save,
+    SaveId, SaveKind, SaveMode,
 };
 pub use holdfast_api::files_record::Generation;
 pub use holdfast_api::health::{Finding, FindingKind, Health};
 pub use holdfast_api::http::{
     BackendInfo, BackendMetrics, BackendPage, BackendStatusMessage, Checksum, ChecksumAgreement, ClockOffset,
-    ClockOffsets, ClusterInfo, ClusterState, ConnectRequest, ConnectResponse, DrainRequest, DrainResult,
-    DroneInfo, DronePage, DroneState, InitCluster, InitResult, KeyInfo, KeyPage, KeyStatus, LiveCheck,
-    LostRequest, MemberChangeResult, MemberChecksum, MemberInfo, NewMember, NoLeaderReason, NodeName,
-    NodeState, Permission, ReadyCheck, RoundTrip, SetMember, SpawnConfig, StatusResponse,
+    ClockOffsets, ClusterInfo, ClusterState, DrainRequest, DrainResult, DroneInfo, DronePage, DroneState,
+    InitCluster, InitResult, KeyInfo, KeyPage, KeyStatus, LiveCheck, LostRequest, MemberChangeResult,
+    MemberChecksum, MemberInfo, NewMember, NoLeaderReason, NodeName, NodeState, Permission, ReadyCheck,
+    RoundTrip, SetMember, StatusResponse,
 };
 pub use holdfast_api::lock::{AcquireLock, HeldLock, LockLease};
 pub use holdfast_api::machine::MachineRole;
@@ -33,3 +34,10 @@ pub use holdfast_api::{
     AccessGrant, AccessRole, AccessToken, ApiError, ApiErrorKind, BackendStatus, ControllerUrl, FieldError,
     KeyConfig, Labels, LeaseConfig, Offer, TerminationKind, TerminationReason,
 };
+
+/// The request and the response of [`crate::Client::connect_key`]. The types of these names in the parent module are those of
+/// version 0.4, and gain no fields.
+pub mod connect {
+    pub use holdfast_api::files::FilesConfig;
+    pub use holdfast_api::http::{ConnectRequest, ConnectResponse, SpawnConfig};
+}

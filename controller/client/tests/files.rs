@@ -4,7 +4,8 @@
 
 use futures::TryStreamExt;
 use holdfast_client::types::{
-    ApiErrorKind, ConnectRequest, ConnectResponse, FilesConfig, FilesRequest, FilesState, SpawnConfig,
+    ApiErrorKind, ConnectRequest, ConnectResponse, FilesConfig, FilesRequest, FilesState, SaveMode,
+    SpawnConfig, connect,
 };
 use holdfast_client::{Client, ClientError, KeyFilter, RequestOptions};
 use holdfast_fake_controller::{CONNECTED, Fake, json, refusal};
@@ -34,6 +35,22 @@ async fn a_connect_fails_unless_the_response_repeats_files() {
 
     let repeated = connect_with_files(CONNECTED.replacen('{', r#"{"files":{"on_loss":"resume"},"#, 1)).await;
     assert_eq!(repeated.unwrap().files, Some(FilesConfig::default()));
+}
+
+#[tokio::test]
+async fn patterns_are_sent_and_repeated_and_the_released_types_read_the_response_without_them() {
+    let files = r#"{"files":{"save":"always","exclude":["*.log"]},"#;
+    let controller = Fake::start(move |_, _| json(&CONNECTED.replacen('{', files, 1))).await;
+    let files = connect::FilesConfig::default().with_save(SaveMode::Always).with_exclude(["*.log"]);
+    let config = connect::SpawnConfig::new(serde_json::json!({"image": "app"})).with_files(files.clone());
+    let request = connect::ConnectRequest::new("k").with_spawn_config(config);
+    assert_eq!(serde_json::json!(request)["spawn_config"]["files"]["exclude"], serde_json::json!(["*.log"]));
+    assert_eq!(client(&controller).connect_key(&request).await.unwrap().files, Some(files));
+
+    let released = client(&controller).connect_to(&ConnectRequest::new("k")).await.unwrap();
+    assert_eq!(released.files, Some(FilesConfig::default().with_save(SaveMode::Always)));
+    let dropped = serde_json::from_value::<ConnectRequest>(serde_json::json!(request)).unwrap_err();
+    assert!(dropped.to_string().contains("files.exclude needs"), "{dropped}");
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! The frozen types of version 0.3 against today's, and the methods that convert between them.
+//! The frozen types of versions 0.3 and 0.4 against today's, and the methods that convert between them.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -48,6 +48,28 @@ fn with(mut object: Value, more: &Value) -> Value {
 
 fn parsed(text: &str) -> Value {
     serde_json::from_str(text).unwrap()
+}
+
+#[test]
+fn the_bodies_of_a_connect_in_version_0_4_have_the_same_json() {
+    let files = json!({"on_loss": "wait", "save": "interval", "every_seconds": 5});
+    assert_same::<types::FilesConfig, types::connect::FilesConfig>(json!({}), files.clone());
+    assert_same::<types::SpawnConfig, types::connect::SpawnConfig>(
+        json!({"executable": {}, "files": true}),
+        json!({"id": "b", "cluster": "c", "pool": "p", "lifetime_limit_seconds": 1, "max_idle_seconds": 2, "use_static_token": true,
+            "subdomain": "s", "labels": {"a": "b"}, "grace_seconds": 3, "ready_timeout_seconds": 4, "ready": "tcp", "ttl_ms": 5,
+            "live": {"http": "/"}, "files": files, "allow": ["awake"]}),
+    );
+    assert_same::<types::ConnectRequest, types::connect::ConnectRequest>(
+        json!({"spawn_config": {"executable": {}}}),
+        json!({"key": {"name": "k", "namespace": "n", "tag": "t"}, "user": "ann", "auth": {"a": 1}, "wait_ms": 1, "token_ttl_ms": 2,
+            "template": "t", "key_url_ttl_ms": 3}),
+    );
+    assert_same::<types::ConnectResponse, types::connect::ConnectResponse>(
+        parsed(CONNECTED),
+        json!({"subdomain": "s", "secret_token": "x", "drone": "d", "address": "10.0.0.1:80", "ttl_ms": 1, "token_expires_at_ms": 2,
+            "template": "t", "key_url": "u", "key_url_expires_at": 3, "files": files}),
+    );
 }
 
 #[test]

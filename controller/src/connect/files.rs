@@ -44,7 +44,7 @@ pub(super) async fn of_holder(
     is_new: bool,
 ) -> Result<Option<FilesConfig>, Failure> {
     if let Some(spawn) = plan.spawn.as_ref().filter(|_| is_new) {
-        return Ok(spawn.config.files);
+        return Ok(spawn.config.files.clone());
     }
     let view = app.store.local().view;
     let mut backend = view.backend(&holder.backend_id)?;

@@ -15,7 +15,7 @@
  * @typedef {{id: string, kind: keyof typeof SAVE_KINDS, as_of_ms: number, bytes: number, files: number}} Save
  * @typedef {{at_ms: number, drone: string, resumed_from?: Save}} Loss
  * @typedef {{name: string, namespace: string, store: string, state: keyof typeof FILES_STATES, drone?: string, head?: Save,
- *   problem?: string, loss?: Loss}} Files
+ *   problem?: string, loss?: Loss, note?: string}} Files
  */
 
 /** The first format level at which keys can have files. */
@@ -175,6 +175,7 @@ class FilesDetails {
       ["Key", { href: keyLink(files.namespace, files.name), text: this.label }],
       ["State", files.state],
       ["Problem", files.problem && sentence(clean(files.problem))],
+      ["Note", files.note && sentence(clean(files.note))],
       ["Drone", clean(files.drone)],
       ["Store", clean(files.store)],
       ["Last save", head ? `${ago(Date.now() - head.as_of_ms)}: ${saveInWords(head)}` : "none yet"],

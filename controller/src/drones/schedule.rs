@@ -111,7 +111,7 @@ pub struct WantedStart<'a> {
     pub cluster: &'a str,
     pub pool: &'a str,
     pub labels: &'a Labels,
-    pub files: Option<FilesConfig>,
+    pub files: Option<&'a FilesConfig>,
     pub own_ttl_ms: Option<u64>,
     pub is_kept: bool,
 }
@@ -249,12 +249,11 @@ impl<'a> SuitableDrones<'a> {
         if !record.offer.has(self.labels) {
             return Some(Shortage::Labels);
         }
-        let needed = self.need?.files.as_ref()?.store.as_deref();
-        match record.scheduling().condition.files_store() {
-            None => Some(Shortage::NoStore),
-            Some(offered) => {
-                needed.filter(|url| *url != offered).map(|url| Shortage::OtherStore(url.to_owned()))
-            }
+        let needed = self.need?.files.as_ref()?;
+        let Some(offered) = &record.scheduling().condition.files else { return Some(Shortage::NoStore) };
+        match &needed.store {
+            Some(url) if *url != offered.store => Some(Shortage::OtherStore(url.clone())),
+            _ => (needed.format > offered.format).then_some(Shortage::SaveFormat),
         }
     }
 

@@ -17,6 +17,11 @@ pub enum Shortage {
     NoStore,
     #[error("the key's files are in {0}, which is the --files-store of no suitable drone")]
     OtherStore(String),
+    #[error(
+        "the key has run on a drone of version 0.5 or later, or its files have `exclude` or `\"save\": \"always\"`, and all \
+         suitable drones are older; upgrade the drones"
+    )]
+    SaveFormat,
     #[error("all suitable drones are draining or shutting down")]
     Draining,
     #[error("all suitable drones have reached their --max-backends")]

@@ -3,12 +3,14 @@
 use crate::app::App;
 use crate::drones::relayed_jobs::RelayedJob;
 use crate::error::Failure;
-use holdfast_api::ApiErrorKind;
 use holdfast_api::backend::message;
 use holdfast_api::files::Save;
+use holdfast_api::files_record::SaveFormat;
 use holdfast_api::files_socket::{FilesFailure, FilesJob};
+use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_core::records::DroneRecord;
 use rand::seq::SliceRandom;
+use std::cmp::Reverse;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -35,9 +37,28 @@ impl StoreDrones {
         drones.sort_by_key(|(id, drone)| {
             let has_problem =
                 drone.scheduling().condition.files.as_ref().is_some_and(|it| it.problem.is_some());
-            (app.closed_sessions.contains(*id), has_problem, drone.session.controller != app.store.id())
+            // After a take-over, the store may have saves of a newer format than a key's record says.
+            let format = Reverse(drone.scheduling().condition.files_format());
+            (
+                app.closed_sessions.contains(*id),
+                has_problem,
+                format,
+                drone.session.controller != app.store.id(),
+            )
         });
         Ok(Self(drones.into_iter().map(|(_, drone)| drone).collect()))
+    }
+
+    /// Keeps those that can read the saves of this key.
+    pub fn reading(mut self, app: &App, key: &KeyConfig) -> Result<Self, Failure> {
+        let format = app.store.local().view.files(key)?.map_or(SaveFormat::V1, |record| record.format);
+        self.0.retain(|drone| drone.scheduling().condition.files_format() >= format);
+        if self.0.is_empty() {
+            return Err(Failure::files_unavailable(
+                "the connected drones of their store are older than version 0.5, and cannot read them; upgrade the drones",
+            ));
+        }
+        Ok(self)
     }
 
     pub fn data_ids(&self) -> Vec<String> {

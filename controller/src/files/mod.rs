@@ -10,6 +10,7 @@
 pub mod jobs;
 pub mod queries;
 pub mod replace;
+pub mod settings;
 pub mod status;
 pub mod undo;
 pub mod writes;

@@ -257,7 +257,10 @@ impl Asker {
     }
 
     fn collections(&self, point: &ReadPoint) -> Result<Vec<KeyFiles>, StateError> {
-        self.choose(point, point.view.due_collections(&self.store, point.now_ms, CHOICE_MAX)?, |_| true)
+        let drone = point.view.drone(self.drone_id)?;
+        let format = drone.map(|drone| drone.scheduling().condition.files_format()).unwrap_or_default();
+        let due = point.view.due_collections(&self.store, point.now_ms, CHOICE_MAX)?;
+        self.choose(point, due, |it| it.record.format <= format)
     }
 
     fn choose(

@@ -2,7 +2,7 @@
 
 use holdfast_api::KeyConfig;
 use holdfast_api::files::{FilesInfo, FilesLoss, FilesState, FilesStoreInfo};
-use holdfast_api::files_record::{FilesRecord, HomeState, SaveProblemKind};
+use holdfast_api::files_record::{FilesRecord, HomeState, SaveProblemKind, WATCHED_ENTRIES_MIN};
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::outcome::Refusal;
 use holdfast_core::records::{DroneRecord, KeyHolder};
@@ -11,6 +11,8 @@ use std::collections::BTreeMap;
 
 /// Most open records that the verdict or a scrape reads, and most unsaved keys that are counted for one drone.
 const COUNTED_MAX: usize = 50_000;
+/// What to do about a drone that is short of inotify watches.
+pub const RAISE_WATCHES: &str = "raise the sysctls fs.inotify.max_user_watches and fs.inotify.max_user_instances on its machine, and reload the drone";
 
 /// The token that holds a key, or else that of the undo that is due for it.
 pub fn held_by<R: ReadState>(
@@ -55,6 +57,7 @@ pub fn info<R: ReadState>(
         Some(_) if record.save_problem.is_some() => FilesState::Unsaved,
         Some(_) => FilesState::Saving,
     };
+    let note = if state == FilesState::Running { scanned_in_stops(view, &record)? } else { None };
     let problem = match record.save_problem {
         _ if view.owned_files_store(&record.store)?.is_none() => Some(not_owned(&record.store)),
         Some(save_problem) => Some(save_problem.message),
@@ -67,7 +70,36 @@ pub fn info<R: ReadState>(
         record.loss.map(|it| FilesLoss { at_ms: it.at_ms, drone: it.drone, resumed_from: it.resumed_from });
     let KeyConfig { name, namespace, .. } = key;
     let drone = record.home.map(|home| home.drone);
-    Ok(FilesInfo { name, namespace, store: record.store, state, drone, head: record.head, problem, loss })
+    Ok(FilesInfo {
+        name,
+        namespace,
+        store: record.store,
+        state,
+        drone,
+        head: record.head,
+        problem,
+        loss,
+        note,
+    })
+}
+
+/// Says so if the files are many enough to be watched, and their home is short of watches.
+fn scanned_in_stops<R: ReadState>(
+    view: &View<R>,
+    record: &FilesRecord,
+) -> Result<Option<String>, StateError> {
+    let is_large = record.head.is_some_and(|head| head.files >= WATCHED_ENTRIES_MIN);
+    let Some(home) = record.home.as_ref().filter(|_| is_large) else { return Ok(None) };
+    let lacks_watches = view.home_drone(home)?.is_some_and(|(_, drone)| {
+        drone.scheduling().condition.files.as_ref().is_some_and(|files| files.lacks_watches)
+    });
+    Ok(lacks_watches.then(|| {
+        format!(
+            "drone {} is short of inotify watches, so each save may scan the whole directory while the backend is stopped; \
+             {RAISE_WATCHES}",
+            home.drone
+        )
+    }))
 }
 
 pub fn not_owned(store: &str) -> String {
@@ -90,7 +122,7 @@ pub fn why_unavailable<R: ReadState>(
         cluster: &last.cluster,
         pool: home.as_ref().map_or("", |(_, drone)| &drone.pool),
         labels: &Default::default(),
-        files: Some(files),
+        files: Some(&files),
         demand: &demand.with_own_ttl(last.ttl_ms),
     };
     view.need_files(key, &mut view.need(key, workload, None, 0)?, wanted, now_ms)

@@ -64,7 +64,7 @@ async fn attempt(app: &App, undo: &DueUndo, drones: &Drones) {
 async fn restore(app: &App, undo: &DueUndo, drones: &Drones) -> Result<(), Failure> {
     let home = app.store.local().view.files(&undo.key)?.and_then(|record| record.home);
     let job = FilesJob::Restore { key: undo.key.clone(), token: undo.token, save: Some(undo.save) };
-    StoreDrones::of(app, &undo.store, drones.clone())?.run(app, &job).await?;
+    StoreDrones::of(app, &undo.store, drones.clone())?.reading(app, &undo.key)?.run(app, &job).await?;
     tell_home(app, &undo.key, home);
     Ok(())
 }

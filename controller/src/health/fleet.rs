@@ -3,6 +3,7 @@
 use super::drone_state::{DRONE_STATES, demotions, drone_problem, mount_base, mount_bases_differ};
 use super::facts::{CHECKED_KEYS_MAX, Fleet, KeySample};
 use super::{NAMED_MAX, some_of};
+use crate::files::status::RAISE_WATCHES;
 use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 use holdfast_core::records::DroneRecord;
 use std::collections::BTreeMap;
@@ -118,6 +119,12 @@ fn judge_files(fleet: &Fleet, problems: &mut Vec<Finding>, notes: &mut Vec<Findi
         if let Some(problem) = files.problem.as_ref().filter(|_| *state != "silent") {
             let message = format!("drone {name} cannot use its store for files: {problem}");
             problems.push(Finding::of(Kind::FilesStoreFailing, message));
+        }
+        if files.lacks_watches && *state != "silent" {
+            let message = format!(
+                "drone {name} is short of inotify watches, so saves scan large directories while their backends are stopped"
+            );
+            notes.push(Finding::of(Kind::DroneShortOfWatches, message).with_advice(RAISE_WATCHES));
         }
         if files.set_aside > 0 {
             let count = files.set_aside;

@@ -12,6 +12,7 @@ use holdfast_api::{DroneCondition, FieldError};
 use holdfast_core::codec::FORMAT_LEVEL_PLACEMENT;
 use holdfast_core::command::Command;
 use holdfast_core::outcome::Outcome;
+use holdfast_core::records::condition_for_level;
 use holdfast_raft_store::ProposeError;
 use std::time::Duration;
 
@@ -36,6 +37,8 @@ pub struct Condition {
     latest: Option<DroneCondition>,
     /// The record may differ from `latest`.
     is_due: bool,
+    /// The format level lacks a field that `latest` sets. Starts may depend on that field as soon as the level is raised.
+    awaits_level: bool,
     is_in_flight: bool,
     /// One proposal per tick is the limit.
     has_proposed: bool,
@@ -43,7 +46,7 @@ pub struct Condition {
 
 impl Condition {
     pub fn new(latest: Option<DroneCondition>) -> Self {
-        Self { latest, ..Self::default() }
+        Self { latest, is_due: true, ..Self::default() }
     }
 
     pub fn set(&mut self, condition: DroneCondition) {
@@ -58,7 +61,7 @@ impl Condition {
     /// `compares`: the record is to be read even if nothing has changed.
     pub fn tick(&mut self, compares: bool) {
         self.has_proposed = false;
-        self.is_due |= compares;
+        self.is_due |= compares || self.awaits_level;
     }
 
     /// The next proposal, if one is needed and can begin now.
@@ -71,15 +74,18 @@ impl Condition {
         }
         let Some(latest) = &self.latest else { return Ok(None) };
         let view = drone.app.store.local().view;
+        let level = view.format_level()?;
+        let condition = condition_for_level(latest.clone(), level);
+        self.awaits_level = condition != *latest;
         let record = view.drone(drone.id)?.filter(|record| record.session.id == drone.session);
-        if record.is_none_or(|record| record.scheduling().condition == *latest)
-            || view.format_level()? < FORMAT_LEVEL_PLACEMENT
+        if level < FORMAT_LEVEL_PLACEMENT
+            || record.is_none_or(|record| record.scheduling().condition == condition)
         {
             return Ok(None);
         }
         let app = drone.app.clone();
         let session = drone.session.clone();
-        let command = Command::DroneCondition { drone_id: drone.id, session, condition: latest.clone() };
+        let command = Command::DroneCondition { drone_id: drone.id, session, condition };
         // The next tick compares again, so a failed proposal is repeated.
         (self.is_in_flight, self.has_proposed, self.is_due) = (true, true, true);
         Ok(Some(async move {

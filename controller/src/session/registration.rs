@@ -19,10 +19,10 @@ use holdfast_api::FieldError;
 use holdfast_api::drone::DroneHandshake;
 use holdfast_api::names::{check_drone_name, check_text};
 use holdfast_api::offer::check_labels;
-use holdfast_core::codec::{FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_PLACEMENT};
+use holdfast_core::codec::FORMAT_LEVEL_OWN_LEASES;
 use holdfast_core::command::{Command, RegisterDrone};
 use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::DroneRecord;
+use holdfast_core::records::{DroneRecord, condition_for_level};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
@@ -138,7 +138,7 @@ pub async fn register(
     handshake.backends_digest = handshake.backends_digest.filter(|_| asks_ports_at.is_none());
     let level = app.store.local().view.format_level()?;
     let condition = Condition::new(handshake.condition.clone());
-    handshake.condition = handshake.condition.filter(|_| level >= FORMAT_LEVEL_PLACEMENT);
+    handshake.condition = handshake.condition.map(|condition| condition_for_level(condition, level));
     let awaits_level = own_leases && level < FORMAT_LEVEL_OWN_LEASES;
     handshake.own_leases &= !awaits_level;
     // Otherwise the drone would learn it only after the registration's whole deadline.

@@ -530,6 +530,7 @@ impl Simulation {
             epoch: 1,
             handover: holdfast_types::files::Handover::Complete,
             caller: Some(Home::default()),
+            caller_format: Default::default(),
             is_held: true,
             holding: Some(Holding { token: self.token, on_loss, claim_ms: 0 }),
             home: HomeState::Gone,

@@ -158,7 +158,7 @@ async fn prepare(
 ) -> Result<(FilesDir, Option<SaverTask>)> {
     keeper.loaded.cancelled().await;
     let worker = CopyWorker::new(keeper, slot).await;
-    let every_seconds = spec.files_config.unwrap_or_default().every_seconds;
+    let every_seconds = spec.files_config.clone().unwrap_or_default().every_seconds;
     let mut start = CopyStart::new(spec.id.clone(), spec.token, every_seconds, ttl);
     let Prepared { has_lost_home, as_of_ms, is_saved, has_stray_writer, .. } =
         worker.run(|copy, outcome, now| start.step(copy, outcome, now)).await?;

@@ -18,7 +18,8 @@
 //! - **A field of a record.** A last field that is `None` or `false` below the new level needs only `appended_field!`. For any other,
 //!   keep the struct as it was under another name, and implement [`Format`] instead of [`OneVersion`]: write the old struct below the
 //!   new level, and read both. Below the new level the field must always have the value with which an old record is read, since other
-//!   replicas do not store it. A type that is only a part of others has no version: each type that holds it gets a new one.
+//!   replicas do not store it. A type that is only a part of others has no version: each type that holds it gets a new one, or it
+//!   marks its own new layout with a byte that the old one cannot have, as `added_fields.rs` in `holdfast-types` does.
 //! - **A variant** is appended to its enum, and needs no new version. [`crate::command::Command::level`] names the first
 //!   level at which a command (or one that holds the new variant) may be proposed. `apply` refuses it before, also in programs
 //!   that do not know it. Proposers check the level first, because a leader that cannot decode a proposal leaves its outcome unknown.
@@ -82,6 +83,8 @@ pub const FORMAT_LEVEL_LASTING_ALARMS: u32 = 4;
 pub const FORMAT_LEVEL_UNDO: u32 = 4;
 /// From this level on, the options of a start are stored as fields of their own, and no longer in the JSON of its executable.
 pub const FORMAT_LEVEL_TYPED_OPTIONS: u32 = 4;
+/// From this level on, drones write saves in format 2, and a key's files can have `exclude` and `"save": "always"`.
+pub const FORMAT_LEVEL_PAGED_SAVES: u32 = 4;
 /// The newest format level that this program knows.
 pub const FORMAT_LEVEL_MAX: u32 = 4;
 

@@ -14,12 +14,13 @@ pub use machines::{Join, MachineCommand};
 
 use crate::codec::{
     FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FILES,
-    FORMAT_LEVEL_FIRST, FORMAT_LEVEL_LASTING_ALARMS, FORMAT_LEVEL_MACHINES, FORMAT_LEVEL_PLACEMENT,
-    FORMAT_LEVEL_ROUNDS, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_TYPED_OPTIONS,
-    FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer, read_body, write_version,
+    FORMAT_LEVEL_FIRST, FORMAT_LEVEL_LASTING_ALARMS, FORMAT_LEVEL_MACHINES, FORMAT_LEVEL_PAGED_SAVES,
+    FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_ROUNDS, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES,
+    FORMAT_LEVEL_TYPED_OPTIONS, FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer,
+    read_body, write_version,
 };
 use crate::extensible::Extensible;
-use crate::records::{ConnectedProxy, Launch, Template};
+use crate::records::{ConnectedProxy, Launch, Template, needs_paged_saves};
 use crate::state_error::StateError;
 use bincode::{Decode, Encode};
 use holdfast_types::{
@@ -314,6 +315,11 @@ impl Command {
                 acquire.level().max(acquire.spawn.as_ref().map_or(FORMAT_LEVEL_FIRST, Spawn::level))
             }
             Self::Start(start) => start.level().max(FORMAT_LEVEL_TEMPLATES),
+            Self::RegisterDrone(RegisterDrone { condition, .. }) | Self::DroneCondition { condition, .. }
+                if needs_paged_saves(condition) =>
+            {
+                FORMAT_LEVEL_PAGED_SAVES
+            }
             // The released layout has no variant for this combination.
             Self::RegisterDrone(drone) if drone.digest.is_some() && !drone.own_leases => {
                 drone.level().max(FORMAT_LEVEL_EXTENSIBLE)

@@ -4,6 +4,7 @@
 //! are cluster time.
 
 mod alarm;
+mod condition;
 mod files;
 mod key;
 mod key_event;
@@ -16,6 +17,8 @@ mod template;
 mod version;
 
 pub use alarm::{AlarmCounts, AlarmRecord, LaterAlarm, UnsavedAlarm};
+pub use condition::condition_for_level;
+pub(crate) use condition::needs_paged_saves;
 pub use files::FilesStoreRecord;
 pub use key::{Claim, KeyHolder, KeyRecord};
 pub use key_event::{KeyChange, KeyEventRecord};

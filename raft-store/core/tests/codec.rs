@@ -33,8 +33,8 @@ use holdfast_core::records::{
     Workload,
 };
 use holdfast_types::files::{
-    Collection, FilesChange, FilesConfig, FilesRecord, Generation, Home, Loss, OnLoss, Save, SaveId,
-    SaveKind, SaveMode, SaveProblem, SaveProblemKind, Verdict,
+    Collection, FilesChange, FilesConfig, FilesRecord, Generation, Home, Loss, OnLoss, Save, SaveFormat,
+    SaveId, SaveKind, SaveMode, SaveProblem, SaveProblemKind, Verdict,
 };
 use holdfast_types::machine::{MachineRole, ProgramToken};
 use holdfast_types::run_options::{LiveCheck, Permission, ReadyCheck, RunOptions};
@@ -365,6 +365,7 @@ fn files_records(out: &mut String) {
         }),
         loss: Some(Loss { at_ms: 500, drone: text("d2"), resumed_from: Some(end) }),
         collection: Some(Collection { at_ms: 3_600_000, anchor: end.id }),
+        format: SaveFormat::V1,
     };
     line(out, "record", "files", &record);
     let store = FilesStoreRecord {
@@ -493,6 +494,40 @@ fn typed_options(out: &mut String) {
     let template = Template { launch: launch(), ..template() };
     let record = TemplateRecord { template, version: 77, first_version: 70, kept_keys: 1 };
     line_at(out, "record", "template-typed", &record, 4);
+}
+
+/// The commands that set a field or a variant which came with format 2 of saves.
+pub fn commands_of_paged_saves() -> Vec<(&'static str, Command)> {
+    let Command::RegisterDrone(drone) = register("d1", "i1", "s1", true) else { unreachable!() };
+    let starting = |files| {
+        let options = RunOptions { files: Some(files), ..RunOptions::default() };
+        let launch = Launch::new(json!({"image": "i"}), options);
+        acquire(key(), Some(Spawn { launch, ..spawn("b1", &[1]) }))
+    };
+    let reader = files::newer_condition("s3://b/p");
+    let mut short = condition();
+    short.files.as_mut().unwrap().lacks_watches = true;
+    vec![
+        ("acquire_with_always", starting(FilesConfig::default().with_save(SaveMode::Always))),
+        (
+            "acquire_with_exclude",
+            starting(FilesConfig::default().with_on_loss(OnLoss::Wait).with_exclude(["*.log", "c/"])),
+        ),
+        ("register_with_format", Command::RegisterDrone(RegisterDrone { condition: reader, ..drone })),
+        (
+            "drone_lacks_watches",
+            Command::DroneCondition { drone_id: 3, session: "s1".to_owned(), condition: short },
+        ),
+    ]
+}
+
+fn paged_saves(out: &mut String) {
+    for (name, command) in commands_of_paged_saves() {
+        line_at(out, "proposal", name, &plain(command), 4);
+    }
+    let record =
+        FilesRecord { head: Some(save(SaveKind::End)), format: SaveFormat::V2, ..FilesRecord::default() };
+    line_at(out, "record", "files-format-2", &record, 4);
 }
 
 #[test]
@@ -1145,6 +1180,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     round_records(&mut out);
     alarms_of_level_4(&mut out);
     typed_options(&mut out);
+    paged_saves(&mut out);
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/bytes-v1.txt");
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {

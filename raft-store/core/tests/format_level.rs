@@ -119,6 +119,16 @@ fn typed_options_are_refused_at_level_3() {
 }
 
 #[test]
+fn what_came_with_the_second_format_of_saves_is_refused_at_level_3() {
+    for (name, command) in crate::codec::commands_of_paged_saves() {
+        let bytes = encode_at(&plain(command), 3);
+        assert_treated_as_unknown(&raised(formed(), 3), &bytes);
+        let (applied, _) = raised(formed(), 4).apply_bytes(1, stamp(2_000), &bytes);
+        assert_ne!(applied.outcome, Outcome::Refused(Refusal::LevelTooLow), "{name}");
+    }
+}
+
+#[test]
 fn placement_and_versions_are_refused_at_level_2() {
     for (name, proposal) in proposals_of_level_3() {
         let bytes = encode_at(&proposal, 2);

@@ -21,7 +21,8 @@
 //! `start KEY TEMPLATE BACKEND DRONE… [tag= ns= leader=true]`, by a key URL with `issued=INDEX [user= issuer=HASH expires=]` ·
 //! `revoke_key_tokens KEY [user=]` · `create_restricted_token NAME HASH TEMPLATE…` ·
 //! `tick` · `raise LEVEL MEMBER…` · `blank` · `members ID…` (a membership entry). DRONE is an id.
-//! [`files_commands`] has those for keys' files. For them `drone` takes `store=`, and `acquire` and `put` take `files=resume|wait`.
+//! [`files_commands`] has those for keys' files. For them `drone` takes `store=` and `reads_v2=`, and `acquire` and `put` take
+//! `files=resume|wait|exclude`.
 //! [`machine_commands`] has those for join tokens and machines, and [`alarm_commands`] those for alarms.
 //!
 //! The rest: `advance TIME` (the leader's clock), `clock TIME`, `leader TERM [own_term_only=]`, `skip ENTRIES`,
@@ -106,7 +107,10 @@ fn labels_arg(args: &mut ArgumentConsumer<'_>) -> Labels {
 }
 
 fn executable_arg(args: &mut ArgumentConsumer<'_>) -> Launch {
-    args.lookup("files").map_or_else(Launch::default, |arg| common::files::executable(&arg.value))
+    args.lookup("files").map_or_else(Launch::default, |arg| match arg.value.as_str() {
+        "exclude" => common::files::excluding(),
+        on_loss => common::files::executable(on_loss),
+    })
 }
 
 fn data_arg(args: &mut ArgumentConsumer<'_>) -> Option<String> {
@@ -238,7 +242,11 @@ impl World {
                     Offer { labels: labels_arg(args), max_backends: args.lookup_parse("max_backends")? };
                 let data = data_arg(args);
                 let from = text_arg(args, "from");
-                let condition = args.lookup("store").map(|arg| common::files::condition(&arg.value, None));
+                let reads_v2 = args.lookup_parse("reads_v2")?.unwrap_or(false);
+                let condition = args.lookup("store").map(|arg| match reads_v2 {
+                    true => common::files::newer_condition(&arg.value),
+                    false => common::files::condition(&arg.value, None),
+                });
                 let name = next(args, "the name")?;
                 let incarnation = next(args, "the incarnation")?;
                 let mut command = register(&name, &incarnation, &next(args, "the session")?, take_over);

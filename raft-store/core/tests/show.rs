@@ -7,7 +7,7 @@ use holdfast_core::records::{
     PendingAction, Presence, SpawnTarget,
 };
 use holdfast_types::BackendState;
-use holdfast_types::files::{FilesRecord, Generation, Save};
+use holdfast_types::files::{FilesRecord, Generation, Save, SaveFormat};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
@@ -202,6 +202,9 @@ pub fn show_files(record: &FilesRecord) -> String {
     }
     if record.needs_marker {
         out.push_str(" needs a marker");
+    }
+    if record.format == SaveFormat::V2 {
+        out.push_str(" format 2");
     }
     if record.is_damaged {
         out.push_str(" damaged");

@@ -52,7 +52,7 @@ async fn kill_leader(cluster: &mut Cluster, run: usize) -> Result<(Duration, Dur
     let client = Client::new(cluster.inner.urls()).during("the client")?.with_options(options);
     let request = |name: &str| request(&cluster.inner.name, &format!("{name}-{run}"));
     // As in a running program, the client has found the leader before.
-    client.connect_to(&request("before")).await.during("a connect before the kill")?;
+    client.connect_key(&request("before")).await.during("a connect before the kill")?;
 
     let (plain, plain_key) = (Following::new(cluster, 0, NodeChoice::Leader), format!("plain-{run}"));
     let ours = request("ours");
@@ -60,7 +60,7 @@ async fn kill_leader(cluster: &mut Cluster, run: usize) -> Result<(Duration, Dur
     cluster.inner.controllers[cluster.leader].kill9();
     let connects = async {
         tokio::join!(plain_connect(plain, &plain_key), async {
-            client.connect_to(&ours).await.map(|_| begin.elapsed())
+            client.connect_key(&ours).await.map(|_| begin.elapsed())
         })
     };
     let (plain, ours) = tokio::time::timeout(FAILOVER_MAX, connects).await.during("no new leader")?;

@@ -38,7 +38,7 @@ async fn start() -> Cluster {
 async fn follow(cluster: &Cluster, key: &str, to_answer: &mut Times) -> Result<()> {
     let client = cluster.client();
     let begin = Instant::now();
-    let answer = client.connect_to(&cluster.backend().request(key)).await.during("a connect")?;
+    let answer = client.connect_key(&cluster.backend().request(key)).await.during("a connect")?;
     to_answer.add(begin.elapsed());
     let mut stream = std::pin::pin!(client.status_stream(&answer.backend_id));
     while let Some(message) = stream.next().await {
@@ -104,7 +104,7 @@ async fn costs(cluster: &Cluster, backends: usize, seconds: u64) -> Result<()> {
     let begin = Instant::now();
     let started = futures::stream::iter(0..backends).map(|number| async move {
         let request = cluster.backend().request(&format!("many-{number}"));
-        cluster.client().connect_to(&request).await.map(|answer| answer.backend_id)
+        cluster.client().connect_key(&request).await.map(|answer| answer.backend_id)
     });
     let ids: Vec<String> =
         started.buffer_unordered(CONNECTS_AT_ONCE).try_collect().await.during("a connect")?;

@@ -530,7 +530,7 @@ impl Cluster {
     pub async fn connect_ready(&self, key: &str) -> ConnectResponse {
         let request = self.backend().request(key);
         let answer =
-            self.client().connect_to(&request).await.unwrap_or_else(|e| panic!("connect {key}: {e}"));
+            self.client().connect_key(&request).await.unwrap_or_else(|e| panic!("connect {key}: {e}"));
         self.assert_ready(&answer.backend_id).await;
         answer
     }

@@ -16,7 +16,7 @@ async fn add_row(cluster: &Cluster) {
     let command = json!({"command": ["sh", "-c", "echo row >> \"$HOLDFAST_FILES_DIR/rows\""]});
     let config = SpawnConfig::new(command).with_files(FilesConfig::default());
     let request = cluster.backend().request(KEY).with_spawn_config(config);
-    let backend = cluster.client().connect_to(&request).await.unwrap().backend_id;
+    let backend = cluster.client().connect_key(&request).await.unwrap().backend_id;
     cluster.wait_status(&backend, BackendStatus::Terminated).await;
     cluster.wait_free(KEY).await;
     wait_until("the files are saved", LONG, async || match cluster.client().files(KEY, "").await {

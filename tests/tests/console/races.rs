@@ -18,7 +18,7 @@ async fn the_output_of_a_backend_is_shown_although_its_dialog_was_opened_before_
     let script = "echo answer $((6 * 7)); exec sleep 600";
     let config = SpawnConfig::new(json!({"command": ["sh", "-c", script]}));
     let request = cluster.backend().request("room").with_spawn_config(config);
-    let backend = cluster.client().connect_to(&request).await.unwrap().backend_id;
+    let backend = cluster.client().connect_key(&request).await.unwrap().backend_id;
     let Some(mut page) = Page::open(&cluster, &cluster.url(0)).await else { return };
     page.wait_text("Members").await;
     page.run(REFUSE_OUTPUT).await;

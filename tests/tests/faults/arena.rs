@@ -88,7 +88,7 @@ impl Arena {
     pub async fn ready(&self, key: &str, above: u64) -> Held {
         let request = self.request(key);
         wait_until(&format!("{key} is held by a ready backend"), LONG, async || {
-            let answer = self.client.connect_to(&request).await.map_err(|e| e.to_string())?;
+            let answer = self.client.connect_key(&request).await.map_err(|e| e.to_string())?;
             if answer.fencing_token <= above {
                 return Err(format!("the old one: {answer:?}"));
             }

@@ -42,7 +42,7 @@ async fn no_backend_outlives_its_deadline_when_drone_or_guard_are_killed() {
     arena.client.terminate(&held.backend, holdfast_api::TerminationKind::Hard).await.unwrap();
     let request = arena.request(&held.key);
     let answer = wait_until("a new acquisition", LONG, async || {
-        let answer = arena.client.connect_to(&request).await.map_err(|e| e.to_string())?;
+        let answer = arena.client.connect_key(&request).await.map_err(|e| e.to_string())?;
         if answer.fencing_token > held.token { Ok(answer) } else { Err(format!("{answer:?}")) }
     })
     .await;

@@ -53,7 +53,7 @@ fn contender(client: Client, request: ConnectRequest) -> JoinHandle<()> {
         let request = request.with_wait_ms(500);
         loop {
             // Refusals and lost leaders are what this is about.
-            let _ = client.connect_to(&request).await;
+            let _ = client.connect_key(&request).await;
             sleep(Duration::from_millis(40)).await;
         }
     })

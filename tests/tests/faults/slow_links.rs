@@ -28,7 +28,7 @@ fn padded(cluster: &Cluster, key: &str, kib: usize) -> ConnectRequest {
 async fn connect(cluster: &Cluster, request: &ConnectRequest, ttl_ms: u64) -> String {
     let mut request = request.clone();
     request.spawn_config = request.spawn_config.map(|config| config.with_ttl_ms(ttl_ms));
-    cluster.client().connect_to(&request).await.unwrap().backend_id
+    cluster.client().connect_key(&request).await.unwrap().backend_id
 }
 
 /// One controller, and a drone with a backend of a short ttl behind a link of 512 kbit/s.
@@ -144,7 +144,7 @@ async fn a_new_session_renews_before_a_large_spawn_is_sent_whole() {
     let (identity, clock) = (Identity::new(&cluster.name, "dr-a", "one"), LocalClock::reading(0));
     let mut drone = SimDrone::connect(&cluster.url(0), &identity).await.unwrap();
     drone.start_heartbeats(clock, Duration::from_millis(100));
-    let connect = async |key, kib| cluster.client().connect_to(&padded(&cluster, key, kib)).await;
+    let connect = async |key, kib| cluster.client().connect_key(&padded(&cluster, key, kib)).await;
     let large = wait_until("a connect", LONG, async || connect("large", 240).await).await;
     let small = connect("small", 0).await.unwrap();
     drop(drone);

@@ -76,7 +76,7 @@ async fn a_proposal_appended_in_a_later_term_makes_no_key_expire_early() {
     let mut asked = request(&cluster, "renewed");
     asked.spawn_config.as_mut().unwrap().pool = "old".to_owned();
     let client = cluster.client();
-    let renewed = client.connect_to(&asked).await.unwrap();
+    let renewed = client.connect_key(&asked).await.unwrap();
     let spawn = with_old.next_spawn(SOON).await.unwrap();
     super::support::start_backend(&mut with_old, &spawn).await;
 
@@ -490,12 +490,12 @@ async fn a_connect_waits_for_the_end_of_a_leaving_backend() {
     sim.ack(&end.action_id).await.unwrap();
     let mut impatient = request(&cluster, "k");
     impatient.wait_ms = Some(1);
-    let refused = client.connect_to(&impatient).await.map_err(|error| error.kind());
+    let refused = client.connect_key(&impatient).await.map_err(|error| error.kind());
     assert_eq!(refused, Err(Some(ApiErrorKind::KeyHeld)), "a leaving backend was handed out");
     let waiting = {
         let client = client.clone();
         let request = request(&cluster, "k");
-        tokio::spawn(async move { client.connect_to(&request).await })
+        tokio::spawn(async move { client.connect_key(&request).await })
     };
     // Long enough for it to be waiting; if it is not yet, the test still holds.
     tokio::time::sleep(Duration::from_millis(200)).await;

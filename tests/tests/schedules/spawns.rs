@@ -257,6 +257,6 @@ async fn a_renewal_needs_the_right_drone_backend_and_token() {
     assert!(granted.keys[0].deadlines.is_some(), "{granted:?}");
     assert!(cluster.key("k").await.unwrap().expires_at > held.expires_at);
     // A connect finds it as ever.
-    let found = cluster.client().connect_to(&request(&cluster, "k")).await.unwrap();
+    let found = cluster.client().connect_key(&request(&cluster, "k")).await.unwrap();
     assert_eq!((found.spawned, found.fencing_token), (false, key.token));
 }

@@ -18,7 +18,7 @@ pub fn request(cluster: &Cluster, key: &str) -> ConnectRequest {
 
 /// A connect that must succeed.
 pub async fn connect(cluster: &Cluster, key: &str) -> ConnectResponse {
-    let answer = cluster.client().connect_to(&request(cluster, key)).await;
+    let answer = cluster.client().connect_key(&request(cluster, key)).await;
     answer.unwrap_or_else(|e| panic!("connect {key}: {e}"))
 }
 

@@ -128,7 +128,7 @@ async fn what_this_version_writes_is_read() {
     for (namespace, name, tag) in [("", "plain", ""), ("space", "tagged", "tag"), ("", "ended", "")] {
         let key = KeyConfig { namespace: namespace.into(), name: name.into(), tag: tag.into() };
         let answer =
-            client.connect_to(&cluster.backend().id(&format!("ba-{name}")).request_for(key)).await.unwrap();
+            client.connect_key(&cluster.backend().id(&format!("ba-{name}")).request_for(key)).await.unwrap();
         cluster.assert_ready(&answer.backend_id).await;
         ids.push(answer.backend_id);
     }
@@ -141,10 +141,10 @@ async fn what_this_version_writes_is_read() {
 
     // The drone is killed while one backend is ending. Another one ends without it.
     let left = cluster.backend().id("ba-left").exit_after_ms(8_000).request("left");
-    let left = client.connect_to(&left).await.unwrap().backend_id;
+    let left = client.connect_key(&left).await.unwrap().backend_id;
     cluster.wait_status(&left, BackendStatus::Ready).await;
     let stubborn = cluster.backend().id("ba-ending").ignoring_sigterm().request("ending");
-    let stubborn = client.connect_to(&stubborn).await.unwrap().backend_id;
+    let stubborn = client.connect_key(&stubborn).await.unwrap().backend_id;
     cluster.assert_ready(&stubborn).await;
     client.terminate(&stubborn, TerminationKind::Soft).await.unwrap();
     cluster.wait_status(&stubborn, BackendStatus::Terminating).await;

@@ -30,7 +30,7 @@ async fn old_cluster() -> (Cluster, String) {
 async fn spawn(cluster: &Cluster, key: &str, id: &str) -> u64 {
     let request = cluster.backend().id(id).request(key);
     let answer =
-        wait_until("a connect succeeds", LONG, async || cluster.client().connect_to(&request).await).await;
+        wait_until("a connect succeeds", LONG, async || cluster.client().connect_key(&request).await).await;
     cluster.wait_status(id, BackendStatus::Ready).await;
     answer.fencing_token
 }

@@ -69,7 +69,8 @@ impl Served {
         let name = format!("real-{}", self.held.len());
         let request = cluster.backend().pool("real").request(&name);
         let answer =
-            wait_until("the drone is back", LONG, async || cluster.client().connect_to(&request).await).await;
+            wait_until("the drone is back", LONG, async || cluster.client().connect_key(&request).await)
+                .await;
         cluster.assert_ready(&answer.backend_id).await;
         self.held.push((name, answer));
         let now = cluster.info().await.cluster_time;
@@ -204,7 +205,7 @@ async fn an_upgrade_and_a_return_under_load_fail_no_request() {
     replace_all(&mut cluster, &todays).await;
     assert_eq!(level(&cluster, 0).await, 1);
     let short = cluster.backend().pool("real").request_with_ttl("short", 6_000);
-    let refused = client.connect_to(&short).await.unwrap_err();
+    let refused = client.connect_key(&short).await.unwrap_err();
     assert!(refused.to_string().contains("format level"), "{refused}");
     // A member that is away may come back with the earlier version.
     let away = (cluster.leader().await + 1) % 3;
@@ -220,10 +221,10 @@ async fn an_upgrade_and_a_return_under_load_fail_no_request() {
     assert_eq!(level(&cluster, 0).await, 2);
     // Released drones and proxies work at the new level too.
     served.check(&cluster).await;
-    let refused = client.connect_to(&short).await.unwrap_err();
+    let refused = client.connect_key(&short).await.unwrap_err();
     assert_eq!(refused.kind(), Some(ApiErrorKind::NoDroneAvailable), "{refused}");
     served.replace(&mut cluster, binary).await;
-    assert_eq!(client.connect_to(&short).await.unwrap().ttl_ms, Some(6_000));
+    assert_eq!(client.connect_key(&short).await.unwrap().ttl_ms, Some(6_000));
 
     let report = load.stop().await;
     assert_no_failure(&report);

@@ -146,7 +146,7 @@ impl<'a> Restarter<'a> {
     pub(crate) async fn connect(&self, key: &KeyConfig) -> Result<Result<String, NotStarted>, ClientError> {
         let request =
             ConnectRequest::default().with_key(key.clone()).with_template(self.name).with_wait_ms(0);
-        match self.client.connect_to(&request).await {
+        match self.client.connect_key(&request).await {
             Err(ClientError::Refused(error, _))
                 if [KeyHeld, NoDroneAvailable, BackendFailing].contains(&error.kind) =>
             {

@@ -2,10 +2,10 @@
 
 use super::cluster::{ClusterInfo, ClusterView, InitCluster, InitOptions};
 use super::connect::{ConnectOptions, ConnectRequest, ConnectResponse, Connected};
-use super::convert;
 use super::drones::{DroneInfo, DronePage};
 use super::listings::{BackendFilter, BackendInfo, BackendPage, Extended, KeptKeyInfo, KeyInfo, KeyPage};
 use super::tokens::{AccessTokenInfo, CreateAccessToken, CreatedAccessToken, Restriction, RevokeKeyTokens};
+use super::{connect_0_4, convert};
 use crate::client::{Client, not_json};
 use crate::error::ClientError;
 use crate::listing::{DroneFilter, KeyFilter};
@@ -23,6 +23,17 @@ fn frozen<Today: Serialize, Frozen: DeserializeOwned>(
         url: "the controller".to_owned(),
         detail: error.to_string(),
     })
+}
+
+/// The method of version 0.4 whose types are frozen.
+impl Client {
+    /// The earlier form of [`Self::connect_key`].
+    pub async fn connect_to(
+        &self,
+        request: &connect_0_4::ConnectRequest,
+    ) -> Result<connect_0_4::ConnectResponse, ClientError> {
+        frozen(self.connect_key(&convert(request).map_err(not_json)?).await)
+    }
 }
 
 /// The methods of version 0.3, with the types of [`crate::api`]. They keep working, but gain no fields.
@@ -44,18 +55,18 @@ impl Client {
         self.list_drones(filter).map(frozen)
     }
 
-    /// The earlier form of [`Self::connect_to`].
+    /// The earlier form of [`Self::connect_key`].
     pub async fn connect(&self, request: &ConnectRequest) -> Result<ConnectResponse, ClientError> {
-        frozen(self.connect_to(&convert(request).map_err(not_json)?).await)
+        frozen(self.connect_key(&convert(request).map_err(not_json)?).await)
     }
 
-    /// The earlier form of [`Self::connect_to`].
+    /// The earlier form of [`Self::connect_key`].
     pub async fn connect_with(
         &self,
         request: &ConnectRequest,
         options: &ConnectOptions,
     ) -> Result<Connected, ClientError> {
-        frozen(self.connect_to(&options.added_to(request).map_err(not_json)?).await)
+        frozen(self.connect_key(&options.added_to(request).map_err(not_json)?).await)
     }
 
     /// The earlier form of [`Self::get_key`].

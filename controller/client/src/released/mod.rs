@@ -1,15 +1,16 @@
-//! What versions up to 0.3 exported, so that programs written for them compile unchanged.
+//! What earlier versions exported, so that programs written for them compile unchanged.
 //!
 //! Those programs may build a struct by a literal or match an enum without a wildcard, so a released type cannot gain a field or
 //! a variant. [`api`] therefore re-exports the types of `holdfast-api` that have not changed, and has a frozen copy of each one that
 //! has. A copy has the JSON of today's type less the newer fields, so serde converts between the two.
-//! `tests/fixtures/934b95c1/names.rs` checks all of it.
+//! `tests/fixtures/934b95c1/names.rs` checks all of it. [`crate::types`] exports the copies of version 0.4.
 
 #![allow(missing_docs, reason = "a copy and its fields are documented at today's type")]
 
 pub mod api;
 mod cluster;
 mod connect;
+pub(crate) mod connect_0_4;
 pub(crate) mod deprecated;
 mod drones;
 mod executable;

@@ -151,7 +151,7 @@ async fn history(
     let key = named_key(&caller, &query)?;
     let _slot = app.history_readers.begin(client)?;
     let (store, drones) = find_store(&app, Some(&key), query.text("store")?).await?;
-    let store_drones = StoreDrones::of(&app, &store.url, drones)?;
+    let store_drones = StoreDrones::of(&app, &store.url, drones)?.reading(&app, &key)?;
     Ok(Json(FilesHistory { saves: store_drones.run(&app, &FilesJob::History { key }).await? }))
 }
 
@@ -208,7 +208,7 @@ async fn replace_by_drone(
     replace::wait_for_end(&app, &key).await?;
     let (store, drones) = find_store(&app, Some(&key), store.as_deref()).await?;
     let epoch = owned_epoch(&store)?;
-    let store_drones = StoreDrones::of(&app, &store.url, drones)?;
+    let store_drones = StoreDrones::of(&app, &store.url, drones)?.reading(&app, &key)?;
     let replaced = to_the_end(&app.clone(), async move {
         let job = |token| match kind {
             SaveKind::Delete => FilesJob::Delete { key: key.clone(), token },

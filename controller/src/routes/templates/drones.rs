@@ -43,11 +43,17 @@ pub fn never_fits(template: &Template, drones: &[DroneRecord]) -> Option<&'stati
     too_small.or_else(|| lacks_store(template, drones))
 }
 
-/// Says so if the template has `files`, and there are drones, but none with a store.
+/// Says so if the template has `files`, and there are drones, but none with a store, or none that honours its settings.
 pub fn lacks_store(template: &Template, drones: &[DroneRecord]) -> Option<&'static str> {
-    template.launch.options().files?;
-    (!drones.is_empty() && drones.iter().all(|drone| drone.scheduling().condition.files.is_none()))
-        .then_some("it has `files`, and no drone with its cluster, pool and labels has a --files-store")
+    let needed = template.launch.options().files.as_ref().filter(|_| !drones.is_empty())?.needed_format();
+    let stores = drones.iter().filter_map(|drone| drone.scheduling().condition.files.as_ref());
+    match stores.map(|files| files.format).max() {
+        None => Some("it has `files`, and no drone with its cluster, pool and labels has a --files-store"),
+        Some(newest) => (newest < needed).then_some(
+            "its `files` have `exclude` or `\"save\": \"always\"`, and the drones with its cluster, pool and labels are older \
+             than version 0.5; upgrade the drones",
+        ),
+    }
 }
 
 /// Why a template's `mount` would not keep its files on these drones.

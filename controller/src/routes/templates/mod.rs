@@ -23,9 +23,7 @@ use holdfast_api::key_url::{check_key_domain, host_name};
 use holdfast_api::names::check_name;
 use holdfast_api::template_versions::StoredTemplate;
 use holdfast_api::templates::{TEMPLATE_BYTES_MAX, TemplateConfig, TemplateInfo, TemplatePage};
-use holdfast_core::codec::{
-    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_FILES, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES,
-};
+use holdfast_core::codec::{FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES};
 use holdfast_core::command::Command;
 use holdfast_core::kv::ReadState;
 use holdfast_core::outcome::{Outcome, Refusal};
@@ -184,8 +182,10 @@ impl Draft {
     pub async fn read(app: &App, name: &str, body: &[u8]) -> Result<Self, Failure> {
         check_name("name", name)?;
         let mut template = parse(body, &app.settings)?;
-        let has_files = template.launch.options().files.is_some();
-        app.require_level(if has_files { FORMAT_LEVEL_FILES } else { FORMAT_LEVEL_TEMPLATES }).await?;
+        match &template.launch.options().files {
+            Some(files) => crate::files::settings::require_level(app, files).await?,
+            None => app.require_level(FORMAT_LEVEL_TEMPLATES).await?,
+        }
         let spawn_config: Value = serde_json::from_str(&template.source_json).unwrap_or_default();
         if !template.launch.options().allow.is_empty() {
             app.require_level(FORMAT_LEVEL_ALARMS).await?;

@@ -264,7 +264,12 @@ impl Agent {
         info!(backend = id, token, "adopted");
         self.timers.set(&id.to_owned(), None);
         self.keeper.acquired(id, token, deadlines, own_lease);
-        self.effects.push(Effect::Adopt { backend: id.to_owned(), desired, address, options });
+        self.effects.push(Effect::Adopt {
+            backend: id.to_owned(),
+            desired,
+            address,
+            options: Box::new(options),
+        });
         self.guarded(id, deadlines.hard_terminate_at, now);
         // What was noted or asked for, and the guard was not told.
         let news = end.filter(|kind| desired.end.is_none_or(|told| told < *kind));

@@ -138,7 +138,7 @@ pub enum Effect {
         desired: Desired,
         address: SocketAddr,
         /// How it is watched.
-        options: RunOptions,
+        options: Box<RunOptions>,
     },
     /// End whatever is left of a backend, its guard first, for as long as that takes.
     EndLeft { backend: String },

@@ -75,6 +75,7 @@ impl Bench {
                     epoch: 1,
                     handover: Handover::Complete,
                     caller: Some(Home { data_id: "disk".into(), ..Home::default() }),
+                    caller_format: Default::default(),
                     is_held: true,
                     holding: Some(Holding { token: TOKEN, on_loss: Some(OnLoss::Resume), claim_ms: 0 }),
                     home: HomeState::Present,

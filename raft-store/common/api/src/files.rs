@@ -12,10 +12,10 @@ use utoipa::ToSchema;
 /// Longest URL of a store, in bytes.
 pub const STORE_URL_BYTES_MAX: usize = 512;
 
-const CONFIG_FIELDS: [&str; 3] = ["save", "every_seconds", "on_loss"];
+const CONFIG_FIELDS: [&str; 4] = ["save", "every_seconds", "on_loss", "exclude"];
 
 /// Reads `true`, `false`, `null` or an object. An unknown field is refused, since it may ask for a guarantee.
-pub(crate) fn read_config<'de, D: Deserializer<'de>>(from: D) -> Result<Option<FilesConfig>, D::Error> {
+pub fn read_config<'de, D: Deserializer<'de>>(from: D) -> Result<Option<FilesConfig>, D::Error> {
     match Value::deserialize(from)? {
         Value::Null | Value::Bool(false) => Ok(None),
         Value::Bool(true) => Ok(Some(FilesConfig::default())),
@@ -82,6 +82,9 @@ pub struct FilesInfo {
     /// The last time that the key went on without unsaved changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<FilesLoss>,
+    /// What slows its saves down although they succeed, in human-readable form.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub note: Option<String>,
 }
 
 /// A key has gone on from its last save, since its drone was lost.

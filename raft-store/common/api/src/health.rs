@@ -57,6 +57,7 @@ pub enum FindingKind {
     ControllersOnly,
     DroneDemoted,
     DroneShortOfMemory,
+    DroneShortOfWatches,
     FilesSetAside,
     FilesStoreNotOffered,
     KeptKeysSuspended,

@@ -1,5 +1,10 @@
 //! What a drone has found out about its own machine.
 
+use crate::added_fields::{decode_added_and_option, encode_added};
+use crate::files::SaveFormat;
+use bincode::de::Decoder;
+use bincode::enc::Encoder;
+use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
@@ -35,10 +40,15 @@ impl DroneCondition {
     pub fn files_store(&self) -> Option<&str> {
         self.files.as_ref().map(|files| files.store.as_str())
     }
+
+    /// The newest format of saves that it reads.
+    pub fn files_format(&self) -> SaveFormat {
+        self.files.as_ref().map_or(SaveFormat::V1, |files| files.format)
+    }
 }
 
 /// What a drone knows of its store for files.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct FilesCondition {
     /// The URL of the store.
     pub store: String,
@@ -48,4 +58,31 @@ pub struct FilesCondition {
     /// How many unsaved copies it has set aside for the operator.
     #[serde(default)]
     pub set_aside: u32,
+    /// The newest format of saves that it reads. Recorded from format level 4 on.
+    #[serde(default, skip_serializing_if = "SaveFormat::is_v1")]
+    pub format: SaveFormat,
+    /// Whether it is short of inotify watches, and so scans some large directories while their backends are stopped. Recorded from
+    /// format level 4 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_watches: bool,
 }
+
+impl Encode for FilesCondition {
+    fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
+        let Self { store, problem, set_aside, format, lacks_watches } = self;
+        store.encode(encoder)?;
+        encode_added(&(*format, *lacks_watches), encoder)?;
+        (problem, set_aside).encode(encoder)
+    }
+}
+
+impl<C> Decode<C> for FilesCondition {
+    fn decode<D: Decoder<Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
+        let store = String::decode(decoder)?;
+        let ((format, lacks_watches), problem) =
+            decode_added_and_option::<(SaveFormat, bool), String, D>(decoder)?;
+        Ok(Self { store, problem, set_aside: u32::decode(decoder)?, format, lacks_watches })
+    }
+}
+
+bincode::impl_borrow_decode!(FilesCondition);

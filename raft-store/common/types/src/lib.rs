@@ -6,6 +6,7 @@
 //! also part of the JSON of the HTTP API and of the drone socket (`holdfast-api`), whose shapes are those of Plane 0.5.6.
 
 mod access;
+mod added_fields;
 pub mod address;
 pub mod backend;
 pub mod backoff;

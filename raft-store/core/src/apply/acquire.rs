@@ -66,7 +66,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             };
             let mut need = self.view().need(key, workload, version, spawn.memory_bytes)?;
             let Spawn { cluster, pool, labels, launch, .. } = spawn;
-            let wanted = Wanted { cluster, pool, labels, files: launch.options().files, demand: &demand };
+            let wanted =
+                Wanted { cluster, pool, labels, files: launch.options().files.as_ref(), demand: &demand };
             if let Some(refusal) = self.view().need_files(key, &mut need, wanted, self.now_ms)? {
                 return refused(refusal);
             }

@@ -1,14 +1,14 @@
 //! The records of keys' files and of their stores. [`holdfast_types::files`] has the rules.
 
 use super::applier::Applier;
-use crate::codec::FORMAT_LEVEL_LATE_HOMES;
+use crate::codec::{FORMAT_LEVEL_LATE_HOMES, FORMAT_LEVEL_PAGED_SAVES};
 use crate::command::{FilesAction, FilesCommand};
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::{FILES_AWAITED_MAX, FILES_CLAIM_MS_MIN, FILES_KEYS_MAX, FILES_STORES_MAX};
 use crate::outcome::{Outcome, Refusal, Wakeup};
 use crate::records::{DroneRecord, FilesStoreRecord, KeyChange, KeyHolder};
 use holdfast_types::KeyConfig;
-use holdfast_types::files::{ChangeContext, FilesChange, FilesRecord, Holding, Home, Verdict};
+use holdfast_types::files::{ChangeContext, FilesChange, FilesRecord, Holding, Home, SaveFormat, Verdict};
 use std::collections::BTreeSet;
 
 /// What holds a key while an operator replaces its files.
@@ -220,17 +220,21 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         let view = self.view();
         let now_ms = self.now_ms;
         let lease = self.cluster()?.lease;
-        let caller = match drone {
-            Some((id, data_id)) => {
-                view.drone(*id)?.filter(|it| it.data_id.as_ref() == Some(data_id)).map(|it| Home {
-                    cluster: it.cluster,
-                    drone: it.name,
-                    data_id: data_id.clone(),
-                    since_ms: now_ms,
-                })
-            }
+        let asker = match drone {
+            Some((id, data_id)) => view.drone(*id)?.filter(|it| it.data_id.as_ref() == Some(data_id)),
             None => None,
         };
+        let caller_format = match &asker {
+            Some(asker) => asker.scheduling().condition.files_format(),
+            None if drone.is_none() && self.format_level >= FORMAT_LEVEL_PAGED_SAVES => SaveFormat::V2,
+            None => SaveFormat::V1,
+        };
+        let caller = asker.zip(drone).map(|(it, (_, data_id))| Home {
+            cluster: it.cluster,
+            drone: it.name,
+            data_id: data_id.clone(),
+            since_ms: now_ms,
+        });
         let held = view.key(&key.namespace, &key.name)?.filter(|held| held.expires_at_ms > now_ms);
         let mut ttl_ms = lease.expiry_ms;
         let holding = match held.as_ref().map(|held| (held.token, &held.holder)) {
@@ -238,8 +242,10 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
                 let backend = view.known_backend(id)?;
                 let is_callers =
                     caller.as_ref().is_some_and(|it| backend.drone.data_id.as_ref() == Some(&it.data_id));
-                let on_loss =
-                    backend.start.and_then(|start| Some(start.files?.on_loss)).filter(|_| is_callers);
+                // The drone may have been replaced by an older version since the backend was placed on it.
+                let files = backend.start.and_then(|start| start.files);
+                let files = files.filter(|files| is_callers && files.needed_format() <= caller_format);
+                let on_loss = files.map(|files| files.on_loss);
                 ttl_ms = lease.or_ttl(backend.ttl_ms).expiry_ms;
                 on_loss.map(|_| Holding { token, on_loss, claim_ms: ttl_ms.max(FILES_CLAIM_MS_MIN) })
             }
@@ -259,6 +265,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             epoch: store.epoch,
             handover: store.handover(now_ms, self.format_level, holding.map(|it| it.token)),
             caller,
+            caller_format,
             is_held: held.is_some(),
             holding,
             home: view.home_state(record, ttl_ms, now_ms)?,

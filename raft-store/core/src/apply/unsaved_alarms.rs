@@ -18,7 +18,7 @@ use holdfast_types::planted::{Bug, planted};
 impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     /// Remembers that a backend has ended its alarm of this time. Returns false if there is nothing to wait for.
     pub(super) fn await_save(&mut self, backend: &BackendRecord, at_ms: u64) -> Result<bool, StateError> {
-        let files = backend.start.as_ref().and_then(|start| start.files);
+        let files = backend.start.as_ref().and_then(|start| start.files.as_ref());
         let files = files.filter(|_| self.has_lasting_alarms() && !planted(Bug::AlarmEndsUnsaved));
         let Some((files, from)) = files.zip(backend.template.as_ref()) else { return Ok(false) };
         let Some(template) = self.view().template(&from.name)?.filter(|it| it.first_version <= from.version)

@@ -3,12 +3,13 @@
 //! Below [`FORMAT_LEVEL_TYPED_OPTIONS`] this is stored as one JSON string, with the options inside the executable. Only this module
 //! knows that layout. A value keeps the layout in which it was proposed, so its bytes do not depend on the replica that writes them.
 
-use crate::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_TYPED_OPTIONS};
+use crate::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_TYPED_OPTIONS};
 use crate::extensible::{Extensible, extensible};
 use bincode::de::Decoder;
 use bincode::enc::Encoder;
 use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
+use holdfast_types::files::{FilesConfig, SaveFormat};
 use holdfast_types::run_options::RunOptions;
 use serde::Deserialize;
 use serde_json::Value;
@@ -94,7 +95,20 @@ impl Launch {
 
     /// The lowest format level that has its layout and its options.
     pub fn level(&self) -> u32 {
-        if self.is_typed { self.options.level().max(FORMAT_LEVEL_TYPED_OPTIONS) } else { FORMAT_LEVEL_FIRST }
+        let of_layout = if self.is_typed {
+            self.options.level().max(FORMAT_LEVEL_TYPED_OPTIONS)
+        } else {
+            FORMAT_LEVEL_FIRST
+        };
+        match self.files_format() {
+            SaveFormat::V1 => of_layout,
+            SaveFormat::V2 => of_layout.max(FORMAT_LEVEL_PAGED_SAVES),
+        }
+    }
+
+    /// The format of saves that a drone must read to honour its `files`.
+    pub fn files_format(&self) -> SaveFormat {
+        self.options.files.as_ref().map_or(SaveFormat::V1, FilesConfig::needed_format)
     }
 
     pub fn options(&self) -> &RunOptions {

@@ -7,7 +7,7 @@ use crate::limits::FILES_STORES_MAX;
 use crate::outcome::Refusal;
 use crate::records::{BackendRecord, DroneRecord, FilesStoreRecord};
 use holdfast_types::files::{
-    FilesConfig, FilesRecord, Handover, Home, HomeState, OnLoss, SaveProblemKind, StartScope,
+    FilesConfig, FilesRecord, Handover, Home, HomeState, OnLoss, SaveFormat, SaveProblemKind, StartScope,
 };
 use holdfast_types::{KeyConfig, Labels};
 
@@ -17,7 +17,7 @@ pub struct Wanted<'a> {
     pub cluster: &'a str,
     pub pool: &'a str,
     pub labels: &'a Labels,
-    pub files: Option<FilesConfig>,
+    pub files: Option<&'a FilesConfig>,
     pub demand: &'a Demand,
 }
 
@@ -138,7 +138,7 @@ impl<R: ReadState> View<R> {
         if self.format_level()? < FORMAT_LEVEL_FILES {
             return Ok(Some(Refusal::LevelTooLow));
         }
-        need.start.files = Some(config);
+        need.start.files = Some(config.clone());
         let on_loss = config.on_loss;
         let record = self.files(key)?;
         if let Some(previous) = need.start.previous.as_ref().filter(|_| !need.start.suspects.is_empty())
@@ -148,8 +148,10 @@ impl<R: ReadState> View<R> {
             // That start never got its files, which says nothing about the program on its drone.
             need.start.suspects.pop();
         }
+        let format = record.as_ref().map_or(SaveFormat::V1, |it| it.format).max(config.needed_format());
         let Some(record) = record.filter(|record| !record.is_deleted()) else {
-            need.files = Some(FilesNeed::default());
+            let may_have_newer_saves = self.files_stores()?.iter().any(|(_, store)| store.epoch > 1);
+            need.files = Some(FilesNeed { format, may_have_newer_saves, ..FilesNeed::default() });
             return Ok(None);
         };
         let Some(store) = self.owned_files_store(&record.store)? else {
@@ -171,6 +173,8 @@ impl<R: ReadState> View<R> {
             store: Some(record.store.clone()),
             home: home.as_ref().map(|(id, _)| *id),
             is_only_at_home: false,
+            format,
+            may_have_newer_saves: !record.is_current(store.epoch),
         };
         need.files = Some(files.clone());
         let can_start = home.as_ref().is_some_and(|(id, drone)| {

@@ -4,6 +4,7 @@ use super::{View, text};
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::FAILED_ON_MAX;
 use crate::records::{BackendRecord, DroneRecord, KeyRecord, StartRecord, Workload};
+use holdfast_types::files::SaveFormat;
 use holdfast_types::{KeyConfig, StartCause};
 
 /// After so many failed starts in a row a key also tries drones that report a problem, which may not affect it.
@@ -29,6 +30,10 @@ pub struct FilesNeed {
     /// The id of the drone that has had the files last.
     pub home: Option<i32>,
     pub is_only_at_home: bool,
+    /// The drone must read this format.
+    pub format: SaveFormat,
+    /// After a take-over, the store may have saves of any format that the log does not know of.
+    pub may_have_newer_saves: bool,
 }
 
 /// How little a drone suits a start. The lowest is best, and earlier fields weigh more.
@@ -38,6 +43,8 @@ pub struct Rank {
     is_unwell: bool,
     /// It would have to download the key's files, and cannot use their store.
     lacks_store: bool,
+    /// It reads only format 1, and the format of the key's saves is not known. If that is newer, the start fails without harm.
+    may_not_read_saves: bool,
     /// 0 unless the key has just failed there. The later that was, the higher, so a key that fails everywhere takes turns.
     failed_here: usize,
     is_demoted: bool,
@@ -103,6 +110,7 @@ impl Need {
         if let Some(files) = &self.files {
             let offered = scheduling.condition.files_store()?;
             if files.store.as_ref().is_some_and(|store| store != offered)
+                || files.format > scheduling.condition.files_format()
                 || (files.is_only_at_home && is_away)
             {
                 return None;
@@ -117,6 +125,8 @@ impl Need {
                 || (scheduling.condition.problem.is_some() && start.never_ready < FAILURES_BEFORE_UNWELL),
             lacks_store: is_away
                 && scheduling.condition.files.as_ref().is_some_and(|it| it.problem.is_some()),
+            may_not_read_saves: self.files.as_ref().is_some_and(|files| files.may_have_newer_saves)
+                && scheduling.condition.files_format() == SaveFormat::V1,
             failed_here: start.failed_on.iter().position(|id| *id == drone_id).map_or(0, |at| at + 1),
             is_demoted: demotion.is_some_and(|demotion| !may_probe || now_ms < demotion.probe_at_ms),
             was_cut_short_here: start.cut_short_on == Some(drone_id),

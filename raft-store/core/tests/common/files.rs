@@ -5,6 +5,7 @@ use holdfast_core::command::{Command, FilesAction, FilesCommand};
 use holdfast_core::kv::{MemState, ReadState, Table, keys};
 use holdfast_core::records::Launch;
 use holdfast_core::view::View;
+use holdfast_types::files::SaveFormat;
 use holdfast_types::{DroneCondition, FilesCondition};
 use std::collections::BTreeSet;
 
@@ -20,8 +21,24 @@ pub fn executable(on_loss: &str) -> Launch {
 }
 
 pub fn condition(store: &str, problem: Option<&str>) -> DroneCondition {
-    let files = FilesCondition { store: store.to_owned(), problem: problem.map(str::to_owned), set_aside: 0 };
+    let files = FilesCondition {
+        store: store.to_owned(),
+        problem: problem.map(str::to_owned),
+        ..FilesCondition::default()
+    };
     DroneCondition { files: Some(Box::new(files)), ..DroneCondition::default() }
+}
+
+/// That of a drone which reads format 2.
+pub fn newer_condition(store: &str) -> DroneCondition {
+    let files =
+        FilesCondition { store: store.to_owned(), format: SaveFormat::V2, ..FilesCondition::default() };
+    DroneCondition { files: Some(Box::new(files)), ..DroneCondition::default() }
+}
+
+/// An executable with files that only such a drone honours.
+pub fn excluding() -> Launch {
+    Launch::from_json(r#"{"run_options":{"files":{"exclude":["*.log"]}}}"#.to_owned())
 }
 
 /// The indexes have exactly the entries of the records, and each store's counts are those of its records.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use holdfast_types::files::{
     ChangeContext, CopyVerdict, FilesChange, FilesRecord, Generation, Handover, Holding, Home, HomeState,
-    OnLoss, SaveKind, SaveProblemKind, Sender, StartScope, Verdict,
+    OnLoss, SaveFormat, SaveKind, SaveProblemKind, Sender, StartScope, Verdict,
 };
 
 use super::saver::Saver;
@@ -246,6 +246,7 @@ impl Files {
             epoch: state.log.epoch,
             handover: self.handover(state),
             caller: caller.map(|(_, data_id)| Home { data_id: data_id.to_owned(), ..Home::default() }),
+            caller_format: SaveFormat::V1,
             is_held: holder.is_some(),
             holding,
             home: state.home_state(),

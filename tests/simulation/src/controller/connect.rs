@@ -145,8 +145,9 @@ fn pick(controller: &Controller, request: &Connect, now_ms: u64, term: Option<u6
     let refusal = controller.state.read(|view| {
         let Some(demand) = view.demand()? else { return Ok(None) };
         let demand = &demand.with_own_ttl(own_ttl_ms);
+        let files = request.files();
         let wanted =
-            Wanted { cluster: &request.cluster, pool: "", labels: &labels, files: request.files(), demand };
+            Wanted { cluster: &request.cluster, pool: "", labels: &labels, files: files.as_ref(), demand };
         view.need_files(&key, &mut need, wanted, now_ms)
     });
     if refusal.expect("the state can be read").is_some() {

@@ -43,6 +43,8 @@ impl Choice<'_> {
         let last = View(self.rows).last_backend(self.key).expect("the state can be read");
         let avoids_demoted = last.is_some_and(|(_, last)| last.was_cut_short());
         let has_files = FILES_KEYS.contains(&self.key.name.as_str()) || self.key.name == ALARM_FILES_KEY;
+        let format =
+            View(self.rows).files(self.key).expect("the state can be read").unwrap_or_default().format;
         let is_sound = |drone: &DroneRecord| {
             let condition = &drone.scheduling().condition;
             let heartbeat = is_eligible(drone, self.now_ms, &demand, self.own_term);
@@ -50,6 +52,7 @@ impl Choice<'_> {
                 && condition.problem.is_none()
                 && !condition.limits_memory
                 && (condition.files.is_some() || !has_files)
+                && condition.files_format() >= format
                 && (!avoids_demoted || drone.scheduling().demotions.is_empty())
         };
         drones(self.rows).into_iter().filter(|(_, drone)| is_sound(drone)).map(|(id, _)| id).collect()

@@ -7,9 +7,11 @@ use super::{MS, SECOND, World};
 use crate::controller::STORE_URL;
 use crate::invariants::observe;
 use clap::ValueEnum;
+use holdfast_api::files_record::SaveFormat;
 use holdfast_api::{DroneCondition, FilesCondition};
 use holdfast_core::codec::FORMAT_LEVEL_PLACEMENT;
 use holdfast_core::command::Command;
+use holdfast_core::records::condition_for_level;
 
 /// The machine that breaks.
 const BROKEN: usize = 0;
@@ -89,7 +91,11 @@ impl World {
             memory_bytes: limits_memory.then_some(LIMITED_BYTES),
             limits_memory,
             files: self.options.has_files.then(|| {
-                Box::new(FilesCondition { store: STORE_URL.to_owned(), ..FilesCondition::default() })
+                Box::new(FilesCondition {
+                    store: STORE_URL.to_owned(),
+                    format: SaveFormat::V2,
+                    ..FilesCondition::default()
+                })
             }),
             ..DroneCondition::default()
         }
@@ -100,7 +106,7 @@ impl World {
         for session in self.sessions.values() {
             let Some(controller) = self.controller(session.owner) else { continue };
             let drone_id = session.drone_id;
-            let condition = self.condition(session.machine);
+            let condition = condition_for_level(self.condition(session.machine), controller.format_level());
             let record = controller.state.read(|view| view.drone(drone_id)).expect("the state can be read");
             if controller.format_level() >= FORMAT_LEVEL_PLACEMENT
                 && record.is_some_and(|record| record.scheduling().condition != condition)

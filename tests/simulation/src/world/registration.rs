@@ -8,9 +8,10 @@ use crate::runtime::{SimInstant, spawn_in};
 use holdfast_api::drone::{BackendsDigest, ControllerHandshake, VersionInfo};
 use holdfast_api::{DroneCondition, Offer};
 use holdfast_controller::simulated::is_owned_elsewhere;
-use holdfast_core::codec::{FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_PLACEMENT};
+use holdfast_core::codec::FORMAT_LEVEL_OWN_LEASES;
 use holdfast_core::command::{Command, RegisterDrone};
 use holdfast_core::outcome::{Outcome, Refusal};
+use holdfast_core::records::condition_for_level;
 use openraft::async_runtime::Instant;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -129,9 +130,7 @@ impl World {
         let owner = controller.owner;
         let awaits_level = handshake.own_leases && controller.format_level() < FORMAT_LEVEL_OWN_LEASES;
         let handshake = Handshake { own_leases: handshake.own_leases && !awaits_level, ..handshake };
-        let knows_conditions = controller.format_level() >= FORMAT_LEVEL_PLACEMENT;
-        let condition =
-            if knows_conditions { self.condition(handshake.machine) } else { DroneCondition::default() };
+        let condition = condition_for_level(self.condition(handshake.machine), controller.format_level());
         let live = self.live_sessions(host);
         let number = self.number();
         spawn_in(process, async move {

@@ -78,7 +78,7 @@ pub(crate) async fn run(client: &Client, args: ConnectArgs, out: &Out) -> Result
     let request = request(&args)?;
     let client = client
         .with_options(RequestOptions { retry_no_drone: args.wait_for_drone, ..client.options().clone() });
-    let mut response = client.connect_to(&request).await?;
+    let mut response = client.connect_key(&request).await?;
     // The response does not repeat `allow`. A controller of version 0.3 ignores it, and lacks the route of a key's status.
     if request.spawn_config.as_ref().is_some_and(|config| !config.allow.is_empty())
         && let Err(error) = client.key_status(&response.key.name, &response.key.namespace).await
@@ -323,6 +323,20 @@ mod tests {
                 "sh"
             ]),
             json!({"save": "interval", "every_seconds": 5, "on_loss": "wait"})
+        );
+        assert_eq!(
+            files(&[
+                "--files",
+                "--save",
+                "always",
+                "--exclude",
+                "*.log",
+                "--exclude",
+                "!a,b.log",
+                "--",
+                "sh"
+            ]),
+            json!({"save": "always", "every_seconds": 10, "on_loss": "resume", "exclude": ["*.log", "!a,b.log"]})
         );
     }
 

@@ -57,15 +57,19 @@ struct How {
     /// Give the key a directory, $HOLDFAST_FILES_DIR, that is saved as it changes and follows the key to other drones
     #[arg(long, conflicts_with = "mount")]
     files: bool,
-    /// Whether a response to a method other than GET, HEAD or OPTIONS waits until --files are saved; by default it does (response)
-    #[arg(long, value_name = "response|interval", value_parser = save_mode, requires = "files")]
+    /// What waits until --files are saved: responses to methods other than GET, HEAD and OPTIONS (response, the default), nothing
+    /// (interval), or every byte for a client, also of reads, streams and WebSockets (always)
+    #[arg(long, value_name = "response|interval|always", value_parser = save_mode, requires = "files")]
     save: Option<SaveMode>,
-    /// Save what has changed in --files this often, with either --save; by default 10
+    /// Save what has changed in --files this often, with any --save; by default 10
     #[arg(long, value_name = "NUMBER", value_parser = value_parser!(u32).range(1..=i64::from(EVERY_SECONDS_MAX)), requires = "files")]
     every_seconds: Option<u32>,
     /// If the machine with unsaved --files is lost: go on from the last save, or wait for the machine; by default resume
     #[arg(long, value_name = "resume|wait", value_parser = on_loss, requires = "files")]
     on_loss: Option<OnLoss>,
+    /// Do not save what this pattern matches in --files, as in .gitignore; may be repeated
+    #[arg(long, value_name = "PATTERN", requires = "files")]
+    exclude: Vec<String>,
     /// Terminate the backend after this long without a connection
     #[arg(long = "max-idle", value_name = "DURATION", value_parser = seconds("max-idle"))]
     max_idle_seconds: Option<i32>,
@@ -199,7 +203,8 @@ impl SpawnArgs {
 impl How {
     fn files_config(&self) -> FilesConfig {
         let default = FilesConfig::default();
-        default
+        FilesConfig::default()
+            .with_exclude(&self.exclude)
             .with_save(self.save.unwrap_or(default.save))
             .with_every_seconds(self.every_seconds.unwrap_or(default.every_seconds))
             .with_on_loss(self.on_loss.unwrap_or(default.on_loss))
@@ -250,7 +255,7 @@ fn ready_check(text: &str) -> Result<ReadyCheck, String> {
 }
 
 fn save_mode(text: &str) -> Result<SaveMode, String> {
-    serde_json::from_value(text.into()).map_err(|_| "must be response or interval".to_owned())
+    serde_json::from_value(text.into()).map_err(|_| "must be response, interval or always".to_owned())
 }
 
 fn on_loss(text: &str) -> Result<OnLoss, String> {

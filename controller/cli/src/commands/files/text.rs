@@ -49,7 +49,7 @@ pub(crate) fn state_fields(
     label: &'static str,
     info: &FilesInfo,
     clock: &Clock,
-) -> [(&'static str, String); 4] {
+) -> [(&'static str, String); 5] {
     let problem = info.problem.as_ref().map(|problem| format!(": {problem}")).unwrap_or_default();
     let loss = info.loss.as_ref().map(|loss| {
         let from = loss.resumed_from.as_ref().map_or_else(|| "an empty directory".to_owned(), described);
@@ -60,6 +60,7 @@ pub(crate) fn state_fields(
         ("written on", info.drone.clone().unwrap_or_default()),
         ("last save", info.head.map_or_else(|| "none".to_owned(), |head| described(&head) + &age(info))),
         ("last loss", loss.unwrap_or_default()),
+        ("note", info.note.clone().unwrap_or_default()),
     ]
 }
 

@@ -38,7 +38,6 @@ pub(super) struct Guard {
 
 /// Something that the agent asked for and that has not happened yet.
 #[derive(Debug, Clone)]
-#[expect(clippy::large_enum_variant, reason = "most are effects")]
 pub(super) enum Io {
     Effect(Effect),
     /// The next observation of a backend; those of one backend come in order.

@@ -228,7 +228,7 @@ impl SpawnConfig {
             ready_timeout_seconds: self.ready_timeout_seconds,
             ready: self.ready.clone(),
             live: self.live.clone(),
-            files: self.files,
+            files: self.files.clone(),
             allow: self.allow.clone(),
             ..RunOptions::default()
         }

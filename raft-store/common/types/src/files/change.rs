@@ -1,8 +1,8 @@
 //! How a [`FilesRecord`] changes. Any change may arrive late or twice.
 
 use super::{
-    Collection, FilesRecord, Generation, Home, HomeState, Loss, OnLoss, Save, SaveId, SaveKind, SaveProblem,
-    SaveProblemKind,
+    Collection, FilesRecord, Generation, Home, HomeState, Loss, OnLoss, Save, SaveFormat, SaveId, SaveKind,
+    SaveProblem, SaveProblemKind,
 };
 use crate::backend::message;
 use crate::planted::{Bug, planted};
@@ -54,7 +54,7 @@ pub enum Verdict {
     Wait,
     /// The token does not hold the key, or a later one has the record.
     Fenced,
-    /// The home has files that must not be given up.
+    /// The home has files that must not be given up, or the drone cannot read their format.
     Unavailable,
 }
 
@@ -94,6 +94,8 @@ pub struct ChangeContext {
     pub handover: Handover,
     /// The drone that asks, since now; `None` for an operator.
     pub caller: Option<Home>,
+    /// The newest format that the drone reads. For an operator, the newest that the format level allows.
+    pub caller_format: SaveFormat,
     /// Anyone holds the key.
     pub is_held: bool,
     pub holding: Option<Holding>,
@@ -118,6 +120,7 @@ impl FilesRecord {
                 // The record stays in its epoch, since another drone may still bring newer files.
                 (self.head, self.is_open, self.needs_marker, self.save_problem) =
                     (Some(save), false, false, None);
+                self.raise_format(now);
                 Verdict::Done
             }
             FilesChange::Commit { parent, save } => {
@@ -203,6 +206,9 @@ impl FilesRecord {
         else {
             return Verdict::Fenced;
         };
+        if self.format > now.caller_format {
+            return Verdict::Unavailable;
+        }
         if self.generation >= generation {
             // A copy that has gone missing since the first attempt is a loss, which only a later token can record.
             let is_repeated =
@@ -268,8 +274,14 @@ impl FilesRecord {
         if generation != Some(save.id.generation) || self.generation >= save.id.generation {
             return Verdict::Fenced;
         }
+        if self.format > now.caller_format {
+            return Verdict::Unavailable;
+        }
         if !self.follows(parent, now) {
             return Verdict::Changed;
+        }
+        if parent != self.head_id() {
+            self.raise_format(now);
         }
         if self.is_open {
             self.abandoned = self.generation;
@@ -303,6 +315,13 @@ impl FilesRecord {
     fn open_at(&mut self, token: u64, head: Option<Save>, now: &ChangeContext) {
         self.enter(Generation { epoch: now.epoch, token });
         (self.head, self.home, self.is_open) = (head, now.caller.clone(), true);
+        self.raise_format(now);
+    }
+
+    /// The caller is about to write saves, or has found some in the store that a record from a backup does not know of. Either may
+    /// be of any format that it reads.
+    fn raise_format(&mut self, now: &ChangeContext) {
+        self.format = self.format.max(now.caller_format);
     }
 
     fn set_head(&mut self, save: Save, now: &ChangeContext) {
@@ -331,6 +350,7 @@ mod tests {
             epoch,
             handover: Handover::Complete,
             caller: Some(Home { data_id: data_id.to_owned(), ..Home::default() }),
+            caller_format: SaveFormat::V1,
             is_held: true,
             holding: Some(Holding { token, on_loss: Some(OnLoss::Resume), claim_ms: 0 }),
             home: HomeState::Present,
@@ -506,6 +526,51 @@ mod tests {
         ] {
             let found = [OnLoss::Resume, OnLoss::Wait].map(|on_loss| start(handover, kind, on_loss));
             assert_eq!(found, [resuming, waiting], "{handover:?} {kind:?}");
+        }
+    }
+
+    fn reading_v2(context: ChangeContext) -> ChangeContext {
+        ChangeContext { caller_format: SaveFormat::V2, ..context }
+    }
+
+    fn with_lock(epoch: u64, token: u64) -> ChangeContext {
+        ChangeContext {
+            holding: Some(Holding { token, on_loss: None, claim_ms: 0 }),
+            ..asks("b", epoch, token)
+        }
+    }
+
+    #[test]
+    fn once_a_newer_drone_has_opened_the_record_an_older_one_neither_opens_nor_replaces_it() {
+        let mut record = open();
+        commit(&mut record, 5, SaveKind::End);
+        assert_eq!(record.format, SaveFormat::V1);
+        let open = FilesChange::Open { token: 7, head: record.head, continues: false };
+        assert_eq!(record.change(&open, &reading_v2(asks("a", 1, 7))), Verdict::Done);
+        assert_eq!(commit(&mut record, 7, SaveKind::End), Verdict::Done);
+
+        let delete = FilesChange::Replace { parent: record.head_id(), save: save(9, SaveKind::Delete) };
+        assert_eq!(record.change(&delete, &with_lock(1, 9)), Verdict::Unavailable);
+        assert_eq!(record.change(&delete, &reading_v2(with_lock(1, 9))), Verdict::Done);
+        let open = FilesChange::Open { token: 11, head: record.head, continues: false };
+        assert_eq!(record.change(&open, &asks("b", 1, 11)), Verdict::Unavailable);
+    }
+
+    #[test]
+    fn saves_that_a_record_from_a_backup_learns_of_raise_its_format() {
+        let found = save(6, SaveKind::End);
+        let id = SaveId { generation: Generation { epoch: 2, token: 9 }, sequence: 0 };
+        let restore =
+            |parent| FilesChange::Replace { parent, save: Save { id, ..save(9, SaveKind::Restore) } };
+        for (change, context, format) in [
+            (FilesChange::Commit { parent: None, save: found }, asks("a", 2, 9), SaveFormat::V2),
+            (FilesChange::Reopen { head: Some(found) }, asks("b", 2, 9), SaveFormat::V2),
+            (restore(Some(found.id)), with_lock(2, 9), SaveFormat::V2),
+            (restore(None), with_lock(2, 9), SaveFormat::V1),
+        ] {
+            let mut record = open();
+            assert_eq!(record.change(&change, &reading_v2(context)), Verdict::Done);
+            assert_eq!(record.format, format, "{change:?}");
         }
     }
 

@@ -1,7 +1,13 @@
 //! The settings of a key's files.
 
+use super::SaveFormat;
+use crate::added_fields::{decode_added, encode_added};
 use crate::builders;
 use crate::field_error::FieldError;
+use crate::names::check_text;
+use bincode::de::Decoder;
+use bincode::enc::Encoder;
+use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -9,6 +15,14 @@ use utoipa::ToSchema;
 /// The largest [`FilesConfig::every_seconds`].
 pub const EVERY_SECONDS_MAX: u32 = 86_400;
 const EVERY_SECONDS_DEFAULT: u32 = 10;
+/// Most patterns in [`FilesConfig::exclude`].
+const PATTERNS_MAX: usize = 128;
+/// Longest pattern, in bytes.
+const PATTERN_BYTES_MAX: usize = 256;
+/// Most bytes of all patterns together. Each backend's record and spawn message has them.
+const EXCLUDE_BYTES_MAX: usize = 4096;
+/// The name of [`FilesConfig::exclude`] in errors.
+pub const EXCLUDE_FIELD: &str = "spawn_config.files.exclude";
 
 /// What happens when the machine with a key's unsaved files is lost.
 #[derive(
@@ -35,12 +49,13 @@ pub enum SaveMode {
     Response,
     /// Responses do not wait.
     Interval,
-    /// The proxy holds every byte for a client, also of reads, streams and WebSockets, until the files are saved.
+    /// The proxy holds every byte for a client, also of reads, streams and WebSockets, until the files are saved. Needs format
+    /// level 4.
     Always,
 }
 
 /// Gives a key a directory that follows it from drone to drone.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct FilesConfig {
@@ -51,11 +66,20 @@ pub struct FilesConfig {
     /// What has changed is saved this often while the backend runs; by default 10.
     #[schema(minimum = 1, maximum = 86_400)]
     pub every_seconds: u32,
+    /// Patterns as in `.gitignore`. What they match is not saved, and may be absent at the next start. At most 128 patterns of 256
+    /// bytes each, and 4096 bytes together. Needs format level 4.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub exclude: Vec<String>,
 }
 
 impl Default for FilesConfig {
     fn default() -> Self {
-        Self { on_loss: OnLoss::default(), save: SaveMode::default(), every_seconds: EVERY_SECONDS_DEFAULT }
+        Self {
+            on_loss: OnLoss::default(),
+            save: SaveMode::default(),
+            every_seconds: EVERY_SECONDS_DEFAULT,
+            exclude: Vec::new(),
+        }
     }
 }
 
@@ -64,14 +88,85 @@ impl FilesConfig {
         with_on_loss(on_loss: OnLoss) = on_loss;
         with_save(save: SaveMode) = save;
         with_every_seconds(every_seconds: u32) = every_seconds;
+        with_exclude(exclude: impl IntoIterator<Item = impl Into<String>>) = exclude.into_iter().map(Into::into).collect();
     }
 
-    /// Checks every field.
-    pub fn check(&self) -> Result<(), FieldError> {
-        if (1..=EVERY_SECONDS_MAX).contains(&self.every_seconds) {
-            return Ok(());
+    /// The format that a drone must read to honour these settings. `always` and `exclude` came together with [`SaveFormat::V2`].
+    pub fn needed_format(&self) -> SaveFormat {
+        if self.save == SaveMode::Always || !self.exclude.is_empty() {
+            SaveFormat::V2
+        } else {
+            SaveFormat::V1
         }
-        let problem = format!("must be 1..={EVERY_SECONDS_MAX}, got {}", self.every_seconds);
-        Err(FieldError::new("spawn_config.files.every_seconds", problem))
+    }
+
+    /// Checks every field, except for the syntax of the patterns, which the controller checks.
+    pub fn check(&self) -> Result<(), FieldError> {
+        if !(1..=EVERY_SECONDS_MAX).contains(&self.every_seconds) {
+            let problem = format!("must be 1..={EVERY_SECONDS_MAX}, got {}", self.every_seconds);
+            return Err(FieldError::new("spawn_config.files.every_seconds", problem));
+        }
+        self.check_exclude().map_err(|problem| FieldError::new(EXCLUDE_FIELD, problem))
+    }
+
+    fn check_exclude(&self) -> Result<(), String> {
+        let count = self.exclude.len();
+        if count > PATTERNS_MAX {
+            return Err(format!("has {count} patterns, at most {PATTERNS_MAX} are allowed"));
+        }
+        for pattern in &self.exclude {
+            check_text(EXCLUDE_FIELD, pattern, PATTERN_BYTES_MAX).map_err(|error| {
+                let shown = &pattern[..pattern.floor_char_boundary(PATTERN_BYTES_MAX)];
+                format!("pattern {shown:?} {}", error.problem)
+            })?;
+        }
+        let bytes: usize = self.exclude.iter().map(String::len).sum();
+        if bytes > EXCLUDE_BYTES_MAX {
+            return Err(format!("has {bytes} bytes of patterns, at most {EXCLUDE_BYTES_MAX} are allowed"));
+        }
+        Ok(())
+    }
+}
+
+impl Encode for FilesConfig {
+    fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
+        let Self { on_loss, save, every_seconds, exclude } = self;
+        encode_added(exclude, encoder)?;
+        (on_loss, save, every_seconds).encode(encoder)
+    }
+}
+
+impl<C> Decode<C> for FilesConfig {
+    fn decode<D: Decoder<Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
+        let (exclude, waits) = decode_added(decoder)?;
+        let on_loss = if waits { OnLoss::Wait } else { OnLoss::Resume };
+        let (save, every_seconds) = Decode::decode(decoder)?;
+        Ok(Self { on_loss, save, every_seconds, exclude })
+    }
+}
+
+bincode::impl_borrow_decode!(FilesConfig);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_are_bounded_in_number_and_bytes_and_have_no_control_characters() {
+        let check =
+            |count: usize, pattern: &str| FilesConfig::default().with_exclude(vec![pattern; count]).check();
+        let longest = "x".repeat(PATTERN_BYTES_MAX);
+        assert_eq!(check(PATTERNS_MAX, "*.log"), Ok(()));
+        assert_eq!(check(16, &longest), Ok(()));
+        for (checked, says) in [
+            (check(PATTERNS_MAX + 1, "*.log"), "has 129 patterns, at most 128"),
+            (check(17, &longest), "has 4352 bytes of patterns, at most 4096"),
+            (check(1, &format!("x{}", "é".repeat(128))), "is 257 bytes, at most 256"),
+            (check(1, "a\nb"), r#"pattern "a\nb" must not contain control characters"#),
+            (check(1, "a\0"), "control characters"),
+        ] {
+            let error = checked.unwrap_err();
+            assert!(error.field == EXCLUDE_FIELD && error.problem.contains(says), "{error}");
+        }
     }
 }

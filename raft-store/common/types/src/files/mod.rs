@@ -14,9 +14,12 @@ mod writes;
 
 pub use authority::Sender;
 pub use change::{ChangeContext, FilesChange, Handover, Holding, Verdict};
-pub use config::{EVERY_SECONDS_MAX, FilesConfig, OnLoss, SaveMode};
+pub use config::{EVERY_SECONDS_MAX, EXCLUDE_FIELD, FilesConfig, OnLoss, SaveMode};
 pub use error::FilesError;
 pub use note::{CopyVerdict, Here, Note};
 pub use record::{Collection, FilesRecord, Home, HomeState, Loss, SaveProblem, SaveProblemKind, StartScope};
 pub use save::{Generation, Save, SaveFormat, SaveId, SaveKind};
 pub use writes::Writes;
+
+/// From so many entries on, a drone watches a key's directory for changes. It scans a smaller one at each save.
+pub const WATCHED_ENTRIES_MIN: u64 = 200;

@@ -1,11 +1,15 @@
 //! What the log knows of a key's files, and where the key may start.
 
-use super::{Generation, OnLoss, Save, SaveId, SaveKind};
+use super::{Generation, OnLoss, Save, SaveFormat, SaveId, SaveKind};
+use crate::added_fields::{decode_added_and_option, encode_added};
+use bincode::de::Decoder;
+use bincode::enc::Encoder;
+use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 /// It outlives backends. The default stands for a key without a record.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FilesRecord {
     /// The URL of its store.
     pub store: String,
@@ -30,7 +34,46 @@ pub struct FilesRecord {
     pub loss: Option<Loss>,
     /// The next deletion of objects that no kept save needs.
     pub collection: Option<Collection>,
+    /// What the key's drone is to write, and what any drone must be able to read to work on the key. It never falls, not even when
+    /// the files are deleted, since their objects stay until a drone collects them.
+    #[serde(default, skip_serializing_if = "SaveFormat::is_v1")]
+    pub format: SaveFormat,
 }
+
+impl Encode for FilesRecord {
+    fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
+        (&self.store, self.generation).encode(encoder)?;
+        encode_added(&self.format, encoder)?;
+        self.head.encode(encoder)?;
+        (&self.home, self.is_open, self.abandoned, self.needs_marker, self.is_damaged).encode(encoder)?;
+        (&self.save_problem, &self.loss, self.collection).encode(encoder)
+    }
+}
+
+impl<C> Decode<C> for FilesRecord {
+    fn decode<D: Decoder<Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
+        let (store, generation) = Decode::decode(decoder)?;
+        let (format, head) = decode_added_and_option(decoder)?;
+        let (home, is_open, abandoned, needs_marker, is_damaged) = Decode::decode(decoder)?;
+        let (save_problem, loss, collection) = Decode::decode(decoder)?;
+        Ok(Self {
+            store,
+            generation,
+            head,
+            home,
+            is_open,
+            abandoned,
+            needs_marker,
+            is_damaged,
+            save_problem,
+            loss,
+            collection,
+            format,
+        })
+    }
+}
+
+bincode::impl_borrow_decode!(FilesRecord);
 
 /// A drone's data directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]

@@ -75,7 +75,20 @@ impl From<SaveId> for String {
 
 /// The layout of a save in the store. `docs/internals/files-format.md` describes both.
 #[derive(
-    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
+    Debug,
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    Encode,
+    Decode,
+    ToSchema,
 )]
 pub enum SaveFormat {
     /// Every release with files reads it. Each save has the whole listing.
@@ -83,6 +96,13 @@ pub enum SaveFormat {
     V1,
     /// The listing is a tree of pages that saves share, and data may be compressed. It needs format level 4.
     V2,
+}
+
+impl SaveFormat {
+    /// JSON leaves this format out, as the releases do that know no other.
+    pub(crate) fn is_v1(&self) -> bool {
+        *self == Self::V1
+    }
 }
 
 /// Why a save was made.

@@ -1,0 +1,92 @@
+//! Checks of `spawn_config.files` that need more than the request: the parser of patterns, and the format level.
+
+use crate::app::App;
+use crate::error::Failure;
+use holdfast_api::ApiErrorKind;
+use holdfast_api::files_record::{EXCLUDE_FIELD, FilesConfig, SaveFormat};
+use holdfast_core::codec::{FORMAT_LEVEL_FILES, FORMAT_LEVEL_PAGED_SAVES};
+use ignore::gitignore::GitignoreBuilder;
+
+/// Refuses patterns that a drone could not compile, or that would silently not match what they seem to name. [`FilesConfig::check`]
+/// must have bounded them.
+pub fn check_patterns(patterns: &[String]) -> Result<(), Failure> {
+    let mut builder = GitignoreBuilder::new("");
+    builder.allow_unclosed_class(false);
+    for pattern in patterns {
+        let refuse =
+            |problem: &str| Failure::invalid(EXCLUDE_FIELD, format!("pattern {pattern:?} {problem}"));
+        if let Some(problem) = likely_mistake(pattern) {
+            return Err(refuse(problem));
+        }
+        match builder.add_line(None, pattern) {
+            Ok(_) => {}
+            Err(ignore::Error::Glob { err, .. }) => return Err(refuse(&format!("is invalid: {err}"))),
+            Err(error) => return Err(refuse(&format!("is invalid: {error}"))),
+        }
+    }
+    builder
+        .build()
+        .map(drop)
+        .map_err(|error| Failure::invalid(EXCLUDE_FIELD, format!("cannot be compiled: {error}")))
+}
+
+/// The parser accepts all of these, as Git does in a file.
+fn likely_mistake(pattern: &str) -> Option<&'static str> {
+    let path = pattern.strip_prefix('!').unwrap_or(pattern);
+    if path.trim_matches('/').trim().is_empty() {
+        Some("is empty")
+    } else if pattern.starts_with('#') {
+        Some("is a comment; write `\\#` for a name that begins with `#`")
+    } else if pattern.ends_with(' ') && !pattern.ends_with("\\ ") {
+        Some("ends with a space, which would be dropped; write `\\ ` for a name that ends with one")
+    } else if path.split('/').any(|name| name == "." || name == "..") {
+        Some("has `.` or `..` as a name, and so matches nothing; begin it with `/` to match only at the top")
+    } else {
+        None
+    }
+}
+
+/// Refuses settings that the cluster's format level lacks.
+pub async fn require_level(app: &App, config: &FilesConfig) -> Result<(), Failure> {
+    if config.needed_format() == SaveFormat::V1 {
+        return app.require_level(FORMAT_LEVEL_FILES).await;
+    }
+    app.require_level(FORMAT_LEVEL_PAGED_SAVES).await.map_err(|failure| {
+        if failure.kind != ApiErrorKind::ChangeUnsafe {
+            return failure;
+        }
+        let setting =
+            if config.exclude.is_empty() { "spawn_config.files.save \"always\"" } else { EXCLUDE_FIELD };
+        let message = format!("{setting} needs format level {FORMAT_LEVEL_PAGED_SAVES}; {}", failure.message);
+        Failure { message, ..failure }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pattern_that_would_not_match_what_it_names_is_refused() {
+        let good = ["*.log", "/cache/", "!keep.log", "a/**/b", "\\#x", "x\\ ", "[a-c]?", ".venv", "\\[x"];
+        assert_eq!(check_patterns(&good.map(str::to_owned)), Ok(()));
+        for (pattern, says) in [
+            ("", "is empty"),
+            ("  ", "is empty"),
+            ("!", "is empty"),
+            ("/", "is empty"),
+            ("# logs", "is a comment"),
+            ("cache ", "ends with a space"),
+            ("./cache", "matches nothing"),
+            ("../x", "matches nothing"),
+            ("[a-c", "is invalid"),
+            ("[z-a]", "is invalid"),
+            ("{a,b", "is invalid"),
+            ("a\\", "is invalid"),
+        ] {
+            let message = check_patterns(&["*.log".to_owned(), pattern.to_owned()]).unwrap_err().message;
+            let named = format!("{EXCLUDE_FIELD} pattern {pattern:?} ");
+            assert!(message.contains(&named) && message.contains(says), "{message}");
+        }
+    }
+}

@@ -1,0 +1,22 @@
+//! The format levels of the fields of a drone's condition.
+
+use crate::codec::{FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT};
+use holdfast_types::DroneCondition;
+use holdfast_types::files::SaveFormat;
+
+/// The condition without what this format level lacks. A proposer passes a drone's condition through it.
+pub fn condition_for_level(mut condition: DroneCondition, level: u32) -> DroneCondition {
+    if level < FORMAT_LEVEL_PLACEMENT {
+        return DroneCondition::default();
+    }
+    if let Some(files) = condition.files.as_mut().filter(|_| level < FORMAT_LEVEL_PAGED_SAVES) {
+        files.format = SaveFormat::V1;
+        files.lacks_watches = false;
+    }
+    condition
+}
+
+/// Whether it sets a field of [`FORMAT_LEVEL_PAGED_SAVES`].
+pub(crate) fn needs_paged_saves(condition: &DroneCondition) -> bool {
+    condition.files.as_ref().is_some_and(|files| files.format > SaveFormat::V1 || files.lacks_watches)
+}
