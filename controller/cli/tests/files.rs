@@ -4,8 +4,9 @@ use crate::commands::{BACKEND, KEY, assert_fails, command, run, stderr, stdout};
 use holdfast_api::ApiErrorKind::{NoDroneAvailable, NotFound, NotHolder};
 use holdfast_api::LeaseConfig;
 use holdfast_api::files::{FilesCommit, SaveId, SaveKind};
+use holdfast_api::files_record::SaveFormat;
 use holdfast_fake_controller::{Fake, json, refusal};
-use holdfast_files::{KEEP_MS_DEFAULT, NewSave, Progress, Store};
+use holdfast_files::{Exclude, KEEP_MS_DEFAULT, NewSave, Progress, Store};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json as value};
@@ -37,7 +38,11 @@ impl Site {
         let store = Store::open(&format!("file://{}/store", dir.path().display())).unwrap();
         store.claim("c", 1).await.unwrap();
         let first = new_save("1-5-1", SaveKind::End, None);
-        store.key("", "k").save(&dir.path().join("data"), first, &Progress::default()).await.unwrap();
+        store
+            .key("", "k")
+            .save(&dir.path().join("data"), &Exclude::default(), None, first, &Progress::default())
+            .await
+            .unwrap();
         Self { dir, store }
     }
 
@@ -77,6 +82,7 @@ fn new_save(id: &str, kind: SaveKind, parent: Option<SaveId>) -> NewSave {
         reuses: true,
         now_ms,
         keep_ms: KEEP_MS_DEFAULT,
+        format: SaveFormat::V2,
     }
 }
 
@@ -119,7 +125,8 @@ async fn wrong_use_changes_nothing() {
         ("connect --files --on-loss never -- sh", "must be resume or wait"),
         ("connect --save interval -- sh", "--files"),
         ("connect --every-seconds 5 -- sh", "--files"),
-        ("connect --files --save always -- sh", "must be response or interval"),
+        ("connect --exclude cache -- sh", "--files"),
+        ("connect --files --save never -- sh", "must be response, interval or always"),
         ("connect --files --every-seconds 0 -- sh", "1..=86400"),
         ("connect --files --every-seconds 86401 -- sh", "1..=86400"),
         ("connect --files --mount -- sh", "cannot be used with"),

@@ -42,8 +42,13 @@ impl Lane {
     pub async fn enter(&'static self, progress: &Progress) -> Result<(Arc<Turn>, CancelOnDrop)> {
         return_large_buffers_to_the_kernel();
         let _permit = self.acquire(&self.turns, 1, progress).await?;
-        let (progress, large_tree, cancelled) = (progress.clone(), OnceLock::new(), AtomicBool::new(false));
-        let turn = Arc::new(Turn { lane: self, progress, large_tree, cancelled, _permit });
+        let turn = Arc::new(Turn {
+            lane: self,
+            progress: progress.clone(),
+            large_tree: OnceLock::new(),
+            cancelled: false.into(),
+            _permit,
+        });
         Ok((turn.clone(), CancelOnDrop(turn)))
     }
 
@@ -67,6 +72,15 @@ fn return_large_buffers_to_the_kernel() {
         static ONCE: std::sync::Once = std::sync::Once::new();
         // SAFETY: `mallopt` takes no pointer, and locks the allocator while it sets the value.
         ONCE.call_once(|| _ = unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, 1 << 20) });
+    }
+}
+
+/// glibc keeps free memory that lies between live allocations.
+pub(crate) fn release_free_memory() {
+    // SAFETY: `malloc_trim` takes no pointer, and locks each arena while it works on it.
+    #[cfg(target_env = "gnu")]
+    unsafe {
+        libc::malloc_trim(0);
     }
 }
 

@@ -1,175 +1,274 @@
-//! Walks a directory and reads its files.
+//! Reads the files that have changed, so that together with the mirror they are the directory as it was at one instant.
+//!
+//! That instant is a stop of the writers. To keep it short, a capture with much to read does so beforehand, and the stop reads only
+//! what has changed since.
 
-use crate::disk::{Cursor, disk_error, file_type, inode, inspect, names, open_in, open_root};
+use crate::budget::Turn;
+use crate::catalog::{Catalog, Inventory};
+use crate::chunk::Hash;
+use crate::cut::{Cut, Cutter, PieceMemo};
 use crate::error::{FilesError, Result};
 use crate::packer::Packer;
-use crate::tree::{BLOCK_BYTES, Block, Kind, Node, ROOT, Text, Tree};
-use rustix::fs::{self, FileType, OFlags, SeekFrom, Stat};
-use rustix::io::Errno;
-use std::collections::HashMap;
-use std::fs::File;
-use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::fs::FileExt;
-use std::path::Path;
+use crate::spool::Spool;
+use crate::tracker::{Dirs, Id, Moment, OpenFile, Purpose, Stamp, Tracker, Witness};
+use crate::tree::{EXTENTS_MAX, check_data};
+use crate::writers::Writers;
+use holdfast_types::files::SaveFormat;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
-/// Receives what a walk finds.
+/// So much is left to a stop.
+const STOPPED_BYTES_MAX: u64 = 16 << 20;
+/// Opening a file takes about as long as reading so much.
+const OPEN_BYTES: u64 = 16 << 10;
+/// Doubtful files that cost more than this to read are worth a writeback and a question to the writers, which end the doubt.
+pub(crate) const DOUBTFUL_BYTES_MAX: u64 = 256 << 10;
+/// A larger file is read before a stop only if that spares the stop from reading it.
+pub(crate) const SMALL_FILE_BYTES: u64 = 1 << 20;
+const ROUNDS_MAX: usize = 4;
+const STOPS_MAX: usize = 5;
+/// A stop's work ends this long before the stop would end by itself.
+const STOP_MARGIN: Duration = Duration::from_millis(100);
+
+/// Takes what is read.
 pub(crate) trait Sink {
-    fn tree(&mut self) -> &mut Tree;
+    /// Is called for each name and block, and may interrupt the work.
+    fn step(&mut self, bytes: usize) -> Result<()>;
 
-    /// Is called once for each node, in their order, when the tree has it.
-    fn node(&mut self, number: u32, stat: &Stat, location: &FileLocation<'_>) -> Result<()>;
-
-    /// Is called for each name in a directory.
-    fn name(&mut self) -> Result<()>;
+    /// Gets a chunk that the inventory lacks.
+    fn keep(&mut self, inventory: &mut Inventory, hash: Hash, data: &[u8]) -> Result<()>;
 }
 
-/// A save of a directory that nothing changes. It reads every byte, since neither sizes nor times show every write.
+/// A save of a directory that nothing writes to needs no spool.
 impl Sink for Packer {
-    fn tree(&mut self) -> &mut Tree {
-        &mut self.tree
+    fn step(&mut self, bytes: usize) -> Result<()> {
+        self.grow(bytes)
     }
 
-    fn node(&mut self, number: u32, stat: &Stat, location: &FileLocation<'_>) -> Result<()> {
-        let size = self.tree.nodes[number as usize].size;
-        if size == 0 {
-            return Ok(());
-        }
-        let file = location.open(inode(stat))?;
-        location.read_blocks(&file, size, |position, data| self.add_block(number, position, data))
-    }
-
-    fn name(&mut self) -> Result<()> {
-        self.step(0)
+    fn keep(&mut self, inventory: &mut Inventory, hash: Hash, data: &[u8]) -> Result<()> {
+        self.store(inventory, hash, data).map(drop)
     }
 }
 
-/// Blocks. It visits the files of a directory before its subdirectories, which is the order in which an export needs them.
-pub(crate) fn walk(root_path: &Path, sink: &mut impl Sink) -> Result<()> {
-    let failed = |path: &[u8], error| disk_error("read", root_path, path, error);
-    let root = open_root(root_path).map_err(|error| failed(b".", error))?;
-    let stat = fs::fstat(&root).map_err(|error| failed(b".", error))?;
-    sink.tree().nodes[ROOT as usize] = node(Kind::Directory, &stat);
-    sink.node(ROOT, &stat, &FileLocation { root_path, dir: root.as_fd(), dir_path: b".", name: b"." })?;
-    let mut cursor = Cursor::new(&root);
-    let mut remaining = vec![ROOT];
-    let mut linked = HashMap::new();
-    while let Some(parent) = remaining.pop() {
-        let path = sink.tree().path(parent);
-        let dir = cursor.directory(sink.tree(), parent).map_err(|error| failed(&path, error))?;
-        for name in names(dir).map_err(|error| failed(&path, error))? {
-            let name = name.map_err(|error| failed(&path, error))?;
-            sink.name()?;
-            let location = FileLocation { root_path, dir, dir_path: &path, name: name.to_bytes() };
-            let Some(node) = location.add_node(sink, &mut linked)? else { continue };
-            let entry = sink.tree().add_entry(parent, location.name, node)?;
-            if sink.tree().node(entry).kind == Kind::Directory {
-                remaining.push(entry);
+struct Spooling<'a> {
+    spool: &'a mut Spool,
+    turn: &'a Turn,
+    until: Option<Instant>,
+}
+
+impl Sink for Spooling<'_> {
+    fn step(&mut self, bytes: usize) -> Result<()> {
+        if self.until.is_some_and(|until| Instant::now() >= until) {
+            return Err(too_long());
+        }
+        self.turn.step(bytes)
+    }
+
+    fn keep(&mut self, _: &mut Inventory, hash: Hash, data: &[u8]) -> Result<()> {
+        self.spool.add(hash, data)
+    }
+}
+
+fn too_long() -> FilesError {
+    FilesError::Disk("the backend would be stopped for too long: too much of its files keeps changing".into())
+}
+
+/// What it costs to read these files.
+pub(crate) fn cost<'a>(tracker: &Tracker, ids: impl IntoIterator<Item = &'a Id>) -> u64 {
+    ids.into_iter().fold(0, |sum, &id| sum.saturating_add(size(tracker, id)).saturating_add(OPEN_BYTES))
+}
+
+pub(crate) fn size(tracker: &Tracker, id: Id) -> u64 {
+    tracker.mirror[id].stamp.node.size
+}
+
+/// Reads a file without keeping anything. Returns whether it has its content in the catalog, and has kept its stamp meanwhile.
+pub(crate) fn equals_saved(
+    tracker: &mut Tracker,
+    catalog: &mut Catalog,
+    id: Id,
+    open: &OpenFile,
+    mut step: impl FnMut(usize) -> Result<()>,
+) -> Result<bool> {
+    let Some(saved_id) = tracker.mirror[id].saved_id else { return Ok(false) };
+    let saved = catalog.extents(saved_id, 0..u64::MAX)?;
+    let mut cutter = Cutter::comparing(&saved);
+    let is_whole = tracker.read(open, 0..u64::MAX, |position, data| {
+        data.map(|data| cutter.cut(position, data, |_| true));
+        step(data.map_or(0, <[u8]>::len))
+    })?;
+    Ok(is_whole && cutter.is_same())
+}
+
+pub(crate) struct Capture<'a> {
+    tracker: &'a mut Tracker,
+    catalog: &'a mut Catalog,
+    memo: Option<&'a mut PieceMemo>,
+    /// The files that were read.
+    pub contents: BTreeMap<Id, Box<[Cut]>>,
+    /// Those among them that the catalog has with another content.
+    pub differing: BTreeSet<Id>,
+    data_bytes: u64,
+    spare_extents: Option<usize>,
+    /// The large files for which a read before the stop is of no use.
+    busy: BTreeSet<Id>,
+}
+
+impl<'a> Capture<'a> {
+    /// The tracker must be attached to the catalog.
+    pub fn new(tracker: &'a mut Tracker, catalog: &'a mut Catalog, memo: Option<&'a mut PieceMemo>) -> Self {
+        let spare_extents = match catalog.format {
+            SaveFormat::V1 => None,
+            SaveFormat::V2 => Some((EXTENTS_MAX / 2).saturating_sub(catalog.totals.extents)),
+        };
+        let (contents, differing, busy) = Default::default();
+        Self { tracker, catalog, memo, contents, differing, data_bytes: 0, spare_extents, busy }
+    }
+
+    /// Reads all files that need it, in a directory that nothing writes to. Returns false if something does.
+    pub fn read_all(&mut self, sink: &mut dyn Sink) -> Result<bool> {
+        let mut dirs = Dirs::new(self.tracker.dir())?;
+        for id in self.to_read() {
+            sink.step(0)?;
+            let Some(open) = self.tracker.open_file(&mut dirs, id, Moment::Stop)? else { return Ok(false) };
+            if !self.read(id, open, sink)? {
+                return Ok(false);
             }
         }
-    }
-    Ok(())
-}
-
-/// A name in an open directory.
-pub(crate) struct FileLocation<'a> {
-    pub root_path: &'a Path,
-    pub dir: BorrowedFd<'a>,
-    pub dir_path: &'a [u8],
-    pub name: &'a [u8],
-}
-
-impl FileLocation<'_> {
-    pub fn failed(&self, error: impl Into<io::Error>) -> FilesError {
-        disk_error("read", self.root_path, &[self.dir_path, self.name].join(&b'/'), error)
+        Ok(true)
     }
 
-    /// Returns nothing for sockets, devices and mount points. `linked` has the nodes of the inodes with several names.
-    fn add_node(&self, sink: &mut impl Sink, linked: &mut HashMap<(u64, u64), u32>) -> Result<Option<u32>> {
-        let Some((pinned, stat)) = inspect(self.dir, self.name).map_err(|error| self.failed(error))? else {
-            return Ok(None);
-        };
-        if let Some(&node) = linked.get(&inode(&stat)) {
-            return Ok(Some(node));
-        }
-        let (kind, target) = match file_type(&stat) {
-            FileType::Directory => (Kind::Directory, Vec::new()),
-            FileType::RegularFile => (Kind::File, Vec::new()),
-            FileType::Fifo => (Kind::Fifo, Vec::new()),
-            FileType::Symlink => {
-                let target = fs::readlinkat(&pinned, "", Vec::new()).map_err(|error| self.failed(error))?;
-                (Kind::Symlink, target.into_bytes())
+    /// Captures a directory that is in use. The chunks that the catalog lacks are then in the spool.
+    pub fn run(&mut self, writers: &dyn Writers, spool: &mut Spool, turn: &Turn) -> Result<()> {
+        let not_stopped = |why| FilesError::Disk(format!("cannot stop the backend for a save: {why}"));
+        let mut failure = too_long();
+        for stop in 1..=STOPS_MAX {
+            self.read_ahead(writers, &mut Spooling { spool, turn, until: None })?;
+            let mut quiescent = Vec::new();
+            let mut captured = Ok(false);
+            let stopped = writers.while_stopped(&mut |until| {
+                let sink = &mut Spooling { spool, turn, until: until.checked_sub(STOP_MARGIN) };
+                captured = self.while_stopped(sink, &mut quiescent, stop < STOPS_MAX);
+            });
+            if captured.as_ref().is_err_and(|error| *error != too_long()) {
+                return captured.map(drop);
             }
-            _ => return Ok(None),
-        };
-        let number = sink.tree().add_node(node(kind, &stat), &target)?;
-        if kind != Kind::Directory && stat.st_nlink > 1 {
-            linked.insert(inode(&stat), number);
+            stopped.map_err(not_stopped)?;
+            self.tracker.quiesce(quiescent);
+            failure = match captured {
+                Ok(true) => return Ok(()),
+                Ok(false) => FilesError::Disk("its files keep changing while the backend is stopped".into()),
+                // The next stop would have to read the same files again.
+                Err(error) if cost(self.tracker, &self.busy) > STOPPED_BYTES_MAX => return Err(error),
+                Err(error) => error,
+            };
         }
-        sink.node(number, &stat, self).map(|()| Some(number))
+        Err(failure)
     }
 
-    /// If something else has taken the file's place, these flags keep it from blocking, and it is never read.
-    pub fn open(&self, expected: (u64, u64)) -> Result<File> {
-        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY;
-        let file = open_in(self.dir, self.name, flags).map_err(|error| self.failed(error))?;
-        match fs::fstat(&file).map_err(|error| self.failed(error))? {
-            stat if inode(&stat) == expected && file_type(&stat) == FileType::RegularFile => Ok(file.into()),
-            _ => Err(self.failed(io::Error::other("it was replaced meanwhile"))),
-        }
+    fn to_read(&self) -> Vec<Id> {
+        self.tracker.changes.unread.union(&self.tracker.changes.doubtful).copied().collect()
     }
 
-    /// Passes each block that is no hole to `each` with its position. That returns false for a block of zeros.
-    pub fn read_blocks(
-        &self,
-        file: &File,
-        size: u64,
-        mut each: impl FnMut(u64, &[u8]) -> Result<bool>,
-    ) -> Result<()> {
-        let mut buffer = vec![0; size.min(BLOCK_BYTES as u64) as usize];
-        // Seeking pays only where a hole is likely: at the start of a long file, and after a block of zeros.
-        let mut position = 0;
-        let mut seek = size > BLOCK_BYTES as u64;
-        while position < size {
-            if std::mem::take(&mut seek) {
-                position = match fs::seek(file, SeekFrom::Data(position)) {
-                    Ok(data) => data - data % BLOCK_BYTES as u64,
-                    Err(Errno::NXIO) => break,
-                    // The file system cannot find holes, so they are read.
-                    Err(_) => position,
+    /// Reads while the writers run, until little is left or a round no longer halves it.
+    fn read_ahead(&mut self, writers: &dyn Writers, sink: &mut dyn Sink) -> Result<()> {
+        let mut last_cost = u64::MAX;
+        for _ in 0..ROUNDS_MAX {
+            self.tracker.refresh(Purpose::Update, &mut || sink.step(0))?;
+            let mut ids = self.to_read();
+            ids.retain(|id| !self.busy.contains(id) && self.tracker.has_trusted_times());
+            let left = cost(self.tracker, &ids);
+            let is_last = left <= STOPPED_BYTES_MAX || left > last_cost / 2;
+            if is_last {
+                ids.retain(|id| self.tracker.changes.doubtful.contains(id));
+                if last_cost != u64::MAX || cost(self.tracker, &ids) <= DOUBTFUL_BYTES_MAX {
+                    break;
+                }
+            }
+            last_cost = left;
+            self.tracker.outlast_stamps(&ids);
+            let witness = Witness::new(Some(writers));
+            let mut dirs = Dirs::new(self.tracker.dir())?;
+            for id in ids {
+                sink.step(0)?;
+                let Some(open) = self.tracker.open_file(
+                    &mut dirs,
+                    id,
+                    Moment::Running { witness: &witness, are_many: !is_last },
+                )?
+                else {
+                    continue;
                 };
-                continue;
+                let is_large = size(self.tracker, id) > SMALL_FILE_BYTES;
+                let may_gain_by_stop = open.may_gain_by_stop;
+                let is_read = open.is_trusted && self.read(id, open, sink)?;
+                if is_large && !is_read && !may_gain_by_stop {
+                    self.busy.insert(id);
+                }
             }
-            let data = &mut buffer[..(size - position).min(BLOCK_BYTES as u64) as usize];
-            file.read_exact_at(data, position).map_err(|error| self.failed(error))?;
-            seek = !each(position, data)?;
-            position += BLOCK_BYTES as u64;
+            if is_last {
+                break;
+            }
         }
         Ok(())
     }
-}
 
-fn node(kind: Kind, stat: &Stat) -> Node {
-    Node {
-        kind,
-        mode: stat.st_mode & kind.mode_mask(),
-        uid: stat.st_uid,
-        gid: stat.st_gid,
-        mtime_seconds: stat.st_mtime,
-        mtime_nanos: stat.st_mtime_nsec.min(999_999_999) as u32,
-        size: if kind == Kind::File { stat.st_size as u64 } else { 0 },
-        target: Text::default(),
+    /// Returns false if another stop is needed. `quiescent` gets the files whose stamps this stop vouches for.
+    fn while_stopped(
+        &mut self,
+        sink: &mut dyn Sink,
+        quiescent: &mut Vec<(Id, Stamp)>,
+        may_defer: bool,
+    ) -> Result<bool> {
+        let pace = &mut || sink.step(0);
+        // The first one can overflow the queue of events by the watches that it removes.
+        let is_complete =
+            self.tracker.refresh(Purpose::Stop, pace)? || self.tracker.refresh(Purpose::Stop, pace)?;
+        *quiescent = self.tracker.quiescent(&self.to_read());
+        let is_deferrable =
+            |id: &&Id| size(self.tracker, **id) > SMALL_FILE_BYTES && !self.busy.contains(*id);
+        let deferrable = cost(self.tracker, quiescent.iter().map(|(id, _)| id).filter(is_deferrable));
+        if may_defer && deferrable > STOPPED_BYTES_MAX && self.tracker.has_trusted_times() {
+            return Ok(false);
+        }
+        Ok(is_complete && self.read_all(sink)?)
     }
-}
 
-/// Reads what a block's place in the directory has now, which may be anything. It blocks.
-pub(crate) fn read_block(root_path: &Path, tree: &Tree, entry: u32, block: &Block) -> Option<Vec<u8>> {
-    let root = open_root(root_path).ok()?;
-    let mut cursor = Cursor::new(&root);
-    let dir = cursor.directory(tree, tree.parent(entry)).ok()?;
-    let name = tree.name(entry);
-    let (_, stat) = inspect(dir, name).ok()?.filter(|(_, stat)| file_type(stat) == FileType::RegularFile)?;
-    let file = FileLocation { root_path, dir, dir_path: b".", name }.open(inode(&stat)).ok()?;
-    let mut data = vec![0; tree.block_len(block)];
-    file.read_exact_at(&mut data, block.position()).ok().map(|()| data)
+    /// Returns false if the file has changed meanwhile.
+    fn read(&mut self, id: Id, open: OpenFile, sink: &mut dyn Sink) -> Result<bool> {
+        let saved = match self.tracker.mirror[id].saved_id {
+            Some(saved_id) => self.catalog.extents(saved_id, 0..u64::MAX)?,
+            None => Vec::new(),
+        };
+        let bytes = |cuts: &[Cut]| cuts.iter().map(|cut| u64::from(cut.len)).sum::<u64>();
+        let mut data_bytes = self.data_bytes - self.contents.get(&id).map_or(0, |cuts| bytes(cuts));
+        let mut cutter = Cutter::new(&saved, self.spare_extents);
+        cutter.memo = self.memo.as_deref_mut();
+        let mut cuts = Vec::new();
+        let inventory = &mut self.catalog.inventory;
+        let is_whole = self.tracker.read(&open, 0..u64::MAX, |position, data| {
+            let Some(data) = data else { return sink.step(0) };
+            for cut in cutter.cut(position, data, |hash| inventory.find(hash).is_some()) {
+                data_bytes += u64::from(cut.len);
+                check_data(data_bytes)?;
+                if cut.find(&saved).is_none() && inventory.find(&cut.hash).is_none() {
+                    let start = (cut.position - position) as usize;
+                    sink.keep(inventory, cut.hash, &data[start..start + cut.len as usize])?;
+                }
+                cuts.push(cut);
+            }
+            sink.step(data.len())
+        })?;
+        if is_whole {
+            if !cutter.is_same() && self.tracker.mirror[id].saved_id.is_some() {
+                self.differing.insert(id);
+            }
+            self.data_bytes = data_bytes;
+            self.spare_extents = cutter.spare_extents;
+            self.contents.insert(id, cuts.into());
+            self.tracker.changes.captured.insert(id);
+            self.tracker.accept(open);
+        }
+        Ok(is_whole)
+    }
 }

@@ -1,15 +1,19 @@
 //! Moves through a directory that an untrusted program controls: by descriptors, following no link, and entering no other mount.
 
-use crate::error::FilesError;
+use crate::chunk::{BLOCK_BYTES, is_zeros};
+use crate::error::{FilesError, Result};
 use crate::tree::{ROOT, Tree};
-use rustix::fs::{self, AtFlags, Dir, FileType, Gid, Mode, OFlags, ResolveFlags, Stat, Uid};
+use rustix::fs::{self, AtFlags, Dir, FileType, Gid, Mode, OFlags, ResolveFlags, SeekFrom, Stat, Uid};
 use rustix::io::Errno;
 use std::ffi::CString;
+use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY);
+pub(crate) const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY);
 const ALWAYS: OFlags = OFlags::NOFOLLOW.union(OFlags::CLOEXEC);
 
 pub(crate) fn open_root(dir: &Path) -> rustix::io::Result<OwnedFd> {
@@ -39,11 +43,54 @@ pub(crate) fn inspect(dir: impl AsFd, name: &[u8]) -> rustix::io::Result<Option<
     }
 }
 
+/// Opens a regular file for reading. If something else has taken its place, these flags keep that from blocking, and it is not returned.
+pub(crate) fn open_file(dir: impl AsFd, name: &[u8]) -> rustix::io::Result<Option<(File, Stat)>> {
+    let file = open_in(dir, name, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY)?;
+    let stat = fs::fstat(&file)?;
+    Ok((file_type(&stat) == FileType::RegularFile).then(|| (file.into(), stat)))
+}
+
+/// Reads the blocks in a range of a file, and passes each to `each` with its position, or nothing in place of one with only zeros.
+/// That returns false to end the reading. The range begins with a block, and ends with one or with the file.
+pub(crate) fn read_blocks(
+    file: &File,
+    range: Range<u64>,
+    failed: impl Fn(io::Error) -> FilesError,
+    mut each: impl FnMut(u64, Option<&[u8]>) -> Result<bool>,
+) -> Result<()> {
+    let Range { start: mut position, end } = range;
+    let mut buffer = vec![0; end.saturating_sub(position).min(BLOCK_BYTES as u64) as usize];
+    // Seeking pays only where a hole is likely: at the start of a long file, and after a block of zeros.
+    let mut seek = end > BLOCK_BYTES as u64;
+    while position < end {
+        if std::mem::take(&mut seek) {
+            position = match fs::seek(file, SeekFrom::Data(position)) {
+                Ok(data) => data - data % BLOCK_BYTES as u64,
+                Err(Errno::NXIO) => break,
+                // The file system cannot find holes, so they are read.
+                Err(_) => position,
+            };
+            continue;
+        }
+        let data = &mut buffer[..(end - position).min(BLOCK_BYTES as u64) as usize];
+        file.read_exact_at(data, position).map_err(&failed)?;
+        seek = is_zeros(data);
+        if !each(position, Some(&*data).filter(|_| !seek))? {
+            break;
+        }
+        position += BLOCK_BYTES as u64;
+    }
+    Ok(())
+}
+
 pub(crate) fn file_type(stat: &Stat) -> FileType {
     FileType::from_raw_mode(stat.st_mode)
 }
 
-pub(crate) fn inode(stat: &Stat) -> (u64, u64) {
+/// The device and the inode number.
+pub(crate) type Inode = (u64, u64);
+
+pub(crate) fn inode(stat: &Stat) -> Inode {
     (stat.st_dev, stat.st_ino)
 }
 
@@ -99,7 +146,7 @@ fn walk(
     mut leave: impl FnMut(&OwnedFd, &[u8]) -> rustix::io::Result<()>,
 ) -> io::Result<()> {
     // The directories that remain. One that has been entered has the inode of its parent.
-    let mut stack: Vec<(CString, Option<(u64, u64)>)> = Vec::new();
+    let mut stack: Vec<(CString, Option<Inode>)> = Vec::new();
     loop {
         for name in names(&dir)? {
             let name = name?;
@@ -129,7 +176,8 @@ pub fn hand_over(dir: &Path, uid: u32, gid: u32) -> io::Result<()> {
     if uid == 0 || uid == previous {
         return Ok(());
     }
-    let (uid, gid) = (Uid::from_raw_unchecked(uid), Gid::from_raw_unchecked(gid));
+    let uid = Uid::from_raw_unchecked(uid);
+    let gid = Gid::from_raw_unchecked(gid);
     let give = |entry: &OwnedFd| fs::chownat(entry, "", Some(uid), Some(gid), AtFlags::EMPTY_PATH);
     let visit = |dir: &OwnedFd, name: &[u8]| {
         let Some((entry, stat)) = inspect(dir, name)? else { return Ok(false) };

@@ -4,13 +4,14 @@
 //! created under it.
 
 use crate::budget::{DOWNLOADS, Turn, blocking};
+use crate::chunk::{PACK_BYTES, Span, spans};
 use crate::disk::{Cursor, disk_error, open_in, open_root};
 use crate::error::Result;
 use crate::fetch::Prefix;
-use crate::manifest::{FIRST_READ_BYTES, PACK_BYTES};
+use crate::manifest::FIRST_READ_BYTES;
 use crate::progress::Progress;
 use crate::store::{KeyStore, ObjectName};
-use crate::tree::{Kind, ROOT, Span, Tree};
+use crate::tree::{Kind, ROOT, Tree};
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use holdfast_types::files::SaveId;
 use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid};
@@ -32,11 +33,12 @@ impl KeyStore {
     pub async fn download(&self, id: SaveId, dir: &Path, progress: &Progress) -> Result<()> {
         let (turn, _cancel) = DOWNLOADS.enter(progress).await?;
         let (manifest, mut tree, prefix) = self.tree(id, FIRST_READ_BYTES + PACK_BYTES, &turn).await?;
-        let (key, path) = (self.clone(), dir.to_owned());
+        let key = self.clone();
+        let path = dir.to_owned();
         let (target, spans) = blocking(move || {
             turn.progress.begin(tree.data_bytes());
-            tree.blocks.sort_unstable_by_key(|block| (block.location(), block.node));
-            let mut spans = tree.spans(&tree.blocks, &manifest.sources, PACK_BYTES);
+            tree.extents.sort_unstable_by_key(|it| (it.extent.chunk.location(), it.node));
+            let mut spans = spans(tree.extents.iter().map(|it| it.extent.chunk), &manifest.slots, PACK_BYTES);
             let root = fs::mkdir(&path, Mode::RWXU).and_then(|()| open_root(&path));
             let root = root.map_err(|error| disk_error("create", &path, b".", error))?;
             let target = Target { first_entries: tree.first_entries(), key, path, root, tree, turn };
@@ -68,7 +70,7 @@ struct Target {
     key: KeyStore,
     path: PathBuf,
     root: OwnedFd,
-    /// Its blocks are sorted by location.
+    /// Its extents are sorted by location.
     tree: Tree,
     first_entries: Vec<Option<u32>>,
     turn: Arc<Turn>,
@@ -89,9 +91,11 @@ impl Target {
     }
 
     fn create(&self, cursor: &mut Cursor<'_>, entry: u32) -> rustix::io::Result<()> {
-        let (tree, private) = (&self.tree, Mode::RUSR | Mode::WUSR);
-        let (dir, name, node) =
-            (cursor.directory(tree, tree.parent(entry))?, tree.name(entry), tree.node(entry));
+        let tree = &self.tree;
+        let private = Mode::RUSR | Mode::WUSR;
+        let dir = cursor.directory(tree, tree.parent(entry))?;
+        let name = tree.name(entry);
+        let node = tree.node(entry);
         if let Some(first) =
             self.first_entries[tree.entries[entry as usize].node as usize].filter(|&first| first != entry)
         {
@@ -106,7 +110,7 @@ impl Target {
         }
         match node.kind {
             Kind::Directory => fs::mkdirat(dir, name, Mode::RWXU),
-            Kind::Symlink => fs::symlinkat(tree.text(node.target), dir, name),
+            Kind::Symlink => fs::symlinkat(tree.target(entry), dir, name),
             Kind::Fifo => fs::mknodat(dir, name, FileType::Fifo, private, 0),
             Kind::File => {
                 let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
@@ -119,21 +123,23 @@ impl Target {
     fn write_tail(&self, id: SaveId, spans: &mut Vec<Span>, prefix: Prefix) -> Result<()> {
         let Some((prefix, _permit)) = prefix else { return Ok(()) };
         let manifest = ObjectName { save: id, part: 0 };
-        let tail = spans.pop_if(|span| span.object.name() == manifest && span.bytes.end <= prefix.len());
-        tail.map_or(Ok(()), |span| self.write(&span, &prefix[span.bytes.clone()]))
+        let mut tail =
+            spans.extract_if(.., |span| span.object.name() == manifest && span.bytes.end <= prefix.len());
+        tail.try_for_each(|span| self.write(&span, &prefix[span.bytes.clone()]))
     }
 
     fn write(&self, span: &Span, bytes: &[u8]) -> Result<()> {
-        let (tree, mut cursor) = (&self.tree, Cursor::new(&self.root));
-        for blocks in tree.blocks[span.blocks.clone()].chunk_by(|a, b| a.node == b.node) {
-            let Some(entry) = self.first_entries[blocks[0].node as usize] else { continue };
+        let tree = &self.tree;
+        let mut cursor = Cursor::new(&self.root);
+        for extents in tree.extents[span.chunks.clone()].chunk_by(|a, b| a.node == b.node) {
+            let Some(entry) = self.first_entries[extents[0].node as usize] else { continue };
             let failed = |error: io::Error| disk_error("write", &self.path, &tree.path(entry), error);
             let dir = cursor.directory(tree, tree.parent(entry));
             let file = dir.and_then(|dir| open_in(dir, tree.name(entry), OFlags::WRONLY));
             let file = File::from(file.map_err(|error| failed(error.into()))?);
-            for block in blocks {
-                let data = self.key.verified(tree, block, span, bytes)?;
-                file.write_all_at(data, block.position()).map_err(failed)?;
+            for extent in extents.iter().map(|it| it.extent) {
+                let data = self.key.verified(&extent.chunk, span, bytes)?;
+                file.write_all_at(&data, extent.position).map_err(failed)?;
                 self.turn.step(data.len())?;
             }
         }
@@ -142,8 +148,9 @@ impl Target {
 
     fn set_attributes(&self, cursor: &mut Cursor<'_>, entry: u32) -> rustix::io::Result<()> {
         let tree = &self.tree;
-        let (dir, name, node) =
-            (cursor.directory(tree, tree.parent(entry))?, tree.name(entry), tree.node(entry));
+        let dir = cursor.directory(tree, tree.parent(entry))?;
+        let name = tree.name(entry);
+        let node = tree.node(entry);
         let name_or_dot = if entry == ROOT { b"." } else { name };
         let time = Timespec { tv_sec: node.mtime_seconds, tv_nsec: node.mtime_nanos.into() };
         let times = Timestamps { last_access: time, last_modification: time };
@@ -156,7 +163,8 @@ impl Target {
             set(mode)
                 .or_else(|error| if error == Errno::PERM { set(mode - Mode::SGID) } else { Err(error) })?;
         }
-        let (uid, gid) = (Some(Uid::from_raw(node.uid)), Some(Gid::from_raw(node.gid)));
+        let uid = Some(Uid::from_raw(node.uid));
+        let gid = Some(Gid::from_raw(node.gid));
         match fs::chownat(dir, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW | AtFlags::EMPTY_PATH) {
             // This process is not root, or its user namespace lacks that owner. The entry stays its own.
             Err(Errno::PERM | Errno::INVAL) => Ok(()),

@@ -1,23 +1,18 @@
 //! Writes a save as a tar archive in the pax format, with GNU's sparse format 1.0 for files that have holes.
 
 use crate::budget::{DOWNLOADS, Turn, blocking, cancelled};
+use crate::chunk::{BLOCK_BYTES, Chunk, PACK_BYTES, Slots, ZEROS};
 use crate::error::{FilesError, Result};
-use crate::fetch::COPIED_SPAN_BYTES_MAX;
-use crate::manifest::{FIRST_READ_BYTES, Object, PACK_BYTES};
-use crate::packer::ZEROS;
+use crate::fetch::{COPIED_SPAN_BYTES_MAX, REQUESTS_MAX};
+use crate::manifest::FIRST_READ_BYTES;
 use crate::progress::Progress;
 use crate::store::KeyStore;
-use crate::tree::{BLOCK_BYTES, Block, Kind, Node, ROOT, Tree};
-use futures::{StreamExt, TryStreamExt};
+use crate::tree::{FileExtent, Kind, Node, ROOT, Tree};
 use holdfast_types::files::SaveId;
-use std::collections::HashMap;
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
 use tar::{EntryType, Header};
 use tokio::sync::mpsc;
-
-/// The most requests of one export at once.
-const REQUESTS_MAX: usize = 8;
 
 impl KeyStore {
     /// Writes a save to `to` as a tar archive, and verifies every byte. After an error the archive lacks its end.
@@ -37,22 +32,26 @@ impl KeyStore {
         // Both sides go through the blocks in the same order, so the queue carries only their data.
         let (sender, receiver) = mpsc::channel(PACK_BYTES / BLOCK_BYTES);
         let write = blocking({
-            let (tree, order, turn) = (tree.clone(), order.clone(), turn.clone());
+            let tree = tree.clone();
+            let order = order.clone();
+            let turn = turn.clone();
             move || write_archive(&tree, &order, receiver, BufWriter::with_capacity(BLOCK_BYTES, to), &turn)
         });
         let read = async move {
-            let (mut batch, mut batch_bytes) = (Vec::new(), 0);
+            let mut batch = Vec::new();
+            let mut batch_bytes = 0;
             for &(entry, first) in order.iter() {
-                for block in blocks_of(&tree, entry, first) {
-                    batch.push(*block);
-                    batch_bytes += tree.block_len(block);
+                for FileExtent { extent, .. } in extents_of(&tree, entry, first) {
+                    batch.push(extent.chunk);
+                    batch_bytes += extent.chunk.len as usize;
                     if batch_bytes + BLOCK_BYTES > PACK_BYTES {
-                        self.send_blocks(&tree, &manifest.sources, &batch, &sender, &turn).await?;
-                        (batch, batch_bytes) = (Vec::new(), 0);
+                        self.send_chunks(&manifest.slots, &std::mem::take(&mut batch), &sender, &turn)
+                            .await?;
+                        batch_bytes = 0;
                     }
                 }
             }
-            self.send_blocks(&tree, &manifest.sources, &batch, &sender, &turn).await
+            self.send_chunks(&manifest.slots, &batch, &sender, &turn).await
         };
         // If the store fails, the writer fails too for want of data, so the store's error comes first.
         let (read, written) = futures::future::join(read, write).await;
@@ -62,30 +61,16 @@ impl KeyStore {
         }
     }
 
-    /// Reads the blocks in the order of the store, with few requests, and sends them in the order of `batch`.
-    async fn send_blocks(
+    async fn send_chunks(
         &self,
-        tree: &Tree,
-        objects: &[Object],
-        batch: &[Block],
+        slots: &Slots,
+        batch: &[Chunk],
         to: &mpsc::Sender<Vec<u8>>,
         turn: &Turn,
     ) -> Result<()> {
         // This covers the batch, the requests, and the previous batch in the queue.
         let _permit = turn.reserve(2 * PACK_BYTES + REQUESTS_MAX * COPIED_SPAN_BYTES_MAX).await?;
-        let mut sorted = batch.to_vec();
-        sorted.sort_unstable_by_key(Block::location);
-        let mut reads = futures::stream::iter(tree.spans(&sorted, objects, COPIED_SPAN_BYTES_MAX))
-            .map(|span| async move { self.read_span(&span, turn).await.map(|bytes| (span, bytes)) })
-            .buffer_unordered(REQUESTS_MAX);
-        let mut data = HashMap::new();
-        while let Some((span, bytes)) = reads.try_next().await? {
-            for block in &sorted[span.blocks.clone()] {
-                data.insert((block.node, block.index), self.verified(tree, block, &span, &bytes)?.to_vec());
-            }
-        }
-        for block in batch {
-            let data = data.remove(&(block.node, block.index)).unwrap_or_default();
+        for data in self.read_chunks(batch, slots, None, turn).await? {
             to.send(data).await.map_err(|_| cancelled())?;
         }
         Ok(())
@@ -97,7 +82,9 @@ impl KeyStore {
 fn archive_order(tree: &Tree) -> Vec<(u32, u32)> {
     let mut by_parent: Vec<u32> = (1..tree.entries.len() as u32).collect();
     by_parent.sort_by_key(|&entry| tree.parent(entry));
-    let (mut order, mut first, mut remaining) = (Vec::new(), vec![None; tree.nodes.len()], vec![ROOT]);
+    let mut order = Vec::new();
+    let mut first = vec![None; tree.nodes.len()];
+    let mut remaining = vec![ROOT];
     while let Some(dir) = remaining.pop() {
         order.push((dir, dir));
         let children = &by_parent[by_parent.partition_point(|&entry| tree.parent(entry) < dir)..];
@@ -112,11 +99,13 @@ fn archive_order(tree: &Tree) -> Vec<(u32, u32)> {
     order
 }
 
-/// The blocks that follow an entry in the archive. A hard link to an earlier entry has none.
-fn blocks_of(tree: &Tree, entry: u32, first: u32) -> &[Block] {
-    let node = tree.entries[entry as usize].node;
-    let from = &tree.blocks[tree.blocks.partition_point(|block| block.node < node)..];
-    &from[..from.partition_point(|block| block.node == node && entry == first)]
+/// The extents that follow an entry in the archive. A hard link to an earlier entry has none.
+fn extents_of(tree: &Tree, entry: u32, first: u32) -> &[FileExtent] {
+    if entry == first { tree.extents_of(tree.entries[entry as usize].node) } else { &[] }
+}
+
+fn data_len(extents: &[FileExtent]) -> u64 {
+    extents.iter().map(|it| u64::from(it.extent.chunk.len)).sum()
 }
 
 fn write_archive(
@@ -129,30 +118,38 @@ fn write_archive(
     let failed = |error| FilesError::Disk(format!("cannot write the archive: {error}"));
     for &(entry, first) in order {
         turn.step(0)?;
-        let blocks = blocks_of(tree, entry, first);
-        let data_len = write_head(tree, entry, first, blocks, &mut to).map_err(failed)?;
-        for _ in blocks {
+        let extents = extents_of(tree, entry, first);
+        write_head(tree, entry, first, extents, &mut to).map_err(failed)?;
+        for _ in extents {
             let block = data.blocking_recv().ok_or_else(cancelled)?;
             to.write_all(&block).map_err(failed)?;
             turn.step(block.len())?;
         }
-        to.write_all(padding(data_len)).map_err(failed)?;
+        to.write_all(padding(data_len(extents))).map_err(failed)?;
     }
     to.write_all(&ZEROS[..1024]).and_then(|()| to.flush()).map_err(failed)
 }
 
-/// Writes all that comes before an entry's blocks, and returns their length.
-fn write_head(tree: &Tree, entry: u32, first: u32, blocks: &[Block], to: &mut impl Write) -> io::Result<u64> {
-    let (node, path) = (tree.node(entry), tree.path(entry));
+/// Writes all that comes before an entry's data.
+fn write_head(
+    tree: &Tree,
+    entry: u32,
+    first: u32,
+    extents: &[FileExtent],
+    to: &mut impl Write,
+) -> io::Result<()> {
+    let node = tree.node(entry);
+    let path = tree.path(entry);
     let (entry_type, target) = match node.kind {
         _ if entry != first => (EntryType::Link, tree.path(first)),
-        Kind::Symlink => (EntryType::Symlink, tree.text(node.target).to_vec()),
+        Kind::Symlink => (EntryType::Symlink, tree.target(entry).to_vec()),
         Kind::Directory => (EntryType::Directory, Vec::new()),
         Kind::Fifo => (EntryType::Fifo, Vec::new()),
         Kind::File => (EntryType::Regular, Vec::new()),
     };
-    let data_len: u64 = blocks.iter().map(|block| tree.block_len(block) as u64).sum();
-    let (mut records, mut map) = (record("mtime", decimal_time(node).as_bytes()), Vec::new());
+    let data_len = data_len(extents);
+    let mut records = record("mtime", decimal_time(node).as_bytes());
+    let mut map = Vec::new();
     let mut name = &path[..];
     if entry_type == EntryType::Regular && data_len < node.size {
         records.extend([record("GNU.sparse.major", b"1"), record("GNU.sparse.minor", b"0")].concat());
@@ -160,7 +157,7 @@ fn write_head(tree: &Tree, entry: u32, first: u32, blocks: &[Block], to: &mut im
         records.extend(record("GNU.sparse.realsize", node.size.to_string().as_bytes()));
         // A program that does not know the format must not unpack the map and the data under the file's own name.
         name = b"./GNUSparseFile";
-        map = sparse_map(tree, blocks, node.size);
+        map = sparse_map(extents, node.size);
     }
     let mut header = new_header(entry_type, node, map.len() as u64 + data_len);
     let fields = header.as_old_mut();
@@ -177,7 +174,7 @@ fn write_head(tree: &Tree, entry: u32, first: u32, blocks: &[Block], to: &mut im
     extension.set_path("PaxHeader")?;
     extension.set_cksum();
     let parts = [extension.as_bytes(), &records[..], padding(records.len() as u64), header.as_bytes(), &map];
-    parts.iter().try_for_each(|part| to.write_all(part)).map(|()| data_len)
+    parts.iter().try_for_each(|part| to.write_all(part))
 }
 
 fn new_header(entry_type: EntryType, node: &Node, size: u64) -> Header {
@@ -192,12 +189,11 @@ fn new_header(entry_type: EntryType, node: &Node, size: u64) -> Header {
 }
 
 /// The number of segments, and then the offset and length of each. The last one is empty, and gives the file its size.
-fn sparse_map(tree: &Tree, blocks: &[Block], size: u64) -> Vec<u8> {
-    let runs = blocks.chunk_by(|a, b| a.index + 1 == b.index);
+fn sparse_map(extents: &[FileExtent], size: u64) -> Vec<u8> {
+    let runs = extents.chunk_by(|a, b| a.extent.end() == b.extent.position);
     let mut map = format!("{}\n", runs.clone().count() + 1).into_bytes();
     for run in runs {
-        let len: usize = run.iter().map(|block| tree.block_len(block)).sum();
-        map.extend(format!("{}\n{len}\n", run[0].position()).bytes());
+        map.extend(format!("{}\n{}\n", run[0].extent.position, data_len(run)).bytes());
     }
     map.extend(format!("{size}\n0\n").bytes());
     map.extend(padding(map.len() as u64));
@@ -206,7 +202,8 @@ fn sparse_map(tree: &Tree, blocks: &[Block], size: u64) -> Vec<u8> {
 
 /// A pax record begins with its own length in decimal, which counts those digits too.
 fn record(key: &str, value: &[u8]) -> Vec<u8> {
-    let (rest, digits) = (key.len() + value.len() + 3, |number: usize| number.ilog10() as usize + 1);
+    let rest = key.len() + value.len() + 3;
+    let digits = |number: usize| number.ilog10() as usize + 1;
     [format!("{} {key}=", rest + digits(rest + digits(rest))).as_bytes(), value, b"\n"].concat()
 }
 

@@ -1,43 +1,92 @@
-//! Reads trees and blocks from the store, and verifies them.
+//! Reads listings and chunks from the store, and verifies them.
 
 use crate::budget::{Permit, SMALL_TREE_BYTES, Turn, blocking};
+use crate::catalog::{Catalog, PAGE_BYTES_MAX, PAGES_BYTES_MAX, Pages, decode_page};
+use crate::chunk::{Chunk, Slots, Span, spans};
 use crate::error::Result;
-use crate::manifest::{Manifest, TREE_BYTES_MAX, decode};
+use crate::format1;
+use crate::manifest::{FIRST_READ_BYTES, Listing, Manifest};
 use crate::store::{KeyStore, ObjectName};
-use crate::tree::{Block, Span, Tree, block_hash};
+use crate::tree::Tree;
 use bytes::Bytes;
+use futures::{FutureExt, StreamExt, TryStreamExt};
 use holdfast_types::files::SaveId;
+use std::borrow::Cow;
 
-/// The longest read whose blocks are copied into another buffer. The budget covers only that buffer.
+/// The longest read whose chunks are copied into another buffer. The budget covers only that buffer.
 pub(crate) const COPIED_SPAN_BYTES_MAX: usize = 512 << 10;
+/// The most such reads of one transfer at once.
+pub(crate) const REQUESTS_MAX: usize = 8;
+/// Bounds the memory and the requests that a forged listing can cost. Real leaves have a kilobyte or more on average.
+const PAGES_MAX: usize = 100_000;
 
 /// The first bytes of a manifest object, with their share of the budget.
 pub(crate) type Prefix = Option<(Bytes, Permit)>;
 
+/// A listing whose hashes match.
+pub(crate) enum Fetched {
+    Whole(Bytes),
+    Paged(Pages),
+}
+
 impl KeyStore {
-    /// Reads a save's summary and its encoded tree, in one request if they are within `prefix_bytes`.
-    pub(crate) async fn encoded_tree(
+    /// Reads a save's summary and its listing. What lies within the manifest's first `prefix_bytes` takes no further request.
+    pub(crate) async fn listing(
         &self,
         id: SaveId,
         prefix_bytes: usize,
         turn: &Turn,
-    ) -> Result<(Manifest, Bytes, Prefix)> {
-        let name = ObjectName { save: id, part: 0 };
+    ) -> Result<(Manifest, Fetched, Prefix)> {
         let permit = turn.reserve(prefix_bytes).await?;
         let (manifest, bytes) = self.manifest_and_prefix(id, prefix_bytes).await?;
         turn.step(0)?;
+        let name = manifest.name();
         let mut prefix = Some((bytes, permit));
-        if manifest.tree.len() > SMALL_TREE_BYTES && !turn.try_allow_large_tree() {
-            prefix = None;
-            turn.allow_large_tree().await?;
+        let fetched = match &manifest.listing {
+            Listing::Whole { range, hash } => {
+                let known = admit(range.len(), &mut prefix, turn).await?;
+                let tree = self.read_range(name, &known, range.clone()).await?;
+                let hashed = tree.clone();
+                if blocking(move || Ok(blake3::hash(&hashed))).await? != *hash {
+                    return Err(self.damaged(name, "the checksum of its tree does not match"));
+                }
+                Fetched::Whole(tree)
+            }
+            Listing::Paged(index) => {
+                let mut pages = Pages { index: Vec::new(), leaves: Vec::new() };
+                let mut leaves = Vec::new();
+                for (chunk, page) in
+                    index.iter().zip(self.read_pages(&manifest, index, &mut prefix, turn).await?)
+                {
+                    let listed: Option<Vec<Chunk>> = decode_page(&page).filter(|_| leaves.len() <= PAGES_MAX);
+                    let listed = listed.ok_or_else(|| self.damaged(name, "an index page is malformed"))?;
+                    pages.index.push((*chunk, listed.len()));
+                    leaves.extend(listed);
+                }
+                let contents = self.read_pages(&manifest, &leaves, &mut prefix, turn).await?;
+                pages.leaves = leaves.into_iter().zip(contents).collect();
+                Fetched::Paged(pages)
+            }
+        };
+        Ok((manifest, fetched, prefix))
+    }
+
+    async fn read_pages(
+        &self,
+        manifest: &Manifest,
+        pages: &[Chunk],
+        prefix: &mut Prefix,
+        turn: &Turn,
+    ) -> Result<Vec<Vec<u8>>> {
+        let bytes: usize = pages.iter().map(|page| page.len as usize).sum();
+        if !pages.iter().all(|page| page.is_valid(&manifest.slots, PAGE_BYTES_MAX)) {
+            return Err(self.damaged(manifest.name(), "the place of a page is malformed"));
         }
-        let known = prefix.as_ref().map(|(bytes, _)| bytes.clone()).unwrap_or_default();
-        let tree = self.read_range(name, &known, manifest.tree.clone()).await?;
-        let hashed = tree.clone();
-        if blocking(move || Ok(blake3::hash(&hashed))).await? != manifest.tree_hash {
-            return Err(self.damaged(name, "the checksum of its tree does not match"));
+        if pages.len() > PAGES_MAX || bytes > PAGES_BYTES_MAX {
+            return Err(self.damaged(manifest.name(), "its listing exceeds the limits"));
         }
-        Ok((manifest, tree, prefix))
+        let known = admit(bytes, prefix, turn).await?;
+        self.read_chunks(pages, &manifest.slots, Some((manifest.name(), known)), turn).await
     }
 
     pub(crate) async fn tree(
@@ -46,17 +95,65 @@ impl KeyStore {
         prefix_bytes: usize,
         turn: &Turn,
     ) -> Result<(Manifest, Tree, Prefix)> {
-        let (manifest, bytes, prefix) = self.encoded_tree(id, prefix_bytes, turn).await?;
+        let (manifest, fetched, prefix) = self.listing(id, prefix_bytes, turn).await?;
+        let key = self.clone();
+        blocking(move || key.valid_tree(&manifest, fetched).map(|tree| (manifest, tree, prefix))).await
+    }
+
+    pub(crate) async fn catalog(&self, id: SaveId, turn: &Turn) -> Result<(Manifest, Catalog)> {
+        let (manifest, fetched, _) = self.listing(id, FIRST_READ_BYTES, turn).await?;
         let key = self.clone();
         blocking(move || {
-            let damaged = |why| key.damaged(ObjectName { save: id, part: 0 }, why);
-            let tree =
-                decode::<Tree, TREE_BYTES_MAX>(&bytes).ok_or_else(|| damaged("its tree is malformed"))?;
-            drop(bytes);
-            tree.validate(&manifest.sources).map_err(damaged)?;
-            Ok((manifest, tree, prefix))
+            let catalog = match fetched {
+                Fetched::Paged(pages) => {
+                    pages.into_catalog(&manifest.slots).map_err(|why| key.damaged(manifest.name(), why))?
+                }
+                whole => Catalog::of_tree(&key.valid_tree(&manifest, whole)?, &manifest.slots)?,
+            };
+            Ok((manifest, catalog))
         })
         .await
+    }
+
+    fn valid_tree(&self, manifest: &Manifest, fetched: Fetched) -> Result<Tree> {
+        let tree = match fetched {
+            Fetched::Whole(bytes) => format1::decode_tree(&bytes).ok_or("its tree is malformed"),
+            Fetched::Paged(pages) => pages.into_tree(&manifest.slots),
+        };
+        let tree = tree.and_then(|tree| tree.validate(&manifest.slots).map(|()| tree));
+        tree.map_err(|why| self.damaged(manifest.name(), why))
+    }
+
+    /// Reads valid chunks in the order of the store, with few requests, and returns their contents in the given order. `known` is
+    /// the beginning of one object.
+    pub(crate) async fn read_chunks(
+        &self,
+        chunks: &[Chunk],
+        slots: &Slots,
+        known: Option<(ObjectName, Bytes)>,
+        turn: &Turn,
+    ) -> Result<Vec<Vec<u8>>> {
+        let mut order: Vec<usize> = (0..chunks.len()).collect();
+        order.sort_unstable_by_key(|&at| chunks[at].location());
+        let spans = spans(order.iter().map(|&at| chunks[at]), slots, COPIED_SPAN_BYTES_MAX);
+        let known = &known;
+        let read = |span: Span| async move {
+            let name = span.object.name();
+            let prefix =
+                known.clone().filter(|(of, _)| *of == name).map(|(_, bytes)| bytes).unwrap_or_default();
+            self.read_range(name, &prefix, span.bytes.clone()).await.map(|bytes| (span, bytes))
+        };
+        // Without the box, the compiler cannot prove that this future is `Send`.
+        let reads: Vec<_> = spans.into_iter().map(|span| read(span).boxed()).collect();
+        let mut reads = futures::stream::iter(reads).buffer_unordered(REQUESTS_MAX);
+        let mut contents = vec![Vec::new(); chunks.len()];
+        while let Some((span, bytes)) = reads.try_next().await? {
+            for &at in &order[span.chunks.clone()] {
+                contents[at] = self.verified(&chunks[at], &span, &bytes)?.into_owned();
+            }
+            turn.step(0)?;
+        }
+        Ok(contents)
     }
 
     pub(crate) async fn read_span(&self, span: &Span, turn: &Turn) -> Result<Bytes> {
@@ -65,17 +162,20 @@ impl KeyStore {
         Ok(bytes)
     }
 
-    /// Finds one of a span's blocks in the span's `bytes`.
-    pub(crate) fn verified<'a>(
-        &self,
-        tree: &Tree,
-        block: &Block,
-        span: &Span,
-        bytes: &'a [u8],
-    ) -> Result<&'a [u8]> {
-        let start = span.object.start as usize + block.offset as usize - span.bytes.start;
+    /// Finds one of a span's chunks in the span's `bytes`, and returns its content.
+    pub(crate) fn verified<'a>(&self, chunk: &Chunk, span: &Span, bytes: &'a [u8]) -> Result<Cow<'a, [u8]>> {
+        let start = span.object.start as usize + chunk.offset as usize - span.bytes.start;
         let data =
-            bytes.get(start..start + tree.block_len(block)).filter(|data| block_hash(data) == block.hash);
+            bytes.get(start..start + chunk.stored_len as usize).and_then(|stored| chunk.unpack(stored));
         data.ok_or_else(|| self.damaged(span.object.name(), "the hash of a block does not match"))
     }
+}
+
+/// Waits until so many bytes of a listing may be in memory, and returns the prefix. That is given up if there is a wait.
+async fn admit(bytes: usize, prefix: &mut Prefix, turn: &Turn) -> Result<Bytes> {
+    if bytes > SMALL_TREE_BYTES && !turn.try_allow_large_tree() {
+        *prefix = None;
+        turn.allow_large_tree().await?;
+    }
+    Ok(prefix.as_ref().map(|(bytes, _)| bytes.clone()).unwrap_or_default())
 }

@@ -1,23 +1,33 @@
 //! Builds a save from the members of a tar archive. Paths are resolved in the tree, so the disk is never touched.
 
+use crate::catalog::Inventory;
+use crate::chunk::{BLOCK_BYTES, Extent, Hash, hash, is_zeros};
 use crate::decompress::open_archive;
 use crate::disk::shown;
 use crate::error::Result;
 use crate::packer::Packer;
 use crate::tar_reader::{Member, TarReader, invalid};
-use crate::tree::{BLOCK_BYTES, Kind, Node, ROOT, Text, Tree, block_hash, is_valid_name, is_valid_target};
+use crate::tree::{FileExtent, Kind, Node, ROOT, Tree, check_data, is_valid_name, is_valid_target};
 use std::collections::HashMap;
 use std::io::Read;
 use tar::EntryType;
 
 /// Blocks. Directories that the archive only implies get the time `now_ms`.
-pub(crate) fn import(from: impl Read, now_ms: u64, packer: &mut Packer) -> Result<()> {
+pub(crate) fn import(
+    from: impl Read,
+    now_ms: u64,
+    packer: &mut Packer,
+    inventory: &mut Inventory,
+) -> Result<Tree> {
+    let mut whole = Tree::empty(now_ms);
+    let mut data_bytes = 0;
     let mut reader = TarReader::new(open_archive(from)?);
     let mut index = Index::default();
     let mut is_first = true;
     while let Some(member) = reader.next_member()? {
-        packer.step(0)?;
-        let tree = &mut packer.tree;
+        // Long names weigh as much as several entries.
+        (0..=(member.path.len() + member.target.len()) / 64).try_for_each(|_| packer.grow(0))?;
+        let tree = &mut whole;
         let refuse = |why: &str| invalid(format_args!("the member {} {why}", shown(&member.path)));
         let kind = match member.entry_type {
             // Old archives mark a directory only by a slash.
@@ -74,22 +84,33 @@ pub(crate) fn import(from: impl Read, now_ms: u64, packer: &mut Packer) -> Resul
         };
         index.set(tree, parent, name.unwrap_or_default(), number)?;
         if kind == Kind::File && !is_link {
-            read_blocks(&mut reader, &member, number, packer)?;
+            read_blocks(&mut reader, &member, |position, data| {
+                if is_zeros(data) {
+                    return packer.step(0);
+                }
+                data_bytes += data.len() as u64;
+                check_data(data_bytes)?;
+                let chunk = packer.store(inventory, hash(data), data)?;
+                tree.extents.push(FileExtent { node: number, extent: Extent { position, chunk } });
+                packer.grow(data.len())
+            })?;
         }
     }
     if is_first {
         return Err(invalid("it has no file, directory or link; `holdfast files delete` empties a key"));
     }
-    Ok(())
+    let first_entries = whole.first_entries();
+    whole.extents.retain(|it| first_entries[it.node as usize].is_some());
+    Ok(whole)
 }
 
 /// Finds entries by a hash of their directory and name, so that it needs no second copy of the names.
 #[derive(Default)]
-struct Index(HashMap<[u8; 16], u32>);
+struct Index(HashMap<Hash, u32>);
 
 impl Index {
-    fn key(parent: u32, name: &[u8]) -> [u8; 16] {
-        block_hash(&[&parent.to_le_bytes(), name].concat())
+    fn key(parent: u32, name: &[u8]) -> Hash {
+        hash(&[&parent.to_le_bytes(), name].concat())
     }
 
     fn get(&self, parent: u32, name: &[u8]) -> Option<u32> {
@@ -121,7 +142,6 @@ fn node(kind: Kind, member: &Member) -> Option<Node> {
         mtime_seconds: member.mtime.div_euclid(1_000_000_000).try_into().ok()?,
         mtime_nanos: member.mtime.rem_euclid(1_000_000_000) as u32,
         size: if kind == Kind::File { member.size } else { 0 },
-        target: Text::default(),
     })
 }
 
@@ -129,8 +149,7 @@ fn node(kind: Kind, member: &Member) -> Option<Node> {
 fn read_blocks(
     reader: &mut TarReader<impl Read>,
     member: &Member,
-    node: u32,
-    packer: &mut Packer,
+    mut each: impl FnMut(u64, &[u8]) -> Result<()>,
 ) -> Result<()> {
     let segments = member.segments.iter().map(|&(offset, len)| offset..offset + len);
     let mut segments = segments.filter(|segment| !segment.is_empty()).peekable();
@@ -144,7 +163,7 @@ fn read_blocks(
             segment.start = until;
             segments.next_if(|segment| segment.is_empty());
         }
-        packer.add_block(node, start, &block)?;
+        each(start, &block)?;
     }
     Ok(())
 }

@@ -1,49 +1,63 @@
 //! Saves a key's directory to an object store and brings it back. This crate knows nothing of Raft, nor of how a backend is
 //! stopped.
 //!
-//! A save is a *tree* of entries whose files are cut into *blocks*. New blocks are uploaded in *packs*, and the *manifest*, which is
-//! written last, says where each block is. `docs/internals/files-format.md` describes the bytes.
+//! A save is a listing of entries whose files are cut into *chunks*. New chunks are uploaded in *packs*, and the *manifest*, which is
+//! written last, leads to the listing. `docs/internals/files-format.md` describes the bytes.
+//!
+//! ```text
+//!   directory ──tracker: what has changed──▶ capture ──▶ catalog ──finish──▶ packer ──upload──▶ store
+//!   directory or archive ◀──download, export── tree ◀──fetch── store
+//! ```
 //!
 //! The directory belongs to an untrusted program while the drone is root, and manifests and archives are untrusted too. So all access
 //! to the disk is relative to a directory's descriptor, follows no link, and enters no other mount.
 
+mod base;
 mod budget;
 mod capture;
+mod catalog;
+mod chunk;
 mod collect;
 mod compare;
+mod cut;
 mod decompress;
 mod disk;
 mod download;
 mod error;
+mod exclude;
 mod export;
 mod fetch;
 mod file_type;
+mod finish;
+mod format1;
 mod history;
 mod http;
 mod import;
-mod listing;
 mod live;
-mod live_capture;
 mod manifest;
 mod owner;
 mod packer;
 mod progress;
 mod retention;
 mod save;
-mod settled;
+mod spool;
 mod store;
 mod tar_reader;
+mod tracker;
 mod tree;
+mod update;
+mod upload;
 mod writers;
 
 pub use disk::{hand_over, remove_tree};
 pub use error::FilesError;
+pub use exclude::Exclude;
 pub use live::LiveFiles;
 pub use manifest::NewSave;
 pub use owner::Owner;
 pub use progress::Progress;
 pub use retention::KEEP_MS_DEFAULT;
-pub use settled::has_writers;
 pub use store::{KeyStore, Stats, Store};
+pub use tracker::{WatchPool, has_writers};
 pub use tree::{DATA_BYTES_MAX, DEPTH_MAX, ENTRIES_MAX, FILE_BYTES_MAX, NAMES_BYTES_MAX};
-pub use writers::{StoppedWork, Writers};
+pub use writers::Writers;

@@ -1,158 +1,322 @@
 //! Saves a directory again and again while a backend writes to it, and tells without a stop whether it has changed.
 
-use crate::budget::{LIVE_SAVES, blocking, cancelled};
+use crate::base::Base;
+use crate::budget::{LIVE_SAVES, cancelled, release_free_memory};
+use crate::capture::{Capture, DOUBTFUL_BYTES_MAX, SMALL_FILE_BYTES, cost, equals_saved, size};
+use crate::catalog::{Catalog, SavedId};
+use crate::cut::PieceMemo;
+use crate::disk::Inode;
 use crate::error::Result;
-use crate::listing::{Inode, Listing, TICK, has_trusted_times, is_distant};
-use crate::live_capture::{KnownFile, LiveCapture, hash_file};
-use crate::manifest::{Manifest, NewSave, encode};
-use crate::packer::{Packer, Reusable};
+use crate::exclude::Exclude;
+use crate::finish::{Content, finish};
+use crate::manifest::NewSave;
+use crate::packer::Packer;
 use crate::progress::Progress;
-use crate::save::SaveWriter;
-use crate::settled::Settled;
+use crate::spool::Spool;
 use crate::store::KeyStore;
-use crate::tree::BlockHash;
+use crate::tracker::{AuditCursor, Dirs, Id, Moment, Purpose, Tracker, WatchPool, Witness};
+use crate::update::{apply, attach_by_id, attach_by_path};
+use crate::upload::SaveWriter;
 use crate::writers::Writers;
-use holdfast_types::files::Save;
+use futures::executor::block_on;
+use futures::lock::Mutex;
+use holdfast_types::files::{Save, SaveFormat, SaveId, WATCHED_ENTRIES_MIN};
 use std::collections::HashMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
-
-/// A start waits for [`LiveFiles::saved`], so that lists no more files than this.
-const SAVED_NAMES_MAX: usize = 1_000;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 
 /// How often saves check the objects that they reuse. One that the store has lost would otherwise spoil them all.
 const CHECK_INTERVAL_MS: u64 = 60_000;
+/// A response waits for that, so larger saves are checked in turns.
+const CHECKED_OBJECTS_MAX: usize = 64;
+/// A directory that keeps moving during this many scans in a row needs a stop to be judged.
+const SCANS_MAX: usize = 4;
+/// A capture of more files leaves megabytes of small allocations behind.
+const FEW_FILES: usize = 5_000;
 
-/// What is known of a directory in use, and of the save that it was equal to last.
+/// What is known of a directory in use, and of its last save. Clones share it, and one operation runs at a time.
+#[derive(Clone)]
 pub struct LiveFiles {
-    dir: PathBuf,
-    /// Of the listing when it was equal to that save. Absent if it is not known to have been.
-    fingerprint: Option<blake3::Hash>,
-    known: HashMap<Inode, KnownFile>,
-    /// Absent unless [`Self::save`] has written that save.
-    last: Option<LastSave>,
+    state: Arc<Mutex<LiveState>>,
+    /// The next save is written even if nothing has changed.
+    must_save: Arc<AtomicBool>,
+    pool: WatchPool,
 }
 
-struct LastSave {
-    manifest: Manifest,
-    reusable: Reusable,
-    /// Of its tree and its blocks, wherever they are stored.
-    digest: blake3::Hash,
-    /// When the store was last seen to have its objects, in milliseconds since 1970.
-    checked_ms: u64,
+struct LiveState {
+    tracker: Tracker,
+    /// The tracker is attached to it. Absent before the first save, and after one that has failed while it was being written.
+    base: Option<Base>,
+    audit: AuditCursor,
+    memo: PieceMemo,
+}
+
+/// The files that a running backend's saves have taken to be unchanged since one of them.
+pub(crate) struct Believed {
+    pub base: SaveId,
+    pub inodes: HashMap<SavedId, Inode>,
+    pub pool: WatchPool,
 }
 
 impl LiveFiles {
     /// For a directory that may have unsaved changes.
-    pub fn unsaved(dir: &Path) -> Self {
-        Self { dir: dir.to_owned(), fingerprint: None, known: HashMap::new(), last: None }
+    pub fn unsaved(dir: &Path, exclude: Exclude, pool: &WatchPool) -> Self {
+        let tracker = Tracker::new(dir, exclude, Some(pool.clone()));
+        let state = Arc::new(Mutex::new(LiveState {
+            tracker,
+            base: None,
+            audit: AuditCursor::default(),
+            memo: PieceMemo::default(),
+        }));
+        Self { state, must_save: Arc::new(true.into()), pool: pool.clone() }
     }
 
-    /// For a directory that equals the last save, and that nothing writes to yet. It blocks, and reads no file.
-    pub fn saved(dir: &Path) -> Self {
-        let mut names = 0..SAVED_NAMES_MAX;
-        let listing = Listing::of(dir, || names.next().map(drop).ok_or_else(cancelled)).ok();
-        let shows_writes = |listing: &Listing| {
-            has_trusted_times(dir)
-                && listing.files().iter().all(|(_, stamp)| is_distant(stamp.modified, TICK))
-        };
-        Self {
-            fingerprint: listing.filter(shows_writes).and_then(|it| it.fingerprint().ok()),
-            ..Self::unsaved(dir)
+    /// For a directory that equals the parent of its first save, and that nothing writes to yet. It blocks, and reads no file.
+    pub fn saved(dir: &Path, exclude: Exclude, pool: &WatchPool) -> Self {
+        let files = Self::unsaved(dir, exclude, pool);
+        files.must_save.store(false, Relaxed);
+        let tracker = &mut block_on(files.state.clone().lock_owned()).tracker;
+        tracker.set_baseline();
+        // A start waits for this, so a large directory is left to the first scan. An entry takes three steps.
+        let mut steps = 0..3 * WATCHED_ENTRIES_MIN;
+        if tracker.refresh(Purpose::Update, &mut || steps.next().map(drop).ok_or_else(cancelled)) == Ok(true)
+        {
+            tracker.end_first_scan();
         }
+        files
+    }
+
+    /// Has the next save written even if nothing has changed, as is needed when the last one may not be committed.
+    pub fn require_save(&self) {
+        self.must_save.store(true, Relaxed);
+    }
+
+    /// It blocks.
+    pub fn is_watched(&self) -> bool {
+        block_on(self.state.lock()).tracker.is_watched()
     }
 
     /// Whether the directory may differ from the last save. It blocks, and stops nothing.
     ///
-    /// A mapped file that is changed back and forth during the call can look unchanged. `is_exact` rules that out.
-    pub fn may_have_changed(&mut self, is_exact: bool, writers: &dyn Writers) -> bool {
-        self.fingerprint.is_none()
-            || (is_exact && self.known.values().any(|file| file.was_mapped))
-            || !self.is_unchanged(writers).unwrap_or(false)
+    /// Where stamps cannot be trusted, a file that is changed back and forth during the call can look unchanged. `is_exact` rules that out.
+    pub fn may_have_changed(&self, is_exact: bool, writers: &dyn Writers) -> bool {
+        let state = &mut *block_on(self.state.lock());
+        self.must_save.load(Relaxed) || state.is_unchanged(is_exact, writers) != Ok(true)
     }
 
-    fn is_unchanged(&mut self, writers: &dyn Writers) -> Result<bool> {
-        let listing = Listing::of(&self.dir, || Ok(()))?;
-        let mut is_same = Some(listing.fingerprint()?) == self.fingerprint;
-        let mut doubtful = listing.files();
-        doubtful.retain(|(_, stamp)| {
-            is_same && self.known.get(&stamp.inode).is_some_and(|file| !file.is_trusted)
-        });
-        let settled = Settled::among(&doubtful, writers);
-        listing.revisit(&self.dir, &doubtful, |location, stamp| {
-            let Some(file) = self.known.get_mut(&stamp.inode).filter(|_| is_same) else { return Ok(()) };
-            let location = location?;
-            let opened = location.open(stamp.inode)?;
-            let has_settled = !file.was_mapped && settled.has(&opened, stamp.inode);
-            let blocks = hash_file(&location, &opened, stamp, |_, _| Ok(()))?;
-            is_same = blocks.as_ref() == Some(&file.blocks);
-            file.is_trusted = is_same && has_settled;
-            Ok(())
-        })?;
-        Ok(is_same)
+    /// Continues the audit for about so long, or to its end. Returns whether it has reached that, and then begins again. It blocks.
+    pub fn audit(&self, within: Duration) -> bool {
+        let began = Instant::now();
+        let LiveState { tracker, base, audit, .. } = &mut *block_on(self.state.lock());
+        // The next save reports what cannot be read.
+        let Ok(mut dirs) = Dirs::new(tracker.dir()) else { return false };
+        while began.elapsed() < within {
+            let catalog = base.as_mut().map(|base| &mut base.catalog);
+            let Some(next) = tracker.audit(&mut dirs, *audit, catalog) else {
+                *audit = AuditCursor::default();
+                return true;
+            };
+            *audit = next;
+        }
+        false
     }
 
-    /// Stops the writers, captures the directory, lets them go on, and uploads. It writes no save if the capture equals the last one.
+    /// Counts the changes to metadata that were missed, in a directory whose backend has ended. It blocks.
+    pub(crate) fn audit_at_end(self, mut step: impl FnMut() -> Result<()>) -> Result<Believed> {
+        let LiveState { tracker, base, .. } = &mut *block_on(self.state.lock());
+        *base = None;
+        tracker.refresh(Purpose::Update, &mut step)?;
+        let mut dirs = Dirs::new(tracker.dir())?;
+        let mut cursor = Some(AuditCursor::default());
+        while let Some(at) = cursor {
+            step()?;
+            cursor = tracker.audit(&mut dirs, at, None);
+        }
+        tracker.refresh(Purpose::Update, &mut step)?;
+        let ids = tracker.mirror.all_ids().filter(|&id| tracker.is_believed_saved(id));
+        let inodes =
+            ids.filter_map(|id| Some((tracker.mirror[id].saved_id?, tracker.mirror[id].inode))).collect();
+        let base = tracker.changes.base.ok_or_else(cancelled);
+        tracker.restart();
+        Ok(Believed { base: base?, inodes, pool: self.pool.clone() })
+    }
+
+    /// Whether a save has read files, so that there are beliefs to audit. It blocks.
+    pub(crate) fn has_saved(&self) -> bool {
+        block_on(self.state.lock()).tracker.changes.base.is_some()
+    }
+
+    /// Stops the writers, captures the directory, lets them go on, and uploads. It writes no save if the last one has it all.
     ///
-    /// The value that it returns takes the new save for the last one, so it must be dropped unless that save is committed.
+    /// The caller must call [`Self::require_save`] unless the save is committed.
     pub async fn save(
-        self,
+        &self,
         key: &KeyStore,
         new: NewSave,
         writers: Arc<dyn Writers>,
         progress: &Progress,
-    ) -> Result<(Option<Save>, Self)> {
+    ) -> Result<Option<Save>> {
         let (turn, _cancel) = LIVE_SAVES.enter(progress).await?;
-        let Self { dir, mut known, last, .. } = self;
-        let mut last = last.filter(|last| new.reuses && Some(last.manifest.save.id) == new.parent);
-        if let Some(old) = last.take_if(|last| new.now_ms.abs_diff(last.checked_ms) >= CHECK_INTERVAL_MS) {
-            let is_whole = !key.are_present(&old.manifest, &new).await?.contains(&false);
-            last = is_whole.then_some(LastSave { checked_ms: new.now_ms, ..old });
-        }
-        let (parent, reusable, last_digest, checked_ms) = match last {
-            Some(last) => (Some(last.manifest), last.reusable, Some(last.digest), last.checked_ms),
-            None => {
-                known.clear();
-                let (parent, reusable) = key.reusable(&new, &turn).await?;
-                (parent, reusable, None, new.now_ms)
+        let mut state = self.state.clone().lock_owned().await;
+        let was_required = self.must_save.swap(true, Relaxed);
+        let is_usable =
+            |base: &Base| new.reuses && base.id().is_some() && [new.parent, new.donor].contains(&base.id());
+        let kept = state.base.take().filter(is_usable);
+        let is_attached = kept.is_some() && kept.as_ref().and_then(Base::id) == state.tracker.changes.base;
+        let mut base = match kept {
+            Some(base) => base,
+            None => key.base(&new, &turn).await?,
+        };
+        let prepared = async {
+            if new.now_ms.abs_diff(base.checked_ms) >= CHECK_INTERVAL_MS {
+                key.check(&mut base, &new, CHECKED_OBJECTS_MAX).await?;
+            }
+            SaveWriter::new(key, new, base.parent(&new), turn).await
+        };
+        let mut writer = match prepared.await {
+            Ok(writer) => writer,
+            Err(error) => {
+                state.base = Some(base).filter(|_| is_attached);
+                return Err(error);
             }
         };
-        let capture_turn = Arc::clone(&turn);
-        let (mut next, listing, mut spool, reusable, digest) = blocking(move || {
-            let mut capture = LiveCapture::new(&dir, &*writers, &capture_turn, &reusable, known);
-            let listing = capture.run()?;
-            let LiveCapture { known, spool, .. } = capture;
-            let next = Self { dir, fingerprint: Some(listing.fingerprint()?), known, last: None };
-            let digest = blake3::hash(&encode(&(&listing.tree, next.blocks(&listing)))?);
-            Ok((next, listing, spool, reusable, digest))
-        })
-        .await?;
-        if let Some(manifest) = parent.clone().filter(|_| last_digest == Some(digest)) {
-            next.last = Some(LastSave { manifest, reusable, digest, checked_ms });
-            return Ok((None, next));
-        }
-        let blocks = next.blocks(&listing);
+        let is_parent = base.id().is_some() && base.id() == new.parent;
+        let must_save = was_required || !is_parent || base.is_incomplete;
+        let key = key.clone();
         let source = move |packer: &mut Packer| {
-            packer.tree = listing.tree;
-            blocks.iter().try_for_each(|(node, index, hash)| spool.pack(packer, *node, *index, hash))
+            if !is_attached {
+                state.attach(&mut base, is_parent, packer)?;
+            }
+            state.base = Some(base);
+            let (content, base) = state.write(&key, &new, &*writers, must_save, packer)?;
+            Ok((content, (state, base)))
         };
-        let mut writer = SaveWriter::new(key, new, parent, turn);
-        writer.live_dir = Some(next.dir.clone());
-        let (manifest, blocks) = writer.write(reusable, source).await?;
-        let save = manifest.save;
-        let objects = manifest.sources.clone();
-        let reusable = blocking(move || Ok(Reusable::new(objects, blocks))).await?;
-        next.last = Some(LastSave { manifest, reusable, digest, checked_ms });
-        Ok((Some(save), next))
+        let (written, (mut state, mut base)) = writer.write(source).await?;
+        let save = written.as_ref().map(|(manifest, _)| manifest.save);
+        if let Some((manifest, tail_slot)) = written {
+            base.advance(manifest, tail_slot);
+        }
+        state.tracker.changes.captured.clear();
+        state.tracker.changes.base = base.id();
+        state.base = Some(base);
+        self.must_save.store(false, Relaxed);
+        Ok(save)
+    }
+}
+
+impl LiveState {
+    fn is_unchanged(&mut self, is_exact: bool, writers: &dyn Writers) -> Result<bool> {
+        let mut are_doubts_checked = false;
+        for _ in 0..SCANS_MAX {
+            let moves = self.tracker.moves();
+            let is_complete = self.tracker.refresh(Purpose::Scan, &mut || Ok(()))?;
+            let changes = &self.tracker.changes;
+            if changes.are_any() {
+                return Ok(false);
+            }
+            // Only a scan during which nothing has moved shows the directory as it was at one instant.
+            if !is_complete || self.tracker.moves() != moves {
+                continue;
+            }
+            if are_doubts_checked || changes.doubtful.is_empty() {
+                self.tracker.end_first_scan();
+                return Ok(true);
+            }
+            if !self.check_doubts(is_exact, writers)? {
+                return Ok(false);
+            }
+            are_doubts_checked = true;
+        }
+        Ok(false)
     }
 
-    /// The node, index and hash of every block of the listing's files.
-    fn blocks(&self, listing: &Listing) -> Vec<(u32, u32, BlockHash)> {
-        let files = (0..)
-            .zip(&listing.stamps)
-            .filter_map(|(node, stamp)| Some((node, self.known.get(&stamp.inode)?)));
-        files
-            .flat_map(|(node, file)| file.blocks.iter().map(move |(index, hash)| (node, *index, *hash)))
-            .collect()
+    /// Reads the doubtful files. Returns false if one differs from the save, or needs a stop.
+    fn check_doubts(&mut self, is_exact: bool, writers: &dyn Writers) -> Result<bool> {
+        let Self { tracker, base: Some(Base { catalog, .. }), .. } = self else { return Ok(false) };
+        let ids: Vec<Id> = tracker.changes.doubtful.iter().copied().collect();
+        tracker.outlast_stamps(&ids);
+        let witness = Witness::new(Some(writers).filter(|_| cost(tracker, &ids) > DOUBTFUL_BYTES_MAX));
+        let mut dirs = Dirs::new(tracker.dir())?;
+        for id in ids {
+            let Some(open) =
+                tracker.open_file(&mut dirs, id, Moment::Running { witness: &witness, are_many: false })?
+            else {
+                return Ok(false);
+            };
+            let gains_by_stop = open.may_gain_by_stop && size(tracker, id) > SMALL_FILE_BYTES;
+            if gains_by_stop || (is_exact && !open.is_stable) || tracker.changes.unread.contains(&id) {
+                return Ok(false);
+            }
+            if !equals_saved(tracker, catalog, id, &open, |_| Ok(()))? {
+                tracker.mark_unread(id);
+                return Ok(false);
+            }
+            tracker.accept(open);
+        }
+        Ok(true)
+    }
+
+    /// `is_parent` says that the catalog is that of the last committed save.
+    fn attach(&mut self, base: &mut Base, is_parent: bool, packer: &Packer) -> Result<()> {
+        let tracker = &mut self.tracker;
+        let known = tracker.changes.base.take();
+        if known.is_some() && known == base.id() && base.catalog.format == SaveFormat::V2 {
+            attach_by_id(tracker, &mut base.catalog)?;
+        } else {
+            // The baseline vouches for a directory's place by stamps, which must have been read after that place was.
+            let mut is_settled = false;
+            for _ in 0..SCANS_MAX {
+                let links = tracker.mirror.directory_links;
+                is_settled = tracker
+                    .refresh(Purpose::Update, &mut || packer.step(0))
+                    .map(|_| tracker.mirror.directory_links == links)?;
+                if is_settled || !is_parent {
+                    break;
+                }
+            }
+            if !is_parent || !is_settled {
+                tracker.forget_baseline();
+            }
+            attach_by_path(tracker, &mut base.catalog)?;
+        }
+        tracker.changes.base = base.id();
+        Ok(())
+    }
+
+    /// Takes the base once the capture has succeeded, since it is of no use after a later failure.
+    fn write(
+        &mut self,
+        key: &KeyStore,
+        new: &NewSave,
+        writers: &dyn Writers,
+        must_save: bool,
+        packer: &mut Packer,
+    ) -> Result<(Option<Content>, Base)> {
+        let tracker = &mut self.tracker;
+        let catalog: &mut Catalog = &mut self.base.as_mut().ok_or_else(cancelled)?.catalog;
+        // What an earlier attempt has read is in no save.
+        std::mem::take(&mut tracker.changes.captured).into_iter().for_each(|id| tracker.mark_unread(id));
+        catalog.format = catalog.format.max(new.format);
+        let mut spool = Spool::beside(tracker.dir());
+        let mut capture = Capture::new(tracker, catalog, Some(&mut self.memo));
+        capture.run(writers, &mut spool, &packer.turn)?;
+        let contents = capture.contents;
+        let is_large = contents.len().max(tracker.changes.dirty.len()) > FEW_FILES;
+        let mut base = self.base.take().ok_or_else(cancelled)?;
+        if base.catalog.format == SaveFormat::V2 {
+            packer.compress();
+        }
+        let has_changed = apply(tracker, &mut base.catalog, contents, |inventory, cut| {
+            packer.store(inventory, cut.hash, &spool.read(&cut.hash, cut.len as usize)?)
+        })?;
+        drop(spool);
+        let content =
+            (has_changed || must_save).then(|| finish(key, new, tracker.dir(), &mut base.catalog, packer));
+        if is_large {
+            release_free_memory();
+        }
+        Ok((content.transpose()?, base))
     }
 }

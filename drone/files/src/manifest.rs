@@ -1,18 +1,17 @@
-//! The manifest object: a header, a summary, the tree, and the last blocks of the save.
+//! The manifest object: a header, a summary, in format 1 the tree, and the last chunks of the save.
 //!
 //! The summary has a checksum of its own, so that listing and collecting saves needs only the first few kilobytes.
 
+use crate::chunk::{Chunk, Object, PACK_BYTES, ZSTD_LEVEL};
 use crate::error::{FilesError, Result};
 use crate::store::{KeyStore, ObjectName};
 use bincode::config::{Config, standard};
 use bincode::{Decode, Encode};
 use bytes::Bytes;
-use holdfast_types::files::{Save, SaveId, SaveKind};
+use holdfast_types::files::{Save, SaveFormat, SaveId, SaveKind};
 use std::fmt::Display;
 use std::ops::Range;
 
-/// The most bytes of blocks in one object.
-pub(crate) const PACK_BYTES: usize = 4 << 20;
 /// How much of a manifest the first request reads if the blocks in it are not wanted.
 pub(crate) const FIRST_READ_BYTES: usize = 256 << 10;
 /// Limits the encoded tree and the memory that decoding it may claim. The largest tree that the limits allow takes 42 MiB.
@@ -22,7 +21,7 @@ const USUAL_SUMMARY_BYTES: usize = 16 << 10;
 const SUMMARY_BYTES_MAX: usize = 4 << 20;
 
 const MAGIC: &[u8; 8] = b"HFFILES\n";
-const VERSION: u32 = 1;
+const VERSION_MAX: u32 = 2;
 /// The magic, the checksum, the version and the summary's length. Every version must keep these.
 const HEADER_BYTES: usize = 48;
 const CHECKED_FROM: usize = 40;
@@ -41,51 +40,56 @@ pub struct NewSave {
     pub logged_head: Option<Save>,
     /// Whether it may refer to the blocks of its parent. If not, it uploads every block.
     pub reuses: bool,
+    /// The child of a save of format 2 has that format too. Imports and empty saves have format 1, and a copy has that of its source.
+    pub format: SaveFormat,
     /// The time of the capture, in milliseconds since 1970.
     pub now_ms: u64,
     /// For how long earlier saves are kept.
     pub keep_ms: u64,
 }
 
-/// An object that holds blocks.
-#[derive(Debug, Clone, Copy, Encode, Decode)]
-pub(crate) struct Object {
-    pub save: SaveId,
-    pub part: u32,
-    /// Where its blocks begin, which is 0 in a pack.
-    pub start: u32,
-    /// The length of its blocks together. They reach to its end.
-    pub len: u32,
-}
-
-impl Object {
-    pub fn name(&self) -> ObjectName {
-        ObjectName { save: self.save, part: self.part }
-    }
-
-    pub fn size(&self) -> u64 {
-        u64::from(self.start) + u64::from(self.len)
-    }
-}
-
-/// What a manifest holds besides its key and its saves.
-pub(crate) struct Content {
-    /// The other objects that the tree refers to by position. The position after the last one means `tail`.
-    pub objects: Vec<Object>,
-    pub tree: Bytes,
-    pub tail: Bytes,
+/// The listing of a new save, with the objects that it refers to.
+pub(crate) enum NewListing {
+    /// The position after the last object means the tail.
+    Whole { objects: Vec<Object>, tree: Bytes },
+    /// The slot of the tail is empty.
+    Paged { slots: Vec<Option<Object>>, tail_slot: u32, index: Vec<Chunk> },
 }
 
 #[derive(Encode, Decode)]
-struct Summary {
+struct Summary<Rest> {
     namespace: String,
     name: String,
     save: Save,
     earlier: Vec<Save>,
+    rest: Rest,
+}
+
+/// The rest of a summary of format 1.
+#[derive(Encode, Decode)]
+struct WholeSummary {
     objects: Vec<Object>,
     tree_len: u32,
     tree_hash: [u8; 32],
     tail_len: u32,
+}
+
+/// The rest of a summary of format 2.
+#[derive(Encode, Decode)]
+struct PagedSummary {
+    slots: Vec<Option<Object>>,
+    tail_slot: u32,
+    tail_len: u32,
+    index: Vec<Chunk>,
+}
+
+/// Where a save's listing is.
+#[derive(Debug, Clone)]
+pub(crate) enum Listing {
+    /// In this range of the manifest object.
+    Whole { range: Range<usize>, hash: [u8; 32] },
+    /// Below these index pages.
+    Paged(Vec<Chunk>),
 }
 
 /// A verified summary.
@@ -94,25 +98,49 @@ pub(crate) struct Manifest {
     pub save: Save,
     /// The saves that this one keeps.
     pub earlier: Vec<Save>,
-    /// The objects that its blocks refer to by position. The last one is the manifest itself.
-    pub sources: Vec<Object>,
-    /// Where the tree is in the manifest object.
-    pub tree: Range<usize>,
-    pub tree_hash: [u8; 32],
+    /// The objects that its chunks refer to by position, the manifest included.
+    pub slots: Vec<Option<Object>>,
+    /// The manifest itself.
+    pub own: Object,
+    pub listing: Listing,
 }
 
 impl Manifest {
-    fn new(summary: Summary, tree_start: usize) -> Self {
-        let tree = tree_start..tree_start + summary.tree_len as usize;
-        let Summary { save, earlier, objects: mut sources, tree_hash, tail_len, .. } = summary;
-        sources.push(Object { save: save.id, part: 0, start: tree.end as u32, len: tail_len });
-        Self { save, earlier, sources, tree, tree_hash }
+    /// `end` is where the summary ends.
+    fn of_whole(Summary { save, earlier, rest, .. }: Summary<WholeSummary>, end: usize) -> Option<Self> {
+        let range = end..end + Some(rest.tree_len as usize).filter(|len| *len <= TREE_BYTES_MAX)?;
+        let own = Object { save: save.id, part: 0, start: range.end as u32, len: rest.tail_len };
+        let slots = rest.objects.into_iter().chain([own]).map(Some).collect();
+        Some(Self { save, earlier, slots, own, listing: Listing::Whole { range, hash: rest.tree_hash } })
+    }
+
+    fn of_paged(Summary { save, earlier, rest, .. }: Summary<PagedSummary>, end: usize) -> Option<Self> {
+        let PagedSummary { mut slots, tail_slot, tail_len, index } = rest;
+        let own = Object { save: save.id, part: 0, start: end as u32, len: tail_len };
+        *slots.get_mut(tail_slot as usize).filter(|slot| slot.is_none())? = Some(own);
+        Some(Self { save, earlier, slots, own, listing: Listing::Paged(index) })
     }
 
     /// All objects that the save needs, the manifest included.
     pub fn objects(&self) -> impl Iterator<Item = ObjectName> {
-        self.sources.iter().map(Object::name)
+        self.slots.iter().flatten().map(Object::name)
     }
+
+    pub fn name(&self) -> ObjectName {
+        self.own.name()
+    }
+}
+
+fn compress_summary(encoded: &[u8]) -> Result<Bytes> {
+    let frame = zstd::bulk::compress(encoded, ZSTD_LEVEL);
+    let frame = frame.map_err(|error| FilesError::Invalid(format!("cannot compress a manifest: {error}")))?;
+    Ok([&(encoded.len() as u32).to_le_bytes()[..], &frame].concat().into())
+}
+
+fn decompress_summary(stored: &[u8]) -> Option<Vec<u8>> {
+    let (len, frame) = stored.split_first_chunk()?;
+    let len = Some(u32::from_le_bytes(*len) as usize).filter(|len| *len <= SUMMARY_BYTES_MAX)?;
+    zstd::bulk::decompress(frame, len).ok().filter(|summary| summary.len() == len)
 }
 
 /// Encodes into a buffer of the exact size, since one that grows would briefly double a large tree.
@@ -153,31 +181,52 @@ impl KeyStore {
         }
         let number =
             |at: usize| u32::from_le_bytes([prefix[at], prefix[at + 1], prefix[at + 2], prefix[at + 3]]);
-        let (version, summary_len) = (number(CHECKED_FROM), number(CHECKED_FROM + 4) as usize);
+        let version = number(CHECKED_FROM);
+        let summary_len = number(CHECKED_FROM + 4) as usize;
         if summary_len > SUMMARY_BYTES_MAX {
             return Err(damaged("its summary is too long"));
         }
-        let tree_start = HEADER_BYTES + summary_len;
-        let checked = self.read_range(name, &prefix, CHECKED_FROM..tree_start).await?;
+        let end = HEADER_BYTES + summary_len;
+        let checked = self.read_range(name, &prefix, CHECKED_FROM..end).await?;
         if blake3::hash(&checked) != prefix[MAGIC.len()..CHECKED_FROM] {
             return Err(damaged("its checksum does not match"));
         }
-        if version > VERSION {
+        if version > VERSION_MAX {
             return Err(FilesError::Invalid(format!(
-                "save {id} has format version {version}, and this program reads up to {VERSION}; upgrade Holdfast here"
+                "save {id} has format version {version}, and this program reads up to {VERSION_MAX}; upgrade Holdfast here"
             )));
         }
-        let summary = decode::<Summary, SUMMARY_BYTES_MAX>(&checked[HEADER_BYTES - CHECKED_FROM..])
-            .filter(|summary| version == VERSION && summary.tree_len as usize <= TREE_BYTES_MAX)
-            .ok_or_else(|| damaged("its summary is malformed"))?;
-        if (summary.namespace.as_str(), summary.name.as_str()) != self.names() || summary.save.id != id {
-            return Err(damaged("it belongs to another key or save"));
-        }
-        let manifest = Manifest::new(summary, tree_start);
-        if manifest.sources.iter().any(|object| object.len as usize > PACK_BYTES) {
+        let stored = &checked[HEADER_BYTES - CHECKED_FROM..];
+        let manifest = match version {
+            1 => self.own_summary(id, stored)?.and_then(|summary| Manifest::of_whole(summary, end)),
+            2 => match decompress_summary(stored) {
+                Some(encoded) => {
+                    self.own_summary(id, &encoded)?.and_then(|summary| Manifest::of_paged(summary, end))
+                }
+                None => None,
+            },
+            _ => None,
+        };
+        let manifest = manifest.ok_or_else(|| damaged("its summary is malformed"))?;
+        if manifest.slots.iter().flatten().any(|object| object.len as usize > PACK_BYTES) {
             return Err(damaged("it names an object that is too long"));
         }
         Ok((manifest, prefix))
+    }
+
+    /// Returns `None` if it is malformed.
+    fn own_summary<Rest: Decode<()>>(&self, id: SaveId, encoded: &[u8]) -> Result<Option<Summary<Rest>>> {
+        match decode::<Summary<Rest>, SUMMARY_BYTES_MAX>(encoded) {
+            Some(it) if (it.namespace.as_str(), it.name.as_str()) != self.names() || it.save.id != id => {
+                Err(self.damaged(ObjectName { save: id, part: 0 }, "it belongs to another key or save"))
+            }
+            summary => Ok(summary),
+        }
+    }
+
+    fn summary<Rest>(&self, save: Save, earlier: Vec<Save>, rest: Rest) -> Summary<Rest> {
+        let (namespace, name) = self.names();
+        Summary { namespace: namespace.to_owned(), name: name.to_owned(), save, earlier, rest }
     }
 
     /// Reads exactly that range of an object, without a request if the object's known `prefix` has it.
@@ -198,24 +247,31 @@ impl KeyStore {
         &self,
         save: Save,
         earlier: Vec<Save>,
-        content: Content,
+        listing: NewListing,
+        tail: Bytes,
     ) -> Result<Manifest> {
-        let (Content { objects, tree, tail }, (namespace, name)) = (content, self.names());
-        let summary = Summary {
-            namespace: namespace.to_owned(),
-            name: name.to_owned(),
-            save,
-            earlier,
-            objects,
-            tree_len: tree.len() as u32,
-            tree_hash: blake3::hash(&tree).into(),
-            tail_len: tail.len() as u32,
+        let tail_len = tail.len() as u32;
+        let (version, stored, tree, manifest) = match listing {
+            NewListing::Whole { objects, tree } => {
+                let tree_hash = blake3::hash(&tree).into();
+                let rest = WholeSummary { objects, tree_len: tree.len() as u32, tree_hash, tail_len };
+                let summary = self.summary(save, earlier, rest);
+                let stored = encode(&summary)?;
+                let manifest = Manifest::of_whole(summary, HEADER_BYTES + stored.len());
+                (1u32, stored, tree, manifest)
+            }
+            NewListing::Paged { slots, tail_slot, index } => {
+                let summary = self.summary(save, earlier, PagedSummary { slots, tail_slot, tail_len, index });
+                let stored = compress_summary(&encode(&summary)?)?;
+                let manifest = Manifest::of_paged(summary, HEADER_BYTES + stored.len());
+                (2, stored, Bytes::new(), manifest)
+            }
         };
-        let encoded = encode(&summary)?;
-        let checked = [&VERSION.to_le_bytes()[..], &(encoded.len() as u32).to_le_bytes(), &encoded].concat();
+        let manifest = manifest.ok_or_else(|| FilesError::Invalid("cannot encode a manifest".into()))?;
+        let checked = [&version.to_le_bytes()[..], &(stored.len() as u32).to_le_bytes(), &stored].concat();
         let head = [&MAGIC[..], blake3::hash(&checked).as_bytes(), &checked].concat();
-        self.put(ObjectName { save: save.id, part: 0 }, vec![head.into(), tree, tail]).await?;
-        Ok(Manifest::new(summary, HEADER_BYTES + encoded.len()))
+        self.put(manifest.name(), vec![head.into(), tree, tail]).await?;
+        Ok(manifest)
     }
 
     pub(crate) fn damaged(&self, object: ObjectName, why: impl Display) -> FilesError {

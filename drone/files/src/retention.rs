@@ -95,6 +95,7 @@ mod tests {
                 donor: None,
                 logged_head: None,
                 reuses: true,
+                format: Default::default(),
                 now_ms,
                 keep_ms,
             };

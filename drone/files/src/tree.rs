@@ -1,9 +1,8 @@
 //! A directory tree as flat tables, with its limits and its validation. This module does no IO.
 
+use crate::chunk::{Extent, Slots};
 use crate::error::{FilesError, Result};
-use crate::manifest::Object;
 use bincode::{Decode, Encode};
-use std::ops::Range;
 
 /// The most data in one save, without holes and blocks of zeros.
 pub const DATA_BYTES_MAX: u64 = 16 << 30;
@@ -16,18 +15,10 @@ pub const DEPTH_MAX: usize = 128;
 /// The most bytes in the names of all entries and the targets of all symbolic links together.
 pub const NAMES_BYTES_MAX: usize = 16 << 20;
 
-pub(crate) const BLOCK_BYTES: usize = 64 << 10;
+/// The most extents in one save. Whole blocks alone stay below half of it.
+pub(crate) const EXTENTS_MAX: usize = 1_000_000;
 /// The number of the root's entry and of its node.
 pub(crate) const ROOT: u32 = 0;
-
-/// The first half of a block's BLAKE3 hash. Keys share nothing, so whoever spends 2^64 steps on a collision can only confuse two
-/// blocks that they wrote themselves.
-pub(crate) type BlockHash = [u8; 16];
-
-pub(crate) fn block_hash(data: &[u8]) -> BlockHash {
-    let hash = blake3::hash(data);
-    std::array::from_fn(|at| hash.as_bytes()[at])
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub(crate) enum Kind {
@@ -45,7 +36,7 @@ impl Kind {
 }
 
 /// An inode. Hard links are entries that share one.
-#[derive(Debug, Clone, Copy, Encode, Decode)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Node {
     pub kind: Kind,
     pub mode: u32,
@@ -55,16 +46,17 @@ pub(crate) struct Node {
     pub mtime_nanos: u32,
     /// The length of a file.
     pub size: u64,
-    /// The target of a symbolic link.
-    pub target: Text,
 }
 
 impl Node {
     /// A directory of which nothing but its time is known.
     pub fn directory(mode: u32, now_ms: u64) -> Self {
         let mtime_seconds = (now_ms / 1000) as i64;
-        let target = Text::default();
-        Self { kind: Kind::Directory, mode, uid: 0, gid: 0, mtime_seconds, mtime_nanos: 0, size: 0, target }
+        Self { kind: Kind::Directory, mode, uid: 0, gid: 0, mtime_seconds, mtime_nanos: 0, size: 0 }
+    }
+
+    pub fn without_time(self) -> Self {
+        Self { mtime_seconds: 0, mtime_nanos: 0, ..self }
     }
 }
 
@@ -83,48 +75,26 @@ pub(crate) struct Entry {
     pub name: Text,
 }
 
-/// The block number `index` of a file, and where it is stored.
-#[derive(Debug, Clone, Copy, Encode, Decode)]
-pub(crate) struct Block {
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FileExtent {
     pub node: u32,
-    pub index: u32,
-    pub hash: BlockHash,
-    pub object: u32,
-    /// Counted from the object's first block.
-    pub offset: u32,
+    pub extent: Extent,
 }
 
-impl Block {
-    pub fn position(&self) -> u64 {
-        u64::from(self.index) * BLOCK_BYTES as u64
-    }
-
-    pub fn location(&self) -> (u32, u32) {
-        (self.object, self.offset)
-    }
-}
-
-/// Blocks of one object that one request reads.
-pub(crate) struct Span {
-    /// Positions in the list that the span was made from.
-    pub blocks: Range<usize>,
-    pub object: Object,
-    /// Where the blocks are in the object, with the gaps between them.
-    pub bytes: Range<usize>,
-}
-
-#[derive(Debug, Encode, Decode)]
+#[derive(Debug)]
 pub(crate) struct Tree {
     pub nodes: Vec<Node>,
+    /// One for each node. It is empty unless that is a symbolic link.
+    pub targets: Vec<Text>,
     pub entries: Vec<Entry>,
-    names: Vec<u8>,
-    /// Sorted by node and index when stored.
-    pub blocks: Vec<Block>,
+    pub names: Vec<u8>,
+    /// Sorted by node and position when stored.
+    pub extents: Vec<FileExtent>,
 }
 
-pub(crate) fn too_large(limit: std::fmt::Arguments<'_>) -> FilesError {
+fn too_large(limit: std::fmt::Arguments<'_>) -> FilesError {
     FilesError::TooLarge(format!(
-        "the files exceed the limit of {limit}; remove some, or use a `mount` instead"
+        "the files exceed the limit of {limit}; remove some, leave them out with `files.exclude`, or use a `mount` instead"
     ))
 }
 
@@ -133,6 +103,40 @@ pub(crate) fn check_data(bytes: u64) -> Result<()> {
         Ok(())
     } else {
         Err(too_large(format_args!("{} GiB of data", DATA_BYTES_MAX >> 30)))
+    }
+}
+
+pub(crate) fn check_size(bytes: u64) -> Result<()> {
+    if bytes <= FILE_BYTES_MAX {
+        Ok(())
+    } else {
+        Err(too_large(format_args!("{} TiB for one file with its holes", FILE_BYTES_MAX >> 40)))
+    }
+}
+
+/// `depth` is the number of components in a path.
+pub(crate) fn check_depth(depth: usize) -> Result<()> {
+    if depth <= DEPTH_MAX {
+        Ok(())
+    } else {
+        Err(too_large(format_args!("{DEPTH_MAX} levels of directories")))
+    }
+}
+
+pub(crate) fn check_names(bytes: usize) -> Result<()> {
+    if bytes <= NAMES_BYTES_MAX {
+        Ok(())
+    } else {
+        Err(too_large(format_args!("{} MiB of names and link targets", NAMES_BYTES_MAX >> 20)))
+    }
+}
+
+/// `count` does not include the root.
+pub(crate) fn check_count(count: usize) -> Result<()> {
+    if count <= ENTRIES_MAX {
+        Ok(())
+    } else {
+        Err(too_large(format_args!("{ENTRIES_MAX} files, directories and links")))
     }
 }
 
@@ -148,24 +152,22 @@ impl Tree {
     /// An empty directory that only root can enter.
     pub fn empty(now_ms: u64) -> Self {
         let entries = vec![Entry { parent: ROOT, node: ROOT, name: Text::default() }];
-        Self { nodes: vec![Node::directory(0o700, now_ms)], entries, names: Vec::new(), blocks: Vec::new() }
+        let nodes = vec![Node::directory(0o700, now_ms)];
+        Self { nodes, targets: vec![Text::default()], entries, names: Vec::new(), extents: Vec::new() }
     }
 
     /// `target` is empty unless the node is a symbolic link.
-    pub fn add_node(&mut self, mut node: Node, target: &[u8]) -> Result<u32> {
-        if node.size > FILE_BYTES_MAX {
-            return Err(too_large(format_args!("{} TiB for one file with its holes", FILE_BYTES_MAX >> 40)));
-        }
+    pub fn add_node(&mut self, node: Node, target: &[u8]) -> Result<u32> {
+        check_size(node.size)?;
         check_count(self.nodes.len())?;
-        node.target = self.add_text(target)?;
+        let target = self.add_text(target)?;
+        self.targets.push(target);
         self.nodes.push(node);
         Ok(self.nodes.len() as u32 - 1)
     }
 
     pub fn add_entry(&mut self, parent: u32, name: &[u8], node: u32) -> Result<u32> {
-        if self.ancestry(parent).count() >= DEPTH_MAX {
-            return Err(too_large(format_args!("{DEPTH_MAX} levels of directories")));
-        }
+        check_depth(self.ancestry(parent).count() + 1)?;
         check_count(self.entries.len())?;
         let name = self.add_text(name)?;
         self.entries.push(Entry { parent, node, name });
@@ -174,9 +176,7 @@ impl Tree {
 
     fn add_text(&mut self, text: &[u8]) -> Result<Text> {
         let start = self.names.len();
-        if start + text.len() > NAMES_BYTES_MAX {
-            return Err(too_large(format_args!("{} MiB of names and link targets", NAMES_BYTES_MAX >> 20)));
-        }
+        check_names(start + text.len())?;
         self.names.extend_from_slice(text);
         Ok(if text.is_empty() {
             Text::default()
@@ -186,7 +186,7 @@ impl Tree {
     }
 
     /// A range that is out of bounds is empty, which no valid name or target is.
-    pub fn text(&self, text: Text) -> &[u8] {
+    fn text(&self, text: Text) -> &[u8] {
         self.names.get(text.start as usize..text.start as usize + text.len as usize).unwrap_or_default()
     }
 
@@ -196,6 +196,11 @@ impl Tree {
 
     pub fn node(&self, entry: u32) -> &Node {
         &self.nodes[self.entries[entry as usize].node as usize]
+    }
+
+    /// The target of a symbolic link.
+    pub fn target(&self, entry: u32) -> &[u8] {
+        self.text(self.targets[self.entries[entry as usize].node as usize])
     }
 
     pub fn parent(&self, entry: u32) -> u32 {
@@ -225,53 +230,28 @@ impl Tree {
         first
     }
 
-    /// Only the last block of a file is shorter than the others.
-    pub fn block_len(&self, block: &Block) -> usize {
-        self.nodes[block.node as usize].size.saturating_sub(block.position()).min(BLOCK_BYTES as u64) as usize
+    /// The extents must be sorted by node.
+    pub fn extents_of(&self, node: u32) -> &[FileExtent] {
+        let from = &self.extents[self.extents.partition_point(|it| it.node < node)..];
+        &from[..from.partition_point(|it| it.node == node)]
     }
 
     pub fn data_bytes(&self) -> u64 {
-        self.blocks.iter().map(|block| self.block_len(block) as u64).sum()
-    }
-
-    pub fn memory_bytes(&self) -> usize {
-        size_of_val(&*self.nodes)
-            + size_of_val(&*self.entries)
-            + self.names.len()
-            + size_of_val(&*self.blocks)
-    }
-
-    /// Groups blocks that are sorted by location into spans of at most `bytes_max`.
-    pub fn spans(&self, blocks: &[Block], objects: &[Object], bytes_max: usize) -> Vec<Span> {
-        let mut spans = Vec::<Span>::new();
-        for (at, block) in blocks.iter().enumerate() {
-            let object = objects[block.object as usize];
-            let start = object.start as usize + block.offset as usize;
-            let end = start + self.block_len(block);
-            match spans.last_mut() {
-                Some(span)
-                    if blocks[at - 1].object == block.object && end - span.bytes.start <= bytes_max =>
-                {
-                    (span.blocks.end, span.bytes.end) = (at + 1, end.max(span.bytes.end));
-                }
-                _ => spans.push(Span { blocks: at..at + 1, object, bytes: start..end }),
-            }
-        }
-        spans
+        self.extents.iter().map(|it| u64::from(it.extent.chunk.len)).sum()
     }
 
     /// Checks a tree that was read from the store. The other methods, and all who use a tree, rely on what this checks.
-    pub fn validate(&self, objects: &[Object]) -> Result<(), &'static str> {
+    pub fn validate(&self, slots: &Slots) -> Result<(), &'static str> {
         let check = |holds: bool, otherwise| if holds { Ok(()) } else { Err(otherwise) };
         check(self.entries.len().max(self.nodes.len()) <= ENTRIES_MAX + 1, "it has too many entries")?;
-        let is_valid_node = |node: &Node| {
+        let is_valid_node = |(node, target): (&Node, &Text)| {
             node.mode & !node.kind.mode_mask() == 0
                 && node.uid.max(node.gid) < u32::MAX
                 && node.mtime_nanos < 1_000_000_000
                 && node.size <= if node.kind == Kind::File { FILE_BYTES_MAX } else { 0 }
-                && (node.kind != Kind::Symlink || is_valid_target(self.text(node.target)))
+                && (node.kind != Kind::Symlink || is_valid_target(self.text(*target)))
         };
-        check(self.nodes.iter().all(is_valid_node), "a node is malformed")?;
+        check(self.nodes.iter().zip(&self.targets).all(is_valid_node), "a node is malformed")?;
         check(
             self.entries.iter().all(|entry| (entry.node as usize) < self.nodes.len()),
             "a node is missing",
@@ -295,24 +275,13 @@ impl Tree {
         numbers.sort_unstable_by_key(sort_key);
         check(numbers.is_sorted_by(|a, b| sort_key(a) < sort_key(b)), "a name occurs twice")?;
 
-        let is_valid_block = |block: &Block| {
-            first.get(block.node as usize).is_some_and(Option::is_some)
-                && self.block_len(block) > 0
-                && (objects.get(block.object as usize)).is_some_and(|object| {
-                    block.offset as usize + self.block_len(block) <= object.len as usize
-                })
+        let is_valid_extent = |FileExtent { node, extent }: &FileExtent| {
+            first.get(*node as usize).is_some_and(Option::is_some)
+                && extent.is_valid(slots, self.nodes[*node as usize].size)
         };
-        let in_order = self.blocks.is_sorted_by(|a, b| (a.node, a.index) < (b.node, b.index));
-        check(in_order && self.blocks.iter().all(is_valid_block), "a block is malformed")?;
+        let in_order =
+            self.extents.is_sorted_by(|a, b| (a.node, a.extent.end()) <= (b.node, b.extent.position));
+        check(in_order && self.extents.iter().all(is_valid_extent), "a block is malformed")?;
         check(self.data_bytes() <= DATA_BYTES_MAX, "it has too much data")
-    }
-}
-
-/// `count` includes the root, which the limit does not.
-fn check_count(count: usize) -> Result<()> {
-    if count <= ENTRIES_MAX {
-        Ok(())
-    } else {
-        Err(too_large(format_args!("{ENTRIES_MAX} files, directories and links")))
     }
 }

@@ -4,15 +4,17 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Instant;
 
-/// The work during a stop. It gets the time by which it must be done, and the inode numbers of the files that the writers have mapped
-/// shared; `None` if any file may be.
-pub type StoppedWork<'a> = &'a mut dyn FnMut(Instant, Option<&BTreeSet<u64>>);
-
-/// The processes that write to a directory.
+/// The processes that write to a directory. All methods block.
 pub trait Writers: Send + Sync {
-    /// Runs `work` while all of them are stopped, and fails unless the stop has outlasted it. It blocks.
-    fn while_stopped(&self, work: StoppedWork<'_>) -> io::Result<()>;
+    /// Runs `work` while all of them are stopped, and fails unless the stop has outlasted it. `work` gets the time at which the stop
+    /// ends by itself.
+    fn while_stopped(&self, work: &mut dyn FnMut(Instant)) -> io::Result<()>;
 
-    /// Whether any of them may have a direct write in flight, which goes on during a stop. It blocks.
+    /// Whether any of them may have a direct write in flight, which goes on during a stop.
     fn may_write_directly(&self) -> bool;
+
+    /// The inode numbers of the files that they have mapped shared, or `None` if any file may be. It stops none of them.
+    fn mapped(&self) -> Option<BTreeSet<u64>> {
+        None
+    }
 }

@@ -1,8 +1,8 @@
 //! A key in a store of its own, and directories to save.
 
-use holdfast_files::{FilesError, KEEP_MS_DEFAULT, KeyStore, NewSave, Progress, Store};
+use holdfast_files::{Exclude, FilesError, KEEP_MS_DEFAULT, KeyStore, NewSave, Progress, Store};
 use holdfast_test_s3::S3;
-use holdfast_types::files::{Generation, Save, SaveId, SaveKind};
+use holdfast_types::files::{Generation, Save, SaveFormat, SaveId, SaveKind};
 use rustix::fs::{self as at, AtFlags, FileType, Mode, OFlags, SeekFrom, Timespec, Timestamps};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -65,13 +65,18 @@ impl Bench {
             donor: None,
             logged_head: None,
             reuses: true,
+            format: SaveFormat::V2,
             now_ms: sequence,
             keep_ms: KEEP_MS_DEFAULT,
         }
     }
 
     pub async fn try_save(&self, parent: Option<Save>) -> Result<Save, FilesError> {
-        self.key.save(&self.dir, self.next(parent), &Progress::default()).await
+        self.save_as(self.next(parent)).await
+    }
+
+    pub async fn save_as(&self, new: NewSave) -> Result<Save, FilesError> {
+        self.key.save(&self.dir, &Exclude::default(), None, new, &Progress::default()).await
     }
 
     pub async fn save(&self, parent: Option<Save>) -> Save {

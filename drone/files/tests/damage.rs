@@ -1,7 +1,7 @@
 //! A damaged object hides no save that does not need it, and brings back none that was deleted or given up.
 
 use crate::common::*;
-use holdfast_files::{FilesError, KEEP_MS_DEFAULT, NewSave, Progress};
+use holdfast_files::{FilesError, KEEP_MS_DEFAULT, NewSave};
 use holdfast_types::files::{Save, SaveKind};
 use std::fs;
 use std::path::PathBuf;
@@ -22,7 +22,7 @@ impl Bench {
     async fn save_new(&self, parent: Option<Save>) -> Save {
         let new = self.next(parent);
         self.write("data", noise(new.id.sequence, 100));
-        self.key.save(&self.dir, new, &Progress::default()).await.unwrap()
+        self.save_as(new).await.unwrap()
     }
 
     async fn replace(&self, kind: SaveKind, from: Option<Save>, head: Save) -> Save {

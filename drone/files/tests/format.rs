@@ -108,11 +108,12 @@ async fn a_forged_manifest_is_refused_before_anything_is_created() {
     };
     let (result, dir) = download(|_| ()).await;
     assert_eq!((result, fs::read(dir.join("a/file")).unwrap()), (Ok(()), b"data".to_vec()));
-    let (result, _) = download(|it| it.version = 2).await;
+    let (result, _) = download(|it| it.version = 3).await;
     assert!(matches!(&result, Err(FilesError::Invalid(why)) if why.contains("upgrade")), "{result:?}");
 
     let changes: &[fn(&mut Forged)] = &[
         |it| it.version = 0,
+        |it| it.version = 2,
         |it| it.name = "another key",
         |it| it.save.id.sequence += 1,
         |it| it.tree = Some([&[253][..], &(1u64 << 40).to_le_bytes()].concat()),

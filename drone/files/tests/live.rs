@@ -1,14 +1,14 @@
 //! Saves of a directory that is in use.
 
-use crate::common::{BLOCK, Bench, MIB, noise, snapshot};
-use holdfast_files::{FilesError, LiveFiles, NewSave, Progress, StoppedWork, Writers};
-use holdfast_types::files::{Save, SaveKind};
+use crate::common::{BLOCK, Bench, MIB, noise};
+use holdfast_files::{Exclude, FilesError, LiveFiles, NewSave, Progress, WatchPool, Writers};
+use holdfast_types::files::{Save, SaveFormat, SaveKind};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,14 +26,18 @@ struct Writer {
 }
 
 impl Writers for Writer {
-    fn while_stopped(&self, work: StoppedWork<'_>) -> io::Result<()> {
+    fn while_stopped(&self, work: &mut dyn FnMut(Instant)) -> io::Result<()> {
         *self.stops.lock() += 1;
-        work(Instant::now() + self.limit, Some(&self.mapped.lock()));
+        work(Instant::now() + self.limit);
         self.after_stop.lock()(*self.stops.lock())
     }
 
     fn may_write_directly(&self) -> bool {
         *self.writes_directly.lock()
+    }
+
+    fn mapped(&self) -> Option<BTreeSet<u64>> {
+        Some(self.mapped.lock().clone())
     }
 }
 
@@ -44,9 +48,14 @@ fn writer(limit: Duration, after_stop: impl FnMut(usize) -> io::Result<()> + Sen
 
 const LONG: Duration = Duration::from_secs(600);
 
+fn pool() -> WatchPool {
+    WatchPool::new(2, 20_000)
+}
+
 struct Live {
     bench: Bench,
-    files: Option<LiveFiles>,
+    files: LiveFiles,
+    format: SaveFormat,
     head: Option<Save>,
     writer: Arc<Writer>,
     ahead_ms: u64,
@@ -54,9 +63,11 @@ struct Live {
 
 impl Live {
     async fn new() -> Self {
+        let bench = Bench::new().await;
         Self {
-            bench: Bench::new().await,
-            files: None,
+            files: LiveFiles::unsaved(&bench.dir, Exclude::default(), &pool()),
+            bench,
+            format: SaveFormat::V2,
             head: None,
             writer: writer(LONG, |_| Ok(())),
             ahead_ms: 0,
@@ -64,12 +75,11 @@ impl Live {
     }
 
     async fn try_save(&mut self) -> Result<Option<Save>, FilesError> {
-        let files = self.files.take().unwrap_or_else(|| LiveFiles::unsaved(&self.bench.dir));
         let next = self.bench.next(self.head);
-        let new = NewSave { kind: SaveKind::Running, now_ms: next.now_ms + self.ahead_ms, ..next };
-        let (save, files) =
-            files.save(&self.bench.key, new, self.writer.clone(), &Progress::default()).await?;
-        (self.files, self.head) = (Some(files), save.or(self.head));
+        let now_ms = next.now_ms + self.ahead_ms;
+        let new = NewSave { kind: SaveKind::Running, now_ms, format: self.format, ..next };
+        let save = self.files.save(&self.bench.key, new, self.writer.clone(), &Progress::default()).await?;
+        self.head = save.or(self.head);
         Ok(save)
     }
 
@@ -78,8 +88,8 @@ impl Live {
         self.bench.assert_restores(save).await;
     }
 
-    fn may_have_changed(&mut self) -> bool {
-        self.files.as_mut().unwrap().may_have_changed(false, &*self.writer)
+    fn may_have_changed(&self) -> bool {
+        self.files.may_have_changed(false, &*self.writer)
     }
 }
 
@@ -158,7 +168,7 @@ async fn writes_through_a_mapping_are_saved_even_after_it_is_gone() {
     // A file that has changed more recently is read again anyway.
     tokio::time::sleep(Duration::from_millis(1_100)).await;
     live.save_and_compare().await;
-    assert!(!live.may_have_changed() && live.files.as_mut().unwrap().may_have_changed(true, &*live.writer));
+    assert!(!live.files.may_have_changed(true, &*live.writer) || !is_on_ext4_or_xfs(&live.bench.dir));
     write(2);
     // SAFETY: it is not used again.
     unsafe { libc::munmap(map, BLOCK) };
@@ -168,57 +178,103 @@ async fn writes_through_a_mapping_are_saved_even_after_it_is_gone() {
 }
 
 #[tokio::test]
-async fn a_direct_write_is_saved_however_long_after_its_stamp_it_arrives() {
-    let mut live = Live::new().await;
-    *live.writer.writes_directly.lock() = true;
-    live.bench.write("log", noise(1, BLOCK));
-    let file = File::options().read(true).write(true).open(live.bench.dir.join("log")).unwrap();
-    let rights = libc::PROT_READ | libc::PROT_WRITE;
-    // A mapping that the writers do not report stands for the write in flight: it keeps the file open, and moves its times only once.
-    // SAFETY: a new mapping of a file that has this length.
-    let map =
-        unsafe { libc::mmap(std::ptr::null_mut(), BLOCK, rights, libc::MAP_SHARED, file.as_raw_fd(), 0) };
-    // SAFETY: it stays mapped.
-    let write = |byte: u8| unsafe { map.cast::<u8>().write_volatile(byte) };
-    drop(file);
-    write(1);
-    tokio::time::sleep(Duration::from_millis(1_100)).await;
-    live.save_and_compare().await;
-    assert!(!live.may_have_changed());
-    write(2);
-    assert!(live.may_have_changed());
-    live.save_and_compare().await;
-}
-
-#[tokio::test]
-async fn a_large_file_that_changes_after_the_stop_takes_a_second_one() {
+async fn a_large_file_is_read_before_the_stop_even_if_it_is_mapped_from_a_writable_descriptor() {
     let mut live = Live::new().await;
     live.bench.write("large", noise(1, 20 * MIB));
+    let file = File::options().read(true).write(true).open(live.bench.dir.join("large")).unwrap();
+    live.writer.mapped.lock().insert(file.metadata().unwrap().ino());
+    live.save_and_compare().await;
     live.bench.write("small", "1");
-    let (dir, before) = (live.bench.dir.clone(), snapshot(&live.bench.dir));
-    live.writer = writer(LONG, move |stop| match stop {
-        1 => fs::write(dir.join("small"), "2")
-            .and_then(|()| File::options().write(true).open(dir.join("large"))?.write_all_at(b"2", 0)),
-        _ => Ok(()),
-    });
-    let save = live.try_save().await.unwrap().unwrap();
-    let expected =
-        if is_on_ext4_or_xfs(&live.bench.dir) { (2, snapshot(&live.bench.dir)) } else { (1, before) };
-    let saved = snapshot(&live.bench.download(save.id).await.unwrap());
-    assert_eq!((*live.writer.stops.lock(), saved), expected);
+    let progress = Progress::default();
+    let new = NewSave { kind: SaveKind::Running, ..live.bench.next(live.head) };
+    live.files.save(&live.bench.key, new, live.writer.clone(), &progress).await.unwrap().unwrap();
+    if is_on_ext4_or_xfs(&live.bench.dir) {
+        // The first stop only shows that no fault is in progress.
+        assert_eq!((*live.writer.stops.lock(), progress.done()), (3, 1));
+    }
 }
 
 #[tokio::test]
-async fn most_of_many_small_files_are_read_after_the_stop() {
+async fn one_write_beside_many_files_reads_and_uploads_little_also_after_a_download() {
     let mut live = Live::new().await;
-    (0..3_000).for_each(|number| live.bench.write(&number.to_string(), number.to_string()));
-    let (dir, is_trusted) = (live.bench.dir.clone(), is_on_ext4_or_xfs(&live.bench.dir));
-    // The largest file comes last. A capture notices a write after the stop only in a file that it has still to read.
-    live.bench.write("last", "12345");
-    live.writer =
-        writer(LONG, move |stop| if stop == 1 { fs::write(dir.join("last"), "54321") } else { Ok(()) });
-    live.try_save().await.unwrap();
-    assert_eq!(*live.writer.stops.lock(), if is_trusted { 2 } else { 1 });
+    fs::create_dir(live.bench.dir.join("many")).unwrap();
+    (0..3_000).for_each(|number| live.bench.write(&format!("many/{number}"), noise(number, 200)));
+    live.head = Some(live.bench.save(None).await);
+    live.bench.dir = live.bench.download(live.head.unwrap().id).await.unwrap();
+    live.files = LiveFiles::saved(&live.bench.dir, Exclude::default(), &pool());
+    for name in ["note", "many/1500", "many/new"] {
+        live.bench.write(name, "1");
+        let progress = Progress::default();
+        let before = live.bench.store.stats().uploaded_bytes;
+        let new = NewSave { kind: SaveKind::Running, ..live.bench.next(live.head) };
+        live.head = live.files.save(&live.bench.key, new, live.writer.clone(), &progress).await.unwrap();
+        let uploaded = live.bench.store.stats().uploaded_bytes - before;
+        assert!(uploaded < 10_000, "{name}: {uploaded}");
+        assert!(progress.done() < 10 || !is_on_ext4_or_xfs(&live.bench.dir), "{name}: {}", progress.done());
+    }
+    live.bench.assert_restores(live.head.unwrap()).await;
+}
+
+#[tokio::test]
+async fn a_scan_fails_no_open_of_a_watched_file_that_must_not_block() {
+    let mut live = Live::new().await;
+    (0..300).for_each(|number| live.bench.write(&number.to_string(), "1"));
+    tokio::time::sleep(Duration::from_millis(1_100)).await;
+    live.save_and_compare().await;
+    let path = live.bench.dir.join("7");
+    let open = move |_| File::options().write(true).custom_flags(libc::O_NONBLOCK).open(&path).map(drop);
+    let opener = std::thread::spawn(move || (0..200_000).try_for_each(open));
+    while !opener.is_finished() {
+        live.may_have_changed();
+    }
+    opener.join().unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn a_second_change_to_a_block_uploads_a_piece_and_text_is_compressed() {
+    let mut live = Live::new().await;
+    live.bench.write("db", noise(1, 10 * BLOCK));
+    live.bench.write("text", (0..100_000).map(|number| format!("line {number}\n")).collect::<String>());
+    let mut uploads = Vec::new();
+    for row in [1, 2, 3] {
+        live.bench.write_at("db", BLOCK + 5_000, &[row]);
+        let before = live.bench.store.stats().uploaded_bytes as usize;
+        live.save_and_compare().await;
+        uploads.push(live.bench.store.stats().uploaded_bytes as usize - before);
+    }
+    assert!(uploads[0] < 14 * BLOCK && uploads[2] < 7_000, "{uploads:?}");
+}
+
+#[tokio::test]
+async fn saves_of_format_1_are_written_on_request_and_format_2_goes_on_from_them() {
+    let mut live = Live::new().await;
+    let version = |live: &Live| fs::read(live.bench.objects().last().unwrap()).unwrap()[40];
+    live.bench.write("db", noise(1, 3 * MIB));
+    let formats = [(SaveFormat::V1, 1), (SaveFormat::V1, 1), (SaveFormat::V2, 2), (SaveFormat::V1, 2)];
+    for (row, (format, expected)) in (1..).zip(formats) {
+        live.format = format;
+        live.bench.write_at("db", MIB, &[row]);
+        live.save_and_compare().await;
+        assert_eq!(version(&live), expected);
+    }
+    assert!(live.bench.store.stats().uploaded_bytes < 4 * MIB as u64);
+}
+
+#[tokio::test]
+async fn neither_an_excluded_file_nor_the_time_of_a_directory_causes_a_save() {
+    let mut live = Live::new().await;
+    let exclude = Exclude::new(&["*.log".into()]).unwrap();
+    live.files = LiveFiles::unsaved(&live.bench.dir, exclude.clone(), &pool());
+    live.bench.write("db", "1");
+    live.save_and_compare().await;
+    live.bench.write("a.log", "1");
+    assert!(!live.may_have_changed());
+    assert_eq!(live.try_save().await, Ok(None));
+    let id = live.head.unwrap().id;
+    assert_eq!(live.bench.key.equals(id, &live.bench.dir, &exclude, &Progress::default()).await, Ok(true));
+    fs::rename(live.bench.dir.join("a.log"), live.bench.dir.join("a.txt")).unwrap();
+    assert!(live.may_have_changed());
+    live.save_and_compare().await;
 }
 
 #[tokio::test]
@@ -238,7 +294,7 @@ async fn a_downloaded_directory_is_unchanged_until_its_first_write() {
     bench.write("db", "1");
     File::open(bench.dir.join("db")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
     let dir = bench.download(bench.save(None).await.id).await.unwrap();
-    let mut files = LiveFiles::saved(&dir);
+    let files = LiveFiles::saved(&dir, Exclude::default(), &pool());
     let writer = writer(LONG, |_| Ok(()));
     assert!(!files.may_have_changed(true, &*writer) || !is_on_ext4_or_xfs(&dir));
     fs::write(dir.join("db"), "2").unwrap();
@@ -315,7 +371,7 @@ async fn a_directory_equals_its_save_only_if_nothing_differs() {
             File::open(path).unwrap().set_modified(time).unwrap();
         }
         assert_eq!(
-            bench.key.equals(id, &dir, &Progress::default()).await,
+            bench.key.equals(id, &dir, &Default::default(), &Progress::default()).await,
             Ok(number == 0),
             "change {number}"
         );
@@ -331,7 +387,7 @@ async fn a_save_reuses_the_blocks_of_an_uncommitted_one_which_stays_out_of_the_h
     bench.write("row", "1");
     let before = bench.store.stats().uploaded_bytes;
     let new = NewSave { donor: Some(donor.id), ..bench.next(Some(parent)) };
-    let save = bench.key.save(&bench.dir, new, &Progress::default()).await.unwrap();
+    let save = bench.save_as(new).await.unwrap();
     assert!(bench.store.stats().uploaded_bytes - before < BLOCK as u64);
     assert_eq!(bench.key.history(save.id, None, new.now_ms, new.keep_ms).await.unwrap(), [save, parent]);
     bench.key.collect(save.id, "cluster", 1, u64::MAX / 2, 0).await.unwrap();
@@ -344,8 +400,8 @@ async fn a_file_that_is_still_open_for_writing_is_found() {
     fs::create_dir(bench.dir.join("sub")).unwrap();
     bench.write("sub/log", "1");
     let writer = File::options().write(true).open(bench.dir.join("sub/log")).unwrap();
-    assert!(holdfast_files::has_writers(&bench.dir));
+    assert!(holdfast_files::has_writers(&bench.dir, &Default::default()));
     drop(writer);
     let _reader = File::open(bench.dir.join("sub/log")).unwrap();
-    assert!(!holdfast_files::has_writers(&bench.dir));
+    assert!(!holdfast_files::has_writers(&bench.dir, &Default::default()));
 }

@@ -56,7 +56,10 @@ async fn neither_a_save_nor_a_download_follows_a_link_in_place_of_the_directory(
     let link = bench.unused_path();
     symlink(&bench.dir, &link).unwrap();
     let progress = Progress::default();
-    assert!(matches!(bench.key.save(&link, bench.next(None), &progress).await, Err(FilesError::Disk(_))));
+    assert!(matches!(
+        bench.key.save(&link, &Default::default(), None, bench.next(None), &progress).await,
+        Err(FilesError::Disk(_))
+    ));
     assert!(matches!(bench.key.download(save.id, &link, &progress).await, Err(FilesError::Disk(_))));
 }
 
@@ -91,7 +94,7 @@ async fn only_new_blocks_are_uploaded() {
 
     let before = uploaded();
     let all = NewSave { reuses: false, ..bench.next(Some(second)) };
-    bench.key.save(&bench.dir, all, &Progress::default()).await.unwrap();
+    bench.save_as(all).await.unwrap();
     assert!(uploaded() - before > 20 * MIB);
 }
 
@@ -109,7 +112,7 @@ async fn a_download_needs_few_objects_after_many_small_saves() {
 }
 
 #[tokio::test]
-async fn a_save_does_not_need_an_object_of_which_it_uses_less_than_half() {
+async fn a_save_does_not_need_an_object_of_which_it_uses_little() {
     let bench = Bench::new().await;
     bench.write("a", noise(1, 2 * BLOCK));
     bench.write("twin", noise(1, 2 * BLOCK));
@@ -120,6 +123,20 @@ async fn a_save_does_not_need_an_object_of_which_it_uses_less_than_half() {
     fs::remove_file(&bench.objects()[0]).unwrap();
     bench.assert_restores(second).await;
     assert!(fs::metadata(&bench.objects()[0]).unwrap().len() < 3 * BLOCK as u64);
+}
+
+#[tokio::test]
+async fn saves_of_a_directory_that_never_changes_do_not_grow() {
+    let bench = Bench::new().await;
+    bench.write("a", noise(1, BLOCK));
+    let mut head = None;
+    let mut lengths = Vec::new();
+    for _ in 0..60 {
+        head = Some(bench.save(head).await);
+        // The summary begins with its uncompressed length.
+        lengths.push(fs::read(bench.objects().last().unwrap()).unwrap()[48..52].to_vec());
+    }
+    assert_eq!(lengths[30], lengths[59]);
 }
 
 #[tokio::test]
@@ -137,8 +154,9 @@ async fn every_missing_cut_or_changed_object_is_reported_as_damage() {
     assert_eq!(bench.objects().len(), 3);
     for object in bench.objects() {
         let good = fs::read(&object).unwrap();
-        let (last, rest) = good.split_last().unwrap();
-        for bad in [&[][..], rest, &[rest, &[!last]].concat()] {
+        // An object ends with pages, which a later save may not need.
+        let (front, back) = good.split_at(good.len() / 2);
+        for bad in [&[][..], front, &[front, &[!back[0]], &back[1..]].concat()] {
             fs::write(&object, bad).unwrap();
             assert_damaged(&format!("{object:?} with {} bytes", bad.len())).await;
         }

@@ -71,6 +71,7 @@ fn new_save(id: SaveId, kind: SaveKind, parent: Option<SaveId>) -> NewSave {
         donor: None,
         logged_head: None,
         reuses: true,
+        format: holdfast_types::files::SaveFormat::V2,
         now_ms: id.sequence,
         keep_ms: KEEP_MS_DEFAULT,
     }
@@ -88,7 +89,7 @@ fn content(blocks: &[u64]) -> Vec<u8> {
 async fn save_blocks(key: &KeyStore, new: NewSave, blocks: &[u64]) -> Result<Save, FilesError> {
     let dir = scratch();
     fs::write(dir.path().join("data"), content(blocks)).unwrap();
-    key.save(dir.path(), new, &Progress::default()).await
+    key.save(dir.path(), &Default::default(), None, new, &Progress::default()).await
 }
 
 /// Makes a chain of saves at these hours, each with one block that no other has.

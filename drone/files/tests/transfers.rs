@@ -32,7 +32,7 @@ async fn every_transfer_can_run_as_a_task_of_its_own() {
     let [a, b, c] = [(); 3].map(|()| bench.next(None));
     let task = tokio::spawn(async move {
         let progress = Progress::default();
-        key.save(&dir, a, &progress).await?;
+        key.save(&dir, &Default::default(), None, a, &progress).await?;
         key.copy(Some(a.id), b).await?;
         key.download(b.id, &to, &progress).await?;
         key.export(b.id, fs::File::create(&archive).unwrap(), &progress).await?;
@@ -83,7 +83,9 @@ async fn more_transfers_than_have_a_turn_all_finish_and_waiting_counts_as_progre
     let others = futures::future::join_all(
         (0..25).map(|_| async { bench.assert_restores(bench.save(None).await).await }),
     );
-    let (mut others, mut last) = (Box::pin(others), Box::pin(bench.key.save(&bench.dir, last, &progress)));
+    let exclude = Default::default();
+    let mut others = Box::pin(others);
+    let mut last = Box::pin(bench.key.save(&bench.dir, &exclude, None, last, &progress));
     assert!(futures::poll!(&mut others).is_pending() && futures::poll!(&mut last).is_pending());
     // The last one is not polled meanwhile, so these steps cannot be its own.
     let before = progress.steps();

@@ -87,6 +87,11 @@ impl Freezer {
         Ok(false)
     }
 
+    /// The inode numbers of the files that any process has mapped shared. It stops none.
+    pub(crate) fn mapped(&self) -> io::Result<BTreeSet<u64>> {
+        mapped_by(&self.members()?)
+    }
+
     /// Lets everything go on, for a caller who does not know what was stopped.
     pub(crate) fn thaw_all(&self) -> io::Result<()> {
         let signalled = if let Self::Cgroup(_) = self { Vec::new() } else { self.members()? };
@@ -155,16 +160,21 @@ impl Frozen<'_> {
         }
     }
 
-    /// The inode numbers of the files that any process has mapped shared. A read-only mapping may become writable without a trace.
+    /// As [`Freezer::mapped`].
     pub(crate) fn mapped(&self) -> io::Result<BTreeSet<u64>> {
-        let mut inodes = BTreeSet::new();
-        for &pid in &self.members {
-            if let Some((_, maps)) = mappings(pid)? {
-                inodes.extend(maps.lines().filter_map(shared_inode));
-            }
-        }
-        Ok(inodes)
+        mapped_by(&self.members)
     }
+}
+
+/// Read-only mappings count too, since one may become writable without a trace.
+fn mapped_by(members: &[i32]) -> io::Result<BTreeSet<u64>> {
+    let mut inodes = BTreeSet::new();
+    for &pid in members {
+        if let Some((_, maps)) = mappings(pid)? {
+            inodes.extend(maps.lines().filter_map(shared_inode));
+        }
+    }
+    Ok(inodes)
 }
 
 impl Drop for Frozen<'_> {

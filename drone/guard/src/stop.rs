@@ -31,7 +31,7 @@ pub const STOP_MAX: Duration = Duration::from_secs(2);
 const PATIENCE: Duration = Duration::from_millis(500);
 const SOCKET: &str = "stop.sock";
 
-/// Inode numbers; `None` if a process hides its mappings.
+/// Inode numbers; `None` if a process hides its mappings. Only drones of version 0.4 use them.
 type Mapped = Option<BTreeSet<u64>>;
 
 /// The guard's side. Connections wait until it serves them.
@@ -91,13 +91,14 @@ impl Stopper {
         self.0.get().is_none_or(|freezer| freezer.may_write_directly().unwrap_or(true))
     }
 
+    /// The inode numbers of the files that the backend has mapped shared, if they can be told. It blocks.
+    pub fn mapped(&self) -> Option<BTreeSet<u64>> {
+        self.0.get()?.mapped().ok()
+    }
+
     /// Runs `work` while the backend with this directory is stopped, and fails unless the stop has outlasted it. `work`
-    /// gets the time by which it must be done, and the inodes of the files that the backend has mapped, if they are known. It blocks.
-    pub fn while_stopped(
-        &self,
-        dir: &File,
-        work: impl FnOnce(Instant, Option<&BTreeSet<u64>>),
-    ) -> io::Result<()> {
+    /// gets the time by which it must be done. It blocks.
+    pub fn while_stopped(&self, dir: &File, work: impl FnOnce(Instant)) -> io::Result<()> {
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
         socket.set_write_timeout(Some(PATIENCE))?;
         socket.connect(&SockAddr::unix(path_in(dir, SOCKET))?)?;
@@ -107,8 +108,8 @@ impl Stopper {
         let until = Instant::now() + STOP_MAX;
         let exchange = || match receive::<Result<Mapped, String>>(&mut guard, STOP_MAX + PATIENCE)? {
             Err(problem) => Ok(Err(problem)),
-            Ok(mapped) => {
-                work(until, mapped.as_ref());
+            Ok(_) => {
+                work(until);
                 // After its timeout the guard has closed the connection, and its last line is still to be read.
                 let _ = guard.get_mut().write_all(&[1]);
                 let has_lasted: bool = receive(&mut guard, PATIENCE)?;

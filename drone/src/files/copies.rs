@@ -3,6 +3,7 @@
 //! ```text
 //!   DIR/files/copies/<hash>/key       whose copy it is; never changed
 //!   DIR/files/copies/<hash>/note      what it is good for; one sector that is overwritten, which works on a full disk
+//!   DIR/files/copies/<hash>/exclude   the patterns that its saves leave out, if the note says so
 //!   DIR/files/copies/<hash>/data/     the files, and all that a backend sees
 //!   DIR/files/incoming/<random>/      a copy that is being downloaded or deleted
 //!   DIR/files/unsaved/<hash>-<time>/  a copy that was set aside for the operator
@@ -233,12 +234,12 @@ fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
     fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect()
 }
 
-fn sync_dir(dir: &Path) -> io::Result<()> {
+pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
 /// Returns `None` if the file is at fault, and an error if this process is, which must not cost a key its copy.
-fn read_json<T: DeserializeOwned>(path: &Path, bytes_max: u64) -> io::Result<Option<T>> {
+pub(super) fn read_json<T: DeserializeOwned>(path: &Path, bytes_max: u64) -> io::Result<Option<T>> {
     match small_files::read(path, bytes_max) {
         Ok(Content::Bytes(bytes)) => Ok(serde_json::from_slice(&bytes).ok()),
         Ok(Content::None | Content::NoFile) => Ok(None),
@@ -264,6 +265,7 @@ mod tests {
             Note { data_id: random_id(), boot_id: "b".repeat(36), base: None, opened, is_synced: true };
         let mut note = CopyNote::new(facts, "ba-1");
         note.every_seconds = u32::MAX;
+        note.excludes = true;
         note
     }
 

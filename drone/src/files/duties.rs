@@ -154,14 +154,17 @@ async fn check_store(keeper: &FilesKeeper) -> Result<()> {
     keeper.health.check_owner(&Tenant::of(&log), Duration::MAX).await
 }
 
-/// Counts what was set aside, deletes what was discarded, and evicts copies while the disk is short.
+/// Announces a shortage of watches and what was set aside, deletes what was discarded, and evicts copies while the disk is short.
 async fn keep_tidying(keeper: Arc<FilesKeeper>) {
     let mut was_failing = false;
     loop {
         let this = Arc::clone(&keeper);
         let tidied = blocking(move || {
             let count = u32::try_from(this.copies.count_set_aside()?).unwrap_or(u32::MAX);
-            this.health.announce(|files| files.set_aside = count);
+            this.health.announce(|files| {
+                files.set_aside = count;
+                files.lacks_watches = this.inotify.is_short();
+            });
             this.copies.purge()
         });
         let result = tidied.await.and(keeper.make_room(0).await);

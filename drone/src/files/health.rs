@@ -6,6 +6,7 @@ use holdfast_api::backend::message;
 use holdfast_api::files_socket::{FilesQuery, FilesReply};
 use holdfast_api::{DroneCondition, FilesCondition};
 use holdfast_files::{FilesError, Owner, Progress, Store};
+use holdfast_types::files::SaveFormat;
 use parking_lot::Mutex;
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -38,7 +39,11 @@ pub(super) struct StoreHealth {
 impl StoreHealth {
     /// Announces the store in the drone's condition.
     pub(super) fn new(store: Store, data_id: String, condition: watch::Sender<DroneCondition>) -> Self {
-        let files = FilesCondition { store: store.url().to_owned(), ..FilesCondition::default() };
+        let files = FilesCondition {
+            store: store.url().to_owned(),
+            format: SaveFormat::V2,
+            ..FilesCondition::default()
+        };
         condition.send_modify(|condition| condition.files = Some(Box::new(files)));
         let (problem, confirmed, healing) = Default::default();
         Self { store, data_id, condition, problem, confirmed, healing }

@@ -12,7 +12,8 @@ use holdfast_api::drone::MessageFromDrone;
 use holdfast_api::files_record::{FilesChange, Generation, SaveId, SaveKind, Verdict};
 use holdfast_api::files_socket::{FilesFailure, FilesQuery, FilesReply, Numbered};
 use holdfast_api::{DroneCondition, KeyConfig};
-use holdfast_files::{KeyStore, NewSave};
+use holdfast_files::{KeyStore, NewSave, WatchPool};
+use holdfast_types::files::SaveFormat;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -49,6 +50,7 @@ pub struct FilesKeeper {
     pub(super) left_open: Mutex<HashMap<String, KeyConfig>>,
     /// How many tasks watch or end each backend that is not in [`KeyCopy::backends`].
     pub(super) watches: Mutex<HashMap<String, usize>>,
+    pub(super) inotify: WatchPool,
     pub(super) needs_sync: Notify,
     pub(super) needs_flush: AtomicBool,
     pub(super) save_permits: Semaphore,
@@ -88,6 +90,7 @@ impl FilesKeeper {
             loaded: CancellationToken::new(),
             left_open: Mutex::default(),
             watches: Mutex::default(),
+            inotify: WatchPool::from_kernel_limits(),
             needs_sync: Notify::new(),
             needs_flush: AtomicBool::new(false),
             save_permits: Semaphore::new(SAVES_MAX),
@@ -184,7 +187,17 @@ impl FilesKeeper {
         let id = copy.name_save(generation, parent, now_ms);
         let donor = copy.backlog.donor(parent);
         let keep_ms = self.settings.keep_ms;
-        NewSave { id, kind, parent, donor, logged_head: None, reuses: true, now_ms, keep_ms }
+        NewSave {
+            id,
+            kind,
+            parent,
+            donor,
+            logged_head: None,
+            reuses: true,
+            format: SaveFormat::V1,
+            now_ms,
+            keep_ms,
+        }
     }
 
     /// Evicts closed copies, the least recently used first, until so many more bytes leave the disk enough room.
@@ -230,6 +243,8 @@ impl FilesKeeper {
         metrics.register("files_download_failures", help, self.counters.download_failures.clone());
         let help = "Time for which backends were stopped to capture their files";
         metrics.register("files_stop_seconds", help, self.stop_seconds.clone());
+        let help = "Changes to files that only an audit or a final save has found, each of which is a bug";
+        metrics.register("files_missed_changes", help, ConstCounter::new(self.inotify.missed_changes()));
         let help = "Bytes sent to the store for files";
         metrics.register("files_uploaded_bytes", help, ConstCounter::new(store.uploaded_bytes));
         let help = "Bytes received from the store for files";

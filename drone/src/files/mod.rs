@@ -9,9 +9,11 @@
 //!
 //! To the agent, a backend is `loading` for a little longer, and obsolete if its files can never be saved.
 
+mod auditor;
 mod closer;
 mod copies;
 mod duties;
+mod exclusions;
 mod health;
 mod jobs;
 mod keeper;

@@ -1,6 +1,6 @@
 //! Carries out the effects of a running backend's [`Saver`]: it scans the copy, has the guard stop the backend, captures and uploads.
 
-use super::copies::DATA;
+use super::auditor::Auditor;
 use super::health::OWNER_AGE_MAX;
 use super::keeper::FilesKeeper;
 use super::overdue::reporting_overdue;
@@ -10,18 +10,28 @@ use crate::data_dir::BackendsDir;
 use holdfast_agent::files::{Failure, FilesEvent, Result, SavePlan, Saver, SaverEffect};
 use holdfast_api::files_record::{Save, SaveKind};
 use holdfast_api::files_socket::JobResult;
-use holdfast_files::{LiveFiles, NewSave, Progress, StoppedWork, Writers};
+use holdfast_files::{LiveFiles, NewSave, Progress, Writers};
 use holdfast_guard::Stopper;
 use holdfast_types::planted::{Bug, planted};
 use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::Histogram;
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep_until, timeout_at};
+
+/// The passes of idle keys begin together, since waking the drone's threads costs more than a scan.
+const GRID_MS: u128 = 500;
+
+/// The last point of the grid that is not after `due`.
+fn on_grid(due: Instant) -> Instant {
+    static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+    let past = due.saturating_duration_since(*ORIGIN).as_nanos() % (GRID_MS * 1_000_000);
+    due - Duration::from_nanos(past as u64)
+}
 
 /// Has the guard stop a backend.
 struct Stops {
@@ -36,9 +46,9 @@ struct Stops {
 }
 
 impl Writers for Stops {
-    fn while_stopped(&self, work: StoppedWork<'_>) -> io::Result<()> {
+    fn while_stopped(&self, work: &mut dyn FnMut(Instant)) -> io::Result<()> {
         if planted(Bug::CaptureWithoutStop) {
-            work(Instant::now() + holdfast_guard::STOP_MAX, Some(&BTreeSet::new()));
+            work(Instant::now() + holdfast_guard::STOP_MAX);
             return Ok(());
         }
         let dir = self.dirs.open_dir(&self.backend)?;
@@ -52,6 +62,10 @@ impl Writers for Stops {
     fn may_write_directly(&self) -> bool {
         self.has_stray_writer || self.stopper.may_write_directly()
     }
+
+    fn mapped(&self) -> Option<BTreeSet<u64>> {
+        self.stopper.mapped()
+    }
 }
 
 pub(super) struct SaverTask {
@@ -61,16 +75,21 @@ pub(super) struct SaverTask {
     queue: mpsc::UnboundedReceiver<oneshot::Sender<JobResult>>,
     /// The jobs of the present save pass.
     askers: Vec<oneshot::Sender<JobResult>>,
-    /// Absent unless the copy is known to have equalled the head.
-    files: Option<LiveFiles>,
+    files: LiveFiles,
+    auditor: Auditor,
 }
 
 impl SaverTask {
-    /// For the backend that the copy's note names, if that is open. `saved` is given if the copy equals the head.
-    pub(super) fn new(worker: CopyWorker, saved: Option<LiveFiles>, has_stray_writer: bool) -> Option<Self> {
+    /// For the backend that the copy's note names, if that is open. `is_saved` says that the copy equals the head.
+    pub(super) fn new(
+        worker: CopyWorker,
+        files: LiveFiles,
+        is_saved: bool,
+        has_stray_writer: bool,
+    ) -> Option<Self> {
         let slot = &worker.turn.slot;
         let note = slot.note()?;
-        let saver = Saver::new(slot.key.clone(), &slot.copy.lock(), saved.is_some(), Instant::now())?;
+        let saver = Saver::new(slot.key.clone(), &slot.copy.lock(), is_saved, Instant::now())?;
         let (sender, queue) = mpsc::unbounded_channel();
         slot.tasks.lock().saver = Some(SaverQueue { token: note.facts.opened?.token, askers: sender });
         let stops = Arc::new(Stops {
@@ -81,7 +100,16 @@ impl SaverTask {
             seconds: worker.keeper.stop_seconds.clone(),
             next_at: Mutex::new(Instant::now()),
         });
-        Some(Self { worker, saver, stops, queue, askers: Vec::new(), files: saved })
+        *slot.live.lock() = Some(files.clone());
+        Some(Self {
+            worker,
+            saver,
+            stops,
+            queue,
+            askers: Vec::new(),
+            files,
+            auditor: Auditor::new(Instant::now()),
+        })
     }
 
     /// Returns only if the backend's files can never be saved while it runs. It may be dropped at any time.
@@ -118,20 +146,25 @@ impl SaverTask {
         match effect {
             SaverEffect::Common(effect) => return self.worker.carry_out(effect).await,
             SaverEffect::AwaitJobs { not_before, due } => {
+                if let Some(slice) = self.auditor.take_slice(Instant::now()) {
+                    let files = self.files.clone();
+                    if turn.on_disk(move |_| Ok(files.audit(slice))).await? {
+                        self.auditor.rest(Instant::now());
+                    }
+                }
                 let not_before = not_before.max(*self.stops.next_at.lock());
                 if not_before > Instant::now() {
                     sleep_until(not_before.into()).await;
                 }
-                let _ = timeout_at(due.into(), self.queue.recv_many(&mut self.askers, usize::MAX)).await;
+                let _ =
+                    timeout_at(on_grid(due).into(), self.queue.recv_many(&mut self.askers, usize::MAX)).await;
                 return Ok(FilesEvent::Answer(!self.askers.is_empty()));
             }
             SaverEffect::Scan { is_exact } => {
-                let mut files =
-                    self.files.take().unwrap_or_else(|| LiveFiles::unsaved(&turn.slot.dir.join(DATA)));
+                let files = self.files.clone();
                 let stops = Arc::clone(&self.stops);
-                let (has_changed, files) =
-                    turn.on_disk(move |_| Ok((files.may_have_changed(is_exact, &*stops), files))).await?;
-                self.files = Some(files);
+                let has_changed =
+                    turn.on_disk(move |_| Ok(files.may_have_changed(is_exact, &*stops))).await?;
                 return Ok(FilesEvent::Answer(has_changed));
             }
             SaverEffect::Flush => {
@@ -141,7 +174,7 @@ impl SaverTask {
             SaverEffect::JoinEarlierUpload => turn.slot.join_earlier_upload().await,
             SaverEffect::Upload(plan) => return Ok(FilesEvent::Save(self.upload(plan).await?)),
             SaverEffect::ForgetCapture => {
-                self.files = None;
+                self.files.require_save();
                 keeper.counters.save_failures.inc();
             }
             SaverEffect::Respond(result) => {
@@ -153,22 +186,20 @@ impl SaverTask {
 
     async fn upload(
         &mut self,
-        SavePlan { tenant, generation, parent, reuses }: SavePlan,
+        SavePlan { tenant, generation, parent, reuses, format }: SavePlan,
     ) -> Result<Option<Save>> {
         let CopyWorker { keeper, turn: Turn { slot, .. } } = &self.worker;
-        let files = self.files.take().ok_or(Failure::Changed)?;
         // While the store fails, a pass costs a probe instead of a stop.
         keeper.health.heal(&tenant).await?;
         // Another file system may have been mounted in a directory's place, which is cheap to find out.
         let age_max =
             if keeper.settings.store.url().starts_with("file:") { Duration::ZERO } else { OWNER_AGE_MAX };
         keeper.health.check_owner(&tenant, age_max).await?;
-        let new = NewSave { reuses, ..keeper.new_save(slot, generation, SaveKind::Running, parent) };
-        let save = save_live(Arc::clone(keeper), Arc::clone(slot), files, new, Arc::clone(&self.stops));
+        let new = NewSave { reuses, format, ..keeper.new_save(slot, generation, SaveKind::Running, parent) };
+        let save =
+            save_live(Arc::clone(keeper), Arc::clone(slot), self.files.clone(), new, Arc::clone(&self.stops));
         *slot.upload.lock().await = Some(LiveUpload::new(keeper.tasks.spawn(save)));
-        let (save, files) = slot.join_upload().await.ok_or(Failure::Changed)??;
-        self.files = Some(files);
-        Ok(save)
+        slot.join_upload().await.ok_or(Failure::Changed)?
     }
 }
 
@@ -179,12 +210,12 @@ async fn save_live(
     files: LiveFiles,
     new: NewSave,
     stops: Arc<Stops>,
-) -> Result<(Option<Save>, LiveFiles)> {
+) -> Result<Option<Save>> {
     let store = keeper.store_of(&slot.key);
     let progress = Progress::default();
-    let (save, files) = keeper.health.transfer(&progress, files.save(&store, new, stops, &progress)).await?;
+    let save = keeper.health.transfer(&progress, files.save(&store, new, stops, &progress)).await?;
     if let Some(save) = save {
         slot.copy.lock().backlog.uploaded = Some((save.id, new.parent));
     }
-    Ok((save, files))
+    Ok(save)
 }

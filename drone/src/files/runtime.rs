@@ -2,6 +2,7 @@
 
 use super::closer::{close, let_save_catch_up};
 use super::copies::DATA;
+use super::exclusions;
 use super::keeper::FilesKeeper;
 use super::running::SaverTask;
 use super::slot::KeySlot;
@@ -11,10 +12,10 @@ use crate::output_reader::Output;
 use crate::runtime::watcher::{acknowledge_renewals, end_desired, tell};
 use crate::runtime::{BackendSpec, FilesDir, Runtime};
 use futures::future::BoxFuture;
-use holdfast_agent::files::{CopyStart, Failure, Prepared, Result};
+use holdfast_agent::files::{Borrower, CopyStart, Failure, Prepared, Result};
 use holdfast_agent::{Desired, DroneClock, Left, Observation};
 use holdfast_api::alarms::rfc3339;
-use holdfast_files::LiveFiles;
+use holdfast_files::{Exclude, LiveFiles};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, watch};
@@ -44,7 +45,15 @@ impl BackendWatch {
         let key = self.keeper.left_open.lock().get(&self.backend).cloned()?;
         let worker = CopyWorker::new(&self.keeper, &self.keeper.slot(&key)).await;
         worker.turn.slot.note().filter(|note| note.backend == self.backend)?;
-        SaverTask::new(worker, None, false)
+        let exclude = worker.turn.on_disk(exclusions::read).await.unwrap_or_else(|e| {
+            warn!(
+                backend = self.backend,
+                "its saves leave nothing out, since its `exclude` cannot be read: {e}"
+            );
+            Exclude::default()
+        });
+        let files = LiveFiles::unsaved(&worker.turn.slot.dir.join(DATA), exclude, &self.keeper.inotify);
+        SaverTask::new(worker, files, false, false)
     }
 
     fn end(mut self, is_gone: bool) {
@@ -158,8 +167,13 @@ async fn prepare(
 ) -> Result<(FilesDir, Option<SaverTask>)> {
     keeper.loaded.cancelled().await;
     let worker = CopyWorker::new(keeper, slot).await;
-    let every_seconds = spec.files_config.clone().unwrap_or_default().every_seconds;
-    let mut start = CopyStart::new(spec.id.clone(), spec.token, every_seconds, ttl);
+    let config = spec.files_config.clone().unwrap_or_default();
+    let exclude = Exclude::new(&config.exclude)?;
+    let excludes = !config.exclude.is_empty();
+    // Its last save may have files that the patterns now leave out.
+    let begins_to_exclude = excludes && slot.note().is_some_and(|note| !note.excludes);
+    let borrower = Borrower { backend: spec.id.clone(), every_seconds: config.every_seconds, excludes };
+    let mut start = CopyStart::new(borrower, spec.token, ttl);
     let Prepared { has_lost_home, as_of_ms, is_saved, has_stray_writer, .. } =
         worker.run(|copy, outcome, now| start.step(copy, outcome, now)).await?;
     let as_of = as_of_ms.map(whole_second);
@@ -170,10 +184,16 @@ async fn prepare(
             "the key's home was lost: going on from its files of {as_of}"
         );
     }
-    let list = move |slot: &KeySlot| Ok(is_saved.then(|| LiveFiles::saved(&slot.dir.join(DATA))));
-    let saved = worker.turn.on_disk(list).await?;
+    let pool = keeper.inotify.clone();
+    let track = move |slot: &KeySlot| {
+        slot.forget_live();
+        let is_saved = !exclusions::replace(&slot.dir, &config.exclude)? && !begins_to_exclude && is_saved;
+        let track = if is_saved { LiveFiles::saved } else { LiveFiles::unsaved };
+        Ok((track(&slot.dir.join(DATA), exclude, &pool), is_saved))
+    };
+    let (files, is_saved) = worker.turn.on_disk(track).await?;
     let dir = FilesDir { path: slot.dir.join(DATA), as_of, _turn: worker.turn.guard.clone() };
-    Ok((dir, SaverTask::new(worker, saved, has_stray_writer)))
+    Ok((dir, SaverTask::new(worker, files, is_saved, has_stray_writer)))
 }
 
 fn whole_second(unix_ms: u64) -> String {

@@ -28,7 +28,7 @@ pub(super) async fn blocking<T: Send + 'static>(
 }
 
 /// A task that captures and uploads a running backend's files. It needs no turn: a capture verifies whatever it reads after its stop.
-pub(super) type LiveUpload = AbortOnDropHandle<Result<(Option<Save>, LiveFiles)>>;
+pub(super) type LiveUpload = AbortOnDropHandle<Result<Option<Save>>>;
 
 /// The way to the saver of the backend with this token. The permits of jobs bound it.
 pub(super) struct SaverQueue {
@@ -55,6 +55,8 @@ pub(super) struct KeySlot {
     pub(super) asked: Notify,
     /// Only the holder of the turn locks it.
     pub(super) upload: tokio::sync::Mutex<Option<LiveUpload>>,
+    /// What the saves of the last backend know, until the final save has checked it. Dropping it blocks.
+    pub(super) live: Mutex<Option<LiveFiles>>,
     copies: Arc<Copies>,
     turn: Arc<tokio::sync::Mutex<()>>,
     /// Held while the copy is moved or its note is read or written, because a sync is noted without a turn.
@@ -88,6 +90,7 @@ impl KeySlot {
             copy: Mutex::new(KeyCopy::new(boot)),
             asked: Notify::new(),
             upload: Default::default(),
+            live: Mutex::default(),
             copies,
             turn: Arc::default(),
             writing: Mutex::default(),
@@ -103,7 +106,7 @@ impl KeySlot {
     }
 
     /// Waits for the key's upload. Returns `None` if there is none. The upload continues if this is cancelled.
-    pub(super) async fn join_upload(&self) -> Option<Result<(Option<Save>, LiveFiles)>> {
+    pub(super) async fn join_upload(&self) -> Option<Result<Option<Save>>> {
         let mut upload = self.upload.lock().await;
         let joined = upload.as_mut()?.await;
         *upload = None;
@@ -139,8 +142,15 @@ impl KeySlot {
         Ok(())
     }
 
+    /// It blocks.
+    pub(super) fn forget_live(&self) {
+        let live = self.live.lock().take();
+        drop(live);
+    }
+
     /// Deletes the copy, or sets it aside. It blocks, and needs the turn.
     pub(super) fn give_up(&self, is_unsaved: bool) -> io::Result<()> {
+        self.forget_live();
         let _writing = self.writing.lock();
         if is_unsaved {
             self.copies.set_aside(&self.dir, Some(&self.key), "the key cannot go on from them")?;

@@ -1,6 +1,7 @@
 //! Carries out the effects of the operations on one key's copy.
 
 use super::copies::DATA;
+use super::exclusions;
 use super::health::OWNER_AGE_MAX;
 use super::keeper::FilesKeeper;
 use super::overdue::reporting_overdue;
@@ -150,7 +151,7 @@ impl CopyWorker {
             return Ok(());
         }
         let check = |slot: &KeySlot| {
-            let is_found = holdfast_files::has_writers(&slot.dir.join(DATA));
+            let is_found = holdfast_files::has_writers(&slot.dir.join(DATA), &exclusions::read(slot)?);
             slot.copy.lock().note_stray_writer(is_found);
             Ok(())
         };
@@ -164,7 +165,8 @@ impl CopyWorker {
         };
         let store = self.keeper.store_of(&self.turn.slot.key);
         let progress = Progress::default();
-        self.keeper.health.transfer(&progress, store.equals(save, &dir, &progress)).await
+        let exclude = self.turn.on_disk(exclusions::read).await?;
+        self.keeper.health.transfer(&progress, store.equals(save, &dir, &exclude, &progress)).await
     }
 
     async fn fetch(&self, tenant: &Tenant, head: Option<Save>, note: &CopyNote) -> Result<()> {
@@ -214,7 +216,10 @@ impl CopyWorker {
         Ok(turn.on_disk(install).await?)
     }
 
-    async fn upload_final(&self, SavePlan { tenant, generation, parent, reuses }: SavePlan) -> Result<Save> {
+    async fn upload_final(
+        &self,
+        SavePlan { tenant, generation, parent, reuses, format }: SavePlan,
+    ) -> Result<Save> {
         let Self { keeper, turn: Turn { slot, .. } } = self;
         slot.join_earlier_upload().await;
         // While the store fails, an attempt costs a probe instead of reading the whole directory.
@@ -224,9 +229,14 @@ impl CopyWorker {
         keeper.health.usable()?;
         keeper.health.check_owner(&tenant, OWNER_AGE_MAX).await?;
         self.check_stray_writers().await?;
-        let new = NewSave { reuses, ..keeper.new_save(slot, generation, SaveKind::End, parent) };
+        let new = NewSave { reuses, format, ..keeper.new_save(slot, generation, SaveKind::End, parent) };
         let store = keeper.store_of(&slot.key);
         let progress = Progress::default();
-        keeper.health.transfer(&progress, store.save(&slot.dir.join(DATA), new, &progress)).await
+        let exclude = self.turn.on_disk(exclusions::read).await?;
+        let live = slot.live.lock().take();
+        keeper
+            .health
+            .transfer(&progress, store.save(&slot.dir.join(DATA), &exclude, live, new, &progress))
+            .await
     }
 }

@@ -6,7 +6,9 @@ use super::effect::{FilesEffect, FilesEvent, Logged, NextEffects, SavePlan, Tena
 use super::failure::{Failure, Result};
 use super::review::Review;
 use holdfast_types::files::SaveProblemKind::{Failing, Pending, TooLarge};
-use holdfast_types::files::{CopyVerdict, FilesChange, FilesError, FilesRecord, Save, SaveProblemKind};
+use holdfast_types::files::{
+    CopyVerdict, FilesChange, FilesError, FilesRecord, Save, SaveFormat, SaveProblemKind,
+};
 use std::ops::ControlFlow::{Break, Continue};
 use std::time::Instant;
 
@@ -259,6 +261,7 @@ fn plan_without_controller(copy: &KeyCopy) -> Option<SavePlan> {
         // The note's base may be so far behind the head that its objects are being deleted.
         parent: facts.base.max(copy.last_committed),
         reuses: copy.last_committed >= facts.base,
+        format: SaveFormat::V1,
     })
 }
 

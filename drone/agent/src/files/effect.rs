@@ -3,7 +3,9 @@
 use super::failure::{Failure, Result};
 use super::note::{CopyNote, NoteUpdate};
 use holdfast_api::files_socket::{FilesReply, KeyFiles};
-use holdfast_types::files::{FilesChange, FilesRecord, Generation, Save, SaveId, SaveProblemKind};
+use holdfast_types::files::{
+    FilesChange, FilesRecord, Generation, Save, SaveFormat, SaveId, SaveProblemKind,
+};
 use std::ops::ControlFlow;
 use std::time::Duration;
 
@@ -109,6 +111,8 @@ pub struct SavePlan {
     pub parent: Option<SaveId>,
     /// Whether it may refer to the blocks of its parent.
     pub reuses: bool,
+    /// The child of a save of format 2 has that format anyway.
+    pub format: SaveFormat,
 }
 
 /// What the log says of one key.
@@ -150,9 +154,9 @@ impl Logged {
 
     /// A save on top of the record's head.
     pub(super) fn plan(&self) -> SavePlan {
-        let FilesRecord { generation, is_damaged, .. } = self.record;
+        let FilesRecord { generation, is_damaged, format, .. } = self.record;
         let tenant = Tenant { epoch: generation.epoch, ..Tenant::of(&self.log) };
-        SavePlan { tenant, generation, parent: self.record.head_id(), reuses: !is_damaged }
+        SavePlan { tenant, generation, parent: self.record.head_id(), reuses: !is_damaged, format }
     }
 
     /// The store is asked for the save to build on only if the record is not current.

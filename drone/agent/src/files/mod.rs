@@ -45,6 +45,6 @@ pub use close::CopyClose;
 pub use copy::KeyCopy;
 pub use effect::{FilesEffect, FilesEvent, Logged, NextEffects, SavePlan, Tenant};
 pub use failure::{Failure, Result, Retry};
-pub use note::{CopyNote, NoteUpdate};
+pub use note::{Borrower, CopyNote, NoteUpdate};
 pub use saver::{Saver, SaverEffect};
 pub use start::{CopyStart, Prepared};

@@ -16,11 +16,22 @@ pub struct CopyNote {
     /// How often that backend is saved, for a drone that adopts it.
     #[serde(default)]
     pub every_seconds: u32,
+    /// That backend has patterns of `exclude`, which are stored beside the note. Version 0.4 ignores them, and drops this field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub excludes: bool,
     #[serde(default)]
     version: u32,
     /// Nothing has written to the copy since this moment, so a sync that begins later makes all of it durable.
     #[serde(skip)]
     pub unsynced_since: Option<Instant>,
+}
+
+/// What the note says of the backend that gets the copy.
+#[derive(Debug, Clone)]
+pub struct Borrower {
+    pub backend: String,
+    pub every_seconds: u32,
+    pub excludes: bool,
 }
 
 /// A change of a usable copy's note. It is not a whole note, because a sync may be noted at the same time.
@@ -29,8 +40,8 @@ pub struct NoteUpdate {
     pub(super) base: Option<SaveId>,
     pub(super) opened: Option<Generation>,
     pub(super) boot_id: String,
-    /// The backend that is about to get the copy, and its `every_seconds`.
-    pub(super) lent_to: Option<(String, u32)>,
+    /// The backend that is about to get the copy.
+    pub(super) lent_to: Option<Borrower>,
     /// The copy has come through a reboot, and equals its base.
     pub is_verified: bool,
 }
@@ -38,7 +49,14 @@ pub struct NoteUpdate {
 impl CopyNote {
     pub fn new(facts: Note, backend: &str) -> Self {
         let backend = backend.to_owned();
-        Self { facts, backend, every_seconds: 0, version: NOTE_VERSION, unsynced_since: None }
+        Self {
+            facts,
+            backend,
+            every_seconds: 0,
+            excludes: false,
+            version: NOTE_VERSION,
+            unsynced_since: None,
+        }
     }
 
     /// Converts a note that an earlier version has written.
@@ -56,9 +74,10 @@ impl CopyNote {
         self.facts = Note { base, opened, boot_id, ..self.facts.clone() };
         self.facts.is_synced |= is_verified;
         // A backend ends all trust in earlier syncs.
-        if let Some((backend, every_seconds)) = lent_to {
+        if let Some(Borrower { backend, every_seconds, excludes }) = lent_to {
             self.backend = backend;
             self.every_seconds = every_seconds;
+            self.excludes = excludes;
             self.facts.is_synced = false;
             self.unsynced_since = None;
         }

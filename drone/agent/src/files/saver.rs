@@ -46,7 +46,7 @@ pub enum SaverEffect {
     JoinEarlierUpload,
     /// Captures the copy and uploads it. Yields the `Save`, or none if the capture equals the last one.
     Upload(SavePlan),
-    /// Counts a failed save, and makes the next scan and capture find changes.
+    /// Counts a failed save, and makes the next pass write one.
     ForgetCapture,
     /// Ends the jobs of the pass.
     Respond(JobResult),

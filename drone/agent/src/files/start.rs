@@ -3,7 +3,7 @@
 use super::copy::{FinalSave, KeyCopy};
 use super::effect::{FilesEffect, FilesEvent, Logged, NextEffects, Tenant};
 use super::failure::{Failure, Result, Retry};
-use super::note::{CopyNote, NoteUpdate};
+use super::note::{Borrower, CopyNote, NoteUpdate};
 use super::review::Review;
 use holdfast_types::files::{
     CopyVerdict, FilesChange, Generation, Note, Save, SaveId, SaveKind, SaveProblemKind, Verdict,
@@ -72,19 +72,18 @@ impl StartPhase {
 
 /// Prepares the copy for a backend that holds the key. After its success the caller calls [`KeyCopy::lend`], and starts the program.
 pub struct CopyStart {
-    backend: String,
+    borrower: Borrower,
     token: u64,
-    every_seconds: u32,
     patience: Duration,
     retry: Retry,
     phase: StartPhase,
 }
 
 impl CopyStart {
-    pub fn new(backend: String, token: u64, every_seconds: u32, ttl: Duration) -> Self {
+    pub fn new(borrower: Borrower, token: u64, ttl: Duration) -> Self {
         let patience = PATIENCE_MIN.max(ttl.saturating_mul(PATIENCE_TTLS));
         let retry = Retry::new(patience);
-        Self { backend, token, every_seconds, patience, retry, phase: StartPhase::Refresh }
+        Self { borrower, token, patience, retry, phase: StartPhase::Refresh }
     }
 
     pub fn step(
@@ -193,7 +192,7 @@ impl CopyStart {
                 opened: None,
                 is_synced: review.content().is_none(),
             };
-            let note = Box::new(CopyNote::new(facts, &self.backend));
+            let note = Box::new(CopyNote::new(facts, &self.borrower.backend));
             effects.push(FilesEffect::Download(Tenant::of(&logged.log), review.head, note));
         }
         if continues {
@@ -222,7 +221,7 @@ impl CopyStart {
             is_saved,
             has_stray_writer,
         };
-        let lent_to = Some((self.backend.clone(), self.every_seconds));
+        let lent_to = Some(self.borrower.clone());
         let update = NoteUpdate { lent_to, ..copy.note_update(prepared.head, Some(prepared.generation)) };
         let mut effects = if is_saved { vec![] } else { vec![FilesEffect::CountSetback] };
         effects.push(FilesEffect::WriteNote(update));

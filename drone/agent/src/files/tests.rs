@@ -28,7 +28,11 @@ impl Bench {
 
     fn running() -> Self {
         let mut bench = Self::new();
-        let mut start = CopyStart::new("ba-1".into(), TOKEN, 10, Duration::ZERO);
+        let mut start = CopyStart::new(
+            Borrower { backend: "ba-1".into(), every_seconds: 10, excludes: false },
+            TOKEN,
+            Duration::ZERO,
+        );
         bench.run(|copy, outcome, now| start.step(copy, outcome, now));
         bench.copy.lend();
         bench
@@ -172,7 +176,10 @@ fn no_sync_covers_a_copy_that_a_backend_has_got_since_or_one_of_an_earlier_boot(
     copy.await_sync(now);
     assert!(is_covered(&mut copy));
     for _ in 0..2 {
-        let update = NoteUpdate { lent_to: Some(("ba-2".into(), 1)), ..copy.note_update(None, None) };
+        let update = NoteUpdate {
+            lent_to: Some(Borrower { backend: "ba-2".into(), every_seconds: 1, excludes: false }),
+            ..copy.note_update(None, None)
+        };
         copy.note.as_mut().unwrap().update(update);
         assert!(!copy.note.as_ref().unwrap().facts.is_synced && !is_covered(&mut copy));
         copy.await_sync(now);

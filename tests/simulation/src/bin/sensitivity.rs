@@ -12,12 +12,23 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Bugs that the simulation does not reach. `tests/planted/run.sh` runs the tests that notice the first four, and the torture finds
 /// the fifth.
-const FOUND_ELSEWHERE: [Bug; 5] = [
+const FOUND_ELSEWHERE: [Bug; 16] = [
     Bug::UnknownOutageIsShort,
     Bug::PlaneSpawnResentUnrecorded,
     Bug::StartIgnoresNamespaces,
     Bug::RevocationIgnoresIssuer,
     Bug::CaptureWithoutStop,
+    Bug::TunnelDoesNotWait,
+    Bug::OpenIsNoEvent,
+    Bug::WatchWithoutLease,
+    Bug::TrustWithoutWriteback,
+    Bug::TrustFreshStamp,
+    Bug::TrustDuringDirectIo,
+    Bug::StampWithoutCtime,
+    Bug::OverflowIsIgnored,
+    Bug::FailedWatchCounts,
+    Bug::NoDrainInStop,
+    Bug::RenameKeepsExclusions,
 ];
 
 /// Says which planted bugs the simulation finds.

@@ -6,7 +6,7 @@ use super::text::described;
 use crate::common::format::key;
 use crate::common::{CliError, Out, interrupt, progress};
 use holdfast_api::files::{FilesCommit, FilesImport, FilesInfo, FilesRequest, Save, SaveId, SaveKind};
-use holdfast_api::files_record::Generation;
+use holdfast_api::files_record::{Generation, SaveFormat};
 use holdfast_api::lock::HeldLock;
 use holdfast_api::time::WallTime;
 use holdfast_client::{Client, Lease};
@@ -107,6 +107,7 @@ async fn upload(
         reuses: false,
         now_ms,
         keep_ms: u64::MAX,
+        format: SaveFormat::V1,
     };
     let total = archive.metadata().ok().filter(|about| about.is_file()).map(|about| about.len());
     let progress = Progress::default();

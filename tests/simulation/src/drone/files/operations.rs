@@ -7,7 +7,7 @@ use crate::runtime::SimRuntime;
 use crate::world::World;
 use holdfast_agent::Observation;
 use holdfast_agent::files::{
-    CopyClose, CopyStart, FilesEvent, KeyCopy, NextEffects, Prepared, Result, Saver, SaverEffect,
+    Borrower, CopyClose, CopyStart, FilesEvent, KeyCopy, NextEffects, Prepared, Result, Saver, SaverEffect,
 };
 use holdfast_api::files_record::SaveKind;
 use openraft::async_runtime::AsyncRuntime;
@@ -25,7 +25,11 @@ impl KeyTask {
     /// `spawn` has the name and the token of the backend which is to start.
     pub async fn run(self, spawn: Option<(String, u64)>) {
         if let Some((backend, token)) = spawn {
-            let start = CopyStart::new(backend, token, EVERY_SECONDS, Duration::ZERO);
+            let start = CopyStart::new(
+                Borrower { backend, every_seconds: EVERY_SECONDS, excludes: false },
+                token,
+                Duration::ZERO,
+            );
             let prepared = self.operate(start, CopyStart::step).await;
             if let Some(is_saved) = self.act(move |world| self.start_backend(world, token, prepared)).await {
                 self.keep_saving(is_saved).await;

@@ -1,0 +1,141 @@
+//! The unit that objects are made of: a part of a file, or a page of a listing. This module does no IO.
+
+use crate::store::ObjectName;
+use bincode::{Decode, Encode};
+use holdfast_types::files::SaveId;
+use std::borrow::Cow;
+use std::ops::Range;
+
+/// Files are read in blocks, and no chunk of a file reaches from one into the next.
+pub(crate) const BLOCK_BYTES: usize = 64 << 10;
+/// A block that changes often is stored in pieces of this size.
+pub(crate) const PIECE_BYTES: usize = 4 << 10;
+/// The most bytes of chunks in one object.
+pub(crate) const PACK_BYTES: usize = 4 << 20;
+/// The fastest level that still codes entropy.
+pub(crate) const ZSTD_LEVEL: i32 = 1;
+
+pub(crate) static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+
+pub(crate) fn is_zeros(data: &[u8]) -> bool {
+    data == &ZEROS[..data.len()]
+}
+
+/// The first half of a BLAKE3 hash. Keys share nothing, so whoever spends 2^64 steps on a collision can only confuse two chunks
+/// that they wrote themselves.
+pub(crate) type Hash = [u8; 16];
+
+pub(crate) fn hash(data: &[u8]) -> Hash {
+    let hash = blake3::hash(data);
+    std::array::from_fn(|at| hash.as_bytes()[at])
+}
+
+/// An object that holds chunks.
+#[derive(Debug, Clone, Copy, Encode, Decode)]
+pub(crate) struct Object {
+    pub save: SaveId,
+    pub part: u32,
+    /// Where its chunks begin, which is 0 in a pack.
+    pub start: u32,
+    /// The length of its chunks together. They reach to its end.
+    pub len: u32,
+}
+
+impl Object {
+    pub fn name(&self) -> ObjectName {
+        ObjectName { save: self.save, part: self.part }
+    }
+
+    pub fn size(&self) -> u64 {
+        u64::from(self.start) + u64::from(self.len)
+    }
+}
+
+/// The objects of a save. Chunks refer to them by position.
+pub(crate) type Slots = [Option<Object>];
+
+/// Where some content is stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub(crate) struct Chunk {
+    pub hash: Hash,
+    pub len: u32,
+    pub slot: u32,
+    /// Counted from the object's first chunk.
+    pub offset: u32,
+    /// Less than `len` if it is compressed.
+    pub stored_len: u32,
+}
+
+impl Chunk {
+    pub fn location(&self) -> (u32, u32) {
+        (self.slot, self.offset)
+    }
+
+    /// Checks a chunk that was read from the store. All who use one rely on this.
+    pub fn is_valid(&self, slots: &Slots, len_max: usize) -> bool {
+        let end = u64::from(self.offset) + u64::from(self.stored_len);
+        (1..=self.len).contains(&self.stored_len)
+            && self.len as usize <= len_max
+            && matches!(slots.get(self.slot as usize), Some(Some(object)) if end <= object.len.into())
+    }
+
+    /// Returns the content, or `None` if the stored bytes do not yield it.
+    pub fn unpack<'a>(&self, stored: &'a [u8]) -> Option<Cow<'a, [u8]>> {
+        let data = if self.stored_len == self.len {
+            Cow::Borrowed(stored)
+        } else {
+            Cow::Owned(zstd::bulk::decompress(stored, self.len as usize).ok()?)
+        };
+        (data.len() == self.len as usize && hash(&data) == self.hash).then_some(data)
+    }
+}
+
+/// A chunk at its position in a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub(crate) struct Extent {
+    pub position: u64,
+    pub chunk: Chunk,
+}
+
+impl Extent {
+    pub fn end(&self) -> u64 {
+        self.position.saturating_add(self.chunk.len.into())
+    }
+
+    /// Checks an extent that was read from the store, for a file of this size.
+    pub fn is_valid(&self, slots: &Slots, size: u64) -> bool {
+        let room = BLOCK_BYTES - (self.position % BLOCK_BYTES as u64) as usize;
+        self.position.is_multiple_of(PIECE_BYTES as u64)
+            && self.end() <= size
+            && self.chunk.is_valid(slots, room)
+    }
+}
+
+/// Chunks of one object that one request reads.
+pub(crate) struct Span {
+    /// Positions in the list that the span was made from.
+    pub chunks: Range<usize>,
+    pub object: Object,
+    /// Where the chunks are in the object, with the gaps between them.
+    pub bytes: Range<usize>,
+}
+
+/// Groups valid chunks that are sorted by location into spans of at most `bytes_max`.
+pub(crate) fn spans(chunks: impl IntoIterator<Item = Chunk>, slots: &Slots, bytes_max: usize) -> Vec<Span> {
+    let mut spans = Vec::<Span>::new();
+    let mut last_slot = None;
+    for (at, chunk) in chunks.into_iter().enumerate() {
+        let Some(object) = slots[chunk.slot as usize] else { continue };
+        let start = object.start as usize + chunk.offset as usize;
+        let end = start + chunk.stored_len as usize;
+        match spans.last_mut() {
+            Some(span) if last_slot == Some(chunk.slot) && end - span.bytes.start <= bytes_max => {
+                span.chunks.end = at + 1;
+                span.bytes.end = end.max(span.bytes.end);
+            }
+            _ => spans.push(Span { chunks: at..at + 1, object, bytes: start..end }),
+        }
+        last_slot = Some(chunk.slot);
+    }
+    spans
+}

@@ -1,0 +1,135 @@
+//! Turns a catalog into the content of a manifest, after moving chunks out of the objects that the save should let go. It blocks.
+
+use crate::budget::cancelled;
+use crate::catalog::{Catalog, Inventory, ROOT_ID, SavedId, build_tree};
+use crate::chunk::{Chunk, Extent, Object, hash, spans};
+use crate::disk::{DIRECTORY, open_file, open_in, open_root};
+use crate::error::{FilesError, Result};
+use crate::fetch::COPIED_SPAN_BYTES_MAX;
+use crate::format1;
+use crate::manifest::{NewListing, NewSave};
+use crate::packer::{Pack, Packer};
+use crate::store::KeyStore;
+use crate::tree::{DEPTH_MAX, Tree};
+use futures::executor::block_on;
+use holdfast_types::files::{SaveFormat, SaveKind};
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use tokio_util::task::AbortOnDropHandle;
+
+/// What a manifest holds besides its key and its saves.
+pub(crate) struct Content {
+    pub listing: NewListing,
+    pub tail: Option<Pack>,
+    /// The slot that stands for the manifest in the inventory, if it has a tail.
+    pub tail_slot: Option<u32>,
+    pub bytes: u64,
+    pub files: u64,
+}
+
+/// `dir` has the catalog's files, or had them a moment ago.
+pub(crate) fn finish(
+    key: &KeyStore,
+    new: &NewSave,
+    dir: &Path,
+    catalog: &mut Catalog,
+    packer: &mut Packer,
+) -> Result<Content> {
+    let page_bytes = catalog.changed_bytes()?;
+    let unsent = if catalog.format == SaveFormat::V2 { page_bytes } else { 0 };
+    if catalog.inventory.choose_leaving(new.id, unsent, new.kind == SaveKind::Running) {
+        move_chunks(key, dir, catalog, packer)?;
+    }
+    if catalog.format == SaveFormat::V1 {
+        let tree = build_tree(catalog)?
+            .map_err(|why| FilesError::Invalid(format!("cannot list the files: {why}")))?;
+        catalog.inventory.sweep();
+        return finish_tree(tree, &catalog.inventory, packer);
+    }
+    let index = catalog.write_pages(|inventory, page| packer.store(inventory, hash(page), page))?;
+    catalog.inventory.sweep();
+    let mut slots = catalog.inventory.objects();
+    let (tail, tail_slot) = packer.take_pack().unzip();
+    let free_slot = || slots.iter().position(Option::is_none).unwrap_or(slots.len());
+    let slot = tail_slot.map_or_else(free_slot, |slot| slot as usize);
+    slots.resize(slots.len().max(slot + 1), None);
+    slots[slot] = None;
+    while slots.len() > slot + 1 && slots.pop_if(|slot| slot.is_none()).is_some() {}
+    let listing = NewListing::Paged { slots, tail_slot: slot as u32, index };
+    Ok(Content { listing, tail, tail_slot, bytes: catalog.totals.data_bytes, files: catalog.totals.entries })
+}
+
+/// Writes format 1.
+pub(crate) fn finish_tree(tree: Tree, inventory: &Inventory, packer: &mut Packer) -> Result<Content> {
+    let (tail, tail_slot) = packer.take_pack().unzip();
+    let mut slots: Vec<Option<Object>> = inventory.objects();
+    if let Some(slot) = tail_slot {
+        slots[slot as usize] = None;
+    }
+    let bytes = tree.data_bytes();
+    let files = tree.entries.len() as u64 - 1;
+    let (objects, tree) = format1::encode_tree(tree, &slots)?;
+    Ok(Content { listing: NewListing::Whole { objects, tree }, tail, tail_slot, bytes, files })
+}
+
+/// Stores anew what is in leaving objects. It comes from the directory if that still has it, and otherwise from the store.
+fn move_chunks(key: &KeyStore, dir: &Path, catalog: &mut Catalog, packer: &mut Packer) -> Result<()> {
+    let ids = catalog.evacuate()?;
+    let mut missing: Vec<Chunk> = Vec::new();
+    for &id in &ids {
+        let file = open_saved(dir, catalog, id);
+        for Extent { position, chunk } in catalog.extents(id, 0..u64::MAX)? {
+            if !catalog.inventory.is_leaving(chunk.slot) || catalog.inventory.find(&chunk.hash).is_some() {
+                continue;
+            }
+            let mut data = vec![0; chunk.len as usize];
+            if file.as_ref().is_some_and(|file| file.read_exact_at(&mut data, position).is_ok())
+                && hash(&data) == chunk.hash
+            {
+                packer.store(&mut catalog.inventory, chunk.hash, &data)?;
+            } else {
+                missing.push(chunk);
+            }
+        }
+    }
+    missing.retain(|chunk| catalog.inventory.find(&chunk.hash).is_none());
+    missing.sort_unstable_by_key(Chunk::location);
+    for span in spans(missing.iter().copied(), &catalog.inventory.objects(), COPIED_SPAN_BYTES_MAX) {
+        packer.step(0)?;
+        let reader = key.clone();
+        let turn = packer.turn.clone();
+        let read =
+            tokio::spawn(async move { reader.read_span(&span, &turn).await.map(|bytes| (span, bytes)) });
+        let (span, bytes) = block_on(AbortOnDropHandle::new(read)).map_err(|_| cancelled())??;
+        for chunk in &missing[span.chunks.clone()] {
+            packer.store(&mut catalog.inventory, chunk.hash, &key.verified(chunk, &span, &bytes)?)?;
+        }
+    }
+    for id in ids {
+        let Some(mut record) = catalog.get(id)? else { continue };
+        for Extent { chunk, .. } in
+            record.extents.iter_mut().filter(|it| catalog.inventory.is_leaving(it.chunk.slot))
+        {
+            *chunk = catalog.inventory.find(&chunk.hash).ok_or_else(cancelled)?;
+        }
+        catalog.set(id, Some(record))?;
+    }
+    Ok(())
+}
+
+/// Opens what has a saved file's path now, which may be any file.
+fn open_saved(dir: &Path, catalog: &mut Catalog, mut id: SavedId) -> Option<File> {
+    let mut names = Vec::new();
+    while id != ROOT_ID && names.len() <= DEPTH_MAX {
+        let (parent, name) = catalog.get(id).ok()??.links.into_iter().next()?;
+        names.push(name);
+        id = parent;
+    }
+    let (name, above) = names.split_first()?;
+    let dir =
+        above.iter().rev().try_fold(open_root(dir).ok()?, |dir, name| open_in(dir, name, DIRECTORY)).ok()?;
+    // Opening a device can have effects.
+    crate::disk::inspect(&dir, name).ok()?.filter(|(_, stat)| crate::disk::file_type(stat).is_file())?;
+    open_file(dir, name).ok()?.map(|(file, _)| file)
+}

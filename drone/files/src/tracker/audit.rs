@@ -1,0 +1,157 @@
+//! Compares a tracker's beliefs with the disk, whatever the watches and stamps say. What it finds is saved next, logged and counted.
+
+use super::dirs::{Dirs, Lookup};
+use super::mirror::{Id, Name};
+use super::stamp::Stamp;
+use super::{Moment, Task, Tracker};
+use crate::catalog::Catalog;
+use crate::chunk::BLOCK_BYTES;
+use crate::cut::Cutter;
+use crate::error::Result;
+use crate::tree::Kind;
+
+/// So much of a file is compared at a time.
+const WINDOW_BYTES: u64 = 16 * BLOCK_BYTES as u64;
+
+/// Where an audit goes on.
+#[derive(Default, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct AuditCursor {
+    id: Id,
+    position: u64,
+}
+
+impl Tracker {
+    /// Audits one inode, or one window of a file. It compares contents only if `catalog` is the base. Returns `None` at the end.
+    ///
+    /// It skips what cannot be read, which a save reports if it has changed.
+    pub fn audit(
+        &mut self,
+        dirs: &mut Dirs,
+        cursor: AuditCursor,
+        catalog: Option<&mut Catalog>,
+    ) -> Option<AuditCursor> {
+        let id = self.mirror.ids_from(cursor.id).next()?;
+        let position = if id == cursor.id { cursor.position } else { 0 };
+        self.pace();
+        let next = match self.mirror[id].kind() {
+            Kind::Directory => self.audit_directory(dirs, id).map(|()| None),
+            _ => self.audit_stamp(dirs, id).and_then(|()| match catalog {
+                Some(catalog) => self.audit_content(dirs, id, position, catalog),
+                None => Ok(None),
+            }),
+        };
+        Some(
+            next.ok()
+                .flatten()
+                .map_or(AuditCursor { id: id + 1, position: 0 }, |position| AuditCursor { id, position }),
+        )
+    }
+
+    fn count_missed(&self, id: Id) {
+        if let Some(pool) = &self.pool {
+            pool.count_missed_change(&self.dir, &self.mirror.path(id));
+        }
+    }
+
+    fn audit_stamp(&mut self, dirs: &mut Dirs, id: Id) -> Result<()> {
+        if !self.candidates.contains(&id)
+            && let Some(stamp) = self.stamp_by_name(dirs, id)?
+        {
+            self.compare_stamp(id, stamp);
+        }
+        Ok(())
+    }
+
+    /// An event follows its change, so a recent change may still get one.
+    fn compare_stamp(&mut self, id: Id, stamp: Stamp) {
+        if stamp != self.mirror[id].stamp {
+            self.drain();
+            // Some calls move the change time without an event, such as one that sets only the access time.
+            if stamp.node != self.mirror[id].stamp.node && !self.candidates.contains(&id) && stamp.is_past() {
+                self.count_missed(id);
+            }
+            self.unwatch(id);
+            self.mirror[id].needs_listing = true;
+        }
+    }
+
+    /// A directory whose stamp has stayed the same must have the same names.
+    fn audit_directory(&mut self, dirs: &mut Dirs, id: Id) -> Result<()> {
+        let Lookup::Open(fd) = dirs.open(&self.mirror, id)? else { return Ok(()) };
+        let failed = |error| self.failed(id, error);
+        let path = self.mirror.path(id);
+        let mut differs = false;
+        let mut count = 0;
+        for entry in rustix::fs::Dir::read_from(fd).map_err(failed)? {
+            let entry = entry.map_err(failed)?;
+            let name = Name::from(entry.file_name().to_bytes());
+            if self.mirror.child(id, &name).is_some() {
+                count += 1;
+            } else if !matches!(&*name, b"." | b"..") {
+                let stat = crate::disk::inspect(fd, &name).ok().flatten().map(|(_, stat)| stat);
+                let kind = stat.as_ref().and_then(Stamp::of).map(|stamp| stamp.node.kind);
+                differs |=
+                    kind.is_some_and(|kind| !self.exclude.matches(&path, &name, kind == Kind::Directory));
+            }
+        }
+        differs |= count != self.mirror.children(id).count();
+        let Some(stamp) = Stamp::of(&rustix::fs::fstat(fd).map_err(failed)?) else { return Ok(()) };
+        let is_pending = |task: &Task| matches!(task, Task::Name(dir, _) if *dir == id);
+        if stamp != self.mirror[id].stamp {
+            if !self.candidates.contains(&id) {
+                self.compare_stamp(id, stamp);
+            }
+        } else if differs {
+            self.drain();
+            let is_expected =
+                self.mirror[id].needs_listing || self.tasks.iter().chain(&self.later).any(is_pending);
+            if !is_expected && stamp.is_past() {
+                self.count_missed(id);
+            }
+            self.mirror[id].needs_listing = true;
+            self.candidates.insert(id);
+        }
+        Ok(())
+    }
+
+    /// Whether the base has this file's content, by all that the tracker knows.
+    pub fn is_believed_saved(&self, id: Id) -> bool {
+        let changes = &self.changes;
+        self.mirror[id].kind() == Kind::File
+            && ![&changes.unread, &changes.doubtful, &changes.captured].iter().any(|set| set.contains(&id))
+    }
+
+    /// Returns the position of the next window, if there is one.
+    fn audit_content(
+        &mut self,
+        dirs: &mut Dirs,
+        id: Id,
+        position: u64,
+        catalog: &mut Catalog,
+    ) -> Result<Option<u64>> {
+        let Some(saved_id) = self.mirror[id].saved_id.filter(|_| self.is_believed_saved(id)) else {
+            return Ok(None);
+        };
+        let Some(open) = self.open_file(dirs, id, Moment::Compare)?.filter(|_| self.is_believed_saved(id))
+        else {
+            return Ok(None);
+        };
+        let start = open.next_data(position).unwrap_or(u64::MAX - WINDOW_BYTES);
+        let end = start + WINDOW_BYTES;
+        let saved = catalog.extents(saved_id, position..end)?;
+        let mut cutter = Cutter::comparing(&saved);
+        let compare = |position, data: Option<&[u8]>| {
+            data.map(|data| cutter.cut(position, data, |_| true));
+            Ok(())
+        };
+        if !self.read(&open, start..end, compare)? {
+            return Ok(None);
+        }
+        if !cutter.is_same() {
+            self.count_missed(id);
+            self.mark_unread(id);
+            return Ok(None);
+        }
+        Ok(Some(end).filter(|&end| end < self.mirror[id].stamp.node.size))
+    }
+}

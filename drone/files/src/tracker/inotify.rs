@@ -1,0 +1,115 @@
+//! One inotify instance, whose watches stand for the inodes of a mirror.
+
+use super::mirror::Id;
+use super::pool::WatchPool;
+use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
+use rustix::io::Errno;
+use std::collections::HashMap;
+use std::mem::MaybeUninit;
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+
+const EVENTS_BYTES: usize = 16 << 10;
+
+pub(super) enum Event<'a> {
+    /// An entry of a directory has come or gone.
+    Name(Id, &'a [u8]),
+    /// The watch has ended, by its one event or by the end of its inode.
+    Unwatched(Id),
+    /// Events were lost.
+    Overflow,
+}
+
+#[derive(PartialEq, Eq)]
+pub(super) enum Refusal {
+    /// The pool or the kernel has no watch left.
+    Limit,
+    Other,
+}
+
+pub(super) struct Inotify {
+    fd: OwnedFd,
+    ids: HashMap<i32, Id>,
+    /// By id. 0 stands for none.
+    watches: Vec<i32>,
+    is_one_shot: bool,
+    pool: WatchPool,
+}
+
+impl Inotify {
+    pub fn new(pool: &WatchPool, is_one_shot: bool) -> Option<Self> {
+        if !pool.take_instance() {
+            return None;
+        }
+        let fd = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK);
+        let fd = fd.inspect_err(|_| pool.give_back(1, 0)).ok()?;
+        Some(Self { fd, ids: HashMap::new(), watches: Vec::new(), is_one_shot, pool: pool.clone() })
+    }
+
+    pub fn has(&self, id: Id) -> bool {
+        self.watches.get(id as usize).is_some_and(|&watch| watch != 0)
+    }
+
+    /// Watches the inode that `fd` refers to, unless `id` has a watch.
+    pub fn add(&mut self, id: Id, fd: BorrowedFd<'_>, mut events: WatchFlags) -> Result<(), Refusal> {
+        if self.has(id) {
+            return Ok(());
+        }
+        if !self.pool.take_watch() {
+            return Err(Refusal::Limit);
+        }
+        // The inode may still have a watch whose one event has been read, and which the kernel is about to remove.
+        events |= WatchFlags::MASK_CREATE;
+        events.set(WatchFlags::ONESHOT, self.is_one_shot);
+        let added = inotify::add_watch(&self.fd, format!("/proc/self/fd/{}", fd.as_raw_fd()), events);
+        let watch = added.map_err(|error| {
+            self.pool.give_back(0, 1);
+            if matches!(error, Errno::NOSPC | Errno::NOMEM) { Refusal::Limit } else { Refusal::Other }
+        })?;
+        self.watches.resize(self.watches.len().max(id as usize + 1), 0);
+        self.watches[id as usize] = watch;
+        self.ids.insert(watch, id);
+        Ok(())
+    }
+
+    pub fn remove(&mut self, id: Id) {
+        if let Some(&watch) = self.watches.get(id as usize).filter(|&&watch| watch != 0) {
+            // It fails if the watch has ended by itself.
+            let _ = inotify::remove_watch(&self.fd, watch);
+            self.ids.remove(&watch);
+            self.watches[id as usize] = 0;
+            self.pool.give_back(0, 1);
+        }
+    }
+
+    /// Reads the events that are queued, and no more than so many that arrive meanwhile.
+    pub fn drain(&mut self, mut each: impl FnMut(Event<'_>)) {
+        let queued = rustix::io::ioctl_fionread(&self.fd).unwrap_or(u64::MAX);
+        let mut buffer = [MaybeUninit::uninit(); EVENTS_BYTES];
+        let mut reader = inotify::Reader::new(&self.fd, &mut buffer);
+        // Each read but the last fills more than half of the buffer.
+        let mut reads_left = queued.div_ceil(EVENTS_BYTES as u64 / 2);
+        while reads_left > 0 || !reader.is_buffer_empty() {
+            reads_left -= u64::from(reader.is_buffer_empty());
+            let event = match reader.next() {
+                Ok(event) if !event.events().contains(ReadFlags::QUEUE_OVERFLOW) => event,
+                Err(Errno::AGAIN) => return,
+                Ok(_) | Err(_) => return each(Event::Overflow),
+            };
+            let Some(&id) = self.ids.get(&event.wd()) else { continue };
+            if self.is_one_shot || event.events().contains(ReadFlags::IGNORED) {
+                self.ids.remove(&event.wd());
+                self.watches[id as usize] = 0;
+                self.pool.give_back(0, 1);
+                each(Event::Unwatched(id));
+            } else if let Some(name) = event.file_name() {
+                each(Event::Name(id, name.to_bytes()));
+            }
+        }
+    }
+}
+
+impl Drop for Inotify {
+    fn drop(&mut self) {
+        self.pool.give_back(1, self.ids.len());
+    }
+}

@@ -1,0 +1,337 @@
+//! Finds what has changed in a directory, at a cost that does not depend on what has not.
+//!
+//! A tracker has a [mirror] of the directory's metadata. Each [refresh] compares the *candidates* with the disk. In a
+//! small directory, and without watches, every inode is one. Otherwise an inode is a candidate unless it has a watch, which ends at
+//! its first event. Because that is on the inode, no hard link, bind mount or renamed directory hides a change. A directory also has
+//! a lasting watch that reports its names.
+//!
+//! AIO, io_uring and mappings write without an event, but they need the file to be open for writing. So opening is an event, and a
+//! file is left to its watch only if the kernel then grants a read lease on it, which shows that it has no writer.
+//!
+//! | a file is | if | a capture |
+//! | --- | --- | --- |
+//! | *unread* | it is new, or its stamp has moved | reads it |
+//! | *doubtful* | a write after its last read might [not have moved its stamp](reading) | reads it |
+//! | neither | | takes its content from the last save |
+//!
+//! A missed change would lose data silently, so an [audit] slowly compares everything.
+
+mod audit;
+mod dirs;
+mod inotify;
+mod mirror;
+mod pool;
+mod reading;
+mod refresh;
+mod stamp;
+
+pub(crate) use audit::AuditCursor;
+pub(crate) use dirs::Dirs;
+pub(crate) use mirror::{Id, Mirror, ROOT};
+pub use pool::WatchPool;
+pub use reading::has_writers;
+pub(crate) use reading::{Moment, OpenFile, Witness};
+pub(crate) use refresh::Purpose;
+pub(crate) use stamp::Stamp;
+
+use crate::catalog::SavedId;
+use crate::disk::disk_error;
+use crate::error::FilesError;
+use crate::exclude::Exclude;
+use crate::tree::Kind;
+use holdfast_types::files::{SaveId, WATCHED_ENTRIES_MIN};
+use holdfast_types::planted::{Bug, planted};
+use inotify::{Event, Inotify, Refusal};
+use mirror::Name;
+use pool::Shortage;
+use rustix::fs::inotify::WatchFlags;
+use stamp::Baseline;
+use std::collections::BTreeSet;
+use std::os::fd::BorrowedFd;
+use std::path::{Path, PathBuf};
+
+/// The kernel's queues are read after this many operations, so that they do not overflow during a long refresh.
+const OPERATIONS_PER_DRAIN: u32 = 128;
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Task {
+    /// Find out what a name in a directory stands for.
+    Name(Id, Name),
+    /// Compare an inode with its stamp.
+    Visit(Id),
+}
+
+/// The events of inodes would flood the queue of names if one instance had both, since a directory's watch also reports its children.
+struct Watches {
+    inodes: Inotify,
+    names: Inotify,
+}
+
+/// How the mirror differs from the catalog.
+#[derive(Default)]
+pub(crate) struct Changes {
+    /// Their attributes or names have changed.
+    pub dirty: BTreeSet<Id>,
+    pub removed: Vec<SavedId>,
+    /// Something of that is more than a directory's modification time.
+    pub needs_save: bool,
+    pub unread: BTreeSet<Id>,
+    pub doubtful: BTreeSet<Id>,
+    /// These were read by a capture that is not saved yet.
+    pub captured: BTreeSet<Id>,
+    /// The save in whose catalog the mirror's saved ids are valid, and which has the content of all other files.
+    pub base: Option<SaveId>,
+    pub next_saved_id: SavedId,
+}
+
+impl Changes {
+    /// Whether a capture is needed, whatever the doubtful files hold.
+    pub fn are_any(&self) -> bool {
+        self.needs_save || !self.unread.is_empty()
+    }
+}
+
+pub(crate) struct Tracker {
+    dir: PathBuf,
+    exclude: Exclude,
+    /// Absent for a directory that nothing writes to.
+    pool: Option<WatchPool>,
+    has_trusted_times: bool,
+    pub mirror: Mirror,
+    pub changes: Changes,
+    /// Absent unless the directory has equalled the save that it will be compared with first.
+    baseline: Option<Baseline>,
+    /// Until the mirror is complete, a new inode that the baseline covers is no change.
+    is_first_scan: bool,
+    watches: Option<Watches>,
+    candidates: BTreeSet<Id>,
+    /// For this refresh.
+    tasks: BTreeSet<Task>,
+    /// For the next one.
+    later: BTreeSet<Task>,
+    /// Counts the names that have come or gone in the mirror.
+    relinks: u64,
+    /// Counts the stamps that were seen to move, and the events about names.
+    moves: u64,
+    operations: u32,
+    /// Of this refresh.
+    purpose: Purpose,
+    /// Too many to poll, at any time since this refresh began.
+    has_many_candidates: bool,
+    /// Events were lost since this refresh began.
+    has_overflowed: bool,
+    /// A watch was refused since this refresh began.
+    is_refused: bool,
+    shortage: Option<Shortage>,
+}
+
+impl Tracker {
+    pub fn new(dir: &Path, exclude: Exclude, pool: Option<WatchPool>) -> Self {
+        Self {
+            dir: dir.to_owned(),
+            exclude,
+            pool,
+            has_trusted_times: false,
+            mirror: Mirror::new(),
+            changes: Changes::default(),
+            baseline: None,
+            is_first_scan: false,
+            watches: None,
+            candidates: [ROOT].into(),
+            tasks: BTreeSet::new(),
+            later: BTreeSet::new(),
+            relinks: 0,
+            moves: 0,
+            operations: 0,
+            purpose: Purpose::Update,
+            has_many_candidates: false,
+            has_overflowed: false,
+            is_refused: false,
+            shortage: None,
+        }
+    }
+
+    /// Forgets everything.
+    pub fn restart(&mut self) {
+        *self = Self::new(&self.dir, self.exclude.clone(), self.pool.clone());
+    }
+
+    /// Takes the directory to equal the last save, as of now. It blocks.
+    pub fn set_baseline(&mut self) {
+        // A download changes the root last.
+        rustix::fs::stat(&self.dir).ok().as_ref().and_then(Stamp::of).inspect(|stamp| stamp.outlast());
+        self.baseline = stamp::has_trusted_times(&self.dir).then(Baseline::now);
+        self.is_first_scan = true;
+    }
+
+    /// Whether the inode has not changed since the baseline.
+    pub fn predates_baseline(&self, id: Id) -> bool {
+        self.baseline.is_some_and(|baseline| baseline.covers(&self.mirror[id].stamp))
+    }
+
+    /// The mirror is known to be complete.
+    pub fn end_first_scan(&mut self) {
+        self.is_first_scan = false;
+    }
+
+    pub fn forget_baseline(&mut self) {
+        self.baseline = None;
+        self.is_first_scan = false;
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    pub fn has_trusted_times(&self) -> bool {
+        self.has_trusted_times
+    }
+
+    pub fn is_watched(&self) -> bool {
+        self.watches.is_some()
+    }
+
+    /// Grows whenever the directory is seen to move, even if it ends up as it was.
+    pub fn moves(&self) -> u64 {
+        self.moves + self.relinks
+    }
+
+    pub fn failed(&self, id: Id, error: impl Into<std::io::Error>) -> FilesError {
+        disk_error("read", &self.dir, &self.mirror.path(id), error)
+    }
+
+    /// Takes an inode's present stamp, and returns whether it has moved.
+    fn observe(&mut self, id: Id, stamp: Stamp) -> bool {
+        let known = std::mem::replace(&mut self.mirror[id].stamp, stamp);
+        if known == stamp {
+            return false;
+        }
+        self.moves += 1;
+        self.mirror[id].is_quiesced = false;
+        self.changes.dirty.insert(id);
+        match stamp.node.kind {
+            Kind::File => self.mark_unread(id),
+            // Before its first listing is complete, a directory's time is all that tells of a deletion.
+            Kind::Directory if !self.is_first_scan => {
+                self.changes.needs_save |= known.node.without_time() != stamp.node.without_time();
+            }
+            _ => self.changes.needs_save = true,
+        }
+        true
+    }
+
+    /// Takes an inode that is new to the mirror.
+    fn discover(&mut self, id: Id) {
+        let is_saved = self.is_first_scan && self.predates_baseline(id);
+        self.candidates.insert(id);
+        self.changes.dirty.insert(id);
+        self.changes.needs_save |= !is_saved;
+        if self.mirror[id].kind() == Kind::File && !is_saved {
+            self.mark_unread(id);
+        } else {
+            self.tasks.insert(Task::Visit(id));
+        }
+    }
+
+    pub fn mark_unread(&mut self, id: Id) {
+        self.changes.doubtful.remove(&id);
+        self.changes.unread.insert(id);
+    }
+
+    /// Must be called before each operation.
+    fn pace(&mut self) {
+        self.operations = (self.operations + 1) % OPERATIONS_PER_DRAIN;
+        if self.operations == 0 {
+            self.drain();
+        }
+    }
+
+    /// Reads the kernel's queues. After an overflow the watches begin again.
+    fn drain(&mut self) {
+        let Some(Watches { inodes, names }) = &mut self.watches else { return };
+        let mut has_overflowed = false;
+        for (instance, has_names) in [(inodes, false), (names, true)] {
+            instance.drain(|event| match event {
+                Event::Name(dir, name) => {
+                    self.moves += 1;
+                    self.candidates.insert(dir);
+                    self.later.insert(Task::Name(dir, name.into()));
+                }
+                Event::Unwatched(id) => {
+                    self.candidates.insert(id);
+                    self.mirror[id].needs_listing |= has_names;
+                }
+                Event::Overflow => has_overflowed = true,
+            });
+        }
+        if has_overflowed && !planted(Bug::OverflowIsIgnored) {
+            self.watches = None;
+            self.has_overflowed = true;
+            self.moves += 1;
+            self.candidates = self.mirror.all_ids().collect();
+            self.candidates.iter().for_each(|&id| self.mirror[id].needs_listing = true);
+        }
+    }
+
+    /// Whether an inode may get a watch now. It creates the instances when they are first needed.
+    fn may_watch(&mut self) -> bool {
+        let is_wanted = self.has_trusted_times
+            && (self.is_watched() || self.mirror.entries() as u64 >= WATCHED_ENTRIES_MIN);
+        let Some(pool) = self.pool.as_ref().filter(|_| is_wanted && !self.is_refused) else { return false };
+        if self.watches.is_none() {
+            let both = Inotify::new(pool, true).and_then(|inodes| Some((inodes, Inotify::new(pool, false)?)));
+            self.watches = both.map(|(inodes, names)| Watches { inodes, names });
+        }
+        if self.watches.is_none() || !(pool.has_watches() || planted(Bug::FailedWatchCounts)) {
+            self.refuse();
+        }
+        !self.is_refused
+    }
+
+    fn refuse(&mut self) {
+        self.is_refused = true;
+        if self.shortage.is_none() {
+            self.shortage = self.pool.as_ref().map(WatchPool::shortage);
+        }
+    }
+
+    /// Gives an inode its watches, and returns whether it has them all.
+    fn watch(&mut self, id: Id, fd: BorrowedFd<'_>) -> bool {
+        let kind = self.mirror[id].kind();
+        let has_all = |it: &Watches| it.inodes.has(id) && (kind != Kind::Directory || it.names.has(id));
+        if self.watches.as_ref().is_some_and(has_all) {
+            return true;
+        }
+        let may_watch = self.may_watch();
+        let Some(Watches { inodes, names }) = self.watches.as_mut().filter(|_| may_watch) else {
+            return false;
+        };
+        let mut events = WatchFlags::ATTRIB | WatchFlags::MODIFY | WatchFlags::MOVE_SELF;
+        events.set(WatchFlags::OPEN, kind == Kind::File && !planted(Bug::OpenIsNoEvent));
+        let mut added = Ok(());
+        if kind == Kind::Directory {
+            let moved = WatchFlags::MOVED_FROM | WatchFlags::MOVED_TO;
+            added = names.add(id, fd, WatchFlags::CREATE | WatchFlags::DELETE | moved);
+        }
+        let added = added.and_then(|()| inodes.add(id, fd, events));
+        if planted(Bug::FailedWatchCounts) {
+            return true;
+        }
+        if added == Err(Refusal::Limit) {
+            self.refuse();
+        }
+        added.is_ok()
+    }
+
+    /// Makes an inode a candidate. A file's watch would end anyway when this process opens it.
+    fn unwatch(&mut self, id: Id) {
+        self.candidates.insert(id);
+        if let Some(watches) = &mut self.watches {
+            watches.inodes.remove(id);
+        }
+    }
+
+    fn are_names_watched(&self, dir: Id) -> bool {
+        self.watches.as_ref().is_some_and(|watches| watches.names.has(dir))
+    }
+}

@@ -1,0 +1,89 @@
+//! Shares the kernel's inotify instances and watches among a drone's keys.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+
+/// What is left of a drone's inotify instances and watches, and what the tracking of its keys' files has missed. Clones share it.
+#[derive(Debug, Clone)]
+pub struct WatchPool(Arc<PoolCounts>);
+
+#[derive(Debug, Default)]
+struct PoolCounts {
+    instances: AtomicUsize,
+    watches: AtomicUsize,
+    /// The directories that have been refused either.
+    short: AtomicUsize,
+    missed_changes: AtomicU64,
+}
+
+impl WatchPool {
+    /// The kernel's limits are for all processes of a user, so this leaves some for systemd and the container engine.
+    pub fn from_kernel_limits() -> Self {
+        let limit = |name: &str| {
+            let text = std::fs::read_to_string(format!("/proc/sys/fs/inotify/{name}")).unwrap_or_default();
+            text.trim().parse::<usize>().unwrap_or(0)
+        };
+        Self::new(limit("max_user_instances") / 2, limit("max_user_watches") / 4 * 3)
+    }
+
+    /// A watched directory takes two instances, a watch for each inode, and another for each directory.
+    pub fn new(instances: usize, watches: usize) -> Self {
+        Self(Arc::new(PoolCounts {
+            instances: instances.into(),
+            watches: watches.into(),
+            ..PoolCounts::default()
+        }))
+    }
+
+    /// Whether any directory is scanned during its stops for want of watches.
+    pub fn is_short(&self) -> bool {
+        self.0.short.load(Relaxed) > 0
+    }
+
+    /// The changes that only an audit or a final save has found. Each is a bug.
+    pub fn missed_changes(&self) -> u64 {
+        self.0.missed_changes.load(Relaxed)
+    }
+
+    pub(crate) fn count_missed_change(&self, dir: &std::path::Path, path: &[u8]) {
+        self.0.missed_changes.fetch_add(1, Relaxed);
+        let path = crate::disk::shown(path);
+        tracing::warn!(dir = %dir.display(), "a change to {path} was missed by earlier saves, and is saved now; please report this");
+    }
+
+    pub(super) fn take_instance(&self) -> bool {
+        take(&self.0.instances)
+    }
+
+    pub(super) fn take_watch(&self) -> bool {
+        take(&self.0.watches)
+    }
+
+    pub(super) fn has_watches(&self) -> bool {
+        self.0.watches.load(Relaxed) > 0
+    }
+
+    pub(super) fn give_back(&self, instances: usize, watches: usize) {
+        self.0.instances.fetch_add(instances, Relaxed);
+        self.0.watches.fetch_add(watches, Relaxed);
+    }
+
+    pub(super) fn shortage(&self) -> Shortage {
+        self.0.short.fetch_add(1, Relaxed);
+        Shortage(self.clone())
+    }
+}
+
+fn take(left: &AtomicUsize) -> bool {
+    left.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok()
+}
+
+/// Counts a directory as short of watches until it is dropped.
+pub(super) struct Shortage(WatchPool);
+
+impl Drop for Shortage {
+    fn drop(&mut self) {
+        self.0.0.short.fetch_sub(1, Relaxed);
+    }
+}

@@ -1,0 +1,264 @@
+//! Opens a tracker's files, and decides whether a read of one stays true for as long as its stamp does.
+//!
+//! That needs a stamp that is not fresh, and no write that has begun without being finished. A read lease shows the latter. If the
+//! file is open for writing, each kind of write has to be ruled out:
+//!
+//! | the write | why none is left |
+//! | --- | --- |
+//! | through the page cache | it holds the file's lock, which a seek or a read waits for |
+//! | direct | the writers use no direct I/O |
+//! | to a mapped page that is dirty | after a writeback the next one faults, which moves the stamp |
+//! | a fault that has moved the stamp, and not yet made its page dirty | the file is not mapped, or a stop has seen this stamp |
+
+use super::dirs::Dirs;
+use super::mirror::Id;
+use super::stamp::Stamp;
+use super::{Purpose, Tracker};
+use crate::chunk::BLOCK_BYTES;
+use crate::disk::{open_file, read_blocks};
+use crate::error::Result;
+use crate::exclude::Exclude;
+use crate::tree::check_size;
+use crate::writers::Writers;
+use holdfast_types::planted::{Bug, planted};
+use rustix::fs::SeekFrom;
+use std::cell::OnceCell;
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::ops::Range;
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+/// `libc` lacks it for some targets.
+const F_SETSIG: libc::c_int = 10;
+/// A read of a file that is in use gives up within this many blocks after the file has changed.
+const BLOCKS_PER_CHECK: usize = 256;
+
+/// What the writers say during one pass over files that are in use. It asks them each question at most once.
+pub(crate) struct Witness<'a> {
+    /// Absent if reading the files again costs less than asking.
+    writers: Option<&'a dyn Writers>,
+    may_write_directly: OnceCell<bool>,
+    mapped: OnceCell<Option<BTreeSet<u64>>>,
+}
+
+impl<'a> Witness<'a> {
+    /// The stamps of the files must not be fresh any more, so that an answer holds for all of them.
+    pub fn new(writers: Option<&'a dyn Writers>) -> Self {
+        Self { writers, may_write_directly: OnceCell::new(), mapped: OnceCell::new() }
+    }
+
+    fn rules_out_writes(&self, inode_number: u64, is_quiesced: bool) -> bool {
+        let Some(writers) = self.writers else { return false };
+        let is_mapped = || {
+            self.mapped.get_or_init(|| writers.mapped()).as_ref().is_none_or(|it| it.contains(&inode_number))
+        };
+        (!self.may_write_directly.get_or_init(|| writers.may_write_directly())
+            || planted(Bug::TrustDuringDirectIo))
+            && (is_quiesced || !is_mapped())
+    }
+}
+
+/// When a file is opened, which decides how far a read of it can come to be trusted.
+#[derive(Clone, Copy)]
+pub(crate) enum Moment<'a> {
+    /// Only its present content matters.
+    Compare,
+    /// The writers are stopped. A lease cannot disturb them, but a writeback would take too long.
+    Stop,
+    /// They run. Leases are risked on files that are quiet, and on all if there are many, for which writebacks would take too long.
+    Running { witness: &'a Witness<'a>, are_many: bool },
+}
+
+/// A file whose stamp in the mirror was current when it was opened.
+pub(crate) struct OpenFile {
+    id: Id,
+    file: File,
+    is_watched: bool,
+    /// No write goes unnoticed while it is being read, apart from a direct one.
+    pub is_stable: bool,
+    /// Nor afterwards.
+    pub is_trusted: bool,
+    /// It is not trusted, and might be after a stop.
+    pub may_gain_by_stop: bool,
+}
+
+impl OpenFile {
+    /// The first block from this one on that may be no hole.
+    pub(super) fn next_data(&self, position: u64) -> Option<u64> {
+        match rustix::fs::seek(&self.file, SeekFrom::Data(position)) {
+            Ok(data) => Some(data - data % BLOCK_BYTES as u64),
+            Err(error) => Some(position).filter(|_| error != rustix::io::Errno::NXIO),
+        }
+    }
+}
+
+impl Tracker {
+    /// Waits until the stamps of these files are no longer fresh, if that takes only a tick.
+    pub fn outlast_stamps(&self, ids: &[Id]) {
+        let latest = ids.iter().map(|&id| self.mirror[id].stamp).filter(|stamp| stamp.is_fresh());
+        latest.for_each(|stamp| stamp.outlast());
+    }
+
+    /// Must be called during a stop, after a refresh. Returns the files that [`Self::quiesce`] may get once the stop has lasted.
+    pub fn quiescent(&self, ids: &[Id]) -> Vec<(Id, Stamp)> {
+        let is_news = |id: &&Id| !self.mirror[**id].is_quiesced && !self.mirror[**id].stamp.is_fresh();
+        ids.iter().filter(is_news).map(|&id| (id, self.mirror[id].stamp)).collect()
+    }
+
+    pub fn quiesce(&mut self, files: Vec<(Id, Stamp)>) {
+        files
+            .into_iter()
+            .for_each(|(id, stamp)| self.mirror[id].is_quiesced |= self.mirror[id].stamp == stamp);
+    }
+
+    /// Returns `None` if the file is no longer where the mirror has it.
+    pub fn open_file(&mut self, dirs: &mut Dirs, id: Id, moment: Moment<'_>) -> Result<Option<OpenFile>> {
+        self.pace();
+        self.unwatch(id);
+        let Some((file, stamp)) = self.find(dirs, id, |dir, name| open_file(dir, name))? else {
+            return Ok(None);
+        };
+        check_size(stamp.node.size)?;
+        let has_moved = self.observe(id, stamp);
+        let mut open = OpenFile {
+            id,
+            file,
+            is_watched: false,
+            is_stable: false,
+            is_trusted: false,
+            may_gain_by_stop: false,
+        };
+        if self.pool.is_none() || !self.has_trusted_times || stamp.is_fresh() {
+            return Ok(Some(open));
+        }
+        let may_lease = match moment {
+            Moment::Compare => false,
+            Moment::Stop => true,
+            Moment::Running { are_many, .. } => are_many || stamp.is_past(),
+        };
+        if may_lease && try_lease(&open.file).is_ok() {
+            open.is_watched = self.watch_file(id, &open.file);
+            open.is_stable = true;
+            open.is_trusted = true;
+        } else if let Moment::Running { witness, .. } = moment {
+            let known = &self.mirror[id];
+            let is_ruled_out = !has_moved && witness.rules_out_writes(known.inode.1, known.is_quiesced);
+            open.is_stable = finish_writes(&open.file).is_ok();
+            open.is_trusted = open.is_stable && is_ruled_out;
+            open.may_gain_by_stop = open.is_stable && !is_ruled_out && !has_moved && !known.is_quiesced;
+        }
+        Ok(Some(open))
+    }
+
+    /// Passes the blocks in a range to `each`, as [`read_blocks`] does. Returns false if the file's stamp has moved meanwhile, and
+    /// then may not have read them all.
+    pub fn read(
+        &mut self,
+        open: &OpenFile,
+        range: Range<u64>,
+        mut each: impl FnMut(u64, Option<&[u8]>) -> Result<()>,
+    ) -> Result<bool> {
+        let stamp = self.mirror[open.id].stamp;
+        let is_at_rest = self.pool.is_none();
+        let is_same = || rustix::fs::fstat(&open.file).is_ok_and(|stat| Stamp::of(&stat) == Some(stamp));
+        let mut blocks = 0;
+        let range = range.start..range.end.min(stamp.node.size);
+        let read = read_blocks(
+            &open.file,
+            range,
+            |error| self.failed(open.id, error),
+            |position, data| {
+                blocks += 1;
+                each(position, data).map(|()| is_at_rest || blocks % BLOCKS_PER_CHECK != 0 || is_same())
+            },
+        );
+        if !is_at_rest && self.observe_open(open.id, open.file.as_fd())? {
+            Ok(false)
+        } else {
+            read.map(|()| true)
+        }
+    }
+
+    /// Takes a complete read of the file for its content.
+    pub fn accept(&mut self, open: OpenFile) {
+        self.changes.unread.remove(&open.id);
+        if open.is_trusted {
+            self.changes.doubtful.remove(&open.id);
+        } else {
+            self.changes.doubtful.insert(open.id);
+        }
+        if open.is_watched {
+            self.candidates.remove(&open.id);
+        }
+    }
+
+    /// Visits a file whose content is known, and leaves it to its watch if it has no writer. Returns false if it has to be put off.
+    pub(super) fn visit_to_watch(&mut self, dirs: &mut Dirs, id: Id) -> Result<bool> {
+        self.unwatch(id);
+        let Some((file, _)) = self.find(dirs, id, |dir, name| open_file(dir, name))? else {
+            return Ok(false);
+        };
+        let is_watched =
+            (try_lease(&file).is_ok() || planted(Bug::WatchWithoutLease)) && self.watch_file(id, &file);
+        if !self.observe_open(id, file.as_fd())? && is_watched {
+            self.candidates.remove(&id);
+        }
+        Ok(true)
+    }
+
+    /// Returns whether any write from now on is preceded by an event. The caller must then check the stamp again.
+    fn watch_file(&mut self, id: Id, file: &File) -> bool {
+        self.watch(id, file.as_fd()) && (try_lease(file).is_ok() || planted(Bug::WatchWithoutLease))
+    }
+}
+
+/// Waits for a write through the page cache, and makes the next write through any mapping fault.
+fn finish_writes(file: &File) -> io::Result<()> {
+    // XFS takes the lock for a read, and the other file systems for a seek. The results do not matter.
+    let _ = rustix::fs::seek(file, SeekFrom::Data(0));
+    let _ = file.read_at(&mut [0], 0);
+    let flags =
+        libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    // Btrfs hands pages to its compression threads, and only a second call waits for those.
+    for _ in 0..if planted(Bug::TrustWithoutWriteback) { 0 } else { 2 } {
+        // SAFETY: it takes no pointer, and the descriptor is open.
+        if unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) } != 0 {
+            return Err(io::Error::last_os_error());
+        }
+    }
+    Ok(())
+}
+
+/// Whether a file below `dir` is known to be open for writing. A write by io_uring can outlive the process that has begun it. It blocks.
+pub fn has_writers(dir: &Path, exclude: &Exclude) -> bool {
+    let mut tracker = Tracker::new(dir, exclude.clone(), None);
+    // A save reports what cannot be read.
+    let Ok(mut dirs) = tracker.refresh(Purpose::Update, &mut || Ok(())).and_then(|_| Dirs::new(dir)) else {
+        return false;
+    };
+    std::mem::take(&mut tracker.changes.unread).into_iter().any(|id| {
+        let found = tracker.find(&mut dirs, id, |dir, name| open_file(dir, name)).ok().flatten();
+        found.is_some_and(|(file, _)| {
+            try_lease(&file).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+        })
+    })
+}
+
+/// The kernel grants a read lease only if no one has the file open for writing. It needs `CAP_LEASE` for another user's file.
+///
+/// The lease is given up at once, because it holds up a program that opens the file for writing, or fails one that must not block.
+fn try_lease(file: &File) -> io::Result<()> {
+    // Whoever opens the file meanwhile causes a signal. The default, SIGIO, would terminate this process; SIGURG is ignored.
+    let steps =
+        [(F_SETSIG, libc::SIGURG), (libc::F_SETLEASE, libc::F_RDLCK), (libc::F_SETLEASE, libc::F_UNLCK)];
+    for (command, number) in steps {
+        // SAFETY: these commands take a number, and the descriptor is open.
+        if unsafe { libc::fcntl(file.as_raw_fd(), command, number) } != 0 {
+            return Err(io::Error::last_os_error());
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,138 @@
+//! Matches a tracker's inodes with those of a catalog, and writes a capture into the catalog.
+
+use crate::catalog::{Catalog, Inventory, Part, ROOT_ID, Record, SavedId};
+use crate::chunk::{Chunk, Extent, Hash, hash};
+use crate::cut::Cut;
+use crate::error::{FilesError, Result};
+use crate::tracker::{Id, ROOT, Tracker};
+use crate::tree::{Kind, check_data};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+fn name_key(dir: SavedId, name: &[u8]) -> Hash {
+    hash(&[&dir.to_le_bytes(), name].concat())
+}
+
+/// Gives each inode the id that the catalog has for its path, so that the pages of what has not changed stay the same.
+///
+/// All files are then unread, unless the tracker's baseline is that of this catalog and proves that they have not changed.
+pub(crate) fn attach_by_path(tracker: &mut Tracker, catalog: &mut Catalog) -> Result<()> {
+    let mut by_name = HashMap::new();
+    let mut unclaimed = BTreeMap::new();
+    catalog.each_item(|item| match item.part {
+        Part::Node { node, .. } => drop(unclaimed.insert(item.id, node)),
+        Part::Link { parent, name, .. } => drop(by_name.insert(name_key(parent, &name), item.id)),
+        Part::Extent(_) => {}
+    })?;
+    tracker.changes.next_saved_id = unclaimed.last_key_value().map_or(ROOT_ID, |(id, _)| *id) + 1;
+    tracker.changes.dirty = tracker.mirror.all_ids().collect();
+    tracker.changes.dirty.iter().for_each(|&id| tracker.mirror[id].saved_id = None);
+    tracker.mirror[ROOT].saved_id = Some(ROOT_ID);
+    unclaimed.remove(&ROOT_ID);
+    let mut proven = BTreeSet::new();
+    // With whether the directory is certain to be the one that had its path at the baseline.
+    let mut remaining = vec![(ROOT, ROOT_ID, true)];
+    while let Some((dir, saved_dir, is_certain)) = remaining.pop() {
+        let children = tracker.mirror.children(dir);
+        let matches: Vec<(Id, SavedId)> =
+            children.filter_map(|(name, id)| Some((id, *by_name.get(&name_key(saved_dir, name))?))).collect();
+        for (id, saved_id) in matches {
+            let is_free = tracker.mirror[id].saved_id.is_none();
+            let Some(node) = is_free.then(|| unclaimed.remove(&saved_id)).flatten() else { continue };
+            tracker.mirror[id].saved_id = Some(saved_id);
+            if tracker.mirror[id].kind() == Kind::Directory {
+                // A rename moves the stamps of both.
+                let has_stayed = tracker.predates_baseline(id) || tracker.predates_baseline(dir);
+                remaining.push((id, saved_id, is_certain && has_stayed));
+            } else if is_certain && tracker.predates_baseline(id) && node == tracker.mirror[id].stamp.node {
+                proven.insert(id);
+            }
+        }
+    }
+    tracker.changes.removed = unclaimed.into_keys().collect();
+    tracker.forget_baseline();
+    let files = tracker
+        .mirror
+        .all_ids()
+        .filter(|id| tracker.mirror[*id].kind() == Kind::File && !proven.contains(id));
+    files.collect::<Vec<Id>>().into_iter().for_each(|id| tracker.mark_unread(id));
+    Ok(())
+}
+
+/// For a catalog that was loaded anew from the tracker's base, after a save has failed.
+pub(crate) fn attach_by_id(tracker: &mut Tracker, catalog: &mut Catalog) -> Result<()> {
+    let mut unclaimed = BTreeSet::new();
+    catalog.each_item(|item| _ = unclaimed.insert(item.id))?;
+    tracker.changes.dirty = tracker.mirror.all_ids().collect();
+    for saved_id in tracker.changes.dirty.iter().filter_map(|&id| tracker.mirror[id].saved_id) {
+        unclaimed.remove(&saved_id);
+    }
+    tracker.changes.removed = unclaimed.into_iter().collect();
+    Ok(())
+}
+
+/// Makes the catalog equal the mirror with these contents. `store` gets the chunks that the inventory lacks. Returns whether more
+/// than directories' modification times have changed. After an error the catalog must be dropped.
+pub(crate) fn apply(
+    tracker: &mut Tracker,
+    catalog: &mut Catalog,
+    mut contents: BTreeMap<Id, Box<[Cut]>>,
+    mut store: impl FnMut(&mut Inventory, &Cut) -> Result<Chunk>,
+) -> Result<bool> {
+    let changes = &mut tracker.changes;
+    let mut ids = std::mem::take(&mut changes.dirty);
+    ids.extend(&changes.captured);
+    for &id in &ids {
+        tracker.mirror[id].saved_id.get_or_insert_with(|| {
+            changes.next_saved_id += 1;
+            changes.next_saved_id - 1
+        });
+    }
+    let mut removed = std::mem::take(&mut changes.removed);
+    let mut needs_save = false;
+    removed.sort_unstable();
+    for saved_id in removed {
+        needs_save |= catalog.get(saved_id)?.is_some();
+        catalog.set(saved_id, None)?;
+    }
+    let mut ids: Vec<Id> = ids.into_iter().collect();
+    ids.sort_unstable_by_key(|&id| tracker.mirror[id].saved_id);
+    for id in ids {
+        let known = &tracker.mirror[id];
+        let links =
+            known.links.iter().map(|(dir, name)| Some((tracker.mirror[*dir].saved_id?, name.to_vec())));
+        let Some((saved_id, mut links)) = known.saved_id.zip(links.collect::<Option<Vec<_>>>()) else {
+            return Err(out_of_step(tracker, id));
+        };
+        links.sort_unstable();
+        let node = known.stamp.node;
+        let saved = catalog.get(saved_id)?;
+        let saved_extents = saved.as_ref().map_or(&[][..], |saved| &saved.extents);
+        let mut place = |cut: &Cut| {
+            let known =
+                cut.find(saved_extents).map(|it| it.chunk).or_else(|| catalog.inventory.find(&cut.hash));
+            let chunk = known.map_or_else(|| store(&mut catalog.inventory, cut), Ok)?;
+            Ok(Extent { position: cut.position, chunk })
+        };
+        let extents = match contents.remove(&id) {
+            _ if node.kind != Kind::File => Vec::new(),
+            Some(cuts) => cuts.iter().map(&mut place).collect::<Result<_>>()?,
+            None if saved.as_ref().is_some_and(|saved| saved.node == node) => saved_extents.to_vec(),
+            None => return Err(out_of_step(tracker, id)),
+        };
+        let record = Record { node, target: tracker.mirror.target(id).to_vec(), links, extents };
+        needs_save |= saved.as_ref().is_none_or(|saved| record.needs_save(saved));
+        catalog.set(saved_id, Some(record))?;
+    }
+    tracker.changes.needs_save = false;
+    if catalog.totals.entries != tracker.mirror.entries() as u64 {
+        return Err(out_of_step(tracker, ROOT));
+    }
+    check_data(catalog.totals.data_bytes).map(|()| needs_save)
+}
+
+/// Such a save could not be restored. The next one reads everything.
+fn out_of_step(tracker: &mut Tracker, id: Id) -> FilesError {
+    let error = tracker.failed(id, std::io::Error::other("its listing is out of step with the last save"));
+    tracker.restart();
+    error
+}

@@ -1,0 +1,95 @@
+//! Uploads a save: its packs while its source is still being read, and its manifest last.
+
+use crate::budget::{Turn, blocking};
+use crate::error::Result;
+use crate::finish::Content;
+use crate::manifest::{Manifest, NewSave};
+use crate::packer::{Pack, Packer};
+use crate::retention;
+use crate::store::{KeyStore, ObjectName};
+use futures::{FutureExt, StreamExt, TryStreamExt};
+use holdfast_types::files::Save;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a failed save tries to delete its packs. A later collection finds those that remain.
+const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl KeyStore {
+    /// The saves that a new one keeps. `parent` is the manifest of its parent, if that was read already.
+    pub(crate) async fn earlier(&self, parent: Option<&Manifest>, new: &NewSave) -> Result<Vec<Save>> {
+        let lineage = match (parent, new.parent) {
+            (Some(parent), _) => [&[parent.save], &parent.earlier[..]].concat(),
+            (None, Some(id)) => self.lineage(id, new.logged_head).await?,
+            (None, None) => Vec::new(),
+        };
+        Ok(retention::earlier(&lineage, new))
+    }
+}
+
+pub(crate) struct SaveWriter<'a> {
+    key: &'a KeyStore,
+    new: NewSave,
+    earlier: Vec<Save>,
+    turn: Arc<Turn>,
+    /// The last part whose upload has begun. A second attempt goes on from here, since a request of the first may still arrive.
+    last_part: u32,
+}
+
+/// A save's manifest, and the slot that its tail has in the inventory.
+type Written = (Manifest, Option<u32>);
+
+impl<'a> SaveWriter<'a> {
+    /// `parent` is the manifest of the save's parent, if that was read already.
+    pub async fn new(
+        key: &'a KeyStore,
+        new: NewSave,
+        parent: Option<&Manifest>,
+        turn: Arc<Turn>,
+    ) -> Result<Self> {
+        Ok(Self { key, new, earlier: key.earlier(parent, &new).await?, turn, last_part: 0 })
+    }
+
+    /// `source` fills the packer on a blocking thread. It returns no content if no save is needed, and anything else that it likes.
+    pub async fn write<T: Send + 'static>(
+        &mut self,
+        source: impl FnOnce(&mut Packer) -> Result<(Option<Content>, T)> + Send + 'static,
+    ) -> Result<(Option<Written>, T)> {
+        let Self { key, new, earlier, turn, last_part } = self;
+        let key = *key;
+        let turn = &*turn;
+        let before = ObjectName { save: new.id, part: *last_part };
+        turn.progress.begin(0);
+        let (sender, packs) = futures::channel::mpsc::unbounded();
+        let mut packer = Packer::new(turn.clone(), before, sender);
+        let pack = blocking(move || source(&mut packer));
+        let upload = packs.map(Ok).try_for_each_concurrent(None, |(name, Pack { bytes, permit })| {
+            *last_part = name.part;
+            async move {
+                key.put(name, vec![bytes.into()]).await?;
+                drop(permit);
+                turn.step(0)
+            }
+        });
+        // The upload is polled first, so that its error is reported and not the cancellation that it causes. Without
+        // the box, the compiler cannot prove that this future is `Send`.
+        match futures::future::try_join(upload.boxed(), pack).await {
+            Ok(((), (None, rest))) => Ok((None, rest)),
+            // If this fails, the manifest may exist all the same, so its packs must stay.
+            Ok(((), (Some(Content { listing, tail, tail_slot, bytes, files }), rest))) => {
+                let save = Save { id: new.id, kind: new.kind, as_of_ms: new.now_ms, bytes, files };
+                let (tail, _permit) = tail.map(|pack| (pack.bytes, pack.permit)).unzip();
+                let manifest =
+                    key.put_manifest(save, earlier.clone(), listing, tail.unwrap_or_default().into()).await?;
+                turn.step(0).map(|()| (Some((manifest, tail_slot)), rest))
+            }
+            Err(error) => {
+                let parts = futures::stream::iter(before.part + 1..=*last_part).map(Ok);
+                let delete =
+                    parts.try_for_each_concurrent(8, |part| key.delete(ObjectName { part, ..before }));
+                let _ = tokio::time::timeout(CLEAN_UP_TIMEOUT, delete).await;
+                Err(error)
+            }
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Paces the audit of a running backend's files, which runs between its save passes.
+
+use std::time::{Duration, Instant};
+
+/// An audit takes at most this fraction of the time.
+const SHARE: u32 = 2_000;
+/// A job may have to wait for a slice.
+const SLICE_MIN: Duration = Duration::from_millis(2);
+const SLICE_MAX: Duration = Duration::from_millis(20);
+/// The pause after an audit has compared everything.
+const REST: Duration = Duration::from_secs(3_600);
+
+pub(super) struct Auditor {
+    /// It has earned its share of the time since.
+    since: Instant,
+}
+
+impl Auditor {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { since: now }
+    }
+
+    /// For how long the audit may go on now.
+    pub(super) fn take_slice(&mut self, now: Instant) -> Option<Duration> {
+        let slice = Some(now.saturating_duration_since(self.since) / SHARE).filter(|it| *it >= SLICE_MIN)?;
+        self.since = now;
+        Some(slice.min(SLICE_MAX))
+    }
+
+    pub(super) fn rest(&mut self, now: Instant) {
+        self.since = now + REST;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn frequent_passes_get_no_more_than_the_share_and_none_during_the_rest() {
+        let start = Instant::now();
+        let mut auditor = Auditor::new(start);
+        let mut passes = (1..=4_000).map(|pass| start + pass * Duration::from_millis(10));
+        assert_eq!(
+            passes.clone().filter_map(|now| auditor.take_slice(now)).sum::<Duration>(),
+            10 * SLICE_MIN
+        );
+        auditor.rest(start);
+        assert_eq!(passes.find_map(|now| auditor.take_slice(now)), None);
+        assert_eq!(auditor.take_slice(start + 2 * REST), Some(SLICE_MAX));
+    }
+}

@@ -1,0 +1,40 @@
+//! The patterns of `files.exclude` beside a copy, for the saves that a later drone makes of it. Everything here blocks.
+
+use super::copies::{read_json, sync_dir};
+use super::slot::KeySlot;
+use crate::small_files::write_synced;
+use holdfast_files::Exclude;
+use std::path::Path;
+use std::{fs, io};
+
+const FILE: &str = "exclude";
+const FILE_BYTES_MAX: u64 = 64 * 1024;
+
+/// Those of the backend that has had the copy last. If they are lost, the saves leave nothing out.
+pub(super) fn read(slot: &KeySlot) -> io::Result<Exclude> {
+    if !slot.note().is_some_and(|note| note.excludes) {
+        return Ok(Exclude::default());
+    }
+    let patterns: Vec<String> = read_json(&slot.dir.join(FILE), FILE_BYTES_MAX)?.unwrap_or_default();
+    Ok(Exclude::new(&patterns).unwrap_or_default())
+}
+
+/// Makes the patterns durable. Returns whether others were there, so that the copy may have files which no save has.
+pub(super) fn replace(dir: &Path, patterns: &[String]) -> io::Result<bool> {
+    let path = dir.join(FILE);
+    let had_file = path.try_exists()?;
+    let is_same = match had_file {
+        true => read_json::<Vec<String>>(&path, FILE_BYTES_MAX)?.is_some_and(|stored| stored == patterns),
+        false => patterns.is_empty(),
+    };
+    if is_same {
+        return Ok(false);
+    }
+    if had_file {
+        fs::remove_file(&path)?;
+    }
+    if !patterns.is_empty() {
+        write_synced(&path, &serde_json::to_vec(patterns)?)?;
+    }
+    sync_dir(dir).map(|()| had_file)
+}
