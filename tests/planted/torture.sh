@@ -27,5 +27,6 @@ ResponseDoesNotWait an acknowledged write is lost
 SaveBeginsTooEarly an acknowledged write is lost
 CaptureWithoutStop files that never existed
 CommitIgnoresToken an acknowledged write is lost
+TunnelDoesNotWait an acknowledged write is lost
 BUGS
 exit $failed

@@ -163,6 +163,7 @@ tests:
       - {series: 'holdfast_drone_files_store_usable{instance="down"}', values: '1 0x4'}
       - {series: 'holdfast_drone_files_store_usable{instance="brief"}', values: '1 1 0 1 1'}
       - {series: 'holdfast_drone_files_set_aside{instance="back"}', values: '0 2 2 0'}
+      - {series: 'holdfast_drone_files_missed_changes_total{instance="missed"}', values: '0 0 1 1'}
     alert_rule_test:
       - {eval_time: 150s, alertname: HoldfastFilesStoreUnusable}
       - eval_time: 4m
@@ -176,3 +177,9 @@ tests:
           - exp_labels: {severity: warning, instance: back}
             exp_annotations: {summary: Drone back has set aside 2 copies of files with unsaved changes.}
       - {eval_time: 3m, alertname: HoldfastFilesSetAside}
+      - {eval_time: 1m, alertname: HoldfastFilesChangesMissed}
+      - eval_time: 3m
+        alertname: HoldfastFilesChangesMissed
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: missed}
+            exp_annotations: {summary: Drone missed has found changes to files that earlier saves had missed.}

@@ -7,13 +7,16 @@
 //! The tests of saves while a backend runs use a [`service::Service`] instead. Its clients write through a proxy, and every row that
 //! they saw acknowledged must be there afterwards.
 
+mod always;
 mod backlog;
 mod commands;
 mod confinement;
 mod database;
 mod deploys;
+mod exclude;
 mod image;
 pub(crate) mod key;
+mod large;
 mod losses;
 mod lost_machines;
 mod occasions;
@@ -22,6 +25,7 @@ mod owners;
 mod reboots;
 mod responses;
 mod service;
+mod shell;
 pub(crate) mod site;
 mod slow_disks;
 mod steps;

@@ -52,8 +52,13 @@ impl DurabilityCheck {
 
     /// Notes that a client has seen the write with this number acknowledged by the backend with this token.
     pub fn acknowledge(&self, key: &str, token: u64, number: u64) {
+        self.acknowledged.lock().count += 1;
+        self.observe(key, token, number);
+    }
+
+    /// As [`Self::acknowledge`], for a client that has only seen the write under `save: always`. It is not counted.
+    pub fn observe(&self, key: &str, token: u64, number: u64) {
         let mut acknowledged = self.acknowledged.lock();
-        acknowledged.count += 1;
         let highest = acknowledged.highest.entry(key.to_owned()).or_default().entry(token).or_default();
         *highest = number.max(*highest);
     }

@@ -167,6 +167,11 @@ impl Ledger {
         Ok(self.own_writes)
     }
 
+    /// The number of this backend's writes so far.
+    pub fn own_writes(&self) -> u64 {
+        self.own_writes
+    }
+
     /// Rewrites the files of the rounds.
     pub fn next_round(&mut self) -> io::Result<()> {
         self.round += 1;

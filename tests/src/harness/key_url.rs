@@ -8,11 +8,17 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
+use tokio::net::TcpStream;
+use tokio_tungstenite::tungstenite::client::IntoClientRequest;
+use tokio_tungstenite::{WebSocketStream, client_async, tungstenite};
 
 /// The `key_domain` of the tests' templates. It is never resolved: requests go to a proxy's address.
 pub const KEY_DOMAIN: &str = "keys.test";
 /// Lifetime of a key URL, which no run outlasts.
 const TTL_MS: u64 = 30 * 24 * 3_600_000;
+
+/// A WebSocket to a `test-backend`, through a proxy.
+pub type KeySocket = WebSocketStream<TcpStream>;
 
 /// The URL of a key.
 #[derive(Debug, Clone)]
@@ -55,6 +61,14 @@ impl KeyUrl {
         let request = http.raw.request(method, format!("http://{proxy}{path}")).timeout(LONG);
         let request = request.header("host", &self.host).header("x-holdfast-token", &self.token);
         if has_body { request.body("a body") } else { request }
+    }
+
+    pub(crate) async fn open_socket(self, proxy: SocketAddr) -> Result<KeySocket, String> {
+        let failed = |error: tungstenite::Error| error.to_string();
+        let mut request = format!("ws://{}/socket", self.host).into_client_request().map_err(failed)?;
+        request.headers_mut().insert("x-holdfast-token", self.token.parse().expect("a token in ASCII"));
+        let stream = TcpStream::connect(proxy).await.map_err(|error| error.to_string())?;
+        Ok(client_async(request, stream).await.map_err(failed)?.0)
     }
 }
 

@@ -26,7 +26,7 @@ pub(crate) use disk::{fill_disk, free_disk};
 pub use files::{copy_dir, files_below};
 pub use holdfast_test_support::{lacks_root, public_program, skip};
 pub use http::{Answer, Http};
-pub use key_url::{KEY_DOMAIN, KeyUrl, Responder, deliveries};
+pub use key_url::{KEY_DOMAIN, KeySocket, KeyUrl, Responder, deliveries};
 pub use machine::{DiskStall, FileSystem, Machine, PowerCut, lacks_machines};
 pub(crate) use namespace::NAMESPACES;
 pub use namespace::Namespace;

@@ -2,7 +2,9 @@
 
 use super::net::Network;
 use crate::checker::Checker;
-use crate::harness::{Answer, Http, KeyUrl, LONG, Namespace, Process, binary, command, copy_dir, wait_until};
+use crate::harness::{
+    Answer, Http, KeySocket, KeyUrl, LONG, Namespace, Process, binary, command, copy_dir, wait_until,
+};
 use holdfast_api::LeaseConfig;
 use holdfast_api::http::{ClusterInfo, DronePage, InitCluster};
 use reqwest::Method;
@@ -79,6 +81,12 @@ impl HostClient {
         let request = url.request(&self.http, proxy, Method::POST, path);
         let sending = AbortOnDropHandle::new(self.handle.spawn(Answer::first_event(request)));
         sending.await.map_err(|error| error.to_string())?
+    }
+
+    /// Opens the WebSocket of a `test-backend` at a key URL through a proxy.
+    pub async fn open_socket(&self, url: &KeyUrl, proxy: SocketAddr) -> Result<KeySocket, String> {
+        let opening = AbortOnDropHandle::new(self.handle.spawn(url.clone().open_socket(proxy)));
+        opening.await.map_err(|error| error.to_string())?
     }
 
     /// Sends a request; `Err` if no answer came.

@@ -1,22 +1,31 @@
-//! Keys with files and `save: response`, the clients that write to them through the proxies, and the operator who ends their waits.
+//! Keys with files, the clients that write to them through the proxies, and the operator who ends their waits.
 
 use super::faults::Made;
+use super::file_sockets::SocketClient;
 use super::schedule::Fault;
 use super::site::{PROXIES, Site, patiently};
 use crate::checker::ledger::Contents;
 use crate::harness::{KEY_DOMAIN, KeyUrl, Responder};
 use crate::hosts::LOCAL_PROXY;
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
 use holdfast_api::files::{FilesInfo, FilesState};
 use reqwest::Method;
 use serde_json::json;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-/// The keys whose files change all the time. They have `on_loss: resume`.
-pub(super) const RESUMING: [&str; 3] = [KEPT, "files-url-0", "files-url-1"];
+/// The keys whose machines are destroyed on purpose. They have `on_loss: resume`.
+pub(super) const RESUMING: [&str; 5] = [BUSY[0], BUSY[1], BUSY[2], ALWAYS[0], ALWAYS[1]];
+/// The keys whose files change all the time.
+const BUSY: [&str; 3] = [KEPT, "files-url-0", "files-url-1"];
+/// The keys with `save: always`, which are written through WebSockets. All others have `save: response`.
+const ALWAYS: [&str; 2] = ["files-always-0", "files-always-1"];
+/// The keys that have [`BALLAST_FILES`] beside their ledger.
+const WATCHED: [&str; 3] = [BUSY[2], ALWAYS[1], QUIET];
+/// Enough that a drone watches the directory, and does not scan it.
+const BALLAST_FILES: usize = 250;
 const KEPT: &str = "files-kept";
 /// The key with `on_loss: wait`. Only writes change its files, so its drone must notice each single change.
 const WAITING: &str = "files-wait";
@@ -25,7 +34,7 @@ const QUIET: &str = "files-quiet";
 /// The keys whose backends replace a file at each write, which a power cut tears.
 pub(super) const TEARING: [&str; 2] = [QUIET, WAITING];
 /// How long the backends live, in milliseconds. A kept key that ended within 10 s would back off.
-const LIVES_MS: [u64; 5] = [15_000, 7_000, 25_000, 40_000, 20_000];
+const LIVES_MS: [u64; 7] = [15_000, 7_000, 25_000, 12_000, 30_000, 40_000, 20_000];
 /// Longest pause between two writes of a client, in milliseconds.
 const PAUSE_MS_MAX: u64 = 600;
 /// Long enough for a response that waits while its key moves.
@@ -43,6 +52,8 @@ pub(super) struct FileKeys<'a> {
     urls: Vec<KeyUrl>,
     /// The number of starts before [`Self::destroy_all_copies`].
     starts_during_faults: Option<usize>,
+    /// The number of messages that WebSocket clients have got.
+    messages: AtomicUsize,
 }
 
 impl Site {
@@ -53,7 +64,7 @@ impl Site {
 
 impl<'a> FileKeys<'a> {
     pub(super) fn new(site: &'a Site) -> Self {
-        Self { site, urls: Vec::new(), starts_during_faults: None }
+        Self { site, urls: Vec::new(), starts_during_faults: None, messages: AtomicUsize::new(0) }
     }
 
     /// Stores the templates, gets the URLs, and waits until each key has acknowledged a write. The proxies must be running.
@@ -67,13 +78,17 @@ impl<'a> FileKeys<'a> {
             let tears = TEARING.contains(&key);
             if tears {
                 env["LEDGER_REPLACES"] = json!("1");
-            } else {
+            }
+            if BUSY.contains(&key) {
                 env["LEDGER_ROUND_MS"] = json!("1");
             }
+            if WATCHED.contains(&key) {
+                env["BALLAST_FILES"] = json!(BALLAST_FILES.to_string());
+            }
+            let save = if ALWAYS.contains(&key) { "always" } else { "response" };
             let (mut template, on_loss) = (site.process(env), if key == WAITING { "wait" } else { "resume" });
             let every_seconds = if tears { 1 } else { 3 };
-            template["files"] =
-                json!({"save": "response", "every_seconds": every_seconds, "on_loss": on_loss});
+            template["files"] = json!({"save": save, "every_seconds": every_seconds, "on_loss": on_loss});
             template["key_domain"] = json!(KEY_DOMAIN);
             site.command(Method::PUT, &format!("/ctrl/templates/{key}"), Some(template)).await?;
             if key == KEPT {
@@ -105,20 +120,29 @@ impl<'a> FileKeys<'a> {
         if let Some(number) = response.json()["write"].as_u64() {
             self.site.durability.acknowledge(&url.key, token, number);
         }
+        if ALWAYS.contains(&url.key.as_str()) {
+            self.site.observe(&url.key, &response.json());
+        }
         Ok(token)
     }
 
-    /// Writes to each key through each proxy until the run stops. Any write may fail.
+    /// Writes to each key through each proxy until the run stops. Any write may fail. The keys in [`ALWAYS`] get reads in place of
+    /// the POSTs.
     pub(super) async fn write(&self, stop: &AtomicBool) {
         let pairs = self.urls.iter().flat_map(|url| (0..PROXIES).map(move |proxy| (url, proxy)));
+        let socket_pairs = pairs.clone().filter(|(url, _)| ALWAYS.contains(&url.key.as_str()));
+        let sockets = join_all(socket_pairs.map(|(url, proxy)| {
+            SocketClient { site: self.site, url, proxy, messages: &self.messages, stop }.run()
+        }));
         let writers = join_all(pairs.map(|(url, proxy)| async move {
+            let method = if ALWAYS.contains(&url.key.as_str()) { Method::GET } else { Method::POST };
             // A client that waited for each response would not start the key again while one is held.
             let mut pending = FuturesUnordered::new();
             while !stop.load(Ordering::Relaxed) {
                 let is_quiet =
                     TEARING.contains(&url.key.as_str()) && Instant::now() < *self.site.quiet_until.lock();
                 if !is_quiet {
-                    pending.push(self.send(url, proxy, Method::POST));
+                    pending.push(self.send(url, proxy, method.clone()));
                 }
                 let next_at = Instant::now() + Duration::from_millis(rand::random_range(0..PAUSE_MS_MAX));
                 while let Ok(Some(_)) = timeout_at(next_at, pending.next()).await {}
@@ -127,7 +151,7 @@ impl<'a> FileKeys<'a> {
             while pending.next().await.is_some() {}
         }));
         tokio::select! {
-            _ = writers => {}
+            _ = join(writers, sockets) => {}
             () = self.sample_saves() => {}
             () = self.end_waits() => {}
         }
@@ -135,7 +159,7 @@ impl<'a> FileKeys<'a> {
 
     /// Exports the newest saves of the keys in turn, and has them checked. It never returns.
     async fn sample_saves(&self) {
-        for key in RESUMING.into_iter().cycle() {
+        for key in BUSY.into_iter().cycle() {
             let (began, dir) = (Instant::now(), tempfile::tempdir().expect("a directory"));
             match self.site.store.export(key, dir.path()).await {
                 Ok(()) => {
@@ -191,9 +215,11 @@ impl<'a> FileKeys<'a> {
             [during, after].map(|starts| starts.iter().filter(|it| it.follows_loss).count());
         let is_destructive = |made: &&Made| matches!(made.fault, Fault::DestroyedMachine | Fault::LateCommit);
         let destructive = made.iter().filter(is_destructive).count();
+        let messages = self.messages.load(Ordering::Relaxed);
         // Two faults may hit a key before it has started again, and a backend may end just before its machine does.
         let bars = [
             ("acknowledged writes to files", writes, writes_min),
+            ("messages on WebSockets", messages, writes_min / 4),
             ("exported saves", check.sampled(), 1),
             ("starts after the loss of a home", losses, destructive.div_ceil(2)),
             (
@@ -207,7 +233,7 @@ impl<'a> FileKeys<'a> {
             too_few.map(|(what, seen, least)| format!("too few to count: {what}: {seen} of {least}")),
         );
         format!(
-            "{writes} acknowledged writes to {} keys with files, checked at {} starts; {} saves exported; \
+            "{writes} acknowledged writes to {} keys with files and {messages} messages on WebSockets, checked at {} starts; {} saves exported; \
              {losses} starts followed the loss of a home during the faults, of which {destructive} aimed at one, and {final_losses} at the end",
             self.urls.len(),
             starts.len(),

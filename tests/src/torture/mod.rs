@@ -16,7 +16,8 @@
 //! - Keys `kept-…` are started by the leader, and keys `url-…` by requests through proxies (`templates`). The process table and
 //!   the resource judge them too, and a kept key must run again in time, at the end also past a drone that lacks its program.
 //! - Keys `files-…` have files in a store, and are written through the proxies (`file_keys`). Every backend must find all writes
-//!   that were acknowledged, at the end also after every copy on a drone is destroyed.
+//!   that were acknowledged, at the end also after every copy on a drone is destroyed. Under `save: always` it must also find all that
+//!   a read or a WebSocket has shown (`file_sockets`). No drone may report a change that it has missed.
 //! - Controllers, and drones that run processes, have machines with ext4 or XFS, whose power is cut (`power_cuts`).
 //! - A run that saw too little has failed, like one that saw something wrong: [`Bars`].
 //! - Before the random faults, `progress` holds one lasting fault at a time and checks that the cluster serves during it.
@@ -26,6 +27,7 @@ mod engine;
 mod faults;
 mod file_faults;
 mod file_keys;
+mod file_sockets;
 mod guards;
 mod holders;
 mod machines;

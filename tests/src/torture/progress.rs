@@ -1,6 +1,6 @@
 //! Progress during faults: each lasting fault is held on a cluster of its own, and judged before anything is healed.
 
-use super::report::panics;
+use super::report::alarming_lines;
 use crate::hosts::{LastingFault, Trial};
 use futures::FutureExt;
 use std::panic::AssertUnwindSafe;
@@ -125,7 +125,7 @@ async fn hold(
     for host in trial.hosts.members.iter().chain(&trial.hosts.drones) {
         fs::write(logs.join(format!("{}.log", host.process.label)), host.process.log())?;
     }
-    problems.extend(panics(logs)?);
+    problems.extend(alarming_lines(logs)?);
     Ok((progress, problems))
 }
 

@@ -12,6 +12,8 @@ use std::{fs, io};
 
 /// Problems that are shown.
 const SHOWN_MAX: usize = 20;
+/// A panic, and a change of files that a drone's watches have missed. The drone's metric of those would not outlast its restarts.
+const ALARMING: [&str; 2] = ["panicked at", "was missed"];
 
 /// The judgement of a history.
 #[derive(Debug, Default)]
@@ -50,8 +52,8 @@ pub fn judge(operations: &[Operation]) -> Judged {
     judged
 }
 
-/// Panics of the programs, by their logs.
-pub(super) fn panics(dir: &Path) -> io::Result<Vec<String>> {
+/// The lines in the programs' logs that have one of [`ALARMING`].
+pub(super) fn alarming_lines(dir: &Path) -> io::Result<Vec<String>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
@@ -60,7 +62,9 @@ pub(super) fn panics(dir: &Path) -> io::Result<Vec<String>> {
             let log = String::from_utf8_lossy(&log);
             let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
             found.extend(
-                log.lines().filter(|line| line.contains("panicked at")).map(|line| format!("{name}: {line}")),
+                log.lines()
+                    .filter(|line| ALARMING.iter().any(|words| line.contains(words)))
+                    .map(|line| format!("{name}: {line}")),
             );
         }
     }

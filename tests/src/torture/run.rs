@@ -5,7 +5,7 @@ use super::faults::Made;
 use super::file_keys::FileKeys;
 use super::holders::HolderDrone;
 use super::progress::{self, LastingPlan};
-use super::report::{RunRecord, judge, list_problems, panics};
+use super::report::{RunRecord, alarming_lines, judge, list_problems};
 use super::schedule::{Bars, Fault, Focus, Planned, schedule};
 use super::site::{Site, patiently};
 use super::templates::TemplateKeys;
@@ -184,7 +184,7 @@ async fn faults_around_files(options: &Options, minutes: f64, dir: &Path) -> io:
         site.keep_disks();
     }
     drop(site);
-    problems.extend(panics(dir)?);
+    problems.extend(alarming_lines(dir)?);
     fs::write(dir.join("faults.json"), serde_json::to_string_pretty(&made)?)?;
     let faults = made.len();
     let seconds = began.elapsed().as_secs();
@@ -261,7 +261,7 @@ async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Resul
         site.keep_disks();
     }
     drop(site);
-    problems.extend(panics(dir)?);
+    problems.extend(alarming_lines(dir)?);
 
     println!("judging {} operations", operations.len());
     let judged = judge(&operations);

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// Every capture reads a mapped file completely, so this makes a stop long enough to hit.
+/// Every capture reads a file that keeps changing completely, so this makes a stop long enough to hit.
 const MAPPED_BYTES: usize = 64 << 20;
 const POLL: Duration = Duration::from_micros(500);
 

@@ -1,7 +1,7 @@
 //! Clients of one key URL, and what they have seen acknowledged.
 
 use super::key::Found;
-use holdfast_tests::harness::{Answer, KeyUrl, LONG, wait_until};
+use holdfast_tests::harness::{Answer, KeySocket, KeyUrl, LONG, wait_until};
 use holdfast_tests::hosts::HostClient;
 use parking_lot::Mutex;
 use reqwest::Method;
@@ -68,6 +68,10 @@ impl Visitor {
 
     pub async fn send(&self, method: Method, path: &str) -> Result<Answer, String> {
         self.http.open(&self.url, self.proxy, method, path).await
+    }
+
+    pub async fn open_socket(&self) -> Result<KeySocket, String> {
+        self.http.open_socket(&self.url, self.proxy).await
     }
 
     /// Sends one GET.

@@ -49,3 +49,8 @@ pub fn serve(request_line: &str) -> Option<u64> {
     let ledger = LEDGER.get().filter(|_| request_line.starts_with("POST "))?;
     Some(ledger.lock().write().expect("writing to the ledger"))
 }
+
+/// The number of this backend's writes so far, if it keeps a ledger.
+pub fn own_writes() -> Option<u64> {
+    Some(LEDGER.get()?.lock().own_writes())
+}

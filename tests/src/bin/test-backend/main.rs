@@ -1,6 +1,6 @@
 //! The backend that tests run. It serves HTTP, records its start and end in a journal, and detects a second running backend of
 //! its key. Every HTTP answer is its environment as JSON, with a random `instance` and the `pid`. `POST /events` gets that as the one
-//! event of a stream that stays open.
+//! event of a stream that stays open, and `/socket` is a WebSocket (see [`sockets`]).
 //!
 //! | variable | meaning |
 //! | --- | --- |
@@ -17,14 +17,16 @@
 //! | `RESOURCE` | `HOST:PORT` of a resource to which it keeps writing with its fencing token |
 //! | `SITTERS` | number of grandchildren that only SIGKILL ends, each in its own session |
 //! | `ROW_BYTES` | size of the files that it keeps (see [`rows`]). Its responses then have `rows` too |
-//! | `LEDGER`, `LEDGER_ROUND_MS` | file in which it reports the files that it starts on (see [`ledger`]), and the interval at which it rewrites some. A POST is then a write, whose number the response has as `write` |
+//! | `LEDGER`, `LEDGER_ROUND_MS` | file in which it reports the files that it starts on (see [`ledger`]), and the interval at which it rewrites some. A POST is then a write, whose number the response has as `write`. Every response has the number of `writes` so far |
 //! | `LEDGER_REPLACES` | each write replaces the file of writes, and does not append to it |
+//! | `BALLAST_FILES` | number of files that it makes in `HOLDFAST_FILES_DIR` unless they are there, and then leaves alone |
 //! | `HOG`, `HOG_AFTER_MS` | a resource that it uses up (see [`hog`]), and the time between listening and that |
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test that panics has found something")]
 
 mod hog;
 mod ledger;
 mod rows;
+mod sockets;
 
 use holdfast_tests::harness::OVERLAP;
 use nix::sys::signal::{SigSet, Signal};
@@ -111,7 +113,24 @@ fn read_request(stream: &TcpStream) -> std::io::Result<String> {
     Ok(head)
 }
 
+/// Carries out the request with this request line, and returns the body of its response.
+fn carry_out(head: &str, instance: &str) -> String {
+    let mut all: serde_json::Map<String, serde_json::Value> =
+        std::env::vars().map(|(name, value)| (name, value.into())).collect();
+    all.insert("instance".to_owned(), instance.into());
+    if let Ok(row_bytes) = env("ROW_BYTES").parse() {
+        all.insert("rows".to_owned(), rows::serve(head.split(' ').nth(1).unwrap_or("/"), row_bytes).into());
+    }
+    all.extend(ledger::serve(head).map(|number| ("write".to_owned(), number.into())));
+    all.extend(ledger::own_writes().map(|count| ("writes".to_owned(), count.into())));
+    all.insert("pid".to_owned(), std::process::id().into());
+    serde_json::Value::from(all).to_string()
+}
+
 fn answer(stream: &TcpStream, instance: &str) -> std::io::Result<()> {
+    if sockets::is_requested(stream) {
+        return sockets::serve(stream, |line| carry_out(line, instance));
+    }
     let head = read_request(stream)?;
     let is_streamed = head.starts_with("POST /events ");
     if is_streamed {
@@ -127,15 +146,7 @@ fn answer(stream: &TcpStream, instance: &str) -> std::io::Result<()> {
             _ => {}
         }
     }
-    let mut all: serde_json::Map<String, serde_json::Value> =
-        std::env::vars().map(|(name, value)| (name, value.into())).collect();
-    all.insert("instance".to_owned(), instance.into());
-    if let Ok(row_bytes) = env("ROW_BYTES").parse() {
-        all.insert("rows".to_owned(), rows::serve(head.split(' ').nth(1).unwrap_or("/"), row_bytes).into());
-    }
-    all.extend(ledger::serve(&head).map(|number| ("write".to_owned(), number.into())));
-    all.insert("pid".to_owned(), std::process::id().into());
-    let body = serde_json::Value::from(all).to_string();
+    let body = carry_out(&head, instance);
     if is_streamed {
         (&*stream).write_all(format!("data: {body}\n\n").as_bytes())?;
         // The response ends only when its client has left.
@@ -145,6 +156,15 @@ fn answer(stream: &TcpStream, instance: &str) -> std::io::Result<()> {
     let length = body.len();
     let head = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\nconnection: close";
     (&*stream).write_all(format!("{head}\r\ncontent-length: {length}\r\n\r\n{sent}").as_bytes())
+}
+
+fn make_ballast(count: usize) {
+    for number in 0..count {
+        let path = Path::new(&env("HOLDFAST_FILES_DIR")).join(format!("ballast-{number}"));
+        if !path.exists() {
+            std::fs::write(path, number.to_string()).expect("a file in the key's directory");
+        }
+    }
 }
 
 /// Keeps writing to the resource, and connects again after an error.
@@ -230,6 +250,7 @@ fn main() {
         exit(EXIT_OVERLAP);
     }
     life.write("start");
+    make_ballast(env("BALLAST_FILES").parse().unwrap_or(0));
     if let Ok(starts_file) = std::env::var("LEDGER") {
         ledger::open(&starts_file, env_ms("LEDGER_ROUND_MS"));
     }
