@@ -5,7 +5,7 @@ use super::rolling::{LEASE, raise_level, reload_drone, replace};
 use crate::files::key::Key;
 use crate::files::site::{Site, export};
 use crate::files::visitor::{Visitor, assert_none_lost};
-use holdfast_tests::harness::{Cluster, KEY_DOMAIN, KeyUrl, LONG, Process, binary, wait_until};
+use holdfast_tests::harness::{Cluster, KEY_DOMAIN, KeyUrl, LONG, Process, binary, wait_slowly, wait_until};
 use holdfast_tests::hosts::HostClient;
 use serde_json::{Value, json};
 use std::fs;
@@ -116,9 +116,60 @@ async fn no_acknowledged_write_is_lost_between_the_programs_of_d4d9bae2_and_toda
         replace(&mut service.site.cluster, 0, &controller("holdfast-controller")).await;
         service.check().await;
     }
+    // From level 4 on, a key goes only from the older drones to the newer ones.
+    service.move_to(1).await;
+    service.replace_drone(0, NEW).await;
     assert!(raise_level(&service.site.cluster, 4).await.status.is_success());
-    service.mix().await;
+    service.move_to(1).await;
+    service.move_to(0).await;
+    service.replace_proxy(NEW).await;
+    service.replace_drone(1, NEW).await;
+    service.move_to(1).await;
     writers.finish().await;
     service.visitor.read_all().await;
     service.site.cluster.journal.assert_no_overlap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released programs: make test-upgrade"]
+async fn at_level_4_a_drone_of_d4d9bae2_keeps_its_keys_and_gets_none_that_a_newer_drone_has_had() {
+    let mut service = Service::start().await;
+    let site = &mut service.site;
+    replace(&mut site.cluster, 0, &NEW("holdfast-controller")).await;
+    reload_drone(&mut site.cluster, 0, &NEW("holdfast-drone")).await;
+    let mut staying = Key::plain(&site.cluster, "staying");
+    let mut moving = Key::plain(&site.cluster, "moving");
+    let mut excluding = Key::plain(&site.cluster, "excluding");
+    excluding.config["files"]["exclude"] = json!(["*.log"]);
+    // At level 3 the newer drone writes what the older one reads.
+    site.visit(0, &mut moving).await;
+    site.visit(1, &mut staying).await;
+
+    assert!(raise_level(&site.cluster, 4).await.status.is_success());
+    // This start waits until the newer drone's record says what it reads, without a restart of the drone.
+    site.visit(0, &mut excluding).await;
+    site.visit(1, &mut moving).await;
+    site.visit(0, &mut moving).await;
+
+    site.steer(1).await;
+    site.cluster.drones[0].terminate().await;
+    let mut always = Key::plain(&site.cluster, "always");
+    always.config["files"]["save"] = json!("always");
+    for key in [&moving, &excluding, &always] {
+        wait_slowly("the refusal asks for an upgrade", LONG, async || {
+            let answer = site.try_connect(key).await;
+            assert!(!answer.status.is_success(), "{answer:?}");
+            if answer.text.contains("upgrade the drones") { Ok(()) } else { Err(answer) }
+        })
+        .await;
+    }
+    let history = site.get("key/files/history?name=moving").await;
+    assert!(history.status == 503 && history.text.contains("upgrade the drones"), "{history:?}");
+    site.visit(1, &mut staying).await;
+
+    reload_drone(&mut site.cluster, 1, &NEW("holdfast-drone")).await;
+    for key in [&mut moving, &mut excluding, &mut always, &mut staying] {
+        site.visit(1, key).await;
+    }
+    site.cluster.journal.assert_no_overlap();
 }

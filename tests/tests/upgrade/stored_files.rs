@@ -4,7 +4,9 @@
 use super::stored::unpack;
 use crate::files::key::Key;
 use crate::files::site::{Site, holdfast};
-use holdfast_tests::harness::{Cluster, copy_dir};
+use holdfast_api::files::FilesRequest;
+use holdfast_tests::harness::{Cluster, LONG, copy_dir, wait_until};
+use serde_json::json;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::os::unix::ffi::OsStrExt;
@@ -57,11 +59,18 @@ fn assert_is_tree(dir: &Path, is_second: bool) {
     assert_eq!(fs::read_link(dir.join("d/soft")).ok(), (!is_second).then(|| "a".into()));
 }
 
-/// Starts each key on the cluster's only drone, and lets it save on top of what the release has stored.
+/// Starts each key on the cluster's only drone, and lets it save in format 2 on top of what the release has stored. Saves of
+/// both formats are restored.
 pub(super) async fn assert_keys_wake(cluster: Cluster) {
     let site = Site { cluster };
+    let client = site.cluster.client();
+    let copy = FilesRequest::new("copy", "");
+    wait_until("the drone restores a save of the release", LONG, async || client.restore_files(&copy).await)
+        .await;
     for name in ["tree", "copy", "gone"] {
         let mut key = Key::plain(&site.cluster, name);
+        // With this setting the key waits until the drone may write format 2.
+        key.config["files"]["exclude"] = json!(["*.log"]);
         let (backend, _) = site.read(&key).await;
         let dir = site.copies(0, "copies", &key).pop().expect("a copy");
         match name {
@@ -76,6 +85,15 @@ pub(super) async fn assert_keys_wake(cluster: Cluster) {
         fs::remove_file(exported.path().join("row-1")).unwrap();
         if name != "gone" {
             assert_is_tree(exported.path(), true);
+        }
+
+        // A restore outdates the drone's copy, so the key goes on from a download.
+        client.restore_files(&FilesRequest::new(name, "")).await.unwrap();
+        assert_eq!(site.read(&key).await.1.rows, key.rows);
+        if name != "gone" {
+            let dir = site.copies(0, "copies", &key).pop().expect("a copy");
+            fs::remove_file(dir.join("row-1")).unwrap();
+            assert_is_tree(&dir, true);
         }
     }
 }
