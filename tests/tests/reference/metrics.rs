@@ -64,9 +64,10 @@ fn registered_names(program: &Program) -> BTreeSet<String> {
         for call in [".register(", ".gauge(", ".gauges(", ".gauges_by(", ".counter(", ".reason("] {
             let arguments = source.split(call).skip(1);
             // There the name follows the label.
-            let skipped = if call == ".gauges_by(" { 2 } else { 0 };
-            let literals =
-                arguments.filter_map(|rest| rest.trim_start().strip_prefix('"')?.split('"').nth(skipped));
+            let skipped = usize::from(call == ".gauges_by(");
+            let literals = arguments.filter_map(|rest| {
+                rest.split(',').nth(skipped)?.trim_start().strip_prefix('"')?.split('"').next()
+            });
             names.extend(literals.map(|name| format!("{}_{name}", program.prefix)));
         }
     }
