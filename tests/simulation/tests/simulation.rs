@@ -16,6 +16,21 @@ fn simulate(arguments: &[&str]) -> (bool, String) {
     (output.status.success(), String::from_utf8([output.stderr, output.stdout].concat()).unwrap())
 }
 
+fn assert_has_happened(printed: &str, event: &str) {
+    let count = printed.lines().find_map(|line| line.strip_suffix(event)).unwrap();
+    assert_ne!(count.trim(), "0", "{event}");
+}
+
+/// Among all kinds of faults, a reboot seldom leaves a copy that is both open and whole.
+#[test]
+fn all_invariants_hold_while_machines_with_files_reboot_and_lose_their_disks() {
+    let faults = "machine-reboot,drone-data-lost";
+    let (passed, printed) =
+        simulate(&["--seeds", "0..4", "--minutes", "4", "--files", "true", "--faults", faults]);
+    assert!(passed, "{printed}");
+    assert_has_happened(&printed, "open copies used after a reboot");
+}
+
 /// Of these seeds 42 have random faults, and the others have every kind of lasting fault. Nine have a broken drone too, and
 /// eight have keys with files.
 #[test]
@@ -47,11 +62,9 @@ fn all_invariants_hold_in_simulated_clusters() {
         "saves that closed a record",
         "saves refused for their old token",
         "homes lost",
-        "open copies used after a reboot",
         "trials whose writes were undone",
     ] {
-        let count = printed.lines().find_map(|line| line.strip_suffix(event)).unwrap();
-        assert_ne!(count.trim(), "0", "{event}");
+        assert_has_happened(&printed, event);
     }
     for kind in Lasting::value_variants() {
         assert!(printed.contains(&format!("\n{}", kind.name())), "{kind:?}: {printed}");
