@@ -201,8 +201,10 @@ soak-simulation: prerequisites ## simulate SEEDS=10000 clusters on all cores, fo
 
 # `--workspace` gives every dependency the features that it has in `make test`. Optimising would take longer than these few tests.
 PLANTED_TESTS := --release --workspace --features holdfast-simulation/planted --lib --test store --test state_machine \
+	--test integration \
 	$(foreach crate,core raft-store controller simulation model drone proxy tests,--config profile.release.package.holdfast-$(crate).opt-level=0)
 
+# Needs root, for the tests of saved files. It leaves unoptimised programs in target/release, until the next `make build`.
 .PHONY: sensitivity-tests
 sensitivity-tests: prerequisites
 	$(CARGO) test $(PLANTED_TESTS) --no-run

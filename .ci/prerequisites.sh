@@ -4,7 +4,7 @@
 #
 #   .ci/prerequisites.sh          what the build needs: RocksDB is C++ and its bindings are made with libclang
 #   .ci/prerequisites.sh test     also what the tests need: wrong clocks, networks, Python, Node, Prometheus, two browsers,
-#                                 nginx, HAProxy, PostgreSQL, Redis, Podman, and the tools of ext4 and XFS
+#                                 nginx, HAProxy, PostgreSQL, Redis, Podman, and the tools of ext4, XFS and Btrfs
 #   .ci/prerequisites.sh demo     also what the demo and the commands of the README need: Python, curl, jq and pgrep
 #   .ci/prerequisites.sh lint     also shellcheck, ESLint, tsc, and Python's virtual environments for ruff and mypy
 #   .ci/prerequisites.sh openapi  also Python's virtual environments, into which schemathesis is installed
@@ -66,6 +66,7 @@ if [ "$mode" = test ]; then
     has_admin_program iptables || missing+=(iptables)
     has_admin_program mkfs.ext4 || missing+=(e2fsprogs)
     has_admin_program mkfs.xfs || missing+=(xfsprogs)
+    has_admin_program mkfs.btrfs || missing+=(btrfs-progs)
     command -v node >/dev/null || missing+=(nodejs)
     command -v prometheus >/dev/null || { missing+=(prometheus) && services+=(prometheus.service); }
     has_admin_program haproxy || { missing+=(haproxy) && services+=(haproxy.service); }
