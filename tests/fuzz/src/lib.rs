@@ -18,6 +18,7 @@ mod peers;
 mod proxy;
 mod records;
 mod round_trip;
+mod saves;
 
 type Seeds = Vec<Vec<u8>>;
 
@@ -42,6 +43,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "wal-files", run: database_files::wal, seeds: database_files::wals },
     Target { name: "sst-files", run: database_files::table, seeds: database_files::tables },
     Target { name: "backups", run: backups::run, seeds: backups::seeds },
+    Target { name: "saves", run: saves::run, seeds: saves::seeds },
     Target { name: "journal", run: journal::run, seeds: journal::seeds },
     Target { name: "guard-messages", run: guards::message, seeds: guards::messages },
     Target { name: "engine-answers", run: guards::engine_answer, seeds: guards::engine_answers },

@@ -62,7 +62,10 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("holdfast-fake-controller", &["api"]),
     ("holdfast-test-s3", &[]),
     ("holdfast-test-support", &[]),
-    ("holdfast-fuzz", &["agent", "api", "backup", "controller", "core", "guard", "proxy", "raft-store"]),
+    (
+        "holdfast-fuzz",
+        &["agent", "api", "backup", "controller", "core", "files", "guard", "proxy", "raft-store", "types"],
+    ),
     ("holdfast-bench", &["agent", "api", "client", "tests"]),
 ];
 /// Arrows that are allowed in `[dev-dependencies]` alone: the controller's tests use the simulated drones, those of the
