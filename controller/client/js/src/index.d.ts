@@ -409,6 +409,8 @@ export interface Files extends Omit<Key, "tag"> {
   problem?: string;
   /** The last time that the key went on from a save, since `drone` was lost with unsaved changes. */
   loss?: { at_ms: number; drone: string; resumed_from?: Save };
+  /** What slows the saves down although they succeed. */
+  note?: string;
 }
 
 /** A store that a drone offers, or in which a key has files. `epoch` is absent unless this cluster owns it. */
@@ -423,12 +425,17 @@ export interface FilesStore {
 
 /** Gives a key a directory that follows it from drone to drone. */
 export interface FilesConfig {
-  /** Whether the proxy holds responses to methods other than GET, HEAD and OPTIONS until the files are saved (the default). */
-  save?: "response" | "interval";
+  /**
+   * What the proxy holds until the files are saved: responses to methods other than GET, HEAD and OPTIONS (the default), nothing,
+   * or every byte, also of reads, streams and WebSockets. `always` needs format level 4.
+   */
+  save?: "response" | "interval" | "always";
   /** What has changed is saved this often while the backend runs: 1 to 86,400, by default 10. */
   every_seconds?: number;
   /** If the drone with unsaved changes is lost: go on from the last save (the default), or refuse with `FilesUnavailable`. */
   on_loss?: "resume" | "wait";
+  /** Patterns as in `.gitignore`. What they match is not saved, and may be absent at the next start. Needs format level 4. */
+  exclude?: string[];
 }
 
 /** How to start a backend if the key is free. */

@@ -18,7 +18,7 @@ test("files that the response does not repeat are an error", async (t) => {
   const { url, requests } = await fakeController(t, () => [200, answer]);
   const connect = (files) => new Client(url).connect("k", { files });
   for (const files of [undefined, false]) assert.equal((await connect(files)).files, undefined);
-  for (const files of [true, {}, { on_loss: "wait" }]) {
+  for (const files of [true, {}, { on_loss: "wait" }, { save: "always", exclude: ["*.log"] }]) {
     await assert.rejects(connect(files), { name: "BadAnswer", message: /backend b does not have the key's files/ });
     assert.deepEqual(requests.at(-1).body.spawn_config, { files });
   }

@@ -31,6 +31,13 @@ class FilesTest(unittest.TestCase):
         self.assertEqual(connection.files, {"on_loss": "resume"})
         self.assertIn(connection, {connection}, "it can still be hashed")
 
+    def test_patterns_and_always_are_sent_and_a_note_is_read(self) -> None:
+        files: holdfast.FilesConfig = {"save": "always", "exclude": ["*.log"]}
+        with FakeController(lambda _: (200, {**CONNECTION, "files": files})) as fake:
+            self.assertEqual(holdfast.Client(fake.url).connect("k", {"files": files}).files, files)
+        self.assertEqual(fake.requests[-1].body["spawn_config"], {"files": files})
+        self.assertEqual(holdfast.records.Files.of({**FILES, "note": "slow"}).note, "slow")
+
     def test_unavailable_files_are_asked_for_again_only_after_the_controller_has_waited(self) -> None:
         refusal = 503, {"id": "e", "kind": "NoDroneAvailable", "code": "FilesUnavailable", "message": "dr-0 is lost"}
         with FakeController(lambda _: refusal if len(fake.requests) < 3 else (200, CONNECTION)) as fake:

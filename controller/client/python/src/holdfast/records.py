@@ -167,6 +167,8 @@ class Files(_Json):
     head: Save | None = None
     problem: str | None = None
     loss: FilesLoss | None = None
+    #: What slows the saves down although they succeed.
+    note: str | None = None
 
     @classmethod
     def of(cls, json: Mapping[str, Any]) -> Self:

@@ -49,12 +49,15 @@ class Key(_Json):
 class FilesConfig(TypedDict, total=False):
     """Gives a key a directory that follows it from drone to drone."""
 
-    #: Whether the proxy holds responses to methods other than GET, HEAD and OPTIONS until the files are saved (the default).
-    save: Literal["response", "interval"]
+    #: What the proxy holds until the files are saved: responses to methods other than GET, HEAD and OPTIONS (the default), nothing,
+    #: or every byte, also of reads, streams and WebSockets. `always` needs format level 4.
+    save: Literal["response", "interval", "always"]
     #: What has changed is saved this often while the backend runs: 1 to 86,400, by default 10.
     every_seconds: int
     #: If the drone with unsaved changes is lost: go on from the last save (the default), or refuse with `FilesUnavailable`.
     on_loss: Literal["resume", "wait"]
+    #: Patterns as in `.gitignore`. What they match is not saved, and may be absent at the next start. Needs format level 4.
+    exclude: list[str]
 
 
 @dataclass(frozen=True)
