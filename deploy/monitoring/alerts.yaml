@@ -172,6 +172,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Drone {{ $labels.instance }} has set aside {{ $value }} copies of files with unsaved changes.
+      - alert: HoldfastFilesChangesMissed
+        expr: increase(holdfast_drone_files_missed_changes_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Drone {{ $labels.instance }} has found changes to files that earlier saves had missed.
 
   - name: holdfast-proxies
     rules:
