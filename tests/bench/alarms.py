@@ -42,7 +42,7 @@ from files import (
     wait_until,
 )
 from process_tree import cpu_s, killing_leftovers
-from saves import Metrics, positive
+from saves_site import Metrics, positive
 
 #: Appends its key and the time to the file that its argument names. One write with O_APPEND cannot mix with another.
 WORKER = r"""

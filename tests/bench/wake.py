@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 
 from files import PROGRAMS, ROOT, WAIT_S_MAX, Failure, Http, Machine, print_head, print_row, require, wait_until
 from process_tree import killing_leftovers
-from saves import Site, positive
+from saves_site import Site, positive
 
 #: Responds to each request with its process's start time, so that two starts differ.
 SERVER = r"""
