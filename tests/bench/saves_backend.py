@@ -80,8 +80,9 @@ def serve(port: int, on_post: Callable[[], None]) -> None:
 def main() -> None:
     rows = Rows(sys.argv[1])
     litestream = LitestreamControl(sys.argv[2], sys.argv[1]) if sys.argv[2:] else None
-    for _ in range(WARM_UP_WRITES):
-        rows.write()
+    if rows.database.execute("PRAGMA journal_mode").fetchone() == ("wal",):
+        for _ in range(WARM_UP_WRITES):
+            rows.write()
 
     def on_post() -> None:
         rows.write()

@@ -6,17 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
 
-from files import (
-    Backend,
-    Drone,
-    Http,
-    Machine,
-    print_head,
-    print_row,
-    require,
-    say,
-    wait_until,
-)
+from files import Backend, Drone, Http, Machine, print_head, print_row, require, wait_until
 from process_tree import SUPERVISORS, cpu_s, descendants
 from saves_site import FILES, STOPS, Metrics, Site
 
@@ -71,17 +61,13 @@ def measure_idle_keys(site: Site, count: int, seconds: int, files: bool) -> Idle
     return IdleCost(stops, growth[f"{FILES}store_requests_total"], drone_s / elapsed_s * 100, guards_s / elapsed_s * 100)
 
 
-def measure_idle(machine: Machine, args: argparse.Namespace) -> None:
-    """One kind after the other, since a drone reads all of /proc and would pay for the other's processes."""
-    costs = []
-    for files, name in ((False, "without"), (True, "with")):
-        say(f"{args.keys} idle keys {name} files")
-        with machine.part(f"idle-{name}") as part:
-            costs.append(measure_idle_keys(Site(part, args.controllers), args.keys, args.idle_seconds, files))
-    ours, totals = costs[1], [it.drone_percent + it.guards_percent for it in costs]
-    print_head(f"{args.keys:,} idle keys for {args.idle_seconds} s", ["without `files`", "with `files`"])
-    print_row("stops", [f"{it.stops:.0f}" for it in costs], "none", [True, ours.stops == 0])
-    print_row("requests to the store", [f"{it.store_requests:.0f}" for it in costs], "none", [True, ours.store_requests == 0])
-    print_row("the drone, % of a core", [f"{it.drone_percent:.2f}" for it in costs])
-    print_row("its guards", [f"{it.guards_percent:.2f}" for it in costs])
-    print_row("both", [f"{it:.2f}" for it in totals], "under 5", [True, totals[1] < 5])
+def measure_idle(machine: Machine, args: argparse.Namespace, *, files: bool) -> None:
+    """The two kinds are separate parts, since a drone reads all of /proc and would pay for the other's processes."""
+    cost = measure_idle_keys(Site(machine, args.controllers), args.keys, args.idle_seconds, files)
+    total = cost.drone_percent + cost.guards_percent
+    print_head(f"{args.keys:,} idle keys for {args.idle_seconds} s", ["with `files`" if files else "without `files`"])
+    print_row("stops", [f"{cost.stops:.0f}"], "none", [cost.stops == 0])
+    print_row("requests to the store", [f"{cost.store_requests:.0f}"], "none", [cost.store_requests == 0])
+    print_row("the drone, % of a core", [f"{cost.drone_percent:.2f}"])
+    print_row("its guards", [f"{cost.guards_percent:.2f}"])
+    print_row("both", [f"{total:.2f}"], "under 5", [total < 5])

@@ -3,24 +3,21 @@
 import argparse
 import os
 from collections import defaultdict
-from pathlib import Path
 from statistics import median
 
-from files import (
-    Backend,
-    Machine,
-    Samples,
-    print_head,
-    print_row,
-)
+from files import MB, Backend, Machine, Samples, make_database, print_head, print_row, require
 from process_tree import cpu_s
-from saves_site import CLIENTS, NOISE, Site, Target
+from saves_site import CLIENTS, NOISE, Site, Target, require_wrk
 
 STARTS_PER_TURN = 10
 
 
-def measure_plain(machine: Machine, database: Path, args: argparse.Namespace) -> None:
+def measure_plain(machine: Machine, args: argparse.Namespace) -> None:
     """Only today's drone has a store, which the earlier one may not know how to use."""
+    require(args.earlier, "there is nothing to compare with: give --earlier DIR")
+    require_wrk()
+    database = machine.directory / "rows"
+    make_database(database, MB)
     with machine.part("earlier") as earlier, machine.part("today") as today:
         sites = [Site(earlier, args.controllers, args.earlier, has_store=False), Site(today, args.controllers)]
         runs: list[tuple[Site, Target, Samples]] = [

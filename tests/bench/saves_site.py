@@ -1,33 +1,30 @@
 """What the parts of saves.py share: a cluster with a proxy, its metrics, and clients."""
 
 import argparse
+import os
 import re
 import shlex
+import shutil
+import subprocess
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from typing import Any
 
-from files import (
-    CLUSTER,
-    PROGRAMS,
-    Backend,
-    Cluster,
-    Failure,
-    Http,
-    Machine,
-    require,
-    wait_until,
-)
+from files import BUCKET, CLUSTER, PROGRAMS, Backend, Cluster, Failure, Http, Machine, require, wait_until
 
+APP = (sys.executable, "-I", str(Path(__file__).resolve().with_name("saves_app.py")))
 SERVER = (sys.executable, "-I", str(Path(__file__).resolve().with_name("saves_backend.py")))
 CLIENTS = 64
 #: One system makes so many writes in a row, so that each save follows the last at once, before the next system has its turn.
 WRITES_PER_TURN = 25
 #: Two builds that differ by less than this share count as equally fast.
 NOISE = 0.05
+#: A drone reads a file again that had changed just before it was read. After this time it trusts the file's times.
+SETTLE_S = 0.3
 
 FILES = "holdfast_drone_files_"
 STOPS = f"{FILES}stop_seconds"
@@ -64,6 +61,10 @@ class Metrics:
         """For each bucket, its upper bound in ms and the share of the samples up to there."""
         buckets = {name: count for name, count in self.series.items() if name.startswith(f"{histogram}_bucket")}
         return {float(name.split('le="')[1].split('"')[0]) * 1_000: it / self[f"{histogram}_count"] for name, it in buckets.items()}
+
+    def p95_ms(self, histogram: str) -> float:
+        """The upper bound of the bucket that has the 95th percentile."""
+        return min(bound for bound, share in self.shares(histogram).items() if share >= 0.95)
 
 
 class Target:
@@ -110,6 +111,94 @@ class Site:
     def through_proxy(self, backend: Backend) -> Target:
         return Target(self.machine, self.proxy_port, f"/{backend.connected['token']}/")
 
+    def head(self, backend: Backend) -> Any:
+        return self.api.get(f"/ctrl/key/files?name={backend.key}")["head"]
+
+    def verify_head(self, backend: Backend, unsaved: tuple[str, ...] = ()) -> None:
+        """Compares the last save of a running backend with its directory. A final save would hide what the others have missed."""
+        copy = copy_of(backend)
+        store = f"s3://{BUCKET}/{self.machine.directory.name}"
+        export = [PROGRAMS / "holdfast", "files", "export", backend.key, "--save", self.head(backend)["id"], "--files-store", store]
+        compare = ["tar", "--compare", "--verbose", "--file", "-", "--directory", copy]
+        with subprocess.Popen(export, env=self.machine.variables, stdout=subprocess.PIPE) as exporter:
+            compared = subprocess.run(compare, stdin=exporter.stdout, capture_output=True, text=True)
+        lines = compared.stdout.splitlines()
+        differences = [line for line in lines if ": " in line][:10]
+        require(
+            exporter.returncode == compared.returncode == 0,
+            f"the save of {backend.key} differs from its directory: {differences} {compared.stderr[:1_000]}",
+        )
+        saved = {os.path.normpath(line) for line in lines} - {"."}
+        present = set(self.machine.run("find", copy, "-mindepth", "1", "-printf", "%P\\n").splitlines()) - set(unsaved)
+        require(saved == present, f"the save of {backend.key} lacks or has wrongly {sorted(saved ^ present)[:10]}")
+        missed = Metrics.read(self.drone.http).series.get(f"{FILES}missed_changes_total")
+        require(not missed, f"the drone has missed {missed} changes")
+
+
+def copy_of(backend: Backend) -> Path:
+    """The directory in which the backend runs."""
+    for key in backend.drone.directory.glob("files/copies/*/key"):
+        if f'"{backend.key}"' in key.read_text():
+            return key.with_name("data")
+    raise Failure(f"{backend.drone.name} has no copy of {backend.key}")
+
+
+def settle(target: Target) -> None:
+    """Writes until everything is saved, so that a further write pays only for itself. A large first save may outlast a request."""
+    wait_until("an acknowledged write", partial(target.request, "POST"))
+    for _ in range(2):
+        time.sleep(SETTLE_S)
+        target.request("POST")
+
+
+class App:
+    """A backend that runs saves_app.py."""
+
+    def __init__(self, site: Site, key: str, files: object = True, first: str = "") -> None:
+        self.backend = Backend(site.api, key, site.drone, files=files, first=first, command=APP)
+        self.port = self.backend.port()
+        self.target = site.through_proxy(self.backend)
+
+    def make(self, what: str, amount: int) -> None:
+        """Bypasses the proxy, so that nothing waits for a save."""
+        http = Http(self.port)
+        http.connection.timeout = None
+        http.open("PUT", f"/{what}/{amount}").read()
+        http.connection.close()
+
+    def settle(self) -> None:
+        # SQLite's first read after a write changes a mark in its shared memory.
+        self.target.request("GET")
+        settle(self.target)
+        time.sleep(SETTLE_S)
+        # This changes nothing, but its response waits until the drone has read the last write again.
+        self.target.http.open("PUT", f"{self.target.path}files/0", headers={"host": CLUSTER}).read()
+
+
+@dataclass
+class WriteCost:
+    """The writes of one client, each of which waits for its own save."""
+
+    times_ms: list[float] = field(default_factory=list)
+    #: For each turn, the mean of its writes.
+    uploaded_bytes: list[float] = field(default_factory=list)
+    growth: Metrics = field(default_factory=lambda: Metrics({}))
+
+    def add_turn(self, site: Site, target: Target, count: int) -> None:
+        before = Metrics.read(site.drone.http)
+        self.times_ms += times_ms(partial(target.request, "POST"), count)
+        growth = Metrics.read(site.drone.http) - before
+        requests = growth[f"{FILES}store_requests_total"]
+        require(requests >= count, f"{count} writes were acknowledged after only {requests:.0f} requests to the store")
+        self.uploaded_bytes.append(growth[f"{FILES}uploaded_bytes_total"] / count)
+        self.growth += growth
+
+    def stop_mean_ms(self) -> float:
+        return self.growth.mean_ms(STOPS)
+
+    def stop_p95_ms(self) -> float:
+        return self.growth.p95_ms(STOPS)
+
 
 def times_ms(action: Callable[[], object], count: int) -> list[float]:
     result = []
@@ -118,6 +207,14 @@ def times_ms(action: Callable[[], object], count: int) -> list[float]:
         action()
         result.append((time.perf_counter() - began) * 1_000)
     return result
+
+
+def require_wrk() -> None:
+    require(shutil.which("wrk"), "wrk is missing. `make prerequisites-bench` installs it.")
+
+
+def scaled(amount: int, args: argparse.Namespace) -> int:
+    return max(1, round(amount * args.scale))
 
 
 def positive(text: str) -> int:

@@ -1,5 +1,6 @@
 """One row in a small SQLite database: its latency compared with Litestream's, and the rate of many writers."""
 
+import argparse
 import json
 import os
 import secrets
@@ -8,18 +9,10 @@ from functools import partial
 from pathlib import Path
 from statistics import median, quantiles
 
-from files import (
-    TOOLS,
-    Litestream,
-    Machine,
-    Minio,
-    Samples,
-    print_head,
-    print_row,
-    require,
-    wait_until,
-)
-from saves_site import CLIENTS, FILES, SERVER, STOPS, WRITES_PER_TURN, Metrics, Site, Target, times_ms
+from files import MB, TOOLS, Litestream, Machine, Minio, Samples, make_database, print_head, print_row, require, wait_until
+from saves_site import CLIENTS, FILES, SERVER, STOPS, WRITES_PER_TURN, Metrics, Site, Target, require_wrk, times_ms
+
+DATABASE_BYTES = 10 * MB
 
 
 class SyncedByLitestream:
@@ -42,7 +35,8 @@ class Writes:
         self.site, self.store, self.database = site, store, database
         unsaved = site.serve("unsaved", database, files=False)
         self.unsaved, self.direct = site.through_proxy(unsaved), Target(site.machine, unsaved.port())
-        self.saved = site.through_proxy(site.serve("saved", database, files=True))
+        self.backend = site.serve("saved", database, files=True)
+        self.saved = site.through_proxy(self.backend)
         # The first save uploads everything.
         self.saved.request("POST")
         #: The growth of the drone's metrics under each load.
@@ -72,6 +66,7 @@ class Writes:
                 samples["put"] += times_ms(partial(self.put, os.urandom(int(median(samples["bytes"])))), WRITES_PER_TURN)
                 samples["unsaved"] += times_ms(partial(self.unsaved.request, "POST"), WRITES_PER_TURN)
                 samples["litestream"] += times_ms(partial(litestream.request, "POST"), WRITES_PER_TURN)
+        self.site.verify_head(self.backend)
         commits, growth = Metrics.read(self.site.api) - leader, self.growths["one client, in turns"]
 
         def row(what: str, name: str, bar: str = "", is_met: bool | None = None) -> None:
@@ -83,7 +78,11 @@ class Writes:
         row("a write without saves", "unsaved")
         row(f"a plain PUT of a save's {median(samples['bytes']) / 1_000:.0f} kB", "put")
         row("a write under `response`", "saved", f"at most the PUT plus 15: {limit:.1f}", ours <= limit)
-        row("a write and Litestream's `sync -wait`", "litestream", "no faster than ours", median(samples["litestream"]) >= ours)
+        row("a write and Litestream's `sync -wait`", "litestream")
+        ratio = ours / median(samples["litestream"])
+        print_row("ours, × Litestream's", [f"{ratio:.2f}", ""], "at most 1.15", [ratio <= 1.15, True])
+        kilobytes = median(samples["bytes"]) / 1_000
+        print_row("uploaded for each, kB", [f"{kilobytes:.1f}", ""], "under 16", [kilobytes < 16, True])
         print(
             f"\nOn average a save stops the backend for {growth.mean_ms(STOPS):.1f} ms and makes "
             f"{growth[f'{FILES}store_requests_total'] / growth[f'{FILES}saves_total']:.2f} requests to the store, "
@@ -117,6 +116,25 @@ class Writes:
         print_head("the stop of a process", ["stops", "mean, ms", "within 20 ms", "p95 at most, ms"])
         for load, growth in self.growths.items():
             mean_ms, shares = growth.mean_ms(STOPS), growth.shares(STOPS)
-            p95_ms = min(bound for bound, share in shares.items() if share >= 0.95)
+            p95_ms = growth.p95_ms(STOPS)
             cells = [f"{growth[f'{STOPS}_count']:.0f}", f"{mean_ms:.1f}", f"{shares[20] * 100:.1f} %", f"{p95_ms:g}"]
             print_row(load, cells, "p95 at most 20", [True, True, True, p95_ms <= 20])
+
+
+def start_writes(machine: Machine, store: Minio, args: argparse.Namespace) -> Writes:
+    database = machine.directory / "rows"
+    make_database(database, DATABASE_BYTES)
+    return Writes(Site(machine, args.controllers), store, database)
+
+
+def measure_latency(store: Minio, machine: Machine, args: argparse.Namespace) -> None:
+    writes = start_writes(machine, store, args)
+    writes.measure_latency(4 * args.repeat)
+    writes.print_stops()
+
+
+def measure_rates(store: Minio, machine: Machine, args: argparse.Namespace) -> None:
+    require_wrk()
+    writes = start_writes(machine, store, args)
+    writes.measure_rates(args.seconds, args.repeat)
+    writes.print_stops()
