@@ -7,6 +7,7 @@ import shlex
 import socket
 import time
 from collections import defaultdict
+from collections.abc import Callable, Iterable
 from contextlib import closing
 from functools import partial
 from statistics import median
@@ -19,7 +20,6 @@ MODES = ("response", "always")
 LAYOUTS = {"one file": ("files", 0), "1,000 files": ("files", 1_000), "SQLite, WAL": ("database", 100)}
 DOWNLOAD_BYTES = 100 * MB
 MESSAGE_BYTES = 32
-COMMITS = "holdfast_commit_seconds_count"
 
 
 class WebSocket:
@@ -49,10 +49,10 @@ def start_in_both_modes(site: Site, name: str, first: str = "") -> dict[str, App
     return {mode: App(site, f"{name}-{mode}", {"save": mode, "exclude": ["*-shm"]}, first) for mode in MODES}
 
 
-def measure_reads(site: Site, apps: dict[str, App], turns: int) -> tuple[Samples, Metrics]:
-    """Returns the times by mode and kind, and the growth of the drone's and the leader's metrics under `always`."""
+def measure_reads(site: Site, apps: dict[str, App], turns: int) -> tuple[Samples, list[Metrics]]:
+    """Returns the times by mode and kind, and the growth of the drone's and the leader's metrics in each turn of `always`."""
     samples: Samples = defaultdict(list)
-    growth = Metrics({})
+    growths = []
 
     def metrics() -> Metrics:
         return Metrics.read(site.drone.http) + Metrics.read(site.api)
@@ -64,14 +64,8 @@ def measure_reads(site: Site, apps: dict[str, App], turns: int) -> tuple[Samples
             with closing(WebSocket(app.target)) as websocket:
                 samples[f"{mode} echo"] += times_ms(websocket.echo, WRITES_PER_TURN)
             if mode == "always":
-                growth += metrics() - before
-    return samples, growth
-
-
-def commits_without_renewals(growth: Metrics) -> dict[str, float]:
-    """Drones renew their keys whether or not a client reads."""
-    commits = {name: count for name, count in growth.series.items() if name.startswith(COMMITS) and count}
-    return {name: count for name, count in commits.items() if "renew" not in name.lower()}
+                growths.append(metrics() - before)
+    return samples, growths
 
 
 def compare_reads(site: Site, turns: int) -> None:
@@ -89,16 +83,16 @@ def compare_reads(site: Site, turns: int) -> None:
         more = [always - response for response, always in zip(medians["response"], medians["always"], strict=True)]
         print_row(f"{what} under `response`", [f"{it:.2f}" for it in medians["response"]])
         print_row("under `always`, more than that", [f"{it:.2f}" for it in more], "at most 3", [it <= 3 for it in more])
-    commits = [commits_without_renewals(growth) for _, growth in results]
-    counts = {
-        "stops": [growth[f"{STOPS}_count"] for _, growth in results],
-        "requests to the store": [growth[f"{FILES}store_requests_total"] for _, growth in results],
-        "log entries, without renewals": [sum(it.values()) for it in commits],
-    }
-    for what, values in counts.items():
-        print_row(f"{what} under `always`", [f"{it:.0f}" for it in values], "none", [it == 0 for it in values])
-    if any(commits):
-        print(f"\nThe log entries: {commits}")
+
+    def count_row(what: str, metric: str, combine: Callable[[Iterable[float]], float], has_bar: bool = True) -> None:
+        values = [combine(it[metric] for it in growths) for _, growths in results]
+        print_row(what, [f"{it:.0f}" for it in values], "none" if has_bar else "", [it == 0 for it in values] if has_bar else None)
+
+    count_row("stops under `always`", f"{STOPS}_count", sum)
+    count_row("requests to the store", f"{FILES}store_requests_total", sum)
+    # No metric tells a round's entries from the renewals that go on anyway, but those fall into only some of the short turns.
+    count_row("log entries in the quietest turn", "holdfast_log_last_index", min)
+    count_row("in all turns, with the cluster's own", "holdfast_log_last_index", sum, has_bar=False)
     for apps in pairs:
         site.verify_head(apps["always"].backend, unsaved=("db-shm",))
 

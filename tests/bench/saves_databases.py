@@ -7,7 +7,7 @@ import sys
 import time
 from statistics import mean, median
 
-from files import MB, Backend, Failure, Machine, make_database, print_head, print_row, require, say
+from files import MB, Backend, Failure, Machine, make_database, print_head, print_row, require
 from saves_site import SERVER, Site, WriteCost, scaled, settle
 
 SIZES_BYTES = (10 * MB, 100 * MB, 1_000 * MB)
@@ -36,7 +36,6 @@ def measure_databases(machine: Machine, args: argparse.Namespace) -> None:
     failures = []
     print_head("one row in SQLite", ["writes", "median, ms", "median, kB uploaded", "mean, kB", "the stop's mean, ms"])
     for size in (scaled(it, args) for it in SIZES_BYTES):
-        say(f"a database of {size / MB:,g} MB")
         make_database(source, size)
         # The second backend goes on from the first one's files, which spares a second upload of the database.
         modes = {"WAL": ["cp", str(source), "db"], "rollback journal": [sys.executable, "-I", "-c", USE_ROLLBACK_JOURNAL]}

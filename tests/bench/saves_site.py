@@ -120,13 +120,14 @@ class Site:
         store = f"s3://{BUCKET}/{self.machine.directory.name}"
         export = [PROGRAMS / "holdfast", "files", "export", backend.key, "--save", self.head(backend)["id"], "--files-store", store]
         compare = ["tar", "--compare", "--verbose", "--file", "-", "--directory", copy]
-        with subprocess.Popen(export, env=self.machine.variables, stdout=subprocess.PIPE) as exporter:
+        with subprocess.Popen(export, env=self.machine.variables, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as exporter:
             compared = subprocess.run(compare, stdin=exporter.stdout, capture_output=True, text=True)
+            said = exporter.communicate()[1].decode()
         lines = compared.stdout.splitlines()
         differences = [line for line in lines if ": " in line][:10]
         require(
             exporter.returncode == compared.returncode == 0,
-            f"the save of {backend.key} differs from its directory: {differences} {compared.stderr[:1_000]}",
+            f"the save of {backend.key} differs from its directory: {differences} {said} {compared.stderr[:1_000]}",
         )
         saved = {os.path.normpath(line) for line in lines} - {"."}
         present = set(self.machine.run("find", copy, "-mindepth", "1", "-printf", "%P\\n").splitlines()) - set(unsaved)

@@ -6,7 +6,7 @@ import shlex
 from pathlib import Path
 from statistics import median
 
-from files import MB, PROGRAMS, Backend, Cluster, Machine, make_database, memory_mib, print_head, print_row, require, say
+from files import MB, PROGRAMS, Backend, Cluster, Machine, make_database, memory_mib, print_head, print_row, require
 from saves_site import NOISE, copy_of, scaled
 
 DATABASE_BYTES = 100 * MB
@@ -20,7 +20,7 @@ class MovingKey:
     def __init__(self, cluster: Cluster, source: Path) -> None:
         self.cluster = cluster
         self.source = source
-        self.drones = [cluster.add_drone(f"{source.name}-{it}", cluster.machine.directory.name) for it in "ab"]
+        self.drones = [cluster.add_drone(f"dr-{source.name}-{it}", cluster.machine.directory.name) for it in "ab"]
         self.unused_mib = self.memory_mib("VmRSS")
         self.wakes_ms: list[float] = []
         Backend(cluster.api, source.name, self.drones[0], first=shlex.join(["cp", "-r", f"{source}/.", "."])).end()
@@ -67,7 +67,6 @@ def measure_wakes(machine: Machine, args: argparse.Namespace) -> None:
 
     print_head("a key that moves between two drones", versions)
     for what, source in sources.items():
-        say(f"moving {what}")
         keys = [MovingKey(cluster, source) for cluster in clusters]
         for turn in range(2 * args.repeat + 1):
             for key in reversed(keys) if turn % 2 else keys:

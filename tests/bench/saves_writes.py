@@ -10,7 +10,7 @@ from pathlib import Path
 from statistics import median, quantiles
 
 from files import MB, TOOLS, Litestream, Machine, Minio, Samples, make_database, print_head, print_row, require, wait_until
-from saves_site import CLIENTS, FILES, SERVER, STOPS, WRITES_PER_TURN, Metrics, Site, Target, require_wrk, times_ms
+from saves_site import CLIENTS, FILES, SERVER, STOPS, WRITES_PER_TURN, Metrics, Site, Target, WriteCost, require_wrk, times_ms
 
 DATABASE_BYTES = 10 * MB
 
@@ -66,8 +66,12 @@ class Writes:
                 samples["put"] += times_ms(partial(self.put, os.urandom(int(median(samples["bytes"])))), WRITES_PER_TURN)
                 samples["unsaved"] += times_ms(partial(self.unsaved.request, "POST"), WRITES_PER_TURN)
                 samples["litestream"] += times_ms(partial(litestream.request, "POST"), WRITES_PER_TURN)
-        self.site.verify_head(self.backend)
         commits, growth = Metrics.read(self.site.api) - leader, self.growths["one client, in turns"]
+        # These writes are not timed, since the metrics are read between them.
+        single = WriteCost()
+        for _ in range(4 * WRITES_PER_TURN):
+            single.add_turn(self.site, self.saved, 1)
+        self.site.verify_head(self.backend)
 
         def row(what: str, name: str, bar: str = "", is_met: bool | None = None) -> None:
             cells = [f"{median(samples[name]):.1f}", f"{quantiles(samples[name], n=20)[-1]:.1f}"]
@@ -81,8 +85,10 @@ class Writes:
         row("a write and Litestream's `sync -wait`", "litestream")
         ratio = ours / median(samples["litestream"])
         print_row("ours, × Litestream's", [f"{ratio:.2f}", ""], "at most 1.15", [ratio <= 1.15, True])
-        kilobytes = median(samples["bytes"]) / 1_000
-        print_row("uploaded for each, kB", [f"{kilobytes:.1f}", ""], "under 16", [kilobytes < 16, True])
+        kilobytes = [it / 1_000 for it in single.uploaded_bytes]
+        cells = [f"{median(kilobytes):.1f}", f"{quantiles(kilobytes, n=20)[-1]:.1f}"]
+        print_row("uploaded for a write, kB", cells, "median under 16", [median(kilobytes) < 16, True])
+        print_row(f"the mean of {WRITES_PER_TURN} writes in a row, kB", [f"{median(samples['bytes']) / 1_000:.1f}", ""])
         print(
             f"\nOn average a save stops the backend for {growth.mean_ms(STOPS):.1f} ms and makes "
             f"{growth[f'{FILES}store_requests_total'] / growth[f'{FILES}saves_total']:.2f} requests to the store, "
