@@ -13,6 +13,8 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Only one transfer of a lane at a time has a tree that is larger than this. It is some 5,000 files, or 1 GB.
 pub(crate) const SMALL_TREE_BYTES: usize = 512 << 10;
+/// A save that reads more files leaves megabytes of small allocations behind.
+pub(crate) const FEW_FILES: usize = 5_000;
 
 pub(crate) static SAVES: Lane = Lane::new(12, 16 << 20);
 /// Most of these are small, and only wait for the store.

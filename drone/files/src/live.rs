@@ -1,7 +1,7 @@
 //! Saves a directory again and again while a backend writes to it, and tells without a stop whether it has changed.
 
 use crate::base::Base;
-use crate::budget::{LIVE_SAVES, cancelled, release_free_memory};
+use crate::budget::{FEW_FILES, LIVE_SAVES, cancelled, release_free_memory};
 use crate::capture::{Capture, DOUBTFUL_BYTES_MAX, SMALL_FILE_BYTES, cost, equals_saved, size};
 use crate::catalog::{Catalog, SavedId};
 use crate::cut::PieceMemo;
@@ -33,8 +33,6 @@ const CHECK_INTERVAL_MS: u64 = 60_000;
 const CHECKED_OBJECTS_MAX: usize = 64;
 /// A directory that keeps moving during this many scans in a row needs a stop to be judged.
 const SCANS_MAX: usize = 4;
-/// A capture of more files leaves megabytes of small allocations behind.
-const FEW_FILES: usize = 5_000;
 
 /// What is known of a directory in use, and of its last save. Clones share it, and one operation runs at a time.
 #[derive(Clone)]

@@ -1,6 +1,6 @@
 //! The saves that need no stop: of a directory at rest, of an archive, and of another save.
 
-use crate::budget::{DOWNLOADS, SAVES, blocking, cancelled};
+use crate::budget::{DOWNLOADS, FEW_FILES, SAVES, blocking, cancelled, release_free_memory};
 use crate::capture::Capture;
 use crate::catalog::{Catalog, Inventory};
 use crate::chunk::Object;
@@ -166,5 +166,13 @@ fn read_all(
         }
     }
     apply(&mut tracker, &mut catalog, contents, |_, _| Err(cancelled()))?;
-    finish(key, new, tracker.dir(), &mut catalog, packer)
+    let dir = tracker.dir().to_owned();
+    let is_large = tracker.mirror.entries() > FEW_FILES;
+    drop(tracker);
+    let content = finish(key, new, &dir, &mut catalog, packer);
+    drop(catalog);
+    if is_large {
+        release_free_memory();
+    }
+    content
 }

@@ -5,7 +5,7 @@ use crate::chunk::{Chunk, Extent, Hash, hash};
 use crate::cut::Cut;
 use crate::error::{FilesError, Result};
 use crate::tracker::{Id, ROOT, Tracker};
-use crate::tree::{Kind, check_data};
+use crate::tree::{Kind, Node, check_data};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 fn name_key(dir: SavedId, name: &[u8]) -> Hash {
@@ -16,18 +16,23 @@ fn name_key(dir: SavedId, name: &[u8]) -> Hash {
 ///
 /// All files are then unread, unless the tracker's baseline is that of this catalog and proves that they have not changed.
 pub(crate) fn attach_by_path(tracker: &mut Tracker, catalog: &mut Catalog) -> Result<()> {
-    let mut by_name = HashMap::new();
-    let mut unclaimed = BTreeMap::new();
+    let mut by_name = HashMap::with_capacity(catalog.totals.entries as usize);
+    // Sorted by id.
+    let mut unclaimed: Vec<(SavedId, Option<Node>)> = Vec::with_capacity(catalog.totals.entries as usize + 1);
     catalog.each_item(|item| match item.part {
-        Part::Node { node, .. } => drop(unclaimed.insert(item.id, node)),
+        Part::Node { node, .. } => unclaimed.push((item.id, Some(node))),
         Part::Link { parent, name, .. } => drop(by_name.insert(name_key(parent, &name), item.id)),
         Part::Extent(_) => {}
     })?;
-    tracker.changes.next_saved_id = unclaimed.last_key_value().map_or(ROOT_ID, |(id, _)| *id) + 1;
+    tracker.changes.next_saved_id = unclaimed.last().map_or(ROOT_ID, |(id, _)| *id) + 1;
+    let mut claim = |saved_id: SavedId| {
+        let at = unclaimed.binary_search_by_key(&saved_id, |(id, _)| *id).ok()?;
+        unclaimed[at].1.take()
+    };
     tracker.changes.dirty = tracker.mirror.all_ids().collect();
     tracker.changes.dirty.iter().for_each(|&id| tracker.mirror[id].saved_id = None);
     tracker.mirror[ROOT].saved_id = Some(ROOT_ID);
-    unclaimed.remove(&ROOT_ID);
+    claim(ROOT_ID);
     let mut proven = BTreeSet::new();
     // With whether the directory is certain to be the one that had its path at the baseline.
     let mut remaining = vec![(ROOT, ROOT_ID, true)];
@@ -37,7 +42,7 @@ pub(crate) fn attach_by_path(tracker: &mut Tracker, catalog: &mut Catalog) -> Re
             children.filter_map(|(name, id)| Some((id, *by_name.get(&name_key(saved_dir, name))?))).collect();
         for (id, saved_id) in matches {
             let is_free = tracker.mirror[id].saved_id.is_none();
-            let Some(node) = is_free.then(|| unclaimed.remove(&saved_id)).flatten() else { continue };
+            let Some(node) = is_free.then(|| claim(saved_id)).flatten() else { continue };
             tracker.mirror[id].saved_id = Some(saved_id);
             if tracker.mirror[id].kind() == Kind::Directory {
                 // A rename moves the stamps of both.
@@ -48,7 +53,7 @@ pub(crate) fn attach_by_path(tracker: &mut Tracker, catalog: &mut Catalog) -> Re
             }
         }
     }
-    tracker.changes.removed = unclaimed.into_keys().collect();
+    tracker.changes.removed = unclaimed.iter().filter_map(|(id, node)| node.map(|_| *id)).collect();
     tracker.forget_baseline();
     let files = tracker
         .mirror

@@ -3,7 +3,7 @@
 use crate::chunk::{BLOCK_BYTES, Chunk, Hash, Object, PACK_BYTES, Slots};
 use crate::store::ObjectName;
 use holdfast_types::files::SaveId;
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 
 /// A save refers to at most this many objects, plus two for each pack that its chunks would fill.
 const OBJECTS_BASE_MAX: u64 = 32;
@@ -32,8 +32,9 @@ struct IndexedChunk {
 #[derive(Default)]
 pub(crate) struct Inventory {
     slots: Vec<Option<Slot>>,
-    /// One location of each content. A save from the store may have it in others too.
-    by_hash: HashMap<Hash, IndexedChunk>,
+    /// One location of each content. A save from the store may have it in others too. A hash table would need up to three times
+    /// the memory while it grows.
+    by_hash: BTreeMap<Hash, IndexedChunk>,
     /// These may have no reference. They can be found until the save is finished, since their content may only have moved.
     unreferenced: Vec<Hash>,
 }
