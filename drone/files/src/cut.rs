@@ -8,6 +8,7 @@
 
 use crate::chunk::{BLOCK_BYTES, Extent, Hash, PIECE_BYTES, hash, is_zeros};
 use std::collections::HashMap;
+use xxhash_rust::xxh3::xxh3_128;
 
 const SPLITS_MAX: usize = 16;
 /// Twice the size at which SQLite begins its log again.
@@ -35,17 +36,19 @@ impl Cut {
     }
 }
 
-/// The pieces of the split blocks that were read last, by the hash of the whole block. Hashing that takes half as long as hashing its
-/// pieces, and a database's log is read during every stop.
+/// The pieces of the split blocks that were read last, since a database's log is read during every stop.
+///
+/// A block is recognised by XXH3, which is several times as fast as BLAKE3. A program that forges a collision confuses only two of
+/// its own blocks.
 #[derive(Default)]
-pub(crate) struct PieceMemo(HashMap<Hash, Vec<Cut>>);
+pub(crate) struct PieceMemo(HashMap<u128, Vec<Cut>>);
 
 impl PieceMemo {
     fn pieces(&mut self, position: u64, data: &[u8]) -> Vec<Cut> {
         if self.0.len() >= MEMO_BLOCKS_MAX {
             self.0.clear();
         }
-        let known = self.0.entry(hash(data)).or_insert_with(|| pieces(0, data));
+        let known = self.0.entry(xxh3_128(data)).or_insert_with(|| pieces(0, data));
         known.iter().map(|cut| Cut { position: position + cut.position, ..*cut }).collect()
     }
 }
