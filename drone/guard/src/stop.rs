@@ -31,7 +31,8 @@ pub const STOP_MAX: Duration = Duration::from_secs(2);
 const PATIENCE: Duration = Duration::from_millis(500);
 const SOCKET: &str = "stop.sock";
 
-/// Inode numbers; `None` if a process hides its mappings. Only drones of version 0.4 use them.
+/// Inode numbers; `None` if a process hides its mappings. Only drones of version 0.4 use them. Later ones say so by giving their
+/// end of the connection an address, since an older guard would take any byte for the end of the capture.
 type Mapped = Option<BTreeSet<u64>>;
 
 /// The guard's side. Connections wait until it serves them.
@@ -63,6 +64,7 @@ impl StopSocket {
 
 fn stop_for(mut drone: UnixStream, freezer: &Freezer) -> io::Result<()> {
     check_peer(&drone)?;
+    let wants_mapped = drone.peer_addr()?.is_unnamed();
     // It never blocks while the backend is stopped, but for the one read with a timeout.
     drone.set_nonblocking(true)?;
     drone.write_all(&line(freezer)?)?;
@@ -71,8 +73,9 @@ fn stop_for(mut drone: UnixStream, freezer: &Freezer) -> io::Result<()> {
         Ok(frozen) => frozen,
         Err(e) => return drone.write_all(&line(&Err::<Mapped, _>(e.to_string()))?),
     };
+    let mapped = if wants_mapped { frozen.mapped().ok() } else { None };
     // A longer list might not fit into the socket's buffer.
-    let mapped = frozen.mapped().ok().filter(|mapped| mapped.len() <= 4096);
+    let mapped = mapped.filter(|mapped| mapped.len() <= 4096);
     drone.write_all(&line(&Ok::<Mapped, String>(mapped))?)?;
     drone.set_nonblocking(false)?;
     drone.set_read_timeout(Some(until.saturating_duration_since(Instant::now())))?;
@@ -101,6 +104,8 @@ impl Stopper {
     pub fn while_stopped(&self, dir: &File, work: impl FnOnce(Instant)) -> io::Result<()> {
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
         socket.set_write_timeout(Some(PATIENCE))?;
+        // An empty path has the kernel choose an address. Without one, the stop only takes longer.
+        let _ = socket.bind(&SockAddr::unix("")?);
         socket.connect(&SockAddr::unix(path_in(dir, SOCKET))?)?;
         let mut guard = BufReader::new(UnixStream::from(OwnedFd::from(socket)));
         let freezer: Freezer = receive(&mut guard, STOP_MAX)?;
