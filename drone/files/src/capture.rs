@@ -104,7 +104,7 @@ pub(crate) struct Capture<'a> {
     tracker: &'a mut Tracker,
     catalog: &'a mut Catalog,
     memo: Option<&'a mut PieceMemo>,
-    /// The files that were read.
+    /// The files that were read. Without a memo, it leaves out those that have exactly their saved extents.
     pub contents: BTreeMap<Id, Box<[Cut]>>,
     /// Those among them that the catalog has with another content.
     pub differing: BTreeSet<Id>,
@@ -265,7 +265,11 @@ impl<'a> Capture<'a> {
             }
             self.data_bytes = data_bytes;
             self.spare_extents = cutter.spare_extents;
-            self.contents.insert(id, cuts.into());
+            // A final save reads every file, and most of them are as the catalog has them.
+            let is_saved = self.memo.is_none() && !cuts.is_empty() && cuts.len() == saved.len();
+            if !(is_saved && cuts.iter().all(|cut| cut.find(&saved).is_some())) {
+                self.contents.insert(id, cuts.into());
+            }
             self.tracker.changes.captured.insert(id);
             self.tracker.accept(open);
         }

@@ -121,7 +121,12 @@ pub(crate) fn apply(
         let extents = match contents.remove(&id) {
             _ if node.kind != Kind::File => Vec::new(),
             Some(cuts) => cuts.iter().map(&mut place).collect::<Result<_>>()?,
-            None if saved.as_ref().is_some_and(|saved| saved.node == node) => saved_extents.to_vec(),
+            None if saved
+                .as_ref()
+                .is_some_and(|saved| saved.node == node || tracker.changes.captured.contains(&id)) =>
+            {
+                saved_extents.to_vec()
+            }
             None => return Err(out_of_step(tracker, id)),
         };
         let record = Record { node, target: tracker.mirror.target(id).to_vec(), links, extents };
