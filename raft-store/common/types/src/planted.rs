@@ -107,6 +107,16 @@ bugs! {
     /// Under `always`, the proxy passes the bytes of an upgraded connection on without waiting for a save.
     TunnelDoesNotWait,
 
+    // The built-in store.
+    /// A save is committed although only one controller has it.
+    CommitOnOneCopy,
+    /// A copy takes a manifest, and confirms the save, without the packs that it needs.
+    ManifestBeforePacks,
+    /// An emptied directory keeps its id, and the index up to which it was complete.
+    EmptyDiskIsComplete,
+    /// The voters change without waiting for the copies of the remaining ones.
+    RemovalDoesNotWait,
+
     // Finding changed files.
     /// Opening a watched file does not make it a candidate.
     OpenIsNoEvent,

@@ -102,7 +102,40 @@ pub struct ChangeContext {
     pub home: HomeState,
 }
 
+impl FilesChange {
+    /// The save that it makes the head.
+    pub fn new_head(&self) -> Option<Save> {
+        match *self {
+            Self::Commit { save, .. } | Self::Replace { save, .. } => Some(save),
+            Self::Open { head, .. } | Self::Reopen { head } => head,
+            Self::SaveProblem { .. }
+            | Self::Damaged { .. }
+            | Self::Collected { .. }
+            | Self::Rebooted { .. } => None,
+        }
+    }
+}
+
 impl FilesRecord {
+    /// Tells the start that has just opened the record, or the next one, that the store may have lost later saves than `head`.
+    pub fn note_lost_saves(&mut self, head: Option<Save>, now_ms: u64) {
+        if !self.needs_marker {
+            self.loss = Some(Loss { at_ms: now_ms, drone: UNKNOWN_DRONE.to_owned(), resumed_from: head });
+            self.needs_marker = true;
+        }
+    }
+
+    /// Points a closed record at a store that has its head, and whose epoch is later. A record that was not current stays so.
+    pub fn move_to(&mut self, store: &str, from_epoch: u64, epoch: u64, now_ms: u64) {
+        if self.is_current(from_epoch) {
+            self.generation.epoch = epoch;
+        }
+        store.clone_into(&mut self.store);
+        let at_ms = now_ms.saturating_add(COLLECTION_DELAY_MS);
+        self.collection = self.head_id().map(|anchor| Collection { at_ms, anchor });
+        self.home = None;
+    }
+
     /// Applies a change. The record may change with a verdict other than [`Verdict::Done`] too.
     pub fn change(&mut self, change: &FilesChange, now: &ChangeContext) -> Verdict {
         let is_home = now.caller.as_ref().is_some_and(|caller| self.is_open_at(&caller.data_id));

@@ -6,6 +6,7 @@
 mod authority;
 mod change;
 mod config;
+mod copies;
 mod error;
 mod note;
 mod record;
@@ -15,6 +16,9 @@ mod writes;
 pub use authority::Sender;
 pub use change::{ChangeContext, FilesChange, Handover, Holding, Verdict};
 pub use config::{EVERY_SECONDS_MAX, EXCLUDE_FIELD, FilesConfig, OnLoss, SaveMode};
+pub use copies::{
+    CLUSTER_STORE, CopyId, DirectoryId, RecordedVoters, Voters, have_all_saves, is_cluster_store,
+};
 pub use error::FilesError;
 pub use note::{CopyVerdict, Here, Note};
 pub use record::{Collection, FilesRecord, Home, HomeState, Loss, SaveProblem, SaveProblemKind, StartScope};

@@ -1,0 +1,172 @@
+//! The rules of the built-in store, in which each controller has a copy of every save: which copies are enough. No IO.
+//!
+//! A *copy* is a directory with a random id, which it loses with its content. So whatever a controller has said of one directory
+//! never counts for the empty one that has replaced it.
+
+use crate::planted::{Bug, planted};
+use bincode::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The URL of the built-in store.
+pub const CLUSTER_STORE: &str = "cluster://";
+
+/// Whether this is [`CLUSTER_STORE`], with any number of slashes.
+pub fn is_cluster_store(url: &str) -> bool {
+    url.trim().trim_end_matches('/').eq_ignore_ascii_case("cluster:")
+}
+
+pub type DirectoryId = u64;
+
+/// A member with its directory. As a *confirmation*, it says that the directory could restore a save alone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+pub struct CopyId {
+    pub member: u64,
+    pub directory: DirectoryId,
+}
+
+/// The voters as of a log entry, and the members' directories.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Encode, Decode)]
+pub struct Voters {
+    /// Two in a joint membership. Empty until they are known.
+    pub sets: Vec<Vec<u64>>,
+    /// Of learners too.
+    pub directories: BTreeMap<u64, DirectoryId>,
+    /// The log index of the last change to either.
+    pub index: u64,
+}
+
+fn is_majority<T: Copy>(set: &[T], counts: impl Fn(T) -> bool) -> bool {
+    2 * set.iter().filter(|it| counts(**it)).count() > set.len()
+}
+
+impl Voters {
+    pub fn contains(&self, member: u64) -> bool {
+        self.sets.iter().any(|set| set.contains(&member))
+    }
+
+    /// Whether the log has this directory on record for its member.
+    pub fn knows(&self, copy: CopyId) -> bool {
+        self.directories.get(&copy.member) == Some(&copy.directory)
+    }
+
+    /// Whether these copies are those of a majority of each set. A save is committed only with such confirmations.
+    pub fn are_enough(&self, copies: &[CopyId]) -> bool {
+        let counts = |member| copies.iter().any(|copy| copy.member == member && self.knows(*copy));
+        if planted(Bug::CommitOnOneCopy) {
+            return self.sets.iter().flatten().any(|member| counts(*member));
+        }
+        !self.sets.is_empty() && self.sets.iter().all(|set| is_majority(set, counts))
+    }
+
+    /// Whether the voters may become `next`. `complete` has the log index up to which each copy has all saves.
+    ///
+    /// The caller fixes `wanted` when the change is first asked for. A later save is on a majority of the present voters, which
+    /// overlaps every majority of `next`, and the change after this one waits for it, even if that was asked for earlier.
+    ///
+    /// A majority of the present voters must also have reached [`Self::index`]. A copy notes the voters before it publishes an index,
+    /// so [`have_all_saves`] cannot then be satisfied by voters that are two changes old.
+    pub fn may_become(&self, next: &[u64], wanted: u64, complete: &[(CopyId, u64)]) -> bool {
+        let have_reached = |set: &[u64], wanted: u64| {
+            is_majority(set, |member| {
+                complete
+                    .iter()
+                    .any(|(copy, index)| copy.member == member && self.knows(*copy) && *index >= wanted)
+            })
+        };
+        let are_noted = self.sets.iter().all(|set| have_reached(set, self.index));
+        (are_noted && have_reached(next, wanted.max(self.index))) || planted(Bug::RemovalDoesNotWait)
+    }
+
+    /// What a directory notes of them while the cluster owns the store in this epoch.
+    pub fn recorded(&self, epoch: u64, was_complete: bool) -> RecordedVoters {
+        let directories = |set: &Vec<u64>| set.iter().map(|id| self.directories.get(id).copied()).collect();
+        RecordedVoters {
+            epoch,
+            index: self.index,
+            sets: self.sets.iter().map(directories).collect(),
+            was_complete,
+        }
+    }
+}
+
+/// The voters as a directory has noted them, for the cluster that takes it over after a restore.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
+pub struct RecordedVoters {
+    pub epoch: u64,
+    pub index: u64,
+    /// The directory of each voter that has one.
+    pub sets: Vec<Vec<Option<DirectoryId>>>,
+    /// This directory has caught up at least once since the log learned of it.
+    pub was_complete: bool,
+}
+
+/// Whether these directories together have every save that their cluster committed: they include a majority of the latest voters
+/// that any of them knows of.
+pub fn have_all_saves(found: &[(DirectoryId, Option<RecordedVoters>)]) -> bool {
+    let recorded = found.iter().filter_map(|(_, voters)| voters.as_ref());
+    let Some(latest) = recorded.max_by_key(|voters| (voters.epoch, voters.index)) else { return false };
+    let counts = |directory: Option<DirectoryId>| {
+        found.iter().any(|(id, voters)| {
+            Some(*id) == directory
+                && voters.as_ref().is_some_and(|it| it.was_complete && it.epoch == latest.epoch)
+        })
+    };
+    !latest.sets.is_empty() && latest.sets.iter().all(|set| is_majority(set, counts))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Member `n` has the directory `10 * n`.
+    fn voters(sets: &[&[u64]]) -> Voters {
+        let directories = (1..=4).map(|member| (member, 10 * member)).collect();
+        Voters { sets: sets.iter().map(|set| set.to_vec()).collect(), directories, index: 5 }
+    }
+
+    fn copy(member: u64) -> CopyId {
+        CopyId { member, directory: 10 * member }
+    }
+
+    #[test]
+    fn a_save_needs_the_present_directories_of_a_majority_of_each_set() {
+        let three = voters(&[&[1, 2, 3]]);
+        assert!(three.are_enough(&[copy(1), copy(3)]));
+        let emptied = CopyId { member: 2, directory: 7 };
+        for too_few in [[copy(1), copy(1)], [copy(1), copy(4)], [copy(1), emptied]] {
+            assert!(!three.are_enough(&too_few), "{too_few:?}");
+        }
+        let joint = voters(&[&[1, 2, 3], &[1, 2]]);
+        assert!(joint.are_enough(&[copy(1), copy(2)]) && !joint.are_enough(&[copy(1), copy(3)]));
+        assert!(!Voters::default().are_enough(&[copy(1)]));
+    }
+
+    #[test]
+    fn growing_to_two_waits_for_the_new_copy_and_growing_to_three_does_not() {
+        let complete = [(copy(1), 9), (copy(2), 8), (copy(3), 0)];
+        assert!(!voters(&[&[1]]).may_become(&[1, 2], 9, &complete));
+        assert!(voters(&[&[1]]).may_become(&[1, 2], 8, &complete));
+        assert!(voters(&[&[1, 2]]).may_become(&[1, 2, 3], 8, &complete));
+        assert!(!voters(&[&[1, 2, 3]]).may_become(&[1, 3], 8, &complete));
+    }
+
+    #[test]
+    fn a_change_waits_until_the_previous_one_has_reached_the_present_and_the_next_voters() {
+        let two = voters(&[&[1, 2]]);
+        assert!(!two.may_become(&[1, 2, 3], 5, &[(copy(1), 4), (copy(2), 5), (copy(3), 5)]));
+        let three = voters(&[&[1, 2, 3]]);
+        assert!(!three.may_become(&[1, 3], 4, &[(copy(1), 5), (copy(2), 5), (copy(3), 4)]));
+    }
+
+    #[test]
+    fn a_take_over_counts_only_directories_that_have_caught_up() {
+        let three = voters(&[&[1, 2, 3]]);
+        let found = |id, was_complete| (id, Some(three.recorded(1, was_complete)));
+        assert!(have_all_saves(&[found(10, true), found(30, true), (7, None)]));
+        assert!(!have_all_saves(&[found(10, true), found(30, false)]));
+        assert!(!have_all_saves(&[found(10, true), found(10, true)]) && !have_all_saves(&[(7, None)]));
+        let alone = (10, Some(Voters { index: 1, ..voters(&[&[1]]) }.recorded(1, true)));
+        assert!(!have_all_saves(&[alone, found(40, true)]));
+    }
+}
