@@ -118,6 +118,7 @@
 //! for one is about n² / 2⁶⁵: one in a million for five million states.
 
 mod config;
+pub mod copies;
 pub mod files;
 mod formation;
 mod keys;

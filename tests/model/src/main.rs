@@ -11,13 +11,13 @@ use std::process::ExitCode;
 use clap::Parser;
 use comfy_table::Table;
 use holdfast_model::scenarios::{self, Scenario};
-use holdfast_model::{Explored, Holdfast, Limits, Outcome, check, files, leases, levels};
+use holdfast_model::{Explored, Holdfast, Limits, Outcome, check, copies, files, leases, levels};
 
 /// Each step copies a state.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Explores the models of the membership, the leases and keys' files. Without bounds of its own: all scenarios.
+/// Explores the models of the membership, the leases, keys' files and the built-in store. Without bounds of its own: all scenarios.
 #[derive(Parser)]
 struct Options {
     /// Only scenarios whose name contains this.
@@ -88,6 +88,7 @@ fn main() -> ExitCode {
             & explore(leases::scenarios::all(), &options, &mut table)
             & explore(leases::rounds::scenarios::protocol(true), &options, &mut table)
             & explore(files::scenarios::all(), &options, &mut table)
+            & explore(copies::scenarios::all(), &options, &mut table)
             & explore(levels::scenarios(), &options, &mut table)
     };
     println!("{table}");
