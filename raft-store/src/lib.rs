@@ -93,6 +93,7 @@ pub use membership::waiting::{Waiting, WeakWaiting};
 pub use open::Opened;
 pub use pace::Pace;
 pub use raft::lanes::Lane;
+pub use replica::Channel;
 pub use state::handle::{DatedState, StateHandle};
 pub use state::memory::StateMemory;
 pub use state::wakeups::RenewalsWanted;

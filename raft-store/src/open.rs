@@ -180,6 +180,8 @@ async fn start(
         election_clients,
         relay_clients: RpcClients::new(endpoint.clone()),
         relay_handler: Default::default(),
+        channel_handler: Default::default(),
+        voter_guard: Default::default(),
         election,
         probes: Probes::default(),
         endpoint,

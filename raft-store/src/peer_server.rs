@@ -24,7 +24,7 @@ use crate::transport::wire::{
     Append, Greeting, Mode, Opening, OpeningReply, ProposeRefusal, Reply, Request, StreamReply,
 };
 use bytes::Bytes;
-use futures::{SinkExt, StreamExt};
+use futures::{FutureExt, SinkExt, StreamExt};
 use holdfast_core::codec::{decode, encode};
 use holdfast_core::command::Proposal;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -131,6 +131,11 @@ impl PeerServer {
                 Mode::Rpc => self.serve_rpc(frames, hello.from).await,
                 Mode::Append => self.serve_append(frames).await,
                 Mode::Snapshot => self.serve_snapshot(frames, hello.from).await,
+                // The other side sends nothing before it has read the welcome, so no bytes are buffered.
+                Mode::Channel => match self.replica.channel_handler.get() {
+                    Some(handler) => handler(frames.into_inner()).map(Ok).await,
+                    None => Err(io::Error::other("no controller serves here yet")),
+                },
             }
         };
         tokio::select! {

@@ -48,6 +48,13 @@ pub type Metrics = RaftMetrics<TypeConfig>;
 /// See [`crate::store::Store::serve_relayed`].
 pub type RelayHandler = Box<dyn Fn(Vec<u8>) -> BoxFuture<'static, Vec<u8>> + Send + Sync>;
 
+/// An authenticated connection to another member, for the controller around this replica.
+pub type Channel = holdfast_tls::Stream<tokio::net::TcpStream>;
+/// See [`crate::store::Store::serve_channels`].
+pub type ChannelHandler = Box<dyn Fn(Channel) -> BoxFuture<'static, ()> + Send + Sync>;
+/// See [`crate::store::Store::guard_voters`].
+pub type VoterGuard = Arc<dyn Fn(u64, &[u64]) -> Option<String> + Send + Sync>;
+
 /// What a replica has on disk.
 pub struct Storage {
     /// The Raft log, and with it the vote and the name of the disk.
@@ -81,6 +88,8 @@ pub struct Replica {
     /// For relayed messages, thousands of which may wait for seconds.
     pub relay_clients: RpcClients,
     pub relay_handler: OnceLock<RelayHandler>,
+    pub channel_handler: OnceLock<ChannelHandler>,
+    pub voter_guard: OnceLock<VoterGuard>,
     pub election: Arc<Election>,
     pub probes: Probes,
     /// Gives entries their time.

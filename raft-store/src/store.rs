@@ -5,13 +5,15 @@ use crate::forwarding::{self, LeaderSearch};
 use crate::in_flight::{InFlight, replaced};
 use crate::membership::hand_over::hand_over;
 use crate::raft::lanes::Lane;
-use crate::replica::Replica;
+use crate::replica::{Channel, Replica};
 use crate::state::wakeups::{RenewalsWanted, Wakeups};
 use crate::system::background::Background;
 use crate::system::raft_thread::RaftThread;
-use crate::transport::wire::{ProposeRefusal, Reply, Request};
+use crate::transport::client::connect;
+use crate::transport::wire::{Mode, ProposeRefusal, Reply, Request};
 use futures::future::BoxFuture;
 use holdfast_core::command::Proposal;
+use holdfast_core::kv::StateError;
 use holdfast_core::outcome::Wakeup;
 use holdfast_core::view::View;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -168,6 +170,34 @@ impl Store {
         handler: impl Fn(Vec<u8>) -> BoxFuture<'static, Vec<u8>> + Send + Sync + 'static,
     ) {
         self.replica.relay_handler.get_or_init(|| Box::new(handler));
+    }
+
+    /// Opens a connection of its own to the [handler](Self::serve_channels) of another member. It needs format level 4.
+    pub async fn open_channel(&self, member: u64) -> Result<Channel, String> {
+        let endpoint = &self.replica.endpoint;
+        let node = endpoint.membership.member(member).ok_or("it is no member")?;
+        Ok(connect(endpoint, member, &node, Mode::Channel).await?.frames.into_inner())
+    }
+
+    /// As [`Self::serve_relayed`]. The handler's future is polled on the Raft thread, and must leave the work to another. It is dropped
+    /// when the other member is removed or replaced.
+    pub fn serve_channels(
+        &self,
+        handler: impl Fn(Channel) -> BoxFuture<'static, ()> + Send + Sync + 'static,
+    ) {
+        self.replica.channel_handler.get_or_init(|| Box::new(handler));
+    }
+
+    /// Sets what this replica asks, as the leader, before it promotes or removes a voter. The guard gets that member and the voters
+    /// after the change, in ascending order, and says what the change has to wait for. It may block, and must not hold this store.
+    pub fn guard_voters(&self, guard: impl Fn(u64, &[u64]) -> Option<String> + Send + Sync + 'static) {
+        self.replica.voter_guard.get_or_init(|| Arc::new(guard));
+    }
+
+    /// The sets of voters as of the last applied entry: two in a joint membership.
+    pub fn applied_voters(&self) -> Result<Vec<Vec<u64>>, StateError> {
+        let (_, stored) = self.replica.storage.state.applied()?;
+        Ok(stored.membership().get_joint_config().iter().map(|set| set.iter().copied().collect()).collect())
     }
 
     /// While the result exists, the listener is notified of each renewal of a key too. Otherwise it is not: a million held keys

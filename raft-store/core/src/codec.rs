@@ -85,6 +85,8 @@ pub const FORMAT_LEVEL_UNDO: u32 = 4;
 pub const FORMAT_LEVEL_TYPED_OPTIONS: u32 = 4;
 /// From this level on, drones write saves in format 2, and a key's files can have `exclude` and `"save": "always"`.
 pub const FORMAT_LEVEL_PAGED_SAVES: u32 = 4;
+/// From this level on, the state records the voters and their directories, and the controllers can be the store for files.
+pub const FORMAT_LEVEL_COPIES: u32 = 4;
 /// The newest format level that this program knows.
 pub const FORMAT_LEVEL_MAX: u32 = 4;
 

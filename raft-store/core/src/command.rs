@@ -3,21 +3,23 @@
 //! The order of variants and fields is the format of the log: [`crate::codec`] says how to change it.
 
 mod alarms;
+mod copies;
 mod extensible;
 mod files;
 mod machines;
 mod released;
 
 pub use alarms::AlarmCommand;
+pub use copies::CopiesCommand;
 pub use files::{FilesAction, FilesCommand};
 pub use machines::{Join, MachineCommand};
 
 use crate::codec::{
-    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FILES,
-    FORMAT_LEVEL_FIRST, FORMAT_LEVEL_LASTING_ALARMS, FORMAT_LEVEL_MACHINES, FORMAT_LEVEL_PAGED_SAVES,
-    FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_ROUNDS, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES,
-    FORMAT_LEVEL_TYPED_OPTIONS, FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer,
-    read_body, write_version,
+    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_COPIES, FORMAT_LEVEL_EXTENSIBLE,
+    FORMAT_LEVEL_FILES, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_LASTING_ALARMS, FORMAT_LEVEL_MACHINES,
+    FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_ROUNDS, FORMAT_LEVEL_SITES,
+    FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_TYPED_OPTIONS, FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK,
+    Format, decode, newer, read_body, write_version,
 };
 use crate::extensible::Extensible;
 use crate::records::{ConnectedProxy, Launch, Template, needs_paged_saves};
@@ -304,6 +306,8 @@ pub enum Command {
     Alarm(AlarmCommand),
     /// Changes the join tokens or the machines.
     Machine(Box<MachineCommand>),
+    /// Concerns the controllers' copies of the built-in store for files.
+    Copies(Box<CopiesCommand>),
 }
 
 impl Command {
@@ -359,7 +363,11 @@ impl Command {
             Self::RevokeKeyTokens { .. } => FORMAT_LEVEL_SITES,
             Self::TryTemplate { template, .. } => template.level().max(FORMAT_LEVEL_VERSIONS),
             Self::EndTrial { .. } | Self::RollBack { .. } => FORMAT_LEVEL_VERSIONS,
-            Self::Files(_) => FORMAT_LEVEL_FILES,
+            Self::Files(files) => match files.action {
+                FilesAction::Move { .. } | FilesAction::Adopt { .. } => FORMAT_LEVEL_COPIES,
+                _ => FORMAT_LEVEL_FILES,
+            },
+            Self::Copies(_) => FORMAT_LEVEL_COPIES,
             Self::Alarm(AlarmCommand::MarkRead { .. } | AlarmCommand::Settle { .. }) => {
                 FORMAT_LEVEL_LASTING_ALARMS
             }

@@ -55,6 +55,8 @@
 //! | `access_token_names` | `{name}` | key in `access_tokens`; one for each, once `meta` has `access_token_count` |
 //! | `unsaved_alarms` | `{namespace}\0{name}` | `UnsavedAlarm` |
 //! | `undos` | `{namespace}\0{name}` | `Undo` |
+//! | `required_saves` | `{namespace}\0{name}` | `RequiredSave`; one for each key that has had files in the built-in store |
+//! | `required_save_log` | `{log index: u64 BE}{namespace}\0{name}` | empty; one for each row of `required_saves` |
 //!
 //! `meta` also has `format` (the format level, u32 BE, forever), and `applied` and `membership` of `raft-store` alone.
 //! Names hold no control characters, so `\0` separates them and keeps the order of (namespace, name). Records are encoded by
@@ -141,6 +143,8 @@ tables! {
     AccessTokenNames = 47 => "access_token_names",
     UnsavedAlarms = 48 => "unsaved_alarms",
     Undos = 49 => "undos",
+    RequiredSaves = 50 => "required_saves",
+    RequiredSaveLog = 51 => "required_save_log",
 }
 
 /// The format level in force, by the row `meta/format`.
@@ -285,6 +289,7 @@ pub mod keys {
     pub const PROGRESS: &[u8] = b"progress";
     pub const RESTORED: &[u8] = b"restored";
     pub const MEMBER_IDS: &[u8] = b"member_ids";
+    pub const COPIES: &[u8] = b"copies";
     pub const CHECKSUMS: &[u8] = b"checksums";
     pub const TEMPLATE_COUNTS: &[u8] = b"template_counts";
     pub const ALARM_COUNTS: &[u8] = b"alarm_counts";

@@ -205,3 +205,5 @@ pub const FILES_AWAITED_MAX: usize = 10_000;
 /// Least time that a start elsewhere waits for a home that lives and cannot save, whatever the key's ttl. When a silent store returns,
 /// the home's requests must first time out.
 pub const FILES_CLAIM_MS_MIN: u64 = 60_000;
+/// For how long `--accept-loss` lets a promotion or removal go ahead, in milliseconds. A learner may first need a snapshot.
+pub const ACCEPTED_LOSS_MS: u64 = 10 * 60_000;

@@ -5,6 +5,7 @@
 
 mod alarm;
 mod condition;
+mod copies;
 mod files;
 mod key;
 mod key_event;
@@ -19,6 +20,7 @@ mod version;
 pub use alarm::{AlarmCounts, AlarmRecord, LaterAlarm, UnsavedAlarm};
 pub use condition::condition_for_level;
 pub(crate) use condition::needs_paged_saves;
+pub use copies::{CopiesRecord, RequiredSave};
 pub use files::FilesStoreRecord;
 pub use key::{Claim, KeyHolder, KeyRecord};
 pub use key_event::{KeyChange, KeyEventRecord};

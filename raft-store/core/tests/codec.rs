@@ -14,9 +14,9 @@ use holdfast_core::codec::{
     FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_MAX, Format, OneVersion, decode, encode, encode_at,
 };
 use holdfast_core::command::{
-    ActivityReport, AlarmCommand, CertificateRequest, Command, FilesAction, FromDrone, Join, Listed, Lock,
-    LockToken, MachineCommand, Proposal, RegisterDrone, Renew, RenewKey, RenewRound, ReportStates, Spawn,
-    Stamp, Starter, StateReport, Sweep, SweepKey, Withdrawal,
+    ActivityReport, AlarmCommand, CertificateRequest, Command, CopiesCommand, FilesAction, FilesCommand,
+    FromDrone, Join, Listed, Lock, LockToken, MachineCommand, Proposal, RegisterDrone, Renew, RenewKey,
+    RenewRound, ReportStates, Spawn, Stamp, Starter, StateReport, Sweep, SweepKey, Withdrawal,
 };
 use holdfast_core::kv::StateError;
 use holdfast_core::outcome::{Holder, Outcome, Refusal, RenewOutcome, ReportOutcome};
@@ -24,17 +24,17 @@ use holdfast_core::records::Launch;
 use holdfast_core::records::{
     AcceptedChecksum, AccessTokenRecord, ActionRecord, ActivityRecord, AlarmCounts, AlarmRecord,
     BackendAccess, BackendDrone, BackendLimits, BackendRecord, BackendTemplate, CertificateRecord,
-    ChecksumSplit, ChecksumsRecord, Claim, ClusterRecord, Demotion, DroneRecord, DroneSession, Due,
-    FilesStoreRecord, HeartbeatRecord, IdempotencyRecord, JoinTokenRecord, Keep, KeyChange, KeyEventRecord,
-    KeyHolder, KeyRecord, KeyRevocation, KeyRules, LaterAlarm, LeasePage, LostDroneRecord, MachineRecord,
-    MemberIdsRecord, PagedLease, PendingAction, Presence, ProgressRecord, ProxiesRecord, Renewable,
-    RestoredRecord, Revocation, Round, Rounds, SchedulingState, SpawnTarget, StartRecord, SubdomainRecord,
-    Template, TemplateCounts, TemplateRecord, TemplateVersion, Trial, Undo, UnsavedAlarm, VersionState,
-    Workload,
+    ChecksumSplit, ChecksumsRecord, Claim, ClusterRecord, CopiesRecord, Demotion, DroneRecord, DroneSession,
+    Due, FilesStoreRecord, HeartbeatRecord, IdempotencyRecord, JoinTokenRecord, Keep, KeyChange,
+    KeyEventRecord, KeyHolder, KeyRecord, KeyRevocation, KeyRules, LaterAlarm, LeasePage, LostDroneRecord,
+    MachineRecord, MemberIdsRecord, PagedLease, PendingAction, Presence, ProgressRecord, ProxiesRecord,
+    Renewable, RequiredSave, RestoredRecord, Revocation, Round, Rounds, SchedulingState, SpawnTarget,
+    StartRecord, SubdomainRecord, Template, TemplateCounts, TemplateRecord, TemplateVersion, Trial, Undo,
+    UnsavedAlarm, VersionState, Workload,
 };
 use holdfast_types::files::{
-    Collection, FilesChange, FilesConfig, FilesRecord, Generation, Home, Loss, OnLoss, Save, SaveFormat,
-    SaveId, SaveKind, SaveMode, SaveProblem, SaveProblemKind, Verdict,
+    CLUSTER_STORE, Collection, CopyId, FilesChange, FilesConfig, FilesRecord, Generation, Home, Loss, OnLoss,
+    Save, SaveFormat, SaveId, SaveKind, SaveMode, SaveProblem, SaveProblemKind, Verdict, Voters,
 };
 use holdfast_types::machine::{MachineRole, ProgramToken};
 use holdfast_types::run_options::{LiveCheck, Permission, ReadyCheck, RunOptions};
@@ -528,6 +528,44 @@ fn paged_saves(out: &mut String) {
     let record =
         FilesRecord { head: Some(save(SaveKind::End)), format: SaveFormat::V2, ..FilesRecord::default() };
     line_at(out, "record", "files-format-2", &record, 4);
+}
+
+/// The commands of the built-in store.
+pub fn commands_of_copies() -> Vec<(&'static str, Command)> {
+    let end = save(SaveKind::End);
+    let copies = |command| Command::Copies(Box::new(command));
+    let voters = vec![vec![1, 2, 300], vec![1, 300]];
+    let change = FilesChange::Commit { parent: None, save: end };
+    let action = FilesAction::Change { key: key(), drone: Some((3, "m1".to_owned())), change };
+    let confirmed = CopiesCommand::Confirmed {
+        copies: vec![CopyId { member: 300, directory: u64::MAX }],
+        command: FilesCommand { store: CLUSTER_STORE.to_owned(), epoch: 2, action },
+    };
+    let moving = FilesAction::Move { key: key(), from: "s3://b/p".to_owned(), head: Some(end) };
+    let adopt = FilesAction::Adopt { key: key(), save: Some(end), may_have_lost: true };
+    vec![
+        (
+            "copies_directory",
+            copies(CopiesCommand::Directory { member: 300, directory: Some(u64::MAX), voters }),
+        ),
+        ("copies_accept_loss", copies(CopiesCommand::AcceptLoss { member: 300 })),
+        ("copies_confirmed", copies(confirmed)),
+        ("files_move", files::command(CLUSTER_STORE, 3, moving)),
+        ("files_adopt", files::command(CLUSTER_STORE, 3, adopt)),
+    ]
+}
+
+fn built_in_store(out: &mut String) {
+    for (name, command) in commands_of_copies() {
+        line_at(out, "proposal", name, &plain(command), 4);
+    }
+    let sets = vec![vec![1, 2, 300], vec![1, 300]];
+    let voters = Voters { sets, directories: [(1, 7), (300, u64::MAX)].into(), index: 70 };
+    let copies = CopiesRecord { voters, last_save_index: 77, accepted_loss: Some((2, 600_000)) };
+    line_at(out, "record", "copies", &copies, 4);
+    let required =
+        RequiredSave { index: 77, save: Some(save(SaveKind::End)), has_moved: false, may_have_lost: true };
+    line_at(out, "record", "required-save", &required, 4);
 }
 
 #[test]
@@ -1181,6 +1219,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     alarms_of_level_4(&mut out);
     typed_options(&mut out);
     paged_saves(&mut out);
+    built_in_store(&mut out);
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/bytes-v1.txt");
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {

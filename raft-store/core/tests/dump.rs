@@ -10,7 +10,7 @@ use holdfast_core::kv::{ReadState, Table, keys};
 use holdfast_core::records::{
     AccessTokenRecord, AlarmRecord, CertificateRecord, FilesStoreRecord, IdempotencyRecord, JoinTokenRecord,
     KeyRevocation, LeasePage, LostDroneRecord, MachineRecord, MemberIdsRecord, ProxiesRecord, Renewable,
-    Round, Rounds, SubdomainRecord, TemplateRecord, TemplateVersion, Trial, Undo, UnsavedAlarm,
+    RequiredSave, Round, Rounds, SubdomainRecord, TemplateRecord, TemplateVersion, Trial, Undo, UnsavedAlarm,
 };
 use holdfast_types::machine::roles_text;
 use std::error::Error;
@@ -50,6 +50,7 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
             }
             Table::Meta if key == keys::TEMPLATE_COUNTS => format!("{:?}", replica.view().template_counts()?),
             Table::Meta if key == keys::ALARM_COUNTS => format!("{:?}", replica.view().alarm_counts()?),
+            Table::Meta if key == keys::COPIES => format!("{:?}", replica.view().copies()?),
             Table::Meta if key == keys::ACCESS_TOKEN_COUNT => {
                 format!("access tokens={}", u64::from_be_bytes(value.as_slice().try_into()?))
             }
@@ -239,6 +240,11 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
             }
             Table::KeyEvents => show_key_event(&decode(&value)?),
             Table::Files => format!("{} {}", show_pair(&key), show_files(&decode(&value)?)),
+            Table::RequiredSaves => format!("{} {:?}", show_pair(&key), decode::<RequiredSave>(&value)?),
+            Table::RequiredSaveLog => {
+                let (index, pair) = keys::split_timed(&key).ok_or("an entry")?;
+                format!("#{index} {}", show_pair(pair))
+            }
             Table::FilesHomes => {
                 let (data_id, pair) = keys::split_pair(&key).ok_or("an entry")?;
                 format!("{data_id} {}", show_pair(pair.as_bytes()))

@@ -1,6 +1,6 @@
 //! Members of two versions apply the same log alike.
 
-use crate::codec::{launch, launching, proposals_of_level_3};
+use crate::codec::{commands_of_copies, commands_of_paged_saves, launch, launching, proposals_of_level_3};
 use crate::common::{
     LEASE, Replica, acquire, confined, form, heartbeat, idempotent, key, plain, register, resuming, spawn,
     stamp, with_leases, with_ttl,
@@ -119,8 +119,8 @@ fn typed_options_are_refused_at_level_3() {
 }
 
 #[test]
-fn what_came_with_the_second_format_of_saves_is_refused_at_level_3() {
-    for (name, command) in crate::codec::commands_of_paged_saves() {
+fn the_second_format_of_saves_and_the_built_in_store_are_refused_at_level_3() {
+    for (name, command) in [commands_of_paged_saves(), commands_of_copies()].concat() {
         let bytes = encode_at(&plain(command), 3);
         assert_treated_as_unknown(&raised(formed(), 3), &bytes);
         let (applied, _) = raised(formed(), 4).apply_bytes(1, stamp(2_000), &bytes);

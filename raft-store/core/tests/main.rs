@@ -16,6 +16,7 @@ mod bounds;
 mod checksum_split;
 mod codec;
 mod common;
+mod copies;
 mod dump;
 mod files_commands;
 mod format_level;

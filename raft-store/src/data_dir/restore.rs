@@ -321,7 +321,7 @@ fn bad(file: &Path, error: BackupError) -> RestoreError {
 ///   tokens but those of administrators, templates, kept and suspended keys, alarms, the records of files and their stores.
 /// - Changed: live backends are `terminated` (`lost`) as of the backup. Drones have no session, heartbeat or backends.
 /// - Dropped: keys with their expiry index and events, actions, ends of backends and drains, idempotency records, cluster
-///   id, token secret, revocations of keys' tokens.
+///   id, token secret, revocations of keys' tokens, and what the controllers' copies of files are to have.
 ///
 /// Idempotency records go because what they tell of has ended: a replay would answer with a backend that is gone. The
 /// secret goes because revocations made after the backup are lost: with it all connection tokens and key URLs of the old
@@ -384,6 +384,8 @@ impl<'a> Carry<'a> {
             | Table::AccessTokenNames
             | Table::JoinTokens
             | Table::Undos
+            | Table::RequiredSaves
+            | Table::RequiredSaveLog
             | Table::Proxies
             | Table::Certificates
             | Table::FailedStarts

@@ -12,6 +12,7 @@ use crate::transport::hello::lacks_level;
 use crate::transport::wire::{Mode, Opening};
 use holdfast_core::limits::MEMBER_ID_RANGES_MAX;
 use holdfast_core::records::MemberIdsRecord;
+use holdfast_core::view::View;
 use holdfast_types::address::check_host_port;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
@@ -25,6 +26,23 @@ use tokio::time::Instant;
 const STEP_DEADLINE: Duration = Duration::from_secs(5);
 /// How long a leader that is to be removed may take to hand over.
 const HAND_OVER_DEADLINE: Duration = Duration::from_secs(2);
+
+/// How long a removal waits for the copies of the files before it is refused for now, and how often it asks meanwhile.
+const GUARD_PATIENCE: Duration = Duration::from_millis(1_500);
+const GUARD_POLL: Duration = Duration::from_millis(100);
+
+/// What the promotion or removal of a member, which makes `next` the voters, has to wait for: see [`crate::Store::guard_voters`].
+pub async fn objection(replica: &Replica, member: u64, next: &BTreeSet<u64>) -> Option<String> {
+    let guard = replica.voter_guard.get().cloned();
+    let view = View(replica.storage.state.clone());
+    let next: Vec<u64> = next.iter().copied().collect();
+    let asked = tokio::task::spawn_blocking(move || match guard {
+        Some(guard) => guard(member, &next),
+        None if view.copies().is_ok_and(|copies| copies.last_save_index == 0) => None,
+        None => Some("the leader is still starting".to_owned()),
+    });
+    asked.await.unwrap_or_else(|error| Some(error.to_string()))
+}
 
 /// Refuses a removal after which the cluster could not continue: `answering` are those of `remaining` that answer now.
 pub fn check_removal(
@@ -226,6 +244,14 @@ impl Present<'_> {
         }
         let remaining: BTreeSet<u64> = self.voters.iter().copied().filter(|voter| *voter != id).collect();
         majority_remains(self.replica, id, &remaining).await?;
+        let until = Instant::now() + GUARD_PATIENCE;
+        while let Some(why) = objection(self.replica, id, &remaining).await {
+            if Instant::now() >= until {
+                return Err(MemberError::Busy(format!("{why}. If they never will, use --accept-loss")));
+            }
+            tokio::time::sleep(GUARD_POLL).await;
+            majority_remains(self.replica, id, &remaining).await?;
+        }
         if id == self.replica.id() {
             // The next leader removes this member. A leader that removed itself would leave the cluster without one.
             if hand_over(self.replica, None, HAND_OVER_DEADLINE).await {

@@ -1,6 +1,6 @@
 //! What a member does about the membership by itself: the leader promotes learners and completes joint memberships.
 
-use super::changes::write;
+use super::changes::{objection, write};
 use crate::raft::role_changes::RoleChanges;
 use crate::raft::types::{Member, Membership};
 use crate::replica::Replica;
@@ -145,7 +145,20 @@ async fn lead(replica: &Replica) {
         replica.endpoint.membership.set_awaits(None);
         return;
     }
-    let step = next_of(&metrics, &|id| replica.answers(&metrics, id));
+    // A learner that has to wait counts as silent, so that it holds up no other.
+    let mut waiting: Vec<(u64, String)> = Vec::new();
+    let step = loop {
+        let step =
+            next_of(&metrics, &|id| replica.answers(&metrics, id) && waiting.iter().all(|it| it.0 != id));
+        let DutyStep::Promote(learner) = step else { break step };
+        let next = metrics.membership_config.voter_ids().chain([learner]).collect();
+        match objection(replica, learner, &next).await {
+            Some(why) => {
+                waiting.push((learner, format!("has the log, but is not promoted to voter yet: {why}")))
+            }
+            None => break step,
+        }
+    };
     let membership = &replica.endpoint.membership;
     membership.set_awaits(match &step {
         DutyStep::Await { learner, silent } => Some((
@@ -154,7 +167,7 @@ async fn lead(replica: &Replica) {
                 "has caught up, but is not promoted to voter while voters {silent:?} do not respond: start or remove them"
             ),
         )),
-        _ => None,
+        _ => waiting.into_iter().next(),
     });
     let Some(change) = step.change() else { return };
     if let Err(error) = write(replica, change, *metrics.membership_config.log_id()).await {

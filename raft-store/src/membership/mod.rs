@@ -16,6 +16,9 @@
 //! answer that its vote is not needed; a joint membership whose leader was lost is completed by the next one
 //! (`duties::DutyStep::Flatten`).
 //!
+//! *Saved files.* A promotion and a voter's removal also wait for the controllers' copies of the built-in store
+//! (`changes::objection`).
+//!
 //! *Used ids.* Applying a membership entry records the ids in it ([`holdfast_core::records::MemberIdsRecord`]); the
 //! record is part of every snapshot. An id that is recorded and not in the membership was removed. A change is
 //! proposed only on top of the membership that was looked at (a precondition that openraft checks at append), which

@@ -49,7 +49,9 @@ impl Lane {
             | Command::Unlock(_)
             | Command::Machine(_)
             | Command::Terminate { .. } => Self::Requests,
-            Command::Files(_) | Command::Alarm(AlarmCommand::Settle { .. }) => Self::Reports,
+            Command::Files(_) | Command::Copies(_) | Command::Alarm(AlarmCommand::Settle { .. }) => {
+                Self::Reports
+            }
             Command::RenewLock(_) => Self::LockRenewals,
             Command::Batch(commands) => commands.iter().map(Self::of_drone).min().unwrap_or(Self::Reports),
             _ => Self::Renewals,

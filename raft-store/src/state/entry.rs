@@ -28,7 +28,9 @@ pub fn apply_entry<R: ReadState + ?Sized>(
             Ok((Response(Some(answer)), applied.wakeups))
         }
         EntryPayload::Membership(membership) => {
-            apply_membership(txn, at, membership.nodes().map(|(id, _)| *id)).map_err(io_error)?;
+            let voters =
+                membership.get_joint_config().iter().map(|set| set.iter().copied().collect()).collect();
+            apply_membership(txn, at, membership.nodes().map(|(id, _)| *id), voters).map_err(io_error)?;
             Ok((Response(None), Vec::new()))
         }
         EntryPayload::Blank => {

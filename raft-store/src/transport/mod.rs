@@ -8,6 +8,7 @@
 //! rpc       requests with ids, answered in any order: pulses, votes, heartbeats, forwarded proposals, read confirmations
 //! append    AppendEntries in order, answered in order, many in flight
 //! snapshot  one snapshot: header, checksummed chunks, one answer
+//! channel   whatever the controllers around two replicas exchange in bulk
 //! ```
 //!
 //! With certificates all of it is encrypted, and each side checks that the other's is that of the member ([`certificates`]).

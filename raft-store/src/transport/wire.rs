@@ -100,6 +100,8 @@ pub enum Mode {
     Rpc,
     Append,
     Snapshot,
+    /// Only from format level 4 on, since an earlier program cannot read a hello with it.
+    Channel,
 }
 
 /// What a connection is opened with.

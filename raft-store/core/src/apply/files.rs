@@ -6,9 +6,11 @@ use crate::command::{FilesAction, FilesCommand};
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::{FILES_AWAITED_MAX, FILES_CLAIM_MS_MIN, FILES_KEYS_MAX, FILES_STORES_MAX};
 use crate::outcome::{Outcome, Refusal, Wakeup};
-use crate::records::{DroneRecord, FilesStoreRecord, KeyChange, KeyHolder};
+use crate::records::{DroneRecord, FilesStoreRecord, KeyChange, KeyHolder, RequiredSave};
 use holdfast_types::KeyConfig;
-use holdfast_types::files::{ChangeContext, FilesChange, FilesRecord, Holding, Home, SaveFormat, Verdict};
+use holdfast_types::files::{
+    CLUSTER_STORE, ChangeContext, CopyId, FilesChange, FilesRecord, Holding, Home, Save, SaveFormat, Verdict,
+};
 use std::collections::BTreeSet;
 
 /// What holds a key while an operator replaces its files.
@@ -24,10 +26,16 @@ fn index_entries(record: &FilesRecord, row: &[u8]) -> impl Iterator<Item = (Tabl
     home.into_iter().chain(due)
 }
 
+fn bytes(record: &FilesRecord) -> u64 {
+    record.head.map_or(0, |head| head.bytes)
+}
+
 impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
+    /// `copies` have confirmed the save that the command names.
     pub(super) fn files(
         &mut self,
         FilesCommand { store: url, epoch, action }: &FilesCommand,
+        copies: &[CopyId],
     ) -> Result<Outcome, StateError> {
         let store = self.view().owned_files_store(url)?.filter(|store| store.epoch == *epoch);
         match (action, store) {
@@ -47,8 +55,15 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
                 Ok(Outcome::Files(Verdict::Changed, Box::new(self.view().files(key)?.unwrap_or_default())))
             }
             (FilesAction::Change { key, drone, change }, Some(store)) => {
-                self.change_files(url, store, key, drone.as_ref(), change)
+                self.change_files(url, store, key, drone.as_ref(), change, copies)
             }
+            (FilesAction::Move { key, from, head }, Some(store)) => {
+                self.move_files(key, from, *head, (url, store), copies)
+            }
+            (FilesAction::Adopt { key, save, may_have_lost }, _) if self.is_built_in(url) => {
+                self.adopt(key, *save, *may_have_lost, copies)
+            }
+            (FilesAction::Move { .. } | FilesAction::Adopt { .. }, _) => Ok(Outcome::Updated(false)),
         }
     }
 
@@ -155,6 +170,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         key: &KeyConfig,
         drone: Option<&(i32, String)>,
         change: &FilesChange,
+        copies: &[CopyId],
     ) -> Result<Outcome, StateError> {
         let stored = self.view().files(key)?;
         // A key whose files were deleted may begin again in another store.
@@ -180,7 +196,9 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             }
             store.keys += 1;
         }
-        let bytes = |record: &FilesRecord| record.head.map_or(0, |head| head.bytes);
+        if self.is_built_in(url) && !self.require_head(key, change, &mut record, copies)? {
+            return Ok(Outcome::Files(Verdict::Wait, Box::new(before)));
+        }
         store.bytes = store.bytes.saturating_sub(bytes(&before)).saturating_add(bytes(&record));
         if matches!(change, FilesChange::Reopen { .. }) && !store.is_settled(self.now_ms) {
             // A drone with many copies is not lost while it brings them.
@@ -194,20 +212,116 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         if store != unchanged {
             self.put_store(url, &store);
         }
-        let row = keys::pair(&key.namespace, &key.name);
-        for (table, entry) in stored.iter().flat_map(|stored| index_entries(stored, &row)) {
-            self.txn.delete(table, entry);
-        }
-        for (table, entry) in index_entries(&record, &row) {
-            self.txn.put(table, entry, Vec::new());
-        }
-        self.txn.put(Table::Files, row, self.encode(&record));
+        self.put_files(key, stored.as_ref(), &record);
         self.settle_unsaved_alarm(&key.namespace, &key.name, None)?;
         if !now.is_held {
             // For starts that wait for the files.
             self.wake(Wakeup::KeyFreed { namespace: key.namespace.clone(), name: key.name.clone() });
         }
         Ok(Outcome::Files(verdict, Box::new(record)))
+    }
+
+    fn put_files(&mut self, key: &KeyConfig, stored: Option<&FilesRecord>, record: &FilesRecord) {
+        let row = keys::pair(&key.namespace, &key.name);
+        for (table, entry) in stored.iter().flat_map(|stored| index_entries(stored, &row)) {
+            self.txn.delete(table, entry);
+        }
+        for (table, entry) in index_entries(record, &row) {
+            self.txn.put(table, entry, Vec::new());
+        }
+        self.txn.put(Table::Files, row, self.encode(record));
+    }
+
+    /// After a take-over the record may be missing, or have an earlier head than the store.
+    fn move_files(
+        &mut self,
+        key: &KeyConfig,
+        from: &str,
+        head: Option<Save>,
+        (url, mut store): (&str, FilesStoreRecord),
+        copies: &[CopyId],
+    ) -> Result<Outcome, StateError> {
+        let stored = self.view().files(key)?;
+        let before = stored
+            .clone()
+            .unwrap_or_else(|| FilesRecord { store: from.to_owned(), ..FilesRecord::default() });
+        let respond = |verdict, record| Ok(Outcome::Files(verdict, Box::new(record)));
+        if before.store == url {
+            return respond(Verdict::Done, before);
+        }
+        let source = self.view().owned_files_store(from)?.filter(|source| source.epoch < store.epoch);
+        let Some(mut source) = source.filter(|_| before.store == from) else {
+            return respond(Verdict::Fenced, before);
+        };
+        let is_held =
+            self.view().key(&key.namespace, &key.name)?.is_some_and(|it| it.expires_at_ms > self.now_ms);
+        if before.is_open || is_held || !source.awaited.is_empty() {
+            return respond(Verdict::Unavailable, before);
+        }
+        let required = self.view().required_save(key)?.filter(|_| self.is_built_in(from)).unwrap_or_default();
+        let head_id = head.map(|head| head.id);
+        if before.head_by(source.epoch, head) != head || head_id < required.save.map(|save| save.id) {
+            return respond(Verdict::Changed, before);
+        }
+        if self.is_built_in(url) && !self.is_confirmed(head, copies)? {
+            return respond(Verdict::Wait, before);
+        }
+        let mut record = before.clone();
+        record.move_to(url, source.epoch, store.epoch, self.now_ms);
+        if required.may_have_lost {
+            record.note_lost_saves(head, self.now_ms);
+        }
+        if self.is_built_in(url) {
+            record.collection = None;
+            self.require(key, RequiredSave { save: head, ..RequiredSave::default() })?;
+        } else if self.is_built_in(from) {
+            self.require(key, RequiredSave { has_moved: true, ..RequiredSave::default() })?;
+        }
+        let keys = u64::from(before.generation.epoch > 0);
+        source.keys = source.keys.saturating_sub(keys);
+        source.bytes = source.bytes.saturating_sub(bytes(&before));
+        store.keys += keys;
+        store.bytes = store.bytes.saturating_add(bytes(&record));
+        if source.given_up_by.as_ref() == Some(&source.cluster_id) && !before.is_current(source.epoch) {
+            store.given_up_by.clone_from(&source.given_up_by);
+        }
+        self.put_store(from, &source);
+        self.put_store(url, &store);
+        self.put_files(key, stored.as_ref(), &record);
+        respond(Verdict::Done, record)
+    }
+
+    fn adopt(
+        &mut self,
+        key: &KeyConfig,
+        save: Option<Save>,
+        may_have_lost: bool,
+        copies: &[CopyId],
+    ) -> Result<Outcome, StateError> {
+        if self.view().owned_files_store(CLUSTER_STORE)?.is_some() || !self.is_confirmed(save, copies)? {
+            return Ok(Outcome::Updated(false));
+        }
+        let stored = self.view().files(key)?;
+        if stored.as_ref().is_some_and(|record| record.store != CLUSTER_STORE) {
+            // It may have moved back since the backup, so the saves stay until an operator moves or deletes the key.
+            return Ok(Outcome::Updated(true));
+        }
+        let earlier = self.view().required_save(key)?.unwrap_or_default();
+        let save = [save, earlier.save].into_iter().flatten().max_by_key(|save| save.id);
+        if let Some(stored) = stored.filter(|record| record.head_id() > save.map(|save| save.id)) {
+            if !may_have_lost {
+                return Ok(Outcome::Updated(false));
+            }
+            let record = FilesRecord { head: save, is_damaged: false, ..stored.clone() };
+            if let Some(mut store) = self.view().files_store(CLUSTER_STORE)? {
+                store.bytes = store.bytes.saturating_sub(bytes(&stored)).saturating_add(bytes(&record));
+                self.put_store(CLUSTER_STORE, &store);
+            }
+            self.put_files(key, Some(&stored), &record);
+        }
+        let may_have_lost = may_have_lost || earlier.may_have_lost;
+        self.require(key, RequiredSave { save, may_have_lost, ..RequiredSave::default() })?;
+        Ok(Outcome::Updated(true))
     }
 
     fn change_context(

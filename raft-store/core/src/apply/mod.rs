@@ -5,7 +5,7 @@
 //!                                           │             │
 //!                          recorded answer ◀┘             └▶ acquire · renew · release · reports · actions ·
 //!                                                            drones · lost drones · proxies · locks · time limits ·
-//!                                                            templates · files · key rules · alarms · sweep · checksums · format level
+//!                                                            templates · files · copies · key rules · alarms · sweep · checksums · format level
 //! ```
 //!
 //! Every command checks first and writes after, so a refusal changes nothing but cluster time and checksum. An error
@@ -19,6 +19,7 @@ mod alarms;
 mod applier;
 mod checksum_split;
 mod claims;
+mod copies;
 mod drones;
 mod files;
 mod form_cluster;
@@ -45,7 +46,7 @@ mod time_limits;
 mod unsaved_alarms;
 mod versions;
 
-use crate::codec::encode_at;
+use crate::codec::{FORMAT_LEVEL_COPIES, encode_at};
 use crate::command::{Command, FromDrone, Proposal, Stamp};
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::BATCH_ITEMS_MAX;
@@ -147,11 +148,13 @@ pub fn apply_blank<R: ReadState + ?Sized>(txn: &mut Txn<'_, R>, at: Position) ->
     Ok(())
 }
 
-/// Applies a membership entry. The ids of the members that it names can never be given out again.
+/// Applies a membership entry. The ids of the members that it names can never be given out again. `voters` has two sets
+/// in a joint membership.
 pub fn apply_membership<R: ReadState + ?Sized>(
     txn: &mut Txn<'_, R>,
     at: Position,
     ids: impl IntoIterator<Item = u64>,
+    voters: Vec<Vec<u64>>,
 ) -> Result<(), StateError> {
     txn.begin_entry();
     let before = View(&*txn).member_ids()?;
@@ -160,6 +163,9 @@ pub fn apply_membership<R: ReadState + ?Sized>(
     used.set_members(ids);
     if used != before {
         txn.put(Table::Meta, keys::MEMBER_IDS.to_vec(), encode_at(&used, head.format_level));
+    }
+    if head.format_level >= FORMAT_LEVEL_COPIES {
+        copies::set_voters(txn, at.index, voters, used.members())?;
     }
     running_checksum::seal(txn, at, head);
     Ok(())
@@ -198,7 +204,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             }
             Command::RevokeTokens { backend_id, user } => self.revoke_tokens(backend_id, user),
             Command::Sweep(sweep) => self.sweep(sweep),
-            Command::Files(files) => self.files(files),
+            Command::Files(files) => self.files(files, &[]),
+            Command::Copies(command) => self.copies(command),
             Command::Alarm(alarm) => self.alarm(alarm),
             Command::Machine(command) => self.machine(command),
             Command::Tick => Ok(Outcome::Done),

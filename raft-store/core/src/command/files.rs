@@ -2,7 +2,7 @@
 
 use bincode::{Decode, Encode};
 use holdfast_types::KeyConfig;
-use holdfast_types::files::FilesChange;
+use holdfast_types::files::{FilesChange, Save};
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct FilesCommand {
@@ -31,4 +31,8 @@ pub enum FilesAction {
         drone: Option<(i32, String)>,
         change: FilesChange,
     },
+    /// Points the closed record of a free key at this store, which has `head`, the key's last save in the store `from`.
+    Move { key: KeyConfig, from: String, head: Option<Save> },
+    /// A take-over of the built-in store has found this to be the key's newest save. It is ignored once the cluster owns the store.
+    Adopt { key: KeyConfig, save: Option<Save>, may_have_lost: bool },
 }

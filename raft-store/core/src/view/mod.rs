@@ -1,6 +1,7 @@
 //! Typed reads of the state, for the HTTP API, the scheduler and the drone sessions.
 
 mod alarms;
+mod copies;
 mod due_actions;
 mod eligible;
 mod expiry;

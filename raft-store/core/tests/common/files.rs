@@ -5,7 +5,7 @@ use holdfast_core::command::{Command, FilesAction, FilesCommand};
 use holdfast_core::kv::{MemState, ReadState, Table, keys};
 use holdfast_core::records::Launch;
 use holdfast_core::view::View;
-use holdfast_types::files::SaveFormat;
+use holdfast_types::files::{CLUSTER_STORE, SaveFormat};
 use holdfast_types::{DroneCondition, FilesCondition};
 use std::collections::BTreeSet;
 
@@ -53,8 +53,13 @@ pub(super) fn tables_agree(state: &MemState) {
         let row = keys::pair(&key.namespace, &key.name);
         let (_, store) = stores.iter().find(|(url, _)| *url == record.store).unwrap();
         assert!((1..=store.epoch).contains(&record.generation.epoch), "{record:?}");
-        assert!(if record.is_open { record.home.is_some() } else { record.head.is_some() }, "{record:?}");
-        assert!(record.is_open || (record.save_problem.is_none() && !record.needs_marker), "{record:?}");
+        // An accepted loss can leave a closed record without a head, and a move passes that loss on to the next start.
+        let required = view.required_save(key).unwrap().unwrap_or_default();
+        let may_be_closed = record.head.is_some() || required.may_have_lost || required.has_moved;
+        assert!(if record.is_open { record.home.is_some() } else { may_be_closed }, "{record:?}");
+        assert!(record.is_open || record.save_problem.is_none(), "{record:?}");
+        assert!(record.is_open || !record.needs_marker || required.has_moved, "{record:?}");
+        assert!(record.store != CLUSTER_STORE || record.collection.is_none(), "{record:?}");
         if let Some(home) = record.home.as_ref().filter(|_| record.is_open || record.is_damaged) {
             homes.insert([home.data_id.as_bytes(), &[0], &row].concat());
         }
@@ -68,6 +73,12 @@ pub(super) fn tables_agree(state: &MemState) {
     };
     assert_eq!(index(Table::FilesHomes), homes);
     assert_eq!(index(Table::FilesCollections), collections);
+    let mut log = BTreeSet::new();
+    for (key, required) in view.required_saves(None, usize::MAX).unwrap() {
+        assert!(required.index <= view.copies().unwrap().last_save_index, "{required:?}");
+        log.insert(keys::timed(required.index, &keys::pair(&key.namespace, &key.name)));
+    }
+    assert_eq!(index(Table::RequiredSaveLog), log);
     for (url, store) in &stores {
         let own = records.iter().map(|(_, record)| record).filter(|record| record.store == *url);
         // A deleted key that has begun again in another store still counts.

@@ -73,10 +73,15 @@ impl Replica {
     }
 
     pub fn members(&mut self, term: u64, ids: &[u64]) -> Writes {
+        self.members_with_voters(term, ids, vec![ids.to_vec()])
+    }
+
+    /// `voters` has two sets in a joint membership. The other members are learners.
+    pub fn members_with_voters(&mut self, term: u64, ids: &[u64], voters: Vec<Vec<u64>>) -> Writes {
         self.index += 1;
         let mut txn = Txn::new(&self.state);
         let at = Position { term, index: self.index };
-        apply_membership(&mut txn, at, ids.iter().copied()).unwrap();
+        apply_membership(&mut txn, at, ids.iter().copied(), voters).unwrap();
         let writes = txn.into_writes();
         self.state.commit(writes.clone());
         writes

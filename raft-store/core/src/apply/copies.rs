@@ -1,0 +1,132 @@
+//! The voters and their directories, and the saves that those are to have. [`holdfast_types::files::Voters`] has the rules.
+
+use super::applier::Applier;
+use crate::codec::{FORMAT_LEVEL_COPIES, encode};
+use crate::command::{CopiesCommand, FilesAction};
+use crate::kv::{ReadState, StateError, Table, keys};
+use crate::limits::ACCEPTED_LOSS_MS;
+use crate::outcome::Outcome;
+use crate::records::{CopiesRecord, RequiredSave};
+use crate::txn::Txn;
+use crate::view::View;
+use holdfast_types::KeyConfig;
+use holdfast_types::files::{CLUSTER_STORE, CopyId, FilesChange, FilesRecord, Save};
+
+/// Takes the voters of a membership entry.
+pub(super) fn set_voters<R: ReadState + ?Sized>(
+    txn: &mut Txn<'_, R>,
+    index: u64,
+    sets: Vec<Vec<u64>>,
+    members: &[u64],
+) -> Result<(), StateError> {
+    let mut record = View(&*txn).copies()?;
+    record.voters.directories.retain(|member, _| members.contains(member));
+    if record.voters.sets != sets {
+        record.voters.sets = sets;
+        record.voters.index = index;
+        record.accepted_loss = None;
+    }
+    txn.put(Table::Meta, keys::COPIES.to_vec(), encode(&record));
+    Ok(())
+}
+
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
+    pub(super) fn copies(&mut self, command: &CopiesCommand) -> Result<Outcome, StateError> {
+        let mut record = self.view().copies()?;
+        match command {
+            // A lock needs no confirmation, and the checks before a proposal would not see it in here.
+            CopiesCommand::Confirmed { command, .. }
+                if matches!(command.action, FilesAction::Reserve { .. }) =>
+            {
+                return Ok(Outcome::Updated(false));
+            }
+            CopiesCommand::Confirmed { copies, command } => return self.files(command, copies),
+            CopiesCommand::AcceptLoss { member } => {
+                record.accepted_loss = Some((*member, self.now_ms.saturating_add(ACCEPTED_LOSS_MS)));
+            }
+            CopiesCommand::Directory { member, directory, voters } => {
+                let known = &mut record.voters;
+                if known.directories.get(member) == directory.as_ref()
+                    || !self.view().member_ids()?.members().contains(member)
+                {
+                    return Ok(Outcome::Updated(false));
+                }
+                known.directories.remove(member);
+                known.directories.extend(directory.map(|directory| (*member, directory)));
+                if known.sets.is_empty() {
+                    known.sets.clone_from(voters);
+                }
+                known.index = self.at.index;
+            }
+        }
+        self.put_copies(&record);
+        Ok(Outcome::Updated(true))
+    }
+
+    fn put_copies(&mut self, record: &CopiesRecord) {
+        self.txn.put(Table::Meta, keys::COPIES.to_vec(), encode(record));
+    }
+
+    pub(super) fn is_built_in(&self, url: &str) -> bool {
+        url == CLUSTER_STORE && self.format_level >= FORMAT_LEVEL_COPIES
+    }
+
+    /// Whether these copies may vouch for a save. Nothing has to be vouched for without one.
+    pub(super) fn is_confirmed(&self, save: Option<Save>, copies: &[CopyId]) -> Result<bool, StateError> {
+        Ok(save.is_none() || self.view().copies()?.voters.are_enough(copies))
+    }
+
+    /// Replaces what is required of a key, and moves it to the end of the log that the copies follow.
+    pub(super) fn require(&mut self, key: &KeyConfig, required: RequiredSave) -> Result<(), StateError> {
+        let row = keys::pair(&key.namespace, &key.name);
+        let index = self.at.index;
+        if let Some(earlier) = self.view().required_save(key)? {
+            self.txn.delete(Table::RequiredSaveLog, keys::timed(earlier.index, &row));
+        }
+        self.txn.put(Table::RequiredSaveLog, keys::timed(index, &row), Vec::new());
+        self.txn.put(Table::RequiredSaves, row, encode(&RequiredSave { index, ..required }));
+        self.put_copies(&CopiesRecord { last_save_index: index, ..self.view().copies()? });
+        Ok(())
+    }
+
+    /// Adds the rules of the built-in store to a change that has yielded `record`. Returns false, and writes nothing, if the change
+    /// must not be applied.
+    pub(super) fn require_head(
+        &mut self,
+        key: &KeyConfig,
+        change: &FilesChange,
+        record: &mut FilesRecord,
+        copies: &[CopyId],
+    ) -> Result<bool, StateError> {
+        // Each controller collects its own copy.
+        record.collection = None;
+        let before = self.view().required_save(key)?.unwrap_or_default();
+        let required_id = before.save.map(|save| save.id);
+        let mut required = RequiredSave { has_moved: false, ..before };
+        if record.head_id() > required_id && change.new_head() == record.head {
+            if !self.is_confirmed(record.head, copies)? {
+                return Ok(false);
+            }
+            required.save = record.head;
+        }
+        let opens = matches!(change, FilesChange::Open { .. } | FilesChange::Reopen { .. });
+        // The drone's listing has missed a save, because too few of the copies that responded had it.
+        if opens && record.is_open && record.head_id() < required_id {
+            return Ok(false);
+        }
+        match change {
+            FilesChange::Open { token, .. }
+                if required.may_have_lost && record.generation.token == *token =>
+            {
+                record.note_lost_saves(record.head, self.now_ms);
+                required.may_have_lost = false;
+            }
+            FilesChange::Replace { .. } => required.may_have_lost = false,
+            _ => {}
+        }
+        if required != before {
+            self.require(key, required)?;
+        }
+        Ok(true)
+    }
+}

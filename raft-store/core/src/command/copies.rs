@@ -1,0 +1,25 @@
+//! See [`super::Command::Copies`].
+
+use super::FilesCommand;
+use bincode::{Decode, Encode};
+use holdfast_types::files::{CopyId, DirectoryId};
+
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "the command has it in a box, and the large one is the usual one"
+)]
+pub enum CopiesCommand {
+    /// A member has another directory, or none any more.
+    Directory {
+        member: u64,
+        directory: Option<DirectoryId>,
+        /// As the member has applied them, after the format level was raised. They count only if none are on record, in which case
+        /// they have not changed since.
+        voters: Vec<Vec<u64>>,
+    },
+    /// An operator lets the promotion or removal of this member go ahead without waiting for the copies.
+    AcceptLoss { member: u64 },
+    /// A command that names a save, with the copies that have that save.
+    Confirmed { copies: Vec<CopyId>, command: FilesCommand },
+}

@@ -1,0 +1,42 @@
+//! What the controllers' copies of the built-in store are to have.
+
+use super::files::key_of;
+use super::{View, read};
+use crate::codec::decode;
+use crate::kv::{ReadState, StateError, Table, damaged, keys};
+use crate::records::{CopiesRecord, RequiredSave};
+use holdfast_types::KeyConfig;
+
+impl<R: ReadState> View<R> {
+    pub fn copies(&self) -> Result<CopiesRecord, StateError> {
+        Ok(read(&self.0, Table::Meta, keys::COPIES)?.unwrap_or_default())
+    }
+
+    pub fn required_save(&self, key: &KeyConfig) -> Result<Option<RequiredSave>, StateError> {
+        read(&self.0, Table::RequiredSaves, &keys::pair(&key.namespace, &key.name))
+    }
+
+    /// Up to `limit` keys after this one, in the order of namespaces and names.
+    pub fn required_saves(
+        &self,
+        after: Option<&KeyConfig>,
+        limit: usize,
+    ) -> Result<Vec<(KeyConfig, RequiredSave)>, StateError> {
+        let start = after.map(|key| keys::after(keys::pair(&key.namespace, &key.name))).unwrap_or_default();
+        let rows = self.0.scan(Table::RequiredSaves, &start, None, limit)?;
+        rows.iter().map(|(row, required)| Ok((key_of(row)?, decode(required)?))).collect()
+    }
+
+    /// Up to `limit` keys whose required save has last changed after this log index, each with the index of that change, the earliest
+    /// first. A key that changes again moves to the end.
+    pub fn saved_after(&self, index: u64, limit: usize) -> Result<Vec<(u64, KeyConfig)>, StateError> {
+        let rows =
+            self.0.scan(Table::RequiredSaveLog, &keys::timed(index.saturating_add(1), &[]), None, limit)?;
+        let split = |entry: &[u8]| {
+            let (index, row) =
+                keys::split_timed(entry).ok_or_else(|| damaged("an entry of required_save_log"))?;
+            Ok((index, key_of(row)?))
+        };
+        rows.iter().map(|(entry, _)| split(entry)).collect()
+    }
+}
