@@ -5,13 +5,10 @@ use crate::catalog::Catalog;
 use crate::chunk::Object;
 use crate::error::{FilesError, Result};
 use crate::manifest::{Manifest, NewSave};
-use crate::store::{KeyStore, ObjectName};
-use futures::{StreamExt, TryStreamExt};
+use crate::objects::ObjectName;
+use crate::store::KeyStore;
 use holdfast_types::files::{Save, SaveId, SaveKind};
 use std::collections::HashMap;
-
-/// Requests for objects' sizes that one save has in flight.
-const SIZE_REQUESTS_MAX: usize = 16;
 
 /// The save that a new one is made from: its parent or its donor.
 #[derive(Default)]
@@ -86,8 +83,7 @@ impl KeyStore {
     ) -> Result<Vec<ObjectName>> {
         // A running backend can leave so many objects that a listing takes minutes.
         let sizes: Vec<Option<u64>> = if [source.kind, new.kind].contains(&SaveKind::Running) {
-            let requests: Vec<_> = objects.iter().map(|object| self.size(object.name())).collect();
-            futures::stream::iter(requests).buffered(SIZE_REQUESTS_MAX).try_collect().await?
+            self.sizes(objects.iter().map(Object::name)).await?
         } else {
             let listing: HashMap<_, _> = self.list().await?.into_iter().collect();
             objects.iter().map(|object| listing.get(&object.name()).copied()).collect()

@@ -1,6 +1,6 @@
 //! The unit that objects are made of: a part of a file, or a page of a listing. This module does no IO.
 
-use crate::store::ObjectName;
+use crate::objects::ObjectName;
 use bincode::{Decode, Encode};
 use holdfast_types::files::SaveId;
 use std::borrow::Cow;

@@ -2,8 +2,9 @@
 
 use crate::error::{FilesError, Result};
 use crate::history::{marked_deletion, saves_in};
+use crate::objects::ObjectName;
 use crate::retention;
-use crate::store::{KeyStore, ObjectName};
+use crate::store::KeyStore;
 use futures::{StreamExt, TryStreamExt};
 use holdfast_types::files::{SaveId, SaveKind};
 use std::collections::BTreeSet;
@@ -26,10 +27,24 @@ impl KeyStore {
         now_ms: u64,
         keep_ms: u64,
     ) -> Result<Option<u64>> {
+        self.collect_as(Some((cluster_id, epoch)), anchor, now_ms.saturating_sub(GRACE_MS), keep_ms).await
+    }
+
+    /// The same in a store that only the caller deletes from. It keeps the saves that had not expired at `as_of_ms`.
+    pub async fn collect_own(&self, anchor: SaveId, as_of_ms: u64, keep_ms: u64) -> Result<Option<u64>> {
+        self.collect_as(None, anchor, as_of_ms, keep_ms).await
+    }
+
+    async fn collect_as(
+        &self,
+        owner: Option<(&str, u64)>,
+        anchor: SaveId,
+        as_of_ms: u64,
+        keep_ms: u64,
+    ) -> Result<Option<u64>> {
         let listing = self.list().await?;
         let present = saves_in(&listing);
         let mut garbage: BTreeSet<_> = listing.iter().map(|it| it.0).filter(|it| it.save < anchor).collect();
-        let as_of_ms = now_ms.saturating_sub(GRACE_MS);
         let mut kept = if marked_deletion(&listing, anchor).is_some() {
             Vec::new()
         } else {
@@ -64,7 +79,9 @@ impl KeyStore {
         let mut garbage = Vec::from_iter(garbage);
         garbage.sort_by_key(|object| object.part != 0);
         for batch in garbage.chunks(DELETIONS_PER_OWNER_CHECK) {
-            self.store.check_owner(cluster_id, epoch).await?;
+            if let Some((cluster_id, epoch)) = owner {
+                self.store.check_owner(cluster_id, epoch).await?;
+            }
             for alike in batch.chunk_by(|a, b| (a.part == 0) == (b.part == 0)) {
                 let deletions: Vec<_> = alike.iter().map(|object| self.delete(*object)).collect();
                 futures::stream::iter(deletions).buffer_unordered(DELETIONS_MAX).try_collect::<()>().await?;

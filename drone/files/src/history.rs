@@ -5,10 +5,13 @@
 //! saves: a key goes back to one only if an operator names it.
 
 use crate::error::{FilesError, Result};
+use crate::objects::ObjectName;
 use crate::retention;
-use crate::store::{KeyStore, ObjectName};
+use crate::store::KeyStore;
 use holdfast_types::files::{Save, SaveId, SaveKind};
 use std::collections::BTreeSet;
+
+pub(crate) const DELETION_TEXT: &str = "The files of this key were deleted.\n";
 
 /// The object that still shows a deletion if its manifest is lost. To earlier versions it is a pack that no save needs.
 pub(crate) fn deletion_marker(save: SaveId) -> ObjectName {
@@ -48,6 +51,11 @@ impl KeyStore {
         Ok(saves_in(&self.list().await?).pop_last())
     }
 
+    /// The ids of all saves whose manifest the store has, the newest first.
+    pub async fn save_ids(&self) -> Result<Vec<SaveId>> {
+        Ok(saves_in(&self.list().await?).into_iter().rev().collect())
+    }
+
     /// Reads what a save's own manifest says of it.
     pub async fn read_save(&self, id: SaveId) -> Result<Save> {
         Ok(self.manifest(id).await?.save)
@@ -67,6 +75,20 @@ impl KeyStore {
         let present = saves_in(&self.list().await?);
         let kept = retention::kept(first, earlier, now_ms, keep_ms).into_iter().map(|(save, _)| save);
         Ok(std::iter::once(*first).chain(kept.filter(|save| present.contains(&save.id))).collect())
+    }
+
+    /// Leaves out the saves that need objects which the store lacks. A backup keeps earlier manifests only for their blocks.
+    pub async fn without_incomplete(&self, saves: &[Save]) -> Result<Vec<Save>> {
+        let present: BTreeSet<_> = self.list().await?.into_iter().map(|(object, _)| object).collect();
+        let mut complete = Vec::new();
+        for save in saves {
+            match self.manifest(save.id).await {
+                Ok(manifest) if manifest.objects().any(|object| !present.contains(&object)) => {}
+                Ok(_) | Err(FilesError::Damaged(_)) => complete.push(*save),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(complete)
     }
 
     /// The head and the saves on its list, newest first, as far as damage leaves them known.

@@ -17,9 +17,9 @@ use std::io::{self, ErrorKind};
 use std::time::Duration;
 use tokio::time::timeout;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a request may be without a response, beyond the time for its upload. reqwest's own read timeout would also count the time of an upload.
-const STALL_TIMEOUT: Duration = Duration::from_secs(15);
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Enough for a pack of 4 MiB at 7 KiB/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// Callers report a failure and try again later, so a retry only has to hide a closed connection or a brief overload.
@@ -33,7 +33,7 @@ const RETRIES: RetryConfig = RetryConfig {
     retry_timeout: Duration::from_secs(3),
 };
 /// An upload gets the time that it needs at this rate. Its progress cannot be seen, since buffers on the way may take it all at once.
-const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 8 << 10;
+pub(crate) const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 8 << 10;
 /// Bounds an error's body, or a page of a listing.
 const DOCUMENT_BYTES_MAX: usize = 16 << 20;
 
@@ -158,7 +158,7 @@ fn transport_error(error: reqwest::Error) -> HttpError {
     failed(kind, format!("{what} {host}: {}{advice}", innermost(&error.without_url())))
 }
 
-fn innermost<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
+pub(crate) fn innermost<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
     error.source().map_or(error, innermost)
 }
 

@@ -6,19 +6,23 @@
 //!
 //! ```text
 //!   directory ──tracker: what has changed──▶ capture ──▶ catalog ──finish──▶ packer ──upload──▶ store
-//!   directory or archive ◀──download, export── tree ◀──fetch── store
+//!   directory or archive ◀──download, export── tree ◀──fetch── store ──complete──▶ another store
 //! ```
 //!
 //! The directory belongs to an untrusted program while the drone is root, and manifests and archives are untrusted too. So all access
 //! to the disk is relative to a directory's descriptor, follows no link, and enters no other mount.
 
+mod backups;
 mod base;
+mod bucket;
 mod budget;
 mod capture;
 mod catalog;
 mod chunk;
+pub mod cluster;
 mod collect;
 mod compare;
+mod complete;
 mod cut;
 mod decompress;
 mod disk;
@@ -35,6 +39,7 @@ mod http;
 mod import;
 mod live;
 mod manifest;
+mod objects;
 mod owner;
 mod packer;
 mod progress;
@@ -49,12 +54,16 @@ mod update;
 mod upload;
 mod writers;
 
+pub use bucket::list_directory;
+pub use cluster::ClusterAccess;
+pub use complete::{Completed, Source};
 pub use disk::{hand_over, remove_tree};
 pub use error::FilesError;
 pub use exclude::Exclude;
 pub use live::LiveFiles;
-pub use manifest::NewSave;
-pub use owner::Owner;
+pub use manifest::{NewSave, SUMMARY_END_MAX, identify_manifest};
+pub use objects::{COPY_MARKER, Folder, KEYS, ObjectName, Objects, joined};
+pub use owner::{Owner, claim_object, parse_claim};
 pub use progress::Progress;
 pub use retention::KEEP_MS_DEFAULT;
 pub use store::{KeyStore, Stats, Store};

@@ -4,7 +4,8 @@
 
 use crate::chunk::{Chunk, Object, PACK_BYTES, ZSTD_LEVEL};
 use crate::error::{FilesError, Result};
-use crate::store::{KeyStore, ObjectName};
+use crate::objects::{Folder, ObjectName};
+use crate::store::KeyStore;
 use bincode::config::{Config, standard};
 use bincode::{Decode, Encode};
 use bytes::Bytes;
@@ -143,6 +144,23 @@ fn decompress_summary(stored: &[u8]) -> Option<Vec<u8>> {
     zstd::bulk::decompress(frame, len).ok().filter(|summary| summary.len() == len)
 }
 
+/// So much of a manifest is certain to have its summary.
+pub const SUMMARY_END_MAX: u64 = (HEADER_BYTES + SUMMARY_BYTES_MAX) as u64;
+
+/// The key and the save that a manifest names, unless its summary is damaged or incomplete.
+pub fn identify_manifest(bytes: &[u8]) -> Option<(Folder, Save)> {
+    let number = |at: usize| Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
+    let checked = bytes.get(CHECKED_FROM..HEADER_BYTES + number(CHECKED_FROM + 4)? as usize)?;
+    if blake3::hash(checked) != bytes[MAGIC.len()..CHECKED_FROM] {
+        return None;
+    }
+    let stored = &checked[HEADER_BYTES - CHECKED_FROM..];
+    let encoded = if number(CHECKED_FROM)? == 1 { stored.to_vec() } else { decompress_summary(stored)? };
+    let config = standard().with_limit::<SUMMARY_BYTES_MAX>();
+    let ((namespace, name, save), _) = bincode::decode_from_slice(&encoded, config).ok()?;
+    Some((Folder::Key { namespace, name }, save))
+}
+
 /// Encodes into a buffer of the exact size, since one that grows would briefly double a large tree.
 pub(crate) fn encode(value: &impl Encode) -> Result<Bytes> {
     let failed = |error| FilesError::Invalid(format!("cannot encode a manifest: {error}"));
@@ -173,9 +191,14 @@ impl KeyStore {
         id: SaveId,
         prefix_bytes: usize,
     ) -> Result<(Manifest, Bytes)> {
+        let prefix = self.get(ObjectName { save: id, part: 0 }, Some(0..prefix_bytes as u64)).await?;
+        Ok((self.manifest_of(id, &prefix).await?, prefix))
+    }
+
+    /// Verifies the manifest that begins with these bytes. It makes a request only if they lack a part of the summary.
+    pub(crate) async fn manifest_of(&self, id: SaveId, prefix: &Bytes) -> Result<Manifest> {
         let name = ObjectName { save: id, part: 0 };
         let damaged = |why| self.damaged(name, why);
-        let prefix = self.get(name, Some(0..prefix_bytes as u64)).await?;
         if prefix.len() < HEADER_BYTES || !prefix.starts_with(MAGIC) {
             return Err(damaged("it is not a manifest"));
         }
@@ -187,7 +210,7 @@ impl KeyStore {
             return Err(damaged("its summary is too long"));
         }
         let end = HEADER_BYTES + summary_len;
-        let checked = self.read_range(name, &prefix, CHECKED_FROM..end).await?;
+        let checked = self.read_range(name, prefix, CHECKED_FROM..end).await?;
         if blake3::hash(&checked) != prefix[MAGIC.len()..CHECKED_FROM] {
             return Err(damaged("its checksum does not match"));
         }
@@ -211,7 +234,7 @@ impl KeyStore {
         if manifest.slots.iter().flatten().any(|object| object.len as usize > PACK_BYTES) {
             return Err(damaged("it names an object that is too long"));
         }
-        Ok((manifest, prefix))
+        Ok(manifest)
     }
 
     /// Returns `None` if it is malformed.
@@ -270,7 +293,7 @@ impl KeyStore {
         let manifest = manifest.ok_or_else(|| FilesError::Invalid("cannot encode a manifest".into()))?;
         let checked = [&version.to_le_bytes()[..], &(stored.len() as u32).to_le_bytes(), &stored].concat();
         let head = [&MAGIC[..], blake3::hash(&checked).as_bytes(), &checked].concat();
-        self.put(manifest.name(), vec![head.into(), tree, tail]).await?;
+        self.put_save(manifest.name(), vec![head.into(), tree, tail]).await?;
         Ok(manifest)
     }
 

@@ -4,7 +4,9 @@
 //! no conditional write is needed: if two clusters claim the same epoch, the listing shows both, and neither is the owner.
 
 use crate::error::{FilesError, Result};
-use crate::store::{OWNERS, PROBES, Store};
+use crate::objects::Folder;
+use crate::store::Store;
+use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
@@ -37,8 +39,16 @@ fn claim_name(cluster_id: &str, epoch: u64) -> String {
     format!("{epoch:020}-{}", utf8_percent_encode(cluster_id, ESCAPED))
 }
 
-/// Accepts only the spelling that Holdfast writes, and so no temporary file of a `file://` store.
-fn parse_claim(name: &str) -> Option<(String, u64)> {
+/// The name and the content of a claim.
+pub fn claim_object(cluster_id: &str, epoch: u64) -> (String, Bytes) {
+    (
+        claim_name(cluster_id, epoch),
+        "A Holdfast cluster has claimed this prefix. Do not delete this object.\n".into(),
+    )
+}
+
+/// Returns the cluster's id and the epoch. Accepts only the spelling that Holdfast writes, and so no temporary file.
+pub fn parse_claim(name: &str) -> Option<(String, u64)> {
     let (epoch, id) = name.split_once('-')?;
     let (id, epoch) = (percent_decode_str(id).decode_utf8().ok()?.into_owned(), epoch.parse().ok()?);
     (claim_name(&id, epoch) == name).then_some((id, epoch))
@@ -48,7 +58,7 @@ impl Store {
     /// Reads the owner from the store. A `file://` store that does not exist yet belongs to nobody.
     pub async fn owner(&self) -> Result<Owner> {
         let mut owner = Owner::Nobody;
-        for (id, epoch) in self.list(OWNERS).await?.iter().filter_map(|(name, _)| parse_claim(name)) {
+        for (id, epoch) in self.claims().await? {
             if owner == Owner::Nobody || epoch > owner.epoch() {
                 owner = Owner::Cluster { id, epoch };
             } else if epoch == owner.epoch() {
@@ -61,9 +71,17 @@ impl Store {
     /// Writes a claim, and returns the owner after it, who may be another. Only this creates the directory of a `file://` store.
     pub async fn claim(&self, cluster_id: &str, epoch: u64) -> Result<Owner> {
         self.create().await?;
-        let text = "A Holdfast cluster has claimed this prefix. Do not delete this object.\n";
-        self.write(&format!("{OWNERS}/{}", claim_name(cluster_id, epoch)), text.into()).await?;
+        let (name, text) = claim_object(cluster_id, epoch);
+        self.write(&Folder::Owners, &name, vec![text]).await?;
         self.owner().await
+    }
+
+    /// All claims, each as the cluster's id and the epoch, the earliest first.
+    pub async fn claims(&self) -> Result<Vec<(String, u64)>> {
+        let listing = self.list(&Folder::Owners).await?;
+        let mut claims: Vec<_> = listing.iter().filter_map(|(name, _)| parse_claim(name)).collect();
+        claims.sort_by_key(|(_, epoch)| *epoch);
+        Ok(claims)
     }
 
     /// Reads the owner again, and fails with [`FilesError::NotOwner`] unless it is this cluster in this epoch.
@@ -82,7 +100,12 @@ impl Store {
 
     /// Shows that the drone with this data id can write to the store.
     pub async fn probe(&self, data_id: &str) -> Result<()> {
-        let name = format!("{PROBES}/{}", utf8_percent_encode(data_id, ESCAPED));
-        self.write(&name, "A Holdfast drone has checked that it can write here.\n".into()).await
+        let name = utf8_percent_encode(data_id, ESCAPED).to_string();
+        self.write(
+            &Folder::Probes,
+            &name,
+            vec!["A Holdfast drone has checked that it can write here.\n".into()],
+        )
+        .await
     }
 }

@@ -4,7 +4,7 @@ use crate::budget::{Permit, Turn, cancelled};
 use crate::catalog::Inventory;
 use crate::chunk::{Chunk, Hash, Object, PACK_BYTES, ZSTD_LEVEL};
 use crate::error::Result;
-use crate::store::ObjectName;
+use crate::objects::ObjectName;
 use futures::channel::mpsc::UnboundedSender;
 use futures::executor::block_on;
 use std::sync::Arc;

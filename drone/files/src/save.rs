@@ -9,13 +9,14 @@ use crate::exclude::Exclude;
 use crate::fetch::Fetched;
 use crate::finish::{Content, finish, finish_tree};
 use crate::format1;
-use crate::history::deletion_marker;
+use crate::history::{DELETION_TEXT, deletion_marker};
 use crate::import::import;
 use crate::live::{Believed, LiveFiles};
 use crate::manifest::{FIRST_READ_BYTES, Listing, NewListing, NewSave};
+use crate::objects::ObjectName;
 use crate::packer::Packer;
 use crate::progress::Progress;
-use crate::store::{KeyStore, ObjectName};
+use crate::store::KeyStore;
 use crate::tracker::{Purpose, Tracker};
 use crate::tree::Tree;
 use crate::update::{apply, attach_by_path};
@@ -132,7 +133,7 @@ impl KeyStore {
         let save = Save { id: new.id, kind: new.kind, as_of_ms, bytes: 0, files: 0 };
         self.put_manifest(save, earlier, NewListing::Whole { objects, tree }, Default::default()).await?;
         if new.kind == SaveKind::Delete {
-            self.put(deletion_marker(new.id), vec!["The files of this key were deleted.\n".into()]).await?;
+            self.put(deletion_marker(new.id), vec![DELETION_TEXT.into()]).await?;
         }
         Ok(save)
     }

@@ -1,7 +1,7 @@
 //! The objects and chunks that a save can refer to, how much it uses of each object, and which ones it should let go.
 
 use crate::chunk::{BLOCK_BYTES, Chunk, Hash, Object, PACK_BYTES, Slots};
-use crate::store::ObjectName;
+use crate::objects::ObjectName;
 use holdfast_types::files::SaveId;
 use std::collections::BTreeMap;
 

@@ -23,6 +23,7 @@ pub mod error;
 mod executable;
 mod field_schemas;
 pub mod files;
+pub mod files_copies;
 pub mod files_socket;
 pub mod headers;
 pub mod health;

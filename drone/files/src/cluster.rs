@@ -1,0 +1,324 @@
+//! The built-in store, as drones and the command line reach it: over the API of any one controller.
+//!
+//! Requests stay with one controller for as long as it works. A slow request is no reason to change, since the link may be what is
+//! slow. The controller is then asked whether it is ready, and is given up only if it does not say so while another one does.
+
+use crate::error::{FilesError, Result};
+use crate::http::{CONNECT_TIMEOUT, STALL_TIMEOUT, UPLOAD_BYTES_PER_SECOND_MIN, innermost};
+use crate::objects::{Folder, Objects, READ_BYTES_MAX, joined};
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::select_ok;
+use holdfast_tls::ClientTls;
+use holdfast_types::ControllerUrl;
+use parking_lot::Mutex;
+use reqwest::header::CONTENT_TYPE;
+use reqwest::{Method, StatusCode};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+pub const OBJECT_PATH: &str = "/ctrl/files/object";
+pub const LISTING_PATH: &str = "/ctrl/files/objects";
+pub const OCTETS: &str = "application/octet-stream";
+/// In a response about an object: its size, or [`MISSING`]. A status 404 alone may come from a proxy.
+pub const SIZE_HEADER: &str = "x-holdfast-object-size";
+pub const MISSING: &str = "missing";
+/// How long a controller may wait for the copies.
+pub const COPIES_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A controller that has sent nothing for this long, while a request waits, is asked whether it is ready.
+const QUIET: Duration = Duration::from_millis(200);
+/// It has this long to say so before the others are asked too.
+const READY_PATIENCE: Duration = Duration::from_millis(300);
+const READY_TIMEOUT: Duration = Duration::from_secs(4);
+/// For how long a request is repeated once every controller has failed it. An election takes less.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same while the copies are catching up. A new attempt at the save would upload everything again.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(600);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// How often the preferred controller is checked while another one is in use.
+const RETURN_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How to reach the controllers of a cluster.
+#[derive(Clone)]
+pub struct ClusterAccess {
+    pub tls: ClientTls,
+    /// Those that are known at the moment, with their tokens. The first is preferred.
+    pub controllers: Arc<dyn Fn() -> Vec<ControllerUrl> + Send + Sync>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Controllers {
+    http: reqwest::Client,
+    access: ClusterAccess,
+    choice: Arc<Mutex<Choice>>,
+    /// Held while the chosen controller is asked whether it is ready.
+    asking: Arc<tokio::sync::Mutex<()>>,
+}
+
+struct Choice {
+    /// Absent for the preferred one.
+    url: Option<String>,
+    heard_at: Instant,
+    preferred_checked_at: Instant,
+}
+
+struct Request {
+    method: Method,
+    path: &'static str,
+    query: Vec<(&'static str, String)>,
+    body: Option<Bytes>,
+}
+
+impl Request {
+    fn new(method: Method, path: &'static str, folder: &Folder, object: Option<&str>) -> Self {
+        let mut query = match folder {
+            Folder::Key { namespace, name } => vec![("namespace", namespace.clone()), ("name", name.clone())],
+            other => vec![("folder", other.path())],
+        };
+        query.extend(object.map(|name| ("object", name.to_owned())));
+        Self { method, path, query, body: None }
+    }
+}
+
+struct Reply {
+    status: StatusCode,
+    size: Option<String>,
+    body: Bytes,
+}
+
+impl Reply {
+    fn is_missing(&self) -> bool {
+        self.status == StatusCode::NOT_FOUND && self.size.as_deref() == Some(MISSING)
+    }
+
+    /// Whether another controller would respond in the same way.
+    fn is_final(&self) -> bool {
+        let is_refusal = self.status.is_client_error() && self.status != StatusCode::NOT_FOUND;
+        self.status.is_success()
+            || self.is_missing()
+            || is_refusal
+            || self.status == StatusCode::INSUFFICIENT_STORAGE
+    }
+
+    /// A copy that the majority needs is still fetching, and goes on with that meanwhile.
+    fn is_busy(&self) -> bool {
+        serde_json::from_slice::<serde_json::Value>(&self.body).is_ok_and(|body| body["code"] == "Overloaded")
+    }
+
+    fn message(&self) -> String {
+        let body: serde_json::Value = serde_json::from_slice(&self.body).unwrap_or_default();
+        match (self.status, body["message"].as_str()) {
+            (StatusCode::NOT_FOUND, _) if !self.is_missing() => {
+                "the controller has no built-in store; it needs version 0.5".to_owned()
+            }
+            (_, Some(message)) => message.to_owned(),
+            (status, None) => format!("the controller has responded with {status}"),
+        }
+    }
+}
+
+impl Controllers {
+    pub fn new(access: ClusterAccess) -> Result<Self> {
+        let http = holdfast_resolver::http::client(CONNECT_TIMEOUT)
+            .use_preconfigured_tls(access.tls.config())
+            .redirect(reqwest::redirect::Policy::none())
+            .no_proxy()
+            .build()
+            .map_err(|error| FilesError::Invalid(format!("cannot set up the HTTP client: {error}")))?;
+        let choice = Choice { url: None, heard_at: Instant::now(), preferred_checked_at: Instant::now() };
+        Ok(Self { http, access, choice: Arc::new(Mutex::new(choice)), asking: Arc::default() })
+    }
+
+    fn chosen(&self, known: &[ControllerUrl]) -> usize {
+        let mut choice = self.choice.lock();
+        let at = known.iter().position(|it| Some(it.as_str()) == choice.url.as_deref()).unwrap_or(0);
+        if at > 0 && choice.preferred_checked_at.elapsed() >= RETURN_INTERVAL {
+            choice.preferred_checked_at = Instant::now();
+            let this = self.clone();
+            let preferred = known[0].clone();
+            tokio::spawn(async move { this.ready(&preferred).await.map(|it| this.choose(it)) });
+        }
+        at
+    }
+
+    fn choose(&self, controller: &ControllerUrl) {
+        let now = Instant::now();
+        *self.choice.lock() =
+            Choice { url: Some(controller.as_str().to_owned()), heard_at: now, preferred_checked_at: now };
+    }
+
+    async fn ready<'a>(&self, controller: &'a ControllerUrl) -> std::result::Result<&'a ControllerUrl, ()> {
+        let response = self.http.get(format!("{controller}/ctrl/ready")).timeout(READY_TIMEOUT).send().await;
+        let body = response.and_then(reqwest::Response::error_for_status).map_err(drop)?.bytes().await;
+        body.map(|_| controller).map_err(drop)
+    }
+
+    /// Resolves once another controller than the one at this position is chosen.
+    async fn replaced(&self, known: &[ControllerUrl], at: usize) {
+        loop {
+            sleep(QUIET).await;
+            let _asking = self.asking.lock().await;
+            if self.chosen(known) != at {
+                return;
+            }
+            if known.len() == 1 || self.choice.lock().heard_at.elapsed() < QUIET {
+                continue;
+            }
+            let asked = known.iter().enumerate().map(|(position, controller)| {
+                let delay = if position == at { Duration::ZERO } else { READY_PATIENCE };
+                sleep(delay).then(|()| self.ready(controller)).boxed()
+            });
+            match select_ok(asked).await {
+                Ok((ready, _)) if *ready == known[at] => self.choice.lock().heard_at = Instant::now(),
+                Ok((ready, _)) => return self.choose(ready),
+                Err(()) => {}
+            }
+        }
+    }
+
+    async fn send(
+        &self,
+        controller: &ControllerUrl,
+        request: &Request,
+    ) -> std::result::Result<Reply, String> {
+        let failed = |error: reqwest::Error| {
+            let why = holdfast_tls::explain(&error).unwrap_or_else(|| innermost(&error).to_string());
+            format!("cannot reach {controller}: {why}")
+        };
+        let silent = |_| format!("{controller} does not respond");
+        let mut builder = self
+            .http
+            .request(request.method.clone(), format!("{controller}{}", request.path))
+            .query(&request.query);
+        if let Some(token) = controller.token() {
+            builder = builder.bearer_auth(token.secret());
+        }
+        let mut patience = COPIES_TIMEOUT + STALL_TIMEOUT;
+        if let Some(body) = request.body.clone() {
+            patience += Duration::from_secs(body.len() as u64 / UPLOAD_BYTES_PER_SECOND_MIN);
+            builder = builder.header(CONTENT_TYPE, OCTETS).body(body);
+        }
+        let mut response = timeout(patience, builder.send()).await.map_err(silent)?.map_err(failed)?;
+        let mut body =
+            Vec::with_capacity(response.content_length().unwrap_or(0).min(READ_BYTES_MAX) as usize);
+        while let Some(chunk) =
+            timeout(STALL_TIMEOUT, response.chunk()).await.map_err(silent)?.map_err(failed)?
+        {
+            body.extend_from_slice(&chunk);
+            if body.len() as u64 > READ_BYTES_MAX {
+                return Err(format!("the response of {controller} is too long"));
+            }
+        }
+        let size = response.headers().get(SIZE_HEADER).and_then(|it| it.to_str().ok()).map(str::to_owned);
+        Ok(Reply { status: response.status(), size, body: body.into() })
+    }
+
+    /// Returns a success, or the reply about a missing object. Every request may be repeated.
+    async fn request(&self, request: Request) -> Result<Reply> {
+        let began = Instant::now();
+        let mut failures = 0;
+        // A controller's own words say more than that another one is down.
+        let mut refusal = None;
+        loop {
+            let known = (self.access.controllers)();
+            if known.is_empty() {
+                return Err(FilesError::Store("no controller is known".into()));
+            }
+            let at = self.chosen(&known);
+            let why = tokio::select! {
+                biased;
+                sent = self.send(&known[at], &request) => match sent {
+                    Ok(reply) if reply.is_final() => {
+                        self.choice.lock().heard_at = Instant::now();
+                        let is_good = reply.status.is_success() || reply.is_missing();
+                        return if is_good { Ok(reply) } else { Err(FilesError::Store(reply.message())) };
+                    }
+                    Ok(reply) if reply.is_busy() && began.elapsed() < BUSY_TIMEOUT => {
+                        sleep(RETRY_PAUSE).await;
+                        continue;
+                    }
+                    Ok(reply) => refusal.insert(reply.message()).clone(),
+                    Err(why) => why,
+                },
+                () = self.replaced(&known, at) => continue,
+            };
+            if self.chosen(&known) == at {
+                self.choose(&known[(at + 1) % known.len()]);
+            }
+            failures += 1;
+            if failures >= known.len() && began.elapsed() >= RETRY_TIMEOUT {
+                return Err(FilesError::Store(refusal.unwrap_or(why)));
+            }
+            if failures % known.len() == 0 {
+                sleep(RETRY_PAUSE).await;
+            }
+        }
+    }
+
+    async fn upload(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>, is_save: bool) -> Result<()> {
+        let mut request = Request::new(Method::PUT, OBJECT_PATH, folder, Some(name));
+        request.query.extend(is_save.then(|| ("save", "true".to_owned())));
+        request.body = Some(joined(pieces));
+        match self.request(request).await? {
+            reply if reply.is_missing() => Err(FilesError::Damaged(reply.message())),
+            reply => Self::size_in(&reply).map(drop),
+        }
+    }
+
+    /// Also shows that the reply is a controller's.
+    fn size_in(reply: &Reply) -> Result<u64> {
+        let size = reply.size.as_ref().and_then(|size| size.parse().ok());
+        size.ok_or_else(|| FilesError::Store(format!("the response lacks the header {SIZE_HEADER}")))
+    }
+
+    async fn download(
+        &self,
+        folder: &Folder,
+        name: &str,
+        range: Option<Range<u64>>,
+    ) -> Result<Option<(Bytes, u64)>> {
+        let mut request = Request::new(Method::GET, OBJECT_PATH, folder, Some(name));
+        request.query.extend(
+            range.iter().flat_map(|it| [("start", it.start.to_string()), ("end", it.end.to_string())]),
+        );
+        match self.request(request).await? {
+            reply if reply.is_missing() => Ok(None),
+            reply => Self::size_in(&reply).map(|size| Some((reply.body, size))),
+        }
+    }
+}
+
+#[async_trait]
+impl Objects for Controllers {
+    async fn put(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> Result<()> {
+        self.upload(folder, name, pieces, false).await
+    }
+
+    async fn put_save(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> Result<()> {
+        self.upload(folder, name, pieces, true).await
+    }
+
+    async fn get(&self, folder: &Folder, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
+        Ok(self.download(folder, name, range).await?.map(|(bytes, _)| bytes))
+    }
+
+    async fn size(&self, folder: &Folder, name: &str) -> Result<Option<u64>> {
+        Ok(self.download(folder, name, Some(0..0)).await?.map(|(_, size)| size))
+    }
+
+    async fn list(&self, folder: &Folder) -> Result<Vec<(String, u64)>> {
+        let reply = self.request(Request::new(Method::GET, LISTING_PATH, folder, None)).await?;
+        let listing: std::collections::BTreeMap<String, u64> = serde_json::from_slice(&reply.body)
+            .map_err(|error| FilesError::Store(format!("the response is no listing: {error}")))?;
+        Ok(listing.into_iter().collect())
+    }
+
+    /// Each controller collects its own copy.
+    async fn delete(&self, _: &Folder, _: &str) -> Result<()> {
+        Ok(())
+    }
+}

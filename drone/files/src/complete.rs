@@ -1,0 +1,195 @@
+//! Makes a save complete in one store from another. All copying of saves goes through here.
+//!
+//! The save's manifest is written last, so a store that is interrupted still describes itself correctly, and keeps what it has got.
+
+use crate::budget::{DOWNLOADS, blocking};
+use crate::catalog::Item;
+use crate::chunk::{Chunk, Object};
+use crate::error::{FilesError, Result};
+use crate::history::{DELETION_TEXT, deletion_marker};
+use crate::manifest::{Manifest, SUMMARY_END_MAX, identify_manifest};
+use crate::objects::{Folder, ObjectName};
+use crate::progress::Progress;
+use crate::retention;
+use crate::store::{KeyStore, Store};
+use bytes::Bytes;
+use futures::{FutureExt, StreamExt, TryStreamExt};
+use holdfast_types::files::{Save, SaveId, SaveKind};
+use holdfast_types::planted::{Bug, planted};
+use std::collections::{HashMap, HashSet};
+
+/// The chunks that a save's files have in each object.
+type Chunks = HashMap<ObjectName, Vec<Chunk>>;
+
+/// Where the objects come from.
+#[derive(Debug, Clone, Copy)]
+pub struct Source<'a> {
+    pub store: &'a Store,
+    /// Whether to check the hashes of the save's chunks, which needs its listing. A controller's copy checks whole objects itself.
+    pub is_verified: bool,
+    /// How many objects are copied at a time.
+    pub objects_at_once: usize,
+}
+
+/// A save that is complete.
+#[derive(Debug, Clone)]
+pub struct Completed {
+    pub save: Save,
+    earlier: Vec<Save>,
+    /// What had to be read from the source.
+    pub copied_objects: u64,
+    pub copied_bytes: u64,
+}
+
+impl Completed {
+    /// The earlier saves that it keeps at `now_ms`, newest first. The source may lack them.
+    pub fn history(&self, now_ms: u64, keep_ms: u64) -> Vec<SaveId> {
+        retention::kept(&self.save, &self.earlier, now_ms, keep_ms).iter().map(|(save, _)| save.id).collect()
+    }
+
+    /// The deletion after which its history begins.
+    pub fn deletion(&self) -> Option<Save> {
+        self.earlier.iter().find(|save| save.kind == SaveKind::Delete).copied()
+    }
+}
+
+impl KeyStore {
+    /// Succeeds once this store could restore the save alone. `given` is the save's manifest, if the caller has it. If neither store
+    /// has a good copy of an object, the error is [`FilesError::Damaged`].
+    pub async fn complete(&self, id: SaveId, given: Option<Bytes>, from: Source<'_>) -> Result<Completed> {
+        let (namespace, name) = self.names();
+        let source = from.store.key(namespace, name);
+        let name = ObjectName { save: id, part: 0 };
+        let is_given = given.is_some();
+        let mut unwritten = given;
+        let present = match unwritten {
+            Some(_) => None,
+            None => self.whole_manifest(id).await?,
+        };
+        let manifest = match present {
+            Some(manifest) => manifest,
+            None => {
+                let bytes = match unwritten {
+                    Some(bytes) => bytes,
+                    None => source.get(name, None).await?,
+                };
+                let manifest = source.manifest_of(id, &bytes).await?;
+                source.check_object(&manifest.own, &bytes, &[])?;
+                unwritten = Some(bytes);
+                manifest
+            }
+        };
+        let mut objects: Vec<Object> =
+            manifest.slots.iter().flatten().copied().filter(|it| it.name() != name).collect();
+        if planted(Bug::ManifestBeforePacks) {
+            objects.clear();
+        }
+        let mut sizes = self.sizes(objects.iter().map(Object::name)).await?.into_iter();
+        objects.retain(|object| sizes.next().flatten() != Some(object.size()));
+        // Until the end, an earlier manifest could pass for the newest save of this store.
+        objects.sort_by_key(|object| object.part == 0);
+        let needs_chunks = from.is_verified && (unwritten.is_some() || !objects.is_empty());
+        let chunks = if needs_chunks { source.chunks(id).await? } else { Chunks::new() };
+        let chunks_in = |object: &Object| chunks.get(&object.name()).map_or(&[][..], Vec::as_slice);
+        let copies: Vec<_> =
+            objects.iter().map(|it| self.copy_object(&source, it, chunks_in(it)).boxed()).collect();
+        futures::stream::iter(copies).buffer_unordered(from.objects_at_once).try_collect::<()>().await?;
+        if let Some(bytes) = unwritten {
+            source.check_object(&manifest.own, &bytes, chunks_in(&manifest.own))?;
+            self.put_save(name, vec![bytes]).await?;
+            objects.extend(Some(manifest.own).filter(|_| !is_given));
+        }
+        if manifest.save.kind == SaveKind::Delete && self.size(deletion_marker(id)).await?.is_none() {
+            self.put(deletion_marker(id), vec![DELETION_TEXT.into()]).await?;
+        }
+        Ok(Completed {
+            save: manifest.save,
+            earlier: manifest.earlier,
+            copied_objects: objects.len() as u64,
+            copied_bytes: objects.iter().map(Object::size).sum(),
+        })
+    }
+
+    /// Whether the store has this save's manifest. That takes one request, and checks nothing else.
+    pub async fn has_manifest(&self, id: SaveId) -> Result<bool> {
+        Ok(self.size(ObjectName { save: id, part: 0 }).await?.is_some())
+    }
+
+    /// Returns `None` if it is missing, damaged or cut short.
+    async fn whole_manifest(&self, id: SaveId) -> Result<Option<Manifest>> {
+        // The built-in store reads a missing object only if all controllers respond, and tells its size if a majority does.
+        let Some(size) = self.size(ObjectName { save: id, part: 0 }).await? else { return Ok(None) };
+        match self.manifest(id).await {
+            Ok(manifest) => Ok((size == manifest.own.size()).then_some(manifest)),
+            Err(FilesError::Damaged(_)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reading the listing verifies its pages.
+    async fn chunks(&self, id: SaveId) -> Result<Chunks> {
+        let (turn, _cancel) = DOWNLOADS.enter(&Progress::default()).await?;
+        let (manifest, mut catalog) = self.catalog(id, &turn).await?;
+        blocking(move || {
+            let mut chunks = Chunks::new();
+            catalog.each_item(|item: Item| {
+                if let Some(extent) = item.extent()
+                    && let Some(object) = manifest.slots[extent.chunk.slot as usize]
+                {
+                    chunks.entry(object.name()).or_default().push(extent.chunk);
+                }
+            })?;
+            Ok(chunks)
+        })
+        .await
+    }
+
+    async fn copy_object(&self, source: &Self, object: &Object, chunks: &[Chunk]) -> Result<()> {
+        let bytes = source.get(object.name(), None).await?;
+        source.check_object(object, &bytes, chunks)?;
+        self.put(object.name(), vec![bytes]).await
+    }
+
+    fn check_object(&self, object: &Object, bytes: &[u8], chunks: &[Chunk]) -> Result<()> {
+        if bytes.len() as u64 != object.size() {
+            return Err(self.damaged(object.name(), "it has the wrong size"));
+        }
+        let is_whole = |chunk: &Chunk| {
+            let start = object.start as usize + chunk.offset as usize;
+            bytes
+                .get(start..start + chunk.stored_len as usize)
+                .and_then(|stored| chunk.unpack(stored))
+                .is_some()
+        };
+        match chunks.iter().all(is_whole) {
+            true => Ok(()),
+            false => Err(self.damaged(object.name(), "the hash of a block does not match")),
+        }
+    }
+}
+
+impl Store {
+    /// The keys that have a readable manifest in a bucket or a directory, besides the `known` ones. It takes two requests for each.
+    pub async fn other_keys(&self, known: impl Iterator<Item = KeyStore>) -> Result<Vec<KeyStore>> {
+        let Some(bucket) = &self.bucket else { return Ok(Vec::new()) };
+        let known: HashSet<String> = known.map(|key| key.folder.path()).collect();
+        let mut keys = Vec::new();
+        for path in self.counted(bucket.key_folders()).await?.into_iter().filter(|path| !known.contains(path))
+        {
+            let mut names = self.counted(bucket.list_path(&path)).await?;
+            names.retain(|(name, _)| ObjectName::parse(name).is_some_and(|object| object.part == 0));
+            names.sort_unstable();
+            for (name, _) in names.iter().rev() {
+                let bytes =
+                    self.counted(bucket.read(&format!("{path}/{name}"), Some(0..SUMMARY_END_MAX))).await?;
+                let found =
+                    bytes.and_then(|bytes| identify_manifest(&bytes)).filter(|(it, _)| it.path() == path);
+                if let Some((Folder::Key { namespace, name }, _)) = found {
+                    keys.push(self.key(&namespace, &name));
+                    break;
+                }
+            }
+        }
+        Ok(keys)
+    }
+}

@@ -1,0 +1,115 @@
+//! The names of a store's objects, and the requests that every kind of store serves.
+//!
+//! The layout below the prefix is part of the stored format. Numbers have 20 digits, so that names sort as the numbers do.
+//!
+//! ```text
+//! owners/EPOCH-CLUSTER                      a cluster's claim to the prefix
+//! probes/DATA_ID                            written by a drone to show that it can write
+//! keys/NAME-HASH/EPOCH-TOKEN-SEQUENCE       the manifest of a save
+//! keys/NAME-HASH/EPOCH-TOKEN-SEQUENCE.PART  a pack of that save, counted from 1
+//! controllers/                              backups of the controllers, in the target of `holdfast files backup`
+//! ```
+//!
+//! `NAME` is the start of the key's name, for people. `HASH` identifies the key: it is the first 128 bits, in hex, of the BLAKE3
+//! hash of the namespace's length (8 bytes, little-endian), the namespace and the name.
+
+use crate::error::Result;
+use async_trait::async_trait;
+use bincode::{Decode, Encode};
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt};
+use holdfast_types::files::{Generation, SaveId};
+use std::fmt;
+use std::ops::Range;
+
+/// The folder that has a folder for each key.
+pub const KEYS: &str = "keys";
+/// The file that makes a directory a controller's copy of the built-in store.
+pub const COPY_MARKER: &str = "keys/COPY";
+/// The most that one read returns. No object that Holdfast writes is larger.
+pub(crate) const READ_BYTES_MAX: u64 = 256 << 20;
+const READABLE_NAME_CHARS_MAX: usize = 24;
+/// Requests for objects' sizes that one save has in flight.
+const SIZE_REQUESTS_MAX: usize = 16;
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+pub enum Folder {
+    Owners,
+    Probes,
+    Controllers,
+    Key { namespace: String, name: String },
+}
+
+impl Folder {
+    /// Relative to the store's prefix.
+    pub fn path(&self) -> String {
+        let (namespace, name) = match self {
+            Self::Owners => return "owners".to_owned(),
+            Self::Probes => return "probes".to_owned(),
+            Self::Controllers => return "controllers".to_owned(),
+            Self::Key { namespace, name } => (namespace, name),
+        };
+        let length = (namespace.len() as u64).to_le_bytes();
+        let hash = blake3::hash(&[&length, namespace.as_bytes(), name.as_bytes()].concat()).to_hex();
+        let safe = name.chars().map(|c| if c.is_ascii_alphanumeric() || c == '-' { c } else { '_' });
+        let readable: String = safe.take(READABLE_NAME_CHARS_MAX).collect();
+        format!("{KEYS}/{readable}-{}", &hash[..32])
+    }
+}
+
+/// One object of a key. Part 0 is the manifest, which may also hold blocks that later saves refer to. The others are packs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ObjectName {
+    pub save: SaveId,
+    pub part: u32,
+}
+
+impl ObjectName {
+    /// Accepts only the spelling that Holdfast writes.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (save, part) = text.split_once('.').unwrap_or((text, "0"));
+        Some(Self { save: save.parse().ok()?, part: part.parse().ok()? }).filter(|it| it.to_string() == text)
+    }
+}
+
+impl fmt::Display for ObjectName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let SaveId { generation: Generation { epoch, token }, sequence } = self.save;
+        write!(f, "{epoch:020}-{token:020}-{sequence:020}")?;
+        if self.part == 0 { Ok(()) } else { write!(f, ".{}", self.part) }
+    }
+}
+
+/// The pieces of an object as one buffer. It copies nothing if only one of them has content.
+pub fn joined(mut pieces: Vec<Bytes>) -> Bytes {
+    pieces.retain(|piece| !piece.is_empty());
+    if let [only] = &pieces[..] { only.clone() } else { pieces.concat().into() }
+}
+
+/// Where a [`crate::Store`] keeps its objects. A missing object is `None`, and a failure is never taken for one.
+#[async_trait]
+pub trait Objects: Send + Sync {
+    /// Succeeds once the object is durable.
+    async fn put(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> Result<()>;
+
+    /// The same for the manifest that completes a save. Other manifests are stored only for the chunks in them.
+    async fn put_save(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> Result<()> {
+        self.put(folder, name, pieces).await
+    }
+
+    /// Reads an object, or as much of the range as it has.
+    async fn get(&self, folder: &Folder, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>>;
+
+    async fn size(&self, folder: &Folder, name: &str) -> Result<Option<u64>>;
+
+    async fn sizes(&self, folder: &Folder, names: Vec<String>) -> Result<Vec<Option<u64>>> {
+        let requests: Vec<_> = names.iter().map(|name| self.size(folder, name)).collect();
+        futures::stream::iter(requests).buffered(SIZE_REQUESTS_MAX).try_collect().await
+    }
+
+    /// The names and sizes of a folder's objects, in any order.
+    async fn list(&self, folder: &Folder) -> Result<Vec<(String, u64)>>;
+
+    /// Succeeds if the object is already gone.
+    async fn delete(&self, folder: &Folder, name: &str) -> Result<()>;
+}

@@ -1,0 +1,100 @@
+//! The built-in store for files, and moves between stores: the bodies below `/ctrl/files` that need format level 4.
+
+use holdfast_types::files::Save;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// Most keys in one [`MoveFiles`].
+pub const MOVED_KEYS_MAX: usize = 64;
+
+/// GET `/ctrl/files/status`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct FilesStatus {
+    /// Whether the cluster owns the built-in store, and a voter has a `--files-dir`.
+    pub in_use: bool,
+    /// The number of voters whose copy works and has every save.
+    pub copies: u64,
+    /// In the order of their ids.
+    pub controllers: Vec<CopyStatus>,
+}
+
+/// One controller's copy of the built-in store.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct CopyStatus {
+    /// The controller's member id.
+    pub member: u64,
+    /// Whether it is a voter, whose copy counts for a commit.
+    pub voter: bool,
+    /// Whether it works and has every save.
+    pub complete: bool,
+    /// The size of its objects together.
+    pub bytes: u64,
+    /// How much more it takes before it refuses new data.
+    pub room_bytes: u64,
+    /// The number of keys whose saves it has still to check or fetch.
+    pub lacking_keys: u64,
+    /// The size of their last saves together. It may have a part of that already.
+    pub lacking_bytes: u64,
+    /// The number of objects that were found damaged, and are not repaired yet.
+    pub damaged_objects: u64,
+    /// The number of keys whose last save it cannot complete, because no controller has all of it.
+    pub lost_keys: u64,
+    /// The first few of them, as `NAMESPACE/NAME` or `NAME`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lost: Vec<String>,
+    /// Why it takes no saves, in human-readable form. If the controller does not respond, all numbers are 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+    /// What is worth knowing although it works, in human-readable form.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub note: Option<String>,
+}
+
+/// A key with its last save.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct KeyHead {
+    /// The key's name.
+    #[schema(value_type = crate::schemas::Name)]
+    pub name: String,
+    /// The key's namespace.
+    #[serde(default)]
+    #[schema(value_type = crate::schemas::Namespace)]
+    pub namespace: String,
+    /// Absent if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub head: Option<Save>,
+}
+
+/// GET `/ctrl/files/heads`: one page.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct KeyHeads {
+    /// The rows, in the order of namespaces and names.
+    pub heads: Vec<KeyHead>,
+    /// Pass as `cursor` for the next page; absent on the last page.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_cursor: Option<String>,
+}
+
+/// POST `/ctrl/files/move`.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct MoveFiles {
+    /// The URL of the store that has the keys.
+    pub from: String,
+    /// The URL of the store to which the caller has copied their saves.
+    pub to: String,
+    /// The epoch that the caller has claimed there for this cluster. It must be later than that of `from`.
+    pub epoch: u64,
+    /// At most 64, each with its last save in `from`.
+    pub keys: Vec<KeyHead>,
+}
+
+/// The response to POST `/ctrl/files/move`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct MovedFiles {
+    /// For each key of the request: `null` if it is in `to` now, and otherwise why not.
+    pub problems: Vec<Option<String>>,
+}
