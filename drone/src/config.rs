@@ -83,8 +83,8 @@ pub struct Config {
     /// disabled
     #[arg(long, value_name = "DIR", value_parser = |path: &str| absolute("mount-base", path))]
     pub mount_base: Option<PathBuf>,
-    /// Store in which keys' `files` are saved: s3://BUCKET/PREFIX with the AWS_* variables, or file:///PATH on storage that all
-    /// drones share. By default this drone gets no keys with files
+    /// Store in which keys' `files` are saved: cluster:// for the controllers' --files-dir, s3://BUCKET/PREFIX with the AWS_*
+    /// variables, or file:///PATH on storage that all drones share. By default this drone gets no keys with files
     #[arg(long, value_name = "URL")]
     pub files_store: Option<String>,
     /// With --files-store: keep one save a day of each key for this time; the last save is always kept

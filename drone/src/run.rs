@@ -345,6 +345,9 @@ async fn run_on(
         config.mount_base,
         Arc::clone(&backends),
     );
+    let controllers = config.access.authorise(config.controllers)?;
+    let discovery = Discovery::new(controllers, config.access.tls()?)?;
+    let files = files.inspect(|settings| settings.reach_controllers(&discovery));
     let files = files.map(|settings| start_keeper(settings, &data_dir, boot.clone(), checks.publisher()));
     let backends =
         Arc::new(Supervised::new(Arc::new(WithFiles { inner: backends, keeper: files.clone(), clock })));
@@ -354,8 +357,6 @@ async fn run_on(
     if let Some(address) = config.metrics_listen {
         tokio::spawn(metrics::serve(address, inputs.clone(), checks.condition(), files));
     }
-    let controllers = config.access.authorise(config.controllers)?;
-    let discovery = Discovery::new(controllers, config.access.tls()?)?;
     let session =
         Session::new(identity, Some(config.ip), clock, discovery, inputs.clone(), event_loop.holdings())
             .with_condition(checks.condition());

@@ -16,6 +16,7 @@ use crate::small_files::{self, write_synced};
 use holdfast_agent::Content;
 use holdfast_agent::files::CopyNote;
 use holdfast_api::KeyConfig;
+use holdfast_types::files::CLUSTER_STORE;
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -42,6 +43,8 @@ const NOTE_BYTES: usize = 512;
 const KEY_BYTES_MAX: u64 = 64 * 1024;
 /// The disk is short with less than this or a tenth of its size free, whichever is less.
 const FREE_BYTES_MIN: u64 = 1 << 30;
+/// The same with a fifth, for the built-in store. A controller's copy may share the disk, and caches must go before that is full.
+const SHARED_FREE_BYTES_MIN: u64 = 6 << 30;
 
 #[derive(Serialize, Deserialize)]
 struct CopyKey {
@@ -220,7 +223,11 @@ impl Copies {
     pub(super) fn is_short(&self, more_bytes: u64) -> io::Result<bool> {
         let disk = statvfs(&self.place(COPIES)?)?;
         let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
-        let reserve = FREE_BYTES_MIN.min(bytes(disk.blocks()) / 10);
+        let size = bytes(disk.blocks());
+        let reserve = match self.store.as_str() {
+            CLUSTER_STORE => SHARED_FREE_BYTES_MIN.min(size / 5),
+            _ => FREE_BYTES_MIN.min(size / 10),
+        };
         Ok(bytes(disk.blocks_available()) < reserve.saturating_add(more_bytes))
     }
 }

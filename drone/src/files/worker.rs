@@ -11,7 +11,7 @@ use holdfast_agent::files::{
     Tenant,
 };
 use holdfast_api::files_record::{FilesChange, Save, SaveId, SaveKind};
-use holdfast_api::files_socket::FilesQuery;
+use holdfast_api::files_socket::{FilesFailure, FilesQuery};
 use holdfast_files::{FilesError, NewSave, Progress};
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
@@ -74,7 +74,11 @@ impl CopyWorker {
             Propose(epoch, change) => return Ok(keeper.propose(key, epoch, change).await?.into()),
             Apply(epoch, change) => return Ok(keeper.apply(key, epoch, change).await?.into()),
             Commit(epoch, change) => {
-                let logged = keeper.apply(key, epoch, change).await?;
+                let logged = keeper.apply(key, epoch, change).await.map_err(|failure| match failure {
+                    // The built-in store has lost the save since its upload.
+                    Failure::Refused(FilesFailure::NotFound(why)) => FilesError::Damaged(why).into(),
+                    other => other,
+                })?;
                 keeper.counters.saves.inc();
                 return Ok(logged.into());
             }

@@ -122,6 +122,11 @@ impl CopyClose {
                 Ok(save) => self.commit(copy, &logged, save),
                 Err(failure) => self.fail_save(copy, logged, failure),
             },
+            // The store has lost the upload before its commit.
+            (Finish, Err(failure)) if failure.is_damage() => {
+                copy.vacate().final_save = FinalSave::Due;
+                Err(failure)
+            }
             // A store that is nearly full still takes another drone's probe.
             (ReportProbed(logged, failure), Ok(_)) => self.report(&logged, Pending, failure),
             (ReportProbed(logged, failure), Err(_)) => self.report(&logged, Failing, failure),

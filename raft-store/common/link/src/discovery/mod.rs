@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 use reqwest::{RequestBuilder, StatusCode};
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
@@ -55,7 +56,7 @@ pub struct Discovery {
     complaints: Mutex<Complaints>,
     /// Longest wait for a better controller once an avoided one has answered.
     patience: Mutex<Duration>,
-    learned: Mutex<Learned>,
+    learned: Arc<Mutex<Learned>>,
 }
 
 /// What controllers have told.
@@ -113,8 +114,22 @@ impl Discovery {
             avoided: Mutex::default(),
             complaints: Mutex::default(),
             patience: Mutex::new(2 * ANSWER_TIMEOUT),
-            learned: Mutex::new(learned),
+            learned: Arc::new(Mutex::new(learned)),
         })
+    }
+
+    /// A function that gives the controllers that are known when it is called, with their tokens.
+    pub fn known_controllers(&self) -> impl Fn() -> Vec<ControllerUrl> + Send + Sync + use<> {
+        let configured = self.configured.clone();
+        let learned = Arc::clone(&self.learned);
+        move || {
+            let learned = learned.lock();
+            let others = learned.members.iter().filter(|url| !configured.contains(url));
+            let with_token = |url: &String| {
+                Some(ControllerUrl::parse("controller", url).ok()?.or_token(learned.credentials.token(url)))
+            };
+            configured.iter().chain(others).filter_map(with_token).collect()
+        }
     }
 
     fn get(&self, controller: &str, path: &str) -> RequestBuilder {
