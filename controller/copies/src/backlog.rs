@@ -1,0 +1,186 @@
+//! The keys that a copy has still to catch up with, and the log index up to which it is complete. No IO.
+//!
+//! A key that is saved again moves to the end of the log of required saves. So a scan that has only got half way may not have met a key
+//! whose earlier save lies behind it, and the index advances only when a scan has reached the end.
+
+use crate::error::CopyError;
+use crate::replica::key_text;
+use crate::wire::Progress;
+use holdfast_types::KeyConfig;
+use holdfast_types::backoff::Backoff;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+const RETRY_PAUSES: Backoff = Backoff::from_ms(250, 5_000);
+/// A lost save may come back with a controller, or be put back by an operator.
+const LOST_RETRY_PAUSE: Duration = Duration::from_secs(30);
+/// However many keys keep failing, as on a full disk, they are tried at most this often together.
+const RETRY_SPACING: Duration = Duration::from_millis(2);
+const LOST_NAMED_MAX: usize = 5;
+
+struct Lacking {
+    /// The copy has all that the log required of the key up to this index.
+    floor: u64,
+    /// The latest index at which it was seen to change.
+    index: u64,
+    bytes: u64,
+    failures: u32,
+    is_lost: bool,
+    /// Absent while it is being worked on.
+    due: Option<Instant>,
+}
+
+pub(crate) struct Backlog {
+    /// The index of the last entry that a scan has read.
+    pub scanned: u64,
+    /// The applied index at the beginning of the last scan that has reached the end.
+    reached: u64,
+    keys: BTreeMap<KeyConfig, Lacking>,
+    queue: BTreeSet<(Instant, KeyConfig)>,
+}
+
+impl Backlog {
+    pub fn new(complete: u64) -> Self {
+        Self { scanned: complete, reached: complete, keys: BTreeMap::new(), queue: BTreeSet::new() }
+    }
+
+    /// Takes a key whose required save has changed at this index.
+    pub fn add(&mut self, key: KeyConfig, index: u64, bytes: u64, now: Instant) {
+        let floor = self.reached.min(index.saturating_sub(1));
+        let new = Lacking { floor, index, bytes, failures: 0, is_lost: false, due: Some(now) };
+        let lacking = self.keys.entry(key.clone()).or_insert(new);
+        if index > lacking.index && std::mem::take(&mut lacking.is_lost) {
+            // The new save may replace the lost one, which nothing waits for any more.
+            lacking.floor = floor;
+        }
+        lacking.index = lacking.index.max(index);
+        lacking.bytes = bytes;
+        if let Some(due) = lacking
+            .due
+            .as_mut()
+            .filter(|due| lacking.failures == 0 || **due > now + RETRY_PAUSES.pause(u32::MAX))
+        {
+            self.queue.remove(&(*due, key.clone()));
+            *due = now.min(*due);
+            self.queue.insert((*due, key));
+        }
+    }
+
+    pub fn reach_end(&mut self, applied: u64) {
+        self.reached = self.reached.max(applied);
+        self.scanned = self.scanned.max(applied);
+    }
+
+    pub fn next(&mut self, now: Instant) -> Option<KeyConfig> {
+        self.queue.first().filter(|(due, _)| *due <= now)?;
+        let (_, key) = self.queue.pop_first()?;
+        self.keys.get_mut(&key)?.due = None;
+        Some(key)
+    }
+
+    /// Takes the outcome of completing what was required of the key at this index.
+    pub fn finish(&mut self, key: KeyConfig, index: u64, outcome: &Result<(), CopyError>, now: Instant) {
+        let spread = RETRY_SPACING * self.keys.len() as u32;
+        let Some(lacking) = self.keys.get_mut(&key) else { return };
+        let is_latest = index >= lacking.index;
+        lacking.is_lost = is_latest && matches!(outcome, Err(CopyError::Missing(_)));
+        let pause = match outcome {
+            Ok(()) if is_latest => {
+                self.keys.remove(&key);
+                return;
+            }
+            Ok(()) => {
+                lacking.floor = lacking.floor.max(index);
+                lacking.failures = 0;
+                Duration::ZERO
+            }
+            Err(_) => {
+                lacking.failures = lacking.failures.saturating_add(1);
+                spread.max(if lacking.is_lost {
+                    LOST_RETRY_PAUSE
+                } else {
+                    RETRY_PAUSES.pause(lacking.failures - 1)
+                })
+            }
+        };
+        lacking.due = Some(now + pause);
+        self.queue.insert((now + pause, key));
+    }
+
+    /// Also returns the index from which a restarted copy must go on, which lost saves hold back too.
+    pub fn progress(&self) -> (Progress, u64) {
+        let mut progress = Progress { complete: self.reached, ..Progress::default() };
+        let mut resume = self.reached;
+        for (key, lacking) in &self.keys {
+            resume = resume.min(lacking.floor);
+            if lacking.is_lost {
+                progress.lost_keys += 1;
+                progress.lost.extend((progress.lost.len() < LOST_NAMED_MAX).then(|| key_text(key)));
+            } else {
+                progress.complete = progress.complete.min(lacking.floor);
+                progress.lacking_keys += 1;
+                progress.lacking_bytes += lacking.bytes;
+            }
+        }
+        (progress, resume)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(name: &str) -> KeyConfig {
+        KeyConfig { name: name.into(), ..KeyConfig::default() }
+    }
+
+    fn complete(backlog: &Backlog) -> u64 {
+        backlog.progress().0.complete
+    }
+
+    #[test]
+    fn a_scan_that_has_not_reached_the_end_proves_nothing() {
+        let now = Instant::now();
+        let mut backlog = Backlog::new(0);
+        backlog.add(key("a"), 5, 1, now);
+        assert_eq!((backlog.next(now), backlog.next(now)), (Some(key("a")), None));
+        backlog.finish(key("a"), 5, &Ok(()), now);
+        assert_eq!(complete(&backlog), 0);
+        backlog.add(key("b"), 9, 1, now);
+        backlog.reach_end(10);
+        assert_eq!(complete(&backlog), 0, "b may have had a save before 5");
+    }
+
+    #[test]
+    fn a_key_that_is_always_saved_again_does_not_hold_the_index_back() {
+        let now = Instant::now();
+        let mut backlog = Backlog::new(0);
+        backlog.add(key("a"), 1, 1, now);
+        for index in 1..5 {
+            assert_eq!(backlog.next(now), Some(key("a")));
+            backlog.add(key("a"), index + 1, 1, now);
+            backlog.reach_end(index + 1);
+            assert_eq!(backlog.next(now), None, "it is being worked on");
+            backlog.finish(key("a"), index, &Ok(()), now);
+            assert_eq!(complete(&backlog), index);
+        }
+    }
+
+    #[test]
+    fn a_lost_save_is_reported_and_not_waited_for_unlike_one_that_cannot_be_reached() {
+        let now = Instant::now();
+        let mut backlog = Backlog::new(3);
+        backlog.add(key("a"), 5, 1, now);
+        backlog.reach_end(8);
+        backlog.next(now);
+        backlog.finish(key("a"), 5, &Err(CopyError::Failed("down".into())), now);
+        assert_eq!((complete(&backlog), backlog.next(now)), (3, None));
+        backlog.next(now + LOST_RETRY_PAUSE).unwrap();
+        backlog.finish(key("a"), 5, &Err(CopyError::Missing("gone".into())), now);
+        let (progress, resume) = backlog.progress();
+        assert_eq!((progress.complete, progress.lost, resume), (8, vec!["a".to_owned()], 3));
+        backlog.add(key("a"), 12, 1, now);
+        backlog.reach_end(12);
+        assert_eq!((complete(&backlog), backlog.next(now)), (8, Some(key("a"))));
+    }
+}

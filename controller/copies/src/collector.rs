@@ -1,0 +1,293 @@
+//! Deletes from this copy what no kept save needs, and uploads that will never be committed.
+
+use crate::completer::Completer;
+use crate::disk::{Disk, unless_missing};
+use crate::error::{CopyError, Result};
+use crate::replica::folder_of;
+use holdfast_core::records::RequiredSave;
+use holdfast_files::ObjectName;
+use holdfast_types::KeyConfig;
+use holdfast_types::files::{SaveId, SaveKind};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How long an object outlives its last use, so that a download or an export that has begun can finish.
+const DELAY: Duration = Duration::from_secs(3_600);
+/// The same while the disk is short. Failing an export is better than failing every write.
+const SHORT_DELAY: Duration = Duration::from_secs(60);
+const TICK: Duration = Duration::from_millis(500);
+const SCAN_ROWS: usize = 256;
+
+#[derive(Default)]
+struct Queues {
+    /// By the log index of their anchor, which is absent for a key that has moved away, with the time since which this copy has had it.
+    anchors: BTreeMap<u64, (KeyConfig, Option<SaveId>, Instant)>,
+    /// The index of each key in `anchors`.
+    anchored: HashMap<KeyConfig, u64>,
+    /// The indexes of those that are deletions, which do not wait.
+    deletions: BTreeSet<u64>,
+    /// Idle keys, by the time at which an earlier save of theirs expires.
+    expiries: BTreeSet<(Instant, KeyConfig)>,
+    /// Keys that have had an upload, the earliest first.
+    uploads: VecDeque<(Instant, KeyConfig)>,
+    uploaded: HashSet<KeyConfig>,
+}
+
+pub(crate) struct Collector {
+    completer: Arc<Completer>,
+    queues: Mutex<Queues>,
+}
+
+impl Collector {
+    pub fn new(completer: Arc<Completer>) -> Self {
+        Self { completer, queues: Mutex::default() }
+    }
+
+    /// Takes a committed save that this copy has. A key that is already waiting keeps its earlier anchor, unless it is deleted.
+    pub fn note_save(&self, key: &KeyConfig, required: &RequiredSave) {
+        let queues = &mut *self.queues.lock();
+        let is_deletion = required.save.is_some_and(|save| save.kind == SaveKind::Delete);
+        if (required.save.is_none() && !required.has_moved)
+            || (queues.anchored.contains_key(key) && !is_deletion)
+        {
+            return;
+        }
+        if let Some(earlier) = queues.anchored.insert(key.clone(), required.index) {
+            queues.anchors.remove(&earlier);
+            queues.deletions.remove(&earlier);
+        }
+        queues
+            .anchors
+            .insert(required.index, (key.clone(), required.save.map(|save| save.id), Instant::now()));
+        queues.deletions.extend(is_deletion.then_some(required.index));
+    }
+
+    pub fn note_upload(&self, key: &KeyConfig) {
+        let mut queues = self.queues.lock();
+        if !queues.uploaded.contains(key) {
+            queues.uploaded.insert(key.clone());
+            queues.uploads.push_back((Instant::now(), key.clone()));
+        }
+    }
+
+    /// Runs for as long as the directory stays open.
+    pub async fn run(&self) {
+        while let Err(error) = self.resume().await {
+            tracing::error!(%error, "cannot read which keys are to be collected");
+            tokio::time::sleep(SHORT_DELAY).await;
+        }
+        loop {
+            tokio::time::sleep(TICK).await;
+            // Until a take-over, the directory may have all that is left of another cluster.
+            if let Ok(Some(epoch)) = self.completer.fetching.peers.replica.epoch() {
+                self.collect_due(epoch).await;
+            }
+            let first =
+                self.queues.lock().anchors.first_key_value().map(|(index, _)| index.saturating_sub(1));
+            let marker = &mut self.completer.own.state.lock().marker;
+            marker.collected = marker.complete.min(first.unwrap_or(u64::MAX));
+        }
+    }
+
+    /// Finds the keys that were waiting when the directory was last open.
+    async fn resume(&self) -> Result<()> {
+        let replica = &self.completer.fetching.peers.replica;
+        let marker = self.completer.own.state.lock().marker.clone();
+        let mut after = marker.collected;
+        while after < marker.complete {
+            let rows = replica.view().saved_after(after, SCAN_ROWS)?;
+            after = rows.last().map_or(u64::MAX, |(index, _)| *index);
+            for (_, key) in rows.iter().filter(|(index, _)| *index <= marker.complete) {
+                self.note_current(key)?;
+            }
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
+    fn required(&self, key: &KeyConfig) -> Result<RequiredSave> {
+        Ok(self.completer.fetching.peers.replica.view().required_save(key)?.unwrap_or_default())
+    }
+
+    fn note_current(&self, key: &KeyConfig) -> Result<()> {
+        self.required(key).map(|required| self.note_save(key, &required))
+    }
+
+    fn delay(&self) -> Duration {
+        if self.completer.own.state.lock().space.is_short { SHORT_DELAY } else { DELAY }
+    }
+
+    async fn collect_due(&self, epoch: u64) {
+        let failed =
+            |key: &KeyConfig, error| tracing::debug!(key.namespace, key = key.name, %error, "not collected");
+        let began = Instant::now();
+        while let Some((key, anchor)) = self.due_anchor(began) {
+            if let Err(error) = self.collect(&key, anchor).await {
+                failed(&key, error);
+                drop(self.note_current(&key));
+            }
+        }
+        while let Some(key) = self.due_expiry() {
+            drop(self.note_current(&key));
+        }
+        while let Some(key) = self.due_upload() {
+            match self.drop_uploads(&key, epoch).await {
+                Ok(true) => continue,
+                Ok(false) => {}
+                Err(error) => failed(&key, error),
+            }
+            self.note_upload(&key);
+        }
+    }
+
+    /// Leaves out those that were noted after `began`, so that a deletion that fails is not tried again at once.
+    fn due_anchor(&self, began: Instant) -> Option<(KeyConfig, Option<SaveId>)> {
+        let delay = self.delay();
+        let queues = &mut *self.queues.lock();
+        let deletion =
+            queues.deletions.iter().find(|index| queues.anchors.get(index).is_some_and(|it| it.2 <= began));
+        let oldest = queues.anchors.first_key_value().filter(|(_, (.., since))| since.elapsed() >= delay);
+        let index = *deletion.or(oldest.map(|(index, _)| index))?;
+        let (key, anchor, _) = queues.anchors.remove(&index)?;
+        queues.deletions.remove(&index);
+        queues.anchored.remove(&key);
+        Some((key, anchor))
+    }
+
+    fn due_expiry(&self) -> Option<KeyConfig> {
+        let expiries = &mut self.queues.lock().expiries;
+        expiries.first().filter(|(at, _)| *at <= Instant::now())?;
+        expiries.pop_first().map(|(_, key)| key)
+    }
+
+    fn due_upload(&self) -> Option<KeyConfig> {
+        let delay = self.delay();
+        let mut queues = self.queues.lock();
+        let (_, key) = queues.uploads.pop_front_if(|(since, _)| since.elapsed() >= delay)?;
+        queues.uploaded.remove(&key);
+        Some(key)
+    }
+
+    async fn collect(&self, key: &KeyConfig, anchor: Option<SaveId>) -> Result<()> {
+        let completer = &*self.completer;
+        let _collecting = completer.begin_collection(key).await.ok_or_else(busy)?;
+        let mut again_in_ms = None;
+        if let Some(anchor) = anchor {
+            let as_of_ms =
+                completer.fetching.peers.replica.wall_ms().saturating_sub(self.delay().as_millis() as u64);
+            again_in_ms = completer.key_store(key).collect_own(anchor, as_of_ms, completer.keep_ms).await?;
+        } else if self.required(key)?.has_moved {
+            // A move back relies on what it has found present, and younger objects are those that it has written.
+            if self.queues.lock().uploaded.contains(key) {
+                return Err(busy());
+            }
+            let old =
+                self.objects_after(key, None).await?.into_iter().filter(|(_, age)| *age >= self.delay());
+            self.delete(key, old.map(|(object, _)| object).collect()).await?;
+        }
+        let required = self.required(key)?;
+        if required.save.map(|save| save.id) != anchor {
+            self.note_save(key, &required);
+        } else if let Some(at) =
+            again_in_ms.and_then(|ms| Instant::now().checked_add(Duration::from_millis(ms)))
+        {
+            self.queues.lock().expiries.insert((at, key.clone()));
+        }
+        Ok(())
+    }
+
+    /// Returns whether nothing of this epoch is left beyond the key's required save.
+    async fn drop_uploads(&self, key: &KeyConfig, epoch: u64) -> Result<bool> {
+        let replica = &self.completer.fetching.peers.replica;
+        let _collecting = self.completer.begin_collection(key).await.ok_or_else(busy)?;
+        let applied = replica.applied();
+        let is_held = replica.view().key(&key.namespace, &key.name)?.is_some();
+        let is_open = replica.view().files(key)?.is_some_and(|record| record.is_open);
+        let mut objects = self.objects_after(key, self.required(key)?.save.map(|save| save.id)).await?;
+        objects.retain(|(object, _)| object.save.generation.epoch == epoch);
+        let fenced_up_to = if is_held || is_open { 0 } else { applied };
+        let abandoned = abandoned(&objects, fenced_up_to, self.delay());
+        let is_all = abandoned.len() == objects.len();
+        self.delete(key, abandoned).await.map(|()| is_all)
+    }
+
+    /// The objects of later saves than this one, each with its age.
+    async fn objects_after(
+        &self,
+        key: &KeyConfig,
+        after: Option<SaveId>,
+    ) -> Result<Vec<(ObjectName, Duration)>> {
+        let path = folder_of(key).path();
+        let list = move |disk: &Disk| -> io::Result<_> {
+            let mut objects = Vec::new();
+            for entry in unless_missing(std::fs::read_dir(disk.root.join(path)))?.into_iter().flatten() {
+                let entry = entry?;
+                let object = entry.file_name().to_str().and_then(ObjectName::parse);
+                if let Some(object) = object.filter(|object| Some(object.save) > after) {
+                    objects.push((object, entry.metadata()?.modified()?.elapsed().unwrap_or_default()));
+                }
+            }
+            Ok(objects)
+        };
+        self.completer.own.on_disk(true, |_, disk| list(disk)).await
+    }
+
+    async fn delete(&self, key: &KeyConfig, mut objects: Vec<ObjectName>) -> Result<()> {
+        let folder = folder_of(key);
+        // Manifests go first, so that no save looks whole and is not.
+        objects.sort_by_key(|object| object.part != 0);
+        for object in objects {
+            self.completer.own.delete(&folder, &object.to_string()).await?;
+        }
+        Ok(())
+    }
+}
+
+fn busy() -> CopyError {
+    CopyError::Busy("one of its saves is being fetched".into())
+}
+
+/// Which of the objects beyond a key's last committed save may go. No save under a token up to `fenced_up_to` can be committed any
+/// more. Packs without a manifest are those of an upload that has failed, once it has added nothing for `delay`.
+fn abandoned(objects: &[(ObjectName, Duration)], fenced_up_to: u64, delay: Duration) -> Vec<ObjectName> {
+    let is_alive = |object: &ObjectName| object.save.generation.token > fenced_up_to;
+    let recent: BTreeSet<SaveId> =
+        objects.iter().filter(|(_, age)| *age < delay).map(|(object, _)| object.save).collect();
+    let stays = |object: &ObjectName| recent.contains(&object.save) || (object.part == 0 && is_alive(object));
+    // A manifest may refer to any earlier object.
+    let last_manifest = objects.iter().map(|(object, _)| object).filter(|it| it.part == 0 && stays(it)).max();
+    let objects = objects.iter().map(|(object, _)| *object);
+    objects
+        .filter(|object| !stays(object) && last_manifest.is_none_or(|last| object.save > last.save))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each object is a save's id, a part and an age in minutes. Returns those that go.
+    fn goes(objects: &[(&str, u32, u64)], fenced_up_to: u64) -> Vec<usize> {
+        let object = |&(id, part, minutes): &(&str, u32, u64)| {
+            (ObjectName { save: id.parse().unwrap(), part }, Duration::from_secs(60 * minutes))
+        };
+        let objects: Vec<_> = objects.iter().map(object).collect();
+        let gone = abandoned(&objects, fenced_up_to, DELAY);
+        (0..objects.len()).filter(|at| gone.contains(&objects[*at].0)).collect()
+    }
+
+    #[test]
+    fn a_failed_upload_goes_and_a_slow_one_stays() {
+        assert_eq!(goes(&[("1-5-1", 1, 90), ("1-5-2", 1, 80), ("1-5-2", 2, 1)], 0), [0]);
+    }
+
+    #[test]
+    fn an_uploaded_save_stays_with_all_before_it_until_its_token_is_fenced() {
+        let objects = [("1-5-1", 1, 90), ("1-5-2", 0, 80), ("1-5-3", 1, 70)];
+        assert_eq!((goes(&objects, 4), goes(&objects, 5)), (vec![2], vec![0, 1, 2]));
+        assert_eq!(goes(&[("1-5-1", 0, 90), ("1-7-1", 0, 5)], 9), [0; 0]);
+    }
+}

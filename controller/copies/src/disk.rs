@@ -1,0 +1,251 @@
+//! The files of a copy. Everything here blocks.
+//!
+//! An object is written to `incoming/`, synced, and renamed. Its checksum is an extended attribute, so that the directory remains a
+//! `file://` store.
+
+use crate::wire::{Integrity, SMALL_BYTES_MAX};
+use holdfast_files::{Folder, KEYS, list_directory};
+use parking_lot::Mutex;
+use rustix::fs::{Advice, FlockOperation, XattrFlags};
+use rustix::io::Errno;
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, ErrorKind, Write};
+use std::ops::Range;
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use xxhash_rust::xxh3::{Xxh3, xxh3_128};
+
+const INCOMING: &str = "incoming";
+const CHECKSUM_ATTRIBUTE: &str = "user.holdfast.xxh3";
+/// A large object is synced in pieces of this size, one at a time, so that a sync of the log never waits for more. After each, the disk is
+/// left to others for as long as the piece took, up to a limit.
+const PIECE_BYTES: usize = 256 << 10;
+const REST_MAX: Duration = Duration::from_millis(5);
+/// A tenth of the file system's bytes and inodes is left to others, but no more than this.
+const RESERVE_BYTES_MAX: u64 = 2 << 30;
+const RESERVE_INODES_MAX: u64 = 50_000;
+
+pub(crate) struct Disk {
+    pub root: PathBuf,
+    pub reserve_bytes_min: u64,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Space {
+    /// What is free beyond the reserve; 0 if that holds for either bytes or inodes.
+    pub room_bytes: u64,
+    /// Less than twice the reserve is free.
+    pub is_short: bool,
+}
+
+pub(crate) struct DiskObject {
+    pub bytes: Vec<u8>,
+    pub size: u64,
+    pub integrity: Integrity,
+}
+
+pub(crate) fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    result.map(Some).or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) })
+}
+
+fn create_directory(path: &Path) -> io::Result<()> {
+    DirBuilder::new()
+        .mode(0o700)
+        .create(path)
+        .or_else(|error| if path.is_dir() { Ok(()) } else { Err(error) })
+}
+
+fn sync_directory(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}
+
+impl Disk {
+    /// Creates what is missing, and locks the directory for as long as the result is open.
+    pub fn open(&self) -> io::Result<File> {
+        let parent = self.root.parent().unwrap_or(&self.root);
+        fs::create_dir_all(parent)?;
+        create_directory(&self.root)?;
+        let lock = File::open(&self.root)?;
+        rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|error| match error {
+            Errno::WOULDBLOCK => io::Error::other("another controller is using it"),
+            error => error.into(),
+        })?;
+        self.folders().iter().try_for_each(|folder| create_directory(folder))?;
+        // A mount point may belong to another user, and the folders are private anyway.
+        let _ = lock.set_permissions(fs::Permissions::from_mode(0o700));
+        for (name, _) in list_directory(&self.root.join(INCOMING))? {
+            // On a read-only disk the saves must still be served.
+            let _ = fs::remove_file(self.root.join(INCOMING).join(name));
+        }
+        lock.sync_all()?;
+        // The parent need not be readable.
+        let _ = sync_directory(parent);
+        Ok(lock)
+    }
+
+    fn folders(&self) -> [PathBuf; 4] {
+        [KEYS, INCOMING, &Folder::Owners.path(), &Folder::Probes.path()].map(|name| self.root.join(name))
+    }
+
+    /// Whether it still has what [`Self::open`] creates.
+    pub fn has_folders(&self) -> bool {
+        self.folders().iter().all(|folder| folder.is_dir())
+    }
+
+    /// The number of keys' folders, if the file system counts them as links. Holdfast never removes one.
+    pub fn count_key_folders(&self) -> io::Result<Option<u64>> {
+        Ok(self.root.join(KEYS).metadata()?.nlink().checked_sub(2))
+    }
+
+    pub fn has_checksums(&self) -> bool {
+        rustix::fs::getxattr(&self.root, CHECKSUM_ATTRIBUTE, &mut [0u8; 16]) != Err(Errno::NOTSUP)
+    }
+
+    pub fn space(&self) -> io::Result<Space> {
+        let stats = rustix::fs::statvfs(&self.root)?;
+        let reserve = (stats.f_blocks.saturating_mul(stats.f_frsize) / 10).min(RESERVE_BYTES_MAX);
+        let reserve = reserve.max(self.reserve_bytes_min);
+        let free = stats.f_bavail.saturating_mul(stats.f_frsize);
+        // It is 0 on a file system that has no fixed number of inodes.
+        let inode_reserve = (stats.f_files / 10).min(RESERVE_INODES_MAX);
+        Ok(Space {
+            room_bytes: if stats.f_favail < inode_reserve { 0 } else { free.saturating_sub(reserve) },
+            is_short: free / 2 < reserve || stats.f_favail / 2 < inode_reserve,
+        })
+    }
+
+    /// Writes or replaces a file durably. `path` is relative, and its folder's own name is durable only after [`Self::sync_folder`].
+    pub fn write(&self, path: &str, bytes: &[u8]) -> io::Result<()> {
+        let temporary = self.root.join(INCOMING).join(format!("{:016x}", rand::random::<u64>()));
+        let target = self.root.join(path);
+        let folder = target.parent().unwrap_or(&self.root);
+        let written = write_synced(&temporary, bytes).and_then(|()| {
+            if unless_missing(fs::rename(&temporary, &target))?.is_none() {
+                create_directory(folder)?;
+                fs::rename(&temporary, &target)?;
+            }
+            sync_directory(folder)
+        });
+        written.inspect_err(|_| drop(fs::remove_file(&temporary)))
+    }
+
+    /// Makes a folder durable with all names in it.
+    pub fn sync_folder(&self, path: &str) -> io::Result<()> {
+        sync_directory(&self.root.join(path))?;
+        sync_directory(&self.root.join(KEYS))
+    }
+
+    /// Reads the whole file to verify it, and keeps the range. A read that fails in the device counts as damage.
+    pub fn read(&self, path: &str, range: Range<u64>) -> io::Result<Option<DiskObject>> {
+        let Some(file) = unless_missing(File::open(self.root.join(path)))? else { return Ok(None) };
+        let size = file.metadata()?.len();
+        let range = range.start.min(size)..range.end.min(size).max(range.start.min(size));
+        let mut bytes = Vec::with_capacity((range.end - range.start) as usize);
+        let mut piece = vec![0; PIECE_BYTES.min(size as usize)];
+        let mut hasher = Xxh3::new();
+        for at in (0..size).step_by(PIECE_BYTES) {
+            let end = size.min(at + PIECE_BYTES as u64);
+            let piece = &mut piece[..(end - at) as usize];
+            match file.read_exact_at(piece, at) {
+                Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => {
+                    return Ok(Some(DiskObject { bytes: Vec::new(), size, integrity: Integrity::Damaged }));
+                }
+                result => result?,
+            }
+            hasher.update(piece);
+            let [from, to] = [range.start, range.end].map(|it| (it.clamp(at, end) - at) as usize);
+            bytes.extend_from_slice(&piece[from..to]);
+        }
+        let mut checksum = [0; 16];
+        let integrity = match rustix::fs::fgetxattr(&file, CHECKSUM_ATTRIBUTE, &mut checksum) {
+            Ok(_) if checksum == hasher.digest128().to_le_bytes() => Integrity::Good,
+            Err(Errno::NODATA | Errno::NOTSUP) => Integrity::Unknown,
+            _ => Integrity::Damaged,
+        };
+        Ok(Some(DiskObject { bytes, size, integrity }))
+    }
+
+    pub fn size(&self, path: &str) -> io::Result<Option<u64>> {
+        Ok(unless_missing(fs::metadata(self.root.join(path)))?.map(|file| file.len()))
+    }
+
+    pub fn list(&self, path: &str) -> io::Result<Vec<(String, u64)>> {
+        list_directory(&self.root.join(path))
+    }
+
+    /// The paths of the keys' folders, sorted.
+    pub fn key_folders(&self) -> io::Result<Vec<String>> {
+        let mut paths = Vec::new();
+        for entry in fs::read_dir(self.root.join(KEYS))? {
+            let entry = entry?;
+            if entry.file_type()?.is_dir() {
+                paths.push(format!("{KEYS}/{}", entry.file_name().to_string_lossy()));
+            }
+        }
+        paths.sort_unstable();
+        Ok(paths)
+    }
+
+    /// The size of all keys' objects.
+    pub fn measure(&self) -> io::Result<u64> {
+        let size = |path: &String| Ok(self.list(path)?.iter().map(|(_, size)| size).sum::<u64>());
+        self.key_folders()?.iter().map(size).sum()
+    }
+}
+
+fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    match rustix::fs::fsetxattr(
+        &file,
+        CHECKSUM_ATTRIBUTE,
+        &xxh3_128(bytes).to_le_bytes(),
+        XattrFlags::empty(),
+    ) {
+        Err(Errno::NOTSUP) => {}
+        result => result?,
+    }
+    if bytes.len() <= SMALL_BYTES_MAX {
+        return file.write_all(bytes).and_then(|()| file.sync_all());
+    }
+    static TURN: Mutex<()> = Mutex::new(());
+    for piece in bytes.chunks(PIECE_BYTES) {
+        let _turn = TURN.lock();
+        let began = Instant::now();
+        // Writing it back is not enough: the log's next sync would flush it from the device's cache.
+        file.write_all(piece).and_then(|()| file.sync_data())?;
+        std::thread::sleep(began.elapsed().min(REST_MAX));
+    }
+    // It would push the state out of the page cache.
+    let _ = rustix::fs::fadvise(&file, 0, None, Advice::DontNeed);
+    file.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_read_of_any_range_notices_a_flipped_bit_elsewhere() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Disk { root: dir.path().join("copy"), reserve_bytes_min: 0 };
+        let _lock = disk.open().unwrap();
+        assert!(disk.open().unwrap_err().to_string().contains("another controller"));
+        let content: Vec<u8> = (0..3 * PIECE_BYTES).map(|at| (at % 251) as u8).collect();
+        disk.write("keys/k/o", &content).unwrap();
+        let read = |range| disk.read("keys/k/o", range).unwrap().unwrap();
+        let across = PIECE_BYTES - 3..2 * PIECE_BYTES + 5;
+        assert!(read(across.start as u64..across.end as u64).bytes == content[across]);
+        assert!(read(0..u64::MAX).bytes == content && read(1 << 30..1 << 31).bytes.is_empty());
+        let states = if disk.has_checksums() {
+            [Integrity::Good, Integrity::Damaged]
+        } else {
+            [Integrity::Unknown; 2]
+        };
+        assert_eq!(read(0..1).integrity, states[0]);
+        let file = OpenOptions::new().write(true).open(disk.root.join("keys/k/o")).unwrap();
+        file.write_all_at(&[255], 2 * PIECE_BYTES as u64).unwrap();
+        assert_eq!(read(0..1).integrity, states[1]);
+        assert!(disk.read("keys/k/other", 0..1).unwrap().is_none());
+    }
+}

@@ -1,0 +1,59 @@
+//! Why a copy, or a majority of them, has not done what was asked.
+
+use bincode::{Decode, Encode};
+use holdfast_core::kv::StateError;
+use holdfast_files::FilesError;
+
+pub(crate) type Result<T> = std::result::Result<T, CopyError>;
+
+/// What the messages about a full copy begin with.
+pub(crate) const FULL: &str = "the store is full";
+
+/// Members send it to each other, so variants may only be appended.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Encode, Decode)]
+pub enum CopyError {
+    /// It is under way, and asking again may succeed.
+    #[error("{0}")]
+    Busy(String),
+    /// The request may not have arrived.
+    #[error("{0}")]
+    Unreachable(String),
+    /// No member has a good copy of an object that the save needs.
+    #[error("{0}")]
+    Missing(String),
+    #[error("{0}")]
+    Full(String),
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl From<StateError> for CopyError {
+    fn from(error: StateError) -> Self {
+        Self::Failed(format!("cannot read the state: {error}"))
+    }
+}
+
+impl From<FilesError> for CopyError {
+    fn from(error: FilesError) -> Self {
+        match error {
+            FilesError::Damaged(why) => Self::Missing(why),
+            FilesError::Store(why) if why.starts_with(FULL) => Self::Full(why),
+            other => Self::Failed(other.to_string()),
+        }
+    }
+}
+
+impl From<CopyError> for FilesError {
+    fn from(error: CopyError) -> Self {
+        match error {
+            CopyError::Missing(why) => Self::Damaged(why),
+            other => Self::Store(other.to_string()),
+        }
+    }
+}
+
+/// Names the members that have failed, each with its reason.
+pub(crate) fn reasons<'a>(errors: impl IntoIterator<Item = (&'a u64, &'a CopyError)>) -> String {
+    let reasons = errors.into_iter().map(|(member, error)| format!("controller {member}: {error}"));
+    reasons.collect::<Vec<_>>().join("; ")
+}

@@ -1,0 +1,171 @@
+//! The other members' copies, as the source from which this one gets what it lacks.
+
+use crate::error::{CopyError, Result};
+use crate::own::OwnCopy;
+use crate::peers::Peers;
+use crate::search::{Found, MissingOn, search};
+use crate::wire::{Integrity, Reply, Request, SMALL_BYTES_MAX, is_bulk_read};
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::join_all;
+use holdfast_files::{FilesError, Folder, Objects};
+use holdfast_types::files::CopyId;
+use parking_lot::Mutex;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
+
+/// Saves that are fetched at a time. Each holds its manifest and one more object in memory.
+const FETCHES_MAX: usize = 8;
+/// After a large object a fetch rests this many times as long as it has worked, and longer while live saves arrive.
+const REST_FACTOR: u32 = 1;
+const LIVE_REST_FACTOR: u32 = 4;
+const REST_MAX: Duration = Duration::from_millis(500);
+/// For so long after a live save, more are expected.
+const LIVE_WINDOW: Duration = Duration::from_secs(1);
+
+/// What all fetches share.
+pub(crate) struct Fetching {
+    pub own: Arc<OwnCopy>,
+    pub peers: Arc<Peers>,
+    permits: Arc<Semaphore>,
+    last_live_save: Mutex<Option<Instant>>,
+}
+
+impl Fetching {
+    pub fn new(own: Arc<OwnCopy>, peers: Arc<Peers>) -> Self {
+        Self { own, peers, permits: Arc::new(Semaphore::new(FETCHES_MAX)), last_live_save: Mutex::default() }
+    }
+
+    pub fn note_live_save(&self) {
+        *self.last_live_save.lock() = Some(Instant::now());
+    }
+
+    /// Never returns a damaged object.
+    pub async fn find(
+        &self,
+        folder: &Folder,
+        name: &str,
+        range: Option<Range<u64>>,
+        missing_on: MissingOn,
+    ) -> Result<Option<Found>> {
+        let is_bulk = is_bulk_read(range.as_ref());
+        let request = Request::Get { folder: folder.clone(), name: name.to_owned(), range };
+        let voters = &self.peers.replica.view().copies()?.voters;
+        let ask = |member| {
+            let reply = self.peers.ask(member, request.clone(), Bytes::new()).map(move |reply| match reply {
+                // Its predecessor may have passed the object on to a copy that has responded already.
+                Ok((Reply::Lacks(directory), _)) if !voters.knows(CopyId { member, directory }) => {
+                    Err(CopyError::Busy("its --files-dir is not on record yet".into()))
+                }
+                reply => reply,
+            });
+            (member, reply.boxed())
+        };
+        let found =
+            search(self.peers.sources()?.into_iter().map(ask).collect(), 1, missing_on, is_bulk).await?;
+        Ok(found
+            .filter(|it| it.integrity != Integrity::Damaged)
+            .inspect(|it| self.peers.note_source(it.member)))
+    }
+}
+
+/// The source of one save.
+pub(crate) struct Fetcher {
+    fetching: Arc<Fetching>,
+    missing_on: MissingOn,
+    needs_room: bool,
+    /// While it is set, a commit waits for this save, and the fetch does not rest.
+    is_urgent: Arc<AtomicBool>,
+    /// Taken at the first read, since most saves need none.
+    permit: OnceCell<Option<OwnedSemaphorePermit>>,
+    /// When the last read returned. The time since then went into writing that object.
+    returned_at: Mutex<Option<Instant>>,
+}
+
+impl Fetcher {
+    pub fn new(
+        fetching: Arc<Fetching>,
+        missing_on: MissingOn,
+        needs_room: bool,
+        is_urgent: Arc<AtomicBool>,
+    ) -> Self {
+        Self {
+            fetching,
+            missing_on,
+            needs_room,
+            is_urgent,
+            permit: OnceCell::new(),
+            returned_at: Mutex::default(),
+        }
+    }
+}
+
+type FilesResult<T> = std::result::Result<T, FilesError>;
+
+fn read_only<T>() -> FilesResult<T> {
+    Err(FilesError::Invalid("the other copies are only read from here".into()))
+}
+
+#[async_trait]
+impl Objects for Fetcher {
+    async fn get(
+        &self,
+        folder: &Folder,
+        name: &str,
+        range: Option<Range<u64>>,
+    ) -> FilesResult<Option<Bytes>> {
+        let fetching = &*self.fetching;
+        match fetching.own.check_writable() {
+            Err(CopyError::Full(_)) if !self.needs_room => {}
+            writable => writable?,
+        }
+        self.permit
+            .get_or_init(|| fetching.permits.clone().acquire_owned().map(std::result::Result::ok))
+            .await;
+        let began = self.returned_at.lock().unwrap_or_else(Instant::now);
+        let Some(Found { bytes, .. }) = fetching.find(folder, name, range, self.missing_on).await? else {
+            return Ok(None);
+        };
+        {
+            let mut state = fetching.own.state.lock();
+            state.fetched_objects += 1;
+            state.fetched_bytes += bytes.len() as u64;
+        }
+        if bytes.len() > SMALL_BYTES_MAX && !self.is_urgent.load(Relaxed) {
+            let is_live = fetching.last_live_save.lock().is_some_and(|at| at.elapsed() < LIVE_WINDOW);
+            let rest = began.elapsed() * if is_live { LIVE_REST_FACTOR } else { REST_FACTOR };
+            tokio::time::sleep(rest.min(REST_MAX)).await;
+        }
+        *self.returned_at.lock() = Some(Instant::now());
+        Ok(Some(bytes))
+    }
+
+    async fn size(&self, folder: &Folder, name: &str) -> FilesResult<Option<u64>> {
+        Ok(self.fetching.find(folder, name, Some(0..0), self.missing_on).await?.map(|found| found.size))
+    }
+
+    /// What those that respond have together.
+    async fn list(&self, folder: &Folder) -> FilesResult<Vec<(String, u64)>> {
+        let peers = &self.fetching.peers;
+        let ask = |member| peers.ask(member, Request::List { folder: folder.clone() }, Bytes::new());
+        let mut all = Vec::new();
+        for reply in join_all(peers.sources()?.into_iter().map(ask)).await {
+            if let Ok((Reply::Listing { objects, .. }, _)) = reply {
+                all.extend(objects);
+            }
+        }
+        Ok(all)
+    }
+
+    async fn put(&self, _: &Folder, _: &str, _: Vec<Bytes>) -> FilesResult<()> {
+        read_only()
+    }
+
+    async fn delete(&self, _: &Folder, _: &str) -> FilesResult<()> {
+        read_only()
+    }
+}

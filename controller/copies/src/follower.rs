@@ -1,0 +1,117 @@
+//! Follows the log of required saves, and completes each in this copy.
+
+use crate::backlog::Backlog;
+use crate::collector::Collector;
+use crate::completer::Completer;
+use crate::error::{CopyError, Result};
+use crate::replica::Replica;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use holdfast_core::records::RequiredSave;
+use holdfast_types::KeyConfig;
+use std::time::{Duration, Instant};
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::time::MissedTickBehavior;
+
+/// The saves of a busy key between two scans cost one check.
+const SCAN_INTERVAL: Duration = Duration::from_millis(200);
+const SCAN_ROWS: usize = 256;
+const KEYS_AT_ONCE: usize = 4;
+/// Bounds the memory of a copy that is far behind.
+const LACKING_KEYS_MAX: u64 = 200_000;
+
+/// Runs for as long as the directory stays open. `doubted` has keys that were complete and may not be any more.
+pub(crate) async fn follow(
+    completer: &Completer,
+    collector: &Collector,
+    doubted: &mut UnboundedReceiver<KeyConfig>,
+) {
+    let own = &completer.own;
+    let replica = &*completer.fetching.peers.replica;
+    let mut backlog = Backlog::new(own.state.lock().marker.complete);
+    let mut running = FuturesUnordered::new();
+    let mut scans = tokio::time::interval(SCAN_INTERVAL);
+    scans.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        while running.len() < KEYS_AT_ONCE
+            && let Some(key) = backlog.next(Instant::now())
+        {
+            running.push(catch_up(completer, collector, key));
+        }
+        tokio::select! {
+            _ = scans.tick() => {
+                let room = LACKING_KEYS_MAX.saturating_sub(own.state.lock().progress.lacking_keys);
+                if let Err(error) = scan(replica, &mut backlog, room).await {
+                    tracing::error!(%error, "cannot read which saves this copy must have");
+                }
+                let (progress, resume) = backlog.progress();
+                let mut state = own.state.lock();
+                state.progress = progress;
+                state.marker.complete = resume;
+            }
+            Some((key, index, outcome)) = running.next() => backlog.finish(key, index, &outcome, Instant::now()),
+            Some(key) = doubted.recv() => {
+                if let Ok(Some(required)) = replica.view().required_save(&key) {
+                    backlog.add(key, required.index, required.save.map_or(0, |save| save.bytes), Instant::now());
+                }
+            }
+        }
+    }
+}
+
+/// Reads about `room` entries at most.
+async fn scan(replica: &(dyn Replica + 'static), backlog: &mut Backlog, room: u64) -> Result<()> {
+    let applied = replica.applied();
+    for _ in 0..room.div_ceil(SCAN_ROWS as u64) {
+        let rows = replica.view().saved_after(backlog.scanned, SCAN_ROWS)?;
+        let is_last = rows.len() < SCAN_ROWS;
+        for (index, key) in rows {
+            let save = replica.view().required_save(&key)?.and_then(|required| required.save);
+            backlog.add(key, index, save.map_or(0, |save| save.bytes), Instant::now());
+            backlog.scanned = index;
+        }
+        if is_last {
+            backlog.reach_end(applied);
+            break;
+        }
+        tokio::task::yield_now().await;
+    }
+    Ok(())
+}
+
+/// Returns the index of what it has aimed at.
+async fn catch_up(
+    completer: &Completer,
+    collector: &Collector,
+    key: KeyConfig,
+) -> (KeyConfig, u64, Result<()>) {
+    let replica = &completer.fetching.peers.replica;
+    let read = || {
+        Ok((replica.view().required_save(&key)?.unwrap_or_default(), replica.view().copies()?.voters.index))
+    };
+    let before: (RequiredSave, u64) = match read() {
+        Ok(before) => before,
+        Err(error) => return (key, 0, Err(error)),
+    };
+    let required = &before.0;
+    let mut outcome = match required.save {
+        Some(save) => completer.catch_up(&key, save).await,
+        None => Ok(None),
+    };
+    // The others may have collected it for a later save, or a directory may have been replaced between their responses.
+    if matches!(outcome, Err(CopyError::Missing(_)))
+        && (replica.catch_up().await.is_err() || read().as_ref() != Ok(&before))
+    {
+        outcome = Err(CopyError::Busy("the log has moved on".into()));
+    }
+    match &outcome {
+        Ok(deletion) => {
+            collector.note_save(&key, &RequiredSave { save: deletion.or(required.save), ..*required })
+        }
+        Err(CopyError::Missing(why)) => {
+            tracing::error!(key.namespace, key = key.name, "no controller has all of its last save: {why}");
+        }
+        Err(error) => tracing::debug!(key.namespace, key = key.name, %error, "cannot catch up yet"),
+    }
+    (key, required.index, outcome.map(drop))
+}

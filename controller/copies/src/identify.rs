@@ -1,0 +1,22 @@
+//! Finds out from its manifests which key a folder belongs to.
+
+use crate::disk::Disk;
+use holdfast_files::{Folder, ObjectName, SUMMARY_END_MAX, identify_manifest};
+use holdfast_types::files::SaveId;
+use std::io;
+
+/// Also returns the id of its newest manifest, readable or not. It blocks.
+pub(crate) fn identify(disk: &Disk, path: &str) -> io::Result<Option<(Folder, SaveId)>> {
+    let objects = disk.list(path)?.into_iter().filter_map(|(name, _)| ObjectName::parse(&name));
+    let mut manifests: Vec<ObjectName> = objects.filter(|object| object.part == 0).collect();
+    manifests.sort_unstable_by(|a, b| b.cmp(a));
+    for manifest in &manifests {
+        let found = disk.read(&format!("{path}/{manifest}"), 0..SUMMARY_END_MAX)?;
+        if let Some((folder, _)) =
+            found.and_then(|it| identify_manifest(&it.bytes)).filter(|it| it.0.path() == path)
+        {
+            return Ok(Some((folder, manifests[0].save)));
+        }
+    }
+    Ok(None)
+}

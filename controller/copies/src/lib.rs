@@ -1,0 +1,50 @@
+//! The built-in store for files, `cluster://`: every controller keeps a copy of every save. This crate knows neither HTTP nor Raft.
+//!
+//! ```text
+//!   drone ──HTTP──▶ service ──▶ quorum ─┬─▶ local ──▶ completer ──▶ own ──▶ disk
+//!                                       │      ▲          │  ▲
+//!                                       └─▶ peers ◀── fetcher │
+//!   the log of required saves ──▶ follower ───────────────────┴── collector, scrub, upkeep
+//! ```
+//!
+//! Objects never change, and the Raft log says which save counts, so the store needs no consensus of its own. The rules are in
+//! [`holdfast_types::files::Voters`], and `docs/concepts/design.md` gives the reasons.
+//!
+//! Invariants:
+//!
+//! 1. A copy takes a save's manifest, and confirms the save, only after it has synced every object that the save needs.
+//! 2. A copy that publishes a log index has every required save up to it, or a later one of the same key, unless no member has it.
+//! 3. A copy that cannot respond is an error, and never counts as empty.
+//! 4. A copy deletes only by a committed save, and never what a save that it confirms relies on.
+//! 5. Nothing here holds a thread, a connection or unbounded memory of the replica, whatever its own disk or a member does.
+
+mod backlog;
+mod collector;
+mod completer;
+mod disk;
+mod error;
+mod fetcher;
+mod follower;
+mod identify;
+mod local;
+mod marker;
+mod own;
+mod peers;
+mod quorum;
+mod replica;
+mod scrub;
+mod search;
+mod service;
+mod survey;
+mod take_over;
+mod upkeep;
+mod wire;
+
+pub use error::CopyError;
+pub use local::{CopySettings, is_valid_name};
+pub use replica::{Channel, Replica, folder_of};
+pub use search::Found;
+pub use service::{Copies, CopyMetrics};
+pub use survey::shortfall;
+pub use take_over::TakeOverError;
+pub use wire::{OBJECT_BYTES_MAX, SMALL_BYTES_MAX, is_bulk_read};

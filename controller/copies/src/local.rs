@@ -1,0 +1,209 @@
+//! This controller's part of the store: it serves requests to its copy, and runs that copy's tasks.
+
+use crate::collector::Collector;
+use crate::completer::Completer;
+use crate::disk::Disk;
+use crate::error::{CopyError, Result};
+use crate::fetcher::Fetching;
+use crate::follower::follow;
+use crate::identify::identify;
+use crate::own::OwnCopy;
+use crate::peers::{Peers, Replied, SMALL_REQUESTS_MAX, WORK_TIMEOUT};
+use crate::replica::{Channel, key_of};
+use crate::scrub::Scrubber;
+use crate::upkeep::{copy_earlier_claims, keep_open};
+use crate::wire::{Frame, Integrity, Reply, Request};
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use holdfast_files::{Folder, ObjectName};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::io::BufReader;
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+
+/// Bounds of one page of a take-over's listing.
+const KEYS_PER_PAGE: usize = 4_096;
+const PAGE_TIME_MAX: Duration = Duration::from_secs(2);
+const NAME_BYTES_MAX: usize = 255;
+const REGISTRATION_POLL: Duration = Duration::from_millis(50);
+
+#[derive(Debug, Clone)]
+pub struct CopySettings {
+    pub dir: PathBuf,
+    /// The least that it leaves free on its file system.
+    pub reserve_bytes_min: u64,
+    /// For how long daily and displaced saves are kept.
+    pub keep_ms: u64,
+    pub scrub_every_ms: u64,
+}
+
+pub(crate) struct LocalCopy {
+    pub own: Arc<OwnCopy>,
+    completer: Arc<Completer>,
+    collector: Collector,
+    scrub_every_ms: u64,
+}
+
+/// Whether a drone or the command line may have written this name in this folder. It then is no path.
+pub fn is_valid_name(folder: &Folder, name: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_%".contains(&byte);
+    match folder {
+        Folder::Key { .. } => ObjectName::parse(name).is_some(),
+        Folder::Owners | Folder::Probes => {
+            (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain)
+        }
+        Folder::Controllers => false,
+    }
+}
+
+impl LocalCopy {
+    pub fn new(settings: CopySettings, peers: Arc<Peers>) -> Self {
+        let own = Arc::new(OwnCopy::new(Disk {
+            root: settings.dir,
+            reserve_bytes_min: settings.reserve_bytes_min,
+        }));
+        let completer = Arc::new(Completer::new(Fetching::new(own.clone(), peers), settings.keep_ms));
+        Self {
+            own,
+            collector: Collector::new(completer.clone()),
+            completer,
+            scrub_every_ms: settings.scrub_every_ms,
+        }
+    }
+
+    pub async fn run(&self) {
+        let Self { completer, collector, .. } = self;
+        let (doubt, mut doubted) = mpsc::unbounded_channel();
+        let scrubber = Scrubber { completer, collector, doubted: &doubt, every_ms: self.scrub_every_ms };
+        keep_open(completer, async || {
+            // A replica that has applied that has also applied every save that an earlier directory has confirmed.
+            while !self.is_registered() {
+                sleep(REGISTRATION_POLL).await;
+            }
+            let _ = tokio::join!(
+                follow(completer, collector, &mut doubted),
+                collector.run(),
+                scrubber.run(),
+                copy_earlier_claims(completer)
+            );
+        })
+        .await;
+    }
+
+    fn is_registered(&self) -> bool {
+        let replica = &self.completer.fetching.peers.replica;
+        let recorded =
+            replica.view().copies().ok().and_then(|it| it.voters.directories.get(&replica.id()).copied());
+        recorded.is_some() && recorded == self.own.directory().ok()
+    }
+
+    async fn handle(&self, request: Request, payload: Bytes) -> Result<Replied> {
+        let own = &self.own;
+        if let Request::Put { folder, name } | Request::Get { folder, name, .. } = &request
+            && !is_valid_name(folder, name)
+        {
+            return Err(CopyError::Failed("that is no name of an object".into()));
+        }
+        if request == Request::Report {
+            return Ok((Reply::Report(Box::new(own.report())), Bytes::new()));
+        }
+        let opened = own.opened.subscribe();
+        let directory = own.directory()?;
+        let mut bytes = Bytes::new();
+        let reply = match request {
+            Request::Put { folder, name } => {
+                key_of(&folder).inspect(|key| self.collector.note_upload(key));
+                own.write(&folder, &name, payload).await?;
+                Reply::Stored(directory)
+            }
+            Request::Complete { folder, save } => {
+                let key = key_of(&folder).ok_or_else(|| CopyError::Failed("only keys have saves".into()))?;
+                let given = Some(payload).filter(|manifest| !manifest.is_empty());
+                self.collector.note_upload(&key);
+                Reply::Stored(self.completer.confirm(key, save, given).await?)
+            }
+            Request::Get { folder, name, range: Some(range) } if range.is_empty() => {
+                let size = own.sizes(&folder, vec![name]).await?.pop().flatten();
+                size.map_or(Reply::Lacks(directory), |size| Reply::Object(size, Integrity::Good))
+            }
+            Request::Get { folder, name, range } => {
+                own.read(&folder, &name, range).await?.map_or(Reply::Lacks(directory), |found| {
+                    bytes = found.bytes.into();
+                    Reply::Object(found.size, found.integrity)
+                })
+            }
+            Request::List { folder } => {
+                let was_complete = own.state.lock().marker.voters.as_ref().is_some_and(|it| it.was_complete);
+                Reply::Listing { objects: own.list(folder.path()).await?, was_complete }
+            }
+            Request::Keys { after } => own.on_disk(true, move |_, disk| keys_after(disk, &after)).await?,
+            Request::Report => Reply::Report(Box::new(own.report())),
+        };
+        if opened.has_changed().unwrap_or(true) {
+            return Err(CopyError::Busy(own.named("it has been replaced")));
+        }
+        Ok((reply, bytes))
+    }
+}
+
+fn keys_after(disk: &Disk, after: &str) -> std::io::Result<Reply> {
+    let paths = disk.key_folders()?;
+    let began = Instant::now();
+    let mut keys = Vec::new();
+    for path in paths.into_iter().filter(|path| path.as_str() > after) {
+        keys.extend(identify(disk, &path)?);
+        if keys.len() == KEYS_PER_PAGE || began.elapsed() >= PAGE_TIME_MAX {
+            return Ok(Reply::Keys { keys, next: Some(path) });
+        }
+    }
+    Ok(Reply::Keys { keys, next: None })
+}
+
+/// Serves a request of any member, this one included.
+pub(crate) async fn handle(local: Option<&LocalCopy>, request: Request, payload: Bytes) -> Result<Replied> {
+    let local = local.ok_or_else(|| CopyError::Failed("it has no --files-dir".into()))?;
+    let handled = timeout(WORK_TIMEOUT, local.handle(request, payload)).await;
+    handled.unwrap_or_else(|_| Err(CopyError::Failed(local.own.named("its disk does not respond"))))
+}
+
+/// Serves another member until the connection ends.
+pub(crate) async fn serve(local: Option<&LocalCopy>, channel: Box<dyn Channel>) {
+    let (reader, mut writer) = tokio::io::split(channel);
+    let requests = futures::stream::unfold(BufReader::new(reader), |mut reader| async move {
+        Frame::<Request>::read(&mut reader).await.ok().map(|frame| (frame, reader))
+    });
+    let mut requests = std::pin::pin!(requests);
+    // The other member's window bounds it.
+    let (replies, mut queue) = mpsc::unbounded_channel::<Frame<Reply>>();
+    let respond = |Frame { number, message, payload }| async move {
+        let replied = handle(local, message, payload).await;
+        let (message, payload) = replied.unwrap_or_else(|error| (Reply::Refused(error), Bytes::new()));
+        Frame { number, message, payload }
+    };
+    let work = async {
+        let mut running = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                request = requests.next(), if running.len() < SMALL_REQUESTS_MAX => match request {
+                    Some(frame) => running.push(respond(frame)),
+                    None => return,
+                },
+                Some(reply) = running.next() => drop(replies.send(reply)),
+            }
+        }
+    };
+    let write = async {
+        while let Some(frame) = queue.recv().await {
+            if frame.write(&mut writer).await.is_err() {
+                break;
+            }
+        }
+    };
+    tokio::select! {
+        () = work => {}
+        () = write => {}
+    }
+}

@@ -1,0 +1,77 @@
+//! What a directory says of itself. It lies among the keys' folders, so that it goes when they do. No IO.
+
+use holdfast_types::files::{DirectoryId, RecordedVoters};
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// It is stored as one line of JSON, and a line with the XXH3 of that in hex.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Marker {
+    pub id: DirectoryId,
+    /// Whose copy it is, and so whose log the indexes are of.
+    pub cluster_id: String,
+    pub member: u64,
+    /// It has every save up to this log index.
+    pub complete: u64,
+    /// The keys that were last saved up to this index have been collected since.
+    pub collected: u64,
+    /// The size of its objects. After a crash it may be a little off until the next scrub.
+    pub bytes: u64,
+    /// When the last scrub ended, in milliseconds since 1970.
+    pub scrubbed_ms: u64,
+    /// The namespace and name up to which the present scrub has got.
+    pub scrubbed_key: Option<(String, String)>,
+    pub voters: Option<RecordedVoters>,
+}
+
+impl Marker {
+    pub fn text(&self) -> String {
+        let json = serde_json::to_string(self).unwrap_or_default();
+        format!("{json}\n{:016x}\n", xxh3_64(json.as_bytes()))
+    }
+
+    /// Returns `None` if it is damaged.
+    pub fn parse(bytes: &[u8]) -> Option<Self> {
+        let (json, checksum) = str::from_utf8(bytes).ok()?.split_once('\n')?;
+        let is_whole = u64::from_str_radix(checksum.trim(), 16) == Ok(xxh3_64(json.as_bytes()));
+        serde_json::from_str(json).ok().filter(|_| is_whole)
+    }
+
+    /// The marker with which this member goes on. The directory of another cluster keeps its id and its voters for the take-over. That
+    /// of another member may be a clone, and gets `new_id`.
+    pub fn for_member(self, cluster_id: &str, member: u64, new_id: DirectoryId) -> Self {
+        let own =
+            Self { cluster_id: cluster_id.to_owned(), member, complete: 0, collected: 0, ..self.clone() };
+        match () {
+            () if self.cluster_id != cluster_id => own,
+            () if self.member != member => Self { id: new_id, voters: None, ..own },
+            () => self,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn marker() -> Marker {
+        Marker { id: 7, cluster_id: "a".into(), member: 1, complete: 50, collected: 40, ..Marker::default() }
+    }
+
+    #[test]
+    fn a_marker_with_a_flipped_bit_is_not_believed() {
+        let text = marker().text();
+        assert_eq!(Marker::parse(text.as_bytes()), Some(marker()));
+        assert_eq!(Marker::parse(text.replace(":50", ":70").as_bytes()), None);
+    }
+
+    #[test]
+    fn progress_counts_only_for_the_same_member_of_the_same_cluster() {
+        let after = |cluster_id, member| {
+            let marker = marker().for_member(cluster_id, member, 8);
+            (marker.id, marker.complete, marker.collected)
+        };
+        assert_eq!([after("a", 1), after("b", 2), after("a", 2)], [(7, 50, 40), (7, 0, 0), (8, 0, 0)]);
+    }
+}

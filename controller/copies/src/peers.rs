@@ -1,0 +1,186 @@
+//! Requests to the other members' copies, on two connections to each: one for small messages, and one for bulk.
+//!
+//! A member that does not respond holds only its own [`Window`], and so a bounded amount of memory.
+
+use crate::error::{CopyError, Result};
+use crate::replica::{Channel, Replica};
+use crate::wire::{Frame, Reply, Request};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+use tokio::io::BufReader;
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+
+/// Requests in flight to one member.
+pub(crate) const SMALL_REQUESTS_MAX: usize = 128;
+const BULK_REQUESTS_MAX: usize = 2;
+/// How long a copy works on a request before it gives up, and how much longer the asker waits before it closes the connection.
+pub(crate) const WORK_TIMEOUT: Duration = Duration::from_secs(15);
+const REPLY_MARGIN: Duration = Duration::from_secs(15);
+/// After a failed attempt to connect, requests fail at once for this long, and while the next attempt lasts.
+const DIAL_PAUSE: Duration = Duration::from_millis(100);
+
+/// A reply that is no refusal, with its payload.
+pub(crate) type Replied = (Reply, Bytes);
+
+/// Bounds the requests in flight to one copy.
+pub(crate) struct Window(Arc<Semaphore>);
+
+impl Window {
+    pub fn new(is_bulk: bool) -> Self {
+        Self(Arc::new(Semaphore::new(if is_bulk { BULK_REQUESTS_MAX } else { SMALL_REQUESTS_MAX })))
+    }
+
+    /// Waits for room, and then runs a request to its end even if the caller stops waiting.
+    pub async fn run(
+        &self,
+        request: impl Future<Output = Result<Replied>> + Send + 'static,
+    ) -> Result<Replied> {
+        let permit = self.0.clone().acquire_owned().await;
+        let task = tokio::spawn(async move {
+            let _permit = permit;
+            request.await
+        });
+        task.await.unwrap_or_else(|error| Err(CopyError::Failed(error.to_string())))
+    }
+}
+
+struct Connection {
+    frames: mpsc::UnboundedSender<Frame<Request>>,
+    waiting: Mutex<HashMap<u64, oneshot::Sender<Replied>>>,
+    next_number: AtomicU64,
+    closed: CancellationToken,
+}
+
+impl Connection {
+    fn start(channel: Box<dyn Channel>) -> Arc<Self> {
+        let (frames, mut queue) = mpsc::unbounded_channel::<Frame<Request>>();
+        let this = Arc::new(Self {
+            frames,
+            waiting: Mutex::default(),
+            next_number: 0.into(),
+            closed: CancellationToken::new(),
+        });
+        let connection = this.clone();
+        tokio::spawn(async move {
+            let (reader, mut writer) = tokio::io::split(channel);
+            let mut reader = BufReader::new(reader);
+            let read = async {
+                while let Ok(Frame { number, message, payload }) = Frame::read(&mut reader).await {
+                    let waiting = connection.waiting.lock().remove(&number);
+                    drop(waiting.map(|waiting| waiting.send((message, payload))));
+                }
+            };
+            let write = async {
+                while let Some(frame) = queue.recv().await {
+                    if frame.write(&mut writer).await.is_err() {
+                        break;
+                    }
+                }
+            };
+            tokio::select! {
+                () = read => {}
+                () = write => {}
+                () = connection.closed.cancelled() => {}
+            }
+            connection.closed.cancel();
+        });
+        this
+    }
+
+    async fn exchange(&self, message: Request, payload: Bytes) -> Result<Replied> {
+        let number = self.next_number.fetch_add(1, Relaxed);
+        let (sender, reply) = oneshot::channel();
+        self.waiting.lock().insert(number, sender);
+        // If it fails, the connection is closed.
+        let _ = self.frames.send(Frame { number, message, payload });
+        match timeout(WORK_TIMEOUT + REPLY_MARGIN, self.closed.run_until_cancelled(reply)).await {
+            Ok(Some(Ok((Reply::Refused(error), _)))) => Err(error),
+            Ok(Some(Ok(replied))) => Ok(replied),
+            Ok(_) => Err(CopyError::Unreachable("the connection has broken".into())),
+            Err(_) => {
+                self.closed.cancel();
+                Err(CopyError::Unreachable("it does not respond".into()))
+            }
+        }
+    }
+}
+
+struct Link {
+    window: Window,
+    /// Locked while it connects.
+    connection: tokio::sync::Mutex<Option<Arc<Connection>>>,
+    /// When and why the last attempt to connect has failed.
+    failure: Mutex<Option<(Instant, String)>>,
+}
+
+impl Link {
+    async fn connection(&self, replica: &dyn Replica, member: u64) -> Result<Arc<Connection>> {
+        let failure = self.failure.lock().clone();
+        let mut slot = match (failure, self.connection.try_lock()) {
+            (Some((at, why)), free) if free.is_err() || at.elapsed() < DIAL_PAUSE => {
+                return Err(CopyError::Unreachable(why));
+            }
+            (_, Ok(slot)) => slot,
+            (_, Err(_)) => {
+                let slot = self.connection.lock().await;
+                let failure = self.failure.lock().clone();
+                failure.map_or(Ok(slot), |(_, why)| Err(CopyError::Unreachable(why)))?
+            }
+        };
+        if let Some(connection) = slot.as_ref().filter(|it| !it.closed.is_cancelled()) {
+            return Ok(connection.clone());
+        }
+        let connected = replica.connect(member).await;
+        *self.failure.lock() = connected.as_ref().err().map(|why| (Instant::now(), why.clone()));
+        Ok(slot.insert(Connection::start(connected.map_err(CopyError::Unreachable)?)).clone())
+    }
+}
+
+pub(crate) struct Peers {
+    pub replica: Arc<dyn Replica>,
+    /// By member, and whether it is for bulk.
+    links: Mutex<HashMap<(u64, bool), Arc<Link>>>,
+    /// The member that has served the last read.
+    last_source: AtomicU64,
+}
+
+impl Peers {
+    pub fn new(replica: Arc<dyn Replica>) -> Self {
+        Self { replica, links: Mutex::default(), last_source: 0.into() }
+    }
+
+    pub async fn ask(&self, member: u64, request: Request, payload: Bytes) -> Result<Replied> {
+        let is_bulk = request.is_bulk(&payload);
+        let new = || {
+            Arc::new(Link {
+                window: Window::new(is_bulk),
+                connection: None.into(),
+                failure: Mutex::default(),
+            })
+        };
+        let link = self.links.lock().entry((member, is_bulk)).or_insert_with(new).clone();
+        let used = link.clone();
+        let replica = self.replica.clone();
+        let exchange =
+            async move { used.connection(&*replica, member).await?.exchange(request, payload).await };
+        link.window.run(exchange).await
+    }
+
+    /// The other members, beginning with the one that has served the last read.
+    pub fn sources(&self) -> Result<Vec<u64>> {
+        let mut others = self.replica.members()?;
+        others.retain(|member| *member != self.replica.id());
+        others.sort_by_key(|member| *member != self.last_source.load(Relaxed));
+        Ok(others)
+    }
+
+    pub fn note_source(&self, member: u64) {
+        self.last_source.store(member, Relaxed);
+    }
+}

@@ -1,0 +1,266 @@
+//! The store as a whole: a write needs a majority of the voters' copies, a listing too, and a read one copy.
+
+use crate::error::{CopyError, FULL, Result, reasons};
+use crate::local::{LocalCopy, handle};
+use crate::peers::{Peers, Replied, Window};
+use crate::replica::key_of;
+use crate::search::{Found, MissingOn, search};
+use crate::wire::{Reply, Request, is_bulk_read};
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use holdfast_core::codec::FORMAT_LEVEL_COPIES;
+use holdfast_files::cluster::COPIES_TIMEOUT;
+use holdfast_files::{FilesError, Folder, ObjectName, Objects};
+use holdfast_types::files::{CLUSTER_STORE, CopyId, SaveId, Voters};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout_at};
+
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// How long a listing waits for a majority of copies that have caught up, once any majority has responded.
+const LISTING_GRACE: Duration = Duration::from_secs(1);
+
+pub(crate) struct Quorum {
+    pub peers: Arc<Peers>,
+    pub local: Option<Arc<LocalCopy>>,
+    /// For this controller's own copy: small requests, and bulk.
+    windows: [Window; 2],
+}
+
+impl Quorum {
+    pub fn new(peers: Arc<Peers>, local: Option<Arc<LocalCopy>>) -> Self {
+        Self { peers, local, windows: [false, true].map(Window::new) }
+    }
+
+    pub fn check_level(&self) -> Result<()> {
+        if self.peers.replica.view().format_level()? >= FORMAT_LEVEL_COPIES {
+            return Ok(());
+        }
+        Err(CopyError::Failed(format!(
+            "{CLUSTER_STORE} needs format level {FORMAT_LEVEL_COPIES}; see `holdfast cluster format-level`"
+        )))
+    }
+
+    pub async fn ask(&self, member: u64, request: Request, payload: Bytes) -> Result<Replied> {
+        if member != self.peers.replica.id() {
+            return self.peers.ask(member, request, payload).await;
+        }
+        let window = &self.windows[usize::from(request.is_bulk(&payload))];
+        let local = self.local.clone();
+        window.run(async move { handle(local.as_deref(), request, payload).await }).await
+    }
+
+    fn voters(&self) -> Result<Voters> {
+        self.check_level()?;
+        let voters = self.peers.replica.view().copies()?.voters;
+        if voters.directories.is_empty() {
+            return Err(CopyError::Failed(format!(
+                "{CLUSTER_STORE} needs a --files-dir on every controller, and none has one"
+            )));
+        }
+        Ok(voters)
+    }
+
+    /// Asks all voters at once, and returns the copies that have it as soon as they are a majority. Requests that were sent by then run
+    /// to their end.
+    async fn store(&self, request: Request, payload: Bytes) -> Result<Vec<CopyId>> {
+        let deadline = Instant::now() + COPIES_TIMEOUT;
+        let voters = self.voters()?;
+        let ask = |member, pause: Duration| {
+            let asked = self.ask(member, request.clone(), payload.clone());
+            async move {
+                if !pause.is_zero() {
+                    sleep(pause).await;
+                }
+                (member, asked.await)
+            }
+        };
+        let silent = CopyError::Unreachable("it does not respond".into());
+        let mut errors: BTreeMap<u64, CopyError> =
+            voters.sets.iter().flatten().map(|it| (*it, silent.clone())).collect();
+        let mut asked: FuturesUnordered<_> =
+            errors.keys().map(|member| ask(*member, Duration::ZERO)).collect();
+        let mut copies = Vec::new();
+        while let Ok(Some((member, reply))) = timeout_at(deadline, asked.next()).await {
+            let error = match reply {
+                Ok((Reply::Stored(directory), _)) => {
+                    let copy = CopyId { member, directory };
+                    // The directory may be newer than this request, or than this replica's state.
+                    let voters = Voters { directories: self.voters()?.directories, ..voters.clone() };
+                    copies.push(copy);
+                    if voters.are_enough(&copies) {
+                        return Ok(copies);
+                    }
+                    if voters.knows(copy) {
+                        errors.remove(&member);
+                        continue;
+                    }
+                    CopyError::Busy("its --files-dir is not on record yet".into())
+                }
+                Ok(_) => CopyError::Failed("its reply is of another kind".into()),
+                Err(error) => error,
+            };
+            if may_pass(&error) {
+                asked.push(ask(member, RETRY_PAUSE));
+            }
+            errors.insert(member, error);
+            let hopeless = |member: &&u64| errors.get(*member).is_some_and(|error| !may_pass(error));
+            if voters.sets.iter().any(|set| 2 * set.iter().filter(hopeless).count() >= set.len()) {
+                break;
+            }
+        }
+        Err(verdict(errors))
+    }
+
+    pub async fn put(&self, folder: Folder, name: String, bytes: Bytes) -> Result<()> {
+        self.store(Request::Put { folder, name }, bytes).await.map(drop)
+    }
+
+    /// `manifest` is empty if the copies have it, or can fetch it.
+    pub async fn complete(&self, folder: Folder, save: SaveId, manifest: Bytes) -> Result<Vec<CopyId>> {
+        self.store(Request::Complete { folder, save }, manifest).await
+    }
+
+    pub async fn get(
+        &self,
+        folder: Folder,
+        name: String,
+        range: Option<Range<u64>>,
+    ) -> Result<Option<Found>> {
+        self.check_level()?;
+        let missing_on =
+            if range.as_ref().is_some_and(Range::is_empty) { MissingOn::Majority } else { MissingOn::All };
+        let is_bulk = is_bulk_read(range.as_ref());
+        let request = Request::Get { folder, name, range };
+        let mut members = self.peers.sources()?;
+        let is_slow = self.local.as_ref().is_none_or(|local| local.own.is_stalled());
+        members.insert(if is_slow { members.len() } else { 0 }, self.peers.replica.id());
+        let attempts = members
+            .into_iter()
+            .map(|member| (member, self.ask(member, request.clone(), Bytes::new()).boxed()));
+        let found =
+            timeout_at(Instant::now() + COPIES_TIMEOUT, search(attempts.collect(), 0, missing_on, is_bulk))
+                .await;
+        let found = found.map_err(|_| CopyError::Failed("no copy that responds has the object".into()))??;
+        Ok(found.inspect(|it| {
+            if it.member != self.peers.replica.id() {
+                self.peers.note_source(it.member);
+            }
+        }))
+    }
+
+    /// As [`Self::list`], without the saves of earlier epochs that a take-over has passed over. A drone would start from the newest.
+    pub async fn list_adopted(&self, folder: Folder) -> Result<BTreeMap<String, u64>> {
+        let key = key_of(&folder);
+        let mut listing = self.list(folder).await?;
+        if let Some((key, epoch)) = key.zip(self.peers.replica.epoch()?) {
+            let required = self.peers.replica.view().required_save(&key)?.and_then(|it| Some(it.save?.id));
+            let is_passed_over =
+                |it: ObjectName| it.save.generation.epoch < epoch && Some(it.save) > required;
+            listing.retain(|name, _| !ObjectName::parse(name).is_some_and(is_passed_over));
+        }
+        Ok(listing)
+    }
+
+    /// What a majority has together, which includes every committed save unless too few of them have caught up.
+    pub async fn list(&self, folder: Folder) -> Result<BTreeMap<String, u64>> {
+        let voters = self.voters()?;
+        let is_majority = |members: &[u64]| {
+            voters.sets.iter().all(|set| 2 * set.iter().filter(|it| members.contains(it)).count() > set.len())
+        };
+        let silent = CopyError::Unreachable("it does not respond".into());
+        let mut errors: BTreeMap<u64, CopyError> =
+            voters.sets.iter().flatten().map(|it| (*it, silent.clone())).collect();
+        let request = Request::List { folder };
+        let ask =
+            |&member: &u64| self.ask(member, request.clone(), Bytes::new()).map(move |reply| (member, reply));
+        let mut asked: FuturesUnordered<_> = errors.keys().map(ask).collect();
+        let mut deadline = Instant::now() + COPIES_TIMEOUT;
+        let mut listing = BTreeMap::new();
+        let mut responded = Vec::new();
+        let mut caught_up = Vec::new();
+        while !is_majority(&caught_up)
+            && let Ok(Some((member, reply))) = timeout_at(deadline, asked.next()).await
+        {
+            match reply {
+                Ok((Reply::Listing { objects, was_complete }, _)) => {
+                    for (name, size) in objects {
+                        // A copy that was cut short must not pass for the object.
+                        let known = listing.entry(name).or_insert(size);
+                        *known = size.max(*known);
+                    }
+                    errors.remove(&member);
+                    responded.push(member);
+                    caught_up.extend(was_complete.then_some(member));
+                }
+                Ok(_) => {}
+                Err(error) => drop(errors.insert(member, error)),
+            }
+            if is_majority(&responded) {
+                deadline = deadline.min(Instant::now() + LISTING_GRACE);
+            }
+        }
+        if is_majority(&responded) { Ok(listing) } else { Err(verdict(errors)) }
+    }
+}
+
+fn may_pass(error: &CopyError) -> bool {
+    matches!(error, CopyError::Busy(_) | CopyError::Unreachable(_))
+}
+
+/// Why there is no majority.
+fn verdict(mut errors: BTreeMap<u64, CopyError>) -> CopyError {
+    // The request may have ended before the others could respond.
+    if errors.values().any(|error| matches!(error, CopyError::Missing(_) | CopyError::Full(_))) {
+        errors.retain(|_, error| !may_pass(error));
+    }
+    if let Some(missing) = errors.values().find(|error| matches!(error, CopyError::Missing(_))) {
+        return missing.clone();
+    }
+    let full = errors.iter().filter(|(_, error)| matches!(error, CopyError::Full(_)));
+    let full: Vec<String> = full.map(|(member, _)| member.to_string()).collect();
+    let text = format!("too few of the controllers' copies can be used ({})", reasons(&errors));
+    match () {
+        () if !full.is_empty() => CopyError::Full(format!(
+            "{FULL} on controller {}; delete files or add disk space, and see `holdfast files status`",
+            full.join(" and ")
+        )),
+        () if errors.values().any(|error| matches!(error, CopyError::Busy(_))) => CopyError::Busy(text),
+        () => CopyError::Failed(text),
+    }
+}
+
+type FilesResult<T> = std::result::Result<T, FilesError>;
+
+#[async_trait]
+impl Objects for Quorum {
+    async fn put(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> FilesResult<()> {
+        Ok(Self::put(self, folder.clone(), name.to_owned(), holdfast_files::joined(pieces)).await?)
+    }
+
+    async fn get(
+        &self,
+        folder: &Folder,
+        name: &str,
+        range: Option<Range<u64>>,
+    ) -> FilesResult<Option<Bytes>> {
+        Ok(Self::get(self, folder.clone(), name.to_owned(), range).await?.map(|found| found.bytes))
+    }
+
+    async fn size(&self, folder: &Folder, name: &str) -> FilesResult<Option<u64>> {
+        Ok(Self::get(self, folder.clone(), name.to_owned(), Some(0..0)).await?.map(|found| found.size))
+    }
+
+    async fn list(&self, folder: &Folder) -> FilesResult<Vec<(String, u64)>> {
+        Ok(Self::list(self, folder.clone()).await?.into_iter().collect())
+    }
+
+    /// Each controller collects its own copy.
+    async fn delete(&self, _: &Folder, _: &str) -> FilesResult<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,70 @@
+//! What the store needs of the replica beside it.
+
+use async_trait::async_trait;
+use holdfast_core::command::Command;
+use holdfast_core::kv::{ReadState, StateError};
+use holdfast_core::outcome::Outcome;
+use holdfast_core::view::View;
+use holdfast_files::Folder;
+use holdfast_types::KeyConfig;
+use holdfast_types::files::CLUSTER_STORE;
+use tokio::io::{AsyncRead, AsyncWrite};
+
+/// An authenticated connection to another member.
+pub trait Channel: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Channel for T {}
+
+/// It reads the state as this replica has applied it.
+#[async_trait]
+pub trait Replica: ReadState + Send + Sync {
+    fn id(&self) -> u64;
+
+    /// A log index that later reads of the state include.
+    fn applied(&self) -> u64;
+
+    fn cluster_time_ms(&self) -> u64;
+
+    /// The applied sets of voters, at least as new as earlier reads of the state.
+    fn voters(&self) -> Result<Vec<Vec<u64>>, StateError>;
+
+    /// The earlier of this machine's and the leader's wall clock, so that one clock that is ahead expires no saves.
+    fn wall_ms(&self) -> u64;
+
+    /// Waits until this replica has applied all that was committed before the call.
+    async fn catch_up(&self) -> Result<(), String>;
+
+    async fn propose(&self, command: Command) -> Result<Outcome, String>;
+
+    async fn connect(&self, member: u64) -> Result<Box<dyn Channel>, String>;
+}
+
+impl dyn Replica {
+    pub(crate) fn view(&self) -> View<&Self> {
+        View(self)
+    }
+
+    /// The epoch in which this cluster owns the store.
+    pub(crate) fn epoch(&self) -> Result<Option<u64>, StateError> {
+        Ok(self.view().owned_files_store(CLUSTER_STORE)?.map(|store| store.epoch))
+    }
+
+    /// With the learners.
+    pub(crate) fn members(&self) -> Result<Vec<u64>, StateError> {
+        Ok(self.view().member_ids()?.members().to_vec())
+    }
+}
+
+pub fn folder_of(key: &KeyConfig) -> Folder {
+    Folder::Key { namespace: key.namespace.clone(), name: key.name.clone() }
+}
+
+pub(crate) fn key_of(folder: &Folder) -> Option<KeyConfig> {
+    let Folder::Key { namespace, name } = folder.clone() else { return None };
+    Some(KeyConfig { namespace, name, tag: String::new() })
+}
+
+/// For people.
+pub(crate) fn key_text(key: &KeyConfig) -> String {
+    if key.namespace.is_empty() { key.name.clone() } else { format!("{}/{}", key.namespace, key.name) }
+}

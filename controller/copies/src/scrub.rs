@@ -1,0 +1,176 @@
+//! Reads the whole copy slowly, and repairs what is damaged or missing from the other copies.
+
+use crate::collector::Collector;
+use crate::completer::Completer;
+use crate::error::Result;
+use crate::identify::identify;
+use crate::replica::{folder_of, key_of};
+use crate::search::MissingOn;
+use crate::wire::Integrity;
+use holdfast_files::Folder;
+use holdfast_types::KeyConfig;
+use std::collections::HashSet;
+use std::time::{Duration, Instant};
+use tokio::sync::mpsc::UnboundedSender;
+use tokio::time::{sleep, timeout};
+
+/// A scrub rests so many times as long as it has worked.
+const REST_FACTOR: u32 = 9;
+/// How often the clock is compared with the last scrub, and damaged objects are tried again.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
+/// A folder with nothing but packs is emptied after it has not changed for this long.
+const STRAY_AGE: Duration = Duration::from_secs(24 * 3_600);
+const SCAN_ROWS: usize = 256;
+
+pub(crate) struct Scrubber<'a> {
+    pub completer: &'a Completer,
+    pub collector: &'a Collector,
+    pub doubted: &'a UnboundedSender<KeyConfig>,
+    pub every_ms: u64,
+}
+
+async fn slowly<T>(work: impl Future<Output = T>) -> T {
+    let began = Instant::now();
+    let done = work.await;
+    sleep(began.elapsed().min(CHECK_INTERVAL) * REST_FACTOR).await;
+    done
+}
+
+impl Scrubber<'_> {
+    /// Runs for as long as the directory stays open.
+    pub async fn run(&self) {
+        tokio::join!(self.keep_scrubbing(), self.keep_repairing());
+    }
+
+    /// A disk that has damaged one object has likely damaged more, so that starts a scrub too.
+    async fn keep_scrubbing(&self) {
+        let own = &self.completer.own;
+        let replica = &self.completer.fetching.peers.replica;
+        loop {
+            let is_suspect = timeout(CHECK_INTERVAL, own.suspicion.notified()).await.is_ok();
+            let marker = own.state.lock().marker.clone();
+            let is_due = marker.scrubbed_key.is_some()
+                || replica.wall_ms().abs_diff(marker.scrubbed_ms) >= self.every_ms;
+            if !(is_suspect || is_due) || !matches!(replica.epoch(), Ok(Some(_))) {
+                continue;
+            }
+            let after = marker.scrubbed_key.map(|(namespace, name)| KeyConfig {
+                namespace,
+                name,
+                tag: String::new(),
+            });
+            if let Err(error) = self.scrub(after).await {
+                tracing::warn!(%error, "the scrub of this copy has failed, and will go on");
+                sleep(RETRY_PAUSE).await;
+            }
+        }
+    }
+
+    async fn keep_repairing(&self) {
+        loop {
+            let damaged = self.completer.own.state.lock().damaged.clone();
+            let mut pause = CHECK_INTERVAL;
+            for (folder, name) in &damaged {
+                if !self.check(folder, name).await.unwrap_or(false) {
+                    pause = RETRY_PAUSE;
+                }
+            }
+            sleep(pause).await;
+        }
+    }
+
+    async fn scrub(&self, mut after: Option<KeyConfig>) -> Result<()> {
+        let own = &self.completer.own;
+        let replica = &self.completer.fetching.peers.replica;
+        loop {
+            let keys = replica.view().required_saves(after.as_ref(), 1)?;
+            let Some((key, _)) = keys.into_iter().next() else { break };
+            self.scrub_key(&key).await?;
+            own.state.lock().marker.scrubbed_key = Some((key.namespace.clone(), key.name.clone()));
+            after = Some(key);
+        }
+        self.sweep_folders().await?;
+        let marker = &mut own.state.lock().marker;
+        marker.scrubbed_key = None;
+        marker.scrubbed_ms = replica.wall_ms();
+        Ok(())
+    }
+
+    async fn scrub_key(&self, key: &KeyConfig) -> Result<()> {
+        let folder = folder_of(key);
+        for (name, _) in self.completer.own.list(folder.path()).await? {
+            if let Err(error) = slowly(self.check(&folder, &name)).await {
+                tracing::debug!(%error, name, "an object cannot be checked or repaired now");
+            }
+        }
+        self.completer.forget(Some(key));
+        let required = self.completer.fetching.peers.replica.view().required_save(key)?.unwrap_or_default();
+        if let Some(save) = required.save
+            && slowly(self.completer.catch_up(key, save)).await.is_err()
+        {
+            // The follower reports the key, and keeps trying.
+            let _ = self.doubted.send(key.clone());
+        }
+        self.collector.note_save(key, &required);
+        self.collector.note_upload(key);
+        Ok(())
+    }
+
+    /// Returns whether the object is good or gone by now. One without a checksum gets one, from its own content if no copy is better.
+    async fn check(&self, folder: &Folder, name: &str) -> Result<bool> {
+        let own = &self.completer.own;
+        let Some(mine) = own.read(folder, name, None).await?.filter(|it| it.integrity != Integrity::Good)
+        else {
+            return Ok(true);
+        };
+        let bytes = match self.completer.fetching.find(folder, name, None, MissingOn::Majority).await? {
+            Some(theirs) if theirs.integrity > mine.integrity => theirs.bytes,
+            _ if mine.integrity == Integrity::Unknown => mine.bytes.into(),
+            _ => return Ok(false),
+        };
+        own.write(folder, name, bytes).await.map(|()| true)
+    }
+
+    /// Measures the copy, and finds the folders of keys that have never had a committed save.
+    async fn sweep_folders(&self) -> Result<()> {
+        let own = &self.completer.own;
+        let mut required = HashSet::new();
+        let mut after = None;
+        loop {
+            let keys =
+                self.completer.fetching.peers.replica.view().required_saves(after.as_ref(), SCAN_ROWS)?;
+            required.extend(
+                keys.iter().filter(|(_, it)| it.save.is_some()).map(|(key, _)| folder_of(key).path()),
+            );
+            let Some((last, _)) = keys.into_iter().next_back() else { break };
+            after = Some(last);
+            tokio::task::yield_now().await;
+        }
+        let mut bytes = 0;
+        for path in own.on_disk(true, |_, disk| disk.key_folders()).await? {
+            let is_required = required.contains(&path);
+            let (size, stray) = slowly(own.on_disk(true, move |own, disk| {
+                let objects = disk.list(&path)?;
+                let size: u64 = objects.iter().map(|(_, size)| size).sum();
+                if is_required {
+                    return Ok((size, None));
+                }
+                let is_old =
+                    disk.root.join(&path).metadata()?.modified()?.elapsed().is_ok_and(|age| age >= STRAY_AGE);
+                if is_old && objects.iter().all(|(name, _)| name.contains('.')) {
+                    objects
+                        .iter()
+                        .try_for_each(|(name, _)| own.remove_file(disk, &format!("{path}/{name}")))?;
+                    return Ok((0, None));
+                }
+                Ok((size, identify(disk, &path)?.and_then(|(folder, _)| key_of(&folder))))
+            }))
+            .await?;
+            bytes += size;
+            stray.inspect(|key| self.collector.note_upload(key));
+        }
+        own.state.lock().marker.bytes = bytes;
+        Ok(())
+    }
+}

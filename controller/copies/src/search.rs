@@ -1,0 +1,139 @@
+//! Reads an object from whichever copy has a good one.
+
+use crate::error::{CopyError, Result, reasons};
+use crate::peers::Replied;
+use crate::wire::{Integrity, Reply};
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// How long a copy has before the next one is asked too.
+const SMALL_HEAD_START: Duration = Duration::from_millis(50);
+const BULK_HEAD_START: Duration = Duration::from_secs(1);
+/// How long silent copies are waited for once the others allow a result.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Who must say that an object is missing. A copy that cannot tell never counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MissingOn {
+    All,
+    /// For what can be done without: an earlier save, or an object that a drone would then upload again.
+    Majority,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Found {
+    /// The range that was asked for.
+    pub bytes: Bytes,
+    /// Of the whole object.
+    pub size: u64,
+    pub(crate) integrity: Integrity,
+    pub(crate) member: u64,
+}
+
+/// A member, and a request to it that is sent when it is first polled.
+pub(crate) type Attempt<'a> = (u64, BoxFuture<'a, Result<Replied>>);
+
+/// Returns the best that any copy has, and a damaged object only if that would otherwise be missing. `lacking` further copies are
+/// known to have none.
+pub(crate) async fn search(
+    attempts: Vec<Attempt<'_>>,
+    lacking: usize,
+    missing_on: MissingOn,
+    is_bulk: bool,
+) -> Result<Option<Found>> {
+    let all = attempts.len() + lacking;
+    let mut lacking = lacking;
+    let mut errors: BTreeMap<u64, CopyError> = attempts
+        .iter()
+        .map(|(member, _)| (*member, CopyError::Unreachable("it does not respond".into())))
+        .collect();
+    let mut best: Option<Found> = None;
+    let mut unasked = attempts.into_iter();
+    let mut asked = FuturesUnordered::new();
+    loop {
+        asked.extend(unasked.next().map(|(member, reply)| async move { (member, reply.await) }));
+        let has_result = best.as_ref().is_some_and(|it| it.integrity == Integrity::Unknown)
+            || lacking == all
+            || (missing_on == MissingOn::Majority && 2 * lacking > all);
+        let patience = match unasked.len() {
+            0 if has_result => STRAGGLER_TIMEOUT,
+            0 => Duration::MAX,
+            _ if is_bulk => BULK_HEAD_START,
+            _ => SMALL_HEAD_START,
+        };
+        let (member, reply) = match timeout(patience, asked.next()).await {
+            Ok(Some(replied)) => replied,
+            Err(_) if unasked.len() > 0 => continue,
+            _ if has_result => return Ok(best),
+            _ => {
+                return Err(CopyError::Failed(format!(
+                    "no copy that responds has the object: {}",
+                    reasons(&errors)
+                )));
+            }
+        };
+        match reply {
+            Ok((Reply::Object(size, integrity), bytes)) => {
+                let found = Found { bytes, size, integrity, member };
+                if integrity == Integrity::Good {
+                    return Ok(Some(found));
+                }
+                errors.remove(&member);
+                lacking += usize::from(integrity == Integrity::Damaged);
+                best = best.into_iter().chain([found]).max_by_key(|it| it.integrity);
+            }
+            Ok((Reply::Lacks(_), _)) => {
+                errors.remove(&member);
+                lacking += 1;
+            }
+            Ok(_) => {}
+            Err(error) => drop(errors.insert(member, error)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt;
+
+    /// One copy for each letter: good, unknown, damaged, missing, failing or silent.
+    async fn read(copies: &str, missing_on: MissingOn) -> Result<Option<u64>> {
+        let reply = |letter| {
+            let object = |integrity| Ok((Reply::Object(1, integrity), Bytes::new()));
+            let reply = match letter {
+                'g' => object(Integrity::Good),
+                'u' => object(Integrity::Unknown),
+                'd' => object(Integrity::Damaged),
+                'm' => Ok((Reply::Lacks(1), Bytes::new())),
+                'f' => Err(CopyError::Failed("broken".into())),
+                _ => return std::future::pending().boxed(),
+            };
+            std::future::ready(reply).boxed()
+        };
+        let attempts = (1..).zip(copies.chars().map(reply)).collect();
+        Ok(search(attempts, 0, missing_on, false).await?.map(|found| found.member))
+    }
+
+    #[tokio::test]
+    async fn the_best_copy_serves_and_a_failure_is_never_taken_for_a_missing_object() {
+        for (copies, member) in
+            [("sdg", Some(3)), ("umg", Some(3)), ("duf", Some(2)), ("mdm", Some(2)), ("mmm", None)]
+        {
+            assert_eq!(read(copies, MissingOn::All).await, Ok(member), "{copies}");
+        }
+        for copies in ["mmf", "mdf"] {
+            assert!(
+                read(copies, MissingOn::All).await.unwrap_err().to_string().ends_with("controller 3: broken")
+            );
+        }
+        assert_eq!(read("mmf", MissingOn::Majority).await, Ok(None));
+        assert_eq!(read("mmg", MissingOn::Majority).await, Ok(Some(3)));
+        assert!(read("mff", MissingOn::Majority).await.is_err());
+    }
+}

@@ -1,0 +1,199 @@
+//! The handle by which a controller uses the store. All work runs on a thread of the store's own.
+
+use crate::error::{CopyError, Result};
+use crate::local::{CopySettings, LocalCopy, serve};
+use crate::peers::Peers;
+use crate::quorum::Quorum;
+use crate::replica::{Channel, Replica, folder_of};
+use crate::search::Found;
+use crate::survey::Survey;
+use crate::take_over::{TakeOver, TakeOverError};
+use crate::upkeep::keep_registered;
+use bytes::Bytes;
+use futures::future::OptionFuture;
+use holdfast_api::files_copies::FilesStatus;
+use holdfast_files::{Folder, Owner, Store};
+use holdfast_types::KeyConfig;
+use holdfast_types::files::{CopyId, SaveId};
+use parking_lot::Mutex;
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use tokio::runtime::{Builder, Handle};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+/// The built-in store, as one controller serves it.
+pub struct Copies {
+    quorum: Arc<Quorum>,
+    survey: Arc<Survey>,
+    thread: Handle,
+}
+
+/// Of this controller's copy. It is read without waiting for the disk.
+#[derive(Debug, Clone, Copy)]
+pub struct CopyMetrics {
+    pub is_usable: bool,
+    pub bytes: u64,
+    pub room_bytes: u64,
+    pub lacking_keys: u64,
+    pub lost_keys: u64,
+    pub damaged_objects: u64,
+    pub fetched_objects: u64,
+    pub fetched_bytes: u64,
+    pub repaired_objects: u64,
+}
+
+impl Copies {
+    /// A controller without a directory still forwards to the others. The thread ends, and lets go of the replica, with `stopping`.
+    pub fn start(
+        replica: Arc<dyn Replica>,
+        settings: Option<CopySettings>,
+        stopping: CancellationToken,
+    ) -> io::Result<Self> {
+        let peers = Arc::new(Peers::new(replica.clone()));
+        let local = settings.map(|settings| Arc::new(LocalCopy::new(settings, peers.clone())));
+        let quorum = Arc::new(Quorum::new(peers, local.clone()));
+        let survey = Arc::new(Survey::new(quorum.clone()));
+        let (started, handle) = std::sync::mpsc::channel();
+        let surveyor = survey.clone();
+        std::thread::Builder::new().name("copies".to_owned()).spawn(move || {
+            let runtime = Builder::new_current_thread().enable_all().thread_name("copies-disk").build();
+            let runtime = match runtime {
+                Ok(runtime) => runtime,
+                Err(error) => return drop(started.send(Err(error))),
+            };
+            drop(started.send(Ok(runtime.handle().clone())));
+            runtime.block_on(stopping.run_until_cancelled(async {
+                let own = local.as_ref().map(|local| &*local.own);
+                let copy = OptionFuture::from(local.as_deref().map(LocalCopy::run));
+                tokio::join!(copy, keep_registered(&*replica, own), surveyor.run())
+            }));
+            // A disk that hangs must not keep the controller from stopping.
+            runtime.shutdown_background();
+        })?;
+        Ok(Self { quorum, survey, thread: handle.recv().map_err(io::Error::other)?? })
+    }
+
+    /// The work is cancelled with the result.
+    fn run<T, E, F>(&self, work: F) -> impl Future<Output = std::result::Result<T, E>> + Send + use<T, E, F>
+    where
+        T: Send + 'static,
+        E: From<CopyError> + Send + 'static,
+        F: Future<Output = std::result::Result<T, E>> + Send + 'static,
+    {
+        let task = AbortOnDropHandle::new(self.thread.spawn(work));
+        async {
+            task.await.unwrap_or_else(|_| Err(CopyError::Failed("this controller is stopping".into()).into()))
+        }
+    }
+
+    /// Serves a connection that another member has opened.
+    pub fn serve(&self, channel: Box<dyn Channel>) -> impl Future<Output = Result<()>> + Send + use<> {
+        let local = self.quorum.local.clone();
+        self.run(async move {
+            serve(local.as_deref(), channel).await;
+            Ok(())
+        })
+    }
+
+    /// Succeeds once a majority has the object durably.
+    pub async fn put(&self, folder: Folder, name: String, bytes: Bytes) -> Result<()> {
+        let quorum = self.quorum.clone();
+        self.run(async move { quorum.put(folder, name, bytes).await }).await
+    }
+
+    /// The same for the manifest of a save, which a copy takes only once it has the rest.
+    pub async fn put_save(&self, folder: Folder, save: SaveId, manifest: Bytes) -> Result<()> {
+        let quorum = self.quorum.clone();
+        self.run(async move { quorum.complete(folder, save, manifest).await.map(drop) }).await
+    }
+
+    /// Returns a majority of the voters' copies, each of which could restore the save alone.
+    pub async fn confirm(&self, key: &KeyConfig, save: SaveId) -> Result<Vec<CopyId>> {
+        let quorum = self.quorum.clone();
+        let folder = folder_of(key);
+        self.run(async move { quorum.complete(folder, save, Bytes::new()).await }).await
+    }
+
+    /// An empty range asks only for the size.
+    pub async fn get(
+        &self,
+        folder: Folder,
+        name: String,
+        range: Option<Range<u64>>,
+    ) -> Result<Option<Found>> {
+        let quorum = self.quorum.clone();
+        self.run(async move { quorum.get(folder, name, range).await }).await
+    }
+
+    /// Returns the sizes by name, as JSON. A busy key's listing is too long to be encoded among the API's requests.
+    pub async fn list(&self, folder: Folder) -> Result<Vec<u8>> {
+        let quorum = self.quorum.clone();
+        self.run(
+            async move { Ok(serde_json::to_vec(&quorum.list_adopted(folder).await?).unwrap_or_default()) },
+        )
+        .await
+    }
+
+    /// By the claims that a majority has.
+    pub async fn owner(&self) -> Result<Owner> {
+        let store = Store::of("", self.quorum.clone());
+        self.run(async move { Ok(store.owner().await?) }).await
+    }
+
+    /// Asks all members, and counts a copy as complete only if it has every save that this replica knows of.
+    pub async fn exact_status(&self) -> Result<FilesStatus> {
+        let survey = self.survey.clone();
+        self.run(async move { survey.exact_status().await }).await
+    }
+
+    /// Asks all members, and allows for the saves of the last seconds. Returns `None` unless the store is in use.
+    pub async fn status(&self) -> Option<FilesStatus> {
+        let survey = Some(self.survey.clone()).filter(|survey| survey.is_in_use())?;
+        let reports = self.run(async move { survey.ask_all().await }).await.ok()?;
+        self.survey.recent_status(Some(reports))
+    }
+
+    /// The same as of a second ago.
+    pub fn polled_status(&self) -> Option<FilesStatus> {
+        self.survey.recent_status(None)
+    }
+
+    /// Says what the promotion or removal of `member`, which makes `next` the voters, is waiting for.
+    pub fn objection(&self, member: u64, next: &[u64]) -> Option<String> {
+        self.survey.objection(member, next).unwrap_or_else(|error| Some(error.to_string()))
+    }
+
+    /// Returns the epoch that it has claimed in the directories. The log has still to be told.
+    pub async fn take_over(
+        &self,
+        accepts_loss: bool,
+        progress: Arc<Mutex<String>>,
+    ) -> std::result::Result<u64, TakeOverError> {
+        let quorum = self.quorum.clone();
+        let survey = self.survey.clone();
+        self.run(async move {
+            TakeOver { quorum, survey: &survey, accepts_loss, progress: &progress }.run().await
+        })
+        .await
+    }
+
+    /// Returns `None` without a directory.
+    pub fn metrics(&self) -> Option<CopyMetrics> {
+        let own = &self.quorum.local.as_ref()?.own;
+        let is_usable = own.check_writable().is_ok();
+        let state = own.state.lock();
+        Some(CopyMetrics {
+            is_usable,
+            bytes: state.marker.bytes,
+            room_bytes: state.space.room_bytes,
+            lacking_keys: state.progress.lacking_keys,
+            lost_keys: state.progress.lost_keys,
+            damaged_objects: state.damaged.len() as u64,
+            fetched_objects: state.fetched_objects,
+            fetched_bytes: state.fetched_bytes,
+            repaired_objects: state.repaired_objects,
+        })
+    }
+}

@@ -1,0 +1,232 @@
+//! What all members say of their copies: for the status, and for the wait before the voters change.
+
+use crate::error::Result;
+use crate::quorum::Quorum;
+use crate::wire::{Reply, Report, Request};
+use bytes::Bytes;
+use futures::future::join_all;
+use holdfast_api::files_copies::{CopyStatus, FilesStatus};
+use holdfast_core::records::CopiesRecord;
+use holdfast_types::files::{CopyId, Voters};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest time between two polls, while something waits for the copies.
+const EAGER_INTERVAL: Duration = Duration::from_millis(100);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// A report that is older counts for no change of the voters.
+const REPORT_AGE_MAX: Duration = Duration::from_secs(3);
+/// A copy may lack the saves of so many polls before it counts as behind.
+const LAG_POLLS: usize = 5;
+/// How long an exact status waits for the latest saves to reach every copy.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A change of the voters that is not asked for again within this time begins its wait anew.
+const WAIT_FORGOTTEN_AFTER: Duration = Duration::from_secs(15);
+
+pub(crate) type Reports = BTreeMap<u64, std::result::Result<Report, String>>;
+
+/// A change of the voters that has been asked for.
+struct Wait {
+    present: Vec<Vec<u64>>,
+    next: Vec<u64>,
+    wanted: u64,
+    asked_at: Instant,
+}
+
+#[derive(Default)]
+struct Surveyed {
+    /// With the time at which the poll began.
+    reports: Option<(Instant, Reports)>,
+    /// The last index that the log required at each of the last polls, and when.
+    required: VecDeque<(Instant, u64)>,
+    waits: Vec<Wait>,
+}
+
+pub(crate) struct Survey {
+    quorum: Arc<Quorum>,
+    surveyed: Mutex<Surveyed>,
+    eager: Notify,
+}
+
+impl Survey {
+    pub fn new(quorum: Arc<Quorum>) -> Self {
+        Self { quorum, surveyed: Mutex::default(), eager: Notify::new() }
+    }
+
+    /// Returns `None` unless the store is in use, or a take-over or a move is filling it.
+    fn record(&self) -> Result<Option<CopiesRecord>> {
+        let replica = &self.quorum.peers.replica;
+        let record = replica.view().copies()?;
+        let is_kept = record.voters.directories.keys().any(|member| record.voters.contains(*member));
+        Ok((is_kept && (record.last_save_index > 0 || replica.epoch()?.is_some())).then_some(record))
+    }
+
+    pub async fn run(&self) {
+        loop {
+            if let Ok(Some(record)) = self.record() {
+                let began = Instant::now();
+                let reports = self.ask_all().await.unwrap_or_default();
+                let mut surveyed = self.surveyed.lock();
+                surveyed.reports = Some((began, reports));
+                if surveyed.required.back().is_none_or(|(at, _)| at.elapsed() >= POLL_INTERVAL) {
+                    surveyed.required.push_back((began, record.last_index()));
+                }
+                if surveyed.required.len() > LAG_POLLS {
+                    surveyed.required.pop_front();
+                }
+            }
+            sleep(EAGER_INTERVAL).await;
+            let _ = timeout(POLL_INTERVAL - EAGER_INTERVAL, self.eager.notified()).await;
+        }
+    }
+
+    pub async fn ask_all(&self) -> Result<Reports> {
+        self.quorum.check_level()?;
+        let ask = async |member| {
+            let report =
+                match timeout(REPORT_TIMEOUT, self.quorum.ask(member, Request::Report, Bytes::new())).await {
+                    Ok(Ok((Reply::Report(report), _))) => Ok(*report),
+                    Ok(Err(error)) => Err(error.to_string()),
+                    _ => Err("it does not respond".to_owned()),
+                };
+            (member, report)
+        };
+        Ok(join_all(self.quorum.peers.replica.members()?.into_iter().map(ask)).await.into_iter().collect())
+    }
+
+    /// Counts a copy as complete only if it has all that this replica knows of.
+    pub async fn exact_status(&self) -> Result<FilesStatus> {
+        let replica = &self.quorum.peers.replica;
+        let wanted = replica.view().copies()?.last_index();
+        let began = Instant::now();
+        loop {
+            let mut voters = replica.view().copies()?.voters;
+            if voters.sets.is_empty() {
+                voters.sets = replica.voters()?;
+            }
+            let status = status(&voters, wanted, &self.ask_all().await?);
+            let may_settle = |copy: &CopyStatus| !copy.complete && copy.problem.is_none();
+            if began.elapsed() >= SETTLE_TIMEOUT || !status.controllers.iter().any(may_settle) {
+                return Ok(FilesStatus {
+                    in_use: self.record()?.is_some() && replica.epoch()?.is_some(),
+                    ..status
+                });
+            }
+            sleep(EAGER_INTERVAL).await;
+        }
+    }
+
+    /// By the last poll, unless newer reports are given. It allows for the saves of the last seconds.
+    pub fn recent_status(&self, reports: Option<Reports>) -> Option<FilesStatus> {
+        let record = self.record().ok()??;
+        let surveyed = self.surveyed.lock();
+        let wanted =
+            surveyed.required.front().filter(|_| surveyed.required.len() == LAG_POLLS).map_or(0, |it| it.1);
+        Some(status(&record.voters, wanted, reports.as_ref().or(surveyed.reports.as_ref().map(|it| &it.1))?))
+    }
+
+    pub fn is_in_use(&self) -> bool {
+        matches!(self.record(), Ok(Some(_)))
+    }
+
+    /// Says what the promotion or removal of `member`, which makes `next` the voters, is waiting for. It does no IO but for the state.
+    pub fn objection(&self, member: u64, next: &[u64]) -> Result<Option<String>> {
+        let now_ms = self.quorum.peers.replica.cluster_time_ms();
+        let Some(record) = self.record()? else { return Ok(None) };
+        if record.accepted_loss.is_some_and(|(accepted, until_ms)| accepted == member && now_ms < until_ms) {
+            return Ok(None);
+        }
+        let voters = &record.voters;
+        let differs_by_member =
+            |set: &[u64]| set.iter().filter(|it| **it != member).eq(next.iter().filter(|it| **it != member));
+        if !matches!(&voters.sets[..], [present] if differs_by_member(present)) {
+            return Ok(Some("the last change of the voters is not applied yet".to_owned()));
+        }
+        let Surveyed { reports, waits, .. } = &mut *self.surveyed.lock();
+        waits.retain(|wait| wait.present == voters.sets && wait.asked_at.elapsed() < WAIT_FORGOTTEN_AFTER);
+        let earlier = waits.extract_if(.., |wait| wait.next == next).next();
+        let wanted = earlier.map_or(record.last_index(), |wait| wait.wanted);
+        waits.push(Wait {
+            present: voters.sets.clone(),
+            next: next.to_vec(),
+            wanted,
+            asked_at: Instant::now(),
+        });
+        let none = Reports::new();
+        let reports =
+            reports.as_ref().filter(|(at, _)| at.elapsed() < REPORT_AGE_MAX).map_or(&none, |it| &it.1);
+        let complete = |(&member, report): (&u64, &std::result::Result<Report, String>)| {
+            let report = report.as_ref().ok()?;
+            Some((CopyId { member, directory: report.directory? }, report.progress.complete))
+        };
+        if voters.may_become(next, wanted, &reports.iter().filter_map(complete).collect::<Vec<_>>()) {
+            return Ok(None);
+        }
+        self.eager.notify_one();
+        let copies = status(voters, wanted, reports).controllers;
+        let behind =
+            copies.iter().filter(|copy| (copy.voter || next.contains(&copy.member)) && !copy.complete);
+        let behind: Vec<String> =
+            behind.map(|copy| format!("controller {}: {}", copy.member, shortfall(copy))).collect();
+        let behind = if behind.is_empty() { "they are being asked".to_owned() } else { behind.join("; ") };
+        Ok(Some(format!("too few of the voters have all saved files so far ({behind})")))
+    }
+}
+
+/// Why a copy is not complete.
+pub fn shortfall(copy: &CopyStatus) -> String {
+    let count = |number, what| format!("{number} {what}{}", if number == 1 { "" } else { "s" });
+    match &copy.problem {
+        Some(problem) => problem.clone(),
+        None if copy.damaged_objects > 0 => {
+            format!("it has {}", count(copy.damaged_objects, "damaged object"))
+        }
+        None if copy.lacking_keys == 0 => "it is catching up with the log".to_owned(),
+        None => format!(
+            "it has {} MiB, and is still fetching {} of {} MiB",
+            copy.bytes >> 20,
+            count(copy.lacking_keys, "key"),
+            copy.lacking_bytes >> 20
+        ),
+    }
+}
+
+fn status(voters: &Voters, wanted: u64, reports: &Reports) -> FilesStatus {
+    let copy = |(&member, report): (&u64, &std::result::Result<Report, String>)| {
+        let voter = voters.contains(member);
+        let report = match report {
+            Ok(report) => report,
+            Err(why) => {
+                return CopyStatus { member, voter, problem: Some(why.clone()), ..CopyStatus::default() };
+            }
+        };
+        let is_known = report.directory.is_some_and(|directory| voters.knows(CopyId { member, directory }));
+        let has_all = is_known && report.progress.complete >= wanted.max(1);
+        let lacks_checksums = report.directory.is_some() && !report.has_checksums;
+        CopyStatus {
+            member,
+            voter,
+            complete: has_all && report.problem.is_none() && report.damaged_objects == 0,
+            bytes: report.bytes,
+            room_bytes: report.room_bytes,
+            // A busy key always has a save that is still to be checked.
+            lacking_keys: if has_all { 0 } else { report.progress.lacking_keys },
+            lacking_bytes: if has_all { 0 } else { report.progress.lacking_bytes },
+            damaged_objects: report.damaged_objects,
+            lost_keys: report.progress.lost_keys,
+            lost: report.progress.lost.clone(),
+            problem: report.problem.clone(),
+            note: lacks_checksums.then(|| {
+                "its file system has no extended attributes, so it cannot notice or repair damage".to_owned()
+            }),
+        }
+    };
+    let controllers: Vec<CopyStatus> = reports.iter().map(copy).collect();
+    let copies = controllers.iter().filter(|copy| copy.voter && copy.complete).count() as u64;
+    FilesStatus { in_use: true, copies, controllers }
+}

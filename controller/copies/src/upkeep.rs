@@ -1,0 +1,278 @@
+//! Opens the directory, notices when it is replaced, and keeps its marker, its claims and the log in step with each other.
+
+use crate::completer::Completer;
+use crate::disk::{Disk, unless_missing};
+use crate::error::{CopyError, Result};
+use crate::marker::Marker;
+use crate::own::OwnCopy;
+use crate::replica::Replica;
+use crate::search::MissingOn;
+use holdfast_core::codec::FORMAT_LEVEL_COPIES;
+use holdfast_core::command::{Command, CopiesCommand};
+use holdfast_files::COPY_MARKER;
+use holdfast_types::files::DirectoryId;
+use holdfast_types::planted::{Bug, planted};
+use std::convert::Infallible;
+use std::fs::File;
+use std::io;
+use std::time::{Duration, Instant};
+use tokio::time::sleep;
+
+const TICK: Duration = Duration::from_millis(200);
+/// How often the marker is compared with the disk, and a directory that cannot be opened is tried again.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a marker is written whose progress has changed. It shows too when a failed disk works again.
+const WRITE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Tells the log which directory this member has, whenever that differs from what is on record.
+pub(crate) async fn keep_registered(replica: &(dyn Replica + 'static), own: Option<&OwnCopy>) {
+    loop {
+        // One that cannot be opened stays on record, since it may come back as it was.
+        let directory = own.map(OwnCopy::directory).transpose();
+        if let Ok(directory) = directory
+            && let Err(error) = register(replica, directory).await
+        {
+            tracing::debug!(%error, "cannot record this controller's --files-dir yet");
+        }
+        sleep(if own.is_some() { TICK } else { CHECK_INTERVAL }).await;
+    }
+}
+
+async fn register(replica: &(dyn Replica + 'static), directory: Option<DirectoryId>) -> Result<()> {
+    let member = replica.id();
+    let recorded = replica.view().copies()?.voters.directories.get(&member).copied();
+    if recorded != directory && replica.view().format_level()? >= FORMAT_LEVEL_COPIES {
+        let command = CopiesCommand::Directory { member, directory, voters: replica.voters()? };
+        replica.propose(Command::Copies(Box::new(command))).await.map_err(CopyError::Failed)?;
+    }
+    Ok(())
+}
+
+/// Keeps the directory open for as long as that is possible, and runs `while_open` for that time.
+pub(crate) async fn keep_open(completer: &Completer, mut while_open: impl AsyncFnMut()) {
+    let own = &completer.own;
+    loop {
+        let error = match Upkeep::open(completer).await {
+            Ok(mut upkeep) => tokio::select! {
+                Err(error) = upkeep.run() => error,
+                () = while_open() => return,
+            },
+            Err(error) => error,
+        };
+        let was_open = own.opened.send_replace(None).is_some();
+        completer.forget(None);
+        let why = error.to_string();
+        let why = why.strip_prefix(&own.named("")).unwrap_or(&why).to_owned();
+        let earlier = own.state.lock().closed_because.replace(why.clone());
+        if earlier.as_ref() != Some(&why) && !matches!(error, CopyError::Busy(_)) {
+            tracing::warn!("this controller's copy of the files is out of use: {}", own.named(why));
+        }
+        if !was_open {
+            sleep(if matches!(error, CopyError::Busy(_)) { TICK } else { CHECK_INTERVAL }).await;
+        }
+    }
+}
+
+struct Upkeep<'a> {
+    completer: &'a Completer,
+    cluster_id: String,
+    /// The marker that the disk has.
+    written: Marker,
+    /// The epoch whose claim it has, and the log index up to which it must be complete to have caught up in that epoch.
+    owned: Option<(u64, u64)>,
+    _lock: File,
+}
+
+fn read_marker(disk: &Disk) -> io::Result<Option<Marker>> {
+    Ok(unless_missing(std::fs::read(disk.root.join(COPY_MARKER)))?.and_then(|bytes| Marker::parse(&bytes)))
+}
+
+/// Fails until a directory without a marker has stopped changing. `rm -r` could otherwise take what has just been found present.
+fn settled_size(own: &OwnCopy, disk: &Disk) -> io::Result<u64> {
+    let bytes = disk.measure()?;
+    let earlier = std::mem::replace(&mut own.state.lock().unmarked_bytes, bytes);
+    if bytes == 0 || bytes == earlier {
+        return Ok(bytes);
+    }
+    Err(io::Error::other(format!("it has no {COPY_MARKER}, and opens once its files stop changing")))
+}
+
+impl<'a> Upkeep<'a> {
+    async fn open(completer: &'a Completer) -> Result<Self> {
+        let own = &completer.own;
+        let replica = &completer.fetching.peers.replica;
+        let cluster = replica.view().cluster()?;
+        let cluster_id =
+            cluster.ok_or_else(|| CopyError::Busy("the cluster is not formed yet".into()))?.cluster_id;
+        let new = Marker {
+            id: rand::random(),
+            cluster_id: cluster_id.clone(),
+            member: replica.id(),
+            scrubbed_ms: replica.wall_ms(),
+            ..Marker::default()
+        };
+        let open = move |own: &OwnCopy, disk: &Disk| {
+            let lock = disk.open()?;
+            let found = read_marker(disk)?;
+            let earlier = own.state.lock().marker.clone();
+            let marker = match found.clone() {
+                Some(found) => found.for_member(&new.cluster_id, new.member, new.id),
+                None if planted(Bug::EmptyDiskIsComplete) && earlier.id != 0 => earlier,
+                None => Marker { bytes: settled_size(own, disk)?, ..new },
+            };
+            if found.as_ref() != Some(&marker) {
+                own.write_file(COPY_MARKER, marker.text().as_bytes())?;
+            }
+            let space = disk.space()?;
+            let has_checksums = disk.has_checksums();
+            let key_folders = disk.count_key_folders()?.unwrap_or(0);
+            let mut state = own.state.lock();
+            state.unmarked_bytes = 0;
+            state.key_folders = key_folders;
+            state.marker = marker.clone();
+            state.progress = Default::default();
+            state.noted_index = 0;
+            state.damaged.clear();
+            state.space = space;
+            state.has_checksums = has_checksums;
+            Ok((lock, marker))
+        };
+        let (_lock, written) = own.on_disk(false, open).await?;
+        let mut upkeep = Self { completer, cluster_id, written, owned: None, _lock };
+        // A copy that lacks the claim would let the store pass for one that nobody owns.
+        upkeep.check_claims().await?;
+        upkeep.follow_epoch().await?;
+        own.state.lock().closed_because = None;
+        own.opened.send_replace(Some(upkeep.written.id));
+        Ok(upkeep)
+    }
+
+    /// Returns once the directory has to be opened anew.
+    async fn run(&mut self) -> Result<Infallible> {
+        let own = &self.completer.own;
+        let mut checked_at = Instant::now();
+        let mut written_at = Instant::now();
+        loop {
+            sleep(TICK).await;
+            let applied = self.completer.fetching.peers.replica.applied();
+            self.follow_epoch().await?;
+            self.record_voters()?;
+            let (marker, has_failed) = {
+                let state = own.state.lock();
+                (state.marker.clone(), state.write_failure.is_some())
+            };
+            let voters = marker.voters.clone();
+            let note = |written: &Marker| {
+                if written.voters == voters {
+                    own.state.lock().noted_index = applied;
+                }
+            };
+            note(&self.written);
+            let is_urgent = marker.voters != self.written.voters && !has_failed;
+            if checked_at.elapsed() < CHECK_INTERVAL && !is_urgent {
+                continue;
+            }
+            checked_at = Instant::now();
+            let writes =
+                is_urgent || has_failed || (marker != self.written && written_at.elapsed() >= WRITE_INTERVAL);
+            if writes {
+                written_at = checked_at;
+            }
+            let written = self.written.clone();
+            self.written = own
+                .on_disk(false, move |own, disk| check(own, disk, written, writes.then_some(marker)))
+                .await?;
+            note(&self.written);
+            self.check_claims().await?;
+            // A claim that has been deleted is written again.
+            self.owned.take_if(|(epoch, _)| own.state.lock().epoch < *epoch);
+            self.completer.forget_idle_keys();
+        }
+    }
+
+    /// Fails if the directory belongs to a cluster that this one has not taken the store over from.
+    async fn check_claims(&self) -> Result<()> {
+        let claims = self.completer.store.claims().await?;
+        let foreign = claims.iter().rfind(|(id, _)| *id != self.cluster_id);
+        {
+            let mut state = self.completer.own.state.lock();
+            state.epoch = claims.last().map_or(0, |(_, epoch)| *epoch);
+            state.foreign_epoch = foreign.map_or(0, |(_, epoch)| *epoch);
+        }
+        let Some(own_epoch) = self.completer.fetching.peers.replica.epoch()? else { return Ok(()) };
+        match foreign.filter(|(_, epoch)| *epoch >= own_epoch) {
+            Some((id, epoch)) => Err(CopyError::Failed(format!(
+                "it has the files of cluster {id} in epoch {epoch}; move them away, or give this controller another directory"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    async fn follow_epoch(&mut self) -> Result<()> {
+        let replica = &self.completer.fetching.peers.replica;
+        let Some(epoch) =
+            replica.epoch()?.filter(|epoch| self.owned.is_none_or(|(known, _)| known != *epoch))
+        else {
+            return Ok(());
+        };
+        self.check_claims().await?;
+        if !self.completer.store.claims().await?.contains(&(self.cluster_id.clone(), epoch)) {
+            self.completer.store.claim(&self.cluster_id, epoch).await?;
+        }
+        self.owned = Some((epoch, 0));
+        Ok(())
+    }
+
+    fn record_voters(&mut self) -> Result<()> {
+        let replica = &self.completer.fetching.peers.replica;
+        let Some((epoch, caught_up_at)) = &mut self.owned else { return Ok(()) };
+        let record = replica.view().copies()?;
+        if record.voters.directories.get(&replica.id()) != Some(&self.written.id) {
+            return Ok(());
+        }
+        if *caught_up_at == 0 {
+            *caught_up_at = record.last_index();
+        }
+        let state = &mut *self.completer.own.state.lock();
+        // A lost save holds the marker's index back, since another directory may yet turn up with it.
+        let was_complete =
+            state.marker.voters.as_ref().is_some_and(|it| it.epoch == *epoch && it.was_complete);
+        state.marker.voters =
+            Some(record.voters.recorded(*epoch, was_complete || state.marker.complete >= *caught_up_at));
+        Ok(())
+    }
+}
+
+/// Fails unless the disk still has its folders and the marker that was `written`. Returns the one that it has afterwards. It blocks.
+fn check(own: &OwnCopy, disk: &Disk, written: Marker, new: Option<Marker>) -> io::Result<Marker> {
+    if read_marker(disk)?.as_ref() != Some(&written) {
+        return Err(io::Error::other("it has been emptied or replaced"));
+    }
+    let count = disk.count_key_folders()?;
+    if count.is_some_and(|count| count < std::mem::replace(&mut own.state.lock().key_folders, count)) {
+        // It begins again as a new copy, so nothing that it has confirmed counts any more.
+        std::fs::remove_file(disk.root.join(COPY_MARKER))?;
+        return Err(io::Error::other("the folder of a key has been removed"));
+    }
+    if !disk.has_folders() {
+        return Err(io::Error::other("one of its folders has been removed"));
+    }
+    let space = disk.space()?;
+    own.state.lock().space = space;
+    // A disk that cannot be written to still serves reads, and the failure is reported.
+    Ok(new.filter(|new| own.write_file(COPY_MARKER, new.text().as_bytes()).is_ok()).unwrap_or(written))
+}
+
+/// Gets the claims of earlier epochs, by which a backup of the files is recognised as one of this store.
+pub(crate) async fn copy_earlier_claims(completer: &Completer) -> Result<()> {
+    let Some(own_epoch) = completer.fetching.peers.replica.epoch()?.filter(|epoch| *epoch > 1) else {
+        return Ok(());
+    };
+    let present = completer.store.claims().await?;
+    for claim in completer.others(MissingOn::All, false, Default::default()).claims().await? {
+        if claim.1 < own_epoch && !present.contains(&claim) {
+            completer.store.claim(&claim.0, claim.1).await?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,158 @@
+//! What members ask of each other's copies, and how that is framed.
+//!
+//! A frame is the request's number (8 bytes), the lengths of a message and of a payload (4 bytes each, all little-endian), the
+//! message in [`holdfast_core::codec`], and the payload. Variants may only be appended.
+
+use crate::error::CopyError;
+use bincode::{Decode, Encode};
+use bytes::Bytes;
+use holdfast_core::codec::{DECODED_BYTES_MAX, OneVersion, decode, encode};
+use holdfast_files::Folder;
+use holdfast_types::files::{DirectoryId, RecordedVoters, SaveId};
+use std::io;
+use std::ops::Range;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+/// Larger transfers have connections, threads and memory of their own, so that a small save never queues behind them.
+pub const SMALL_BYTES_MAX: usize = 512 << 10;
+/// The largest manifest of format 1 fits.
+pub const OBJECT_BYTES_MAX: usize = 64 << 20;
+/// A shorter payload is sent in one write with its message.
+const JOINED_BYTES_MAX: usize = 64 << 10;
+
+impl OneVersion for Request {}
+impl OneVersion for Reply {}
+
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub(crate) enum Request {
+    /// Stores the payload.
+    Put {
+        folder: Folder,
+        name: String,
+    },
+    /// Makes a save complete. The payload is its manifest, or empty.
+    Complete {
+        folder: Folder,
+        save: SaveId,
+    },
+    /// An empty range asks only for the size.
+    Get {
+        folder: Folder,
+        name: String,
+        range: Option<Range<u64>>,
+    },
+    List {
+        folder: Folder,
+    },
+    Report,
+    /// One page of the keys whose folders come after this path.
+    Keys {
+        after: String,
+    },
+}
+
+impl Request {
+    pub fn is_bulk(&self, payload: &Bytes) -> bool {
+        match self {
+            Self::Get { range, .. } => is_bulk_read(range.as_ref()),
+            Self::Keys { .. } => true,
+            _ => payload.len() > SMALL_BYTES_MAX,
+        }
+    }
+}
+
+pub fn is_bulk_read(range: Option<&Range<u64>>) -> bool {
+    range.is_none_or(|range| range.end.saturating_sub(range.start) > SMALL_BYTES_MAX as u64)
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub(crate) enum Reply {
+    Refused(CopyError),
+    /// It is durable in this directory.
+    Stored(DirectoryId),
+    /// The object's size and state. Its range is the payload.
+    Object(u64, Integrity),
+    /// This directory lacks the object.
+    Lacks(DirectoryId),
+    Listing {
+        objects: Vec<(String, u64)>,
+        was_complete: bool,
+    },
+    Report(Box<Report>),
+    /// Each with the id of its newest manifest. `next` is absent on the last page.
+    Keys {
+        keys: Vec<(Folder, SaveId)>,
+        next: Option<String>,
+    },
+}
+
+/// What an object's checksum says, the worst first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub(crate) enum Integrity {
+    Damaged,
+    /// It has none, as after `cp -r`.
+    Unknown,
+    Good,
+}
+
+/// What a member says of its copy.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub(crate) struct Report {
+    /// Absent unless the directory is open.
+    pub directory: Option<DirectoryId>,
+    pub voters: Option<RecordedVoters>,
+    /// The latest epoch that is claimed in it, and the latest that another cluster has claimed.
+    pub epoch: u64,
+    pub foreign_epoch: u64,
+    pub progress: Progress,
+    pub bytes: u64,
+    pub room_bytes: u64,
+    pub damaged_objects: u64,
+    pub problem: Option<String>,
+    pub has_checksums: bool,
+}
+
+/// How far a copy has caught up.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub(crate) struct Progress {
+    /// It has every save up to this log index, or a later one of the same key, unless that is lost.
+    pub complete: u64,
+    pub lacking_keys: u64,
+    pub lacking_bytes: u64,
+    pub lost_keys: u64,
+    /// The first few of those.
+    pub lost: Vec<String>,
+}
+
+pub(crate) struct Frame<T> {
+    pub number: u64,
+    pub message: T,
+    pub payload: Bytes,
+}
+
+impl<T: OneVersion> Frame<T> {
+    pub async fn write(self, to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+        let Self { number, message, payload } = self;
+        let message = encode(&message);
+        let [message_len, payload_len] = [message.len(), payload.len()].map(|len| (len as u32).to_le_bytes());
+        let (joined, rest) =
+            payload.split_at(if payload.len() <= JOINED_BYTES_MAX { payload.len() } else { 0 });
+        to.write_all(&[&number.to_le_bytes()[..], &message_len, &payload_len, &message, joined].concat())
+            .await?;
+        to.write_all(rest).await?;
+        to.flush().await
+    }
+
+    pub async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
+        let number = from.read_u64_le().await?;
+        let message_len = from.read_u32_le().await? as usize;
+        let payload_len = from.read_u32_le().await? as usize;
+        if message_len > DECODED_BYTES_MAX || payload_len > OBJECT_BYTES_MAX {
+            return Err(io::Error::other("a frame is too long"));
+        }
+        let mut bytes = vec![0; message_len + payload_len];
+        from.read_exact(&mut bytes).await?;
+        let message = decode(&bytes[..message_len]).map_err(io::Error::other)?;
+        Ok(Self { number, message, payload: Bytes::from(bytes).slice(message_len..) })
+    }
+}
