@@ -19,13 +19,16 @@ use crate::reporting::leader_changes::SeenLeaders;
 use crate::reporting::metrics::Metrics;
 use crate::settings::config::{Access, Settings};
 use crate::wakeups::Wakeups;
+use futures::future::{BoxFuture, Shared};
 use holdfast_api::ApiErrorKind;
 use holdfast_client::ClientTls;
+use holdfast_copies::Copies;
 use holdfast_core::command::{Command, Idempotency};
 use holdfast_core::kv::StateError;
 use holdfast_core::records::ClusterRecord;
 use holdfast_raft_store::{Answer, ReadError, ReadPoint, Store};
 use holdfast_resolver::http::look_ahead;
+use parking_lot::Mutex;
 use reqwest::redirect::Policy;
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
@@ -66,6 +69,10 @@ pub struct AppState {
     pub key_feed: KeyFeed,
     pub closed_sessions: ClosedSessions,
     pub proposals: Proposals,
+    /// The built-in store for files.
+    pub copies: Arc<Copies>,
+    /// The take-over of that store which this controller has begun, until a request has got its result.
+    pub take_over: Mutex<Option<TakeOverTask>>,
     /// Drones that may take a backend.
     pub drones: Arc<DroneCache>,
     pub sessions: LiveSessions,
@@ -102,6 +109,14 @@ pub struct AppState {
     pub alarm_changes: Semaphore,
     cut_off: CutOff,
     cluster: OnceLock<ClusterRecord>,
+}
+
+/// It goes on between the requests that wait for it.
+#[derive(Clone)]
+pub struct TakeOverTask {
+    /// For people.
+    pub progress: Arc<Mutex<String>>,
+    pub result: Shared<BoxFuture<'static, Result<(), Failure>>>,
 }
 
 impl Deref for App {
@@ -152,7 +167,7 @@ pub fn spawn_until(
 
 impl App {
     /// Starts the shared tasks. They end when `stopping` is cancelled.
-    pub fn start(store: Store, settings: Settings, stopping: CancellationToken) -> Self {
+    pub fn start(store: Store, settings: Settings, stopping: CancellationToken) -> std::io::Result<Self> {
         let wakeups = Wakeups::default();
         let closed_sessions = ClosedSessions::default();
         store.listen({
@@ -182,7 +197,15 @@ impl App {
         spawn_until(&tasks, &stopping, keep_names_resolved(store.clone(), forward_auth));
         let sessions = LiveSessions::default();
         relayed_jobs::serve(&store, sessions.clone());
-        Self(Arc::new(AppState {
+        let copies = crate::copies::start(
+            &store,
+            proposals.proposer.clone(),
+            settings.files.clone(),
+            stopping.clone(),
+        )?;
+        Ok(Self(Arc::new(AppState {
+            copies,
+            take_over: Mutex::default(),
             http: http_client(
                 holdfast_resolver::http::client(CONNECT_TIMEOUT),
                 settings.controllers_tls.as_ref(),
@@ -218,7 +241,7 @@ impl App {
             alarm_changes: Semaphore::new(ALARM_CHANGES_MAX),
             cut_off,
             cluster: OnceLock::new(),
-        }))
+        })))
     }
 
     /// Name of a controller in handshakes and cluster states.

@@ -6,6 +6,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use holdfast_api::error::FILES_UNAVAILABLE;
 use holdfast_api::{ApiError, ApiErrorKind, FieldError};
+use holdfast_copies::CopyError;
 use holdfast_core::kv::StateError;
 use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_raft_store::BackupRefused;
@@ -192,6 +193,23 @@ impl From<Refusal> for Failure {
         };
         let hint = if refusal == Refusal::Kept { "; an operator keeps it, or its alarm is due" } else { "" };
         Self { retry_after_s, files, ..Self::new(kind, format!("{refusal}{hint}")) }
+    }
+}
+
+impl From<CopyError> for Failure {
+    fn from(error: CopyError) -> Self {
+        let message = error.to_string();
+        match error {
+            CopyError::Missing(_) => Self::not_found(message),
+            CopyError::Full(_) => Self {
+                status: Some(StatusCode::INSUFFICIENT_STORAGE),
+                ..Self::new(ApiErrorKind::Overloaded, message)
+            },
+            CopyError::Busy(_) => Self::new(ApiErrorKind::Overloaded, message),
+            CopyError::Unreachable(_) | CopyError::Failed(_) => {
+                Self { files: Some(Outage::Lasting), ..Self::new(ApiErrorKind::NoDroneAvailable, message) }
+            }
+        }
     }
 }
 

@@ -15,7 +15,7 @@
 //! members' own connections (`drones/relayed_jobs.rs`). A few reads that only another controller can serve are forwarded to it over
 //! HTTP (`http/forwarding.rs`). No type of openraft or RocksDB appears here.
 //!
-//! From the bottom: `secrets`, `server`, `settings`, `limits`, `drones`, `reporting`; `proposals`, `key_feed`; `app`, which every
+//! From the bottom: `secrets`, `server`, `settings`, `limits`, `drones`, `reporting`; `proposals`, `key_feed`, `copies`; `app`, which every
 //! request shares; `websocket`, `alarms`, `starts`, `key_status`, `files`, `health`; `connect`, `session`, `proxies`; `http`; `console`;
 //! `routes`; `lifecycle`.
 //! A test checks that imports form no circle.
@@ -35,6 +35,7 @@ mod app;
 mod connect;
 mod connected_proxies;
 mod console;
+mod copies;
 mod cut_off;
 mod drones;
 mod error;

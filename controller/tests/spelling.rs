@@ -5,8 +5,9 @@ use crate::common::Server;
 use reqwest::StatusCode;
 use serde_json::{Value, json};
 
-/// They ignore every unknown name.
-const DESTROY_NOTHING: [&str; 3] = ["/ctrl/connect", "/ctrl/key/acquire", "/ctrl/key/renew"];
+/// They neither delete nor replace anything, and so look for no misspelt name.
+const DESTROY_NOTHING: [&str; 4] =
+    ["/ctrl/connect", "/ctrl/files/object", "/ctrl/key/acquire", "/ctrl/key/renew"];
 
 fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
     object.as_object().into_iter().flatten()

@@ -1,16 +1,21 @@
-//! Keys' files, as far as a controller deals with them. It never touches a store: only drones have the credentials.
+//! Keys' files, as far as a controller deals with them. It touches no store but the built-in one: only drones have the
+//! credentials.
 //!
 //! ```text
 //!   drone ──query──▶ queries ──▶ read or proposal          state ──▶ status ──▶ listings, drains, health, metrics
 //!   drone ◀──job──── jobs ◀── replace ◀── an operator's request
 //!   drone ◀──job──── jobs ◀── undo ◀── a trial that never became ready
 //!   drone ◀──job──── writes ◀── a proxy whose response waits for a save
+//!   queries, replace, moves ──▶ confirmed ──▶ the controllers' copies, and then the log
 //! ```
 
+pub mod confirmed;
 pub mod jobs;
+pub mod moves;
 pub mod queries;
 pub mod replace;
 pub mod settings;
 pub mod status;
+pub mod take_over;
 pub mod undo;
 pub mod writes;

@@ -1,25 +1,24 @@
 //! Replies to a drone's queries. A query names neither the drone nor its store, and no reply shows another drone's data id, so a
 //! drone can act only as itself and in its own store.
 
-use super::status::held_by;
+use super::confirmed;
+use super::status::{awaited_drones, held_by};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
-use holdfast_api::KeyConfig;
 use holdfast_api::backend::message;
 use holdfast_api::files_record::{FilesChange, FilesRecord, SaveKind, Sender, Verdict};
 use holdfast_api::files_socket::{
     FilesFailure, FilesJob, FilesQuery, FilesReply, KEYS_PER_REPLY_MAX, KeyFiles,
 };
 use holdfast_api::time::{ClusterTime, WallTime};
+use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_core::codec::FORMAT_LEVEL_FILES;
-use holdfast_core::command::{Command, FilesAction, FilesCommand};
+use holdfast_core::command::{FilesAction, FilesCommand};
 use holdfast_core::kv::StateError;
-use holdfast_core::limits::FILES_AWAITED_MAX;
 use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_core::records::KeyHolder;
 use holdfast_raft_store::{Answer, ReadPoint};
 use rand::seq::SliceRandom;
-use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
@@ -183,8 +182,13 @@ impl Asker {
     }
 
     async fn propose(&self, epoch: u64, action: FilesAction) -> Result<Answer, FilesFailure> {
-        let command = Command::Files(Box::new(FilesCommand { store: self.store.clone(), epoch, action }));
-        match self.app.propose(command, None).await.map_err(failed)? {
+        let proposed =
+            confirmed::propose(&self.app, FilesCommand { store: self.store.clone(), epoch, action }).await;
+        let failure = |failure: Failure| match failure.kind {
+            ApiErrorKind::NotFound => FilesFailure::NotFound(failure.message),
+            _ => failed(failure),
+        };
+        match proposed.map_err(failure)? {
             Answer { outcome: Outcome::Refused(refusal), .. } => {
                 Err(FilesFailure::Refused(refusal.to_string()))
             }
@@ -281,23 +285,10 @@ impl Asker {
         Ok(chosen)
     }
 
-    /// The data ids of all drones on record that offer the store, connected or not, unless they were declared lost.
     fn data_ids(&self, point: &ReadPoint) -> Result<Vec<String>, StateError> {
-        let mut drones = Vec::new();
-        point.view.each_drone_heard(0, |_, drone| {
-            if drone.scheduling().condition.files_store() == Some(&self.store)
-                && drones.len() < FILES_AWAITED_MAX - 1
-            {
-                drones.push(drone);
-            }
-        })?;
+        let mut found = awaited_drones(&point.view, &self.store)?;
         // The asker's condition may not be recorded yet.
-        let mut found = BTreeSet::from([self.data_id.clone()]);
-        for drone in drones {
-            if !point.view.is_declared_lost(&drone)? {
-                found.extend(drone.data_id);
-            }
-        }
+        found.insert(self.data_id.clone());
         Ok(found.into_iter().collect())
     }
 }

@@ -1,5 +1,6 @@
 //! An operator replaces a key's files, under a lock on the key. The lock's token outdates every copy.
 
+use super::confirmed;
 use super::jobs::{StoreDrones, suggest};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
@@ -134,7 +135,10 @@ pub async fn commit(
     let home = app.store.local().view.files(key)?.and_then(|record| record.home);
     let change =
         FilesAction::Change { key: key.clone(), drone: None, change: FilesChange::Replace { parent, save } };
-    match app.propose(command(&store, id.generation.epoch, change), None).await?.outcome {
+    match confirmed::propose(app, FilesCommand { store, epoch: id.generation.epoch, action: change })
+        .await?
+        .outcome
+    {
         Outcome::Files(Verdict::Done, _) => {
             unlock(app, key, id.generation.token).await;
             tell_home(app, key, home);

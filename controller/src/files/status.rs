@@ -2,12 +2,15 @@
 
 use holdfast_api::KeyConfig;
 use holdfast_api::files::{FilesInfo, FilesLoss, FilesState, FilesStoreInfo};
-use holdfast_api::files_record::{FilesRecord, HomeState, SaveProblemKind, WATCHED_ENTRIES_MIN};
+use holdfast_api::files_record::{
+    FilesRecord, HomeState, SaveProblemKind, WATCHED_ENTRIES_MIN, is_cluster_store,
+};
 use holdfast_core::kv::{ReadState, StateError};
+use holdfast_core::limits::FILES_AWAITED_MAX;
 use holdfast_core::outcome::Refusal;
 use holdfast_core::records::{DroneRecord, KeyHolder};
 use holdfast_core::view::{View, Wanted};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Most open records that the verdict or a scrape reads, and most unsaved keys that are counted for one drone.
 const COUNTED_MAX: usize = 50_000;
@@ -68,19 +71,15 @@ pub fn info<R: ReadState>(
     };
     let loss =
         record.loss.map(|it| FilesLoss { at_ms: it.at_ms, drone: it.drone, resumed_from: it.resumed_from });
+    // After a take-over the record is the backup's until the key's next start, and the built-in store may have later saves.
+    let adopted = view
+        .required_save(&key)?
+        .and_then(|required| required.save)
+        .filter(|_| is_cluster_store(&record.store));
+    let head = [adopted, record.head].into_iter().flatten().max_by_key(|save| save.id);
     let KeyConfig { name, namespace, .. } = key;
     let drone = record.home.map(|home| home.drone);
-    Ok(FilesInfo {
-        name,
-        namespace,
-        store: record.store,
-        state,
-        drone,
-        head: record.head,
-        problem,
-        loss,
-        note,
-    })
+    Ok(FilesInfo { name, namespace, store: record.store, state, drone, head, problem, loss, note })
 }
 
 /// Says so if the files are many enough to be watched, and their home is short of watches.
@@ -184,6 +183,24 @@ pub fn store_drones<R: ReadState>(
             found.push((id, drone));
         }
     })?;
+    Ok(found)
+}
+
+/// The data ids of all drones on record that offer the store, connected or not, unless they were declared lost. A take-over waits
+/// for them. It leaves room for one more.
+pub fn awaited_drones<R: ReadState>(view: &View<R>, store: &str) -> Result<BTreeSet<String>, StateError> {
+    let mut drones = Vec::new();
+    view.each_drone_heard(0, |_, drone| {
+        if drone.scheduling().condition.files_store() == Some(store) && drones.len() < FILES_AWAITED_MAX - 1 {
+            drones.push(drone);
+        }
+    })?;
+    let mut found = BTreeSet::new();
+    for drone in drones {
+        if !view.is_declared_lost(&drone)? {
+            found.extend(drone.data_id);
+        }
+    }
     Ok(found)
 }
 

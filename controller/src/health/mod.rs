@@ -2,11 +2,13 @@
 //!
 //! ```text
 //!   each controller's view ─────────────▶ Members::judge ─┐
+//!   the copies of files ────────────────▶ copies::judge ──┤
 //!   replicated state ──▶ Fleet::read ──▶ fleet::judge ────┴─▶ verdict
 //! ```
 //!
 //! All judging is pure. `routes/cluster/health.rs` gathers the views, and caches the verdict on the fleet.
 
+pub mod copies;
 pub mod drone_state;
 pub mod facts;
 pub mod fleet;
@@ -18,7 +20,7 @@ use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 const NAMED_MAX: usize = 5;
 
 /// All kinds of problems, the worst first.
-pub const PROBLEM_KINDS: [Kind; 18] = [
+pub const PROBLEM_KINDS: [Kind; 21] = [
     Kind::NoLeader,
     Kind::StatesDiffer,
     Kind::MemberProblem,
@@ -29,6 +31,9 @@ pub const PROBLEM_KINDS: [Kind; 18] = [
     Kind::NoDroneReady,
     Kind::DroneSilent,
     Kind::DroneFailing,
+    Kind::FilesSavesLost,
+    Kind::FilesCopyFailing,
+    Kind::FilesCopyBehind,
     Kind::FilesStoreNotOwned,
     Kind::FilesStoreFailing,
     Kind::FilesHomeLate,

@@ -29,6 +29,7 @@ use axum::{Json, Router};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::headers::remove_connection_headers;
 use holdfast_client::ClientTls;
+use holdfast_files::cluster::OBJECT_PATH;
 use serde_json::json;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -306,7 +307,8 @@ async fn authorise<'a>(
     if let Some(endpoint) = endpoint {
         endpoint.check_query(request)?;
     }
-    if has_body {
+    // No page can send a PUT without asking first, whatever its content type.
+    if has_body && !(request.method == Method::PUT && path == OBJECT_PATH) {
         check_body(&request.headers)?;
     }
     Ok((caller, endpoint))

@@ -266,6 +266,20 @@ impl Operation {
         self.with_body::<T>(schema.into(), Required::False)
     }
 
+    /// Its body is bytes of this type.
+    pub fn octets(mut self, media_type: &str) -> Self {
+        let content = Content::new(Some(of_type(Type::String)));
+        let body = RequestBodyBuilder::new().content(media_type, content).required(Some(Required::True));
+        self.described.request_body = Some(body.build().into());
+        self
+    }
+
+    /// For a change of the voters, or a take-over.
+    pub fn may_accept_loss(self) -> Self {
+        let about = "Go ahead although the controllers' copies of the files may lack saves.";
+        self.query("accept_loss", of_type(Type::Boolean), about)
+    }
+
     fn with_body<T: ToSchema>(mut self, schema: RefOr<Schema>, required: Required) -> Self {
         self.body_schemas = schemas_of::<T>;
         let body =

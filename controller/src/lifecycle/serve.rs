@@ -148,7 +148,8 @@ pub async fn serve_on(
         }
     };
     let expected = settings.expected.clone();
-    let app = App::start(store.clone(), settings, stopping.clone());
+    let app = App::start(store.clone(), settings, stopping.clone())
+        .map_err(|error| ServeError::Failed(format!("cannot start a thread: {error}")))?;
     spawn_until(&app.tasks, &stopping, crate::starts::keep_keys(app.clone()));
     spawn_until(&app.tasks, &stopping, crate::wall_clock::record_offsets(app.clone()));
     spawn_until(&app.tasks, &stopping, crate::files::undo::undo_trials(app.clone()));

@@ -8,6 +8,7 @@ use axum::extract::Request;
 use axum::middleware::Next;
 use axum::response::Response;
 use futures::{FutureExt, StreamExt};
+use holdfast_files::cluster::OBJECT_PATH;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
@@ -26,6 +27,8 @@ static TURN: Semaphore = Semaphore::const_new(1);
 /// A layer for all paths.
 pub async fn take_turns(request: Request, next: Next) -> Response {
     match request.body().size_hint().exact() {
+        // It is not parsed, and has permits of its own.
+        _ if request.uri().path() == OBJECT_PATH => next.run(request).await,
         Some(bytes) if bytes <= SMALL_BYTES_MAX as u64 => next.run(request).await,
         Some(_) => in_turns(&TURN, &AtomicUsize::new(usize::MAX), next.run(request)).await,
         None => {

@@ -5,4 +5,5 @@ pub mod large_requests;
 pub mod log_budget;
 pub mod open_requests;
 pub mod pace;
+pub mod transfers;
 pub mod turns;

@@ -55,7 +55,7 @@ fn sections() -> [(&'static str, Vec<Route>); 11] {
             "Templates and kept keys",
             of(&[templates::routes, templates::versions::routes, keys::rules::routes, keys::alarms::routes]),
         ),
-        ("Files", of(&[files::routes, files::jobs::routes])),
+        ("Files", of(&[files::routes, files::jobs::routes, files::copies::routes, files::objects::routes])),
         ("Keys without drones", locks::routes()),
         ("Drones", drones::routes()),
         (

@@ -8,6 +8,7 @@ use holdfast_api::key_url::check_key_domain;
 use holdfast_api::names::check_cluster;
 use holdfast_api::{ControllerUrl, FieldError, LeaseConfig};
 use holdfast_client::{ClientTls, URLS_MAX};
+use holdfast_copies::CopySettings;
 use holdfast_core::limits::{KEY_EVENTS_KEPT_DEFAULT, TERMINATED_KEEP_MS_DEFAULT};
 use holdfast_logging::{Filter, Format};
 use holdfast_raft_store::disk::DISK_RESERVE_BYTES_DEFAULT;
@@ -20,7 +21,7 @@ use reqwest::Url;
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// The variable that names the settings file.
 const CONFIG_VARIABLE: &str = "HOLDFAST_CONTROLLER_CONFIG";
@@ -34,6 +35,9 @@ const KEY_HISTORY: RangeInclusive<u32> = 16..=500_000;
 const TERMINATED_KEEP_MS: RangeInclusive<u64> = 1_000..=7 * 24 * 60 * 60 * 1000;
 /// Connects in progress of one client.
 const CONNECTS_PER_CLIENT: RangeInclusive<usize> = 1..=1_000_000;
+/// Up to ten years.
+const FILES_KEEP_MS: RangeInclusive<u64> = 0..=315_360_000_000;
+const FILES_SCRUB_MS: RangeInclusive<u64> = 1_000..=315_360_000_000;
 /// Largest disk reserve, in bytes (1 TiB).
 const DISK_RESERVE_BYTES_MAX: u64 = 1 << 40;
 
@@ -44,6 +48,25 @@ pub struct Flags {
     /// Directory for this replica's log and state; must not be shared
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
+    /// Directory for this controller's copy of keys' files, for drones with --files-store cluster://; must be outside --data-dir
+    #[arg(long, value_name = "DIR")]
+    files_dir: Option<PathBuf>,
+    /// With --files-dir: keep one save a day of each key for this time; give the drones the same value
+    #[arg(
+        long = "files-keep",
+        value_name = "DURATION",
+        default_value = "7d",
+        value_parser = duration_ms("files-keep", FILES_KEEP_MS)
+    )]
+    files_keep_ms: u64,
+    /// With --files-dir: how often the whole copy is read, and damage repaired
+    #[arg(
+        long = "files-scrub-every",
+        value_name = "DURATION",
+        default_value = "7d",
+        value_parser = duration_ms("files-scrub-every", FILES_SCRUB_MS)
+    )]
+    files_scrub_every_ms: u64,
     /// Address to serve HTTP on
     #[arg(long, value_name = "HOST:PORT", value_parser = listen_addr("listen"))]
     listen: SocketAddr,
@@ -245,6 +268,29 @@ fn access(
     }
 }
 
+/// Makes it absolute. A restore needs an empty data directory, and the copy must outlive that.
+fn files_dir(dir: &Path, data_dir: &Path) -> Result<PathBuf, FieldError> {
+    let resolve = |path: &Path| {
+        let path = std::path::absolute(path)
+            .map_err(|error| FieldError::new("files-dir", format!("is not usable: {error}")))?;
+        let resolved = path
+            .ancestors()
+            .find_map(|above| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?)));
+        Ok::<PathBuf, FieldError>(resolved.unwrap_or(path).components().collect())
+    };
+    let dir = resolve(dir)?;
+    let data_dir = resolve(data_dir)?;
+    if dir.starts_with(&data_dir) || data_dir.starts_with(&dir) {
+        let problem = format!(
+            "must neither be in --data-dir {} nor contain it, got {}",
+            data_dir.display(),
+            dir.display()
+        );
+        return Err(FieldError::new("files-dir", problem));
+    }
+    Ok(dir)
+}
+
 fn origin_url(text: &str) -> Result<Url, FieldError> {
     let is_origin = |url: &Url| {
         matches!(url.scheme(), "http" | "https") && url.path() == "/" && !text.contains(['?', '#', '@'])
@@ -258,6 +304,8 @@ fn origin_url(text: &str) -> Result<Url, FieldError> {
 pub struct Settings {
     /// For the replica.
     pub store: StoreConfig,
+    /// For this controller's copy of the built-in store, if it keeps one.
+    pub files: Option<CopySettings>,
     /// Where to serve HTTP.
     pub listen: SocketAddr,
     /// Where to serve `/pub` alone.
@@ -389,7 +437,16 @@ impl Flags {
             );
             return Err(FieldError::new("listen", problem));
         }
+        let files = self.files_dir.map(|dir| {
+            Ok::<_, FieldError>(CopySettings {
+                dir: files_dir(&dir, &self.data_dir)?,
+                reserve_bytes_min: 2 * self.disk_reserve_bytes,
+                keep_ms: self.files_keep_ms,
+                scrub_every_ms: self.files_scrub_every_ms,
+            })
+        });
         Ok(Settings {
+            files: files.transpose()?,
             store: StoreConfig {
                 data_dir: self.data_dir,
                 peer_listen,

@@ -331,6 +331,7 @@ impl Prepared {
             peer_tls: None,
         };
         let settings = Settings {
+            files: None,
             default_key_domain: None,
             store: config.clone(),
             listen: addr,

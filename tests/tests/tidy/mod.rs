@@ -35,7 +35,9 @@ const ARROWS: &[(&str, &[&str])] = &[
         &[
             "api",
             "client",
+            "copies",
             "core",
+            "files",
             "joining",
             "link",
             "logging",
@@ -46,6 +48,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "types",
         ],
     ),
+    ("holdfast-copies", &["api", "core", "files", "types"]),
     ("holdfast-guard", &["logging", "types"]),
     ("holdfast-agent", &["api", "types"]),
     ("holdfast-files", &["resolver", "tls", "types"]),

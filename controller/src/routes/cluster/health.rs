@@ -5,7 +5,7 @@ use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::health::facts::Fleet;
 use crate::health::members::Members;
-use crate::health::{fleet, unreadable, verdict};
+use crate::health::{copies, fleet, unreadable, verdict};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::forwarding::forward;
@@ -50,7 +50,7 @@ async fn health(State(app): State<App>, caller: Caller, headers: HeaderMap) -> R
     let confirmed = async {
         if own.leader.is_some() { app.store.linearizable(CONFIRM_DEADLINE).await.ok() } else { None }
     };
-    let (others, point) = tokio::join!(others, Box::pin(confirmed));
+    let (others, point, files) = tokio::join!(others, Box::pin(confirmed), app.copies.status());
     // A member that has just joined knows no cluster id yet.
     let others = others
         .into_iter()
@@ -59,7 +59,9 @@ async fn health(State(app): State<App>, caller: Caller, headers: HeaderMap) -> R
         .collect();
     let members = judge_members(&app, own, others, point.is_some());
     let may_list = caller.token().is_none_or(|token| Users::ReadersOfAll.include(&token.grant));
-    let fleet = if may_list && caller.namespace().is_none() && caller.templates().is_none() {
+    let sees_all = may_list && caller.namespace().is_none() && caller.templates().is_none();
+    let files = files.filter(|_| point.is_some()).map(|status| copies::judge(&status, sees_all));
+    let fleet = if sees_all {
         judge_fleet(&app, point, FLEET_DEADLINE).await
     } else {
         let note = Finding::of(
@@ -68,7 +70,7 @@ async fn health(State(app): State<App>, caller: Caller, headers: HeaderMap) -> R
         );
         Some(Health::new(Vec::new(), vec![note]))
     };
-    Ok(Json(verdict([members].into_iter().chain(fleet))))
+    Ok(Json(verdict([members].into_iter().chain(files).chain(fleet))))
 }
 
 /// The verdict from this controller's view alone. Prometheus scrapes the others itself, so it gets all views too.
@@ -76,7 +78,9 @@ pub async fn for_scrape(app: &App) -> Option<Health> {
     let own = own_view(app, Consistency::Local).await.ok()?;
     let point = own.leader.map(|_| app.store.local());
     let members = judge_members(app, own, Vec::new(), point.is_some());
-    Some(verdict([members].into_iter().chain(judge_fleet(app, point, SCRAPE_DEADLINE).await)))
+    let files =
+        app.copies.polled_status().filter(|_| point.is_some()).map(|status| copies::judge(&status, false));
+    Some(verdict([members].into_iter().chain(files).chain(judge_fleet(app, point, SCRAPE_DEADLINE).await)))
 }
 
 async fn view_of(app: &App, member: u64, headers: &HeaderMap) -> Option<ClusterInfo> {

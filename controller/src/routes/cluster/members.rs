@@ -2,7 +2,8 @@
 
 use crate::app::App;
 use crate::error::Failure;
-use crate::http::args::{PathArgs, Write};
+use crate::files::confirmed::accept_loss;
+use crate::http::args::{PathArgs, QueryArgs, Write};
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route, UPDATED};
 use axum::Json;
@@ -49,6 +50,7 @@ pub fn routes() -> Vec<Route> {
             "setMember",
             "Add a waiting controller, or change a member's address",
         )
+        .may_accept_loss()
         .body::<SetMember>()
         .answers::<MemberChangeResult>("A new member is a learner until it has caught up.")
         .refuses(404, "`NotFound`: there is no such member.")
@@ -56,9 +58,10 @@ pub fn routes() -> Vec<Route> {
         .serve(Users::Admins, set),
         Operation::delete("/ctrl/cluster/members/{id}", "removeMember", "Remove a member permanently")
             .in_path("id", u64::schema(), "The member's id.")
+            .may_accept_loss()
             .answers::<MemberChangeResult>(UPDATED)
             .refuses(404, "`NotFound`: there is no such member.")
-            .refuses(409, "`ChangeInProgress`. `ChangeUnsafe`: the others could not continue without it.")
+            .refuses(409, "`ChangeInProgress`, also while the others' copies of the files catch up. `ChangeUnsafe`: the others could not continue without it.")
             .serve(Users::Admins, remove),
     ]
 }
@@ -73,26 +76,39 @@ async fn init(State(app): State<App>, write: Write) -> Failure {
 
 /// POST `/ctrl/cluster/members`: adds the process that waits at an address as a learner, which becomes a voter when it
 /// has caught up; or changes a member's address.
-async fn set(State(app): State<App>, write: Write) -> Result<Json<MemberChangeResult>, Failure> {
+async fn set(
+    State(app): State<App>,
+    query: QueryArgs,
+    write: Write,
+) -> Result<Json<MemberChangeResult>, Failure> {
+    let accepts_loss = query.flag("accept_loss")?;
     let change = match write.json()? {
         SetMember { id: None, peer_addr } => MemberChange::Add { peer_addr },
         SetMember { id: Some(id), peer_addr } => MemberChange::Move { id, peer_addr },
     };
-    make(&app, change).await.map_err(|mut failure| {
+    let changed = make(&app, change).await.map_err(|mut failure| {
         if failure.kind == ApiErrorKind::NotFound {
             failure.message.push_str(", and no controller that could take this id is waiting at the address");
         }
         failure
-    })
+    })?;
+    if accepts_loss && changed.role == "learner" {
+        accept_loss(&app, changed.id).await?;
+    }
+    Ok(changed)
 }
 
 /// DELETE `/ctrl/cluster/members/{id}`: removes a member forever.
 async fn remove(
     State(app): State<App>,
     PathArgs(id): PathArgs<u64>,
+    query: QueryArgs,
     write: Write,
 ) -> Result<Json<MemberChangeResult>, Failure> {
     write.ignored_body()?;
+    if query.flag("accept_loss")? {
+        accept_loss(&app, id).await?;
+    }
     make(&app, MemberChange::Remove { id }).await
 }
 

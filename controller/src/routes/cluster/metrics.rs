@@ -353,6 +353,61 @@ fn clocks(scrape: &mut Scrape, app: &App) {
     );
 }
 
+fn copies(scrape: &mut Scrape, app: &App) {
+    if let Some(status) = app.copies.polled_status() {
+        scrape.gauge(
+            "files_copies",
+            "Voters whose copy of the built-in store works and has every save",
+            status.copies,
+        );
+        let voters = status.controllers.iter().filter(|copy| copy.voter).count();
+        scrape.gauge(
+            "files_copies_wanted",
+            "Voters, each of which is to have a copy of the built-in store",
+            voters,
+        );
+    }
+    let Some(own) = app.copies.metrics() else { return };
+    scrape.gauge(
+        "files_copy_usable",
+        "Whether this controller's copy takes new saves",
+        u32::from(own.is_usable),
+    );
+    scrape.gauge("files_copy_bytes", "Size of the objects in this controller's copy", own.bytes);
+    scrape.gauge(
+        "files_copy_room_bytes",
+        "How much more this controller's copy takes before it is full",
+        own.room_bytes,
+    );
+    scrape.gauge(
+        "files_copy_lacking_keys",
+        "Keys whose saves this copy has still to check or fetch",
+        own.lacking_keys,
+    );
+    let help = "Keys whose last save this copy cannot complete, because no controller has all of it";
+    scrape.gauge("files_copy_lost_keys", help, own.lost_keys);
+    scrape.gauge(
+        "files_copy_damaged_objects",
+        "Damaged objects in this copy that are not repaired yet",
+        own.damaged_objects,
+    );
+    scrape.counter(
+        "files_copy_repaired_objects",
+        "Damaged objects that this copy has replaced",
+        own.repaired_objects,
+    );
+    scrape.counter(
+        "files_copy_fetched_objects",
+        "Objects that this copy has lacked, and fetched from another",
+        own.fetched_objects,
+    );
+    scrape.counter(
+        "files_copy_fetched_bytes",
+        "Size of the objects that this copy has fetched",
+        own.fetched_bytes,
+    );
+}
+
 pub fn routes() -> Vec<Route> {
     vec![
         Operation::get("/metrics", "getMetrics", "Get the metrics")
@@ -381,6 +436,7 @@ async fn metrics(State(app): State<App>) -> Scrape {
     members(&mut scrape, status.last_log, &status.members);
     no_leader(&mut scrape, status.no_leader.map(|why| why.cause));
     clocks(&mut scrape, &app);
+    copies(&mut scrape, &app);
     let open = &app.open;
     let kinds = [
         &open.waiting_connects,

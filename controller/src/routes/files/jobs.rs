@@ -4,6 +4,7 @@ use crate::app::{App, Consistency};
 use crate::drones::relayed_jobs::RelayedJob;
 use crate::error::Failure;
 use crate::files::jobs::{JOBS_DEADLINE, StoreDrones};
+use crate::files::take_over::{self, follow_claim};
 use crate::files::{replace, status};
 use crate::http::args::{Clients, QueryArgs, Write};
 use crate::http::caller::Caller;
@@ -19,10 +20,11 @@ use holdfast_api::files::{
     FilesCommit, FilesHistory, FilesImport, FilesInfo, FilesRequest, FilesState, FilesStoreInfo,
     STORE_URL_BYTES_MAX, SaveKind, TakeOver, check_store,
 };
+use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_api::files_socket::FilesJob;
 use holdfast_api::schemas::text;
 use holdfast_api::{ApiErrorKind, KeyConfig};
-use holdfast_core::codec::FORMAT_LEVEL_FILES;
+use holdfast_core::codec::{FORMAT_LEVEL_COPIES, FORMAT_LEVEL_FILES};
 use holdfast_core::records::DroneRecord;
 use holdfast_raft_store::ReadPoint;
 use tokio::time::timeout;
@@ -72,11 +74,12 @@ pub fn routes() -> Vec<Route> {
             .refuses(409, "`NotHolder`: the lock is not held. `ChangeUnsafe`: the parent or the epoch is not the present one.")
             .serve(Users::Admins, commit),
         post("/ctrl/files/take-over", "takeOverFilesStore", "Make this cluster the owner of a store")
-            .about("The cluster that has owned it can then no longer use it.")
+            .about("The cluster that has owned it can then no longer use it. The built-in store may take many requests: repeat it while the response is `ChangeInProgress`.")
+            .may_accept_loss()
             .optional_body::<TakeOver>()
             .answers::<FilesStoreInfo>("This cluster owns it.")
             .refuses(404, "`NotFound`: no store is known.")
-            .refuses(409, "`ChangeUnsafe`: the format level is below 3, or the drone has refused.")
+            .refuses(409, "`ChangeInProgress`. `ChangeUnsafe`: the format level is too low, the drone has refused, or it needs `accept_loss`.")
             .serve(Users::Admins, take_over),
     ]
 }
@@ -260,16 +263,37 @@ async fn commit(State(app): State<App>, write: Write) -> Result<Json<FilesInfo>,
     Ok(Json(committed))
 }
 
-async fn take_over(State(app): State<App>, write: Write) -> Result<Json<FilesStoreInfo>, Failure> {
-    let TakeOver { store } = write.optional_json()?;
-    let (store, drones) = find_store(&app, None, store.as_deref()).await?;
-    let store_drones = StoreDrones::of(&app, &store.url, drones)?;
-    store_drones.run(&app, &FilesJob::TakeOver {}).await?;
+async fn take_over(
+    State(app): State<App>,
+    query: QueryArgs,
+    write: Write,
+) -> Result<Json<FilesStoreInfo>, Failure> {
+    let TakeOver { store: named } = write.optional_json()?;
+    // The built-in store needs no drone, and a cluster that was formed anew has no record of it.
+    let is_unknown = app.read(Consistency::Linearizable).await?.view.files_store(CLUSTER_STORE)?.is_none();
+    if is_unknown && named.as_deref() == Some(CLUSTER_STORE) {
+        take_over_built_in(&app, &query).await?;
+    }
+    let (store, drones) = find_store(&app, None, named.as_deref()).await?;
+    let store_drones = StoreDrones::of(&app, &store.url, drones);
+    if store.url != CLUSTER_STORE {
+        store_drones.as_ref().map_err(Failure::clone)?.run(&app, &FilesJob::TakeOver {}).await?;
+    } else if let Some(epoch) = store.epoch {
+        follow_claim(&app, epoch).await?;
+    } else {
+        take_over_built_in(&app, &query).await?;
+    }
     let owned = app.read_back().await?.view.owned_files_store(&store.url)?;
     if let Some(epoch) =
         store.epoch.filter(|epoch| *epoch > 1 && owned.as_ref().is_some_and(|it| it.epoch == *epoch))
     {
-        replace::await_files(&app, &store.url, epoch, store_drones.data_ids()).await?;
+        let connected = store_drones.map(|drones| drones.data_ids()).unwrap_or_default();
+        replace::await_files(&app, &store.url, epoch, connected).await?;
     }
     Ok(Json(FilesStoreInfo { epoch: owned.map(|store| store.epoch), ..store }))
+}
+
+async fn take_over_built_in(app: &App, query: &QueryArgs) -> Result<(), Failure> {
+    app.require_level(FORMAT_LEVEL_COPIES).await?;
+    take_over::take_over(app, query.flag("accept_loss")?).await
 }

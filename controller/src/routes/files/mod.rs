@@ -1,6 +1,8 @@
 //! Keys' files and their stores, as the state has them.
 
+pub mod copies;
 pub mod jobs;
+pub mod objects;
 
 use crate::app::App;
 use crate::error::Failure;

@@ -44,6 +44,7 @@ pub fn routes() -> Vec<Route> {
             .serve(Users::ReadersOfAll, list_machines),
         Operation::delete("/ctrl/machines/{name}", "removeMachine", "Remove a machine")
             .in_path("name", name(), "The machine's name.")
+            .may_accept_loss()
             .answers::<DrainResult>("Its controller is no member any more, and its tokens are revoked.")
             .refuses(404, "`NotFound`: there is no such machine.")
             .refuses(409, "`ChangeInProgress`. `ChangeUnsafe`: the others could not continue without it.")
@@ -111,6 +112,7 @@ async fn list_machines(State(app): State<App>, query: QueryArgs) -> Result<Json<
 async fn remove_machine(
     State(app): State<App>,
     PathArgs(name): PathArgs<String>,
+    query: QueryArgs,
     write: Write,
 ) -> Result<Json<DrainResult>, Failure> {
     write.ignored_body()?;
@@ -119,6 +121,6 @@ async fn remove_machine(
     let Some((digest, machine)) = machines.into_iter().find(|(_, machine)| machine.name == name) else {
         return Err(Failure::not_found(format!("there is no machine {:?}", shortened(&name))));
     };
-    super::remove(&app, digest, &machine).await?;
+    super::remove(&app, digest, &machine, query.flag("accept_loss")?).await?;
     Ok(Json(DONE))
 }

@@ -10,6 +10,7 @@ pub use own::routes as own_routes;
 
 use crate::app::App;
 use crate::error::Failure;
+use crate::files::confirmed::accept_loss;
 use crate::http::caller::Caller;
 use crate::http::responses::scan;
 use crate::routes::access::change;
@@ -101,8 +102,16 @@ fn controller_urls(members: &[MemberStatus]) -> Vec<String> {
 }
 
 /// Removes the member first, so that a repetition still finds the machine and can finish the work.
-async fn remove(app: &App, digest: String, machine: &MachineRecord) -> Result<(), Failure> {
+async fn remove(
+    app: &App,
+    digest: String,
+    machine: &MachineRecord,
+    accepts_loss: bool,
+) -> Result<(), Failure> {
     if let Some(member) = app.store.status().members.iter().find(|member| runs(machine, member)) {
+        if accepts_loss {
+            accept_loss(app, member.id).await?;
+        }
         let removed = app.store.change_members(MemberChange::Remove { id: member.id }, ORDER_DEADLINE).await;
         removed.map_err(|error| explained(app, error))?;
     }

@@ -114,6 +114,6 @@ async fn drain(State(app): State<App>, caller: Caller, write: Write) -> Updated 
 async fn leave(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<DrainResult>, Failure> {
     write.ignored_body()?;
     let (_, machine) = own(&app, &caller).await?;
-    remove(&app, digest_of(&caller)?, &machine).await?;
+    remove(&app, digest_of(&caller)?, &machine, false).await?;
     Ok(Json(DrainResult { updated: true, remaining: None }))
 }

@@ -65,6 +65,11 @@ pub enum FindingKind {
     SeparateFilesStores,
     TwoVoters,
     VersionOnTrial,
+    // Of the built-in store for files. The last one is a note.
+    FilesSavesLost,
+    FilesCopyFailing,
+    FilesCopyBehind,
+    FilesCopies,
 }
 
 impl fmt::Display for FindingKind {

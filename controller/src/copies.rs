@@ -1,0 +1,102 @@
+//! Connects the built-in store for files to this controller's replica.
+
+use crate::proposals::Proposer;
+use async_trait::async_trait;
+use futures::FutureExt;
+use holdfast_api::time::{ClusterTime, WallTime};
+use holdfast_copies::{Channel, Copies, CopySettings, Replica};
+use holdfast_core::command::Command;
+use holdfast_core::kv::{ReadState, Row, StateError, Table};
+use holdfast_core::outcome::Outcome;
+use holdfast_raft_store::{StateHandle, Store};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+/// For a proposal, and for a linearizable read.
+const DEADLINE: Duration = Duration::from_secs(5);
+
+struct OwnReplica {
+    store: Store,
+    state: StateHandle,
+    proposer: Proposer,
+}
+
+impl ReadState for OwnReplica {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
+        self.state.get(table, key)
+    }
+
+    fn scan(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        limit: usize,
+    ) -> Result<Vec<Row>, StateError> {
+        self.state.scan(table, start, end, limit)
+    }
+}
+
+#[async_trait]
+impl Replica for OwnReplica {
+    fn id(&self) -> u64 {
+        self.store.id()
+    }
+
+    fn applied(&self) -> u64 {
+        self.store.local().applied
+    }
+
+    fn cluster_time_ms(&self) -> u64 {
+        self.store.local().now_ms
+    }
+
+    fn voters(&self) -> Result<Vec<Vec<u64>>, StateError> {
+        self.store.applied_voters()
+    }
+
+    fn wall_ms(&self) -> u64 {
+        let point = self.store.local();
+        let leaders =
+            point.view.wall_clock().ok().and_then(|it| it.leaders_time(ClusterTime::from_ms(point.now_ms)));
+        WallTime::now().wall_ms().min(leaders.map_or(u64::MAX, |time| time.wall_ms()))
+    }
+
+    async fn catch_up(&self) -> Result<(), String> {
+        self.store.linearizable(DEADLINE).await.map(drop).map_err(|error| error.to_string())
+    }
+
+    async fn propose(&self, command: Command) -> Result<Outcome, String> {
+        let answer =
+            self.proposer.propose(command, None, DEADLINE).await.map_err(|error| error.to_string())?;
+        self.store.wait_applied(answer.index, DEADLINE).await.map_err(|error| error.to_string())?;
+        Ok(answer.outcome)
+    }
+
+    async fn connect(&self, member: u64) -> Result<Box<dyn Channel>, String> {
+        Ok(Box::new(self.store.open_channel(member).await?))
+    }
+}
+
+pub fn start(
+    store: &Store,
+    proposer: Proposer,
+    settings: Option<CopySettings>,
+    stopping: CancellationToken,
+) -> io::Result<Arc<Copies>> {
+    let replica = OwnReplica { store: store.clone(), state: store.local().view.0, proposer };
+    let copies = Arc::new(Copies::start(Arc::new(replica), settings, stopping)?);
+    let serving = Arc::downgrade(&copies);
+    store.serve_channels(move |channel| {
+        let served = serving.upgrade().map(|copies| copies.serve(Box::new(channel)));
+        futures::future::OptionFuture::from(served).map(drop).boxed()
+    });
+    let guarding = Arc::downgrade(&copies);
+    store.guard_voters(move |member, next| match guarding.upgrade() {
+        Some(copies) => copies.objection(member, next),
+        None => Some("the leader is stopping".to_owned()),
+    });
+    Ok(copies)
+}

@@ -1,0 +1,63 @@
+//! Proposes commands about files. One that names a new save in the built-in store first gathers the copies' confirmations.
+
+use crate::app::{App, Consistency};
+use crate::error::Failure;
+use holdfast_api::KeyConfig;
+use holdfast_api::files_record::{CLUSTER_STORE, SaveId, Verdict};
+use holdfast_core::codec::FORMAT_LEVEL_COPIES;
+use holdfast_core::command::{Command, CopiesCommand, FilesAction, FilesCommand};
+use holdfast_core::outcome::Outcome;
+use holdfast_raft_store::Answer;
+use std::time::Duration;
+
+/// How often the confirmations are gathered while the voters or their directories keep changing.
+const ATTEMPTS_MAX: usize = 3;
+const APPLY_DEADLINE: Duration = Duration::from_secs(2);
+
+/// Fails with `NotFound` if no controller has all of the save.
+pub async fn propose(app: &App, command: FilesCommand) -> Result<Answer, Failure> {
+    if command.store == CLUSTER_STORE {
+        // Below it, `apply` would take the URL for that of a bucket.
+        app.require_level(FORMAT_LEVEL_COPIES).await?;
+    }
+    let Some((key, save)) = unconfirmed(app, &command)? else {
+        return app.propose(Command::Files(Box::new(command)), None).await;
+    };
+    let mut attempts = 0;
+    loop {
+        let copies = app.copies.confirm(key, save).await?;
+        let confirmed = CopiesCommand::Confirmed { copies: copies.clone(), command: command.clone() };
+        let answer = app.propose(Command::Copies(Box::new(confirmed)), None).await?;
+        attempts += 1;
+        if !matches!(answer.outcome, Outcome::Files(Verdict::Wait, _)) || attempts == ATTEMPTS_MAX {
+            return Ok(answer);
+        }
+        app.store.wait_applied(answer.index, APPLY_DEADLINE).await?;
+        if app.store.local().view.copies()?.voters.are_enough(&copies) {
+            return Ok(answer);
+        }
+    }
+}
+
+fn unconfirmed<'a>(app: &App, command: &'a FilesCommand) -> Result<Option<(&'a KeyConfig, SaveId)>, Failure> {
+    Ok(match &command.action {
+        _ if command.store != CLUSTER_STORE => None,
+        FilesAction::Change { key, change, .. } => {
+            let required = app.store.local().view.required_save(key)?.and_then(|required| required.save);
+            change
+                .new_head()
+                .filter(|head| Some(head.id) > required.map(|save| save.id))
+                .map(|head| (key, head.id))
+        }
+        FilesAction::Move { key, head, .. } => head.map(|head| (key, head.id)),
+        _ => None,
+    })
+}
+
+/// Lets the promotion or removal of this member go ahead without waiting for the copies.
+pub async fn accept_loss(app: &App, member: u64) -> Result<(), Failure> {
+    if app.read(Consistency::Linearizable).await?.view.format_level()? >= FORMAT_LEVEL_COPIES {
+        app.propose(Command::Copies(Box::new(CopiesCommand::AcceptLoss { member })), None).await?;
+    }
+    Ok(())
+}

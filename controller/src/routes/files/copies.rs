@@ -1,0 +1,83 @@
+//! The state of the built-in store, and moves between stores.
+
+use crate::app::{App, Consistency};
+use crate::error::Failure;
+use crate::files::moves;
+use crate::http::args::{QueryArgs, Write, bad_cursor, encode_cursor};
+use crate::http::endpoints::Users;
+use crate::http::operation::{Operation, Route};
+use crate::http::responses::scan;
+use crate::routes::keys::check_key;
+use axum::Json;
+use axum::extract::State;
+use holdfast_api::KeyConfig;
+use holdfast_api::files::check_store;
+use holdfast_api::files_copies::{FilesStatus, KeyHead, KeyHeads, MOVED_KEYS_MAX, MoveFiles, MovedFiles};
+use holdfast_core::codec::FORMAT_LEVEL_COPIES;
+
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::get("/ctrl/files/status", "getFilesStatus", "Get the state of the controllers' copies of the files")
+            .about("It asks every controller, and takes up to 3 s.")
+            .answers::<FilesStatus>("Below format level 4 it lists no controller.")
+            .serve(Users::ReadersOfAll, status),
+        Operation::get("/ctrl/files/heads", "listFilesHeads", "List the last saves in the built-in store")
+            .about("After a take-over it also has the keys that `/ctrl/files` lacks.")
+            .paged()
+            .answers::<KeyHeads>("A page may be empty even if more follow.")
+            .serve(Users::Drones, heads),
+        Operation::post("/ctrl/files/move", "moveFiles", "Switch keys to another store")
+            .about("The caller has claimed that store and copied the saves. This cluster becomes its owner. It is safe to repeat.")
+            .body::<MoveFiles>()
+            .answers::<MovedFiles>("Each key has moved, or has a problem.")
+            .refuses(409, "`ChangeUnsafe`: the format level is below 4, or one of the stores is not ready for it.")
+            .refuses(503, "`NoLeader`, `Overloaded`. `FilesUnavailable`: this cluster does not own `from`.")
+            .serve(Users::Admins, move_files),
+    ]
+}
+
+async fn status(State(app): State<App>) -> Result<Json<FilesStatus>, Failure> {
+    if app.read(Consistency::Linearizable).await?.view.format_level()? < FORMAT_LEVEL_COPIES {
+        return Ok(Json(FilesStatus::default()));
+    }
+    Ok(Json(app.copies.exact_status().await?))
+}
+
+async fn heads(State(app): State<App>, query: QueryArgs) -> Result<Json<KeyHeads>, Failure> {
+    let limit = query.limit()?;
+    let after = query.cursor()?.map(|cursor| {
+        let (namespace, name) = cursor.split_once('\0').ok_or_else(bad_cursor)?;
+        Ok::<_, Failure>(KeyConfig {
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+            tag: String::new(),
+        })
+    });
+    let after = after.transpose()?;
+    let view = app.read(query.consistency()?).await?.view;
+    let rows = scan(move || Ok(view.required_saves(after.as_ref(), limit)?)).await?;
+    let last = rows.last().filter(|_| rows.len() == limit);
+    let next_cursor = last.map(|(key, _)| encode_cursor(&format!("{}\0{}", key.namespace, key.name)));
+    let saved = rows.into_iter().filter(|(_, required)| required.save.is_some());
+    let heads = saved.map(|(key, required)| KeyHead {
+        name: key.name,
+        namespace: key.namespace,
+        head: required.save,
+    });
+    Ok(Json(KeyHeads { heads: heads.collect(), next_cursor }))
+}
+
+async fn move_files(State(app): State<App>, write: Write) -> Result<Json<MovedFiles>, Failure> {
+    let request: MoveFiles = write.json()?;
+    check_store("from", &request.from)?;
+    check_store("to", &request.to)?;
+    if request.to == request.from || request.to.is_empty() {
+        return Err(Failure::invalid("to", "must be another store than `from`"));
+    }
+    if request.keys.len() > MOVED_KEYS_MAX {
+        return Err(Failure::invalid("keys", format!("must have at most {MOVED_KEYS_MAX} keys")));
+    }
+    request.keys.iter().try_for_each(|key| check_key(&key.name, &key.namespace))?;
+    app.require_level(FORMAT_LEVEL_COPIES).await?;
+    Ok(Json(MovedFiles { problems: moves::move_files(&app, &request).await? }))
+}

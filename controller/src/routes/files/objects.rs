@@ -1,0 +1,229 @@
+//! The objects of the built-in store, for drones and the command line. `holdfast_files::cluster` is the client.
+
+use crate::app::{App, Consistency};
+use crate::error::Failure;
+use crate::files::status::not_owned;
+use crate::http::args::QueryArgs;
+use crate::http::caller::Caller;
+use crate::http::endpoints::Users;
+use crate::http::operation::{JSON, Operation, Route};
+use crate::limits::transfers::{TransferPermit, Transfers};
+use crate::routes::keys::key_in_query;
+use axum::body::{Body, HttpBody};
+use axum::extract::{ConnectInfo, State};
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::future::OptionFuture;
+use holdfast_api::files_record::CLUSTER_STORE;
+use holdfast_api::schemas::{Name, Namespace, integer, of_type, text, words};
+use holdfast_api::{AccessRole, ApiErrorKind};
+use holdfast_copies::{CopyError, OBJECT_BYTES_MAX, SMALL_BYTES_MAX, is_bulk_read, is_valid_name};
+use holdfast_files::cluster::{LISTING_PATH, MISSING, OBJECT_PATH, OCTETS, SIZE_HEADER};
+use holdfast_files::{Folder, ObjectName, parse_claim};
+use std::net::SocketAddr;
+use std::sync::LazyLock;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+use utoipa::PartialSchema;
+use utoipa::openapi::Type;
+
+/// Objects in memory at a time. Further uploads wait in their connections.
+static SMALL_UPLOADS: Semaphore = Semaphore::const_new(128);
+static BULK_UPLOADS: LazyLock<Transfers> = LazyLock::new(|| Transfers::new(8, 3));
+static BULK_DOWNLOADS: LazyLock<Transfers> = LazyLock::new(|| Transfers::new(10, 4));
+/// An upload that sends nothing for this long loses its permit.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Of a claim or a probe.
+const NOTE_BYTES_MAX: usize = 4_096;
+
+const UNAVAILABLE: &str = "`FilesUnavailable`: too few copies can be used; the message names them. `Overloaded`: a copy is still fetching. `NoLeader`.";
+
+pub fn routes() -> Vec<Route> {
+    let in_folder = |operation: Operation| {
+        operation
+            .query("name", Name::schema(), "The key's name.")
+            .query("namespace", Namespace::schema(), "The key's namespace.")
+            .query("folder", words(&["owners", "probes"]), "In place of a key.")
+            .refuses(503, UNAVAILABLE)
+    };
+    let of_object =
+        |operation| in_folder(operation).required_query("object", text(255).into(), "The object's name.");
+    let size = "The size of the whole object; in a 404 of this route, `missing`.";
+    vec![
+        of_object(Operation::get(OBJECT_PATH, "getFilesObject", "Read an object of the built-in store"))
+            .query("start", integer(0, u64::MAX), "The first byte to read.")
+            .query(
+                "end",
+                integer(0, u64::MAX),
+                "The byte at which to stop. If it equals `start`, only the size is read.",
+            )
+            .answers_with(OCTETS, of_type(Type::String), "As much of the range as it has.")
+            .answer_header(SIZE_HEADER, Type::String, size)
+            .refuses(404, "`NotFound`: no controller has it.")
+            .serve(Users::Drones, get),
+        of_object(Operation::put(OBJECT_PATH, "putFilesObject", "Write an object of the built-in store"))
+            .about("An object never changes, and it is safe to repeat. No route deletes one.")
+            .query(
+                "save",
+                of_type(Type::Boolean),
+                "It is the manifest of a save, which a copy takes only with all that it needs.",
+            )
+            .octets(OCTETS)
+            .destroys_nothing()
+            .answers_empty(200, "A majority of the voters has synced it.")
+            .refuses(404, "`NotFound`: no controller has an object that the save needs.")
+            .refuses(507, "`Overloaded`: the store is full.")
+            .serve(Users::Drones, put),
+        in_folder(Operation::get(LISTING_PATH, "listFilesObjects", "List objects of the built-in store"))
+            .answers_with(
+                JSON,
+                of_type(Type::Object).additional_properties(Some(integer(0, u64::MAX))),
+                "The sizes by name, of what a majority of the voters has together.",
+            )
+            .serve(Users::Drones, list),
+    ]
+}
+
+fn folder(query: &QueryArgs) -> Result<Folder, Failure> {
+    match query.text("folder")? {
+        None => key_in_query(query).map(|(namespace, name)| Folder::Key { namespace, name }),
+        Some("owners") => Ok(Folder::Owners),
+        Some("probes") => Ok(Folder::Probes),
+        Some(_) => Err(Failure::invalid("folder", "must be owners or probes")),
+    }
+}
+
+fn object(query: &QueryArgs) -> Result<(Folder, String), Failure> {
+    let folder = folder(query)?;
+    let name = query.text("object")?.filter(|name| is_valid_name(&folder, name));
+    let name =
+        name.ok_or_else(|| Failure::invalid("object", "must be a name that Holdfast writes in that folder"))?;
+    Ok((folder, name.to_owned()))
+}
+
+fn missing(why: String) -> Response {
+    ([(SIZE_HEADER, MISSING)], Failure::not_found(why)).into_response()
+}
+
+/// Holds its permit until it has been sent.
+struct Download(Bytes, #[expect(dead_code, reason = "it is only dropped")] Option<TransferPermit>);
+
+impl AsRef<[u8]> for Download {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+async fn get(
+    State(app): State<App>,
+    ConnectInfo(from): ConnectInfo<SocketAddr>,
+    query: QueryArgs,
+) -> Result<Response, Failure> {
+    let (folder, name) = object(&query)?;
+    let number = |field| {
+        let number = query.text(field)?.map(str::parse::<u64>).transpose();
+        number.map_err(|_| Failure::invalid(field, "must be a number of bytes"))
+    };
+    let mut range = match (number("start")?, number("end")?) {
+        (None, None) => None,
+        (start, end) => Some(start.unwrap_or(0)..end.unwrap_or(u64::MAX)),
+    };
+    // A download asks for megabytes of a manifest that usually has kilobytes, and must not queue behind bulk for that.
+    if is_bulk_read(range.as_ref())
+        && let Some(found) = app.copies.get(folder.clone(), name.clone(), Some(0..0)).await?
+        && found.size <= SMALL_BYTES_MAX as u64
+    {
+        let asked = range.unwrap_or(0..u64::MAX);
+        range = Some(asked.start..asked.end.min(asked.start.saturating_add(SMALL_BYTES_MAX as u64)));
+    }
+    let permit =
+        OptionFuture::from(is_bulk_read(range.as_ref()).then(|| BULK_DOWNLOADS.begin(from.ip()))).await;
+    let Some(found) = app.copies.get(folder, name, range).await? else {
+        return Ok(missing("no controller has the object".to_owned()));
+    };
+    let headers = [(CONTENT_TYPE.as_str(), OCTETS.to_owned()), (SIZE_HEADER, found.size.to_string())];
+    Ok((headers, Bytes::from_owner(Download(found.bytes, permit))).into_response())
+}
+
+async fn list(State(app): State<App>, query: QueryArgs) -> Result<Response, Failure> {
+    Ok(([(CONTENT_TYPE, JSON)], app.copies.list(folder(&query)?).await?).into_response())
+}
+
+async fn put(
+    State(app): State<App>,
+    ConnectInfo(from): ConnectInfo<SocketAddr>,
+    caller: Caller,
+    query: QueryArgs,
+    body: Body,
+) -> Result<Response, Failure> {
+    let (folder, name) = object(&query)?;
+    let is_key = matches!(folder, Folder::Key { .. });
+    let save = ObjectName::parse(&name).filter(|object| is_key && object.part == 0).map(|object| object.save);
+    if query.flag("save")? && save.is_none() {
+        return Err(Failure::invalid("save", "is only for manifests"));
+    }
+    let len_max = if is_key { OBJECT_BYTES_MAX } else { NOTE_BYTES_MAX };
+    let len = body.size_hint().exact().ok_or_else(|| Failure::invalid("Content-Length", "is missing"))?;
+    let len = usize::try_from(len).ok().filter(|len| *len <= len_max);
+    let len =
+        len.ok_or_else(|| Failure::too_large(format!("that object may have at most {len_max} bytes")))?;
+    let _permit = match len > SMALL_BYTES_MAX {
+        true => (Some(BULK_UPLOADS.begin(from.ip()).await), None),
+        false => (None, SMALL_UPLOADS.acquire().await.ok()),
+    };
+    // The client reads a refusal only after it has sent its body.
+    let bytes = read(body, len).await?;
+    check_write(&app, &caller, &folder, &name).await?;
+    let written = match save.filter(|_| query.flag("save") == Ok(true)) {
+        Some(save) => app.copies.put_save(folder, save, bytes).await,
+        None => app.copies.put(folder, name, bytes).await,
+    };
+    match written {
+        Ok(()) => Ok([(SIZE_HEADER, len.to_string())].into_response()),
+        Err(CopyError::Missing(why)) => Ok(missing(why)),
+        Err(error) => Err(error.into()),
+    }
+}
+
+async fn read(body: Body, len: usize) -> Result<Bytes, Failure> {
+    // Another controller may be reached better.
+    let cut_off = || Failure::files_unavailable("the body has not arrived; nothing was done");
+    let mut bytes = Vec::with_capacity(len);
+    let mut chunks = body.into_data_stream();
+    while let Some(chunk) = timeout(STALL_TIMEOUT, chunks.next()).await.map_err(|_| cut_off())? {
+        bytes.extend_from_slice(&chunk.map_err(|_| cut_off())?);
+    }
+    Ok(bytes.into())
+}
+
+/// A drone may make the first claim, and write once the cluster owns the store. An administrator also fills it for a take-over or a move.
+async fn check_write(app: &App, caller: &Caller, folder: &Folder, name: &str) -> Result<(), Failure> {
+    let is_admin = caller.token().is_none_or(|token| token.grant.role == AccessRole::Admin);
+    let is_owned = app.store.local().view.owned_files_store(CLUSTER_STORE)?.is_some();
+    if *folder != Folder::Owners && (is_admin || is_owned) {
+        return Ok(());
+    }
+    let view = app.read(Consistency::Linearizable).await?.view;
+    let is_owned = view.owned_files_store(CLUSTER_STORE)?.is_some();
+    if *folder != Folder::Owners {
+        return if is_owned { Ok(()) } else { Err(Failure::files_unavailable(not_owned(CLUSTER_STORE))) };
+    }
+    let (cluster_id, epoch) =
+        parse_claim(name).ok_or_else(|| Failure::invalid("object", "must be EPOCH-CLUSTER"))?;
+    let is_ours = cluster_id == app.cluster().await?.cluster_id;
+    if !(is_admin || (is_ours && epoch == 1)) || (is_owned && !is_ours) {
+        let why =
+            "only an administrator can claim a later epoch, and only for this cluster once it owns the store";
+        return Err(Failure::new(ApiErrorKind::Forbidden, why));
+    }
+    let voters = view.copies()?.voters;
+    match voters.sets.iter().flatten().find(|member| !voters.directories.contains_key(member)) {
+        Some(member) if !is_owned => Err(Failure::files_unavailable(format!(
+            "{CLUSTER_STORE} needs a --files-dir on every controller, and controller {member} has none"
+        ))),
+        _ => Ok(()),
+    }
+}
