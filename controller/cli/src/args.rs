@@ -113,7 +113,7 @@ pub(crate) enum Command {
     /// Store the templates from which keys start, and roll out new versions
     #[command(subcommand)]
     Templates(TemplatesCommand),
-    /// Show, restore, export and import the files that follow a key
+    /// Show, restore, export, import, back up and move the files that follow a key
     #[command(subcommand)]
     Files(FilesCommand),
     /// Hold a key while a command runs on this machine, without a drone
@@ -130,7 +130,7 @@ pub(crate) enum Command {
     /// Form a cluster of controllers, show its status, or change its members
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// Save, check and restore backups
+    /// Save, fetch, check and restore backups
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
     /// Create test certificates: a CA, and a certificate for each controller

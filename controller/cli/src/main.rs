@@ -38,8 +38,10 @@ use commands::{
 use common::{CliError, Out};
 use holdfast_api::Build;
 use holdfast_client::{Client, RequestOptions};
+use holdfast_files::ClusterAccess;
 use holdfast_guard::{GUARD_ARGUMENT, Streams};
 use std::process::ExitCode;
+use std::sync::Arc;
 
 /// How long a command retries while no controller can be reached, in milliseconds. It is shorter than `--timeout` because
 /// most likely none is running.
@@ -80,6 +82,13 @@ async fn run(cli: Cli) -> Result<ExitCode, CliError> {
         let client = Client::with_tls(&controllers, &cli.access.tls()?)?;
         Ok::<_, CliError>(client.with_options(options.clone()))
     };
+    let access = || {
+        let controllers = cli.access.authorise(cli.controller.clone())?;
+        Ok::<_, CliError>(ClusterAccess {
+            tls: cli.access.tls()?,
+            controllers: Arc::new(move || controllers.clone()),
+        })
+    };
     match cli.command {
         Command::Init(args) => init::run(args, options, &out).await,
         Command::Join(args) => join::run(args, options, &out).await,
@@ -90,7 +99,7 @@ async fn run(cli: Cli) -> Result<ExitCode, CliError> {
         Command::Connect(args) => connect::run(&client()?, *args, &out).await,
         Command::Keys(command) => keys::run(&client()?, command, &out).await,
         Command::Templates(command) => templates::run(&client()?, command, &out).await,
-        Command::Files(command) => files::run(client, command, &out).await.map_err(files::plain),
+        Command::Files(command) => files::run(client, &access, command, &out).await.map_err(files::plain),
         Command::Run(args) => return run::run(&client()?, args, &out).await,
         Command::Lock(command) => return lock::run(&client()?, command, &out).await,
         Command::Backends(command) => backends::run(&client()?, command, &out).await,

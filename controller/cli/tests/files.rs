@@ -23,13 +23,13 @@ const STEP_MAX: Duration = Duration::from_secs(60);
 const CONTENT: &str = "the only copy of these words";
 
 /// A store of the cluster `c`, in which the key `k` has the save `1-5-1`.
-struct Site {
-    dir: TempDir,
-    store: Store,
+pub(crate) struct Site {
+    pub(crate) dir: TempDir,
+    pub(crate) store: Store,
 }
 
 impl Site {
-    async fn new() -> Self {
+    pub(crate) async fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         for name in ["store", "data", "out"] {
             fs::create_dir(dir.path().join(name)).unwrap();
@@ -52,25 +52,25 @@ impl Site {
         command
     }
 
-    async fn run(&self, controller: &Fake, line: &str) -> Output {
+    pub(crate) async fn run(&self, controller: &Fake, line: &str) -> Output {
         timeout(STEP_MAX, self.command(controller, line).output()).await.expect("it hangs").unwrap()
     }
 
     /// Runs a command that must not need a cluster.
-    async fn alone(&self, line: &str) -> Output {
+    pub(crate) async fn alone(&self, line: &str) -> Output {
         let controller = Fake::start(|_, _| refusal(NotFound)).await;
         let output = self.run(&controller, line).await;
         assert_eq!(controller.lines(), [""; 0]);
         output
     }
 
-    fn written(&self) -> Vec<String> {
+    pub(crate) fn written(&self) -> Vec<String> {
         let entries = fs::read_dir(self.dir.path().join("out")).unwrap();
         entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
     }
 }
 
-fn new_save(id: &str, kind: SaveKind, parent: Option<SaveId>) -> NewSave {
+pub(crate) fn new_save(id: &str, kind: SaveKind, parent: Option<SaveId>) -> NewSave {
     let now_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
     let id = id.parse().unwrap();
     NewSave {
@@ -91,7 +91,7 @@ fn info(state: &str) -> Value {
         "head": {"id": "1-5-1", "kind": "end", "as_of_ms": 1000, "bytes": 2048, "files": 3}})
 }
 
-fn posts(controller: &Fake) -> Vec<String> {
+pub(crate) fn posts(controller: &Fake) -> Vec<String> {
     controller.lines().iter().filter_map(|line| line.strip_prefix("POST /ctrl/")).map(str::to_owned).collect()
 }
 
@@ -131,12 +131,14 @@ async fn wrong_use_changes_nothing() {
         ("connect --files --every-seconds 86401 -- sh", "1..=86400"),
         ("connect --files --mount -- sh", "cannot be used with"),
         ("files restore k --save yesterday", "holdfast files history"),
-        ("files export k", "--files-store"),
         ("files export k --files-store ftp://store", "s3://"),
         ("files export k --files-store file:///none --json", "-o FILE"),
-        ("files import k", "--files-store"),
         ("files delete k", "Add --yes to delete the files."),
         ("files take-over", "can then neither save nor delete there"),
+        ("files take-over --accept-loss", "may be missing"),
+        ("files take-over --from file:///none --yes", "--accept-loss"),
+        ("files take-over --from file:///none --accept-loss --files-store s3://b/p", "only into cluster://"),
+        ("files backup cluster://", "name another store"),
     ] {
         assert_fails(&run(&controller.url, &line.split(' ').collect::<Vec<_>>()).await, 2, said);
     }

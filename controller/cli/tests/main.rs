@@ -13,6 +13,7 @@ mod by_key;
 mod commands;
 mod dev;
 mod files;
+mod files_copies;
 mod lost;
 mod printed;
 mod rollout;

@@ -322,7 +322,18 @@ impl Client {
 
     /// Adds a member, or changes a member's address. A repeated request changes nothing.
     pub async fn set_member(&self, member: &SetMember) -> Result<MemberChangeResult, ClientError> {
-        self.run(&self.post(["ctrl", "cluster", "members"], member)?).await?.json()
+        self.set_member_with(member, false).await
+    }
+
+    /// As [`Self::set_member`]. With `accept_loss` it becomes a voter without waiting for the copies of the built-in store, so a
+    /// majority of the voters may then lack some saves.
+    pub async fn set_member_with(
+        &self,
+        member: &SetMember,
+        accept_loss: bool,
+    ) -> Result<MemberChangeResult, ClientError> {
+        let call = self.post(["ctrl", "cluster", "members"], member)?;
+        self.run(&Call { query: loss_query(accept_loss), ..call }).await?.json()
     }
 
     /// Asks the waiting controller at `url` to form a cluster. Makes one attempt; it is safe to repeat at the same controller.
@@ -333,8 +344,18 @@ impl Client {
 
     /// Removes a member forever. A repeated request changes nothing.
     pub async fn remove_member(&self, id: u64) -> Result<MemberChangeResult, ClientError> {
+        self.remove_member_with(id, false).await
+    }
+
+    /// As [`Self::remove_member`]. With `accept_loss` it does not wait for the copies of the built-in store, so saves that only this
+    /// member has are lost.
+    pub async fn remove_member_with(
+        &self,
+        id: u64,
+        accept_loss: bool,
+    ) -> Result<MemberChangeResult, ClientError> {
         let call = self.delete(["ctrl", "cluster", "members", &id.to_string()]);
-        self.run(&call).await?.json()
+        self.run(&Call { query: loss_query(accept_loss), ..call }).await?.json()
     }
 
     /// Decides which of several checksums is right. Returns whether that was new.
@@ -511,6 +532,11 @@ pub(crate) fn not_json(error: serde_json::Error) -> ClientError {
 
 pub(crate) fn key_query(name: &str, namespace: &str) -> Vec<(&'static str, String)> {
     vec![("name", name.to_owned()), ("namespace", namespace.to_owned())]
+}
+
+/// The parameter is sent only if it is set, because controllers before version 0.5 do not know it.
+pub(crate) fn loss_query(accept_loss: bool) -> Vec<(&'static str, String)> {
+    Vec::from_iter(accept_loss.then(|| ("accept_loss", "true".to_owned())))
 }
 
 /// A backup that is being received: see [`Client::snapshot`].

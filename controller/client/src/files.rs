@@ -1,6 +1,6 @@
-//! The files of keys, and their stores. All need format level 3.
+//! The files of keys, and their stores. All need format level 3; the built-in store and moves need level 4.
 
-use crate::client::{Client, key_query};
+use crate::client::{Client, key_query, loss_query};
 use crate::error::ClientError;
 use crate::listing::KeyFilter;
 use crate::transport::Call;
@@ -9,6 +9,7 @@ use holdfast_api::files::{
     FilesCommit, FilesHistory, FilesImport, FilesInfo, FilesRequest, FilesStoreInfo, FilesStores, Save,
     TakeOver,
 };
+use holdfast_api::files_copies::{FilesStatus, KeyHead, MoveFiles, MovedFiles};
 use serde::de::DeserializeOwned;
 
 /// Shortest timeout of an attempt for which the controller waits for a drone and its store, in milliseconds.
@@ -74,8 +75,39 @@ impl Client {
     /// Makes this cluster the owner of a store, whose URL is not needed if there is only one. The previous owner must not use the
     /// store again.
     pub async fn take_over_files(&self, store: Option<&str>) -> Result<FilesStoreInfo, ClientError> {
+        self.take_over_files_with(store, false).await
+    }
+
+    /// As [`Self::take_over_files`]. With `accept_loss` the built-in store is taken over although the controllers' directories may
+    /// lack some saves. While they are being merged, the request is refused as `ChangeInProgress`, and has to be repeated.
+    pub async fn take_over_files_with(
+        &self,
+        store: Option<&str>,
+        accept_loss: bool,
+    ) -> Result<FilesStoreInfo, ClientError> {
         let request = TakeOver { store: store.map(str::to_owned) };
-        self.ask_store_once(self.post(["ctrl", "files", "take-over"], &request)?).await
+        let call = self.post(["ctrl", "files", "take-over"], &request)?;
+        self.ask_store_once(Call { query: loss_query(accept_loss), ..call }).await
+    }
+
+    /// Gets the state of each controller's copy of the built-in store.
+    pub async fn files_status(&self) -> Result<FilesStatus, ClientError> {
+        self.ask_store(self.get(["ctrl", "files", "status"])).await
+    }
+
+    /// Streams the keys of which the built-in store has a committed save, page by page. After a take-over that includes keys which
+    /// [`Self::list_files`] lacks.
+    pub fn list_files_heads(
+        &self,
+        page_rows: Option<usize>,
+    ) -> impl Stream<Item = Result<KeyHead, ClientError>> + Send + use<> {
+        self.listing(&["ctrl", "files", "heads"], "heads", Vec::new(), page_rows)
+    }
+
+    /// Points free keys at another store, which this program has claimed and to which it has copied their saves. A repeated request
+    /// changes nothing.
+    pub async fn move_files(&self, request: &MoveFiles) -> Result<MovedFiles, ClientError> {
+        self.ask_store(self.post(["ctrl", "files", "move"], request)?).await
     }
 
     async fn ask_store<T: DeserializeOwned>(&self, call: Call) -> Result<T, ClientError> {

@@ -1,6 +1,6 @@
 //! Join tokens and machines. The hidden methods are the steps of `holdfast join`, `leave` and `machines renew`, and may change.
 
-use crate::client::Client;
+use crate::client::{Client, loss_query};
 use crate::error::ClientError;
 use crate::targets::normal_url;
 use crate::transport::Call;
@@ -36,7 +36,13 @@ impl Client {
 
     /// Removes a machine's controller from the members, and revokes the machine's tokens.
     pub async fn remove_machine(&self, name: &str) -> Result<(), ClientError> {
-        self.run(&self.delete(["ctrl", "machines", name])).await.map(drop)
+        self.remove_machine_with(name, false).await
+    }
+
+    /// As [`Self::remove_machine`], with the `accept_loss` of [`Self::remove_member_with`].
+    pub async fn remove_machine_with(&self, name: &str, accept_loss: bool) -> Result<(), ClientError> {
+        let call = Call { query: loss_query(accept_loss), ..self.delete(["ctrl", "machines", name]) };
+        self.run(&call).await.map(drop)
     }
 
     #[doc(hidden)]

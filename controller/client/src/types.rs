@@ -10,6 +10,7 @@ pub use holdfast_api::files::{
     FilesCommit, FilesImport, FilesInfo, FilesLoss, FilesRequest, FilesState, FilesStoreInfo, OnLoss, Save,
     SaveId, SaveKind, SaveMode,
 };
+pub use holdfast_api::files_copies::{CopyStatus, FilesStatus, KeyHead, MoveFiles, MovedFiles};
 pub use holdfast_api::files_record::Generation;
 pub use holdfast_api::health::{Finding, FindingKind, Health};
 pub use holdfast_api::http::{

@@ -23,6 +23,9 @@ pub(crate) enum MachinesCommand {
         /// Name of the machine
         #[arg(value_parser = checked("name", check_machine_name))]
         name: String,
+        /// Do not wait until the other controllers have all saves of the built-in store; those that only its controller has are lost
+        #[arg(long)]
+        accept_loss: bool,
         /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
@@ -48,7 +51,9 @@ pub(crate) async fn run(
             let none = "no machines; only those that have run `holdfast init` or `holdfast join` are listed";
             listing::print(&client()?.list_machines().await?, out, none, machine_row)
         }
-        MachinesCommand::Remove { name, yes } => remove(&client()?, &name, yes, out).await,
+        MachinesCommand::Remove { name, accept_loss, yes } => {
+            remove(&client()?, &name, accept_loss, yes, out).await
+        }
         MachinesCommand::Renew { watch, place } => {
             renew::run(&Layout::new(&place)?, watch, options, out).await.map_err(machine::plain)
         }
@@ -74,7 +79,13 @@ fn machine_row(machine: &MachineInfo) -> Vec<Cell> {
     ]
 }
 
-async fn remove(client: &Client, name: &str, yes: bool, out: &Out) -> Result<(), CliError> {
+async fn remove(
+    client: &Client,
+    name: &str,
+    accept_loss: bool,
+    yes: bool,
+    out: &Out,
+) -> Result<(), CliError> {
     let machine = client.list_machines().await?.into_iter().find(|machine| machine.name == name);
     let machine = machine.ok_or_else(|| {
         CliError::Failed(format!("there is no machine {name}; `holdfast machines list` shows them"))
@@ -82,13 +93,14 @@ async fn remove(client: &Client, name: &str, yes: bool, out: &Out) -> Result<(),
     if !yes {
         let drone =
             machine.drone_state.as_ref().map(|state| format!(" Its drone is {state}.")).unwrap_or_default();
+        let loss = if accept_loss { " Saves that only its controller has are lost." } else { "" };
         let risk = format!(
             "{name} loses its tokens, so backends that still run there end when their leases do, and their files are \
-             not saved.{drone} A working machine runs `holdfast leave` instead."
+             not saved.{drone}{loss} A working machine runs `holdfast leave` instead."
         );
         confirm(&risk, "Remove it?", "if the machine is dead, or not to be trusted", out)?;
     }
-    match when_free(client, || client.remove_machine(name)).await {
+    match when_free(client, || client.remove_machine_with(name, accept_loss)).await {
         // An attempt whose response was lost has revoked the token of the next one.
         Err(error) if error.kind() == Some(ApiErrorKind::Unauthorized) => {
             return Err(CliError::Failed(format!(

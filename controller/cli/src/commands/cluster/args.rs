@@ -69,6 +69,9 @@ Example:
             value_parser = duration_ms("wait-timeout", ANY_MS)
         )]
         wait_timeout_ms: u64,
+        /// Let it vote before a majority has all saves of the built-in store; the loss of one controller can then lose saves
+        #[arg(long)]
+        accept_loss: bool,
     },
     /// Change the peer address of a controller, which keeps its id and its data
     Move {
@@ -82,6 +85,9 @@ Example:
     Remove {
         /// Id of the member
         id: u64,
+        /// Do not wait until the other controllers have all saves of the built-in store; those that only this one has are lost
+        #[arg(long)]
+        accept_loss: bool,
     },
     /// Choose the correct state when the controllers' checksums differ and no majority agrees
     #[command(after_help = "\

@@ -2,13 +2,16 @@
 
 pub(crate) mod args;
 mod status;
+mod waiting;
+
+pub(crate) use waiting::{when_done, when_free};
 
 use crate::common::format::or_dash;
 use crate::common::{Cell, CliError, Out, progress, table};
 use args::ClusterCommand;
+use holdfast_api::ControllerUrl;
 use holdfast_api::health::TWO_VOTERS;
 use holdfast_api::http::{Checksum, ClusterInfo, DrainResult, InitCluster, SetMember};
-use holdfast_api::{ApiErrorKind, ControllerUrl};
 use holdfast_client::{Client, ClientError};
 use status::leader_of;
 use std::time::Duration;
@@ -35,8 +38,8 @@ pub(crate) async fn run(
             request.max_ttl_ms = max_ttl_ms;
             init(client, urls, &request, out).await
         }
-        ClusterCommand::Add { id, peer_addr, wait, wait_timeout_ms } => {
-            add(client, SetMember { id, peer_addr }, wait.then_some(wait_timeout_ms), out).await
+        ClusterCommand::Add { id, peer_addr, wait, wait_timeout_ms, accept_loss } => {
+            add(client, SetMember { id, peer_addr }, wait.then_some(wait_timeout_ms), accept_loss, out).await
         }
         ClusterCommand::Move { id, peer_addr } => {
             let text = format!("member {id} is now reached at {peer_addr}");
@@ -44,8 +47,8 @@ pub(crate) async fn run(
             let done = when_free(client, || client.set_member(&change)).await?;
             out.result(&done, &text)
         }
-        ClusterCommand::Remove { id } => {
-            let done = when_free(client, || client.remove_member(id)).await?;
+        ClusterCommand::Remove { id, accept_loss } => {
+            let done = when_free(client, || client.remove_member_with(id, accept_loss)).await?;
             out.result(&done, &format!("member {id} is removed; its id is never used again"))
         }
         ClusterCommand::AcceptChecksum { index, value } => {
@@ -149,24 +152,14 @@ async fn ready(client: &Client, urls: &[ControllerUrl], out: &Out) -> Result<(),
     out.result(&serde_json::json!({ "ready": true }), "ready")
 }
 
-/// Repeats a request while another change of the membership is in progress.
-pub(crate) async fn when_free<T, F: Future<Output = Result<T, ClientError>>>(
+async fn add(
     client: &Client,
-    ask: impl Fn() -> F,
-) -> Result<T, ClientError> {
-    let until = Instant::now() + Duration::from_millis(client.options().deadline_ms);
-    loop {
-        match ask().await {
-            Err(error) if error.kind() == Some(ApiErrorKind::ChangeInProgress) && Instant::now() < until => {
-                tokio::time::sleep(WAIT_POLL).await;
-            }
-            answer => return answer,
-        }
-    }
-}
-
-async fn add(client: &Client, change: SetMember, wait_ms: Option<u64>, out: &Out) -> Result<(), CliError> {
-    let mut done = when_free(client, || client.set_member(&change)).await?;
+    change: SetMember,
+    wait_ms: Option<u64>,
+    accept_loss: bool,
+    out: &Out,
+) -> Result<(), CliError> {
+    let mut done = when_free(client, || client.set_member_with(&change, accept_loss)).await?;
     let id = done.id;
     if let Some(wait_ms) = wait_ms.filter(|_| done.role == "learner") {
         wait_for_vote(client, &change, id, Instant::now() + Duration::from_millis(wait_ms)).await?;

@@ -4,6 +4,7 @@ use crate::common::KeyArgs;
 use crate::common::listing::Limit;
 use clap::{Args, Subcommand};
 use holdfast_api::files::SaveId;
+use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_settings::duration_ms;
 use std::path::PathBuf;
 
@@ -25,6 +26,8 @@ pub(crate) enum FilesCommand {
     },
     /// Show how far a key's files are saved
     Show(KeyArgs),
+    /// Show each controller's copy of the built-in store
+    Status,
     /// Save a key's files now, whether its backend runs or has ended, and wait until that is done
     Save {
         #[command(flatten)]
@@ -37,7 +40,7 @@ pub(crate) enum FilesCommand {
     History {
         #[command(flatten)]
         key: KeyArgs,
-        /// Read this store directly, without a cluster; by default $HOLDFAST_FILES_STORE
+        /// Read this store directly, which needs no drone, and a cluster only for cluster://; by default $HOLDFAST_FILES_STORE
         #[arg(long, value_name = "URL", env = STORE_VARIABLE, hide_env = true)]
         files_store: Option<String>,
     },
@@ -57,19 +60,65 @@ pub(crate) enum FilesCommand {
         #[arg(long)]
         yes: bool,
     },
-    /// Write a save as a tar archive; this needs the store, and no cluster
+    /// Write a save as a tar archive; this needs the store, and a cluster only for cluster://
     Export(ExportArgs),
     /// Replace the files of a free key with the content of a tar archive
     Import(ImportArgs),
     /// Make this cluster the owner of a store, as after `holdfast snapshot restore`
-    TakeOver {
-        /// The store, if the cluster has several; by default $HOLDFAST_FILES_STORE
-        #[arg(long, value_name = "URL", env = STORE_VARIABLE, hide_env = true)]
-        files_store: Option<String>,
-        /// Do not ask for confirmation
-        #[arg(long)]
-        yes: bool,
-    },
+    TakeOver(TakeOverArgs),
+    /// Copy each key's last save to another store, as far as that lacks it
+    Backup(BackupArgs),
+    /// Move the files of all keys, with their history, to another store
+    Move(MoveArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TakeOverArgs {
+    /// The store, if the cluster has several; by default $HOLDFAST_FILES_STORE
+    #[arg(long, value_name = "URL", env = STORE_VARIABLE, hide_env = true)]
+    pub(super) files_store: Option<String>,
+    /// Take the built-in store over although too few of the controllers' directories are left; keys may go back to earlier saves
+    #[arg(long)]
+    pub(super) accept_loss: bool,
+    /// First copy what `holdfast files backup` has put into this store to the built-in one; needs --accept-loss
+    #[arg(long, value_name = "URL")]
+    pub(super) from: Option<String>,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    pub(super) yes: bool,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+The target keeps only each key's last save, and files that were deleted in the cluster are deleted there too. If another backup to
+the same URL is running, this one does nothing and exits with 0.
+
+Example:
+  holdfast files backup s3://backups/holdfast --with-controllers")]
+pub(crate) struct BackupArgs {
+    /// The target, s3://BUCKET/PREFIX with the AWS_* variables, or file:///PATH
+    pub(super) url: String,
+    /// The store to copy from, if several have keys
+    #[arg(long, value_name = "URL")]
+    pub(super) files_store: Option<String>,
+    /// Also put a backup of the controllers there, for `holdfast snapshot fetch`; the newest 48 are kept
+    #[arg(long)]
+    pub(super) with_controllers: bool,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Run it once while the keys run: it copies their saves, switches nothing, and exits with 1. Then drain the drones and run it again:
+it copies the rest, and switches the keys. An S3 store needs the AWS_* variables.
+
+Example:
+  holdfast files move s3://files/holdfast")]
+pub(crate) struct MoveArgs {
+    /// The new store: cluster://, s3://BUCKET/PREFIX or file:///PATH
+    pub(super) url: String,
+    /// The store to move from, if several have keys
+    #[arg(long, value_name = "URL")]
+    pub(super) files_store: Option<String>,
 }
 
 #[derive(Debug, Args)]
@@ -83,16 +132,16 @@ pub(crate) struct ChangeArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-An S3 store needs the same AWS_* variables as the drones. To include all that a running backend has written,
-run `holdfast files save` first.
+An S3 store needs the same AWS_* variables as the drones, and cluster:// an admin token. To include all that a running backend has
+written, run `holdfast files save` first.
 
 Example:
   holdfast files export notes --files-store s3://backups/holdfast -o notes.tar")]
 pub(crate) struct ExportArgs {
     #[command(flatten)]
     pub(super) key: KeyArgs,
-    /// The drones' store, s3://BUCKET/PREFIX or file:///PATH; by default $HOLDFAST_FILES_STORE
-    #[arg(long, value_name = "URL", env = STORE_VARIABLE, hide_env = true)]
+    /// The drones' store: cluster://, s3://BUCKET/PREFIX or file:///PATH; $HOLDFAST_FILES_STORE sets it too
+    #[arg(long, value_name = "URL", env = STORE_VARIABLE, hide_env = true, default_value = CLUSTER_STORE)]
     pub(super) files_store: String,
     /// Id of the save, from `holdfast files history`; by default the newest in the store
     #[arg(long, value_name = "ID")]
@@ -114,7 +163,7 @@ pub(crate) struct ImportArgs {
     /// Tar archive, which may be compressed with gzip or zstd; - for standard input
     #[arg(default_value = "-")]
     pub(super) file: PathBuf,
-    /// The drones' store, s3://BUCKET/PREFIX or file:///PATH; by default $HOLDFAST_FILES_STORE
-    #[arg(long, value_name = "URL", env = STORE_VARIABLE, hide_env = true)]
+    /// The drones' store: cluster://, s3://BUCKET/PREFIX or file:///PATH; $HOLDFAST_FILES_STORE sets it too
+    #[arg(long, value_name = "URL", env = STORE_VARIABLE, hide_env = true, default_value = CLUSTER_STORE)]
     pub(super) files_store: String,
 }

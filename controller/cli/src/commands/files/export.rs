@@ -1,11 +1,12 @@
-//! `holdfast files export`, which needs no cluster.
+//! `holdfast files export`, which needs a cluster only for the built-in store.
 
 use super::args::ExportArgs;
-use super::store;
+use super::store::{self, Access};
 use super::text::described;
 use crate::common::format::{key, time};
 use crate::common::{CliError, Out, interrupt};
 use holdfast_api::files::{Save, SaveKind};
+use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_files::{KeyStore, Progress};
 use serde_json::json;
 use std::fs::File;
@@ -14,7 +15,7 @@ use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-pub(super) async fn run(args: ExportArgs, out: &Out) -> Result<(), CliError> {
+pub(super) async fn run(access: Access<'_>, args: ExportArgs, out: &Out) -> Result<(), CliError> {
     let ExportArgs { key: of, files_store, save, output } = args;
     let to_stdout = output == Path::new("-");
     if to_stdout && (out.json || io::stdout().is_terminal()) {
@@ -29,12 +30,17 @@ pub(super) async fn run(args: ExportArgs, out: &Out) -> Result<(), CliError> {
             "{output} is not a regular file; omit -o and redirect the output"
         )));
     }
-    let store = store::open(&files_store)?;
+    let store = store::open(&files_store, access)?;
     let named = key(&of.namespace, &of.name);
     let save = store::find(&store, &of, save).await?;
     if save.kind == SaveKind::Delete {
+        let earlier = if store.url() == CLUSTER_STORE {
+            "The built-in store removes the earlier saves at once; the target of `holdfast files backup` has the last one until the next backup"
+        } else {
+            "An earlier save can be exported with --save ID until the store has removed it, which takes at least an hour, except in a backup or a controller's directory"
+        };
         return Err(CliError::Failed(format!(
-            "the files of {named} were deleted at {}. An earlier save can be exported with --save ID until the store has removed it, which takes at least an hour",
+            "the files of {named} were deleted at {}. {earlier}",
             time(save.as_of_ms)
         )));
     }

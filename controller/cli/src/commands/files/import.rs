@@ -1,9 +1,10 @@
 //! `holdfast files import`: uploads a save under a lock of the key, and has the cluster commit it.
 
 use super::args::ImportArgs;
-use super::store;
+use super::store::{self, Access};
 use super::text::described;
 use crate::common::format::key;
+use crate::common::stores::refuse_copy;
 use crate::common::{CliError, Out, interrupt, progress};
 use holdfast_api::files::{FilesCommit, FilesImport, FilesInfo, FilesRequest, Save, SaveId, SaveKind};
 use holdfast_api::files_record::{Generation, SaveFormat};
@@ -21,8 +22,14 @@ use tokio::time::timeout;
 /// How long the release of the lock is tried after a failure. If that fails too, the lock expires.
 const RELEASE_MAX: Duration = Duration::from_secs(10);
 
-pub(super) async fn run(client: &Client, args: ImportArgs, out: &Out) -> Result<(), CliError> {
-    let store = store::open(&args.files_store)?;
+pub(super) async fn run(
+    client: &Client,
+    access: Access<'_>,
+    args: ImportArgs,
+    out: &Out,
+) -> Result<(), CliError> {
+    let store = store::open(&args.files_store, access)?;
+    refuse_copy(&store)?;
     let archive = open(&args.file)?;
     let request = FilesRequest::new(args.key.name, args.key.namespace).with_store(store.url());
     let named = key(&request.namespace, &request.name);

@@ -1,9 +1,15 @@
 //! `holdfast files`.
 
 pub(crate) mod args;
+mod backup;
+mod copying;
 mod export;
 mod import;
-mod store;
+mod moving;
+mod source;
+mod status;
+pub(crate) mod store;
+mod take_over;
 pub(crate) mod text;
 
 use crate::common::format::{clean, duration, key, word};
@@ -13,21 +19,16 @@ use holdfast_api::files::{FilesInfo, FilesRequest, FilesState, SaveId};
 use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_client::{Client, ClientError, KeyFilter};
 use std::time::{Duration, Instant};
+use store::Access;
 
 /// Time between two polls while a save is under way.
 const POLL: Duration = Duration::from_millis(250);
 /// How long a command waits for a backend that is terminating: twice the default grace period.
 const END_WAIT: Duration = Duration::from_secs(60);
 
-const TAKE_OVER_RISK: &str = "\
-This cluster becomes the owner of the store. The cluster that has owned it until now can then neither save nor delete there, \
-and what its backends have not saved yet is not seen here.\n\
-Do this if this cluster replaces the other, as after `holdfast snapshot restore`. Do not do it on a test cluster that uses \
-the store of a cluster in production, nor if the store only looks empty, as one that is not mounted does: keys would go on without \
-their saves.";
-
 pub(crate) async fn run(
     client: impl FnOnce() -> Result<Client, CliError>,
+    access: Access<'_>,
     command: FilesCommand,
     out: &Out,
 ) -> Result<(), CliError> {
@@ -42,44 +43,31 @@ pub(crate) async fn run(
             let info = client.files(&of.name, &of.namespace).await?;
             out.result(&info, &text::shown(&info, &Clock::read(&client, out).await.unwrap_or_default()))
         }
+        FilesCommand::Status => {
+            let copies = progress::until("asking the controllers", client()?.files_status()).await?;
+            out.result(&copies, &status::shown(&copies))
+        }
         FilesCommand::Save { key, wait_timeout_ms } => save(&client()?, &key, wait_timeout_ms, out).await,
         FilesCommand::History { key: of, files_store } => {
             let saves = match files_store {
-                Some(url) => store::history(&store::open(&url)?, &of, out).await?,
+                Some(url) => store::history(&store::open(&url, access)?, &of, out).await?,
                 None => progress::until("reading", client()?.files_history(&of.name, &of.namespace)).await?,
             };
             listing::print(&saves, out, "no saves", text::save_row)
         }
         FilesCommand::Restore { change, save } => restore(&client()?, &change, save, out).await,
         FilesCommand::Delete { change, yes } => delete(&client()?, &change, yes, out).await,
-        FilesCommand::Export(args) => export::run(args, out).await,
+        FilesCommand::Export(args) => export::run(access, args, out).await,
         FilesCommand::Import(args) => {
             let client = client()?;
             let unsaved = unsaved_changes(&client, &args.key).await?;
-            import::run(&client, args, out).await?;
+            import::run(&client, access, args, out).await?;
             unsaved.iter().for_each(|unsaved| out.note(unsaved));
             Ok(())
         }
-        FilesCommand::TakeOver { files_store, yes } => {
-            let client = client()?;
-            let url = store::normal_url(files_store.as_deref())?;
-            if !yes {
-                confirm(TAKE_OVER_RISK, "Take the store over?", "to take the store over", out)?;
-            }
-            let taken = progress::until("taking over", client.take_over_files(url.as_deref())).await?;
-            let epoch = taken.epoch.map(|epoch| format!(", in epoch {epoch}")).unwrap_or_default();
-            out.result(&taken, &format!("this cluster owns {}{epoch}", clean(&taken.url)))?;
-            // The store is taken, so a failed listing must not fail the command.
-            let stores = client.files_stores().await.unwrap_or_default();
-            for other in stores.iter().filter(|store| store.epoch.is_none() && store.url != taken.url) {
-                let url = clean(&other.url);
-                let when = if other.drones == 0 { " once a drone offers it" } else { "" };
-                out.note(&format!(
-                    "{url} is not taken over; run `holdfast files take-over --files-store {url}`{when}"
-                ));
-            }
-            Ok(())
-        }
+        FilesCommand::TakeOver(args) => take_over::run(&client()?, access, args, out).await,
+        FilesCommand::Backup(args) => backup::run(&client()?, access, args, out).await,
+        FilesCommand::Move(args) => moving::run(&client()?, access, args, out).await,
     }
 }
 

@@ -1,10 +1,12 @@
 //! Direct use of a store, with this machine's credentials.
 
 use crate::common::format::{clean, key};
+use crate::common::stores::open_external;
 use crate::common::{CliError, KeyArgs, Out, progress};
 use holdfast_api::files::{Save, SaveId};
+use holdfast_api::files_record::{CLUSTER_STORE, is_cluster_store};
 use holdfast_api::time::WallTime;
-use holdfast_files::{FilesError, KeyStore, Store};
+use holdfast_files::{ClusterAccess, FilesError, KeyStore, Store};
 use std::pin::pin;
 use std::time::Duration;
 
@@ -18,13 +20,20 @@ impl From<FilesError> for CliError {
     }
 }
 
-pub(super) fn open(url: &str) -> Result<Store, CliError> {
-    Store::open(url).map_err(|error| CliError::Usage(error.to_string()))
+/// Reads the credentials for the built-in store. No other store needs them.
+pub(crate) type Access<'a> = &'a dyn Fn() -> Result<ClusterAccess, CliError>;
+
+pub(super) fn open(url: &str, access: Access<'_>) -> Result<Store, CliError> {
+    if is_cluster_store(url) { Ok(Store::of_cluster(access()?)?) } else { open_external(url) }
 }
 
 /// The URL as drones report it.
 pub(super) fn normal_url(url: Option<&str>) -> Result<Option<String>, CliError> {
-    url.map(|url| Ok(open(url)?.url().to_owned())).transpose()
+    match url {
+        None => Ok(None),
+        Some(url) if is_cluster_store(url) => Ok(Some(CLUSTER_STORE.to_owned())),
+        Some(url) => Ok(Some(open_external(url)?.url().to_owned())),
+    }
 }
 
 /// The save with this id, or else the store's largest.
@@ -76,7 +85,9 @@ pub(super) async fn history(store: &Store, of: &KeyArgs, out: &Out) -> Result<Ve
         Ok(None) => return Err(no_save(store, of)),
         Ok(Some(_)) => {}
     }
-    Ok(progress::until("reading the store", readable(&files)).await?)
+    let saves = progress::until("reading the store", readable(&files)).await?;
+    let Some((last, earlier)) = saves.split_first() else { return Ok(saves) };
+    Ok([vec![*last], progress::until("reading the store", files.without_incomplete(earlier)).await?].concat())
 }
 
 /// Shows `done_bytes` in a bar until `work` is done.

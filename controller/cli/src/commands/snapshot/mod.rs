@@ -3,6 +3,7 @@
 //! Saving and checking need only the format of the file. Restoring writes databases: for that this program starts
 //! `holdfast-controller`, so that it needs no RocksDB itself.
 
+mod fetch;
 mod retention;
 
 use crate::common::format::{duration, time};
@@ -44,6 +45,14 @@ pub(crate) enum SnapshotCommand {
         /// backups
         #[arg(long, value_name = "BACKUPS", value_parser = number("keep", KEEP))]
         keep: Option<usize>,
+    },
+    /// Get the newest backup that `holdfast files backup --with-controllers` has put into a store; this needs no cluster
+    Fetch {
+        /// The store, s3://BUCKET/PREFIX with the AWS_* variables, or file:///PATH
+        url: String,
+        /// File to write, which only its owner can read; an existing file is replaced only after the backup is verified
+        #[arg(long, short, value_name = "FILE")]
+        output: PathBuf,
     },
     /// Verify a backup and show what it contains
     Inspect {
@@ -109,6 +118,7 @@ pub(crate) async fn run(
             save_to_stdout(&client()?, out).await
         }
         SnapshotCommand::Save { file, keep } => save(&client()?, &file, keep, out).await,
+        SnapshotCommand::Fetch { url, output } => fetch::run(&url, &output, out).await,
         SnapshotCommand::Inspect { file } => {
             let summary = match is_standard_stream(&file) {
                 true => check_source("standard input", stdin()?, None)?,
@@ -212,6 +222,17 @@ async fn save(client: &Client, target: &Path, keep: Option<usize>, out: &Out) ->
     }
     let text = saved(file.display(), &summary);
     out.result(&json!({ "file": file, "backup": summary }), &text)
+}
+
+/// Saves a verified backup in a private file, which is removed when it is dropped.
+pub(crate) async fn save_temporary(client: &Client) -> Result<(NamedTempFile, Summary), CliError> {
+    let dir = std::env::temp_dir();
+    let failed =
+        |error| CliError::io(format!("writing the controllers' backup into {}", dir.display()), error);
+    let mut file = tempfile::Builder::new().prefix("holdfast-").tempfile_in(&dir).map_err(failed)?;
+    let summary = download(client, &mut file, failed).await?;
+    file.rewind().map_err(failed)?;
+    Ok((file, summary))
 }
 
 async fn download(

@@ -1,0 +1,297 @@
+//! `holdfast files move`: copies every key with its history to another store, and has the cluster switch the records.
+//!
+//! The target is claimed in a later epoch than the source's, so that the keys' next saves sort after the copied ones. Every step can
+//! be repeated, and nothing is deleted from a bucket or a directory.
+
+use super::args::MoveArgs;
+use super::copying::{Failures, each_key};
+use super::source::{self, SourceKey, SourceStore, verified};
+use super::store::{self, Access};
+use crate::common::format::{clean, count, key, word};
+use crate::common::stores::refuse_copy;
+use crate::common::{CliError, Out, progress};
+use futures::TryStreamExt;
+use holdfast_api::files::{FilesInfo, FilesState, FilesStoreInfo, Save};
+use holdfast_api::files_copies::{KeyHead, MOVED_KEYS_MAX, MoveFiles};
+use holdfast_api::files_record::CLUSTER_STORE;
+use holdfast_api::http::DroneInfo;
+use holdfast_api::limits::LIST_LIMIT_MAX;
+use holdfast_api::time::WallTime;
+use holdfast_client::{Client, DroneFilter};
+use holdfast_files::{FilesError, Owner, Store};
+use serde_json::json;
+use std::collections::HashSet;
+
+/// Most keys, and most drones, that a message names.
+const NAMED_MAX: usize = 5;
+const NOT_COPIED_ADVICE: &str = "\
+No key was switched. Run this command again; if a key's last save is damaged, restore an earlier one or delete its files first.";
+
+/// A key with the save that the target has of it.
+type Copied<'a> = (&'a SourceKey, Option<Save>);
+
+struct Mover<'a> {
+    client: &'a Client,
+    source: SourceStore<'a>,
+    target: Store,
+    /// Of the target.
+    epoch: u64,
+}
+
+pub(super) async fn run(
+    client: &Client,
+    access: Access<'_>,
+    args: MoveArgs,
+    out: &Out,
+) -> Result<(), CliError> {
+    let target = store::open(&args.url, access)?;
+    refuse_copy(&target)?;
+    let named = store::normal_url(args.files_store.as_deref())?;
+    let stores = client.files_stores().await?;
+    let chosen = source::choose(&stores, named.as_deref(), target.url())?;
+    let source = SourceStore::open(client, access, chosen).await?;
+    let records = source.records().await?;
+    let epoch = claim(&source, &target, &stores, &records).await?;
+    let mover = Mover { client, source, target, epoch };
+    let from = mover.source.store.url();
+    let to = mover.target.url();
+    if stores.iter().any(|store| store.url == to && store.drones > 0) {
+        // Those drones cannot use the target until the cluster's record has the epoch of the claim.
+        mover.switch(&[]).await?;
+    }
+
+    let first_keys = mover.source.keys(&records).await?;
+    let (first, failures) = each_key(&first_keys, |key| mover.copy_last(key, None)).await;
+    failures.check("cannot copy", NOT_COPIED_ADVICE)?;
+    let records = mover.source.records().await?;
+    let obstacles = obstacles(&records, from, &mover.drones_of_source().await?);
+    if !obstacles.is_empty() {
+        return Err(CliError::Failed(format!(
+            "the saves of {} are copied to {to}, but no key was switched:{obstacles}\nDrain each drone with `holdfast drones \
+             drain NAME --wait`, and run this command again. It then copies only what is new.",
+            count(first.len() as u64, "key")
+        )));
+    }
+
+    let present: Present<'_> = first.iter().map(|(key, save)| (&*key.namespace, &*key.name, *save)).collect();
+    let keys = mover.source.keys(&records).await?;
+    let (copied, failures) = each_key(&keys, |key| mover.copy_last(key, Some(&present))).await;
+    failures.check("cannot copy", NOT_COPIED_ADVICE)?;
+    let advice = format!("The other keys are in {to}. Run this command again before you change the drones.");
+    mover.switch_all(&copied).await?.check("cannot switch", &advice)?;
+    let result = json!({ "source": from, "target": to, "epoch": epoch, "keys": copied.len() });
+    out.result(&result, &next_steps(from, to, copied.len()))
+}
+
+/// The saves that this run has copied with their history, each with its key's namespace and name.
+type Present<'a> = HashSet<(&'a str, &'a str, Option<Save>)>;
+
+impl Mover<'_> {
+    async fn copy_last(
+        &self,
+        key: &SourceKey,
+        present: Option<&Present<'_>>,
+    ) -> Result<Option<Save>, CliError> {
+        let save = self.source.last_save(key).await?;
+        if present.is_some_and(|present| present.contains(&(&*key.namespace, &*key.name, save))) {
+            return Ok(save);
+        }
+        self.copy(key, save).await
+    }
+
+    /// Copies a save and its history. Returns that save, or the later one that has replaced it.
+    async fn copy(&self, key: &SourceKey, save: Option<Save>) -> Result<Option<Save>, CliError> {
+        let Some(save) = save else { return Ok(None) };
+        let completed = self.source.copy(key, save, &self.target).await?;
+        let files = key.files_in(&self.target);
+        // Only the store's collector knows `--files-keep`, so everything that it has left is copied.
+        for id in completed.history(WallTime::now().wall_ms(), u64::MAX) {
+            match files.complete(id, None, verified(&self.source.store)).await {
+                Ok(_) | Err(FilesError::Damaged(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        // The cluster compares it with its own record.
+        Ok(Some(if completed.save.id == save.id { save } else { completed.save }))
+    }
+
+    /// The drones that may offer the source. A listing shows only whether a drone has a store, and not which.
+    async fn drones_of_source(&self) -> Result<Vec<DroneInfo>, CliError> {
+        let stores = self.client.files_stores().await?;
+        if !stores.iter().any(|store| store.url == self.source.store.url() && store.drones > 0) {
+            return Ok(Vec::new());
+        }
+        let filter = DroneFilter { cluster: None, page_rows: Some(LIST_LIMIT_MAX) };
+        let mut drones: Vec<DroneInfo> = self.client.list_drones(filter).try_collect().await?;
+        drones.retain(|it| it.unsaved_files.is_some() && !it.lost && it.state.as_deref() != Some("silent"));
+        Ok(drones)
+    }
+
+    async fn switch_all(&self, keys: &[Copied<'_>]) -> Result<Failures, CliError> {
+        let bar = progress::keys("switching", keys.len() as u64);
+        let mut failures = Failures::default();
+        if keys.is_empty() {
+            self.switch(&[]).await?;
+        }
+        for batch in keys.chunks(MOVED_KEYS_MAX) {
+            for (&(key, save), mut problem) in batch.iter().zip(self.switch(batch).await?) {
+                // The record is right if it was used since the take-over: the later save is then an upload of the former owner.
+                if problem.is_some() && key.has_record && save != key.known {
+                    problem = match self.copy(key, key.known).await {
+                        Ok(known) => self.switch(&[(key, known)]).await?.pop().flatten(),
+                        Err(error) => Some(error.to_string()),
+                    };
+                }
+                if let Some(problem) = problem {
+                    failures.add(key, &clean(&problem));
+                }
+            }
+            bar.inc(batch.len() as u64);
+        }
+        Ok(failures)
+    }
+
+    /// Makes the cluster own the target, and switches these keys. Returns for each why it was not switched, if it was not.
+    async fn switch(&self, keys: &[Copied<'_>]) -> Result<Vec<Option<String>>, CliError> {
+        let heads = keys.iter().map(|(key, head)| KeyHead {
+            name: key.name.clone(),
+            namespace: key.namespace.clone(),
+            head: *head,
+        });
+        let request = MoveFiles {
+            from: self.source.store.url().to_owned(),
+            to: self.target.url().to_owned(),
+            epoch: self.epoch,
+            keys: heads.collect(),
+        };
+        let problems = self.client.move_files(&request).await?.problems;
+        if problems.len() != keys.len() {
+            return Err(CliError::Failed(
+                "the controller's response does not cover each key of the move".to_owned(),
+            ));
+        }
+        Ok(problems)
+    }
+}
+
+/// Claims the target unless an earlier run has, and returns the epoch.
+async fn claim(
+    source: &SourceStore<'_>,
+    target: &Store,
+    stores: &[FilesStoreInfo],
+    records: &[FilesInfo],
+) -> Result<u64, CliError> {
+    let url = target.url();
+    let owner = target.owner().await?;
+    let Some(epoch) = target_epoch(&owner, &source.cluster_id, source.epoch, url, stores) else {
+        return Err(CliError::Failed(format!(
+            "another cluster has claimed {url}, in epoch {}; name an unused store",
+            owner.epoch()
+        )));
+    };
+    if epoch != owner.epoch() {
+        let open = open_keys(records, url);
+        if !open.is_empty() {
+            return Err(CliError::Failed(format!(
+                "{url} needs a new epoch, which would stop the saves of the keys that use it: {}. Drain its drones first",
+                first_few(&open)
+            )));
+        }
+        target.claim(&source.cluster_id, epoch).await?;
+        target.check_owner(&source.cluster_id, epoch).await?;
+    }
+    Ok(epoch)
+}
+
+/// The epoch in which the target is to be owned, or `None` if it is another cluster's.
+fn target_epoch(
+    owner: &Owner,
+    cluster_id: &str,
+    source_epoch: u64,
+    url: &str,
+    stores: &[FilesStoreInfo],
+) -> Option<u64> {
+    let claimed = match owner {
+        Owner::Nobody => 0,
+        Owner::Cluster { id, epoch } if id == cluster_id => *epoch,
+        Owner::Cluster { .. } | Owner::Contested { .. } => return None,
+    };
+    let recorded = stores.iter().find(|store| store.url == url).and_then(|store| store.epoch);
+    if claimed > source_epoch && Some(claimed) >= recorded {
+        return Some(claimed);
+    }
+    Some(
+        stores
+            .iter()
+            .filter_map(|store| store.epoch)
+            .fold(claimed.max(source_epoch), u64::max)
+            .saturating_add(1),
+    )
+}
+
+/// The keys of a store whose drones may have more than their last saves, each with its state.
+fn open_keys(records: &[FilesInfo], url: &str) -> Vec<String> {
+    let open = records
+        .iter()
+        .filter(|it| it.store == url && !matches!(it.state, FilesState::Saved | FilesState::Deleted));
+    open.map(|it| format!("{} ({})", key(&it.namespace, &it.name), word(&it.state))).collect()
+}
+
+/// A line for each reason not to switch yet.
+fn obstacles(records: &[FilesInfo], url: &str, drones: &[DroneInfo]) -> String {
+    let undrained: Vec<String> = drones.iter().filter(|it| !it.draining).map(|it| clean(&it.name)).collect();
+    [
+        ("keys that are in use or not saved", open_keys(records, url)),
+        ("drones that are not drained", undrained),
+    ]
+    .iter()
+    .filter(|(_, names)| !names.is_empty())
+    .fold(String::new(), |text, (what, names)| format!("{text}\n- {what}: {}", first_few(names)))
+}
+
+fn first_few(names: &[String]) -> String {
+    let first = names[..names.len().min(NAMED_MAX)].join(", ");
+    match names.len().saturating_sub(NAMED_MAX) {
+        0 => first,
+        more => format!("{first} and {more} more"),
+    }
+}
+
+fn next_steps(from: &str, to: &str, keys: usize) -> String {
+    let last = match from {
+        CLUSTER_STORE => "\n5. Restart each controller without --files-dir, and delete that directory.",
+        _ => "",
+    };
+    format!(
+        "moved {} from {from} to {to}. They start only on drones of that store, so now:\n\
+         1. Set HOLDFAST_FILES_STORE={to} on each drone, with the AWS_* variables for S3, and reload it.\n\
+         2. Undo each drain with `holdfast drones undrain NAME`.\n\
+         3. If `holdfast init` has set the cluster up, edit files_store and store_variables in cluster.json on each \
+         controller's machine, for the drones that join later.\n\
+         4. If you run `holdfast files backup`, give it a new target.{last}",
+        count(keys as u64, "key")
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_claim_is_above_all_others_and_is_reused_by_the_next_run() {
+        let epoch = |owner: Owner, recorded: Option<u64>| {
+            let store = |url: &str, epoch: Option<u64>| json!({"url": url, "epoch": epoch, "drones": 0, "keys": 0, "bytes": 0});
+            let stores = json!([store("source", Some(2)), store("old", Some(4)), store("target", recorded)]);
+            let stores: Vec<FilesStoreInfo> = serde_json::from_value(stores).unwrap();
+            target_epoch(&owner, "c", 2, "target", &stores)
+        };
+        let of = |id: &str, epoch: u64| Owner::Cluster { id: id.to_owned(), epoch };
+        assert_eq!(epoch(Owner::Nobody, None), Some(5));
+        assert_eq!(epoch(of("c", 5), None), Some(5));
+        assert_eq!(epoch(of("c", 3), Some(3)), Some(3));
+        assert_eq!(epoch(of("c", 2), Some(2)), Some(5));
+        assert_eq!(epoch(of("c", 3), Some(7)), Some(8));
+        assert_eq!(epoch(of("other", 1), None), None);
+        assert_eq!(epoch(Owner::Contested { epoch: 1 }, None), None);
+    }
+}

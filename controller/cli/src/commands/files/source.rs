@@ -1,0 +1,227 @@
+//! The store that a backup or a move reads: which of the cluster's it is, its keys, and their last saves.
+
+use super::store::{self, Access};
+use crate::common::CliError;
+use crate::common::format::clean;
+use futures::TryStreamExt;
+use holdfast_api::files::{FilesInfo, FilesStoreInfo, Save};
+use holdfast_api::files_copies::KeyHead;
+use holdfast_api::files_record::CLUSTER_STORE;
+use holdfast_api::limits::LIST_LIMIT_MAX;
+use holdfast_client::{Client, KeyFilter};
+use holdfast_files::{Completed, FilesError, KeyStore, Source, Store};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// How often a copy aims at a later save, because the source has collected the earlier one meanwhile.
+const RETARGETS_MAX: usize = 10;
+/// For each key.
+const OBJECTS_AT_ONCE: usize = 4;
+
+pub(super) fn verified(store: &Store) -> Source<'_> {
+    Source { store, is_verified: true, objects_at_once: OBJECTS_AT_ONCE }
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct SourceKey {
+    pub(super) namespace: String,
+    pub(super) name: String,
+    /// The last save that the cluster knows of.
+    pub(super) known: Option<Save>,
+    /// After a restore of the controllers, a key may be only in the store.
+    pub(super) has_record: bool,
+}
+
+impl SourceKey {
+    pub(super) fn without_record(files: &KeyStore) -> Self {
+        let (namespace, name) = files.names();
+        Self { namespace: namespace.to_owned(), name: name.to_owned(), known: None, has_record: false }
+    }
+
+    pub(super) fn files_in(&self, store: &Store) -> KeyStore {
+        store.key(&self.namespace, &self.name)
+    }
+}
+
+/// A store that this cluster owns.
+pub(super) struct SourceStore<'a> {
+    client: &'a Client,
+    pub(super) store: Store,
+    pub(super) cluster_id: String,
+    pub(super) epoch: u64,
+}
+
+impl<'a> SourceStore<'a> {
+    pub(super) async fn open(
+        client: &'a Client,
+        access: Access<'_>,
+        info: &FilesStoreInfo,
+    ) -> Result<Self, CliError> {
+        let (Some(cluster_id), Some(epoch)) = (client.get_cluster().await?.cluster_id, info.epoch) else {
+            let url = clean(&info.url);
+            return Err(CliError::Failed(format!(
+                "this cluster does not own {url}; see `holdfast files take-over`"
+            )));
+        };
+        let store = store::open(&info.url, access)?;
+        store.check_owner(&cluster_id, epoch).await?;
+        Ok(Self { client, store, cluster_id, epoch })
+    }
+
+    /// The records of the keys in all stores.
+    pub(super) async fn records(&self) -> Result<Vec<FilesInfo>, CliError> {
+        let filter = KeyFilter { page_rows: Some(LIST_LIMIT_MAX), ..KeyFilter::default() };
+        Ok(self.client.list_files(filter).try_collect::<Vec<_>>().await?)
+    }
+
+    /// Its keys, also those without a record. What it still has of a key whose record is in another store does not count.
+    pub(super) async fn keys(&self, records: &[FilesInfo]) -> Result<Vec<SourceKey>, CliError> {
+        if self.store.url() == CLUSTER_STORE {
+            let heads: Vec<KeyHead> =
+                self.client.list_files_heads(Some(LIST_LIMIT_MAX)).try_collect().await?;
+            return Ok(merged(CLUSTER_STORE, records, heads));
+        }
+        let known = records.iter().map(|record| self.store.key(&record.namespace, &record.name));
+        let others = self.store.other_keys(known).await?;
+        let mut keys = merged(self.store.url(), records, Vec::new());
+        keys.extend(others.iter().map(SourceKey::without_record));
+        Ok(keys)
+    }
+
+    /// The save from which the key would start. After a take-over, a bucket or a directory may have a later one than the record.
+    pub(super) async fn last_save(&self, key: &SourceKey) -> Result<Option<Save>, CliError> {
+        let known = key.known.map(|save| save.id);
+        if self.store.url() == CLUSTER_STORE || known.is_some_and(|id| id.generation.epoch == self.epoch) {
+            return Ok(key.known);
+        }
+        let files = key.files_in(&self.store);
+        if !key.has_record {
+            return Ok(files.largest().await?);
+        }
+        // A save of this epoch that the record lacks was never committed.
+        let inherited = files.save_ids().await?.into_iter().find(|id| id.generation.epoch < self.epoch);
+        match inherited.filter(|id| Some(*id) > known) {
+            Some(id) => Ok(Some(files.read_save(id).await?)),
+            None => Ok(key.known),
+        }
+    }
+
+    /// Makes the save complete in the target, or a later one if this one is gone.
+    pub(super) async fn copy(
+        &self,
+        key: &SourceKey,
+        mut save: Save,
+        target: &Store,
+    ) -> Result<Completed, CliError> {
+        let files = key.files_in(target);
+        let mut retargets = 0;
+        loop {
+            match files.complete(save.id, None, verified(&self.store)).await {
+                Err(damage @ FilesError::Damaged(_)) if retargets < RETARGETS_MAX => {
+                    save = self.later_head(key, save).await.ok_or(damage)?;
+                    retargets += 1;
+                }
+                completed => return Ok(completed?),
+            }
+        }
+    }
+
+    async fn later_head(&self, key: &SourceKey, than: Save) -> Option<Save> {
+        let record = self.client.files(&key.name, &key.namespace).await.ok()?;
+        record.head.filter(|head| record.store == self.store.url() && head.id > than.id)
+    }
+}
+
+/// The keys whose records are in this store, and those of its `heads` that have no record.
+fn merged(url: &str, records: &[FilesInfo], heads: Vec<KeyHead>) -> Vec<SourceKey> {
+    let mut found = BTreeMap::new();
+    let mut elsewhere = BTreeSet::new();
+    for record in records {
+        let names = (record.namespace.clone(), record.name.clone());
+        if record.store == url {
+            found.insert(names, (record.head, true));
+        } else {
+            elsewhere.insert(names);
+        }
+    }
+    for KeyHead { namespace, name, head } in heads {
+        let names = (namespace, name);
+        if !elsewhere.contains(&names) {
+            let (known, _) = found.entry(names).or_insert((None, false));
+            *known = [*known, head].into_iter().flatten().max_by_key(|save| save.id);
+        }
+    }
+    let keys = found.into_iter();
+    keys.map(|((namespace, name), (known, has_record))| SourceKey { namespace, name, known, has_record })
+        .collect()
+}
+
+/// The named store, or else the only one besides the target that has keys. If none has, it is the only one that is in use.
+pub(super) fn choose<'a>(
+    stores: &'a [FilesStoreInfo],
+    named: Option<&str>,
+    target: &str,
+) -> Result<&'a FilesStoreInfo, CliError> {
+    if named == Some(target) {
+        return Err(CliError::Usage(format!("{target} is both the source and the target")));
+    }
+    let rank = |store: &FilesStoreInfo| match (store.keys, store.drones) {
+        (0, 0) => 0,
+        (0, _) => 1,
+        _ => 2,
+    };
+    let mut candidates: Vec<&FilesStoreInfo> = stores
+        .iter()
+        .filter(|store| store.url != target && named.is_none_or(|url| store.url == url))
+        .collect();
+    let best = candidates.iter().copied().map(rank).max();
+    candidates.retain(|store| Some(rank(store)) == best);
+    match (candidates.as_slice(), named) {
+        ([only], _) => Ok(*only),
+        ([], Some(url)) => Err(CliError::Failed(format!("{url} is not one of this cluster's stores"))),
+        ([], None) => Err(CliError::Failed(format!("this cluster has no store for files besides {target}"))),
+        (several, _) => {
+            let urls: Vec<String> = several.iter().map(|store| clean(&store.url)).collect();
+            Err(CliError::Usage(format!("name the source with --files-store: one of {}", urls.join(", "))))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{from_value, json};
+
+    fn store(url: &str, keys: u64, drones: u64) -> FilesStoreInfo {
+        from_value(json!({"url": url, "keys": keys, "drones": drones, "bytes": 0})).unwrap()
+    }
+
+    #[test]
+    fn the_source_is_the_only_other_store_with_keys_or_else_with_drones() {
+        let chosen = |stores: &[FilesStoreInfo], named: Option<&str>| {
+            choose(stores, named, "t").map_or_else(|error| error.to_string(), |store| store.url.clone())
+        };
+        assert_eq!(chosen(&[store("a", 0, 2), store("b", 1, 0), store("t", 1, 1)], None), "b");
+        assert_eq!(chosen(&[store("a", 0, 0), store("b", 0, 1)], None), "b");
+        let two = [store("a", 1, 0), store("b", 1, 1)];
+        assert!(chosen(&two, None).ends_with("one of a, b"));
+        assert_eq!(chosen(&two, Some("a")), "a");
+        assert!(chosen(&two, Some("c")).contains("not one of"));
+        assert!(chosen(&two, Some("t")).contains("both"));
+        assert!(chosen(&[store("t", 1, 1)], None).contains("no store"));
+    }
+
+    #[test]
+    fn heads_add_later_saves_and_keys_without_a_record_but_none_of_another_store() {
+        let row = |name: &str, store: &str, id: &str| {
+            let head = json!({"id": id, "kind": "end", "as_of_ms": 1, "bytes": 1, "files": 1});
+            json!({"name": name, "namespace": "", "store": store, "state": "saved", "head": head})
+        };
+        let records: Vec<FilesInfo> =
+            from_value(json!([row("a", "s", "1-1-1"), row("b", "t", "2-1-1")])).unwrap();
+        let heads =
+            from_value(json!([row("a", "", "1-2-1"), row("b", "", "1-1-1"), row("c", "", "1-3-1")])).unwrap();
+        let described = |key: SourceKey| format!("{} {} {}", key.name, key.known.unwrap().id, key.has_record);
+        let keys: Vec<String> = merged("s", &records, heads).into_iter().map(described).collect();
+        assert_eq!(keys, ["a 1-2-1 true", "c 1-3-1 false"]);
+    }
+}

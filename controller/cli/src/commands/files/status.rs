@@ -1,0 +1,102 @@
+//! `holdfast files status`: the controllers' copies of the built-in store, as text for people.
+
+use crate::common::format::{clean, count, yes_no};
+use crate::common::{Cell, table};
+use holdfast_api::files_copies::{CopyStatus, FilesStatus};
+use indicatif::HumanBytes;
+
+const NOT_IN_USE: &str = "\
+the built-in store is not in use; it needs a --files-dir on the controllers and --files-store cluster:// on the drones";
+const NOT_OWNED: &str = "the copies have files, but this cluster does not own them; after a restore, run `holdfast files take-over`";
+
+pub(super) fn shown(status: &FilesStatus) -> String {
+    if !status.in_use && status.controllers.iter().all(|copy| copy.bytes == 0) {
+        return NOT_IN_USE.to_owned();
+    }
+    let lost: String = status.controllers.iter().filter_map(lost).collect();
+    format!("{}{lost}\n\n{}", summary(status), table(status.controllers.iter().map(row)))
+}
+
+fn summary(status: &FilesStatus) -> String {
+    if !status.in_use {
+        return NOT_OWNED.to_owned();
+    }
+    let voters = status.controllers.iter().filter(|copy| copy.voter).count() as u64;
+    let is_any_lost = status.controllers.iter().any(|copy| copy.lost_keys > 0);
+    let each = if is_any_lost { "each save that is not lost" } else { "each save" };
+    let has = match status.copies {
+        0 => return "no copy is both complete and working".to_owned(),
+        1 => format!("{each} has 1 copy"),
+        copies => format!("{each} has {copies} copies"),
+    };
+    if status.copies < voters { format!("{has}, and should have {voters}") } else { has }
+}
+
+fn lost(copy: &CopyStatus) -> Option<String> {
+    (copy.lost_keys > 0).then(|| {
+        let more = if copy.lost_keys > copy.lost.len() as u64 { ", ..." } else { "" };
+        let keys = count(copy.lost_keys, "key");
+        let names = clean(&copy.lost.join(", "));
+        format!("\n- member {} finds the last save of {keys} on no controller: {names}{more}", copy.member)
+    })
+}
+
+fn row(copy: &CopyStatus) -> Vec<Cell> {
+    let lacks = match copy.lacking_keys {
+        0 if copy.complete => "nothing".to_owned(),
+        0 => "-".to_owned(),
+        keys => format!("{}, up to {}", count(keys, "key"), HumanBytes(copy.lacking_bytes)),
+    };
+    let damaged =
+        if copy.damaged_objects > 0 { count(copy.damaged_objects, "object") } else { String::new() };
+    // A controller that does not respond has no figures.
+    let is_unknown = copy.problem.is_some() && copy.bytes == 0 && copy.room_bytes == 0;
+    let size = |bytes| if is_unknown { "-".to_owned() } else { HumanBytes(bytes).to_string() };
+    vec![
+        Cell::Right("ID", copy.member.to_string()),
+        Cell::Left("VOTER", yes_no(copy.voter)),
+        Cell::Right("SIZE", size(copy.bytes)),
+        Cell::Right("ROOM", size(copy.room_bytes)),
+        Cell::Left("LACKS", lacks),
+        Cell::Maybe("DAMAGED", damaged),
+        Cell::Maybe("PROBLEM", copy.problem.clone().unwrap_or_default()),
+        Cell::Maybe("NOTE", copy.note.clone().unwrap_or_default()),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_line_counts_the_copies_and_the_table_says_what_each_lacks() {
+        let whole = CopyStatus { member: 1, voter: true, complete: true, ..CopyStatus::default() };
+        let mut status = FilesStatus { in_use: false, copies: 1, controllers: vec![whole.clone()] };
+        assert_eq!(shown(&status), NOT_IN_USE);
+        status.controllers[0].bytes = 1;
+        assert!(shown(&status).starts_with(NOT_OWNED));
+        status.in_use = true;
+        assert!(shown(&status).starts_with("each save has 1 copy\n\nID  VOTER"));
+
+        let lost = vec!["n/k".to_owned()];
+        let behind = CopyStatus {
+            member: 2,
+            complete: false,
+            lacking_keys: 2,
+            lacking_bytes: 2048,
+            lost_keys: 1,
+            lost,
+            ..whole
+        };
+        status.controllers.push(behind);
+        let text = shown(&status);
+        assert!(
+            text.starts_with("each save that is not lost has 1 copy, and should have 2\n- member 2 finds"),
+            "{text}"
+        );
+        assert!(
+            text.contains("on no controller: n/k\n") && text.contains("2 keys, up to 2.00 KiB"),
+            "{text}"
+        );
+    }
+}
