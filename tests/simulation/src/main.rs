@@ -52,6 +52,9 @@ struct Arguments {
     /// with a lasting fault or a broken drone.
     #[arg(long)]
     files: Option<bool>,
+    /// Give every seed keys with files, which the controllers keep. It then has neither a lasting fault nor a broken drone.
+    #[arg(long, conflicts_with_all = ["lasting", "broken_drone", "files"])]
+    built_in_store: bool,
     /// Give every seed two keys with alarms. It then has neither a lasting fault nor a broken drone.
     #[arg(long, conflicts_with_all = ["lasting", "broken_drone"])]
     alarms: bool,
@@ -102,7 +105,8 @@ impl Arguments {
             checks_identity: usual.checks_identity && !self.without_identity_check,
             disks_lie: usual.disks_lie || self.disks_lie,
             has_templates: self.templates.unwrap_or(usual.has_templates || broken_drone.is_some()),
-            has_files: self.files.unwrap_or(usual.has_files && self.faults.is_empty()),
+            has_files: self.built_in_store || self.files.unwrap_or(usual.has_files && self.faults.is_empty()),
+            has_built_in_store: self.built_in_store || usual.has_built_in_store,
             has_alarms: self.alarms,
             has_joins: self.joins,
             broken_drone,
@@ -113,12 +117,16 @@ impl Arguments {
         }
     }
 
+    /// Whether a flag keeps the seeds from drawing a lasting fault or a broken drone.
+    fn names_scenario(&self) -> bool {
+        !self.faults.is_empty() || self.alarms || self.joins || self.built_in_store
+    }
+
     fn lasting(&self, seed: u64) -> Option<Lasting> {
         if let Some(kinds) = &self.lasting {
             return Some(Lasting::in_turn(kinds, seed));
         }
-        let is_named = !self.faults.is_empty() || self.alarms || self.joins;
-        let has_one = !is_named && seed % SEEDS_PER_LASTING == SEEDS_PER_LASTING - 1;
+        let has_one = !self.names_scenario() && seed % SEEDS_PER_LASTING == SEEDS_PER_LASTING - 1;
         has_one.then(|| Lasting::in_turn(&[], seed / SEEDS_PER_LASTING))
     }
 
@@ -126,7 +134,7 @@ impl Arguments {
         if let Some(kinds) = &self.broken_drone {
             return Some(Breakage::in_turn(kinds, seed));
         }
-        let is_named = !self.faults.is_empty() || self.lasting.is_some() || self.alarms || self.joins;
+        let is_named = self.names_scenario() || self.lasting.is_some();
         let has_one = !is_named && seed % SEEDS_PER_BROKEN_DRONE == SEEDS_PER_BROKEN_DRONE - 1;
         has_one.then(|| Breakage::in_turn(&[], seed / SEEDS_PER_BROKEN_DRONE))
     }
@@ -143,6 +151,7 @@ impl Arguments {
             (self.only_exclusion, " --only-exclusion"),
             (self.alarms, " --alarms"),
             (self.joins, " --joins"),
+            (self.built_in_store, " --built-in-store"),
         ] {
             command += if is_set { flag } else { "" };
         }

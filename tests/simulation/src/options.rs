@@ -1,7 +1,9 @@
 //! What a run is asked to be.
 
+use crate::controller::BUCKET_URL;
 use crate::dice::Dice;
 use crate::world::{Breakage, Fault, Lasting};
+use holdfast_types::files::CLUSTER_STORE;
 use holdfast_types::planted::{Bug, planted};
 
 /// Settings of a run. Everything else follows from the seed.
@@ -19,6 +21,8 @@ pub struct Options {
     /// Drones have a store, and clients write to keys with files. One seed in five does, unless it has a lasting fault or a broken
     /// drone. The controllers of such a run are never restored.
     pub has_files: bool,
+    /// If the run has files, the controllers keep them in place of a bucket. They do in a fifth of the seeds with files.
+    pub has_built_in_store: bool,
     /// Two more keys have alarms, unless the run has a lasting fault or a broken drone. The controllers of such a run are never
     /// restored.
     pub has_alarms: bool,
@@ -68,6 +72,7 @@ impl Options {
             disks_lie: planted(Bug::LogNotSynced),
             has_templates: Dice::new(seed).chance(500),
             has_files: seed % 5 == 1,
+            has_built_in_store: seed % 25 == 21,
             has_alarms: false,
             has_joins: false,
             has_rounds: true,
@@ -84,6 +89,10 @@ impl Options {
             keeps_history: false,
             until_step: None,
         }
+    }
+
+    pub(crate) fn store_url(&self) -> &'static str {
+        if self.has_built_in_store { CLUSTER_STORE } else { BUCKET_URL }
     }
 
     /// Whether the run is at the newest format level, and has no released drones.

@@ -84,6 +84,10 @@ pub struct Counts {
     pub homes_lost: u64,
     pub rebooted_copies: u64,
     pub trials_undone: u64,
+    /// Of the built-in store.
+    pub copied_saves: u64,
+    pub copies_emptied: u64,
+    pub voter_changes_with_saves: u64,
     /// Journals that a released drone could not read.
     pub unadopted: u64,
     /// Sessions that a drone left because a renewal was overdue.
@@ -149,6 +153,8 @@ impl Counts {
         (self.fenced_saves, self.homes_lost, self.rebooted_copies) =
             (files.fenced_saves, files.losses, files.reboots);
         self.trials_undone = files.undos;
+        self.copied_saves = invariants.saves_have_copies.saves;
+        self.voter_changes_with_saves = invariants.saves_have_copies.voter_changes;
         self.entries = invariants.replicas_agree.entries();
         self.terms = invariants.one_leader_per_term.terms();
         self.leader_changes = invariants.one_leader_per_term.changes();
@@ -172,7 +178,7 @@ impl Counts {
         }
     }
 
-    fn numbers(&mut self) -> [(&'static str, &mut u64); 65] {
+    fn numbers(&mut self) -> [(&'static str, &mut u64); 68] {
         [
             ("runs", &mut self.runs),
             ("simulated seconds", &mut self.simulated_s),
@@ -233,6 +239,9 @@ impl Counts {
             ("homes lost", &mut self.homes_lost),
             ("open copies used after a reboot", &mut self.rebooted_copies),
             ("trials whose writes were undone", &mut self.trials_undone),
+            ("saves in the built-in store", &mut self.copied_saves),
+            ("copies emptied", &mut self.copies_emptied),
+            ("changes of the voters that keep saves", &mut self.voter_changes_with_saves),
             ("backends that a released drone could not adopt", &mut self.unadopted),
             ("sessions left for an overdue renewal", &mut self.sessions_left),
             ("format levels raised", &mut self.levels_raised),

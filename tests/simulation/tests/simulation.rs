@@ -32,7 +32,7 @@ fn all_invariants_hold_while_machines_with_files_reboot_and_lose_their_disks() {
 }
 
 /// Of these seeds 42 have random faults, and the others have every kind of lasting fault. Nine have a broken drone too, and
-/// eight have keys with files.
+/// eight have keys with files, two of them in the built-in store.
 #[test]
 fn all_invariants_hold_in_simulated_clusters() {
     let (passed, printed) = simulate(&["--seeds", "0..63", "--minutes", "9"]);
@@ -69,6 +69,24 @@ fn all_invariants_hold_in_simulated_clusters() {
     for kind in Lasting::value_variants() {
         assert!(printed.contains(&format!("\n{}", kind.name())), "{kind:?}: {printed}");
     }
+}
+
+#[test]
+fn the_controllers_keep_every_save_while_copies_are_silent_or_emptied() {
+    let (passed, printed) = simulate(&["--seeds", "400..404", "--minutes", "5", "--built-in-store"]);
+    assert!(passed, "{printed}");
+    for event in ["writes acknowledged", "saves in the built-in store", "copies emptied"] {
+        assert_has_happened(&printed, event);
+    }
+}
+
+#[test]
+fn the_controllers_keep_every_save_while_they_are_replaced() {
+    let faults = "lost-disk,member-replaced,crash,drone-data-lost";
+    let (passed, printed) =
+        simulate(&["--seeds", "404..408", "--minutes", "4", "--built-in-store", "--faults", faults]);
+    assert!(passed, "{printed}");
+    assert_has_happened(&printed, "changes of the voters that keep saves");
 }
 
 /// The cluster does recover, and everything would heal, so no other invariant notices this.

@@ -56,11 +56,16 @@ fn look_for(bug: Bug, seeds: u64) -> Found {
     );
     let has_joins =
         matches!(bug, Bug::JoinIgnoresRoles | Bug::JoinTokenIsNotUsedUp | Bug::RemovalKeepsTokens);
+    let has_built_in_store = matches!(
+        bug,
+        Bug::CommitOnOneCopy | Bug::ManifestBeforePacks | Bug::EmptyDiskIsComplete | Bug::RemovalDoesNotWait
+    );
+    let needs_files = has_built_in_store || bug == Bug::AlarmEndsUnsaved;
     let run_with = |bug, seed| {
         plant(bug);
         let usual = Options::new(seed);
-        let has_files = usual.has_files || bug == Bug::AlarmEndsUnsaved;
-        run(&Options { has_alarms, has_files, has_joins, ..usual }).result
+        let has_files = usual.has_files || needs_files;
+        run(&Options { has_alarms, has_files, has_built_in_store, has_joins, ..usual }).result
     };
     (0..seeds).find_map(|seed| {
         let failure = run_with(Some(bug), seed).err()?;

@@ -2,7 +2,7 @@
 //! moving, sweeps, and promotes learners. What is due is decided by `tasks/leader_duties.rs` and `membership/duties.rs` of
 //! `raft-store`.
 
-use super::{Controller, index_of};
+use super::{Controller, copies_allow, index_of};
 use crate::runtime::{SimRuntime, boot_ms};
 use crate::world::Formation;
 use bytes::Bytes;
@@ -120,6 +120,9 @@ async fn change_members(controller: &Controller) {
             || has_answered(&metrics, &controller.endpoint, id, controller.election.recent(id))
     };
     let Some(change) = next_of(&metrics, &answers).change() else { return };
+    if !copies_allow(controller, &change).await {
+        return;
+    }
     let changed = change_jointly(controller, change, *metrics.membership_config.log_id());
     // The leader looks again.
     let _ = SimRuntime::timeout(PROPOSE_DEADLINE, changed).await;

@@ -1,6 +1,7 @@
 //! What a controller does for keys with files: it responds to drones' queries, as in `controller/src/files/queries.rs`, and tells
 //! a proxy when a backend's writes are saved.
 
+use super::copies::with_confirmations;
 use super::{Controller, propose, read};
 use crate::runtime::SimRuntime;
 use crate::world::later;
@@ -15,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-pub const STORE_URL: &str = "s3://simulated/files";
+pub const BUCKET_URL: &str = "s3://simulated/files";
 /// The store keeps its first owner, because runs with files have no restores.
 pub const STORE_EPOCH: u64 = 1;
 /// The key that has both files and alarms.
@@ -29,8 +30,8 @@ pub fn files_key(name: &str) -> KeyConfig {
     KeyConfig { name: name.to_owned(), namespace: String::new(), tag: String::new() }
 }
 
-pub fn files_command(action: FilesAction) -> Command {
-    Command::Files(Box::new(FilesCommand { store: STORE_URL.to_owned(), epoch: STORE_EPOCH, action }))
+pub fn files_command(store: &str, action: FilesAction) -> Command {
+    Command::Files(Box::new(FilesCommand { store: store.to_owned(), epoch: STORE_EPOCH, action }))
 }
 
 /// The record on this replica, which may lag.
@@ -49,6 +50,7 @@ pub async fn respond_to_query(
     change: Option<Command>,
 ) -> Option<FilesReply> {
     if let Some(change) = change {
+        let change = with_confirmations(controller, change).await;
         let Outcome::Files(verdict, record) = propose(controller, change, DEADLINE).await.ok()?.outcome
         else {
             return None;
@@ -58,11 +60,12 @@ pub async fn respond_to_query(
     read(controller, DEADLINE).await?;
     if controller
         .state
-        .read(|view| view.owned_files_store(STORE_URL))
+        .read(|view| view.owned_files_store(controller.store_url))
         .expect("the state can be read")
         .is_none()
     {
-        let _ = propose(controller, files_command(FilesAction::Own { awaited: Vec::new() }), DEADLINE).await;
+        let own = files_command(controller.store_url, FilesAction::Own { awaited: Vec::new() });
+        let _ = propose(controller, own, DEADLINE).await;
         return None;
     }
     Some(reply(controller, key, Verdict::Done, local_record(controller, key)))

@@ -2,6 +2,7 @@
 //! the way that they take in `raft-store` and `controller`; only what carries them is simulated.
 
 mod connect;
+mod copies;
 mod duties;
 mod files;
 mod follower;
@@ -9,9 +10,10 @@ mod leader;
 mod starts;
 
 pub use connect::{Connect, Connected, connect};
+pub use copies::{Transfer, commit_upload, copies_allow, follow_saves, transfer};
 pub use duties::{TERMINATED_KEEP_MS, lead, watch};
 pub use files::{
-    ALARM_FILES_KEY, STORE_EPOCH, STORE_URL, are_writes_saved, files_command, files_key, respond_to_query,
+    ALARM_FILES_KEY, BUCKET_URL, STORE_EPOCH, are_writes_saved, files_command, files_key, respond_to_query,
     settle_alarms,
 };
 pub use leader::{propose, read, submit};
@@ -19,6 +21,7 @@ pub use starts::{keep_keys, start_if_free};
 
 use crate::raft::{Answer, Ask, LogStore, Owner, Raft, SharedState, Snapshot};
 use crate::runtime::SimRuntime;
+use crate::world::SharedCopy;
 use bytes::Bytes;
 use holdfast_core::records::Launch;
 use holdfast_raft_store::Answer as StoreAnswer;
@@ -48,6 +51,10 @@ pub struct Controller {
     pub stamper: Arc<Stamper>,
     pub election: Arc<Election>,
     pub disk: Mutex<DiskJudge>,
+    /// The store of the keys with files.
+    pub store_url: &'static str,
+    pub copy: SharedCopy,
+    pub wanted_indexes: Mutex<copies::WantedIndexes>,
 }
 
 impl Controller {

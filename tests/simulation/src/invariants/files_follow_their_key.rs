@@ -3,13 +3,31 @@
 //! The undo of a trial takes back exactly what its backend has written.
 
 use super::{Check, Committed};
+use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{FilesChange, FilesRecord, SaveId, SaveKind, Verdict};
-use holdfast_core::command::{Command, FilesAction};
+use holdfast_core::command::{Command, CopiesCommand, FilesAction};
 use holdfast_core::outcome::Outcome;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The content of a key's directory, or of a save: the numbers of the writes that it has.
 pub type WriteIds = BTreeSet<u64>;
+
+/// The change that an entry proposes to a key's files, with its verdict and the record after it.
+pub(super) fn files_change<'a>(
+    committed: &Committed<'a>,
+) -> Option<(&'a KeyConfig, &'a FilesChange, Verdict, &'a FilesRecord)> {
+    let action = match &committed.proposal?.command {
+        Command::Files(command) => &command.action,
+        Command::Copies(copies) => match &**copies {
+            CopiesCommand::Confirmed { command, .. } => &command.action,
+            _ => return None,
+        },
+        _ => return None,
+    };
+    let FilesAction::Change { key, change, .. } = action else { return None };
+    let Outcome::Files(verdict, record) = committed.outcome? else { return None };
+    Some((key, change, *verdict, &**record))
+}
 
 #[derive(Default)]
 struct History {
@@ -100,12 +118,7 @@ impl FilesFollowTheirKey {
     }
 
     pub(super) fn committed(&mut self, committed: &Committed<'_>) -> Check {
-        let (Some(Command::Files(command)), Some(Outcome::Files(verdict, record))) =
-            (committed.proposal.map(|proposal| &proposal.command), committed.outcome)
-        else {
-            return Ok(());
-        };
-        let FilesAction::Change { key, change, .. } = &command.action else { return Ok(()) };
+        let Some((key, change, verdict, record)) = files_change(committed) else { return Ok(()) };
         let before = std::mem::replace(&mut self.of(&key.name).record, FilesRecord::clone(record));
         let new_kind = record.head.filter(|_| record.head != before.head).map(|head| head.kind);
         self.running_saves += u64::from(new_kind == Some(SaveKind::Running));
@@ -113,7 +126,7 @@ impl FilesFollowTheirKey {
         self.losses += u64::from(record.loss != before.loss);
         match change {
             FilesChange::Rebooted { .. } => self.reboots += u64::from(record.abandoned != before.abandoned),
-            FilesChange::Commit { save, .. } if *verdict == Verdict::Fenced => {
+            FilesChange::Commit { save, .. } if verdict == Verdict::Fenced => {
                 let is_stale = save.id.generation < record.generation && Some(save.id) < record.head_id();
                 self.fenced_saves += u64::from(is_stale);
             }

@@ -26,6 +26,7 @@ pub mod progress;
 mod quarantine;
 mod replicas_agree;
 pub mod runs_under_its_key;
+mod saves_have_copies;
 mod starts_are_allowed;
 mod starts_are_placed;
 mod tokens_grow;
@@ -96,6 +97,7 @@ pub struct Invariants {
     pub joins_are_allowed: joins_are_allowed::JoinsAreAllowed,
     pub versions_are_tried: versions_are_tried::VersionsAreTried,
     pub files_follow_their_key: files_follow_their_key::FilesFollowTheirKey,
+    pub saves_have_copies: saves_have_copies::SavesHaveCopies,
     quarantine: quarantine::Quarantine,
     /// While a fault lasts.
     pub progress: Option<progress::Progress>,
@@ -254,6 +256,8 @@ impl Invariants {
         self.check("alarms_are_done", done);
         let allowed = self.starts_are_allowed.committed(committed, &self.keys, &self.alarms_are_done);
         self.check("starts_are_allowed", allowed);
+        let copied = self.saves_have_copies.committed(committed);
+        self.check("saves_have_copies", copied);
         let followed = self.files_follow_their_key.committed(committed);
         self.check("files_follow_their_key", followed);
         let joined = self.joins_are_allowed.committed(committed);

@@ -164,7 +164,11 @@ impl World {
         observe(|it| it.files_follow_their_key.uploaded(TRYING_KEY, id, &writes));
         saves.insert(id, (save, writes));
         let change = FilesChange::Replace { parent, save };
-        let command = files_command(FilesAction::Change { key: undo.key, drone: None, change });
+        let action = FilesAction::Change { key: undo.key, drone: None, change };
+        let command = files_command(self.options.store_url(), action);
+        if self.options.has_built_in_store {
+            return self.commit_to_copies(host, id, command);
+        }
         self.repeat_late(&command);
         self.order(host, command);
     }

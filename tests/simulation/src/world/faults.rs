@@ -185,7 +185,7 @@ impl World {
                 });
             }
             Fault::LostDisk => {
-                if !self.may_lose_disk(host) {
+                if !self.may_destroy_copy(host) || !self.may_lose_disk(host) {
                     return false;
                 }
                 let lasts_ns = self.lasts(20_000);

@@ -26,7 +26,7 @@ const STORE_STATE_NS_MAX: u64 = 90 * SECOND;
 
 #[derive(Default)]
 pub struct Files {
-    /// The store: the saves of each key, whether they were committed or not.
+    /// The saves of each key, whether they were committed or not. With the built-in store, the hosts' copies say which can be read.
     pub saves: BTreeMap<&'static str, BTreeMap<SaveId, (Save, WriteIds)>>,
     is_slow: bool,
     /// The machines that cannot reach the store.
@@ -45,6 +45,9 @@ impl World {
             self.undo_trials();
         }
         self.disturb_store();
+        if self.options.has_built_in_store {
+            self.disturb_copies();
+        }
         self.report_conditions();
     }
 
@@ -143,7 +146,7 @@ impl World {
     }
 
     /// Has something happen when a message has crossed the network, unless the message is lost.
-    fn on_arrival(&mut self, from: usize, to: usize, job: impl FnOnce(&mut World) + 'static) {
+    pub(super) fn on_arrival(&mut self, from: usize, to: usize, job: impl FnOnce(&mut World) + 'static) {
         if let Some(trip_ns) = self.net.trip(&mut self.dice, from, to) {
             self.after(trip_ns, job);
         }
@@ -182,8 +185,9 @@ impl World {
         let owner = session.owner;
         let place = self.hosts.len() + machine;
         let drone = Some((session.drone_id, self.machines[machine].data_id.clone()));
-        let change =
-            change.map(|change| files_command(FilesAction::Change { key: files_key(key), drone, change }));
+        let store = self.options.store_url();
+        let change = change
+            .map(|change| files_command(store, FilesAction::Change { key: files_key(key), drone, change }));
         self.on_arrival(place, owner.host, move |world| {
             change.iter().for_each(|change| world.repeat_late(change));
             let Some(controller) = world.controller(owner) else { return };

@@ -4,7 +4,6 @@
 //! The run is at the newest format level and has no released drones, since only then do all connects avoid a broken drone.
 
 use super::{MS, SECOND, World};
-use crate::controller::STORE_URL;
 use crate::invariants::observe;
 use clap::ValueEnum;
 use holdfast_api::files_record::SaveFormat;
@@ -92,7 +91,7 @@ impl World {
             limits_memory,
             files: self.options.has_files.then(|| {
                 Box::new(FilesCondition {
-                    store: STORE_URL.to_owned(),
+                    store: self.options.store_url().to_owned(),
                     format: SaveFormat::V2,
                     ..FilesCondition::default()
                 })

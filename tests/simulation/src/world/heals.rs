@@ -37,6 +37,7 @@ impl World {
         self.note(|| "all faults end".to_owned());
         self.heal_count += 1;
         self.net.mend();
+        self.mend_copies();
         self.plan = Plan::default();
         self.heals_since = Some(self.now_ns());
         self.served.clear();
@@ -127,6 +128,9 @@ impl World {
         }
         if let Some(key) = self.key_without_writes() {
             return Err(format!("key {key} has acknowledged no write"));
+        }
+        if let Some(host) = self.host_with_incomplete_copy(leader) {
+            return Err(format!("the copy of host {host} is not complete"));
         }
         let leaders = leader.state.image();
         is_swept(&leaders.rows, leader.state.cluster_time_ms())?;

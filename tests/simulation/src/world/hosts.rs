@@ -1,7 +1,8 @@
 //! The machines of the controllers, and their processes.
 
+use super::copies::{SharedCopy, StoreCopy};
 use super::{Job, SECOND, World};
-use crate::controller::{Controller, keep_keys, lead, settle_alarms, watch};
+use crate::controller::{Controller, follow_saves, keep_keys, lead, settle_alarms, watch};
 use crate::dice::Dice;
 use crate::raft::{Disk, Links, LogStore, Owner, Raft, SharedDisk, SharedState, StateMachine, shared};
 use crate::runtime::{self, Clock, boot_ms, spawn_in};
@@ -23,6 +24,8 @@ pub const CLOCK_ERROR_PPM: u64 = 49_000;
 pub struct Host {
     pub clock: Clock,
     pub disk: SharedDisk,
+    /// It stays empty unless the run has the built-in store.
+    pub copy: SharedCopy,
     pub running: Option<Running>,
     /// How long its process waits for a CPU between two slices.
     pub starved_ns: u64,
@@ -89,7 +92,8 @@ impl World {
         for _ in 0..members {
             let clock = random_clock(&mut self.dice);
             let dice = Dice::new(self.dice.roll());
-            let host = Host { clock, disk: shared(dice), running: None, starved_ns: 0 };
+            let copy = StoreCopy::of_host(self.hosts.len());
+            let host = Host { clock, disk: shared(dice), copy, running: None, starved_ns: 0 };
             host.disk().lies = self.options.disks_lie;
             self.hosts.push(host);
         }
@@ -149,6 +153,9 @@ impl World {
         let keeps_keys =
             (self.options.has_templates || self.options.has_alarms) && self.options.starts_kept_keys;
         let settles_alarms = self.options.has_alarms && self.options.has_files;
+        let follows_saves = self.options.has_built_in_store;
+        let store_url = self.options.store_url();
+        let copy = self.hosts[host].copy.clone();
         spawn_in(process, async move {
             let stamper = Arc::new(Stamper::with_clock(boot_ms));
             let members = tokio::sync::watch::Sender::default();
@@ -178,6 +185,9 @@ impl World {
                 stamper,
                 election,
                 disk: DiskJudge::new(0, timeout_ms).into(),
+                store_url,
+                copy,
+                wanted_indexes: Default::default(),
             });
             let started = controller.clone();
             super::later(move |world| world.started(started));
@@ -188,6 +198,9 @@ impl World {
             spawn_in(process, watch(controller.clone()));
             if settles_alarms {
                 spawn_in(process, settle_alarms(controller.clone()));
+            }
+            if follows_saves {
+                spawn_in(process, follow_saves(controller.clone()));
             }
             if keeps_keys {
                 spawn_in(process, keep_keys(controller.clone()));
@@ -308,6 +321,7 @@ impl World {
             }
         }
         self.hosts[host].disk = new;
+        self.hosts[host].copy.lock().empty();
         self.note(|| format!("host {host} has lost its disk"));
     }
 }

@@ -3,6 +3,7 @@
 
 mod alarms;
 mod clients;
+mod copies;
 mod deploys;
 mod describe;
 mod dials;
@@ -32,11 +33,12 @@ mod templates;
 
 pub use alarms::{ALARM_KEYS, wall_ms};
 pub use clients::{Client, Operation};
+pub use copies::{SharedCopy, StoreObject};
 pub use faults::Fault;
 pub use files::FILES_KEYS;
 pub use fleet::{Breakage, MACHINES_MIN, StartFailure};
 pub use formation::Formation;
-pub use hosts::Host;
+pub use hosts::{Host, host_at};
 pub use lasting::Lasting;
 pub use plan::Moment;
 pub use registration::Handshake;
@@ -142,6 +144,7 @@ impl World {
     /// The world of a seed.
     pub fn new(mut options: Options) -> Self {
         options.has_files &= options.lasting.is_none() && options.broken_drone.is_none();
+        options.has_built_in_store &= options.has_files;
         options.has_alarms &= options.lasting.is_none() && options.broken_drone.is_none();
         options.has_joins &= options.lasting.is_none() && options.broken_drone.is_none();
         runtime::reset(options.seed);

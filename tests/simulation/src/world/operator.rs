@@ -3,7 +3,7 @@
 
 use super::hosts::{address, host_at};
 use super::{SECOND, World};
-use crate::controller::{Controller, index_of};
+use crate::controller::{Controller, copies_allow, index_of};
 use crate::invariants::observe;
 use crate::runtime::{SimRuntime, enter, spawn_in};
 use holdfast_raft_store::simulated::{Member, StoredMembership, change_jointly, check_removal, has_answered};
@@ -211,6 +211,9 @@ async fn change_members(
     change: ChangeMembers<u64, Member>,
     last_membership_log_id: Option<holdfast_raft_store::simulated::LogId>,
 ) {
+    if !copies_allow(&controller, &change).await {
+        return;
+    }
     let changed = change_jointly(&*controller, change, last_membership_log_id);
     // The operator looks again.
     let _ = SimRuntime::timeout(DEADLINE, changed).await;

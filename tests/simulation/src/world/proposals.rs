@@ -63,7 +63,7 @@ impl World {
     }
 
     /// Sessions repeat a proposal whose outcome is unknown, so an earlier attempt may still reach a leader long afterwards.
-    pub(super) fn repeat_late(&mut self, command: &Command) {
+    pub fn repeat_late(&mut self, command: &Command) {
         let Some(late_ns) = self.straggles() else { return };
         let (command, host) = (command.clone(), self.dice.index(self.hosts.len()));
         self.counts.messages_duplicated += 1;

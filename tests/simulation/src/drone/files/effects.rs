@@ -1,12 +1,13 @@
 //! Carries out the effects of the real operations on the simulated disk, store and controller.
 
 use super::{FilesCopy, KeySlot};
-use crate::controller::STORE_URL;
+use crate::controller::{Transfer, transfer};
 use crate::invariants::{WriteIds, observe};
 use crate::runtime::{SimRuntime, now_ns};
 use crate::world::{MS, World, later};
 use holdfast_agent::files::{CopyNote, Failure, FilesEffect, FilesEvent, KeyCopy, Logged, Result};
 use holdfast_api::files_record::{FilesChange, FilesError, Generation, Save, SaveId, SaveKind, Verdict};
+use holdfast_types::files::CLUSTER_STORE;
 use openraft::async_runtime::AsyncRuntime;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
@@ -32,6 +33,7 @@ pub struct KeyTask {
     pub machine: usize,
     pub start: u64,
     pub key: &'static str,
+    pub store_url: &'static str,
 }
 
 impl KeyTask {
@@ -116,8 +118,9 @@ impl KeyTask {
                 return Ok(FilesEvent::Answer(self.on_disk(equals).await));
             }
             FilesEffect::Download(_, head, note) => {
-                if head.is_some() {
+                if let Some(head) = head {
                     self.request().await?;
+                    self.ask_copies(Transfer::Download(head.id)).await?;
                 }
                 let install = move |world: &mut World| {
                     let writes = self.content(world, head.map(|head| head.id));
@@ -154,7 +157,7 @@ impl KeyTask {
             let line = move || format!("drone {} has {verdict:?} for {}: {text}", self.machine, self.key);
             self.act(move |world| world.note(line)).await;
         }
-        Logged::of(reply.ok_or_else(|| Failure::NoReply("the query is lost".to_owned()))?, STORE_URL)
+        Logged::of(reply.ok_or_else(|| Failure::NoReply("the query is lost".to_owned()))?, self.store_url)
     }
 
     /// Makes one request to the store.
@@ -162,6 +165,18 @@ impl KeyTask {
         let (takes, succeeds) = self.act(move |world| world.draw_store_request(self.machine)).await;
         SimRuntime::sleep(takes).await;
         if succeeds { Ok(()) } else { Err(FilesError::Store("the store is out of reach".to_owned()).into()) }
+    }
+
+    /// With the built-in store, a request that moves a save also needs the controllers' copies.
+    async fn ask_copies(self, request: Transfer) -> Result<()> {
+        if self.store_url != CLUSTER_STORE {
+            return Ok(());
+        }
+        let hosts = self.act(|world| world.hosts.len()).await;
+        if transfer(self.machine, hosts, request).await {
+            return Ok(());
+        }
+        Err(FilesError::Store("too few copies respond".to_owned()).into())
     }
 
     fn content(self, world: &World, save: Option<SaveId>) -> WriteIds {
@@ -186,7 +201,9 @@ impl KeyTask {
             world.files.saves.entry(self.key).or_default().insert(id, (save, writes));
             save
         };
-        Ok(FilesEvent::Save(Some(self.act(put).await)))
+        let save = self.act(put).await;
+        self.ask_copies(Transfer::Upload(save.id)).await?;
+        Ok(FilesEvent::Save(Some(save)))
     }
 
     /// Changes the note in memory and on the disk, if there is a copy.

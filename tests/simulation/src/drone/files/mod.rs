@@ -90,7 +90,8 @@ impl World {
             self.give_up_start((machine, start), backend);
         }
         let backend = spawn.map(|spawn| (spawn.backend.clone(), spawn.token));
-        runtime::spawn_in(task, KeyTask { machine, start, key }.run(backend));
+        let store_url = self.options.store_url();
+        runtime::spawn_in(task, KeyTask { machine, start, key, store_url }.run(backend));
         if let Some(spawn) = spawn {
             // Its key is renewed for as long as the preparation takes.
             observe(|it| it.held_for_something.runs(&spawn.backend));
