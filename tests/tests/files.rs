@@ -9,6 +9,7 @@
 
 mod always;
 mod backlog;
+mod built_in;
 mod commands;
 mod confinement;
 mod database;

@@ -3,8 +3,8 @@
 use super::backend::{Journal, TestBackend};
 use super::certificates::Certificates;
 use super::http::Http;
-use super::machine::Machine;
-use super::plan::{Clock, ClusterBuilder, FilesStore, Who};
+use super::machine::{FileSystem, Machine};
+use super::plan::{Clock, ClusterBuilder, FilesDirs, FilesStore, Who};
 use super::ports::PortBlock;
 use super::process::{Process, binary, kill_writers_below, libfaketime, target_tmp};
 use super::proxy::ProxySet;
@@ -207,6 +207,17 @@ impl Cluster {
             let Some(file_system) = file_system else { continue };
             for process in processes {
                 process.set_machine(Machine::new(&path(process.label.clone()), file_system, DISK_MIB));
+            }
+        }
+        for process in controllers.iter_mut().filter(|_| plan.files_dirs.is_some()) {
+            let files = path(format!("{}-files", process.label));
+            if plan.files_dirs == Some(FilesDirs::OwnDisks) {
+                process.set_files_disk(Machine::new(&files, FileSystem::Ext4, DISK_MIB));
+            } else if plan.controller_machines.is_some() {
+                let files = process.machine().files_dir();
+                process.set_flag("--files-dir", &files.display().to_string());
+            } else {
+                process.set_flag("--files-dir", &files.display().to_string());
             }
         }
         let journal = Journal::new(dir.path().join("journal"));
@@ -588,6 +599,20 @@ impl Cluster {
     /// Starts a controller that does not run, on its old data and ports.
     pub fn restart_controller(&mut self, index: usize) {
         self.controllers[index].start();
+    }
+
+    /// Starts a drone like the first one, with a new name and an empty disk, that knows the controllers at these URLs. Waits until it
+    /// can be scheduled to.
+    pub async fn add_drone(&mut self, controllers: &[String]) {
+        let index = self.drones.len();
+        let label = format!("dr-{index}");
+        let mut process = self.drones[0].sibling(label.clone(), self.dir().join(format!("{label}.log")));
+        process.set_flag("--name", &label);
+        process.set_flag("--data-dir", &self.dir().join(&label).display().to_string());
+        process.set_flag("--controller", &controllers.join(","));
+        process.start();
+        self.drones.push(process);
+        self.wait_drone(index).await;
     }
 
     /// Starts a drone that does not run, on its old data.

@@ -19,6 +19,9 @@ impl Cluster {
         let label = format!("controller-{}", index + 1);
         let (listen, peer) = (self.ports.give(), self.ports.give());
         let mut process = self.controllers[0].sibling(label.clone(), self.dir().join(format!("{label}.log")));
+        if process.flag("--files-dir").is_some() {
+            process.set_flag("--files-dir", &self.dir().join(format!("{label}-files")).display().to_string());
+        }
         for (name, value) in [
             ("--data-dir", self.dir().join(label).display().to_string()),
             ("--listen", listen.to_string()),

@@ -36,6 +36,14 @@ pub(super) enum FilesStore {
     Url(String),
 }
 
+/// Where each controller has its `--files-dir`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FilesDirs {
+    /// On the disk that has its data directory.
+    Shared,
+    OwnDisks,
+}
+
 /// Index of a controller, its data directory and what is added to its environment.
 type ControllerDisk = (usize, PathBuf, Vec<(String, String)>);
 
@@ -54,6 +62,7 @@ pub struct ClusterBuilder {
     /// Each for the drone of that index, or for all.
     pub(super) drone_env: Vec<(Option<usize>, String, String)>,
     pub(super) files_store: Option<FilesStore>,
+    pub(super) files_dirs: Option<FilesDirs>,
     pub(super) name: String,
     pub(super) is_dir_public: bool,
     pub(super) tls: bool,
@@ -78,6 +87,7 @@ impl Default for ClusterBuilder {
             controller_flags: Vec::new(),
             drone_env: Vec::new(),
             files_store: None,
+            files_dirs: None,
             name: "test.local:9090".to_owned(),
             is_dir_public: false,
             tls: false,
@@ -166,6 +176,26 @@ impl ClusterBuilder {
     pub fn files_store(mut self, url: &str, variables: &[(String, String)]) -> Self {
         self.files_store = Some(FilesStore::Url(url.to_owned()));
         variables.iter().fold(self, |plan, (name, value)| plan.drone_env(name, value))
+    }
+
+    /// Each controller has a `--files-dir`, on the disk of its data directory.
+    #[must_use]
+    pub fn files_dirs(mut self) -> Self {
+        self.files_dirs = Some(FilesDirs::Shared);
+        self
+    }
+
+    /// As [`Self::files_dirs`], and all drones save keys' files in `cluster://`.
+    #[must_use]
+    pub fn built_in_files(self) -> Self {
+        self.files_dirs().files_store("cluster://", &[])
+    }
+
+    /// As [`Self::built_in_files`], but each controller has a machine whose disk holds only its `--files-dir`, and so can fail while
+    /// the log works. The test must ask [`lacks_machines`](super::lacks_machines) first.
+    #[must_use]
+    pub fn built_in_files_on_own_disks(self) -> Self {
+        Self { files_dirs: Some(FilesDirs::OwnDisks), ..self.built_in_files() }
     }
 
     /// The name of the cluster that the drones serve. Drones on the machine's container engine need one that no other test has,

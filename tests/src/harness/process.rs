@@ -173,6 +173,12 @@ impl Process {
         self.machine = Some(machine);
     }
 
+    /// Runs a controller on a machine from the next start on, with only its `--files-dir` on that machine's disk.
+    pub fn set_files_disk(&mut self, machine: Arc<Machine>) {
+        self.set_flag("--files-dir", &machine.files_dir().display().to_string());
+        self.machine = Some(machine);
+    }
+
     /// Its machine, which it must have.
     pub fn machine(&self) -> &Machine {
         self.machine.as_ref().unwrap_or_else(|| panic!("{} has no machine", self.label))
@@ -180,7 +186,16 @@ impl Process {
 
     /// Its data directory, as the test reaches it. On a machine the path is valid until the next power cut.
     pub fn data_dir(&self) -> PathBuf {
-        let dir = Path::new(self.flag("--data-dir").expect("a data directory"));
+        self.reach("--data-dir")
+    }
+
+    /// The same for a controller's `--files-dir`.
+    pub fn files_dir(&self) -> PathBuf {
+        self.reach("--files-dir")
+    }
+
+    fn reach(&self, flag: &str) -> PathBuf {
+        let dir = Path::new(self.flag(flag).unwrap_or_else(|| panic!("{} has no {flag}", self.label)));
         self.machine.as_ref().and_then(|machine| machine.reach(dir)).unwrap_or_else(|| dir.to_owned())
     }
 

@@ -62,13 +62,18 @@ impl Site {
         site
     }
 
+    /// The URL of the first controller that runs.
+    pub fn url(&self) -> String {
+        self.cluster.url(self.cluster.controllers.iter().position(|it| it.pid().is_some()).unwrap_or(0))
+    }
+
     pub async fn get(&self, path: &str) -> Answer {
-        self.cluster.http.get(&format!("{}/ctrl/{path}", self.cluster.url(0))).await
+        self.cluster.http.get(&format!("{}/ctrl/{path}", self.url())).await
     }
 
     /// As [`holdfast`], with this cluster.
     pub async fn holdfast(&self, args: &[&str], code: i32) -> String {
-        holdfast(&[&["--controller", &self.cluster.url(0)], args].concat(), &[], code).await
+        holdfast(&[&["--controller", &self.url()], args].concat(), &[], code).await
     }
 
     /// Runs `templates put` or `templates deploy` with the key's configuration.
@@ -176,7 +181,7 @@ impl Site {
     }
 
     pub async fn try_connect(&self, key: &Key) -> Answer {
-        self.cluster.http.post(&format!("{}/ctrl/connect", self.cluster.url(0)), &key.connect_body()).await
+        self.cluster.http.post(&format!("{}/ctrl/connect", self.url()), &key.connect_body()).await
     }
 
     /// Connects until the key has a backend, and returns its id.

@@ -94,7 +94,7 @@ async fn scrape_all(cluster: &Cluster, program: &Program) -> BTreeMap<String, Me
 #[tokio::test]
 async fn the_page_is_generated_from_what_a_cluster_serves() {
     // With TLS, for the expiry of certificates.
-    let mut cluster = Cluster::builder().tls().files().start().await;
+    let mut cluster = Cluster::builder().tls().built_in_files().start().await;
     let ca = cluster.certificates.as_ref().unwrap().ca().display().to_string();
     let (drone_address, proxy_address) = (cluster.free_addr().to_string(), cluster.free_addr().to_string());
     cluster.drones[0].kill9();

@@ -15,6 +15,7 @@ mod view;
 pub use drive::FileSystem;
 pub use stall::DiskStall;
 
+use super::disk::{fill_disk, free_disk};
 use super::wait::LONG;
 use drive::{Drive, LoopDevice};
 use holdfast_test_support::{lacks_root, skip};
@@ -165,6 +166,21 @@ impl Machine {
     /// Where a process keeps its data on it.
     pub fn data_dir(&self) -> PathBuf {
         self.mount_point.join("data")
+    }
+
+    /// Where a controller keeps its copy of the built-in store on it.
+    pub fn files_dir(&self) -> PathBuf {
+        self.mount_point.join("files")
+    }
+
+    /// Takes nearly all free space of its disk. The power must be on.
+    pub fn fill_disk(&self) {
+        fill_disk(&self.reach(&self.mount_point).expect("power")).expect("filling a disk");
+    }
+
+    /// Gives that space back.
+    pub fn free_disk(&self) {
+        free_disk(&self.reach(&self.mount_point).expect("power")).expect("freeing a disk");
     }
 
     /// Translates a path on its disk into one that the test and its children can use until the next power cut. `None` for any other

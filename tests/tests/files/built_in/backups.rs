@@ -1,0 +1,74 @@
+//! `holdfast files backup` keeps a copy of the store elsewhere.
+
+use super::copies::plan;
+use crate::files::key::{Key, LARGE_BYTES};
+use crate::files::site::{Site, export, holdfast};
+use holdfast_test_s3::S3;
+use holdfast_tests::harness::files_below;
+
+/// Returns the number of bytes that it has uploaded.
+async fn back_up(site: &Site, s3: &S3) -> u64 {
+    let before = s3.uploaded_bytes();
+    holdfast(&["--controller", &site.url(), "files", "backup", &s3.url()], &s3.variables(), 0).await;
+    s3.uploaded_bytes() - before
+}
+
+#[tokio::test]
+async fn a_second_backup_copies_only_what_has_changed_and_carries_a_deletion() {
+    let s3 = S3::start().await;
+    let site = Site::start(plan().controllers(1).drones(1)).await;
+    let [mut idle, mut deleted] = ["idle", "deleted"].map(|name| Key::large(&site.cluster, name));
+    let mut changed = Key::plain(&site.cluster, "changed");
+    for key in [&mut idle, &mut deleted, &mut changed] {
+        site.visit(0, key).await;
+    }
+    assert!(back_up(&site, &s3).await > 2 * LARGE_BYTES as u64);
+    let archive = site.cluster.dir().join("archive.tar");
+    assert_eq!(export(&deleted, &s3.url(), &s3.variables(), &archive).await, deleted.rows);
+
+    site.visit(0, &mut changed).await;
+    site.holdfast(&["files", "delete", "deleted", "--yes"], 0).await;
+    let uploaded = back_up(&site, &s3).await;
+    assert!(uploaded < LARGE_BYTES as u64 / 10, "{uploaded} bytes");
+    for key in [&idle, &changed] {
+        assert_eq!(export(key, &s3.url(), &s3.variables(), &archive).await, key.rows);
+    }
+    let args = ["files", "export", "deleted", "--files-store", &s3.url(), "-o", archive.to_str().unwrap()];
+    let refusal = holdfast(&args, &s3.variables(), 1).await;
+    assert!(refusal.contains("were deleted"), "{refusal}");
+    let objects = s3.objects().await;
+    let left: u64 =
+        objects.iter().filter(|(name, _)| name.contains("deleted-")).map(|(_, bytes)| bytes).sum();
+    assert!(left < LARGE_BYTES as u64, "{objects:?}");
+}
+
+#[tokio::test]
+async fn a_backup_lists_only_saves_that_it_has_and_never_goes_into_a_controllers_copy() {
+    let site = Site::start(plan().controllers(1).drones(1)).await;
+    let target = tempfile::tempdir().unwrap();
+    let url = format!("file://{}", target.path().display());
+    // The last save needs the manifest of the second for a row, but not the pack with the large file.
+    let mut key = Key::plain(&site.cluster, "k");
+    for script in [&format!("head -c {LARGE_BYTES} /dev/urandom >large"), "", "rm large"] {
+        script.clone_into(&mut key.script);
+        site.visit(0, &mut key).await;
+    }
+    site.holdfast(&["files", "backup", &url], 0).await;
+    let objects = files_below(&target.path().join("keys"));
+    assert!(
+        objects.iter().filter(|path| path.extension().is_none()).count() > 1,
+        "one manifest: {objects:?}"
+    );
+    let history = site.holdfast(&["files", "history", "k", "--files-store", &url, "--json"], 0).await;
+    let head = site.saved(&key).await.id;
+    assert_eq!(
+        (history.matches("\"id\"").count(), history.contains(&head.to_string())),
+        (1, true),
+        "{history}"
+    );
+
+    for command in ["backup", "move"] {
+        let refusal = site.holdfast(&["files", command, &site.copy_url(0)], 1).await;
+        assert!(refusal.contains("is a controller's --files-dir"), "{refusal}");
+    }
+}

@@ -1,0 +1,88 @@
+//! `holdfast files move` takes every key and its history to another store.
+
+use super::copies::STORE;
+use crate::files::key::Key;
+use crate::files::site::{Site, holdfast, rows_in};
+use holdfast_api::files::{FilesHistory, Save};
+use holdfast_test_s3::S3;
+use holdfast_tests::harness::{Cluster, LONG, wait_slowly};
+use tokio::process::Command;
+
+/// It takes a drone that has the key's store.
+async fn history(site: &Site, key: &Key) -> Vec<Save> {
+    let path = format!("key/files/history?name={}", key.name);
+    wait_slowly("a drone reads the history", LONG, async || site.get(&path).await.success::<FilesHistory>())
+        .await
+        .saves
+}
+
+async fn rows_of(site: &Site, s3: &S3, store: &str, key: &Key, save: &Save) -> Vec<u64> {
+    let archive = site.cluster.dir().join("save.tar").display().to_string();
+    let id = save.id.to_string();
+    let export = ["files", "export", &key.name, "--save", &id, "--files-store", store, "-o", &archive];
+    holdfast(&[&["--controller", &site.url()], &export[..]].concat(), &s3.variables(), 0).await;
+    let dir = tempfile::tempdir().unwrap();
+    assert!(Command::new("tar").args(["-xf", &archive]).current_dir(&dir).status().await.unwrap().success());
+    rows_in(dir.path())
+}
+
+/// Drains the drones, moves the keys, and restarts the drones with the new store.
+async fn switch(site: &mut Site, s3: &S3, store: &str) {
+    for drone in &site.cluster.drones {
+        site.holdfast(&["drones", "drain", &drone.label], 0).await;
+    }
+    holdfast(&["--controller", &site.url(), "files", "move", store], &s3.variables(), 0).await;
+    for index in 0..site.cluster.drones.len() {
+        site.cluster.drones[index].terminate().await;
+        site.cluster.drones[index].set_flag("--files-store", store);
+        site.restart(index).await;
+    }
+}
+
+/// Checks each key's history in the new store, and then wakes it on a drone that has to download it.
+async fn move_all(site: &mut Site, s3: &S3, store: &str, keys: &mut [Key], drone: usize) {
+    let mut histories = Vec::new();
+    for key in keys.iter() {
+        histories.push(history(site, key).await);
+    }
+    switch(site, s3, store).await;
+    for (key, saves) in keys.iter_mut().zip(histories) {
+        assert_eq!(site.files(key).await.store, store);
+        assert_eq!(history(site, key).await, saves);
+        // Each visit has added one row.
+        let mut lengths = Vec::new();
+        for save in saves.iter().rev() {
+            let rows = rows_of(site, s3, store, key, save).await;
+            assert!(key.rows.starts_with(&rows), "{rows:?} in {save:?}");
+            lengths.push(rows.len());
+        }
+        assert!((1..=key.rows.len()).all(|length| lengths.contains(&length)), "{lengths:?}");
+        site.visit(drone, key).await;
+        assert_eq!(site.files(key).await.loss, None);
+    }
+}
+
+#[tokio::test]
+async fn every_key_moves_with_its_history_from_s3_to_the_controllers_and_back() {
+    let s3 = S3::start().await;
+    let plan = Cluster::builder().drones(2).files_dirs().files_store(&s3.url(), &s3.variables());
+    let mut site = Site::start(plan).await;
+    let mut keys = vec![Key::large(&site.cluster, "large"), Key::plain(&site.cluster, "small")];
+    let mut deleted = Key::plain(&site.cluster, "deleted");
+    for index in [0, 1, 1] {
+        site.visit(0, &mut keys[index]).await;
+    }
+    site.visit(0, &mut deleted).await;
+    site.holdfast(&["files", "delete", "deleted", "--yes"], 0).await;
+    deleted.rows.clear();
+
+    Box::pin(move_all(&mut site, &s3, STORE, &mut keys, 1)).await;
+    site.wait_copies(3).await;
+    site.wait_rows_in(2, &keys[0]).await;
+    let mut new = Key::plain(&site.cluster, "new");
+    site.visit(1, &mut new).await;
+    keys.push(new);
+
+    Box::pin(move_all(&mut site, &s3, &s3.url(), &mut keys, 0)).await;
+    site.visit(1, &mut deleted).await;
+}
