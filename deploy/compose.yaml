@@ -24,6 +24,7 @@ x-controller: &controller
   command:
     - holdfast-controller
     - --data-dir=/var/lib/holdfast
+    - --files-dir=/var/lib/holdfast-files
     - --listen=0.0.0.0:7101
     - --peer-listen=0.0.0.0:7201
     - --default-cluster=${HOLDFAST_NET_PREFIX:-10.77.0}.31:8080
@@ -55,13 +56,14 @@ x-drone: &drone
     # Neither root nor the image's user, which owns the data directory.
     HOLDFAST_BACKEND_USER: "65533:65533"
     HOLDFAST_MOUNT_BASE: /mounts
+    HOLDFAST_FILES_STORE: cluster://
 
 services:
   controller-1:
     <<: *controller
     environment:
       HOLDFAST_ADVERTISE_URL: ${HOLDFAST_SCHEME:-http}://${HOLDFAST_NET_PREFIX:-10.77.0}.11:7101
-    volumes: ["controller-1:/var/lib/holdfast"]
+    volumes: ["controller-1:/var/lib/holdfast", "files-1:/var/lib/holdfast-files"]
     networks:
       holdfast: { ipv4_address: "${HOLDFAST_NET_PREFIX:-10.77.0}.11" }
 
@@ -69,7 +71,7 @@ services:
     <<: *controller
     environment:
       HOLDFAST_ADVERTISE_URL: ${HOLDFAST_SCHEME:-http}://${HOLDFAST_NET_PREFIX:-10.77.0}.12:7101
-    volumes: ["controller-2:/var/lib/holdfast"]
+    volumes: ["controller-2:/var/lib/holdfast", "files-2:/var/lib/holdfast-files"]
     networks:
       holdfast: { ipv4_address: "${HOLDFAST_NET_PREFIX:-10.77.0}.12" }
 
@@ -77,7 +79,7 @@ services:
     <<: *controller
     environment:
       HOLDFAST_ADVERTISE_URL: ${HOLDFAST_SCHEME:-http}://${HOLDFAST_NET_PREFIX:-10.77.0}.13:7101
-    volumes: ["controller-3:/var/lib/holdfast"]
+    volumes: ["controller-3:/var/lib/holdfast", "files-3:/var/lib/holdfast-files"]
     networks:
       holdfast: { ipv4_address: "${HOLDFAST_NET_PREFIX:-10.77.0}.13" }
 
@@ -135,6 +137,9 @@ volumes:
   controller-1:
   controller-2:
   controller-3:
+  files-1:
+  files-2:
+  files-3:
   dr-a:
   dr-b:
   mounts:

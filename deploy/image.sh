@@ -41,7 +41,7 @@ umask 022
 context=$(mktemp -d "${TMPDIR:-/tmp}/holdfast-image.XXXXXXXX")
 trap 'rm -rf "$context"' EXIT
 root=$context/rootfs
-mkdir -p "$root"/{bin,dev,etc,proc,sys,tmp,usr/local/bin,var/lib} "$context/var-lib/holdfast"
+mkdir -p "$root"/{bin,dev,etc,proc,sys,tmp,usr/local/bin,var/lib} "$context"/var-lib/holdfast{,-files}
 chmod 1777 "$root/tmp"
 
 install -m 0755 "$busybox" "$root/bin/busybox"

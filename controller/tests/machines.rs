@@ -71,6 +71,7 @@ impl Site {
             certificate_lifetime_ms: 3_600_000,
             files_store: Some("s3://bucket/prefix".to_owned()),
             store_variables: [("AWS_SECRET_ACCESS_KEY".to_owned(), STORE_SECRET.to_owned())].into(),
+            files_backup: None,
         })
         .unwrap();
         let dir = tempfile::tempdir().unwrap();

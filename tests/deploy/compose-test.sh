@@ -89,6 +89,8 @@ init_done() {
 
 is_healthy() { [ "$(docker inspect -f '{{.State.Health.Status}}' "$(container "$1")")" = healthy ]; }
 
+has_all_copies() { [ "$(holdfast files status --json | json_field copies)" = "$CONTROLLERS" ]; }
+
 cluster_id() { holdfast cluster status --json | json_field cluster_id; }
 
 # other_leader ID: there is a leader, and it is not ID.
@@ -198,6 +200,10 @@ check "the drones share their mount base" "$(holdfast cluster status | grep -c -
 check "both have identified it" "$(holdfast drones list --json | grep -oE '"holdfast.mount-base": ?"[0-9a-f]{32}"' | wc -l)" "$DRONES"
 holdfast connect --key files --mount --wait -- /bin/sh -c 'id -u >uid && exec busybox httpd -f -p "$PORT"' >/dev/null
 check "a backend is not root, and writes to its mount" "$(docker exec "$(container dr-a)" cat /mounts/files/uid)" 65533
+holdfast connect --key saved --files --wait -- /bin/sh -c 'echo hello >index.html && exec busybox httpd -f -p "$PORT"' >/dev/null
+holdfast files save saved >/dev/null
+check "the controllers keep a key's files" "$(holdfast files export saved | tar -xO)" hello
+wait_until "$READY_TIMEOUT_S" has_all_copies || fail "not every controller has them: $(holdfast files status)"
 
 say "3. Kill the leader's container"
 killed=$(leader)

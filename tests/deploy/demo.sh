@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # `make demo`: a cluster of three controllers and two drones on this machine, a backend that holds a key, the death of the
-# leader under it, and the death of a machine with its disk under a SQLite database. Every ✓ is a check; the first one that fails
-# ends the demo with exit code 1. The demo ends by itself and leaves nothing running. It needs the binaries in target/release,
-# Python, and what every Debian has.
+# leader under it, and under a SQLite database the death of a machine: a controller, its copy of the files and a drone, with their
+# disk. Every ✓ is a check; the first one that fails ends the demo with exit code 1. The demo ends by itself and leaves nothing
+# running. It needs the binaries in target/release, Python, and what every Debian has.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 . tests/deploy/lib.sh
@@ -94,6 +94,8 @@ new_leader() {
     [ -n "$now" ] && [ "$now" != "$old_leader" ]
 }
 
+has_all_copies() { [ "$(holdfast files status --json 2>/dev/null | json_field copies)" = "$CONTROLLERS" ]; }
+
 # connect KEY [FLAG...]
 connect() {
     holdfast connect --key "$@" --wait --wait-for-drone --json -- /usr/bin/perl "$PWD/deploy/demo-backend.pl" \
@@ -146,6 +148,9 @@ stop() {
     local pid
     if [ -n "$dev_pid" ]; then
         kill -TERM "$dev_pid" 2>/dev/null || true
+        # Its drones need a majority of the controllers until they have stopped.
+        wait_until "$STOP_TIMEOUT_S" have_ended "$dev_pid" || true
+        [ -z "$restarted_pid" ] || kill -TERM "$restarted_pid" 2>/dev/null || true
         wait_until "$STOP_TIMEOUT_S" none_left || true
     fi
     stray=$(demo_pids | tr '\n' ' ')
@@ -173,7 +178,7 @@ done
 
 python=$(python3 -c 'import sqlite3, sys; print(sys.executable)') || fail "python3 is missing; run: make demo"
 
-dev_pid='' stray=''
+dev_pid='' restarted_pid='' stray=''
 work=$(mktemp -d "${TMPDIR:-/tmp}/holdfast-demo.XXXXXXXX")
 data_dir=$work/data
 trap cleanup EXIT
@@ -215,6 +220,7 @@ say "4. Kill the leader: kill -9 of controller $old_leader"
 # The first controller of the list that forms the cluster is member 1, and dev names the data directories in the same order.
 leader_pid=$(pid_of holdfast-controller "--data-dir $data_dir/controller-$old_leader") \
     || fail "no process of controller $old_leader is found"
+mapfile -d '' leader_command <"/proc/$leader_pid/cmdline"
 kill -KILL "$leader_pid"
 began=$(now_ms)
 connect demo
@@ -229,6 +235,11 @@ note "after:  $answer"
 check "the very process that answered before answers now" "$self" "$first_self"
 wait_until "$READY_TIMEOUT_S" new_leader || fail "no other leader after $READY_TIMEOUT_S s"
 ok "controller $(leader) leads now, no longer $old_leader"
+"${leader_command[@]}" </dev/null >>"$data_dir/controller-$old_leader.log" 2>&1 &
+restarted_pid=$!
+disown "$restarted_pid"
+wait_until "$READY_TIMEOUT_S" has_all_copies || fail "controller $old_leader is not back after $READY_TIMEOUT_S s"
+ok "controller $old_leader is started again, and all $CONTROLLERS controllers keep a copy of the keys' files"
 
 say "5. End the backend, and connect once more"
 holdfast backends terminate "$first_backend" --hard >"$work/terminate.out" 2>&1 \
@@ -254,20 +265,28 @@ drone_pid=$(pid_of holdfast-drone "--name $drone") || fail "no process of drone 
 mapfile -t machine < <(family "$drone_pid")
 disk=$(grep -zxF -A 1 -- --data-dir "/proc/$drone_pid/cmdline" | tail -zn 1 | tr -d '\0')
 [[ $disk == "$data_dir"/drone-* ]] || fail "the data directory of drone $drone is not one of this demo: '$disk'"
+# The drone shares its machine with the controller of the same number.
+controller=${disk##*-}
+controller_pid=$(pid_of holdfast-controller "--data-dir $data_dir/controller-$controller") \
+    || fail "no process of controller $controller is found"
+machine+=("$controller_pid")
+disks=("$disk" "$data_dir/controller-$controller" "$data_dir/files-$controller")
+[ -d "$data_dir/files-$controller" ] || fail "controller $controller has no copy of the files"
 for ((row = 1; row <= ROWS; row++)); do
     rows POST "row $row" >/dev/null
 done
 ok "all $ROWS writes are acknowledged"
 
-say "7. Destroy that machine and its disk"
+say "7. Destroy that machine: drone $drone, controller $controller, its copy of the files, and their disk"
 # All are stopped first, so that none can report the death of another. Some then die with their parents.
 kill -STOP "${machine[@]}"
 kill -KILL "${machine[@]}" 2>/dev/null || true
 began=$(now_ms)
-note "kill -9 of drone $drone, its guards and its backends: ${machine[*]}"
+note "kill -9 of drone $drone, its guards, its backends and controller $controller: ${machine[*]}"
 wait_until "$STOP_TIMEOUT_S" have_ended "${machine[@]}" || fail "one of these processes has survived"
-note "rm -rf $disk"
-rm -rf "$disk"
+[ "$controller_pid" != "$restarted_pid" ] || restarted_pid=
+note "rm -rf ${disks[*]}"
+rm -rf "${disks[@]}"
 found=$(rows GET)
 took_ms=$(($(now_ms) - began))
 check "the same URL has all $ROWS rows, $took_ms ms after the kill" "$found" "$(seq -f 'row %g' "$ROWS")"
@@ -275,6 +294,8 @@ find_holder
 [ "$drone" != "$first_drone" ] || fail "the new backend is on the dead drone $drone"
 [ "$token" -gt "$first_token" ] || fail "its fencing token $token is not larger than $first_token"
 ok "the key runs on drone $drone, with a larger fencing token: $token > $first_token"
+rows POST "one more" >/dev/null
+ok "the two remaining controllers save the next write"
 
 say "8. Stop everything"
 stop

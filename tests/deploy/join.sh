@@ -7,34 +7,11 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 . tests/deploy/lib.sh
 . tests/deploy/documents.sh
 . tests/deploy/nspawn.sh
+. tests/deploy/installed.sh
 isolate debian-root "" "$@"
 
-# From installed packages to the first response of a backend.
-readonly COMMANDS_MAX=5 FIRST_URL_MS_MAX=30000
 readonly LIFETIME_S=60
 readonly BACKEND=/mnt/shared/ledger-backend.pl
-# The machine whose command line the checks use.
-admin=1
-
-cli() { on "$admin" "holdfast $*"; }
-quietly() { "$@" &>"$work/output" || fail "$*: $(cat "$work/output")"; }
-new_machine() {
-    boot "$1"
-    quietly follow "$1" start/install "Install the package"
-}
-token_said() { grep -o 'hfjoin1\.[^ ]*' "$work/said"; }
-joins() { EDIT="s|TOKEN|$2|" follow "$1" start/install "Form the cluster" 2; }
-
-# transcribe NUMBER COMMANDS: runs a block, and counts its lines.
-transcribe() {
-    local line
-    while read -r line; do
-        [[ $line =~ ^(holdfast|url=\$\(holdfast|curl)\  && $line != *'>'* ]] || fail "this may edit a file: $line"
-        printf '  %s$ %s\n' "${HOST_NAMES[$1]}" "$line"
-        commands=$((commands + 1))
-    done <<<"$2"
-    show "$1" "$2"
-}
 
 # kill_at NUMBER COMMAND FILE: kills the command as soon as it has made that file.
 kill_at() {
@@ -57,9 +34,6 @@ kill_at_each_stage() {
 request() {
     curl -fsS --max-time 60 --cacert "$work/proxy-ca.pem" --connect-to "::10.0.0.$1:" "${@:3}" "${key_url/\/\?//$2?}"
 }
-
-# Like a load balancer, the client leaves out the proxies of machines that are down.
-use_proxies() { echo "$*" >"$work/proxies.new" && mv "$work/proxies.new" "$work/proxies"; }
 
 # Each line of $work/writes is `NUMBER token=TOKEN`, or `NUMBER failed: WHY`. No request is repeated.
 send_writes() {
@@ -89,21 +63,6 @@ check_ledger() {
 
 # DRONE ID FENCING_TOKEN of each backend that is ready.
 backends() { cli backends list --json | jq -r '.[] | select(.status == "ready") | "\(.drone) \(.id) \(.fencing_token)"' | sort; }
-ready_drones() { cli drones list --json | jq -r '.[] | select(.ready) | .name' | sort; }
-
-# only_on DRONE COMMAND...: runs the command while the other drones take no backends.
-only_on() {
-    local others drone
-    others=$(ready_drones | grep -vx "$1")
-    for drone in $others; do quietly cli drones drain "$drone"; done
-    quietly "${@:2}"
-    for drone in $others; do quietly cli drones undrain "$drone"; done
-}
-key_drone() { cli keys show ledger --json | jq -r .drone; }
-move_key_to() {
-    [ "$(key_drone)" = "$1" ] || only_on "$1" cli keys restart ledger
-    [ "$(key_drone)" = "$1" ] || fail "the key has not moved to $1"
-}
 
 # begin TITLE: gives every drone a backend, and notes what is running.
 begin() {
@@ -128,7 +87,7 @@ finish() {
     if [ "$(tail -n +"$writes_before" "$work/writes" | grep -o 'token=.*' | uniq | wc -l)" -eq 1 ]; then
         check "no request has failed" "$failed" ""
     else
-        note "the key has moved to $(key_drone); failed requests: ${failed:-none}"
+        note "the key has moved to $(key_drone ledger); failed requests: ${failed:-none}"
     fi
     check_ledger "$(cut -d' ' -f1 "$work/proxies")"
 }
@@ -155,17 +114,9 @@ mkdir -m 0700 "$work/shared/files"
 for m in 1 2 3; do new_machine "$m"; done
 SECONDS=0
 
-step "From installed packages to the first URL"
-commands=0
-started_ms=$(now_ms)
-transcribe 1 "$(block start/install "Form the cluster") --files-store file:///mnt/shared/files --certificate-lifetime ${LIFETIME_S}s"
+EDIT="s/\$/ --certificate-lifetime ${LIFETIME_S}s/" follow 1 start/install "Form the cluster"
 first_token=$(token_said)
-for m in 2 3; do transcribe "$m" "$(block start/install "Form the cluster" 2 | sed "s|TOKEN|$first_token|")"; done
-transcribe 1 "$(block start/install "The first URL")"
-first_url_ms=$(($(now_ms) - started_ms))
-said 'key=notes .* requests=1'
-note "$commands commands, no file edited, $first_url_ms ms"
-((commands <= COMMANDS_MAX && first_url_ms <= FIRST_URL_MS_MAX)) || fail "the bar is $COMMANDS_MAX commands and $FIRST_URL_MS_MAX ms"
+for m in 2 3; do joins "$m" "$first_token"; done
 for m in 1 2 3; do healthy "$m"; done
 check "systemd finds no fault in the units" "$(on 1 'systemd-analyze verify /usr/lib/systemd/system/holdfast-*' 2>&1)" ""
 
@@ -180,8 +131,9 @@ writer=$!
 await_writes
 
 begin "Who can read the secrets"
-on 1 'find /etc/holdfast /var/lib/holdfast/{controller-1,backups} /var/lib/holdfast/drone -maxdepth 3 -type f | sort >/mnt/shared/secrets'
+on 1 'find /etc/holdfast /var/lib/holdfast/{controller-1,files-1,backups} /var/lib/holdfast/drone -maxdepth 3 -type f | sort >/mnt/shared/secrets'
 grep -q authority/api-ca-key.pem "$work/shared/secrets" || fail "the list of secrets lacks the CAs' keys"
+grep -q /files-1/keys/ "$work/shared/secrets" || fail "the list of secrets lacks the controller's copy of the files"
 readable='while read -r file; do head -c 1 "$file" >/dev/null 2>&1 && echo "$file"; done </mnt/shared/secrets | xargs'
 only_on dr-one cli connect --key reader --wait -- sh -c "'{ id -un; $readable; env | grep =hf-; } >ledger; exec $BACKEND'"
 check "a backend beside a controller reads only the CAs' certificates, and has no token" \
@@ -217,7 +169,7 @@ ok "all nine have expired, and valid ones are served"
 check "nothing was restarted" "$(settings 1 && invocations)" "$before"
 finish
 
-move_key_to dr-two
+move_key ledger dr-two
 begin "A reload of the drone, with a bad setting and without"
 drone_pid() { on 2 'systemctl show --value --property MainPID holdfast-drone'; }
 before=$(drone_pid)
@@ -233,7 +185,7 @@ finish
 
 for m in 1 2 3; do
     admin=$((m % 3 + 1))
-    move_key_to "dr-${HOST_NAMES[m]}"
+    move_key ledger "dr-${HOST_NAMES[m]}"
     cli cluster transfer-leader --to "$m" >/dev/null
     begin "${HOST_NAMES[m]} reboots, with the key and the leader"
     use_proxies "$admin" $((admin % 3 + 1))
@@ -247,10 +199,12 @@ done
 
 begin "An init that is killed can be run again"
 new_machine 6
-kill_at_each_stage 6 "holdfast init --domain example.org"
-show 6 'holdfast init --domain example.org'
-follow 6 start/install "The first URL"
-said 'key=notes .* requests=1'
+init="holdfast init --domain example.org --files-store file:///mnt/shared/files"
+kill_at_each_stage 6 "$init"
+show 6 "$init"
+follow 6 start/install "A key that survives its machine"
+said 'key=notes backend='
+check "its files are in the store that it has named" "$(on 6 'holdfast files export notes --files-store file:///mnt/shared/files | tar -xO')" milk
 show 6 'holdfast leave' && fail "the last controller has left"
 show 6 'holdfast leave --force'
 
@@ -267,7 +221,7 @@ said 'four +10.0.0.4 +drone +- +ready'
 use_proxies 1 2 3 6
 finish
 
-move_key_to dr-four
+move_key ledger dr-four
 begin "A controller's and a proxy's machine are off until their certificates have expired"
 use_proxies 1 2
 await_writes
@@ -285,7 +239,7 @@ check "no unit is enabled, and no setting is left" "$(on 4 'find /etc/holdfast /
 check "its tokens are revoked" "$(cli tokens list | grep machine/four/)" ""
 finish dr-four
 
-move_key_to dr-three
+move_key ledger dr-three
 cli cluster transfer-leader --to 3 >/dev/null
 begin "three dies, with the key and the leader, and five replaces it"
 use_proxies 1 2 6
@@ -302,7 +256,7 @@ await_proxy 5
 use_proxies 1 2 5 6
 finish dr-three
 
-move_key_to dr-five
+move_key ledger dr-five
 begin "A controller's machine leaves, with the key, and joins again"
 use_proxies 1 2 6
 follow 5 operating/machines "Remove a machine"
@@ -330,10 +284,11 @@ for m in 2 5; do follow "$m" operating/machines Restore; done
 new_machine 1
 cp "$work/machine.tar" "$work/shared/holdfast.backup" "$work/1/root/"
 follow 1 operating/machines Restore 2
-follow 1 operating/machines Restore 3
-for m in 2 5; do EDIT="s/10.0.0.2/10.0.0.$m/" follow "$m" operating/machines Restore 4; done
+follow 1 operating/machines Restore 4
+for m in 2 5; do EDIT="s/10.0.0.2/10.0.0.$m/" follow "$m" operating/machines Restore 5; done
 eventually 1 "the drones are connected" '[ "$(holdfast machines list | grep -cE " (ready|failing) ")" = 3 ]'
-follow 1 operating/machines Restore 5
+follow 1 operating/machines Restore 6
+for m in 1 2 5; do follow "$m" operating/machines Restore 9; done
 key_url=$(cli keys url ledger --template ledger --ttl 1d --json | jq -r .key_url)
 for m in 1 2 5 6; do await_proxy "$m"; done
 check_ledger 1

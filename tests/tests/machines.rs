@@ -2,6 +2,7 @@
 
 mod certificates;
 mod checks;
+mod files;
 mod site;
 
 use holdfast_api::ApiErrorKind;
@@ -243,9 +244,14 @@ async fn only_the_certificates_of_the_cas_are_readable_by_others() {
             assert_eq!(mode(&machine.file(name)), expected, "{name}");
             assert!(expected == 0o600 || !machine.read(name).contains("PRIVATE KEY"), "{name}");
         }
-        for dir in
-            ["etc/controller", "etc/controller/authority", "etc/proxy", "lib/controller-1", "lib/backups"]
-        {
+        for dir in [
+            "etc/controller",
+            "etc/controller/authority",
+            "etc/proxy",
+            "lib/controller-1",
+            "lib/files-1",
+            "lib/backups",
+        ] {
             assert_eq!(mode(&machine.dir.join(dir)), 0o700, "{dir}");
         }
     }

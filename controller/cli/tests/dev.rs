@@ -235,7 +235,6 @@ async fn dev_runs_until_a_signal_and_leaves_no_process() {
             "controller-3.log",
             "drone-1",
             "drone-1.log",
-            "files-store",
             "mounts",
             "proxy.log"
         ]
@@ -260,6 +259,24 @@ async fn the_first_controller_forms_the_cluster_once() {
     let members: Vec<_> = (101..=102).map(|n| format!("127.0.0.1:{}", installation.base_port + n)).collect();
     assert_eq!((&asked["members"], &asked["lease"]["expiry_ms"]), (&json!(members), &json!(5_000)));
     assert!(!data.join("controller-2/formed").exists(), "only the first one is asked");
+}
+
+#[tokio::test]
+async fn the_controllers_keep_the_files_unless_the_data_directory_has_a_store() {
+    let installation = Installation::new(None);
+    let data = installation.data();
+    let store = async || {
+        let args = ["--controllers", "1", "--drones", "0", "--data-dir", data.to_str().unwrap()];
+        let mut dev = installation.start(&args).await;
+        dev.signal(Signal::SIGTERM);
+        assert_eq!(dev.code().await, Some(0));
+        dev.summary["files_store"].as_str().unwrap().to_owned()
+    };
+    assert_eq!(store().await, "cluster://");
+    assert_eq!(store().await, "cluster://", "a second run must not change the store");
+    std::fs::create_dir(data.join("files-store")).unwrap();
+    let kept = store().await;
+    assert!(kept.starts_with("file:///") && kept.ends_with("/data/files-store"), "{kept}");
 }
 
 #[tokio::test]

@@ -136,6 +136,7 @@ mod tests {
             certificate_lifetime_ms: 60_000,
             files_store: None,
             store_variables: Default::default(),
+            files_backup: None,
         };
         for (name, text) in AuthorityDir::create(settings).unwrap().files() {
             std::fs::write(dir.path().join(name), text).unwrap();

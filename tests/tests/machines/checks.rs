@@ -7,7 +7,7 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 
 /// Returns the error message.
-fn assert_refused(machine: &Machine, words: &str, reason: &str) -> String {
+pub fn assert_refused(machine: &Machine, words: &str, reason: &str) -> String {
     let before = machine.contents();
     let refusal = run(&mut machine.setup(words)).unwrap_err();
     assert!(refusal.contains(reason), "{reason:?} is not in: {refusal}");
@@ -36,7 +36,7 @@ async fn a_port_in_use_and_an_existing_installation_change_nothing() {
             assert_refused(&two, words, &format!("cannot listen on {}", two.at(port)));
         }
     }
-    for file in ["etc/drone.env", "etc/controller-2.env", "lib/controller-1/data"] {
+    for file in ["etc/drone.env", "etc/controller-2.env", "lib/controller-1/data", "lib/files-1/data"] {
         let by_hand = site.machine("by-hand", 3);
         let path = by_hand.dir.join(file);
         fs::create_dir_all(path.parent().unwrap()).unwrap();

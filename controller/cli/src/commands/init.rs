@@ -11,9 +11,10 @@ use crate::machine::renew;
 use crate::machine::services::{self, Service, TemporaryController, has_systemd};
 use crate::machine::settings_files::{Entry, Plan, can_hold};
 use clap::Args;
+use holdfast_api::files_record::{CLUSTER_STORE, is_cluster_store};
 use holdfast_api::http::InitCluster;
 use holdfast_api::machine::{MachineRole, ProgramToken};
-use holdfast_api::machines::{CreateJoinToken, JoinRequest, SharedSettings};
+use holdfast_api::machines::{BackupStore, CreateJoinToken, JoinRequest, SharedSettings};
 use holdfast_api::names::check_cluster;
 use holdfast_api::{ApiErrorKind, FieldError, LeaseConfig};
 use holdfast_client::{Client, ClientError, RequestOptions};
@@ -40,15 +41,21 @@ const BOOTSTRAP_NAME: &str = "bootstrap";
 const STORE_DEADLINE: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Args)]
-#[command(after_help = "Example:\n  holdfast init --domain example.net --files-store s3://BUCKET/holdfast")]
+#[command(
+    after_help = "Examples:\n  holdfast init --domain example.net\n  holdfast init --domain example.net --files-backup s3://BUCKET/holdfast"
+)]
 pub(crate) struct InitArgs {
     /// Domain of the cluster's URLs; point *.DOMAIN at the proxies
     #[arg(long, value_parser = domain)]
     domain: String,
-    /// Store for keys' files: s3://BUCKET/PREFIX with the AWS_* variables, or file:///PATH on storage that all drones share. Drones
-    /// that join get the URL and the variables
+    /// Store for keys' files: cluster:// for the controllers' own disks, s3://BUCKET/PREFIX with the AWS_* variables, or file:///PATH
+    /// on storage that all drones share. Drones that join get the URL and the variables
+    #[arg(long, value_name = "URL", default_value = CLUSTER_STORE)]
+    files_store: String,
+    /// Copy the files of cluster:// and a backup of the controllers there every hour: s3://BUCKET/PREFIX with the AWS_* variables, or
+    /// file:///PATH on storage that all controllers share. Only controllers get the URL and the variables
     #[arg(long, value_name = "URL")]
-    files_store: Option<String>,
+    files_backup: Option<String>,
     /// How long the machines' certificates are valid; they are renewed after a third of that
     #[arg(
         long = "certificate-lifetime",
@@ -83,6 +90,11 @@ pub(crate) async fn run(args: InitArgs, options: RequestOptions, out: &Out) -> R
         Some(earlier) => {
             let domain = &earlier.settings.domain;
             problems.extend((*domain != shared.domain).then(|| repeat(&format!("--domain {domain}"))));
+            // Its controller may be running, with or without a directory for files.
+            if earlier.settings.has_built_in_store() != shared.has_built_in_store() {
+                let store = earlier.settings.files_store.as_deref().unwrap_or("URL");
+                problems.push(repeat(&format!("--files-store {store}")));
+            }
             AuthorityDir { settings: shared, ..earlier }
         }
         None => AuthorityDir::create(shared).map_err(CliError::Failed)?,
@@ -111,6 +123,11 @@ fn repeat(flags: &str) -> String {
 fn decide(layout: &Layout, args: &InitArgs) -> Result<(JoinRequest, bool), CliError> {
     if let Some(ms) = args.max_ttl_ms {
         args.lease.unwrap_or_default().check_max_ttl("max-ttl", ms)?;
+    }
+    if args.files_backup.is_some() && !is_cluster_store(&args.files_store) {
+        return Err(CliError::Usage(format!(
+            "files-backup is for the files of {CLUSTER_STORE}, and cannot be combined with another --files-store"
+        )));
     }
     let given = &args.machine;
     let roles = (!given.roles.is_empty()).then(|| given.roles.iter().copied().collect());
@@ -148,47 +165,56 @@ async fn shared_settings(
     machine: &Machine,
     problems: &mut Vec<String>,
 ) -> SharedSettings {
-    let mut store_variables = BTreeMap::new();
-    if let Some(url) = &args.files_store {
-        if !url.starts_with("file:") {
-            let all = std::env::vars_os()
-                .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-            let is_word = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-            store_variables = all
-                .filter(|(name, value)| name.starts_with("AWS_") && is_word(name) && !value.is_empty())
-                .collect();
-        }
-        let values = store_variables
-            .iter()
-            .map(|(name, value)| (name.as_str(), value))
-            .chain([("--files-store", url)]);
-        let unfit = values.filter(|(_, value)| !can_hold(value));
-        problems.extend(unfit.map(|(name, _)| {
-            format!("{name} has a single quote or a control character, such as a line break")
-        }));
-        problems.extend(checks::store_problem(layout, url).filter(|_| machine.has(MachineRole::Drone)));
-        if store_variables.contains_key("AWS_SESSION_TOKEN") {
-            problems
-                .push("AWS_SESSION_TOKEN is set, but drones need credentials that do not expire".to_owned());
-        }
-        if problems.is_empty() {
-            problems.extend(
-                try_store(url, &store_variables)
-                    .await
-                    .err()
-                    .map(|why| format!("the store cannot be used: {why}")),
-            );
-        }
-    }
-    SharedSettings {
+    let mut shared = SharedSettings {
         domain: args.domain.clone(),
         certificate_lifetime_ms: args.certificate_lifetime_ms,
-        files_store: args.files_store.clone(),
-        store_variables,
+        files_store: Some(CLUSTER_STORE.to_owned()),
+        store_variables: BTreeMap::new(),
+        files_backup: None,
+    };
+    let url = &args.files_store;
+    if !is_cluster_store(url) {
+        problems.extend(checks::store_problem(layout, url).filter(|_| machine.has(MachineRole::Drone)));
+        shared.store_variables = check_store("--files-store", url, problems).await;
+        shared.files_store = Some(url.clone());
     }
+    if let Some(url) = &args.files_backup {
+        problems.extend(checks::backup_problem(layout, url));
+        let variables = check_store("--files-backup", url, problems).await;
+        shared.files_backup = Some(BackupStore { url: url.clone(), variables });
+    }
+    shared
 }
 
-/// Only reads. Drones check later that they can write.
+/// Checks the store that `flag` names, and returns its variables from the environment.
+async fn check_store(flag: &str, url: &str, problems: &mut Vec<String>) -> BTreeMap<String, String> {
+    let mut variables: BTreeMap<String, String> = BTreeMap::new();
+    if !url.starts_with("file:") {
+        let all = std::env::vars_os()
+            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+        let is_word = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+        variables = all
+            .filter(|(name, value)| name.starts_with("AWS_") && is_word(name) && !value.is_empty())
+            .collect();
+    }
+    let values = variables.iter().map(|(name, value)| (name.as_str(), value.as_str())).chain([(flag, url)]);
+    let unfit = values.filter(|(_, value)| !can_hold(value));
+    problems.extend(
+        unfit.map(|(name, _)| {
+            format!("{name} has a single quote or a control character, such as a line break")
+        }),
+    );
+    if variables.contains_key("AWS_SESSION_TOKEN") {
+        problems.push(format!("AWS_SESSION_TOKEN is set, but {flag} needs credentials that do not expire"));
+    }
+    if problems.is_empty() {
+        let failure = try_store(url, &variables).await.err();
+        problems.extend(failure.map(|why| format!("the store of {flag} cannot be used: {why}")));
+    }
+    variables
+}
+
+/// Only reads. Drones, or the first backup, find out later whether they can write.
 async fn try_store(url: &str, variables: &BTreeMap<String, String>) -> Result<(), String> {
     let store = Store::open_with(url, variables.clone()).map_err(|error| error.to_string())?;
     if store.directory().is_some() {

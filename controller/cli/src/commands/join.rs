@@ -259,7 +259,13 @@ async fn set_up(
     options: &RequestOptions,
     out: &Out,
 ) -> Result<(), CliError> {
-    let Plan { layout, machine, .. } = *plan;
+    let Plan { layout, machine, shared, .. } = *plan;
+    // Only an admitted controller learns where the backups go. It is better to have it without them than not at all.
+    if let Some(problem) =
+        shared.files_backup.as_ref().and_then(|store| checks::backup_problem(layout, &store.url))
+    {
+        out.note(&format!("warning: this machine cannot back up keys' files yet: {problem}"));
+    }
     if let Some(cas) = joined.cas.clone() {
         install::write_authority(layout, &AuthorityDir { settings: joined.settings.clone(), cas })?;
     }

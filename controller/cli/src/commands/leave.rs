@@ -5,7 +5,7 @@ use crate::common::{CliError, Out, progress};
 use crate::machine;
 use crate::machine::args::DirArgs;
 use crate::machine::install::tolerance;
-use crate::machine::layout::{CONTROLLER_DATA, DRONE_DATA, Layout, SETTINGS, delete};
+use crate::machine::layout::{CLUSTER_DATA, Layout, SETTINGS, delete};
 use crate::machine::record::Machine;
 use crate::machine::services::{self, Service, has_systemd};
 use clap::Args;
@@ -64,7 +64,7 @@ pub(crate) async fn run(args: LeaveArgs, options: RequestOptions, out: &Out) -> 
     } else {
         lines.push("Stop its programs now.".to_owned());
     }
-    let data = set_aside(&layout.data, &[CONTROLLER_DATA, DRONE_DATA])?;
+    let data = set_aside(&layout.data, &CLUSTER_DATA)?;
     lines.extend(
         data.as_ref()
             .map(|dir| format!("Its data is in {}; delete that when you do not need it.", dir.display())),

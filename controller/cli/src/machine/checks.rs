@@ -1,9 +1,7 @@
 //! What `init` and `join` find out about this machine before they change it.
 
 use super::args::MachineArgs;
-use super::layout::{
-    BACKEND_USER, CONTROLLER_DATA, CONTROLLER_USER, DRONE_DATA, Layout, PROXY_USER, SETTINGS,
-};
+use super::layout::{BACKEND_USER, CLUSTER_DATA, CONTROLLER_USER, Layout, PROXY_USER, SETTINGS};
 use super::record::{Machine, Unfinished};
 use super::services::{self, Service, has_systemd};
 use super::settings_files::{DRONE_METRICS_PORT, PROXY_METRICS_PORT};
@@ -13,13 +11,16 @@ use holdfast_api::machines::{API_PORT, PEER_PORT, check_address};
 use nix::unistd::Uid;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
-use std::path::Path;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
 
 /// Less free space than this is a problem, in bytes.
 pub(crate) const FREE_BYTES_MIN: u64 = 1 << 30;
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 /// The drone's unit hides these, or makes them read-only.
 const SANDBOXED: [&str; 6] = ["/home", "/root", "/run/user", "/usr", "/etc", "/boot"];
+/// The unit of the backups also has its own of these.
+const PRIVATE_TMP: [&str; 2] = ["/tmp", "/var/tmp"];
 
 /// Fails with all the problems, if there is one.
 pub(crate) fn verdict(problems: &[String]) -> Result<(), CliError> {
@@ -50,7 +51,7 @@ pub(crate) fn interrupted(layout: &Layout) -> Result<Option<(Machine, Unfinished
     let controllers = controllers.filter(|name| name.starts_with("controller-") && name.ends_with(".env"));
     let settings = SETTINGS.map(str::to_owned).into_iter().chain(controllers).map(|name| layout.path(&name));
     let found: std::collections::BTreeSet<_> = settings
-        .chain([CONTROLLER_DATA, DRONE_DATA].map(|name| layout.data.join(name)))
+        .chain(CLUSTER_DATA.map(|name| layout.data.join(name)))
         .filter(|path| has_content(path))
         .map(|path| path.display().to_string())
         .collect();
@@ -205,10 +206,17 @@ fn disk_problem(data: &Path) -> Option<String> {
     }
 }
 
+/// The directory of a `file://` store.
+pub(crate) fn store_directory(url: &str) -> Option<PathBuf> {
+    if !url.starts_with("file://") {
+        return None;
+    }
+    holdfast_files::Store::open_with(url, []).ok()?.directory().map(Path::to_owned)
+}
+
 /// Why a drone on this machine could not use a `file://` store.
 pub(crate) fn store_problem(layout: &Layout, url: &str) -> Option<String> {
-    let store = holdfast_files::Store::open_with(url, []).ok().filter(|_| url.starts_with("file://"))?;
-    let dir = store.directory()?;
+    let dir = store_directory(url)?;
     if let Some(hidden) = SANDBOXED.iter().find(|hidden| has_systemd(layout) && dir.starts_with(hidden)) {
         return Some(format!(
             "the store {url} is below {hidden}, where the drone's unit does not let it write"
@@ -216,4 +224,34 @@ pub(crate) fn store_problem(layout: &Layout, url: &str) -> Option<String> {
     }
     (!dir.is_dir())
         .then(|| format!("the store {url} is not a directory here; mount the storage that all drones share"))
+}
+
+/// Why the hourly backup on this machine could not write to a `file://` store.
+pub(crate) fn backup_problem(layout: &Layout, url: &str) -> Option<String> {
+    let dir = store_directory(url)?;
+    let mut sandboxed = SANDBOXED.iter().chain(&PRIVATE_TMP);
+    if let Some(hidden) = sandboxed.find(|hidden| has_systemd(layout) && dir.starts_with(hidden)) {
+        return Some(format!("the backup {url} is below {hidden}, where its unit does not let it write"));
+    }
+    // A unit's file has to name it.
+    if dir.to_string_lossy().contains(|c: char| matches!(c, '"' | '\\' | '%') || c.is_control()) {
+        return Some(format!(
+            "the path of the backup {url} has a double quote, a backslash, a percent sign or a control character"
+        ));
+    }
+    if !dir.is_dir() {
+        return Some(format!(
+            "the backup {url} is not a directory here; mount the storage that all controllers share"
+        ));
+    }
+    let user = layout.user(CONTROLLER_USER).ok().flatten()?;
+    let mut test = std::process::Command::new("/bin/sh");
+    test.args(["-c", r#"test -w "$0""#]).arg(&dir).uid(user.uid.as_raw()).gid(user.gid.as_raw());
+    let can_write = test.status().is_ok_and(|status| status.success());
+    (!can_write).then(|| {
+        format!(
+            "the user {CONTROLLER_USER} (id {}) cannot write to the backup {url}; give it that directory",
+            user.uid
+        )
+    })
 }

@@ -1,7 +1,9 @@
 //! The steps that `init` and `join` share once their checks have passed.
 
+use super::checks::store_directory;
 use super::layout::{
-    AUTHORITY, BACKUPS, CA, CLI, CONTROLLER_DATA, CONTROLLER_USER, CONTROLLERS, DRONE_DATA, Layout, PROXY_CA,
+    AUTHORITY, BACKUPS, CA, CLI, CONTROLLER_DATA, CONTROLLER_FILES, CONTROLLER_USER, CONTROLLERS, DRONE_DATA,
+    Layout, PROXY_CA,
 };
 use super::record::Machine;
 use super::services::{self, Service, has_systemd};
@@ -29,7 +31,7 @@ pub(crate) fn write_settings(
     api_ca: &str,
     proxy_ca: &str,
 ) -> Result<(), CliError> {
-    let Plan { layout, machine, .. } = plan;
+    let Plan { layout, machine, shared, .. } = plan;
     layout.write(CA, api_ca)?;
     layout.write(PROXY_CA, proxy_ca)?;
     layout.write(CONTROLLERS, &(plan.controllers.join("\n") + "\n"))?;
@@ -37,6 +39,13 @@ pub(crate) fn write_settings(
     if machine.has(MachineRole::Controller) {
         layout.make_data_dir(CONTROLLER_DATA, Some(CONTROLLER_USER))?;
         layout.make_data_dir(BACKUPS, Some(CONTROLLER_USER))?;
+        if shared.has_built_in_store() {
+            layout.make_data_dir(CONTROLLER_FILES, Some(CONTROLLER_USER))?;
+        }
+        let backup_dir = shared.files_backup.as_ref().and_then(|store| store_directory(&store.url));
+        if let Some(dir) = backup_dir.filter(|_| has_systemd(layout)) {
+            services::let_backups_write(&dir)?;
+        }
     }
     if machine.has(MachineRole::Drone) {
         layout.make_data_dir(DRONE_DATA, None)?;
@@ -99,7 +108,6 @@ pub(crate) fn finish(plan: &Plan<'_>, join_token: Option<&str>, out: &Out) -> Re
             machine.address
         ));
     }
-    let store = shared.files_store.clone();
     let mut text = fields(&[
         ("machine", format!("{} at {}: {}", machine.name, machine.address, roles_text(&machine.roles))),
         ("cluster", tolerance(controllers.len())),
@@ -111,7 +119,8 @@ pub(crate) fn finish(plan: &Plan<'_>, join_token: Option<&str>, out: &Out) -> Re
                 layout.path(PROXY_CA).display()
             ),
         ),
-        ("files", store.unwrap_or_else(|| "no --files-store, so keys cannot have files".to_owned())),
+        ("files", files_text(plan)),
+        ("backups", if machine.has(MachineRole::Controller) { backups_text(plan) } else { String::new() }),
     ]);
     let mut commands = Vec::new();
     if !has_systemd(layout) {
@@ -142,6 +151,29 @@ pub(crate) fn finish(plan: &Plan<'_>, join_token: Option<&str>, out: &Out) -> Re
     out.result(&value, &text)?;
     layout.delete_unfinished()?;
     machine.write_finished(layout)
+}
+
+fn files_text(plan: &Plan<'_>) -> String {
+    match &plan.shared.files_store {
+        Some(url) if plan.shared.has_built_in_store() => {
+            format!("{url}; each controller keeps a copy of every key's files")
+        }
+        Some(url) => url.clone(),
+        None => "the cluster has no store, so keys cannot have files".to_owned(),
+    }
+}
+
+/// Says what is needed after the loss of all machines.
+fn backups_text(plan: &Plan<'_>) -> String {
+    let settings = plan.layout.settings.display();
+    if let Some(store) = &plan.shared.files_backup {
+        return format!("hourly to {}; a restore also needs {settings}, so keep a copy elsewhere", store.url);
+    }
+    let backups = plan.layout.data.join(BACKUPS);
+    format!(
+        "hourly in {}, without keys' files; keep a copy of that and of {settings} elsewhere",
+        backups.display()
+    )
 }
 
 fn is_public(address: IpAddr) -> bool {

@@ -49,8 +49,12 @@ pub(crate) const SETTINGS: [&str; 11] = [
 
 // Below the directory of data, as in the units.
 pub(crate) const CONTROLLER_DATA: &str = "controller-1";
+/// The controller's copy of the built-in store. It is outside the data directory, so that a restore keeps it.
+pub(crate) const CONTROLLER_FILES: &str = "files-1";
 pub(crate) const DRONE_DATA: &str = "drone";
 pub(crate) const BACKUPS: &str = "backups";
+/// Those that belong to one cluster, and must not be found by the next one.
+pub(crate) const CLUSTER_DATA: [&str; 3] = [CONTROLLER_DATA, CONTROLLER_FILES, DRONE_DATA];
 
 /// The file with a certificate and its key. They share it so that they are replaced together.
 pub(crate) fn certificate(purpose: Purpose) -> &'static str {

@@ -20,6 +20,8 @@ use tokio::process::{Child, Command};
 const SYSTEMD_MARK: &str = "/run/systemd/system";
 /// Gives the proxy its own user. The unit itself keeps the one that installations by hand rely on.
 const PROXY_DROP_IN: &str = "/etc/systemd/system/holdfast-proxy.service.d/holdfast-machine.conf";
+/// Lets the hourly backup write to a `file://` store.
+const BACKUP_DROP_IN: &str = "/etc/systemd/system/holdfast-backup.service.d/holdfast-machine.conf";
 /// Lines of a program's log that an error shows.
 const LOG_LINES: usize = 5;
 
@@ -101,7 +103,14 @@ impl Service {
         });
         let settings = word(&layout.path(settings));
         let program = word(&beside_this(self.program())?);
-        Ok(format!("set -a && . {settings} && exec {}{program}{arguments}", as_user.unwrap_or_default()))
+        let program = as_user.unwrap_or_default() + &program;
+        let run = if self == Self::Backups {
+            let files = format!(r#"exec {program} files backup "$FILES_BACKUP" --with-controllers"#);
+            format!(r#"{program}{arguments} && if [ -n "$FILES_BACKUP" ]; then {files}; fi"#)
+        } else {
+            format!("exec {program}{arguments}")
+        };
+        Ok(format!("set -a && . {settings} && {run}"))
     }
 }
 
@@ -123,15 +132,21 @@ pub(crate) async fn is_installed(service: Service) -> bool {
     output("systemctl", &["cat", service.unit()]).await.is_ok()
 }
 
+fn write_drop_in(path: &str, settings: &str) -> Result<(), CliError> {
+    let written = Path::new(path).parent().map_or(Ok(()), std::fs::create_dir_all);
+    let written = written.and_then(|()| std::fs::write(path, format!("[Service]\n{settings}\n")));
+    written.map_err(|error| CliError::io(format!("writing {path}"), error))
+}
+
+/// Takes effect when the backups are enabled. If the directory goes missing, the unit still saves the controllers' backup.
+pub(crate) fn let_backups_write(dir: &Path) -> Result<(), CliError> {
+    write_drop_in(BACKUP_DROP_IN, &format!(r#"ReadWritePaths="-{}""#, dir.display()))
+}
+
 /// Starts it now and at every boot. One that is running is left alone.
 pub(crate) async fn enable(service: Service) -> Result<(), CliError> {
     if service == Service::Proxy {
-        let path = Path::new(PROXY_DROP_IN);
-        let written = path.parent().map_or(Ok(()), std::fs::create_dir_all);
-        let written = written.and_then(|()| {
-            std::fs::write(path, format!("[Service]\nUser={PROXY_USER}\nGroup={PROXY_USER}\n"))
-        });
-        written.map_err(|error| CliError::io(format!("writing {PROXY_DROP_IN}"), error))?;
+        write_drop_in(PROXY_DROP_IN, &format!("User={PROXY_USER}\nGroup={PROXY_USER}"))?;
     }
     let unit = service.unit();
     // `enable` also makes systemd read the drop-in. With `--now` it would exit with 0 although the start has failed.
@@ -151,8 +166,10 @@ pub(crate) async fn enable(service: Service) -> Result<(), CliError> {
 /// Waits until it has stopped.
 pub(crate) async fn disable(service: Service) -> Result<(), CliError> {
     let unit = service.unit();
-    if service == Service::Proxy {
-        delete(Path::new(PROXY_DROP_IN))?;
+    match service {
+        Service::Proxy => delete(Path::new(PROXY_DROP_IN))?,
+        Service::Backups => delete(Path::new(BACKUP_DROP_IN))?,
+        Service::Controller | Service::Drone | Service::Renew => {}
     }
     let stopped = output("systemctl", &["disable", "--now", "--quiet", unit]).await;
     stopped.map(drop).map_err(|problem| CliError::Failed(format!("{unit} did not stop: {problem}")))

@@ -2,8 +2,8 @@
 
 use super::args::MachineArgs;
 use super::layout::{
-    AUTHORITY, BACKEND_USER, BACKUP_ENV, BOOTSTRAP_TOKEN, CA, CLI, CONTROLLER_ENV, DRONE_ENV, Layout,
-    PROXY_ENV, certificate,
+    AUTHORITY, BACKEND_USER, BACKUP_ENV, BOOTSTRAP_TOKEN, CA, CLI, CONTROLLER_ENV, CONTROLLER_FILES,
+    DRONE_ENV, Layout, PROXY_ENV, certificate,
 };
 use super::record::Machine;
 use crate::common::format::shell_word;
@@ -11,6 +11,7 @@ use holdfast_api::machine::{MachineRole, ProgramToken, drone_name};
 use holdfast_api::machines::{API_PORT, SharedSettings};
 use holdfast_joining::{Purpose, program_token};
 use serde_json::json;
+use std::collections::BTreeMap;
 
 pub(crate) const DRONE_METRICS_PORT: u16 = 7180;
 pub(crate) const PROXY_METRICS_PORT: u16 = 7190;
@@ -48,7 +49,7 @@ impl Plan<'_> {
         let mut files = vec![(CLI, self.cli())];
         if self.machine.has(MachineRole::Controller) {
             files.push((CONTROLLER_ENV, self.controller(entry)));
-            files.push((BACKUP_ENV, self.access(ProgramToken::Backups) + "KEEP=48\n"));
+            files.push((BACKUP_ENV, self.backup()));
         }
         if self.machine.has(MachineRole::Drone) {
             files.push((DRONE_ENV, self.drone()));
@@ -100,7 +101,9 @@ impl Plan<'_> {
             ("PEER_CA", self.path(&format!("{AUTHORITY}/{peer_ca}"))),
             ("AUTHORITY_DIR", self.path(AUTHORITY)),
         ]);
+        let files_dir = self.layout.data.join(CONTROLLER_FILES).display().to_string();
         always
+            + &lines(self.shared.has_built_in_store().then_some(("FILES_DIR", files_dir)))
             + &match entry {
                 Entry::FormsCluster => lines([("BOOTSTRAP_TOKEN_FILE", self.path(BOOTSTRAP_TOKEN))]),
                 Entry::Asks => {
@@ -108,6 +111,15 @@ impl Plan<'_> {
                 }
                 Entry::Added => String::new(),
             }
+    }
+
+    fn backup(&self) -> String {
+        let mut text = self.access(ProgramToken::Backups) + "KEEP=48\n";
+        if let Some(store) = &self.shared.files_backup {
+            text += &format!("FILES_BACKUP={}\n", shell_word(&store.url));
+            text += &variable_lines(&store.variables);
+        }
+        text
     }
 
     fn drone(&self) -> String {
@@ -127,10 +139,7 @@ impl Plan<'_> {
                 ("ISOLATE_CONTAINERS", "true".to_owned()),
             ]);
         text += &lines(self.shared.files_store.clone().map(|url| ("FILES_STORE", url)));
-        text.extend(
-            self.shared.store_variables.iter().map(|(name, value)| format!("{name}={}\n", shell_word(value))),
-        );
-        text
+        text + &variable_lines(&self.shared.store_variables)
     }
 
     fn proxy(&self) -> String {
@@ -149,6 +158,11 @@ impl Plan<'_> {
 /// Lines that systemd and a shell read alike.
 fn lines<'a>(settings: impl IntoIterator<Item = (&'a str, String)>) -> String {
     settings.into_iter().map(|(name, value)| format!("HOLDFAST_{name}={}\n", shell_word(&value))).collect()
+}
+
+/// Likewise, for variables that are not Holdfast's.
+fn variable_lines(variables: &BTreeMap<String, String>) -> String {
+    variables.iter().map(|(name, value)| format!("{name}={}\n", shell_word(value))).collect()
 }
 
 /// Whether systemd and a shell read this value alike once it is quoted.

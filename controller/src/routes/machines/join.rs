@@ -133,8 +133,6 @@ async fn join(State(app): State<App>, caller: Caller, write: Write) -> Result<Js
     let JoinRequest { name, address, roles, .. } = request;
     tracing::info!(name, %address, roles = roles_text(&roles), "a machine has joined");
     let is_controller = roles.contains(&MachineRole::Controller);
-    if !is_controller && !roles.contains(&MachineRole::Drone) {
-        settings.store_variables.clear();
-    }
+    settings.restrict_to(&roles);
     Ok(Json(Joined { settings, proxy_ca: cas.proxy.certificate.clone(), cas: is_controller.then_some(cas) }))
 }

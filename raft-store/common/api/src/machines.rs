@@ -1,6 +1,7 @@
 //! Bodies of `/ctrl/join-tokens`, `/ctrl/machines` and `/machine`. Types that hold secrets do not implement `Debug`.
 
 use holdfast_types::FieldError;
+use holdfast_types::files::is_cluster_store;
 use holdfast_types::machine::{MachineRole, check_machine_name};
 use holdfast_types::names::check_name;
 use serde::{Deserialize, Serialize};
@@ -226,18 +227,47 @@ pub struct SharedSettings {
     pub domain: String,
     /// How long a machine's certificates are valid, in milliseconds.
     pub certificate_lifetime_ms: u64,
-    /// URL of the store for keys' files.
+    /// URL of the store for keys' files. With `cluster://`, each controller gets a directory for its copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files_store: Option<String>,
     /// The store's `AWS_*` variables. A machine that is only a proxy does not get them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub store_variables: BTreeMap<String, String>,
+    /// Where the hourly backup of keys' files goes. Only a controller's machine gets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub files_backup: Option<BackupStore>,
+}
+
+/// The store that `holdfast init --files-backup` names.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BackupStore {
+    /// Its URL.
+    pub url: String,
+    /// Its `AWS_*` variables.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub variables: BTreeMap<String, String>,
 }
 
 impl SharedSettings {
     /// The name of the cluster, which is the host in the URLs of connects.
     pub fn cluster(&self) -> String {
         format!("connect.{}", self.domain)
+    }
+
+    /// Whether the controllers keep the files.
+    pub fn has_built_in_store(&self) -> bool {
+        self.files_store.as_deref().is_some_and(is_cluster_store)
+    }
+
+    /// Removes the credentials that a machine with these roles does not need.
+    pub fn restrict_to(&mut self, roles: &BTreeSet<MachineRole>) {
+        if roles.contains(&MachineRole::Controller) {
+            return;
+        }
+        self.files_backup = None;
+        if !roles.contains(&MachineRole::Drone) {
+            self.store_variables.clear();
+        }
     }
 }
 

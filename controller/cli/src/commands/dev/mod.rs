@@ -21,7 +21,7 @@ use holdfast_api::{ApiErrorKind, LeaseConfig};
 use holdfast_client::{Client, DroneFilter, RequestOptions};
 use holdfast_settings::{duration_ms, number};
 use nix::sys::signal::Signal;
-use plan::Plan;
+use plan::{DIRECTORY_STORE, Plan};
 use std::io::{Read, Seek, SeekFrom};
 use std::net::TcpListener;
 use std::ops::RangeInclusive;
@@ -116,19 +116,17 @@ impl DataDir {
 
 pub(crate) async fn run(args: DevArgs, out: &Out) -> Result<(), CliError> {
     // Checks the flags before a directory is made.
-    Plan::new(&args, Path::new("/"))?;
+    Plan::new(&args, Path::new("/"), false)?;
     let programs = Programs {
         controller: beside_this("holdfast-controller")?,
         drone: beside_this("holdfast-drone")?,
         proxy: beside_this("holdfast-proxy")?,
     };
     let dir = DataDir::new(args.data_dir.as_deref())?;
-    let plan = Plan::new(&args, &dir.path)?;
+    let plan = Plan::new(&args, &dir.path, dir.path.join(DIRECTORY_STORE).is_dir())?;
     check_ports(&plan)?;
-    for path in [&plan.mount_base, &plan.store_dir] {
-        std::fs::create_dir_all(path)
-            .map_err(|error| CliError::io(format!("making {}", path.display()), error))?;
-    }
+    std::fs::create_dir_all(&plan.mount_base)
+        .map_err(|error| CliError::io(format!("making {}", plan.mount_base.display()), error))?;
     let mut signals =
         Signals::catch([SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()])?;
     // Controllers first, the proxy last.

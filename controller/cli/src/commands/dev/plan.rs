@@ -3,12 +3,15 @@
 use super::DevArgs;
 use crate::common::CliError;
 use holdfast_api::LeaseConfig;
+use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_api::http::InitCluster;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 /// Distance from a controller's HTTP port to its peer port.
 const PEER_PORT_OFFSET: u16 = 100;
+/// The `file://` store that version 0.4 has made in every data directory. Its keys name that store, so it stays in use.
+pub(crate) const DIRECTORY_STORE: &str = "files-store";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Process {
@@ -50,16 +53,16 @@ pub(crate) struct Plan {
     pub(crate) proxy: Proxy,
     /// The drones' `--mount-base`, which they do not create.
     pub(crate) mount_base: PathBuf,
-    /// The directory of the drones' store, and its URL for `--files-store`.
-    pub(crate) store_dir: PathBuf,
+    /// The drones' `--files-store`.
     pub(crate) store_url: String,
     lease: Option<LeaseConfig>,
     max_ttl_ms: Option<u64>,
 }
 
 impl Plan {
-    /// Plans the cluster that `args` describe, with all its files below `dir`.
-    pub(crate) fn new(args: &DevArgs, dir: &Path) -> Result<Self, CliError> {
+    /// Plans the cluster that `args` describe, with all its files below `dir`. The controllers keep the keys' files, unless
+    /// `dir` has a [`DIRECTORY_STORE`].
+    pub(crate) fn new(args: &DevArgs, dir: &Path, has_directory_store: bool) -> Result<Self, CliError> {
         let address = |offset: u16| match args.base_port.checked_add(offset) {
             Some(port) if args.base_port > 0 => Ok(SocketAddr::from((Ipv4Addr::LOCALHOST, port))),
             _ => Err(CliError::Usage(format!(
@@ -78,7 +81,7 @@ impl Plan {
             let peer_listen = address(PEER_PORT_OFFSET + id)?;
             let name = format!("controller-{id}");
             let url = format!("http://{listen}");
-            let flags = vec![
+            let mut flags = vec![
                 ("--data-dir", path(&name)),
                 ("--listen", listen.to_string()),
                 ("--peer-listen", peer_listen.to_string()),
@@ -88,14 +91,17 @@ impl Plan {
                 // Only this machine reaches it.
                 ("--auth", "none".to_owned()),
             ];
+            if !has_directory_store {
+                flags.push(("--files-dir", path(&format!("files-{id}"))));
+            }
             let log = dir.join(format!("{name}.log"));
             let process = Process { label: format!("controller {id}"), args: words(flags), log };
             controllers.push(Controller { id, url, listen, peer_listen, process });
         }
         let urls = controllers.iter().map(|c| c.url.as_str()).collect::<Vec<_>>().join(",");
         let mount_base = dir.join("mounts");
-        let store_dir = dir.join("files-store");
-        let store_url = file_url(&store_dir);
+        let store_url =
+            if has_directory_store { file_url(&dir.join(DIRECTORY_STORE)) } else { CLUSTER_STORE.to_owned() };
         let mut drones = Vec::new();
         for (number, letter) in (1..=args.drones).zip('a'..='z') {
             let name = format!("dr-{letter}");
@@ -125,7 +131,7 @@ impl Plan {
         let proxy = Proxy { url: format!("http://{cluster}"), listen: proxy_listen, process };
         let lease = args.lease;
         let max_ttl_ms = args.max_ttl_ms;
-        Ok(Self { cluster, controllers, drones, proxy, mount_base, store_dir, store_url, lease, max_ttl_ms })
+        Ok(Self { cluster, controllers, drones, proxy, mount_base, store_url, lease, max_ttl_ms })
     }
 
     /// The request that forms the cluster.
@@ -164,20 +170,20 @@ mod tests {
 
     #[test]
     fn the_default_ports_are_those_of_the_documentation() {
-        let plan = Plan::new(&args(7100), Path::new("/d")).unwrap();
+        let plan = Plan::new(&args(7100), Path::new("/d"), false).unwrap();
         let first = &plan.controllers[0];
         assert_eq!(
             first.process.args.join(" "),
             "--data-dir /d/controller-1 --listen 127.0.0.1:7101 --peer-listen 127.0.0.1:7201 \
              --advertise-url http://127.0.0.1:7101 --default-cluster localhost:7100 \
-             --default-key-domain keys.localhost:7100 --auth none"
+             --default-key-domain keys.localhost:7100 --auth none --files-dir /d/files-1"
         );
         assert_eq!(plan.init().members, ["127.0.0.1:7201", "127.0.0.1:7202", "127.0.0.1:7203"]);
         assert_eq!(
             plan.drones[1].process.args.join(" "),
             "--name dr-b --controller http://127.0.0.1:7101,http://127.0.0.1:7102,http://127.0.0.1:7103 \
              --cluster localhost:7100 --data-dir /d/drone-2 --mount-base /d/mounts \
-             --files-store file:///d/files-store --runtime process --ip 127.0.0.1 --shared-user true"
+             --files-store cluster:// --runtime process --ip 127.0.0.1 --shared-user true"
         );
         assert_eq!(plan.drones[1].process.log, Path::new("/d/drone-2.log"));
         assert_eq!(
@@ -188,23 +194,24 @@ mod tests {
     }
 
     #[test]
-    fn any_directory_gives_a_valid_store_url() {
-        let plan = Plan::new(&args(7100), Path::new("/a b#1")).unwrap();
+    fn a_directory_store_is_kept_and_has_a_valid_url() {
+        let plan = Plan::new(&args(7100), Path::new("/a b#1"), true).unwrap();
         assert_eq!(plan.store_url, "file:///a%20b%231/files-store");
         holdfast_files::Store::open(&plan.store_url).unwrap();
+        assert!(!plan.controllers[0].process.args.contains(&"--files-dir".to_owned()));
     }
 
     #[test]
     fn the_lease_is_part_of_the_request() {
         let lease = "renew=1s,soft=2s,hard=3s,expiry=4s".parse().unwrap();
-        let plan = Plan::new(&DevArgs { lease: Some(lease), ..args(7100) }, Path::new("/d")).unwrap();
+        let plan = Plan::new(&DevArgs { lease: Some(lease), ..args(7100) }, Path::new("/d"), false).unwrap();
         assert_eq!(plan.init().lease, Some(lease));
     }
 
     #[test]
     fn a_base_port_without_room_for_all_ports_is_refused() {
-        assert!(Plan::new(&args(65_432), Path::new("/d")).is_ok());
-        assert!(matches!(Plan::new(&args(65_433), Path::new("/d")), Err(CliError::Usage(_))));
-        assert!(matches!(Plan::new(&args(0), Path::new("/d")), Err(CliError::Usage(_))));
+        assert!(Plan::new(&args(65_432), Path::new("/d"), false).is_ok());
+        assert!(matches!(Plan::new(&args(65_433), Path::new("/d"), false), Err(CliError::Usage(_))));
+        assert!(matches!(Plan::new(&args(0), Path::new("/d"), false), Err(CliError::Usage(_))));
     }
 }
