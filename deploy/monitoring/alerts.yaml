@@ -177,6 +177,26 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Drone {{ $labels.instance }} has found changes to files that earlier saves had missed.
+      - alert: HoldfastFilesCopiesMissing
+        expr: min(holdfast_files_copies < holdfast_files_copies_wanted)
+        # Longer than a reboot.
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Only {{ $value }} of the controllers have a working copy of every save.
+      - alert: HoldfastFilesSavesLost
+        expr: max(holdfast_files_copy_lost_keys) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: No controller has all of the last save of {{ $value }} keys.
+      - alert: HoldfastFilesRoomLow
+        # Less than 1 GiB, or than a tenth of what it holds.
+        expr: holdfast_files_copy_room_bytes < 2^30 or holdfast_files_copy_room_bytes < holdfast_files_copy_bytes / 10
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Controller {{ $labels.instance }} has room for only {{ $value | humanize1024 }}B more of keys' files.
 
   - name: holdfast-proxies
     rules:

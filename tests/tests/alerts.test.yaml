@@ -183,3 +183,47 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: missed}
             exp_annotations: {summary: Drone missed has found changes to files that earlier saves had missed.}
+
+  - name: A copy that is away for a reboot is no problem. One that stays away is, and so is a save that no copy has.
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_files_copies{instance="a"}', values: '3 2x3 3 2x7 3'}
+      - {series: 'holdfast_files_copies_wanted{instance="a"}', values: '3x14'}
+      - {series: 'holdfast_files_copies{instance="b"}', values: '3 2x3 3 2x7 3'}
+      - {series: 'holdfast_files_copies_wanted{instance="b"}', values: '3x14'}
+      - {series: 'holdfast_files_copy_lost_keys{instance="a"}', values: '0x4 2x9'}
+      - {series: 'holdfast_files_copy_lost_keys{instance="b"}', values: '0x14'}
+    alert_rule_test:
+      - {eval_time: 299s, alertname: HoldfastFilesCopiesMissing}
+      - {eval_time: 10m, alertname: HoldfastFilesCopiesMissing}
+      - eval_time: 12m
+        alertname: HoldfastFilesCopiesMissing
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations: {summary: Only 2 of the controllers have a working copy of every save.}
+      - {eval_time: 14m, alertname: HoldfastFilesCopiesMissing}
+      - {eval_time: 4m, alertname: HoldfastFilesSavesLost}
+      - eval_time: 7m
+        alertname: HoldfastFilesSavesLost
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations: {summary: No controller has all of the last save of 2 keys.}
+
+  - name: A large copy is short of room earlier than a small one.
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_files_copy_bytes{instance="small"}', values: '1000x6'}
+      - {series: 'holdfast_files_copy_room_bytes{instance="small"}', values: '536870912x6'}
+      - {series: 'holdfast_files_copy_bytes{instance="large"}', values: '100000000000x6'}
+      - {series: 'holdfast_files_copy_room_bytes{instance="large"}', values: '4294967296x6'}
+      - {series: 'holdfast_files_copy_bytes{instance="fine"}', values: '1000x6'}
+      - {series: 'holdfast_files_copy_room_bytes{instance="fine"}', values: '4294967296x6'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: HoldfastFilesRoomLow}
+      - eval_time: 6m
+        alertname: HoldfastFilesRoomLow
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: small}
+            exp_annotations: {summary: "Controller small has room for only 512MiB more of keys' files."}
+          - exp_labels: {severity: warning, instance: large}
+            exp_annotations: {summary: "Controller large has room for only 4GiB more of keys' files."}

@@ -180,9 +180,15 @@ async fn check_metrics(http: &reqwest::Client, url: &str) {
 
 #[tokio::test]
 async fn alerts_and_dashboard_show_a_failover() {
-    // Keys are renewed in this test, and survive a failover on a slow machine. Only a drone with a store has all metrics.
-    let mut cluster =
-        Cluster::builder().files().lease("renew=10s,soft=40s,hard=45s,expiry=60s").start().await;
+    // Keys are renewed in this test, and survive a failover on a slow machine. Only with the built-in store are there all metrics.
+    let mut cluster = Cluster::builder().lease("renew=10s,soft=40s,hard=45s,expiry=60s").start().await;
+    for index in 0..cluster.controllers.len() {
+        let files_dir = cluster.controllers[index].data_dir().with_extension("files");
+        cluster.controllers[index].kill9();
+        cluster.controllers[index].set_flag("--files-dir", &files_dir.display().to_string());
+        cluster.restart_controller(index);
+    }
+    cluster.wait_controllers().await;
     let http = cluster.http.raw.clone();
     let dir = tempfile::tempdir().unwrap();
     copy_dir(&repository().join("deploy/monitoring"), dir.path());
@@ -190,6 +196,7 @@ async fn alerts_and_dashboard_show_a_failover() {
     let drone_metrics = cluster.free_addr().to_string();
     cluster.drones[0].kill9();
     cluster.drones[0].set_flag("--metrics-listen", &drone_metrics);
+    cluster.drones[0].set_flag("--files-store", "cluster://");
     cluster.restart_drone(0);
     cluster.wait_drone(0).await;
     let proxy_metrics = cluster.free_addr().to_string();
