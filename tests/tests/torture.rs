@@ -1,4 +1,4 @@
-//! A short run of `make torture`, with a few faults of a random schedule.
+//! Short runs of `make torture`, with a few faults of a random schedule.
 
 use holdfast_tests::harness::{binary, command, skip, target_tmp};
 
@@ -9,13 +9,19 @@ const SKIPPED: i32 = 77;
 /// was lost, or something did not recover. It needs no container engine.
 #[test]
 fn a_minute_of_faults_leaves_every_answer_explained() {
+    run_a_minute(&["--without", "engine_restart"]);
+}
+
+/// Each kind of fault of the controllers' copies is made at least once.
+#[test]
+fn the_built_in_store_keeps_every_write_through_a_minute_of_faults() {
+    run_a_minute(&["--focus", "files", "--built-in-store"]);
+}
+
+fn run_a_minute(flags: &[&str]) {
     let dir = tempfile::Builder::new().prefix("torture-").tempdir_in(target_tmp()).unwrap();
     let mut torture = command(&binary("torture"), None);
-    let output = torture
-        .args(["--minutes", "1", "--without", "engine_restart", "--dir"])
-        .arg(dir.path())
-        .output()
-        .unwrap();
+    let output = torture.args(flags).args(["--minutes", "1", "--dir"]).arg(dir.path()).output().unwrap();
     let said =
         String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
     if output.status.code() == Some(SKIPPED) {

@@ -8,7 +8,8 @@
 //! torture --judge HISTORY    judge the history of an earlier run again
 //! ```
 //!
-//! `--programs DIR` runs the programs of another build. `--lasting none` runs only random faults.
+//! `--programs DIR` runs the programs of another build. `--lasting none` runs only random faults. With `--built-in-store` the
+//! controllers keep the files, and faults of their copies replace those of the S3 server.
 //!
 //! Everything happens in network namespaces and a mount namespace of this command. They end with it; what a killed one leaves
 //! is removed by the process that watches it, or by the next run.
@@ -17,7 +18,7 @@
 use holdfast_tests::checker::history::History;
 use holdfast_tests::harness::{Machine, target_tmp};
 use holdfast_tests::hosts::{LastingFault, remove_networks_of};
-use holdfast_tests::torture::{Focus, LastingPlan, Options, Planned, judge, run};
+use holdfast_tests::torture::{Fault, Focus, LastingPlan, Options, Planned, judge, run};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl::set_pdeathsig;
@@ -45,6 +46,7 @@ fn task() -> Result<Task, Box<dyn Error>> {
         lasting: LastingPlan::default(),
         seed: rand::random::<u32>().into(),
         focus: Focus::All,
+        has_built_in_store: false,
         schedule: None,
         without: Vec::new(),
         dir: PathBuf::new(),
@@ -52,6 +54,10 @@ fn task() -> Result<Task, Box<dyn Error>> {
     let (mut lasting, mut voters, mut seconds, mut programs) = (None, vec![3, 4, 5], 20, None);
     let mut arguments = std::env::args().skip(1);
     while let Some(flag) = arguments.next() {
+        if flag == "--built-in-store" {
+            options.has_built_in_store = true;
+            continue;
+        }
         let value = arguments.next().ok_or_else(|| format!("{flag} needs a value"))?;
         match flag.as_str() {
             "--minutes" => options.minutes = value.parse()?,
@@ -73,12 +79,13 @@ fn task() -> Result<Task, Box<dyn Error>> {
             _ => {
                 return Err(format!(
                     "unknown flag {flag}; known: --minutes --seed --schedule --without --lasting --voters --seconds \
-                     --focus --programs --dir --judge"
+                     --focus --built-in-store --programs --dir --judge"
                 )
                 .into());
             }
         }
     }
+    options.without.extend_from_slice(Fault::impossible(options.has_built_in_store));
     match lasting.as_deref() {
         None if options.schedule.is_none() && options.focus == Focus::All => {
             options.lasting = LastingPlan::within(options.minutes, options.seed)

@@ -23,11 +23,13 @@ pub struct LedgerStart {
     pub found: Contents,
 }
 
+/// The highest number of a write, by key and token. A ledger that has it has all lower ones.
+pub type HighestWrites = BTreeMap<String, BTreeMap<u64, u64>>;
+
 #[derive(Debug, Default)]
 struct Acknowledged {
     count: usize,
-    /// The highest number, by key and token. A ledger that has it has all lower ones.
-    highest: BTreeMap<String, BTreeMap<u64, u64>>,
+    highest: HighestWrites,
 }
 
 /// Compares what clients were told with what backends have found.
@@ -36,7 +38,7 @@ pub struct DurabilityCheck {
     /// The backends' `LEDGER`.
     pub starts_file: PathBuf,
     acknowledged: Mutex<Acknowledged>,
-    /// The number of saves in the sample, and the first that was torn.
+    /// The number of saves in the sample, and the first that was torn or missing.
     sampled: Mutex<(usize, Option<String>)>,
 }
 
@@ -70,6 +72,16 @@ impl DurabilityCheck {
         if torn.is_none() {
             *torn = save.torn.map(|why| format!("files that never existed: a save of {key} has {why}"));
         }
+    }
+
+    /// Notes that a save is not where it must be.
+    pub fn note_missing(&self, problem: String) {
+        self.sampled.lock().1.get_or_insert(problem);
+    }
+
+    /// The writes that are acknowledged so far.
+    pub fn writes(&self) -> HighestWrites {
+        self.acknowledged.lock().highest.clone()
     }
 
     /// The number of saves in the sample.

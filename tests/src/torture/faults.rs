@@ -103,6 +103,10 @@ impl Site {
                 self.hit_power(planned, lasts, &mut target).await
             }
             Fault::TornCopy => self.tear_copy(planned.choice, lasts, &mut target).await,
+            Fault::EmptiedCopy | Fault::FlippedBits | Fault::LostCopy => {
+                self.hit_copy(planned, lasts, &mut target).await
+            }
+            Fault::ReadOnlyCopies => self.make_copies_read_only(planned.choice, lasts, &mut target).await,
         };
         let recovered_us = boot_us();
         let (healed_us, problem) = match done {
@@ -226,8 +230,18 @@ impl Site {
 
     async fn lose_disk(&self, choice: u64, lasts: Duration, target: &mut String) -> Result<u64, String> {
         let _membership = self.membership.lock().await;
-        let (node, mut host) = take(&self.members(), choice).await;
+        let (node, host) = take(&self.members(), choice).await;
         target.clone_from(&node.name);
+        self.replace_disk(node, host, lasts).await
+    }
+
+    /// Destroys a member's machine, and replaces the member with one on an empty disk. The caller holds [`Self::membership`].
+    pub(super) async fn replace_disk(
+        &self,
+        node: &Node,
+        mut host: MutexGuard<'_, Host>,
+        lasts: Duration,
+    ) -> Result<u64, String> {
         node.replace_machine(&mut host);
         sleep(lasts).await;
         host.process.start();

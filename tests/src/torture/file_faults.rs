@@ -24,9 +24,34 @@ const SAVE_BEGINS_WITHIN: Duration = Duration::from_millis(500);
 /// A drone gives a request to the store up after 15 s, and then has nothing to commit.
 const STALL_MAX: Duration = Duration::from_secs(13);
 
+/// A store that fails until this is dropped.
+#[must_use]
+pub(super) struct FailingStore<'a> {
+    site: &'a Site,
+    _s3: Option<StoreFaultGuard<'a>>,
+    /// The fault of the lines to the built-in store.
+    lines: Option<u64>,
+}
+
+impl Drop for FailingStore<'_> {
+    fn drop(&mut self) {
+        if let Some(id) = self.lines {
+            self.site.mend_lines(id);
+        }
+    }
+}
+
 impl Site {
-    pub(super) fn fail_store_for(&self, node: &Node, fault: StoreFault) -> StoreFaultGuard<'_> {
-        self.store.fail(Some(self.net.addr(node.at).into()), fault)
+    /// The built-in store fails for a drone by its lines to the controllers, which are delayed or cut.
+    pub(super) fn fail_store_for(&self, node: &Node, fault: StoreFault) -> FailingStore<'_> {
+        let s3 = self.s3.as_ref().map(|s3| s3.fail(Some(self.net.addr(node.at).into()), fault));
+        let line = match fault {
+            StoreFault::Slow(delay) => Line { delay_ms: delay.as_millis() as u32, ..Line::default() },
+            _ => Line::CUT,
+        };
+        let lines = self.controllers.iter().map(|controller| ((node.at, controller.at), line));
+        let lines = s3.is_none().then(|| self.break_lines(lines.collect()));
+        FailingStore { site: self, _s3: s3, lines }
     }
 
     /// Makes the store fail for one drone or, half of the time, for all.
@@ -41,13 +66,14 @@ impl Site {
             Fault::StoreResponsesLost => StoreFault::ResponsesLost,
             _ => StoreFault::Down,
         };
+        let s3 = self.s3.as_ref().ok_or("a site without an S3 server")?;
         let _fault = if planned.choice & (1 << 40) == 0 {
             "the-store".clone_into(target);
-            self.store.fail(None, fault)
+            s3.fail(None, fault)
         } else {
             let node = pick(&self.store_drones().iter().collect::<Vec<_>>(), planned.choice);
             target.clone_from(&node.name);
-            self.fail_store_for(node, fault)
+            s3.fail(Some(self.net.addr(node.at).into()), fault)
         };
         sleep(lasts).await;
         Ok(boot_us())

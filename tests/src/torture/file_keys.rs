@@ -161,7 +161,7 @@ impl<'a> FileKeys<'a> {
     async fn sample_saves(&self) {
         for key in BUSY.into_iter().cycle() {
             let (began, dir) = (Instant::now(), tempfile::tempdir().expect("a directory"));
-            match self.site.store.export(key, dir.path()).await {
+            match self.site.export(key, dir.path()).await {
                 Ok(()) => {
                     self.site.durability.sample(key, Contents::of(dir.path()).expect("an unpacked save"))
                 }
@@ -184,6 +184,7 @@ impl<'a> FileKeys<'a> {
     }
 
     /// After the last write, destroys every machine with a copy, and waits until each key has started from the store.
+    /// Then it checks the controllers' copies, if they have any.
     pub(super) async fn destroy_all_copies(&mut self) -> Result<(), String> {
         let site = self.site;
         site.mend_all().await;
@@ -200,9 +201,13 @@ impl<'a> FileKeys<'a> {
             .await
         }));
         tokio::select! {
-            restarted = restarts => restarted.into_iter().collect(),
-            () = self.end_waits() => Ok(()),
+            restarted = restarts => restarted.into_iter().collect::<Result<(), String>>()?,
+            () = self.end_waits() => {}
         }
+        if site.s3.is_some() {
+            return Ok(());
+        }
+        site.check_complete(&site.members(), &site.durability.writes()).await
     }
 
     /// Adds what is wrong to `problems`, and returns a line for the report.

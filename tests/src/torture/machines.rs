@@ -65,7 +65,7 @@ impl Site {
             Host::drone(&self.net, self.controllers.len() + self.drones.len(), label, &urls, &self.dir);
         clone.process.set_flag("--name", &node.name);
         install_backend(&mut clone);
-        self.store.offer_to(&mut clone);
+        self.offer_store(&mut clone);
         clone.process.start();
         clone
     }

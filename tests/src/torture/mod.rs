@@ -18,11 +18,13 @@
 //! - Keys `files-…` have files in a store, and are written through the proxies (`file_keys`). Every backend must find all writes
 //!   that were acknowledged, at the end also after every copy on a drone is destroyed. Under `save: always` it must also find all that
 //!   a read or a WebSocket has shown (`file_sockets`). No drone may report a change that it has missed.
+//! - The store is an S3 server (`store`) or the built-in one, whose copies are then broken one at a time (`copies`).
 //! - Controllers, and drones that run processes, have machines with ext4 or XFS, whose power is cut (`power_cuts`).
 //! - A run that saw too little has failed, like one that saw something wrong: [`Bars`].
 //! - Before the random faults, `progress` holds one lasting fault at a time and checks that the cluster serves during it.
 
 mod clients;
+mod copies;
 mod engine;
 mod faults;
 mod file_faults;

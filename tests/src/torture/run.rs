@@ -42,9 +42,11 @@ pub struct Options {
     pub seed: u64,
     /// Which faults the schedule has, and which clients run.
     pub focus: Focus,
+    /// Whether the controllers keep the files, in place of an S3 server.
+    pub has_built_in_store: bool,
     /// Another schedule than that of the seed.
     pub schedule: Option<Vec<Planned>>,
-    /// Kinds of faults that are left out. A run without restarts of the engine has no containers.
+    /// Kinds of faults that are left out, which must include [`Fault::impossible`]. A run without restarts of the engine has no containers.
     pub without: Vec<Fault>,
     /// Where everything is kept that the run leaves: an empty directory.
     pub dir: PathBuf,
@@ -157,7 +159,7 @@ fn plan(options: &Options, minutes: f64, dir: &Path) -> io::Result<Vec<Planned>>
 /// As [`random_faults`], with no keys but those with files. It takes a fraction of the CPU time.
 async fn faults_around_files(options: &Options, minutes: f64, dir: &Path) -> io::Result<(String, bool)> {
     let planned = plan(options, minutes, dir)?;
-    let site = Site::make(dir, false).await?;
+    let site = Site::make(dir, false, options.has_built_in_store).await?;
     let mut file_keys = FileKeys::new(&site);
     let mut problems: Vec<String> = site.form().await.err().into_iter().collect();
     if problems.is_empty() {
@@ -198,7 +200,8 @@ async fn faults_around_files(options: &Options, minutes: f64, dir: &Path) -> io:
 /// Makes random faults for so many minutes. Returns the report and whether all is well.
 async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Result<(String, bool)> {
     let planned = plan(options, minutes, dir)?;
-    let site = Site::make(dir, planned.iter().any(|planned| planned.fault == Fault::EngineRestart)).await?;
+    let has_engine = planned.iter().any(|planned| planned.fault == Fault::EngineRestart);
+    let site = Site::make(dir, has_engine, options.has_built_in_store).await?;
     let mut problems: Vec<String> = site.form().await.err().into_iter().collect();
     let mut template_keys = TemplateKeys::new(&site);
     let mut file_keys = FileKeys::new(&site);

@@ -81,6 +81,14 @@ pub enum Fault {
     PowerCutDrone,
     /// A drone loses its power just after writes to a key that had been quiet, and whose files tear.
     TornCopy,
+    /// A controller's copy of the built-in store is emptied, while the controller runs or while it is killed.
+    EmptiedCopy,
+    /// A bit flips in the last save of each key, in one controller's copy.
+    FlippedBits,
+    /// As [`Self::LostDisk`], for a controller that has a copy.
+    LostCopy,
+    /// The copies of two controllers take no new objects, while their logs work.
+    ReadOnlyCopies,
 }
 
 /// What a run concentrates on.
@@ -105,7 +113,7 @@ impl Focus {
 
 impl Fault {
     /// All of them.
-    pub const ALL: [Self; 33] = [
+    pub const ALL: [Self; 37] = [
         Self::KillController,
         Self::KillDrone,
         Self::StopController,
@@ -139,9 +147,13 @@ impl Fault {
         Self::PowerCutAllControllers,
         Self::PowerCutDrone,
         Self::TornCopy,
+        Self::EmptiedCopy,
+        Self::FlippedBits,
+        Self::LostCopy,
+        Self::ReadOnlyCopies,
     ];
 
-    const AROUND_FILES: [Self; 12] = [
+    const AROUND_FILES: [Self; 16] = [
         Self::KillController,
         Self::KillDrone,
         Self::StopDrone,
@@ -154,7 +166,21 @@ impl Fault {
         Self::PowerCutAllControllers,
         Self::PowerCutDrone,
         Self::TornCopy,
+        Self::EmptiedCopy,
+        Self::FlippedBits,
+        Self::LostCopy,
+        Self::ReadOnlyCopies,
     ];
+
+    /// The kinds that a run cannot make with its store.
+    pub fn impossible(has_built_in_store: bool) -> &'static [Self] {
+        if has_built_in_store {
+            // A late commit needs a store that stalls while the drone still hears from its controller.
+            &[Self::StoreDown, Self::StoreSlow, Self::StoreResponsesLost, Self::LateCommit, Self::LostDisk]
+        } else {
+            &[Self::EmptiedCopy, Self::FlippedBits, Self::LostCopy, Self::ReadOnlyCopies]
+        }
+    }
 
     /// For people.
     pub fn label(self) -> &'static str {
@@ -192,6 +218,10 @@ impl Fault {
             Self::PowerCutAllControllers => "power cut all members",
             Self::PowerCutDrone => "power cut drone",
             Self::TornCopy => "torn copy",
+            Self::EmptiedCopy => "emptied copy",
+            Self::FlippedBits => "flipped bits",
+            Self::LostCopy => "lost copy",
+            Self::ReadOnlyCopies => "two read-only copies",
         }
     }
 
@@ -206,6 +236,8 @@ impl Fault {
             Self::DestroyedMachine | Self::LateCommit => 200..2_000,
             Self::PowerCutController | Self::PowerCutDrone => 50..5_000,
             Self::PowerCutAllControllers | Self::TornCopy => 50..1_000,
+            Self::EmptiedCopy | Self::FlippedBits | Self::LostCopy => 50..2_000,
+            Self::ReadOnlyCopies => 1_000..3_000,
             Self::StoreDown | Self::StoreSlow | Self::StoreResponsesLost => 200..5_000,
             Self::Partition | Self::OneWayPartition | Self::PartialPartition => 500..9_000,
             Self::Loss | Self::Delay | Self::SlowLink | Self::DiskFull | Self::SlowSync | Self::ClockStep => {

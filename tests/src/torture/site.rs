@@ -2,12 +2,12 @@
 
 use super::engine::{Engine, IMAGE};
 use super::power_cuts::PowerCutCounts;
-use super::store::FaultyStore;
+use super::store::{FaultyStore, unpack};
 use crate::checker::durability::DurabilityCheck;
 use crate::checker::history::{History, boot_us};
 use crate::checker::{Checker, Resource};
 use crate::harness::{
-    Answer, FileSystem, Machine, PowerCut, Process, binary, fill_disk, free_disk, libfaketime,
+    Answer, FileSystem, Machine, PowerCut, Process, binary, command, fill_disk, free_disk, libfaketime,
 };
 use crate::hosts::{CLUSTER, Host, HostClient, HostThreads, Line, Lines, Network};
 use crate::power::Shim;
@@ -34,6 +34,11 @@ pub(super) const EXPIRY_MS: u64 = 6_500;
 const MEMBERS: usize = 3;
 /// The disk of a controller: several times what it keeps in an hour.
 const DISK_MIB: u32 = 768;
+/// The same with a copy of the built-in store, which collects nothing in its first hour.
+const COPY_DISK_MIB: u32 = 4_096;
+/// A controller's `--files-dir`, on its disk.
+pub(super) const FILES_DIR: &str = "files";
+const BUILT_IN_STORE: &str = "cluster://";
 /// The disk of a drone, which also holds copies of its data directory.
 const DRONE_DISK_MIB: u32 = 4_096;
 /// Hosts of real drones.
@@ -137,7 +142,7 @@ impl Node {
     }
 
     /// The root of its machine's disk, unless the power is off.
-    fn disk(&self) -> Option<PathBuf> {
+    pub(super) fn disk(&self) -> Option<PathBuf> {
         self.machine.as_ref().and_then(|machine| machine.reach(machine.mount_point()))
     }
 
@@ -218,9 +223,10 @@ pub(super) struct Site {
     /// Locked by the fault that restarts it.
     pub(super) engine: Option<tokio::sync::Mutex<Engine>>,
     pub(super) clients: Vec<HostThreads>,
-    /// No fault hits this host, which also has the store.
+    /// No fault hits this host, which also has the S3 server.
     operator: HostThreads,
-    pub(super) store: FaultyStore,
+    /// `None` with the built-in store.
+    pub(super) s3: Option<FaultyStore>,
     proxies: Mutex<Vec<Process>>,
     pub(super) net: Network,
     lines: Mutex<LineFaults>,
@@ -229,7 +235,7 @@ pub(super) struct Site {
     pub(super) history: Arc<History>,
     /// The controller that is no member.
     spare: AtomicUsize,
-    /// Held while the membership changes or a disk is lost: a second one could cost the majority.
+    /// Held while the membership changes or a disk or a copy is broken: a second one could cost the majority.
     pub(super) membership: tokio::sync::Mutex<()>,
     /// Held by a fault that aims at the home of a key's files: a second one would leave the key no drone to go on at.
     pub(super) aimed_at_home: tokio::sync::Mutex<()>,
@@ -241,16 +247,26 @@ pub(super) struct Site {
 
 impl Site {
     /// Makes the hosts, with logs and history in `dir`. None of our programs runs on them yet.
-    pub(super) async fn make(dir: &Path, has_engine: bool) -> std::io::Result<Self> {
+    pub(super) async fn make(
+        dir: &Path,
+        has_engine: bool,
+        has_built_in_store: bool,
+    ) -> std::io::Result<Self> {
         binary("test-backend");
         std::fs::copy(binary("holdfast-drone"), dir.join(UPGRADED_DRONE))?;
         let net = Network::make(MEMBERS + 1 + DRONES + CLIENTS + 1);
         let file_system = |number: usize| FileSystem::ALL[number % FileSystem::ALL.len()];
+        let disk_mib = if has_built_in_store { COPY_DISK_MIB } else { DISK_MIB };
         let mut controllers = Vec::new();
         for at in 0..=MEMBERS {
-            let machine = Machine::new(&dir.join(format!("disk-{}", at + 1)), file_system(at), DISK_MIB);
+            let machine = Machine::new(&dir.join(format!("disk-{}", at + 1)), file_system(at), disk_mib);
             let shim = Shim::new(&machine.data_dir(), &dir.join(format!("disk-{}-faults", at + 1)));
-            controllers.push(Node::new(Host::controller(&net, at, dir), dir, Some(machine), Some(shim)));
+            let mut host = Host::controller(&net, at, dir);
+            if has_built_in_store {
+                let copy = machine.mount_point().join(FILES_DIR);
+                host.process.set_flag("--files-dir", &copy.display().to_string());
+            }
+            controllers.push(Node::new(host, dir, Some(machine), Some(shim)));
         }
         let urls: Vec<String> = controllers.iter().map(|node| node.url.clone()).collect();
         let drone = |number: usize| {
@@ -282,7 +298,11 @@ impl Site {
         let mut checker = Checker::new(&dir.join(SHARED).join("journal"), resource);
         controllers.iter().for_each(|node| node.client.poll_for(&mut checker, node.url.clone()));
         let operator = HostThreads::start(&net, first_client + CLIENTS);
-        let store = FaultyStore::start(&net, first_client + CLIENTS, &operator, dir).await?;
+        let s3 = if has_built_in_store {
+            None
+        } else {
+            Some(FaultyStore::start(&net, first_client + CLIENTS, &operator, dir).await?)
+        };
         Ok(Self {
             controllers,
             drones,
@@ -290,7 +310,7 @@ impl Site {
             engine,
             clients,
             operator,
-            store,
+            s3,
             proxies: Mutex::default(),
             checker,
             durability: DurabilityCheck::new(&dir.join("starts.jsonl")),
@@ -323,7 +343,7 @@ impl Site {
         })
         .await?;
         for node in self.store_drones() {
-            self.store.offer_to(&mut *node.host.lock().await);
+            self.offer_store(&mut *node.host.lock().await);
         }
         for node in &self.drones {
             node.host.lock().await.process.start();
@@ -338,6 +358,26 @@ impl Site {
     /// The drones that have the store: all that run processes.
     pub(super) fn store_drones(&self) -> &[Node] {
         if self.engine.is_some() { &self.drones[..ENGINE_DRONE] } else { &self.drones }
+    }
+
+    /// Lets a drone use the store from its next start on.
+    pub(super) fn offer_store(&self, drone: &mut Host) {
+        match &self.s3 {
+            Some(s3) => s3.offer_to(drone),
+            None => drone.process.set_flag("--files-store", BUILT_IN_STORE),
+        }
+    }
+
+    /// Unpacks a key's newest save into an empty directory, from the operator's host.
+    pub(super) async fn export(&self, key: &str, into: &Path) -> Result<(), String> {
+        if let Some(s3) = &self.s3 {
+            return s3.export(key, into).await;
+        }
+        let urls: Vec<&str> = self.members().into_iter().map(|node| node.url.as_str()).collect();
+        let mut export = command(&binary("holdfast"), Some(&self.net.namespace(self.broken_drone.at)));
+        export.env("HOLDFAST_CONTROLLER", urls.join(","));
+        export.args(["files", "export", key, "--files-store", BUILT_IN_STORE]);
+        unpack(export, into).await
     }
 
     /// The proxies that have ended. No fault ends one.
@@ -431,9 +471,9 @@ impl Site {
         }
     }
 
-    /// Copies the drones' disks, which end with the run, into its directory.
+    /// Copies the disks that have keys' files, which end with the run, into its directory.
     pub(super) fn keep_disks(&self) {
-        for node in &self.drones {
+        for node in self.drones.iter().chain(self.controllers.iter().filter(|_| self.s3.is_none())) {
             let Some(root) = node.disk() else { continue };
             // It fails for the files that are deleted meanwhile.
             let _ = Command::new("cp").arg("-a").arg(root.join(".")).arg(self.dir.join(&node.name)).output();

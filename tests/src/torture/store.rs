@@ -105,19 +105,10 @@ impl FaultyStore {
 
     /// Unpacks a key's newest save into an empty directory. No fault affects this.
     pub(super) async fn export(&self, key: &str, into: &Path) -> Result<(), String> {
-        let archive = into.join("save.tar");
         let mut export = command(&binary("holdfast"), Some(&self.namespace));
         export.envs(self.variables.clone()).env("AWS_ENDPOINT", format!("http://{SERVER}"));
-        export.args(["files", "export", key, "-o"]).arg(&archive);
-        let mut unpack = Command::new("tar");
-        unpack.arg("-xf").arg(&archive).arg("-C").arg(into);
-        let run = move || {
-            [export, unpack].into_iter().try_for_each(|mut command| match command.output() {
-                Ok(output) if output.status.success() => Ok(()),
-                failed => Err(format!("{failed:?}")),
-            })
-        };
-        tokio::task::spawn_blocking(run).await.map_err(|error| error.to_string())?
+        export.args(["files", "export", key]);
+        unpack(export, into).await
     }
 
     /// Makes the store fail for one client, or for all.
@@ -126,6 +117,21 @@ impl FaultyStore {
         self.faults.send_if_modified(|faults| faults.insert(id, (client, fault)).is_none());
         StoreFaultGuard { store: self, id }
     }
+}
+
+/// Runs a `holdfast files export`, and unpacks its archive into an empty directory.
+pub(super) async fn unpack(mut export: Command, into: &Path) -> Result<(), String> {
+    let archive = into.join("save.tar");
+    export.arg("-o").arg(&archive);
+    let mut tar = Command::new("tar");
+    tar.arg("-xf").arg(&archive).arg("-C").arg(into);
+    let run = move || {
+        [export, tar].into_iter().try_for_each(|mut command| match command.output() {
+            Ok(output) if output.status.success() => Ok(()),
+            failed => Err(format!("{failed:?}")),
+        })
+    };
+    tokio::task::spawn_blocking(run).await.map_err(|error| error.to_string())?
 }
 
 struct StoreConnection {

@@ -35,6 +35,7 @@ fn colour(fault: Fault) -> &'static str {
         Fault::GreedyBackend => "#dc7633",
         Fault::CopiedDataDir | Fault::ClonedDrone | Fault::ReplacedMachine => "#5b2c6f",
         Fault::StoreDown | Fault::StoreSlow | Fault::StoreResponsesLost => "#0e6251",
+        Fault::EmptiedCopy | Fault::FlippedBits | Fault::LostCopy | Fault::ReadOnlyCopies => "#b7950b",
         Fault::DestroyedMachine | Fault::LateCommit => "#e91e8c",
         Fault::PowerCutController | Fault::PowerCutAllControllers => "#000000",
         Fault::PowerCutDrone | Fault::TornCopy => "#566573",
