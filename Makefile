@@ -63,6 +63,8 @@ image: build ## the container image holdfast:dev
 test-deploy: prerequisites-test deb image ## run the commands of the operators' documents on the package, the image and the manifests
 	@.ci/prerequisites.sh deploy
 	tests/build-released.sh d4d9bae2
+	tests/deploy/survival.sh
+	tests/deploy/lost-machines.sh
 	tests/deploy/join.sh
 	tests/deploy/acme.sh
 	tests/deploy/machines.sh
@@ -165,6 +167,17 @@ bench-files: build ## wakes, uploads and memory of keys' files, compared with re
 .PHONY: bench-saves
 bench-saves: build prerequisites-bench ## writes that wait for a save, compared with Litestream; the stop; 1,000 idle keys
 	python3 tests/bench/saves.py $(BENCH_FLAGS)
+
+# Needs the same, and root for loop devices. blake3 hashes the manifests that it writes.
+BUILT_IN_TOOLS := target/tools/bench-built-in
+$(BUILT_IN_TOOLS)/installed: | prerequisites-lint
+	python3 -m venv --clear $(@D)
+	$(@D)/bin/pip install --quiet --disable-pip-version-check blake3==1.0.12
+	@touch $@
+
+.PHONY: bench-built-in
+bench-built-in: build $(BUILT_IN_TOOLS)/installed ## the built-in store: writes compared with MinIO, 5 GB on the log's disk, 100,000 keys, faults
+	$(BUILT_IN_TOOLS)/bin/python tests/bench/built_in.py $(BENCH_FLAGS)
 
 # Needs an idle machine.
 .PHONY: bench-alarms

@@ -1,0 +1,93 @@
+#!/usr/bin/env python3
+"""What the built-in store costs on three controllers, compared with one MinIO. `make bench-built-in` runs it.
+
+README.md has the method. PROGRAMS=DIR measures another build than target/release. A missed bar does not fail the run. Wrong data or a
+failed request fails its part, and the run once the other parts are done.
+
+parts:
+  latency  one client's SQLite write, compared with a local MinIO and with one 30 ms away
+  rate     64 keys that write at once, compared with MinIO
+  bulk     a large upload and the rebuilding of an emptied copy, on the log's disk
+  many     the idle CPU with many keys, and a restart that has missed ten saves
+  faults   one client's write while a controller is stopped, or its copy's file system is frozen; needs root
+"""
+
+import argparse
+import shutil
+import signal
+import sys
+import tempfile
+import time
+import traceback
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+
+from built_in_bulk import measure_bulk
+from built_in_many import FEW_KEYS, measure_many
+from built_in_site import CONTROLLERS
+from built_in_writes import measure_faults, measure_latency, measure_rate
+from files import PROGRAMS, ROOT, Failure, Machine, install_tools, print_setup, require, say
+from process_tree import killing_leftovers
+from saves_site import CLIENTS, positive
+
+PARTS: dict[str, Callable[[Machine, argparse.Namespace], None]] = {
+    "latency": measure_latency,
+    "rate": measure_rate,
+    "bulk": measure_bulk,
+    "many": measure_many,
+    "faults": measure_faults,
+}
+
+
+def measure(machine: Machine, args: argparse.Namespace) -> None:
+    print_setup(machine, CONTROLLERS, args.repeat)
+    failed = []
+    for name in dict.fromkeys(args.parts):
+        say(f"part {name}")
+        began = time.monotonic()
+        try:
+            with machine.part(name) as part:
+                # A part's MinIO ends with it, and so must its variables.
+                part.variables = dict(part.variables)
+                PARTS[name](part, args)
+        except Exception as error:
+            if not isinstance(error, Failure):
+                traceback.print_exc()
+            print(f"\n**The part `{name}` failed:** {error}", flush=True)
+            failed.append(name)
+        shutil.rmtree(machine.directory / name, ignore_errors=True)
+        say(f"part {name} took {time.monotonic() - began:.0f} s")
+    require(not failed, f"these parts failed: {' '.join(failed)}")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--parts", nargs="+", choices=list(PARTS), default=list(PARTS), metavar="PART")
+    parser.add_argument("--repeat", type=positive, default=3, help="runs of each rate, and half as many hundreds of single writes")
+    parser.add_argument("--seconds", type=positive, default=3, help="for each run of `rate`")
+    parser.add_argument("--writers", type=positive, default=CLIENTS, help="keys of `rate`")
+    parser.add_argument("--bulk-mb", type=positive, default=5_000, help="the size of the upload of `bulk`")
+    parser.add_argument("--keys", type=positive, default=100_000, help="keys of `many`")
+    parser.add_argument("--idle-seconds", type=positive, default=15, help="how long an idle cluster is measured")
+    parser.add_argument("--dir", type=Path, default=ROOT / "target/tmp", help="where to keep five times --bulk-mb during the run")
+    args = parser.parse_args()
+    require(args.keys > FEW_KEYS, f"--keys must be more than {FEW_KEYS}")
+    for program in ("holdfast", "holdfast-controller", "holdfast-drone", "holdfast-proxy"):
+        require((PROGRAMS / program).exists(), f"{PROGRAMS / program} is missing. `make build` builds the programs.")
+    install_tools()
+    args.dir.mkdir(parents=True, exist_ok=True)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    with (
+        tempfile.TemporaryDirectory(prefix="built-in-", dir=args.dir.resolve()) as directory,
+        killing_leftovers(),
+        ExitStack() as stack,
+    ):
+        measure(Machine(stack, Path(directory)), args)
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except Failure as failure:
+        sys.exit(f"bench-built-in: {failure}")
