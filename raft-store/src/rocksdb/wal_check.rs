@@ -154,6 +154,7 @@ fn broken(content: &[u8], at: usize, record: usize) -> Result<Found, String> {
         let zeroes = content[at.max(page * PAGE)..end].iter().rev().take_while(|byte| **byte == 0).count();
         zeroes >= ZEROES_MIN.min(end - at)
     });
+    let lost_page = lost_page || has_lost_its_end(content, at);
     let short = at + HEADER + len > content.len();
     if !lost_page && (!short || at + HEADER + len > block_end) {
         return Err(format!("the checksum of the record at offset {record} does not match"));
@@ -175,6 +176,24 @@ fn broken(content: &[u8], at: usize, record: usize) -> Result<Found, String> {
         ));
     }
     Ok(Found::Torn(record))
+}
+
+/// Whether the last page has only zeroes, and the fragment at `at` is not whole but for one flipped bit. That page can be too short
+/// for [`ZEROES_MIN`].
+fn has_lost_its_end(content: &[u8], at: usize) -> bool {
+    let last_page = (content.len() - 1) / PAGE * PAGE;
+    let block = at / BLOCK * BLOCK;
+    if last_page <= at || last_page >= block + BLOCK || content[last_page..].iter().any(|byte| *byte != 0) {
+        return false;
+    }
+    let mut trial = content[block..].to_vec();
+    let start = at - block;
+    !(8 * start..8 * trial.len()).any(|bit| {
+        trial[bit / 8] ^= 1 << (bit % 8);
+        let is_whole = fragment(&trial, start).is_some();
+        trial[bit / 8] ^= 1 << (bit % 8);
+        is_whole
+    })
 }
 
 /// As [`examine`], but the last write may have been several records: whole ones can follow a lost page at the end of a block.
@@ -383,6 +402,24 @@ mod tests {
         let mut all_lost = content.clone();
         all_lost[before..].fill(0);
         assert_eq!(examine(&all_lost), Ok(Found::Torn(before)));
+    }
+
+    #[test]
+    fn a_last_page_of_a_few_bytes_may_be_lost_but_no_bit_before_it() {
+        let before = 3 * PAGE - 95;
+        for beyond in [1, 5, ZEROES_MIN - 1] {
+            let ending_in = |byte: u8| {
+                write(&[vec![9; before - HEADER], [vec![9; 95 - HEADER], vec![byte; beyond]].concat()])
+            };
+            let mut lost = ending_in(9);
+            lost[3 * PAGE..].fill(0);
+            assert_eq!(examine(&lost), Ok(Found::Torn(before)), "{beyond} bytes");
+            for at in before..3 * PAGE {
+                let mut flipped = ending_in(0);
+                flipped[at] ^= 2;
+                assert!(examine(&flipped).is_err(), "{beyond} bytes, at {at}");
+            }
+        }
     }
 
     #[test]
