@@ -6,7 +6,7 @@
 use crate::wire::{Integrity, SMALL_BYTES_MAX};
 use holdfast_files::{Folder, KEYS, list_directory};
 use parking_lot::Mutex;
-use rustix::fs::{Advice, FlockOperation, XattrFlags};
+use rustix::fs::{Advice, AtFlags, FlockOperation, XattrFlags};
 use rustix::io::Errno;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
@@ -35,6 +35,8 @@ pub(crate) struct Disk {
 pub(crate) struct Space {
     /// What is free beyond the reserve; 0 if that holds for either bytes or inodes.
     pub room_bytes: u64,
+    /// The same for large objects, which stop earlier. One oversized upload then leaves room for the writes of other keys.
+    pub bulk_room_bytes: u64,
     /// Less than twice the reserve is free.
     pub is_short: bool,
 }
@@ -109,8 +111,10 @@ impl Disk {
         let free = stats.f_bavail.saturating_mul(stats.f_frsize);
         // It is 0 on a file system that has no fixed number of inodes.
         let inode_reserve = (stats.f_files / 10).min(RESERVE_INODES_MAX);
+        let room_bytes = if stats.f_favail < inode_reserve { 0 } else { free.saturating_sub(reserve) };
         Ok(Space {
-            room_bytes: if stats.f_favail < inode_reserve { 0 } else { free.saturating_sub(reserve) },
+            room_bytes,
+            bulk_room_bytes: room_bytes.saturating_sub(reserve / 4),
             is_short: free / 2 < reserve || stats.f_favail / 2 < inode_reserve,
         })
     }
@@ -168,6 +172,18 @@ impl Disk {
 
     pub fn size(&self, path: &str) -> io::Result<Option<u64>> {
         Ok(unless_missing(fs::metadata(self.root.join(path)))?.map(|file| file.len()))
+    }
+
+    /// The sizes of some files of one folder.
+    pub fn sizes(&self, folder: &str, names: &[String]) -> io::Result<Vec<Option<u64>>> {
+        let Some(folder) = unless_missing(File::open(self.root.join(folder)))? else {
+            return Ok(vec![None; names.len()]);
+        };
+        let size = |name: &String| {
+            let stat = rustix::fs::statat(&folder, name.as_str(), AtFlags::empty()).map_err(io::Error::from);
+            Ok(unless_missing(stat)?.map(|stat| stat.st_size.cast_unsigned()))
+        };
+        names.iter().map(size).collect()
     }
 
     pub fn list(&self, path: &str) -> io::Result<Vec<(String, u64)>> {

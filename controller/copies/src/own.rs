@@ -205,7 +205,9 @@ impl OwnCopy {
             }
             let space = disk.space()?;
             this.state.lock().space = space;
-            if space.room_bytes == 0 && existing.is_none() && !is_taken_when_full(folder, name, &bytes) {
+            let needed_room = if is_bulk { bytes.len() as u64 } else { 1 };
+            let room = if is_bulk { space.bulk_room_bytes } else { space.room_bytes };
+            if room < needed_room && existing.is_none() && !is_taken_when_full(folder, name, &bytes) {
                 return Ok(false);
             }
             this.write_file(&path, &bytes)?;
@@ -253,13 +255,10 @@ impl OwnCopy {
         let folder = folder.clone();
         self.on_disk(false, move |this, disk| {
             this.pins(&folder).inspect(|pins| pins.lock().extend(names.iter().cloned()));
-            let path = folder.path();
-            let size = |name: String| {
-                let size = disk.size(&format!("{path}/{name}"))?;
-                let damaged = &this.state.lock().damaged;
-                Ok(size.filter(|_| damaged.is_empty() || !damaged.contains(&(folder.clone(), name))))
-            };
-            names.into_iter().map(size).collect()
+            let sizes = disk.sizes(&folder.path(), &names)?;
+            let damaged = &this.state.lock().damaged;
+            let is_good = |name| damaged.is_empty() || !damaged.contains(&(folder.clone(), name));
+            Ok(sizes.into_iter().zip(names).map(|(size, name)| size.filter(|_| is_good(name))).collect())
         })
         .await
     }

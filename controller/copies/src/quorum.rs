@@ -14,7 +14,8 @@ use holdfast_core::codec::FORMAT_LEVEL_COPIES;
 use holdfast_files::cluster::COPIES_TIMEOUT;
 use holdfast_files::{FilesError, Folder, ObjectName, Objects};
 use holdfast_types::files::{CLUSTER_STORE, CopyId, SaveId, Voters};
-use std::collections::BTreeMap;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,17 +24,28 @@ use tokio::time::{Instant, sleep, timeout_at};
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long a listing waits for a majority of copies that have caught up, once any majority has responded.
 const LISTING_GRACE: Duration = Duration::from_secs(1);
+/// For how long the confirmations of a manifest's upload serve for its commit. A proposal can take as long.
+const CONFIRMED_FOR: Duration = Duration::from_secs(1);
+
+struct Confirmed {
+    at: Instant,
+    folder: Folder,
+    save: SaveId,
+    copies: Vec<CopyId>,
+}
 
 pub(crate) struct Quorum {
     pub peers: Arc<Peers>,
     pub local: Option<Arc<LocalCopy>>,
     /// For this controller's own copy: small requests, and bulk.
     windows: [Window; 2],
+    /// The latest uploads of manifests, the oldest first.
+    confirmed: Mutex<VecDeque<Confirmed>>,
 }
 
 impl Quorum {
     pub fn new(peers: Arc<Peers>, local: Option<Arc<LocalCopy>>) -> Self {
-        Self { peers, local, windows: [false, true].map(Window::new) }
+        Self { peers, local, windows: [false, true].map(Window::new), confirmed: Mutex::default() }
     }
 
     pub fn check_level(&self) -> Result<()> {
@@ -123,6 +135,28 @@ impl Quorum {
     /// `manifest` is empty if the copies have it, or can fetch it.
     pub async fn complete(&self, folder: Folder, save: SaveId, manifest: Bytes) -> Result<Vec<CopyId>> {
         self.store(Request::Complete { folder, save }, manifest).await
+    }
+
+    pub async fn put_save(&self, folder: Folder, save: SaveId, manifest: Bytes) -> Result<()> {
+        let at = Instant::now();
+        let copies = self.complete(folder.clone(), save, manifest).await?;
+        let mut confirmed = self.confirmed.lock();
+        while confirmed.pop_front_if(|it| it.at.elapsed() >= CONFIRMED_FOR).is_some() {}
+        confirmed.push_back(Confirmed { at, folder, save, copies });
+        Ok(())
+    }
+
+    /// The confirmations for a commit. If this controller has just taken the manifest, the first attempt asks no copy again.
+    pub async fn confirm(&self, folder: Folder, save: SaveId) -> Result<Vec<CopyId>> {
+        let recent = {
+            let mut confirmed = self.confirmed.lock();
+            let position = confirmed.iter().rposition(|it| it.save == save && it.folder == folder);
+            position.and_then(|position| confirmed.remove(position))
+        };
+        match recent.filter(|it| it.at.elapsed() < CONFIRMED_FOR) {
+            Some(recent) if self.voters()?.are_enough(&recent.copies) => Ok(recent.copies),
+            _ => self.complete(folder, save, Bytes::new()).await,
+        }
     }
 
     pub async fn get(

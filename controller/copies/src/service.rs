@@ -106,14 +106,14 @@ impl Copies {
     /// The same for the manifest of a save, which a copy takes only once it has the rest.
     pub async fn put_save(&self, folder: Folder, save: SaveId, manifest: Bytes) -> Result<()> {
         let quorum = self.quorum.clone();
-        self.run(async move { quorum.complete(folder, save, manifest).await.map(drop) }).await
+        self.run(async move { quorum.put_save(folder, save, manifest).await }).await
     }
 
     /// Returns a majority of the voters' copies, each of which could restore the save alone.
     pub async fn confirm(&self, key: &KeyConfig, save: SaveId) -> Result<Vec<CopyId>> {
         let quorum = self.quorum.clone();
         let folder = folder_of(key);
-        self.run(async move { quorum.complete(folder, save, Bytes::new()).await }).await
+        self.run(async move { quorum.confirm(folder, save).await }).await
     }
 
     /// An empty range asks only for the size.

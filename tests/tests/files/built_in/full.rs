@@ -59,6 +59,9 @@ async fn a_full_store_refuses_saves_clearly_while_renewals_go_on_and_a_deletion_
     let problem = site.wait_state(&new, FilesState::Unsaved).await.problem;
     assert!(problem.as_ref().is_some_and(|it| it.contains("the store is full")), "{problem:?}");
     wait_renewal(&site, &running).await;
+    // The upload that does not fit has left room for small saves.
+    site.wake(&mut running).await;
+    site.holdfast(&["files", "save", "running", "--wait-timeout", "10s"], 0).await;
     site.cluster.connect_ready("without-files").await;
     site.unpack_head(STORE, &old).await.unwrap();
 
