@@ -9,7 +9,6 @@ use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use rocksdb::WaitForCompactOptions;
 use std::ops::Range;
-use std::sync::atomic::Ordering;
 use tempfile::TempDir;
 
 fn of_term(term: u64, index: u64) -> LogId {
@@ -89,7 +88,7 @@ async fn a_snapshot_replaces_entries_of_a_later_term() {
     let snapshot = of_term(2, 20);
     log.purge(snapshot).await.unwrap();
     assert_eq!(log.ends().1, Some(snapshot));
-    assert_eq!(log.shared.stamper.last_in_log_ms.load(Ordering::Acquire), 0);
+    assert_eq!(log.shared.stamper.last_in_log_ms(), 0);
 
     let mut log = reopen(&dir, log);
     assert_eq!((log.ends().1, ids(&mut log).await), (Some(snapshot), vec![]));

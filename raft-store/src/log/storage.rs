@@ -147,7 +147,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                     tail.last
                 );
                 if let Some(stamp) = entry.stamp() {
-                    self.shared.stamper.last_in_log_ms.store(stamp.cluster_time_ms, Ordering::Release);
+                    self.shared.stamper.set_last_in_log(stamp.cluster_time_ms);
                 }
                 last = index;
                 total += encoded.len();
@@ -212,7 +212,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             if tail.last == tail.purged {
                 // Nothing is left; the stamp of an entry that was never committed must not outlive it. What a snapshot
                 // brought counts through the state's cluster time.
-                self.shared.stamper.last_in_log_ms.store(0, Ordering::Release);
+                self.shared.stamper.set_last_in_log(0);
             }
             continues
         };

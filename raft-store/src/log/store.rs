@@ -314,7 +314,7 @@ impl LogStore {
             }
             at -= 1;
         }
-        self.shared.stamper.last_in_log_ms.store(stamp_ms, Ordering::Release);
+        self.shared.stamper.set_last_in_log(stamp_ms);
         Ok(())
     }
 }

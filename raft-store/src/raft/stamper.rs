@@ -6,13 +6,19 @@ use holdfast_core::command::Stamp;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+/// A new leader counts at most so much of the time since the last entry. That covers an election. Drones that were not heard during a
+/// longer outage must not count as lost for it.
+const GAP_COUNTED_MS_MAX: u64 = 1_000;
+
 /// This node's [`ClusterClock`] and its inputs.
 pub struct Stamper {
     /// Reads `CLOCK_BOOTTIME`, in milliseconds.
     boot_ms: fn() -> u64,
     clock: Mutex<ClusterClock>,
     /// Stamp of the last stamped entry in the log, kept by the log store; 0 = none.
-    pub last_in_log_ms: AtomicU64,
+    last_in_log_ms: AtomicU64,
+    /// Boot time at which that was set, which is after the entry was stamped.
+    logged_boot_ms: AtomicU64,
     /// Cluster time of the state, kept by the state machine.
     pub last_applied_ms: AtomicU64,
     /// Boot time at which this node last heard of a leader or was one with a quorum; 0 = never since the start.
@@ -34,17 +40,32 @@ impl Stamper {
             boot_ms,
             clock: Mutex::default(),
             last_in_log_ms: AtomicU64::default(),
+            logged_boot_ms: AtomicU64::default(),
             last_applied_ms: AtomicU64::default(),
             leader_heard_boot_ms: AtomicU64::default(),
             outage: Mutex::default(),
         }
     }
 
+    /// Takes the stamp of the last stamped entry in the log, or 0 if there is none.
+    pub fn set_last_in_log(&self, stamp_ms: u64) {
+        // In this order, a reader never pairs a stamp with a time before it arrived.
+        self.logged_boot_ms.store((self.boot_ms)(), Ordering::Release);
+        self.last_in_log_ms.store(stamp_ms, Ordering::Release);
+    }
+
+    pub fn last_in_log_ms(&self) -> u64 {
+        self.last_in_log_ms.load(Ordering::Acquire)
+    }
+
     /// The time of an entry that is appended in `term`.
     pub fn stamp(&self, term: u64, anchor_ms: u64) -> Stamp {
         let now_ms = (self.boot_ms)();
-        let logged =
-            self.last_in_log_ms.load(Ordering::Acquire).max(self.last_applied_ms.load(Ordering::Acquire));
+        let in_log_ms = self.last_in_log_ms();
+        let gap_ms =
+            now_ms.saturating_sub(self.logged_boot_ms.load(Ordering::Acquire)).min(GAP_COUNTED_MS_MAX);
+        let resumed_ms = if in_log_ms == 0 { 0 } else { in_log_ms.saturating_add(gap_ms) };
+        let logged = resumed_ms.max(self.last_applied_ms.load(Ordering::Acquire));
         let logged = if logged == 0 { anchor_ms } else { logged };
         let leaderless_ms = self.term_began(term);
         let mut clock = self.clock.lock();
@@ -75,5 +96,35 @@ impl Stamper {
     /// Call it after a message of a leader, or while this node leads with a quorum.
     pub fn heard_of_leader(&self) {
         self.leader_heard_boot_ms.store((self.boot_ms)(), Ordering::Release);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+
+    thread_local! {
+        static BOOT_MS: Cell<u64> = const { Cell::new(0) };
+    }
+
+    #[test]
+    fn a_new_leader_counts_an_election_but_no_long_outage() {
+        for (silent_ms, counted_ms) in [(0, 0), (600, 600), (60_000, GAP_COUNTED_MS_MAX)] {
+            let stamper = Stamper::with_clock(|| BOOT_MS.get());
+            BOOT_MS.set(500);
+            stamper.set_last_in_log(10_000);
+            BOOT_MS.set(500 + silent_ms);
+            assert_eq!(stamper.stamp(2, 0).cluster_time_ms, 10_000 + counted_ms);
+        }
+    }
+
+    #[test]
+    fn the_gap_is_not_added_to_the_time_of_a_later_snapshot() {
+        let stamper = Stamper::with_clock(|| BOOT_MS.get());
+        stamper.set_last_in_log(10_000);
+        BOOT_MS.set(BOOT_MS.get() + 600);
+        stamper.last_applied_ms.store(20_000, Ordering::Release);
+        assert_eq!(stamper.stamp(2, 0).cluster_time_ms, 20_000);
     }
 }

@@ -206,7 +206,6 @@ impl RaftEntry for LogEntry {
 mod tests {
     use super::*;
     use std::collections::BTreeMap;
-    use std::sync::atomic::Ordering;
 
     fn stamp(stamper: &Arc<Stamper>, term: u64) -> Stamp {
         let payload = Payload::Normal(Proposed::new(Bytes::new(), stamper.clone(), None));
@@ -227,13 +226,13 @@ mod tests {
 
     #[test]
     fn the_term_of_the_append_stamps_a_proposal_not_the_one_of_the_proposal() {
-        let stamper = Arc::new(Stamper::default());
-        stamper.last_in_log_ms.store(5_000, Ordering::Release);
+        let stamper = Arc::new(Stamper::with_clock(|| 1));
+        stamper.set_last_in_log(5_000);
         let first = stamp(&stamper, 1);
         assert_eq!(first.cluster_time_ms, 5_000);
         let queued = Payload::Normal(Proposed::new(Bytes::new(), stamper.clone(), None));
         // Another term came in between; its log ends at 9 s, whatever the count of the first term would be.
-        stamper.last_in_log_ms.store(9_000, Ordering::Release);
+        stamper.set_last_in_log(9_000);
         let entry = LogEntry::new(LogId { leader_id: CommittedLeader::new(3), index: 2 }, queued);
         assert_eq!(entry.stamp().unwrap().cluster_time_ms, 9_000);
     }

@@ -17,7 +17,6 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use tokio::sync::oneshot;
 
 /// Most entries that one replication read returns.
@@ -60,7 +59,7 @@ impl LogStore {
     /// The log that is on the disk.
     pub fn open(member: u64, disk: &SharedDisk, state: SharedState, stamper: Arc<Stamper>) -> Self {
         let seen = disk.lock().log.clone();
-        stamper.last_in_log_ms.store(seen.last_stamp_ms(), Ordering::Release);
+        stamper.set_last_in_log(seen.last_stamp_ms());
         Self(Arc::new(Inner {
             member,
             seen: Mutex::new(seen),
@@ -265,7 +264,7 @@ impl RaftLogStorage<Simulated> for LogStore {
             let (mut seen, now_ns) = (self.0.seen.lock(), now_ns());
             for entry in &entries {
                 if let Some(stamp) = entry.stamp() {
-                    self.0.stamper.last_in_log_ms.store(stamp.cluster_time_ms, Ordering::Release);
+                    self.0.stamper.set_last_in_log(stamp.cluster_time_ms);
                 }
                 observe(|it| it.acknowledged_is_durable.appended(entry, now_ns));
                 seen.append(entry.clone());
@@ -286,7 +285,7 @@ impl RaftLogStorage<Simulated> for LogStore {
         }
         self.wait(|done| Op::Truncate(from, done)).await?;
         let stamp_ms = self.0.seen.lock().last_stamp_ms();
-        self.0.stamper.last_in_log_ms.store(stamp_ms, Ordering::Release);
+        self.0.stamper.set_last_in_log(stamp_ms);
         Ok(())
     }
 
@@ -296,7 +295,7 @@ impl RaftLogStorage<Simulated> for LogStore {
             let continues = seen.last().is_some_and(|last| last.index >= upto.index);
             seen.purge(upto);
             if seen.entries.is_empty() {
-                self.0.stamper.last_in_log_ms.store(0, Ordering::Release);
+                self.0.stamper.set_last_in_log(0);
             }
             continues
         };
