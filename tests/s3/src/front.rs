@@ -8,11 +8,12 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use std::collections::HashMap;
 use std::error::Error;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -31,6 +32,27 @@ pub enum Fault {
     HoldPuts,
     /// Reads and listings wait until the fault is changed.
     HoldGets,
+    /// As `HoldPuts`, for the objects whose name contains this.
+    HoldPutsOf(&'static str),
+    /// Every request gets this status and code.
+    Refuses(u16, &'static str),
+    /// Every DELETE gets status 403, as under a policy that lacks `s3:DeleteObject`.
+    RefusesDeletes,
+    /// The next request never gets a response, and has no effect.
+    IgnoresOne,
+    /// As on R2 and Google Cloud Storage, a PUT gets status 429 within a second after another to the same name.
+    OneWriteASecond,
+}
+
+/// Requests that have reached the front, by the kinds that a bill has.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Requests {
+    pub puts: u64,
+    pub listings: u64,
+    pub gets: u64,
+    pub deletes: u64,
+    /// Those that `OneWriteASecond` or `RefusesDeletes` has refused.
+    pub refused: u64,
 }
 
 /// A new fault, and where to confirm that it is in force.
@@ -42,6 +64,9 @@ pub(crate) struct Front {
     pub held: AtomicUsize,
     pub requests: AtomicU64,
     pub uploaded_bytes: AtomicU64,
+    pub counts: Mutex<Requests>,
+    /// When each name was last written under `OneWriteASecond`.
+    written: Mutex<HashMap<String, Instant>>,
     fault: watch::Sender<Option<Fault>>,
 }
 
@@ -60,6 +85,8 @@ impl Front {
             held: AtomicUsize::new(0),
             requests: AtomicU64::new(0),
             uploaded_bytes: AtomicU64::new(0),
+            counts: Mutex::default(),
+            written: Mutex::default(),
             fault: watch::Sender::new(None),
         }
     }
@@ -105,10 +132,49 @@ impl Front {
         Ok(tokio::spawn(self.relay(Request::from_parts(head, body))).await?.map(Full::new))
     }
 
+    fn count(&self, request: &Request<Bytes>) {
+        let counts = &mut *self.counts.lock().unwrap();
+        *match *request.method() {
+            Method::PUT => &mut counts.puts,
+            Method::DELETE => &mut counts.deletes,
+            _ if request.uri().query().is_some_and(|query| query.contains("list-type=")) => {
+                &mut counts.listings
+            }
+            _ => &mut counts.gets,
+        } += 1;
+    }
+
+    fn is_too_soon(&self, path: &str) -> bool {
+        let mut written = self.written.lock().unwrap();
+        written.retain(|_, at| at.elapsed() < Duration::from_secs(1));
+        let is_too_soon = written.contains_key(path);
+        written.entry(path.to_owned()).or_insert_with(Instant::now);
+        is_too_soon
+    }
+
     async fn relay(self: Arc<Self>, request: Request<Bytes>) -> Response<Bytes> {
         let mut faults = self.fault.subscribe();
-        let fault = *faults.borrow_and_update();
+        let path = request.uri().path();
+        let fault = match *faults.borrow_and_update() {
+            Some(Fault::HoldPutsOf(part)) => path.contains(part).then_some(Fault::HoldPuts),
+            fault => fault,
+        };
+        self.count(&request);
         match (fault, request.method()) {
+            (Some(Fault::Refuses(status, code)), _) => {
+                return refusal(status, code, "The request is refused.");
+            }
+            (Some(Fault::RefusesDeletes), &Method::DELETE) => {
+                self.counts.lock().unwrap().refused += 1;
+                return refusal(403, "AccessDenied", "Access Denied");
+            }
+            (Some(Fault::OneWriteASecond), &Method::PUT) if self.is_too_soon(path) => {
+                self.counts.lock().unwrap().refused += 1;
+                return refusal(429, "SlowDown", "Reduce your request rate.");
+            }
+            (Some(Fault::IgnoresOne), _) if self.fault.send_replace(None).is_some() => {
+                std::future::pending().await
+            }
             // Like S3 after a wrong signature, it repeats the credentials, which a client must not pass on.
             (Some(Fault::Denied), _) => return refusal(403, "AccessDenied", &self.upstream.key),
             (Some(Fault::Full), &Method::PUT) => {

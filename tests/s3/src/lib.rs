@@ -8,7 +8,7 @@
 mod front;
 mod upstream;
 
-pub use front::Fault;
+pub use front::{Fault, Requests};
 
 use front::Front;
 use futures::TryStreamExt;
@@ -92,6 +92,11 @@ impl S3 {
     /// The requests that have reached the front.
     pub fn requests(&self) -> u64 {
         self.front.requests.load(Ordering::SeqCst)
+    }
+
+    /// The same by kind, since the last call.
+    pub fn take_requests(&self) -> Requests {
+        std::mem::take(&mut self.front.counts.lock().unwrap())
     }
 
     /// The size of those requests' bodies together.
