@@ -1,6 +1,7 @@
 //! The S3 client: its settings, its HTTP transport with timeouts and retries, and what its errors mean.
 
 use crate::error::{FilesError, Result};
+use crate::hedge::Hedges;
 use async_trait::async_trait;
 use futures::stream;
 use holdfast_tls::ClientTls;
@@ -22,7 +23,7 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Enough for a pack of 4 MiB at 7 KiB/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
-/// Callers report a failure and try again later, so a retry only has to hide a closed connection or a brief overload.
+/// [`crate::patience`] outlasts longer faults, so a retry here only has to hide a closed connection or a brief overload.
 const RETRIES: RetryConfig = RetryConfig {
     backoff: BackoffConfig {
         init_backoff: Duration::from_millis(100),
@@ -87,18 +88,28 @@ impl HttpConnector for Connector {
             .timeout(REQUEST_TIMEOUT)
             .build()
             .map_err(|error| object_store::Error::Generic { store: "S3", source: error.into() })?;
-        Ok(HttpClient::new(Transport(client)))
+        Ok(HttpClient::new(Transport { client, hedges: Hedges::default() }))
     }
 }
 
 #[derive(Debug)]
-struct Transport(reqwest::Client);
+struct Transport {
+    client: reqwest::Client,
+    hedges: Hedges,
+}
 
 #[async_trait]
 impl HttpService for Transport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let is_listing = request.uri().query().is_some_and(|query| query.contains("list-type="));
-        let (head, body) = http::Response::from(self.send(request).await?).into_parts();
+        let is_good = |sent: &Result<reqwest::Response, _>| {
+            sent.as_ref().is_ok_and(|it| {
+                !it.status().is_server_error() && it.status() != StatusCode::TOO_MANY_REQUESTS
+            })
+        };
+        let bytes = request.body().content_length() as u64;
+        let response = self.hedges.send(bytes, || self.send(request.clone()), is_good).await?;
+        let (head, body) = http::Response::from(response).into_parts();
         let frames = stream::try_unfold(body, |mut body| async move {
             let frame = timeout(STALL_TIMEOUT, body.frame()).await.map_err(|_| stalled(STALL_TIMEOUT))?;
             Ok(frame.transpose().map_err(transport_error)?.map(|frame| (frame, body)))
@@ -131,7 +142,7 @@ impl Transport {
             Some(bytes) => bytes.clone().into(),
             None => reqwest::Body::wrap(body),
         };
-        let request = self.0.request(head.method, head.uri.to_string()).headers(head.headers).body(body);
+        let request = self.client.request(head.method, head.uri.to_string()).headers(head.headers).body(body);
         timeout(patience, request.send()).await.map_err(|_| stalled(patience))?.map_err(transport_error)
     }
 }
@@ -169,7 +180,9 @@ fn find<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a 
 /// S3's code for an error. The rest of the body is never shown, since it may repeat the request's credentials.
 fn code(response: &RetryError) -> Option<&str> {
     let code = response.body()?.split_once("<Code>")?.1.split_once('<')?.0;
-    Some(code).filter(|code| code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric()))
+    Some(code).filter(|code| {
+        code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'.')
+    })
 }
 
 /// A 404 alone does not say so: it may be about the bucket, or come from a proxy.
@@ -186,6 +199,7 @@ pub(crate) fn may_be_about_range(error: &object_store::Error) -> bool {
 
 /// Why a request failed, for people.
 pub(crate) fn cause(error: &(dyn Error + 'static)) -> String {
+    const NO_CODE: &str = "without an S3 code";
     let Some((response, status)) = find::<RetryError>(error).and_then(|it| Some((it, it.status()?.as_u16())))
     else {
         let error = innermost(error);
@@ -195,15 +209,24 @@ pub(crate) fn cause(error: &(dyn Error + 'static)) -> String {
             _ => error.to_string(),
         };
     };
-    let code = code(response).unwrap_or("without an S3 code");
+    let code = code(response).unwrap_or(NO_CODE);
     // Garage and Ceph report an exhausted quota with status 403.
     let body = response.body().unwrap_or("");
     let is_full = status == 507 || code.contains("Quota") || body.contains(" quota is reached");
     let (what, advice) = match (status, code) {
         _ if is_full => ("the store is full", ""),
         (_, "NoSuchBucket") => ("no such bucket", "; create it first"),
+        (_, "ExpiredToken" | "InvalidToken" | "TokenRefreshRequired") => {
+            ("the credentials have expired or are invalid", "; renew AWS_SESSION_TOKEN and its keys")
+        }
+        (_, "RequestTimeTooSkewed") => ("request refused", "; correct this machine's clock"),
+        _ if code.starts_with("KMS.") => ("the bucket's encryption key cannot be used", ""),
+        (429, _) | (_, "SlowDown") => ("the store limits the rate of requests", ""),
         (401 | 403, _) => ("access denied", "; check the credentials, their permissions and the clock"),
-        (300..=499, _) => ("request refused", "; check AWS_ENDPOINT and AWS_REGION"),
+        (300..=399, _) | (400..=499, NO_CODE | "AuthorizationHeaderMalformed" | "InvalidRegionName") => {
+            ("request refused", "; check AWS_ENDPOINT and AWS_REGION")
+        }
+        (400..=499, _) => ("request refused", ""),
         _ => ("the store has failed", ""),
     };
     format!("{what} ({status} {code}){advice}")

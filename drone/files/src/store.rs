@@ -4,6 +4,7 @@ use crate::bucket::Bucket;
 use crate::cluster::{ClusterAccess, Controllers};
 use crate::error::{FilesError, Result};
 use crate::objects::{Folder, ObjectName, Objects};
+use crate::patience::{Patience, RequestKind};
 use bytes::Bytes;
 use holdfast_types::files::{CLUSTER_STORE, is_cluster_store};
 use parking_lot::Mutex;
@@ -35,6 +36,7 @@ pub struct Store {
     /// The same, if it is a bucket or a directory.
     pub(crate) bucket: Option<Arc<Bucket>>,
     stats: Arc<Mutex<Stats>>,
+    patience: Option<Arc<Patience>>,
     /// Each request in flight holds a receiver.
     waiting: watch::Sender<()>,
 }
@@ -77,8 +79,15 @@ impl Store {
             objects,
             bucket: None,
             stats: Arc::default(),
+            patience: None,
             waiting: watch::Sender::new(()),
         }
+    }
+
+    /// Repeats its requests through a fault of a few seconds.
+    #[must_use]
+    pub fn patient(self) -> Self {
+        Self { patience: Some(Arc::default()), ..self }
     }
 
     /// The normalised URL, by which the cluster tells stores apart.
@@ -127,30 +136,40 @@ impl Store {
     /// Reads an object, or as much of the range as it has. A missing object is [`FilesError::Damaged`].
     pub(crate) async fn read(&self, folder: &Folder, name: &str, range: Option<Range<u64>>) -> Result<Bytes> {
         let missing = || FilesError::Damaged(format!("the object {}/{name} is missing", folder.path()));
-        let bytes =
-            self.counted(async { self.objects.get(folder, name, range).await?.ok_or_else(missing) }).await?;
+        let get = || async { self.objects.get(folder, name, range.clone()).await?.ok_or_else(missing) };
+        let bytes = self.repeated(RequestKind::Read, get).await?;
         self.stats.lock().downloaded_bytes += bytes.len() as u64;
         Ok(bytes)
     }
 
     /// The names and sizes of the objects in a folder.
     pub(crate) async fn list(&self, folder: &Folder) -> Result<Vec<(String, u64)>> {
-        self.counted(self.objects.list(folder)).await
+        self.repeated(RequestKind::Read, || self.objects.list(folder)).await
     }
 
     /// Succeeds if the object is already gone.
     pub(crate) async fn delete(&self, folder: &Folder, name: &str) -> Result<()> {
-        self.counted(self.objects.delete(folder, name)).await
+        self.repeated(RequestKind::Delete, || self.objects.delete(folder, name)).await
     }
 
-    async fn uploading<F>(&self, pieces: Vec<Bytes>, put: impl FnOnce(Vec<Bytes>) -> F) -> Result<()>
+    async fn uploading<F>(&self, pieces: Vec<Bytes>, put: impl Fn(Vec<Bytes>) -> F) -> Result<()>
     where
         F: Future<Output = Result<()>>,
     {
         let bytes: usize = pieces.iter().map(Bytes::len).sum();
-        self.counted(put(pieces)).await?;
+        self.repeated(RequestKind::Write, || put(pieces.clone())).await?;
         self.stats.lock().uploaded_bytes += bytes as u64;
         Ok(())
+    }
+
+    async fn repeated<T, F>(&self, kind: RequestKind, attempt: impl Fn() -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        match &self.patience {
+            Some(patience) => self.counted(patience.repeat(kind, attempt)).await,
+            None => self.counted(attempt()).await,
+        }
     }
 
     pub(crate) async fn counted<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
@@ -217,7 +236,8 @@ impl KeyStore {
 
     /// Returns `None` if the object is missing.
     pub(crate) async fn size(&self, object: ObjectName) -> Result<Option<u64>> {
-        self.store.counted(self.store.objects.size(&self.folder, &object.to_string())).await
+        let name = object.to_string();
+        self.store.repeated(RequestKind::Read, || self.store.objects.size(&self.folder, &name)).await
     }
 
     /// The same for many objects, each of which counts as a request.
@@ -225,7 +245,7 @@ impl KeyStore {
         let names: Vec<String> = objects.map(|object| object.to_string()).collect();
         let Some(others) = names.len().checked_sub(1) else { return Ok(Vec::new()) };
         self.store.stats.lock().requests += others as u64;
-        self.store.counted(self.store.objects.sizes(&self.folder, names)).await
+        self.store.repeated(RequestKind::Read, || self.store.objects.sizes(&self.folder, names.clone())).await
     }
 
     /// Succeeds if the object is already gone.

@@ -16,6 +16,7 @@ mod directories;
 mod forged_pages;
 mod format;
 mod live;
+mod ordinary_stores;
 mod random;
 mod saves;
 mod store;

@@ -257,6 +257,19 @@ async fn each_fault_has_a_short_error_that_names_its_cause() {
         (Fault::Denied, "access denied (403 AccessDenied)"),
         (Fault::Full, "the store is full (507 InsufficientStorage)"),
         (Fault::Down, "cannot connect to 127.0.0.1:"),
+        (
+            Fault::Refuses(400, "ExpiredToken"),
+            "the credentials have expired or are invalid (400 ExpiredToken)",
+        ),
+        (
+            Fault::Refuses(400, "KMS.DisabledException"),
+            "the bucket's encryption key cannot be used (400 KMS.DisabledException), at",
+        ),
+        (
+            Fault::Refuses(429, "TooManyRequests"),
+            "the store limits the rate of requests (429 TooManyRequests), at",
+        ),
+        (Fault::Refuses(400, "RequestTimeout"), "request refused (400 RequestTimeout), at"),
     ] {
         s3.set_fault(Some(fault));
         let requests = s3.requests();

@@ -1,0 +1,92 @@
+//! Sends a request again while it has no response, since a store leaves some unanswered and serves the next at once.
+//!
+//! The first attempt is never given up for that, because the link may be what is slow. Every request of ours may arrive twice.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+/// As AWS advises for small requests.
+const WAIT_MIN: Duration = Duration::from_secs(2);
+/// From this size on, an upload shows the link's rate, and repeating it takes a noticeable share of the link.
+const LARGE_BYTES: u64 = 256 << 10;
+const LARGE_HEDGES_MAX: usize = 2;
+
+#[derive(Debug)]
+pub(crate) struct Hedges {
+    /// How slow recent large uploads were. It rises at once and falls gradually.
+    nanos_per_byte: AtomicU64,
+    large: Semaphore,
+}
+
+impl Default for Hedges {
+    fn default() -> Self {
+        Self { nanos_per_byte: 1_000.into(), large: Semaphore::new(LARGE_HEDGES_MAX) }
+    }
+}
+
+impl Hedges {
+    /// Returns the result of the first attempt, or an earlier one of a later attempt if that `is_good`. `bytes` is the request's size.
+    pub async fn send<T, F: Future<Output = T>>(
+        &self,
+        bytes: u64,
+        attempt: impl Fn() -> F,
+        is_good: impl Fn(&T) -> bool,
+    ) -> T {
+        let timed = || async {
+            let began = Instant::now();
+            let result = attempt().await;
+            if bytes >= LARGE_BYTES && is_good(&result) {
+                self.note_upload(bytes, began.elapsed());
+            }
+            result
+        };
+        let later = async {
+            let mut wait = self.first_wait(bytes);
+            sleep(wait).await;
+            let _permit = if bytes >= LARGE_BYTES { self.large.acquire().await.ok() } else { None };
+            loop {
+                wait = wait.saturating_mul(2);
+                let next_at = Instant::now() + wait;
+                if let Some(result) = timeout_at(next_at, timed()).await.ok().filter(&is_good) {
+                    return result;
+                }
+                sleep_until(next_at).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            result = timed() => result,
+            result = later => result,
+        }
+    }
+
+    fn first_wait(&self, bytes: u64) -> Duration {
+        WAIT_MIN + 2 * Duration::from_nanos(self.nanos_per_byte.load(Relaxed).saturating_mul(bytes))
+    }
+
+    fn note_upload(&self, bytes: u64, took: Duration) {
+        let seen = took.saturating_sub(WAIT_MIN / 2).as_nanos() as u64 / bytes;
+        let known = self.nanos_per_byte.load(Relaxed);
+        self.nanos_per_byte.store(seen.max((3 * known + seen) / 4), Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PACK: u64 = 4 << 20;
+
+    #[test]
+    fn the_wait_follows_the_links_rate() {
+        let hedges = Hedges::default();
+        let seconds = |bytes| hedges.first_wait(bytes).as_secs();
+        assert_eq!([100, PACK].map(seconds), [2, 10]);
+        hedges.note_upload(PACK, Duration::from_secs(41));
+        assert_eq!([100, PACK].map(seconds), [2, 81]);
+        (0..30).for_each(|_| hedges.note_upload(PACK, Duration::from_millis(200)));
+        assert_eq!(seconds(PACK), 2);
+    }
+}

@@ -1,0 +1,57 @@
+//! Stores that behave as their documentation says, and not perfectly.
+
+use crate::common::{BLOCK, Bench, MIB, noise};
+use holdfast_test_s3::{Fault, S3};
+use std::time::Duration;
+
+#[tokio::test]
+async fn a_request_that_gets_no_response_is_repeated() {
+    let s3 = S3::start().await;
+    let bench = Bench::on(&s3).await;
+    bench.write("data", noise(1, MIB));
+    s3.take_requests();
+    s3.set_fault(Some(Fault::IgnoresOne));
+    let save = bench.save(None).await;
+    assert_eq!(s3.take_requests().puts, 2);
+    s3.set_fault(Some(Fault::IgnoresOne));
+    bench.assert_restores(save).await;
+    assert_eq!(bench.store.stats().failed_requests, 0);
+}
+
+#[tokio::test]
+async fn a_patient_store_carries_a_large_upload_through_a_fault_of_two_seconds() {
+    let s3 = S3::start().await;
+    let mut bench = Bench::on(&s3).await;
+    let patient = bench.store.clone().patient();
+    patient.owner().await.unwrap();
+    bench.key = patient.key("space", "key");
+    bench.write("data", noise(1, 10 * MIB));
+    for fault in [Fault::Down, Fault::Refuses(400, "ExpiredToken")] {
+        s3.set_fault(Some(fault));
+        let heal = async {
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            s3.set_fault(None);
+        };
+        bench.assert_restores(tokio::join!(bench.save(None), heal).0).await;
+    }
+}
+
+#[tokio::test]
+async fn a_final_save_moves_blocks_from_its_disk_and_not_from_the_store() {
+    let s3 = S3::start().await;
+    let bench = Bench::on(&s3).await;
+    bench.write("data", noise(1, 200 * BLOCK));
+    let first = bench.save(None).await;
+    for block in (0..200).filter(|block| block % 4 != 0) {
+        bench.write_at("data", block * BLOCK, &noise(block as u64 + 2, 100));
+    }
+    s3.take_requests();
+    let second = bench.save(Some(first)).await;
+    let requests = s3.take_requests();
+    assert!(requests.gets <= 3, "only the manifest and its pages are read, not 50 ranges: {requests:?}");
+    // The second save needs no pack of the first.
+    for (name, _) in s3.objects().await.iter().filter(|(name, _)| name.contains("0001.")) {
+        s3.delete(name).await;
+    }
+    bench.assert_restores(second).await;
+}
