@@ -11,13 +11,15 @@ use parking_lot::Mutex;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep_until, timeout};
 use tracing::{info, warn};
 
 /// The disk is taken to hang when an operation makes no progress for so many seconds, and waits for no request to the store.
 const STALL_SECONDS_MAX: u32 = 30;
 /// How long a save relies on an earlier check of the store's owner.
 pub(super) const OWNER_AGE_MAX: Duration = Duration::from_secs(30);
+/// R2 and Google Cloud Storage allow one write a second to an object's name.
+const PROBE_INTERVAL: Duration = Duration::from_millis(1_200);
 
 #[derive(Clone)]
 pub(super) struct StoreProblem {
@@ -34,6 +36,8 @@ pub(super) struct StoreHealth {
     /// The latest owner that was as expected, and when it was asked for.
     confirmed: Mutex<Option<(Owner, Instant)>>,
     healing: tokio::sync::Mutex<()>,
+    /// When the last probe has ended, and how. It is locked during a probe.
+    last_probe: tokio::sync::Mutex<Option<(Instant, std::result::Result<(), FilesError>)>>,
 }
 
 impl StoreHealth {
@@ -45,8 +49,15 @@ impl StoreHealth {
             ..FilesCondition::default()
         };
         condition.send_modify(|condition| condition.files = Some(Box::new(files)));
-        let (problem, confirmed, healing) = Default::default();
-        Self { store, data_id, condition, problem, confirmed, healing }
+        Self {
+            store,
+            data_id,
+            condition,
+            problem: Default::default(),
+            confirmed: Default::default(),
+            healing: Default::default(),
+            last_probe: Default::default(),
+        }
     }
 
     pub(super) fn announce(&self, change: impl FnOnce(&mut FilesCondition)) {
@@ -118,9 +129,19 @@ impl StoreHealth {
         self.transfer(&Progress::default(), operation).await
     }
 
-    /// Shows that this drone can write to the store.
+    /// Shows that this drone can write to the store. Callers share a probe that is in progress, or has just succeeded.
     pub(super) async fn probe(&self) -> Result<()> {
-        self.request(self.store.probe(&self.data_id)).await
+        let asked_at = Instant::now();
+        let mut last = self.last_probe.lock().await;
+        match last.clone() {
+            Some((at, result)) if at >= asked_at => return Ok(result?),
+            Some((at, Ok(()))) if at.elapsed() < PROBE_INTERVAL && self.usable().is_ok() => return Ok(()),
+            Some((at, Ok(()))) => sleep_until((at + PROBE_INTERVAL).into()).await,
+            _ => {}
+        }
+        let result = self.store.probe(&self.data_id).await;
+        *last = Some((Instant::now(), result.clone()));
+        self.request(std::future::ready(result)).await
     }
 
     /// Reads the store's owner, unless it was this tenant less than `age_max` ago.
