@@ -46,6 +46,7 @@ mod key_feed;
 mod key_status;
 mod lifecycle;
 mod limits;
+mod namespace_turns;
 mod proposals;
 mod proxies;
 mod reporting;

@@ -9,6 +9,7 @@ use crate::drones::kept_files::KeptFiles;
 use crate::drones::schedule::{DroneList, DronePresence, WantedStart};
 use crate::drones::shortage::Shortage;
 use crate::error::Failure;
+use crate::namespace_turns::{DueRange, NamespaceTurns};
 use crate::reporting::metrics::HolderKind;
 use crate::secrets::ids;
 use crate::unsaved_alarms::keep_settling;
@@ -174,14 +175,14 @@ fn in_flight<R: ReadState>(
 pub struct StartLoop {
     /// The keys of recent starts.
     started: Vec<KeyConfig>,
-    /// By queue and template; see [`KeptFiles::next_due`].
-    cursors: BTreeMap<(StartQueue, String), Vec<u8>>,
+    /// By queue and template: the cursor of [`KeptFiles::next_due`], and what lies further back.
+    cursors: BTreeMap<(StartQueue, String), (Vec<u8>, NamespaceTurns)>,
     /// See [`HURRIED_INTERVAL`].
     is_hurried: bool,
 }
 
 /// The starts of one pass. Templates take turns at random, so one without a drone, or with many failing keys, blocks no other.
-/// Keys that an operator keeps come before those that only their alarm keeps.
+/// So do the namespaces of each template. Keys that an operator keeps come before those that only their alarm keeps.
 pub fn due_starts<R: ReadState>(
     view: &View<R>,
     drones: &DroneList,
@@ -206,15 +207,20 @@ pub fn due_starts<R: ReadState>(
         let Some(record) = view.template(&template)? else { continue };
         let limit = STARTS_PER_PASS_MAX - starts.len();
         let files = KeptFiles::of(view, &template, &record.template, now_ms)?;
-        let due = match &files {
-            Some(files) => {
-                let of = (queue, template.clone());
-                let cursor = last_cursors.remove(&of).unwrap_or_default();
-                files.next_due(queue, record.version, cursors.entry(of).or_insert(cursor), limit)?
-            }
+        let of = (queue, template.clone());
+        let last = last_cursors.remove(&of).unwrap_or_default();
+        let (cursor, turns) = cursors.entry(of).or_insert(last);
+        if limit == 0 {
+            continue;
+        }
+        let was_at_front = cursor.is_empty();
+        let front = match &files {
+            Some(files) => files.next_due(queue, record.version, cursor, limit)?,
             None => view.due_keys(queue, &template, record.version, now_ms, limit)?,
         };
-        for key in due {
+        let is_all = was_at_front && cursor.is_empty() && front.len() < limit;
+        let range = DueRange { queue, template: &template, version: record.version, now_ms };
+        for key in turns.mix(view, (!is_all).then_some(range), front, limit, rng)? {
             let mut placed = placer.place(&key, &template, &record, rng)?;
             // The template's other keys need the same, unless they have files or one of them is to try another version.
             if placed.shortage.is_some() && files.is_none() && view.trial(&template)?.is_none() {

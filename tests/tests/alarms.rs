@@ -7,3 +7,4 @@ mod failures;
 mod from_outside;
 mod lost_work;
 mod site;
+mod turns;
