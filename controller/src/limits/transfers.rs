@@ -1,4 +1,4 @@
-//! Bounds the large objects of the built-in store that are in memory while they cross the network.
+//! Bounds the objects of the built-in store that are in memory while they cross the network.
 //!
 //! A client gets only a share, so that one behind a slow link, or one that has stopped, holds up no other.
 

@@ -25,13 +25,12 @@ use holdfast_files::{Folder, ObjectName, parse_claim};
 use std::net::SocketAddr;
 use std::sync::LazyLock;
 use std::time::Duration;
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use utoipa::PartialSchema;
 use utoipa::openapi::Type;
 
 /// Objects in memory at a time. Further uploads wait in their connections.
-static SMALL_UPLOADS: Semaphore = Semaphore::const_new(128);
+static SMALL_UPLOADS: LazyLock<Transfers> = LazyLock::new(|| Transfers::new(192, 64));
 static BULK_UPLOADS: LazyLock<Transfers> = LazyLock::new(|| Transfers::new(8, 3));
 static BULK_DOWNLOADS: LazyLock<Transfers> = LazyLock::new(|| Transfers::new(10, 4));
 /// An upload that sends nothing for this long loses its permit.
@@ -170,10 +169,8 @@ async fn put(
     let len = usize::try_from(len).ok().filter(|len| *len <= len_max);
     let len =
         len.ok_or_else(|| Failure::too_large(format!("that object may have at most {len_max} bytes")))?;
-    let _permit = match len > SMALL_BYTES_MAX {
-        true => (Some(BULK_UPLOADS.begin(from.ip()).await), None),
-        false => (None, SMALL_UPLOADS.acquire().await.ok()),
-    };
+    let uploads = if len > SMALL_BYTES_MAX { &BULK_UPLOADS } else { &SMALL_UPLOADS };
+    let _permit = uploads.begin(from.ip()).await;
     // The client reads a refusal only after it has sent its body.
     let bytes = read(body, len).await?;
     check_write(&app, &caller, &folder, &name).await?;
