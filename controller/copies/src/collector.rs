@@ -65,6 +65,15 @@ impl Collector {
         queues.deletions.extend(is_deletion.then_some(required.index));
     }
 
+    /// An upload can outlast the deletion of its key's files, and no later save may come to have it collected.
+    pub fn note_late_upload(&self, key: &KeyConfig) {
+        if let Ok(required) = self.required(key)
+            && required.save.is_some_and(|save| save.kind == SaveKind::Delete)
+        {
+            self.note_save(key, &required);
+        }
+    }
+
     pub fn note_upload(&self, key: &KeyConfig) {
         let mut queues = self.queues.lock();
         if !queues.uploaded.contains(key) {

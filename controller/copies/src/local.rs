@@ -117,13 +117,16 @@ impl LocalCopy {
             Request::Put { folder, name } => {
                 key_of(&folder).inspect(|key| self.collector.note_upload(key));
                 own.write(&folder, &name, payload).await?;
+                key_of(&folder).inspect(|key| self.collector.note_late_upload(key));
                 Reply::Stored(directory)
             }
             Request::Complete { folder, save } => {
                 let key = key_of(&folder).ok_or_else(|| CopyError::Failed("only keys have saves".into()))?;
                 let given = Some(payload).filter(|manifest| !manifest.is_empty());
                 self.collector.note_upload(&key);
-                Reply::Stored(self.completer.confirm(key, save, given).await?)
+                let confirmed = self.completer.confirm(key.clone(), save, given).await;
+                self.collector.note_late_upload(&key);
+                Reply::Stored(confirmed?)
             }
             Request::Get { folder, name, range: Some(range) } if range.is_empty() => {
                 let size = own.sizes(&folder, vec![name]).await?.pop().flatten();

@@ -144,7 +144,7 @@ impl OwnCopy {
                 ..state.progress.clone()
             },
             bytes: state.marker.bytes,
-            room_bytes: state.space.room_bytes,
+            room_bytes: state.space.bulk_room_bytes,
             damaged_objects: state.damaged.len() as u64,
             problem,
             has_checksums: state.has_checksums,

@@ -187,7 +187,7 @@ impl Copies {
         Some(CopyMetrics {
             is_usable,
             bytes: state.marker.bytes,
-            room_bytes: state.space.room_bytes,
+            room_bytes: state.space.bulk_room_bytes,
             lacking_keys: state.progress.lacking_keys,
             lost_keys: state.progress.lost_keys,
             damaged_objects: state.damaged.len() as u64,

@@ -49,6 +49,15 @@ async fn a_key_that_is_deleted_while_a_controller_is_away_is_gone_there_after_it
         wait_data_gone(&site, index, &deleted).await;
     }
     site.assert_rows_in(AWAY, &kept).await;
+
+    // A part of an upload that was in progress at the deletion.
+    let late = format!("{:020}-{:020}-{:020}.1", 1, 1, 1);
+    let url = format!("{}/ctrl/files/object?namespace=&name=deleted&object={late}", site.cluster.url(0));
+    let put = site.cluster.http.raw.put(&url).header("content-type", "application/octet-stream");
+    put.body(vec![0; DELETED_BYTES_MAX as usize]).send().await.unwrap().error_for_status().unwrap();
+    for index in [0, 1, AWAY] {
+        wait_data_gone(&site, index, &deleted).await;
+    }
     deleted.rows.clear();
     site.visit(1, &mut deleted).await;
     site.wait_rows_in(AWAY, &deleted).await;
