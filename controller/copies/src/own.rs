@@ -169,7 +169,7 @@ impl OwnCopy {
                 state.operations.insert(number, Instant::now());
                 number
             };
-            let result = work(&this, &this.disk);
+            let result = holdfast_files::yielding(is_bulk, || work(&this, &this.disk)).flatten();
             this.state.lock().operations.remove(&number);
             result
         });

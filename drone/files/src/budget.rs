@@ -1,68 +1,96 @@
-//! Bounds the memory of all transfers in this process.
+//! Bounds the memory of all transfers in this process, so that no key's transfer holds up another's.
 //!
 //! Downloads, saves of running backends and other saves have separate lanes, so that a drain cannot hold up a start or a
-//! response. A transfer first takes a turn. It may then
-//! ask to be the one with a large tree, and for buffers. It waits for neither while it holds a buffer that only it could release, so
-//! there is no deadlock. The waits have no limit of their own: they are fair, and the store's requests have timeouts.
+//! response. A transfer first takes a turn, which includes a small buffer. Only a large one then needs more: a share for its tree, and
+//! buffers for packs. Namespaces [share](crate::shares) all three, and the transfers of one namespace get buffers in turn.
+//!
+//! A transfer waits for nothing while it holds a shared buffer that only it could release, so there is no deadlock. The waits have no limit
+//! of their own: they are fair, and the store's requests have timeouts.
 
 use crate::error::{FilesError, Result};
 use crate::progress::Progress;
+use crate::shares::{Share, Shares};
+use crate::store::KeyStore;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, OnceLock};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use std::sync::{Arc, LazyLock, OnceLock};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Only one transfer of a lane at a time has a tree that is larger than this. It is some 5,000 files, or 1 GB.
+/// A larger listing needs a share. It is some 5,000 files, or 1 GB.
 pub(crate) const SMALL_TREE_BYTES: usize = 512 << 10;
 /// A save that reads more files leaves megabytes of small allocations behind.
 pub(crate) const FEW_FILES: usize = 5_000;
+/// The buffer that comes with a turn.
+pub(crate) const OWN_BUFFER_BYTES: usize = 512 << 10;
+/// The most of a lane's buffers that one transfer holds.
+const TRANSFER_BUFFER_BYTES: usize = 20 << 20;
+const LANE_BUFFER_BYTES: usize = 40 << 20;
+/// For listings as they are stored. They take several times as much in memory.
+const LANE_TREE_BYTES: usize = 32 << 20;
 
-pub(crate) static SAVES: Lane = Lane::new(12, 16 << 20);
-/// Most of these are small, and only wait for the store.
-pub(crate) static LIVE_SAVES: Lane = Lane::new(32, 32 << 20);
-pub(crate) static DOWNLOADS: Lane = Lane::new(12, 20 << 20);
+pub(crate) static SAVES: LazyLock<Lane> = LazyLock::new(|| Lane::new(24, true));
+/// Most of these are small, and only wait for the store. A running backend's tree stays in memory anyway.
+pub(crate) static LIVE_SAVES: LazyLock<Lane> = LazyLock::new(|| Lane::new(64, false));
+pub(crate) static DOWNLOADS: LazyLock<Lane> = LazyLock::new(|| Lane::new(32, true));
 
-pub(crate) type Permit = SemaphorePermit<'static>;
+/// The right to a buffer.
+pub(crate) struct Permit {
+    /// Of the transfer's own buffer, or of its limit for shared ones.
+    own: OwnedSemaphorePermit,
+    shared: Option<Share>,
+}
+
+impl Permit {
+    pub fn bytes(&self) -> usize {
+        self.own.num_permits()
+    }
+
+    pub fn shrink_to(&mut self, bytes: usize) {
+        drop(self.own.split(self.bytes().saturating_sub(bytes)));
+        if let Some(shared) = &mut self.shared {
+            shared.shrink_to(bytes);
+        }
+    }
+}
 
 pub(crate) struct Lane {
-    turns: Semaphore,
-    large_tree: Semaphore,
-    buffer_bytes: Semaphore,
+    turns: Shares,
+    tree_bytes: Option<Shares>,
+    buffer_bytes: Shares,
     steps: AtomicU64,
 }
 
 impl Lane {
-    const fn new(turns: usize, buffer_bytes: usize) -> Self {
+    fn new(turns: usize, bounds_trees: bool) -> Self {
         Self {
-            turns: Semaphore::const_new(turns),
-            large_tree: Semaphore::const_new(1),
-            buffer_bytes: Semaphore::const_new(buffer_bytes),
+            turns: Shares::new(turns),
+            tree_bytes: bounds_trees.then(|| Shares::new(LANE_TREE_BYTES)),
+            buffer_bytes: Shares::new(LANE_BUFFER_BYTES),
             steps: AtomicU64::new(0),
         }
     }
 
     /// Waits for a turn. Dropping the second value cancels the transfer's blocking threads.
-    pub async fn enter(&'static self, progress: &Progress) -> Result<(Arc<Turn>, CancelOnDrop)> {
+    pub async fn enter(&'static self, key: &KeyStore, progress: &Progress) -> (Arc<Turn>, CancelOnDrop) {
         return_large_buffers_to_the_kernel();
-        let _permit = self.acquire(&self.turns, 1, progress).await?;
+        let (namespace, _) = key.names();
+        let _share = self.wait(progress, self.turns.acquire(namespace, 1)).await;
         let turn = Arc::new(Turn {
             lane: self,
+            namespace: namespace.to_owned(),
             progress: progress.clone(),
+            own_buffer: Arc::new(Semaphore::new(OWN_BUFFER_BYTES)),
+            buffer_limit: Arc::new(Semaphore::new(TRANSFER_BUFFER_BYTES)),
             large_tree: OnceLock::new(),
             cancelled: false.into(),
-            _permit,
+            _share,
         });
-        Ok((turn.clone(), CancelOnDrop(turn)))
+        (turn.clone(), CancelOnDrop(turn))
     }
 
-    async fn acquire(
-        &'static self,
-        from: &'static Semaphore,
-        count: usize,
-        progress: &Progress,
-    ) -> Result<Permit> {
-        let permit = progress.behind(&self.steps, from.acquire_many(count as u32)).await;
+    async fn wait<T>(&'static self, progress: &Progress, wait: impl Future<Output = T>) -> T {
+        let got = progress.behind(&self.steps, wait).await;
         progress.advance(0);
-        permit.map_err(|_| cancelled())
+        got
     }
 }
 
@@ -89,10 +117,13 @@ pub(crate) fn release_free_memory() {
 /// A running transfer. Its blocking threads share it, so the turn lasts until their memory is free too.
 pub(crate) struct Turn {
     lane: &'static Lane,
+    namespace: String,
     pub progress: Progress,
-    large_tree: OnceLock<Permit>,
+    own_buffer: Arc<Semaphore>,
+    buffer_limit: Arc<Semaphore>,
+    large_tree: OnceLock<Share>,
     cancelled: AtomicBool,
-    _permit: Permit,
+    _share: Share,
 }
 
 impl Turn {
@@ -104,22 +135,44 @@ impl Turn {
     }
 
     pub async fn reserve(&self, bytes: usize) -> Result<Permit> {
-        self.lane.acquire(&self.lane.buffer_bytes, bytes, &self.progress).await
+        let own = async {
+            let own = Arc::clone(&self.own_buffer).acquire_many_owned(bytes as u32).await.ok()?;
+            Some(Permit { own, shared: None })
+        };
+        let shared = async {
+            let own = Arc::clone(&self.buffer_limit).acquire_many_owned(bytes as u32).await.ok()?;
+            Some(Permit { own, shared: Some(self.lane.buffer_bytes.acquire(&self.namespace, bytes).await) })
+        };
+        let either = async {
+            tokio::select! {
+                biased;
+                permit = own, if bytes <= OWN_BUFFER_BYTES => permit,
+                permit = shared => permit,
+            }
+        };
+        self.lane.wait(&self.progress, either).await.ok_or_else(cancelled)
     }
 
-    /// Returns false if the transfer has to wait for [`Self::allow_large_tree`].
-    pub fn try_allow_large_tree(&self) -> bool {
-        self.large_tree.get().is_some()
-            || self.lane.large_tree.try_acquire().is_ok_and(|permit| self.large_tree.set(permit).is_ok())
+    /// Returns `None` if a shared buffer is not free at once.
+    pub fn try_reserve_shared(&self, bytes: usize) -> Option<Permit> {
+        let own = Arc::clone(&self.buffer_limit).try_acquire_many_owned(bytes as u32).ok()?;
+        Some(Permit { own, shared: Some(self.lane.buffer_bytes.try_acquire(&self.namespace, bytes)?) })
+    }
+
+    /// Returns false if the transfer has to wait for [`Self::allow_large_tree`]. Only its first share counts.
+    pub fn try_allow_large_tree(&self, bytes: usize) -> bool {
+        let Some(shares) = self.lane.tree_bytes.as_ref().filter(|_| self.large_tree.get().is_none()) else {
+            return true;
+        };
+        shares.try_acquire(&self.namespace, bytes).is_some_and(|share| self.large_tree.set(share).is_ok())
     }
 
     /// The caller must hold no buffer.
-    pub async fn allow_large_tree(&self) -> Result<()> {
-        if self.large_tree.get().is_none() {
-            let permit = self.lane.acquire(&self.lane.large_tree, 1, &self.progress).await?;
-            self.large_tree.get_or_init(|| permit);
+    pub async fn allow_large_tree(&self, bytes: usize) {
+        if let Some(shares) = self.lane.tree_bytes.as_ref().filter(|_| self.large_tree.get().is_none()) {
+            let share = self.lane.wait(&self.progress, shares.acquire(&self.namespace, bytes)).await;
+            self.large_tree.get_or_init(|| share);
         }
-        Ok(())
     }
 }
 
@@ -141,4 +194,10 @@ pub(crate) async fn blocking<T: Send + 'static>(
 ) -> Result<T> {
     let result = tokio::task::spawn_blocking(work).await;
     result.map_err(|error| FilesError::Disk(format!("a thread of the transfer failed: {error}")))?
+}
+
+/// As [`crate::yielding`], for a part of a transfer.
+pub(crate) fn yielding<T: Send>(is_bulk: bool, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    crate::yielding(is_bulk, work)
+        .map_err(|error| FilesError::Disk(format!("cannot start a thread for the transfer: {error}")))?
 }

@@ -3,7 +3,7 @@
 //! That instant is a stop of the writers. To keep it short, a capture with much to read does so beforehand, and the stop reads only
 //! what has changed since.
 
-use crate::budget::Turn;
+use crate::budget::{Turn, yielding};
 use crate::catalog::{Catalog, Inventory};
 use crate::chunk::Hash;
 use crate::cut::{Cut, Cutter, PieceMemo};
@@ -143,7 +143,9 @@ impl<'a> Capture<'a> {
         let not_stopped = |why| FilesError::Disk(format!("cannot stop the backend for a save: {why}"));
         let mut failure = too_long();
         for stop in 1..=STOPS_MAX {
-            self.read_ahead(writers, &mut Spooling { spool, turn, until: None })?;
+            // The stop itself keeps its priority, since the backend waits for it.
+            let is_bulk = cost(self.tracker, &self.tracker.changes.unread) > STOPPED_BYTES_MAX;
+            yielding(is_bulk, || self.read_ahead(writers, &mut Spooling { spool, turn, until: None }))?;
             let mut quiescent = Vec::new();
             let mut captured = Ok(false);
             let stopped = writers.while_stopped(&mut |until| {

@@ -12,6 +12,8 @@ pub(crate) const BLOCK_BYTES: usize = 64 << 10;
 pub(crate) const PIECE_BYTES: usize = 4 << 10;
 /// The most bytes of chunks in one object.
 pub(crate) const PACK_BYTES: usize = 4 << 20;
+/// A transfer of more is *bulk*, and yields to others.
+pub const BULK_BYTES: u64 = 2 * PACK_BYTES as u64;
 /// The fastest level that still codes entropy.
 pub(crate) const ZSTD_LEVEL: i32 = 1;
 

@@ -24,7 +24,7 @@ impl KeyStore {
         progress: &Progress,
     ) -> Result<bool> {
         // A start may wait for this, so it must not queue behind saves.
-        let (turn, _cancel) = DOWNLOADS.enter(progress).await?;
+        let (turn, _cancel) = DOWNLOADS.enter(self, progress).await;
         let mut catalog = match self.catalog(id, &turn).await {
             Err(FilesError::Damaged(_)) => return Ok(false),
             read => read?.1,

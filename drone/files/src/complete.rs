@@ -128,7 +128,7 @@ impl KeyStore {
 
     /// Reading the listing verifies its pages.
     async fn chunks(&self, id: SaveId) -> Result<Chunks> {
-        let (turn, _cancel) = DOWNLOADS.enter(&Progress::default()).await?;
+        let (turn, _cancel) = DOWNLOADS.enter(self, &Progress::default()).await;
         let (manifest, mut catalog) = self.catalog(id, &turn).await?;
         blocking(move || {
             let mut chunks = Chunks::new();

@@ -3,8 +3,8 @@
 //! The root is ours alone until the very last step, and every entry is created exclusively. So a name always means what this module
 //! created under it.
 
-use crate::budget::{DOWNLOADS, Turn, blocking};
-use crate::chunk::{PACK_BYTES, Span, spans};
+use crate::budget::{DOWNLOADS, Turn, blocking, yielding};
+use crate::chunk::{BULK_BYTES, PACK_BYTES, Span, spans};
 use crate::disk::{Cursor, disk_error, open_in, open_root};
 use crate::error::Result;
 use crate::fetch::Prefix;
@@ -32,7 +32,7 @@ impl KeyStore {
     ///
     /// After an error or a cancellation `dir` may exist with a part of the files, and the caller must remove it.
     pub async fn download(&self, id: SaveId, dir: &Path, progress: &Progress) -> Result<()> {
-        let (turn, _cancel) = DOWNLOADS.enter(progress).await?;
+        let (turn, _cancel) = DOWNLOADS.enter(self, progress).await;
         let (manifest, mut tree, prefix) = self.tree(id, FIRST_READ_BYTES + PACK_BYTES, &turn).await?;
         let key = self.clone();
         let path = dir.to_owned();
@@ -49,13 +49,14 @@ impl KeyStore {
         })
         .await?;
 
+        let is_bulk = target.tree.data_bytes() > BULK_BYTES;
         let reserved = futures::stream::iter(spans).then(|span| async {
             let permit = target.turn.reserve(span.bytes.len()).await?;
             Ok((span, permit, target.clone()))
         });
         let written = reserved.try_for_each_concurrent(REQUESTS_MAX, |(span, permit, target)| async move {
             let bytes = self.read_span(&span, &target.turn).await?;
-            blocking(move || target.write(&span, &bytes).map(|()| drop(permit))).await
+            blocking(move || yielding(is_bulk, || target.write(&span, &bytes)).map(|()| drop(permit))).await
         });
         // Without the box, the compiler cannot prove that this future is `Send`.
         written.boxed().await?;

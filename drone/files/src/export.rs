@@ -22,7 +22,7 @@ impl KeyStore {
         to: impl Write + Send + 'static,
         progress: &Progress,
     ) -> Result<()> {
-        let (turn, _cancel) = DOWNLOADS.enter(progress).await?;
+        let (turn, _cancel) = DOWNLOADS.enter(self, progress).await;
         let (manifest, tree, _) = self.tree(id, FIRST_READ_BYTES, &turn).await?;
         progress.begin(tree.data_bytes());
         let tree = Arc::new(tree);

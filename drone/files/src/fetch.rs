@@ -31,21 +31,27 @@ pub(crate) enum Fetched {
 }
 
 impl KeyStore {
-    /// Reads a save's summary and its listing. What lies within the manifest's first `prefix_bytes` takes no further request.
+    /// Reads a save's summary and its listing. What lies within the manifest's first `prefix_bytes` takes no further request. A long
+    /// prefix is not waited for, since most manifests are short.
     pub(crate) async fn listing(
         &self,
         id: SaveId,
         prefix_bytes: usize,
         turn: &Turn,
     ) -> Result<(Manifest, Fetched, Prefix)> {
-        let permit = turn.reserve(prefix_bytes).await?;
-        let (manifest, bytes) = self.manifest_and_prefix(id, prefix_bytes).await?;
+        let long = (prefix_bytes > FIRST_READ_BYTES).then(|| turn.try_reserve_shared(prefix_bytes));
+        let mut permit = match long.flatten() {
+            Some(permit) => permit,
+            None => turn.reserve(FIRST_READ_BYTES).await?,
+        };
+        let (manifest, bytes) = self.manifest_and_prefix(id, permit.bytes()).await?;
+        permit.shrink_to(bytes.len());
         turn.step(0)?;
         let name = manifest.name();
         let mut prefix = Some((bytes, permit));
         let fetched = match &manifest.listing {
             Listing::Whole { range, hash } => {
-                let known = admit(range.len(), &mut prefix, turn).await?;
+                let known = admit(range.len(), &mut prefix, turn).await;
                 let tree = self.read_range(name, &known, range.clone()).await?;
                 let hashed = tree.clone();
                 if blocking(move || Ok(blake3::hash(&hashed))).await? != *hash {
@@ -86,7 +92,7 @@ impl KeyStore {
         if pages.len() > PAGES_MAX || bytes > PAGES_BYTES_MAX {
             return Err(self.damaged(manifest.name(), "its listing exceeds the limits"));
         }
-        let known = admit(bytes, prefix, turn).await?;
+        let known = admit(bytes, prefix, turn).await;
         self.read_chunks(pages, &manifest.slots, Some((manifest.name(), known)), turn).await
     }
 
@@ -173,10 +179,10 @@ impl KeyStore {
 }
 
 /// Waits until so many bytes of a listing may be in memory, and returns the prefix. That is given up if there is a wait.
-async fn admit(bytes: usize, prefix: &mut Prefix, turn: &Turn) -> Result<Bytes> {
-    if bytes > SMALL_TREE_BYTES && !turn.try_allow_large_tree() {
+async fn admit(bytes: usize, prefix: &mut Prefix, turn: &Turn) -> Bytes {
+    if bytes > SMALL_TREE_BYTES && !turn.try_allow_large_tree(bytes) {
         *prefix = None;
-        turn.allow_large_tree().await?;
+        turn.allow_large_tree(bytes).await;
     }
-    Ok(prefix.as_ref().map(|(bytes, _)| bytes.clone()).unwrap_or_default())
+    prefix.as_ref().map(|(bytes, _)| bytes.clone()).unwrap_or_default()
 }

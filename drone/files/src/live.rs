@@ -1,9 +1,10 @@
 //! Saves a directory again and again while a backend writes to it, and tells without a stop whether it has changed.
 
 use crate::base::Base;
-use crate::budget::{FEW_FILES, LIVE_SAVES, cancelled, release_free_memory};
+use crate::budget::{FEW_FILES, LIVE_SAVES, cancelled, release_free_memory, yielding};
 use crate::capture::{Capture, DOUBTFUL_BYTES_MAX, SMALL_FILE_BYTES, cost, equals_saved, size};
 use crate::catalog::{Catalog, SavedId};
+use crate::chunk::BULK_BYTES;
 use crate::cut::PieceMemo;
 use crate::disk::Inode;
 use crate::error::Result;
@@ -156,7 +157,7 @@ impl LiveFiles {
         writers: Arc<dyn Writers>,
         progress: &Progress,
     ) -> Result<Option<Save>> {
-        let (turn, _cancel) = LIVE_SAVES.enter(progress).await?;
+        let (turn, _cancel) = LIVE_SAVES.enter(key, progress).await;
         let mut state = self.state.clone().lock_owned().await;
         let was_required = self.must_save.swap(true, Relaxed);
         let is_usable =
@@ -306,8 +307,10 @@ impl LiveState {
         if base.catalog.format == SaveFormat::V2 {
             packer.compress();
         }
-        let has_changed = apply(tracker, &mut base.catalog, contents, |inventory, cut| {
-            packer.store(inventory, cut.hash, &spool.read(&cut.hash, cut.len as usize)?)
+        let has_changed = yielding(spool.bytes() > BULK_BYTES, || {
+            apply(tracker, &mut base.catalog, contents, |inventory, cut| {
+                packer.store(inventory, cut.hash, &spool.read(&cut.hash, cut.len as usize)?)
+            })
         })?;
         drop(spool);
         let content =

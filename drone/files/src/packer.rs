@@ -1,6 +1,6 @@
 //! Fills the packs of a save with chunks, and hands the full ones to its upload. Everything here blocks.
 
-use crate::budget::{Permit, Turn, cancelled};
+use crate::budget::{OWN_BUFFER_BYTES, Permit, Turn, cancelled};
 use crate::catalog::Inventory;
 use crate::chunk::{Chunk, Hash, Object, PACK_BYTES, ZSTD_LEVEL};
 use crate::error::Result;
@@ -12,6 +12,8 @@ use zstd::bulk::Compressor;
 
 /// A listing counts as large once this many names and blocks have been read for it.
 const SMALL_LISTING_STEPS: usize = 16_000;
+/// What it is then taken to need, since its final size is not known.
+const LARGE_LISTING_BYTES: usize = 12 << 20;
 const COMPRESSED_BYTES_MIN: usize = 128;
 
 /// The chunks of one object, with their share of the budget.
@@ -52,9 +54,9 @@ impl Packer {
     /// The same for each name and block of a save that reads everything. It waits its turn once the listing has become large.
     pub fn grow(&mut self, bytes: usize) -> Result<()> {
         self.steps += 1;
-        if self.steps > SMALL_LISTING_STEPS && !self.turn.try_allow_large_tree() {
+        if self.steps > SMALL_LISTING_STEPS && !self.turn.try_allow_large_tree(LARGE_LISTING_BYTES) {
             self.send_pack()?;
-            block_on(self.turn.allow_large_tree())?;
+            block_on(self.turn.allow_large_tree(LARGE_LISTING_BYTES));
         }
         self.step(bytes)
     }
@@ -74,12 +76,19 @@ impl Packer {
         let (pack, slot) = match self.pack.take() {
             Some(open) => self.pack.insert(open),
             None => {
-                let permit = block_on(self.turn.reserve(PACK_BYTES))?;
+                // Most saves are small, and wait for no shared buffer.
+                let bytes = if self.last_sent.part == 0 { OWN_BUFFER_BYTES } else { PACK_BYTES };
+                let permit = block_on(self.turn.reserve(bytes))?;
                 let ObjectName { save, part } = self.last_sent;
                 let slot = inventory.add_object(Object { save, part: part + 1, start: 0, len: 0 });
-                self.pack.insert((Pack { permit, bytes: Vec::with_capacity(PACK_BYTES) }, slot))
+                self.pack.insert((Pack { permit, bytes: Vec::with_capacity(bytes) }, slot))
             }
         };
+        if pack.bytes.len() + stored.len() > pack.permit.bytes() {
+            pack.permit.shrink_to(0);
+            pack.permit = block_on(self.turn.reserve(PACK_BYTES))?;
+            pack.bytes.reserve_exact(PACK_BYTES - pack.bytes.len());
+        }
         let offset = pack.bytes.len() as u32;
         let chunk =
             Chunk { hash, len: data.len() as u32, slot: *slot, offset, stored_len: stored.len() as u32 };
@@ -93,7 +102,7 @@ impl Packer {
     pub fn take_pack(&mut self) -> Option<(Pack, u32)> {
         let (mut pack, slot) = self.pack.take()?;
         pack.bytes.shrink_to_fit();
-        drop(pack.permit.split(PACK_BYTES - pack.bytes.len()));
+        pack.permit.shrink_to(pack.bytes.len());
         Some((pack, slot))
     }
 

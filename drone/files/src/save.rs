@@ -1,9 +1,9 @@
 //! The saves that need no stop: of a directory at rest, of an archive, and of another save.
 
-use crate::budget::{DOWNLOADS, FEW_FILES, SAVES, blocking, cancelled, release_free_memory};
-use crate::capture::Capture;
+use crate::budget::{DOWNLOADS, FEW_FILES, SAVES, blocking, cancelled, release_free_memory, yielding};
+use crate::capture::{Capture, cost};
 use crate::catalog::{Catalog, Inventory};
-use crate::chunk::Object;
+use crate::chunk::{BULK_BYTES, Object};
 use crate::error::{FilesError, Result};
 use crate::exclude::Exclude;
 use crate::fetch::Fetched;
@@ -37,7 +37,7 @@ impl KeyStore {
         new: NewSave,
         progress: &Progress,
     ) -> Result<Save> {
-        let (turn, _cancel) = SAVES.enter(progress).await?;
+        let (turn, _cancel) = SAVES.enter(self, progress).await;
         let audit_turn = turn.clone();
         // The save itself reports what cannot be read.
         let audit = move || {
@@ -76,7 +76,7 @@ impl KeyStore {
         new: NewSave,
         progress: &Progress,
     ) -> Result<Save> {
-        let (turn, _cancel) = SAVES.enter(progress).await?;
+        let (turn, _cancel) = SAVES.enter(self, progress).await;
         let source = move |packer: &mut Packer| {
             let mut inventory = Inventory::default();
             let tree = import(from, new.now_ms, packer, &mut inventory)?;
@@ -90,7 +90,7 @@ impl KeyStore {
     pub async fn copy(&self, from: Option<SaveId>, new: NewSave) -> Result<Save> {
         let Some(from) = from else { return self.write_empty(new).await };
         // A start may wait for this, so it must not queue behind saves.
-        let (turn, _cancel) = DOWNLOADS.enter(&Progress::default()).await?;
+        let (turn, _cancel) = DOWNLOADS.enter(self, &Progress::default()).await;
         let read = self.listing(from, FIRST_READ_BYTES, &turn).await;
         if matches!(read, Err(FilesError::Damaged(_)))
             && self.size(ObjectName { save: from, part: 0 }).await?.is_none()
@@ -153,8 +153,9 @@ fn read_all(
     }
     let is_listed = tracker.refresh(Purpose::Update, &mut || packer.grow(0))?;
     attach_by_path(&mut tracker, &mut catalog)?;
+    let is_bulk = cost(&tracker, &tracker.changes.unread) > BULK_BYTES;
     let mut capture = Capture::new(&mut tracker, &mut catalog, None);
-    if !is_listed || !capture.read_all(packer)? {
+    if !is_listed || !yielding(is_bulk, || capture.read_all(packer))? {
         return Err(tracker.failed(crate::tracker::ROOT, io::Error::other("it has changed meanwhile")));
     }
     let Capture { contents, differing, .. } = capture;

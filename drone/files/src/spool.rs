@@ -24,6 +24,10 @@ impl Spool {
         Self { file, starts: HashMap::new(), bytes: 0 }
     }
 
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
     /// Must not be called after [`Self::read`].
     pub fn add(&mut self, hash: Hash, data: &[u8]) -> Result<()> {
         if let Entry::Vacant(vacant) = self.starts.entry(hash) {
