@@ -142,6 +142,22 @@ impl LiveFiles {
         Ok(Believed { base: base?, inodes, pool: self.pool.clone() })
     }
 
+    /// Whether every inode still has the stamp that it had when the directory equalled its last save. No watch is trusted for that.
+    /// The backend must have ended. It blocks, and reads no file.
+    pub fn is_untouched(&self) -> bool {
+        let LiveState { tracker, base, .. } = &mut *block_on(self.state.lock());
+        if base.is_some() || self.must_save.load(Relaxed) {
+            return false;
+        }
+        let Ok(mut dirs) = Dirs::new(tracker.dir()) else { return false };
+        let mut cursor = Some(AuditCursor::default());
+        while let Some(at) = cursor {
+            cursor = tracker.audit(&mut dirs, at, None);
+        }
+        let is_complete = tracker.refresh(Purpose::Scan, &mut || Ok(())) == Ok(true);
+        is_complete && !tracker.changes.are_any() && tracker.changes.doubtful.is_empty()
+    }
+
     /// Whether a save has read files, so that there are beliefs to audit. It blocks.
     pub(crate) fn has_saved(&self) -> bool {
         block_on(self.state.lock()).tracker.changes.base.is_some()

@@ -37,6 +37,19 @@ impl KeyStore {
         new: NewSave,
         progress: &Progress,
     ) -> Result<Save> {
+        self.save_unless_equal(dir, exclude, live, new, false, progress).await?.ok_or_else(cancelled)
+    }
+
+    /// The same, but with `may_skip` it writes nothing if the directory equals the parent, and the store has all of that.
+    pub async fn save_unless_equal(
+        &self,
+        dir: &Path,
+        exclude: &Exclude,
+        live: Option<LiveFiles>,
+        new: NewSave,
+        may_skip: bool,
+        progress: &Progress,
+    ) -> Result<Option<Save>> {
         let (turn, _cancel) = SAVES.enter(self, progress).await;
         let audit_turn = turn.clone();
         // The save itself reports what cannot be read.
@@ -47,24 +60,25 @@ impl KeyStore {
         let base = self.base(&new, &turn).await?;
         let believed =
             believed.filter(|it| Some(it.base) == base.id() && base.catalog.format == SaveFormat::V2);
-        let source = |mut catalog: Catalog, believed: Option<Believed>| {
+        let may_skip = may_skip && base.parent(&new).is_some() && !base.is_incomplete;
+        let source = |mut catalog: Catalog, believed: Option<Believed>, may_skip: bool| {
             let key = self.clone();
             let tracker = Tracker::new(dir, exclude.clone(), None);
             catalog.format = catalog.format.max(new.format);
             move |packer: &mut Packer| {
-                Ok((Some(read_all(&key, &new, tracker, catalog, believed, packer)?), ()))
+                Ok((read_all(&key, &new, tracker, catalog, believed, may_skip, packer)?, ()))
             }
         };
         let mut writer = SaveWriter::new(self, new, base.parent(&new), turn).await?;
-        let written = match writer.write(source(base.catalog, believed)).await {
+        let written = match writer.write(source(base.catalog, believed, may_skip)).await {
             // A chunk that had to move out of one of the parent's objects could not be read.
             Err(FilesError::Damaged(error)) => {
                 tracing::warn!(error, "saving every block again, since the previous save is damaged");
-                writer.write(source(Catalog::default(), None)).await
+                writer.write(source(Catalog::default(), None, false)).await
             }
             result => result,
         };
-        Ok(written?.0.ok_or_else(cancelled)?.0.save)
+        Ok(written?.0.map(|(manifest, _)| manifest.save))
     }
 
     /// Saves the content of a tar archive, which may be compressed with gzip or zstd, without unpacking it to disk.
@@ -146,8 +160,9 @@ fn read_all(
     mut tracker: Tracker,
     mut catalog: Catalog,
     believed: Option<Believed>,
+    may_skip: bool,
     packer: &mut Packer,
-) -> Result<Content> {
+) -> Result<Option<Content>> {
     if catalog.format == SaveFormat::V2 {
         packer.compress();
     }
@@ -167,11 +182,12 @@ fn read_all(
             }
         }
     }
-    apply(&mut tracker, &mut catalog, contents, |_, _| Err(cancelled()))?;
+    let has_changed = apply(&mut tracker, &mut catalog, contents, |_, _| Err(cancelled()))?;
     let dir = tracker.dir().to_owned();
     let is_large = tracker.mirror.entries() > FEW_FILES;
     drop(tracker);
-    let content = finish(key, new, &dir, &mut catalog, packer);
+    let content =
+        (has_changed || !may_skip).then(|| finish(key, new, &dir, &mut catalog, packer)).transpose();
     drop(catalog);
     if is_large {
         release_free_memory();

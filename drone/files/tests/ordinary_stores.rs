@@ -1,6 +1,7 @@
 //! Stores that behave as their documentation says, and not perfectly.
 
 use crate::common::{BLOCK, Bench, MIB, noise};
+use holdfast_files::{Exclude, Progress};
 use holdfast_test_s3::{Fault, S3};
 use std::time::Duration;
 
@@ -54,4 +55,27 @@ async fn a_final_save_moves_blocks_from_its_disk_and_not_from_the_store() {
         s3.delete(name).await;
     }
     bench.assert_restores(second).await;
+}
+
+#[tokio::test]
+async fn a_final_save_is_skipped_only_if_the_store_has_an_equal_one() {
+    let s3 = S3::start().await;
+    let bench = Bench::on(&s3).await;
+    bench.write("data", noise(1, 5 * MIB));
+    let first = bench.save(None).await;
+    let save = async || {
+        let new = bench.next(Some(first));
+        let exclude = Exclude::default();
+        bench
+            .key
+            .save_unless_equal(&bench.dir, &exclude, None, new, true, &Progress::default())
+            .await
+            .unwrap()
+    };
+    bench.write("journal", "passing");
+    std::fs::remove_file(bench.dir.join("journal")).unwrap();
+    assert_eq!(save().await, None);
+    let objects = s3.objects().await;
+    s3.delete(&objects.iter().find(|(name, _)| name.ends_with(".1")).unwrap().0).await;
+    bench.assert_restores(save().await.expect("a save that replaces the lost pack")).await;
 }

@@ -186,7 +186,7 @@ impl SaverTask {
 
     async fn upload(
         &mut self,
-        SavePlan { tenant, generation, parent, reuses, format }: SavePlan,
+        SavePlan { tenant, generation, parent, reuses, format, .. }: SavePlan,
     ) -> Result<Option<Save>> {
         let CopyWorker { keeper, turn: Turn { slot, .. } } = &self.worker;
         // While the store fails, a pass costs a probe instead of a stop.

@@ -117,7 +117,7 @@ impl CopyWorker {
             UploadFinal(plan) => {
                 let uploaded = reporting_overdue(keeper, slot, self.upload_final(plan)).await;
                 keeper.counters.save_failures.inc_by(uploaded.is_err().into());
-                return Ok(FilesEvent::Save(Some(uploaded?)));
+                return Ok(FilesEvent::Save(uploaded?));
             }
         }
         Ok(FilesEvent::Done)
@@ -222,10 +222,13 @@ impl CopyWorker {
 
     async fn upload_final(
         &self,
-        SavePlan { tenant, generation, parent, reuses, format }: SavePlan,
-    ) -> Result<Save> {
+        SavePlan { tenant, generation, parent, reuses, format, may_skip }: SavePlan,
+    ) -> Result<Option<Save>> {
         let Self { keeper, turn: Turn { slot, .. } } = self;
         slot.join_earlier_upload().await;
+        if may_skip && self.is_untouched().await? {
+            return Ok(None);
+        }
         // While the store fails, an attempt costs a probe instead of reading the whole directory.
         keeper.health.heal(&tenant).await?;
         // It is never closed.
@@ -238,9 +241,21 @@ impl CopyWorker {
         let progress = Progress::default();
         let exclude = self.turn.on_disk(exclusions::read).await?;
         let live = slot.live.lock().take();
-        keeper
-            .health
-            .transfer(&progress, store.save(&slot.dir.join(DATA), &exclude, live, new, &progress))
-            .await
+        let dir = slot.dir.join(DATA);
+        let save = store.save_unless_equal(&dir, &exclude, live, new, may_skip, &progress);
+        keeper.health.transfer(&progress, save).await
+    }
+
+    /// Whether the stamps show that the last backend has changed nothing, which needs no request to the store.
+    async fn is_untouched(&self) -> io::Result<bool> {
+        let check = |slot: &KeySlot| {
+            let live = slot.live.lock().clone();
+            let is_untouched = live.is_some_and(|live| live.is_untouched());
+            if is_untouched {
+                slot.forget_live();
+            }
+            Ok(is_untouched)
+        };
+        self.turn.on_disk(check).await
     }
 }

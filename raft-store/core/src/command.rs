@@ -25,6 +25,7 @@ use crate::extensible::Extensible;
 use crate::records::{ConnectedProxy, Launch, Template, needs_paged_saves};
 use crate::state_error::StateError;
 use bincode::{Decode, Encode};
+use holdfast_types::files::FilesChange;
 use holdfast_types::{
     AccessGrant, BackendState, BackendsDigest, DroneCondition, KeyConfig, Labels, LeaseConfig, Offer,
     TerminationKind, TerminationReason,
@@ -365,6 +366,7 @@ impl Command {
             Self::EndTrial { .. } | Self::RollBack { .. } => FORMAT_LEVEL_VERSIONS,
             Self::Files(files) => match files.action {
                 FilesAction::Move { .. } | FilesAction::Adopt { .. } => FORMAT_LEVEL_COPIES,
+                FilesAction::Change { change: FilesChange::Unchanged { .. }, .. } => FORMAT_LEVEL_PAGED_SAVES,
                 _ => FORMAT_LEVEL_FILES,
             },
             Self::Copies(_) => FORMAT_LEVEL_COPIES,

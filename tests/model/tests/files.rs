@@ -36,6 +36,11 @@ fn a_reboot_loses_only_what_was_neither_synced_nor_saved() {
 }
 
 #[test]
+fn a_backend_that_only_reads_needs_no_save() {
+    run(scenarios::quick(), "readers");
+}
+
+#[test]
 fn a_lost_disk_is_a_recorded_loss() {
     run(scenarios::quick(), "disks");
 }

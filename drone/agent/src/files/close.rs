@@ -114,10 +114,14 @@ impl CopyClose {
                 self.emit(vec![FilesEffect::WriteNote(update)], PlanSave(after))
             }
             (PlanSave(logged), Ok(_)) => self.plan_save(copy, logged),
-            (Upload(logged), outcome) => match outcome.and_then(|_| upload(copy, logged.plan())) {
-                Ok(effects) => self.emit(effects, Commit(logged)),
-                Err(failure) => self.fail_save(copy, logged, failure),
-            },
+            (Upload(logged), outcome) => {
+                let may_skip = copy.may_be_unchanged && logged.record.reusable_head().is_some();
+                match outcome.and_then(|_| upload(copy, SavePlan { may_skip, ..logged.plan() })) {
+                    Ok(effects) => self.emit(effects, Commit(logged)),
+                    Err(failure) => self.fail_save(copy, logged, failure),
+                }
+            }
+            (Commit(logged), Ok(FilesEvent::Save(None))) => self.close_unchanged(copy, &logged),
             (Commit(logged), outcome) => match keep_upload(copy, &logged.plan(), outcome) {
                 Ok(save) => self.commit(copy, &logged, save),
                 Err(failure) => self.fail_save(copy, logged, failure),
@@ -232,6 +236,14 @@ impl CopyClose {
         self.emit(effects, ClosePhase::Upload(logged))
     }
 
+    fn close_unchanged(&mut self, copy: &mut KeyCopy, logged: &Logged) -> NextEffects<()> {
+        let head = logged.record.reusable_head().ok_or(Failure::Changed)?;
+        copy.may_be_open = true;
+        let close_note = FilesEffect::WriteNote(copy.note_update(Some(head), None));
+        let unchanged = FilesChange::Unchanged { generation: logged.record.generation, head };
+        self.emit(vec![close_note, logged.apply(unchanged)], ClosePhase::Finish)
+    }
+
     fn commit(&mut self, copy: &KeyCopy, logged: &Logged, save: Save) -> NextEffects<()> {
         let commit = FilesChange::Commit { parent: logged.record.head_id(), save };
         let close_note = FilesEffect::WriteNote(copy.note_update(Some(save.id), None));
@@ -267,10 +279,12 @@ fn plan_without_controller(copy: &KeyCopy) -> Option<SavePlan> {
         parent: facts.base.max(copy.last_committed),
         reuses: copy.last_committed >= facts.base,
         format: SaveFormat::V1,
+        may_skip: false,
     })
 }
 
 fn upload(copy: &mut KeyCopy, plan: SavePlan) -> Result<Vec<FilesEffect>> {
+    copy.may_be_unchanged = false;
     match &copy.vacate().final_save {
         FinalSave::TooLarge(limit) => Err(FilesError::TooLarge(limit.clone()).into()),
         _ => Ok(vec![FilesEffect::UploadFinal(plan)]),

@@ -57,6 +57,8 @@ pub struct KeyCopy {
     last_attempt: Option<SaveId>,
     /// Of a running backend. The note's base may be older.
     pub(super) last_committed: Option<SaveId>,
+    /// The last backend has started on a copy that equalled the head, and no save was uploaded since.
+    pub(super) may_be_unchanged: bool,
     /// The last final save has failed for this machine's sake, and not for the store's.
     pub(super) has_disk_failed: bool,
     /// The store's largest save is damaged after a take-over, so the key starts nowhere until an operator replaces it.
@@ -75,6 +77,7 @@ impl KeyCopy {
             may_be_open: false,
             last_attempt: None,
             last_committed: None,
+            may_be_unchanged: false,
             has_disk_failed: false,
             awaits_operator: false,
         }

@@ -57,7 +57,7 @@ pub enum FilesEffect {
     FailIfDisowned,
     /// Copies this parent to a save of the kind `Resume`, and yields that `Save`.
     UploadMarker(Generation, Option<SaveId>),
-    /// Reads all of the copy into a save of the kind `End`, and yields that `Save`.
+    /// Reads all of the copy into a save of the kind `End`, and yields that `Save`, or none if the plan lets it skip that.
     UploadFinal(SavePlan),
 }
 
@@ -113,6 +113,8 @@ pub struct SavePlan {
     pub reuses: bool,
     /// The child of a save of format 2 has that format anyway.
     pub format: SaveFormat,
+    /// A final save is not written if the copy equals the parent.
+    pub may_skip: bool,
 }
 
 /// What the log says of one key.
@@ -156,7 +158,14 @@ impl Logged {
     pub(super) fn plan(&self) -> SavePlan {
         let FilesRecord { generation, is_damaged, format, .. } = self.record;
         let tenant = Tenant { epoch: generation.epoch, ..Tenant::of(&self.log) };
-        SavePlan { tenant, generation, parent: self.record.head_id(), reuses: !is_damaged, format }
+        SavePlan {
+            tenant,
+            generation,
+            parent: self.record.head_id(),
+            reuses: !is_damaged,
+            format,
+            may_skip: false,
+        }
     }
 
     /// The store is asked for the save to build on only if the record is not current.

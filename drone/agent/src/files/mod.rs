@@ -14,7 +14,7 @@
 //! | --- | --- |
 //! | [`CopyStart`] | wait for the previous backend, review the copy, download, open the record, open the note, mark a loss |
 //! | [`Saver`] | again and again while the backend runs: take the waiting jobs, scan, upload, commit, respond |
-//! | [`CopyClose`] | review the copy, reopen the record if needed, upload, commit, close the note |
+//! | [`CopyClose`] | review the copy, reopen the record if needed, upload, commit, close the note; or if nothing has changed, close the note and then the record |
 //!
 //! An operation's `step` takes the outcome of its last effects and the time, and returns the next effects. The caller carries them out
 //! in order and stops at the first failure. The outcome is that failure, or else the event of the last effect.

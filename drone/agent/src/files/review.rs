@@ -103,6 +103,14 @@ impl Review {
             effects.push(FilesEffect::GiveUp { is_unsaved: useless == CopyVerdict::Unsaved });
         }
         let expects_copy = self.is_open_here(copy) && self.outdating_head().is_none() && !logged.is_foreign;
+        if let Some(head) = logged.record.reusable_head().filter(|head| Some(*head) == self.head_id())
+            && verdict == Some(CopyVerdict::Equal)
+            && expects_copy
+        {
+            // The backup is from before this drone closed the record without a save.
+            let unchanged = FilesChange::Unchanged { generation: logged.record.generation, head };
+            return (Err(Failure::Changed), vec![logged.apply(unchanged)]);
+        }
         if verdict != Some(CopyVerdict::Home) && expects_copy {
             effects
                 .extend(logged.report(SaveProblemKind::Missing, "the drone has no usable copy of the files"));

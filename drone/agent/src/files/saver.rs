@@ -88,6 +88,8 @@ pub struct Saver {
     is_damaged: bool,
     /// A flush was requested after the last change.
     is_flushed: bool,
+    /// What the copy said before the present upload, which may turn out to write nothing.
+    was_unchanged: bool,
     /// Of passes in a row.
     failures: u32,
 }
@@ -108,6 +110,7 @@ impl Saver {
             logged: None,
             is_damaged: false,
             is_flushed: false,
+            was_unchanged: false,
             failures: 0,
         })
     }
@@ -176,9 +179,14 @@ impl Saver {
                 }
                 let mut plan = self.logged.insert(logged).plan();
                 plan.reuses &= !self.is_damaged;
+                self.was_unchanged = std::mem::take(&mut copy.may_be_unchanged);
                 (TakeUpload, vec![SaverEffect::Upload(plan)])
             }
-            TakeUpload => (Commit(event.save()), vec![]),
+            TakeUpload => {
+                let save = event.save();
+                copy.may_be_unchanged = self.was_unchanged && save.is_none();
+                (Commit(save), vec![])
+            }
             Commit(Some(save)) => {
                 let parent = self.logged.as_ref().and_then(|logged| logged.record.head_id());
                 let commit = FilesEffect::Commit(self.generation.epoch, FilesChange::Commit { parent, save });

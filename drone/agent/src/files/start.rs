@@ -203,7 +203,7 @@ impl CopyStart {
         self.emit(effects, StartPhase::Open(review, continues))
     }
 
-    fn open_note(&mut self, copy: &KeyCopy, opened: &Logged) -> NextEffects<Prepared> {
+    fn open_note(&mut self, copy: &mut KeyCopy, opened: &Logged) -> NextEffects<Prepared> {
         let record = &opened.record;
         let has_stray_writer = copy.vacancy().is_some_and(|it| it.has_stray_writer == Some(true));
         // Only a commit clears the record's problem.
@@ -211,6 +211,7 @@ impl CopyStart {
             && record.save_problem.is_none()
             && !has_stray_writer
             && copy.note.as_ref().is_some_and(|it| !it.is_open() && it.facts.base == record.head_id());
+        copy.may_be_unchanged = is_saved;
         let is_turned_back = record.needs_marker
             || record.head.is_some_and(|head| matches!(head.kind, SaveKind::Resume | SaveKind::Restore));
         let prepared = Prepared {

@@ -23,6 +23,8 @@ pub struct Limits {
     pub writes: u8,
     /// Captures of a running backend.
     pub captures: u8,
+    /// One bit for each backend that only reads, the lowest for the first. With any, a record can be closed without a save.
+    pub readers: u8,
 }
 
 /// What can go wrong at a drone.
@@ -147,6 +149,10 @@ pub enum Variant {
     ChecksStoreEarly,
     /// A drone says that it has listed its notes while a start from before the take-over is in progress.
     ListsDuringStart,
+    /// A record is closed without a save before its copy's note is.
+    UnchangedBeforeNote,
+    /// The home of an open record from a backup saves its closed copy, although the key may have run elsewhere since.
+    ReopensUnchanged,
     /// A drone reopens a damaged record that is not current.
     HealsOldRecord,
     /// The home of an open record from a backup does not pass on the save that outdates it.

@@ -191,6 +191,24 @@ impl Worker<'_> {
             && outdating.is_none()
             && !matches!(copy_verdict, Some(CopyVerdict::Home | CopyVerdict::Equal));
         let reopen = Stage::Send(FilesChange::Reopen { head: job.head });
+        let unchanged = record.reusable_head().filter(|_| job.head == record.head);
+        let unchanged = unchanged.map(|head| FilesChange::Unchanged { generation: record.generation, head });
+        if let Some(unchanged) = unchanged.filter(|_| is_open_here && outdating.is_none()) {
+            if copy_verdict == Some(CopyVerdict::Equal) {
+                let reopens = self.model.breaks(Variant::ReopensUnchanged);
+                return Some(if reopens { reopen } else { Stage::Send(unchanged) });
+            }
+            if job.token.is_none()
+                && is_current
+                && copy_verdict == Some(CopyVerdict::Home)
+                && self.is_unchanged(job)?
+            {
+                if !self.model.breaks(Variant::UnchangedBeforeNote) {
+                    self.write_note(None, job.head, true)?;
+                }
+                return Some(Stage::Send(unchanged));
+            }
+        }
         match (job.token, copy_verdict) {
             (Some(token), Some(CopyVerdict::Home | CopyVerdict::Equal)) => {
                 self.open(job, token, copy_verdict == Some(CopyVerdict::Home))
@@ -217,6 +235,13 @@ impl Worker<'_> {
                 Some(Stage::Send(FilesChange::Commit { parent: record.head_id(), save }))
             }
         }
+    }
+
+    /// Whether the copy equals the head, and no later save was attempted.
+    fn is_unchanged(&mut self, job: &Job) -> Option<bool> {
+        let store = &self.state.store;
+        let is_head_largest = store.largest() == job.head && store.in_flight.is_empty();
+        Some(is_head_largest && self.copy()?.writes == writes_of(job.head))
     }
 
     fn must_report_reboot(&mut self, record: &FilesRecord) -> bool {
@@ -319,6 +344,7 @@ impl Worker<'_> {
                 Some(Stage::Read)
             }
             (_, FilesChange::SaveProblem { .. }) => job.token.map(|_| Stage::Download),
+            (_, FilesChange::Unchanged { .. }) => again,
             _ => None,
         }
     }
@@ -326,7 +352,8 @@ impl Worker<'_> {
     /// The lease keeps a backend from running without its key.
     fn run(&mut self, job: &Job) -> Option<Stage> {
         let token = self.state.log.holder.map(|holder| holder.token).filter(|it| Some(*it) == job.token)?;
-        let write = if self.model.has_responses() { 0 } else { 1 << self.state.truth.runs };
+        let only_reads = self.model.limits.readers & (1 << self.state.truth.runs) != 0;
+        let write = if self.model.has_responses() || only_reads { 0 } else { 1 << self.state.truth.runs };
         let copy = self.copy()?;
         let found = copy.writes;
         let is_torn = copy.is_torn;

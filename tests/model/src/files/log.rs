@@ -246,7 +246,7 @@ impl Files {
             epoch: state.log.epoch,
             handover: self.handover(state),
             caller: caller.map(|(_, data_id)| Home { data_id: data_id.to_owned(), ..Home::default() }),
-            caller_format: SaveFormat::V1,
+            caller_format: if self.limits.readers == 0 { SaveFormat::V1 } else { SaveFormat::V2 },
             is_held: holder.is_some(),
             holding,
             home: state.home_state(),
@@ -302,6 +302,10 @@ fn judge_change(state: &mut State, change: &FilesChange, after: &FilesRecord) {
     let is_current = after.is_current(state.log.epoch);
     let truth = &mut state.truth;
     truth.saved |= writes;
+    // After a take-over, a deletion can become the head without its own commit.
+    if after.head != before.head && after.head.is_some_and(|head| head.kind == SaveKind::Delete) {
+        truth.saved |= (1 << truth.runs.max(state.used.writes)) - 1;
+    }
     match change {
         FilesChange::Replace { .. } => {
             truth.acknowledged &= writes;

@@ -46,6 +46,8 @@ const ALL: &[Fault] = &[
 ];
 
 const REPLACED_TWICE: Limits = Limits { replacements: 2, collections: 2, ..Limits::new(2, 0, &[]) };
+/// A write, a read, a write elsewhere that is not saved, and a start that must find it.
+const READ_AND_RESTORED: Limits = Limits { readers: 0b10, take_overs: 1, ..Limits::new(4, 0, &[]) };
 
 impl Limits {
     /// So many starts and faults, for a key that resumes.
@@ -60,12 +62,18 @@ impl Limits {
             collections: 0,
             writes: 0,
             captures: 0,
+            readers: 0,
         }
     }
 
     /// So many writes whose responses wait, and captures of running backends.
     fn saving(self, writes: u8, captures: u8) -> Self {
         Self { writes, captures, ..self }
+    }
+
+    /// The second backend only reads.
+    fn reading(self) -> Self {
+        Self { readers: 0b10, ..self }
     }
 
     fn waiting(self) -> Self {
@@ -115,6 +123,9 @@ pub fn quick() -> Vec<Scenario<Files>> {
         ("files: take-over, late home, wait", Limits::new(2, 1, LATE_HOMES).restored().waiting()),
         ("files: take-over, power loss", Limits::new(2, 1, &[LOSES_DATA, Tear]).restored().waiting()),
         ("files: take-over, replace", Limits::new(2, 0, &[]).restored().replaced()),
+        ("readers: retries", Limits::new(3, 1, MESSAGES).reading()),
+        ("readers: crashes", Limits::new(3, 1, REBOOTS).reading()),
+        ("readers: a new cluster", READ_AND_RESTORED),
         ("saves: no fault", Limits::new(3, 0, &[]).saving(2, 2)),
         ("saves: the saver fails", Limits::new(2, 1, SAVER).saving(2, 2)),
         ("saves: stops", Limits::new(2, 1, &[StopEnds]).saving(3, 1)),
@@ -128,6 +139,9 @@ pub fn quick() -> Vec<Scenario<Files>> {
 
 fn long() -> Vec<Scenario<Files>> {
     let runs = [
+        ("readers: a new cluster, messages", Limits { faults: MESSAGES, faults_max: 1, ..READ_AND_RESTORED }),
+        ("readers: a new cluster, homes", Limits { faults: LATE_HOMES, faults_max: 1, ..READ_AND_RESTORED }),
+        ("readers: a new cluster, disks", Limits { faults: DISKS, faults_max: 1, ..READ_AND_RESTORED }),
         ("files: long, any 2 faults", Limits::new(2, 2, ALL)),
         ("files: long, wait, any 2 faults", Limits::new(2, 2, ALL).waiting()),
         ("files: long, 4 starts", Limits::new(4, 1, ALL)),
@@ -168,6 +182,8 @@ pub fn variants() -> Vec<Scenario<Files>> {
             UnsavedDeleted,
             Limits::new(2, 2, &[LOSES_NOTE, NewDataId]),
         ),
+        ("readers: entry before the note", UnchangedBeforeNote, WrongFiles, READ_AND_RESTORED),
+        ("readers: reopens a closed copy", ReopensUnchanged, WrongFiles, READ_AND_RESTORED),
         ("files: no marker", NoMarker, WrongFiles, one(&[Silence]).restored()),
         (
             "files: no report of a missing copy",

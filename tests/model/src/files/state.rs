@@ -162,7 +162,7 @@ pub(super) struct Truth {
     pub at_most: Writes,
     /// The content of the last committed save.
     pub committed: Writes,
-    /// Every write of a save that was committed, or that a drone has found to be the largest.
+    /// Every write of a save that was committed, or that a drone has found to be the largest, and those that an operator has deleted.
     pub saved: Writes,
     /// The writes whose responses were released, except those that an operator has turned back.
     pub acknowledged: Writes,

@@ -20,9 +20,11 @@ impl FilesChange {
     /// Whether any drone may propose it, whatever the record says.
     pub fn is_always_permitted(&self) -> bool {
         match self {
-            Self::Open { .. } | Self::SaveProblem { .. } | Self::Rebooted { .. } | Self::Collected { .. } => {
-                true
-            }
+            Self::Open { .. }
+            | Self::SaveProblem { .. }
+            | Self::Rebooted { .. }
+            | Self::Unchanged { .. }
+            | Self::Collected { .. } => true,
             Self::Commit { save, .. } => save.kind == SaveKind::End || save.is_intermediate(),
             Self::Reopen { .. } | Self::Damaged { .. } | Self::Replace { .. } => false,
         }

@@ -41,6 +41,9 @@ pub enum FilesChange {
     /// The home of a current record has found its open copy after a reboot. The copy has all that `head` has, but may lack later writes
     /// whose responses still wait for a save. It precedes any other change that relies on that copy.
     Rebooted { generation: Generation, head: Option<SaveId> },
+    /// Closes the record without a save, since the home's copy still equals the head. The copy's note must be durably closed, or a
+    /// take-over would take it for unsaved files. No save may have been attempted since the head, since it would be the store's largest.
+    Unchanged { generation: Generation, head: SaveId },
 }
 
 /// What became of a [`FilesChange`].
@@ -111,7 +114,8 @@ impl FilesChange {
             Self::SaveProblem { .. }
             | Self::Damaged { .. }
             | Self::Collected { .. }
-            | Self::Rebooted { .. } => None,
+            | Self::Rebooted { .. }
+            | Self::Unchanged { .. } => None,
         }
     }
 }
@@ -203,6 +207,21 @@ impl FilesRecord {
                     return Verdict::Changed;
                 }
                 self.abandoned = generation;
+                Verdict::Done
+            }
+            FilesChange::Unchanged { generation, .. } if generation == self.generation && !self.is_open => {
+                Verdict::Done
+            }
+            FilesChange::Unchanged { generation, head } => {
+                if !is_home || generation != self.generation {
+                    return Verdict::Fenced;
+                }
+                if self.reusable_head() != Some(head) {
+                    return Verdict::Changed;
+                }
+                // A record from a backup stays in its epoch, since another drone may still bring newer files.
+                self.is_open = false;
+                self.save_problem = None;
                 Verdict::Done
             }
             FilesChange::Damaged { head } => {

@@ -61,6 +61,10 @@ impl Note {
                 return CopyVerdict::Home;
             }
             return match has_base && is_whole {
+                // The record may have been closed without a save since the backup, and the key have run elsewhere.
+                true if !is_current && self.base.is_some() && self.base == record.reusable_head() => {
+                    CopyVerdict::Equal
+                }
                 // The drone ended between the log's entry and its own note. A copy in place of a missing one is no such case.
                 true if is_home && !record.has_save_problem(SaveProblemKind::Missing) => CopyVerdict::Home,
                 true => CopyVerdict::Equal,

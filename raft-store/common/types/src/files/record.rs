@@ -166,6 +166,16 @@ impl FilesRecord {
         !self.is_open && self.head.is_some_and(|head| head.kind == SaveKind::Delete)
     }
 
+    /// The head, if a home whose copy equals it may close the record without a save. Any other kind than a final save means
+    /// something to the next start, or to a take-over.
+    pub fn reusable_head(&self) -> Option<SaveId> {
+        let needs_save = self.format < SaveFormat::V2
+            || self.is_damaged
+            || self.needs_marker
+            || self.has_save_problem(SaveProblemKind::Missing);
+        self.head.filter(|head| head.kind == SaveKind::End && !needs_save).map(|head| head.id)
+    }
+
     pub fn has_save_problem(&self, kind: SaveProblemKind) -> bool {
         self.save_problem.as_ref().is_some_and(|save_problem| save_problem.kind == kind)
     }

@@ -26,7 +26,7 @@ impl FilesRecord {
             Writes::Unknown
         } else if !self.is_current(epoch) || self.abandoned >= written {
             Writes::Lost
-        } else if self.head.is_some_and(|head| head.outdates(written)) {
+        } else if !self.is_open || self.head.is_some_and(|head| head.outdates(written)) {
             Writes::Saved
         } else {
             Writes::AtHome { token: self.generation.token }

@@ -137,6 +137,10 @@ impl KeyTask {
             }
             FilesEffect::UploadFinal(plan) => {
                 let writes = self.on_disk(move |world| self.disk(world).writes.clone()).await;
+                let parent = plan.parent;
+                if plan.may_skip && self.act(move |world| self.content(world, parent)).await == writes {
+                    return Ok(FilesEvent::Save(None));
+                }
                 return self.upload(plan.generation, SaveKind::End, plan.parent, writes).await;
             }
             // No operator changes a copy or the store's owner, and neither a write nor an upload outlives its backend.
