@@ -18,7 +18,7 @@ pub enum Shortage {
     #[error("the key's files are in {0}, which is the --files-store of no suitable drone")]
     OtherStore(String),
     #[error(
-        "the key has run on a drone of version 0.5 or later, or its files have `exclude` or `\"save\": \"always\"`, and all \
+        "the key has run on a drone of version 0.5 or later, or its files have limits, `exclude` or `\"save\": \"always\"`, and all \
          suitable drones are older; upgrade the drones"
     )]
     SaveFormat,

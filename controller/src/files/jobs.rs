@@ -65,6 +65,10 @@ impl StoreDrones {
         self.0.iter().filter_map(|drone| drone.data_id.clone()).collect()
     }
 
+    pub fn suggest_to_all(&self, app: &App, job: &FilesJob) {
+        self.0.iter().for_each(|drone| suggest(app, drone, job.clone()));
+    }
+
     /// Gives the job to one drone after another, until one has a result. If the job writes and any drone has
     /// failed at it or not responded, the error is `OutcomeUnknown`.
     pub async fn run(&self, app: &App, job: &FilesJob) -> Result<Vec<Save>, Failure> {

@@ -122,6 +122,10 @@ pub async fn by_drone(
         }
     }
     tell_home(app, key, home);
+    if matches!(job, FilesJob::Delete { .. }) {
+        // Any of them may have a cache, or a copy that is set aside.
+        store_drones.suggest_to_all(app, &FilesJob::Look { key: key.clone() });
+    }
     Ok(())
 }
 

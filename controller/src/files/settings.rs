@@ -3,7 +3,7 @@
 use crate::app::App;
 use crate::error::Failure;
 use holdfast_api::ApiErrorKind;
-use holdfast_api::files_record::{EXCLUDE_FIELD, FilesConfig, SaveFormat};
+use holdfast_api::files_record::{EXCLUDE_FIELD, FilesConfig};
 use holdfast_core::codec::{FORMAT_LEVEL_FILES, FORMAT_LEVEL_PAGED_SAVES};
 use ignore::gitignore::GitignoreBuilder;
 
@@ -48,15 +48,13 @@ fn likely_mistake(pattern: &str) -> Option<&'static str> {
 
 /// Refuses settings that the cluster's format level lacks.
 pub async fn require_level(app: &App, config: &FilesConfig) -> Result<(), Failure> {
-    if config.needed_format() == SaveFormat::V1 {
+    let Some(setting) = config.setting_of_format_2() else {
         return app.require_level(FORMAT_LEVEL_FILES).await;
-    }
+    };
     app.require_level(FORMAT_LEVEL_PAGED_SAVES).await.map_err(|failure| {
         if failure.kind != ApiErrorKind::ChangeUnsafe {
             return failure;
         }
-        let setting =
-            if config.exclude.is_empty() { "spawn_config.files.save \"always\"" } else { EXCLUDE_FIELD };
         let message = format!("{setting} needs format level {FORMAT_LEVEL_PAGED_SAVES}; {}", failure.message);
         Failure { message, ..failure }
     })

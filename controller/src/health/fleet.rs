@@ -4,6 +4,7 @@ use super::drone_state::{DRONE_STATES, demotions, drone_problem, mount_base, mou
 use super::facts::{CHECKED_KEYS_MAX, Fleet, KeySample};
 use super::{NAMED_MAX, some_of};
 use crate::files::status::RAISE_WATCHES;
+use holdfast_api::files_record::Usage;
 use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 use holdfast_core::records::DroneRecord;
 use std::collections::BTreeMap;
@@ -119,6 +120,18 @@ fn judge_files(fleet: &Fleet, problems: &mut Vec<Finding>, notes: &mut Vec<Findi
         if let Some(problem) = files.problem.as_ref().filter(|_| *state != "silent") {
             let message = format!("drone {name} cannot use its store for files: {problem}");
             problems.push(Finding::of(Kind::FilesStoreFailing, message));
+        }
+        if let Some(problem) = files.collection_problem.as_ref().filter(|_| *state != "silent") {
+            let message =
+                format!("drone {name} cannot delete old saves, so its store keeps growing: {problem}");
+            problems.push(Finding::of(Kind::FilesStoreFailing, message));
+        }
+        if !files.has_room_for(Usage::default()) && *state != "silent" {
+            let what = if files.room_bytes == Some(0) { "space" } else { "inodes" };
+            let message =
+                format!("the disk of drone {name} is short of {what}, so it stops keys whose files grow");
+            let advice = "enlarge the disk, or find the large keys with `holdfast files list --sort size`";
+            problems.push(Finding::of(Kind::DroneShortOfDisk, message).with_advice(advice));
         }
         if files.lacks_watches && *state != "silent" {
             let message = format!(

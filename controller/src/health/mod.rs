@@ -20,7 +20,7 @@ use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 const NAMED_MAX: usize = 5;
 
 /// All kinds of problems, the worst first.
-pub const PROBLEM_KINDS: [Kind; 21] = [
+pub const PROBLEM_KINDS: [Kind; 22] = [
     Kind::NoLeader,
     Kind::StatesDiffer,
     Kind::MemberProblem,
@@ -31,6 +31,7 @@ pub const PROBLEM_KINDS: [Kind; 21] = [
     Kind::NoDroneReady,
     Kind::DroneSilent,
     Kind::DroneFailing,
+    Kind::DroneShortOfDisk,
     Kind::FilesSavesLost,
     Kind::FilesCopyFailing,
     Kind::FilesCopyBehind,

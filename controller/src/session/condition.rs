@@ -28,6 +28,8 @@ pub fn check(condition: &DroneCondition) -> Result<(), FieldError> {
         return Err(FieldError::new("condition.files.store", "must not be empty"));
     }
     check_store("condition.files.store", &files.store)?;
+    let collection_problem = files.collection_problem.as_deref().unwrap_or_default();
+    check_text("condition.files.collection_problem", collection_problem, MESSAGE_BYTES_MAX)?;
     check_text("condition.files.problem", files.problem.as_deref().unwrap_or_default(), MESSAGE_BYTES_MAX)
 }
 

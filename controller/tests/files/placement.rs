@@ -137,3 +137,31 @@ async fn a_kept_key_that_waits_for_its_files_holds_up_no_other() {
     wait_until("the start of the first key", || holder(&server, "first").is_some()).await;
     server.stop().await;
 }
+
+#[tokio::test]
+async fn a_key_goes_to_a_drone_with_room_for_its_save_and_status_names_a_short_disk() {
+    let server = Server::start_with_tokens().await;
+    let mut home = FilesDrone::owner(&server, "dr-a", STORE).await;
+    start(&server, "k", json!(true)).await;
+    let mut saved = save(home.open("k", Value::Null, false).await, "end");
+    saved["bytes"] = json!(5_000_000);
+    home.end("k").await;
+    assert_eq!(home.change("k", json!({"Commit": {"parent": null, "save": saved}})).await, "Done");
+    home.report(json!({"store": STORE, "set_aside": 0, "room_files": 0, "collection_problem": "denied"}))
+        .await;
+    let roomy = FilesDrone::connect(&server, "dr-roomy", Some(STORE)).await;
+    roomy.report(json!({"store": STORE, "set_aside": 0, "room_bytes": 1 << 23})).await;
+    // With more backends than the next drone, it would otherwise be the last choice.
+    assert_eq!(start(&server, "load", json!(true)).await, "dr-roomy");
+    let small = FilesDrone::connect(&server, "dr-small", Some(STORE)).await;
+    small.report(json!({"store": STORE, "set_aside": 0, "room_bytes": 1 << 22})).await;
+
+    assert_eq!(start(&server, "k", json!(true)).await, "dr-roomy");
+    let problems = get(&server, "/ctrl/health").await["problems"].to_string();
+    assert!(problems.contains("the disk of drone dr-a is short of inodes"), "{problems}");
+    assert!(
+        problems.contains("dr-a cannot delete old saves, so its store keeps growing: denied"),
+        "{problems}"
+    );
+    server.stop().await;
+}

@@ -75,6 +75,8 @@ pub enum Observation {
     Failed(String),
     /// It must be terminated for this reason, which a new start of its key does not have.
     Obsolete(String),
+    /// Its files take too much of the disk, as this says. A grace period would let it write on.
+    OutOfRoom(String),
     /// Its guard began a graceful end at the soft deadline by itself.
     SoftDeadline,
     /// Its guard began a graceful end for an earlier drone.
@@ -221,7 +223,11 @@ impl Lifecycle {
                 self.problem = Some(problem);
                 return self.end(TerminationKind::Soft, TerminationReason::InternalError);
             }
-            Observation::StartupTimeout(_) | Observation::Obsolete(_) => {}
+            Observation::OutOfRoom(problem) if !self.exited => {
+                self.problem = Some(problem);
+                return self.end(TerminationKind::Hard, TerminationReason::InternalError);
+            }
+            Observation::StartupTimeout(_) | Observation::Obsolete(_) | Observation::OutOfRoom(_) => {}
             Observation::StartedTooLate => self.fail(TerminationReason::KeyExpired, TOO_LATE.to_owned()),
             Observation::Failed(problem) => self.fail(TerminationReason::InternalError, problem),
             Observation::SoftDeadline if !self.exited => {

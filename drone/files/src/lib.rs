@@ -56,6 +56,7 @@ mod tracker;
 mod tree;
 mod update;
 mod upload;
+mod usage;
 mod writers;
 
 pub use bucket::list_directory;
@@ -76,4 +77,5 @@ pub use shares::{Share, Shares};
 pub use store::{KeyStore, Stats, Store};
 pub use tracker::{WatchPool, has_writers};
 pub use tree::{DATA_BYTES_MAX, DEPTH_MAX, ENTRIES_MAX, FILE_BYTES_MAX, NAMES_BYTES_MAX};
+pub use usage::measure;
 pub use writers::Writers;

@@ -5,13 +5,17 @@ use crate::error::{FilesError, Result};
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::io::{self, Read, Seek, SeekFrom, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use tempfile::SpooledTempFile;
 
 /// A larger spool is a file without a name.
 const MEMORY_BYTES_MAX: usize = 1 << 20;
+/// It leaves a twentieth of the disk free for other keys, up to this.
+const SPARED_BYTES_MAX: u64 = 512 << 20;
+const CHECK_EVERY_BYTES: u64 = 256 << 10;
 
 pub(crate) struct Spool {
+    folder: PathBuf,
     file: SpooledTempFile,
     starts: HashMap<Hash, u64>,
     bytes: u64,
@@ -20,8 +24,9 @@ pub(crate) struct Spool {
 impl Spool {
     /// A large one is created beside `dir`.
     pub fn beside(dir: &Path) -> Self {
-        let file = tempfile::spooled_tempfile_in(MEMORY_BYTES_MAX, dir.parent().unwrap_or(dir));
-        Self { file, starts: HashMap::new(), bytes: 0 }
+        let folder = dir.parent().unwrap_or(dir).to_owned();
+        let file = tempfile::spooled_tempfile_in(MEMORY_BYTES_MAX, &folder);
+        Self { folder, file, starts: HashMap::new(), bytes: 0 }
     }
 
     pub fn bytes(&self) -> u64 {
@@ -31,9 +36,13 @@ impl Spool {
     /// Must not be called after [`Self::read`].
     pub fn add(&mut self, hash: Hash, data: &[u8]) -> Result<()> {
         if let Entry::Vacant(vacant) = self.starts.entry(hash) {
+            let end = self.bytes + data.len() as u64;
+            if end > MEMORY_BYTES_MAX as u64 && end / CHECK_EVERY_BYTES > self.bytes / CHECK_EVERY_BYTES {
+                check_room(&self.folder).map_err(failed)?;
+            }
             self.file.write_all(data).map_err(failed)?;
             vacant.insert(self.bytes);
-            self.bytes += data.len() as u64;
+            self.bytes = end;
         }
         Ok(())
     }
@@ -47,6 +56,16 @@ impl Spool {
             .map_err(failed)?;
         Ok(data)
     }
+}
+
+fn check_room(folder: &Path) -> io::Result<()> {
+    let disk = rustix::fs::statvfs(folder)?;
+    let [size, free] = [disk.f_blocks, disk.f_bavail].map(|blocks| blocks.saturating_mul(disk.f_frsize));
+    if free < SPARED_BYTES_MAX.min(size / 20) {
+        let why = "the drone's disk is nearly full; enlarge it, or terminate the backend, since a final save needs no room";
+        return Err(io::Error::new(io::ErrorKind::StorageFull, why));
+    }
+    Ok(())
 }
 
 fn failed(error: io::Error) -> FilesError {

@@ -14,9 +14,9 @@
 use crate::session::random_id;
 use crate::small_files::{self, write_synced};
 use holdfast_agent::Content;
-use holdfast_agent::files::CopyNote;
+use holdfast_agent::files::{CopyNote, DiskSpace};
 use holdfast_api::KeyConfig;
-use holdfast_types::files::CLUSTER_STORE;
+use holdfast_types::files::{CLUSTER_STORE, Generation, Usage};
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -41,10 +41,6 @@ pub(super) const DATA: &str = "data";
 /// A disk writes so many bytes completely or not at all.
 const NOTE_BYTES: usize = 512;
 const KEY_BYTES_MAX: u64 = 64 * 1024;
-/// The disk is short with less than this or a tenth of its size free, whichever is less.
-const FREE_BYTES_MIN: u64 = 1 << 30;
-/// The same with a fifth, for the built-in store. A controller's copy may share the disk, and caches must go before that is full.
-const SHARED_FREE_BYTES_MIN: u64 = 6 << 30;
 
 #[derive(Serialize, Deserialize)]
 struct CopyKey {
@@ -206,6 +202,20 @@ impl Copies {
         Ok(entries(&self.place(UNSAVED)?)?.len())
     }
 
+    /// The copies of this store that were set aside, each with its key and the generation that wrote it last.
+    pub(super) fn list_set_aside(&self) -> io::Result<Vec<(PathBuf, KeyConfig, Generation)>> {
+        let mut found = Vec::new();
+        for dir in entries(&self.place(UNSAVED)?)? {
+            if let Some(CopyKey { namespace, name, store }) = read_json(&dir.join(KEY), KEY_BYTES_MAX)?
+                && let Some(note) = read_json::<CopyNote>(&dir.join(NOTE), NOTE_BYTES as u64)?
+                && let Some(opened) = note.facts.opened.filter(|_| store == self.store)
+            {
+                found.push((dir, KeyConfig { namespace, name, tag: String::new() }, opened));
+            }
+        }
+        Ok(found)
+    }
+
     /// Deletes what was discarded, and downloads that were given up, also by earlier drones.
     pub(super) fn purge(&self) -> io::Result<()> {
         let _purging = self.purging.lock();
@@ -219,16 +229,12 @@ impl Copies {
         results.into_iter().collect()
     }
 
-    /// Whether the disk would be short after so many more bytes.
-    pub(super) fn is_short(&self, more_bytes: u64) -> io::Result<bool> {
+    pub(super) fn space(&self) -> io::Result<DiskSpace> {
         let disk = statvfs(&self.place(COPIES)?)?;
         let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
-        let size = bytes(disk.blocks());
-        let reserve = match self.store.as_str() {
-            CLUSTER_STORE => SHARED_FREE_BYTES_MIN.min(size / 5),
-            _ => FREE_BYTES_MIN.min(size / 10),
-        };
-        Ok(bytes(disk.blocks_available()) < reserve.saturating_add(more_bytes))
+        let size = Usage { bytes: bytes(disk.blocks()), files: disk.files() };
+        let free = Usage { bytes: bytes(disk.blocks_available()), files: disk.files_available() };
+        Ok(DiskSpace::new(size, free, self.store == CLUSTER_STORE))
     }
 }
 
@@ -258,7 +264,8 @@ pub(super) fn read_json<T: DeserializeOwned>(path: &Path, bytes_max: u64) -> io:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_api::files_record::{Generation, Note, SaveId};
+    use holdfast_agent::files::KeyLimits;
+    use holdfast_api::files_record::{LIMIT_MAX, Note, SaveId};
     use std::os::unix::fs::MetadataExt;
 
     const LAST: Generation = Generation { epoch: u64::MAX, token: u64::MAX };
@@ -273,6 +280,7 @@ mod tests {
         let mut note = CopyNote::new(facts, "ba-1");
         note.every_seconds = u32::MAX;
         note.excludes = true;
+        note.limits = KeyLimits(Some(LIMIT_MAX), Some(LIMIT_MAX));
         note
     }
 

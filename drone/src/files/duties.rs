@@ -2,7 +2,9 @@
 
 use super::closer::close;
 use super::copies::wall_ms;
+use super::deletions::drop_deleted;
 use super::keeper::FilesKeeper;
+use super::room::keep_room;
 use super::settings::FilesSettings;
 use super::slot::{KeySlot, blocking};
 use crate::data_dir::DataDir;
@@ -26,6 +28,7 @@ const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// Pauses between checks of a store that cannot be used.
 const HEAL_PAUSES: Backoff = Backoff::from_ms(250, 3_000);
+const DELETIONS_INTERVAL: Duration = Duration::from_secs(3_600);
 const COLLECT_INTERVAL: Duration = Duration::from_secs(60);
 /// Longest collection of one key. The next one continues it.
 const COLLECT_MAX: Duration = Duration::from_secs(600);
@@ -54,6 +57,8 @@ pub fn start_keeper(
         }
         tokio::spawn(keep_syncing(Arc::clone(&this)));
         tokio::spawn(keep_tidying(Arc::clone(&this)));
+        tokio::spawn(keep_room(Arc::clone(&this)));
+        tokio::spawn(keep_following_deletions(Arc::clone(&this)));
         keep_records_closed(this, loaded.is_ok()).await;
     });
     keeper
@@ -154,7 +159,7 @@ async fn check_store(keeper: &FilesKeeper) -> Result<()> {
     keeper.health.check_owner(&Tenant::of(&log), Duration::MAX).await
 }
 
-/// Announces a shortage of watches and what was set aside, deletes what was discarded, and evicts copies while the disk is short.
+/// Announces a shortage of watches and what was set aside, and deletes what was discarded.
 async fn keep_tidying(keeper: Arc<FilesKeeper>) {
     let mut was_failing = false;
     loop {
@@ -167,12 +172,23 @@ async fn keep_tidying(keeper: Arc<FilesKeeper>) {
             });
             this.copies.purge()
         });
-        let result = tidied.await.and(keeper.make_room(0).await);
+        let result = tidied.await;
         if let Some(e) = result.as_ref().err().filter(|_| !was_failing) {
             warn!("cannot tidy {}, and will try again: {e}", keeper.copies.root.display());
         }
         was_failing = result.is_err();
         let _ = timeout(IDLE_INTERVAL, keeper.copies.changed.notified()).await;
+    }
+}
+
+/// Catches up with the deletions that this drone has missed between two sessions.
+async fn keep_following_deletions(keeper: Arc<FilesKeeper>) {
+    let mut sessions = keeper.link.session.subscribe();
+    loop {
+        sessions.mark_unchanged();
+        let pause =
+            if drop_deleted(&keeper, None).await.is_ok() { DELETIONS_INTERVAL } else { IDLE_INTERVAL };
+        let _ = timeout(pause, sessions.changed()).await;
     }
 }
 
@@ -200,6 +216,10 @@ async fn collect(keeper: &FilesKeeper) -> Result<()> {
             let collection =
                 store.collect(anchor, &log.cluster_id, log.epoch, now_ms, keeper.settings.keep_ms);
             let Ok(result) = timeout(COLLECT_MAX, collection).await else { continue };
+            if let Err(FilesError::Store(problem)) = &result {
+                keeper.health.set_collection_problem(Some(problem));
+                return Ok(());
+            }
             again_in_ms = match keeper.health.request(std::future::ready(result)).await {
                 Err(failure)
                     if failure.is_damage() || matches!(failure, Failure::Files(FilesError::Invalid(_))) =>
@@ -216,6 +236,7 @@ async fn collect(keeper: &FilesKeeper) -> Result<()> {
         }
         keeper.apply(key, log.epoch, FilesChange::Collected { anchor, again_in_ms }).await?;
     }
+    keeper.health.set_collection_problem(None);
     Ok(())
 }
 

@@ -144,6 +144,16 @@ impl StoreHealth {
         self.request(std::future::ready(result)).await
     }
 
+    /// A store that only refuses deletions passes every probe, and still serves all keys. So that is announced apart.
+    pub(super) fn set_collection_problem(&self, problem: Option<&str>) {
+        self.announce(|files| {
+            if files.collection_problem.is_some() != problem.is_some() {
+                problem.inspect(|problem| warn!("cannot delete old saves from the --files-store: {problem}"));
+                files.collection_problem = problem.map(message);
+            }
+        });
+    }
+
     /// Reads the store's owner, unless it was this tenant less than `age_max` ago.
     pub(super) async fn check_owner(&self, tenant: &Tenant, age_max: Duration) -> Result<()> {
         if self

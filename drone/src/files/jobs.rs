@@ -2,6 +2,7 @@
 
 use super::closer::close_now;
 use super::copies::wall_ms;
+use super::deletions::drop_deleted;
 use super::keeper::FilesKeeper;
 use super::slot::KeySlot;
 use crate::backend_socket::SavesFiles;
@@ -54,7 +55,11 @@ pub fn take_job(keeper: &Arc<FilesKeeper>, Numbered { id, body: job }: Numbered<
 
 async fn do_job(keeper: &Arc<FilesKeeper>, job: FilesJob) -> Result<Vec<Save>> {
     let (key, token, kind, source) = match job {
-        FilesJob::Look { key } => return close_now(keeper, &key).await,
+        FilesJob::Look { key } => {
+            // If this fails, the next session repeats it.
+            let (closed, _) = tokio::join!(close_now(keeper, &key), drop_deleted(keeper, Some(&key)));
+            return closed;
+        }
         FilesJob::Save { key, token } => return save_running(keeper, &key, token).await,
         FilesJob::History { key } => {
             let logged = repeat(PATIENCE, || keeper.read_owned(&key)).await?;

@@ -1,10 +1,11 @@
 //! What the tasks of all keys share: the slots, the links to the controller and the store, permits and metrics.
 
-use super::copies::{Copies, NOTE, wall_ms};
+use super::copies::{Copies, wall_ms};
 use super::health::StoreHealth;
 use super::link::ControllerLink;
 use super::settings::FilesSettings;
-use super::slot::{KeySlot, blocking};
+use super::slot::KeySlot;
+use super::usage_watch::Room;
 use crate::data_dir::{BackendsDir, DataDir};
 use holdfast_agent::Boot;
 use holdfast_agent::files::{Failure, KeyCopy, Logged, Result, Tenant};
@@ -12,7 +13,7 @@ use holdfast_api::drone::MessageFromDrone;
 use holdfast_api::files_record::{FilesChange, Generation, SaveId, SaveKind, Verdict};
 use holdfast_api::files_socket::{FilesFailure, FilesQuery, FilesReply, Numbered};
 use holdfast_api::{DroneCondition, KeyConfig};
-use holdfast_files::{KeyStore, NewSave, WatchPool};
+use holdfast_files::{KeyStore, NewSave, Shares, WatchPool};
 use holdfast_types::files::SaveFormat;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
@@ -20,16 +21,14 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use std::collections::HashMap;
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-/// Saves that run at a time. It bounds the memory of a drain.
-const SAVES_MAX: usize = 8;
-const DOWNLOADS_MAX: usize = 8;
+/// Final saves of large directories that run at a time, and downloads of them. Small ones do not wait for these.
+const BULK_TRANSFERS_MAX: usize = 12;
 /// Jobs that run at a time. One more fails.
 const JOBS_MAX: usize = 256;
 /// The same for jobs that wait for a save of a running backend.
@@ -53,8 +52,9 @@ pub struct FilesKeeper {
     pub(super) inotify: WatchPool,
     pub(super) needs_sync: Notify,
     pub(super) needs_flush: AtomicBool,
-    pub(super) save_permits: Semaphore,
-    pub(super) download_permits: Semaphore,
+    pub(super) room: Room,
+    pub(super) bulk_saves: Shares,
+    pub(super) bulk_downloads: Shares,
     pub(super) job_permits: Arc<Semaphore>,
     pub(super) save_job_permits: Arc<Semaphore>,
     pub(super) counters: FilesCounters,
@@ -93,8 +93,9 @@ impl FilesKeeper {
             inotify: WatchPool::from_kernel_limits(),
             needs_sync: Notify::new(),
             needs_flush: AtomicBool::new(false),
-            save_permits: Semaphore::new(SAVES_MAX),
-            download_permits: Semaphore::new(DOWNLOADS_MAX),
+            room: Room::default(),
+            bulk_saves: Shares::new(BULK_TRANSFERS_MAX),
+            bulk_downloads: Shares::new(BULK_TRANSFERS_MAX),
             job_permits: Arc::new(Semaphore::new(JOBS_MAX)),
             save_job_permits: Arc::new(Semaphore::new(SAVE_JOBS_MAX)),
             counters: FilesCounters::default(),
@@ -198,31 +199,6 @@ impl FilesKeeper {
             now_ms,
             keep_ms,
         }
-    }
-
-    /// Evicts closed copies, the least recently used first, until so many more bytes leave the disk enough room.
-    /// Returns whether it was short.
-    pub(super) async fn make_room(&self, bytes: u64) -> io::Result<bool> {
-        let copies = Arc::clone(&self.copies);
-        if !blocking(move || copies.is_short(bytes)).await? {
-            return Ok(false);
-        }
-        // If the store was emptied, the closed copies are all that is left.
-        let is_cache = !self.health.is_disowned();
-        let mut slots = self.slots_where(|copy| is_cache && copy.is_closed());
-        let copies = Arc::clone(&self.copies);
-        blocking(move || {
-            slots.sort_by_cached_key(|slot| slot.dir.join(NOTE).metadata().and_then(|it| it.modified()).ok());
-            // One copy that cannot be deleted must not keep the others. The regular purge logs the failure.
-            let _ = copies.purge();
-            for slot in slots {
-                if copies.is_short(bytes)? && slot.evict().unwrap_or(false) {
-                    let _ = copies.purge();
-                }
-            }
-            Ok(true)
-        })
-        .await
     }
 
     /// Whether a stopping drone has nothing more to wait for.

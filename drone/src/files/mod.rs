@@ -12,6 +12,7 @@
 mod auditor;
 mod closer;
 mod copies;
+mod deletions;
 mod duties;
 mod exclusions;
 mod health;
@@ -19,10 +20,12 @@ mod jobs;
 mod keeper;
 mod link;
 mod overdue;
+mod room;
 mod running;
 mod runtime;
 mod settings;
 mod slot;
+mod usage_watch;
 mod worker;
 
 pub use duties::start_keeper;

@@ -6,13 +6,14 @@ use super::exclusions;
 use super::keeper::FilesKeeper;
 use super::running::SaverTask;
 use super::slot::KeySlot;
+use super::usage_watch::UsageWatch;
 use super::worker::CopyWorker;
 use crate::adopt::Link;
 use crate::output_reader::Output;
 use crate::runtime::watcher::{acknowledge_renewals, end_desired, tell};
 use crate::runtime::{BackendSpec, FilesDir, Runtime};
 use futures::future::BoxFuture;
-use holdfast_agent::files::{Borrower, CopyStart, Failure, Prepared, Result};
+use holdfast_agent::files::{Borrower, CopyStart, Failure, KeyLimits, Prepared, Result};
 use holdfast_agent::{Desired, DroneClock, Left, Observation};
 use holdfast_api::alarms::rfc3339;
 use holdfast_files::{Exclude, LiveFiles};
@@ -40,11 +41,12 @@ impl BackendWatch {
     }
 
     /// Returns `None` unless the backend has files.
-    async fn saver(&self) -> Option<SaverTask> {
+    async fn care(&self) -> Option<FilesCare> {
         self.keeper.loaded.cancelled().await;
         let key = self.keeper.left_open.lock().get(&self.backend).cloned()?;
         let worker = CopyWorker::new(&self.keeper, &self.keeper.slot(&key)).await;
-        worker.turn.slot.note().filter(|note| note.backend == self.backend)?;
+        let note = worker.turn.slot.note().filter(|note| note.backend == self.backend)?;
+        let usage = UsageWatch::begin(&self.keeper.room, &worker.turn.slot, note.limits).await;
         let exclude = worker.turn.on_disk(exclusions::read).await.unwrap_or_else(|e| {
             warn!(
                 backend = self.backend,
@@ -53,7 +55,7 @@ impl BackendWatch {
             Exclude::default()
         });
         let files = LiveFiles::unsaved(&worker.turn.slot.dir.join(DATA), exclude, &self.keeper.inotify);
-        SaverTask::new(worker, files, false, false)
+        Some(FilesCare { saver: SaverTask::new(worker, files, false, false), usage })
     }
 
     fn end(mut self, is_gone: bool) {
@@ -76,6 +78,27 @@ impl Drop for BackendWatch {
         }
         drop(copy);
         close(&self.keeper, &slot);
+    }
+}
+
+/// What runs beside a backend with files.
+struct FilesCare {
+    saver: Option<SaverTask>,
+    usage: Arc<UsageWatch>,
+}
+
+impl FilesCare {
+    /// Saves the files, and has the backend terminated if that becomes impossible or they grow too large.
+    async fn run(self, observations: &mpsc::Sender<Observation>) {
+        let Self { saver, usage } = self;
+        let save = async {
+            if let Some(saver) = saver {
+                Box::pin(saver.run()).await;
+                tell(observations, Observation::Obsolete(Failure::Outdated.to_string())).await;
+            }
+        };
+        let limit = async { tell(observations, Observation::OutOfRoom(usage.exceeded().await)).await };
+        tokio::join!(save, limit);
     }
 }
 
@@ -131,6 +154,7 @@ impl WithFiles {
         let slot = keeper.slot(&spec.key);
         let mut slot_use = None;
         let preparation = async {
+            keeper.check_restart(&slot).await?;
             let_save_catch_up(&keeper, &spec.key).await;
             slot_use = Some(SlotUse::begin(Arc::clone(&keeper), Arc::clone(&slot)));
             prepare(&keeper, &slot, &spec, ttl).await
@@ -142,7 +166,7 @@ impl WithFiles {
             prepared = Box::pin(preparation) => Some(prepared),
             () = sleep(PREPARE_MAX) => Some(Err(Failure::Other(format!("it took more than {PREPARE_MAX:?}")))),
         };
-        let (files, saver) = match prepared {
+        let (files, care) = match prepared {
             Some(Ok(prepared)) => prepared,
             Some(Err(failure)) => return fail(&spec.id, &failure.to_string(), &observations).await,
             None => return tell(&observations, Observation::Gone).await,
@@ -151,7 +175,8 @@ impl WithFiles {
         // `files` keeps the turn until the slot says what is left, so that this cannot overwrite what a successor has set.
         spec.files = Some(files.clone());
         let is_gone =
-            ends_gone(|sender| self.inner.run(spec, desired, sender), async { saver }, &observations).await;
+            ends_gone(|sender| self.inner.run(spec, desired, sender), async { Some(care) }, &observations)
+                .await;
         slot.copy.lock().take_back(is_gone);
         drop(files);
         drop(slot_use);
@@ -164,7 +189,7 @@ async fn prepare(
     slot: &Arc<KeySlot>,
     spec: &BackendSpec,
     ttl: Duration,
-) -> Result<(FilesDir, Option<SaverTask>)> {
+) -> Result<(FilesDir, FilesCare)> {
     keeper.loaded.cancelled().await;
     let worker = CopyWorker::new(keeper, slot).await;
     let config = spec.files_config.clone().unwrap_or_default();
@@ -172,7 +197,9 @@ async fn prepare(
     let excludes = !config.exclude.is_empty();
     // Its last save may have files that the patterns now leave out.
     let begins_to_exclude = excludes && slot.note().is_some_and(|note| !note.excludes);
-    let borrower = Borrower { backend: spec.id.clone(), every_seconds: config.every_seconds, excludes };
+    let limits = KeyLimits(config.max_bytes, config.max_files);
+    let borrower =
+        Borrower { backend: spec.id.clone(), every_seconds: config.every_seconds, excludes, limits };
     let mut start = CopyStart::new(borrower, spec.token, ttl);
     let Prepared { has_lost_home, as_of_ms, is_saved, has_stray_writer, .. } =
         worker.run(|copy, outcome, now| start.step(copy, outcome, now)).await?;
@@ -193,7 +220,8 @@ async fn prepare(
     };
     let (files, is_saved) = worker.turn.on_disk(track).await?;
     let dir = FilesDir { path: slot.dir.join(DATA), as_of, _turn: worker.turn.guard.clone() };
-    Ok((dir, SaverTask::new(worker, files, is_saved, has_stray_writer)))
+    let usage = UsageWatch::begin(&keeper.room, slot, limits).await;
+    Ok((dir, FilesCare { saver: SaverTask::new(worker, files, is_saved, has_stray_writer), usage }))
 }
 
 fn whole_second(unix_ms: u64) -> String {
@@ -207,20 +235,19 @@ async fn fail(backend: &str, cause: &str, observations: &mpsc::Sender<Observatio
     tell(observations, Observation::Gone).await;
 }
 
-/// Runs a watch over a backend and passes its observations on, and runs its saver from its start to its end. Returns whether nothing
+/// Runs a watch over a backend and passes its observations on, and cares for its files from its start to its end. Returns whether nothing
 /// of the backend is left.
 async fn ends_gone(
     watch: impl FnOnce(mpsc::Sender<Observation>) -> BoxFuture<'static, ()>,
-    saver: impl Future<Output = Option<SaverTask>>,
+    care: impl Future<Output = Option<FilesCare>>,
     observations: &mpsc::Sender<Observation>,
 ) -> bool {
     let (sender, mut observed) = mpsc::channel(observations.max_capacity());
     let started = Notify::new();
     let save = async {
         started.notified().await;
-        if let Some(saver) = saver.await {
-            Box::pin(saver.run()).await;
-            tell(observations, Observation::Obsolete(Failure::Outdated.to_string())).await;
+        if let Some(care) = care.await {
+            care.run(observations).await;
         }
         std::future::pending().await
     };
@@ -274,8 +301,7 @@ impl Runtime for WithFiles {
         let watch = BackendWatch::new(keeper, &id);
         Box::pin(async move {
             let is_gone =
-                ends_gone(|sender| inner.adopt(id, link, desired, sender), watch.saver(), &observations)
-                    .await;
+                ends_gone(|sender| inner.adopt(id, link, desired, sender), watch.care(), &observations).await;
             watch.end(is_gone);
         })
     }

@@ -4,13 +4,14 @@ use super::copies::{Copies, overwrite_note};
 use holdfast_agent::Boot;
 use holdfast_agent::files::{CopyNote, Failure, KeyCopy, Result};
 use holdfast_api::KeyConfig;
-use holdfast_api::files_record::Save;
+use holdfast_api::files_record::{Save, Usage};
 use holdfast_api::files_socket::JobResult;
 use holdfast_files::LiveFiles;
 use parking_lot::Mutex;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Instant;
 use tokio::sync::{Notify, OwnedMutexGuard, Semaphore, mpsc, oneshot};
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio_util::task::AbortOnDropHandle;
@@ -45,6 +46,14 @@ pub(super) struct SlotTasks {
     pub(super) saver: Option<SaverQueue>,
 }
 
+/// What a slot remembers of its copy between two backends.
+#[derive(Default, Clone, Copy)]
+pub(super) struct LastUsage {
+    pub(super) used: Option<Usage>,
+    /// When its backend was stopped for filling the disk.
+    pub(super) filled_disk_at: Option<Instant>,
+}
+
 pub(super) struct KeySlot {
     pub(super) key: KeyConfig,
     pub(super) dir: PathBuf,
@@ -57,6 +66,7 @@ pub(super) struct KeySlot {
     pub(super) upload: tokio::sync::Mutex<Option<LiveUpload>>,
     /// What the saves of the last backend know, until the final save has checked it. Dropping it blocks.
     pub(super) live: Mutex<Option<LiveFiles>>,
+    pub(super) last_usage: Mutex<LastUsage>,
     copies: Arc<Copies>,
     turn: Arc<tokio::sync::Mutex<()>>,
     /// Held while the copy is moved or its note is read or written, because a sync is noted without a turn.
@@ -91,6 +101,7 @@ impl KeySlot {
             asked: Notify::new(),
             upload: Default::default(),
             live: Mutex::default(),
+            last_usage: Mutex::default(),
             copies,
             turn: Arc::default(),
             writing: Mutex::default(),
@@ -158,6 +169,7 @@ impl KeySlot {
             self.copies.discard(&self.dir)?;
         }
         self.copy.lock().note = None;
+        *self.last_usage.lock() = LastUsage::default();
         Ok(())
     }
 
@@ -176,7 +188,6 @@ mod tests {
     use holdfast_agent::files::{CopyClose, FilesEffect, FilesEvent, Logged};
     use holdfast_api::files_record::Note;
     use std::ops::ControlFlow::Continue;
-    use std::time::Instant;
 
     fn slot_with_copy(data_dir: &std::path::Path) -> Arc<KeySlot> {
         let copies = Arc::new(Copies::new(data_dir, "file:///store"));

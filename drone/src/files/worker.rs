@@ -10,9 +10,9 @@ use holdfast_agent::files::{
     Backlog, CopyNote, Failure, FilesEffect, FilesEvent, KeyCopy, NextEffects, NoteUpdate, Result, SavePlan,
     Tenant,
 };
-use holdfast_api::files_record::{FilesChange, Save, SaveId, SaveKind};
+use holdfast_api::files_record::{FilesChange, Save, SaveId, SaveKind, Usage};
 use holdfast_api::files_socket::{FilesFailure, FilesQuery};
-use holdfast_files::{FilesError, NewSave, Progress};
+use holdfast_files::{BULK_BYTES, FilesError, NewSave, Progress, Share, Shares};
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -175,15 +175,13 @@ impl CopyWorker {
 
     async fn fetch(&self, tenant: &Tenant, head: Option<Save>, note: &CopyNote) -> Result<()> {
         let Self { keeper, turn } = self;
-        // It is never closed.
-        let _permit = keeper.download_permits.acquire().await;
-        let bytes = head.map_or(0, |head| head.bytes);
-        keeper.make_room(bytes).await?;
+        let size = head.as_ref().map(Usage::of_save).unwrap_or_default();
+        let _share = self.bulk_share(&keeper.bulk_downloads, size).await;
+        let _promise = keeper.promise_room(size).await?;
         let mut result = self.download(head, note.clone()).await;
         // Other writers may have taken the room, and small files need more of it than their size.
-        let ample = bytes.saturating_mul(2).saturating_add(head.map_or(0, |head| head.files << 12));
         if let Err(Failure::Disk(_) | Failure::Files(FilesError::Disk(_))) = result
-            && keeper.make_room(ample).await?
+            && keeper.make_room(size.plus(size)).await?
         {
             result = self.download(head, note.clone()).await;
         }
@@ -198,6 +196,15 @@ impl CopyWorker {
             }
         }
         result
+    }
+
+    /// Waits for its namespace's turn if a transfer of this size is bulk.
+    async fn bulk_share(&self, shares: &Shares, size: Usage) -> Option<Share> {
+        if size.bytes > BULK_BYTES {
+            Some(shares.acquire(&self.turn.slot.key.namespace, 1).await)
+        } else {
+            None
+        }
     }
 
     async fn download(&self, head: Option<Save>, note: CopyNote) -> Result<()> {
@@ -231,8 +238,13 @@ impl CopyWorker {
         }
         // While the store fails, an attempt costs a probe instead of reading the whole directory.
         keeper.health.heal(&tenant).await?;
-        // It is never closed.
-        let _permit = keeper.save_permits.acquire().await;
+        let dir = slot.dir.join(DATA);
+        let known = slot.last_usage.lock().used.filter(|used| used.bytes > BULK_BYTES);
+        let measure =
+            move |slot: &KeySlot| known.map_or_else(|| holdfast_files::measure(&slot.dir.join(DATA)), Ok);
+        let size = self.turn.on_disk(measure).await?;
+        slot.last_usage.lock().used = Some(size);
+        let _share = self.bulk_share(&keeper.bulk_saves, size).await;
         keeper.health.usable()?;
         keeper.health.check_owner(&tenant, OWNER_AGE_MAX).await?;
         self.check_stray_writers().await?;
@@ -241,7 +253,6 @@ impl CopyWorker {
         let progress = Progress::default();
         let exclude = self.turn.on_disk(exclusions::read).await?;
         let live = slot.live.lock().take();
-        let dir = slot.dir.join(DATA);
         let save = store.save_unless_equal(&dir, &exclude, live, new, may_skip, &progress);
         keeper.health.transfer(&progress, save).await
     }

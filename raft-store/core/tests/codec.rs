@@ -507,7 +507,27 @@ pub fn commands_of_paged_saves() -> Vec<(&'static str, Command)> {
     let reader = files::newer_condition("s3://b/p");
     let mut short = condition();
     short.files.as_mut().unwrap().lacks_watches = true;
+    let mut full = condition();
+    let files = full.files.as_mut().unwrap();
+    files.collection_problem = Some("denied".to_owned());
+    files.room_bytes = Some(1 << 20);
+    files.room_files = Some(0);
+    let head = save(SaveKind::End).id;
+    let change = FilesChange::Unchanged { generation: head.generation, head };
+    let action = FilesAction::Change { key: key(), drone: Some((3, "d1".to_owned())), change };
     vec![
+        (
+            "files_unchanged",
+            Command::Files(Box::new(FilesCommand { store: "s3://b/p".to_owned(), epoch: 1, action })),
+        ),
+        (
+            "drone_lacks_room",
+            Command::DroneCondition { drone_id: 3, session: "s1".to_owned(), condition: full },
+        ),
+        (
+            "acquire_with_limits",
+            starting(FilesConfig::default().with_max_bytes(1 << 30).with_max_files(1_000)),
+        ),
         ("acquire_with_always", starting(FilesConfig::default().with_save(SaveMode::Always))),
         (
             "acquire_with_exclude",

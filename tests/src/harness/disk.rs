@@ -21,9 +21,13 @@ pub struct Disk {
 impl Disk {
     /// Mounts one at `path`, which is made.
     pub fn mount(path: &Path, size_mib: u32) -> io::Result<Self> {
+        Self::mount_with(path, &format!("size={size_mib}m"))
+    }
+
+    /// The same with these options of tmpfs.
+    pub fn mount_with(path: &Path, options: &str) -> io::Result<Self> {
         create_dir_all(path)?;
-        let options = format!("size={size_mib}m");
-        mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), Some(options.as_str()))?;
+        mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), Some(options))?;
         Ok(Self { path: path.to_owned() })
     }
 

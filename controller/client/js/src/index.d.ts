@@ -436,6 +436,10 @@ export interface FilesConfig {
   on_loss?: "resume" | "wait";
   /** Patterns as in `.gitignore`. What they match is not saved, and may be absent at the next start. Needs format level 4. */
   exclude?: string[];
+  /** A backend is killed if the directory grows beyond so many bytes, excluded files included. Needs format level 4. */
+  max_bytes?: number;
+  /** The same for the number of files, directories and links. */
+  max_files?: number;
 }
 
 /** How to start a backend if the key is free. */

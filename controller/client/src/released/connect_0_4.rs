@@ -93,12 +93,15 @@ pub struct SpawnConfig {
     pub allow: Vec<Permission>,
 }
 
-/// Refuses `exclude`, as version 0.4 does. Dropping it would save what the user wants left out.
+/// Refuses `exclude` and the limits, as version 0.4 does. Dropping them would save what the user wants left out, or lift a limit.
 fn read_files<'de, D: Deserializer<'de>>(from: D) -> Result<Option<FilesConfig>, D::Error> {
     match files::read_config(from)? {
         Some(config) if !config.exclude.is_empty() => {
             Err(D::Error::custom("files.exclude needs the types of holdfast_client::types::connect"))
         }
+        Some(config) if config.max_bytes.or(config.max_files).is_some() => Err(D::Error::custom(
+            "files.max_bytes and files.max_files need the types of holdfast_client::types::connect",
+        )),
         config => Ok(config.map(FilesConfig::from_today)),
     }
 }

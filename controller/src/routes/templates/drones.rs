@@ -50,7 +50,7 @@ pub fn lacks_store(template: &Template, drones: &[DroneRecord]) -> Option<&'stat
     match stores.map(|files| files.format).max() {
         None => Some("it has `files`, and no drone with its cluster, pool and labels has a --files-store"),
         Some(newest) => (newest < needed).then_some(
-            "its `files` have `exclude` or `\"save\": \"always\"`, and the drones with its cluster, pool and labels are older \
+            "its `files` have limits, `exclude` or `\"save\": \"always\"`, and the drones with its cluster, pool and labels are older \
              than version 0.5; upgrade the drones",
         ),
     }

@@ -67,6 +67,7 @@ impl CopyClose {
             (Vacate(_), Ok(event)) if event.is_yes() => Err(IN_USE),
             (Vacate(logged), Ok(_)) => {
                 self.compared = Some((logged.log.epoch, logged.record.clone()));
+                copy.closed_head = logged.record.head;
                 if copy.open_note().is_none() && copy.is_settled(logged.log.epoch, &logged.record) {
                     return self.emit(vec![], Finish);
                 }
@@ -244,7 +245,8 @@ impl CopyClose {
         self.emit(vec![close_note, logged.apply(unchanged)], ClosePhase::Finish)
     }
 
-    fn commit(&mut self, copy: &KeyCopy, logged: &Logged, save: Save) -> NextEffects<()> {
+    fn commit(&mut self, copy: &mut KeyCopy, logged: &Logged, save: Save) -> NextEffects<()> {
+        copy.closed_head = Some(save);
         let commit = FilesChange::Commit { parent: logged.record.head_id(), save };
         let close_note = FilesEffect::WriteNote(copy.note_update(Some(save.id), None));
         self.emit(vec![FilesEffect::Commit(logged.log.epoch, commit), close_note], ClosePhase::Finish)

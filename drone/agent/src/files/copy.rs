@@ -4,6 +4,7 @@ use super::backlog::{Backlog, SETBACKS_MAX};
 use super::effect::FilesEffect;
 use super::note::{CopyNote, NoteUpdate};
 use crate::journal::Boot;
+use holdfast_types::files::Usage;
 use holdfast_types::files::{FilesRecord, Generation, Here, Save, SaveId};
 use std::time::{Duration, Instant};
 
@@ -59,6 +60,8 @@ pub struct KeyCopy {
     pub(super) last_committed: Option<SaveId>,
     /// The last backend has started on a copy that equalled the head, and no save was uploaded since.
     pub(super) may_be_unchanged: bool,
+    /// The head as of the last close.
+    pub(super) closed_head: Option<Save>,
     /// The last final save has failed for this machine's sake, and not for the store's.
     pub(super) has_disk_failed: bool,
     /// The store's largest save is damaged after a take-over, so the key starts nowhere until an operator replaces it.
@@ -78,6 +81,7 @@ impl KeyCopy {
             last_attempt: None,
             last_committed: None,
             may_be_unchanged: false,
+            closed_head: None,
             has_disk_failed: false,
             awaits_operator: false,
         }
@@ -176,6 +180,11 @@ impl KeyCopy {
     /// Whether it is only a cache. Only the log can show that a closed note does not stand for an open record.
     pub fn may_be_evicted(&self) -> bool {
         self.is_closed() && self.backends == 0 && self.settled().is_some()
+    }
+
+    /// About what an eviction would free.
+    pub fn evictable(&self) -> Usage {
+        self.closed_head.as_ref().filter(|_| self.may_be_evicted()).map(Usage::of_save).unwrap_or_default()
     }
 
     pub fn is_due_for_comparison(&self, now: Instant) -> bool {

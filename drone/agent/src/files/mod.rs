@@ -35,6 +35,7 @@ mod effect;
 mod failure;
 mod note;
 mod review;
+mod room;
 mod saver;
 mod start;
 #[cfg(test)]
@@ -46,5 +47,6 @@ pub use copy::KeyCopy;
 pub use effect::{FilesEffect, FilesEvent, Logged, NextEffects, SavePlan, Tenant};
 pub use failure::{Failure, Result, Retry};
 pub use note::{Borrower, CopyNote, NoteUpdate};
+pub use room::{DiskSpace, DiskTrend, KeyLimits, KeyUsage, RoundResult};
 pub use saver::{Saver, SaverEffect};
 pub use start::{CopyStart, Prepared};

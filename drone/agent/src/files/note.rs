@@ -1,5 +1,6 @@
 //! The note beside a copy, as it is stored, and how it changes.
 
+use super::room::KeyLimits;
 use holdfast_types::files::{Generation, Note, SaveId};
 use serde::{Deserialize, Serialize};
 use std::time::Instant;
@@ -19,6 +20,9 @@ pub struct CopyNote {
     /// That backend has patterns of `exclude`, which are stored beside the note. Version 0.4 ignores them, and drops this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub excludes: bool,
+    /// That backend's limits, for a drone that adopts it.
+    #[serde(default, skip_serializing_if = "KeyLimits::is_unlimited")]
+    pub limits: KeyLimits,
     #[serde(default)]
     version: u32,
     /// Nothing has written to the copy since this moment, so a sync that begins later makes all of it durable.
@@ -32,6 +36,7 @@ pub struct Borrower {
     pub backend: String,
     pub every_seconds: u32,
     pub excludes: bool,
+    pub limits: KeyLimits,
 }
 
 /// A change of a usable copy's note. It is not a whole note, because a sync may be noted at the same time.
@@ -54,6 +59,7 @@ impl CopyNote {
             backend,
             every_seconds: 0,
             excludes: false,
+            limits: KeyLimits::default(),
             version: NOTE_VERSION,
             unsynced_since: None,
         }
@@ -74,10 +80,11 @@ impl CopyNote {
         self.facts = Note { base, opened, boot_id, ..self.facts.clone() };
         self.facts.is_synced |= is_verified;
         // A backend ends all trust in earlier syncs.
-        if let Some(Borrower { backend, every_seconds, excludes }) = lent_to {
+        if let Some(Borrower { backend, every_seconds, excludes, limits }) = lent_to {
             self.backend = backend;
             self.every_seconds = every_seconds;
             self.excludes = excludes;
+            self.limits = limits;
             self.facts.is_synced = false;
             self.unsynced_since = None;
         }

@@ -29,7 +29,12 @@ impl Bench {
     fn running() -> Self {
         let mut bench = Self::new();
         let mut start = CopyStart::new(
-            Borrower { backend: "ba-1".into(), every_seconds: 10, excludes: false },
+            Borrower {
+                backend: "ba-1".into(),
+                every_seconds: 10,
+                excludes: false,
+                limits: Default::default(),
+            },
             TOKEN,
             Duration::ZERO,
         );
@@ -177,7 +182,12 @@ fn no_sync_covers_a_copy_that_a_backend_has_got_since_or_one_of_an_earlier_boot(
     assert!(is_covered(&mut copy));
     for _ in 0..2 {
         let update = NoteUpdate {
-            lent_to: Some(Borrower { backend: "ba-2".into(), every_seconds: 1, excludes: false }),
+            lent_to: Some(Borrower {
+                backend: "ba-2".into(),
+                every_seconds: 1,
+                excludes: false,
+                limits: Default::default(),
+            }),
             ..copy.note_update(None, None)
         };
         copy.note.as_mut().unwrap().update(update);

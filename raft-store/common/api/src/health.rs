@@ -70,6 +70,8 @@ pub enum FindingKind {
     FilesCopyFailing,
     FilesCopyBehind,
     FilesCopies,
+    // A problem.
+    DroneShortOfDisk,
 }
 
 impl fmt::Display for FindingKind {

@@ -1,7 +1,7 @@
 //! What a drone has found out about its own machine.
 
 use crate::added_fields::{decode_added_and_option, encode_added};
-use crate::files::SaveFormat;
+use crate::files::{SaveFormat, Usage};
 use bincode::de::Decoder;
 use bincode::enc::Encoder;
 use bincode::error::{DecodeError, EncodeError};
@@ -65,13 +65,53 @@ pub struct FilesCondition {
     /// format level 4 on.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_watches: bool,
+    /// Why it cannot delete old saves from the store. Recorded from format level 4 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub collection_problem: Option<String>,
+    /// About how many more bytes of keys' files its disk takes, if that is too few for some saves. Recorded from format level 4 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub room_bytes: Option<u64>,
+    /// The same for the number of files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub room_files: Option<u64>,
+}
+
+impl FilesCondition {
+    /// Whether its disk takes so much, and is not short anyway.
+    pub fn has_room_for(&self, usage: Usage) -> bool {
+        self.room_bytes.is_none_or(|room| room >= usage.bytes.max(1))
+            && self.room_files.is_none_or(|room| room >= usage.files.max(1))
+    }
+
+    /// Without the fields of format level 4.
+    #[must_use]
+    pub fn as_released(&self) -> Self {
+        Self {
+            store: self.store.clone(),
+            problem: self.problem.clone(),
+            set_aside: self.set_aside,
+            ..Self::default()
+        }
+    }
 }
 
 impl Encode for FilesCondition {
     fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
-        let Self { store, problem, set_aside, format, lacks_watches } = self;
+        let Self {
+            store,
+            problem,
+            set_aside,
+            format,
+            lacks_watches,
+            collection_problem,
+            room_bytes,
+            room_files,
+        } = self;
         store.encode(encoder)?;
-        encode_added(&(*format, *lacks_watches), encoder)?;
+        encode_added(
+            &(*format, *lacks_watches, collection_problem.clone(), *room_bytes, *room_files),
+            encoder,
+        )?;
         (problem, set_aside).encode(encoder)
     }
 }
@@ -79,9 +119,19 @@ impl Encode for FilesCondition {
 impl<C> Decode<C> for FilesCondition {
     fn decode<D: Decoder<Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
         let store = String::decode(decoder)?;
-        let ((format, lacks_watches), problem) =
-            decode_added_and_option::<(SaveFormat, bool), String, D>(decoder)?;
-        Ok(Self { store, problem, set_aside: u32::decode(decoder)?, format, lacks_watches })
+        let ((format, lacks_watches, collection_problem, room_bytes, room_files), problem) =
+            decode_added_and_option(decoder)?;
+        let set_aside = u32::decode(decoder)?;
+        Ok(Self {
+            store,
+            problem,
+            set_aside,
+            format,
+            lacks_watches,
+            collection_problem,
+            room_bytes,
+            room_files,
+        })
     }
 }
 

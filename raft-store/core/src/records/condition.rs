@@ -2,7 +2,6 @@
 
 use crate::codec::{FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT};
 use holdfast_types::DroneCondition;
-use holdfast_types::files::SaveFormat;
 
 /// The condition without what this format level lacks. A proposer passes a drone's condition through it.
 pub fn condition_for_level(mut condition: DroneCondition, level: u32) -> DroneCondition {
@@ -10,13 +9,12 @@ pub fn condition_for_level(mut condition: DroneCondition, level: u32) -> DroneCo
         return DroneCondition::default();
     }
     if let Some(files) = condition.files.as_mut().filter(|_| level < FORMAT_LEVEL_PAGED_SAVES) {
-        files.format = SaveFormat::V1;
-        files.lacks_watches = false;
+        **files = files.as_released();
     }
     condition
 }
 
 /// Whether it sets a field of [`FORMAT_LEVEL_PAGED_SAVES`].
 pub(crate) fn needs_paged_saves(condition: &DroneCondition) -> bool {
-    condition.files.as_ref().is_some_and(|files| files.format > SaveFormat::V1 || files.lacks_watches)
+    condition.files.as_ref().is_some_and(|files| **files != files.as_released())
 }

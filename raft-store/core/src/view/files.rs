@@ -8,6 +8,7 @@ use crate::outcome::Refusal;
 use crate::records::{BackendRecord, DroneRecord, FilesStoreRecord};
 use holdfast_types::files::{
     FilesConfig, FilesRecord, Handover, Home, HomeState, OnLoss, SaveFormat, SaveProblemKind, StartScope,
+    Usage,
 };
 use holdfast_types::{KeyConfig, Labels};
 
@@ -175,6 +176,7 @@ impl<R: ReadState> View<R> {
             is_only_at_home: false,
             format,
             may_have_newer_saves: !record.is_current(store.epoch),
+            size: record.head.as_ref().map(Usage::of_save).unwrap_or_default(),
         };
         need.files = Some(files.clone());
         let can_start = home.as_ref().is_some_and(|(id, drone)| {

@@ -4,7 +4,7 @@ use super::{View, text};
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::FAILED_ON_MAX;
 use crate::records::{BackendRecord, DroneRecord, KeyRecord, StartRecord, Workload};
-use holdfast_types::files::SaveFormat;
+use holdfast_types::files::{SaveFormat, Usage};
 use holdfast_types::{KeyConfig, StartCause};
 
 /// After so many failed starts in a row a key also tries drones that report a problem, which may not affect it.
@@ -34,6 +34,8 @@ pub struct FilesNeed {
     pub format: SaveFormat,
     /// After a take-over, the store may have saves of any format that the log does not know of.
     pub may_have_newer_saves: bool,
+    /// What a download takes.
+    pub size: Usage,
 }
 
 /// How little a drone suits a start. The lowest is best, and earlier fields weigh more.
@@ -47,6 +49,8 @@ pub struct Rank {
     may_not_read_saves: bool,
     /// 0 unless the key has just failed there. The later that was, the higher, so a key that fails everywhere takes turns.
     failed_here: usize,
+    /// Its disk is short, or may be too small for the download. That is an estimate, so a failure weighs more.
+    lacks_room: bool,
     is_demoted: bool,
     was_cut_short_here: bool,
     is_short_of_memory: bool,
@@ -57,7 +61,7 @@ pub struct Rank {
 impl Rank {
     /// Whether a failure on that drone says little about the program.
     pub(crate) fn is_suspect(self) -> bool {
-        self.is_unwell || self.lacks_store || self.is_demoted || self.is_short_of_memory
+        self.is_unwell || self.lacks_store || self.lacks_room || self.is_demoted || self.is_short_of_memory
     }
 }
 
@@ -125,6 +129,9 @@ impl Need {
                 || (scheduling.condition.problem.is_some() && start.never_ready < FAILURES_BEFORE_UNWELL),
             lacks_store: is_away
                 && scheduling.condition.files.as_ref().is_some_and(|it| it.problem.is_some()),
+            lacks_room: self.files.as_ref().zip(scheduling.condition.files.as_ref()).is_some_and(
+                |(files, offered)| !offered.has_room_for(if is_away { files.size } else { Usage::default() }),
+            ),
             may_not_read_saves: self.files.as_ref().is_some_and(|files| files.may_have_newer_saves)
                 && scheduling.condition.files_format() == SaveFormat::V1,
             failed_here: start.failed_on.iter().position(|id| *id == drone_id).map_or(0, |at| at + 1),

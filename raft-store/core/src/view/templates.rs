@@ -11,6 +11,10 @@ use holdfast_types::planted::{Bug, planted};
 
 /// What a [`crate::command::Command::Start`] would come to.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "it is returned and matched at once, and both variants are large"
+)]
 pub enum Prospect {
     /// The key's holder, or a refusal.
     Settled(Outcome),

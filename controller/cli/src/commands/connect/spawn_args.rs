@@ -5,7 +5,7 @@ use crate::common::CliError;
 use clap::{ArgGroup, Args, value_parser};
 use holdfast_api::FieldError;
 use holdfast_api::files::{FilesConfig, OnLoss, SaveMode};
-use holdfast_api::files_record::EVERY_SECONDS_MAX;
+use holdfast_api::files_record::{EVERY_SECONDS_MAX, LIMIT_MAX};
 use holdfast_api::http::{LiveCheck, Permission, ReadyCheck, SpawnConfig};
 use holdfast_api::lease::{BACKEND_TTL_MS_MIN, parse_duration_ms};
 use holdfast_api::limits::BODY_BYTES_MAX;
@@ -70,6 +70,12 @@ struct How {
     /// Do not save what this pattern matches in --files, as in .gitignore; may be repeated
     #[arg(long, value_name = "PATTERN", requires = "files")]
     exclude: Vec<String>,
+    /// Kill the backend if its --files grow beyond so many bytes, excluded files included
+    #[arg(long, value_name = "NUMBER", value_parser = value_parser!(u64).range(1..=LIMIT_MAX), requires = "files")]
+    max_bytes: Option<u64>,
+    /// Kill the backend if its --files grow beyond so many files, directories and links
+    #[arg(long, value_name = "NUMBER", value_parser = value_parser!(u64).range(1..=LIMIT_MAX), requires = "files")]
+    max_files: Option<u64>,
     /// Terminate the backend after this long without a connection
     #[arg(long = "max-idle", value_name = "DURATION", value_parser = seconds("max-idle"))]
     max_idle_seconds: Option<i32>,
@@ -203,7 +209,10 @@ impl SpawnArgs {
 impl How {
     fn files_config(&self) -> FilesConfig {
         let default = FilesConfig::default();
-        FilesConfig::default()
+        let mut config = FilesConfig::default();
+        config.max_bytes = self.max_bytes;
+        config.max_files = self.max_files;
+        config
             .with_exclude(&self.exclude)
             .with_save(self.save.unwrap_or(default.save))
             .with_every_seconds(self.every_seconds.unwrap_or(default.every_seconds))

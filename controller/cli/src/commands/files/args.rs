@@ -21,6 +21,9 @@ pub(crate) enum FilesCommand {
         /// Only names with this prefix
         #[arg(long)]
         prefix: Option<String>,
+        /// By size, the largest come first, and each namespace's total follows
+        #[arg(long, value_enum, default_value_t = ListOrder::Name)]
+        sort: ListOrder,
         #[command(flatten)]
         limit: Limit,
     },
@@ -70,6 +73,12 @@ pub(crate) enum FilesCommand {
     Backup(BackupArgs),
     /// Move the files of all keys, with their history, to another store
     Move(MoveArgs),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum ListOrder {
+    Name,
+    Size,
 }
 
 #[derive(Debug, Args)]

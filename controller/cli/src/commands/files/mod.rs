@@ -5,6 +5,7 @@ mod backup;
 mod copying;
 mod export;
 mod import;
+mod list;
 mod moving;
 mod source;
 mod status;
@@ -33,10 +34,9 @@ pub(crate) async fn run(
     out: &Out,
 ) -> Result<(), CliError> {
     match command {
-        FilesCommand::List { namespace, prefix, limit } => {
-            let filter = KeyFilter { namespace, prefix, page_rows: listing::page_rows(limit.rows) };
-            let files = listing::collect(client()?.list_files(filter), limit.rows, out).await?;
-            listing::print(&files, out, "no keys have files", text::row)
+        FilesCommand::List { namespace, prefix, sort, limit } => {
+            list::run(&client()?, KeyFilter { namespace, prefix, page_rows: None }, sort, limit.rows, out)
+                .await
         }
         FilesCommand::Show(of) => {
             let client = client()?;

@@ -58,6 +58,10 @@ class FilesConfig(TypedDict, total=False):
     on_loss: Literal["resume", "wait"]
     #: Patterns as in `.gitignore`. What they match is not saved, and may be absent at the next start. Needs format level 4.
     exclude: list[str]
+    #: A backend is killed if the directory grows beyond so many bytes, excluded files included. Needs format level 4.
+    max_bytes: int
+    #: The same for the number of files, directories and links.
+    max_files: int
 
 
 @dataclass(frozen=True)

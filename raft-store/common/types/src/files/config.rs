@@ -15,6 +15,8 @@ use utoipa::ToSchema;
 /// The largest [`FilesConfig::every_seconds`].
 pub const EVERY_SECONDS_MAX: u32 = 86_400;
 const EVERY_SECONDS_DEFAULT: u32 = 10;
+/// The largest [`FilesConfig::max_bytes`] and [`FilesConfig::max_files`], which any JSON parser keeps exact.
+pub const LIMIT_MAX: u64 = (1 << 53) - 1;
 /// Most patterns in [`FilesConfig::exclude`].
 const PATTERNS_MAX: usize = 128;
 /// Longest pattern, in bytes.
@@ -70,6 +72,15 @@ pub struct FilesConfig {
     /// bytes each, and 4096 bytes together. Needs format level 4.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub exclude: Vec<String>,
+    /// A backend is killed if the directory grows beyond so many bytes of its drone's disk, excluded files included. Needs format
+    /// level 4.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 1, maximum = 9_007_199_254_740_991_u64)]
+    pub max_bytes: Option<u64>,
+    /// The same for the number of files, directories and links.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 1, maximum = 9_007_199_254_740_991_u64)]
+    pub max_files: Option<u64>,
 }
 
 impl Default for FilesConfig {
@@ -79,6 +90,8 @@ impl Default for FilesConfig {
             save: SaveMode::default(),
             every_seconds: EVERY_SECONDS_DEFAULT,
             exclude: Vec::new(),
+            max_bytes: None,
+            max_files: None,
         }
     }
 }
@@ -89,15 +102,24 @@ impl FilesConfig {
         with_save(save: SaveMode) = save;
         with_every_seconds(every_seconds: u32) = every_seconds;
         with_exclude(exclude: impl IntoIterator<Item = impl Into<String>>) = exclude.into_iter().map(Into::into).collect();
+        with_max_bytes(max_bytes: u64) = Some(max_bytes);
+        with_max_files(max_files: u64) = Some(max_files);
     }
 
-    /// The format that a drone must read to honour these settings. `always` and `exclude` came together with [`SaveFormat::V2`].
+    /// The first of its settings that came together with [`SaveFormat::V2`], as errors name it.
+    pub fn setting_of_format_2(&self) -> Option<&'static str> {
+        let settings = [
+            (!self.exclude.is_empty(), EXCLUDE_FIELD),
+            (self.save == SaveMode::Always, "spawn_config.files.save \"always\""),
+            (self.max_bytes.is_some(), "spawn_config.files.max_bytes"),
+            (self.max_files.is_some(), "spawn_config.files.max_files"),
+        ];
+        settings.into_iter().find_map(|(is_set, name)| is_set.then_some(name))
+    }
+
+    /// The format that a drone must read to honour these settings.
     pub fn needed_format(&self) -> SaveFormat {
-        if self.save == SaveMode::Always || !self.exclude.is_empty() {
-            SaveFormat::V2
-        } else {
-            SaveFormat::V1
-        }
+        if self.setting_of_format_2().is_some() { SaveFormat::V2 } else { SaveFormat::V1 }
     }
 
     /// Checks every field, except for the syntax of the patterns, which the controller checks.
@@ -105,6 +127,15 @@ impl FilesConfig {
         if !(1..=EVERY_SECONDS_MAX).contains(&self.every_seconds) {
             let problem = format!("must be 1..={EVERY_SECONDS_MAX}, got {}", self.every_seconds);
             return Err(FieldError::new("spawn_config.files.every_seconds", problem));
+        }
+        let limits = [
+            ("spawn_config.files.max_bytes", self.max_bytes),
+            ("spawn_config.files.max_files", self.max_files),
+        ];
+        for (field, limit) in limits {
+            if let Some(limit) = limit.filter(|limit| !(1..=LIMIT_MAX).contains(limit)) {
+                return Err(FieldError::new(field, format!("must be 1..={LIMIT_MAX}, got {limit}")));
+            }
         }
         self.check_exclude().map_err(|problem| FieldError::new(EXCLUDE_FIELD, problem))
     }
@@ -130,18 +161,18 @@ impl FilesConfig {
 
 impl Encode for FilesConfig {
     fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
-        let Self { on_loss, save, every_seconds, exclude } = self;
-        encode_added(exclude, encoder)?;
+        let Self { on_loss, save, every_seconds, exclude, max_bytes, max_files } = self;
+        encode_added(&(exclude.clone(), *max_bytes, *max_files), encoder)?;
         (on_loss, save, every_seconds).encode(encoder)
     }
 }
 
 impl<C> Decode<C> for FilesConfig {
     fn decode<D: Decoder<Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
-        let (exclude, waits) = decode_added(decoder)?;
+        let ((exclude, max_bytes, max_files), waits) = decode_added(decoder)?;
         let on_loss = if waits { OnLoss::Wait } else { OnLoss::Resume };
         let (save, every_seconds) = Decode::decode(decoder)?;
-        Ok(Self { on_loss, save, every_seconds, exclude })
+        Ok(Self { on_loss, save, every_seconds, exclude, max_bytes, max_files })
     }
 }
 

@@ -11,11 +11,12 @@ mod error;
 mod note;
 mod record;
 mod save;
+mod usage;
 mod writes;
 
 pub use authority::Sender;
 pub use change::{ChangeContext, FilesChange, Handover, Holding, Verdict};
-pub use config::{EVERY_SECONDS_MAX, EXCLUDE_FIELD, FilesConfig, OnLoss, SaveMode};
+pub use config::{EVERY_SECONDS_MAX, EXCLUDE_FIELD, FilesConfig, LIMIT_MAX, OnLoss, SaveMode};
 pub use copies::{
     CLUSTER_STORE, CopyId, DirectoryId, RecordedVoters, Voters, have_all_saves, is_cluster_store,
 };
@@ -23,6 +24,7 @@ pub use error::FilesError;
 pub use note::{CopyVerdict, Here, Note};
 pub use record::{Collection, FilesRecord, Home, HomeState, Loss, SaveProblem, SaveProblemKind, StartScope};
 pub use save::{Generation, Save, SaveFormat, SaveId, SaveKind};
+pub use usage::Usage;
 pub use writes::Writes;
 
 /// From so many entries on, a drone watches a key's directory for changes. It scans a smaller one at each save.

@@ -33,7 +33,7 @@ pub enum CopyVerdict {
     Home,
     /// It equals the head.
     Equal,
-    /// It has nothing that was not saved, and may be deleted.
+    /// It has nothing that was neither saved nor deleted by an operator, and may be deleted.
     Outdated,
     /// It cannot be used, and may have what no save has. It is set aside for the operator.
     Unsaved,
@@ -79,7 +79,7 @@ impl Note {
             () if is_usable && is_home => CopyVerdict::Home,
             () if is_usable && is_closed => CopyVerdict::Equal,
             () if is_usable && !is_current => CopyVerdict::Home,
-            () if is_closed || was_closed => CopyVerdict::Outdated,
+            () if is_closed || was_closed || record.has_deleted(opened, epoch) => CopyVerdict::Outdated,
             () => CopyVerdict::Unsaved,
         }
     }

@@ -176,6 +176,13 @@ impl FilesRecord {
         self.head.filter(|head| head.kind == SaveKind::End && !needs_save).map(|head| head.id)
     }
 
+    /// Whether an operator has deleted, in this epoch, all that was written up to that generation.
+    pub fn has_deleted(&self, written: Generation, epoch: u64) -> bool {
+        self.head.is_some_and(|head| {
+            head.kind == SaveKind::Delete && head.id.generation.epoch == epoch && head.id.generation > written
+        })
+    }
+
     pub fn has_save_problem(&self, kind: SaveProblemKind) -> bool {
         self.save_problem.as_ref().is_some_and(|save_problem| save_problem.kind == kind)
     }

@@ -26,7 +26,12 @@ impl KeyTask {
     pub async fn run(self, spawn: Option<(String, u64)>) {
         if let Some((backend, token)) = spawn {
             let start = CopyStart::new(
-                Borrower { backend, every_seconds: EVERY_SECONDS, excludes: false },
+                Borrower {
+                    backend,
+                    every_seconds: EVERY_SECONDS,
+                    excludes: false,
+                    limits: Default::default(),
+                },
                 token,
                 Duration::ZERO,
             );

@@ -1,0 +1,85 @@
+//! `holdfast files list`.
+
+use super::args::ListOrder;
+use super::text;
+use crate::common::{Cell, CliError, Out, listing, table};
+use futures::TryStreamExt;
+use holdfast_api::files::{FilesInfo, FilesState};
+use holdfast_api::limits::LIST_LIMIT_MAX;
+use holdfast_client::{Client, KeyFilter};
+use indicatif::HumanBytes;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+fn bytes(info: &FilesInfo) -> u64 {
+    info.head.map_or(0, |head| head.bytes)
+}
+
+/// A disk can also run out of inodes.
+fn row_with_count(info: &FilesInfo) -> Vec<Cell> {
+    let mut row = text::row(info);
+    let at = row.iter().position(|cell| matches!(cell, Cell::Right("SIZE", _))).unwrap_or(row.len());
+    row.insert(at, Cell::Right("FILES", info.head.map_or(0, |head| head.files).to_string()));
+    row
+}
+
+/// The number of keys and their bytes, by namespace.
+#[derive(Default)]
+struct Totals(BTreeMap<String, (u64, u64)>);
+
+impl Totals {
+    fn add(&mut self, info: &FilesInfo) {
+        if info.state != FilesState::Deleted {
+            let (keys, all_bytes) = self.0.entry(info.namespace.clone()).or_default();
+            *keys += 1;
+            *all_bytes += bytes(info);
+        }
+    }
+
+    /// The largest `limit` namespaces.
+    fn table(&self, limit: usize) -> String {
+        let mut totals: Vec<_> = self.0.iter().collect();
+        totals.sort_by_key(|(_, (_, bytes))| Reverse(*bytes));
+        table(totals.into_iter().take(limit).map(|(namespace, (keys, bytes))| {
+            vec![
+                Cell::Maybe("NAMESPACE", namespace.clone()),
+                Cell::Right("KEYS", keys.to_string()),
+                Cell::Right("TOTAL SIZE", HumanBytes(*bytes).to_string()),
+            ]
+        }))
+    }
+}
+
+/// By size it reads all pages, because the controllers sort by name. Only then does it know the totals, which follow the keys.
+pub(super) async fn run(
+    client: &Client,
+    mut filter: KeyFilter,
+    order: ListOrder,
+    limit: usize,
+    out: &Out,
+) -> Result<(), CliError> {
+    let none = "no keys have files";
+    if order == ListOrder::Name {
+        filter.page_rows = listing::page_rows(limit);
+        let files = listing::collect(client.list_files(filter), limit, out).await?;
+        return listing::print(&files, out, none, text::row);
+    }
+    filter.page_rows = Some(LIST_LIMIT_MAX);
+    let mut pages = std::pin::pin!(client.list_files(filter));
+    let mut totals = Totals::default();
+    let mut largest = BTreeMap::new();
+    let mut count = 0_usize;
+    while let Some(info) = pages.try_next().await? {
+        totals.add(&info);
+        largest.insert((Reverse(bytes(&info)), count), info);
+        count += 1;
+        if count > limit {
+            largest.pop_last();
+        }
+    }
+    if count > limit {
+        out.note(&format!("only the largest {limit} keys are shown; raise --limit to see more"));
+    }
+    listing::print(&largest.into_values().collect::<Vec<_>>(), out, none, row_with_count)?;
+    if out.json || totals.0.is_empty() { Ok(()) } else { out.text(&format!("\n{}", totals.table(limit))) }
+}

@@ -1,0 +1,393 @@
+//! Shares a drone's disk between keys: when caches go, which download fits, when a key is measured, and which one is stopped.
+//!
+//! ```text
+//!   free:  ──── plenty ────┬── short: caches are evicted ──┬── critical: the key that grows most is stopped ──▶ full
+//!                       reserve                     3/4 of the reserve
+//! ```
+//!
+//! Measuring a directory is slow, and reading the disk's free space is not. A key cannot have grown by more than the disk has lost, so it
+//! is measured only once the disk has lost as much as the key had left.
+
+use holdfast_types::files::Usage;
+use serde::{Deserialize, Serialize};
+use std::time::{Duration, Instant};
+
+/// The reserve is a tenth of the disk, up to this.
+const RESERVE_MAX: Usage = Usage { bytes: 1 << 30, files: 100_000 };
+/// The same with a fifth, for a disk that a controller's copy may share. Keys must give way before that is full.
+const SHARED_RESERVE_MAX: Usage = Usage { bytes: 6 << 30, files: 150_000 };
+/// So much room takes any save, and is not announced.
+const AMPLE: Usage = Usage { bytes: 17 << 30, files: 200_000 };
+/// A key that starts beyond a limit may use twice the limit for so long, since `VACUUM` and `git gc` write a copy of what they keep.
+const CLEAN_UP_TIME: Duration = Duration::from_secs(600);
+/// Beyond that, and afterwards, it may only grow by this much.
+const CLEAN_UP_SLACK: Usage = Usage { bytes: 4 << 20, files: 64 };
+/// After a measurement, a key is left alone for so many times as long as that took.
+const REST_FACTOR: u32 = 4;
+/// A key with limits is also measured by time, since deletions elsewhere can hide its growth.
+const INTERVAL_MIN: Duration = Duration::from_secs(30);
+const INTERVAL_FACTOR: u32 = 1_000;
+const AMOUNTS: [fn(Usage) -> u64; 2] = [|usage| usage.bytes, |usage| usage.files];
+
+/// One reading of the disk.
+#[derive(Debug, Clone, Copy)]
+pub struct DiskSpace {
+    pub free: Usage,
+    reserve: Usage,
+}
+
+impl DiskSpace {
+    /// A file system that has no fixed number of inodes reports 0 of them.
+    pub fn new(size: Usage, mut free: Usage, may_be_shared: bool) -> Self {
+        let (divisor, most) = if may_be_shared { (5, SHARED_RESERVE_MAX) } else { (10, RESERVE_MAX) };
+        if size.files == 0 {
+            free.files = u32::MAX.into();
+        }
+        Self { free, reserve: size.map(|all| all / divisor).zip(most, u64::min) }
+    }
+
+    fn critical(&self) -> Usage {
+        self.reserve.map(|reserve| reserve / 4 * 3)
+    }
+
+    /// Whether caches have to go, so that the disk can take so much more.
+    pub fn is_short(&self, more: Usage) -> bool {
+        self.reserve.plus(more).exceeds(self.free)
+    }
+
+    pub fn is_critical(&self) -> bool {
+        self.critical().exceeds(self.free)
+    }
+
+    /// For bytes, and for inodes.
+    fn criticals(&self) -> [bool; 2] {
+        AMOUNTS.map(|amount| amount(self.free) < amount(self.critical()))
+    }
+
+    /// The least growth for which a key is stopped.
+    fn step(&self) -> Usage {
+        self.reserve.map(|reserve| reserve / 32)
+    }
+
+    /// What downloads may take, if `cached` is evicted for them. They may make the disk critical, so that a key that was stopped for
+    /// that can come back to clean up. Small keys still start on a disk that is always nearly full.
+    pub fn download_room(&self, cached: Usage) -> Usage {
+        self.free
+            .plus(cached)
+            .zip(self.reserve, |free, reserve| free.saturating_sub(reserve / 4).max(free / 4))
+    }
+
+    /// The room to tell the controllers of, with `u64::MAX` for ample room. Each change is a log entry, so it is a power of two that
+    /// does not follow small fluctuations.
+    pub fn announced_room(&self, cached: Usage, last: Usage) -> Usage {
+        let room = self.free.plus(cached).minus(self.critical());
+        let step = |room: Usage| {
+            room.zip(AMPLE, |room, ample| match room.checked_ilog2() {
+                _ if room >= ample => u64::MAX,
+                Some(power) => 1 << power,
+                None => 0,
+            })
+        };
+        last.zip(step(room.map(|room| room / 5 * 4)), u64::max).zip(step(room), u64::min)
+    }
+}
+
+/// How the disk's free space has changed. In a *round* all running keys are measured, and their growth counts from a *baseline* round.
+///
+/// A key is stopped for what it has added since the disk became critical. Only if the disk is about to be full does earlier growth count,
+/// and rounds are frequent enough for that to be recent.
+#[derive(Debug, Default)]
+pub struct DiskTrend {
+    free: Usage,
+    /// The sum of all falls.
+    pub consumed: Usage,
+    /// The value of `consumed` at which the next round is due.
+    next_round: Usage,
+    free_at_baseline: Usage,
+    /// What has been critical ever since the baseline, without much room coming free.
+    criticals: [bool; 2],
+}
+
+/// What a round has found.
+#[derive(Debug, PartialEq, Eq)]
+pub struct RoundResult {
+    /// The position of the key to stop.
+    pub culprit: Option<usize>,
+    pub is_baseline: bool,
+}
+
+impl DiskTrend {
+    pub fn take(&mut self, space: DiskSpace) {
+        self.consumed = self.consumed.plus(self.free.minus(space.free));
+        self.free = space.free;
+        if !space.is_critical() {
+            self.free_at_baseline = self.free_at_baseline.zip(space.free, u64::max);
+        }
+        let recovered = space.free.minus(self.free_at_baseline);
+        for (at, amount) in AMOUNTS.into_iter().enumerate() {
+            self.criticals[at] &= space.criticals()[at] && amount(recovered) <= amount(space.step());
+        }
+    }
+
+    /// Returns whether a round is due. It then has to be ended with the same `space`.
+    pub fn begin_round(&mut self, space: DiskSpace) -> bool {
+        let is_first = self.next_round == Usage::default();
+        let is_due =
+            is_first || self.consumed.exceeds(self.next_round) || space.criticals() != self.criticals;
+        if is_due {
+            let [bytes, files] = [0, 1].map(|at| match space.criticals()[at] {
+                true => AMOUNTS[at](space.step()),
+                false => AMOUNTS[at](space.free) / 5,
+            });
+            self.next_round = self.consumed.plus(Usage { bytes, files });
+        }
+        is_due
+    }
+
+    /// Takes each key's growth since the baseline. None is stopped unless the keys are most of the cause.
+    pub fn end_round(&mut self, space: DiskSpace, growths: &[Usage]) -> RoundResult {
+        let lost = self.free_at_baseline.minus(space.free);
+        let culprit = AMOUNTS.into_iter().zip(self.criticals).find_map(|(amount, was_critical)| {
+            let all = growths.iter().map(|growth| amount(*growth)).fold(0, u64::saturating_add);
+            let is_urgent = was_critical || amount(space.free) < amount(space.critical()) / 2;
+            let is_cause = amount(lost) > amount(space.step()) && all > amount(lost) / 2;
+            (0..growths.len()).max_by_key(|at| amount(growths[*at])).filter(|_| is_urgent && is_cause)
+        });
+        let is_baseline = culprit.is_some() || !space.is_critical() || space.criticals() != self.criticals;
+        if is_baseline {
+            self.free_at_baseline = space.free;
+            self.criticals = space.criticals();
+        }
+        RoundResult { culprit, is_baseline }
+    }
+}
+
+/// A backend's `max_bytes` and `max_files`. It has no names in a note, which must fit one sector.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyLimits(pub Option<u64>, pub Option<u64>);
+
+impl KeyLimits {
+    pub fn is_unlimited(&self) -> bool {
+        *self == Self::default()
+    }
+
+    pub fn usage(self) -> Usage {
+        Usage { bytes: self.0.unwrap_or(u64::MAX), files: self.1.unwrap_or(u64::MAX) }
+    }
+}
+
+/// What is known of a running backend's directory.
+#[derive(Debug)]
+pub struct KeyUsage {
+    limits: KeyLimits,
+    /// The limits, or more while a directory that began beyond them is cleaned up. Absent until the first measurement.
+    allowed: Option<Usage>,
+    used: Option<Usage>,
+    /// Until when it may use twice a limit that it began beyond.
+    clean_up: Option<(Usage, Instant)>,
+    /// What it used at the disk's baseline, or at its first measurement.
+    at_baseline: Option<Usage>,
+    /// [`DiskTrend::consumed`] before the last measurement.
+    consumed_then: Usage,
+    /// The next measurement is between these two.
+    not_before: Instant,
+    due: Instant,
+}
+
+impl KeyUsage {
+    /// `is_within` says that the directory is known to be within the limits. Otherwise the first measurement decides that.
+    pub fn new(limits: KeyLimits, is_within: bool, now: Instant) -> Self {
+        Self {
+            limits,
+            allowed: is_within.then(|| limits.usage()),
+            used: None,
+            clean_up: None,
+            at_baseline: None,
+            consumed_then: Usage::default(),
+            not_before: now,
+            due: now,
+        }
+    }
+
+    fn for_now(&self, allowed: Usage, now: Instant) -> Usage {
+        self.clean_up
+            .filter(|(_, until)| now < *until)
+            .map_or(allowed, |(more, _)| allowed.zip(more, u64::max))
+    }
+
+    pub fn is_due(&self, consumed: Usage, now: Instant) -> bool {
+        let Some((allowed, used)) = self.allowed.zip(self.used) else { return true };
+        let may_exceed = consumed.minus(self.consumed_then).exceeds(self.for_now(allowed, now).minus(used));
+        !self.limits.is_unlimited() && now >= self.not_before && (may_exceed || now >= self.due)
+    }
+
+    /// Takes a measurement that has begun when the disk had `consumed` so much. Returns why the backend has to be stopped, if it has.
+    pub fn take(&mut self, used: Usage, consumed: Usage, began: Instant, now: Instant) -> Option<String> {
+        self.used = Some(used);
+        self.at_baseline.get_or_insert(used);
+        self.consumed_then = consumed;
+        self.not_before = now + (now - began) * REST_FACTOR;
+        self.due = now + INTERVAL_MIN.max((now - began) * INTERVAL_FACTOR);
+        let limits = self.limits.usage();
+        let with_slack = used.plus(CLEAN_UP_SLACK).zip(limits, u64::max);
+        let first = Usage {
+            bytes: if used.bytes > limits.bytes { with_slack.bytes } else { limits.bytes },
+            files: if used.files > limits.files { with_slack.files } else { limits.files },
+        };
+        if self.allowed.is_none() {
+            let twice =
+                used.zip(limits, |used, limit| if used > limit { limit.saturating_mul(2) } else { 0 });
+            self.clean_up = Some((twice, now + CLEAN_UP_TIME));
+        }
+        let allowed = *self.allowed.insert(self.allowed.unwrap_or(first).zip(with_slack, u64::min));
+        let allowed = self.for_now(allowed, now);
+        let (used, unit, name, limit) = match () {
+            () if used.bytes > allowed.bytes => (used.bytes, "bytes", "max_bytes", limits.bytes),
+            () if used.files > allowed.files => (used.files, "entries", "max_files", limits.files),
+            () => return None,
+        };
+        Some(format!("its directory has grown to {used} {unit}, and files.{name} is {limit}"))
+    }
+
+    /// Since the baseline.
+    pub fn growth(&self) -> Usage {
+        self.used.zip(self.at_baseline).map(|(used, before)| used.minus(before)).unwrap_or_default()
+    }
+
+    pub fn set_baseline(&mut self) {
+        self.at_baseline = self.used;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+    const DISK: Usage = Usage { bytes: 1_000 * MIB, files: 10_000 };
+
+    fn mib(mib: u64) -> Usage {
+        Usage { bytes: mib * MIB, files: 0 }
+    }
+
+    fn files(files: u64) -> Usage {
+        Usage { bytes: 0, files }
+    }
+
+    fn space(free_mib: u64, free_files: u64) -> DiskSpace {
+        DiskSpace::new(DISK, Usage { bytes: free_mib * MIB, files: free_files }, false)
+    }
+
+    #[test]
+    fn either_bytes_or_inodes_make_a_disk_short() {
+        let is_short = |space: DiskSpace| space.is_short(Usage::default());
+        assert_eq!([space(101, 1_001), space(99, 9_000), space(900, 999)].map(is_short), [false, true, true]);
+        assert!(!is_short(DiskSpace::new(mib(1_000), mib(500), false)), "it has no fixed number of inodes");
+    }
+
+    #[test]
+    fn a_download_may_evict_caches_and_leaves_a_quarter_of_the_reserve() {
+        let room = |free, cached| space(free, 9_000).download_room(mib(cached)).bytes / MIB;
+        assert_eq!([room(200, 0), room(200, 300), room(40, 0)], [175, 475, 15]);
+    }
+
+    #[test]
+    fn the_announced_room_falls_at_once_and_ignores_a_small_rise() {
+        let mut last = Usage::default().map(|_| u64::MAX);
+        let announced = [900, 75 + 256, 75 + 255, 75 + 260, 75 + 330, 70].map(|free| {
+            last = space(free, 9_000).announced_room(Usage::default(), last);
+            last.bytes / MIB
+        });
+        assert_eq!(announced, [512, 256, 128, 128, 256, 0]);
+    }
+
+    /// Takes readings of the disk, each with the sizes of the keys. Returns the readings at which a key is stopped, and which key.
+    fn stopped(readings: &[(DiskSpace, [Usage; 2])]) -> Vec<(usize, usize)> {
+        let mut trend = DiskTrend::default();
+        let mut baseline = readings[0].1;
+        let mut stopped = Vec::new();
+        for (number, &(space, sizes)) in readings.iter().enumerate() {
+            trend.take(space);
+            if trend.begin_round(space) {
+                let result = trend.end_round(space, &[0, 1].map(|at| sizes[at].minus(baseline[at])));
+                stopped.extend(result.culprit.map(|key| (number, key)));
+                baseline = if result.is_baseline { sizes } else { baseline };
+            }
+        }
+        stopped
+    }
+
+    /// The same for free MiB, and the MiB of each key.
+    fn stopped_by_bytes(readings: &[(u64, u64, u64)]) -> Vec<(usize, usize)> {
+        stopped(&Vec::from_iter(readings.iter().map(|&(free, a, b)| (space(free, 9_000), [mib(a), mib(b)]))))
+    }
+
+    #[test]
+    fn the_key_that_grows_most_on_a_critical_disk_is_stopped() {
+        assert_eq!(stopped_by_bytes(&[(900, 0, 0), (80, 820, 0), (74, 826, 0), (70, 827, 3)]), [(3, 1)]);
+        assert_eq!(
+            stopped_by_bytes(&[(900, 0, 0), (0, 1, 899)]),
+            [(1, 1)],
+            "it is too fast for a second round"
+        );
+        let by_inodes = [(9_000, 0), (700, 8_300), (600, 8_400)];
+        assert_eq!(
+            stopped(&by_inodes.map(|(free, used)| (space(900, free), [mib(1), files(used)]))),
+            [(2, 1)]
+        );
+    }
+
+    #[test]
+    fn what_a_key_has_added_while_caches_were_evicted_is_not_held_against_it() {
+        let evicting = [(105, 0, 0), (80, 25, 0), (105, 25, 0), (80, 50, 0), (105, 50, 0), (80, 75, 0)];
+        assert_eq!(stopped_by_bytes(&[&evicting[..], &[(30, 75, 50)]].concat()), [(6, 1)]);
+    }
+
+    #[test]
+    fn no_key_is_stopped_for_what_others_take() {
+        assert_eq!(stopped_by_bytes(&[(900, 0, 0), (70, 5, 0), (60, 8, 0), (0, 25, 0)]), []);
+        assert_eq!(stopped_by_bytes(&[(900, 0, 0), (2, 0, 898), (1, 1, 898)]), [(1, 1)], "only the first");
+    }
+
+    #[test]
+    fn temporary_files_do_not_hide_a_key_that_grows_slowly() {
+        assert_eq!(
+            stopped_by_bytes(&[(70, 0, 0), (60, 1, 0), (68, 2, 0), (58, 3, 0), (66, 4, 0), (62, 8, 0)]),
+            [(5, 0)]
+        );
+    }
+
+    #[test]
+    fn a_key_is_measured_once_the_disk_has_lost_what_the_key_had_left() {
+        let now = Instant::now();
+        let mut key = KeyUsage::new(KeyLimits(Some(100 * MIB), Some(50)), true, now);
+        assert!(key.is_due(mib(7), now));
+        assert_eq!(key.take(mib(90), mib(7), now, now), None);
+        assert_eq!([mib(17), mib(18), files(51)].map(|it| key.is_due(it, now)), [false, true, true]);
+        assert!(key.is_due(mib(7), now + INTERVAL_MIN));
+        assert!(key.take(mib(101), mib(18), now, now).unwrap().contains("files.max_bytes is 104857600"));
+        assert!(
+            key.take(files(51), mib(18), now, now).unwrap().contains("51 entries, and files.max_files is 50")
+        );
+    }
+
+    #[test]
+    fn a_key_that_starts_beyond_its_limit_may_clean_up_but_not_grow_again() {
+        let began = Instant::now();
+        // The sizes after the first are measured so much later.
+        let is_stopped = |sizes: &[u64], later: Duration| {
+            let mut key = KeyUsage::new(KeyLimits(Some(100 * MIB), None), false, began);
+            sizes.iter().enumerate().any(|(number, size)| {
+                let now = began + later * u32::from(number > 0);
+                key.take(mib(*size), mib(0), now, now).is_some()
+            })
+        };
+        let (soon, late) = (CLEAN_UP_TIME / 2, CLEAN_UP_TIME);
+        assert!(!is_stopped(&[101, 60, 200, 50], soon) && !is_stopped(&[300, 303, 200, 50, 100], late));
+        assert!(
+            is_stopped(&[101, 201], soon) && is_stopped(&[300, 305], soon) && is_stopped(&[99, 101], soon)
+        );
+        assert!(is_stopped(&[101, 110], late) && is_stopped(&[300, 200, 250], late));
+        assert!(is_stopped(&[300, 50, 101], late));
+    }
+}

@@ -1,0 +1,33 @@
+//! Removes the copies that were set aside before an operator deleted their key's files.
+
+use super::keeper::FilesKeeper;
+use super::slot::blocking;
+use holdfast_agent::files::{Failure, Result};
+use holdfast_api::KeyConfig;
+use std::sync::Arc;
+use tracing::info;
+
+/// Checks those of one key, or of all.
+pub(super) async fn drop_deleted(keeper: &FilesKeeper, only: Option<&KeyConfig>) -> Result<()> {
+    let copies = Arc::clone(&keeper.copies);
+    let mut set_aside = blocking(move || copies.list_set_aside()).await?;
+    set_aside
+        .retain(|(_, key, _)| only.is_none_or(|it| it.namespace == key.namespace && it.name == key.name));
+    for (dir, key, written) in set_aside {
+        let logged = match keeper.read(&key).await {
+            // Its files have moved to another store.
+            Err(Failure::Refused(_)) => continue,
+            read => read?,
+        };
+        if logged.log.is_owner && logged.record.has_deleted(written, logged.log.epoch) {
+            info!(
+                key.namespace,
+                key = key.name,
+                "its files were deleted, so the copy that was set aside goes too"
+            );
+            let copies = Arc::clone(&keeper.copies);
+            blocking(move || copies.discard(&dir)).await?;
+        }
+    }
+    Ok(())
+}
