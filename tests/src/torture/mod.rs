@@ -18,6 +18,7 @@
 //! - Keys `files-…` have files in a store, and are written through the proxies (`file_keys`). Every backend must find all writes
 //!   that were acknowledged, at the end also after every copy on a drone is destroyed. Under `save: always` it must also find all that
 //!   a read or a WebSocket has shown (`file_sockets`). No drone may report a change that it has missed.
+//! - Beside them, a tenant fills its keys beyond their limit and rings many alarms (`greedy`).
 //! - The store is an S3 server (`store`) or the built-in one, whose copies are then broken one at a time (`copies`).
 //! - Controllers, and drones that run processes, have machines with ext4 or XFS, whose power is cut (`power_cuts`).
 //! - A run that saw too little has failed, like one that saw something wrong: [`Bars`].
@@ -30,6 +31,7 @@ mod faults;
 mod file_faults;
 mod file_keys;
 mod file_sockets;
+mod greedy;
 mod guards;
 mod holders;
 mod machines;

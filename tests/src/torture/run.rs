@@ -3,6 +3,7 @@
 use super::clients::Client;
 use super::faults::Made;
 use super::file_keys::FileKeys;
+use super::greedy::GreedyTenant;
 use super::holders::HolderDrone;
 use super::progress::{self, LastingPlan};
 use super::report::{RunRecord, alarming_lines, judge, list_problems};
@@ -161,6 +162,7 @@ async fn faults_around_files(options: &Options, minutes: f64, dir: &Path) -> io:
     let planned = plan(options, minutes, dir)?;
     let site = Site::make(dir, false, options.has_built_in_store).await?;
     let mut file_keys = FileKeys::new(&site);
+    let greedy = GreedyTenant::new(&site, minutes);
     let mut problems: Vec<String> = site.form().await.err().into_iter().collect();
     if problems.is_empty() {
         problems.extend(file_keys.start().await.err());
@@ -174,12 +176,13 @@ async fn faults_around_files(options: &Options, minutes: f64, dir: &Path) -> io:
             stop.store(true, Ordering::Relaxed);
             made
         };
-        made = tokio::join!(faults, file_keys.write(&stop)).0?;
+        made = tokio::join!(faults, file_keys.write(&stop), greedy.run(&stop)).0?;
     }
     if problems.is_empty() {
         problems.extend(file_keys.destroy_all_copies().await.err());
     }
-    let of_files = file_keys.judge(&made, Bars::of_minutes(minutes).file_writes, &mut problems);
+    let of_files = file_keys.judge(&made, Bars::of_minutes(minutes).file_writes, &mut problems)
+        + &greedy.judge(&mut problems);
     problems.extend(site.checker.problems().into_iter().chain(site.ended_proxies()));
     let of_power = site.power_cuts.line();
     if !problems.is_empty() {
@@ -205,6 +208,7 @@ async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Resul
     let mut problems: Vec<String> = site.form().await.err().into_iter().collect();
     let mut template_keys = TemplateKeys::new(&site);
     let mut file_keys = FileKeys::new(&site);
+    let greedy = GreedyTenant::new(&site, minutes);
     if problems.is_empty() {
         problems.extend(file_keys.start().await.err());
         problems.extend(template_keys.start().await.err());
@@ -243,8 +247,8 @@ async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Resul
         stop.store(true, Ordering::Relaxed);
         made
     };
-    let (made, _, visits, ()) =
-        tokio::join!(faults, clients, template_keys.visit(&stop), file_keys.write(&stop));
+    let (made, _, visits, (), ()) =
+        tokio::join!(faults, clients, template_keys.visit(&stop), file_keys.write(&stop), greedy.run(&stop));
     let made = made?;
     for holder in holders {
         holder.await.map_err(io::Error::other)?;
@@ -258,7 +262,8 @@ async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Resul
     let operations = site.history.operations();
     let seen = RunRecord { operations: &operations, made: &made, began_us, ended_us, looks };
     let of_templates = template_keys.judge(&seen, &visits, &mut problems);
-    let of_files = file_keys.judge(&made, Bars::of_minutes(minutes).file_writes, &mut problems);
+    let of_files = file_keys.judge(&made, Bars::of_minutes(minutes).file_writes, &mut problems)
+        + &greedy.judge(&mut problems);
     let of_power = site.power_cuts.line();
     if !problems.is_empty() {
         site.keep_disks();
