@@ -179,6 +179,11 @@ $(BUILT_IN_TOOLS)/installed: | prerequisites-lint
 bench-built-in: build $(BUILT_IN_TOOLS)/installed ## the built-in store: writes compared with MinIO, 5 GB on the log's disk, 100,000 keys, faults
 	$(BUILT_IN_TOOLS)/bin/python tests/bench/built_in.py $(BENCH_FLAGS)
 
+# Needs an idle machine, and micromamba for the first run.
+.PHONY: bench-neighbours
+bench-neighbours: build ## one tenant's writes, starts and alarms while another takes all that it can
+	python3 tests/bench/neighbours.py $(BENCH_FLAGS)
+
 # Needs an idle machine.
 .PHONY: bench-alarms
 bench-alarms: build ## what a million waiting alarms cost, and how late 10,000 start that are due in one minute
