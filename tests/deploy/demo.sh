@@ -252,7 +252,7 @@ ok "its fencing token is larger: $token > $first_token"
 
 say "6. Write $ROWS rows to a SQLite program, through the URL of the key 'list', which has files and a ttl of 6 s"
 holdfast templates put rows - >"$work/put.out" 2>&1 <<END || fail "templates put failed: $(cat "$work/put.out")"
-{"executable": {"command": ["$python", "$PWD/deploy/demo-rows.py"]}, "files": true, "ttl_ms": 6000}
+{"executable": {"command": ["$python", "$PWD/deploy/demo-rows.py"]}, "files": {"max_bytes": 1000000000, "max_files": 100000}, "ttl_ms": 6000}
 END
 holdfast connect --key list --template rows --key-url 1h --wait --wait-for-drone --json >"$work/connect.json" 2>"$work/connect.err" \
     || fail "connect failed: $(cat "$work/connect.err")"
