@@ -12,8 +12,8 @@ use zstd::bulk::Compressor;
 
 /// A listing counts as large once this many names and blocks have been read for it.
 const SMALL_LISTING_STEPS: usize = 16_000;
-/// What it is then taken to need, since its final size is not known.
-const LARGE_LISTING_BYTES: usize = 12 << 20;
+/// What it is then taken to need, since its final size is not known. One namespace gets two such shares, which leaves one for another.
+const LARGE_LISTING_BYTES: usize = 10 << 20;
 const COMPRESSED_BYTES_MIN: usize = 128;
 
 /// The chunks of one object, with their share of the budget.
