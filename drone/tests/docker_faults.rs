@@ -264,12 +264,13 @@ async fn a_start_whose_answer_is_late_is_undone() {
     let _drone = ground.drone_at(&fake, &proxy.path);
     let mut conn = fake.conn().await;
     proxy.set(Mode::HoldStartAnswers);
-    conn.stop_renewing();
+    conn.renew_unread();
     let backend = "ba-late-answer";
     let executable = ground.executable(json!({"ON_TERM": "ignore"}), json!({"mount": "marks"}));
     spawn(&mut conn, backend, executable, key("room", "")).await;
     until("the container begins", || ground.has_begun(backend)).await;
     assert!(alive(backend) > 0);
+    conn.stop_renewing();
     let ended = terminated(&mut conn, backend).await;
     let reason = Some(TerminationReason::KeyExpired);
     assert!(matches!(ended, BackendState::Terminated { reason: r, .. } if r == reason), "{ended:?}");
@@ -284,11 +285,12 @@ async fn a_start_that_the_engine_does_late_does_nothing() {
     let _drone = ground.drone_at(&fake, &proxy.path);
     let mut conn = fake.conn().await;
     proxy.set(Mode::HoldStarts);
-    conn.stop_renewing();
+    conn.renew_unread();
     let backend = "ba-late-start";
     let executable = ground.executable(json!({}), json!({"mount": "marks"}));
     spawn(&mut conn, backend, executable, key("room", "")).await;
     soon("a guard asks for a start", proxy.start_asked()).await;
+    conn.stop_renewing();
     // From here on the engine does nothing else either, such as to remove the container.
     proxy.set(Mode::Hang);
     terminated(&mut conn, backend).await;
@@ -312,6 +314,7 @@ async fn a_guard_that_is_killed_while_the_engine_starts_leaves_nothing() {
     let drone = ground.drone_at(&fake, &proxy.path);
     let mut conn = fake.conn().await;
     proxy.set(Mode::HoldStarts);
+    conn.renew_unread();
     let backend = "ba-guard-killed";
     let executable = ground.executable(json!({}), json!({"mount": "marks"}));
     spawn(&mut conn, backend, executable, key("room", "")).await;
