@@ -50,6 +50,7 @@ mod retention;
 mod save;
 mod shares;
 mod spool;
+mod sqlite;
 mod store;
 mod tar_reader;
 mod tracker;

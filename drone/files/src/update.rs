@@ -76,7 +76,7 @@ pub(crate) fn attach_by_id(tracker: &mut Tracker, catalog: &mut Catalog) -> Resu
 }
 
 /// Makes the catalog equal the mirror with these contents. `store` gets the chunks that the inventory lacks. Returns whether more
-/// than directories' modification times have changed. After an error the catalog must be dropped.
+/// has changed than directories' modification times and SQLite's empty logs. After an error the catalog must be dropped.
 pub(crate) fn apply(
     tracker: &mut Tracker,
     catalog: &mut Catalog,
@@ -93,10 +93,13 @@ pub(crate) fn apply(
         });
     }
     let mut removed = std::mem::take(&mut changes.removed);
+    let removed_logs = std::mem::take(&mut changes.removed_logs);
     let mut needs_save = false;
     removed.sort_unstable();
     for saved_id in removed {
-        needs_save |= catalog.get(saved_id)?.is_some();
+        needs_save |= catalog
+            .get(saved_id)?
+            .is_some_and(|saved| saved.node.size > 0 || !removed_logs.contains(&saved_id));
         catalog.set(saved_id, None)?;
     }
     let mut ids: Vec<Id> = ids.into_iter().collect();
@@ -130,7 +133,9 @@ pub(crate) fn apply(
             None => return Err(out_of_step(tracker, id)),
         };
         let record = Record { node, target: tracker.mirror.target(id).to_vec(), links, extents };
-        needs_save |= saved.as_ref().is_none_or(|saved| record.needs_save(saved));
+        let is_empty_log = |it: &Record| known.is_sqlite_log && it.node.size == 0 && it.links == record.links;
+        let is_idle = is_empty_log(&record) && saved.as_ref().is_none_or(is_empty_log);
+        needs_save |= !is_idle && saved.as_ref().is_none_or(|saved| record.needs_save(saved));
         catalog.set(saved_id, Some(record))?;
     }
     tracker.changes.needs_save = false;

@@ -87,7 +87,7 @@ impl Tracker {
             let name = Name::from(entry.file_name().to_bytes());
             if self.mirror.child(id, &name).is_some() {
                 count += 1;
-            } else if !matches!(&*name, b"." | b"..") {
+            } else if !matches!(&*name, b"." | b"..") && !name.ends_with(crate::sqlite::INDEX_SUFFIX) {
                 let stat = crate::disk::inspect(fd, &name).ok().flatten().map(|(_, stat)| stat);
                 let kind = stat.as_ref().and_then(Stamp::of).map(|stamp| stamp.node.kind);
                 differs |=

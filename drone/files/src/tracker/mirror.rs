@@ -26,11 +26,21 @@ pub(crate) struct Mirrored {
     pub needs_listing: bool,
     /// Of a file: its stamp was no longer fresh during a stop, and has not moved since.
     pub is_quiesced: bool,
+    /// Of a file: it is the WAL of a SQLite database.
+    pub is_sqlite_log: bool,
 }
 
 impl Mirrored {
     fn new(inode: Inode, stamp: Stamp) -> Self {
-        Self { inode, stamp, links: SmallVec::new(), saved_id: None, needs_listing: true, is_quiesced: false }
+        Self {
+            inode,
+            stamp,
+            links: SmallVec::new(),
+            saved_id: None,
+            needs_listing: true,
+            is_quiesced: false,
+            is_sqlite_log: false,
+        }
     }
 
     pub fn kind(&self) -> Kind {

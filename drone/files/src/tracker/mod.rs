@@ -73,6 +73,8 @@ pub(crate) struct Changes {
     /// Their attributes or names have changed.
     pub dirty: BTreeSet<Id>,
     pub removed: Vec<SavedId>,
+    /// Those among them that were the WAL of a SQLite database.
+    pub removed_logs: BTreeSet<SavedId>,
     /// Something of that is more than a directory's modification time.
     pub needs_save: bool,
     pub unread: BTreeSet<Id>,

@@ -6,6 +6,7 @@ use super::stamp::{Stamp, has_trusted_times};
 use super::{Task, Tracker};
 use crate::disk::{Inode, disk_error, inode, inspect, names};
 use crate::error::{FilesError, Result};
+use crate::sqlite;
 use crate::tree::{DEPTH_MAX, Kind, check_count, check_depth, check_names};
 use holdfast_types::files::WATCHED_ENTRIES_MIN;
 use holdfast_types::planted::{Bug, planted};
@@ -132,6 +133,7 @@ impl Tracker {
                 watches.names.remove(id);
             }
             let changes = &mut self.changes;
+            changes.removed_logs.extend(self.mirror[id].saved_id.filter(|_| self.mirror[id].is_sqlite_log));
             changes.removed.extend(self.mirror.remove(id));
             for set in [&mut changes.dirty, &mut changes.unread, &mut changes.doubtful, &mut changes.captured]
             {
@@ -194,6 +196,7 @@ impl Tracker {
             let is_directory = stamp.node.kind == Kind::Directory;
             self.exclude.is_empty() || !self.exclude.matches(&self.mirror.path(dir), name, is_directory)
         });
+        let found = found.filter(|(_, stamp)| stamp.node.kind != Kind::File || !sqlite::is_index(fd, name));
         let Some((inode, stamp)) = found else {
             self.unlink(dir, name);
             return Ok(true);
@@ -207,7 +210,10 @@ impl Tracker {
         if known.is_none() || known != self.mirror.child(dir, name) {
             self.unlink(dir, name);
             match known {
-                None => self.add(dir, name, inode, stamp),
+                None => {
+                    let id = self.add(dir, name, inode, stamp);
+                    self.mirror[id].is_sqlite_log = stamp.node.kind == Kind::File && sqlite::is_log(fd, name);
+                }
                 Some(id) => self.relink(dirs, dir, name, id, way.len() + 1),
             }
         }
@@ -218,11 +224,12 @@ impl Tracker {
         disk_error("read", &self.dir, &[&self.mirror.path(dir), name].join(&b'/'), error)
     }
 
-    fn add(&mut self, dir: Id, name: &Name, inode: Inode, stamp: Stamp) {
+    fn add(&mut self, dir: Id, name: &Name, inode: Inode, stamp: Stamp) -> Id {
         let id = self.mirror.add(inode, stamp);
         self.mirror.link(dir, name, id);
         self.relinks += 1;
         self.discover(id);
+        id
     }
 
     /// Gives a known inode a name at this depth. A directory loses its old one.
@@ -242,6 +249,7 @@ impl Tracker {
             }
         }
         self.mirror.link(dir, name, id);
+        self.mirror[id].is_sqlite_log = false;
         self.relinks += 1;
         self.changes.dirty.insert(id);
         self.changes.needs_save |= !self.is_first_scan;
