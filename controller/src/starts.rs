@@ -39,6 +39,8 @@ const STARTS_PER_PASS_MAX: usize = 128;
 /// Most starts in flight at one drone. After a mass failure it must go on renewing its other keys: each that lapsed would be one
 /// more to start.
 const STARTS_PER_DRONE_MAX: usize = 16;
+/// The most of those that one namespace has, so that another's start need not wait for one of them.
+const STARTS_PER_NAMESPACE_MAX: usize = 12;
 /// A start is in flight until its program runs, but no longer than this, so that slow image pulls block no other template.
 const IN_FLIGHT_MS_MAX: u64 = 3_000;
 
@@ -150,20 +152,41 @@ impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
     }
 }
 
-/// The number of starts in flight at each drone. Only their keys are left in `started`.
+/// The namespaces of the starts in flight at each drone.
+#[derive(Default)]
+struct StartsInFlight(BTreeMap<i32, Vec<String>>);
+
+impl StartsInFlight {
+    fn add(&mut self, drone: i32, namespace: &str) {
+        self.0.entry(drone).or_default().push(namespace.to_owned());
+    }
+
+    /// Adds a start if the drone has room for it.
+    fn admit(&mut self, drone: i32, namespace: &str) -> bool {
+        let all = self.0.get(&drone).map_or(&[][..], Vec::as_slice);
+        let own = all.iter().filter(|of| *of == namespace).count();
+        let has_room = all.len() < STARTS_PER_DRONE_MAX && own < STARTS_PER_NAMESPACE_MAX;
+        if has_room {
+            self.add(drone, namespace);
+        }
+        has_room
+    }
+}
+
+/// Only the keys of the starts in flight are left in `started`.
 fn in_flight<R: ReadState>(
     view: &View<R>,
     now_ms: u64,
     started: &mut Vec<KeyConfig>,
-) -> Result<BTreeMap<i32, usize>, StateError> {
-    let mut load = BTreeMap::new();
+) -> Result<StartsInFlight, StateError> {
+    let mut load = StartsInFlight::default();
     for key in std::mem::take(started) {
         if let Some(id) = view.key(&key.namespace, &key.name)?.as_ref().and_then(KeyRecord::backend_id)
             && let Some(backend) = view.backend(id)?
             && backend.state().status() < BackendStatus::Waiting
             && now_ms.saturating_sub(backend.scheduled_at_ms()) < IN_FLIGHT_MS_MAX
         {
-            *load.entry(backend.drone.id).or_default() += 1;
+            load.add(backend.drone.id, &key.namespace);
             started.push(key);
         }
     }
@@ -226,11 +249,7 @@ pub fn due_starts<R: ReadState>(
             if placed.shortage.is_some() && files.is_none() && view.trial(&template)?.is_none() {
                 break;
             }
-            placed.candidates.retain(|drone| {
-                let load = load.entry(*drone).or_default();
-                *load += 1;
-                *load <= STARTS_PER_DRONE_MAX
-            });
+            placed.candidates.retain(|drone| load.admit(*drone, &key.namespace));
             if !placed.candidates.is_empty() {
                 started.push(key);
                 starts.push(placed);
