@@ -7,6 +7,7 @@
 //! A transfer waits for nothing while it holds a shared buffer that only it could release, so there is no deadlock. The waits have no limit
 //! of their own: they are fair, and the store's requests have timeouts.
 
+use crate::courtesy::{Load, LoadTurn};
 use crate::error::{FilesError, Result};
 use crate::progress::Progress;
 use crate::shares::{Share, Shares};
@@ -132,6 +133,14 @@ impl Turn {
         self.progress.advance(bytes as u64);
         self.lane.steps.fetch_add(1, Relaxed);
         if self.cancelled.load(Relaxed) { Err(cancelled()) } else { Ok(()) }
+    }
+
+    /// Waits until a pack of this size may be transferred. One that fits into the transfer's own buffer always may.
+    pub async fn pace(&self, load: Load, bytes: usize) -> LoadTurn {
+        if bytes <= OWN_BUFFER_BYTES {
+            return LoadTurn::default();
+        }
+        self.lane.wait(&self.progress, LoadTurn::take(&self.namespace, load)).await
     }
 
     pub async fn reserve(&self, bytes: usize) -> Result<Permit> {

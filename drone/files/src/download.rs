@@ -5,6 +5,7 @@
 
 use crate::budget::{DOWNLOADS, Turn, blocking, yielding};
 use crate::chunk::{BULK_BYTES, PACK_BYTES, Span, spans};
+use crate::courtesy::Load;
 use crate::disk::{Cursor, disk_error, open_in, open_root};
 use crate::error::Result;
 use crate::fetch::Prefix;
@@ -51,12 +52,13 @@ impl KeyStore {
 
         let is_bulk = target.tree.data_bytes() > BULK_BYTES;
         let reserved = futures::stream::iter(spans).then(|span| async {
+            let paced = target.turn.pace(Load::PackDownload, span.bytes.len()).await;
             let permit = target.turn.reserve(span.bytes.len()).await?;
-            Ok((span, permit, target.clone()))
+            Ok((span, (paced, permit), target.clone()))
         });
-        let written = reserved.try_for_each_concurrent(REQUESTS_MAX, |(span, permit, target)| async move {
+        let written = reserved.try_for_each_concurrent(REQUESTS_MAX, |(span, held, target)| async move {
             let bytes = self.read_span(&span, &target.turn).await?;
-            blocking(move || yielding(is_bulk, || target.write(&span, &bytes)).map(|()| drop(permit))).await
+            blocking(move || yielding(is_bulk, || target.write(&span, &bytes)).map(|()| drop(held))).await
         });
         // Without the box, the compiler cannot prove that this future is `Send`.
         written.boxed().await?;

@@ -1,6 +1,7 @@
 //! Uploads a save: its packs while its source is still being read, and its manifest last.
 
 use crate::budget::{Turn, blocking};
+use crate::courtesy::Load;
 use crate::error::Result;
 use crate::finish::Content;
 use crate::manifest::{Manifest, NewSave};
@@ -67,6 +68,7 @@ impl<'a> SaveWriter<'a> {
         let upload = packs.map(Ok).try_for_each_concurrent(None, |(name, Pack { bytes, permit })| {
             *last_part = name.part;
             async move {
+                let _paced = turn.pace(Load::PackUpload, bytes.len()).await;
                 key.put(name, vec![bytes.into()]).await?;
                 drop(permit);
                 turn.step(0)

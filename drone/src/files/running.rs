@@ -10,7 +10,7 @@ use crate::data_dir::BackendsDir;
 use holdfast_agent::files::{Failure, FilesEvent, Result, SavePlan, Saver, SaverEffect};
 use holdfast_api::files_record::{Save, SaveKind};
 use holdfast_api::files_socket::JobResult;
-use holdfast_files::{LiveFiles, NewSave, Progress, Writers};
+use holdfast_files::{Awaited, LiveFiles, NewSave, Progress, Writers};
 use holdfast_guard::Stopper;
 use holdfast_types::planted::{Bug, planted};
 use parking_lot::Mutex;
@@ -75,6 +75,8 @@ pub(super) struct SaverTask {
     queue: mpsc::UnboundedReceiver<oneshot::Sender<JobResult>>,
     /// The jobs of the present save pass.
     askers: Vec<oneshot::Sender<JobResult>>,
+    /// Present while there are such jobs.
+    awaited: Option<Awaited>,
     files: LiveFiles,
     auditor: Auditor,
 }
@@ -107,6 +109,7 @@ impl SaverTask {
             stops,
             queue,
             askers: Vec::new(),
+            awaited: None,
             files,
             auditor: Auditor::new(Instant::now()),
         })
@@ -158,7 +161,8 @@ impl SaverTask {
                 }
                 let _ =
                     timeout_at(on_grid(due).into(), self.queue.recv_many(&mut self.askers, usize::MAX)).await;
-                return Ok(FilesEvent::Answer(!self.askers.is_empty()));
+                self.awaited = (!self.askers.is_empty()).then(|| Awaited::begin(&turn.slot.key.namespace));
+                return Ok(FilesEvent::Answer(self.awaited.is_some()));
             }
             SaverEffect::Scan { is_exact } => {
                 let files = self.files.clone();
@@ -178,6 +182,7 @@ impl SaverTask {
                 keeper.counters.save_failures.inc();
             }
             SaverEffect::Respond(result) => {
+                self.awaited = None;
                 self.askers.drain(..).for_each(|asker| drop(asker.send(result.clone())))
             }
         }

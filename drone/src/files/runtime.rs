@@ -10,13 +10,15 @@ use super::usage_watch::UsageWatch;
 use super::worker::CopyWorker;
 use crate::adopt::Link;
 use crate::output_reader::Output;
+use crate::runtime::start_turn::run_in_turn;
 use crate::runtime::watcher::{acknowledge_renewals, end_desired, tell};
 use crate::runtime::{BackendSpec, FilesDir, Runtime};
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use holdfast_agent::files::{Borrower, CopyStart, Failure, KeyLimits, Prepared, Result};
 use holdfast_agent::{Desired, DroneClock, Left, Observation};
 use holdfast_api::alarms::rfc3339;
-use holdfast_files::{Exclude, LiveFiles};
+use holdfast_files::{Awaited, Exclude, LiveFiles};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, watch};
@@ -154,6 +156,7 @@ impl WithFiles {
         let slot = keeper.slot(&spec.key);
         let mut slot_use = None;
         let preparation = async {
+            let _awaited = Awaited::begin(&slot.key.namespace);
             keeper.check_restart(&slot).await?;
             let_save_catch_up(&keeper, &spec.key).await;
             slot_use = Some(SlotUse::begin(Arc::clone(&keeper), Arc::clone(&slot)));
@@ -174,9 +177,8 @@ impl WithFiles {
         slot.copy.lock().lend();
         // `files` keeps the turn until the slot says what is left, so that this cannot overwrite what a successor has set.
         spec.files = Some(files.clone());
-        let is_gone =
-            ends_gone(|sender| self.inner.run(spec, desired, sender), async { Some(care) }, &observations)
-                .await;
+        let run = |sender| run_in_turn(self.inner, self.clock, spec, desired, sender).boxed();
+        let is_gone = ends_gone(run, async { Some(care) }, &observations).await;
         slot.copy.lock().take_back(is_gone);
         drop(files);
         drop(slot_use);
@@ -285,7 +287,7 @@ impl Runtime for WithFiles {
         if spec.files_config.is_some() {
             Box::pin(self.clone().run_with_files(spec, desired, observations))
         } else {
-            self.inner.run(spec, desired, observations)
+            Box::pin(run_in_turn(Arc::clone(&self.inner), self.clock, spec, desired, observations))
         }
     }
 

@@ -9,6 +9,7 @@ pub mod mount_base;
 mod permit;
 pub mod process;
 mod proof;
+pub(crate) mod start_turn;
 pub mod supervised;
 pub(crate) mod watcher;
 

@@ -1,0 +1,257 @@
+//! Keeps one namespace's excess from saturating the CPUs, the disk and the link that another one is using.
+//!
+//! Fair queues are not enough for that, since the queues that matter are the kernel's and the network's. So while another namespace
+//! is *active*, which means that someone has recently waited for one of its starts or saves, a namespace uploads one pack at a time.
+//! If the machine is busy too, it runs only a few starts and downloads at a time, with rests between them. A namespace that is alone is
+//! never slowed.
+//!
+//! Each namespace has permits of its own, so none waits for what another one holds.
+
+use crate::machine_load::MachineLoad;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::{Instant, sleep, timeout};
+
+/// A namespace is active for so long after someone has waited for it.
+const ACTIVE_FOR: Duration = Duration::from_secs(3);
+/// Packs are transferred at full speed for so long, which is enough for most wakes. A pause of this length begins that anew.
+const FULL_SPEED_FOR: Duration = Duration::from_secs(2);
+/// A start or a download that takes longer is waiting for something else than this machine, and lets the next one begin.
+const HOLD_MAX: Duration = Duration::from_millis(250);
+/// After one that had to wait, its permit rests so many times as long as it took.
+const REST_TIMES: u32 = 2;
+/// Excess waits so long at most for a moment at which nobody waits for another namespace.
+const GIVE_WAY_MAX: Duration = Duration::from_millis(50);
+const GIVE_WAY_POLL: Duration = Duration::from_millis(2);
+
+static DRONE: LazyLock<Courtesy> = LazyLock::new(|| {
+    let load = Mutex::new(MachineLoad::default());
+    Courtesy::new(std::thread::available_parallelism().map_or(1, usize::from), move || load.lock().is_busy())
+});
+
+/// A piece of work that can come in masses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Load {
+    Start,
+    PackDownload,
+    PackUpload,
+}
+
+/// Lasts until it is dropped.
+#[derive(Default)]
+pub struct LoadTurn {
+    _holds: Option<oneshot::Sender<()>>,
+    _awaited: Option<Awaited>,
+}
+
+impl LoadTurn {
+    /// Waits until the namespace may go on.
+    pub async fn take(namespace: &str, load: Load) -> Self {
+        DRONE.take(namespace, load).await
+    }
+}
+
+/// Says that someone waits for a namespace's small work, until it is dropped.
+pub struct Awaited {
+    _count: Arc<()>,
+    courtesy: Courtesy,
+    namespace: String,
+}
+
+impl Awaited {
+    pub fn begin(namespace: &str) -> Self {
+        DRONE.awaited(namespace)
+    }
+}
+
+impl Drop for Awaited {
+    fn drop(&mut self) {
+        self.courtesy.awaited_now(&self.namespace);
+    }
+}
+
+#[derive(Clone)]
+struct Courtesy {
+    cpus: usize,
+    is_busy: Arc<dyn Fn() -> bool + Send + Sync>,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Default)]
+struct State {
+    /// When each namespace was last waited for. Each [`Awaited`] has a clone of the second value.
+    active: HashMap<String, (Instant, Arc<()>)>,
+    loads: HashMap<String, NamespaceLoad>,
+}
+
+struct NamespaceLoad {
+    /// For starts and downloads, which cost CPU and disk.
+    local: Arc<Semaphore>,
+    uploads: Arc<Semaphore>,
+    /// When its present series of packs began, and when its latest pack did.
+    packs: Option<(Instant, Instant)>,
+}
+
+impl NamespaceLoad {
+    fn is_paced(&self) -> bool {
+        Arc::strong_count(&self.local) > 1 || Arc::strong_count(&self.uploads) > 1
+    }
+}
+
+impl State {
+    fn forget_idle(&mut self, now: Instant) {
+        self.active.retain(|_, (at, _)| now - *at < ACTIVE_FOR);
+        self.loads.retain(|_, load| {
+            load.is_paced() || load.packs.is_some_and(|(_, latest)| now - latest < FULL_SPEED_FOR)
+        });
+    }
+}
+
+impl Courtesy {
+    fn new(cpus: usize, is_busy: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+        Self { cpus, is_busy: Arc::new(is_busy), state: Arc::default() }
+    }
+
+    fn awaited_now(&self, namespace: &str) -> Arc<()> {
+        let now = Instant::now();
+        let state = &mut *self.state.lock();
+        if !state.active.contains_key(namespace) {
+            state.forget_idle(now);
+        }
+        let (at, count) = state.active.entry(namespace.to_owned()).or_insert((now, Arc::default()));
+        *at = now;
+        Arc::clone(count)
+    }
+
+    fn awaited(&self, namespace: &str) -> Awaited {
+        Awaited {
+            _count: self.awaited_now(namespace),
+            courtesy: self.clone(),
+            namespace: namespace.to_owned(),
+        }
+    }
+
+    /// Whether another namespace is active, or even waited for at this moment.
+    fn has_neighbour(&self, namespace: &str, is_awaited: bool) -> bool {
+        self.state.lock().active.iter().any(|(other, (at, count))| {
+            other != namespace && at.elapsed() < ACTIVE_FOR && (!is_awaited || Arc::strong_count(count) > 1)
+        })
+    }
+
+    fn must_pace(&self, namespace: &str, load: Load) -> bool {
+        self.has_neighbour(namespace, false) && (load == Load::PackUpload || (self.is_busy)())
+    }
+
+    /// Returns `None` for a pack that goes at full speed.
+    fn permits(&self, namespace: &str, load: Load) -> Option<Arc<Semaphore>> {
+        let now = Instant::now();
+        let state = &mut *self.state.lock();
+        if !state.loads.contains_key(namespace) {
+            state.forget_idle(now);
+        }
+        let own = state.loads.entry(namespace.to_owned()).or_insert_with(|| NamespaceLoad {
+            local: Arc::new(Semaphore::new((self.cpus / 2).max(1))),
+            uploads: Arc::new(Semaphore::new(1)),
+            packs: None,
+        });
+        if load != Load::Start {
+            let series = own.packs.filter(|(_, latest)| own.is_paced() || now - *latest < FULL_SPEED_FOR);
+            let (began, _) = *own.packs.insert((series.map_or(now, |(began, _)| began), now));
+            if now - began < FULL_SPEED_FOR {
+                return None;
+            }
+        }
+        Some(Arc::clone(if load == Load::PackUpload { &own.uploads } else { &own.local }))
+    }
+
+    async fn take(&self, namespace: &str, load: Load) -> LoadTurn {
+        let awaited = || (load == Load::Start).then(|| self.awaited(namespace));
+        let permits = self.permits(namespace, load).filter(|_| self.must_pace(namespace, load));
+        let Some(permits) = permits else { return LoadTurn { _holds: None, _awaited: awaited() } };
+        if load == Load::Start
+            && let Ok(permit) = Arc::clone(&permits).try_acquire_owned()
+        {
+            return LoadTurn { _holds: Some(hold(permit, load, 0)), _awaited: awaited() };
+        }
+        let released = async {
+            while self.must_pace(namespace, load) {
+                sleep(HOLD_MAX).await;
+            }
+        };
+        let permit = tokio::select! {
+            Ok(permit) = permits.acquire_owned() => permit,
+            () = released => return LoadTurn::default(),
+        };
+        let give_way = async {
+            while load != Load::PackUpload && self.has_neighbour(namespace, true) {
+                sleep(GIVE_WAY_POLL).await;
+            }
+        };
+        let _ = timeout(GIVE_WAY_MAX, give_way).await;
+        LoadTurn { _holds: Some(hold(permit, load, REST_TIMES)), _awaited: None }
+    }
+}
+
+/// Keeps the permit until the result is dropped, and for its rest.
+fn hold(permit: OwnedSemaphorePermit, load: Load, rest_times: u32) -> oneshot::Sender<()> {
+    let (holds, ended) = oneshot::channel();
+    let began = Instant::now();
+    tokio::spawn(async move {
+        if load == Load::PackUpload {
+            let _ = ended.await;
+        } else if timeout(HOLD_MAX, ended).await.is_ok() {
+            sleep(began.elapsed() * rest_times).await;
+        }
+        drop(permit);
+    });
+    holds
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt;
+
+    /// The turns that a namespace gets without waiting, of ten.
+    fn at_once(courtesy: &Courtesy, namespace: &str, load: Load) -> Vec<LoadTurn> {
+        (0..10).filter_map(|_| courtesy.take(namespace, load).now_or_never()).collect()
+    }
+
+    fn with_neighbour(is_busy: bool) -> Courtesy {
+        let courtesy = Courtesy::new(4, move || is_busy);
+        drop(courtesy.awaited("quiet"));
+        courtesy
+    }
+
+    #[tokio::test]
+    async fn starts_are_paced_only_beside_a_neighbour_on_a_busy_machine() {
+        assert_eq!(at_once(&Courtesy::new(4, || true), "greedy", Load::Start).len(), 10);
+        assert_eq!(at_once(&with_neighbour(false), "greedy", Load::Start).len(), 10);
+        let courtesy = with_neighbour(true);
+        let greedy = at_once(&courtesy, "greedy", Load::Start);
+        assert_eq!((greedy.len(), at_once(&courtesy, "quiet", Load::Start).len()), (2, 2));
+    }
+
+    #[tokio::test]
+    async fn starts_that_hang_let_the_next_one_begin() {
+        let courtesy = with_neighbour(true);
+        let _hanging = at_once(&courtesy, "greedy", Load::Start);
+        assert!(courtesy.take("greedy", Load::Start).await._holds.is_some(), "it has got no permit");
+    }
+
+    #[tokio::test]
+    async fn a_long_upload_sends_one_pack_at_a_time_until_the_neighbour_is_idle() {
+        let courtesy = with_neighbour(false);
+        assert_eq!(at_once(&courtesy, "greedy", Load::PackUpload).len(), 10);
+        let now = Instant::now();
+        courtesy.state.lock().loads.get_mut("greedy").unwrap().packs = Some((now - FULL_SPEED_FOR, now));
+        let sending = at_once(&courtesy, "greedy", Load::PackUpload);
+        assert_eq!(sending.len(), 1);
+        assert_eq!(at_once(&courtesy, "greedy", Load::PackDownload).len(), 10);
+        courtesy.state.lock().active.clear();
+        assert_eq!(at_once(&courtesy, "greedy", Load::PackUpload).len(), 10);
+    }
+}

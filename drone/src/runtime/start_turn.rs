@@ -1,0 +1,36 @@
+//! Has a backend started when its namespace has its turn.
+
+use super::watcher::{acknowledge_renewals, end_desired, tell};
+use super::{BackendSpec, Runtime};
+use holdfast_agent::{Desired, DroneClock, Observation};
+use holdfast_files::{Load, LoadTurn};
+use std::sync::Arc;
+use tokio::sync::{mpsc, watch};
+
+/// As [`Runtime::run`]. The wait is bounded, since no start holds its turn for long.
+pub(crate) async fn run_in_turn(
+    runtime: Arc<dyn Runtime>,
+    clock: DroneClock,
+    spec: BackendSpec,
+    desired: watch::Receiver<Desired>,
+    observations: mpsc::Sender<Observation>,
+) {
+    let mut turn = tokio::select! {
+        biased;
+        turn = LoadTurn::take(&spec.key.namespace, Load::Start) => Some(turn),
+        () = end_desired(desired.clone()) => return tell(&observations, Observation::Gone).await,
+        never = acknowledge_renewals(desired.clone(), clock, &observations) => match never {},
+    };
+    let (sender, mut observed) = mpsc::channel(observations.max_capacity());
+    let pass_on = async {
+        while let Some(observation) = observed.recv().await {
+            let is_last = matches!(observation, Observation::Gone | Observation::MayBeLeft);
+            turn.take_if(|_| observation == Observation::Started);
+            tell(&observations, observation).await;
+            if is_last {
+                break;
+            }
+        }
+    };
+    tokio::join!(runtime.run(spec, desired, sender), pass_on);
+}
