@@ -176,18 +176,30 @@ pub fn hand_over(dir: &Path, uid: u32, gid: u32) -> io::Result<()> {
     if uid == 0 || uid == previous {
         return Ok(());
     }
+    give_entries(root, uid, gid, |owner| owner == previous)
+}
+
+/// Gives every entry of another owner to `uid` and `gid`. No backend may have had `dir`, since it could have linked others' files into it.
+pub fn hand_over_all(dir: &Path, uid: u32, gid: u32) -> io::Result<()> {
+    give_entries(open_root(dir)?, uid, gid, |owner| owner != uid)
+}
+
+fn give_entries(root: OwnedFd, uid: u32, gid: u32, is_given: impl Fn(u32) -> bool) -> io::Result<()> {
     let uid = Uid::from_raw_unchecked(uid);
     let gid = Gid::from_raw_unchecked(gid);
     let give = |entry: &OwnedFd| fs::chownat(entry, "", Some(uid), Some(gid), AtFlags::EMPTY_PATH);
     let visit = |dir: &OwnedFd, name: &[u8]| {
         let Some((entry, stat)) = inspect(dir, name)? else { return Ok(false) };
-        if stat.st_uid == previous {
+        if is_given(stat.st_uid) {
             give(&entry)?;
         }
         Ok(file_type(&stat).is_dir())
     };
     walk(root.try_clone()?, visit, |_, _| Ok(()))?;
-    Ok(give(&root)?)
+    if is_given(fs::fstat(&root)?.st_uid) {
+        give(&root)?;
+    }
+    Ok(())
 }
 
 /// Removes `dir` with all in it, whatever its depth and modes. It blocks, follows no link, and fails at a mount point.

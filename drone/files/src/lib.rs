@@ -12,6 +12,7 @@
 //! The directory belongs to an untrusted program while the drone is root, and manifests and archives are untrusted too. So all access
 //! to the disk is relative to a directory's descriptor, follows no link, and enters no other mount.
 
+mod acl;
 mod backups;
 mod base;
 mod bucket;
@@ -67,7 +68,7 @@ pub use chunk::BULK_BYTES;
 pub use cluster::ClusterAccess;
 pub use complete::{Completed, Source};
 pub use courtesy::{Awaited, Load, LoadTurn};
-pub use disk::{hand_over, remove_tree};
+pub use disk::{hand_over, hand_over_all, remove_tree};
 pub use error::FilesError;
 pub use exclude::Exclude;
 pub use live::LiveFiles;

@@ -162,6 +162,7 @@ impl<R: Read> TarReader<R> {
                 b"uid" => member.uid = number(value)?,
                 b"gid" => member.gid = number(value)?,
                 b"mtime" => member.mtime = nanoseconds(value).ok_or(()).map_err(malformed)?,
+                b"SCHILY.acl.access" => member.mode = crate::acl::mode_in_archive(value, member.mode),
                 b"GNU.sparse.name" => sparse_name = Some(value.clone()),
                 b"GNU.sparse.size" | b"GNU.sparse.realsize" => sparse_size = Some(number(value)?),
                 b"GNU.sparse.major" => map_follows = number(value)? > 0,

@@ -4,7 +4,7 @@ use crate::catalog::{Catalog, Inventory, Part, ROOT_ID, Record, SavedId};
 use crate::chunk::{Chunk, Extent, Hash, hash};
 use crate::cut::Cut;
 use crate::error::{FilesError, Result};
-use crate::tracker::{Id, ROOT, Tracker};
+use crate::tracker::{Dirs, Id, ROOT, Tracker};
 use crate::tree::{Kind, Node, check_data};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -104,6 +104,7 @@ pub(crate) fn apply(
     }
     let mut ids: Vec<Id> = ids.into_iter().collect();
     ids.sort_unstable_by_key(|&id| tracker.mirror[id].saved_id);
+    let mut dirs = Dirs::new(tracker.dir())?;
     for id in ids {
         let known = &tracker.mirror[id];
         let links =
@@ -112,7 +113,7 @@ pub(crate) fn apply(
             return Err(out_of_step(tracker, id));
         };
         links.sort_unstable();
-        let node = known.stamp.node;
+        let node = tracker.node_to_save(&mut dirs, id);
         let saved = catalog.get(saved_id)?;
         let saved_extents = saved.as_ref().map_or(&[][..], |saved| &saved.extents);
         let mut place = |cut: &Cut| {
@@ -124,9 +125,9 @@ pub(crate) fn apply(
         let extents = match contents.remove(&id) {
             _ if node.kind != Kind::File => Vec::new(),
             Some(cuts) => cuts.iter().map(&mut place).collect::<Result<_>>()?,
-            None if saved
-                .as_ref()
-                .is_some_and(|saved| saved.node == node || tracker.changes.captured.contains(&id)) =>
+            None if saved.as_ref().is_some_and(|saved| {
+                saved.node == Node { mode: saved.node.mode, ..node } || tracker.changes.captured.contains(&id)
+            }) =>
             {
                 saved_extents.to_vec()
             }

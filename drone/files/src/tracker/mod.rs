@@ -34,11 +34,12 @@ pub(crate) use reading::{Moment, OpenFile, Witness};
 pub(crate) use refresh::Purpose;
 pub(crate) use stamp::Stamp;
 
+use crate::acl;
 use crate::catalog::SavedId;
 use crate::disk::disk_error;
 use crate::error::FilesError;
 use crate::exclude::Exclude;
-use crate::tree::Kind;
+use crate::tree::{Kind, Node};
 use holdfast_types::files::{SaveId, WATCHED_ENTRIES_MIN};
 use holdfast_types::planted::{Bug, planted};
 use inotify::{Event, Inotify, Refusal};
@@ -196,6 +197,19 @@ impl Tracker {
     /// Grows whenever the directory is seen to move, even if it ends up as it was.
     pub fn moves(&self) -> u64 {
         self.moves + self.relinks
+    }
+
+    /// An inode's attributes as a save has them. If it has moved since the last refresh, its ACL is missed until the next save.
+    pub fn node_to_save(&self, dirs: &mut Dirs, id: Id) -> Node {
+        let node = self.mirror[id].stamp.node;
+        if node.kind == Kind::Symlink || !acl::favours_group(node.mode) {
+            return node;
+        }
+        let (dir, name) = self.mirror[id].links.first().map_or((ROOT, &b"."[..]), |(dir, name)| (*dir, name));
+        match dirs.open(&self.mirror, dir) {
+            Ok(dirs::Lookup::Open(dir)) => Node { mode: acl::mode_on_disk(dir, name, node.mode), ..node },
+            _ => node,
+        }
     }
 
     pub fn failed(&self, id: Id, error: impl Into<std::io::Error>) -> FilesError {
