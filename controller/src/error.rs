@@ -144,6 +144,8 @@ impl From<Refusal> for Failure {
             Refusal::TagMismatch { .. } | Refusal::Held { .. } | Refusal::OtherTemplate | Refusal::Kept => {
                 ApiErrorKind::KeyHeld
             }
+            Refusal::HostTaken(_) => ApiErrorKind::KeyHeld,
+            Refusal::TooMuchForKey(_) => ApiErrorKind::InvalidRequest,
             Refusal::NotHolder => ApiErrorKind::NotHolder,
             Refusal::RenewalPrevented | Refusal::Suspended => ApiErrorKind::RenewalPrevented,
             Refusal::NoSpawnConfig => ApiErrorKind::KeyUnheldNoSpawnConfig,

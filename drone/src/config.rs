@@ -116,6 +116,9 @@ pub struct Config {
     /// Start even if backends can access the drone's files and guards, which is the case without root
     #[arg(long, value_name = "BOOL")]
     pub shared_user: bool,
+    /// Refuse to run commands in backends for `holdfast keys exec`
+    #[arg(long, value_name = "BOOL")]
+    pub no_exec: bool,
     /// Allow resource_limits for processes with cgroup v2; such backends leave the drone's cgroup, and with it the restrictions
     /// of its systemd unit
     #[arg(long, value_name = "BOOL")]

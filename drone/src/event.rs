@@ -2,7 +2,7 @@
 
 use crate::adopt::Link;
 use holdfast_agent::{CreateFailure, Input, Judged, Load, Observation, Record};
-use holdfast_api::drone::{ControllerHandshake, LogLines, MessageFromDrone, MessageToDrone, RoutedPorts};
+use holdfast_api::drone::{ControllerHandshake, MessageFromDrone, MessageToDrone, RoutedPorts};
 use std::net::SocketAddr;
 use tokio::sync::{mpsc, oneshot};
 
@@ -37,6 +37,8 @@ pub enum Event {
         /// Gets the end of that in drone time, or `None` if the backend is terminating.
         reply: oneshot::Sender<Option<i64>>,
     },
+    /// A command runs in a backend, which therefore counts as in use.
+    InUse { backend: String, for_ms: i64 },
     /// A task about a backend is done, or has found something out.
     Learned(Input),
     /// A backend was not made durable; its port is free again.
@@ -66,7 +68,7 @@ pub enum SessionEvent {
         /// Takes messages for it.
         sender: mpsc::Sender<MessageFromDrone>,
         /// Takes output for it, while nothing else waits.
-        output: mpsc::Sender<LogLines>,
+        output: mpsc::Sender<MessageFromDrone>,
     },
     /// It has sent something.
     Message { session: u64, message: MessageToDrone },

@@ -10,6 +10,7 @@ use crate::condition::Checks;
 use crate::connections::{LOOK_EVERY, Polled, poll};
 use crate::data_dir::{BackendsDir, DataDir};
 use crate::event::{Event, SessionEvent};
+use crate::exec::Commands;
 use crate::files::{BackendWatch, FilesKeeper, take_job};
 use crate::log_readers::LogReaders;
 use crate::ports::Ports;
@@ -104,6 +105,9 @@ pub struct EventLoop {
     /// Connections are being looked at.
     looking: bool,
     log_readers: LogReaders,
+    commands: Commands,
+    /// The session's lane for what must wait for everything else.
+    output: Option<mpsc::Sender<MessageFromDrone>>,
     /// Held while the directories are being tidied.
     tidying: Arc<Mutex<()>>,
     files: Option<Arc<FilesKeeper>>,
@@ -143,6 +147,8 @@ impl EventLoop {
             clock,
             data_dir,
             log_readers: LogReaders::default(),
+            commands: Commands::new(None),
+            output: None,
             dirs,
             runtime,
             events,
@@ -171,6 +177,11 @@ impl EventLoop {
     /// Passes the messages about files to their keeper, if the drone has a store.
     pub fn with_files(self, files: Option<Arc<FilesKeeper>>) -> Self {
         Self { files, ..self }
+    }
+
+    /// Runs commands in backends, if that `is_allowed`.
+    pub fn with_exec(self, is_allowed: bool) -> Self {
+        Self { commands: Commands::new(is_allowed.then(|| Arc::clone(&self.runtime))), ..self }
     }
 
     /// Always the latest, for the session.
@@ -251,7 +262,8 @@ impl EventLoop {
     fn take(&mut self, event: Event) {
         let input = match event {
             Event::Session(SessionEvent::Connected { session, handshake, sender, output }) => {
-                self.log_readers.begin_session(output);
+                self.log_readers.begin_session(output.clone());
+                self.output = Some(output);
                 if let Some(files) = &self.files {
                     files.set_session(handshake.files.then_some(&sender));
                 }
@@ -274,11 +286,16 @@ impl EventLoop {
             Event::Session(SessionEvent::Message { message: MessageToDrone::AlarmReply(reply), .. }) => {
                 return self.alarms.take_reply(reply);
             }
+            Event::Session(SessionEvent::Message { message: MessageToDrone::Exec(query), .. }) => {
+                let backend = self.sockets.get(&query.body.backend).cloned();
+                return self.output.clone().map_or((), |output| self.commands.take(query, backend, output));
+            }
             Event::Session(SessionEvent::Message { session, message }) => {
                 Input::Message { session, message: Box::new(message) }
             }
             Event::Session(SessionEvent::Lost { session }) => {
                 self.session = None;
+                self.output = None;
                 self.log_readers.end_all();
                 self.alarms.set_session(None, false);
                 if let Some(files) = &self.files {
@@ -327,6 +344,13 @@ impl EventLoop {
             Event::Awake { backend, for_ms, reply } => {
                 let until = self.clock.now_ms().saturating_add(for_ms);
                 let _ = reply.send(self.keep_awake(&backend, until).then_some(until));
+                return;
+            }
+            Event::InUse { backend, for_ms } => {
+                let Some(socket) = self.sockets.get(&backend) else { return };
+                let now = self.clock.now_ms();
+                let until = socket.awake_until.load(Ordering::Relaxed).max(now.saturating_add(for_ms));
+                self.agent.keep_awake(&backend, until, now);
                 return;
             }
             Event::NotCreated(backend, address, failure) => {

@@ -4,7 +4,7 @@
 //! waits, one small message at a time.
 
 use crate::output_reader::Output;
-use holdfast_api::drone::{LogLines, ReadLogs};
+use holdfast_api::drone::{LogLines, MessageFromDrone, ReadLogs};
 use holdfast_api::limits::LOGS_BYTES_MAX;
 use std::collections::HashMap;
 use tokio::sync::mpsc;
@@ -21,12 +21,12 @@ const _: () = assert!(3 * MESSAGE_BYTES_MAX < LOGS_BYTES_MAX);
 #[derive(Debug, Default)]
 pub struct LogReaders {
     tasks: HashMap<u64, AbortHandle>,
-    session: Option<mpsc::Sender<LogLines>>,
+    session: Option<mpsc::Sender<MessageFromDrone>>,
 }
 
 impl LogReaders {
     /// Sends the output of later requests there.
-    pub fn begin_session(&mut self, session: mpsc::Sender<LogLines>) {
+    pub fn begin_session(&mut self, session: mpsc::Sender<MessageFromDrone>) {
         self.session = Some(session);
     }
 
@@ -62,7 +62,7 @@ impl LogReaders {
 
 struct Reader {
     id: u64,
-    session: mpsc::Sender<LogLines>,
+    session: mpsc::Sender<MessageFromDrone>,
 }
 
 impl Reader {
@@ -97,7 +97,10 @@ impl Reader {
 
     /// Sends a message when the session has nothing else to send; false if it is over.
     async fn send(&self, lines: Vec<String>, last: bool, problem: Option<String>) -> bool {
-        self.session.send(LogLines { id: self.id, lines, last, problem }).await.is_ok()
+        self.session
+            .send(MessageFromDrone::Logs(LogLines { id: self.id, lines, last, problem }))
+            .await
+            .is_ok()
     }
 }
 
@@ -154,7 +157,10 @@ mod tests {
         readers.read(&request(7, false), || output(&[b"one\ntw", b"o"]));
         for (line, last) in [(None, false), (Some("one"), false), (Some("two"), true)] {
             let lines = line.map(str::to_owned).into_iter().collect();
-            assert_eq!(queue.recv().await, Some(LogLines { id: 7, lines, last, problem: None }));
+            assert_eq!(
+                queue.recv().await,
+                Some(MessageFromDrone::Logs(LogLines { id: 7, lines, last, problem: None }))
+            );
         }
     }
 
@@ -170,7 +176,7 @@ mod tests {
             readers.read(&request(id, true), || output);
         }
         readers.read(&request(99, true), || panic!("there is no room"));
-        let refused = queue.recv().await.unwrap();
+        let Some(MessageFromDrone::Logs(refused)) = queue.recv().await else { panic!("no output") };
         assert!(refused.last && refused.problem.is_some_and(|problem| problem.contains("16 output readers")));
         readers.read(&ReadLogs::end(3), || panic!("nothing is read"));
         let output = pending.pop().unwrap();

@@ -13,7 +13,7 @@ use crate::memory::MemoryPool;
 use crate::metrics;
 use crate::runtime::docker::{DockerConfig, DockerRuntime, Owner};
 use crate::runtime::guard_program::GuardProgram;
-use crate::runtime::process::ProcessRuntime;
+use crate::runtime::process::{ProcessRuntime, SameMachine};
 use crate::runtime::supervised::Supervised;
 use crate::runtime::{Runtime, mount_base, own_ip};
 use crate::session::{Identity, Session, random_id};
@@ -321,6 +321,10 @@ async fn run_on(
                 backends.hidden = Some(data_dir.path().to_owned());
                 backends.contains = can_hide;
             }
+            backends.takes_commands = !config.no_exec;
+            if files.is_some() {
+                backends.same_machine = SameMachine::probe(hides_data_dir && can_hide);
+            }
             Arc::new(backends)
         }
         Some(docker) => {
@@ -353,7 +357,8 @@ async fn run_on(
         Arc::new(Supervised::new(Arc::new(WithFiles { inner: backends, keeper: files.clone(), clock })));
     let event_loop =
         EventLoop::new(clock, data_dir, backends, config.ip, inputs.clone(), &identity.incarnation, boot)?
-            .with_files(files.clone());
+            .with_files(files.clone())
+            .with_exec(!config.no_exec);
     if let Some(address) = config.metrics_listen {
         tokio::spawn(metrics::serve(address, inputs.clone(), checks.condition(), files));
     }

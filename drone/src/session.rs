@@ -335,6 +335,7 @@ impl Session {
             backends_digest: self.holdings.borrow().digest,
             parts: true,
             condition: Some(condition.borrow_and_update().clone()),
+            exec: true,
         };
         let by_lease = Duration::from_millis(self.renewal_wait.lock().timeout_ms(self.room_ms()));
         let limit = OPEN_TIMEOUT_MIN.max(2 * by_lease.max(*self.timed_out_after.lock()));

@@ -50,6 +50,15 @@ impl Runtime for Panicking {
         self.inner.output(backend, lines, follow)
     }
 
+    fn exec(
+        &self,
+        backend: &str,
+        request: holdfast_api::exec::ExecRequest,
+        streams: holdfast_drone::CommandStreams,
+    ) -> BoxFuture<'static, std::io::Result<holdfast_drone::RunningCommand>> {
+        self.inner.exec(backend, request, streams)
+    }
+
     fn end_left(&self, id: String) -> BoxFuture<'static, Left> {
         self.inner.end_left(id)
     }

@@ -2,6 +2,7 @@
 
 use crate::backend::tunnel;
 use crate::config::Config;
+use crate::dispatch::key_url::named_host::PrivateHosts;
 use crate::http::response::Own;
 use crate::limits::Limits;
 use crate::metrics::{Counted, Metrics};
@@ -37,6 +38,7 @@ pub(crate) struct Proxy {
     pub(crate) root_redirect: Option<HeaderValue>,
     pub(crate) trusted_proxies: Vec<IpNet>,
     routes: Mutex<Routes>,
+    pub(crate) private_hosts: PrivateHosts,
     pub(crate) slots: Arc<RequestSlots>,
     /// Notified when a controller must be asked about a token.
     pub(crate) questions: Notify,
@@ -64,6 +66,7 @@ impl Proxy {
             root_redirect: config.root_redirect_url.clone(),
             trusted_proxies: config.trusted_proxies.clone(),
             routes: Mutex::default(),
+            private_hosts: PrivateHosts::default(),
             questions: Notify::new(),
             stopping: CancellationToken::new(),
             ending: CancellationToken::new(),

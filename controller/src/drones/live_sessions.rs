@@ -1,10 +1,11 @@
 //! The drone sessions of this controller, and what is asked of them from outside: whether their drones are alive, the output of
-//! their backends, and jobs on keys' files.
+//! their backends, commands in them, and jobs on keys' files.
 //!
 //! A drone whose name another one holds may take it over if the other one is dead. The connection that wants the name
 //! asks the other one's session, which pings its drone and answers when it hears from it.
 
 use holdfast_api::drone::LogLines;
+use holdfast_api::exec::{ExecQuery, ExecResult};
 use holdfast_api::files_socket::{FilesJob, JobResult};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -41,6 +42,7 @@ pub enum Asked {
     Ping,
     Logs(LogsWanted),
     Files(FilesJob, oneshot::Sender<JobResult>),
+    Exec(ExecQuery, oneshot::Sender<ExecResult>),
     /// Its drone has connected again.
     End,
 }
@@ -88,12 +90,10 @@ impl LiveSessions {
         sender.is_some_and(|sender| sender.try_send(Question::Other(Asked::Logs(wanted))).is_ok())
     }
 
-    /// Has that session's drone do a job. `None` if the job was not sent, since the session is none of this controller. The
-    /// receiver fails if the session ends before the drone responds.
-    pub async fn begin_job(&self, session: &str, job: FilesJob) -> Option<oneshot::Receiver<JobResult>> {
+    /// Has that session's drone do a job. `None` if the job was not sent, since the session is none of this controller.
+    pub async fn begin_job(&self, session: &str, job: Asked) -> Option<()> {
         let sender = self.0.lock().get(session).cloned()?;
-        let (to, result) = oneshot::channel();
-        sender.send(Question::Other(Asked::Files(job, to))).await.ok().map(|()| result)
+        sender.send(Question::Other(job)).await.ok()
     }
 
     /// Ends that session if it is one of this controller, and waits a moment until what its drone has sent is recorded.

@@ -1,38 +1,65 @@
-//! The one way in which a job on files reaches a drone, whichever controller has its session.
+//! The one way in which a job reaches a drone, whichever controller has its session.
 //!
 //! Jobs travel on the members' own connections. Those are authenticated in every access mode, so no caller's credentials are needed.
 
-use super::live_sessions::LiveSessions;
-use holdfast_api::files_socket::{FilesFailure, FilesJob, JobResult};
+use super::live_sessions::{Asked, LiveSessions};
+use holdfast_api::exec::{ExecQuery, ExecReply};
+use holdfast_api::files::Save;
+use holdfast_api::files_socket::{FilesFailure, FilesJob};
 use holdfast_api::proxy::SAVE_TIMEOUT_MS_MAX;
 use holdfast_core::records::DroneRecord;
 use holdfast_raft_store::Store;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 /// Time for the other controller to report that its drone has not responded.
 const RELAY_MARGIN: Duration = Duration::from_millis(500);
 
+/// What a drone can be asked to do.
+pub trait DroneJob: Clone + Serialize + DeserializeOwned {
+    type Done: Serialize + DeserializeOwned;
+
+    fn asked(self, to: oneshot::Sender<Result<Self::Done, FilesFailure>>) -> Asked;
+}
+
+impl DroneJob for FilesJob {
+    type Done = Vec<Save>;
+
+    fn asked(self, to: oneshot::Sender<Result<Self::Done, FilesFailure>>) -> Asked {
+        Asked::Files(self, to)
+    }
+}
+
+impl DroneJob for ExecQuery {
+    type Done = ExecReply;
+
+    fn asked(self, to: oneshot::Sender<Result<Self::Done, FilesFailure>>) -> Asked {
+        Asked::Exec(self, to)
+    }
+}
+
 /// A job with its destination. Controllers exchange it, and its result, as JSON.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
-pub struct RelayedJob {
+pub struct RelayedJob<J = FilesJob> {
     /// The member that has the drone's session.
     controller: u64,
     session: String,
-    job: FilesJob,
+    job: J,
     timeout_ms: u64,
 }
 
-impl RelayedJob {
-    pub fn new(drone: &DroneRecord, job: FilesJob, timeout: Duration) -> Self {
+impl<J: DroneJob> RelayedJob<J> {
+    pub fn new(drone: &DroneRecord, job: J, timeout: Duration) -> Self {
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         Self { controller: drone.session.controller, session: drone.session.id.clone(), job, timeout_ms }
     }
 
     /// `None` if the drone has certainly not got the job, because its session has ended. A controller of version 0.4 reports that
     /// as a failure.
-    pub async fn run(&self, store: &Store, sessions: &LiveSessions) -> Option<JobResult> {
+    pub async fn run(&self, store: &Store, sessions: &LiveSessions) -> Option<Result<J::Done, FilesFailure>> {
         if self.controller == store.id() {
             return self.run_here(sessions).await;
         }
@@ -42,9 +69,10 @@ impl RelayedJob {
         result.unwrap_or_else(|| failed("the controller that has its session does not respond"))
     }
 
-    async fn run_here(&self, sessions: &LiveSessions) -> Option<JobResult> {
+    async fn run_here(&self, sessions: &LiveSessions) -> Option<Result<J::Done, FilesFailure>> {
         let result = async {
-            let result = sessions.begin_job(&self.session, self.job.clone()).await?;
+            let (to, result) = oneshot::channel();
+            sessions.begin_job(&self.session, self.job.clone().asked(to)).await?;
             result.await.map_or_else(|_| failed("its session has ended"), Some)
         };
         timeout(self.timeout(), result).await.unwrap_or_else(|_| failed("it has not responded in time"))
@@ -60,15 +88,20 @@ pub fn serve(store: &Store, sessions: LiveSessions) {
     store.serve_relayed(move |message| {
         let sessions = sessions.clone();
         Box::pin(async move {
-            let result = match serde_json::from_slice::<RelayedJob>(&message) {
-                Ok(job) => job.run_here(&sessions).await,
-                Err(_) => failed("the controller that has its session does not know this job"),
+            let response = if let Ok(job) = serde_json::from_slice::<RelayedJob<FilesJob>>(&message) {
+                serde_json::to_vec(&job.run_here(&sessions).await)
+            } else if let Ok(job) = serde_json::from_slice::<RelayedJob<ExecQuery>>(&message) {
+                serde_json::to_vec(&job.run_here(&sessions).await)
+            } else {
+                serde_json::to_vec(&failed::<()>(
+                    "the controller that has its session does not know this job",
+                ))
             };
-            serde_json::to_vec(&result).unwrap_or_default()
+            response.unwrap_or_default()
         })
     });
 }
 
-fn failed(why: &str) -> Option<JobResult> {
+fn failed<T>(why: &str) -> Option<Result<T, FilesFailure>> {
     Some(Err(FilesFailure::Failed(why.to_owned())))
 }

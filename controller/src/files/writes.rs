@@ -27,7 +27,7 @@ const BACKOFF: Backoff = Backoff::from_ms(10, 500);
 #[derive(Debug, PartialEq)]
 enum NextMove {
     Respond { saved: bool },
-    Ask(RelayedJob),
+    Ask(Box<RelayedJob>),
     Wait,
 }
 
@@ -120,7 +120,11 @@ fn next_move(
             match record.home.map(|home| view.home_drone(&home)).transpose()?.flatten() {
                 Some((_, drone)) if drone.scheduling().condition.files.is_some() => {
                     let job = FilesJob::Save { key: key.clone(), token };
-                    NextMove::Ask(RelayedJob::new(&drone, job, Duration::from_millis(request.timeout_ms)))
+                    NextMove::Ask(Box::new(RelayedJob::new(
+                        &drone,
+                        job,
+                        Duration::from_millis(request.timeout_ms),
+                    )))
                 }
                 _ => NextMove::Wait,
             }

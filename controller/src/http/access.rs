@@ -169,8 +169,11 @@ impl Audited {
 
 impl Drop for Audited {
     fn drop(&mut self) {
-        // A template holds secrets, and one that was refused may hold them anywhere.
-        let has_secrets = ["/ctrl/templates/"].iter().chain(&JOIN_PATHS).any(|path| self.what.contains(path));
+        // A template and a key's variables hold secrets, and a request that was refused may hold them anywhere.
+        let has_secrets = ["/ctrl/templates/", "/ctrl/key/env"]
+            .iter()
+            .chain(&JOIN_PATHS)
+            .any(|path| self.what.contains(path));
         let body = self.body.0.get().filter(|_| !has_secrets);
         self.audit.record(&Act {
             who: self.caller.name(),

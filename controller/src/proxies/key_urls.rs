@@ -1,6 +1,6 @@
 //! Where a key URL leads: to the ready backend of its key, which is started if the key is free.
 //!
-//! A proxy names nothing but a host and a token, so it can start only what a valid token names.
+//! A proxy names nothing but a host and a token, so it can start only what a valid token or a public host name stands for.
 
 use super::asking_proxy::AskingProxy;
 use crate::app::App;
@@ -19,8 +19,9 @@ use holdfast_api::proxy::{NoRoute, RouteInfo, TokenHolder};
 use holdfast_api::{BackendState, BackendStatus, KeyConfig};
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::{BackendRecord, Template, TemplateRecord, issuer_id};
+use holdfast_core::records::{BackendRecord, HostRecord, Template, TemplateRecord, issuer_id};
 use holdfast_core::view::{Prospect, View};
+use holdfast_raft_store::ReadPoint;
 use serde_json::Value;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -112,8 +113,14 @@ async fn follow(
     search: &mut Search,
     proxy: &AskingProxy,
 ) -> Result<Found, End> {
-    let Some(token) = KeyToken::read(super::routes::token_secret(app).await?, question.token) else {
-        return Ok(Found::Route(Err(NoRoute::Unknown)));
+    let token = if question.token.is_empty() {
+        token_of_host(&app.read_when_possible().await.map_err(End::go_elsewhere)?, question.host)?
+    } else {
+        KeyToken::read(super::routes::token_secret(app).await?, question.token).ok_or(NoRoute::Unknown)
+    };
+    let token = match token {
+        Ok(token) => token,
+        Err(reason) => return Ok(Found::Route(Err(reason))),
     };
     let namespace = token.key.namespace.clone();
     let name = token.key.name.clone();
@@ -174,6 +181,27 @@ async fn follow(
     }
 }
 
+/// The token that stands for every visitor of a public host. It is issued now, so only a later deletion of the key voids it.
+fn token_of_host(point: &ReadPoint, host: &str) -> Result<Result<KeyToken, NoRoute>, StateError> {
+    let Some(HostRecord { key, template, is_public }) = point.view.host(host)? else {
+        return Ok(Err(NoRoute::Unknown));
+    };
+    if !is_public {
+        return Ok(Err(NoRoute::NeedsToken));
+    }
+    let first_version = point.view.template(&template)?.map_or(0, |stored| stored.first_version);
+    Ok(Ok(KeyToken {
+        key,
+        template,
+        user: None,
+        auth: Default::default(),
+        secret: String::new(),
+        issuer: None,
+        expires_at_ms: u64::MAX,
+        issued_index: point.applied.max(first_version),
+    }))
+}
+
 async fn place(app: &App, token: &KeyToken, current: &TemplateRecord) -> Result<PlacedStart, StateError> {
     let drones = app.drone_list().await?;
     let local = app.store.local();
@@ -210,10 +238,13 @@ fn decide<R: ReadState>(
         Err(refusal) => return nowhere(reason(&refusal)),
     };
     let Template { cluster, key_domain, allowed_origins, .. } = template;
+    let is_keys =
+        |host: HostRecord| host.key.namespace == token.key.namespace && host.key.name == token.key.name;
+    let is_own_host = key_domain
+        .is_some_and(|domain| host_name(&key_url::host(&token.key, &domain)) == question.host)
+        || view.host(question.host)?.is_some_and(is_keys);
     // A backend stays in its cluster when its template moves to another.
-    if key_domain.is_none_or(|domain| host_name(&key_url::host(&token.key, &domain)) != question.host)
-        || !(proxy.serves(&cluster) || runs_at(view, &token.key, proxy)?)
-    {
+    if !is_own_host || !(proxy.serves(&cluster) || runs_at(view, &token.key, proxy)?) {
         return nowhere(NoRoute::WrongHost);
     }
     if question.verb == Verb::Check {
@@ -278,7 +309,7 @@ fn decide<R: ReadState>(
         secret_token: token.secret.clone(),
         cluster: holder.cluster,
         user: token.user.clone(),
-        user_data: Some(Value::Object(token.auth.clone())),
+        user_data: (!question.token.is_empty()).then(|| Value::Object(token.auth.clone())),
         subdomain: None,
         ttl_ms,
         exact_host: true,

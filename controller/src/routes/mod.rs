@@ -8,6 +8,7 @@ mod backends;
 pub mod cluster;
 mod drones;
 mod files;
+mod hosts;
 mod keys;
 mod locks;
 mod machines;
@@ -38,7 +39,7 @@ pub fn public_router(app: App) -> Router {
 }
 
 /// All routes, under the titles of their sections in the reference.
-fn sections() -> [(&'static str, Vec<Route>); 11] {
+fn sections() -> [(&'static str, Vec<Route>); 13] {
     let of = |files: &[fn() -> Vec<Route>]| files.iter().flat_map(|routes| routes()).collect();
     [
         (
@@ -50,7 +51,9 @@ fn sections() -> [(&'static str, Vec<Route>); 11] {
                 backends::logs::routes,
             ]),
         ),
-        ("Keys", of(&[keys::routes, keys::watch::routes])),
+        ("Keys", of(&[keys::routes, keys::known::routes, keys::watch::routes])),
+        ("Variables and host names", of(&[keys::env::routes, hosts::routes])),
+        ("Commands in a backend", keys::exec::routes()),
         (
             "Templates and kept keys",
             of(&[templates::routes, templates::versions::routes, keys::rules::routes, keys::alarms::routes]),

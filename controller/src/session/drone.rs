@@ -28,6 +28,8 @@ pub struct Drone {
     pub awaits_level: bool,
     /// The response to one request for renewals may come in several messages. Drones without `own_leases` may expect one.
     pub takes_parts: bool,
+    /// It knows the messages about commands in its backends.
+    pub takes_exec: bool,
     pub outbox: DroneOutbox,
 }
 

@@ -10,7 +10,7 @@ use holdfast_api::names::check_name;
 use serde_json::Value;
 
 /// Tags of the messages that this controller knows.
-const KINDS: [&str; 14] = [
+const KINDS: [&str; 15] = [
     "Heartbeat",
     "RenewKey",
     "RenewKeys",
@@ -25,6 +25,7 @@ const KINDS: [&str; 14] = [
     "FilesQuery",
     "FilesJobDone",
     "AlarmQuery",
+    "ExecReply",
 ];
 /// Longest action id that can be acknowledged, in bytes. Ours are shorter.
 const ACTION_ID_BYTES_MAX: usize = 64;
@@ -72,6 +73,7 @@ fn check(message: &MessageFromDrone) -> Result<(), String> {
         MessageFromDrone::Heartbeat(_)
         | MessageFromDrone::BackendMetrics(_)
         | MessageFromDrone::FilesJobDone(_)
+        | MessageFromDrone::ExecReply(_)
         | MessageFromDrone::Draining {} => Ok(()),
         MessageFromDrone::FilesQuery(query) => match &query.body {
             FilesQuery::Read { key } | FilesQuery::Change { key, .. } => {

@@ -36,6 +36,7 @@ mod deferral;
 mod drone;
 mod drone_notices;
 mod drone_outbox;
+mod exec;
 mod files;
 pub mod frames;
 mod logs;

@@ -133,6 +133,7 @@ pub async fn register(
     };
     let mut handshake: DroneHandshake = handshake::receive(app, stream, allowed).await?;
     let (own_leases, parts) = (handshake.own_leases, handshake.parts);
+    let takes_exec = handshake.exec;
     let Origin { asks_ports_at, is_admin, .. } = origin;
     // A resumed session would get actions before the ports.
     handshake.backends_digest = handshake.backends_digest.filter(|_| asks_ports_at.is_none());
@@ -190,6 +191,7 @@ pub async fn register(
         lease,
         awaits_level,
         takes_parts: own_leases,
+        takes_exec,
         outbox: DroneOutbox::new(out.clone(), parts),
     };
     Ok((Session::new(drone, live, subscription, clock, list, condition), early))

@@ -8,6 +8,7 @@ use super::condition::{self, Condition};
 use super::deferral::Deferral;
 use super::drone::Drone;
 use super::drone_notices::{self, Notices};
+use super::exec::ExecQueries;
 use super::files::{self, Files};
 use super::frames::{self, Frame};
 use super::logs::Logs;
@@ -95,6 +96,7 @@ pub struct Session {
     list: BackendList,
     actions: Actions,
     logs: Logs,
+    exec: ExecQueries,
     files: Files,
     alarms: Alarms,
     usage: SessionUsage,
@@ -149,6 +151,7 @@ impl Session {
             list,
             actions: Actions::default(),
             logs: Logs::default(),
+            exec: ExecQueries::default(),
             files: Files::default(),
             alarms: Alarms::default(),
             in_flight: FuturesUnordered::new(),
@@ -218,6 +221,7 @@ impl Session {
                 asked = self.live.asked() => match asked {
                     Asked::Logs(wanted) => self.logs.begin(wanted, &mut self.drone),
                     Asked::Files(job, to) => self.files.send_job(job, to, &mut self.drone),
+                    Asked::Exec(query, to) => self.exec.send(query, to, &mut self.drone),
                     Asked::Ping => {
                         self.ping();
                         Ok(())
@@ -318,6 +322,7 @@ impl Session {
             MessageFromDrone::BackendMetrics(metrics) => self.usage.record(metrics),
             MessageFromDrone::Logs(logs) => self.logs.take(logs),
             MessageFromDrone::Condition(condition) => self.condition.set(condition),
+            MessageFromDrone::ExecReply(reply) => self.exec.take_reply(reply),
             MessageFromDrone::FilesQuery(query) => self.files.push(query),
             MessageFromDrone::FilesJobDone(done) => self.files.job_done(done),
             MessageFromDrone::AlarmQuery(query) => return self.alarms.push(query, &mut self.drone),

@@ -121,14 +121,14 @@ pub(crate) fn bind(dir: &Path, name: &str) -> io::Result<UnixListener> {
 
 /// Bytes, of which lines are taken.
 #[derive(Default)]
-struct Lines {
+pub(crate) struct Lines {
     bytes: Vec<u8>,
     /// So many bytes are known to hold no line break, so that a long line is searched only once.
     searched: usize,
 }
 
 impl Lines {
-    fn take(&mut self) -> Option<Vec<u8>> {
+    pub(crate) fn take(&mut self) -> Option<Vec<u8>> {
         let from = std::mem::replace(&mut self.searched, self.bytes.len());
         let end = from + self.bytes[from..].iter().position(|b| *b == b'\n')?;
         self.searched = 0;
@@ -367,7 +367,7 @@ pub(crate) fn check_peer(stream: &UnixStream) -> io::Result<()> {
 }
 
 /// Process number, as seen from here, and user of the process that has connected.
-fn peer_credentials(stream: &UnixStream) -> io::Result<(i32, u32)> {
+pub(crate) fn peer_credentials(stream: &UnixStream) -> io::Result<(i32, u32)> {
     let mut credentials = libc::ucred { pid: 0, uid: u32::MAX, gid: u32::MAX };
     let mut length = size_of::<libc::ucred>() as libc::socklen_t;
     // SAFETY: an open socket, and a struct of that length to write to.
@@ -384,7 +384,7 @@ fn peer_credentials(stream: &UnixStream) -> io::Result<(i32, u32)> {
 }
 
 /// Reads what is there; whether more may come.
-fn read_all(stream: &mut UnixStream, lines: &mut Lines) -> bool {
+pub(crate) fn read_all(stream: &mut UnixStream, lines: &mut Lines) -> bool {
     let mut chunk = [0u8; CHUNK_BYTES];
     loop {
         match stream.read(&mut chunk) {

@@ -6,6 +6,7 @@
 //!   DATA_DIR (tmpfs, read-only)/backends/<id>/work ──▶ the real one, writable
 //!                              /backends/<id>/api  ──▶ the real one, read-only
 //!                              /files/…/data       ──▶ the real one, writable
+//!   Arm::files_at                                   ──▶ the same again
 //!   MOUNT_BASE (tmpfs, read-only)/<its mount>      ──▶ the real one, writable
 //! ```
 //!
@@ -21,9 +22,9 @@ use std::ffi::{CStr, CString};
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 
 /// Of a file system that hides a directory: room for the directories that lead to the backend's own.
 const HIDING_OPTIONS: &CStr = c"size=64k,nr_inodes=1024,mode=0755";
@@ -64,6 +65,8 @@ pub(super) struct Isolation {
     mount_base: Option<CString>,
     mount: Option<Shown>,
     socket_dir: Option<Shown>,
+    /// The key's files once more, at the path that is the same on every drone.
+    files_again: Option<Shown>,
 }
 
 /// A directory that stays visible below a hidden one.
@@ -141,7 +144,14 @@ impl Isolation {
             mount_base: base.filter(|base| !base.starts_with(data_dir)).map(text).transpose()?,
             mount: own.map(|(hidden, own)| Shown::new(hidden, own)).transpose()?,
             socket_dir: socket_dir.map(|dir| Shown::new(data_dir, dir)).transpose()?,
+            files_again: None,
         })
+    }
+
+    /// Also shows `files`, which is below `data_dir`, at `at`.
+    pub(super) fn also_showing(self, data_dir: &Path, files: &Path, at: &Path) -> io::Result<Self> {
+        let shown = Shown { paths: vec![text(at)?], ..Shown::new(data_dir, files)? };
+        Ok(Self { files_again: Some(shown), ..self })
     }
 
     /// Makes the mounts, in a mount namespace of this process's own, and gives up the right to undo them. Async-signal-safe.
@@ -150,6 +160,7 @@ impl Isolation {
         mount_proc()?;
         let work = self.work.detach()?;
         let socket_dir = self.socket_dir.as_ref().map(Shown::detach).transpose()?;
+        let files_again = self.files_again.as_ref().map(Shown::detach).transpose()?;
         let own_mount = self.mount.as_ref().map(Shown::detach);
         let own_mount = SetupStage::MountBase.mark(own_mount.transpose())?;
         let hide = |path| mount(Some(c"holdfast"), path, Some(c"tmpfs"), HIDING_FLAGS, Some(HIDING_OPTIONS));
@@ -159,7 +170,11 @@ impl Isolation {
         // Any user must be able to pass through the directories that are made.
         let mask = umask(Mode::empty());
         self.work.attach(work)?;
-        let others = [self.mount.as_ref().zip(own_mount), self.socket_dir.as_ref().zip(socket_dir)];
+        let others = [
+            self.mount.as_ref().zip(own_mount),
+            self.socket_dir.as_ref().zip(socket_dir),
+            self.files_again.as_ref().zip(files_again),
+        ];
         for (shown, tree) in others.into_iter().flatten() {
             shown.attach(tree)?;
         }
@@ -244,6 +259,15 @@ pub(super) fn replace_proc() -> io::Result<()> {
         .and_then(|()| mount_proc())
 }
 
+/// Gives this process a host name of its own. Async-signal-safe.
+pub(super) fn set_host_name(name: &str) -> io::Result<()> {
+    // SAFETY: a flag alone, and a valid buffer with its length.
+    unsafe {
+        check(libc::unshare(libc::CLONE_NEWUTS).into())?;
+        check(libc::sethostname(name.as_ptr().cast(), name.len()).into()).map(drop)
+    }
+}
+
 /// Changes the working directory. Async-signal-safe.
 pub(super) fn change_dir(path: &CStr) -> io::Result<()> {
     // SAFETY: a valid C string.
@@ -273,15 +297,28 @@ fn check(rc: libc::c_long) -> io::Result<libc::c_long> {
 /// any directory below it. Nothing is written, since the disk may be full.
 pub fn probe(data_dir: &Path, shown: &Path) -> io::Result<()> {
     let isolation = Isolation::new(data_dir, shown, None, None, None, None)?;
+    try_in_child(move || {
+        // SAFETY: a flag alone.
+        check(unsafe { libc::unshare(libc::CLONE_NEWPID) }.into())?;
+        isolation.enter()
+    })
+    .map(drop)
+}
+
+/// The same for [`crate::Arm::host_name`].
+pub fn probe_host_name() -> io::Result<()> {
+    match try_in_child(|| set_host_name("localhost"))?.signal() {
+        Some(_) => Err(io::Error::other("a seccomp filter forbids it")),
+        None => Ok(()),
+    }
+}
+
+/// `step` must be async-signal-safe.
+fn try_in_child(step: impl FnMut() -> io::Result<()> + Send + Sync + 'static) -> io::Result<ExitStatus> {
     let mut command = Command::new("/proc/self/exe");
     // A guard without anything to do.
     command.arg(crate::GUARD_ARGUMENT).stdin(Stdio::piped()).stdout(Stdio::null());
     // SAFETY: only async-signal-safe calls between fork and exec.
-    unsafe {
-        command.pre_exec(move || {
-            check(libc::unshare(libc::CLONE_NEWPID).into())?;
-            isolation.enter()
-        });
-    }
-    command.spawn().and_then(|mut child| child.wait()).map(drop)
+    unsafe { command.pre_exec(step) };
+    command.spawn()?.wait()
 }

@@ -19,8 +19,8 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 /// Exit codes of a command that cannot be executed, or was not found, as shells have them.
-const EXIT_NOT_EXECUTABLE: i32 = 126;
-const EXIT_NOT_FOUND: i32 = 127;
+pub(crate) const EXIT_NOT_EXECUTABLE: i32 = 126;
+pub(crate) const EXIT_NOT_FOUND: i32 = 127;
 
 /// A way to make sure that no process of the command outlives its guard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,7 +60,9 @@ impl Job {
         let mut problems = Vec::new();
         for &method in &self.methods {
             // After a successful `unshare` there is no way back, so a failure to start init is final.
-            let namespace = || start_init(deadline, true).map(Container::Namespace);
+            // The command gets the guard's number, so that `/tmp/file.$$` differs between commands that run at once.
+            let namespace =
+                || start_init(deadline, true, Some(Pid::this().as_raw())).map(Container::Namespace);
             let watched = |watchdog| Container::Tree { problem: String::new(), watchdog };
             let (name, made) = match method {
                 Method::Init => ("no watchdog", watch_own_namespace(deadline).map(Some).map(watched)),

@@ -29,6 +29,7 @@
 //!    once everything is being killed or has ended.
 //! 7. What the backend consumes does not delay its kill: see the modules `resource_limits` and [`precedence`].
 //! 8. A stop for a save of the backend's files is bounded, and delays no kill: see the module `stop`.
+//! 9. A command that a drone runs in the backend counts as started by the backend: see the module `commands`.
 //!
 //! A container is held the same way, but is no child of its guard: see the module `container`.
 //!
@@ -39,6 +40,7 @@
 mod alarm;
 mod clock;
 mod command_cgroup;
+mod commands;
 mod container;
 pub mod container_processes;
 mod deadline;
@@ -51,6 +53,7 @@ mod hierarchy;
 pub mod hunt;
 mod isolation;
 mod job;
+mod launch;
 mod log;
 mod main_loop;
 pub mod open_files;
@@ -68,12 +71,14 @@ mod watchdog;
 
 pub use clock::{BootTimer, boot_ms};
 pub use command_cgroup::ControlGroup;
+pub use commands::{COMMAND_SOCKET, CommandReport, CommandRequest, TERM};
 pub use drone_link::{OUTCOME, SOCKET, path_in, socket_path};
 pub use engine::parse as parse_engine_answer;
 pub use holdfast_types::guard::{EndNow, OUTCOME_VERSION, OutcomeHead, Report, Update};
-pub use isolation::probe;
+pub use isolation::{probe, probe_host_name};
 pub use job::{Job, Method};
 pub use main_loop::main;
+pub use pid_namespace::LAST_PID_FILE;
 pub use resource_limits::{
     ResourceLimits, lift_cpu_limit, machine_tasks_max, memory_cgroup_of, own_memory_cgroups, prepare_groups,
     remove_groups,
@@ -154,6 +159,15 @@ pub struct Arm {
     /// backend stopped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<PathBuf>,
+    /// With `hide`, an existing directory at which the backend sees `files` too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub files_at: Option<PathBuf>,
+    /// Its host name, if not the machine's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_name: Option<String>,
+    /// Whether drones can run further commands in the backend.
+    #[serde(default)]
+    pub takes_commands: bool,
     /// The directory of its `HOLDFAST_SOCKET`. If it is below `hide`, it stays visible and becomes read-only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub socket_dir: Option<PathBuf>,

@@ -2,35 +2,33 @@
 
 use crate::alarm::Alarm;
 use crate::clock::{BootTimer, boot_ms};
+use crate::commands::{Commands, Surroundings};
 use crate::container;
 use crate::deadline::SharedDeadline;
 use crate::drone_link::{Input, report};
 use crate::freezer::Freezer;
-use crate::isolation::{Isolation, change_dir, give_up_privileges, show_own_processes};
+use crate::launch::Launch;
 use crate::log::log_line;
 use crate::output::{Output, both};
 use crate::pid_namespace::{Container, contain, end_if_alone, kill_all, leave_namespace, term_all};
 use crate::precedence;
 use crate::processes;
-use crate::resource_limits::{BackendGroups, ResourceLimits, lift_cpu_limit, remove_groups};
+use crate::resource_limits::{ResourceLimits, lift_cpu_limit, remove_groups};
 use crate::start_error;
 use crate::stop::StopSocket;
 use crate::timeline::{Timeline, TimelineStep};
-use crate::user::Credentials;
 use crate::{Arm, Containment, Job, Method, Report, Streams, tracer};
 use holdfast_types::lease::KILL_MS_MAX;
-use nix::errno::Errno;
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, SigmaskHow, Signal, sigprocmask};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::stat::{Mode, fchmod};
-use nix::unistd::{Pid, setsid};
-use std::ffi::CString;
+use nix::unistd::Pid;
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitCode, Stdio};
+use std::sync::Arc;
 
 /// While everything is being killed, the kill is repeated this often, in milliseconds: a process tree may grow while it
 /// is walked.
@@ -84,6 +82,7 @@ fn run(streams: Streams) -> io::Result<()> {
     if let Some(target) = arm.container.take() {
         return container::guard(arm, target, &mut input, stops);
     }
+    let commands = Commands::bind(&arm);
     let mut children = SigSet::empty();
     children.add(Signal::SIGCHLD);
     let signals = SignalFd::with_flags(&children, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
@@ -94,7 +93,7 @@ fn run(streams: Streams) -> io::Result<()> {
         Some(job) => job.contain(&deadline).inspect_err(|e| {
             report(&Report::NotStarted { late: false, problem: format!("it cannot be contained: {e}") });
         })?,
-        None => (contain(&deadline), None),
+        None => (contain(&deadline, arm.files.is_some() || arm.mount.is_some()), None),
     };
     match &container {
         Container::Namespace(init) => report(&Report::Contained { init_pid: init.as_raw() }),
@@ -125,6 +124,8 @@ fn run(streams: Streams) -> io::Result<()> {
         alarm,
         container,
         backend: None,
+        launch: None,
+        commands,
         killing: false,
         looks_fail: false,
     };
@@ -149,6 +150,9 @@ struct Guard {
     container: Container,
     /// The main process, until it is reaped.
     backend: Option<Pid>,
+    /// Absent until the main process is started.
+    launch: Option<Arc<Launch>>,
+    commands: Option<Commands>,
     killing: bool,
     /// The last look for what is left failed, so that it has to be repeated.
     looks_fail: bool,
@@ -240,8 +244,22 @@ impl Guard {
                     .inspect_err(|e| log_line(&format!("cannot look for what is left: {e}")))
                     .is_err();
             }
+            self.serve_commands();
             timer.arm(self.timeline.next_wake().into_iter().chain(self.grace_until).min())?;
             self.wait(input, signals, timer, output.as_mut())?;
+        }
+    }
+
+    fn serve_commands(&mut self) {
+        let may_start = self.backend.is_some() && !self.killing && self.timeline.may_start(boot_ms());
+        let surroundings = self.launch.as_ref().filter(|_| may_start).map(|launch| Surroundings {
+            arm: &self.arm,
+            launch,
+            container: &self.container,
+            start_before: self.timeline.start_before(),
+        });
+        if let Some(commands) = &mut self.commands {
+            commands.serve(surroundings.as_ref());
         }
     }
 
@@ -262,113 +280,22 @@ impl Guard {
             return Err(NotStarted { late: false, problem: problem.clone() });
         }
         let start_before = self.timeline.start_before();
-        // In a namespace of its own the backend cannot see its parent, and need not: init is bound to the guard.
-        let parent = match self.container {
-            Container::Namespace(_) => None,
-            Container::Group { .. } | Container::Tree { .. } => Some(Pid::this()),
-        };
-        let groups = self.groups().map_err(NotStarted::from_io)?;
+        let launch = Arc::new(Launch::prepare(&self.arm, &self.container).map_err(NotStarted::from_io)?);
         let mut command = self.command(output).map_err(NotStarted::from_io)?;
-        let work = self.arm.work();
-        let isolation = match (&self.arm.hide, &work) {
-            (Some(hidden), Some(work)) => {
-                let base = self.arm.mount_base.as_deref();
-                let mount = self.arm.mount.as_deref();
-                let files = self.arm.files.as_deref();
-                let socket_dir = self.arm.socket_dir.as_deref();
-                Some(
-                    Isolation::new(hidden, work, base, mount, files, socket_dir)
-                        .map_err(NotStarted::from_io)?,
-                )
-            }
-            (Some(_), None) => {
-                return Err(NotStarted::from_io(io::Error::other(
-                    "a directory is to be hidden, and there is no log",
-                )));
-            }
-            (None, _) => None,
-        };
-        // Isolation leaves the guard's working directory, at which a relative path starts.
-        let cwd = std::path::absolute(&self.arm.cwd).unwrap_or_default();
-        // The backend's own directory is entered before the user changes, and the rest of the way after.
-        let own = work
-            .iter()
-            .chain(&self.arm.files)
-            .find_map(|own| Some((own.as_path(), cwd.strip_prefix(own).ok()?)));
-        let rest =
-            own.map_or(Some(cwd.as_path()), |(_, rest)| Some(rest).filter(|it| !it.as_os_str().is_empty()));
-        let text = |path: Option<&std::path::Path>| {
-            let text = path.map(|path| CString::new(path.as_os_str().as_bytes()));
-            text.transpose().map_err(|e| NotStarted::from_io(e.into()))
-        };
-        let own = text(own.map(|(own, _)| own))?;
-        let rest = text(rest)?;
-        let is_user_forced = self.arm.is_user_forced;
-        let user = match &self.arm.user {
-            Some(user) => {
-                let user = Credentials::find(user).map_err(NotStarted::from_io)?;
-                work.map_or(Ok(()), |work| user.own(&work)).map_err(NotStarted::from_io)?;
-                Some(user)
-            }
-            None => None,
-        };
-        let open_files = self.arm.open_files;
+        self.launch = Some(Arc::clone(&launch));
         // SAFETY: only async-signal-safe calls between fork and exec.
-        unsafe {
-            command.pre_exec(move || {
-                if let Some(groups) = &groups {
-                    start_error::SetupStage::ControlGroup.mark(groups.enter())?;
-                }
-                setsid()?;
-                die_with(parent)?;
-                match &isolation {
-                    Some(isolation) => start_error::SetupStage::Isolation.mark(isolation.enter())?,
-                    None if parent.is_none() => show_own_processes(),
-                    None => {}
-                }
-                // Where the data directory is not hidden, another user cannot pass through it.
-                if let Some(own) = &own {
-                    start_error::SetupStage::WorkingDirectory.mark(change_dir(own))?;
-                }
-                if let Some(user) = &user {
-                    start_error::SetupStage::User.mark(user.enter())?;
-                    // The kernel has forgotten it.
-                    die_with(parent)?;
-                }
-                if is_user_forced {
-                    start_error::SetupStage::User.mark(give_up_privileges())?;
-                }
-                if let Some(rest) = &rest {
-                    start_error::SetupStage::WorkingDirectory.mark(change_dir(rest))?;
-                }
-                for number in 1..=libc::SIGRTMAX() {
-                    libc::signal(number, libc::SIG_DFL);
-                }
-                sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::empty()), None)?;
-                if let Some(open_files) = open_files {
-                    // A failed setrlimit is not fatal.
-                    let _ = open_files.apply();
-                }
-                // The machine may have slept since: this is the last look before the backend's first instruction.
-                if boot_ms() >= start_before { Err(Errno::ETIME.into()) } else { Ok(()) }
-            });
-        }
+        unsafe { command.pre_exec(move || launch.enter(start_before)) };
         // Blocks until the exec is done, which a file system that hangs may delay forever. Meanwhile the deadline is
         // held by the namespace's init or the watchdog; their kill ends this wait too.
         let child = command.spawn().map_err(|e| match e.raw_os_error() {
             Some(libc::ETIME) => late(),
-            _ if is_user_forced => {
+            _ if self.arm.is_user_forced => {
                 NotStarted { late: false, problem: start_error::describe_blindly(&self.arm, &e) }
             }
             _ => NotStarted { late: false, problem: start_error::describe(&self.arm, &e) },
         })?;
         // `child` is reaped by number, with everything else; dropping it does nothing.
         i32::try_from(child.id()).map(Pid::from_raw).map_err(|e| NotStarted::from_io(io::Error::other(e)))
-    }
-
-    /// The control groups that the backend enters before its exec.
-    fn groups(&self) -> io::Result<Option<BackendGroups>> {
-        self.arm.limits.as_ref().map(|limits| limits.make_groups(self.arm.files.is_some())).transpose()
     }
 
     fn freezer(&self, main: Pid) -> Freezer {
@@ -423,6 +350,9 @@ impl Guard {
                 Ok(None) => return false,
                 Err(e) => return e.raw_os_error() == Some(libc::ECHILD),
             };
+            if let Some(commands) = &mut self.commands {
+                commands.take_exit(pid, code.unwrap_or(128 + signal.unwrap_or(0)));
+            }
             let is_init = matches!(self.container, Container::Namespace(init) if init == pid);
             if self.backend == Some(pid) {
                 self.backend = None;
@@ -472,8 +402,9 @@ impl Guard {
         let output_fd = output.as_ref().map_or(-1, |output| output.poll_fd());
         let timeout_ms = if self.killing || self.looks_fail { KILL_REPEAT_MS } else { -1 };
         let timeout_ms = if self.has_more_to_reap { 0 } else { timeout_ms };
+        let commands_fd = self.commands.as_ref().map_or(-1, Commands::poll_fd);
         timer.wait(
-            [signals.as_raw_fd(), input.poll_fd(), output_fd].map(|fd| (fd, libc::POLLIN)),
+            [signals.as_raw_fd(), input.poll_fd(), output_fd, commands_fd].map(|fd| (fd, libc::POLLIN)),
             timeout_ms,
         )?;
         // Several ends share one signal: its count says nothing, and reap() looks at all children.
@@ -497,15 +428,6 @@ impl Guard {
             input.acknowledge(hard_at);
         }
         Ok(())
-    }
-}
-
-/// Has the kernel kill this process when its parent dies. Fails if that has happened. Async-signal-safe.
-fn die_with(parent: Option<Pid>) -> io::Result<()> {
-    prctl::set_pdeathsig(Signal::SIGKILL)?;
-    match parent {
-        Some(parent) if Pid::parent() != parent => Err(Errno::ECHILD.into()),
-        _ => Ok(()),
     }
 }
 

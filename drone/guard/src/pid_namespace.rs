@@ -17,6 +17,8 @@ use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, kill, killpg};
 use nix::sys::signalfd::{SfdFlags, SignalFd, siginfo};
 use nix::unistd::{ForkResult, Pid, fork, getegid, geteuid, pipe, read, write};
+use std::hash::{BuildHasher, RandomState};
+use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::{fs, io};
 
@@ -24,6 +26,11 @@ use std::{fs, io};
 const TERM_ALL: Signal = Signal::SIGPWR;
 /// Tells the namespace's init that the main process has ended, so that it is to end as soon as nothing else is left.
 const END_IF_ALONE: Signal = Signal::SIGUSR1;
+/// Within the smallest usual `pid_max`.
+const FIRST_PIDS: Range<i32> = 1_000..30_000;
+/// The last process id that the writer's PID namespace has given out.
+pub const LAST_PID_FILE: &str = "/proc/sys/kernel/ns_last_pid";
+
 /// What [`contain`] has achieved.
 #[derive(Debug)]
 pub enum Container {
@@ -55,7 +62,9 @@ impl Container {
 
 /// Makes a PID namespace for later children, with an init that dies with this process and at the deadline, or says why
 /// it cannot. This process must have a single thread. It keeps the machine's mounts; the backend gets its own later.
-pub fn contain(deadline: &SharedDeadline) -> Container {
+///
+/// A backend that `has_data` begins at a random process id, or a pid file of its last run would always name a living process.
+pub fn contain(deadline: &SharedDeadline, has_data: bool) -> Container {
     // Orphans of the tree become ours in any case. Inside a namespace they become its init's.
     if let Err(e) = prctl::set_child_subreaper(true) {
         log_line(&format!("cannot become a subreaper: {e}"));
@@ -63,7 +72,8 @@ pub fn contain(deadline: &SharedDeadline) -> Container {
     if let Err(e) = unshare(CloneFlags::CLONE_NEWPID) {
         return tree(format!("no PID namespace: {}", io::Error::from(e)), deadline);
     }
-    match start_init(deadline, false) {
+    let random = RandomState::new().hash_one(()) % u64::from(FIRST_PIDS.end.abs_diff(FIRST_PIDS.start));
+    match start_init(deadline, false, has_data.then_some(FIRST_PIDS.start + random as i32)) {
         Ok(init) => Container::Namespace(init),
         // Children of this process would go to a namespace without an init: without a namespace for children again, the
         // backend could not be started at all. The caller reports that.
@@ -89,6 +99,12 @@ fn enter_user_namespace() -> io::Result<()> {
     fs::write("/proc/self/uid_map", format!("{user} {user} 1"))?;
     fs::write("/proc/self/gid_map", format!("{group} {group} 1"))?;
     Ok(unshare(CloneFlags::CLONE_NEWPID)?)
+}
+
+/// Has later children of this thread begin in the backend's namespace again, if it has one.
+pub fn join_namespace(container: &Container) -> io::Result<()> {
+    let Container::Namespace(init) = container else { return Ok(()) };
+    Ok(setns(fs::File::open(format!("/proc/{init}/ns/pid"))?, CloneFlags::CLONE_NEWPID)?)
 }
 
 /// The backend was started: later children of the guard, if any, and its threads are not meant for the namespace.
@@ -159,9 +175,12 @@ fn until_deadline(deadline: &SharedDeadline, mut is_done: impl FnMut(&[siginfo])
     }
 }
 
-/// Forks the namespace's init and waits until it is bound to this process.
-pub(crate) fn start_init(deadline: &SharedDeadline, is_for_job: bool) -> nix::Result<Pid> {
-    let guard = Pid::this().as_raw();
+/// Forks the namespace's init and waits until it is bound to this process. The next process gets `first_pid`, if that can be set.
+pub(crate) fn start_init(
+    deadline: &SharedDeadline,
+    is_for_job: bool,
+    first_pid: Option<i32>,
+) -> nix::Result<Pid> {
     let (bound_read, bound_write) = pipe()?;
     // SAFETY: a guard has one thread, so the child may do everything the parent may.
     match unsafe { fork() }? {
@@ -181,9 +200,8 @@ pub(crate) fn start_init(deadline: &SharedDeadline, is_for_job: bool) -> nix::Re
                 exit_now(1);
             }
             detach();
-            if is_for_job {
-                // The command gets the guard's number, so that `/tmp/file.$$` differs between commands that run at once.
-                let _ = fs::write("/proc/sys/kernel/ns_last_pid", (guard - 1).to_string());
+            if let Some(first) = first_pid {
+                let _ = fs::write(LAST_PID_FILE, (first - 1).to_string());
             }
             // If the guard died before PDEATHSIG was set, no one reads this and init ends here. (In the namespace
             // getppid() is 0 whether or not the parent lives.)

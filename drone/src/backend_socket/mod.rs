@@ -41,7 +41,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
 use std::{fmt, io};
-use tokio::sync::{Mutex, Semaphore, mpsc};
+use tokio::sync::{Mutex, OwnedRwLockReadGuard, RwLock, Semaphore, mpsc};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
@@ -62,6 +62,9 @@ pub trait SavesFiles: Send + Sync {
         key: KeyConfig,
         token: u64,
     ) -> BoxFuture<'static, Result<(), FilesFailure>>;
+
+    /// The key's backend is not stopped for a save while this is locked for reading.
+    fn stop_gate(&self, key: &KeyConfig) -> Arc<RwLock<()>>;
 }
 
 /// What the sockets of all backends share.
@@ -165,6 +168,30 @@ impl BackendSocket {
                 tokio::time::sleep(pauses.next_pause()).await;
             }
         });
+    }
+
+    pub(crate) fn key(&self) -> &KeyConfig {
+        &self.key
+    }
+
+    fn saver(&self) -> Option<Arc<dyn SavesFiles>> {
+        self.services.files.clone().filter(|_| self.options.files.is_some())
+    }
+
+    /// Waits for the end of a stop, and keeps the next one from beginning until the result is dropped.
+    pub(crate) async fn between_stops(&self) -> Option<OwnedRwLockReadGuard<()>> {
+        Some(self.saver()?.stop_gate(&self.key).read_owned().await)
+    }
+
+    /// Succeeds once all that the backend has written is saved, and at once if it has no files.
+    pub(crate) async fn save_any_files(&self) -> Result<(), FilesFailure> {
+        let Some(saver) = self.saver() else { return Ok(()) };
+        saver.save_for_backend(self.key.clone(), self.token).await
+    }
+
+    /// Has the backend count as in use for so long, unless it has asked for longer itself.
+    pub(crate) async fn note_use(&self, for_ms: i64) {
+        let _ = self.services.events.send(Event::InUse { backend: self.backend.clone(), for_ms }).await;
     }
 
     /// Runs a task until the backend has ended.

@@ -34,6 +34,10 @@ impl SavesFiles for FilesKeeper {
             saved.map(drop).map_err(|failure| failure.for_controller())
         })
     }
+
+    fn stop_gate(&self, key: &KeyConfig) -> Arc<tokio::sync::RwLock<()>> {
+        Arc::clone(&self.slot(key).stop_gate)
+    }
 }
 
 /// Does a job in a task of its own, and responds in the session that has asked for it.

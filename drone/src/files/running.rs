@@ -20,7 +20,7 @@ use std::io;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{RwLock, mpsc, oneshot};
 use tokio::time::{sleep_until, timeout_at};
 
 /// The passes of idle keys begin together, since waking the drone's threads costs more than a scan.
@@ -41,6 +41,7 @@ struct Stops {
     /// A write of its predecessor may still be in flight.
     has_stray_writer: bool,
     seconds: Histogram,
+    gate: Arc<RwLock<()>>,
     /// The backend runs at least as long as it was stopped.
     next_at: Mutex<Instant>,
 }
@@ -52,6 +53,7 @@ impl Writers for Stops {
             return Ok(());
         }
         let dir = self.dirs.open_dir(&self.backend)?;
+        let _gate = self.gate.blocking_write();
         let began = Instant::now();
         let result = self.stopper.while_stopped(&dir, work);
         self.seconds.observe(began.elapsed().as_secs_f64());
@@ -100,6 +102,7 @@ impl SaverTask {
             stopper: Stopper::default(),
             has_stray_writer,
             seconds: worker.keeper.stop_seconds.clone(),
+            gate: Arc::clone(&slot.stop_gate),
             next_at: Mutex::new(Instant::now()),
         });
         *slot.live.lock() = Some(files.clone());

@@ -10,6 +10,7 @@ use super::usage_watch::UsageWatch;
 use super::worker::CopyWorker;
 use crate::adopt::Link;
 use crate::output_reader::Output;
+use crate::runtime::command::{CommandStreams, RunningCommand};
 use crate::runtime::start_turn::run_in_turn;
 use crate::runtime::watcher::{acknowledge_renewals, end_desired, tell};
 use crate::runtime::{BackendSpec, FilesDir, Runtime};
@@ -18,6 +19,7 @@ use futures::future::BoxFuture;
 use holdfast_agent::files::{Borrower, CopyStart, Failure, KeyLimits, Prepared, Result};
 use holdfast_agent::{Desired, DroneClock, Left, Observation};
 use holdfast_api::alarms::rfc3339;
+use holdfast_api::exec::ExecRequest;
 use holdfast_files::{Awaited, Exclude, LiveFiles};
 use std::sync::Arc;
 use std::time::Duration;
@@ -221,7 +223,8 @@ async fn prepare(
         Ok((track(&slot.dir.join(DATA), exclude, &pool), is_saved))
     };
     let (files, is_saved) = worker.turn.on_disk(track).await?;
-    let dir = FilesDir { path: slot.dir.join(DATA), as_of, _turn: worker.turn.guard.clone() };
+    let downloaded = slot.downloaded.lock().take();
+    let dir = FilesDir { path: slot.dir.join(DATA), as_of, downloaded, _turn: worker.turn.guard.clone() };
     let usage = UsageWatch::begin(&keeper.room, slot, limits).await;
     Ok((dir, FilesCare { saver: SaverTask::new(worker, files, is_saved, has_stray_writer), usage }))
 }
@@ -318,6 +321,15 @@ impl Runtime for WithFiles {
 
     fn output(&self, backend: &str, lines: usize, follow: bool) -> Output {
         self.inner.output(backend, lines, follow)
+    }
+
+    fn exec(
+        &self,
+        backend: &str,
+        request: ExecRequest,
+        streams: CommandStreams,
+    ) -> BoxFuture<'static, std::io::Result<RunningCommand>> {
+        self.inner.exec(backend, request, streams)
     }
 
     fn end_left(&self, id: String) -> BoxFuture<'static, Left> {

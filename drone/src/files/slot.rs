@@ -4,7 +4,7 @@ use super::copies::{Copies, overwrite_note};
 use holdfast_agent::Boot;
 use holdfast_agent::files::{CopyNote, Failure, KeyCopy, Result};
 use holdfast_api::KeyConfig;
-use holdfast_api::files_record::{Save, Usage};
+use holdfast_api::files_record::{Save, SaveKind, Usage};
 use holdfast_api::files_socket::JobResult;
 use holdfast_files::LiveFiles;
 use parking_lot::Mutex;
@@ -12,7 +12,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
-use tokio::sync::{Notify, OwnedMutexGuard, Semaphore, mpsc, oneshot};
+use tokio::sync::{Notify, OwnedMutexGuard, RwLock, Semaphore, mpsc, oneshot};
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -67,6 +67,10 @@ pub(super) struct KeySlot {
     /// What the saves of the last backend know, until the final save has checked it. Dropping it blocks.
     pub(super) live: Mutex<Option<LiveFiles>>,
     pub(super) last_usage: Mutex<LastUsage>,
+    /// See [`crate::runtime::FilesDir::downloaded`].
+    pub(super) downloaded: Mutex<Option<SaveKind>>,
+    /// A stop of the backend holds it alone, since it would miss a command that is started meanwhile.
+    pub(super) stop_gate: Arc<RwLock<()>>,
     copies: Arc<Copies>,
     turn: Arc<tokio::sync::Mutex<()>>,
     /// Held while the copy is moved or its note is read or written, because a sync is noted without a turn.
@@ -102,6 +106,8 @@ impl KeySlot {
             upload: Default::default(),
             live: Mutex::default(),
             last_usage: Mutex::default(),
+            downloaded: Mutex::default(),
+            stop_gate: Arc::default(),
             copies,
             turn: Arc::default(),
             writing: Mutex::default(),

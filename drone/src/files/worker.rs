@@ -222,6 +222,7 @@ impl CopyWorker {
         let install = move |slot: &KeySlot| {
             incoming.install(&slot.key, source.is_none())?;
             slot.copy.lock().install(note, Instant::now());
+            *slot.downloaded.lock() = source.map(|save| save.kind);
             Ok(())
         };
         Ok(turn.on_disk(install).await?)

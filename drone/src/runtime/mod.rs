@@ -1,5 +1,6 @@
 //! What can run a backend. One trait, two implementations: processes of this machine, and containers of its engine.
 
+pub mod command;
 pub mod docker;
 mod guard_process;
 pub(crate) mod guard_program;
@@ -16,10 +17,12 @@ pub(crate) mod watcher;
 use crate::adopt::Link;
 use crate::backend_socket::{BackendSocket, Bound, Members, Reach};
 use crate::output_reader::Output;
+use command::{CommandStreams, RunningCommand};
 use futures::future::BoxFuture;
 use holdfast_agent::{Desired, Left, Observation};
 use holdfast_api::KeyConfig;
-use holdfast_api::files::FilesConfig;
+use holdfast_api::exec::ExecRequest;
+use holdfast_api::files::{FilesConfig, SaveKind};
 use holdfast_api::http::Executable;
 use holdfast_guard::Credentials;
 use std::io;
@@ -63,6 +66,8 @@ pub struct FilesDir {
     pub(crate) path: PathBuf,
     /// The time of the save that the key goes on from, if its home was lost.
     pub(crate) as_of: Option<String>,
+    /// The kind of the save that was downloaded, if no backend has had the directory since.
+    pub(crate) downloaded: Option<SaveKind>,
     pub(crate) _turn: Arc<OwnedMutexGuard<()>>,
 }
 
@@ -73,13 +78,17 @@ impl FilesDir {
         as_of.into_iter().chain([("HOLDFAST_FILES_DIR".to_owned(), seen_at.to_owned())])
     }
 
-    /// Gives the files to `USER[:GROUP]`, whose number may differ from that on the drone that has saved them.
+    /// Gives the files to `USER[:GROUP]`, whose number may differ from that on the drone that has saved them. Root gets only those of
+    /// an import, since it may have chosen other owners itself.
     async fn hand_over(&self, user: &str) -> io::Result<()> {
         let files = self.clone();
         let name = user.to_owned();
         let given = tokio::task::spawn_blocking(move || {
-            let given = Credentials::find(&name)
-                .and_then(|user| holdfast_files::hand_over(&files.path, user.uid(), user.gid()));
+            let given = Credentials::find(&name).and_then(|user| {
+                let is_all = files.downloaded.is_some_and(|kind| kind == SaveKind::Import || user.uid() != 0);
+                let give = if is_all { holdfast_files::hand_over_all } else { holdfast_files::hand_over };
+                give(&files.path, user.uid(), user.gid())
+            });
             // The start may have been cancelled, and a save must still wait for this.
             drop(files);
             given
@@ -104,6 +113,12 @@ impl BackendSpec {
         }
         env.extend(self.proxy_secret.clone().map(|secret| ("HOLDFAST_PROXY_SECRET".to_owned(), secret)));
         env
+    }
+
+    /// `HOME`, if that is to be the key's directory, which the backend sees at `seen_at`. The user's variables override it.
+    fn home(&self, seen_at: &str) -> Option<(String, String)> {
+        let is_home = self.files.is_some() && self.files_config.as_ref().is_some_and(|config| config.home);
+        is_home.then(|| ("HOME".to_owned(), seen_at.to_owned()))
     }
 
     async fn create_socket(&self, reach: Reach) -> io::Result<Option<Bound>> {
@@ -163,6 +178,14 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// The last `lines` lines of a backend's output, and what comes until it has ended if it is to be followed.
     fn output(&self, backend: &str, lines: usize, follow: bool) -> Output;
+
+    /// Starts a command in a running backend. It is done only once the command's process exists, so that a stop finds it.
+    fn exec(
+        &self,
+        backend: &str,
+        request: ExecRequest,
+        streams: CommandStreams,
+    ) -> BoxFuture<'static, io::Result<RunningCommand>>;
 
     /// Ends whatever earlier drones may have left of a backend, its guard first; done when nothing of it is found any more.
     /// The result is [`Left::Nothing`] only with a [`holdfast_agent::Proof`].

@@ -1,5 +1,6 @@
 //! A runtime whose tasks may panic: a backend that no task watches any more is ended, and not renewed forever.
 
+use super::command::{CommandStreams, RunningCommand};
 use super::watcher::tell;
 use super::{BackendSpec, Runtime};
 use crate::adopt::Link;
@@ -7,6 +8,7 @@ use crate::output_reader::Output;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use holdfast_agent::{Desired, Left, Observation};
+use holdfast_api::exec::ExecRequest;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
@@ -94,6 +96,15 @@ impl Runtime for Supervised {
 
     fn output(&self, backend: &str, lines: usize, follow: bool) -> Output {
         self.inner.output(backend, lines, follow)
+    }
+
+    fn exec(
+        &self,
+        backend: &str,
+        request: ExecRequest,
+        streams: CommandStreams,
+    ) -> BoxFuture<'static, std::io::Result<RunningCommand>> {
+        self.inner.exec(backend, request, streams)
     }
 
     fn end_left(&self, id: String) -> BoxFuture<'static, Left> {

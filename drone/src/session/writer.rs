@@ -7,7 +7,7 @@ use super::{End, QUEUE_MAX};
 use futures::SinkExt;
 use futures::stream::SplitSink;
 use holdfast_agent::{DroneClock, RenewalWait};
-use holdfast_api::drone::{Heartbeat, LogLines, MessageFromDrone};
+use holdfast_api::drone::{Heartbeat, MessageFromDrone};
 use holdfast_api::{BackendStatus, DroneCondition};
 use holdfast_link::discovery::{Message, Socket, frame, send};
 use holdfast_link::flow_control::{Frame, Lane, Outgoing, SendQueue};
@@ -32,7 +32,7 @@ pub(super) struct Writer<'a> {
     pub(super) renewal_wait: &'a Mutex<RenewalWait>,
     pub(super) heartbeat_every: Duration,
     pub(super) messages: mpsc::Receiver<MessageFromDrone>,
-    pub(super) output: mpsc::Receiver<LogLines>,
+    pub(super) output: mpsc::Receiver<MessageFromDrone>,
     /// The payload of the latest pong.
     pub(super) pongs: watch::Receiver<Vec<u8>>,
     pub(super) condition: watch::Receiver<DroneCondition>,
@@ -61,7 +61,7 @@ impl Writer<'_> {
                     }
                     taken.drain(..).for_each(|message| backlog.push(message));
                 }
-                Some(lines) = self.output.recv(), if is_idle => backlog.push(MessageFromDrone::Logs(lines)),
+                Some(output) = self.output.recv(), if is_idle => backlog.push(output),
                 () = std::future::ready(()), if is_idle && !backlog.usage.is_empty() => backlog.queue_usage(),
                 Ok(()) = self.pongs.changed() => backlog.queue.pong(&self.pongs.borrow_and_update(), Instant::now()),
                 Ok(()) = self.condition.changed(), if self.sends_condition => {

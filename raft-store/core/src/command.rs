@@ -6,20 +6,22 @@ mod alarms;
 mod copies;
 mod extensible;
 mod files;
+mod key_settings;
 mod machines;
 mod released;
 
 pub use alarms::AlarmCommand;
 pub use copies::CopiesCommand;
 pub use files::{FilesAction, FilesCommand};
+pub use key_settings::KeySettingsCommand;
 pub use machines::{Join, MachineCommand};
 
 use crate::codec::{
     FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_COPIES, FORMAT_LEVEL_EXTENSIBLE,
-    FORMAT_LEVEL_FILES, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_LASTING_ALARMS, FORMAT_LEVEL_MACHINES,
-    FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_ROUNDS, FORMAT_LEVEL_SITES,
-    FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_TYPED_OPTIONS, FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK,
-    Format, decode, newer, read_body, write_version,
+    FORMAT_LEVEL_FILES, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_LASTING_ALARMS,
+    FORMAT_LEVEL_MACHINES, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_ROUNDS,
+    FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_TYPED_OPTIONS, FORMAT_LEVEL_VERSIONS,
+    FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer, read_body, write_version,
 };
 use crate::extensible::Extensible;
 use crate::records::{ConnectedProxy, Launch, Template, needs_paged_saves};
@@ -309,6 +311,8 @@ pub enum Command {
     Machine(Box<MachineCommand>),
     /// Concerns the controllers' copies of the built-in store for files.
     Copies(Box<CopiesCommand>),
+    /// Changes a key's variables or host names, or deletes the key.
+    KeySettings(Box<KeySettingsCommand>),
 }
 
 impl Command {
@@ -370,6 +374,7 @@ impl Command {
                 _ => FORMAT_LEVEL_FILES,
             },
             Self::Copies(_) => FORMAT_LEVEL_COPIES,
+            Self::KeySettings(_) => FORMAT_LEVEL_KEY_SETTINGS,
             Self::Alarm(AlarmCommand::MarkRead { .. } | AlarmCommand::Settle { .. }) => {
                 FORMAT_LEVEL_LASTING_ALARMS
             }

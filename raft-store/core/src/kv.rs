@@ -57,6 +57,9 @@
 //! | `undos` | `{namespace}\0{name}` | `Undo` |
 //! | `required_saves` | `{namespace}\0{name}` | `RequiredSave`; one for each key that has had files in the built-in store |
 //! | `required_save_log` | `{log index: u64 BE}{namespace}\0{name}` | empty; one for each row of `required_saves` |
+//! | `key_settings` | `{namespace}\0{name}` | `KeySettings`; one for each key with variables or host names |
+//! | `hosts` | `{host name}` | `HostRecord` |
+//! | `settings_bytes` | `{namespace}\0`, or `all` | what its rows of `key_settings` count as, u64 BE |
 //!
 //! `meta` also has `format` (the format level, u32 BE, forever), and `applied` and `membership` of `raft-store` alone.
 //! Names hold no control characters, so `\0` separates them and keeps the order of (namespace, name). Records are encoded by
@@ -145,6 +148,9 @@ tables! {
     Undos = 49 => "undos",
     RequiredSaves = 50 => "required_saves",
     RequiredSaveLog = 51 => "required_save_log",
+    KeySettings = 52 => "key_settings",
+    Hosts = 53 => "hosts",
+    SettingsBytes = 54 => "settings_bytes",
 }
 
 /// The format level in force, by the row `meta/format`.

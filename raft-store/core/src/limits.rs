@@ -90,6 +90,16 @@ pub const UNDO_WAIT_MS: u64 = 2 * TRIAL_SAVE_WAIT_MS;
 pub const UNDOS_MAX: usize = 1_000;
 /// Most keys that operators keep or suspend.
 pub const KEY_RULES_MAX: u64 = 100_000;
+/// Most variables of one key.
+pub const KEY_VARIABLES_MAX: usize = 64;
+/// Most bytes of their names and values together.
+pub const KEY_ENV_BYTES_MAX: usize = 16 * 1024;
+/// Most host names of one key.
+pub const KEY_HOSTS_MAX: usize = 16;
+/// Most bytes of the variables and host names of all keys.
+pub const SETTINGS_BYTES_MAX: u64 = 1 << 30;
+/// The same for one namespace.
+pub const NAMESPACE_SETTINGS_BYTES_MAX: u64 = 256 << 20;
 /// Most alarms.
 pub const ALARMS_MAX: u64 = 10_000_000;
 /// Most alarms in one namespace.

@@ -231,6 +231,11 @@ pub enum Refusal {
     JoinTokenExists(String),
     #[error("there is no join token {0:?}")]
     NoSuchJoinToken(String),
+    #[error("the host name {0} belongs to another key")]
+    HostTaken(String),
+    /// Unlike [`Self::Full`], it is the request that is at fault.
+    #[error("a key can have at most {0}")]
+    TooMuchForKey(String),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]

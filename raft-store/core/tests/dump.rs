@@ -241,6 +241,13 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
             Table::KeyEvents => show_key_event(&decode(&value)?),
             Table::Files => format!("{} {}", show_pair(&key), show_files(&decode(&value)?)),
             Table::RequiredSaves => format!("{} {:?}", show_pair(&key), decode::<RequiredSave>(&value)?),
+            Table::KeySettings => {
+                format!("{} {:?}", show_pair(&key), decode::<holdfast_core::records::KeySettings>(&value)?)
+            }
+            Table::Hosts => {
+                format!("{} {:?}", key.escape_ascii(), decode::<holdfast_core::records::HostRecord>(&value)?)
+            }
+            Table::SettingsBytes => format!("{} {:?}", key.escape_ascii(), keys::split_token(&value)),
             Table::RequiredSaveLog => {
                 let (index, pair) = keys::split_timed(&key).ok_or("an entry")?;
                 format!("#{index} {}", show_pair(pair))

@@ -477,6 +477,9 @@ impl<'a> Carry<'a> {
             | Table::AlarmCursors
             | Table::NamespaceAlarms
             | Table::UnsavedAlarms
+            | Table::KeySettings
+            | Table::Hosts
+            | Table::SettingsBytes
             | Table::DroneNames
             | Table::Machines
             | Table::LostDrones => kept.push((table, key, value)),

@@ -48,6 +48,7 @@ impl Lane {
             | Command::Withdraw { .. }
             | Command::Unlock(_)
             | Command::Machine(_)
+            | Command::KeySettings(_)
             | Command::Terminate { .. } => Self::Requests,
             Command::Files(_) | Command::Copies(_) | Command::Alarm(AlarmCommand::Settle { .. }) => {
                 Self::Reports

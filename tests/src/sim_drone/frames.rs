@@ -91,6 +91,7 @@ impl Frames {
             backends_digest,
             parts: false,
             condition: None,
+            exec: false,
         };
         let open = async {
             let mut frames = Self::open(controller_url, &identity.cluster, &identity.pool).await?;

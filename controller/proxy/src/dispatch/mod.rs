@@ -1,4 +1,4 @@
-//! Dispatches requests: those for a key's origin by [`key_url`], all others by the token in their path.
+//! Dispatches requests: those for a key's origin or host name by [`key_url`], all others by the token in their path.
 
 mod access_log;
 mod early_hints;
@@ -21,6 +21,7 @@ use holdfast_api::key_url::is_key_host;
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode};
+use key_url::named_host::{self, NamedHost};
 use relay::Relay;
 use response_body::{Content, ResponseBody};
 use std::sync::Arc;
@@ -42,13 +43,24 @@ impl Proxy {
         let mut record = Record::new(id, self.metrics.clone(), from.peer, &parts);
         let for_person = request::is_navigation(&parts);
         let hold = if for_person { self.limits.hold_navigation } else { self.limits.hold };
-        let for_key = request::named_host(&parts).is_some_and(|host| is_key_host(host, &self.cluster));
-        let is_displayed = for_key && key_url::navigates(&parts);
-        record.for_key = for_key;
-        let answered = if for_key {
-            key_url::answer(&self, parts, body, from, hold, &mut record).await
+        let named = if request::named_host(&parts).is_some_and(|host| is_key_host(host, &self.cluster)) {
+            Ok(NamedHost::Private)
+        } else if let Some(host) = named_host::candidate(&parts, &self.cluster) {
+            // Boxed, or the future of every other request would be as large.
+            Box::pin(named_host::find(&self, &parts, &host, hold)).await
         } else {
-            self.try_answer(parts, body, from, hold, &mut record).await
+            Ok(NamedHost::Unknown)
+        };
+        let for_key = !matches!(named, Ok(NamedHost::Unknown));
+        let is_displayed = for_key && key_url::navigates(&parts);
+        record.for_key = named.is_ok() && for_key;
+        let answered = match named {
+            Ok(NamedHost::Unknown) => self.try_answer(parts, body, from, hold, &mut record).await,
+            Ok(NamedHost::Private) => key_url::answer(&self, parts, body, from, hold, &mut record).await,
+            Ok(NamedHost::Public(route)) => {
+                named_host::answer_public(&self, parts, body, from, route, &mut record).await
+            }
+            Err(own) => Err(own),
         };
         let mut response = answered.unwrap_or_else(|own| {
             // A refused form gets a page too: for a text, the browser would fetch the key's icon, and so start the key. But a page

@@ -114,6 +114,7 @@ impl From<Option<NoRoute>> for Own {
             Some(NoRoute::Ending) => Self::Ending,
             Some(NoRoute::BacksOff) => Self::BacksOff,
             Some(NoRoute::Asleep) => Self::Asleep,
+            Some(NoRoute::NeedsToken) => Self::NoToken,
             Some(NoRoute::Other) | None => Self::Gone,
         }
     }

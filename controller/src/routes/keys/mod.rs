@@ -1,6 +1,9 @@
 //! Keys: listing and showing them, and allowing or preventing their renewal.
 
 pub mod alarms;
+pub mod env;
+pub mod exec;
+pub mod known;
 pub mod rules;
 pub mod watch;
 
@@ -245,6 +248,31 @@ pub fn check_key(name: &str, namespace: &str) -> Result<(), Failure> {
     check_text("name", name, KEY_NAME_BYTES_MAX)?;
     check_text("namespace", namespace, KEY_NAMESPACE_BYTES_MAX)?;
     Ok(())
+}
+
+/// Refuses a key that belongs to another namespace than the caller's, or to a template that the caller may not use.
+pub fn check_is_callers<R: ReadState>(
+    view: &View<R>,
+    caller: &Caller,
+    key: &KeyConfig,
+) -> Result<(), Failure> {
+    caller.check_namespace(&key.namespace)?;
+    if caller.templates().is_none() {
+        return Ok(());
+    }
+    let KeyConfig { namespace, name, .. } = key;
+    let mut templates = Vec::new();
+    templates.extend(view.key(namespace, name)?.filter(|held| held.backend_id().is_none()).map(|_| None));
+    templates.extend(view.last_backend(key)?.map(|(_, last)| last.template.map(|from| from.name)));
+    templates.extend(view.key_rules(namespace, name)?.keep.map(|keep| Some(keep.template)));
+    templates.extend(view.alarm(namespace, name)?.map(|alarm| Some(alarm.template)));
+    for host in view.key_settings(namespace, name)?.hosts {
+        templates.extend(view.host(&host)?.map(|host| Some(host.template)));
+    }
+    if templates.iter().all(|template| caller.may_use(template.as_deref())) {
+        return Ok(());
+    }
+    Err(Failure::new(ApiErrorKind::KeyHeld, "the key belongs to another template or program"))
 }
 
 async fn show(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Json<KeyInfo>, Failure> {

@@ -23,7 +23,9 @@ use holdfast_api::key_url::{check_key_domain, host_name};
 use holdfast_api::names::check_name;
 use holdfast_api::template_versions::StoredTemplate;
 use holdfast_api::templates::{TEMPLATE_BYTES_MAX, TemplateConfig, TemplateInfo, TemplatePage};
-use holdfast_core::codec::{FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES};
+use holdfast_core::codec::{
+    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES,
+};
 use holdfast_core::command::Command;
 use holdfast_core::kv::ReadState;
 use holdfast_core::outcome::{Outcome, Refusal};
@@ -77,7 +79,7 @@ fn parse(body: &[u8], settings: &Settings) -> Result<Template, Failure> {
     fields::check_top_level(&source)?;
     let config = config?;
     config.check()?;
-    let TemplateConfig { spawn, key_domain, allowed_origins, namespaces } = config;
+    let TemplateConfig { spawn, key_domain, allowed_origins, namespaces, key_env, hosts } = config;
     let PlannedSpawn { config, cluster, launch } =
         PlannedSpawn::new(spawn, settings.default_cluster.as_deref(), None)?;
     source["cluster"] = cluster.clone().into();
@@ -111,6 +113,8 @@ fn parse(body: &[u8], settings: &Settings) -> Result<Template, Failure> {
         source_json,
         allowed_origins,
         namespaces,
+        key_env: key_env.unwrap_or_default(),
+        allows_hosts: hosts.unwrap_or_default(),
     })
 }
 
@@ -192,6 +196,9 @@ impl Draft {
         }
         if !template.allowed_origins.is_empty() || template.namespaces.is_some() {
             app.require_level(FORMAT_LEVEL_SITES).await?;
+        }
+        if !template.key_env.is_empty() || template.allows_hosts {
+            app.require_level(FORMAT_LEVEL_KEY_SETTINGS).await?;
         }
         let view = app.read(Consistency::Linearizable).await?.view;
         template.launch = template.launch.for_level(view.format_level()?);

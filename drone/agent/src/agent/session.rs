@@ -186,7 +186,8 @@ impl Agent {
             | MessageToDrone::RoutedPorts(_)
             | MessageToDrone::FilesReply(_)
             | MessageToDrone::FilesJob(_)
-            | MessageToDrone::AlarmReply(_) => {}
+            | MessageToDrone::AlarmReply(_)
+            | MessageToDrone::Exec(_) => {}
         }
     }
 

@@ -32,6 +32,8 @@ const CONTAINER_HOST: &str = "0.0.0.0";
 const MOUNT_TARGET: &str = "/plane-data";
 /// Where its key's files are mounted.
 const FILES_TARGET: &str = "/data";
+/// The host name of a container with files, which programs write into lock files. The engine makes it resolve.
+const FILES_HOST_NAME: &str = "holdfast";
 /// Where the directory of its socket is mounted. A mount of the socket itself would not show the one that the next drone binds.
 const SOCKET_TARGET: &str = "/.holdfast";
 /// Where the permit is mounted: see the guard.
@@ -221,6 +223,7 @@ pub(super) async fn container(
     };
     let body = ContainerCreateBody {
         image: Some(fields.image.clone()),
+        hostname: spec.files.as_ref().map(|_| FILES_HOST_NAME.to_owned()),
         env: Some(environment(spec, fields, shown.socket_dir.is_some())),
         labels: Some(owner.labels(spec, dir)),
         exposed_ports: Some(vec![port.clone()]),
@@ -293,6 +296,9 @@ fn bind(source: &Path, target: &str, read_only: bool) -> Result<Mount, CreateErr
 /// The image's variables are below the user's, and those below ours.
 fn environment(spec: &BackendSpec, fields: &ContainerFields, has_socket: bool) -> Vec<String> {
     let mut env = fields.env.clone();
+    if let Some((name, home)) = spec.home(FILES_TARGET) {
+        env.entry(name).or_insert(home);
+    }
     env.extend(spec.session_env());
     env.extend(spec.files.iter().flat_map(|files| files.env(FILES_TARGET)));
     env.extend(has_socket.then(|| (ENV_SOCKET.to_owned(), format!("{SOCKET_TARGET}/{SOCKET_NAME}"))));
@@ -365,8 +371,12 @@ mod tests {
 
         // The manual lists exactly the variables that a container can get from us.
         let turn = std::sync::Arc::new(tokio::sync::Mutex::new(())).try_lock_owned().unwrap();
-        let files =
-            crate::runtime::FilesDir { path: "/copy".into(), as_of: Some("then".into()), _turn: turn.into() };
+        let files = crate::runtime::FilesDir {
+            path: "/copy".into(),
+            as_of: Some("then".into()),
+            downloaded: None,
+            _turn: turn.into(),
+        };
         let proxy_secret = Some("hunter2".to_owned());
         let spec =
             BackendSpec { static_token: Some("st".to_owned()), proxy_secret, files: Some(files), ..spec };

@@ -22,6 +22,7 @@
 mod create;
 mod end;
 mod engine;
+mod exec;
 mod fields;
 mod held;
 mod image_user;
@@ -35,6 +36,7 @@ mod stats;
 
 pub use labels::Owner;
 
+use super::command::{CommandStreams, RunningCommand};
 use super::guard_process::{Guard, open_guard_log};
 use super::guard_program::OWN_PROGRAM;
 use super::leftovers::{Family, end_left};
@@ -53,6 +55,7 @@ use futures::future::BoxFuture;
 use held::HeldContainer;
 use holdfast_agent::{Desired, DroneClock, Left, Observation};
 use holdfast_api::FieldError;
+use holdfast_api::exec::ExecRequest;
 use holdfast_api::http::{DockerExecutable, Executable};
 use holdfast_guard::{Arm, ContainerTarget};
 use parking_lot::Mutex;
@@ -432,6 +435,15 @@ impl Runtime for DockerRuntime {
 
     fn output(&self, backend: &str, lines: usize, follow: bool) -> Output {
         output::read(self.engine.clone(), self.owner.container_name(backend), lines, follow)
+    }
+
+    fn exec(
+        &self,
+        backend: &str,
+        request: ExecRequest,
+        streams: CommandStreams,
+    ) -> BoxFuture<'static, io::Result<RunningCommand>> {
+        Box::pin(exec::start(self.engine.clone(), self.owner.container_name(backend), request, streams))
     }
 
     fn end_left(&self, id: String) -> BoxFuture<'static, Left> {

@@ -1,8 +1,13 @@
 //! Backends as processes of this machine, each under a guard process.
 
+mod exec;
 mod held;
+mod same_machine;
 mod stats;
 
+pub(crate) use same_machine::SameMachine;
+
+use super::command::{CommandStreams, RunningCommand};
 use super::guard_process::{Guard, open_guard_log};
 use super::guard_program::OWN_PROGRAM;
 use super::leftovers::{Family, end_left};
@@ -17,9 +22,11 @@ use crate::output_reader::{self, Output};
 use futures::future::BoxFuture;
 use held::HeldProcesses;
 use holdfast_agent::{Desired, DroneClock, Left, Observation};
+use holdfast_api::exec::ExecRequest;
 use holdfast_api::http::{Executable, ProcessExecutable};
 use holdfast_guard::open_files::OpenFiles;
 use holdfast_guard::{Arm, Containment, ResourceLimits, lift_cpu_limit, remove_groups};
+use nix::unistd::geteuid;
 use stats::Meter;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -66,6 +73,10 @@ pub struct ProcessRuntime {
     pub(crate) mount_base: Option<PathBuf>,
     /// Every backend runs as this `USER[:GROUP]`.
     pub(crate) backend_user: Option<String>,
+    /// For backends with files.
+    pub(crate) same_machine: SameMachine,
+    /// Whether guards listen for commands.
+    pub(crate) takes_commands: bool,
 }
 
 impl ProcessRuntime {
@@ -83,6 +94,8 @@ impl ProcessRuntime {
             sibling_cgroups: false,
             mount_base: None,
             backend_user: None,
+            same_machine: SameMachine::default(),
+            takes_commands: false,
         })
     }
 
@@ -146,6 +159,12 @@ impl ProcessRuntime {
             env.remove("HOME");
         }
         env.entry("HOME".to_owned()).or_insert_with(|| paths.work.to_string_lossy().into_owned());
+        let files = spec.files.as_ref().map(|files| files.path.clone());
+        let SameMachine { files_at, host_name } =
+            if files.is_some() { self.same_machine.clone() } else { SameMachine::default() };
+        let files_seen = files_at.as_ref().or(files.as_ref());
+        let files_text = files_seen.map(|path| path.to_string_lossy()).unwrap_or_default();
+        env.extend(spec.home(&files_text));
         env.extend(process.env.clone());
         env.extend(spec.session_env());
         env.insert(ENV_BACKEND_DIR.to_owned(), paths.work.to_string_lossy().into_owned());
@@ -155,9 +174,8 @@ impl ProcessRuntime {
         }
         let mount = &mounts.own;
         env.extend(mount.iter().map(|dir| (ENV_MOUNT_DIR.to_owned(), dir.to_string_lossy().into_owned())));
-        env.extend(spec.files.iter().flat_map(|files| files.env(&files.path.to_string_lossy())));
-        let files = spec.files.as_ref().map(|files| files.path.clone());
-        let cwd = match (files.as_ref().or(mount.as_ref()), &process.cwd) {
+        env.extend(spec.files.iter().flat_map(|files| files.env(&files_text)));
+        let cwd = match (files_seen.or(mount.as_ref()), &process.cwd) {
             (Some(own), Some(cwd)) => own.join(cwd),
             (Some(own), None) => own.clone(),
             (None, Some(cwd)) => cwd.into(),
@@ -175,6 +193,9 @@ impl ProcessRuntime {
             mount_base: mounts.hidden_base,
             mount: mounts.own,
             files,
+            files_at,
+            host_name,
+            takes_commands: self.takes_commands,
             socket_dir,
             open_files: self.open_files,
             limits: Some(ResourceLimits {
@@ -218,7 +239,9 @@ impl ProcessRuntime {
         let no_guard = |e: io::Error| format!("the drone cannot start a guard: {e}");
         let prepared = async {
             let mounts = self.prepare(&mut process, &spec).await?;
-            if let Some((files, user)) = spec.files.as_ref().zip(process.user.as_deref()) {
+            // A drone that is not root owns all that it has downloaded.
+            let user = process.user.as_deref().or(geteuid().is_root().then_some("0:0"));
+            if let Some((files, user)) = spec.files.as_ref().zip(user) {
                 let renewals = acknowledge_renewals(desired.clone(), self.clock, &observations);
                 tokio::select! {
                     given = files.hand_over(user) => given.map_err(|e| e.to_string())?,
@@ -311,6 +334,15 @@ impl Runtime for ProcessRuntime {
 
     fn output(&self, backend: &str, lines: usize, follow: bool) -> Output {
         output_reader::read(self.dirs.clone(), backend.to_owned(), lines, follow)
+    }
+
+    fn exec(
+        &self,
+        backend: &str,
+        request: ExecRequest,
+        streams: CommandStreams,
+    ) -> BoxFuture<'static, io::Result<RunningCommand>> {
+        Box::pin(exec::start(self.dirs.clone(), backend.to_owned(), request, streams))
     }
 
     fn end_left(&self, id: String) -> BoxFuture<'static, Left> {

@@ -1,6 +1,7 @@
 //! Messages on the drone socket: text frames of JSON, the handshake first, then externally tagged messages.
 
 use crate::alarms::{AlarmQuery, AlarmReply};
+use crate::exec::{ExecQuery, ExecResult};
 use crate::files_socket::{FilesFailure, FilesJob, FilesQuery, FilesReply, JobResult, Numbered};
 pub use holdfast_types::lease::{HEARTBEAT_MS_MAX, heartbeat_ms};
 use holdfast_types::{
@@ -70,6 +71,9 @@ pub struct DroneHandshake {
     /// Ours: the results of the drone's own checks. [`MessageFromDrone::Condition`] brings later ones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub condition: Option<DroneCondition>,
+    /// Ours: the drone knows [`MessageToDrone::Exec`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub exec: bool,
 }
 
 /// First frame from the controller.
@@ -144,6 +148,8 @@ pub enum MessageFromDrone {
     FilesJobDone(Numbered<JobResult>),
     /// Ours: answered by [`MessageToDrone::AlarmReply`].
     AlarmQuery(Numbered<AlarmQuery>),
+    /// Ours: the answer to [`MessageToDrone::Exec`].
+    ExecReply(Numbered<ExecResult>),
 }
 
 /// See [`MessageFromDrone::Heartbeat`].
@@ -315,6 +321,8 @@ pub enum MessageToDrone {
     FilesJob(Numbered<FilesJob>),
     /// Ours: the answer to [`MessageFromDrone::AlarmQuery`].
     AlarmReply(Numbered<AlarmReply>),
+    /// Ours: answered by [`MessageFromDrone::ExecReply`].
+    Exec(Numbered<ExecQuery>),
 }
 
 /// See [`MessageToDrone::RoutedPorts`].

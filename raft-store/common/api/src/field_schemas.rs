@@ -8,7 +8,7 @@ use crate::limits::{
 pub use holdfast_types::schemas::*;
 use holdfast_types::{AccessRole, named_schemas};
 use utoipa::ToSchema;
-use utoipa::openapi::schema::{AdditionalProperties, OneOfBuilder};
+use utoipa::openapi::schema::{AdditionalProperties, OneOfBuilder, SchemaType};
 use utoipa::openapi::{KnownFormat, ObjectBuilder, SchemaFormat, Type};
 
 named_schemas! {
@@ -30,6 +30,18 @@ named_schemas! {
     Environment = of_type(Type::Object)
         .property_names(Some(matching(r"^[^\x00=]+$", EXEC_STRING_BYTES_MAX).build()))
         .additional_properties(Some(secret(matching(r"^[^\x00]*$", EXEC_STRING_BYTES_MAX))));
+    /// The name of a key's own variable.
+    KeyVariable = matching("^[A-Za-z_][A-Za-z0-9_]*$", 128);
+    /// A key's own variables. It can have 64, with 16384 bytes of names and values together.
+    KeyVariables = of_type(Type::Object)
+        .property_names(Some(matching("^[A-Za-z_][A-Za-z0-9_]*$", 128).build()))
+        .additional_properties(Some(
+            matching(r"^[^\x00]*$", 16_384).schema_type(SchemaType::from_iter([Type::String, Type::Null])),
+        ));
+    /// A DNS name with at least one dot.
+    HostName = matching(r"^[A-Za-z0-9-]+(\.[A-Za-z0-9-]+)+$", 253);
+    /// Bytes in base64.
+    Chunk = matching("^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$", crate::exec::CHUNK_BYTES_MAX.div_ceil(3) * 4);
     /// Environment variables of a container.
     ContainerEnvironment = of_type(Type::Object).additional_properties(Some(secret(of_type(Type::String))));
     /// Fields of the caller's choice, at most 4 KiB of JSON. The proxy passes them to the backend.

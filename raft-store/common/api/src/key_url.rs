@@ -61,7 +61,7 @@ pub struct Question<'a> {
     pub verb: Verb,
     /// The [`host_name`] of the request.
     pub host: &'a str,
-    /// As the client sent it.
+    /// As the client sent it. Empty if the question is which key has this host name.
     pub token: &'a str,
 }
 

@@ -239,6 +239,8 @@ pub enum NoRoute {
     FilesUnavailable,
     /// Its key is free, or its backend is ending, and the question was not to start it.
     Asleep,
+    /// The question had no token, and its host is a key's that is not public.
+    NeedsToken,
     /// A reason that a newer controller has added.
     #[serde(other)]
     Other,

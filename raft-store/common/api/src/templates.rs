@@ -1,6 +1,7 @@
 //! Bodies of `/ctrl/templates`, and of the routes for kept keys and key URLs. All need format level 2.
 
 use crate::http::SpawnConfig;
+use crate::key_settings::check_variable;
 use crate::limits::KEY_NAMESPACE_BYTES_MAX;
 use crate::schemas;
 use holdfast_types::builders;
@@ -35,6 +36,11 @@ pub struct TemplateConfig {
     /// The only namespaces for whose keys the template exists; by default all. Needs format level 3.
     #[schema(value_type = Option<Vec<schemas::Namespace>>, min_items = 1)]
     pub namespaces: Option<Vec<String>>,
+    /// The variables that a backend gets from its key's own (POST `/ctrl/key/env`), in place of those in `env`. Needs format level 4.
+    #[schema(value_type = Option<Vec<schemas::KeyVariable>>)]
+    pub key_env: Option<Vec<String>>,
+    /// Whether `connect` tokens may add and remove host names for its keys. Needs format level 4.
+    pub hosts: Option<bool>,
 }
 
 const _: () = assert!(TEMPLATE_BYTES_MAX == 65_536 && ALLOWED_ORIGINS_MAX == 32, "TemplateConfig names them");
@@ -87,6 +93,7 @@ impl TemplateConfig {
     /// Checks every field that can be checked without the controller's settings.
     pub fn check(&self) -> Result<(), FieldError> {
         self.spawn.check()?;
+        self.key_env.iter().flatten().try_for_each(|name| check_variable("key_env", name))?;
         if self.namespaces.as_ref().is_some_and(Vec::is_empty) {
             return Err(FieldError::new("namespaces", "must not be empty; omit it to serve all namespaces"));
         }

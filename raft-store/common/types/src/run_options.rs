@@ -12,6 +12,7 @@ use crate::{FieldError, LeaseConfig, StartCause};
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use utoipa::ToSchema;
 
@@ -62,6 +63,9 @@ pub struct RunOptions {
     /// Controllers have no use for the backend's connections, so the drone need not poll them. Older drones ignore it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_idle_limit: bool,
+    /// The key's own variables. A drone gets them in the executable's `env`, so drones of any version pass them on, and none stores them.
+    #[serde(skip)]
+    pub key_env: BTreeMap<String, String>,
 }
 
 /// A request on a backend's socket that overrides the operator's limits, and therefore must be allowed.
@@ -194,6 +198,11 @@ impl RunOptions {
     pub fn with(&self, mut executable: Value) -> Value {
         if let Some(fields) = executable.as_object_mut() {
             fields.remove(KEY);
+            if !self.key_env.is_empty() {
+                let mut env = fields.get("env").and_then(Value::as_object).cloned().unwrap_or_default();
+                env.extend(self.key_env.iter().map(|(name, value)| (name.clone(), value.as_str().into())));
+                fields.insert("env".to_owned(), env.into());
+            }
             if *self != Self::default()
                 && let Ok(options) = serde_json::to_value(self)
             {
@@ -227,6 +236,13 @@ mod tests {
         assert_eq!(RunOptions::of(&sent), Ok(options));
         assert_eq!(RunOptions::default().with(sent), json!({"image": "app"}));
         assert_eq!(RunOptions::of(&json!({"image": "app"})), Ok(RunOptions::default()));
+    }
+
+    #[test]
+    fn the_variables_of_a_key_travel_in_env_and_override_those_of_the_template() {
+        let options = RunOptions { key_env: [("A".into(), "key's".into())].into(), ..RunOptions::default() };
+        let sent = options.with(json!({"env": {"A": "default", "B": "kept"}}));
+        assert_eq!(sent, json!({"env": {"A": "key's", "B": "kept"}, "run_options": {}}));
     }
 
     #[test]

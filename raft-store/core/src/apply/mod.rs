@@ -26,6 +26,7 @@ mod form_cluster;
 mod idempotency;
 mod key_revocations;
 mod key_rules;
+mod key_settings;
 mod lease_pages;
 mod listed;
 mod lock;
@@ -206,6 +207,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             Command::Sweep(sweep) => self.sweep(sweep),
             Command::Files(files) => self.files(files, &[]),
             Command::Copies(command) => self.copies(command),
+            Command::KeySettings(command) => self.key_settings(command),
             Command::Alarm(alarm) => self.alarm(alarm),
             Command::Machine(command) => self.machine(command),
             Command::Tick => Ok(Outcome::Done),

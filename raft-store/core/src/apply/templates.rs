@@ -88,13 +88,15 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             Some(_) => self.undo_for(key, &start.backend_id, &template)?,
             None => None,
         };
+        let mut settings = self.view().key_settings(&key.namespace, &key.name)?;
+        settings.env.retain(|variable, _| template.key_env.contains(variable));
         let spawn = Spawn {
             backend_id: start.backend_id.clone(),
             cluster: template.cluster,
             pool: template.pool,
             labels: template.labels,
             candidates: self.candidates(start)?,
-            launch: template.launch,
+            launch: template.launch.with_key_env(settings.env),
             lifetime_limit_seconds: template.lifetime_limit_seconds,
             max_idle_seconds: template
                 .max_idle_seconds
@@ -104,7 +106,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             memory_bytes: start.memory_bytes,
             ..Spawn::default()
         };
-        let has_urls = template.key_domain.is_some();
+        let has_urls = template.key_domain.is_some() || !settings.hosts.is_empty();
         let from = BackendTemplate { name: name.clone(), version, has_urls, drains_until_ms: None };
         let acquire =
             Acquire { key: key.clone(), spawn: Some(spawn), ttl_ms: template.ttl_ms, ..Acquire::default() };

@@ -3,7 +3,9 @@
 //! Below [`FORMAT_LEVEL_TYPED_OPTIONS`] this is stored as one JSON string, with the options inside the executable. Only this module
 //! knows that layout. A value keeps the layout in which it was proposed, so its bytes do not depend on the replica that writes them.
 
-use crate::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_TYPED_OPTIONS};
+use crate::codec::{
+    FORMAT_LEVEL_FIRST, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_TYPED_OPTIONS,
+};
 use crate::extensible::{Extensible, extensible};
 use bincode::de::Decoder;
 use bincode::enc::Encoder;
@@ -13,6 +15,7 @@ use holdfast_types::files::{FilesConfig, SaveFormat};
 use holdfast_types::run_options::RunOptions;
 use serde::Deserialize;
 use serde_json::Value;
+use std::collections::BTreeMap;
 
 // The order is the format: append fields, and change nothing else.
 extensible!(RunOptions {
@@ -28,6 +31,7 @@ extensible!(RunOptions {
     started_by: FORMAT_LEVEL_TYPED_OPTIONS,
     proxy_secret: FORMAT_LEVEL_TYPED_OPTIONS,
     no_idle_limit: FORMAT_LEVEL_TYPED_OPTIONS,
+    key_env: FORMAT_LEVEL_KEY_SETTINGS,
 });
 
 /// The typed layout begins with this string, in the place of the earlier layout's JSON, which is never empty.
@@ -91,6 +95,13 @@ impl Launch {
             Some(Ok(executable)) => Self::from_json(executable.to_string()),
             _ => self.clone(),
         }
+    }
+
+    /// Only the typed layout stores them, which every template with `key_env` has.
+    #[must_use]
+    pub fn with_key_env(mut self, key_env: BTreeMap<String, String>) -> Self {
+        self.options.key_env = key_env;
+        self
     }
 
     /// The lowest format level that has its layout and its options.

@@ -29,6 +29,10 @@ pub struct Template {
     pub allowed_origins: Vec<String>,
     /// The only namespaces whose keys may use it. `None` means all.
     pub namespaces: Option<Vec<String>>,
+    /// The variables that its backends get from their key.
+    pub key_env: Vec<String>,
+    /// Whether `connect` tokens may give its keys host names.
+    pub allows_hosts: bool,
 }
 
 impl Template {
@@ -69,7 +73,7 @@ pub struct TemplateCounts {
 pub struct BackendTemplate {
     pub name: String,
     pub version: u64,
-    /// Whether that version has a `key_domain`.
+    /// Whether that version has a `key_domain`, or its key had a host name at the start.
     pub has_urls: bool,
     /// When its drone gets the soft end that was requested ([`crate::limits::DRAIN_REQUESTS_MS`]).
     pub drains_until_ms: Option<u64>,

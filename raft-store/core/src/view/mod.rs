@@ -7,6 +7,7 @@ mod eligible;
 mod expiry;
 mod files;
 mod key_events;
+mod key_settings;
 mod machines;
 mod namespaces;
 mod placement;

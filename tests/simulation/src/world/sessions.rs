@@ -231,6 +231,7 @@ impl World {
             | MessageFromDrone::FilesQuery(_)
             | MessageFromDrone::FilesJobDone(_)
             | MessageFromDrone::AlarmQuery(_)
+            | MessageFromDrone::ExecReply(_)
             | MessageFromDrone::Condition(_) => {}
             MessageFromDrone::Draining {} => {
                 let command = FromDrone::Stopping { drone_id, session: name };

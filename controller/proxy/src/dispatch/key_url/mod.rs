@@ -2,13 +2,14 @@
 //!
 //! Invariants:
 //!
-//! 1. A route is looked up only after [`Access::read`] has accepted where the request comes from.
+//! 1. The route of a token is looked up only after [`Access::read`] has accepted where the request comes from.
 //! 2. A backend never gets the token, and cannot set the cookie.
 //! 3. A request is written to at most one connection. Until then it can wait for the key's next backend.
 //! 4. A request gives up after [`BACKENDS_MAX`] backends, since it may have started each of them.
 
 mod access;
 mod exchange;
+pub(crate) mod named_host;
 mod pages;
 mod responses;
 mod sender;
@@ -32,7 +33,9 @@ use access::Action;
 use exchange::Exchange;
 use holdfast_api::backoff::{Backoff, jittered};
 use hyper::Response;
+use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
+use hyper::http::uri::PathAndQuery;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
@@ -61,15 +64,42 @@ pub(crate) async fn answer(
         return Ok(response.map(Content::own));
     }
     let question = access.question(&access.token, access.verb);
-    let left = || until.saturating_duration_since(Instant::now());
     let mut tried = 0;
-    let mut route = next_route(proxy, &question, until, None, &mut tried).await?;
-    cookie::hide(&mut parts.headers);
-    hide_other_tokens(&mut parts.headers, "");
+    let route = next_route(proxy, &question, until, None, &mut tried).await?;
     if !route.allowed_origins.is_empty() && navigates(&parts) && !sender::is_for_tab(&parts) {
         responses::ask_for_whole(&mut parts.headers);
     }
-    let (mut request, relay) = Relay::begin(parts, body, access.target.clone(), |parts, body| {
+    let delivering =
+        Delivering { question: &question, route, tried, until, host, target: access.target.clone() };
+    let (mut response, route) = deliver(proxy, parts, body, from, delivering, record).await?;
+    responses::isolate(&mut response, &access, &route.allowed_origins);
+    Ok(response)
+}
+
+/// A request that has found its first backend.
+struct Delivering<'a> {
+    question: &'a str,
+    route: Arc<Route>,
+    /// See [`next_route`].
+    tried: usize,
+    until: Instant,
+    host: HeaderValue,
+    target: PathAndQuery,
+}
+
+/// Returns the response of the first backend that takes the request, and the route to that one.
+async fn deliver(
+    proxy: &Arc<Proxy>,
+    mut parts: Parts,
+    body: RequestBody,
+    from: Origin,
+    Delivering { question, mut route, mut tried, until, host, target }: Delivering<'_>,
+    record: &mut Record,
+) -> Result<(Response<Content>, Arc<Route>), Own> {
+    let left = || until.saturating_duration_since(Instant::now());
+    cookie::hide(&mut parts.headers);
+    hide_other_tokens(&mut parts.headers, "");
+    let (mut request, relay) = Relay::begin(parts, body, target, |parts, body| {
         request::prepare(parts, body, None, &route.headers, host, record.id.clone(), from);
     });
     let mut backoff = BACKOFF;
@@ -80,9 +110,8 @@ pub(crate) async fn answer(
         let delivery = Delivery::Once { connect_within: left() };
         request = match forward(backend, request, delivery, &proxy.limits).await {
             Ok(responded) => {
-                let mut response = relay.finish(proxy, &route, responded, None, in_use, record).await?;
-                responses::isolate(&mut response, &access, &route.allowed_origins);
-                return Ok(response);
+                let response = relay.finish(proxy, &route, responded, None, in_use, record).await?;
+                return Ok((response, Arc::clone(&route)));
             }
             Err(ForwardError::NotConnected { request, .. }) => *request,
             Err(error) => return Err(error.report(backend, delivery)),
@@ -97,7 +126,7 @@ pub(crate) async fn answer(
         if tried + usize::from(backend.ending().is_cancelled()) > BACKENDS_MAX {
             return Err(Own::Exited);
         }
-        route = next_route(proxy, &question, until, Some(backend.id.as_str()), &mut tried).await?;
+        route = next_route(proxy, question, until, Some(backend.id.as_str()), &mut tried).await?;
         // The token is the same, so the names of these headers are too.
         for (name, value) in &route.headers {
             request.headers_mut().insert(name, value.clone());

@@ -62,14 +62,18 @@ pub(super) fn ask_for_whole(request: &mut HeaderMap) {
     request.remove(header::IF_MODIFIED_SINCE);
 }
 
+/// Keeps a backend's response from setting the proxy's cookie, and from clearing those of all keys of its site.
+pub(super) fn protect_cookies(headers: &mut HeaderMap) {
+    cookie::protect(headers);
+    remove_values(headers, "clear-site-data", |types| mentions(types, "cookies") || mentions(types, "*"));
+}
+
 /// Keeps a backend's response from the cookie, and other origins from the response. The pages of all keys share the browser's
 /// cache, from which they could load it without a request that the proxy can refuse.
 pub(super) fn isolate<B>(response: &mut Response<B>, access: &Access, allowed: &[String]) {
     let is_update = response.status() == StatusCode::NOT_MODIFIED;
     let headers = response.headers_mut();
-    cookie::protect(headers);
-    // It would clear the cookies of all keys.
-    remove_values(headers, "clear-site-data", |types| mentions(types, "cookies") || mentions(types, "*"));
+    protect_cookies(headers);
     let vary = if allowed.is_empty() {
         "cookie, x-holdfast-token, sec-fetch-site, sec-fetch-dest"
     } else {

@@ -81,6 +81,9 @@ pub struct FilesConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 9_007_199_254_740_991_u64)]
     pub max_files: Option<u64>,
+    /// Makes the directory the backend's `HOME`, unless `env` sets that. Needs format level 4.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub home: bool,
 }
 
 impl Default for FilesConfig {
@@ -92,6 +95,7 @@ impl Default for FilesConfig {
             exclude: Vec::new(),
             max_bytes: None,
             max_files: None,
+            home: false,
         }
     }
 }
@@ -104,6 +108,7 @@ impl FilesConfig {
         with_exclude(exclude: impl IntoIterator<Item = impl Into<String>>) = exclude.into_iter().map(Into::into).collect();
         with_max_bytes(max_bytes: u64) = Some(max_bytes);
         with_max_files(max_files: u64) = Some(max_files);
+        with_home(home: bool) = home;
     }
 
     /// The first of its settings that came together with [`SaveFormat::V2`], as errors name it.
@@ -113,6 +118,7 @@ impl FilesConfig {
             (self.save == SaveMode::Always, "spawn_config.files.save \"always\""),
             (self.max_bytes.is_some(), "spawn_config.files.max_bytes"),
             (self.max_files.is_some(), "spawn_config.files.max_files"),
+            (self.home, "spawn_config.files.home"),
         ];
         settings.into_iter().find_map(|(is_set, name)| is_set.then_some(name))
     }
@@ -161,18 +167,18 @@ impl FilesConfig {
 
 impl Encode for FilesConfig {
     fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
-        let Self { on_loss, save, every_seconds, exclude, max_bytes, max_files } = self;
-        encode_added(&(exclude.clone(), *max_bytes, *max_files), encoder)?;
+        let Self { on_loss, save, every_seconds, exclude, max_bytes, max_files, home } = self;
+        encode_added(&(exclude.clone(), *max_bytes, *max_files, *home), encoder)?;
         (on_loss, save, every_seconds).encode(encoder)
     }
 }
 
 impl<C> Decode<C> for FilesConfig {
     fn decode<D: Decoder<Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
-        let ((exclude, max_bytes, max_files), waits) = decode_added(decoder)?;
+        let ((exclude, max_bytes, max_files, home), waits) = decode_added(decoder)?;
         let on_loss = if waits { OnLoss::Wait } else { OnLoss::Resume };
         let (save, every_seconds) = Decode::decode(decoder)?;
-        Ok(Self { on_loss, save, every_seconds, exclude, max_bytes, max_files })
+        Ok(Self { on_loss, save, every_seconds, exclude, max_bytes, max_files, home })
     }
 }
 

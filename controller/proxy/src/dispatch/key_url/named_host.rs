@@ -1,0 +1,117 @@
+//! Requests to a host name that was given to a key. A public one needs no token, and any other is served like the key's own origin.
+
+use super::{Delivering, deliver, next_route, responses};
+use crate::dispatch::access_log::Record;
+use crate::dispatch::response_body::Content;
+use crate::http::request::{self, Origin, Refusal};
+use crate::http::request_body::RequestBody;
+use crate::http::response::Own;
+use crate::proxy::Proxy;
+use crate::routing::route::Route;
+use crate::routing::route_table::Found;
+use holdfast_api::key_settings::{belongs_to_cluster, is_host_name};
+use holdfast_api::key_url::{Question, Verb, host_name};
+use hyper::Response;
+use hyper::http::request::Parts;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long a host is taken to need a token without asking again.
+const REMEMBERED_FOR: Duration = Duration::from_secs(5);
+const REMEMBERED_MAX: usize = 20_000;
+/// How long `/ready` waits to learn whether its host is a key's. Load balancers ask for it under any name.
+const READY_WAIT: Duration = Duration::from_millis(500);
+
+/// The hosts that are known to need a token, each with the time at which a controller said so.
+#[derive(Default)]
+pub(crate) struct PrivateHosts(Mutex<HashMap<String, Instant>>);
+
+impl PrivateHosts {
+    fn has(&self, host: &str, is_connected: bool) -> bool {
+        self.0.lock().get(host).is_some_and(|at| !is_connected || at.elapsed() < REMEMBERED_FOR)
+    }
+
+    fn set(&self, host: &str, is_private: bool) {
+        let hosts = &mut *self.0.lock();
+        hosts.remove(host);
+        if is_private {
+            if hosts.len() >= REMEMBERED_MAX {
+                hosts.clear();
+            }
+            hosts.insert(host.to_owned(), Instant::now());
+        }
+    }
+}
+
+/// What a request's host is.
+pub(crate) enum NamedHost {
+    /// No key has this name.
+    Unknown,
+    Private,
+    Public(PublicRoute),
+}
+
+pub(crate) struct PublicRoute {
+    question: String,
+    route: Arc<Route>,
+    tried: usize,
+    until: Instant,
+}
+
+/// The request's host, if a key could have that name.
+pub(crate) fn candidate(parts: &Parts, cluster: &str) -> Option<String> {
+    let named = request::named_host(parts).filter(|named| *named != cluster)?;
+    Some(host_name(named)).filter(|host| is_host_name(host) && !belongs_to_cluster(host, &host_name(cluster)))
+}
+
+/// Starts the key of a public host, and waits for its backend.
+pub(crate) async fn find(proxy: &Proxy, parts: &Parts, host: &str, hold: Duration) -> Result<NamedHost, Own> {
+    let is_connected = proxy.routes().is_connected;
+    if proxy.private_hosts.has(host, is_connected) {
+        return Ok(NamedHost::Private);
+    }
+    let question = |verb| Question { verb, host, token: "" }.to_string();
+    if parts.uri.path() == "/ready" {
+        let is_keys = proxy.is_ready()
+            && matches!(
+                proxy.look_up(&question(Verb::Check), READY_WAIT).await,
+                Ok(Found::Valid(_)) | Err(Own::NoToken)
+            );
+        if !is_keys {
+            return Ok(NamedHost::Unknown);
+        }
+    }
+    let question = question(Verb::Start);
+    let until = Instant::now() + hold;
+    let mut tried = 0;
+    let found = match next_route(proxy, &question, until, None, &mut tried).await {
+        Ok(route) => NamedHost::Public(PublicRoute { question, route, tried, until }),
+        Err(Own::NoToken) => NamedHost::Private,
+        Err(Own::Unknown) => NamedHost::Unknown,
+        Err(own) => return Err(own),
+    };
+    proxy.private_hosts.set(host, matches!(found, NamedHost::Private));
+    Ok(found)
+}
+
+/// The application has its own login, so its requests and responses pass as they are, except for what the proxy vouches for.
+pub(crate) async fn answer_public(
+    proxy: &Arc<Proxy>,
+    parts: Parts,
+    body: RequestBody,
+    from: Origin,
+    PublicRoute { question, route, tried, until }: PublicRoute,
+    record: &mut Record,
+) -> Result<Response<Content>, Own> {
+    let host = request::host(&parts).map_err(Own::BadRequest)?;
+    let target = parts.uri.path_and_query().cloned();
+    let target = target.filter(|it| it.path().starts_with('/') && !request::leads_above_root(it.path()));
+    let target = target.ok_or(Own::BadRequest(Refusal::AboveRoot))?;
+    let delivering = Delivering { question: &question, route, tried, until, host, target };
+    let (mut response, _) = deliver(proxy, parts, body, from, delivering, record).await?;
+    responses::protect_cookies(response.headers_mut());
+    Ok(response)
+}

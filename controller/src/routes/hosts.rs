@@ -1,0 +1,194 @@
+//! The host names of keys.
+
+use super::keys::{check_is_callers, check_key};
+use crate::app::{App, Consistency};
+use crate::error::{Failure, shortened};
+use crate::http::args::{PathArgs, QueryArgs, Write, bad_cursor, encode_cursor};
+use crate::http::caller::Caller;
+use crate::http::endpoints::Users;
+use crate::http::operation::{LEVEL_4, NO_TEMPLATE, Operation, Route, UPDATED};
+use crate::http::responses::{Replayable, Updated, scan, update};
+use crate::secrets::connection_token::{seal_position, unseal_position};
+use axum::Json;
+use axum::extract::State;
+use holdfast_api::http::DrainResult;
+use holdfast_api::key_settings::{HostPage, KeyHost, belongs_to_cluster, is_host_name};
+use holdfast_api::key_url::{host_name, is_key_host};
+use holdfast_api::limits::{KEY_TAG_BYTES_MAX, LIST_LIMIT_MAX};
+use holdfast_api::names::{check_name, check_text};
+use holdfast_api::schemas::{HostName, Namespace};
+use holdfast_api::{AccessRole, ApiErrorKind, KeyConfig};
+use holdfast_core::command::{Command, KeySettingsCommand};
+use holdfast_core::outcome::Refusal;
+use holdfast_core::records::{HostRecord, Template};
+use std::collections::BTreeSet;
+use utoipa::PartialSchema;
+
+/// Most rows that one request reads, of which it may show few.
+const ROWS_READ_MAX: usize = 10 * LIST_LIMIT_MAX;
+
+pub fn routes() -> Vec<Route> {
+    const WHO: &str = "A `connect` token may do so only if the template has `\"hosts\": true`.";
+    vec![
+        Operation::get("/ctrl/hosts", "listHosts", "List the host names of keys")
+            .query(
+                "namespace",
+                Namespace::schema(),
+                "Filter by namespace; by default all visible to the caller.",
+            )
+            .paged()
+            .answers::<HostPage>("Sorted by host name.")
+            .checks_templates()
+            .serve(Users::Readers, list),
+        Operation::post("/ctrl/hosts", "addHost", "Give a key a host name")
+            .about(&format!("For a name that the key has, it changes the template or `public`. {WHO}"))
+            .body::<KeyHost>()
+            .answers::<DrainResult>(UPDATED)
+            .recorded()
+            .refuses(404, NO_TEMPLATE)
+            .refuses(409, &format!("`KeyHeld`: another key has the name. {LEVEL_4}"))
+            .checks_templates()
+            .serve(Users::Revokers, add),
+        Operation::delete("/ctrl/hosts/{host}", "removeHost", "Remove a host name")
+            .about(&format!("Proxies stop serving it within 10 s. Open connections stay. {WHO}"))
+            .in_path("host", HostName::schema(), "The host name.")
+            .answers::<DrainResult>("`updated` is false if the caller sees no such name.")
+            .refuses(409, LEVEL_4)
+            .checks_templates()
+            .serve(Users::Revokers, remove),
+    ]
+}
+
+/// The name as proxies compare it.
+fn normalised(given: &str) -> Result<String, Failure> {
+    let host = given.trim_end_matches('.').to_ascii_lowercase();
+    if is_host_name(&host) {
+        return Ok(host);
+    }
+    let problem = format!(
+        "must be a DNS name in ASCII, without scheme, port or wildcard, such as acme.example.net; got {:?}",
+        shortened(given)
+    );
+    Err(Failure::invalid("host", problem))
+}
+
+/// Refuses a name at which proxies serve something else.
+fn check_unreserved<'a>(host: &str, clusters: impl IntoIterator<Item = &'a String>) -> Result<(), Failure> {
+    for cluster in clusters {
+        if belongs_to_cluster(host, &host_name(cluster)) {
+            let hint =
+                if host.ends_with(".localhost") { "; use one such as acme.keys.localhost" } else { "" };
+            let problem = format!("must not be or lie under the name of the cluster {cluster}{hint}");
+            return Err(Failure::invalid("host", problem));
+        }
+        if is_key_host(host, cluster) {
+            return Err(Failure::invalid("host", "begins with a label of the kind that key URLs have"));
+        }
+    }
+    Ok(())
+}
+
+fn check_may_change(caller: &Caller, name: &str, template: Option<&Template>) -> Result<(), Failure> {
+    let is_admin = caller.token().is_none_or(|token| token.grant.role == AccessRole::Admin);
+    if is_admin || template.is_some_and(|template| template.allows_hosts) {
+        return Ok(());
+    }
+    let message =
+        format!("host names need an administrator, unless the template {name:?} has \"hosts\": true");
+    Err(Failure::new(ApiErrorKind::Forbidden, message))
+}
+
+fn sees(caller: &Caller, host: &HostRecord) -> bool {
+    caller.check_namespace(&host.key.namespace).is_ok() && caller.may_use(Some(&host.template))
+}
+
+async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Json<HostPage>, Failure> {
+    let namespace = query.text("namespace")?.map(str::to_owned);
+    namespace.iter().try_for_each(|namespace| caller.check_namespace(namespace))?;
+    let limit = query.limit()?;
+    // A cursor may name a host that the caller does not see.
+    let secret = app.cluster().await?.token_secret;
+    let after = match query.cursor()? {
+        Some(sealed) => unseal_position(&secret, &sealed).ok_or_else(bad_cursor)?,
+        None => String::new(),
+    };
+    let view = app.read(query.consistency()?).await?.view;
+    let page = scan(move || {
+        let is_filtered = namespace.is_some() || caller.namespace().is_some() || caller.templates().is_some();
+        let wanted = if is_filtered { ROWS_READ_MAX } else { limit };
+        let rows = view.hosts(&after, wanted)?;
+        let mut last = rows.last().filter(|_| rows.len() == wanted).map(|(host, _)| host.clone());
+        let mut hosts = Vec::new();
+        for (host, record) in rows {
+            if !sees(&caller, &record) || namespace.as_ref().is_some_and(|only| *only != record.key.namespace)
+            {
+                continue;
+            }
+            let HostRecord { key, template, is_public } = record;
+            let shown = KeyHost::new(&host, key.name, template).with_namespace(key.namespace);
+            hosts.push(shown.with_tag(key.tag).with_public(is_public));
+            if hosts.len() == limit {
+                last = Some(host);
+                break;
+            }
+        }
+        let sealed = last.map(|host| seal_position(&secret, &host)).transpose();
+        let sealed = sealed.map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?;
+        Ok(HostPage { hosts, next_cursor: sealed.as_deref().map(encode_cursor) })
+    });
+    Ok(Json(page.await?))
+}
+
+async fn add(State(app): State<App>, caller: Caller, write: Write) -> Updated {
+    let KeyHost { host, name, namespace, tag, template, public, .. } = write.json()?;
+    let host = normalised(&host)?;
+    check_key(&name, &namespace)?;
+    check_text("tag", &tag, KEY_TAG_BYTES_MAX)?;
+    check_name("template", &template)?;
+    caller.check_template(Some(&template))?;
+    let key = KeyConfig { name, namespace, tag };
+    let view = app.read(Consistency::Linearizable).await?.view;
+    check_is_callers(&view, &caller, &key)?;
+    let stored = view.template_in(&key.namespace, &template)?;
+    let stored = stored.ok_or_else(|| Refusal::NoSuchTemplate(template.clone()))?.template;
+    check_may_change(&caller, &template, Some(&stored))?;
+    // What an administrator has set stays, also against a template that allows more.
+    if let Some(known) =
+        view.host(&host)?.filter(|it| it.key.namespace == key.namespace && it.key.name == key.name)
+    {
+        let of_known = view.template(&known.template)?.map(|record| record.template);
+        check_may_change(&caller, &known.template, of_known.as_ref())?;
+    }
+    let mut clusters = BTreeSet::from([stored.cluster]);
+    clusters.extend(app.settings.default_cluster.clone());
+    let clusters = scan(move || {
+        view.each_drone_heard(0, |_, drone| clusters.extend([drone.cluster]))?;
+        Ok(clusters)
+    });
+    check_unreserved(&host, &clusters.await?)?;
+    let command =
+        KeySettingsCommand::AddHost { host, record: HostRecord { key, template, is_public: public } };
+    update(&app, Command::KeySettings(Box::new(command)), write).await
+}
+
+async fn remove(
+    State(app): State<App>,
+    caller: Caller,
+    PathArgs(host): PathArgs<String>,
+    write: Write,
+) -> Updated {
+    let host = normalised(&host)?;
+    write.ignored_body()?;
+    let view = app.read(Consistency::Linearizable).await?.view;
+    let Some(record) = view.host(&host)?.filter(|record| sees(&caller, record)) else {
+        return Ok(Replayable {
+            body: Json(DrainResult { updated: false, remaining: None }),
+            replayed: false,
+        });
+    };
+    let template = view.template(&record.template)?.map(|stored| stored.template);
+    check_may_change(&caller, &record.template, template.as_ref())?;
+    let command =
+        KeySettingsCommand::RemoveHost { host, namespace: record.key.namespace, name: record.key.name };
+    update(&app, Command::KeySettings(Box::new(command)), write).await
+}

@@ -1,0 +1,102 @@
+//! A key's own variables, which its next backend gets as far as its template lists them.
+
+use super::{check_is_callers, check_key};
+use crate::app::{App, Consistency};
+use crate::error::Failure;
+use crate::http::args::{QueryArgs, Write};
+use crate::http::caller::Caller;
+use crate::http::endpoints::Users;
+use crate::http::operation::{LEVEL_4, Operation, Route, UPDATED};
+use crate::http::responses::{Updated, update};
+use crate::routes::files::named_key;
+use axum::Json;
+use axum::extract::State;
+use holdfast_api::http::DrainResult;
+use holdfast_api::key_settings::{ChangeKeyEnv, KeyEnv, check_variable};
+use holdfast_api::schemas::{Name, Namespace};
+use holdfast_api::{ApiErrorKind, KeyConfig};
+use holdfast_core::command::{Command, KeySettingsCommand};
+use holdfast_core::kv::{ReadState, StateError};
+use holdfast_core::limits::{KEY_ENV_BYTES_MAX, KEY_VARIABLES_MAX};
+use holdfast_core::outcome::Refusal;
+use holdfast_core::view::View;
+use utoipa::PartialSchema;
+
+const PATH: &str = "/ctrl/key/env";
+const OTHER_TEMPLATE: &str = "`KeyHeld`: the key belongs to a template that a restricted token may not use.";
+
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::get(PATH, "getKeyEnv", "Get a key's variables")
+            .required_query("name", Name::schema(), "The key's name.")
+            .query("namespace", Namespace::schema(), "The key's namespace.")
+            .reads()
+            .answers::<KeyEnv>("Also for a key that has none.")
+            .refuses(409, OTHER_TEMPLATE)
+            .checks_templates()
+            .serve(Users::Readers, show),
+        Operation::post(PATH, "changeKeyEnv", "Set or remove a key's variables")
+            .about(
+                "The key's next backend gets those that its template lists in `key_env`. A token that is restricted to \
+                 templates can change only those that they list. Unknown fields are rejected.",
+            )
+            .body::<ChangeKeyEnv>()
+            .answers::<DrainResult>(UPDATED)
+            .recorded()
+            .refuses(409, &format!("{OTHER_TEMPLATE} {LEVEL_4}"))
+            .checks_templates()
+            .serve(Users::Revokers, change),
+    ]
+}
+
+async fn show(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Json<KeyEnv>, Failure> {
+    let key = named_key(&caller, &query)?;
+    let view = app.read(query.consistency()?).await?.view;
+    check_is_callers(&view, &caller, &key)?;
+    let stored = view.key_settings(&key.namespace, &key.name)?.env.into_iter();
+    let env = stored.map(|(name, value)| (name, Some(value).filter(|_| !caller.hides_secrets))).collect();
+    Ok(Json(KeyEnv { env }))
+}
+
+/// The variables that these templates list.
+fn listed<R: ReadState>(
+    view: &View<R>,
+    namespace: &str,
+    templates: &[String],
+) -> Result<Vec<String>, StateError> {
+    let mut listed = Vec::new();
+    for name in templates {
+        listed.extend(view.template_in(namespace, name)?.into_iter().flat_map(|it| it.template.key_env));
+    }
+    Ok(listed)
+}
+
+async fn change(State(app): State<App>, caller: Caller, write: Write) -> Updated {
+    let ChangeKeyEnv { name, namespace, env: changes, .. } = write.json()?;
+    check_key(&name, &namespace)?;
+    for (variable, value) in &changes {
+        check_variable("env", variable)?;
+        if value.as_ref().is_some_and(|value| value.contains('\0')) {
+            return Err(Failure::invalid("env", format!("has NUL in the value of {variable}")));
+        }
+    }
+    // What cannot fit stays out of the log. `apply` checks the sum with those that the key has.
+    if changes.len() > 2 * KEY_VARIABLES_MAX {
+        return Err(Refusal::TooMuchForKey(format!("{KEY_VARIABLES_MAX} variables")).into());
+    }
+    if changes.values().flatten().map(String::len).sum::<usize>() > KEY_ENV_BYTES_MAX {
+        return Err(Refusal::TooMuchForKey(format!("{KEY_ENV_BYTES_MAX} bytes of variables")).into());
+    }
+    let key = KeyConfig { name, namespace, tag: String::new() };
+    let view = app.read(Consistency::Linearizable).await?.view;
+    check_is_callers(&view, &caller, &key)?;
+    if let Some(templates) = caller.templates() {
+        let listed = listed(&view, &key.namespace, templates)?;
+        if let Some(other) = changes.keys().find(|variable| !listed.contains(variable)) {
+            let message = format!("no template of this access token has {other} in its key_env");
+            return Err(Failure::new(ApiErrorKind::Forbidden, message));
+        }
+    }
+    let command = KeySettingsCommand::ChangeEnv { namespace: key.namespace, name: key.name, changes };
+    update(&app, Command::KeySettings(Box::new(command)), write).await
+}

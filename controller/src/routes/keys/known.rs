@@ -1,0 +1,135 @@
+//! Keys as a whole, whether they are held or asleep: listing and deleting them.
+
+use super::{check_key, filter_in_query};
+use crate::alarms::shown_alarm;
+use crate::app::{App, Consistency};
+use crate::error::Failure;
+use crate::files::replace::wait_for_end;
+use crate::http::args::{QueryArgs, Write, encode_cursor};
+use crate::http::caller::Caller;
+use crate::http::endpoints::Users;
+use crate::http::operation::{LEVEL_4, Operation, Route};
+use crate::http::responses::scan;
+use crate::key_feed::KeyFilter;
+use crate::routes::files::jobs::delete_files;
+use axum::Json;
+use axum::extract::State;
+use holdfast_api::http::{DrainResult, KeyName};
+use holdfast_api::key_settings::{KnownKey, KnownKeyPage};
+use holdfast_api::{ApiErrorKind, KeyConfig};
+use holdfast_core::codec::FORMAT_LEVEL_KEY_SETTINGS;
+use holdfast_core::command::{Command, KeySettingsCommand};
+use holdfast_core::kv::{StateError, keys};
+use holdfast_core::outcome::Outcome;
+use holdfast_core::records::KeyHolder;
+use holdfast_raft_store::ReadPoint;
+
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::get("/ctrl/keys/all", "listAllKeys", "List the keys that are held or asleep")
+            .about("A sleeping key has files, an alarm, variables or host names, or is kept or suspended.")
+            .of_some_keys()
+            .paged()
+            .answers::<KnownKeyPage>("Sorted by namespace and name.")
+            .serve(Users::Readers, list),
+        Operation::post("/ctrl/key/delete", "deleteKey", "Delete a key")
+            .about(
+                "Kills its backend, revokes its URLs and tokens, and deletes its files, alarm, variables and host names. It \
+                 cannot be undone. After an error the key may be suspended: repeat the request.",
+            )
+            .body::<KeyName>()
+            .answers::<DrainResult>("`updated` is false if nothing was stored of the key. Its URLs are revoked in any case.")
+            .refuses(
+                409,
+                &format!(
+                    "`KeyHeld`: a program holds the key. `ChangeInProgress`: its backend has not ended yet. {LEVEL_4}"
+                ),
+            )
+            .refuses(503, "`NoLeader`, `Overloaded`. `FilesUnavailable`: no drone can use the store of its files.")
+            .serve(Users::Admins, delete),
+    ]
+}
+
+/// `None` if nothing is left of the key but the record of its deleted files.
+fn describe(point: &ReadPoint, key: &KeyConfig) -> Result<Option<KnownKey>, StateError> {
+    let KeyConfig { namespace, name, .. } = key;
+    let view = &point.view;
+    let rules = view.key_rules(namespace, name)?;
+    let settings = view.key_settings(namespace, name)?;
+    let files = view.files(key)?.filter(|files| !files.is_deleted());
+    let bare = KnownKey { name: name.clone(), namespace: namespace.clone(), ..KnownKey::default() };
+    let known = KnownKey {
+        holder: view.key(namespace, name)?.map(|held| match held.holder {
+            KeyHolder::Backend { id, .. } => id,
+            KeyHolder::Program { name, .. } => name,
+        }),
+        kept: rules.operators_keep().map(|keep| keep.template.clone()),
+        suspended: rules.is_suspended,
+        bytes: files.map(|files| files.head.map_or(0, |head| head.bytes)),
+        alarm: shown_alarm(view, namespace, name)?,
+        hosts: settings.hosts.into_iter().collect(),
+        env: settings.env.into_keys().collect(),
+        ..bare.clone()
+    };
+    Ok((known != bare).then_some(known))
+}
+
+async fn list(
+    State(app): State<App>,
+    caller: Caller,
+    query: QueryArgs,
+) -> Result<Json<KnownKeyPage>, Failure> {
+    let KeyFilter { namespace, prefix } = filter_in_query(&caller, &query)?;
+    let limit = query.limit()?;
+    let mut start = query.cursor()?.unwrap_or_default().into_bytes();
+    let mut end = None;
+    if let Some(namespace) = namespace {
+        let first = keys::pair(&namespace, &prefix);
+        // No UTF-8 has this byte.
+        let last = [first.as_slice(), &[0xff]].concat();
+        start = start.clamp(first, last.clone());
+        end = Some(last);
+    }
+    let point = app.read(query.consistency()?).await?;
+    let page = scan(move || {
+        let mut found = point.view.known_keys(&start, end.as_deref(), limit + 1)?;
+        let next = if found.len() > limit { found.pop() } else { None };
+        let next_cursor = next.map(|key| encode_cursor(&format!("{}\0{}", key.namespace, key.name)));
+        let mut keys = Vec::new();
+        for key in found.iter().filter(|key| key.name.starts_with(&prefix)) {
+            keys.extend(describe(&point, key)?);
+        }
+        Ok(KnownKeyPage { keys, next_cursor })
+    });
+    page.await.map(Json)
+}
+
+async fn remove_all_but_files(app: &App, key: &KeyConfig, is_last: bool) -> Result<(), Failure> {
+    let KeyConfig { namespace, name, .. } = key.clone();
+    let command = KeySettingsCommand::Delete { namespace, name, is_last };
+    match app.propose(Command::KeySettings(Box::new(command)), None).await?.outcome {
+        Outcome::Updated(_) => Ok(()),
+        other => Err(Failure::unexpected(&other)),
+    }
+}
+
+async fn delete(State(app): State<App>, write: Write) -> Result<Json<DrainResult>, Failure> {
+    let KeyName { name, namespace } = write.json()?;
+    check_key(&name, &namespace)?;
+    let key = KeyConfig { name, namespace, tag: String::new() };
+    app.require_level(FORMAT_LEVEL_KEY_SETTINGS).await?;
+    let updated = describe(&app.read(Consistency::Linearizable).await?, &key)?.is_some();
+    remove_all_but_files(&app, &key, false).await?;
+    wait_for_end(&app, &key).await?;
+    let point = app.read_back().await?;
+    if point.view.key(&key.namespace, &key.name)?.is_some_and(|held| held.expires_at_ms > point.now_ms) {
+        let message = "the key is suspended, but its backend has not ended yet, or a connect has started another; repeat the \
+                       deletion to finish it";
+        return Err(Failure::new(ApiErrorKind::ChangeInProgress, message));
+    }
+    if point.view.files(&key)?.is_some_and(|files| !files.is_deleted()) {
+        delete_files(&app, key.clone()).await?;
+    }
+    remove_all_but_files(&app, &key, true).await?;
+    Ok(Json(DrainResult { updated, remaining: None }))
+}

@@ -1,0 +1,130 @@
+//! What a process goes through between fork and exec to become a part of the backend. The backend's main process and each
+//! [command](crate::commands) take the same steps.
+
+use crate::Arm;
+use crate::clock::boot_ms;
+use crate::isolation::{Isolation, change_dir, give_up_privileges, set_host_name, show_own_processes};
+use crate::open_files::OpenFiles;
+use crate::pid_namespace::Container;
+use crate::resource_limits::BackendGroups;
+use crate::start_error::SetupStage;
+use crate::user::Credentials;
+use nix::errno::Errno;
+use nix::sys::prctl;
+use nix::sys::signal::{SigSet, SigmaskHow, Signal, sigprocmask};
+use nix::unistd::{Pid, setsid};
+use std::ffi::CString;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+pub(crate) struct Launch {
+    groups: Option<BackendGroups>,
+    /// Absent in a namespace, where a process cannot see its parent, and need not: init is bound to the guard.
+    parent: Option<Pid>,
+    isolation: Option<Isolation>,
+    host_name: Option<String>,
+    /// The backend's own directory is entered before the user changes, and the rest of the way after.
+    own_dir: Option<CString>,
+    rest_of_cwd: Option<CString>,
+    pub user: Option<Credentials>,
+    is_user_forced: bool,
+    open_files: Option<OpenFiles>,
+}
+
+fn isolation(arm: &Arm) -> io::Result<Option<Isolation>> {
+    let Some(hidden) = &arm.hide else { return Ok(None) };
+    let work =
+        arm.work().ok_or_else(|| io::Error::other("a directory is to be hidden, and there is no log"))?;
+    let [base, mount, files, socket_dir] =
+        [&arm.mount_base, &arm.mount, &arm.files, &arm.socket_dir].map(Option::as_deref);
+    let isolation = Isolation::new(hidden, &work, base, mount, files, socket_dir)?;
+    match files.zip(arm.files_at.as_deref()) {
+        Some((files, at)) => isolation.also_showing(hidden, files, at).map(Some),
+        None => Ok(Some(isolation)),
+    }
+}
+
+impl Launch {
+    /// Creates the backend's cgroups, and gives its directory to its user.
+    pub fn prepare(arm: &Arm, container: &Container) -> io::Result<Self> {
+        let groups = arm.limits.as_ref().map(|limits| limits.make_groups(arm.files.is_some())).transpose()?;
+        let isolation = isolation(arm)?;
+        let work = arm.work();
+        // Isolation leaves the guard's working directory, at which a relative path starts.
+        let cwd = std::path::absolute(&arm.cwd).unwrap_or_default();
+        let mut own_dirs = work.iter().chain(&arm.files).chain(&arm.files_at);
+        let own = own_dirs.find_map(|own| Some((own.as_path(), cwd.strip_prefix(own).ok()?)));
+        let rest =
+            own.map_or(Some(cwd.as_path()), |(_, rest)| Some(rest).filter(|it| !it.as_os_str().is_empty()));
+        let text =
+            |path: Option<&Path>| path.map(|path| CString::new(path.as_os_str().as_bytes())).transpose();
+        let user = arm.user.as_deref().map(Credentials::find).transpose()?;
+        if let Some((user, work)) = user.as_ref().zip(work.as_ref()) {
+            user.own(work)?;
+        }
+        Ok(Self {
+            groups,
+            parent: (!matches!(container, Container::Namespace(_))).then(Pid::this),
+            isolation,
+            host_name: arm.host_name.clone(),
+            own_dir: text(own.map(|(own, _)| own))?,
+            rest_of_cwd: text(rest)?,
+            user,
+            is_user_forced: arm.is_user_forced,
+            open_files: arm.open_files,
+        })
+    }
+
+    /// Fails with `ETIME` if `start_before` has passed by its end. Async-signal-safe.
+    pub fn enter(&self, start_before: i64) -> io::Result<()> {
+        if let Some(groups) = &self.groups {
+            SetupStage::ControlGroup.mark(groups.enter())?;
+        }
+        setsid()?;
+        die_with(self.parent)?;
+        if let Some(name) = &self.host_name {
+            SetupStage::Isolation.mark(set_host_name(name))?;
+        }
+        match &self.isolation {
+            Some(isolation) => SetupStage::Isolation.mark(isolation.enter())?,
+            None if self.parent.is_none() => show_own_processes(),
+            None => {}
+        }
+        // Where the data directory is not hidden, another user cannot pass through it.
+        if let Some(own) = &self.own_dir {
+            SetupStage::WorkingDirectory.mark(change_dir(own))?;
+        }
+        if let Some(user) = &self.user {
+            SetupStage::User.mark(user.enter())?;
+            // The kernel has forgotten it.
+            die_with(self.parent)?;
+        }
+        if self.is_user_forced {
+            SetupStage::User.mark(give_up_privileges())?;
+        }
+        if let Some(rest) = &self.rest_of_cwd {
+            SetupStage::WorkingDirectory.mark(change_dir(rest))?;
+        }
+        for number in 1..=libc::SIGRTMAX() {
+            // SAFETY: it sets no handler.
+            unsafe { libc::signal(number, libc::SIG_DFL) };
+        }
+        sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::empty()), None)?;
+        if let Some(open_files) = self.open_files {
+            // A failed setrlimit is not fatal.
+            let _ = open_files.apply();
+        }
+        // The machine may have slept since: this is the last look before the program's first instruction.
+        if boot_ms() >= start_before { Err(Errno::ETIME.into()) } else { Ok(()) }
+    }
+}
+
+/// Has the kernel kill this process when its parent dies. Fails if that has happened. Async-signal-safe.
+fn die_with(parent: Option<Pid>) -> io::Result<()> {
+    prctl::set_pdeathsig(Signal::SIGKILL)?;
+    match parent {
+        Some(parent) if Pid::parent() != parent => Err(Errno::ECHILD.into()),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,31 @@
+//! What a runtime gets and gives for a command that runs in a backend.
+
+use futures::future::BoxFuture;
+use holdfast_api::exec::TerminalSize;
+use std::io;
+use std::pin::Pin;
+use tokio::io::AsyncWrite;
+use tokio::sync::{mpsc, watch};
+
+/// Most bytes in one [`OutputPiece`].
+pub(crate) const PIECE_BYTES_MAX: usize = 16 * 1024;
+
+#[derive(Debug)]
+pub enum OutputPiece {
+    Stdout(Vec<u8>),
+    Stderr(Vec<u8>),
+}
+
+pub struct CommandStreams {
+    /// The command waits while this is full.
+    pub output: mpsc::Sender<OutputPiece>,
+    /// Of its terminal, if it has one.
+    pub sizes: watch::Receiver<TerminalSize>,
+}
+
+pub struct RunningCommand {
+    /// Shutting it down and dropping it ends the input.
+    pub input: Pin<Box<dyn AsyncWrite + Send>>,
+    /// Serves the streams until the command has exited, and returns its code. If it is dropped before, the command gets SIGHUP.
+    pub exit: BoxFuture<'static, io::Result<i32>>,
+}

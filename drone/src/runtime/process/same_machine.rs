@@ -1,0 +1,47 @@
+//! What makes a move look like a restart on one machine to a process with files: the same path, the same host name, and other
+//! process ids.
+
+use holdfast_guard::{LAST_PID_FILE, probe_host_name};
+use std::fs::{self, File};
+use std::path::PathBuf;
+use tracing::warn;
+
+/// The same for all keys, so that what programs have stored also holds in a fork.
+const FILES_PATH: &str = "/run/holdfast-data";
+/// The one name that resolves on every machine. Many programs fail if their own does not.
+const HOST_NAME: &str = "localhost";
+
+/// What is absent is as the drone's machine has it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct SameMachine {
+    pub files_at: Option<PathBuf>,
+    pub host_name: Option<String>,
+}
+
+impl SameMachine {
+    /// Finds out what this drone can give, and warns of the rest.
+    pub fn probe(has_namespaces: bool) -> Self {
+        if !has_namespaces {
+            warn!(
+                "backends have no namespaces of their own (CAP_SYS_ADMIN): they see their files at a long path that differs \
+                 between drones and keys, and they have this machine's host name"
+            );
+            return Self::default();
+        }
+        let path = fs::create_dir_all(FILES_PATH).inspect_err(|e| {
+            warn!("cannot create {FILES_PATH} ({e}): backends see their files at a path that differs between drones and keys");
+        });
+        let name = probe_host_name().inspect_err(|e| {
+            warn!("backends with files have this machine's host name, since another cannot be set ({e}; systemd: ProtectHostname=)");
+        });
+        if let Err(e) = File::options().write(true).open(LAST_PID_FILE) {
+            warn!(
+                "cannot write {LAST_PID_FILE} ({e}): every backend is process 2, so a pid file that it has left looks alive"
+            );
+        }
+        Self {
+            files_at: path.ok().map(|()| FILES_PATH.into()),
+            host_name: name.ok().map(|()| HOST_NAME.to_owned()),
+        }
+    }
+}
