@@ -8,6 +8,7 @@ use crate::commands::dev::DevArgs;
 use crate::commands::doctor::DoctorArgs;
 use crate::commands::drones::DronesCommand;
 use crate::commands::files::args::FilesCommand;
+use crate::commands::hosts::HostsCommand;
 use crate::commands::init::InitArgs;
 use crate::commands::join::JoinArgs;
 use crate::commands::join_tokens::JoinTokensCommand;
@@ -107,9 +108,12 @@ pub(crate) enum Command {
     Dev(DevArgs),
     /// Get the backend that holds a key; start one if the key is free
     Connect(Box<ConnectArgs>),
-    /// List and watch held keys, keep them running, prevent their renewal, or revoke their URLs
+    /// List, watch and delete keys, keep them running, set their variables, or run a command in one
     #[command(subcommand)]
     Keys(KeysCommand),
+    /// Give keys host names that people can type
+    #[command(subcommand)]
+    Hosts(HostsCommand),
     /// Store the templates from which keys start, and roll out new versions
     #[command(subcommand)]
     Templates(TemplatesCommand),

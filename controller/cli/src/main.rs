@@ -18,7 +18,7 @@
 //! 1. With `--json`, stdout holds one JSON document and nothing else; `keys watch` prints one for each event.
 //! 2. The exit code tells what happened: 0 done, 1 refused or failed, 2 wrong use, 3 no controller reachable.
 //! 3. If the reader of stdout goes away, the command ends silently.
-//! 4. The exit code of `run` is that of its command.
+//! 4. The exit code of `run` and of `keys exec` is that of its command.
 //! 5. No process that `dev` starts outlives it. If `dev` is killed, its controllers are killed too; its drones get SIGTERM,
 //!    end their backends, and then end.
 
@@ -31,9 +31,10 @@ mod machine;
 mod rollout;
 
 use args::{CONFIG_VARIABLE, Cli, Command};
+use commands::keys::args::KeysCommand;
 use commands::{
-    backends, certs, cluster, connect, dev, doctor, drones, files, init, join, join_tokens, keys, leave,
-    lock, machines, run, snapshot, templates, tokens,
+    backends, certs, cluster, connect, dev, doctor, drones, files, hosts, init, join, join_tokens, keys,
+    leave, lock, machines, run, snapshot, templates, tokens,
 };
 use common::{CliError, Out};
 use holdfast_api::Build;
@@ -97,6 +98,8 @@ async fn run(cli: Cli) -> Result<ExitCode, CliError> {
         Command::JoinTokens(command) => join_tokens::run(&client()?, command, &out).await,
         Command::Dev(args) => dev::run(args, &out).await,
         Command::Connect(args) => connect::run(&client()?, *args, &out).await,
+        Command::Hosts(command) => hosts::run(&client()?, command, &out).await,
+        Command::Keys(KeysCommand::Exec(args)) => return keys::exec::run(&client()?, args, &out).await,
         Command::Keys(command) => keys::run(&client()?, command, &out).await,
         Command::Templates(command) => templates::run(&client()?, command, &out).await,
         Command::Files(command) => files::run(client, &access, command, &out).await.map_err(files::plain),

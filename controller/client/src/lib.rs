@@ -61,8 +61,10 @@
 
 mod client;
 mod error;
+mod exec;
 mod files;
 mod health;
+mod key_settings;
 mod lease;
 mod listing;
 mod lock;
@@ -79,6 +81,7 @@ mod watch;
 
 pub use client::{Client, OutputStream, SnapshotStream};
 pub use error::ClientError;
+pub use exec::Execution;
 pub use lease::{Deadlines, Lease, LeaseState, Lost};
 pub use listing::{BackendQuery, DroneFilter, KeyFilter};
 pub use policy::RequestOptions;

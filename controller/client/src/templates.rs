@@ -132,13 +132,13 @@ impl Client {
         self.change_key("revoke", request).await.map(drop)
     }
 
-    async fn change_key(&self, verb: &str, body: &impl Serialize) -> Result<bool, ClientError> {
+    pub(crate) async fn change_key(&self, verb: &str, body: &impl Serialize) -> Result<bool, ClientError> {
         let done: DrainResult = self.change_once(self.post(["ctrl", "key", verb], body)?).await?;
         Ok(done.updated)
     }
 
     /// Without an `Idempotency-Key`, a retry would store a second version, or report that there was nothing to change.
-    async fn change_once<T: DeserializeOwned>(&self, mut call: Call) -> Result<T, ClientError> {
+    pub(crate) async fn change_once<T: DeserializeOwned>(&self, mut call: Call) -> Result<T, ClientError> {
         call.idempotency_key.get_or_insert_with(random_idempotency_key);
         self.run(&call).await?.json()
     }

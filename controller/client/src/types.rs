@@ -6,6 +6,7 @@
 pub use crate::released::connect_0_4::{ConnectRequest, ConnectResponse, FilesConfig, SpawnConfig};
 pub use holdfast_api::access_tokens::{AccessTokenInfo, CreateAccessToken, CreatedAccessToken};
 pub use holdfast_api::alarms::{AlarmInfo, AlarmTime, WakeKey};
+pub use holdfast_api::exec::{ExecExit, ExecOutput, ExecRequest, TerminalSize};
 pub use holdfast_api::files::{
     FilesCommit, FilesImport, FilesInfo, FilesLoss, FilesRequest, FilesState, FilesStoreInfo, OnLoss, Save,
     SaveId, SaveKind, SaveMode,
@@ -20,6 +21,7 @@ pub use holdfast_api::http::{
     MemberChecksum, MemberInfo, NewMember, NoLeaderReason, NodeName, NodeState, Permission, ReadyCheck,
     RoundTrip, SetMember, StatusResponse,
 };
+pub use holdfast_api::key_settings::{ChangeKeyEnv, KeyEnv, KeyHost, KnownKey};
 pub use holdfast_api::lock::{AcquireLock, HeldLock, LockLease};
 pub use holdfast_api::machine::MachineRole;
 pub use holdfast_api::machines::{CreateJoinToken, CreatedJoinToken, JoinTokenInfo, MachineInfo};

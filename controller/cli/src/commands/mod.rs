@@ -9,6 +9,7 @@ pub(crate) mod dev;
 pub(crate) mod doctor;
 pub(crate) mod drones;
 pub(crate) mod files;
+pub(crate) mod hosts;
 pub(crate) mod init;
 pub(crate) mod join;
 pub(crate) mod join_tokens;

@@ -1,7 +1,7 @@
 //! `holdfast connect`.
 
-mod env_file;
-mod spawn_args;
+pub(crate) mod env_file;
+pub(crate) mod spawn_args;
 
 use crate::common::format::{clean, duration, exit, named, word, yes_no};
 use crate::common::{ANY_MS, CliError, Clock, Out, fields, json_object};

@@ -1,5 +1,7 @@
 //! The command line of `holdfast keys`.
 
+use super::env::EnvArgs;
+use super::exec::ExecArgs;
 use super::restart::RestartArgs;
 use super::url::UrlArgs;
 use super::wake::WakeArgs;
@@ -13,6 +15,9 @@ use holdfast_api::watch::KeyPosition;
 pub(crate) enum KeysCommand {
     /// List the held keys
     List {
+        /// Sleeping keys too, with their size, alarm and host names
+        #[arg(long)]
+        all: bool,
         /// Only this namespace
         #[arg(long)]
         namespace: Option<String>,
@@ -55,6 +60,18 @@ Example:
         /// Keep printing new output, also that of the key's later backends, until Ctrl-C
         #[arg(long, short)]
         follow: bool,
+    },
+    /// Run a command in a key's backend, with its user, variables, files and limits
+    Exec(ExecArgs),
+    /// Show or change a key's own variables, which take effect at its next start
+    Env(EnvArgs),
+    /// Kill a key's backend, revoke its URLs, and delete its files, alarm, variables and host names
+    Delete {
+        #[command(flatten)]
+        key: KeyArgs,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
     },
     /// Stop renewing a key: its backend is terminated when the lease runs out. Until allow-renewal, neither keep nor a key URL
     /// starts it again

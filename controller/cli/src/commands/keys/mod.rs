@@ -1,8 +1,12 @@
 //! `holdfast keys`.
 
 pub(crate) mod args;
+mod env;
+pub(crate) mod exec;
 pub(crate) mod kept;
+mod known;
 mod restart;
+mod terminal;
 mod url;
 mod wake;
 
@@ -26,8 +30,12 @@ const CLOCK_VALID: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Result<(), CliError> {
     match command {
-        KeysCommand::List { namespace, prefix, limit } => {
+        KeysCommand::List { all, namespace, prefix, limit } => {
             let filter = KeyFilter { namespace, prefix, page_rows: listing::page_rows(limit.rows) };
+            if all {
+                let keys = listing::collect(client.list_all_keys(filter), limit.rows, out).await?;
+                return listing::print(&keys, out, "no keys", known::row);
+            }
             let keys = listing::collect(client.list_keys(filter), limit.rows, out).await?;
             listing::print(&keys, out, "no keys held", row)
         }
@@ -36,6 +44,9 @@ pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Res
         }
         KeysCommand::Show(key) => show(client, &key, out).await,
         KeysCommand::Logs { key, tail, follow } => logs::of_key(client, &key, tail, follow, out).await,
+        KeysCommand::Exec(args) => exec::run(client, args, out).await.map(drop),
+        KeysCommand::Env(args) => env::run(client, args, out).await,
+        KeysCommand::Delete { key, yes } => known::delete(client, &key, yes, out).await,
         KeysCommand::PreventRenewal(of) => {
             client.prevent_renewal(&of.name, &of.namespace).await?;
             done(

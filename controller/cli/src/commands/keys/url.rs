@@ -24,6 +24,9 @@ pub(crate) struct UrlArgs {
     /// Tag with which the key is acquired
     #[arg(long, default_value = "", hide_default_value = true)]
     tag: String,
+    /// Print the URL with this host name, which `holdfast hosts add` has given to the key
+    #[arg(long, value_name = "NAME")]
+    host: Option<String>,
     /// User to issue the URL to
     #[arg(long)]
     user: Option<String>,
@@ -38,6 +41,19 @@ pub(crate) async fn run(client: &Client, args: UrlArgs, out: &Out) -> Result<(),
         .with_tag(args.tag)
         .with_auth(args.auth.unwrap_or_default());
     request.user = args.user;
-    let info = client.key_url(&request).await?;
+    let mut info = client.key_url(&request).await?;
+    if let Some(host) = args.host {
+        info.key_url = at_host(&info.key_url, &host);
+    }
     out.result(&info, &clean(&info.key_url))
+}
+
+/// The scheme and the port stay for a name below `localhost`. Any other may have a front of its own, and needs TLS for the cookie.
+fn at_host(url: &str, host: &str) -> String {
+    let (scheme, rest) = url.split_once("://").unwrap_or_default();
+    let (authority, path) = rest.split_once('/').unwrap_or_default();
+    match authority.split_once(':').filter(|_| host.ends_with(".localhost")) {
+        Some((_, port)) => format!("{scheme}://{host}:{port}/{path}"),
+        None => format!("https://{host}/{path}"),
+    }
 }

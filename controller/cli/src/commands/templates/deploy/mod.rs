@@ -19,6 +19,8 @@ use holdfast_client::Client;
 use serde_json::json;
 use std::path::PathBuf;
 
+const LEFT_RUNNING: &str = "running backends keep their version until they end";
+
 #[derive(Debug, clap::Args)]
 pub(crate) struct DeployArgs {
     /// Name of the template
@@ -28,6 +30,9 @@ pub(crate) struct DeployArgs {
     /// Try and restart even if the file is unchanged, as after a new image under the same tag
     #[arg(long)]
     force: bool,
+    /// Terminate no backend but that of --try-key: each keeps its version until it ends, as by its idle limit
+    #[arg(long)]
+    when_idle: bool,
     /// Start this key for the trial if no other is running; by default the next start tries the version
     #[arg(long, value_name = "KEY")]
     try_key: Option<String>,
@@ -53,7 +58,7 @@ pub(crate) struct RollbackArgs {
 }
 
 pub(crate) async fn run(client: &Client, args: DeployArgs, out: &Out) -> Result<(), CliError> {
-    let DeployArgs { name, file, force, try_key, namespace, timeout } = args;
+    let DeployArgs { name, file, force, when_idle, try_key, namespace, timeout } = args;
     let checked = client.check_template(&name, &read(&file)?).await?;
     warn(&checked.warnings, out);
     let config = checked.spawn_config;
@@ -77,12 +82,25 @@ pub(crate) async fn run(client: &Client, args: DeployArgs, out: &Out) -> Result<
         if history.trial.is_some() && client.withdraw_trial(&name).await? {
             out.note("the trial of another version is withdrawn");
         }
+        if when_idle {
+            return report(history.current, "unchanged", &format!("unchanged; {LEFT_RUNNING}"));
+        }
         return spread(&restarter, Change::Unchanged).await;
     }
     let try_key = try_key.map(|name| KeyConfig { name, namespace, tag: String::new() });
     let mut files = None;
-    let deployed = match trial::run(&restarter, &history, config, pending, try_key, &mut files).await {
+    let deployed = match trial::run(&restarter, &history, config, pending, try_key, when_idle, &mut files)
+        .await
+    {
         Err(error) => Err(error),
+        Ok(trial::Tried::Released) if when_idle => {
+            report(client.template(&name).await?.version, "released", &format!("released; {LEFT_RUNNING}"))
+        }
+        Ok(trial::Tried::Later(version)) if when_idle => {
+            let text =
+                format!("on trial: the next start tries it, and releases it if it works; {LEFT_RUNNING}");
+            report(version, "on_trial", &text)
+        }
         Ok(trial::Tried::Released) => {
             spread(&restarter, Change::Released { previous: history.current }).await
         }

@@ -29,6 +29,7 @@ pub(super) async fn run(
     config: Value,
     mut pending: Option<TrialInfo>,
     try_key: Option<KeyConfig>,
+    spares_running: bool,
     last_files: &mut Option<TrialFiles>,
 ) -> Result<Tried, CliError> {
     let Restarter { client, name, out, .. } = restarter;
@@ -41,6 +42,9 @@ pub(super) async fn run(
     });
     // An earlier trial is continued only if it has a key, which then goes first.
     let is_attached = chosen.is_some();
+    if spares_running {
+        known.retain(|it| chosen.iter().chain(&try_key).any(|key| key_id(key) == key_id(&it.key)));
+    }
     let keys = candidates(&known, chosen, try_key);
     let request = TrialRequest::new(config);
     if keys.is_empty() {

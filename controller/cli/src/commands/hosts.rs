@@ -1,0 +1,87 @@
+//! `holdfast hosts`.
+
+use crate::common::format::{clean, key, yes_no};
+use crate::common::listing::{self, Limit};
+use crate::common::{Cell, CliError, Out};
+use clap::Subcommand;
+use holdfast_api::key_settings::KeyHost;
+use holdfast_client::Client;
+use serde_json::json;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum HostsCommand {
+    /// Send the requests for a host name to a key, which they start if it sleeps
+    #[command(after_help = "\
+The name's DNS record must lead to the proxies, or to a front that ends TLS and keeps the Host header.
+
+Example:
+  holdfast hosts add acme.example.net --key acme --template app --public")]
+    Add {
+        /// The DNS name, without a port
+        host: String,
+        /// Name of the key
+        #[arg(long, value_name = "NAME")]
+        key: String,
+        /// Namespace of the key
+        #[arg(long, default_value = "", hide_default_value = true)]
+        namespace: String,
+        /// Template that a request starts
+        #[arg(long, value_name = "NAME")]
+        template: String,
+        /// Tag with which the key is acquired
+        #[arg(long, default_value = "", hide_default_value = true)]
+        tag: String,
+        /// Let everyone in without a token, for an application with a login of its own; by default requests need a key URL's token
+        #[arg(long)]
+        public: bool,
+    },
+    /// List the host names of keys
+    List {
+        /// Only this namespace
+        #[arg(long)]
+        namespace: Option<String>,
+        #[command(flatten)]
+        limit: Limit,
+    },
+    /// Remove a host name; proxies stop serving it within 10 s
+    Remove {
+        /// The DNS name
+        host: String,
+    },
+}
+
+pub(crate) async fn run(client: &Client, command: HostsCommand, out: &Out) -> Result<(), CliError> {
+    match command {
+        HostsCommand::Add { host, key: name, namespace, template, tag, public } => {
+            let who = if public { "everyone" } else { "holders of a token from `holdfast keys url --host`" };
+            let text = format!("{} leads to {}, for {who}", clean(&host), key(&namespace, &name));
+            let request = KeyHost::new(host, name, template)
+                .with_namespace(namespace)
+                .with_tag(tag)
+                .with_public(public);
+            client.add_host(&request).await?;
+            out.result(&request, &text)
+        }
+        HostsCommand::List { namespace, limit } => {
+            let hosts = client.list_hosts(namespace, listing::page_rows(limit.rows));
+            listing::print(&listing::collect(hosts, limit.rows, out).await?, out, "no host names", row)
+        }
+        HostsCommand::Remove { host } => {
+            if !client.remove_host(&host).await? {
+                return Err(CliError::Failed(format!("no key has the host name {}", clean(&host))));
+            }
+            out.result(&json!({ "host": host }), &format!("{} is removed", clean(&host)))
+        }
+    }
+}
+
+fn row(host: &KeyHost) -> Vec<Cell> {
+    vec![
+        Cell::Left("HOST", host.host.clone()),
+        Cell::Maybe("NAMESPACE", host.namespace.clone()),
+        Cell::Left("KEY", host.name.clone()),
+        Cell::Maybe("TAG", host.tag.clone()),
+        Cell::Left("TEMPLATE", host.template.clone()),
+        Cell::Left("PUBLIC", yes_no(host.public)),
+    ]
+}

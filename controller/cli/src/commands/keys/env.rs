@@ -1,0 +1,88 @@
+//! `holdfast keys env`.
+
+use crate::commands::connect::env_file;
+use crate::commands::connect::spawn_args::from_file;
+use crate::common::format::{clean, count, key};
+use crate::common::{CliError, KeyArgs, Out};
+use futures::TryStreamExt;
+use holdfast_api::key_settings::ChangeKeyEnv;
+use holdfast_api::templates::TemplateConfig;
+use holdfast_client::Client;
+use serde_json::json;
+use std::path::PathBuf;
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+A backend gets only the variables that its template lists in key_env. Without changes it prints the key's variables; only an \
+administrator sees their values.
+
+Example:
+  holdfast keys env acme PLAN=pro --env-file acme-secrets.env --unset TRIAL")]
+pub(crate) struct EnvArgs {
+    #[command(flatten)]
+    key: KeyArgs,
+    /// Variables to set
+    #[arg(value_name = "NAME=VALUE")]
+    variables: Vec<String>,
+    /// File of NAME=VALUE lines to set; nothing in it is expanded. May be repeated
+    #[arg(long, value_name = "FILE")]
+    env_file: Vec<PathBuf>,
+    /// Variable to remove. May be repeated
+    #[arg(long, value_name = "NAME")]
+    unset: Vec<String>,
+}
+
+pub(crate) async fn run(client: &Client, args: EnvArgs, out: &Out) -> Result<(), CliError> {
+    let KeyArgs { name, namespace } = &args.key;
+    if args.variables.is_empty() && args.env_file.is_empty() && args.unset.is_empty() {
+        return show(client, &args.key, out).await;
+    }
+    let mut request = ChangeKeyEnv::new(name).with_namespace(namespace);
+    for path in &args.env_file {
+        let variables = from_file("--env-file", path, env_file::parse)?;
+        request.env.extend(variables.into_iter().map(|(name, value)| (name, Some(value))));
+    }
+    for (given, number) in args.variables.iter().zip(1..) {
+        // It is not quoted, since it may be a part of a secret.
+        let wrong =
+            || CliError::Usage(format!("variable {number} is not NAME=VALUE; --unset NAME removes one"));
+        let (variable, value) = given.split_once('=').ok_or_else(wrong)?;
+        request = request.set(variable, value);
+    }
+    request.env.extend(args.unset.into_iter().map(|variable| (variable, None)));
+    client.change_key_env(&request).await?;
+    warn_of_unlisted(client, &request, out).await;
+    let text = format!(
+        "changed {} of {}; a running backend keeps the old ones until `holdfast keys restart`",
+        count(request.env.len() as u64, "variable"),
+        key(namespace, name)
+    );
+    let changed: Vec<_> = request.env.keys().collect();
+    out.result(&json!({ "name": name, "namespace": namespace, "changed": changed }), &text)
+}
+
+async fn show(client: &Client, KeyArgs { name, namespace }: &KeyArgs, out: &Out) -> Result<(), CliError> {
+    let found = client.key_env(name, namespace).await?;
+    let line = |(variable, value): (&String, &Option<String>)| match value {
+        Some(value) => format!("{variable}={}", clean(value)),
+        None => format!("{variable} (hidden)"),
+    };
+    let lines: Vec<_> = found.env.iter().map(line).collect();
+    out.result(&found, &if lines.is_empty() { "no variables".to_owned() } else { lines.join("\n") })
+}
+
+/// A misspelt name would otherwise be stored, and silently never take effect.
+async fn warn_of_unlisted(client: &Client, request: &ChangeKeyEnv, out: &Out) {
+    let Ok(templates) = client.templates(None).try_collect::<Vec<_>>().await else { return };
+    let configs = templates.iter().map(|template| TemplateConfig::of_shown(&template.spawn_config));
+    let listed: Vec<String> = configs
+        .filter(|config| config.serves(&request.namespace))
+        .flat_map(|config| config.key_env)
+        .flatten()
+        .collect();
+    for (variable, _) in
+        request.env.iter().filter(|(variable, value)| value.is_some() && !listed.contains(variable))
+    {
+        out.note(&format!("warning: no template has {variable} in its key_env, so no backend gets it yet"));
+    }
+}

@@ -1,0 +1,46 @@
+//! `holdfast keys list --all` and `holdfast keys delete`.
+
+use crate::common::format::key;
+use crate::common::{Cell, CliError, KeyArgs, Out, confirm, progress};
+use holdfast_api::key_settings::KnownKey;
+use holdfast_client::Client;
+use indicatif::HumanBytes;
+use serde_json::json;
+
+pub(super) fn row(known: &KnownKey) -> Vec<Cell> {
+    let state = match (&known.holder, known.suspended) {
+        (_, true) => "suspended",
+        (Some(_), false) => "held",
+        (None, false) => "asleep",
+    };
+    vec![
+        Cell::Maybe("NAMESPACE", known.namespace.clone()),
+        Cell::Left("NAME", known.name.clone()),
+        Cell::Left("STATE", state.to_owned()),
+        Cell::Maybe("BACKEND", known.holder.clone().unwrap_or_default()),
+        Cell::Maybe("KEPT WITH", known.kept.clone().unwrap_or_default()),
+        Cell::Maybe("SIZE", known.bytes.map(|bytes| HumanBytes(bytes).to_string()).unwrap_or_default()),
+        Cell::Maybe("ALARM", known.alarm.as_ref().map(|alarm| alarm.at.clone()).unwrap_or_default()),
+        Cell::Maybe("HOSTS", known.hosts.join(", ")),
+    ]
+}
+
+pub(super) async fn delete(client: &Client, of: &KeyArgs, yes: bool, out: &Out) -> Result<(), CliError> {
+    let named = key(&of.namespace, &of.name);
+    if !yes {
+        let risk = format!(
+            "This kills the backend of {named}, revokes its URLs, and deletes its files with all their saves, its alarm, its variables \
+             and its host names. It cannot be undone."
+        );
+        confirm(&risk, "Delete the key?", "to delete it", out)?;
+    }
+    let spinner = progress::spinner(&format!("deleting {named}"));
+    let existed = client.delete_key(&of.name, &of.namespace).await?;
+    drop(spinner);
+    let text = if existed {
+        format!("{named} is deleted")
+    } else {
+        format!("nothing was stored of {named}; any URLs of it are revoked")
+    };
+    out.result(&json!({ "name": of.name, "namespace": of.namespace, "existed": existed }), &text)
+}
