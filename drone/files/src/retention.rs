@@ -11,20 +11,22 @@
 //! 4. It was the last save of its hour, which ended less than a day ago.
 //! 5. It was made less than a day ago, and is the last save under its token, of the last 10 tokens. The saves of a running backend
 //!    soon displace all others under the first rule.
+//! 6. It was the last save of its minute, which ended less than an hour ago.
 //!
 //! Dropping expired saves from a list never extends the life of the others, so a save that has expired stays expired.
 
 use crate::manifest::NewSave;
 use holdfast_types::files::{Save, SaveId, SaveKind};
 
-const HOUR_MS: u64 = 60 * 60 * 1000;
+const MINUTE_MS: u64 = 60 * 1000;
+const HOUR_MS: u64 = 60 * MINUTE_MS;
 const DAY_MS: u64 = 24 * HOUR_MS;
 /// How long daily and displaced saves are kept, unless the operator says otherwise.
 pub const KEEP_MS_DEFAULT: u64 = 7 * DAY_MS;
 const RECENT_MAX: usize = 10;
 const DISPLACED_MAX: usize = 20;
 /// Bounds a manifest's list whatever `keep_ms` is. It holds a year of daily saves; the oldest go first.
-const EARLIER_MAX: usize = 366 + 25 + 2 * RECENT_MAX + 2 * DISPLACED_MAX;
+const EARLIER_MAX: usize = 366 + 25 + 61 + 2 * RECENT_MAX + 2 * DISPLACED_MAX;
 
 fn displaces(kind: SaveKind) -> bool {
     matches!(kind, SaveKind::Restore | SaveKind::Import | SaveKind::Resume)
@@ -40,6 +42,7 @@ fn expiries(head: SaveId, head_kind: SaveKind, list: &[Save], keep_ms: u64) -> V
         let superseded_ms = next.sequence.max(made_ms);
         let midnight_ms = superseded_ms - superseded_ms % DAY_MS;
         let hour_ms = superseded_ms - superseded_ms % HOUR_MS;
+        let minute_ms = superseded_ms - superseded_ms % MINUTE_MS;
         let is_last_of_token = save.id.generation != next.generation;
         tokens += usize::from(is_last_of_token);
         displaced += usize::from(displaces(next_kind));
@@ -50,6 +53,7 @@ fn expiries(head: SaveId, head_kind: SaveKind, list: &[Save], keep_ms: u64) -> V
             (displaces(save.kind) && displaced < DISPLACED_MAX, made_ms, keep_ms),
             (hour_ms > made_ms, made_ms - made_ms % HOUR_MS + HOUR_MS, DAY_MS),
             (is_last_of_token && tokens <= RECENT_MAX, made_ms, DAY_MS),
+            (minute_ms > made_ms, (made_ms - made_ms % MINUTE_MS).saturating_add(MINUTE_MS), HOUR_MS),
         ];
         let ends =
             rules.iter().filter(|(applies, ..)| *applies).map(|(_, from, ms)| from.saturating_add(*ms));
@@ -109,7 +113,7 @@ mod tests {
     #[test]
     fn the_list_is_bounded_whatever_the_time_to_keep() {
         let kinds = [SaveKind::End, SaveKind::Restore, SaveKind::End].into_iter().cycle();
-        let chain = chain((0..1500).map(|n| n * 8 * HOUR_MS).zip(kinds), u64::MAX);
+        let chain = chain((0..1800).map(|n| n * 8 * HOUR_MS).zip(kinds), u64::MAX);
         assert_eq!(chain.iter().map(|(_, list)| list.len()).max(), Some(EARLIER_MAX));
     }
 
@@ -122,11 +126,27 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_backend_leaves_its_predecessors_last_save_and_one_for_each_hour() {
+    fn a_busy_backend_leaves_its_predecessors_last_save_and_one_for_each_hour_and_recent_minute() {
         let busy = (1..=180).map(|minute| (HOUR_MS + minute * 60_000 - 1, SaveKind::Running));
         let chain = chain([(HOUR_MS + 1, SaveKind::End)].into_iter().chain(busy), KEEP_MS_DEFAULT);
         let older: Vec<u64> = chain[180].1.iter().skip(RECENT_MAX).map(|save| save.as_of_ms).collect();
-        assert_eq!(older, [3 * HOUR_MS - 1, 2 * HOUR_MS - 1, HOUR_MS + 1]);
+        let minutes = (121..170).rev().map(|minute| HOUR_MS + minute * MINUTE_MS - 1);
+        let expected: Vec<u64> = minutes.chain([3 * HOUR_MS - 1, 2 * HOUR_MS - 1, HOUR_MS + 1]).collect();
+        assert_eq!(older, expected);
+    }
+
+    #[test]
+    fn a_burst_of_writes_leaves_the_last_save_of_the_previous_minute_for_an_hour() {
+        let burst = (0..30).map(|n| 2 * MINUTE_MS + n);
+        let times = [1_000, 2_000].into_iter().chain(burst);
+        let chain = chain(times.map(|now_ms| (now_ms, SaveKind::Running)), KEEP_MS_DEFAULT);
+        let (head, list) = &chain[31];
+        let older = |now_ms| -> Vec<u64> {
+            let kept = kept(head, list, now_ms, KEEP_MS_DEFAULT);
+            kept.iter().skip(RECENT_MAX).map(|(save, _)| save.as_of_ms).collect()
+        };
+        assert_eq!(older(HOUR_MS + MINUTE_MS - 1), [2_000]);
+        assert_eq!(older(HOUR_MS + MINUTE_MS), [0u64; 0]);
     }
 
     proptest! {

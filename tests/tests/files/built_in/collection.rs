@@ -51,7 +51,7 @@ async fn expired_saves_and_a_failed_upload_go_and_every_kept_save_stays_whole() 
 
     let expired = &saves[1..saves.len() - KEPT];
     wait_slowly("the copy is collected", 2 * LONG, async || {
-        // One of them is kept if an hour has begun meanwhile.
+        // One of them is kept if a minute has begun meanwhile.
         let is_collected = expired.iter().filter(|save| has(&manifest_name(save.id))).count() <= 1;
         if is_collected && !has(&failed) { Ok(()) } else { Err(site.objects(RESTARTED, &key)) }
     })
