@@ -174,6 +174,7 @@ impl From<Refusal> for Failure {
             Refusal::JoinTokenUnknown => ApiErrorKind::Unauthorized,
             Refusal::NotAdmitted(_) => ApiErrorKind::Forbidden,
             Refusal::LastAdmin
+            | Refusal::Checkpoint(_)
             | Refusal::TemplateInUse(_)
             | Refusal::VersionChanged(_)
             | Refusal::Checksum(_)

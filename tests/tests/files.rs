@@ -10,6 +10,7 @@
 mod always;
 mod backlog;
 mod built_in;
+mod checkpoints;
 mod commands;
 mod confinement;
 mod database;

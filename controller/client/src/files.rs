@@ -1,4 +1,4 @@
-//! The files of keys, and their stores. All need format level 3; the built-in store and moves need level 4.
+//! The files of keys, and their stores. All need format level 3; the built-in store, moves, checkpoints and copies need level 4.
 
 use crate::client::{Client, key_query, loss_query};
 use crate::error::ClientError;
@@ -6,14 +6,19 @@ use crate::listing::KeyFilter;
 use crate::transport::Call;
 use futures::Stream;
 use holdfast_api::files::{
-    FilesCommit, FilesHistory, FilesImport, FilesInfo, FilesRequest, FilesStoreInfo, FilesStores, Save,
-    TakeOver,
+    CopyFiles, FilesCommit, FilesHistory, FilesImport, FilesInfo, FilesRequest, FilesStoreInfo, FilesStores,
+    Save, TakeOver,
 };
 use holdfast_api::files_copies::{FilesStatus, KeyHead, MoveFiles, MovedFiles};
+use holdfast_api::{ApiError, ApiErrorKind};
 use serde::de::DeserializeOwned;
 
 /// Shortest timeout of an attempt for which the controller waits for a drone and its store, in milliseconds.
 const STORE_ATTEMPT_MS_MIN: u64 = 60_000;
+/// The same for a restore that waits for a backend's end, and for a copy. The controller gives either 5 minutes.
+const LONG_ATTEMPT_MS_MIN: u64 = 360_000;
+/// The format level that has the fields `checkpoint`, `at` and `restart`.
+const CHECKPOINTS_LEVEL: u32 = 4;
 
 impl Client {
     /// Gets how far a key's files are saved. If the key has never had files, the request is refused as `NotFound`.
@@ -38,17 +43,33 @@ impl Client {
     }
 
     /// Has the drone with a key's unsaved files save them now, also while a backend runs. If the state in the response is `Saving`,
-    /// the save is not done yet.
+    /// the save is not done yet. With a `checkpoint`, the save gets that name and is kept until [`Self::forget_files_save`]; one that is
+    /// not done yet is then [`ClientError::OutcomeUnknown`], and the request can be repeated.
     pub async fn save_files(&self, request: &FilesRequest) -> Result<FilesInfo, ClientError> {
+        self.check_checkpoints(request).await?;
         self.ask_store(self.post(["ctrl", "key", "files", "save"], request)?).await
     }
 
-    /// Makes a save, by default the last one, the content of a free key's files. Unsaved changes are set aside on their drone.
+    /// Makes a save, by default the last one, the content of a free key's files. Unsaved changes are set aside on their drone. With
+    /// `restart` the key need not be free: its backend is terminated, and its changes are saved first.
     ///
     /// After an attempt that may have taken effect, the result is [`ClientError::OutcomeUnknown`]: a retry could discard what a
     /// backend has written since. [`Self::files`] shows what happened.
     pub async fn restore_files(&self, request: &FilesRequest) -> Result<FilesInfo, ClientError> {
-        self.ask_store_once(self.post(["ctrl", "key", "files", "restore"], request)?).await
+        self.check_checkpoints(request).await?;
+        let call = self.post(["ctrl", "key", "files", "restore"], request)?;
+        self.ask_store_once(if request.restart { patient(call) } else { call }).await
+    }
+
+    /// Removes the name `checkpoint` from a key's save, which then stays only as long as the history keeps it.
+    pub async fn forget_files_save(&self, request: &FilesRequest) -> Result<FilesInfo, ClientError> {
+        self.ask_store_once(self.post(["ctrl", "key", "files", "forget"], request)?).await
+    }
+
+    /// Copies a key's files to a free key that has none, and returns the state of that one. It is not retried after an attempt that
+    /// may have taken effect.
+    pub async fn copy_files(&self, request: &CopyFiles) -> Result<FilesInfo, ClientError> {
+        self.ask_store_once(patient(self.post(["ctrl", "key", "files", "copy"], request)?)).await
     }
 
     /// Empties a free key's files. Like [`Self::restore_files`], it is not retried after an attempt that may have taken effect.
@@ -110,6 +131,19 @@ impl Client {
         self.ask_store(self.post(["ctrl", "files", "move"], request)?).await
     }
 
+    /// A controller of version 0.4 ignores these fields, and would restore another save than the caller means.
+    async fn check_checkpoints(&self, request: &FilesRequest) -> Result<(), ClientError> {
+        let uses_them = request.checkpoint.is_some() || request.at.is_some() || request.restart;
+        if !uses_them || self.get_cluster().await?.format_level >= CHECKPOINTS_LEVEL {
+            return Ok(());
+        }
+        let message = format!(
+            "named saves, and a restore by time or with a restart, need format level {CHECKPOINTS_LEVEL}; see `holdfast cluster format-level`"
+        );
+        let kind = ApiErrorKind::ChangeUnsafe;
+        Err(ClientError::Refused(ApiError { id: String::new(), kind, message }, kind.http_status()))
+    }
+
     async fn ask_store<T: DeserializeOwned>(&self, call: Call) -> Result<T, ClientError> {
         self.run(&Call { attempt_ms: call.attempt_ms.max(STORE_ATTEMPT_MS_MIN), ..call }).await?.json()
     }
@@ -118,4 +152,8 @@ impl Client {
     async fn ask_store_once<T: DeserializeOwned>(&self, call: Call) -> Result<T, ClientError> {
         self.ask_store(Call { is_repeatable: false, ..call }).await
     }
+}
+
+fn patient(call: Call) -> Call {
+    Call { attempt_ms: call.attempt_ms.max(LONG_ATTEMPT_MS_MIN), ..call }
 }

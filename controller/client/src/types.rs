@@ -8,8 +8,8 @@ pub use holdfast_api::access_tokens::{AccessTokenInfo, CreateAccessToken, Create
 pub use holdfast_api::alarms::{AlarmInfo, AlarmTime, WakeKey};
 pub use holdfast_api::exec::{ExecExit, ExecOutput, ExecRequest, TerminalSize};
 pub use holdfast_api::files::{
-    FilesCommit, FilesImport, FilesInfo, FilesLoss, FilesRequest, FilesState, FilesStoreInfo, OnLoss, Save,
-    SaveId, SaveKind, SaveMode,
+    CopyFiles, FilesCommit, FilesImport, FilesInfo, FilesLoss, FilesRequest, FilesState, FilesStoreInfo,
+    OnLoss, Save, SaveId, SaveKind, SaveMode,
 };
 pub use holdfast_api::files_copies::{CopyStatus, FilesStatus, KeyHead, MoveFiles, MovedFiles};
 pub use holdfast_api::files_record::Generation;

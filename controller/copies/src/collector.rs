@@ -187,7 +187,9 @@ impl Collector {
         if let Some(anchor) = anchor {
             let as_of_ms =
                 completer.fetching.peers.replica.wall_ms().saturating_sub(self.delay().as_millis() as u64);
-            again_in_ms = completer.key_store(key).collect_own(anchor, as_of_ms, completer.keep_ms).await?;
+            let named = completer.fetching.peers.replica.named_saves(key)?;
+            again_in_ms =
+                completer.key_store(key).collect_own(anchor, &named, as_of_ms, completer.keep_ms).await?;
         } else if self.required(key)?.has_moved {
             // A move back relies on what it has found present, and younger objects are those that it has written.
             if self.queues.lock().uploaded.contains(key) {

@@ -179,8 +179,8 @@ impl Completer {
         timeout(CONFIRM_PATIENCE, confirm).await.unwrap_or_else(|_| Err(busy()))
     }
 
-    /// Completes a committed save, and then the earlier ones that it keeps and that the other copies still have. Returns a
-    /// deletion among them that this copy has not carried out, because the key was used again before it saw that.
+    /// Completes a committed save, and then the earlier ones that it keeps or that have names, if the other copies have them.
+    /// Returns a deletion among them that this copy has not carried out, because the key was used again before it saw that.
     pub async fn catch_up(&self, key: &KeyConfig, head: Save) -> Result<Option<Save>> {
         let work = self.work(key);
         let is_known = |id| work.complete.lock().contains(&id);
@@ -192,7 +192,8 @@ impl Completer {
             None => self.complete(key, &work, head.id, None, others).await?,
         };
         drop(turn);
-        let history = completed.history(self.fetching.peers.replica.wall_ms(), self.keep_ms);
+        let mut history = completed.history(self.fetching.peers.replica.wall_ms(), self.keep_ms);
+        history.extend(self.fetching.peers.replica.named_saves(key)?);
         let unchecked_deletion =
             completed.deletion().filter(|it| history.contains(&it.id) && !is_known(it.id));
         for &id in history.iter().filter(|id| !is_known(**id)) {

@@ -134,6 +134,19 @@ impl Disk {
         written.inspect_err(|_| drop(fs::remove_file(&temporary)))
     }
 
+    /// Makes a hard link, which is durable only after [`Self::sync_folder`]. Returns false if `from` is missing, or `to` exists.
+    pub fn link(&self, from: &str, to: &str) -> io::Result<bool> {
+        let target = self.root.join(to);
+        match fs::hard_link(self.root.join(from), target) {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::AlreadyExists) => Ok(false),
+            linked => linked.map(|()| true),
+        }
+    }
+
+    pub fn create_folder(&self, path: &str) -> io::Result<()> {
+        create_directory(&self.root.join(path))
+    }
+
     /// Makes a folder durable with all names in it.
     pub fn sync_folder(&self, path: &str) -> io::Result<()> {
         sync_directory(&self.root.join(path))?;

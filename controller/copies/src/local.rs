@@ -142,6 +142,17 @@ impl LocalCopy {
                 let was_complete = own.state.lock().marker.voters.as_ref().is_some_and(|it| it.was_complete);
                 Reply::Listing { objects: own.list(folder.path()).await?, was_complete }
             }
+            Request::Link { from, to, names } => {
+                if !names
+                    .iter()
+                    .all(|(name, new_name)| is_valid_name(&from, name) && is_valid_name(&to, new_name))
+                {
+                    return Err(CopyError::Failed("that is no name of an object".into()));
+                }
+                key_of(&to).inspect(|key| self.collector.note_upload(key));
+                own.link(&from, &to, names).await?;
+                Reply::Stored(directory)
+            }
             Request::Keys { after } => own.on_disk(true, move |_, disk| keys_after(disk, &after)).await?,
             Request::Report => Reply::Report(Box::new(own.report())),
         };

@@ -220,6 +220,31 @@ impl OwnCopy {
         if self.on_disk(is_bulk, write).await? { Ok(()) } else { Err(self.full()) }
     }
 
+    /// Leaves out the objects that this copy lacks or knows to be damaged. It fetches those when it completes the save that needs them.
+    pub async fn link(
+        self: &Arc<Self>,
+        from: &Folder,
+        to: &Folder,
+        names: Vec<(String, String)>,
+    ) -> Result<()> {
+        let present: Vec<String> = names.iter().map(|(name, _)| name.clone()).collect();
+        let sizes = self.sizes(from, present).await?;
+        let from = from.path();
+        let to = to.path();
+        self.on_disk(false, move |this, disk| {
+            disk.create_folder(&to)?;
+            for ((name, new_name), size) in names.iter().zip(sizes) {
+                if let Some(size) = size
+                    && disk.link(&format!("{from}/{name}"), &format!("{to}/{new_name}"))?
+                {
+                    this.state.lock().marker.bytes += size;
+                }
+            }
+            disk.sync_folder(&to)
+        })
+        .await
+    }
+
     /// Reads and verifies an object, and notes if it is damaged.
     pub async fn read(
         self: &Arc<Self>,

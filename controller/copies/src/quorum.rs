@@ -276,6 +276,17 @@ impl Objects for Quorum {
         Ok(Self::put(self, folder.clone(), name.to_owned(), holdfast_files::joined(pieces)).await?)
     }
 
+    async fn put_save(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> FilesResult<()> {
+        let manifest = ObjectName::parse(name)
+            .ok_or_else(|| FilesError::Invalid(format!("{name} is no name of a manifest")))?;
+        Ok(Self::put_save(self, folder.clone(), manifest.save, holdfast_files::joined(pieces)).await?)
+    }
+
+    async fn link(&self, from: &Folder, to: &Folder, names: Vec<(String, String)>) -> FilesResult<bool> {
+        self.store(Request::Link { from: from.clone(), to: to.clone(), names }, Bytes::new()).await?;
+        Ok(true)
+    }
+
     async fn get(
         &self,
         folder: &Folder,

@@ -7,7 +7,7 @@ use holdfast_core::outcome::Outcome;
 use holdfast_core::view::View;
 use holdfast_files::Folder;
 use holdfast_types::KeyConfig;
-use holdfast_types::files::CLUSTER_STORE;
+use holdfast_types::files::{CLUSTER_STORE, SaveId};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// An authenticated connection to another member.
@@ -47,6 +47,11 @@ impl dyn Replica {
     /// The epoch in which this cluster owns the store.
     pub(crate) fn epoch(&self) -> Result<Option<u64>, StateError> {
         Ok(self.view().owned_files_store(CLUSTER_STORE)?.map(|store| store.epoch))
+    }
+
+    /// The saves of a key that have names.
+    pub(crate) fn named_saves(&self, key: &KeyConfig) -> Result<Vec<SaveId>, StateError> {
+        Ok(self.view().files(key)?.map(|record| record.checkpoints.ids()).unwrap_or_default())
     }
 
     /// With the learners.

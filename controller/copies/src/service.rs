@@ -12,9 +12,9 @@ use crate::upkeep::keep_registered;
 use bytes::Bytes;
 use futures::future::OptionFuture;
 use holdfast_api::files_copies::FilesStatus;
-use holdfast_files::{Folder, Owner, Store};
+use holdfast_files::{Folder, NewSave, Owner, Store};
 use holdfast_types::KeyConfig;
-use holdfast_types::files::{CopyId, SaveId};
+use holdfast_types::files::{CopyId, Save, SaveId};
 use parking_lot::Mutex;
 use std::io;
 use std::ops::Range;
@@ -114,6 +114,20 @@ impl Copies {
         let quorum = self.quorum.clone();
         let folder = folder_of(key);
         self.run(async move { quorum.confirm(folder, save).await }).await
+    }
+
+    /// As [`holdfast_files::KeyStore::fork`], with hard links in each copy. A majority has all of the save that it returns.
+    pub async fn fork(
+        &self,
+        (from, save): (&KeyConfig, SaveId),
+        to: &KeyConfig,
+        new: NewSave,
+        is_checked: bool,
+    ) -> Result<Option<Save>> {
+        let store = Store::of("", self.quorum.clone());
+        let source = store.key(&from.namespace, &from.name);
+        let target = store.key(&to.namespace, &to.name);
+        self.run(async move { Ok(target.fork(&source, save, new, is_checked).await?) }).await
     }
 
     /// An empty range asks only for the size.

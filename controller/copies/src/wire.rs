@@ -49,6 +49,12 @@ pub(crate) enum Request {
     Keys {
         after: String,
     },
+    /// Makes hard links in `to` of those objects of `from` that the copy has. Each pair has the present name and the new one.
+    Link {
+        from: Folder,
+        to: Folder,
+        names: Vec<(String, String)>,
+    },
 }
 
 impl Request {

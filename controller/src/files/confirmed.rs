@@ -5,7 +5,7 @@ use crate::error::Failure;
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{CLUSTER_STORE, SaveId, Verdict};
 use holdfast_core::codec::FORMAT_LEVEL_COPIES;
-use holdfast_core::command::{Command, CopiesCommand, FilesAction, FilesCommand};
+use holdfast_core::command::{CheckpointAction, Command, CopiesCommand, FilesAction, FilesCommand};
 use holdfast_core::outcome::Outcome;
 use holdfast_raft_store::Answer;
 use std::time::Duration;
@@ -50,6 +50,7 @@ fn unconfirmed<'a>(app: &App, command: &'a FilesCommand) -> Result<Option<(&'a K
                 .map(|head| (key, head.id))
         }
         FilesAction::Move { key, head, .. } => head.map(|head| (key, head.id)),
+        FilesAction::Checkpoint { key, action: CheckpointAction::Fork { save, .. } } => Some((key, save.id)),
         _ => None,
     })
 }

@@ -7,6 +7,7 @@ use holdfast_api::backend::message;
 use holdfast_api::files::Save;
 use holdfast_api::files_record::SaveFormat;
 use holdfast_api::files_socket::{FilesFailure, FilesJob};
+use holdfast_api::proxy::SAVE_TIMEOUT_MS_MAX;
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_core::records::DroneRecord;
 use rand::seq::SliceRandom;
@@ -18,6 +19,8 @@ use tokio::time::Instant;
 pub const JOBS_DEADLINE: Duration = Duration::from_secs(15);
 /// How long a drone may take before the job is given to another, if there is one.
 const DRONE_DEADLINE: Duration = Duration::from_secs(6);
+/// Both limits for a fork, which copies every object.
+const FORK_DEADLINE: Duration = Duration::from_millis(SAVE_TIMEOUT_MS_MAX);
 /// Most drones that one request asks. If so many fail, the store is at fault.
 const DRONES_MAX: usize = 3;
 
@@ -50,8 +53,13 @@ impl StoreDrones {
     }
 
     /// Keeps those that can read the saves of this key.
-    pub fn reading(mut self, app: &App, key: &KeyConfig) -> Result<Self, Failure> {
+    pub fn reading(self, app: &App, key: &KeyConfig) -> Result<Self, Failure> {
         let format = app.store.local().view.files(key)?.map_or(SaveFormat::V1, |record| record.format);
+        self.reading_format(format)
+    }
+
+    /// Keeps those that can read saves of this format.
+    pub fn reading_format(mut self, format: SaveFormat) -> Result<Self, Failure> {
         self.0.retain(|drone| drone.scheduling().condition.files_format() >= format);
         if self.0.is_empty() {
             return Err(Failure::files_unavailable(
@@ -72,13 +80,17 @@ impl StoreDrones {
     /// Gives the job to one drone after another, until one has a result. If the job writes and any drone has
     /// failed at it or not responded, the error is `OutcomeUnknown`.
     pub async fn run(&self, app: &App, job: &FilesJob) -> Result<Vec<Save>, Failure> {
-        let deadline = Instant::now() + JOBS_DEADLINE;
+        let (for_all, for_each) = match job {
+            FilesJob::Fork { .. } => (FORK_DEADLINE, FORK_DEADLINE),
+            _ => (JOBS_DEADLINE, DRONE_DEADLINE),
+        };
+        let deadline = Instant::now() + for_all;
         let writes = !matches!(job, FilesJob::History { .. });
         let mut drones = self.0.iter().take(DRONES_MAX).peekable();
         let mut causes = Vec::new();
         while let Some(drone) = drones.next().filter(|_| Instant::now() < deadline) {
             let left = deadline.saturating_duration_since(Instant::now());
-            let within = drones.peek().map_or(left, |_| left.min(DRONE_DEADLINE));
+            let within = drones.peek().map_or(left, |_| left.min(for_each));
             let failure =
                 match RelayedJob::new(drone, job.clone(), within).run(&app.store, &app.sessions).await {
                     Some(Ok(saves)) => return Ok(saves),

@@ -4,16 +4,21 @@
 //! ```text
 //!   drone ──query──▶ queries ──▶ read or proposal          state ──▶ status ──▶ listings, drains, health, metrics
 //!   drone ◀──job──── jobs ◀── replace ◀── an operator's request
+//!   drone ◀──job──── jobs ◀── restart, fork ◀── an operator, or a token that `checkpoints` allows
 //!   drone ◀──job──── jobs ◀── undo ◀── a trial that never became ready
 //!   drone ◀──job──── writes ◀── a proxy whose response waits for a save
 //!   queries, replace, moves ──▶ confirmed ──▶ the controllers' copies, and then the log
 //! ```
 
+pub mod checkpoints;
+pub mod choice;
 pub mod confirmed;
+pub mod fork;
 pub mod jobs;
 pub mod moves;
 pub mod queries;
 pub mod replace;
+pub mod restart;
 pub mod settings;
 pub mod status;
 pub mod take_over;

@@ -49,7 +49,9 @@ pub fn calls_for(job: &FilesJob, query: &FilesQuery) -> bool {
         FilesJob::TakeOver {} => return matches!(query, FilesQuery::Own { .. }),
         FilesJob::Restore { key, token, .. } => (key, *token, SaveKind::Restore),
         FilesJob::Delete { key, token } => (key, *token, SaveKind::Delete),
-        FilesJob::Look { .. } | FilesJob::Save { .. } | FilesJob::History { .. } => return false,
+        FilesJob::Look { .. } | FilesJob::Save { .. } | FilesJob::History { .. } | FilesJob::Fork { .. } => {
+            return false;
+        }
     };
     matches!(query, FilesQuery::Change { key, change: FilesChange::Replace { save, .. }, .. }
         if key == asked && save.id.generation.token == token && save.kind == kind)

@@ -91,6 +91,43 @@ pub(super) fn tell_home(app: &App, key: &KeyConfig, home: Option<Home>) {
     }
 }
 
+/// Renews a lock until `work` is done, and then releases it.
+pub(super) async fn while_locked<T>(
+    app: &App,
+    key: &KeyConfig,
+    (token, lease): (u64, LeaseConfig),
+    work: impl Future<Output = T>,
+) -> T {
+    let renewals = async {
+        loop {
+            sleep(Duration::from_millis(lease.renew_ms)).await;
+            // If the lock is lost, the log refuses the save.
+            let _ = app.propose(Command::RenewLock(lock(key, token)), None).await;
+        }
+    };
+    let done = tokio::select! {
+        done = work => done,
+        never = renewals => never,
+    };
+    unlock(app, key, token).await;
+    done
+}
+
+/// Drops a failure if the head is a save under this token, since only a response was lost then.
+pub(super) async fn unless_committed(
+    app: &App,
+    key: &KeyConfig,
+    token: u64,
+    done: Result<(), Failure>,
+) -> Result<(), Failure> {
+    let Err(failure) = done else { return Ok(()) };
+    let record = app.read(Consistency::Linearizable).await.ok().and_then(|it| it.view.files(key).ok()?);
+    match record.and_then(|record| record.head) {
+        Some(head) if head.id.generation.token == token => Ok(()),
+        _ => Err(failure),
+    }
+}
+
 /// Has a drone restore or delete the files. `job` gets the token of the lock.
 pub async fn by_drone(
     app: &App,
@@ -101,26 +138,9 @@ pub async fn by_drone(
 ) -> Result<(), Failure> {
     let home = app.store.local().view.files(key)?.and_then(|record| record.home);
     let (token, lease) = reserve(app, key, store, epoch).await?;
-    let renewals = async {
-        loop {
-            sleep(Duration::from_millis(lease.renew_ms)).await;
-            // If the lock is lost, the log refuses the drone's save.
-            let _ = app.propose(Command::RenewLock(lock(key, token)), None).await;
-        }
-    };
     let job = job(token);
-    let done = tokio::select! {
-        done = store_drones.run(app, &job) => done,
-        never = renewals => never,
-    };
-    unlock(app, key, token).await;
-    if let Err(failure) = done {
-        // Only the drone's response may have been lost.
-        let record = app.read(Consistency::Linearizable).await.ok().and_then(|it| it.view.files(key).ok()?);
-        if record.and_then(|record| record.head).is_none_or(|head| head.id.generation.token != token) {
-            return Err(failure);
-        }
-    }
+    let done = while_locked(app, key, (token, lease), store_drones.run(app, &job)).await;
+    unless_committed(app, key, token, done.map(drop)).await?;
     tell_home(app, key, home);
     if matches!(job, FilesJob::Delete { .. }) {
         // Any of them may have a cache, or a copy that is set aside.

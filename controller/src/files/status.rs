@@ -17,7 +17,7 @@ const COUNTED_MAX: usize = 50_000;
 /// What to do about a drone that is short of inotify watches.
 pub const RAISE_WATCHES: &str = "raise the sysctls fs.inotify.max_user_watches and fs.inotify.max_user_instances on its machine, and reload the drone";
 
-/// The token that holds a key, or else that of the undo that is due for it.
+/// The token that holds a key, or else that of the restore that is due for it.
 pub fn held_by<R: ReadState>(
     view: &View<R>,
     key: &KeyConfig,
@@ -26,7 +26,7 @@ pub fn held_by<R: ReadState>(
     let held = view.key(&key.namespace, &key.name)?;
     match held.filter(|held| held.expires_at_ms > now_ms) {
         Some(held) => Ok(Some(held.token)),
-        None => Ok(view.due_undo(key, now_ms)?.map(|undo| undo.token)),
+        None => view.restoring_token(key, now_ms),
     }
 }
 
@@ -79,7 +79,19 @@ pub fn info<R: ReadState>(
     let head = [adopted, record.head].into_iter().flatten().max_by_key(|save| save.id);
     let KeyConfig { name, namespace, .. } = key;
     let drone = record.home.map(|home| home.drone);
-    Ok(FilesInfo { name, namespace, store: record.store, state, drone, head, problem, loss, note })
+    let checkpoints = record.checkpoints.saves;
+    Ok(FilesInfo {
+        name,
+        namespace,
+        store: record.store,
+        state,
+        drone,
+        head,
+        problem,
+        loss,
+        note,
+        checkpoints,
+    })
 }
 
 /// Says so if the files are many enough to be watched, and their home is short of watches.

@@ -58,7 +58,16 @@ fn sections() -> [(&'static str, Vec<Route>); 13] {
             "Templates and kept keys",
             of(&[templates::routes, templates::versions::routes, keys::rules::routes, keys::alarms::routes]),
         ),
-        ("Files", of(&[files::routes, files::jobs::routes, files::copies::routes, files::objects::routes])),
+        (
+            "Files",
+            of(&[
+                files::routes,
+                files::jobs::routes,
+                files::checkpoints::routes,
+                files::copies::routes,
+                files::objects::routes,
+            ]),
+        ),
         ("Keys without drones", locks::routes()),
         ("Drones", drones::routes()),
         (

@@ -34,6 +34,12 @@ async fn a_bad_request_is_refused_by_name_and_locks_nothing() {
         ("POST /ctrl/key/files/restore", json!({"name": "k"}), "must be one of"),
         ("POST /ctrl/key/files/delete", json!({"name": "k", "store": "s3://none"}), "must be one of"),
         ("POST /ctrl/key/files/delete", json!({"name": "k", "store": STORE, "save": "1-1-1"}), "save"),
+        ("POST /ctrl/key/files/save", json!({"name": "k", "checkpoint": "a b"}), "checkpoint"),
+        ("POST /ctrl/key/files/restore", json!({"name": "k", "at": "noon"}), "RFC 3339"),
+        ("POST /ctrl/key/files/restore", json!({"name": "k", "save": "1-1-1", "checkpoint": "a"}), "exclude"),
+        ("POST /ctrl/key/files/delete", json!({"name": "k", "checkpoint": "a"}), "not one save"),
+        ("POST /ctrl/key/files/forget", json!({"name": "k"}), "checkpoint"),
+        ("POST /ctrl/key/files/copy", json!({"name": "k"}), "to must be"),
         ("POST /ctrl/key/files/import", json!({"name": "k"}), "store"),
         (
             "POST /ctrl/key/files/import/commit",

@@ -37,7 +37,7 @@ pub(crate) fn hash(data: &[u8]) -> Hash {
 pub(crate) struct Object {
     pub save: SaveId,
     pub part: u32,
-    /// Where its chunks begin, which is 0 in a pack.
+    /// Where its chunks begin, which is 0 in a pack unless a fork has made that from a manifest.
     pub start: u32,
     /// The length of its chunks together. They reach to its end.
     pub len: u32,

@@ -16,29 +16,38 @@ const DELETIONS_PER_OWNER_CHECK: usize = 100;
 const DELETIONS_MAX: usize = 16;
 
 impl KeyStore {
-    /// Deletes the objects older than `anchor` that neither it, nor a save that it keeps, nor a later save needs. The anchor must
-    /// have been the head at least an hour ago. Returns the milliseconds until more can be deleted, or `None` if the anchor keeps
-    /// no other save.
+    /// Deletes the objects older than `anchor` that neither it, nor a save that it keeps, nor a `named` or later save needs. The
+    /// anchor must have been the head at least an hour ago, and `named` must be as of then or later. Returns the milliseconds
+    /// until more can be deleted, or `None` if the anchor keeps no other save.
     pub async fn collect(
         &self,
         anchor: SaveId,
+        named: &[SaveId],
         cluster_id: &str,
         epoch: u64,
         now_ms: u64,
         keep_ms: u64,
     ) -> Result<Option<u64>> {
-        self.collect_as(Some((cluster_id, epoch)), anchor, now_ms.saturating_sub(GRACE_MS), keep_ms).await
+        self.collect_as(Some((cluster_id, epoch)), anchor, named, now_ms.saturating_sub(GRACE_MS), keep_ms)
+            .await
     }
 
     /// The same in a store that only the caller deletes from. It keeps the saves that had not expired at `as_of_ms`.
-    pub async fn collect_own(&self, anchor: SaveId, as_of_ms: u64, keep_ms: u64) -> Result<Option<u64>> {
-        self.collect_as(None, anchor, as_of_ms, keep_ms).await
+    pub async fn collect_own(
+        &self,
+        anchor: SaveId,
+        named: &[SaveId],
+        as_of_ms: u64,
+        keep_ms: u64,
+    ) -> Result<Option<u64>> {
+        self.collect_as(None, anchor, named, as_of_ms, keep_ms).await
     }
 
     async fn collect_as(
         &self,
         owner: Option<(&str, u64)>,
         anchor: SaveId,
+        named: &[SaveId],
         as_of_ms: u64,
         keep_ms: u64,
     ) -> Result<Option<u64>> {
@@ -58,6 +67,16 @@ impl KeyStore {
                 Err(FilesError::Damaged(_)) if save.kind == SaveKind::Delete => {}
                 // It may be put back before it expires, and can need any object up to its own.
                 Err(FilesError::Damaged(_)) => garbage.retain(|object| object.save > save.id),
+                result => result?,
+            }
+        }
+        for &id in named {
+            match self.spare(id, &mut garbage).await {
+                Err(FilesError::Damaged(_)) if present.contains(&id) => {
+                    garbage.retain(|object| object.save > id)
+                }
+                // A record from a backup can have a name that was forgotten since.
+                Err(FilesError::Damaged(_)) => {}
                 result => result?,
             }
         }

@@ -35,6 +35,7 @@ mod export;
 mod fetch;
 mod file_type;
 mod finish;
+mod fork;
 mod format1;
 mod hedge;
 mod history;

@@ -97,6 +97,12 @@ pub trait Objects: Send + Sync {
         self.put(folder, name, pieces).await
     }
 
+    /// Gives objects of the folder `from` second names in `to`, if the store can do that without copying them, and returns whether it
+    /// can. Each pair has the present name and the new one. [`Self::put_save`] then fails if one that its save needs was missing.
+    async fn link(&self, _from: &Folder, _to: &Folder, _names: Vec<(String, String)>) -> Result<bool> {
+        Ok(false)
+    }
+
     /// Reads an object, or as much of the range as it has.
     async fn get(&self, folder: &Folder, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>>;
 

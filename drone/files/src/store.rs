@@ -220,6 +220,11 @@ impl KeyStore {
         self.store.uploading(pieces, |pieces| self.store.objects.put_save(&self.folder, &name, pieces)).await
     }
 
+    /// See [`Objects::link`].
+    pub(crate) async fn link(&self, source: &Self, names: Vec<(String, String)>) -> Result<bool> {
+        self.store.counted(self.store.objects.link(&source.folder, &self.folder, names)).await
+    }
+
     /// Reads an object, or as much of the range as it has. A missing object is [`FilesError::Damaged`].
     pub(crate) async fn get(&self, object: ObjectName, range: Option<Range<u64>>) -> Result<Bytes> {
         self.store.read(&self.folder, &object.to_string(), range).await

@@ -51,7 +51,7 @@ impl Bench {
     }
 
     async fn collect(&self, anchor: Save, now_ms: u64) {
-        self.key.collect(anchor.id, "cluster", 1, now_ms, KEEP_MS_DEFAULT).await.unwrap();
+        self.key.collect(anchor.id, &[], "cluster", 1, now_ms, KEEP_MS_DEFAULT).await.unwrap();
     }
 
     async fn assert_has_content(&self, save: Save, of: Save) {

@@ -330,7 +330,7 @@ async fn a_collection_after_many_saves_reads_few_and_leaves_the_head_whole() {
         saves.extend(live.try_save().await.unwrap());
     }
     let (requests, objects) = (live.bench.store.stats().requests, live.bench.objects().len());
-    live.bench.key.collect(saves[40].id, "cluster", 1, u64::MAX / 2, 0).await.unwrap();
+    live.bench.key.collect(saves[40].id, &[], "cluster", 1, u64::MAX / 2, 0).await.unwrap();
     let deleted = objects - live.bench.objects().len();
     assert!(deleted >= 10 && live.bench.store.stats().requests - requests < deleted as u64 + 10, "{deleted}");
     live.bench.assert_restores(saves[99]).await;
@@ -390,7 +390,7 @@ async fn a_save_reuses_the_blocks_of_an_uncommitted_one_which_stays_out_of_the_h
     let save = bench.save_as(new).await.unwrap();
     assert!(bench.store.stats().uploaded_bytes - before < BLOCK as u64);
     assert_eq!(bench.key.history(save.id, None, new.now_ms, new.keep_ms).await.unwrap(), [save, parent]);
-    bench.key.collect(save.id, "cluster", 1, u64::MAX / 2, 0).await.unwrap();
+    bench.key.collect(save.id, &[], "cluster", 1, u64::MAX / 2, 0).await.unwrap();
     bench.assert_restores(save).await;
 }
 

@@ -10,6 +10,7 @@
 )]
 
 mod archives;
+mod checkpoints;
 mod common;
 mod damage;
 mod directories;

@@ -110,7 +110,7 @@ async fn assert_restores(key: &KeyStore, id: SaveId, blocks: &[u64]) {
 }
 
 async fn collect(key: &KeyStore, anchor_hour: u64, now_hour: u64) -> Result<Option<u64>, FilesError> {
-    key.collect(id_at(anchor_hour), "a", 1, at(now_hour), KEEP_MS_DEFAULT).await
+    key.collect(id_at(anchor_hour), &[], "a", 1, at(now_hour), KEEP_MS_DEFAULT).await
 }
 
 /// The keys' objects by the hours of their saves, in order.
@@ -206,7 +206,7 @@ async fn a_cluster_that_is_not_the_owner_deletes_nothing() {
         assert!(matches!(collect(&key, 2, 100).await, Err(FilesError::NotOwner(_))));
         assert_restores(&key, id_at(1), &[1]).await;
 
-        assert_eq!(key.collect(id_at(2), "b", 2, at(100), KEEP_MS_DEFAULT).await, Ok(None));
+        assert_eq!(key.collect(id_at(2), &[], "b", 2, at(100), KEEP_MS_DEFAULT).await, Ok(None));
         assert_eq!(key.history(id_at(2), None, at(2), KEEP_MS_DEFAULT).await.unwrap().len(), 1);
         assert_restores(&key, id_at(2), &[2]).await;
     })
@@ -556,7 +556,8 @@ impl Simulation {
     async fn advance_to(&mut self, now_ms: u64) {
         while let Some(due) = self.record.collection.filter(|due| due.at_ms <= now_ms) {
             self.now_ms = due.at_ms;
-            let again_in_ms = self.key.collect(due.anchor, "a", 1, due.at_ms, KEEP_MS_DEFAULT).await.unwrap();
+            let again_in_ms =
+                self.key.collect(due.anchor, &[], "a", 1, due.at_ms, KEEP_MS_DEFAULT).await.unwrap();
             self.change(FilesChange::Collected { anchor: due.anchor, again_in_ms });
         }
         self.now_ms = now_ms;

@@ -213,8 +213,9 @@ async fn collect(keeper: &FilesKeeper) -> Result<()> {
             let store = keeper.store_of(key);
             // One clock that is ahead must not expire saves.
             let now_ms = wall_ms().min(log.wall_ms);
+            let named = record.checkpoints.ids();
             let collection =
-                store.collect(anchor, &log.cluster_id, log.epoch, now_ms, keeper.settings.keep_ms);
+                store.collect(anchor, &named, &log.cluster_id, log.epoch, now_ms, keeper.settings.keep_ms);
             let Ok(result) = timeout(COLLECT_MAX, collection).await else { continue };
             if let Err(FilesError::Store(problem)) = &result {
                 keeper.health.set_collection_problem(Some(problem));

@@ -13,6 +13,7 @@ use holdfast_api::drone::MessageFromDrone;
 use holdfast_api::files_record::{FilesChange, Generation, Save, SaveId, SaveKind, Verdict};
 use holdfast_api::files_socket::{FilesFailure, FilesJob, FilesQuery, Numbered};
 use holdfast_files::NewSave;
+use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
@@ -73,6 +74,7 @@ async fn do_job(keeper: &Arc<FilesKeeper>, job: FilesJob) -> Result<Vec<Save>> {
             let log = keeper.link.ask(FilesQuery::Unsaved {}).await?;
             return keeper.health.acquire(&keeper.link, &log, true).await.map(|()| Vec::new());
         }
+        FilesJob::Fork { key, token, from, save } => return fork(keeper, &key, token, &from, save).await,
         FilesJob::Restore { key, token, save } => (key, token, SaveKind::Restore, save),
         FilesJob::Delete { key, token } => (key, token, SaveKind::Delete, None),
     };
@@ -113,10 +115,42 @@ async fn history(
 ) -> Result<Vec<Save>> {
     let Some(head) = head else { return Ok(Vec::new()) };
     let now_ms = wall_ms().min(logged.log.wall_ms);
-    keeper
+    let mut saves = keeper
         .health
         .request(keeper.store_of(key).history(head, logged.record.head, now_ms, keeper.settings.keep_ms))
-        .await
+        .await?;
+    // A record from a backup can have names from before a deletion.
+    let deletion = saves.iter().find(|save| save.kind == SaveKind::Delete).map(|save| save.id);
+    saves.extend(logged.record.checkpoints.saves.values().filter(|save| Some(save.id) > deletion));
+    saves.sort_by_key(|save| Reverse(save.id));
+    saves.dedup_by_key(|save| save.id);
+    Ok(saves)
+}
+
+/// Does a `FilesJob::Fork`.
+async fn fork(
+    keeper: &FilesKeeper,
+    key: &KeyConfig,
+    token: u64,
+    from: &KeyConfig,
+    save: SaveId,
+) -> Result<Vec<Save>> {
+    let logged = repeat(PATIENCE, || keeper.read_owned(key)).await?;
+    if logged.held_by != Some(token) {
+        return Err(Failure::Other("the lock on the key has expired; try again".to_owned()));
+    }
+    keeper.health.check_owner(&Tenant::of(&logged.log), Duration::ZERO).await?;
+    let generation = Generation { epoch: logged.log.epoch, token };
+    let new = keeper.new_save(&keeper.slot(key), generation, SaveKind::Import, logged.record.head_id());
+    let new = NewSave { logged_head: logged.record.head, ..new };
+    let target = keeper.store_of(key);
+    let source = keeper.store_of(from);
+    match keeper.health.request(target.fork(&source, save, new, logged.is_current())).await {
+        Err(damage) if damage.is_damage() => {
+            Err(FilesFailure::Refused(format!("save {save} cannot be copied: {damage}")).into())
+        }
+        forked => Ok(Vec::from_iter(forked?)),
+    }
 }
 
 /// Writes and commits an operator's save, without touching the key's copy.

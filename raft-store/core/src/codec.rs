@@ -87,6 +87,8 @@ pub const FORMAT_LEVEL_TYPED_OPTIONS: u32 = 4;
 pub const FORMAT_LEVEL_PAGED_SAVES: u32 = 4;
 /// From this level on, the state records the voters and their directories, and the controllers can be the store for files.
 pub const FORMAT_LEVEL_COPIES: u32 = 4;
+/// From this level on, saves can have names, starts can wait for a restore, and a key's files can be forked.
+pub const FORMAT_LEVEL_CHECKPOINTS: u32 = 4;
 /// From this level on, keys can have variables and host names of their own, and can be deleted.
 pub const FORMAT_LEVEL_KEY_SETTINGS: u32 = 4;
 /// The newest format level that this program knows.

@@ -12,16 +12,16 @@ mod released;
 
 pub use alarms::AlarmCommand;
 pub use copies::CopiesCommand;
-pub use files::{FilesAction, FilesCommand};
+pub use files::{CheckpointAction, FilesAction, FilesCommand};
 pub use key_settings::KeySettingsCommand;
 pub use machines::{Join, MachineCommand};
 
 use crate::codec::{
-    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_COPIES, FORMAT_LEVEL_EXTENSIBLE,
-    FORMAT_LEVEL_FILES, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_LASTING_ALARMS,
-    FORMAT_LEVEL_MACHINES, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_ROUNDS,
-    FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_TYPED_OPTIONS, FORMAT_LEVEL_VERSIONS,
-    FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer, read_body, write_version,
+    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_COPIES,
+    FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FILES, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_KEY_SETTINGS,
+    FORMAT_LEVEL_LASTING_ALARMS, FORMAT_LEVEL_MACHINES, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT,
+    FORMAT_LEVEL_ROUNDS, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_TYPED_OPTIONS,
+    FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer, read_body, write_version,
 };
 use crate::extensible::Extensible;
 use crate::records::{ConnectedProxy, Launch, Template, needs_paged_saves};
@@ -371,6 +371,7 @@ impl Command {
             Self::Files(files) => match files.action {
                 FilesAction::Move { .. } | FilesAction::Adopt { .. } => FORMAT_LEVEL_COPIES,
                 FilesAction::Change { change: FilesChange::Unchanged { .. }, .. } => FORMAT_LEVEL_PAGED_SAVES,
+                FilesAction::Checkpoint { .. } => FORMAT_LEVEL_CHECKPOINTS,
                 _ => FORMAT_LEVEL_FILES,
             },
             Self::Copies(_) => FORMAT_LEVEL_COPIES,

@@ -88,6 +88,8 @@ pub const TRIAL_SAVE_WAIT_MS: u64 = 60_000;
 pub const UNDO_WAIT_MS: u64 = 2 * TRIAL_SAVE_WAIT_MS;
 /// Most keys whose trials can be undone at one time.
 pub const UNDOS_MAX: usize = 1_000;
+/// How long starts wait for a restore after its controller has last renewed the pause.
+pub const RESTORE_PAUSE_MS: u64 = 15_000;
 /// Most keys that operators keep or suspend.
 pub const KEY_RULES_MAX: u64 = 100_000;
 /// Most variables of one key.

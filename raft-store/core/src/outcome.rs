@@ -231,6 +231,9 @@ pub enum Refusal {
     JoinTokenExists(String),
     #[error("there is no join token {0:?}")]
     NoSuchJoinToken(String),
+    /// The state of a key's files does not allow a [`crate::command::CheckpointAction`].
+    #[error("{0}")]
+    Checkpoint(String),
     #[error("the host name {0} belongs to another key")]
     HostTaken(String),
     /// Unlike [`Self::Full`], it is the request that is at fault.

@@ -366,6 +366,7 @@ fn files_records(out: &mut String) {
         loss: Some(Loss { at_ms: 500, drone: text("d2"), resumed_from: Some(end) }),
         collection: Some(Collection { at_ms: 3_600_000, anchor: end.id }),
         format: SaveFormat::V1,
+        checkpoints: Default::default(),
     };
     line(out, "record", "files", &record);
     let store = FilesStoreRecord {
@@ -548,6 +549,29 @@ fn paged_saves(out: &mut String) {
     let record =
         FilesRecord { head: Some(save(SaveKind::End)), format: SaveFormat::V2, ..FilesRecord::default() };
     line_at(out, "record", "files-format-2", &record, 4);
+    checkpoints(out, record);
+}
+
+fn checkpoints(out: &mut String, mut record: FilesRecord) {
+    use holdfast_core::command::CheckpointAction;
+    let end = save(SaveKind::End);
+    let text = str::to_owned;
+    record.checkpoints.saves.insert(text("good"), end);
+    record.checkpoints.template = Some(text("t"));
+    record.checkpoints.pause = Some(holdfast_types::files::Pause { token: 79, until_ms: 15_000 });
+    line_at(out, "record", "files-checkpoints", &record, 4);
+    for (name, action) in [
+        ("checkpoint_name", CheckpointAction::Name(text("good"))),
+        ("checkpoint_forget", CheckpointAction::Forget(text("good"))),
+        ("checkpoint_pause", CheckpointAction::Pause),
+        ("checkpoint_renew_pause", CheckpointAction::RenewPause(79)),
+        ("checkpoint_end_pause", CheckpointAction::EndPause(79)),
+        ("checkpoint_fork", CheckpointAction::Fork { parent: None, save: end, template: Some(text("t")) }),
+    ] {
+        let command = files::command("s3://b/p", 2, FilesAction::Checkpoint { key: key(), action });
+        line_at(out, "proposal", name, &plain(command), 4);
+    }
+    part(out, "outcome", "checkpoint", &Outcome::Refused(Refusal::Checkpoint(text("no"))));
 }
 
 /// The commands of the built-in store.

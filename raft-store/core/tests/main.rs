@@ -13,6 +13,7 @@ mod access_tokens;
 mod alarm_commands;
 mod alarms;
 mod bounds;
+mod checkpoints;
 mod checksum_split;
 mod codec;
 mod common;

@@ -3,7 +3,10 @@
 use crate::app::{App, Consistency};
 use crate::drones::relayed_jobs::RelayedJob;
 use crate::error::Failure;
+use crate::files::checkpoints::check_access;
+use crate::files::choice::SaveChoice;
 use crate::files::jobs::{JOBS_DEADLINE, StoreDrones};
+use crate::files::restart::restore_running;
 use crate::files::take_over::{self, follow_claim};
 use crate::files::{replace, status};
 use crate::http::args::{Clients, QueryArgs, Write};
@@ -11,6 +14,7 @@ use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
 use crate::http::responses::scan;
+use crate::routes::files::checkpoints::{BY_TEMPLATE, save_as};
 use crate::routes::files::{NO_FILES, info, named_key};
 use crate::routes::keys::check_key;
 use axum::Json;
@@ -24,12 +28,12 @@ use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_api::files_socket::FilesJob;
 use holdfast_api::schemas::text;
 use holdfast_api::{ApiErrorKind, KeyConfig};
-use holdfast_core::codec::{FORMAT_LEVEL_COPIES, FORMAT_LEVEL_FILES};
+use holdfast_core::codec::{FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_COPIES, FORMAT_LEVEL_FILES};
 use holdfast_core::records::DroneRecord;
 use holdfast_raft_store::ReadPoint;
 use tokio::time::timeout;
 
-const UNAVAILABLE: &str = "`NoLeader`, `Overloaded`. `FilesUnavailable`: no drone can use the store, or this cluster does not own it.";
+pub(super) const UNAVAILABLE: &str = "`NoLeader`, `Overloaded`. `FilesUnavailable`: no drone can use the store, or this cluster does not own it.";
 const HELD: &str =
     "`KeyHeld`: the key is held or kept. `ChangeUnsafe`: the format level is below 3, or a limit is reached.";
 
@@ -52,16 +56,18 @@ pub fn routes() -> Vec<Route> {
             .refuses(503, UNAVAILABLE)
             .serve(Users::Readers, history),
         change("/ctrl/key/files/save", "saveFiles", "Have a drone save a key's files now")
-            .about("A save that takes longer than 15 s continues after the response, whose `state` shows that. If a backend is running, the response is then `OutcomeUnknown`.")
-            .serve(Users::Admins, save),
+            .about(&format!("A save that takes longer than 15 s continues after the response, whose `state` shows that. If a backend is running or `checkpoint` is given, the response is then `OutcomeUnknown`, and no name was given. {BY_TEMPLATE}"))
+            .checks_templates()
+            .serve(Users::Revokers, save),
         change("/ctrl/key/files/restore", "restoreFiles", "Make an earlier save a key's files")
-            .about("Unsaved changes are given up, and their drone sets them aside.")
+            .about(&format!("Unsaved changes are given up, and their drone sets them aside. With `restart` they are saved first, which may take 5 minutes. {BY_TEMPLATE}"))
+            .checks_templates()
             .refuses(404, "`NotFound`: the key has no files, or no such save.")
             .refuses(409, &format!("{HELD} Also if the save is damaged; the message then names the one before it."))
-            .serve(Users::Admins, |app, write| replace_by_drone(app, write, SaveKind::Restore)),
+            .serve(Users::Revokers, |app, caller, write| replace_by_drone(app, caller, write, SaveKind::Restore)),
         change("/ctrl/key/files/delete", "deleteFiles", "Delete a key's files")
             .about("It cannot be undone: the earlier saves go too.")
-            .serve(Users::Admins, |app, write| replace_by_drone(app, write, SaveKind::Delete)),
+            .serve(Users::Admins, |app, caller, write| replace_by_drone(app, caller, write, SaveKind::Delete)),
         post("/ctrl/key/files/import", "beginFilesImport", "Lock a key to import its files")
             .about("The caller then writes a save to the store, and commits it.")
             .body::<FilesRequest>()
@@ -84,14 +90,14 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-fn key_of(name: &str, namespace: &str) -> Result<KeyConfig, Failure> {
+pub(super) fn key_of(name: &str, namespace: &str) -> Result<KeyConfig, Failure> {
     check_key(name, namespace)?;
     Ok(KeyConfig { name: name.to_owned(), namespace: namespace.to_owned(), tag: String::new() })
 }
 
 /// The store that a request is about, and the connected drones of all stores. It is that of the key's files, or else the named one,
 /// or else the only one.
-async fn find_store(
+pub(super) async fn find_store(
     app: &App,
     key: Option<&KeyConfig>,
     named: Option<&str>,
@@ -128,12 +134,12 @@ async fn find_store(
     .await
 }
 
-fn owned_epoch(store: &FilesStoreInfo) -> Result<u64, Failure> {
+pub(super) fn owned_epoch(store: &FilesStoreInfo) -> Result<u64, Failure> {
     store.epoch.ok_or_else(|| Failure::files_unavailable(status::not_owned(&store.url)))
 }
 
 /// Does work that holds a lock to its end, even if the client hangs up.
-async fn to_the_end<T: Send + 'static>(
+pub(super) async fn to_the_end<T: Send + 'static>(
     app: &App,
     work: impl Future<Output = Result<T, Failure>> + Send + 'static,
 ) -> Result<T, Failure> {
@@ -158,14 +164,23 @@ async fn history(
     Ok(Json(FilesHistory { saves: store_drones.run(&app, &FilesJob::History { key }).await? }))
 }
 
-async fn save(State(app): State<App>, write: Write) -> Result<Json<FilesInfo>, Failure> {
-    let FilesRequest { name, namespace, .. } = write.json()?;
+async fn save(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<FilesInfo>, Failure> {
+    let FilesRequest { name, namespace, checkpoint, .. } = write.json()?;
     let key = key_of(&name, &namespace)?;
-    replace::wait_for_end(&app, &key).await?;
+    check_access(&app, &caller, &key).await?;
+    match checkpoint {
+        Some(checkpoint) => save_as(&app, key, checkpoint).await.map(Json),
+        None => save_now(&app, key).await.map(|(info, _)| Json(info)),
+    }
+}
+
+/// Returns the state afterwards, and whether the last save has everything that was written before the call.
+pub(super) async fn save_now(app: &App, key: KeyConfig) -> Result<(FilesInfo, bool), Failure> {
+    replace::wait_for_end(app, &key).await?;
     let point = app.read(Consistency::Linearizable).await?;
     let before = info(&point, key.clone())?;
     if matches!(before.state, FilesState::Saved | FilesState::Deleted) {
-        return Ok(Json(before));
+        return Ok((before, true));
     }
     let record = point.view.files(&key)?.unwrap_or_default();
     let job = match before.state {
@@ -183,36 +198,60 @@ async fn save(State(app): State<App>, write: Write) -> Result<Json<FilesInfo>, F
     match timeout(JOBS_DEADLINE, job.run(&app.store, &app.sessions)).await {
         Ok(None) => Err(not_saved("it is not connected")),
         Ok(Some(Err(failure))) => Err(not_saved(&message(&failure.to_string()))),
-        Ok(Some(Ok(_))) => Ok(Json(info(&app.read_back().await?, key)?)),
+        Ok(Some(Ok(_))) => {
+            let after = info(&app.read_back().await?, key)?;
+            // A start can cancel the save of a backend that has ended.
+            let is_complete = before.state == FilesState::Running || after.state == FilesState::Saved;
+            Ok((after, is_complete))
+        }
         // A large save outlasts the request, which the state of a running key would not show.
         Err(_) => match info(&app.read_back().await?, key)? {
             FilesInfo { state: FilesState::Running, .. } => Err(Failure::new(
                 ApiErrorKind::OutcomeUnknown,
                 format!("drone {} has not finished the save yet; see `holdfast files show`", home.drone),
             )),
-            after => Ok(Json(after)),
+            after => Ok((after, false)),
         },
     }
 }
 
 async fn replace_by_drone(
     State(app): State<App>,
+    caller: Caller,
     write: Write,
     kind: SaveKind,
 ) -> Result<Json<FilesInfo>, Failure> {
-    let FilesRequest { name, namespace, save, store, .. } = write.json()?;
+    let FilesRequest { name, namespace, save, store, checkpoint, at, restart, .. } = write.json()?;
     let key = key_of(&name, &namespace)?;
-    if kind == SaveKind::Delete && save.is_some() {
+    check_access(&app, &caller, &key).await?;
+    let choice = SaveChoice::of(save, checkpoint, at)?;
+    if kind == SaveKind::Delete && restart {
+        return Err(Failure::invalid("restart", "is only for a restore"));
+    }
+    if kind == SaveKind::Delete && choice != SaveChoice::Last {
         return Err(Failure::invalid(
             "save",
             "cannot be given: all of the key's files are deleted, not one save",
         ));
     }
-    replace::wait_for_end(&app, &key).await?;
+    if restart {
+        app.require_level(FORMAT_LEVEL_CHECKPOINTS).await?;
+    } else {
+        replace::wait_for_end(&app, &key).await?;
+    }
     let (store, drones) = find_store(&app, Some(&key), store.as_deref()).await?;
     let epoch = owned_epoch(&store)?;
     let store_drones = StoreDrones::of(&app, &store.url, drones)?.reading(&app, &key)?;
     let replaced = to_the_end(&app.clone(), async move {
+        if restart {
+            restore_running(&app, &caller, &key, (store.url.as_str(), epoch), &store_drones, &choice).await?;
+            return info(&app.read_back().await?, key);
+        }
+        let save = match choice {
+            // The drone checks it.
+            SaveChoice::Id(id) => Some(id),
+            choice => choice.find(&app, &key, &store_drones).await?,
+        };
         let job = |token| match kind {
             SaveKind::Delete => FilesJob::Delete { key: key.clone(), token },
             _ => FilesJob::Restore { key: key.clone(), token, save },

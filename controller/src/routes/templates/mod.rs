@@ -24,7 +24,8 @@ use holdfast_api::names::check_name;
 use holdfast_api::template_versions::StoredTemplate;
 use holdfast_api::templates::{TEMPLATE_BYTES_MAX, TemplateConfig, TemplateInfo, TemplatePage};
 use holdfast_core::codec::{
-    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES,
+    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_SITES,
+    FORMAT_LEVEL_TEMPLATES,
 };
 use holdfast_core::command::Command;
 use holdfast_core::kv::ReadState;
@@ -79,7 +80,8 @@ fn parse(body: &[u8], settings: &Settings) -> Result<Template, Failure> {
     fields::check_top_level(&source)?;
     let config = config?;
     config.check()?;
-    let TemplateConfig { spawn, key_domain, allowed_origins, namespaces, key_env, hosts } = config;
+    let TemplateConfig { spawn, key_domain, allowed_origins, namespaces, checkpoints, key_env, hosts } =
+        config;
     let PlannedSpawn { config, cluster, launch } =
         PlannedSpawn::new(spawn, settings.default_cluster.as_deref(), None)?;
     source["cluster"] = cluster.clone().into();
@@ -113,6 +115,7 @@ fn parse(body: &[u8], settings: &Settings) -> Result<Template, Failure> {
         source_json,
         allowed_origins,
         namespaces,
+        allows_checkpoints: checkpoints == Some(true),
         key_env: key_env.unwrap_or_default(),
         allows_hosts: hosts.unwrap_or_default(),
     })
@@ -196,6 +199,9 @@ impl Draft {
         }
         if !template.allowed_origins.is_empty() || template.namespaces.is_some() {
             app.require_level(FORMAT_LEVEL_SITES).await?;
+        }
+        if template.allows_checkpoints {
+            app.require_level(FORMAT_LEVEL_CHECKPOINTS).await?;
         }
         if !template.key_env.is_empty() || template.allows_hosts {
             app.require_level(FORMAT_LEVEL_KEY_SETTINGS).await?;

@@ -7,6 +7,7 @@ use holdfast_types::{FieldError, LeaseConfig};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
+use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
 /// Longest URL of a store, in bytes.
@@ -85,6 +86,9 @@ pub struct FilesInfo {
     /// What slows its saves down although they succeed, in human-readable form.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
+    /// The saves that are kept until they are forgotten, by their names.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub checkpoints: BTreeMap<String, Save>,
 }
 
 /// A key has gone on from its last save, since its drone was lost.
@@ -137,6 +141,16 @@ pub struct FilesRequest {
     /// The URL of the store, for a key without files in a cluster with several stores. Required for `import`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<String>,
+    /// The name of a save: for `save` the one to give, for `restore` in place of `save`, and required for `forget`. It has up to 64
+    /// letters, digits, `.`, `_` and `-`. Needs format level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoint: Option<String>,
+    /// For `restore`, in place of `save`: the newest kept save that was made by this time, in RFC 3339. Needs format level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub at: Option<String>,
+    /// For `restore`: first terminate the key's backend and wait for its final save. Starts wait meanwhile. Needs format level 4.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restart: bool,
 }
 
 impl FilesRequest {
@@ -148,6 +162,45 @@ impl FilesRequest {
     builders! {
         with_save(save: SaveId) = Some(save);
         with_store(store: impl Into<String>) = Some(store.into());
+        with_checkpoint(checkpoint: impl Into<String>) = Some(checkpoint.into());
+        with_at(at: impl Into<String>) = Some(at.into());
+        with_restart(restart: bool) = restart;
+    }
+}
+
+/// POST `/ctrl/key/files/copy`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct CopyFiles {
+    /// The name of the key to copy from.
+    #[schema(value_type = schemas::Name)]
+    pub name: String,
+    /// The namespace of both keys.
+    #[serde(default)]
+    #[schema(value_type = schemas::Namespace)]
+    pub namespace: String,
+    /// The name of the key to copy to, which must be free and have no files.
+    #[serde(default)]
+    #[schema(value_type = schemas::Name, required = true)]
+    pub to: String,
+    /// The id of the save to copy. By default the files are saved first, and that save is copied.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub save: Option<SaveId>,
+    /// The name of the save to copy, in place of `save`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoint: Option<String>,
+}
+
+impl CopyFiles {
+    /// Copies the present files of the key `name` to the key `to`.
+    pub fn new(name: impl Into<String>, to: impl Into<String>, namespace: impl Into<String>) -> Self {
+        Self { name: name.into(), to: to.into(), namespace: namespace.into(), ..Self::default() }
+    }
+
+    builders! {
+        with_save(save: SaveId) = Some(save);
+        with_checkpoint(checkpoint: impl Into<String>) = Some(checkpoint.into());
     }
 }
 

@@ -125,6 +125,18 @@ pub enum FilesJob {
     },
     /// Make this cluster the owner of the store in a new epoch, in the store and then in the log, unless it is the owner.
     TakeOver {},
+    /// Write a copy of another key's save, which the controller then commits. The result has the new save, or none if the store has
+    /// files of the key. Only drones that read format 2 know this job.
+    Fork {
+        /// The key that gets the copy.
+        key: KeyConfig,
+        /// The token of the lock that the controller holds on it.
+        token: u64,
+        /// The key that has the save.
+        from: KeyConfig,
+        /// The save.
+        save: SaveId,
+    },
 }
 
 /// Why a query or a job has no result.

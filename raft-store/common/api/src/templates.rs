@@ -36,6 +36,9 @@ pub struct TemplateConfig {
     /// The only namespaces for whose keys the template exists; by default all. Needs format level 3.
     #[schema(value_type = Option<Vec<schemas::Namespace>>, min_items = 1)]
     pub namespaces: Option<Vec<String>>,
+    /// Whether a `connect` token may save, name, restore and copy the files of the keys that last ran this template. It needs `files`, and
+    /// format level 4.
+    pub checkpoints: Option<bool>,
     /// The variables that a backend gets from its key's own (POST `/ctrl/key/env`), in place of those in `env`. Needs format level 4.
     #[schema(value_type = Option<Vec<schemas::KeyVariable>>)]
     pub key_env: Option<Vec<String>>,
@@ -93,6 +96,9 @@ impl TemplateConfig {
     /// Checks every field that can be checked without the controller's settings.
     pub fn check(&self) -> Result<(), FieldError> {
         self.spawn.check()?;
+        if self.checkpoints == Some(true) && self.spawn.files.is_none() {
+            return Err(FieldError::new("checkpoints", "are saves of a key's files, so they need `files`"));
+        }
         self.key_env.iter().flatten().try_for_each(|name| check_variable("key_env", name))?;
         if self.namespaces.as_ref().is_some_and(Vec::is_empty) {
             return Err(FieldError::new("namespaces", "must not be empty; omit it to serve all namespaces"));

@@ -14,7 +14,7 @@ use holdfast_types::files::{
 use std::collections::BTreeSet;
 
 /// What holds a key while an operator replaces its files.
-const RESERVED_BY: &str = "holdfast files";
+pub(super) const RESERVED_BY: &str = "holdfast files";
 
 /// The entries of a record in `files_homes` and `files_collections`.
 fn index_entries(record: &FilesRecord, row: &[u8]) -> impl Iterator<Item = (Table, Vec<u8>)> {
@@ -51,11 +51,14 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
                 self.put_store(url, &store);
                 Ok(Outcome::Updated(true))
             }
-            (FilesAction::Change { key, .. }, None) => {
+            (FilesAction::Change { key, .. } | FilesAction::Checkpoint { key, .. }, None) => {
                 Ok(Outcome::Files(Verdict::Changed, Box::new(self.view().files(key)?.unwrap_or_default())))
             }
             (FilesAction::Change { key, drone, change }, Some(store)) => {
                 self.change_files(url, store, key, drone.as_ref(), change, copies)
+            }
+            (FilesAction::Checkpoint { key, action }, Some(store)) => {
+                self.checkpoint(url, store, key, action, copies)
             }
             (FilesAction::Move { key, from, head }, Some(store)) => {
                 self.move_files(key, from, *head, (url, store), copies)
@@ -163,7 +166,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         Ok(Outcome::Locked { token, lease })
     }
 
-    fn change_files(
+    pub(super) fn change_files(
         &mut self,
         url: &str,
         mut store: FilesStoreRecord,
@@ -187,6 +190,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         if record == before {
             return Ok(Outcome::Files(verdict, Box::new(record)));
         }
+        self.update_checkpoints(key, change, &mut record)?;
         let unchanged = store.clone();
         if before.generation.epoch == 0 {
             if store.keys >= FILES_KEYS_MAX {
@@ -221,7 +225,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         Ok(Outcome::Files(verdict, Box::new(record)))
     }
 
-    fn put_files(&mut self, key: &KeyConfig, stored: Option<&FilesRecord>, record: &FilesRecord) {
+    pub(super) fn put_files(&mut self, key: &KeyConfig, stored: Option<&FilesRecord>, record: &FilesRecord) {
         let row = keys::pair(&key.namespace, &key.name);
         for (table, entry) in stored.iter().flat_map(|stored| index_entries(stored, &row)) {
             self.txn.delete(table, entry);
@@ -367,11 +371,9 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
                 Some(Holding { token, on_loss: None, claim_ms: 0 })
             }
             Some(_) => None,
-            None => view.due_undo(key, now_ms)?.map(|undo| Holding {
-                token: undo.token,
-                on_loss: None,
-                claim_ms: 0,
-            }),
+            None => {
+                view.restoring_token(key, now_ms)?.map(|token| Holding { token, on_loss: None, claim_ms: 0 })
+            }
         };
         Ok(ChangeContext {
             now_ms,

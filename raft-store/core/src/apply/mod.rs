@@ -17,6 +17,7 @@ mod acquire;
 mod actions;
 mod alarms;
 mod applier;
+mod checkpoints;
 mod checksum_split;
 mod claims;
 mod copies;

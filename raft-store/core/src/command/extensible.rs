@@ -2,8 +2,8 @@
 
 use super::{Acquire, FormCluster, RegisterDrone, Spawn, Start};
 use crate::codec::{
-    FORMAT_LEVEL_FIRST, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_PLACEMENT,
-    FORMAT_LEVEL_SITES, FORMAT_LEVEL_TENANTS, FORMAT_LEVEL_VERSIONS,
+    FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_OWN_LEASES,
+    FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TENANTS, FORMAT_LEVEL_VERSIONS,
 };
 use crate::extensible::{Extensible, extensible};
 use crate::records::Template;
@@ -60,6 +60,7 @@ extensible!(Template {
     cluster, pool, labels, launch, lifetime_limit_seconds, max_idle_seconds, ttl_ms, key_domain, source_json;
     allowed_origins: FORMAT_LEVEL_SITES,
     namespaces: FORMAT_LEVEL_SITES,
+    allows_checkpoints: FORMAT_LEVEL_CHECKPOINTS,
     key_env: FORMAT_LEVEL_KEY_SETTINGS,
     allows_hosts: FORMAT_LEVEL_KEY_SETTINGS,
 });

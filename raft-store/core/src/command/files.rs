@@ -2,7 +2,7 @@
 
 use bincode::{Decode, Encode};
 use holdfast_types::KeyConfig;
-use holdfast_types::files::{FilesChange, Save};
+use holdfast_types::files::{FilesChange, Save, SaveId};
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct FilesCommand {
@@ -22,9 +22,13 @@ pub enum FilesAction {
         awaited: Vec<String>,
     },
     /// A drone has reopened the records of all its unsaved files.
-    Listed { data_id: String },
+    Listed {
+        data_id: String,
+    },
     /// Locks a key for an operator who replaces its files. It is renewed and released as any lock.
-    Reserve { key: KeyConfig },
+    Reserve {
+        key: KeyConfig,
+    },
     Change {
         key: KeyConfig,
         /// The id and data id of the drone that asks; `None` for an operator.
@@ -32,7 +36,38 @@ pub enum FilesAction {
         change: FilesChange,
     },
     /// Points the closed record of a free key at this store, which has `head`, the key's last save in the store `from`.
-    Move { key: KeyConfig, from: String, head: Option<Save> },
+    Move {
+        key: KeyConfig,
+        from: String,
+        head: Option<Save>,
+    },
     /// A take-over of the built-in store has found this to be the key's newest save. It is ignored once the cluster owns the store.
-    Adopt { key: KeyConfig, save: Option<Save>, may_have_lost: bool },
+    Adopt {
+        key: KeyConfig,
+        save: Option<Save>,
+        may_have_lost: bool,
+    },
+    Checkpoint {
+        key: KeyConfig,
+        action: CheckpointAction,
+    },
+}
+
+/// The outcome is that of a [`FilesAction::Change`], or a refusal.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub enum CheckpointAction {
+    /// Gives the head this name.
+    Name(String),
+    Forget(String),
+    /// Begins a [`holdfast_types::files::Pause`], whose token is the index of this entry.
+    Pause,
+    /// Renews the pause with this token, unless it has ended.
+    RenewPause(u64),
+    EndPause(u64),
+    /// As [`FilesChange::Replace`], for a key that has no files. It gets the template of the key that the save was copied from.
+    Fork {
+        parent: Option<SaveId>,
+        save: Save,
+        template: Option<String>,
+    },
 }

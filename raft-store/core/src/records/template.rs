@@ -29,6 +29,8 @@ pub struct Template {
     pub allowed_origins: Vec<String>,
     /// The only namespaces whose keys may use it. `None` means all.
     pub namespaces: Option<Vec<String>>,
+    /// Whether a `connect` token may name, restore and copy the saves of its keys.
+    pub allows_checkpoints: bool,
     /// The variables that its backends get from their key.
     pub key_env: Vec<String>,
     /// Whether `connect` tokens may give its keys host names.

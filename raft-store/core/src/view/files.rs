@@ -127,6 +127,15 @@ impl<R: ReadState> View<R> {
         })
     }
 
+    /// The token under which a drone is to restore the files of a free key: that of a pause once they are saved, or that of an undo.
+    pub fn restoring_token(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<u64>, StateError> {
+        let closed = self.files(key)?.filter(|record| !record.is_open);
+        match closed.and_then(|record| record.checkpoints.paused_by(now_ms)) {
+            Some(token) => Ok(Some(token)),
+            None => Ok(self.due_undo(key, now_ms)?.map(|undo| undo.token)),
+        }
+    }
+
     /// Adds what the key's files need, if the start has any. Returns [`Refusal::FilesUnavailable`] if it may start nowhere.
     pub fn need_files(
         &self,
@@ -148,6 +157,10 @@ impl<R: ReadState> View<R> {
         {
             // That start never got its files, which says nothing about the program on its drone.
             need.start.suspects.pop();
+        }
+        if record.as_ref().is_some_and(|record| record.checkpoints.paused_by(now_ms).is_some()) {
+            let cause = "an earlier save is being restored".to_owned();
+            return Ok(Some(Refusal::FilesUnavailable { cause, is_brief: true }));
         }
         let format = record.as_ref().map_or(SaveFormat::V1, |it| it.format).max(config.needed_format());
         let Some(record) = record.filter(|record| !record.is_deleted()) else {

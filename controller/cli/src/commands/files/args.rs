@@ -1,9 +1,10 @@
 //! The command line of `holdfast files`.
 
+use super::checkpoints::{self, SaveArg};
 use crate::common::KeyArgs;
 use crate::common::listing::Limit;
 use clap::{Args, Subcommand};
-use holdfast_api::files::SaveId;
+use holdfast_api::alarms::AlarmTime;
 use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_settings::duration_ms;
 use std::path::PathBuf;
@@ -38,7 +39,20 @@ pub(crate) enum FilesCommand {
         /// How long to wait for the save
         #[arg(long = "wait-timeout", value_name = "DURATION", default_value = "10m", value_parser = duration_ms("wait-timeout", 0..=u64::MAX))]
         wait_timeout_ms: u64,
+        /// Keep the save under this name until `holdfast files forget`
+        #[arg(long = "name", value_name = "SAVE", value_parser = checkpoints::name)]
+        checkpoint: Option<String>,
     },
+    /// Remove the name of a save, which then stays only as long as the history keeps it
+    Forget {
+        #[command(flatten)]
+        key: KeyArgs,
+        /// Name of the save
+        #[arg(value_name = "SAVE", value_parser = checkpoints::name)]
+        checkpoint: String,
+    },
+    /// Copy a key's files to a free key that has none
+    Copy(CopyArgs),
     /// List the saves that can be restored, newest first
     History {
         #[command(flatten)]
@@ -47,14 +61,8 @@ pub(crate) enum FilesCommand {
         #[arg(long, value_name = "URL", env = STORE_VARIABLE, hide_env = true)]
         files_store: Option<String>,
     },
-    /// Go back to a save. The key must be free, and its unsaved changes are set aside
-    Restore {
-        #[command(flatten)]
-        change: ChangeArgs,
-        /// Id of the save, from `holdfast files history`; by default the last one
-        #[arg(long, value_name = "ID")]
-        save: Option<SaveId>,
-    },
+    /// Go back to a save. Without --restart the key must be free, and its unsaved changes are set aside
+    Restore(RestoreArgs),
     /// Delete the files of a free key; its next backend starts with an empty directory
     Delete {
         #[command(flatten)]
@@ -131,6 +139,35 @@ pub(crate) struct MoveArgs {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct RestoreArgs {
+    #[command(flatten)]
+    pub(super) change: ChangeArgs,
+    /// Name of the save, or its id from `holdfast files history`; by default the last one
+    #[arg(long, value_name = "SAVE")]
+    pub(super) save: Option<SaveArg>,
+    /// The newest kept save that was made by this time, in RFC 3339 with an offset, such as 2027-01-31T12:00:00Z
+    #[arg(long, value_name = "TIME", conflicts_with = "save", value_parser = |at: &str| AlarmTime::at(at).resolve(0).map(|_| at.to_owned()))]
+    pub(super) at: Option<String>,
+    /// First terminate the key's backend and wait for its final save; starts wait until the restore is done
+    #[arg(long)]
+    pub(super) restart: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct CopyArgs {
+    /// Name of the key to copy from
+    pub(super) from: String,
+    /// Name of the key to copy to
+    pub(super) to: String,
+    /// Namespace of both keys
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pub(super) namespace: String,
+    /// Name of the save to copy, or its id from `holdfast files history`; by default the files are saved now
+    #[arg(long, value_name = "SAVE")]
+    pub(super) save: Option<SaveArg>,
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct ChangeArgs {
     #[command(flatten)]
     pub(super) key: KeyArgs,
@@ -152,9 +189,9 @@ pub(crate) struct ExportArgs {
     /// The drones' store: cluster://, s3://BUCKET/PREFIX or file:///PATH; $HOLDFAST_FILES_STORE sets it too
     #[arg(long, value_name = "URL", env = STORE_VARIABLE, hide_env = true, default_value = CLUSTER_STORE)]
     pub(super) files_store: String,
-    /// Id of the save, from `holdfast files history`; by default the newest in the store
-    #[arg(long, value_name = "ID")]
-    pub(super) save: Option<SaveId>,
+    /// Id of the save, from `holdfast files history`, or its name, which needs the cluster; by default the newest in the store
+    #[arg(long, value_name = "SAVE")]
+    pub(super) save: Option<SaveArg>,
     /// File to write, which is replaced only once the archive is complete; - for standard output
     #[arg(long, short, value_name = "FILE", default_value = "-")]
     pub(super) output: PathBuf,

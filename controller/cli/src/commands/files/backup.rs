@@ -141,6 +141,6 @@ async fn copy_key(
         return Ok(None);
     }
     let completed = source.copy(key, save, target).await?;
-    files.collect_own(completed.save.id, u64::MAX, 0).await?;
+    files.collect_own(completed.save.id, &[], u64::MAX, 0).await?;
     Ok(Some(completed.copied_bytes))
 }

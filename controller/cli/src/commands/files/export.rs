@@ -5,7 +5,7 @@ use super::store::{self, Access};
 use super::text::described;
 use crate::common::format::{key, time};
 use crate::common::{CliError, Out, interrupt};
-use holdfast_api::files::{Save, SaveKind};
+use holdfast_api::files::{Save, SaveId, SaveKind};
 use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_files::{KeyStore, Progress};
 use serde_json::json;
@@ -15,8 +15,14 @@ use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-pub(super) async fn run(access: Access<'_>, args: ExportArgs, out: &Out) -> Result<(), CliError> {
-    let ExportArgs { key: of, files_store, save, output } = args;
+/// `save` is the id of the one that `args` names.
+pub(super) async fn run(
+    access: Access<'_>,
+    args: ExportArgs,
+    save: Option<SaveId>,
+    out: &Out,
+) -> Result<(), CliError> {
+    let ExportArgs { key: of, files_store, output, .. } = args;
     let to_stdout = output == Path::new("-");
     if to_stdout && (out.json || io::stdout().is_terminal()) {
         let problem =

@@ -2,6 +2,7 @@
 
 pub(crate) mod args;
 mod backup;
+mod checkpoints;
 mod copying;
 mod export;
 mod import;
@@ -15,8 +16,9 @@ pub(crate) mod text;
 
 use crate::common::format::{clean, duration, key, word};
 use crate::common::{CliError, Clock, KeyArgs, Out, confirm, listing, progress};
-use args::{ChangeArgs, FilesCommand};
-use holdfast_api::files::{FilesInfo, FilesRequest, FilesState, SaveId};
+use args::{ChangeArgs, FilesCommand, RestoreArgs};
+use checkpoints::SaveArg;
+use holdfast_api::files::{FilesInfo, FilesRequest, FilesState};
 use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_client::{Client, ClientError, KeyFilter};
 use std::time::{Duration, Instant};
@@ -47,7 +49,14 @@ pub(crate) async fn run(
             let copies = progress::until("asking the controllers", client()?.files_status()).await?;
             out.result(&copies, &status::shown(&copies))
         }
-        FilesCommand::Save { key, wait_timeout_ms } => save(&client()?, &key, wait_timeout_ms, out).await,
+        FilesCommand::Save { key, wait_timeout_ms, checkpoint } => match checkpoint {
+            Some(name) => checkpoints::save(&client()?, &key, &name, wait_timeout_ms, out).await,
+            None => save(&client()?, &key, wait_timeout_ms, out).await,
+        },
+        FilesCommand::Forget { key, checkpoint } => {
+            checkpoints::forget(&client()?, &key, &checkpoint, out).await
+        }
+        FilesCommand::Copy(args) => checkpoints::copy(&client()?, args, out).await,
         FilesCommand::History { key: of, files_store } => {
             let saves = match files_store {
                 Some(url) => store::history(&store::open(&url, access)?, &of, out).await?,
@@ -55,9 +64,16 @@ pub(crate) async fn run(
             };
             listing::print(&saves, out, "no saves", text::save_row)
         }
-        FilesCommand::Restore { change, save } => restore(&client()?, &change, save, out).await,
+        FilesCommand::Restore(args) => restore(&client()?, args, out).await,
         FilesCommand::Delete { change, yes } => delete(&client()?, &change, yes, out).await,
-        FilesCommand::Export(args) => export::run(access, args, out).await,
+        FilesCommand::Export(args) => {
+            let id = match &args.save {
+                Some(SaveArg::Id(id)) => Some(*id),
+                Some(SaveArg::Name(name)) => Some(checkpoints::id_of(&client()?, &args.key, name).await?),
+                None => None,
+            };
+            export::run(access, args, id, out).await
+        }
         FilesCommand::Import(args) => {
             let client = client()?;
             let unsaved = unsaved_changes(&client, &args.key).await?;
@@ -140,21 +156,18 @@ async fn save(client: &Client, of: &KeyArgs, wait_ms: u64, out: &Out) -> Result<
     Err(CliError::Failed(format!("the files of {named} are not saved: {why}")))
 }
 
-async fn restore(
-    client: &Client,
-    args: &ChangeArgs,
-    save: Option<SaveId>,
-    out: &Out,
-) -> Result<(), CliError> {
-    let mut request = request(args)?;
-    request.save = save;
-    let unsaved = unsaved_changes(client, &args.key).await?;
+async fn restore(client: &Client, args: RestoreArgs, out: &Out) -> Result<(), CliError> {
+    let RestoreArgs { change, save, at, restart } = args;
+    let request = request(&change)?.with_restart(restart);
+    let (from, request) = match (save, at) {
+        (Some(SaveArg::Id(id)), _) => (format!("the save {id}"), request.with_save(id)),
+        (Some(SaveArg::Name(name)), _) => (format!("the save {name}"), request.with_checkpoint(name)),
+        (None, Some(at)) => (format!("the last save that is kept from {at} or earlier"), request.with_at(at)),
+        (None, None) => ("their last save, without any unsaved changes".to_owned(), request),
+    };
+    let unsaved = if restart { None } else { unsaved_changes(client, &change.key).await? };
     let info = progress::until("restoring", client.restore_files(&request)).await.map_err(explained)?;
     unsaved.iter().for_each(|unsaved| out.note(unsaved));
-    let from = save.map_or_else(
-        || "their last save, without any unsaved changes".to_owned(),
-        |id| format!("the save {id}"),
-    );
     report(&info, &format!("restored from {from}"), out)
 }
 
@@ -187,7 +200,10 @@ async fn unsaved_changes(client: &Client, of: &KeyArgs) -> Result<Option<String>
         info = client.files(&of.name, &of.namespace).await;
     }
     match info {
-        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => Ok(None),
+        // A token that is restricted to templates may restore, although it may not read the state.
+        Err(error) if matches!(error.kind(), Some(ApiErrorKind::NotFound | ApiErrorKind::Forbidden)) => {
+            Ok(None)
+        }
         info => Ok(text::unsaved_changes(&info?)),
     }
 }

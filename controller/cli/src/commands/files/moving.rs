@@ -11,7 +11,7 @@ use crate::common::format::{clean, count, key, word};
 use crate::common::stores::refuse_copy;
 use crate::common::{CliError, Out, progress};
 use futures::TryStreamExt;
-use holdfast_api::files::{FilesInfo, FilesState, FilesStoreInfo, Save};
+use holdfast_api::files::{FilesInfo, FilesState, FilesStoreInfo, Save, SaveId};
 use holdfast_api::files_copies::{KeyHead, MOVED_KEYS_MAX, MoveFiles};
 use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_api::http::DroneInfo;
@@ -92,25 +92,32 @@ impl Mover<'_> {
         key: &SourceKey,
         present: Option<&Present<'_>>,
     ) -> Result<Option<Save>, CliError> {
-        let save = self.source.last_save(key).await?;
-        if present.is_some_and(|present| present.contains(&(&*key.namespace, &*key.name, save))) {
-            return Ok(save);
+        let mut save = self.source.last_save(key).await?;
+        if !present.is_some_and(|present| present.contains(&(&*key.namespace, &*key.name, save))) {
+            save = self.copy(key, save).await?;
         }
-        self.copy(key, save).await
+        self.copy_earlier(key, &key.named).await?;
+        Ok(save)
+    }
+
+    /// Leaves out those that the source does not have.
+    async fn copy_earlier(&self, key: &SourceKey, ids: &[SaveId]) -> Result<(), CliError> {
+        let files = key.files_in(&self.target);
+        for &id in ids {
+            match files.complete(id, None, verified(&self.source.store)).await {
+                Ok(_) | Err(FilesError::Damaged(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
     }
 
     /// Copies a save and its history. Returns that save, or the later one that has replaced it.
     async fn copy(&self, key: &SourceKey, save: Option<Save>) -> Result<Option<Save>, CliError> {
         let Some(save) = save else { return Ok(None) };
         let completed = self.source.copy(key, save, &self.target).await?;
-        let files = key.files_in(&self.target);
         // Only the store's collector knows `--files-keep`, so everything that it has left is copied.
-        for id in completed.history(WallTime::now().wall_ms(), u64::MAX) {
-            match files.complete(id, None, verified(&self.source.store)).await {
-                Ok(_) | Err(FilesError::Damaged(_)) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
+        self.copy_earlier(key, &completed.history(WallTime::now().wall_ms(), u64::MAX)).await?;
         // The cluster compares it with its own record.
         Ok(Some(if completed.save.id == save.id { save } else { completed.save }))
     }

@@ -4,7 +4,7 @@ use super::store::{self, Access};
 use crate::common::CliError;
 use crate::common::format::clean;
 use futures::TryStreamExt;
-use holdfast_api::files::{FilesInfo, FilesStoreInfo, Save};
+use holdfast_api::files::{FilesInfo, FilesStoreInfo, Save, SaveId};
 use holdfast_api::files_copies::KeyHead;
 use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_api::limits::LIST_LIMIT_MAX;
@@ -29,12 +29,20 @@ pub(super) struct SourceKey {
     pub(super) known: Option<Save>,
     /// After a restore of the controllers, a key may be only in the store.
     pub(super) has_record: bool,
+    /// Its saves that have names.
+    pub(super) named: Vec<SaveId>,
 }
 
 impl SourceKey {
     pub(super) fn without_record(files: &KeyStore) -> Self {
         let (namespace, name) = files.names();
-        Self { namespace: namespace.to_owned(), name: name.to_owned(), known: None, has_record: false }
+        Self {
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+            known: None,
+            has_record: false,
+            named: Vec::new(),
+        }
     }
 
     pub(super) fn files_in(&self, store: &Store) -> KeyStore {
@@ -138,7 +146,8 @@ fn merged(url: &str, records: &[FilesInfo], heads: Vec<KeyHead>) -> Vec<SourceKe
     for record in records {
         let names = (record.namespace.clone(), record.name.clone());
         if record.store == url {
-            found.insert(names, (record.head, true));
+            let named: Vec<SaveId> = record.checkpoints.values().map(|save| save.id).collect();
+            found.insert(names, (record.head, true, named));
         } else {
             elsewhere.insert(names);
         }
@@ -146,13 +155,19 @@ fn merged(url: &str, records: &[FilesInfo], heads: Vec<KeyHead>) -> Vec<SourceKe
     for KeyHead { namespace, name, head } in heads {
         let names = (namespace, name);
         if !elsewhere.contains(&names) {
-            let (known, _) = found.entry(names).or_insert((None, false));
+            let (known, ..) = found.entry(names).or_insert((None, false, Vec::new()));
             *known = [*known, head].into_iter().flatten().max_by_key(|save| save.id);
         }
     }
     let keys = found.into_iter();
-    keys.map(|((namespace, name), (known, has_record))| SourceKey { namespace, name, known, has_record })
-        .collect()
+    keys.map(|((namespace, name), (known, has_record, named))| SourceKey {
+        namespace,
+        name,
+        known,
+        has_record,
+        named,
+    })
+    .collect()
 }
 
 /// The named store, or else the only one besides the target that has keys. If none has, it is the only one that is in use.

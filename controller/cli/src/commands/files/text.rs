@@ -71,6 +71,9 @@ pub(super) fn shown(info: &FilesInfo, clock: &Clock) -> String {
         ("store", info.store.clone()),
     ];
     lines.extend(state_fields("state", info, clock));
+    lines.extend(
+        info.checkpoints.iter().map(|(name, save)| ("named save", format!("{name}: {}", described(save)))),
+    );
     fields(&lines)
 }
 

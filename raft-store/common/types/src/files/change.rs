@@ -10,7 +10,7 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 /// How long an object outlives the last kept save that needs it, so that a download or export in progress can finish.
-const COLLECTION_DELAY_MS: u64 = 60 * 60 * 1000;
+pub const COLLECTION_DELAY_MS: u64 = 60 * 60 * 1000;
 
 /// The drone of a [`Loss`] after a take-over, when the record does not say where the key ran last.
 const UNKNOWN_DRONE: &str = "an unknown drone";

@@ -5,6 +5,7 @@
 
 mod authority;
 mod change;
+mod checkpoints;
 mod config;
 mod copies;
 mod error;
@@ -15,7 +16,10 @@ mod usage;
 mod writes;
 
 pub use authority::Sender;
-pub use change::{ChangeContext, FilesChange, Handover, Holding, Verdict};
+pub use change::{COLLECTION_DELAY_MS, ChangeContext, FilesChange, Handover, Holding, Verdict};
+pub use checkpoints::{
+    CHECKPOINT_NAME_BYTES_MAX, CHECKPOINTS_MAX, Checkpoints, Pause, check_checkpoint_name,
+};
 pub use config::{EVERY_SECONDS_MAX, EXCLUDE_FIELD, FilesConfig, LIMIT_MAX, OnLoss, SaveMode};
 pub use copies::{
     CLUSTER_STORE, CopyId, DirectoryId, RecordedVoters, Voters, have_all_saves, is_cluster_store,

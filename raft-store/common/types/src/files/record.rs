@@ -1,6 +1,6 @@
 //! What the log knows of a key's files, and where the key may start.
 
-use super::{Generation, OnLoss, Save, SaveFormat, SaveId, SaveKind};
+use super::{Checkpoints, Generation, OnLoss, Save, SaveFormat, SaveId, SaveKind};
 use crate::added_fields::{decode_added_and_option, encode_added};
 use bincode::de::Decoder;
 use bincode::enc::Encoder;
@@ -38,6 +38,8 @@ pub struct FilesRecord {
     /// the files are deleted, since their objects stay until a drone collects them.
     #[serde(default, skip_serializing_if = "SaveFormat::is_v1")]
     pub format: SaveFormat,
+    #[serde(default, skip_serializing_if = "Checkpoints::is_empty")]
+    pub checkpoints: Checkpoints,
 }
 
 impl Encode for FilesRecord {
@@ -45,6 +47,7 @@ impl Encode for FilesRecord {
         (&self.store, self.generation).encode(encoder)?;
         encode_added(&self.format, encoder)?;
         self.head.encode(encoder)?;
+        encode_added(&self.checkpoints, encoder)?;
         (&self.home, self.is_open, self.abandoned, self.needs_marker, self.is_damaged).encode(encoder)?;
         (&self.save_problem, &self.loss, self.collection).encode(encoder)
     }
@@ -54,7 +57,8 @@ impl<C> Decode<C> for FilesRecord {
     fn decode<D: Decoder<Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
         let (store, generation) = Decode::decode(decoder)?;
         let (format, head) = decode_added_and_option(decoder)?;
-        let (home, is_open, abandoned, needs_marker, is_damaged) = Decode::decode(decoder)?;
+        let (checkpoints, home) = decode_added_and_option(decoder)?;
+        let (is_open, abandoned, needs_marker, is_damaged) = Decode::decode(decoder)?;
         let (save_problem, loss, collection) = Decode::decode(decoder)?;
         Ok(Self {
             store,
@@ -69,6 +73,7 @@ impl<C> Decode<C> for FilesRecord {
             loss,
             collection,
             format,
+            checkpoints,
         })
     }
 }

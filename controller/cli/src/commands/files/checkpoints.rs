@@ -1,0 +1,87 @@
+//! `holdfast files save --name`, `forget` and `copy`, and the value of `--save`.
+
+use super::args::CopyArgs;
+use super::text::described;
+use super::{POLL, explained, report};
+use crate::common::format::key;
+use crate::common::{CliError, KeyArgs, Out, progress};
+use holdfast_api::FieldError;
+use holdfast_api::files::{CopyFiles, FilesRequest, SaveId};
+use holdfast_api::files_record::check_checkpoint_name;
+use holdfast_client::{Client, ClientError};
+use std::str::FromStr;
+use std::time::{Duration, Instant};
+
+#[derive(Debug, Clone)]
+pub(crate) enum SaveArg {
+    Id(SaveId),
+    Name(String),
+}
+
+impl FromStr for SaveArg {
+    type Err = FieldError;
+
+    fn from_str(text: &str) -> Result<Self, FieldError> {
+        text.parse().map(Self::Id).or_else(|_| name(text).map(Self::Name)).map_err(|_| {
+            FieldError::new(
+                "save",
+                "must be a name from `holdfast files show`, or an id from `holdfast files history`, such as 1-482-1798562518219",
+            )
+        })
+    }
+}
+
+/// Parses the name of a save.
+pub(super) fn name(text: &str) -> Result<String, FieldError> {
+    check_checkpoint_name(text).map(|()| text.to_owned())
+}
+
+/// The id of a save. Only the cluster knows the names.
+pub(super) async fn id_of(client: &Client, of: &KeyArgs, name: &str) -> Result<SaveId, CliError> {
+    let info = client.files(&of.name, &of.namespace).await?;
+    info.checkpoints.get(name).map(|save| save.id).ok_or_else(|| {
+        let named = key(&of.namespace, &of.name);
+        CliError::Failed(format!("{named} has no save named {name}; `holdfast files show` lists the names"))
+    })
+}
+
+pub(super) async fn save(
+    client: &Client,
+    of: &KeyArgs,
+    name: &str,
+    wait_ms: u64,
+    out: &Out,
+) -> Result<(), CliError> {
+    let began = Instant::now();
+    let request = FilesRequest::new(&of.name, &of.namespace).with_checkpoint(name);
+    let spinner = progress::spinner("saving");
+    let info = loop {
+        match client.save_files(&request).await {
+            // The save has outlasted the request.
+            Err(ClientError::OutcomeUnknown { .. }) if began.elapsed() < Duration::from_millis(wait_ms) => {
+                tokio::time::sleep(POLL).await;
+            }
+            saved => break saved?,
+        }
+    };
+    drop(spinner);
+    let save = info.checkpoints.get(name).map(|save| format!(": {}", described(save))).unwrap_or_default();
+    out.result(&info, &format!("the files of {} are saved as {name}{save}", key(&of.namespace, &of.name)))
+}
+
+pub(super) async fn forget(client: &Client, of: &KeyArgs, name: &str, out: &Out) -> Result<(), CliError> {
+    let info =
+        client.forget_files_save(&FilesRequest::new(&of.name, &of.namespace).with_checkpoint(name)).await?;
+    out.result(&info, &format!("the save {name} of {} is forgotten", key(&of.namespace, &of.name)))
+}
+
+pub(super) async fn copy(client: &Client, args: CopyArgs, out: &Out) -> Result<(), CliError> {
+    let request = CopyFiles::new(&args.from, &args.to, &args.namespace);
+    let request = match args.save {
+        Some(SaveArg::Id(id)) => request.with_save(id),
+        Some(SaveArg::Name(name)) => request.with_checkpoint(name),
+        None => request,
+    };
+    let info = progress::until("copying", client.copy_files(&request)).await.map_err(explained)?;
+    report(&info, &format!("copied from {}", key(&args.namespace, &args.from)), out)
+}

@@ -1,0 +1,74 @@
+//! Who may use a key's checkpoints, and how changes to them are proposed.
+
+use super::confirmed;
+use crate::app::{App, Consistency};
+use crate::error::Failure;
+use crate::http::caller::Caller;
+use holdfast_api::files_record::{FilesRecord, Verdict};
+use holdfast_api::{AccessRole, ApiErrorKind, KeyConfig};
+use holdfast_core::command::{CheckpointAction, FilesAction, FilesCommand};
+use holdfast_core::kv::ReadState;
+use holdfast_core::outcome::Outcome;
+use holdfast_core::view::View;
+
+fn is_admin(caller: &Caller) -> bool {
+    caller.token().is_none_or(|token| token.grant.role == AccessRole::Admin)
+}
+
+/// Refuses a `connect` token unless it may use this template of the key, and the template's current version allows checkpoints.
+pub fn check_template<R: ReadState>(
+    view: &View<R>,
+    caller: &Caller,
+    key: &KeyConfig,
+    template: Option<&str>,
+) -> Result<(), Failure> {
+    if is_admin(caller) {
+        return Ok(());
+    }
+    caller.check_namespace(&key.namespace)?;
+    caller.check_template(template)?;
+    let current = template.map(|name| view.template_in(&key.namespace, name)).transpose()?.flatten();
+    if current.is_some_and(|record| record.template.allows_checkpoints) {
+        return Ok(());
+    }
+    let why = "this needs an admin token, unless the key's files were last used by a template that has \"checkpoints\": true";
+    Err(Failure::new(ApiErrorKind::Forbidden, why))
+}
+
+/// The same for the template that had the key's files last. A request names no template, so a caller cannot choose one.
+pub async fn check_access(app: &App, caller: &Caller, key: &KeyConfig) -> Result<(), Failure> {
+    if is_admin(caller) {
+        return Ok(());
+    }
+    let view = app.read(Consistency::Linearizable).await?.view;
+    let template = view.files(key)?.and_then(|record| record.checkpoints.template);
+    check_template(&view, caller, key, template.as_deref())
+}
+
+/// The key's record, by a linearizable read.
+pub async fn record_of(app: &App, key: &KeyConfig) -> Result<FilesRecord, Failure> {
+    let record = app.read(Consistency::Linearizable).await?.view.files(key)?;
+    record.ok_or_else(|| Failure::not_found("the key has no files"))
+}
+
+/// Returns the record afterwards.
+pub async fn propose(
+    app: &App,
+    key: &KeyConfig,
+    (store, epoch): (&str, u64),
+    action: CheckpointAction,
+) -> Result<FilesRecord, Failure> {
+    let action = FilesAction::Checkpoint { key: key.clone(), action };
+    match confirmed::propose(app, FilesCommand { store: store.to_owned(), epoch, action }).await?.outcome {
+        Outcome::Files(Verdict::Done, record) => Ok(*record),
+        Outcome::Files(Verdict::Wait, _) => {
+            Err(Failure::files_unavailable("too few controllers have confirmed the save"))
+        }
+        Outcome::Files(..) => Err(Failure::new(
+            ApiErrorKind::ChangeUnsafe,
+            "the key's lock has expired, or its store was taken over meanwhile; try again",
+        )),
+        Outcome::Refused(refusal) => Err(refusal.into()),
+        other => Err(Failure::unexpected(&other)),
+    }
+}

@@ -1,0 +1,136 @@
+//! Restores the files of a key that runs. Its starts are paused from before the backend is terminated until the restore is committed.
+//!
+//! The pause is in the log and expires unless this task renews it, so a controller that dies midway leaves nothing blocked.
+
+use super::checkpoints::{check_template, propose};
+use super::choice::SaveChoice;
+use super::jobs::StoreDrones;
+use super::replace::{tell_home, unless_committed};
+use super::status;
+use crate::app::{App, Consistency};
+use crate::error::Failure;
+use crate::http::caller::Caller;
+use holdfast_api::files::FilesState;
+use holdfast_api::files_record::SaveProblemKind;
+use holdfast_api::files_socket::FilesJob;
+use holdfast_api::{ApiErrorKind, KeyConfig, TerminationKind, TerminationReason};
+use holdfast_core::command::{CheckpointAction, Command};
+use holdfast_core::limits::RESTORE_PAUSE_MS;
+use holdfast_core::outcome::Refusal;
+use holdfast_core::records::KeyHolder;
+use holdfast_raft_store::ReadPoint;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// How long the backend may take to end, together with its final save.
+const STOP_DEADLINE: Duration = Duration::from_secs(300);
+const STOP_POLL: Duration = Duration::from_millis(50);
+const RENEW_INTERVAL: Duration = Duration::from_millis(RESTORE_PAUSE_MS / 5);
+
+/// What the key's state calls for.
+enum StopStep {
+    Terminate(String),
+    Wait,
+    Restore,
+}
+
+/// `store` is the URL of the key's store, with its epoch.
+pub async fn restore_running(
+    app: &App,
+    caller: &Caller,
+    key: &KeyConfig,
+    store: (&str, u64),
+    drones: &StoreDrones,
+    choice: &SaveChoice,
+) -> Result<(), Failure> {
+    // A mistyped name must not cost the key its backend.
+    choice.find(app, key, drones).await?;
+    let paused = propose(app, key, store, CheckpointAction::Pause).await?;
+    let pause =
+        paused.checkpoints.pause.ok_or_else(|| not_restored("the key's starts could not be paused"))?;
+    let token = pause.token;
+    let renewals = async {
+        loop {
+            sleep(RENEW_INTERVAL).await;
+            // If the pause has ended, the log refuses the drone's save.
+            let _ = propose(app, key, store, CheckpointAction::RenewPause(token)).await;
+        }
+    };
+    let restore = async {
+        stop(app, caller, key, token).await?;
+        // The backend's last saves may have displaced the one that was found for a time.
+        let save = choice.find(app, key, drones).await?;
+        drones.run(app, &FilesJob::Restore { key: key.clone(), token, save }).await.map(drop)
+    };
+    let done: Result<(), Failure> = tokio::select! {
+        done = restore => done,
+        never = renewals => never,
+    };
+    if done.is_err() {
+        // If this fails too, the pause expires.
+        let _ = propose(app, key, store, CheckpointAction::EndPause(token)).await;
+    }
+    unless_committed(app, key, token, done).await?;
+    tell_home(app, key, paused.home);
+    Ok(())
+}
+
+fn not_restored(why: &str) -> Failure {
+    Failure::new(ApiErrorKind::ChangeUnsafe, format!("nothing was restored: {why}"))
+}
+
+/// Terminates the key's backend, and waits until the key is free and its files are saved.
+async fn stop(app: &App, caller: &Caller, key: &KeyConfig, token: u64) -> Result<(), Failure> {
+    let deadline = Instant::now() + STOP_DEADLINE;
+    let mut terminated = None;
+    while Instant::now() < deadline {
+        let point = app.read(Consistency::Linearizable).await?;
+        match next_step(&point, caller, key, token)? {
+            StopStep::Restore => return Ok(()),
+            StopStep::Terminate(backend_id) if terminated.as_ref() != Some(&backend_id) => {
+                terminated = Some(backend_id.clone());
+                let reason = TerminationReason::External;
+                app.propose(Command::Terminate { backend_id, kind: TerminationKind::Soft, reason }, None)
+                    .await?;
+            }
+            StopStep::Terminate(_) | StopStep::Wait => sleep(STOP_POLL).await,
+        }
+    }
+    let seconds = STOP_DEADLINE.as_secs();
+    Err(not_restored(&format!("the backend's end and its final save take more than {seconds} s")))
+}
+
+fn next_step(
+    ReadPoint { view, now_ms, .. }: &ReadPoint,
+    caller: &Caller,
+    key: &KeyConfig,
+    token: u64,
+) -> Result<StopStep, Failure> {
+    let record = view.files(key)?.unwrap_or_default();
+    if record.checkpoints.paused_by(*now_ms) != Some(token) {
+        return Err(not_restored("the pause of the key's starts has ended early; try again"));
+    }
+    let held = view.key(&key.namespace, &key.name)?.filter(|held| held.expires_at_ms > *now_ms);
+    match held.map(|held| held.holder) {
+        Some(KeyHolder::Backend { id, .. }) => {
+            // It may be of another template than the last one that had the files.
+            let backend = view.backend(&id)?;
+            check_template(view, caller, key, backend.as_ref().and_then(|backend| backend.template_name()))?;
+            Ok(StopStep::Terminate(id))
+        }
+        // The caller may not be allowed to see the holder's name.
+        Some(KeyHolder::Program { .. }) => Err(Refusal::Held { holder: "a lock".to_owned() }.into()),
+        None if !record.is_open => Ok(StopStep::Restore),
+        None => {
+            let is_slow = record.has_save_problem(SaveProblemKind::Pending);
+            let info = status::info(view, key.clone(), record, *now_ms)?;
+            if info.state == FilesState::Saving || (info.state == FilesState::Unsaved && is_slow) {
+                return Ok(StopStep::Wait);
+            }
+            let problem = info.problem.unwrap_or_default();
+            Err(not_restored(&format!(
+                "the key's last changes are not saved ({problem}); a restore without --restart gives them up"
+            )))
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! The names of saves, and copies of a key's files.
+
+use super::jobs::{UNAVAILABLE, find_store, key_of, owned_epoch, save_now, to_the_end};
+use crate::app::App;
+use crate::error::Failure;
+use crate::files::checkpoints::{check_access, check_template, propose, record_of};
+use crate::files::choice::{SaveChoice, no_such_name};
+use crate::files::fork::{Fork, empty_target};
+use crate::files::jobs::StoreDrones;
+use crate::http::args::Write;
+use crate::http::caller::Caller;
+use crate::http::endpoints::Users;
+use crate::http::operation::{Operation, Route};
+use crate::routes::files::info;
+use axum::Json;
+use axum::extract::State;
+use holdfast_api::files::{CopyFiles, FilesInfo, FilesRequest, SaveKind};
+use holdfast_api::files_record::{SaveFormat, check_checkpoint_name};
+use holdfast_api::files_socket::FilesJob;
+use holdfast_api::{ApiErrorKind, KeyConfig};
+use holdfast_core::codec::FORMAT_LEVEL_CHECKPOINTS;
+use holdfast_core::command::CheckpointAction;
+
+pub const BY_TEMPLATE: &str =
+    "A `connect` token may do this if the template that last had the key's files has `checkpoints`.";
+
+pub fn routes() -> Vec<Route> {
+    let post =
+        |path, id, summary| Operation::post(path, id, summary).checks_templates().refuses(503, UNAVAILABLE);
+    vec![
+        post("/ctrl/key/files/forget", "forgetFilesSave", "Remove the name of a save")
+            .about(&format!("The save then stays only as long as the history keeps it. {BY_TEMPLATE}"))
+            .body::<FilesRequest>()
+            .answers::<FilesInfo>("The state afterwards.")
+            .refuses(404, "`NotFound`: the key has no files, or no save of that name.")
+            .refuses(409, "`KeyHeld`: the files are being replaced. `ChangeUnsafe`: the format level is below 4.")
+            .serve(Users::Revokers, forget),
+        post("/ctrl/key/files/copy", "copyFiles", "Copy a key's files to another key")
+            .about(&format!("Outside the built-in store, a drone copies the objects, which may take 5 minutes. {BY_TEMPLATE}"))
+            .body::<CopyFiles>()
+            .answers::<FilesInfo>("The state of the target.")
+            .refuses(404, "`NotFound`: the source has no files, or no such save.")
+            .refuses(409, "`KeyHeld`: the target is held or kept. `ChangeUnsafe`: it has files, or the format level is below 4.")
+            .serve(Users::Revokers, copy),
+    ]
+}
+
+/// Returns once a committed save has everything that the key had written before the call.
+async fn save_completely(app: &App, key: &KeyConfig) -> Result<(), Failure> {
+    let (_, is_complete) = save_now(app, key.clone()).await?;
+    if is_complete {
+        return Ok(());
+    }
+    Err(Failure::new(
+        ApiErrorKind::OutcomeUnknown,
+        "the key's files are still being saved, and nothing else was done; try again",
+    ))
+}
+
+/// Saves the files, and gives that save a name.
+pub(super) async fn save_as(app: &App, key: KeyConfig, name: String) -> Result<FilesInfo, Failure> {
+    check_checkpoint_name(&name)?;
+    app.require_level(FORMAT_LEVEL_CHECKPOINTS).await?;
+    save_completely(app, &key).await?;
+    let (store, drones) = find_store(app, Some(&key), None).await?;
+    if record_of(app, &key).await?.format < SaveFormat::V2 {
+        // A name takes the key away from drones of version 0.4, so there must be another.
+        StoreDrones::of(app, &store.url, drones)?.reading_format(SaveFormat::V2)?;
+    }
+    let epoch = owned_epoch(&store)?;
+    propose(app, &key, (store.url.as_str(), epoch), CheckpointAction::Name(name)).await?;
+    info(&app.read_back().await?, key)
+}
+
+async fn forget(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<FilesInfo>, Failure> {
+    let FilesRequest { name, namespace, checkpoint, .. } = write.json()?;
+    let key = key_of(&name, &namespace)?;
+    check_access(&app, &caller, &key).await?;
+    let checkpoint = checkpoint.ok_or_else(|| Failure::invalid("checkpoint", "is missing"))?;
+    check_checkpoint_name(&checkpoint)?;
+    app.require_level(FORMAT_LEVEL_CHECKPOINTS).await?;
+    if !record_of(&app, &key).await?.checkpoints.saves.contains_key(&checkpoint) {
+        return Err(no_such_name(&checkpoint));
+    }
+    let (store, _) = find_store(&app, Some(&key), None).await?;
+    let epoch = owned_epoch(&store)?;
+    propose(&app, &key, (store.url.as_str(), epoch), CheckpointAction::Forget(checkpoint)).await?;
+    Ok(Json(info(&app.read_back().await?, key)?))
+}
+
+async fn copy(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<FilesInfo>, Failure> {
+    let CopyFiles { name, namespace, to, save, checkpoint, .. } = write.json()?;
+    let from = key_of(&name, &namespace)?;
+    check_access(&app, &caller, &from).await?;
+    let to = key_of(&to, &namespace).map_err(|failure| {
+        Failure::invalid("to", format!("must be the name of a key: {}", failure.message))
+    })?;
+    let choice = SaveChoice::of(save, checkpoint, None)?;
+    app.require_level(FORMAT_LEVEL_CHECKPOINTS).await?;
+    if let Some(template) = empty_target(&app, &to).await?.and_then(|record| record.checkpoints.template) {
+        check_template(&app.store.local().view, &caller, &to, Some(template.as_str()))?;
+    }
+    if choice == SaveChoice::Last {
+        save_completely(&app, &from).await?;
+    }
+    let (store, drones) = find_store(&app, Some(&from), None).await?;
+    let epoch = owned_epoch(&store)?;
+    let drones = StoreDrones::of(&app, &store.url, drones)?.reading_format(SaveFormat::V2)?;
+    let chosen = choice.find(&app, &from, &drones).await?;
+    let record = record_of(&app, &from).await?;
+    // Another template may have started the key while it was being saved.
+    check_template(&app.store.local().view, &caller, &from, record.checkpoints.template.as_deref())?;
+    // After a take-over, the store may have later saves than the record.
+    let last = match chosen {
+        None if !record.is_current(epoch) => {
+            drones.run(&app, &FilesJob::History { key: from.clone() }).await?.first().copied()
+        }
+        _ => record.head,
+    };
+    let last = last.filter(|save| save.kind != SaveKind::Delete).map(|save| save.id);
+    let save = chosen.or(last).ok_or_else(|| Failure::not_found("the key has no save to copy"))?;
+    let fork =
+        Fork { from, save, template: record.checkpoints.template, to, store: store.url, epoch, drones };
+    let copied = to_the_end(&app.clone(), async move {
+        fork.run(&app).await?;
+        info(&app.read_back().await?, fork.to)
+    })
+    .await?;
+    Ok(Json(copied))
+}

@@ -1,0 +1,80 @@
+//! Copies a save to another key of the same store.
+//!
+//! Every object that the save needs becomes a pack of the new save, with the same bytes and in the same slot, so the listing needs no
+//! change. The two keys share no name afterwards, and each is collected and deleted by itself.
+
+use crate::chunk::Object;
+use crate::error::Result;
+use crate::manifest::{Listing, NewListing, NewSave};
+use crate::objects::ObjectName;
+use crate::store::KeyStore;
+use bytes::Bytes;
+use futures::{FutureExt, StreamExt, TryStreamExt};
+use holdfast_types::files::{Save, SaveId, SaveKind};
+
+/// Objects in memory at a time, in a store that cannot link them.
+const OBJECTS_AT_ONCE: usize = 4;
+
+impl KeyStore {
+    /// Writes a save that has the content and the time of the save `from` of `source`.
+    ///
+    /// `is_checked` says that the cluster's record is current, so that `new.parent` is certain to be this key's last save. Otherwise the
+    /// store may have files that the cluster does not know of. It then writes nothing, and returns `None`.
+    pub async fn fork(
+        &self,
+        source: &Self,
+        from: SaveId,
+        mut new: NewSave,
+        is_checked: bool,
+    ) -> Result<Option<Save>> {
+        if !is_checked && let Some(largest) = self.largest().await? {
+            if largest.kind != SaveKind::Delete {
+                // It may be that of an earlier attempt under the same lock.
+                return Ok((largest.id.generation == new.id.generation).then_some(largest));
+            }
+            new.parent = new.parent.max(Some(largest.id));
+        }
+        let manifest = source.manifest(from).await?;
+        let mut slots: Vec<Option<Object>> = Vec::new();
+        let mut copies: Vec<(Object, ObjectName)> = Vec::new();
+        for (part, slot) in (1u32..).zip(manifest.slots.iter().copied()) {
+            // Only the source's own manifest can be without chunks.
+            let object = slot.filter(|object| object.len > 0 || object.name() != manifest.name());
+            slots.push(object.map(|object| Object { save: new.id, part, ..object }));
+            copies.extend(object.map(|object| (object, ObjectName { save: new.id, part })));
+        }
+        let name = manifest.name();
+        let listing = match manifest.listing {
+            Listing::Paged(index) => {
+                let tail_slot = slots.iter().position(Option::is_none).unwrap_or(slots.len());
+                slots.resize(slots.len().max(tail_slot + 1), None);
+                NewListing::Paged { slots, tail_slot: tail_slot as u32, index }
+            }
+            Listing::Whole { range, hash } => {
+                let tree = source.read_range(name, &Bytes::new(), range).await?;
+                if *blake3::hash(&tree).as_bytes() != hash {
+                    return Err(source.damaged(name, "the checksum of its listing does not match"));
+                }
+                NewListing::Whole { objects: slots.into_iter().flatten().collect(), tree }
+            }
+        };
+        let names: Vec<(String, String)> =
+            copies.iter().map(|(object, to)| (object.name().to_string(), to.to_string())).collect();
+        if !self.link(source, names).await? {
+            let copies: Vec<_> =
+                copies.into_iter().map(|(object, to)| self.copy_as(source, object, to).boxed()).collect();
+            futures::stream::iter(copies).buffer_unordered(OBJECTS_AT_ONCE).try_collect::<()>().await?;
+        }
+        let earlier = self.earlier(None, &new).await?;
+        let save = Save { id: new.id, kind: new.kind, ..manifest.save };
+        Ok(Some(self.put_manifest(save, earlier, listing, Bytes::new()).await?.save))
+    }
+
+    async fn copy_as(&self, source: &Self, object: Object, to: ObjectName) -> Result<()> {
+        let bytes = source.get(object.name(), None).await?;
+        if bytes.len() as u64 != object.size() {
+            return Err(source.damaged(object.name(), "it has the wrong size"));
+        }
+        self.put(to, vec![bytes]).await
+    }
+}

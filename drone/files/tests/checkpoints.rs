@@ -1,0 +1,58 @@
+//! Saves that have names, and copies of a save in another key.
+
+use crate::common::*;
+use holdfast_files::{NewSave, Progress};
+use holdfast_types::files::{SaveFormat, SaveKind};
+
+#[tokio::test]
+async fn a_named_save_outlasts_its_history_until_it_is_forgotten() {
+    let bench = Bench::new().await;
+    bench.write("data", noise(1, 5 * MIB));
+    let named = bench.save(None).await;
+    let content = snapshot(&bench.dir);
+    bench.write("data", noise(2, 100));
+    let unnamed = bench.save(Some(named)).await;
+    bench.write("data", noise(3, 100));
+    let head = bench.save(Some(unnamed)).await;
+
+    // The store has never had the second of these.
+    bench.key.collect_own(head.id, &[named.id, id(0)], u64::MAX, 0).await.unwrap();
+    assert_eq!(bench.key.save_ids().await.unwrap(), [head.id, named.id]);
+    assert_eq!(snapshot(&bench.download(named.id).await.unwrap()), content);
+    bench.key.collect_own(head.id, &[], u64::MAX, 0).await.unwrap();
+    assert_eq!(bench.key.save_ids().await.unwrap(), [head.id]);
+}
+
+#[tokio::test]
+async fn a_fork_of_either_format_stays_whole_without_its_source_and_can_be_saved_again() {
+    for format in [SaveFormat::V1, SaveFormat::V2] {
+        let mut bench = Bench::new().await;
+        bench.write("large", noise(1, 5 * MIB));
+        let first = bench.save_as(NewSave { format, ..bench.next(None) }).await.unwrap();
+        bench.write("small", noise(2, 100));
+        let second = bench.save_as(NewSave { format, ..bench.next(Some(first)) }).await.unwrap();
+
+        let twin = bench.store.key("space", "twin");
+        let new = NewSave { kind: SaveKind::Import, ..bench.next(None) };
+        let forked = twin.fork(&bench.key, second.id, new, false).await.unwrap().unwrap();
+        assert_eq!((forked.id, forked.as_of_ms, forked.bytes), (new.id, second.as_of_ms, second.bytes));
+        assert_eq!(twin.save_ids().await.unwrap(), [forked.id]);
+        let mut later = bench.next(None);
+        later.id.generation.token += 1;
+        assert_eq!(twin.fork(&bench.key, first.id, later, false).await, Ok(None));
+
+        let deletion = NewSave { kind: SaveKind::Delete, ..bench.next(Some(second)) };
+        bench.key.copy(None, deletion).await.unwrap();
+        bench.key.collect_own(deletion.id, &[], u64::MAX, 0).await.unwrap();
+        assert_eq!(bench.key.save_ids().await.unwrap(), [deletion.id]);
+        let dir = bench.unused_path();
+        twin.download(forked.id, &dir, &Progress::default()).await.unwrap();
+        assert_eq!(snapshot(&dir), snapshot(&bench.dir), "{format:?}");
+
+        bench.key = twin;
+        bench.write("small", noise(3, 100));
+        let next = bench.save(Some(forked)).await;
+        bench.key.collect_own(next.id, &[], u64::MAX, 0).await.unwrap();
+        bench.assert_restores(next).await;
+    }
+}

@@ -1,0 +1,177 @@
+//! The names of saves, the pause around the restore of a running key, and the commit of a fork.
+//!
+//! ```text
+//!   pause ─▶ the backend ends ─▶ its final save ─▶ a drone restores under the pause's token, which ends the pause ─▶ next backend
+//! ```
+//!
+//! A pause that is not renewed ends with cluster time alone, and the key then starts from its final save.
+
+use super::applier::Applier;
+use super::files::RESERVED_BY;
+use crate::codec::FORMAT_LEVEL_CHECKPOINTS;
+use crate::command::CheckpointAction;
+use crate::kv::{ReadState, StateError};
+use crate::limits::RESTORE_PAUSE_MS;
+use crate::outcome::{Outcome, Refusal, Wakeup};
+use crate::records::{FilesStoreRecord, KeyHolder};
+use holdfast_types::KeyConfig;
+use holdfast_types::files::{
+    CHECKPOINTS_MAX, COLLECTION_DELAY_MS, Collection, CopyId, FilesChange, FilesRecord, Pause, SaveFormat,
+    SaveKind, Verdict,
+};
+
+fn refused(why: impl Into<String>) -> Result<Outcome, StateError> {
+    Ok(Outcome::Refused(Refusal::Checkpoint(why.into())))
+}
+
+fn being_replaced() -> Result<Outcome, StateError> {
+    Ok(Outcome::Refused(Refusal::Held { holder: RESERVED_BY.to_owned() }))
+}
+
+/// Gives the head a name, or says why it cannot have that one. `epoch` is that of the store.
+fn name_head(record: &mut FilesRecord, name: &str, epoch: u64) -> Result<(), String> {
+    let head = record.head.filter(|head| head.kind != SaveKind::Delete).ok_or("the key has no save yet")?;
+    let saves = &record.checkpoints.saves;
+    match saves.get(name) {
+        Some(named) if *named == head => return Ok(()),
+        Some(named) => {
+            return Err(format!("{name} already names save {}; run `holdfast files forget` first", named.id));
+        }
+        None if saves.len() >= CHECKPOINTS_MAX => {
+            return Err(format!(
+                "a key can have {CHECKPOINTS_MAX} named saves; run `holdfast files forget` first"
+            ));
+        }
+        None => {}
+    }
+    let problem = if !record.is_current(epoch) {
+        "the key has not run since its store was taken over, so its last save is not known; start it first"
+    } else if record.is_damaged {
+        "the key's last save is damaged; see `holdfast files show`"
+    } else if record.is_open && record.format < SaveFormat::V2 {
+        "the key was started by a drone older than version 0.5, or below format level 4; upgrade its drone, and restart it"
+    } else {
+        // A drone of version 0.4 would collect the save. It gets no key of this format, neither to start nor to collect.
+        record.format = record.format.max(SaveFormat::V2);
+        record.checkpoints.saves.insert(name.to_owned(), head);
+        return Ok(());
+    };
+    Err(problem.to_owned())
+}
+
+impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
+    pub(super) fn checkpoint(
+        &mut self,
+        url: &str,
+        store: FilesStoreRecord,
+        key: &KeyConfig,
+        action: &CheckpointAction,
+        copies: &[CopyId],
+    ) -> Result<Outcome, StateError> {
+        let stored = self.view().files(key)?;
+        let before = match (action, stored) {
+            (CheckpointAction::Fork { parent, save, .. }, stored) => {
+                if stored.is_some_and(|record| !record.is_deleted() && record.head != Some(*save)) {
+                    return refused("the target already has files");
+                }
+                let replace = FilesChange::Replace { parent: *parent, save: *save };
+                match self.change_files(url, store.clone(), key, None, &replace, copies)? {
+                    Outcome::Files(Verdict::Done, record) if record.generation == save.id.generation => {
+                        *record
+                    }
+                    other => return Ok(other),
+                }
+            }
+            (_, Some(record)) if record.store == url => record,
+            _ => return refused("the key has no files in that store"),
+        };
+        let mut record = before.clone();
+        let paused_by = record.checkpoints.paused_by(self.now_ms);
+        let until_ms = self.now_ms.saturating_add(RESTORE_PAUSE_MS);
+        match action {
+            CheckpointAction::Name(name) => {
+                if let Err(why) = name_head(&mut record, name, store.epoch) {
+                    return refused(why);
+                }
+            }
+            // A restore may be about to refer to the objects of that save, which a collection must not delete meanwhile.
+            CheckpointAction::Forget(_) | CheckpointAction::Pause
+                if paused_by.is_some() || self.is_reserved(key)? =>
+            {
+                return being_replaced();
+            }
+            CheckpointAction::Forget(name) => {
+                if record.checkpoints.saves.remove(name).is_some()
+                    && !self.is_built_in(url)
+                    && let Some(anchor) = record.head_id()
+                {
+                    let at_ms = self.now_ms.saturating_add(COLLECTION_DELAY_MS);
+                    record.collection.get_or_insert(Collection { at_ms, anchor });
+                }
+            }
+            CheckpointAction::Pause => {
+                if let Some(refusal) = self.keeps_keys_free()? {
+                    return Ok(Outcome::Refused(refusal));
+                }
+                record.checkpoints.pause = Some(Pause { token: self.at.index, until_ms });
+            }
+            CheckpointAction::RenewPause(token) if paused_by == Some(*token) => {
+                record.checkpoints.pause = Some(Pause { token: *token, until_ms });
+            }
+            CheckpointAction::RenewPause(_) => return Ok(Outcome::Refused(Refusal::NotHolder)),
+            CheckpointAction::EndPause(token) => {
+                if record.checkpoints.pause.take_if(|pause| pause.token == *token).is_some() {
+                    self.wake(Wakeup::KeyFreed { namespace: key.namespace.clone(), name: key.name.clone() });
+                }
+            }
+            CheckpointAction::Fork { template, .. } => {
+                record.format = record.format.max(SaveFormat::V2);
+                record.checkpoints.template.clone_from(template);
+            }
+        }
+        if record.checkpoints.saves != before.checkpoints.saves
+            && self.is_built_in(url)
+            && let Some(required) = self.view().required_save(key)?
+        {
+            // Each copy then fetches what has got a name, and collects what has lost one.
+            self.require(key, required)?;
+        }
+        if record != before {
+            self.put_files(key, Some(&before), &record);
+        }
+        Ok(Outcome::Files(Verdict::Done, Box::new(record)))
+    }
+
+    fn is_reserved(&self, key: &KeyConfig) -> Result<bool, StateError> {
+        let held =
+            self.view().key(&key.namespace, &key.name)?.filter(|held| held.expires_at_ms > self.now_ms);
+        Ok(held.is_some_and(
+            |held| matches!(&held.holder, KeyHolder::Program { name, .. } if name == RESERVED_BY),
+        ))
+    }
+
+    /// Adds what a change that has yielded `record` means for its checkpoints.
+    pub(super) fn update_checkpoints(
+        &self,
+        key: &KeyConfig,
+        change: &FilesChange,
+        record: &mut FilesRecord,
+    ) -> Result<(), StateError> {
+        if self.format_level < FORMAT_LEVEL_CHECKPOINTS {
+            return Ok(());
+        }
+        if record.head.is_some_and(|head| head.kind == SaveKind::Delete) {
+            record.checkpoints.saves.clear();
+        }
+        match change {
+            FilesChange::Open { token, .. } if record.generation.token == *token => {
+                let backend = self.view().last_backend(key)?.map(|(_, backend)| backend);
+                record.checkpoints.template =
+                    backend.and_then(|backend| backend.template).map(|from| from.name);
+            }
+            FilesChange::Replace { .. } => record.checkpoints.pause = None,
+            _ => {}
+        }
+        Ok(())
+    }
+}
