@@ -92,6 +92,10 @@ said '(?s)(started with token \d+\n).*\1started with token \d+\n'
 follow guides/files "Stop a key"
 follow guides/files "Go back to an earlier save"
 said 'are restored from the save'
+follow guides/files Checkpoints
+said 'are restored from the save before-upgrade'
+follow guides/files "Fork a key"
+said 'are copied from diary'
 follow guides/files "Export and import"
 check "the export has the restored file" "$(tar -xOf target/diary.tar | grep -c 'started with token')" 1
 said 'imported the save'
