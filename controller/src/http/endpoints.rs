@@ -20,7 +20,7 @@ pub enum Users {
     /// The role `connect`. The handler keeps a token of one namespace to that.
     Connectors,
     /// As [`Self::Connectors`], but checked and audited as administrators are.
-    Revokers,
+    AuditedConnectors,
     Drones,
     Proxies,
     /// What they do here is written to the audit log.
@@ -37,7 +37,7 @@ impl Users {
                 Self::ReadersOfAll => {
                     is(AccessRole::Read) || is(AccessRole::Connect) && grant.namespace.is_none()
                 }
-                Self::Connectors | Self::Revokers => is(AccessRole::Connect),
+                Self::Connectors | Self::AuditedConnectors => is(AccessRole::Connect),
                 Self::Drones => is(AccessRole::Drone),
                 Self::Proxies => is(AccessRole::Proxy),
                 Self::Admins => false,
@@ -46,7 +46,7 @@ impl Users {
 
     /// Whether each request is written to the audit log, and its token is checked with the leader.
     pub fn are_audited(self) -> bool {
-        matches!(self, Self::Admins | Self::Revokers)
+        matches!(self, Self::Admins | Self::AuditedConnectors)
     }
 
     /// The roles of the tokens that it includes if they are not limited to a namespace.

@@ -48,14 +48,14 @@ pub fn routes() -> Vec<Route> {
             .refuses(404, NO_TEMPLATE)
             .refuses(409, &format!("`KeyHeld`: another key has the name. {LEVEL_4}"))
             .checks_templates()
-            .serve(Users::Revokers, add),
+            .serve(Users::AuditedConnectors, add),
         Operation::delete("/ctrl/hosts/{host}", "removeHost", "Remove a host name")
             .about(&format!("Proxies stop serving it within 10 s. Open connections stay. {WHO}"))
             .in_path("host", HostName::schema(), "The host name.")
             .answers::<DrainResult>("`updated` is false if the caller sees no such name.")
             .refuses(409, LEVEL_4)
             .checks_templates()
-            .serve(Users::Revokers, remove),
+            .serve(Users::AuditedConnectors, remove),
     ]
 }
 

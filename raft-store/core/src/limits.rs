@@ -92,6 +92,10 @@ pub const UNDOS_MAX: usize = 1_000;
 pub const RESTORE_PAUSE_MS: u64 = 15_000;
 /// Most keys that operators keep or suspend.
 pub const KEY_RULES_MAX: u64 = 100_000;
+/// A save that someone has asked for without a name is kept until it is so old, whatever the history drops.
+pub const ASKED_SAVE_KEPT_MS: u64 = 3_600_000;
+/// Most such saves of one key.
+pub const ASKED_SAVES_MAX: usize = 8;
 /// Most variables of one key.
 pub const KEY_VARIABLES_MAX: usize = 64;
 /// Most bytes of their names and values together.

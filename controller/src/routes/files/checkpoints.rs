@@ -34,14 +34,14 @@ pub fn routes() -> Vec<Route> {
             .answers::<FilesInfo>("The state afterwards.")
             .refuses(404, "`NotFound`: the key has no files, or no save of that name.")
             .refuses(409, "`KeyHeld`: the files are being replaced. `ChangeUnsafe`: the format level is below 4.")
-            .serve(Users::Revokers, forget),
+            .serve(Users::AuditedConnectors, forget),
         post("/ctrl/key/files/copy", "copyFiles", "Copy a key's files to another key")
             .about(&format!("Outside the built-in store, a drone copies the objects, which may take 5 minutes. {BY_TEMPLATE}"))
             .body::<CopyFiles>()
             .answers::<FilesInfo>("The state of the target.")
             .refuses(404, "`NotFound`: the source has no files, or no such save.")
             .refuses(409, "`KeyHeld`: the target is held or kept. `ChangeUnsafe`: it has files, or the format level is below 4.")
-            .serve(Users::Revokers, copy),
+            .serve(Users::AuditedConnectors, copy),
     ]
 }
 
@@ -70,6 +70,16 @@ pub(super) async fn save_as(app: &App, key: KeyConfig, name: String) -> Result<F
     let epoch = owned_epoch(&store)?;
     propose(app, &key, (store.url.as_str(), epoch), CheckpointAction::Name(name)).await?;
     info(&app.read_back().await?, key)
+}
+
+/// Keeps the save that was just asked for, which the next few writes would push out of the history. It is no error if that fails.
+pub(super) async fn keep_head(app: &App, key: &KeyConfig) -> Result<(), Failure> {
+    let record = record_of(app, key).await?;
+    let view = app.store.local().view;
+    if let Some(store) = view.owned_files_store(&record.store)?.filter(|_| record.format >= SaveFormat::V2) {
+        propose(app, key, (record.store.as_str(), store.epoch), CheckpointAction::KeepHead).await?;
+    }
+    Ok(())
 }
 
 async fn forget(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<FilesInfo>, Failure> {

@@ -14,7 +14,7 @@ use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
 use crate::http::responses::scan;
-use crate::routes::files::checkpoints::{BY_TEMPLATE, save_as};
+use crate::routes::files::checkpoints::{BY_TEMPLATE, keep_head, save_as};
 use crate::routes::files::{NO_FILES, info, named_key};
 use crate::routes::keys::check_key;
 use axum::Json;
@@ -58,13 +58,13 @@ pub fn routes() -> Vec<Route> {
         change("/ctrl/key/files/save", "saveFiles", "Have a drone save a key's files now")
             .about(&format!("A save that takes longer than 15 s continues after the response, whose `state` shows that. If a backend is running or `checkpoint` is given, the response is then `OutcomeUnknown`, and no name was given. {BY_TEMPLATE}"))
             .checks_templates()
-            .serve(Users::Revokers, save),
+            .serve(Users::AuditedConnectors, save),
         change("/ctrl/key/files/restore", "restoreFiles", "Make an earlier save a key's files")
             .about(&format!("Unsaved changes are given up, and their drone sets them aside. With `restart` they are saved first, which may take 5 minutes. {BY_TEMPLATE}"))
             .checks_templates()
             .refuses(404, "`NotFound`: the key has no files, or no such save.")
             .refuses(409, &format!("{HELD} Also if the save is damaged; the message then names the one before it."))
-            .serve(Users::Revokers, |app, caller, write| replace_by_drone(app, caller, write, SaveKind::Restore)),
+            .serve(Users::AuditedConnectors, |app, caller, write| replace_by_drone(app, caller, write, SaveKind::Restore)),
         change("/ctrl/key/files/delete", "deleteFiles", "Delete a key's files")
             .about("It cannot be undone: the earlier saves go too.")
             .serve(Users::Admins, |app, caller, write| replace_by_drone(app, caller, write, SaveKind::Delete)),
@@ -170,7 +170,11 @@ async fn save(State(app): State<App>, caller: Caller, write: Write) -> Result<Js
     check_access(&app, &caller, &key).await?;
     match checkpoint {
         Some(checkpoint) => save_as(&app, key, checkpoint).await.map(Json),
-        None => save_now(&app, key).await.map(|(info, _)| Json(info)),
+        None => {
+            let (info, _) = save_now(&app, key.clone()).await?;
+            let _ = keep_head(&app, &key).await;
+            Ok(Json(info))
+        }
     }
 }
 
@@ -261,6 +265,19 @@ async fn replace_by_drone(
     })
     .await?;
     Ok(Json(replaced))
+}
+
+/// Deletes the files of a free key.
+pub async fn delete_files(app: &App, key: KeyConfig) -> Result<(), Failure> {
+    let (store, drones) = find_store(app, Some(&key), None).await?;
+    let epoch = owned_epoch(&store)?;
+    let store_drones = StoreDrones::of(app, &store.url, drones)?.reading(app, &key)?;
+    let own = app.clone();
+    to_the_end(app, async move {
+        let job = |token| FilesJob::Delete { key: key.clone(), token };
+        replace::by_drone(&own, &key, (&store.url, epoch), &store_drones, job).await
+    })
+    .await
 }
 
 async fn import(State(app): State<App>, write: Write) -> Result<Json<FilesImport>, Failure> {

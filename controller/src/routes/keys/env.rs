@@ -45,7 +45,7 @@ pub fn routes() -> Vec<Route> {
             .recorded()
             .refuses(409, &format!("{OTHER_TEMPLATE} {LEVEL_4}"))
             .checks_templates()
-            .serve(Users::Revokers, change),
+            .serve(Users::AuditedConnectors, change),
     ]
 }
 

@@ -49,7 +49,7 @@ pub fn routes() -> Vec<Route> {
             .answers::<ExecStarted>("It runs. Read its output to the end, and then close it.")
             .refuses(404, "`NotFound`: no backend of the key is running. A connect starts one.")
             .refuses(409, "`ChangeUnsafe`: the drone has `--no-exec` or is too old, or the backend has 64 commands.")
-            .serve(Users::Revokers, start),
+            .serve(Users::AuditedConnectors, start),
         of_command(Operation::post("/ctrl/b/{backend}/exec/{id}/input", "sendExecInput", "Send input to a command"))
             .body::<ExecInput>()
             .answers::<ExecInputTaken>("It waits up to 5 s for the command to read.")

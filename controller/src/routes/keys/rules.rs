@@ -68,7 +68,7 @@ pub fn routes() -> Vec<Route> {
                 "`ChangeUnsafe`: the cluster is at format level 1, or below 3 for `close_connections` or a `connect` token.",
             )
             .checks_templates()
-            .serve(Users::Revokers, revoke),
+            .serve(Users::AuditedConnectors, revoke),
     ]
 }
 

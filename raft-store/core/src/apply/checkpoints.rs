@@ -11,14 +11,15 @@ use super::files::RESERVED_BY;
 use crate::codec::FORMAT_LEVEL_CHECKPOINTS;
 use crate::command::CheckpointAction;
 use crate::kv::{ReadState, StateError};
-use crate::limits::RESTORE_PAUSE_MS;
+use crate::limits::{ASKED_SAVE_KEPT_MS, ASKED_SAVES_MAX, RESTORE_PAUSE_MS};
 use crate::outcome::{Outcome, Refusal, Wakeup};
 use crate::records::{FilesStoreRecord, KeyHolder};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{
-    CHECKPOINTS_MAX, COLLECTION_DELAY_MS, Collection, CopyId, FilesChange, FilesRecord, Pause, SaveFormat,
-    SaveKind, Verdict,
+    CHECKPOINTS_MAX, COLLECTION_DELAY_MS, Collection, CopyId, FilesChange, FilesRecord, Pause, Save,
+    SaveFormat, SaveKind, Verdict,
 };
+use holdfast_types::time::{ClusterTime, WallTime};
 
 fn refused(why: impl Into<String>) -> Result<Outcome, StateError> {
     Ok(Outcome::Refused(Refusal::Checkpoint(why.into())))
@@ -26,6 +27,23 @@ fn refused(why: impl Into<String>) -> Result<Outcome, StateError> {
 
 fn being_replaced() -> Result<Outcome, StateError> {
     Ok(Outcome::Refused(Refusal::Held { holder: RESERVED_BY.to_owned() }))
+}
+
+/// Whether it is kept only because someone has asked for it. It then stands under its own id, which no name can be.
+fn is_unnamed(name: &str, save: &Save) -> bool {
+    name == save.id.to_string()
+}
+
+/// Keeps the head for [`ASKED_SAVE_KEPT_MS`], in place of the oldest such save if there are too many.
+fn keep_head(record: &mut FilesRecord, epoch: u64) {
+    let can_keep = record.format >= SaveFormat::V2 && record.is_current(epoch) && !record.is_damaged;
+    let Some(head) = record.head.filter(|head| can_keep && head.kind != SaveKind::Delete) else { return };
+    let saves = &mut record.checkpoints.saves;
+    saves.insert(head.id.to_string(), head);
+    let unnamed = saves.iter().filter(|(name, save)| is_unnamed(name, save)).map(|(_, save)| save.id);
+    if let Some(oldest) = unnamed.clone().min().filter(|_| unnamed.count() > ASKED_SAVES_MAX) {
+        saves.remove(&oldest.to_string());
+    }
 }
 
 /// Gives the head a name, or says why it cannot have that one. `epoch` is that of the store.
@@ -37,7 +55,7 @@ fn name_head(record: &mut FilesRecord, name: &str, epoch: u64) -> Result<(), Str
         Some(named) => {
             return Err(format!("{name} already names save {}; run `holdfast files forget` first", named.id));
         }
-        None if saves.len() >= CHECKPOINTS_MAX => {
+        None if saves.iter().filter(|(name, save)| !is_unnamed(name, save)).count() >= CHECKPOINTS_MAX => {
             return Err(format!(
                 "a key can have {CHECKPOINTS_MAX} named saves; run `holdfast files forget` first"
             ));
@@ -95,11 +113,12 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
                 }
             }
             // A restore may be about to refer to the objects of that save, which a collection must not delete meanwhile.
-            CheckpointAction::Forget(_) | CheckpointAction::Pause
+            CheckpointAction::Forget(_) | CheckpointAction::KeepHead | CheckpointAction::Pause
                 if paused_by.is_some() || self.is_reserved(key)? =>
             {
                 return being_replaced();
             }
+            CheckpointAction::KeepHead => keep_head(&mut record, store.epoch),
             CheckpointAction::Forget(name) => {
                 if record.checkpoints.saves.remove(name).is_some()
                     && !self.is_built_in(url)
@@ -162,6 +181,15 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         }
         if record.head.is_some_and(|head| head.kind == SaveKind::Delete) {
             record.checkpoints.saves.clear();
+        }
+        let has_any = !record.checkpoints.saves.is_empty();
+        if has_any && record.checkpoints.paused_by(self.now_ms).is_none() && !self.is_reserved(key)? {
+            // Cluster time is behind the time of day, by which saves are dated.
+            let now_ms = self.view().wall_clock()?.leaders_time(ClusterTime::from_ms(self.now_ms));
+            let oldest_ms = now_ms.map_or(self.now_ms, WallTime::wall_ms).saturating_sub(ASKED_SAVE_KEPT_MS);
+            let head = record.head_id();
+            let is_kept = |save: &Save| save.as_of_ms >= oldest_ms || Some(save.id) == head;
+            record.checkpoints.saves.retain(|name, save| !is_unnamed(name, save) || is_kept(save));
         }
         match change {
             FilesChange::Open { token, .. } if record.generation.token == *token => {

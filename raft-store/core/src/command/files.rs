@@ -64,6 +64,8 @@ pub enum CheckpointAction {
     /// Renews the pause with this token, unless it has ended.
     RenewPause(u64),
     EndPause(u64),
+    /// Keeps the head for a while without a name, if it is of a format that allows that.
+    KeepHead,
     /// As [`FilesChange::Replace`], for a key that has no files. It gets the template of the key that the save was copied from.
     Fork {
         parent: Option<SaveId>,

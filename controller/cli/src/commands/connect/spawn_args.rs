@@ -247,7 +247,11 @@ fn credentials(path: &Path) -> Result<Value, CliError> {
     })
 }
 
-fn from_file<T>(flag: &str, path: &Path, parse: impl Fn(&str) -> Result<T, String>) -> Result<T, CliError> {
+pub(crate) fn from_file<T>(
+    flag: &str,
+    path: &Path,
+    parse: impl Fn(&str) -> Result<T, String>,
+) -> Result<T, CliError> {
     let text = File::open(path).and_then(|file| read_text(file, BODY_BYTES_MAX as u64));
     text.map_err(|error| error.to_string())
         .and_then(|text| parse(&text))

@@ -72,7 +72,10 @@ pub(super) fn shown(info: &FilesInfo, clock: &Clock) -> String {
     ];
     lines.extend(state_fields("state", info, clock));
     lines.extend(
-        info.checkpoints.iter().map(|(name, save)| ("named save", format!("{name}: {}", described(save)))),
+        info.checkpoints
+            .iter()
+            .filter(|(name, save)| **name != save.id.to_string())
+            .map(|(name, save)| ("named save", format!("{name}: {}", described(save)))),
     );
     fields(&lines)
 }
