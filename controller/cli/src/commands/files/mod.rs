@@ -18,9 +18,11 @@ use crate::common::format::{clean, duration, key, word};
 use crate::common::{CliError, Clock, KeyArgs, Out, confirm, listing, progress};
 use args::{ChangeArgs, FilesCommand, RestoreArgs};
 use checkpoints::SaveArg;
+use futures::StreamExt;
 use holdfast_api::files::{FilesInfo, FilesRequest, FilesState};
 use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_client::{Client, ClientError, KeyFilter};
+use std::pin::pin;
 use std::time::{Duration, Instant};
 use store::Access;
 
@@ -182,7 +184,24 @@ async fn delete(client: &Client, args: &ChangeArgs, yes: bool, out: &Out) -> Res
         confirm(&risk, "Delete the files?", "to delete the files", out)?;
     }
     let info = progress::until("deleting", client.delete_files(&request)).await.map_err(explained)?;
+    if has_alarm(client, &args.key).await {
+        out.note(
+            "The key's alarm remains, and will start it on an empty directory. `holdfast keys delete` removes that too.",
+        );
+    }
     report(&info, "deleted", out)
+}
+
+/// Is `false` also if that cannot be read, as with a token that is restricted to templates.
+async fn has_alarm(client: &Client, of: &KeyArgs) -> bool {
+    let filter = KeyFilter {
+        namespace: Some(of.namespace.clone()),
+        prefix: Some(of.name.clone()),
+        page_rows: Some(1),
+    };
+    // A name comes before all that begin with it.
+    let first = pin!(client.list_all_keys(filter)).next().await;
+    matches!(first, Some(Ok(known)) if known.name == of.name && known.alarm.is_some())
 }
 
 fn request(args: &ChangeArgs) -> Result<FilesRequest, CliError> {
