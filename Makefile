@@ -133,7 +133,7 @@ test-openapi: build ## compare a disposable cluster with its OpenAPI document, b
 	@.ci/prerequisites.sh openapi
 	tests/openapi/run.sh --max-examples $(or $(EXAMPLES),50) $(if $(SEED),--seed $(SEED))
 
-test-apps: build ## use JupyterLab, Streamlit and Datasette through the proxy in Chromium; APPS="streamlit datasette_by_key"
+test-apps: build ## use Gitea, and in Chromium JupyterLab, Streamlit and Datasette, through the proxy; APPS="customers streamlit"
 	@.ci/prerequisites.sh apps
 	tests/apps/run.sh $(APPS)
 

@@ -8,7 +8,7 @@
 #   .ci/prerequisites.sh demo     also what the demo and the commands of the README need: Python, curl, jq and pgrep
 #   .ci/prerequisites.sh lint     also shellcheck, ESLint, tsc, and Python's virtual environments for ruff and mypy
 #   .ci/prerequisites.sh openapi  also Python's virtual environments, into which schemathesis is installed
-#   .ci/prerequisites.sh apps     also those, for the applications of the guide, and a browser
+#   .ci/prerequisites.sh apps     also those, for the applications of the guides, a browser, curl, jq and pgrep
 #   .ci/prerequisites.sh stores   also curl and Python, with which S3 servers are set up
 #   .ci/prerequisites.sh images   also a browser and fonts, for the images of the console
 #   .ci/prerequisites.sh bench    also etcd, ZooKeeper, PostgreSQL and nginx, to compare Holdfast with
@@ -95,6 +95,9 @@ fi
 if [ "$mode" = apps ]; then
     command -v chromium >/dev/null || missing+=(chromium)
     command -v openssl >/dev/null || missing+=(openssl)
+    command -v curl >/dev/null || missing+=(curl)
+    command -v jq >/dev/null || missing+=(jq)
+    command -v pgrep >/dev/null || missing+=(procps)
 fi
 if [ "$mode" = stores ]; then
     command -v curl >/dev/null || missing+=(curl)

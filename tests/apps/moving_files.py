@@ -15,7 +15,7 @@ from rig import CLUSTER, PATIENCE_S, run
 
 KEY = TEMPLATE = "notebooks"
 PASSWORD = secrets.token_hex(24)
-COMMAND = 'HOME=$HOLDFAST_FILES_DIR exec jupyter lab --ip "$HOST" --port "$PORT" --port-retries 0 --no-browser --allow-root'
+COMMAND = 'exec jupyter lab --ip "$HOST" --port "$PORT" --port-retries 0 --no-browser --allow-root'
 #: What happens between two wakes, in turn.
 EVENTS = ["drain", "kill", "home", "deploy", *["drain", "kill", "home"] * 7]
 
@@ -36,7 +36,7 @@ def notebook(source: str) -> dict[str, Any]:
 def release(cluster: Cluster, command: str, version: int) -> None:
     executable = {"command": ["sh", "-c", COMMAND], "env": {"JUPYTER_TOKEN": PASSWORD, "VERSION": str(version)}}
     file = cluster.folder / f"{TEMPLATE}.json"
-    file.write_text(json.dumps({"executable": executable, "files": True}))
+    file.write_text(json.dumps({"executable": executable, "files": {"home": True}}))
     run("holdfast", "templates", command, TEMPLATE, file, env=cluster.env)
 
 

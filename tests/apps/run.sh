@@ -1,11 +1,48 @@
 #!/usr/bin/env bash
 # `make test-apps`: installs the applications below target/, starts them with the commands of docs/guides/templates.md, and
-# uses them in Chromium. The arguments select tests; by default all run. Screenshots and logs go to target/apps.
+# uses them in Chromium. The test `customers` runs docs/guides/apps.md instead, and needs only Gitea, which is installed into
+# GITEA_PREFIX unless it is there. The arguments select tests; by default all run. Screenshots and logs go to target/apps.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . tests/deploy/lib.sh
 . tests/deploy/documents.sh
-readonly VENV=$PWD/target/tools/apps OUTPUT=$PWD/target/apps
+readonly VENV=$PWD/target/tools/apps OUTPUT=$PWD/target/apps GITEA=${GITEA_PREFIX:-$PWD/target/tools/gitea}
+
+customers() (
+    if [ ! -x "$GITEA/bin/gitea" ]; then
+        command -v micromamba >/dev/null || fail "micromamba is missing. Install it, so that Gitea can be fetched from conda-forge."
+        micromamba create --yes --quiet --prefix "$GITEA" --override-channels -c conda-forge gitea=1.25.5
+    fi
+    work=$OUTPUT/customers
+    mkdir -p "$work"
+    block guides/apps "Start a cluster" 2 >"$work/cluster.block"
+    block guides/apps "Describe the application" >"$work/template.block"
+    block guides/apps "Add customers" >"$work/customers.block"
+    block guides/apps "Run a command" >"$work/push.block"
+    block guides/apps "Destroy the machine" >"$work/destroy.block"
+    block guides/apps "Undo a mistake" 1 >"$work/mistake.block"
+    block guides/apps "Undo a mistake" 2 >"$work/restore.block"
+    block guides/apps "Fork a workspace" 1 >"$work/workspace.block"
+    block guides/apps "Fork a workspace" 2 >"$work/fork.block"
+    block guides/apps "Delete a customer" >"$work/delete.block"
+    block guides/apps Stop >"$work/stop.block"
+    unset "${!HOLDFAST_@}" "${!GIT_@}" "${!XDG_@}" http_proxy all_proxy ALL_PROXY
+    # The namespaces are as at the end of this file. With a /run of their own, drones can create /run/holdfast-data for any user.
+    env HOME="$OUTPUT/home" PATH="$PWD/target/release:$GITEA/bin:$PATH:/usr/sbin:/sbin" \
+        unshare --map-root-user --net --pid --mount-proc --kill-child \
+        sh -c 'ip link set lo up && mount -t tmpfs tmpfs /run && "$@"' sh tests/apps/customers.sh "$work"
+)
+
+rm -rf "$OUTPUT"
+mkdir -p "$OUTPUT/home"
+in_browser=()
+for name in "$@"; do
+    [ "$name" = customers ] || in_browser+=("$name")
+done
+if [ $# -eq 0 ] || [ ${#in_browser[@]} -lt $# ]; then
+    customers
+    [ $# -eq 0 ] || [ ${#in_browser[@]} -gt 0 ] || exit 0
+fi
 
 if ! cmp -s tests/apps/requirements.txt "$VENV/requirements.txt"; then
     python3 -m venv --clear "$VENV"
@@ -13,8 +50,6 @@ if ! cmp -s tests/apps/requirements.txt "$VENV/requirements.txt"; then
     cp tests/apps/requirements.txt "$VENV/"
 fi
 
-rm -rf "$OUTPUT"
-mkdir -p "$OUTPUT/home"
 block guides/templates JupyterLab 1 >"$OUTPUT/jupyterlab-password.sh"
 block guides/templates JupyterLab 2 >"$OUTPUT/jupyterlab.sh"
 block guides/templates Streamlit >"$OUTPUT/streamlit.sh"
@@ -28,4 +63,4 @@ export HOME=$OUTPUT/home PATH=$PWD/target/release:$VENV/bin:$PATH:/usr/sbin:/sbi
 # In a network of its own, the ports of `holdfast dev` are free, and neither the browser nor an application can reach another
 # host. The PID namespace ends all processes.
 exec unshare --map-root-user --net --pid --mount-proc --kill-child \
-    sh -c 'ip link set lo up && "$@"' sh python -B tests/apps/applications.py "$OUTPUT" "$@"
+    sh -c 'ip link set lo up && "$@"' sh python -B tests/apps/applications.py "$OUTPUT" "${in_browser[@]}"
