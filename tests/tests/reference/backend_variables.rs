@@ -15,7 +15,8 @@ const INTRODUCTION: &str = "\
 <!-- Made by `make reference` from tests/tests/reference/backend_variables.rs. Change that, not this file. -->
 
 Holdfast sets these variables. Those that it sets override the request's `env`, except for `PATH`, `HOME` and `LANG`. A process
-inherits nothing else from its drone, and a container also has the variables of its image. The command of
+inherits nothing else from its drone, and a container also has the variables of its image. A template can add
+[a key's own](../guides/templates.md#a-keys-own-variables). The command of
 [`holdfast run`](../guides/locks.md#run-a-command-under-a-key) inherits the whole environment of its caller.
 ";
 
@@ -61,8 +62,8 @@ const OF_ALL_BACKENDS: [(&str, &str); 11] = [
     ),
     (
         "HOLDFAST_FILES_DIR",
-        "The directory that follows the key from drone to drone: the working directory of a process, and `/data` in a container. \
-         Set only with `files`.",
+        "The [directory that follows the key](../guides/files.md#what-a-backend-sees): `/run/holdfast-data` for a process of a root \
+         drone, and `/data` in a container. Set only with `files`.",
     ),
     (
         AFTER_A_LOSS,
@@ -86,7 +87,8 @@ const OF_PROCESSES: [(&str, &str); 5] = [
     (
         "HOME",
         "The drone's `HOME`. It is `HOLDFAST_BACKEND_DIR` if the drone has none, or if a \
-         [user](../operating/drones.md#the-user-of-backends) is named for the backend.",
+         [user](../operating/drones.md#the-user-of-backends) is named for the backend. With `files.home` it is \
+         `HOLDFAST_FILES_DIR`, in a container too.",
     ),
     ("LANG", "The drone's `LANG`, if it has one."),
 ];
