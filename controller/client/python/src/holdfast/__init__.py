@@ -5,6 +5,7 @@
 
 from . import aio
 from ._deadlines import Lost
+from ._exec import ExecOutput, Execution
 from ._lease import Lease
 from .client import Client
 from .errors import (
@@ -25,8 +26,10 @@ from .records import (
     FilesLoss,
     FilesStore,
     KeptKey,
+    KeyHost,
     KeyStatus,
     KeyUrlInfo,
+    KnownKey,
     Save,
     Template,
     TemplateHistory,
@@ -42,6 +45,8 @@ __all__ = [
     "Cancelled",
     "Client",
     "Connection",
+    "ExecOutput",
+    "Execution",
     "Files",
     "FilesConfig",
     "FilesLoss",
@@ -52,9 +57,11 @@ __all__ = [
     "KeptKey",
     "Key",
     "KeyEvent",
+    "KeyHost",
     "KeyList",
     "KeyStatus",
     "KeyUrlInfo",
+    "KnownKey",
     "Lease",
     "LeaseLost",
     "Lost",

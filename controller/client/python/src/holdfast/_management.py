@@ -1,4 +1,4 @@
-"""The methods of `Client` for templates, kept keys, revocations, backends, their output, and files."""
+"""The methods of `Client` for templates, kept keys, variables, host names, revocations, backends, their output, and files."""
 
 from __future__ import annotations
 
@@ -11,12 +11,20 @@ from typing import Any, TypeVar
 
 from ._transport import ANSWER_BYTES_MAX, Answer, Call, Cancellation
 from .errors import BadAnswer, Refused
-from .records import Alarm, Backend, Files, FilesStore, KeptKey, KeyStatus, KeyUrlInfo, Save, Template, TemplateHistory
+from .records import Alarm, Backend, Files, FilesStore, KeptKey, KeyHost, KeyStatus, KeyUrlInfo, KnownKey, Save, Template, TemplateHistory
 
 T = TypeVar("T")
 
 #: How long an attempt may be silent while a drone works in the store of files, in seconds.
 FILES_ATTEMPT_S = 120.0
+#: The same for a restore with a restart and for a copy, to which the controller gives 5 minutes.
+LONG_ATTEMPT_S = 360.0
+#: The format level that has the fields `checkpoint`, `at` and `restart`.
+CHECKPOINTS_LEVEL = 4
+#: A controller waits 12 s for a deleted key's backend to end, and 15 s for a drone to delete its files.
+DELETE_ATTEMPT_S = 35.0
+#: Enough for the backend of a dead drone to expire, at a ttl of ten minutes.
+DELETE_ATTEMPTS_MAX = 52
 
 
 class Management:
@@ -27,7 +35,7 @@ class Management:
     def put_template(self, name: str, spawn_config: Mapping[str, Any]) -> Template:
         """Stores a template, or its next version. Running backends keep theirs.
 
-        `spawn_config` may also have `key_domain`, `allowed_origins` and `namespaces`.
+        `spawn_config` may also have `key_domain`, `allowed_origins`, `namespaces`, `key_env`, `hosts` and `checkpoints`.
         """
         return self._change_once("PUT", _template_path(name), spawn_config).read(Template.of)
 
@@ -93,6 +101,54 @@ class Management:
     def allow_renewal(self, name: str, *, namespace: str = "") -> None:
         """Undoes `prevent_renewal`."""
         self._run(Call("POST", ("ctrl", "key", "allow-renewal"), body={"name": name, "namespace": namespace}))
+
+    def all_keys(self, *, namespace: str | None = None, prefix: str = "", page_rows: int | None = None) -> Iterator[KnownKey]:
+        """Yields the keys that are held or asleep, filtered by `namespace` and by the `prefix` of their names."""
+        return self._rows(("ctrl", "keys", "all"), "keys", KnownKey.of, namespace=namespace, prefix=prefix, limit=page_rows)
+
+    def delete_key(self, name: str, *, namespace: str = "") -> bool:
+        """Kills a key's backend, revokes its URLs, and permanently deletes its files, alarm, variables and host names.
+
+        Returns whether anything was stored of it. If its drone is dead, this waits until the key has expired.
+        """
+        call = Call("POST", ("ctrl", "key", "delete"), body={"name": name, "namespace": namespace}, attempt_s=DELETE_ATTEMPT_S)
+        for _ in range(DELETE_ATTEMPTS_MAX - 1):
+            try:
+                return self._run(call).read(_updated)
+            except Refused as error:
+                if error.code != "ChangeInProgress":
+                    raise
+        return self._run(call).read(_updated)
+
+    def change_key_env(self, name: str, env: Mapping[str, str | None], *, namespace: str = "") -> bool:
+        """Sets variables for a key's next start, and removes those whose value is None. Returns whether anything changed.
+
+        A backend gets only those that its template lists in `key_env`.
+        """
+        return self._change_once("POST", ("ctrl", "key", "env"), {"name": name, "namespace": namespace, "env": dict(env)}).read(_updated)
+
+    def key_env(self, name: str, *, namespace: str = "") -> dict[str, str | None]:
+        """Returns a key's variables. Only an administrator gets their values; others get None for each."""
+        return self._run(Call("GET", ("ctrl", "key", "env"), {"name": name, "namespace": namespace})).read(lambda key: dict(key["env"]))
+
+    def add_host(self, host: str, name: str, template: str, *, namespace: str = "", tag: str = "", public: bool = False) -> bool:
+        """Routes a host name to the key `name`, which a request starts from `template`. Returns whether anything changed.
+
+        With `public`, requests need no token.
+        """
+        body = {"host": host, "name": name, "namespace": namespace, "tag": tag, "template": template, "public": public}
+        return self._change_once("POST", ("ctrl", "hosts"), body).read(_updated)
+
+    def hosts(self, *, namespace: str | None = None, page_rows: int | None = None) -> Iterator[KeyHost]:
+        """Yields the host names of all keys, or of those in `namespace`."""
+        return self._rows(("ctrl", "hosts"), "hosts", KeyHost.of, namespace=namespace, limit=page_rows)
+
+    def remove_host(self, host: str) -> bool:
+        """Removes a host name. Returns whether it existed."""
+        # An empty name, or `..`, would select another route.
+        if not re.fullmatch("[A-Za-z0-9][A-Za-z0-9.-]*", host):
+            raise Refused(400, "InvalidRequest", f"host must be a DNS name such as acme.example.net, got {host!r}")
+        return self._change_once("DELETE", ("ctrl", "hosts", host), None).read(_updated)
 
     def key_url(
         self, name: str, template: str, *, ttl_s: float, namespace: str = "", tag: str = "", user: str | None = None,
@@ -165,17 +221,43 @@ class Management:
         call = Call("GET", ("ctrl", "key", "files", "history"), {"name": name, "namespace": namespace}, attempt_s=FILES_ATTEMPT_S)
         return self._run(call).read(lambda history: [Save.of(row) for row in history["saves"]])
 
-    def save_files(self, name: str, *, namespace: str = "") -> Files:
-        """Has the drone with a key's unsaved files save them now, also while a backend runs. The state `saving` means not yet."""
-        call = Call("POST", ("ctrl", "key", "files", "save"), body={"name": name, "namespace": namespace}, attempt_s=FILES_ATTEMPT_S)
-        return self._run(call).read(Files.of)
+    def save_files(self, name: str, *, namespace: str = "", checkpoint: str | None = None) -> Files:
+        """Has the drone with a key's unsaved files save them now, also while a backend runs. The state `saving` means not yet.
 
-    def restore_files(self, name: str, *, namespace: str = "", save: str | None = None, store: str | None = None) -> Files:
+        With `checkpoint`, the save gets that name and is kept until `forget_files_save`. If it is not done in time,
+        `OutcomeUnknown` is raised, and the call can be repeated.
+        """
+        body = {"name": name, "namespace": namespace, **self._checkpoint_fields(checkpoint=checkpoint)}
+        return self._run(Call("POST", ("ctrl", "key", "files", "save"), body=body, attempt_s=FILES_ATTEMPT_S)).read(Files.of)
+
+    def forget_files_save(self, name: str, checkpoint: str, *, namespace: str = "") -> Files:
+        """Removes the name `checkpoint` from a key's save, which then stays only as long as the history keeps it."""
+        return self._change_files("key", "files", "forget", name=name, namespace=namespace, checkpoint=checkpoint).read(Files.of)
+
+    def copy_files(self, name: str, to: str, *, namespace: str = "", save: str | None = None, checkpoint: str | None = None) -> Files:
+        """Copies a key's present files, or the save with the id `save` or the name `checkpoint`, to the free key `to`, which has none.
+
+        Returns the files of `to`.
+        """
+        body = {"name": name, "to": to, "namespace": namespace, "save": save, "checkpoint": checkpoint}
+        return self._change_files("key", "files", "copy", attempt_s=LONG_ATTEMPT_S, **body).read(Files.of)
+
+    def restore_files(
+        self, name: str, *, namespace: str = "", save: str | None = None, store: str | None = None, checkpoint: str | None = None,
+        at: datetime | str | None = None, restart: bool = False,
+    ) -> Files:
         """Gives a free key the files of the save with the id `save`, by default the last one. Unsaved changes are abandoned.
+
+        In place of `save`, `checkpoint` names a save, and `at` chooses the newest one made by that time, given as for `wake_key`.
+        With `restart` the key need not be free: its backend is terminated, and its changes are saved first.
 
         `store` is needed only if the cluster has several stores and no record of the key's files.
         """
-        return self._change_files("key", "files", "restore", name=name, namespace=namespace, save=save, store=store).read(Files.of)
+        time = at.isoformat() if isinstance(at, datetime) else at
+        body = self._checkpoint_fields(checkpoint=checkpoint, at=time, restart=restart or None)
+        body |= {"name": name, "namespace": namespace, "save": save, "store": store}
+        attempt_s = LONG_ATTEMPT_S if restart else FILES_ATTEMPT_S
+        return self._change_files("key", "files", "restore", attempt_s=attempt_s, **body).read(Files.of)
 
     def delete_files(self, name: str, *, namespace: str = "", store: str | None = None) -> Files:
         """Deletes the files of a free key with all their saves, permanently. `store` is as for `restore_files`."""
@@ -197,11 +279,19 @@ class Management:
         return self._run(Call(method, path, body=body, headers={"idempotency-key": uuid.uuid4().hex}))
 
     def _change_key(self, verb: str, **body: str | bool | None) -> bool:
-        return self._change_once("POST", ("ctrl", "key", verb), _given(body)).read(lambda done: bool(done["updated"]))
+        return self._change_once("POST", ("ctrl", "key", verb), _given(body)).read(_updated)
 
-    def _change_files(self, *path: str, **body: str | None) -> Answer:
+    def _checkpoint_fields(self, **fields: str | bool | None) -> dict[str, Any]:
+        """Returns those that are given. A controller of version 0.4 would ignore them, and restore another save than was meant."""
+        given = _given(fields)
+        if given and self._run(Call("GET", ("ctrl", "cluster"))).read(lambda it: it.get("format_level", 0) < CHECKPOINTS_LEVEL):
+            message = f"{next(iter(given))} needs format level {CHECKPOINTS_LEVEL}; see `holdfast cluster format-level`"
+            raise Refused(409, "ChangeUnsafe", message)
+        return given
+
+    def _change_files(self, *path: str, attempt_s: float = FILES_ATTEMPT_S, **body: str | bool | None) -> Answer:
         """These take several steps, which no `Idempotency-Key` covers. A retry could discard what a backend has written since."""
-        return self._run(Call("POST", ("ctrl", *path), body=_given(body), attempt_s=FILES_ATTEMPT_S, is_repeatable=False))
+        return self._run(Call("POST", ("ctrl", *path), body=_given(body), attempt_s=attempt_s, is_repeatable=False))
 
     def _rows(self, path: tuple[str, ...], field: str, convert: Callable[[Any], T], **filters: str | int | None) -> Iterator[T]:
         query = _given(filters)
@@ -218,6 +308,10 @@ class Management:
 
 def _given(fields: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if value is not None}
+
+
+def _updated(result: Mapping[str, Any]) -> bool:
+    return bool(result["updated"])
 
 
 def _template_path(name: str) -> tuple[str, ...]:

@@ -10,12 +10,14 @@ import os
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 from . import client as threaded
 from ._acquire import WITHDRAW_S
 from ._aio_management import AsyncManagement
 from ._deadlines import Lost
+from ._exec import ExecOutput
+from ._exec import Execution as ThreadedExecution
 from ._lease import RELEASE_S_MAX
 from ._lease import Lease as ThreadedLease
 from ._transport import Cancellation
@@ -104,6 +106,49 @@ class Lease:
     def check(self) -> None:
         """Raises `LeaseLost` if the key is not held any more. A task that never awaits is not cancelled, so it should call this."""
         self._lease.check()
+
+
+class Execution:
+    """As `holdfast.Execution`, for `async with`. One task may write while another reads."""
+
+    def __init__(self, execution: ThreadedExecution) -> None:
+        self._execution = execution
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def write(self, data: bytes | str) -> bool:
+        """Waits until the command has got this input. Returns False if it takes no more. If it fails or is cancelled, close."""
+        is_open, clone = await self._call(lambda clone: clone.write(data))
+        self._execution._written = clone._written
+        return is_open
+
+    async def end_input(self) -> None:
+        """Ends the command's input."""
+        await self._call(ThreadedExecution.end_input)
+
+    async def resize(self, columns: int, rows: int) -> None:
+        """Changes the size of the command's terminal."""
+        await self._call(lambda clone: clone.resize(columns, rows))
+
+    async def read(self) -> ExecOutput:
+        """Waits for output. The last has `exited`. A cancelled read loses nothing."""
+        output, clone = await self._call(ThreadedExecution.read)
+        self._execution._sequence = clone._sequence
+        return output
+
+    async def close(self) -> None:
+        """Sends the command SIGHUP if it still runs."""
+        await _in_thread(self._execution.close, Cancellation())
+
+    async def _call(self, work: Callable[[ThreadedExecution], T]) -> tuple[T, ThreadedExecution]:
+        """Works on a clone, so that a cancelled call ends only its own request and moves no position."""
+        cancel = Cancellation()
+        clone = self._execution._cancelled_by(cancel)
+        return await _in_thread(lambda: work(clone), cancel), clone
 
 
 class Client(AsyncManagement):
@@ -221,6 +266,24 @@ class Client(AsyncManagement):
             raise
         finally:
             await _in_thread(lease.close, Cancellation())
+
+    async def exec(
+        self, name: str, command: Sequence[str], *, input: bytes | str | None = None, namespace: str = "",
+        template: str | None = None, tag: str = "",
+    ) -> ExecOutput:
+        """Runs a command in a key's backend: see `holdfast.Client.exec`. If the task is cancelled, the command gets SIGHUP."""
+        return await self._call(lambda client: client.exec(name, command, input=input, namespace=namespace, template=template, tag=tag))
+
+    async def start_exec(
+        self, name: str, command: Sequence[str], *, namespace: str = "", stdin: bool = False, terminal: tuple[int, int] | None = None
+    ) -> Execution:
+        """Starts a command in a key's running backend: see `holdfast.Client.start_exec`."""
+        cancel = Cancellation()
+        client = self._client.cancelled_by(cancel)
+        started = await _in_thread(
+            lambda: client.start_exec(name, command, namespace=namespace, stdin=stdin, terminal=terminal), cancel, ThreadedExecution.close
+        )
+        return Execution(started)
 
     async def _call(self, work: Callable[[threaded.Client], T]) -> T:
         cancel = Cancellation()

@@ -14,6 +14,7 @@ from . import _sse
 from ._acquire import acquire
 from ._controllers import Controllers
 from ._deadlines import Wait
+from ._exec import ExecOutput, Execution, communicate
 from ._lease import Lease
 from ._management import Management
 from ._retries import backoff_s
@@ -229,6 +230,30 @@ class Client(Management):
         body |= {} if ttl_s is None else {"ttl_ms": round(ttl_s * 1000)}
         wait = Wait(wait_s)
         return acquire(self._transport, self._cancel, self._deadline_s, {**body, "wait_ms": wait.whole_ms}, wait)
+
+    def exec(
+        self, name: str, command: Sequence[str], *, input: bytes | str | None = None, namespace: str = "",
+        template: str | None = None, tag: str = "",
+    ) -> ExecOutput:
+        """Runs a command in a key's backend, and returns its exit code and all its output once the key's files are saved.
+
+        With `template`, a sleeping key is first started with `tag`. An exit code other than 0 raises nothing; check `problem` too.
+        """
+        if template is not None:
+            self.connect_ready(name, template=template, namespace=namespace, tag=tag)
+        with self.start_exec(name, command, namespace=namespace, stdin=input is not None) as execution:
+            return communicate(execution, input)
+
+    def start_exec(
+        self, name: str, command: Sequence[str], *, namespace: str = "", stdin: bool = False, terminal: tuple[int, int] | None = None
+    ) -> Execution:
+        """Starts a command in a key's running backend, with its user, variables, files and limits. It is never started twice.
+
+        Without `stdin` its input is empty. `terminal` gives it one of that many columns and rows; all output is then `stdout`.
+        """
+        body: dict[str, Any] = {"name": name, "namespace": namespace, "command": command, "stdin": stdin}
+        body |= {} if terminal is None else {"terminal": {"columns": terminal[0], "rows": terminal[1]}}
+        return Execution(self._transport, self._cancel, self._deadline_s, body)
 
     def cancelled_by(self, cancel: Cancellation) -> Self:
         """Returns a client whose requests and streams end when `cancel` says so."""

@@ -77,6 +77,39 @@ class Alarm(_Json):
 
 
 @dataclass(frozen=True)
+class KnownKey(_Json):
+    """A key that is held, or of which anything is stored. `bytes` is the size of its last save, and `env` names its variables."""
+
+    name: str
+    namespace: str
+    #: The id of the backend, or the name of the program, that holds it. None while it sleeps.
+    holder: str | None = None
+    kept: str | None = None
+    suspended: bool = False
+    bytes: int | None = None
+    alarm: Alarm | None = None
+    hosts: list[str] = field(default_factory=list)
+    env: list[str] = field(default_factory=list)
+
+    @classmethod
+    def of(cls, json: Mapping[str, Any]) -> Self:
+        alarm = json.get("alarm")
+        return super().of({**json, "alarm": alarm and Alarm.of(alarm)})
+
+
+@dataclass(frozen=True)
+class KeyHost(_Json):
+    """A host name whose requests go to the key `name`, and start `template`. Unless it is `public`, they need a key URL's token."""
+
+    host: str
+    name: str
+    template: str
+    namespace: str = ""
+    tag: str = ""
+    public: bool = False
+
+
+@dataclass(frozen=True)
 class KeyUrlInfo(_Json):
     """A key URL, and when it expires, in milliseconds of cluster time."""
 
@@ -169,11 +202,14 @@ class Files(_Json):
     loss: FilesLoss | None = None
     #: What slows the saves down although they succeed.
     note: str | None = None
+    #: The saves that are kept until they are forgotten, by their names.
+    checkpoints: dict[str, Save] = field(default_factory=dict, hash=False)
 
     @classmethod
     def of(cls, json: Mapping[str, Any]) -> Self:
         head, loss = json.get("head"), json.get("loss")
-        return super().of({**json, "head": head and Save.of(head), "loss": loss and FilesLoss.of(loss)})
+        named = {name: Save.of(save) for name, save in json.get("checkpoints", {}).items()}
+        return super().of({**json, "head": head and Save.of(head), "loss": loss and FilesLoss.of(loss), "checkpoints": named})
 
 
 @dataclass(frozen=True)

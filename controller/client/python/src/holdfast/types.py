@@ -62,6 +62,8 @@ class FilesConfig(TypedDict, total=False):
     max_bytes: int
     #: The same for the number of files, directories and links.
     max_files: int
+    #: Makes the directory the backend's `HOME`, unless `env` sets that. Needs format level 4.
+    home: bool
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,120 @@
+"""Commands, checkpoints and the deletion of keys, with a controller that is old, refuses, or loses its responses."""
+
+from __future__ import annotations
+
+import asyncio
+import queue
+import threading
+import unittest
+from base64 import b64decode, b64encode
+from datetime import UTC, datetime
+
+from fake import FakeController, Reply, Request, refused
+
+import holdfast
+
+FILES = {"name": "k", "namespace": "", "store": "file:///s", "state": "saved"}
+STARTED = 200, {"backend": "b", "id": "i"}
+SILENCE = 200, {"sequence": 0, "stdout": "", "stderr": ""}
+
+
+class Cat:
+    """A command that copies its input, of which it takes a part at a time, and no more until that was read."""
+
+    def __init__(self) -> None:
+        self.pieces: queue.Queue[bytes | None] = queue.Queue(1)
+        self.offset = 0
+        self.is_connected = False
+
+    def __call__(self, request: Request) -> Reply:
+        if request.path.endswith("/input"):
+            assert request.body["offset"] == self.offset
+            data = b64decode(request.body.get("data", ""))
+            assert len(data) <= 32_768
+            self.pieces.put(data[:20_000] or None, timeout=60)
+            self.offset += len(data[:20_000])
+            return 200, {"offset": self.offset, "closed": not data}
+        if not request.path.endswith("/output"):
+            return STARTED
+        if not self.is_connected:
+            self.is_connected = True
+            return refused(503, "Overloaded")
+        piece = self.pieces.get(timeout=60)
+        output = {"sequence": int(request.query["after"]) + 1, "stdout": b64encode(piece or b"").decode(), "stderr": ""}
+        return 200, output if piece else {**output, "exit": {"code": 3, "problem": "not saved"}}
+
+
+class WorkspacesTest(unittest.TestCase):
+    def test_output_is_read_while_input_is_written(self) -> None:
+        data = bytes(range(256)) * 400
+        with FakeController(Cat()) as fake:
+            output = holdfast.Client(fake.url).exec("k", ["cat"], input=data)
+        self.assertEqual(output, holdfast.ExecOutput(data, b"", True, 3, "not saved"))
+        self.assertEqual((fake.requests[-1].method, fake.requests[-1].path), ("DELETE", "/ctrl/b/b/exec/i"))
+
+    def test_the_asyncio_handle_keeps_its_positions(self) -> None:
+        async def stream(url: str) -> None:
+            async with await holdfast.aio.Client(url).start_exec("k", ["cat"], stdin=True) as execution:
+                for word in (b"one", b"two"):
+                    self.assertTrue(await execution.write(word))
+                    self.assertEqual((await execution.read()).stdout, word)
+                await execution.end_input()
+                self.assertTrue((await execution.read()).exited)
+
+        with FakeController(Cat()) as fake:
+            asyncio.run(stream(fake.url))
+        self.assertEqual([request.query["after"] for request in fake.requests if request.query], ["0", "0", "1", "2"])
+        self.assertEqual(fake.requests[-1].method, "DELETE")
+
+    def test_a_failed_write_closes_the_command_without_ending_its_input(self) -> None:
+        replies = {"input": refused(409, "ChangeUnsafe"), "output": SILENCE}
+        with FakeController(lambda request: replies.get(request.path.split("/")[-1], STARTED)) as fake:
+            self.assertRaisesRegex(holdfast.Refused, "ChangeUnsafe", holdfast.Client(fake.url).exec, "k", ["cat"], input="x")
+        self.assertEqual([request.body for request in fake.requests if "input" in request.path], [{"offset": 0, "data": "eA=="}])
+        self.assertEqual(fake.requests[-1].method, "DELETE")
+
+    def test_a_cancelled_task_closes_its_command(self) -> None:
+        seen = {method: threading.Event() for method in ("POST", "GET", "DELETE")}
+
+        def answer(request: Request) -> Reply:
+            seen[request.method].set()
+            return SILENCE if request.method == "GET" else STARTED
+
+        async def cancel(url: str) -> None:
+            task = asyncio.create_task(holdfast.aio.Client(url).exec("k", ["sleep", "600"]))
+            await asyncio.to_thread(seen["GET"].wait, 60)
+            task.cancel()
+            await asyncio.wait([task])
+
+        with FakeController(answer) as fake:
+            asyncio.run(cancel(fake.url))
+            self.assertTrue(seen["DELETE"].wait(60))
+
+    def test_what_may_have_taken_effect_is_not_sent_again(self) -> None:
+        with FakeController(lambda request: (200, {"format_level": 4}) if request.method == "GET" else b"") as fake:
+            client = holdfast.Client(fake.url)
+            self.assertRaises(holdfast.OutcomeUnknown, client.exec, "k", ["true"])
+            self.assertRaises(holdfast.OutcomeUnknown, client.forget_files_save, "k", "good")
+            self.assertRaises(holdfast.OutcomeUnknown, client.copy_files, "k", "fork")
+            self.assertRaises(holdfast.OutcomeUnknown, client.restore_files, "k", at=datetime(2030, 1, 2, tzinfo=UTC), restart=True)
+        self.assertEqual([request.path.split("/")[-1] for request in fake.requests], ["exec", "forget", "copy", "cluster", "restore"])
+        self.assertEqual(fake.requests[-1].body, {"name": "k", "namespace": "", "at": "2030-01-02T00:00:00+00:00", "restart": True})
+
+    def test_checkpoints_are_not_sent_to_a_controller_that_would_ignore_them(self) -> None:
+        with FakeController(lambda _: (200, {**FILES, "format_level": 3})) as fake:
+            client = holdfast.Client(fake.url)
+            self.assertRaisesRegex(holdfast.Refused, "format level 4", client.save_files, "k", checkpoint="good")
+            for options in ({"checkpoint": "good"}, {"at": "2030-01-02T00:00:00Z"}, {"restart": True}):
+                self.assertRaisesRegex(holdfast.Refused, "format level 4", client.restore_files, "k", **options)
+        self.assertEqual({request.path for request in fake.requests}, {"/ctrl/cluster"})
+
+    def test_a_deletion_is_repeated_only_while_it_is_in_progress(self) -> None:
+        replies = [refused(409, "ChangeInProgress"), (200, {"updated": True}), refused(409, "KeyHeld")]
+        with FakeController(lambda _: replies.pop(0)) as fake:
+            self.assertTrue(holdfast.Client(fake.url).delete_key("k"))
+            self.assertRaisesRegex(holdfast.Refused, "KeyHeld", holdfast.Client(fake.url).delete_key, "k")
+
+    def test_a_host_name_cannot_select_another_route(self) -> None:
+        with FakeController(lambda _: (200, {"updated": True})) as fake:
+            for host in ("", "..", "a/b"):
+                self.assertRaises(holdfast.Refused, holdfast.Client(fake.url).remove_host, host)
