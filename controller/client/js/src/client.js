@@ -6,6 +6,7 @@ import { hostname } from "node:os";
 import { Acquisition } from "./acquisition.js";
 import { Controllers } from "./controllers.js";
 import { BackendEnded, BadAnswer, HistoryGone, Refused } from "./errors.js";
+import { Execution, communicate } from "./exec.js";
 import { Management } from "./management.js";
 import { backoffMs } from "./retries.js";
 import { Parser } from "./sse.js";
@@ -168,6 +169,17 @@ export class Client extends Management {
     } finally {
       await lease.close();
     }
+  }
+
+  /** @type {import("./index.js").Client["exec"]} */
+  async exec(name, command, { input, namespace, template, tag, signal } = {}) {
+    if (template != null) await this.connectReady(name, undefined, { template, namespace, tag, signal });
+    return communicate(await this.startExec(name, command, { namespace, stdin: input != null, signal }), input, signal);
+  }
+
+  /** @type {import("./index.js").Client["startExec"]} */
+  startExec(name, command, { namespace, stdin, terminal, signal } = {}) {
+    return Execution.start(this.#transport, this.#deadlineMs, { name, namespace, command, stdin, terminal }, signal);
   }
 
   #run(call, signal, waitMs = 0) {

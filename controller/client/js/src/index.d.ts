@@ -140,6 +140,49 @@ export class Client {
   /** Undoes `preventRenewal`. */
   allowRenewal(name: string, options?: InNamespace): Promise<void>;
 
+  /** Yields the keys that are held or asleep, filtered by `namespace` and by the `prefix` of their names. */
+  allKeys(options?: ListOptions & KeyOptions): AsyncGenerator<KnownKey, void>;
+  /**
+   * Kills a key's backend, revokes its URLs, and permanently deletes its files, alarm, variables and host names. Returns whether
+   * anything was stored of it. If its drone is dead, this waits until the key has expired.
+   */
+  deleteKey(name: string, options?: InNamespace): Promise<boolean>;
+  /**
+   * Sets variables for a key's next start, and removes those whose value is `null`. A backend gets only those that its template lists
+   * in `key_env`. Returns whether anything changed.
+   */
+  changeKeyEnv(name: string, env: Record<string, string | null>, options?: InNamespace): Promise<boolean>;
+  /** Returns a key's variables. Only an administrator gets their values; others get `null` for each. */
+  keyEnv(name: string, options?: InNamespace): Promise<Record<string, string | null>>;
+  /**
+   * Routes a host name to the key `name`, which a request starts from `template`. With `public`, requests need no token. Returns
+   * whether anything changed.
+   */
+  addHost(host: string, name: string, template: string, options?: InNamespace & { tag?: string; public?: boolean }): Promise<boolean>;
+  /** Yields the host names of all keys, or of those in `namespace`. */
+  hosts(options?: ListOptions & { namespace?: string }): AsyncGenerator<KeyHost, void>;
+  /** Removes a host name. Returns whether it existed. */
+  removeHost(host: string, options?: Cancellable): Promise<boolean>;
+
+  /**
+   * Runs a command in a key's backend, and returns its exit code and all its output once the key's files are saved. With `template`,
+   * a sleeping key is first started with `tag`. An exit code other than 0 throws nothing; check `problem` too.
+   */
+  exec(
+    name: string,
+    command: readonly string[],
+    options?: InNamespace & { input?: string | Uint8Array; template?: string; tag?: string },
+  ): Promise<ExecOutput>;
+  /**
+   * Starts a command in a key's running backend, with its user, variables, files and limits. It is never started twice. Without
+   * `stdin` its input is empty. With a `terminal`, all output is `stdout`. `signal` applies only to the start.
+   */
+  startExec(
+    name: string,
+    command: readonly string[],
+    options?: InNamespace & { stdin?: boolean; terminal?: { columns: number; rows: number } },
+  ): Promise<Execution>;
+
   /** Returns a key URL that is valid for `ttlMs`, at most 30 days, without starting the key. */
   keyUrl(
     name: string,
@@ -171,13 +214,31 @@ export class Client {
   listFiles(options?: ListOptions & KeyOptions): AsyncGenerator<Files, void>;
   /** Returns the saves of a key that can be restored, newest first. */
   filesHistory(name: string, options?: InNamespace): Promise<Save[]>;
-  /** Has the drone with a key's unsaved files save them now, also while a backend runs. The state `saving` means not yet. */
-  saveFiles(name: string, options?: InNamespace): Promise<Files>;
+  /**
+   * Has the drone with a key's unsaved files save them now, also while a backend runs. The state `saving` means not yet.
+   *
+   * With `checkpoint`, the save gets that name and is kept until `forgetFilesSave`. If it is not done in time, `OutcomeUnknown` is
+   * thrown, and the call can be repeated.
+   */
+  saveFiles(name: string, options?: InNamespace & { checkpoint?: string }): Promise<Files>;
+  /** Removes the name `checkpoint` from a key's save, which then stays only as long as the history keeps it. */
+  forgetFilesSave(name: string, checkpoint: string, options?: InNamespace): Promise<Files>;
+  /**
+   * Copies a key's present files, or the save with the id `save` or the name `checkpoint`, to the free key `to`, which has none.
+   * Returns the files of `to`.
+   */
+  copyFiles(name: string, to: string, options?: InNamespace & { save?: string; checkpoint?: string }): Promise<Files>;
   /**
    * Gives a free key the files of the save with the id `save`, by default the last one. Unsaved changes are abandoned. `store` is
    * needed only if the cluster has several stores and no record of the key's files.
+   *
+   * In place of `save`, `checkpoint` names a save, and `at` chooses the newest one made by that time, given as for `wakeKey`. With
+   * `restart` the key need not be free: its backend is terminated, and its changes are saved first.
    */
-  restoreFiles(name: string, options?: InNamespace & { save?: string; store?: string }): Promise<Files>;
+  restoreFiles(
+    name: string,
+    options?: InNamespace & { save?: string; store?: string; checkpoint?: string; at?: Date | string; restart?: boolean },
+  ): Promise<Files>;
   /** Deletes the files of a free key with all their saves, permanently. `store` is as for `restoreFiles`. */
   deleteFiles(name: string, options?: InNamespace & { store?: string }): Promise<Files>;
   /** Returns the stores that drones offer, or in which keys have files. */
@@ -206,6 +267,34 @@ export interface Lease {
   readonly held: boolean;
   /** Milliseconds until no work that relies on the key may run. It grows with each renewal. */
   readonly leftMs: number;
+}
+
+/**
+ * A command that `startExec` has started. A write and a read may be in flight together, but not two of either. Close it at the end.
+ * The command gets SIGHUP if no method is called for 60 s.
+ */
+export interface Execution {
+  /** Waits until the command has got this input. Returns false if it takes no more. If it throws, close the command. */
+  write(data: string | Uint8Array, options?: Cancellable): Promise<boolean>;
+  /** Ends the command's input. */
+  endInput(options?: Cancellable): Promise<void>;
+  /** Changes the size of the command's terminal. */
+  resize(columns: number, rows: number, options?: Cancellable): Promise<void>;
+  /** Waits for output. The last has `exited`, and comes once the key's files are saved. An aborted read loses nothing. */
+  read(options?: Cancellable): Promise<ExecOutput>;
+  /** Sends the command SIGHUP if it still runs. It throws nothing: a drone that is not reached does the same after 60 s. */
+  close(): Promise<void>;
+}
+
+/** What a command has written, as `Buffer`s, and once it has `exited`, how it has ended. */
+export interface ExecOutput {
+  stdout: Uint8Array;
+  stderr: Uint8Array;
+  exited: boolean;
+  /** As in a shell: 128 plus the number of a signal, 127 for a program that was not found. Undefined if it is unknown. */
+  exitCode?: number;
+  /** Set if the exit code is unknown, or the key's files could not be saved afterwards. */
+  problem?: string;
 }
 
 /** In the order in which a backend goes through them. */
@@ -311,6 +400,12 @@ export type TemplateConfig = SpawnConfig & {
   allowed_origins?: string[];
   /** The namespaces whose keys may use it; by default all. */
   namespaces?: string[];
+  /** The variables that a backend gets from its key's own, in place of those in `env`. Needs format level 4. */
+  key_env?: string[];
+  /** Whether `connect` tokens may add and remove host names for its keys. Needs format level 4. */
+  hosts?: boolean;
+  /** Whether `connect` tokens may save, name, restore and copy the files of its keys. Needs `files`, and format level 4. */
+  checkpoints?: boolean;
 };
 
 export interface KeyUrlInfo {
@@ -354,6 +449,25 @@ export interface KeptKey extends Key {
   crashes?: number;
   /** Whether it is kept only because its alarm is due. */
   by_alarm?: boolean;
+}
+
+/** A key that is held, or of which anything is stored. `bytes` is the size of its last save, and `env` names its variables. */
+export interface KnownKey extends Omit<Key, "tag"> {
+  /** The id of the backend, or the name of the program, that holds it. Absent while it sleeps. */
+  holder?: string;
+  kept?: string;
+  suspended?: boolean;
+  bytes?: number;
+  alarm?: Alarm;
+  hosts: string[];
+  env: string[];
+}
+
+/** A host name whose requests go to a key, and start `template`. Unless it is `public`, they need a key URL's token. */
+export interface KeyHost extends Key {
+  host: string;
+  template: string;
+  public: boolean;
 }
 
 /** The alarm of a key. `at` is its time in RFC 3339 and UTC. Once it is `due`, the key counts as kept with `template`. */
@@ -411,6 +525,8 @@ export interface Files extends Omit<Key, "tag"> {
   loss?: { at_ms: number; drone: string; resumed_from?: Save };
   /** What slows the saves down although they succeed. */
   note?: string;
+  /** The saves that are kept until they are forgotten, by their names. */
+  checkpoints?: Record<string, Save>;
 }
 
 /** A store that a drone offers, or in which a key has files. `epoch` is absent unless this cluster owns it. */
@@ -440,6 +556,8 @@ export interface FilesConfig {
   max_bytes?: number;
   /** The same for the number of files, directories and links. */
   max_files?: number;
+  /** Makes the directory the backend's `HOME`, unless `env` sets that. Needs format level 4. */
+  home?: boolean;
 }
 
 /** How to start a backend if the key is free. */

@@ -1,4 +1,4 @@
-/** The methods of `Client` for templates, kept keys, revocations, backends, their output, and files: see `index.d.ts`. */
+/** The methods of `Client` for templates, kept keys, variables, host names, revocations, backends, their output, and files: see `index.d.ts`. */
 
 import { randomUUID } from "node:crypto";
 
@@ -11,6 +11,14 @@ const TEMPLATE_FIELDS = { name: "string", version: "number" };
 const FILES_FIELDS = { name: "string", state: "string" };
 /** How long an attempt may be silent while a drone works in the store of files. */
 const FILES_ATTEMPT_MS = 120_000;
+/** The same for a restore with a restart and for a copy, to which the controller gives 5 minutes. */
+const LONG_ATTEMPT_MS = 360_000;
+/** The format level that has the fields `checkpoint`, `at` and `restart`. */
+const CHECKPOINTS_LEVEL = 4;
+/** A controller waits 12 s for a deleted key's backend to end, and 15 s for a drone to delete its files. */
+const DELETE_ATTEMPT_MS = 35_000;
+/** Enough for the backend of a dead drone to expire, at a ttl of ten minutes. */
+const DELETE_ATTEMPTS_MAX = 52;
 
 /** @typedef {import("./index.js").Client} Client */
 /** @typedef {AbortSignal | undefined} Signal */
@@ -101,6 +109,55 @@ export class Management {
     await this.#run({ method: "POST", path: ["ctrl", "key", "allow-renewal"], body }, options.signal);
   }
 
+  /** @type {Client["allKeys"]} */
+  allKeys(options = {}) {
+    const { namespace, prefix, pageRows, signal } = options;
+    return this.#rows(["ctrl", "keys", "all"], "keys", { namespace, prefix, limit: pageRows }, signal);
+  }
+
+  /** @type {Client["deleteKey"]} */
+  async deleteKey(name, options = {}) {
+    const body = { name, namespace: options.namespace };
+    for (let attempts = 1; ; attempts += 1) {
+      try {
+        return await this.#updated({ method: "POST", path: ["ctrl", "key", "delete"], body, attemptMs: DELETE_ATTEMPT_MS }, options.signal);
+      } catch (error) {
+        if (!(error instanceof Refused && error.code === "ChangeInProgress") || attempts === DELETE_ATTEMPTS_MAX) throw error;
+      }
+    }
+  }
+
+  /** @type {Client["changeKeyEnv"]} */
+  changeKeyEnv(name, env, options = {}) {
+    return this.#changeKey("env", { name, namespace: options.namespace, env }, options.signal);
+  }
+
+  /** @type {Client["keyEnv"]} */
+  async keyEnv(name, options = {}) {
+    const query = given({ name, namespace: options.namespace });
+    return (await this.#json({ path: ["ctrl", "key", "env"], query }, { env: "object" }, options.signal)).env;
+  }
+
+  /** @type {Client["addHost"]} */
+  addHost(host, name, template, options = {}) {
+    const body = { host, name, template, namespace: options.namespace, tag: options.tag, public: options.public };
+    return this.#updated(once("POST", ["ctrl", "hosts"], body), options.signal);
+  }
+
+  /** @type {Client["hosts"]} */
+  hosts(options = {}) {
+    return this.#rows(["ctrl", "hosts"], "hosts", { namespace: options.namespace, limit: options.pageRows }, options.signal);
+  }
+
+  /** @type {Client["removeHost"]} */
+  async removeHost(host, options = {}) {
+    // An empty name, or `..`, would select another route.
+    if (!/^[a-z0-9][a-z0-9.-]*$/i.test(host)) {
+      throw new Refused(400, "InvalidRequest", `host must be a DNS name such as acme.example.net, got ${JSON.stringify(host)}`);
+    }
+    return this.#updated(once("DELETE", ["ctrl", "hosts", host]), options.signal);
+  }
+
   /** @type {Client["keyUrl"]} */
   async keyUrl(name, template, { ttlMs, namespace, tag, user, auth, signal }) {
     const body = given({ name, namespace, tag, template, ttl_ms: ttlMs, user, auth });
@@ -186,15 +243,33 @@ export class Management {
   }
 
   /** @type {Client["saveFiles"]} */
-  saveFiles(name, options = {}) {
-    const call = { ...filesChange(["key", "files", "save"], { name, namespace: options.namespace }), isRepeatable: true };
-    return this.#json(call, FILES_FIELDS, options.signal);
+  async saveFiles(name, options = {}) {
+    const { namespace, checkpoint, signal } = options;
+    const body = { name, namespace, ...(await this.#checkpointFields({ checkpoint }, signal)) };
+    return this.#json({ ...filesChange(["key", "files", "save"], body), isRepeatable: true }, FILES_FIELDS, signal);
+  }
+
+  /** @type {Client["forgetFilesSave"]} */
+  forgetFilesSave(name, checkpoint, options = {}) {
+    const { namespace, signal } = options;
+    return this.#json(filesChange(["key", "files", "forget"], { name, namespace, checkpoint }), FILES_FIELDS, signal);
+  }
+
+  /** @type {Client["copyFiles"]} */
+  copyFiles(name, to, options = {}) {
+    const { namespace, save, checkpoint, signal } = options;
+    const call = filesChange(["key", "files", "copy"], { name, to, namespace, save, checkpoint });
+    return this.#json({ ...call, attemptMs: LONG_ATTEMPT_MS }, FILES_FIELDS, signal);
   }
 
   /** @type {Client["restoreFiles"]} */
-  restoreFiles(name, options = {}) {
-    const { namespace, save, store, signal } = options;
-    return this.#json(filesChange(["key", "files", "restore"], { name, namespace, save, store }), FILES_FIELDS, signal);
+  async restoreFiles(name, options = {}) {
+    const { namespace, save, store, checkpoint, at, restart, signal } = options;
+    // JSON has null for an invalid date, which would restore the last save. `toISOString` throws instead.
+    const time = at instanceof Date ? at.toISOString() : at;
+    const added = await this.#checkpointFields({ checkpoint, at: time, restart: restart || undefined }, signal);
+    const call = filesChange(["key", "files", "restore"], { name, namespace, save, store, ...added });
+    return this.#json(restart ? { ...call, attemptMs: LONG_ATTEMPT_MS } : call, FILES_FIELDS, signal);
   }
 
   /** @type {Client["deleteFiles"]} */
@@ -224,8 +299,25 @@ export class Management {
   }
 
   /** @param {string} verb @param {object} body @param {Signal} signal */
-  async #changeKey(verb, body, signal) {
-    return (await this.#json(once("POST", ["ctrl", "key", verb], body), { updated: "boolean" }, signal)).updated;
+  #changeKey(verb, body, signal) {
+    return this.#updated(once("POST", ["ctrl", "key", verb], body), signal);
+  }
+
+  /** @param {object} call @param {Signal} signal @returns {Promise<boolean>} */
+  async #updated(call, signal) {
+    return (await this.#json(call, { updated: "boolean" }, signal)).updated;
+  }
+
+  /**
+   * Returns those that are given. A controller of version 0.4 would ignore them, and restore another save than was meant.
+   *
+   * @param {object} fields @param {Signal} signal
+   */
+  async #checkpointFields(fields, signal) {
+    const used = given(fields);
+    const [first] = Object.keys(used);
+    if (!first || (await this.#json({ path: ["ctrl", "cluster"] }, {}, signal)).format_level >= CHECKPOINTS_LEVEL) return used;
+    throw new Refused(409, "ChangeUnsafe", `${first} needs format level ${CHECKPOINTS_LEVEL}; see \`holdfast cluster format-level\``);
   }
 
   /** @param {string[]} path @param {string} field @param {object} filters @param {Signal} signal */
