@@ -136,6 +136,16 @@ async fn both_clients_save_restore_and_delete_files() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn both_clients_set_up_a_key_run_commands_in_it_fork_it_and_delete_it() {
+    let cluster = Cluster::builder().controllers(1).lease(LEASE).files().start().await;
+    for (mut command, program) in [(python(), "workspace.py"), (Command::new("node"), "workspace.mjs")] {
+        command.arg(format!("{}/tests/clients/{program}", env!("CARGO_MANIFEST_DIR")));
+        command.env("HOLDFAST_CONTROLLER", cluster.url(0)).kill_on_drop(true);
+        timeout(3 * LONG, assert_succeeds(command)).await.unwrap();
+    }
+}
+
 /// What the next line says after `word`.
 async fn next_line(lines: &mut Lines<BufReader<ChildStdout>>, word: &str) -> String {
     let line = timeout(LONG, lines.next_line()).await.unwrap().unwrap();
