@@ -200,6 +200,9 @@ async fn templates_and_kept_keys_are_shown_as_far_as_the_token_allows() {
     for (view, text) in [("overview", "Members"), ("templates", "of 1 template"), ("keys", "of 1 key")] {
         page.visit(view, text).await;
     }
+    // This token may not list sleeping keys, which is no failure of the poll.
+    page.wait("document.querySelector('.notice').hidden").await;
+    assert_eq!(page.run("document.querySelector('main').innerText.includes('billing')").await, false);
     page.choose("Connect…").await;
     page.press("Tab").await;
     page.write("doc").await;

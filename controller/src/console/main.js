@@ -260,7 +260,7 @@ async function start() {
   if (own !== run) return;
   views = {
     overview: new Overview(),
-    keys: keyView(),
+    keys: new KeysView(),
     backends: backendView(),
     drones: droneView(),
     templates: templateView(),

@@ -26,6 +26,7 @@ const SCRIPT: &str = concat!(
     include_str!("details.js"),
     include_str!("health.js"),
     include_str!("views.js"),
+    include_str!("sleeping.js"),
     include_str!("files.js"),
     include_str!("main.js"),
 );

@@ -4,6 +4,7 @@ use super::page::Page;
 use super::{LEASE, PHONE_WIDTH, close_dialogs, sign_in};
 use holdfast_api::files::{FilesConfig, FilesState, SaveKind};
 use holdfast_api::http::SpawnConfig;
+use holdfast_api::key_settings::KeyHost;
 use holdfast_api::{AccessRole, BackendStatus};
 use holdfast_tests::harness::{Cluster, LONG, wait_until};
 use serde_json::json;
@@ -26,6 +27,23 @@ async fn add_row(cluster: &Cluster) {
     .await;
 }
 
+async fn shows_the_sleeping_key(cluster: &Cluster, page: &mut Page) {
+    const HOST: &str = "a-host-name-that-is-wider-than-the-screen-of-a-phone.customers.example.net";
+    let client = cluster.client();
+    let config = json!({"executable": {"command": ["true"]}, "files": true, "allow": ["alarm"]});
+    client.put_template("app", &config).await.unwrap();
+    client.add_host(&KeyHost::new(HOST, KEY, "app")).await.unwrap();
+    let alarm = json!({"name": KEY, "template": "app", "in_seconds": 9_000});
+    let response = cluster.http.post_with(&format!("{}/ctrl/key/wake", cluster.url(0)), &alarm, &[]).await;
+    assert!(response.status.is_success(), "{response:?}");
+    page.visit("keys", "of 1 sleeping key").await;
+    let row = "document.querySelector('.sleeping tbody tr').innerText";
+    let texts = json!([KEY, "8 B", "in 2h", HOST]);
+    page.wait(&format!("{texts}.every((text) => {row}.includes(text))")).await;
+    page.wait(&format!("document.documentElement.scrollWidth === {PHONE_WIDTH}")).await;
+    page.assert_controls_are_named().await;
+}
+
 #[tokio::test]
 async fn an_operator_restores_and_deletes_files_by_keyboard_on_a_phone() {
     let cluster = Cluster::builder().controllers(1).lease(LEASE).tokens().files().start().await;
@@ -43,8 +61,10 @@ async fn an_operator_restores_and_deletes_files_by_keyboard_on_a_phone() {
     page.choose("Sign out").await;
     sign_in(&mut page, cluster.token.as_ref().unwrap()).await;
 
-    // The dialog of a free key leads to its files too.
     page.wait_text("8 B").await;
+    shows_the_sleeping_key(&cluster, &mut page).await;
+
+    // The dialog of a free key leads to its files too.
     page.run(&format!("location.hash = '#/keys//' + encodeURIComponent({})", json!(KEY))).await;
     page.wait_text("No one holds this key").await;
     page.choose("saved").await;
