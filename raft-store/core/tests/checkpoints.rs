@@ -5,7 +5,7 @@ use crate::common::fleet::{BOTH, Fleet};
 use crate::common::key;
 use crate::common::templates::{put, template};
 use holdfast_core::command::{CheckpointAction, FilesAction};
-use holdfast_core::limits::RESTORE_PAUSE_MS;
+use holdfast_core::limits::{ASKED_SAVE_KEPT_MS, ASKED_SAVES_MAX, RESTORE_PAUSE_MS};
 use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_core::records::Template;
 use holdfast_types::DroneCondition;
@@ -192,4 +192,30 @@ fn a_fork_gets_the_template_of_its_source_and_replaces_no_files() {
     let token = site.reserve("k");
     let parent = site.record("k").head_id();
     assert!(site.refusal("k", fork(parent, token)).contains("already has files"));
+}
+
+#[test]
+fn the_last_saves_that_were_asked_for_are_kept_for_an_hour_beside_all_names() {
+    let mut site = Site::new();
+    let mut asked = Vec::new();
+    for sequence in 2..=ASKED_SAVES_MAX as u64 + 3 {
+        asked.push(site.commit(sequence, SaveKind::Running));
+        let kept = site.act("k", CheckpointAction::KeepHead).unwrap();
+        assert_eq!(site.act("k", CheckpointAction::KeepHead), Ok(kept));
+    }
+    let mut kept: Vec<_> = site.record("k").checkpoints.saves.into_values().collect();
+    kept.sort_by_key(|save| save.id);
+    assert_eq!(kept, asked[2..]);
+    for number in 0..CHECKPOINTS_MAX {
+        site.act("k", name(&format!("n{number}"))).unwrap();
+    }
+
+    // All these saves are as of 1 ms.
+    site.fleet.advance(ASKED_SAVE_KEPT_MS + 1);
+    site.commit(20, SaveKind::Running);
+    assert_eq!(site.record("k").checkpoints.saves.len(), CHECKPOINTS_MAX + ASKED_SAVES_MAX);
+    site.fleet.advance(1);
+    site.commit(21, SaveKind::Running);
+    let left = site.record("k").checkpoints.saves;
+    assert!(left.len() == CHECKPOINTS_MAX && left.keys().all(|name| name.starts_with('n')), "{left:?}");
 }

@@ -572,6 +572,53 @@ fn checkpoints(out: &mut String, mut record: FilesRecord) {
         line_at(out, "proposal", name, &plain(command), 4);
     }
     part(out, "outcome", "checkpoint", &Outcome::Refused(Refusal::Checkpoint(text("no"))));
+    let action = FilesAction::Checkpoint { key: key(), action: CheckpointAction::KeepHead };
+    line_at(out, "proposal", "checkpoint_keep_head", &plain(files::command("s3://b/p", 2, action)), 4);
+}
+
+fn key_settings(out: &mut String) {
+    use holdfast_core::command::KeySettingsCommand::{AddHost, ChangeEnv, Delete, RemoveHost};
+    use holdfast_core::records::{HostRecord, KeySettings};
+    let text = str::to_owned;
+    let host = HostRecord { key: key(), template: text("t"), is_public: true };
+    let settings = KeySettings { env: [(text("A"), text("1"))].into(), hosts: [text("a.example")].into() };
+    line_at(out, "record", "host", &host, 4);
+    line_at(out, "record", "key-settings", &settings, 4);
+    let changes = [(text("A"), Some(text("1"))), (text("B"), None)].into();
+    for (name, command) in [
+        ("change_key_env", ChangeEnv { namespace: text("games"), name: text("room"), changes }),
+        ("add_host", AddHost { host: text("a.example"), record: host }),
+        ("remove_host", RemoveHost { host: text("a.example"), namespace: text("games"), name: text("room") }),
+        ("delete_key", Delete { namespace: text("games"), name: text("room"), is_last: true }),
+    ] {
+        line_at(out, "proposal", name, &plain(Command::KeySettings(Box::new(command))), 4);
+    }
+    part(out, "outcome", "host_taken", &Outcome::Refused(Refusal::HostTaken(text("a.example"))));
+    part(out, "outcome", "too_much_for_key", &Outcome::Refused(Refusal::TooMuchForKey(text("64 variables"))));
+
+    let launch_with = |options| Launch::new(json!({"image": "i"}), options);
+    let home = RunOptions { files: Some(FilesConfig::default().with_home(true)), ..RunOptions::default() };
+    for (name, launch) in [
+        ("acquire_with_home", launch_with(home)),
+        ("acquire_with_key_env", launch_with(RunOptions::default()).with_key_env(settings.env)),
+    ] {
+        line_at(
+            out,
+            "proposal",
+            name,
+            &plain(acquire(key(), Some(Spawn { launch, ..spawn("b1", &[1]) }))),
+            4,
+        );
+    }
+    for (name, template) in [
+        ("checkpoints", Template { allows_checkpoints: true, ..template() }),
+        ("key_env", Template { key_env: vec![text("A")], ..template() }),
+        ("hosts", Template { allows_hosts: true, ..template() }),
+    ] {
+        line_at(out, "proposal", &format!("put_template_with_{name}"), &plain(put("t", template.clone())), 4);
+        let record = TemplateRecord { template, version: 77, first_version: 70, kept_keys: 1 };
+        line_at(out, "record", &format!("template-with-{name}"), &record, 4);
+    }
 }
 
 /// The commands of the built-in store.
@@ -1263,6 +1310,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     alarms_of_level_4(&mut out);
     typed_options(&mut out);
     paged_saves(&mut out);
+    key_settings(&mut out);
     built_in_store(&mut out);
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/bytes-v1.txt");

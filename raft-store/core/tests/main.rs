@@ -23,6 +23,7 @@ mod files_commands;
 mod format_level;
 mod guards;
 mod key_events;
+mod key_settings;
 mod kv;
 mod lease_pages;
 mod lost_drones;
