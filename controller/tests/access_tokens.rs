@@ -36,7 +36,8 @@ fn documented() -> BTreeMap<(Method, String), BTreeSet<String>> {
 
 /// A documented path with values for its parameters.
 pub fn filled(path: &str, backend: &str) -> String {
-    let path = path.replace("{cluster}", CLUSTER).replace("{drone}", "dr-none");
+    let path =
+        path.replace("{cluster}", CLUSTER).replace("{drone}", "dr-none").replace("{host}", "none.test");
     path.replace("{name}", "other").replace("{id}", "99").replace("{backend}", backend)
 }
 
@@ -138,6 +139,16 @@ async fn a_token_of_one_namespace_sees_and_touches_nothing_else() {
             "/ctrl/key" | "/ctrl/key/status" | "/ctrl/key/files" | "/ctrl/key/files/history" => {
                 ("?name=k&namespace=other", Value::Null)
             }
+            "/ctrl/keys/all" | "/ctrl/hosts" if method == Method::GET => ("?namespace=other", Value::Null),
+            "/ctrl/hosts" => {
+                ("", json!({"host": "a.test", "name": "k", "namespace": "other", "template": "t"}))
+            }
+            // It treats another's host name as absent, which `key_settings.rs` checks.
+            "/ctrl/hosts/{host}" => continue,
+            "/ctrl/key/env" if method == Method::GET => ("?name=k&namespace=other", Value::Null),
+            "/ctrl/key/env" => ("", json!({"name": "k", "namespace": "other", "env": {"A": "1"}})),
+            "/ctrl/key/exec" => ("", json!({"name": "k", "namespace": "other", "command": ["true"]})),
+            "/ctrl/b/{backend}/exec/{id}/input" => ("", json!({})),
             "/ctrl/key/withdraw" => ("", json!({"name": "k", "namespace": "other", "claim": "c"})),
             "/ctrl/key/wake" => {
                 ("", json!({"name": "k", "namespace": "other", "template": "t", "in_seconds": 1}))

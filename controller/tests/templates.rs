@@ -248,6 +248,11 @@ async fn a_restricted_token_starts_and_sees_nothing_but_its_templates_on_every_r
                 }
                 // It leaves the alarms of other templates alone, which `alarms.rs` checks.
                 "/ctrl/key/cancel-alarm" => continue,
+                "/ctrl/hosts" if method == Method::POST => {
+                    (String::new(), json!({"host": "a.test", "name": name, "template": "other"}))
+                }
+                // They hide or refuse what belongs to other templates, which `key_settings.rs` checks.
+                "/ctrl/hosts" | "/ctrl/hosts/{host}" | "/ctrl/key/env" => continue,
                 _ if method == Method::GET => (String::new(), Value::Null),
                 _ => (String::new(), json!({"name": "free", "holder": "h", "token": 1, "template": "app"})),
             };
