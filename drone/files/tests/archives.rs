@@ -291,3 +291,17 @@ async fn what_is_not_one_whole_archive_is_refused_and_named() {
     }
     assert_eq!(bench.key.largest().await, Ok(None));
 }
+
+#[tokio::test]
+async fn an_acl_in_an_archive_leaves_the_group_only_the_rights_of_its_own_entry() {
+    let bench = Bench::new().await;
+    let acl = |group: &str| {
+        pax(&[&format!("SCHILY.acl.access=user::rwx,user:7:r-x,group::{group},mask::r-x,other::---")])
+    };
+    let file = |name: &str| member(Regular, name, "data");
+    let members = [acl("---"), file("closed"), acl("rw-"), file("readable"), file("plain")];
+    let save = bench.import(archive(&members)).await.unwrap();
+    let dir = bench.download(save.id).await.unwrap();
+    let modes = ["closed", "readable", "plain"].map(|name| dir.join(name).metadata().unwrap().mode() & 0o777);
+    assert_eq!(modes, [0o700, 0o740, 0o750]);
+}

@@ -1,7 +1,7 @@
-//! `hand_over` and `remove_tree`.
+//! `hand_over`, `hand_over_all` and `remove_tree`.
 
 use crate::common::*;
-use holdfast_files::{hand_over, remove_tree};
+use holdfast_files::{hand_over, hand_over_all, remove_tree};
 use std::fs;
 use std::os::unix::fs::{MetadataExt, lchown, symlink};
 
@@ -41,4 +41,23 @@ async fn a_hand_over_changes_only_what_the_previous_owner_had_inside() {
 
     hand_over(&bench.dir, 0, 0).unwrap();
     assert_eq!(owner(""), (500, 501));
+}
+
+#[tokio::test]
+async fn a_hand_over_of_all_takes_every_owners_entries_and_follows_no_link() {
+    if holdfast_test_support::lacks_root() {
+        return;
+    }
+    let bench = Bench::new().await;
+    let outside = odd_tree(&bench);
+    let before = snapshot(&outside);
+    // The second user has the directory itself already.
+    for uid in [500, 600] {
+        hand_over_all(&bench.dir, uid, 501).unwrap();
+        for (name, described) in snapshot(&bench.dir) {
+            assert!(described.contains(&format!(" ({uid}, 501) ")), "{name}: {described}");
+        }
+        lchown(&bench.dir, Some(600), None).unwrap();
+    }
+    assert_eq!(snapshot(&outside), before);
 }

@@ -405,3 +405,78 @@ async fn a_file_that_is_still_open_for_writing_is_found() {
     let _reader = File::open(bench.dir.join("sub/log")).unwrap();
     assert!(!holdfast_files::has_writers(&bench.dir, &Default::default()));
 }
+
+const SQLITE_HEADER: &[u8] = b"SQLite format 3\0";
+
+#[tokio::test]
+async fn an_index_is_left_out_only_beside_a_sqlite_database() {
+    let mut live = Live::new().await;
+    live.bench.write("db", SQLITE_HEADER);
+    live.bench.write("notes", "text that is longer than that header");
+    let names = ["db-shm", "notes-shm", "lonely-shm"];
+    for name in names {
+        live.bench.write(name, "content");
+    }
+    let running = live.try_save().await.unwrap().unwrap();
+    live.bench.write("db-shm", "other content");
+    assert_eq!(live.try_save().await, Ok(None));
+    for save in [running, live.bench.save(Some(running)).await] {
+        let dir = live.bench.download(save.id).await.unwrap();
+        assert_eq!(names.map(|name| dir.join(name).exists()), [false, true, true], "{:?}", save.kind);
+    }
+}
+
+#[tokio::test]
+async fn the_log_of_a_sqlite_database_causes_no_running_save_while_it_is_empty() {
+    let mut live = Live::new().await;
+    let log = live.bench.dir.join("db-wal");
+    live.bench.write("db", SQLITE_HEADER);
+    live.save_and_compare().await;
+    live.bench.write("db-wal", "");
+    assert_eq!(live.try_save().await, Ok(None));
+    fs::remove_file(&log).unwrap();
+    assert_eq!(live.try_save().await, Ok(None));
+    live.bench.write("db-wal", "");
+    assert_eq!(live.try_save().await, Ok(None));
+
+    // A log that has grown is saved, and so is its truncation: the old frames must not come back.
+    for content in ["frame", "", "frame"] {
+        live.bench.write("db-wal", content);
+        live.save_and_compare().await;
+    }
+    fs::remove_file(&log).unwrap();
+    live.save_and_compare().await;
+    live.bench.write("other-wal", "");
+    live.save_and_compare().await;
+    fs::remove_file(live.bench.dir.join("other-wal")).unwrap();
+    live.save_and_compare().await;
+}
+
+#[tokio::test]
+async fn the_log_of_a_sqlite_database_causes_no_final_save_while_it_is_empty() {
+    for (name, content, is_removed, needs_save) in [
+        ("db-wal", "", false, false),
+        ("db-wal", "", true, false),
+        ("db-wal", "frame", false, true),
+        ("other-wal", "", false, true),
+    ] {
+        let mut live = Live::new().await;
+        live.bench.write("db", SQLITE_HEADER);
+        live.save_and_compare().await;
+        live.bench.write(name, content);
+        if is_removed {
+            assert_eq!(live.try_save().await, Ok(None));
+            fs::remove_file(live.bench.dir.join(name)).unwrap();
+        }
+        let Live { bench, files, head, .. } = live;
+        let exclude = Exclude::default();
+        let progress = Progress::default();
+        let save =
+            bench.key.save_unless_equal(&bench.dir, &exclude, Some(files), bench.next(head), true, &progress);
+        assert_eq!(
+            save.await.unwrap().is_some(),
+            needs_save,
+            "{name} with {content:?}, removed: {is_removed}"
+        );
+    }
+}

@@ -9,6 +9,7 @@
     reason = "a test may panic, and what it prints is read by people"
 )]
 
+mod acls;
 mod archives;
 mod checkpoints;
 mod common;
