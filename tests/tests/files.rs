@@ -8,6 +8,7 @@
 //! they saw acknowledged must be there afterwards.
 
 mod always;
+mod applications;
 mod backlog;
 mod built_in;
 mod checkpoints;
@@ -16,6 +17,7 @@ mod confinement;
 mod database;
 mod deploys;
 mod exclude;
+mod exec;
 mod image;
 pub(crate) mod key;
 mod large;

@@ -17,6 +17,11 @@ fn shell(script: &str, arguments: &[&str]) -> Output {
 
 impl Image {
     pub fn import() -> Option<Self> {
+        Self::with_programs("")
+    }
+
+    /// It also has these programs of the machine, whose names are separated by spaces.
+    pub fn with_programs(programs: &str) -> Option<Self> {
         if lacks_root() {
             return None;
         }
@@ -30,11 +35,20 @@ impl Image {
         let script = r#"
             cd "$1"
             strip "$2" -o backend
-            cp --parents --dereference $(ldd backend | grep -o '/[^ ]*') .
+            mkdir bin
+            for name in $5; do cp --dereference "$(command -v "$name")" "bin/$name"; done
+            for file in backend $(find bin -type f); do
+                cp --parents --dereference $(ldd "$file" | grep -o '/[^ ]*') .
+            done
             chmod -R a+rX .
             tar -c . | docker import --change 'ENTRYPOINT ["/backend"]' --change "USER $3:$3" - "$4:test""#;
-        let arguments =
-            [root.path().to_str().unwrap(), program.to_str().unwrap(), &IMAGE_UID.to_string(), &image.0];
+        let arguments = [
+            root.path().to_str().unwrap(),
+            program.to_str().unwrap(),
+            &IMAGE_UID.to_string(),
+            &image.0,
+            programs,
+        ];
         let imported = shell(script, &arguments);
         assert!(imported.status.success(), "{imported:?}");
         Some(image)

@@ -174,7 +174,7 @@ async fn what_this_version_writes_is_read() {
     copy_dir(&dir.join("controller-1"), &dir.join("controller"));
     fs::rename(dir.join("dr-0"), dir.join("drone")).unwrap();
     let archive = files.join(ARCHIVE).display().to_string();
-    let unneeded = ["LOG*", "LOCK", "lock", "work", "output.log", "guard.log", "guard.sock"]
+    let unneeded = ["LOG*", "LOCK", "lock", "work", "output.log", "guard.log", "guard.sock", "exec.sock"]
         .map(|name| format!("--exclude={name}"));
     let mut args: Vec<&str> = unneeded.iter().map(String::as_str).collect();
     args.extend(["--owner=0", "--group=0", "-czf", &archive, "controller", "backup", "drone"]);
