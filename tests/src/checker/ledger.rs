@@ -20,6 +20,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Enough that reading them all takes about as long as the time between two rounds.
 const ROUND_FILES: usize = 24;
+/// The subdirectory in which a command that runs in the backend keeps a ledger of rounds alone.
+pub const COMMAND_DIR: &str = "command";
 
 /// What a key's directory holds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -123,6 +125,10 @@ impl Contents {
         let is_in_order = rounds.is_sorted_by(|earlier, later| earlier >= later) && first.0 - last.0 <= 1;
         if !is_in_order || !(first.1..=last.1.saturating_add(1)).contains(&writes) {
             contents.torn = Some(format!("{writes} writes, beside these rounds and writes: {rounds:?}"));
+        }
+        let of_command = dir.join(COMMAND_DIR);
+        if contents.torn.is_none() && of_command.is_dir() {
+            contents.torn = Self::of(&of_command)?.torn.map(|why| format!("in a command's files, {why}"));
         }
         Ok(contents)
     }

@@ -43,6 +43,8 @@ const RESPONSE_WITHIN: Duration = Duration::from_secs(12);
 const STREAMED_SHARE: f64 = 0.25;
 /// Least pause between two exports of a save.
 const SAMPLE_PAUSE: Duration = Duration::from_millis(500);
+/// Pause between two commands in the backend of [`KEPT`].
+const COMMAND_PAUSE: Duration = Duration::from_secs(1);
 /// How often the operator checks whether [`WAITING`] waits.
 const OPERATOR_POLL: Duration = Duration::from_secs(2);
 
@@ -54,6 +56,8 @@ pub(super) struct FileKeys<'a> {
     starts_during_faults: Option<usize>,
     /// The number of messages that WebSocket clients have got.
     messages: AtomicUsize,
+    /// The number of commands whose write was acknowledged.
+    commands: AtomicUsize,
 }
 
 impl Site {
@@ -64,7 +68,13 @@ impl Site {
 
 impl<'a> FileKeys<'a> {
     pub(super) fn new(site: &'a Site) -> Self {
-        Self { site, urls: Vec::new(), starts_during_faults: None, messages: AtomicUsize::new(0) }
+        Self {
+            site,
+            urls: Vec::new(),
+            starts_during_faults: None,
+            messages: AtomicUsize::new(0),
+            commands: AtomicUsize::new(0),
+        }
     }
 
     /// Stores the templates, gets the URLs, and waits until each key has acknowledged a write. The proxies must be running.
@@ -153,7 +163,18 @@ impl<'a> FileKeys<'a> {
         tokio::select! {
             _ = join(writers, sockets) => {}
             () = self.sample_saves() => {}
+            () = self.run_commands() => {}
             () = self.end_waits() => {}
+        }
+    }
+
+    /// Any command may fail. It never returns.
+    async fn run_commands(&self) {
+        for turn in 0.. {
+            if self.site.write_by_command(KEPT, turn).await.is_ok() {
+                self.commands.fetch_add(1, Ordering::Relaxed);
+            }
+            sleep(COMMAND_PAUSE).await;
         }
     }
 
@@ -221,10 +242,12 @@ impl<'a> FileKeys<'a> {
         let is_destructive = |made: &&Made| matches!(made.fault, Fault::DestroyedMachine | Fault::LateCommit);
         let destructive = made.iter().filter(is_destructive).count();
         let messages = self.messages.load(Ordering::Relaxed);
+        let commands = self.commands.load(Ordering::Relaxed);
         // Two faults may hit a key before it has started again, and a backend may end just before its machine does.
         let bars = [
             ("acknowledged writes to files", writes, writes_min),
             ("messages on WebSockets", messages, writes_min / 4),
+            ("acknowledged writes of commands", commands, 1),
             ("exported saves", check.sampled(), 1),
             ("starts after the loss of a home", losses, destructive.div_ceil(2)),
             (
@@ -239,6 +262,7 @@ impl<'a> FileKeys<'a> {
         );
         format!(
             "{writes} acknowledged writes to {} keys with files and {messages} messages on WebSockets, checked at {} starts; {} saves exported; \
+             {commands} of the writes were by commands; \
              {losses} starts followed the loss of a home during the faults, of which {destructive} aimed at one, and {final_losses} at the end",
             self.urls.len(),
             starts.len(),

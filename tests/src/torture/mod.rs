@@ -18,6 +18,7 @@
 //! - Keys `files-…` have files in a store, and are written through the proxies (`file_keys`). Every backend must find all writes
 //!   that were acknowledged, at the end also after every copy on a drone is destroyed. Under `save: always` it must also find all that
 //!   a read or a WebSocket has shown (`file_sockets`). No drone may report a change that it has missed.
+//! - Commands run in the backend of one of them, and count as a part of it in every check (`file_commands`).
 //! - Beside them, a tenant fills its keys beyond their limit and rings many alarms (`greedy`).
 //! - The store is an S3 server (`store`) or the built-in one, whose copies are then broken one at a time (`copies`).
 //! - Controllers, and drones that run processes, have machines with ext4 or XFS, whose power is cut (`power_cuts`).
@@ -28,6 +29,7 @@ mod clients;
 mod copies;
 mod engine;
 mod faults;
+mod file_commands;
 mod file_faults;
 mod file_keys;
 mod file_sockets;

@@ -23,6 +23,7 @@
 //! | `HOG`, `HOG_AFTER_MS` | a resource that it uses up (see [`hog`]), and the time between listening and that |
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test that panics has found something")]
 
+mod command;
 mod hog;
 mod ledger;
 mod rows;
@@ -223,6 +224,11 @@ fn child(what: &str) {
 }
 
 fn main() {
+    match std::env::args().nth(1).as_deref() {
+        Some(command::WRITER) => exit(command::write().is_err().into()),
+        Some(command::REWRITER) => exit(command::rewrite().is_err().into()),
+        _ => {}
+    }
     if let Some(what) =
         std::env::args().nth(1).filter(|what| [SITTER, SITTER_PARENT].contains(&what.as_str()))
     {
