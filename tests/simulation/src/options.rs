@@ -28,6 +28,8 @@ pub struct Options {
     pub has_alarms: bool,
     /// Machines join and are removed, unless the run has a lasting fault or a broken drone.
     pub has_joins: bool,
+    /// If the run has files, an operator changes keys' variables, host names and checkpoints, and deletes keys.
+    pub has_key_settings: bool,
     /// Keys join rounds at the format levels that have them, and requests sometimes leave one out.
     pub has_rounds: bool,
     /// The response to a write waits for a save.
@@ -75,6 +77,7 @@ impl Options {
             has_built_in_store: seed % 25 == 21,
             has_alarms: false,
             has_joins: false,
+            has_key_settings: false,
             has_rounds: true,
             responses_wait: !planted(Bug::ResponseDoesNotWait),
             saves_begin_too_early: false,

@@ -95,6 +95,8 @@ pub struct Invariants {
     pub kept_keys_run: kept_keys_run::KeptKeysRun,
     pub alarms_are_done: alarms_are_done::AlarmsAreDone,
     pub joins_are_allowed: joins_are_allowed::JoinsAreAllowed,
+    /// The kinds of commands of `world/key_settings.rs` that were not refused.
+    pub settings_applied: std::collections::BTreeSet<&'static str>,
     pub versions_are_tried: versions_are_tried::VersionsAreTried,
     pub files_follow_their_key: files_follow_their_key::FilesFollowTheirKey,
     pub saves_have_copies: saves_have_copies::SavesHaveCopies,

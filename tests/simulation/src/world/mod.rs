@@ -15,6 +15,7 @@ mod heals;
 mod hosts;
 mod joins;
 mod kept_keys;
+mod key_settings;
 mod lasting;
 mod liveness;
 mod net;
@@ -213,6 +214,9 @@ impl World {
         }
         if world.options.has_alarms {
             world.use_alarms();
+        }
+        if world.options.has_key_settings && world.options.has_files {
+            world.use_key_settings();
         }
         if world.options.has_joins {
             world.use_join_tokens();
