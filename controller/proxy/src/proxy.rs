@@ -2,10 +2,10 @@
 
 use crate::backend::tunnel;
 use crate::config::Config;
-use crate::dispatch::key_url::named_host::PrivateHosts;
 use crate::http::response::Own;
 use crate::limits::Limits;
 use crate::metrics::{Counted, Metrics};
+use crate::routing::private_hosts::PrivateHosts;
 use crate::routing::route::Route;
 use crate::routing::route_table::{Answer, Found, Lookup, Progress, Routes};
 use crate::routing::slots::{InUse, RequestSlots};

@@ -10,6 +10,7 @@ mod drones;
 mod files;
 mod hosts;
 mod keys;
+mod known_keys;
 mod locks;
 mod machines;
 mod openapi;
@@ -51,7 +52,7 @@ fn sections() -> [(&'static str, Vec<Route>); 13] {
                 backends::logs::routes,
             ]),
         ),
-        ("Keys", of(&[keys::routes, keys::known::routes, keys::watch::routes])),
+        ("Keys", of(&[keys::routes, known_keys::routes, keys::watch::routes])),
         ("Variables and host names", of(&[keys::env::routes, hosts::routes])),
         ("Commands in a backend", keys::exec::routes()),
         (

@@ -1,6 +1,6 @@
-//! The names of saves, and copies of a key's files.
+//! Saves that are asked for, their names, and copies of a key's files.
 
-use super::jobs::{UNAVAILABLE, find_store, key_of, owned_epoch, save_now, to_the_end};
+use super::jobs::{BY_TEMPLATE, HELD, UNAVAILABLE, find_store, key_of, owned_epoch, save_now, to_the_end};
 use crate::app::App;
 use crate::error::Failure;
 use crate::files::checkpoints::{check_access, check_template, propose, record_of};
@@ -11,7 +11,7 @@ use crate::http::args::Write;
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
-use crate::routes::files::info;
+use crate::routes::files::{NO_FILES, info};
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::files::{CopyFiles, FilesInfo, FilesRequest, SaveKind};
@@ -21,13 +21,17 @@ use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_core::codec::FORMAT_LEVEL_CHECKPOINTS;
 use holdfast_core::command::CheckpointAction;
 
-pub const BY_TEMPLATE: &str =
-    "A `connect` token may do this if the template that last had the key's files has `checkpoints`.";
-
 pub fn routes() -> Vec<Route> {
     let post =
         |path, id, summary| Operation::post(path, id, summary).checks_templates().refuses(503, UNAVAILABLE);
     vec![
+        post("/ctrl/key/files/save", "saveFiles", "Have a drone save a key's files now")
+            .about(&format!("A save that takes longer than 15 s continues after the response, whose `state` shows that. If a backend is running or `checkpoint` is given, the response is then `OutcomeUnknown`, and no name was given. {BY_TEMPLATE}"))
+            .body::<FilesRequest>()
+            .answers::<FilesInfo>("The state afterwards.")
+            .refuses(404, NO_FILES)
+            .refuses(409, HELD)
+            .serve(Users::AuditedConnectors, save),
         post("/ctrl/key/files/forget", "forgetFilesSave", "Remove the name of a save")
             .about(&format!("The save then stays only as long as the history keeps it. {BY_TEMPLATE}"))
             .body::<FilesRequest>()
@@ -45,6 +49,20 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
+async fn save(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<FilesInfo>, Failure> {
+    let FilesRequest { name, namespace, checkpoint, .. } = write.json()?;
+    let key = key_of(&name, &namespace)?;
+    check_access(&app, &caller, &key).await?;
+    match checkpoint {
+        Some(checkpoint) => save_as(&app, key, checkpoint).await.map(Json),
+        None => {
+            let (info, _) = save_now(&app, key.clone()).await?;
+            let _ = keep_head(&app, &key).await;
+            Ok(Json(info))
+        }
+    }
+}
+
 /// Returns once a committed save has everything that the key had written before the call.
 async fn save_completely(app: &App, key: &KeyConfig) -> Result<(), Failure> {
     let (_, is_complete) = save_now(app, key.clone()).await?;
@@ -58,7 +76,7 @@ async fn save_completely(app: &App, key: &KeyConfig) -> Result<(), Failure> {
 }
 
 /// Saves the files, and gives that save a name.
-pub(super) async fn save_as(app: &App, key: KeyConfig, name: String) -> Result<FilesInfo, Failure> {
+async fn save_as(app: &App, key: KeyConfig, name: String) -> Result<FilesInfo, Failure> {
     check_checkpoint_name(&name)?;
     app.require_level(FORMAT_LEVEL_CHECKPOINTS).await?;
     save_completely(app, &key).await?;
@@ -73,7 +91,7 @@ pub(super) async fn save_as(app: &App, key: KeyConfig, name: String) -> Result<F
 }
 
 /// Keeps the save that was just asked for, which the next few writes would push out of the history. It is no error if that fails.
-pub(super) async fn keep_head(app: &App, key: &KeyConfig) -> Result<(), Failure> {
+async fn keep_head(app: &App, key: &KeyConfig) -> Result<(), Failure> {
     let record = record_of(app, key).await?;
     let view = app.store.local().view;
     if let Some(store) = view.owned_files_store(&record.store)?.filter(|_| record.format >= SaveFormat::V2) {

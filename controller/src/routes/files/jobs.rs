@@ -14,9 +14,8 @@ use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
 use crate::http::responses::scan;
-use crate::routes::files::checkpoints::{BY_TEMPLATE, keep_head, save_as};
-use crate::routes::files::{NO_FILES, info, named_key};
-use crate::routes::keys::check_key;
+use crate::routes::files::{NO_FILES, info};
+use crate::routes::keys::{check_key, named_key};
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::backend::message;
@@ -34,7 +33,9 @@ use holdfast_raft_store::ReadPoint;
 use tokio::time::timeout;
 
 pub(super) const UNAVAILABLE: &str = "`NoLeader`, `Overloaded`. `FilesUnavailable`: no drone can use the store, or this cluster does not own it.";
-const HELD: &str =
+pub(super) const BY_TEMPLATE: &str =
+    "A `connect` token may do this if the template that last had the key's files has `checkpoints`.";
+pub(super) const HELD: &str =
     "`KeyHeld`: the key is held or kept. `ChangeUnsafe`: the format level is below 3, or a limit is reached.";
 
 pub fn routes() -> Vec<Route> {
@@ -55,10 +56,6 @@ pub fn routes() -> Vec<Route> {
             .refuses(409, "`ChangeUnsafe`: the format level is below 3, or the drone has refused.")
             .refuses(503, UNAVAILABLE)
             .serve(Users::Readers, history),
-        change("/ctrl/key/files/save", "saveFiles", "Have a drone save a key's files now")
-            .about(&format!("A save that takes longer than 15 s continues after the response, whose `state` shows that. If a backend is running or `checkpoint` is given, the response is then `OutcomeUnknown`, and no name was given. {BY_TEMPLATE}"))
-            .checks_templates()
-            .serve(Users::AuditedConnectors, save),
         change("/ctrl/key/files/restore", "restoreFiles", "Make an earlier save a key's files")
             .about(&format!("Unsaved changes are given up, and their drone sets them aside. With `restart` they are saved first, which may take 5 minutes. {BY_TEMPLATE}"))
             .checks_templates()
@@ -162,20 +159,6 @@ async fn history(
     let (store, drones) = find_store(&app, Some(&key), query.text("store")?).await?;
     let store_drones = StoreDrones::of(&app, &store.url, drones)?.reading(&app, &key)?;
     Ok(Json(FilesHistory { saves: store_drones.run(&app, &FilesJob::History { key }).await? }))
-}
-
-async fn save(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<FilesInfo>, Failure> {
-    let FilesRequest { name, namespace, checkpoint, .. } = write.json()?;
-    let key = key_of(&name, &namespace)?;
-    check_access(&app, &caller, &key).await?;
-    match checkpoint {
-        Some(checkpoint) => save_as(&app, key, checkpoint).await.map(Json),
-        None => {
-            let (info, _) = save_now(&app, key.clone()).await?;
-            let _ = keep_head(&app, &key).await;
-            Ok(Json(info))
-        }
-    }
 }
 
 /// Returns the state afterwards, and whether the last save has everything that was written before the call.

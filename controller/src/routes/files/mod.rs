@@ -14,7 +14,7 @@ use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
 use crate::http::prefix_search::files_page;
 use crate::http::responses::scan;
-use crate::routes::keys::key_in_query;
+use crate::routes::keys::named_key;
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::KeyConfig;
@@ -44,13 +44,6 @@ pub fn routes() -> Vec<Route> {
             .refuses(404, NO_FILES)
             .serve(Users::Readers, show),
     ]
-}
-
-/// The key that the query names, if the caller may see it.
-pub fn named_key(caller: &Caller, query: &QueryArgs) -> Result<KeyConfig, Failure> {
-    let (namespace, name) = key_in_query(query)?;
-    caller.check_namespace(&namespace)?;
-    Ok(KeyConfig { name, namespace, tag: String::new() })
 }
 
 pub fn info(point: &ReadPoint, key: KeyConfig) -> Result<FilesInfo, Failure> {

@@ -1,6 +1,6 @@
 //! A key's own variables, which its next backend gets as far as its template lists them.
 
-use super::{check_is_callers, check_key};
+use super::{check_is_callers, check_key, named_key};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::http::args::{QueryArgs, Write};
@@ -8,7 +8,6 @@ use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{LEVEL_4, Operation, Route, UPDATED};
 use crate::http::responses::{Updated, update};
-use crate::routes::files::named_key;
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::http::DrainResult;

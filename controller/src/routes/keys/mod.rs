@@ -3,7 +3,6 @@
 pub mod alarms;
 pub mod env;
 pub mod exec;
-pub mod known;
 pub mod rules;
 pub mod watch;
 
@@ -222,7 +221,7 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
 }
 
 /// The keys that the query asks for, if the caller may see them.
-fn filter_in_query(caller: &Caller, query: &QueryArgs) -> Result<KeyFilter, Failure> {
+pub fn filter_in_query(caller: &Caller, query: &QueryArgs) -> Result<KeyFilter, Failure> {
     let namespace = query.text("namespace")?.or(caller.namespace());
     if let Some(namespace) = namespace {
         check_text("namespace", namespace, KEY_NAMESPACE_BYTES_MAX)?;
@@ -239,6 +238,13 @@ pub fn key_in_query(query: &QueryArgs) -> Result<(String, String), Failure> {
     let namespace = query.text("namespace")?.unwrap_or_default();
     check_key(name, namespace)?;
     Ok((namespace.to_owned(), name.to_owned()))
+}
+
+/// The key that the query names, if the caller may see it.
+pub fn named_key(caller: &Caller, query: &QueryArgs) -> Result<KeyConfig, Failure> {
+    let (namespace, name) = key_in_query(query)?;
+    caller.check_namespace(&namespace)?;
+    Ok(KeyConfig { name, namespace, tag: String::new() })
 }
 
 pub fn check_key(name: &str, namespace: &str) -> Result<(), Failure> {

@@ -3,6 +3,7 @@
 //! The command's state is at the drone, and each request about it stands alone and can be repeated. So any controller serves it, and it
 //! outlasts a change of leader.
 
+pub use crate::limits::EXEC_CHUNK_BYTES_MAX as CHUNK_BYTES_MAX;
 use crate::schemas;
 use data_encoding::BASE64;
 use holdfast_types::{FieldError, builders};
@@ -10,8 +11,6 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::time::Duration;
 use utoipa::ToSchema;
 
-/// The most input in one request, and the most output in one response, in bytes.
-pub const CHUNK_BYTES_MAX: usize = 32 * 1024;
 /// Most bytes of a command with its arguments.
 pub const COMMAND_BYTES_MAX: usize = 32 * 1024;
 /// How long a request for output waits for some, and one with input for room.

@@ -11,6 +11,8 @@ pub const DRONE_MESSAGE_BYTES_MAX: usize = 2 * BODY_BYTES_MAX;
 /// Longest argument or environment variable (`NAME=value`) of a program, in bytes: Linux's `MAX_ARG_STRLEN` without the byte that
 /// ends a string.
 pub const EXEC_STRING_BYTES_MAX: usize = 128 * 1024 - 1;
+/// The most of a command's input in one request, and of its output in one response, in bytes.
+pub const EXEC_CHUNK_BYTES_MAX: usize = 32 * 1024;
 /// Longest `Idempotency-Key` header, in bytes.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
 /// Longest user name of a connection token, in bytes.

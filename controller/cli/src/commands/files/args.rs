@@ -1,13 +1,15 @@
 //! The command line of `holdfast files`.
 
-use super::checkpoints::{self, SaveArg};
 use crate::common::KeyArgs;
 use crate::common::listing::Limit;
 use clap::{Args, Subcommand};
+use holdfast_api::FieldError;
 use holdfast_api::alarms::AlarmTime;
-use holdfast_api::files_record::CLUSTER_STORE;
+use holdfast_api::files::SaveId;
+use holdfast_api::files_record::{CLUSTER_STORE, check_checkpoint_name};
 use holdfast_settings::duration_ms;
 use std::path::PathBuf;
+use std::str::FromStr;
 
 /// The variable of the drone's `--files-store`, so that one setting serves both programs.
 const STORE_VARIABLE: &str = "HOLDFAST_FILES_STORE";
@@ -40,7 +42,7 @@ pub(crate) enum FilesCommand {
         #[arg(long = "wait-timeout", value_name = "DURATION", default_value = "10m", value_parser = duration_ms("wait-timeout", 0..=u64::MAX))]
         wait_timeout_ms: u64,
         /// Keep the save under this name until `holdfast files forget`
-        #[arg(long = "name", value_name = "SAVE", value_parser = checkpoints::name)]
+        #[arg(long = "name", value_name = "SAVE", value_parser = save_name)]
         checkpoint: Option<String>,
     },
     /// Remove the name of a save, which then stays only as long as the history keeps it
@@ -48,7 +50,7 @@ pub(crate) enum FilesCommand {
         #[command(flatten)]
         key: KeyArgs,
         /// Name of the save
-        #[arg(value_name = "SAVE", value_parser = checkpoints::name)]
+        #[arg(value_name = "SAVE", value_parser = save_name)]
         checkpoint: String,
     },
     /// Copy a key's files to a free key that has none
@@ -212,4 +214,28 @@ pub(crate) struct ImportArgs {
     /// The drones' store: cluster://, s3://BUCKET/PREFIX or file:///PATH; $HOLDFAST_FILES_STORE sets it too
     #[arg(long, value_name = "URL", env = STORE_VARIABLE, hide_env = true, default_value = CLUSTER_STORE)]
     pub(super) files_store: String,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) enum SaveArg {
+    Id(SaveId),
+    Name(String),
+}
+
+impl FromStr for SaveArg {
+    type Err = FieldError;
+
+    fn from_str(text: &str) -> Result<Self, FieldError> {
+        text.parse().map(Self::Id).or_else(|_| save_name(text).map(Self::Name)).map_err(|_| {
+            FieldError::new(
+                "save",
+                "must be a name from `holdfast files show`, or an id from `holdfast files history`, such as 1-482-1798562518219",
+            )
+        })
+    }
+}
+
+/// Parses the name of a save.
+fn save_name(text: &str) -> Result<String, FieldError> {
+    check_checkpoint_name(text).map(|()| text.to_owned())
 }

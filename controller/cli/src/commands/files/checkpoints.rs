@@ -1,40 +1,13 @@
-//! `holdfast files save --name`, `forget` and `copy`, and the value of `--save`.
+//! `holdfast files save --name`, `forget` and `copy`.
 
-use super::args::CopyArgs;
+use super::args::{CopyArgs, SaveArg};
 use super::text::described;
 use super::{POLL, explained, report};
 use crate::common::format::key;
 use crate::common::{CliError, KeyArgs, Out, progress};
-use holdfast_api::FieldError;
 use holdfast_api::files::{CopyFiles, FilesRequest, SaveId};
-use holdfast_api::files_record::check_checkpoint_name;
 use holdfast_client::{Client, ClientError};
-use std::str::FromStr;
 use std::time::{Duration, Instant};
-
-#[derive(Debug, Clone)]
-pub(crate) enum SaveArg {
-    Id(SaveId),
-    Name(String),
-}
-
-impl FromStr for SaveArg {
-    type Err = FieldError;
-
-    fn from_str(text: &str) -> Result<Self, FieldError> {
-        text.parse().map(Self::Id).or_else(|_| name(text).map(Self::Name)).map_err(|_| {
-            FieldError::new(
-                "save",
-                "must be a name from `holdfast files show`, or an id from `holdfast files history`, such as 1-482-1798562518219",
-            )
-        })
-    }
-}
-
-/// Parses the name of a save.
-pub(super) fn name(text: &str) -> Result<String, FieldError> {
-    check_checkpoint_name(text).map(|()| text.to_owned())
-}
 
 /// The id of a save. Only the cluster knows the names.
 pub(super) async fn id_of(client: &Client, of: &KeyArgs, name: &str) -> Result<SaveId, CliError> {

@@ -16,8 +16,7 @@ pub(crate) mod text;
 
 use crate::common::format::{clean, duration, key, word};
 use crate::common::{CliError, Clock, KeyArgs, Out, confirm, listing, progress};
-use args::{ChangeArgs, FilesCommand, RestoreArgs};
-use checkpoints::SaveArg;
+use args::{ChangeArgs, FilesCommand, RestoreArgs, SaveArg};
 use futures::StreamExt;
 use holdfast_api::files::{FilesInfo, FilesRequest, FilesState};
 use holdfast_api::{ApiErrorKind, BackendStatus};

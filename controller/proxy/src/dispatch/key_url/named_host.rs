@@ -13,38 +13,12 @@ use holdfast_api::key_settings::{belongs_to_cluster, is_host_name};
 use holdfast_api::key_url::{Question, Verb, host_name};
 use hyper::Response;
 use hyper::http::request::Parts;
-use parking_lot::Mutex;
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a host is taken to need a token without asking again.
-const REMEMBERED_FOR: Duration = Duration::from_secs(5);
-const REMEMBERED_MAX: usize = 20_000;
 /// How long `/ready` waits to learn whether its host is a key's. Load balancers ask for it under any name.
 const READY_WAIT: Duration = Duration::from_millis(500);
-
-/// The hosts that are known to need a token, each with the time at which a controller said so.
-#[derive(Default)]
-pub(crate) struct PrivateHosts(Mutex<HashMap<String, Instant>>);
-
-impl PrivateHosts {
-    fn has(&self, host: &str, is_connected: bool) -> bool {
-        self.0.lock().get(host).is_some_and(|at| !is_connected || at.elapsed() < REMEMBERED_FOR)
-    }
-
-    fn set(&self, host: &str, is_private: bool) {
-        let hosts = &mut *self.0.lock();
-        hosts.remove(host);
-        if is_private {
-            if hosts.len() >= REMEMBERED_MAX {
-                hosts.clear();
-            }
-            hosts.insert(host.to_owned(), Instant::now());
-        }
-    }
-}
 
 /// What a request's host is.
 pub(crate) enum NamedHost {

@@ -1,6 +1,5 @@
 //! Keys as a whole, whether they are held or asleep: listing and deleting them.
 
-use super::{check_key, filter_in_query};
 use crate::alarms::shown_alarm;
 use crate::app::{App, Consistency};
 use crate::error::Failure;
@@ -12,6 +11,7 @@ use crate::http::operation::{LEVEL_4, Operation, Route};
 use crate::http::responses::scan;
 use crate::key_feed::KeyFilter;
 use crate::routes::files::jobs::delete_files;
+use crate::routes::keys::{check_key, filter_in_query};
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::http::{DrainResult, KeyName};
