@@ -13,7 +13,8 @@ use utoipa::ToSchema;
 /// Longest URL of a store, in bytes.
 pub const STORE_URL_BYTES_MAX: usize = 512;
 
-const CONFIG_FIELDS: [&str; 6] = ["save", "every_seconds", "on_loss", "exclude", "max_bytes", "max_files"];
+const CONFIG_FIELDS: [&str; 7] =
+    ["save", "every_seconds", "on_loss", "exclude", "home", "max_bytes", "max_files"];
 
 /// Reads `true`, `false`, `null` or an object. An unknown field is refused, since it may ask for a guarantee.
 pub fn read_config<'de, D: Deserializer<'de>>(from: D) -> Result<Option<FilesConfig>, D::Error> {
