@@ -11,6 +11,11 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 /// A controller waits up to 9 s for the drone.
 const ATTEMPT_MS: u64 = 12_000;
 
+/// A request that a controller passes on to a drone.
+fn relayed(call: Call) -> Call {
+    Call { attempt_ms: ATTEMPT_MS, retries_overloaded: true, ..call }
+}
+
 /// A command that was started by [`Client::exec`]. One task may write while another reads.
 ///
 /// Call [`Self::close`] at the end. The command gets SIGHUP if no method is called for 60 s.
@@ -51,7 +56,7 @@ impl Execution {
         fill(&mut input);
         input.offset = self.written.load(Relaxed);
         let call = self.client.post(self.path(Some("input")), &input)?;
-        self.client.run(&Call { attempt_ms: ATTEMPT_MS, is_repeatable: true, ..call }).await?.json()
+        self.client.run(&relayed(call)).await?.json()
     }
 
     /// Waits until the command has got these bytes. Returns false if it takes no more input.
@@ -88,7 +93,7 @@ impl Execution {
     pub async fn read(&self) -> Result<ExecOutput, ClientError> {
         loop {
             let query = vec![("after", self.sequence.load(Relaxed).to_string())];
-            let call = Call { query, attempt_ms: ATTEMPT_MS, ..self.client.get(self.path(Some("output"))) };
+            let call = relayed(Call { query, ..self.client.get(self.path(Some("output"))) });
             let output: ExecOutput = self.client.run(&call).await?.json()?;
             self.sequence.store(output.sequence, Relaxed);
             if !output.stdout.is_empty() || !output.stderr.is_empty() || output.exit.is_some() {

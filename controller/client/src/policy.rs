@@ -88,6 +88,7 @@ pub(crate) struct Plan {
     changes_state: bool,
     /// Whether the request may be sent again after an attempt that may have taken effect.
     pub(crate) is_repeatable: bool,
+    pub(crate) retries_overloaded: bool,
     /// Whether an attempt may have taken effect.
     pub(crate) maybe_applied: bool,
     /// How often all controllers were asked.
@@ -111,6 +112,7 @@ impl Plan {
             retry_no_drone: options.retry_no_drone,
             changes_state,
             is_repeatable: true,
+            retries_overloaded: false,
             maybe_applied: false,
             round: 0,
             tried: Vec::new(),
@@ -154,6 +156,7 @@ impl Plan {
                     ApiErrorKind::NoLeader => {}
                     ApiErrorKind::OutcomeUnknown => self.maybe_applied |= self.changes_state,
                     // The other controllers would answer the same.
+                    ApiErrorKind::Overloaded if self.retries_overloaded => whole_service = true,
                     ApiErrorKind::NoDroneAvailable if self.retry_no_drone => whole_service = true,
                     _ => return Decision::Done,
                 }

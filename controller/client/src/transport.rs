@@ -104,6 +104,8 @@ pub(crate) struct Call {
     pub(crate) changes_state: bool,
     /// Whether it may be sent again after an attempt that may have taken effect.
     pub(crate) is_repeatable: bool,
+    /// Whether `Overloaded` means that a drone is briefly away.
+    pub(crate) retries_overloaded: bool,
     pub(crate) idempotency_key: Option<String>,
     pub(crate) claim: Option<String>,
     pub(crate) wait: Option<Wait>,
@@ -257,6 +259,7 @@ impl Transport {
     ) -> Result<Reply, ClientError> {
         let mut plan = Plan::new(options, call.changes_state, self.now_ms());
         plan.is_repeatable = call.is_repeatable;
+        plan.retries_overloaded = call.retries_overloaded;
         let first = self.targets.lock().order(self.now_ms()).into_iter().next();
         let Some(mut url) = first else {
             return Err(ClientError::Unreachable { detail: "no controller is configured".to_owned() });
