@@ -197,21 +197,22 @@ fn a_fork_gets_the_template_of_its_source_and_replaces_no_files() {
 #[test]
 fn the_last_saves_that_were_asked_for_are_kept_for_an_hour_beside_all_names() {
     let mut site = Site::new();
+    // All saves are as of 1 ms, but the hour counts from the request.
+    site.fleet.advance(5);
     let mut asked = Vec::new();
     for sequence in 2..=ASKED_SAVES_MAX as u64 + 3 {
-        asked.push(site.commit(sequence, SaveKind::Running));
+        asked.push(site.commit(sequence, SaveKind::Running).id);
         let kept = site.act("k", CheckpointAction::KeepHead).unwrap();
         assert_eq!(site.act("k", CheckpointAction::KeepHead), Ok(kept));
     }
-    let mut kept: Vec<_> = site.record("k").checkpoints.saves.into_values().collect();
-    kept.sort_by_key(|save| save.id);
+    let mut kept: Vec<_> = site.record("k").checkpoints.saves.values().map(|save| save.id).collect();
+    kept.sort();
     assert_eq!(kept, asked[2..]);
     for number in 0..CHECKPOINTS_MAX {
         site.act("k", name(&format!("n{number}"))).unwrap();
     }
 
-    // All these saves are as of 1 ms.
-    site.fleet.advance(ASKED_SAVE_KEPT_MS + 1);
+    site.fleet.advance(ASKED_SAVE_KEPT_MS);
     site.commit(20, SaveKind::Running);
     assert_eq!(site.record("k").checkpoints.saves.len(), CHECKPOINTS_MAX + ASKED_SAVES_MAX);
     site.fleet.advance(1);

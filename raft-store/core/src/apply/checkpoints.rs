@@ -34,12 +34,13 @@ fn is_unnamed(name: &str, save: &Save) -> bool {
     name == save.id.to_string()
 }
 
-/// Keeps the head for [`ASKED_SAVE_KEPT_MS`], in place of the oldest such save if there are too many.
-fn keep_head(record: &mut FilesRecord, epoch: u64) {
+/// Keeps the head for [`ASKED_SAVE_KEPT_MS`], in place of the oldest such save if there are too many. It is dated `now_ms`, since the
+/// files are still as it has them.
+fn keep_head(record: &mut FilesRecord, epoch: u64, now_ms: u64) {
     let can_keep = record.format >= SaveFormat::V2 && record.is_current(epoch) && !record.is_damaged;
     let Some(head) = record.head.filter(|head| can_keep && head.kind != SaveKind::Delete) else { return };
     let saves = &mut record.checkpoints.saves;
-    saves.insert(head.id.to_string(), head);
+    saves.insert(head.id.to_string(), Save { as_of_ms: head.as_of_ms.max(now_ms), ..head });
     let unnamed = saves.iter().filter(|(name, save)| is_unnamed(name, save)).map(|(_, save)| save.id);
     if let Some(oldest) = unnamed.clone().min().filter(|_| unnamed.count() > ASKED_SAVES_MAX) {
         saves.remove(&oldest.to_string());
@@ -118,7 +119,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             {
                 return being_replaced();
             }
-            CheckpointAction::KeepHead => keep_head(&mut record, store.epoch),
+            CheckpointAction::KeepHead => keep_head(&mut record, store.epoch, self.time_of_day_ms()?),
             CheckpointAction::Forget(name) => {
                 if record.checkpoints.saves.remove(name).is_some()
                     && !self.is_built_in(url)
@@ -161,6 +162,12 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         Ok(Outcome::Files(Verdict::Done, Box::new(record)))
     }
 
+    /// Cluster time is behind the time of day, by which saves are dated.
+    fn time_of_day_ms(&self) -> Result<u64, StateError> {
+        let now = self.view().wall_clock()?.leaders_time(ClusterTime::from_ms(self.now_ms));
+        Ok(now.map_or(self.now_ms, WallTime::wall_ms))
+    }
+
     fn is_reserved(&self, key: &KeyConfig) -> Result<bool, StateError> {
         let held =
             self.view().key(&key.namespace, &key.name)?.filter(|held| held.expires_at_ms > self.now_ms);
@@ -184,9 +191,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         }
         let has_any = !record.checkpoints.saves.is_empty();
         if has_any && record.checkpoints.paused_by(self.now_ms).is_none() && !self.is_reserved(key)? {
-            // Cluster time is behind the time of day, by which saves are dated.
-            let now_ms = self.view().wall_clock()?.leaders_time(ClusterTime::from_ms(self.now_ms));
-            let oldest_ms = now_ms.map_or(self.now_ms, WallTime::wall_ms).saturating_sub(ASKED_SAVE_KEPT_MS);
+            let oldest_ms = self.time_of_day_ms()?.saturating_sub(ASKED_SAVE_KEPT_MS);
             let head = record.head_id();
             let is_kept = |save: &Save| save.as_of_ms >= oldest_ms || Some(save.id) == head;
             record.checkpoints.saves.retain(|name, save| !is_unnamed(name, save) || is_kept(save));
