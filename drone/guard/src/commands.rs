@@ -201,6 +201,7 @@ fn start(surroundings: &Surroundings<'_>, drone: &UnixStream, request: &[u8]) ->
         Ok(ForkResult::Child) => {
             let error = command.exec();
             let described = Arm { command: request.command, ..arm.clone() };
+            let error = start_error::as_a_shell(&described, error);
             let _ = writeln!(own_errors, "holdfast: {}", start_error::describe_blindly(&described, &error));
             let code =
                 if error.kind() == io::ErrorKind::NotFound { EXIT_NOT_FOUND } else { EXIT_NOT_EXECUTABLE };
