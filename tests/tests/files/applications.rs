@@ -99,6 +99,7 @@ impl Hosted {
         key.script = "echo start >>starts".to_owned();
         key.config["key_domain"] = json!(KEY_DOMAIN);
         key.config["key_env"] = json!(["PLAN", "TRIAL"]);
+        key.config["allow"] = json!(["alarm"]);
         site.templates("put", "app", &key, 0).await;
         let hosted = Self { _proxy: proxy, address, site, key };
         hosted.wait_for(200, "/ready", &[]).await;

@@ -51,7 +51,8 @@ async fn a_running_key_goes_back_to_a_named_save_and_is_forked_by_a_drone() {
     key.rows = all_rows;
     site.wake(&mut key).await;
     site.holdfast(&["files", "forget", "k", "good"], 0).await;
-    assert!(site.files(&key).await.checkpoints.is_empty());
+    let left = site.files(&key).await.checkpoints;
+    assert!(left.iter().all(|(name, save)| *name == save.id.to_string()), "{left:?}");
 }
 
 /// Returns the response's status.

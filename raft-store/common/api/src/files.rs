@@ -87,7 +87,8 @@ pub struct FilesInfo {
     /// What slows its saves down although they succeed, in human-readable form.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
-    /// The saves that are kept until they are forgotten, by their names.
+    /// The saves that are kept until they are forgotten, by their names. Those that were asked for without a name, and are kept for an
+    /// hour, stand under their ids.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub checkpoints: BTreeMap<String, Save>,
 }
