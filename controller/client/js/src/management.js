@@ -15,8 +15,8 @@ const FILES_ATTEMPT_MS = 120_000;
 const LONG_ATTEMPT_MS = 360_000;
 /** The format level that has the fields `checkpoint`, `at` and `restart`. */
 const CHECKPOINTS_LEVEL = 4;
-/** A controller waits 12 s for a deleted key's backend to end, and 15 s for a drone to delete its files. */
-const DELETE_ATTEMPT_MS = 35_000;
+/** A controller waits 12 s for a deleted key's backend to end, and 15 s each for a drone to save and to delete its files. */
+const DELETE_ATTEMPT_MS = 50_000;
 /** Enough for the backend of a dead drone to expire, at a ttl of ten minutes. */
 const DELETE_ATTEMPTS_MAX = 52;
 

@@ -252,6 +252,8 @@ async fn replace_by_drone(
 
 /// Deletes the files of a free key.
 pub async fn delete_files(app: &App, key: KeyConfig) -> Result<(), Failure> {
+    // A final save that finds its parent deleted would upload everything again, only to be refused.
+    let _ = save_now(app, key.clone()).await;
     let (store, drones) = find_store(app, Some(&key), None).await?;
     let epoch = owned_epoch(&store)?;
     let store_drones = StoreDrones::of(app, &store.url, drones)?.reading(app, &key)?;

@@ -21,8 +21,8 @@ FILES_ATTEMPT_S = 120.0
 LONG_ATTEMPT_S = 360.0
 #: The format level that has the fields `checkpoint`, `at` and `restart`.
 CHECKPOINTS_LEVEL = 4
-#: A controller waits 12 s for a deleted key's backend to end, and 15 s for a drone to delete its files.
-DELETE_ATTEMPT_S = 35.0
+#: A controller waits 12 s for a deleted key's backend to end, and 15 s each for a drone to save and to delete its files.
+DELETE_ATTEMPT_S = 50.0
 #: Enough for the backend of a dead drone to expire, at a ttl of ten minutes.
 DELETE_ATTEMPTS_MAX = 52
 
