@@ -3,18 +3,15 @@
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::transport::Call;
+use holdfast_api::ApiErrorKind;
 use holdfast_api::exec::{
     CHUNK_BYTES_MAX, ExecInput, ExecInputTaken, ExecOutput, ExecRequest, ExecStarted, TerminalSize,
 };
+use serde::de::DeserializeOwned;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// A controller waits up to 9 s for the drone.
 const ATTEMPT_MS: u64 = 12_000;
-
-/// A request that a controller passes on to a drone.
-fn relayed(call: Call) -> Call {
-    Call { attempt_ms: ATTEMPT_MS, retries_overloaded: true, ..call }
-}
 
 /// A command that was started by [`Client::exec`]. One task may write while another reads.
 ///
@@ -51,12 +48,28 @@ impl Execution {
         ["ctrl", "b", &self.started.backend, "exec", &self.started.id].into_iter().chain(last)
     }
 
+    /// Also repeats a request while the drone is not connected, as after a change of leader.
+    async fn ask_drone<T: DeserializeOwned>(&self, call: Call) -> Result<T, ClientError> {
+        let call = Call { attempt_ms: ATTEMPT_MS, retries_overloaded: true, ..call };
+        match self.client.run(&call).await {
+            // These errors would say that nothing was done.
+            Err(error)
+                if matches!(error, ClientError::Unreachable { .. })
+                    || matches!(error.kind(), Some(ApiErrorKind::Overloaded | ApiErrorKind::NoLeader)) =>
+            {
+                let detail = format!("the command has started, and can no longer be reached: {error}");
+                Err(ClientError::OutcomeUnknown { detail })
+            }
+            reply => reply?.json(),
+        }
+    }
+
     async fn send(&self, fill: impl FnOnce(&mut ExecInput)) -> Result<ExecInputTaken, ClientError> {
         let mut input = ExecInput::default();
         fill(&mut input);
         input.offset = self.written.load(Relaxed);
         let call = self.client.post(self.path(Some("input")), &input)?;
-        self.client.run(&relayed(call)).await?.json()
+        self.ask_drone(call).await
     }
 
     /// Waits until the command has got these bytes. Returns false if it takes no more input.
@@ -93,8 +106,8 @@ impl Execution {
     pub async fn read(&self) -> Result<ExecOutput, ClientError> {
         loop {
             let query = vec![("after", self.sequence.load(Relaxed).to_string())];
-            let call = relayed(Call { query, ..self.client.get(self.path(Some("output"))) });
-            let output: ExecOutput = self.client.run(&call).await?.json()?;
+            let call = Call { query, ..self.client.get(self.path(Some("output"))) };
+            let output: ExecOutput = self.ask_drone(call).await?;
             self.sequence.store(output.sequence, Relaxed);
             if !output.stdout.is_empty() || !output.stderr.is_empty() || output.exit.is_some() {
                 return Ok(output);

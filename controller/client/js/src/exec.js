@@ -1,6 +1,6 @@
 /** Commands that run in a key's backend. Input has offsets and output has sequence numbers, so all but the start can be repeated. */
 
-import { BadAnswer, Refused } from "./errors.js";
+import { BadAnswer, OutcomeUnknown, Refused, Unreachable } from "./errors.js";
 import { parse, pause } from "./transport.js";
 
 /** How long an attempt may be silent. A controller waits up to 9 s for the drone. */
@@ -97,7 +97,11 @@ export class Execution {
         const text = await this.#transport.run({ ...call, attemptMs: ATTEMPT_MS }, giveUpAtMs - performance.now(), signal);
         return parse(text, fields, "a controller");
       } catch (error) {
-        if (!(error instanceof Refused && error.code === "Overloaded") || performance.now() >= giveUpAtMs) throw error;
+        const isAway = error instanceof Refused && ["Overloaded", "NoLeader"].includes(error.code ?? "");
+        if (!isAway && !(error instanceof Unreachable)) throw error;
+        if (!isAway || performance.now() >= giveUpAtMs) {
+          throw new OutcomeUnknown(`the command has started, and can no longer be reached: ${error.message}`, { cause: error });
+        }
       }
     }
   }

@@ -52,6 +52,13 @@ class WorkspacesTest(unittest.TestCase):
         self.assertEqual(output, holdfast.ExecOutput(data, b"", True, 3, "not saved"))
         self.assertEqual((fake.requests[-1].method, fake.requests[-1].path), ("DELETE", "/ctrl/b/b/exec/i"))
 
+    def test_a_command_whose_drone_is_lost_has_an_unknown_outcome(self) -> None:
+        with (
+            FakeController(lambda request: refused(503, "Overloaded") if request.path.endswith("/output") else STARTED) as fake,
+            self.assertRaisesRegex(holdfast.OutcomeUnknown, "has started"),
+        ):
+            holdfast.Client(fake.url, deadline_s=0.2).exec("k", ["true"])
+
     def test_the_asyncio_handle_keeps_its_positions(self) -> None:
         async def stream(url: str) -> None:
             async with await holdfast.aio.Client(url).start_exec("k", ["cat"], stdin=True) as execution:

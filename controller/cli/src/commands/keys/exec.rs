@@ -7,12 +7,12 @@ use crate::common::{CliError, KeyArgs, Out};
 use crate::rollout::POLL;
 use holdfast_api::exec::{ABANDONED_AFTER, CHUNK_BYTES_MAX, ExecExit, ExecRequest};
 use holdfast_api::http::ConnectRequest;
-use holdfast_api::{BackendStatus, KeyConfig};
+use holdfast_api::{ApiErrorKind, BackendStatus, KeyConfig};
 use holdfast_client::{Client, Execution};
 use std::convert::Infallible;
 use std::io::{self, ErrorKind, Read, Write};
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::signal::unix::SignalKind;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
@@ -20,6 +20,9 @@ use tokio::time::{sleep, timeout};
 
 /// A command that is not closed within this time is abandoned later.
 const CLOSE_MAX: Duration = Duration::from_secs(3);
+/// A key of the default ttl expires within this.
+const LOST_DRONE_WAIT: Duration = Duration::from_secs(75);
+const ENDING_BACKEND_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -63,6 +66,32 @@ async fn wake(client: &Client, config: KeyConfig, template: &str) -> Result<(), 
         }
     }
     Ok(())
+}
+
+/// Waits out a drone that has died with the key, and a backend that ends just then.
+async fn wake_and_start(
+    client: &Client,
+    config: KeyConfig,
+    template: &str,
+    request: &ExecRequest,
+) -> Result<Execution, CliError> {
+    let began = Instant::now();
+    loop {
+        wake(client, config.clone(), template).await?;
+        let error = match client.exec(request).await {
+            Ok(execution) => return Ok(execution),
+            Err(error) => error,
+        };
+        let patience = match error.kind() {
+            Some(ApiErrorKind::Overloaded) => LOST_DRONE_WAIT,
+            Some(ApiErrorKind::NotFound) => ENDING_BACKEND_WAIT,
+            _ => Duration::ZERO,
+        };
+        if began.elapsed() >= patience {
+            return Err(error.into());
+        }
+        sleep(2 * POLL).await;
+    }
 }
 
 /// Returns only a failure: the command must not take a part of its input for the whole.
@@ -129,12 +158,14 @@ pub(crate) async fn run(client: &Client, args: ExecArgs, out: &Out) -> Result<Ex
     let ExecArgs { key: KeyArgs { name, namespace }, template, tag, interactive, tty, command } = args;
     let mut request = ExecRequest::new(&name, command).with_namespace(&namespace).with_stdin(interactive);
     request.terminal = tty.then(terminal::size);
-    if let Some(template) = template {
-        wake(client, KeyConfig { name, namespace, tag }, &template).await?;
-    }
+    let execution = match template {
+        Some(template) => {
+            wake_and_start(client, KeyConfig { name, namespace, tag }, &template, &request).await?
+        }
+        None => client.exec(&request).await?,
+    };
     let resizes = Signals::catch([SignalKind::window_change()])?;
     let mut ends = Signals::catch([SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()])?;
-    let execution = client.exec(&request).await?;
     let raw_mode = (interactive && tty).then(RawMode::enter);
     let ended = tokio::select! {
         exit = pass_output(&execution) => exit,

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Self
 
 from ._transport import Answer, Call, Cancellation, Transport
-from .errors import BadAnswer, HoldfastError, Refused
+from .errors import BadAnswer, HoldfastError, OutcomeUnknown, Refused, Unreachable
 
 #: How long an attempt may be silent, in seconds. A controller waits up to 9 s for the drone.
 ATTEMPT_S = 12.0
@@ -116,9 +116,11 @@ class Execution:
         while True:
             try:
                 return self._transport.run(call, self._cancel, give_up_at_s - time.monotonic())
-            except Refused as error:
-                if error.code != "Overloaded" or time.monotonic() >= give_up_at_s:
+            except (Refused, Unreachable) as error:
+                if isinstance(error, Refused) and error.code not in ("Overloaded", "NoLeader"):
                     raise
+                if isinstance(error, Unreachable) or time.monotonic() >= give_up_at_s:
+                    raise OutcomeUnknown(f"the command has started, and can no longer be reached: {error}") from error
             self._cancel.sleep(PAUSE_S)
 
 
