@@ -64,7 +64,7 @@ pub async fn reserve(
             ApiErrorKind::KeyHeld,
             format!(
                 "the key is held by, or kept for, {holder}. Terminate its backend, or wait until that has ended; if the key is kept \
-                 or has key URLs, run `holdfast keys prevent-renewal` before that"
+                 or has key URLs, run `holdfast keys prevent-renewal` before that. `holdfast files restore --restart` does all that itself"
             ),
         )),
         other => Err(Failure::unexpected(&other)),

@@ -50,14 +50,16 @@ pub(crate) async fn run(client: &Client, args: EnvArgs, out: &Out) -> Result<(),
         request = request.set(variable, value);
     }
     request.env.extend(args.unset.into_iter().map(|variable| (variable, None)));
-    client.change_key_env(&request).await?;
+    let has_changed = client.change_key_env(&request).await?;
     warn_of_unlisted(client, &request, out).await;
     let text = format!(
         "changed {} of {}; a running backend keeps the old ones until `holdfast keys restart`",
         count(request.env.len() as u64, "variable"),
         key(namespace, name)
     );
-    let changed: Vec<_> = request.env.keys().collect();
+    let text =
+        if has_changed { text } else { format!("{} has these settings already", key(namespace, name)) };
+    let changed: Vec<_> = request.env.keys().filter(|_| has_changed).collect();
     out.result(&json!({ "name": name, "namespace": namespace, "changed": changed }), &text)
 }
 
