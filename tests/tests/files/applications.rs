@@ -217,6 +217,7 @@ async fn nothing_is_left_of_a_deleted_key_and_a_deploy_when_idle_spares_its_succ
     hosted.wait_for(410, "/page", &by_url).await;
     hosted.wait_for(404, "/page/", &[("host", PUBLIC)]).await;
     assert_eq!(site.get("keys/all").await.json()["keys"], json!([]));
+    assert_eq!(site.get("key/status?name=k").await.json()["backends"], json!([]));
 
     hosted.add_host(PUBLIC, "k", &["--public"], 0).await;
     let successor = hosted.visit().await;

@@ -270,6 +270,8 @@ pub fn check_is_callers<R: ReadState>(
     let mut templates = Vec::new();
     templates.extend(view.key(namespace, name)?.filter(|held| held.backend_id().is_none()).map(|_| None));
     templates.extend(view.last_backend(key)?.map(|(_, last)| last.template.map(|from| from.name)));
+    let files = view.files(key)?.filter(|files| !files.is_deleted());
+    templates.extend(files.and_then(|files| files.checkpoints.template).map(Some));
     templates.extend(view.key_rules(namespace, name)?.keep.map(|keep| Some(keep.template)));
     templates.extend(view.alarm(namespace, name)?.map(|alarm| Some(alarm.template)));
     for host in view.key_settings(namespace, name)?.hosts {

@@ -142,6 +142,10 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         }
         self.change_rules(namespace, name, |rules| rules.is_suspended = !is_last)?;
         self.drop_keep(namespace, name)?;
+        if is_last {
+            // A later key of this name has neither its backends' output nor their template.
+            self.txn.delete(Table::FailedStarts, keys::pair(namespace, name));
+        }
         if let Some(id) = backend_id {
             self.terminate(&id, TerminationKind::Hard, TerminationReason::External)?;
         }
