@@ -63,6 +63,7 @@ struct Input {
     to: Option<Pin<Box<dyn AsyncWrite + Send>>>,
     offset: u64,
     is_terminal: bool,
+    is_in_line: bool,
 }
 
 struct Output {
@@ -84,11 +85,12 @@ impl Input {
                 written => self.offset += written as u64,
             }
         }
+        self.is_in_line = data.last().map_or(self.is_in_line, |last| !matches!(last, b'\n' | b'\r'));
         to.flush().await?;
         if *end {
             // A terminal cannot be closed in one direction.
             if self.is_terminal {
-                to.write_all(&[END_OF_FILE]).await?
+                to.write_all(&[END_OF_FILE; 2][..1 + usize::from(self.is_in_line)]).await?
             } else {
                 to.shutdown().await?
             }
@@ -280,7 +282,8 @@ impl Commands {
         let RunningCommand { input, exit } = started.map_err(|e| FilesFailure::NotFound(e.to_string()))?;
         let (exited, awaited_exit) = oneshot::channel();
         let command = Arc::new(Command {
-            input: Input { to: Some(input).filter(|_| has_input), offset: 0, is_terminal }.into(),
+            input: Input { to: Some(input).filter(|_| has_input), offset: 0, is_terminal, is_in_line: false }
+                .into(),
             output: Output { pieces, exit: Some(awaited_exit), last: ExecOutput::default() }.into(),
             sizes,
             asked_at: Mutex::new(Instant::now()),

@@ -63,6 +63,13 @@ pub trait SavesFiles: Send + Sync {
         token: u64,
     ) -> BoxFuture<'static, Result<(), FilesFailure>>;
 
+    /// The same for a command, which may have ended together with its backend. It outlasts a change of leader.
+    fn save_for_command(
+        self: Arc<Self>,
+        key: KeyConfig,
+        token: u64,
+    ) -> BoxFuture<'static, Result<(), FilesFailure>>;
+
     /// The key's backend is not stopped for a save while this is locked for reading.
     fn stop_gate(&self, key: &KeyConfig) -> Arc<RwLock<()>>;
 }
@@ -186,7 +193,7 @@ impl BackendSocket {
     /// Succeeds once all that the backend has written is saved, and at once if it has no files.
     pub(crate) async fn save_any_files(&self) -> Result<(), FilesFailure> {
         let Some(saver) = self.saver() else { return Ok(()) };
-        saver.save_for_backend(self.key.clone(), self.token).await
+        saver.save_for_command(self.key.clone(), self.token).await
     }
 
     /// Has the backend count as in use for so long, unless it has asked for longer itself.

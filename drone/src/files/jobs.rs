@@ -23,6 +23,8 @@ use tokio::time::sleep;
 const PATIENCE: Duration = Duration::from_secs(20);
 /// How long a backend's own request waits for its saver, which starts a little after an adoption.
 const SAVER_WAIT_MAX: Duration = Duration::from_secs(10);
+/// Between the attempts at the save that follows a command.
+const COMMAND_SAVE_PAUSE: Duration = Duration::from_millis(200);
 
 impl SavesFiles for FilesKeeper {
     fn save_for_backend(
@@ -33,6 +35,28 @@ impl SavesFiles for FilesKeeper {
         Box::pin(async move {
             let saved = repeat(SAVER_WAIT_MAX, || save_running(&self, &key, token)).await;
             saved.map(drop).map_err(|failure| failure.for_controller())
+        })
+    }
+
+    fn save_for_command(
+        self: Arc<Self>,
+        key: KeyConfig,
+        token: u64,
+    ) -> BoxFuture<'static, std::result::Result<(), FilesFailure>> {
+        Box::pin(async move {
+            let began = Instant::now();
+            loop {
+                let saved = match save_running(&self, &key, token).await {
+                    Err(Failure::NotYet(_)) => await_final_save(&self, &key, token).await,
+                    saved => saved.map(drop),
+                };
+                match saved {
+                    Err(failure) if began.elapsed() < PATIENCE && !matches!(failure, Failure::Outdated) => {
+                        sleep(COMMAND_SAVE_PAUSE).await;
+                    }
+                    saved => return saved.map_err(|failure| failure.for_controller()),
+                }
+            }
         })
     }
 
@@ -96,6 +120,19 @@ async fn save_running(keeper: &FilesKeeper, key: &KeyConfig, token: u64) -> Resu
     // Dropping the asker fails the job.
     drop(queue.map(|queue| queue.send(asker)));
     Ok(result.await.map_err(|_| Failure::NotYet("that backend is not running"))??)
+}
+
+/// Succeeds if the backend with this token has ended, and all that it has written is saved.
+async fn await_final_save(keeper: &Arc<FilesKeeper>, key: &KeyConfig, token: u64) -> Result<()> {
+    let closed = close_now(keeper, key).await;
+    let record = keeper.read_owned(key).await?.record;
+    if record.generation.token > token {
+        return Err(Failure::Outdated);
+    }
+    if record.generation.token == token && !record.is_open {
+        return Ok(());
+    }
+    closed.and(Err(Failure::NotYet("the final save of its backend is not done")))
 }
 
 /// The id of the save to build on. It reads no manifest, since these jobs are the remedy for a damaged one.

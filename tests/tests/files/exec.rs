@@ -122,6 +122,20 @@ async fn a_command_is_a_part_of_a_backend_of_processes() {
     assert_commands_work(&site, &key, &backend, uid.as_raw(), main_pid).await;
     let said = site.holdfast(&["keys", "exec", "k", "--", "no-such-program"], 127).await;
     assert!(said.contains("no-such-program"), "{said}");
+
+    let at_terminal =
+        ExecRequest::new("k", ["cat"]).with_stdin(true).with_terminal(TerminalSize { columns: 80, rows: 24 });
+    let cat = start(&site, &at_terminal).await;
+    assert!(cat.write(b"no newline").await.unwrap());
+    cat.end_input().await.unwrap();
+    assert_eq!(finish(cat).await.code, Some(0));
+
+    // Its write is in the final save.
+    let last = start(&site, &shell("echo last >word; echo up; exec sleep 120")).await;
+    wait_output(&last, "up").await;
+    site.end(&backend).await;
+    let ended = finish(last).await;
+    assert!(ended.code > Some(128), "{ended:?}");
 }
 
 #[tokio::test]

@@ -22,11 +22,15 @@ use holdfast_api::names::check_text;
 use holdfast_api::schemas::{integer, text};
 use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_core::records::BackendRecord;
+use holdfast_core::view::Demand;
+use holdfast_raft_store::ReadPoint;
 use std::time::Duration;
 
 const ID_BYTES_MAX: usize = 64;
 /// How long the drone may take to respond.
 const DRONE_TIMEOUT: Duration = POLL_TIMEOUT.saturating_add(Duration::from_secs(4));
+/// Enough for a drone to find a new leader.
+const RECONNECT_MS: u64 = 10_000;
 
 pub fn routes() -> Vec<Route> {
     let of_command = |operation: Operation| {
@@ -66,9 +70,14 @@ pub fn routes() -> Vec<Route> {
 
 async fn ask_drone(app: &App, backend: &BackendRecord, query: ExecQuery) -> Result<ExecReply, Failure> {
     let name = &backend.drone.name;
-    let has_ended = backend.state().status() == BackendStatus::Terminated;
     let is_start = matches!(query.action, ExecAction::Start(_));
-    let drone = app.store.local().view.drone(backend.drone.id)?;
+    let ReadPoint { view, now_ms, .. } = app.store.local();
+    let drone = view.drone(backend.drone.id)?;
+    // A drone that is only between two sessions still has the command's output and its exit code.
+    let is_silent =
+        |(drone, demand): (_, Demand)| demand.is_silent(drone, now_ms.saturating_sub(RECONNECT_MS));
+    let is_lost = backend.state().status() == BackendStatus::Terminated
+        && drone.as_ref().zip(view.demand()?).is_none_or(is_silent);
     let result = match drone {
         Some(drone) => RelayedJob::new(&drone, query, DRONE_TIMEOUT).run(&app.store, &app.sessions).await,
         None => None,
@@ -77,9 +86,7 @@ async fn ask_drone(app: &App, backend: &BackendRecord, query: ExecQuery) -> Resu
         Some(Ok(reply)) => return Ok(reply),
         Some(Err(FilesFailure::NotFound(why))) => (ApiErrorKind::NotFound, why),
         Some(Err(FilesFailure::Refused(why))) => (ApiErrorKind::ChangeUnsafe, why),
-        _ if has_ended => {
-            (ApiErrorKind::NotFound, "it is not connected, and the backend has ended".to_owned())
-        }
+        _ if is_lost => (ApiErrorKind::NotFound, "it is not connected, and the backend has ended".to_owned()),
         Some(Err(FilesFailure::Failed(why))) if is_start => (ApiErrorKind::OutcomeUnknown, why),
         Some(Err(FilesFailure::Failed(why))) => (ApiErrorKind::Overloaded, why),
         None => (ApiErrorKind::Overloaded, "it is not connected".to_owned()),
