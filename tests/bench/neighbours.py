@@ -188,9 +188,12 @@ def measure(machine: Machine, args: argparse.Namespace) -> None:
         began = time.monotonic()
         phases.append(quiet.watch(work))
         say(f"{name}: {time.monotonic() - began:.0f} s")
-    print_head("another tenant's operations, ms", ["quiet", "during all four", "during the rest of the upload"])
+    if not all(phases[-1].values()):
+        # The upload has ended before the wakes and the alarms.
+        phases.pop()
+    print_head("another tenant's operations, ms", ["quiet", "during all four", "during the rest of the upload"][: len(phases)])
     for operation, base in phases[0].items():
-        samples = [phase[operation] or [float("nan")] for phase in phases]
+        samples = [phase[operation] for phase in phases]
         print_row(f"{operation}: median (longest)", [f"{median(it):.0f} ({max(it):.0f})" for it in samples], "", None)
         ratios = [median(it) / median(base) for it in samples]
         print_row("the median, × quiet", [f"{it:.2f}" for it in ratios], "at most 3", [it <= 3 for it in ratios])
