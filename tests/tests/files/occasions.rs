@@ -10,7 +10,7 @@ use holdfast_test_s3::Fault;
 use holdfast_tests::harness::LONG;
 use nix::sys::signal::Signal;
 use reqwest::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::time::Duration;
 
 /// It has one row that no save has.
@@ -100,6 +100,9 @@ async fn a_new_epoch_ends_a_running_backend_and_its_successor_is_saved_again() {
     other.holdfast(&["files", "take-over", "--yes"], 0).await;
     drop(other);
     service.site.holdfast(&["files", "take-over", "--yes"], 0).await;
+    // The drone finds out at its next save.
+    let written = service.visitor.try_write().await.and_then(|answer| answer.success::<Value>());
+    assert!(written.is_err(), "{written:?}");
     service.site.cluster.wait_status(&backend, BackendStatus::Terminated).await;
 
     service.visitor.write().await;
