@@ -6,6 +6,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::get;
 use holdfast_api::drone::{ControllerHandshake, VersionInfo};
+use holdfast_api::key_url::Question;
 use holdfast_api::proxy::{
     MessageFromProxy, MessageToProxy, NoRoute, ProxyHandshake, RouteInfo, SaveRequest, TokenHolder,
 };
@@ -20,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 /// What the controllers of a cluster share.
 pub struct FakeCluster {
-    /// The response for each token. Tokens that are not in here are held until they are.
+    /// The response for each token. Tokens that are not in here are held until they are, but not host names.
     routes: Mutex<HashMap<String, Value>>,
     received: Mutex<Vec<MessageFromProxy>>,
     /// Whether new sessions announce `closes`.
@@ -200,6 +201,12 @@ async fn socket(
     })
 }
 
+/// The response to a question about a host name alone, which no key has.
+fn unknown_host(question: &str) -> Option<Value> {
+    let answer = json!({"token": question, "route_info": null, "reason": NoRoute::Unknown});
+    Question::parse(question).filter(|it| it.token.is_empty()).map(|_| json!({"RouteInfoResponse": answer}))
+}
+
 async fn serve(app: &App, mut socket: WebSocket) {
     let Some(Ok(Message::Text(text))) = socket.recv().await else { return };
     let handshake: ProxyHandshake = serde_json::from_str(&text).unwrap();
@@ -243,6 +250,7 @@ async fn serve(app: &App, mut socket: WebSocket) {
         }
         asked.retain(|token| {
             let answer = app.shared.routes.lock().get(token).cloned();
+            let answer = answer.or_else(|| unknown_host(token));
             let is_known = answer.is_some();
             messages.extend(answer);
             !is_known
