@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Objects never change, and the Raft log says which save counts, so the store needs no consensus of its own. The rules are in
-//! [`holdfast_types::files::Voters`], and `docs/concepts/design.md` gives the reasons.
+//! [`holdfast_types::files::Voters`], and `docs/internals/mechanisms.md` gives the reasons.
 //!
 //! Invariants:
 //!

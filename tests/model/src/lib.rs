@@ -7,7 +7,7 @@
 //!
 //! A replica that lost its disk has forgotten its votes and what it acknowledged. If it takes part under its
 //! old id, two leaders can commit different entries at one index, and two backends of one key run. The rules
-//! in the design's chapter "Membership" exclude that: an id belongs to a *disk identity*, which is lost
+//! in the manual's section "Membership" exclude that: an id belongs to a *disk identity*, which is lost
 //! exactly when the votes and the log are, and no process ever decides by itself that a cluster exists. This
 //! crate asks whether these rules are enough, for every order of events within bounds; and, by breaking one
 //! rule at a time, whether each is needed.
@@ -41,7 +41,7 @@
 //!
 //! # The rules
 //!
-//! The rules are those of `docs/concepts/design.md`, "Membership". Five of them are not obvious, and each has a
+//! The rules are those of `docs/internals/mechanisms.md`, "Membership". Five of them are not obvious, and each has a
 //! [`Variant`] without it that violates a property. Each prevents a deadlock, or the loss of a new member,
 //! despite a majority of good disks among the voters 1, 2 and 3:
 //!
