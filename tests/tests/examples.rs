@@ -208,39 +208,36 @@ async fn the_agent_of_agents_md_does_its_task() {
     }
 }
 
-/// An example of the README. Its first block is none: that builds, and runs these tests.
-fn readme_block(index: usize) -> &'static str {
-    let examples: Vec<_> = blocks(include_str!("../../README.md")).skip(1).collect();
-    assert_eq!(examples.len(), 2, "each block needs a test");
-    examples[index]
-}
-
 #[tokio::test]
-async fn the_first_example_of_the_readme_keeps_its_rows_without_their_machine() {
+async fn the_example_of_the_readme_keeps_its_rows_without_their_machine() {
+    // The first block builds, and runs these tests.
+    let examples: Vec<_> = blocks(include_str!("../../README.md")).skip(1).collect();
+    assert_eq!(examples.len(), 1, "each block needs a test");
     let (cluster, _proxy, preamble) = like_holdfast_dev().await;
     let disk = |drone: &Process| cluster.dir().join(&drone.label);
-    let cases: Vec<_> = (cluster.drones.iter())
-        .map(|it| format!("{}) pid={} dir='{}';;", it.label, it.pid().unwrap(), disk(it).display()))
-        .collect();
-    // A reader looks the drone's pid and directory up.
-    let lookup = format!("case $(holdfast keys show list --json | jq -r .drone) in {} esac", cases.join(" "));
-    let example = readme_block(0).replace("PID", "$pid").replace("DIR", "\"$dir\"");
-    let script = preamble + &example.replace("\nkill ", &format!("\n{lookup}\nkill "));
+    // `holdfast dev` needs fixed ports, so this cluster replaces it, and the test writes its JSON.
+    let describe = |drone: &Process| {
+        let log = disk(drone).with_extension("log");
+        serde_json::json!({ "name": drone.label, "pid": drone.pid().unwrap(), "log": log })
+    };
+    let drones: Vec<_> = cluster.drones.iter().map(describe).collect();
+    let summary = cluster.dir().join("dev.json");
+    fs::write(&summary, serde_json::json!({ "drones": drones }).to_string()).unwrap();
+    let example = examples[0].replace("holdfast dev --drones 2 --json >target/dev.json &\n", "");
+    assert!(!example.contains("holdfast dev"), "{example}");
+    let script = preamble + &example.replace("target/dev.json", &format!("'{}'", summary.display()));
     let said = succeed(&cluster, &script).await;
     assert!(said.ends_with("milk\neggs\n"), "{said}");
     assert_eq!(cluster.drones.iter().filter(|it| disk(it).exists()).count(), 1);
 }
 
 #[tokio::test]
-async fn the_first_session_of_the_readme_goes_as_it_says() {
-    let mut cluster = Cluster::builder().start().await;
-    let leader = cluster.leader().await;
-    let pid = cluster.controllers[leader].pid().unwrap().to_string();
-    let session = readme_block(1);
+async fn the_session_of_overview_md_goes_as_it_says() {
+    let cluster = Cluster::builder().start().await;
+    let session: String = blocks(include_str!("../../docs/concepts/overview.md")).collect();
     // On a busy machine a heartbeat may be late.
-    let script = format!("export HOLDFAST_CONNECT_WAIT_FOR_DRONE=true\n{}", session.replace("PID", &pid));
+    let script = format!("export HOLDFAST_CONNECT_WAIT_FOR_DRONE=true\n{session}");
     let said = succeed(&cluster, &script).await;
-    cluster.controllers[leader].wait(LONG).await;
     let backends = said.lines().filter_map(|line| line.strip_prefix("backend ")?.split_whitespace().next());
     let is_first: Vec<bool> = backends.map(|backend| backend == "ba-first").collect();
     assert_eq!(is_first, [true, true, false], "{said}");
