@@ -93,7 +93,7 @@ follow guides/files "Stop a key"
 follow guides/files "Go back to an earlier save"
 said 'are restored from the save'
 follow guides/files Checkpoints
-said 'are restored from the save before-upgrade'
+said 'are saved as before-upgrade'
 follow guides/files "Fork a key"
 said 'are copied from diary'
 follow guides/files "Export and import"
