@@ -5,7 +5,7 @@ use super::stored::unpack;
 use crate::files::key::Key;
 use crate::files::site::{Site, holdfast};
 use holdfast_api::files::FilesRequest;
-use holdfast_tests::harness::{Cluster, LONG, copy_dir, wait_until};
+use holdfast_tests::harness::{Cluster, LONG, copy_dir, libfaketime, skip, wait_until};
 use serde_json::json;
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -110,6 +110,15 @@ async fn export(key: &str, save: &str, store: &str) -> tempfile::TempDir {
 
 #[tokio::test]
 async fn every_save_of_d4d9bae2_is_exported_whole() {
+    let Some(library) = libfaketime() else { return skip("libfaketime is not installed") };
+    // A history lists only the saves that have not expired.
+    let just_after_the_saves = [
+        ("LD_PRELOAD", library.to_str().unwrap()),
+        ("FAKETIME", "@2026-12-31 03:55:00"),
+        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+        ("TZ", "UTC"),
+    ]
+    .map(|(name, value)| (name.to_owned(), value.to_owned()));
     let parent = tempfile::tempdir().unwrap();
     let (stored, _) = unpack("d4d9bae2", parent.path());
     let store = format!("file://{}/store", stored.display());
@@ -119,7 +128,8 @@ async fn every_save_of_d4d9bae2_is_exported_whole() {
         ("copy", "1-53-1798689253078", true),
     ] {
         assert_is_tree(export(key, save, &store).await.path(), is_second);
-        let history = holdfast(&["files", "history", key, "--files-store", &store], &[], 0).await;
+        let history =
+            holdfast(&["files", "history", key, "--files-store", &store], &just_after_the_saves, 0).await;
         assert!(history.contains(save), "{history}");
     }
     let before = export("gone", "1-42-1798689251277", &store).await;
