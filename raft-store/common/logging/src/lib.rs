@@ -32,7 +32,7 @@ use std::sync::{Condvar, Mutex, MutexGuard, Once, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 use tracing_subscriber::EnvFilter;
-use tracing_subscriber::filter::ParseError;
+use tracing_subscriber::filter::{LevelFilter, ParseError};
 
 /// Most bytes of lines that wait for the writer.
 const BUFFER_BYTES_MAX: usize = 1024 * 1024;
@@ -204,9 +204,25 @@ impl Filter {
     fn directives(&self) -> EnvFilter {
         let is_allowed = |given: &&str| !NEVER_LOGGED.iter().any(|never| given.trim().starts_with(never));
         let given: Vec<&str> = self.0.split(',').filter(is_allowed).collect();
+        // The parser takes a word that is no level for the name of a module, and then logs nothing else.
+        let given: Vec<&str> = given.into_iter().map(|word| level_of(word).unwrap_or(word)).collect();
+        let has_level = given.iter().any(|word| word.trim().parse::<LevelFilter>().is_ok());
+        let has_bare_word = given.iter().any(|word| !word.contains('='));
+        let others = if has_bare_word && !has_level { "warn," } else { "" };
         let never = NEVER_LOGGED.map(|never| format!("{never}=off"));
         // Of two directives for one target the later one counts.
-        EnvFilter::new(format!("{AUDIT},{},{}", given.join(","), never.join(",")))
+        EnvFilter::new(format!("{others}{AUDIT},{},{}", given.join(","), never.join(",")))
+    }
+}
+
+/// The level that other programs mean by this word.
+fn level_of(word: &str) -> Option<&'static str> {
+    match word.trim().to_ascii_lowercase().as_str() {
+        "warning" => Some("warn"),
+        "err" | "critical" | "crit" | "fatal" => Some("error"),
+        "notice" | "information" => Some("info"),
+        "verbose" => Some("debug"),
+        _ => None,
     }
 }
 
@@ -293,6 +309,15 @@ mod tests {
     fn with_filter(filter: &str, is_logged: impl FnOnce() -> bool) -> bool {
         let log = tracing_subscriber::fmt().with_env_filter(filter.parse::<Filter>().unwrap().directives());
         tracing::subscriber::with_default(log.finish(), is_logged)
+    }
+
+    #[test]
+    fn a_word_that_is_no_level_does_not_hide_warnings() {
+        for filter in ["warning", "WARNING", "wran", "holdfast_drone"] {
+            assert!(with_filter(filter, || enabled!(target: "other", Level::WARN)), "{filter}");
+            assert!(!with_filter(filter, || enabled!(target: "other", Level::INFO)), "{filter}");
+        }
+        assert!(!with_filter("off", || enabled!(target: "other", Level::ERROR)));
     }
 
     #[test]
