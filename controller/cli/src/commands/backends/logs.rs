@@ -1,5 +1,6 @@
 //! `holdfast backends logs` and `holdfast keys logs`.
 
+use super::escapes::EscapeFilter;
 use crate::common::format::{clean, key, outcome};
 use crate::common::listing::newest_backends;
 use crate::common::{CliError, KeyArgs, Out};
@@ -7,6 +8,7 @@ use clap::Args;
 use holdfast_api::http::BackendInfo;
 use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_client::{BackendQuery, Client, ClientError, OutputStream, RequestOptions};
+use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -152,10 +154,18 @@ async fn print(output: Result<OutputStream, ClientError>, out: &Out) -> Result<(
         }
         other => other.into(),
     })?;
-    while let Some(bytes) = output.next().await.map_err(incomplete)? {
-        out.bytes(&bytes)?;
-    }
-    Ok(())
+    // A pipe often ends at a terminal too, so only a file gets the bytes as they are.
+    let is_file = std::fs::metadata("/proc/self/fd/1").is_ok_and(|stdout| stdout.is_file());
+    let mut filter = EscapeFilter::default();
+    let ended = loop {
+        match output.next().await {
+            Ok(Some(bytes)) if is_file => out.bytes(&bytes)?,
+            Ok(Some(bytes)) => out.bytes(&filter.pass(&bytes))?,
+            other => break other.map(drop).map_err(incomplete),
+        }
+    };
+    out.bytes(&filter.finish(std::io::stdout().is_terminal()))?;
+    ended
 }
 
 /// A controller aborts the response on purpose when the output is cut short, so the error must not blame it.

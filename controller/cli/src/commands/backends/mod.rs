@@ -1,5 +1,6 @@
 //! `holdfast backends`.
 
+mod escapes;
 pub(crate) mod logs;
 
 use crate::common::format::{clean, duration, named, or_dash, signal, started_from, word};
