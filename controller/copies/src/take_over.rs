@@ -16,7 +16,10 @@ use holdfast_types::files::{CLUSTER_STORE, CopyId, Save, SaveId, have_all_saves}
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
+const OPENING_POLL: Duration = Duration::from_millis(500);
+const OPENING_POLLS_MAX: usize = 10;
 const KEYS_AT_ONCE: usize = 16;
 const SCAN_ROWS: usize = 256;
 /// How often a key's entry is proposed. It is refused if the voters have changed meanwhile.
@@ -50,7 +53,16 @@ impl TakeOver<'_> {
         let replica = &self.quorum.peers.replica;
         let mut reports = BTreeMap::new();
         let mut absent = String::new();
-        for (member, report) in self.survey.ask_all().await? {
+        let mut asked = self.survey.ask_all().await?;
+        // A controller that has just been added opens its directory a moment later.
+        for _ in 0..OPENING_POLLS_MAX {
+            if !asked.iter().any(|(_, report)| report.as_ref().is_ok_and(|it| it.directory.is_none())) {
+                break;
+            }
+            tokio::time::sleep(OPENING_POLL).await;
+            asked = self.survey.ask_all().await?;
+        }
+        for (member, report) in asked {
             match report {
                 Ok(report) if report.directory.is_some() => drop(reports.insert(member, report)),
                 Ok(report) => {
