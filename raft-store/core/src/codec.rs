@@ -91,6 +91,10 @@ pub const FORMAT_LEVEL_COPIES: u32 = 4;
 pub const FORMAT_LEVEL_CHECKPOINTS: u32 = 4;
 /// From this level on, keys can have variables and host names of their own, and can be deleted.
 pub const FORMAT_LEVEL_KEY_SETTINGS: u32 = 4;
+/// From this level on, key URLs outlast the machine whose access token has issued them.
+pub const FORMAT_LEVEL_RETIRED_ISSUERS: u32 = 4;
+/// From this level on, the longest ttl of a running cluster can be raised.
+pub const FORMAT_LEVEL_RAISED_CEILING: u32 = 4;
 /// The newest format level that this program knows.
 pub const FORMAT_LEVEL_MAX: u32 = 4;
 

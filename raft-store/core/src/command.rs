@@ -19,9 +19,10 @@ pub use machines::{Join, MachineCommand};
 use crate::codec::{
     FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_COPIES,
     FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FILES, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_KEY_SETTINGS,
-    FORMAT_LEVEL_LASTING_ALARMS, FORMAT_LEVEL_MACHINES, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT,
-    FORMAT_LEVEL_ROUNDS, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_TYPED_OPTIONS,
-    FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer, read_body, write_version,
+    FORMAT_LEVEL_LASTING_ALARMS, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT,
+    FORMAT_LEVEL_RAISED_CEILING, FORMAT_LEVEL_ROUNDS, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES,
+    FORMAT_LEVEL_TYPED_OPTIONS, FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer,
+    read_body, write_version,
 };
 use crate::extensible::Extensible;
 use crate::records::{ConnectedProxy, Launch, Template, needs_paged_saves};
@@ -313,6 +314,10 @@ pub enum Command {
     Copies(Box<CopiesCommand>),
     /// Changes a key's variables or host names, or deletes the key.
     KeySettings(Box<KeySettingsCommand>),
+    /// Raises the longest ttl of a key. It is never lowered, since keys may be held for that long.
+    RaiseMaxTtl {
+        max_ttl_ms: u64,
+    },
 }
 
 impl Command {
@@ -380,7 +385,8 @@ impl Command {
                 FORMAT_LEVEL_LASTING_ALARMS
             }
             Self::Alarm(_) => FORMAT_LEVEL_ALARMS,
-            Self::Machine(_) => FORMAT_LEVEL_MACHINES,
+            Self::Machine(command) => command.level(),
+            Self::RaiseMaxTtl { .. } => FORMAT_LEVEL_RAISED_CEILING,
             Self::WallClock { .. } => FORMAT_LEVEL_WALL_CLOCK,
             Self::DroneCondition { .. } => FORMAT_LEVEL_PLACEMENT,
         };

@@ -60,6 +60,7 @@
 //! | `key_settings` | `{namespace}\0{name}` | `KeySettings`; one for each key with variables or host names |
 //! | `hosts` | `{host name}` | `HostRecord` |
 //! | `settings_bytes` | `{namespace}\0`, or `all` | what its rows of `key_settings` count as, u64 BE |
+//! | `retired_issuers` | `{SHA-256 of a removed machine's access token, hexadecimal}` | the name of that machine, in UTF-8 |
 //!
 //! `meta` also has `format` (the format level, u32 BE, forever), and `applied` and `membership` of `raft-store` alone.
 //! Names hold no control characters, so `\0` separates them and keeps the order of (namespace, name). Records are encoded by
@@ -151,6 +152,7 @@ tables! {
     KeySettings = 52 => "key_settings",
     Hosts = 53 => "hosts",
     SettingsBytes = 54 => "settings_bytes",
+    RetiredIssuers = 55 => "retired_issuers",
 }
 
 /// The format level in force, by the row `meta/format`.

@@ -768,6 +768,16 @@ fn machine_commands() -> [(&'static str, Command); 4] {
     .map(|(name, command)| (name, Command::Machine(Box::new(command))))
 }
 
+/// The commands that keep or revoke the key URLs of a removed machine, and the one that raises the longest ttl.
+pub fn commands_of_level_4_for_operators() -> Vec<(&'static str, Command)> {
+    let machine = |command| Command::Machine(Box::new(command));
+    vec![
+        ("retire_machine", machine(MachineCommand::Retire { digest: "cd34".to_owned() })),
+        ("revoke_key_urls", machine(MachineCommand::RevokeKeyUrls { name: "one".to_owned() })),
+        ("raise_max_ttl", Command::RaiseMaxTtl { max_ttl_ms: 600_000 }),
+    ]
+}
+
 fn machine_records(out: &mut String) {
     let text = str::to_owned;
     let token = JoinTokenRecord {
@@ -1312,6 +1322,9 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     paged_saves(&mut out);
     key_settings(&mut out);
     built_in_store(&mut out);
+    for (name, command) in commands_of_level_4_for_operators() {
+        line_at(&mut out, "proposal", name, &plain(command), 4);
+    }
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/bytes-v1.txt");
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {

@@ -1,6 +1,9 @@
 //! Members of two versions apply the same log alike.
 
-use crate::codec::{commands_of_copies, commands_of_paged_saves, launch, launching, proposals_of_level_3};
+use crate::codec::{
+    commands_of_copies, commands_of_level_4_for_operators, commands_of_paged_saves, launch, launching,
+    proposals_of_level_3,
+};
 use crate::common::{
     LEASE, Replica, acquire, confined, form, heartbeat, idempotent, key, plain, register, resuming, spawn,
     stamp, with_leases, with_ttl,
@@ -121,6 +124,16 @@ fn typed_options_are_refused_at_level_3() {
 #[test]
 fn the_second_format_of_saves_and_the_built_in_store_are_refused_at_level_3() {
     for (name, command) in [commands_of_paged_saves(), commands_of_copies()].concat() {
+        let bytes = encode_at(&plain(command), 3);
+        assert_treated_as_unknown(&raised(formed(), 3), &bytes);
+        let (applied, _) = raised(formed(), 4).apply_bytes(1, stamp(2_000), &bytes);
+        assert_ne!(applied.outcome, Outcome::Refused(Refusal::LevelTooLow), "{name}");
+    }
+}
+
+#[test]
+fn retiring_a_machine_and_raising_the_longest_ttl_are_refused_at_level_3() {
+    for (name, command) in commands_of_level_4_for_operators() {
         let bytes = encode_at(&plain(command), 3);
         assert_treated_as_unknown(&raised(formed(), 3), &bytes);
         let (applied, _) = raised(formed(), 4).apply_bytes(1, stamp(2_000), &bytes);

@@ -1,7 +1,8 @@
 //! The commands of scripts for join tokens and machines.
 //!
 //! `create_join_token NAME HASH ROLE… [controllers= expires=]` · `revoke_join_token NAME` ·
-//! `join NAME HASH ROLE… [seed= address=]` (HASH is the join token's) · `remove_machine SEED`.
+//! `join NAME HASH ROLE… [seed= address=]` (HASH is the join token's) · `remove_machine SEED` · `retire_machine SEED` ·
+//! `revoke_key_urls NAME`.
 //!
 //! SEED, by default the machine's name, is the digest of its own token. Those of its access tokens are `SEED-drone` and so on.
 
@@ -13,7 +14,8 @@ use std::error::Error;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-pub const NAMES: [&str; 4] = ["create_join_token", "revoke_join_token", "join", "remove_machine"];
+pub const NAMES: [&str; 6] =
+    ["create_join_token", "revoke_join_token", "join", "remove_machine", "retire_machine", "revoke_key_urls"];
 
 fn next(args: &mut ArgumentConsumer<'_>, what: &str) -> Result<String> {
     Ok(args.next_pos().ok_or_else(|| format!("{what} is missing"))?.value.clone())
@@ -49,6 +51,8 @@ pub fn command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command> {
         "revoke_join_token" => MachineCommand::RevokeJoinToken { name: next(args, "the name")? },
         "join" => MachineCommand::Join(join(args)?),
         "remove_machine" => MachineCommand::Remove { digest: next(args, "the seed")? },
+        "retire_machine" => MachineCommand::Retire { digest: next(args, "the seed")? },
+        "revoke_key_urls" => MachineCommand::RevokeKeyUrls { name: next(args, "the name")? },
         other => return Err(format!("there is no command {other}").into()),
     })))
 }

@@ -20,7 +20,7 @@
 //! `put TEMPLATE [pool= labels= lifetime= max_idle= domain=]` · `delete TEMPLATE` · `keep KEY TEMPLATE [tag= ns=]` · `unkeep KEY` ·
 //! `start KEY TEMPLATE BACKEND DRONE… [tag= ns= leader=true]`, by a key URL with `issued=INDEX [user= issuer=HASH expires=]` ·
 //! `revoke_key_tokens KEY [user=]` · `create_restricted_token NAME HASH TEMPLATE…` ·
-//! `tick` · `raise LEVEL MEMBER…` · `blank` · `members ID…` (a membership entry). DRONE is an id.
+//! `tick` · `raise LEVEL MEMBER…` · `raise_max_ttl TIME` · `blank` · `members ID…` (a membership entry). DRONE is an id.
 //! [`files_commands`] has those for keys' files. For them `drone` takes `store=` and `reads_v2=`, and `acquire` and `put` take
 //! `files=resume|wait|exclude`.
 //! [`machine_commands`] has those for join tokens and machines, and [`alarm_commands`] those for alarms.
@@ -489,6 +489,7 @@ impl World {
             }),
             "sweep_records" => Command::Sweep(Sweep { keys: Vec::new(), records: true }),
             "tick" => Command::Tick,
+            "raise_max_ttl" => Command::RaiseMaxTtl { max_ttl_ms: ms(&next(args, "the ttl")?)? },
             "raise" => {
                 let level = next(args, "the level")?.parse()?;
                 let members =

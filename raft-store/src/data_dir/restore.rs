@@ -394,6 +394,7 @@ impl<'a> Carry<'a> {
             | Table::KeyRevocations
             | Table::KeyRevocationEnds
             | Table::IssuerRevocations
+            | Table::RetiredIssuers
             | Table::KeyEvents => {}
             Table::Templates => {
                 self.counts.templates += 1;

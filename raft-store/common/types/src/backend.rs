@@ -108,6 +108,26 @@ pub fn message(text: &str) -> String {
     message
 }
 
+/// Begins the [`message`] of a start whose files could not be downloaded or set up. What follows is about the store or the disk.
+pub const FILES_NOT_PREPARED: &str = "cannot prepare the key's files";
+
+/// A [`message`] for those who have no access token. Paths and all about a store are left out, and so is everything from the first
+/// URL on, since what follows is usually the response of that server.
+pub fn public_message(message: &str) -> String {
+    const HIDDEN: &str = "…";
+    if message.contains(FILES_NOT_PREPARED) {
+        return format!("{FILES_NOT_PREPARED}: {HIDDEN}");
+    }
+    let mut words = Vec::new();
+    for word in message.split(' ') {
+        words.push(if word.contains('/') { HIDDEN } else { word });
+        if word.contains("://") {
+            break;
+        }
+    }
+    words.join(" ")
+}
+
 /// Messages are bounded as soon as they are read: until they are recorded, thousands of a drone's reports may wait.
 fn read_message<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
     Ok(Option::<String>::deserialize(from)?.as_deref().map(message))
@@ -242,6 +262,21 @@ impl<S: AsRef<str>> FromIterator<S> for BackendsDigest {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_public_message_has_no_path_and_nothing_of_a_store() {
+        for (full, public) in [
+            ("cannot start \"/var/lib/d/app\": Permission denied", "cannot start … Permission denied"),
+            ("the download failed: s3://bucket/x: denied for arn:aws:iam::1", "the download failed: …"),
+            (
+                "cannot prepare the key's files: cannot connect to 10.0.0.9:3900",
+                "cannot prepare the key's files: …",
+            ),
+            ("not ready after 5s", "not ready after 5s"),
+        ] {
+            assert_eq!(public_message(full), public);
+        }
+    }
 
     #[test]
     fn a_digest_is_the_sum_of_xxh3_hashes() {

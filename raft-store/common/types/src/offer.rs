@@ -12,6 +12,26 @@ use utoipa::ToSchema;
 /// Names with values, of the operator's choice.
 pub type Labels = BTreeMap<String, String>;
 
+/// The label in which a drone names its `--runtime`.
+pub const RUNTIME_LABEL: &str = "holdfast.runtime";
+
+/// What a drone's backends are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum BackendKind {
+    Process,
+    Container,
+}
+
+impl BackendKind {
+    /// As `--runtime` takes it.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Process => "process",
+            Self::Container => "docker",
+        }
+    }
+}
+
 /// What a drone reports about itself when it registers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, ToSchema)]
 pub struct Offer {
@@ -28,6 +48,12 @@ impl Offer {
     /// Whether it has each of these labels, with the same value.
     pub fn has(&self, wanted: &Labels) -> bool {
         wanted.iter().all(|(name, value)| self.labels.get(name) == Some(value))
+    }
+
+    /// Whether it may be able to run a backend of this kind. A drone that does not name its runtime is given any.
+    #[doc(hidden)]
+    pub fn may_run(&self, wanted: Option<BackendKind>) -> bool {
+        wanted.zip(self.labels.get(RUNTIME_LABEL)).is_none_or(|(wanted, own)| wanted.as_str() == own)
     }
 
     /// Whether there is room for one more.

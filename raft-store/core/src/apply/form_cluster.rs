@@ -1,4 +1,4 @@
-//! The first command of a cluster.
+//! The first command of a cluster, and the one later change of what it has set.
 
 use super::applier::Applier;
 use crate::codec::FORMAT_LEVEL_OWN_LEASES;
@@ -47,5 +47,22 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         }
         self.wake(Wakeup::Formed);
         Ok(Outcome::Formed(true))
+    }
+
+    pub(super) fn raise_max_ttl(&mut self, max_ttl_ms: u64) -> Result<Outcome, StateError> {
+        let cluster = self.cluster()?.clone();
+        let ceiling_ms = cluster.ceiling_ms();
+        if max_ttl_ms == ceiling_ms {
+            return Ok(Outcome::Updated(false));
+        }
+        if max_ttl_ms < ceiling_ms {
+            let why = format!("max_ttl_ms is {ceiling_ms}, and only a restore can lower it");
+            return Ok(Outcome::Refused(Refusal::Lease(why)));
+        }
+        if let Err(error) = cluster.lease.check_max_ttl("max_ttl_ms", max_ttl_ms) {
+            return Ok(Outcome::Refused(Refusal::Lease(error.to_string())));
+        }
+        self.put_cluster(ClusterRecord { max_ttl_ms: Some(max_ttl_ms), ..cluster });
+        Ok(Outcome::Updated(true))
     }
 }

@@ -4,9 +4,10 @@ use super::applier::Applier;
 use crate::command::{Join, MachineCommand};
 use crate::kv::{ReadState, StateError, Table};
 use crate::limits::JOIN_TOKENS_MAX;
-use crate::outcome::{Outcome, Refusal};
+use crate::outcome::{Outcome, Refusal, Wakeup};
 use crate::records::{AccessTokenRecord, JoinTokenRecord};
 use crate::view::Admission;
+use holdfast_types::AccessRole;
 use holdfast_types::machine::{ProgramToken, token_prefix};
 use holdfast_types::planted::{Bug, planted};
 
@@ -25,6 +26,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             MachineCommand::RevokeJoinToken { name } => self.revoke_join_token(name),
             MachineCommand::Join(join) => self.join(join),
             MachineCommand::Remove { digest } => self.remove_machine(digest),
+            MachineCommand::Retire { digest } => self.retire_machine(digest),
+            MachineCommand::RevokeKeyUrls { name } => self.revoke_key_urls(name),
         }
     }
 
@@ -93,5 +96,31 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         }
         self.txn.delete(Table::Machines, digest.as_bytes().to_vec());
         Ok(Outcome::Updated(true))
+    }
+
+    /// Only controllers' machines leave rows behind, since no other gets a token that can issue key URLs.
+    fn retire_machine(&mut self, digest: &str) -> Result<Outcome, StateError> {
+        let Some(machine) = self.view().machine(digest)? else { return Ok(Outcome::Updated(false)) };
+        let mut issuers = self.view().access_tokens()?;
+        // The key URLs of a token that expires must still end with it.
+        issuers.retain(|(_, token)| {
+            machine.owns(token) && token.grant.role == AccessRole::Admin && token.expires_at_ms.is_none()
+        });
+        let outcome = self.remove_machine(digest)?;
+        if outcome == Outcome::Updated(true) {
+            for (issuer, _) in issuers {
+                self.txn.put(Table::RetiredIssuers, issuer.into_bytes(), machine.name.clone().into_bytes());
+            }
+        }
+        Ok(outcome)
+    }
+
+    fn revoke_key_urls(&mut self, machine: &str) -> Result<Outcome, StateError> {
+        let issuers = self.view().retired_issuers_of(machine)?;
+        for issuer in &issuers {
+            self.txn.delete(Table::RetiredIssuers, issuer.clone());
+            self.wake(Wakeup::AccessTokens);
+        }
+        Ok(Outcome::Updated(!issuers.is_empty()))
     }
 }

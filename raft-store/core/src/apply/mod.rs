@@ -211,6 +211,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             Command::KeySettings(command) => self.key_settings(command),
             Command::Alarm(alarm) => self.alarm(alarm),
             Command::Machine(command) => self.machine(command),
+            Command::RaiseMaxTtl { max_ttl_ms } => self.raise_max_ttl(*max_ttl_ms),
             Command::Tick => Ok(Outcome::Done),
             Command::WallClock { wall_ms } => self.wall_clock(*wall_ms),
             Command::Batch(commands) => self.batch(commands),

@@ -1,5 +1,6 @@
 //! See [`super::Command::Machine`]. Secrets appear only as their SHA-256 digests.
 
+use crate::codec::{FORMAT_LEVEL_MACHINES, FORMAT_LEVEL_RETIRED_ISSUERS};
 use bincode::{Decode, Encode};
 use holdfast_types::machine::{MachineRole, ProgramToken};
 use std::collections::BTreeSet;
@@ -19,10 +20,27 @@ pub enum MachineCommand {
     },
     /// Records a machine and creates its access tokens. A repetition changes nothing.
     Join(Join),
-    /// Forgets the machine whose token has this digest, and revokes its access tokens.
+    /// Forgets the machine whose token has this digest, and revokes its access tokens and the key URLs that they have issued.
     Remove {
         digest: String,
     },
+    /// As [`Self::Remove`], but the key URLs stay valid.
+    Retire {
+        digest: String,
+    },
+    /// Revokes the key URLs of all retired machines of this name.
+    RevokeKeyUrls {
+        name: String,
+    },
+}
+
+impl MachineCommand {
+    pub(super) fn level(&self) -> u32 {
+        match self {
+            Self::Retire { .. } | Self::RevokeKeyUrls { .. } => FORMAT_LEVEL_RETIRED_ISSUERS,
+            _ => FORMAT_LEVEL_MACHINES,
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]

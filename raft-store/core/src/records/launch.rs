@@ -12,8 +12,10 @@ use bincode::enc::Encoder;
 use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 use holdfast_types::files::{FilesConfig, SaveFormat};
+use holdfast_types::offer::BackendKind;
 use holdfast_types::run_options::RunOptions;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -133,6 +135,13 @@ impl Launch {
 
     pub fn has_mount(&self) -> bool {
         self.has_mount
+    }
+
+    /// Whether it is a process or a container. `None` for a form that controllers do not know.
+    pub fn kind(&self) -> Option<BackendKind> {
+        let fields: BTreeMap<String, IgnoredAny> = serde_json::from_str(&self.executable_json).ok()?;
+        let kinds = [("command", BackendKind::Process), ("image", BackendKind::Container)];
+        kinds.into_iter().find(|(field, _)| fields.contains_key(*field)).map(|(_, kind)| kind)
     }
 
     /// The size of the executable's JSON.

@@ -41,6 +41,17 @@ impl<R: ReadState> View<R> {
         self.named_rows(Table::Machines, MACHINES_MAX)
     }
 
+    /// Whether the access token with this digest was revoked by the removal of its machine, and its key URLs were not.
+    pub(crate) fn is_retired_issuer(&self, digest: &str) -> Result<bool, StateError> {
+        Ok(self.0.get(Table::RetiredIssuers, digest.as_bytes())?.is_some())
+    }
+
+    /// The rows of such tokens of all machines that had this name.
+    pub(crate) fn retired_issuers_of(&self, machine: &str) -> Result<Vec<Vec<u8>>, StateError> {
+        let rows = self.0.scan(Table::RetiredIssuers, &[], None, ACCESS_TOKENS_MAX)?.into_iter();
+        Ok(rows.filter(|(_, name)| name == machine.as_bytes()).map(|(digest, _)| digest).collect())
+    }
+
     /// Decides about a join, both for the check that precedes it and for its entry.
     pub fn admission(&self, join: &Join, now_ms: u64) -> Result<Admission, StateError> {
         let refused = |why: String| Ok(Admission::Refused(Refusal::NotAdmitted(why)));

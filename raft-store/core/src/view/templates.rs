@@ -128,9 +128,10 @@ impl<R: ReadState> View<R> {
             return Ok(Err(Refusal::UrlExpired));
         }
         let has_issuer = match issuer {
-            Some(digest) => self
-                .access_token(digest)?
-                .is_some_and(|token| token.expires_at_ms.is_none_or(|at_ms| now_ms < at_ms)),
+            Some(digest) => match self.access_token(digest)? {
+                Some(token) => token.expires_at_ms.is_none_or(|at_ms| now_ms < at_ms),
+                None => self.is_retired_issuer(digest)?,
+            },
             None => true,
         };
         let issuer = issuer.as_deref().map(issuer_id);

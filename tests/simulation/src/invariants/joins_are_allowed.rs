@@ -73,7 +73,8 @@ impl JoinsAreAllowed {
                 self.tokens.insert(digest.clone(), token);
             }
             MachineCommand::RevokeJoinToken { name } => self.tokens.retain(|_, token| token.name != *name),
-            MachineCommand::Remove { digest } => {
+            MachineCommand::RevokeKeyUrls { .. } => {}
+            MachineCommand::Remove { digest } | MachineCommand::Retire { digest } => {
                 self.present.remove(digest);
                 self.removed += 1;
             }

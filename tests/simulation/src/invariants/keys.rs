@@ -165,6 +165,7 @@ impl Keys {
                 (self.formed, self.ceiling_ms) =
                     (form.lease, form.max_ttl_ms.unwrap_or(form.lease.expiry_ms));
             }
+            (Command::RaiseMaxTtl { max_ttl_ms }, Outcome::Updated(true)) => self.ceiling_ms = *max_ttl_ms,
             (Command::PutTemplate { name, template }, Outcome::Stored { .. }) => {
                 self.template_ttls.insert(name.clone(), template.ttl_ms);
             }

@@ -8,7 +8,7 @@ use holdfast_core::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX};
 use holdfast_core::command::Command;
 
 /// How far a ceiling is above the formed expiry. A quarantine must end well within the time to heal.
-const CEILING_ABOVE_MS: u64 = 25_000;
+pub(super) const CEILING_ABOVE_MS: u64 = 25_000;
 /// A ttl that is lowered to any ceiling.
 const TTL_MS_TOO_LONG: u64 = 600_000;
 /// A cluster of an earlier format level stays there for at most this long. Some runs end sooner.

@@ -1,4 +1,5 @@
 //! An operator creates and revokes join tokens and removes machines. Machines ask to join, often for more than their token allows.
+//! The operator also raises the longest ttl of a cluster that was formed without one.
 //!
 //! These machines are only records: no controller, drone or proxy runs on them.
 
@@ -31,11 +32,13 @@ pub struct Joins {
     dice: Dice,
     tokens: u64,
     machines: u64,
+    /// The longest ttl that the operator has asked this cluster for.
+    pub(super) raised_ttl_ms: u64,
 }
 
 impl Joins {
     pub fn new(seed: u64) -> Self {
-        Self { dice: Dice::new(seed ^ 0x6a6f_696e), tokens: 0, machines: 0 }
+        Self { dice: Dice::new(seed ^ 0x6a6f_696e), tokens: 0, machines: 0, raised_ttl_ms: 0 }
     }
 
     /// At least one role, and each other one with this chance.
@@ -85,7 +88,12 @@ impl Joins {
             5..9 => {
                 let present = observe(|it| it.joins_are_allowed.machines());
                 let present: Vec<&String> = present.iter().collect();
-                MachineCommand::Remove { digest: self.dice.pick(&present)?.clone() }
+                let digest = self.dice.pick(&present)?.clone();
+                if self.dice.chance(500) {
+                    MachineCommand::Remove { digest }
+                } else {
+                    MachineCommand::Retire { digest }
+                }
             }
             _ => self.join(),
         })
@@ -97,6 +105,11 @@ impl World {
         if let Some(command) = self.joins.draw().filter(|_| self.heals_since.is_none()) {
             let attempts = if matches!(command, MachineCommand::Join(_)) { ATTEMPTS_MAX } else { 1 };
             self.propose_machine_command(Command::Machine(Box::new(command)), attempts);
+        }
+        if self.formation.max_ttl_ms.is_none() && self.heals_since.is_none() && self.joins.dice.chance(50) {
+            let max_ttl_ms = self.formation.lease.expiry_ms + super::formation::CEILING_ABOVE_MS;
+            self.joins.raised_ttl_ms = max_ttl_ms;
+            self.propose_machine_command(Command::RaiseMaxTtl { max_ttl_ms }, 1);
         }
         let pause_ns = self.joins.dice.below(PAUSE_NS_MAX);
         self.after(pause_ns, Self::use_join_tokens);

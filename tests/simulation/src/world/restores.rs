@@ -72,6 +72,8 @@ impl World {
         let earlier = self.backup.replace(newest.clone()).filter(|_| self.dice.chance(300));
         // An earlier cluster's backup knows nothing of the stopped cluster, so the operator gives its quarantine.
         let asked_ms = earlier.as_ref().map_or(0, |_| newest.cluster.ceiling_ms().max(newest.wait_left_ms));
+        // So does a backup from before the longest ttl was raised.
+        let asked_ms = asked_ms.max(std::mem::take(&mut self.joins.raised_ttl_ms));
         let backup = earlier.unwrap_or(newest);
         let ClusterRecord { lease, max_ttl_ms, .. } = backup.cluster;
         self.formation = match self.dice.chance(700) {
