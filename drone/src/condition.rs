@@ -4,7 +4,7 @@
 //! Every change of the result is an entry in the controllers' log, so the texts contain nothing that varies by itself.
 
 use crate::memory::MemoryPool;
-use crate::runtime::Runtime;
+use crate::runtime::{Runtime, own_ip};
 use crate::session::random_id;
 use holdfast_api::DroneCondition;
 use holdfast_api::backend::message;
@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
@@ -66,6 +67,7 @@ impl Checks {
         memory: MemoryPool,
         data_dir: PathBuf,
         mount_base: Option<PathBuf>,
+        local_ip: Option<IpAddr>,
         runtime: Arc<dyn Runtime>,
     ) -> Self {
         let (condition, asked) = (watch::Sender::new(condition), watch::Sender::new(()));
@@ -79,6 +81,14 @@ impl Checks {
             tokio::spawn(checks.clone().repeat(failure, move || {
                 let file = file.clone();
                 async move { spawn_blocking(move || try_writing(&file)).await? }
+            }));
+        }
+        if let Some(ip) = local_ip {
+            tokio::spawn(checks.clone().repeat("cannot listen at its --ip", move || async move {
+                match own_ip(ip).is_unspecified() {
+                    true => Err(io::Error::other(format!("its machine does not have the address {ip}"))),
+                    false => Ok(()),
+                }
             }));
         }
         tokio::spawn(checks.clone().repeat("cannot reach the container engine", move || runtime.ping()));

@@ -68,6 +68,9 @@ pub struct Config {
     /// Address at which backends listen and can be reached
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1", value_parser = backend_ip)]
     pub ip: IpAddr,
+    /// Report a problem while --ip is not an address of this machine, instead of assuming NAT if it is missing at startup
+    #[arg(long)]
+    pub ip_is_local: bool,
     /// Whether backends run as processes or as containers
     #[arg(long, value_name = "process|docker", default_value = "process", hide_possible_values = true)]
     pub runtime: RuntimeKind,

@@ -20,7 +20,8 @@ use crate::session::{Identity, Session, random_id};
 use holdfast_agent::{Boot, DroneClock};
 use holdfast_api::drone::MOUNT_BASE_LABEL;
 use holdfast_api::limits::LABELS_MAX;
-use holdfast_api::{DroneCondition, Offer};
+use holdfast_api::offer::{BackendKind, RUNTIME_LABEL};
+use holdfast_api::{DroneCondition, Labels, Offer};
 use holdfast_guard::open_files::{self, OpenFiles};
 use holdfast_guard::{Credentials, own_memory_cgroups, precedence, prepare_groups, probe, processes};
 use holdfast_link::discovery::Discovery;
@@ -92,7 +93,8 @@ fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> 
         check_container_kills(&config)?;
         warn!("--engine-kills, since this drone cannot end containers itself: {ENGINE_KILLS_LOSS}");
     }
-    if own_ip(config.ip).is_unspecified() {
+    config.ip_is_local |= !own_ip(config.ip).is_unspecified();
+    if !config.ip_is_local {
         warn!(
             "--ip {} is not an address of this machine: assuming NAT, backends listen on all addresses, so restrict ports \
              20000-29999 with a firewall",
@@ -295,10 +297,16 @@ async fn run_on(
         }
     }
     let boot = Boot { id: boot_id, data_id: data_id.clone() };
+    let mut labels: Labels = config.labels.into_iter().collect();
+    // With one label too many the controllers would refuse this drone.
+    if labels.len() < LABELS_MAX {
+        let kind = if docker.is_some() { BackendKind::Container } else { BackendKind::Process };
+        labels.insert(RUNTIME_LABEL.to_owned(), kind.as_str().to_owned());
+    }
     let identity = Identity {
         name: drone_name(config.name.as_deref(), &data_id),
         cluster: config.cluster,
-        offer: Offer { labels: config.labels.into_iter().collect(), max_backends: config.max_backends },
+        offer: Offer { labels, max_backends: config.max_backends },
         pool: config.pool,
         incarnation: random_id(),
         data_id,
@@ -347,6 +355,7 @@ async fn run_on(
         memory,
         data_dir.path().to_owned(),
         config.mount_base,
+        config.ip_is_local.then_some(config.ip),
         Arc::clone(&backends),
     );
     let controllers = config.access.authorise(config.controllers)?;

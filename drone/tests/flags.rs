@@ -18,7 +18,10 @@ async fn a_drone_without_a_name_keeps_the_one_drawn_for_its_directory() {
             .spawn();
         let _drone = Drone { process: process.unwrap(), data_dir: dir.path().to_owned() };
         let handshake = fake.conn().await.handshake.clone();
-        let labels = Labels::from([("zone".to_owned(), "a".to_owned())]);
+        let labels = Labels::from([
+            ("holdfast.runtime".to_owned(), "process".to_owned()),
+            ("zone".to_owned(), "a".to_owned()),
+        ]);
         assert_eq!(handshake.offer, Offer { labels, max_backends: Some(2) });
         check_drone_name("name", &handshake.name).unwrap();
         names.push(handshake.name);

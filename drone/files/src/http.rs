@@ -15,9 +15,12 @@ use object_store::{BackoffConfig, ClientConfigKey, ClientOptions, RetryConfig, R
 use reqwest::{StatusCode, Url};
 use std::error::Error;
 use std::io::{self, ErrorKind};
+use std::path::Path;
 use std::time::Duration;
 use tokio::time::timeout;
 
+/// Names a file with the CAs of a store. Among a store's variables it takes precedence over that of the process.
+pub const CA_VARIABLE: &str = "SSL_CERT_FILE";
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a request may be without a response, beyond the time for its upload. reqwest's own read timeout would also count the time of an upload.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -45,8 +48,13 @@ pub(crate) fn s3_client(
 ) -> Result<AmazonS3> {
     let invalid = |error: &dyn Error| FilesError::Invalid(format!("cannot set up the S3 client: {error}"));
     let mut builder = AmazonS3Builder::new();
-    for (name, value) in variables.into_iter().filter(|(name, _)| name.starts_with("AWS_")) {
-        if let Ok(key) = name.to_ascii_lowercase().parse() {
+    let mut ca = None;
+    for (name, value) in variables {
+        if name == CA_VARIABLE {
+            ca = ClientTls::new(Some(Path::new(&value)), None).ok();
+        } else if name.starts_with("AWS_")
+            && let Ok(key) = name.to_ascii_lowercase().parse()
+        {
             builder = builder.with_config(key, value);
         }
     }
@@ -55,7 +63,8 @@ pub(crate) fn s3_client(
         let allows_http = is_true(setting(AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp)));
         check_endpoint(&endpoint, allows_http).map_err(|why| FilesError::Invalid(why.to_owned()))?;
     }
-    let connector = Connector(ClientTls::new(None, None).map_err(|error| invalid(&error))?);
+    let connector =
+        Connector(ca.map_or_else(|| ClientTls::new(None, None), Ok).map_err(|error| invalid(&error))?);
     let builder = builder.with_bucket_name(bucket).with_disable_bulk_delete(true).with_retry(RETRIES);
     builder.with_http_connector(connector).build().map_err(|error| invalid(&error))
 }

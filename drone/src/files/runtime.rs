@@ -19,6 +19,7 @@ use futures::future::BoxFuture;
 use holdfast_agent::files::{Borrower, CopyStart, Failure, KeyLimits, Prepared, Result};
 use holdfast_agent::{Desired, DroneClock, Left, Observation};
 use holdfast_api::alarms::rfc3339;
+use holdfast_api::backend::FILES_NOT_PREPARED;
 use holdfast_api::exec::ExecRequest;
 use holdfast_files::{Awaited, Exclude, LiveFiles};
 use std::sync::Arc;
@@ -234,7 +235,7 @@ fn whole_second(unix_ms: u64) -> String {
 }
 
 async fn fail(backend: &str, cause: &str, observations: &mpsc::Sender<Observation>) {
-    let problem = format!("cannot prepare the key's files: {cause}");
+    let problem = format!("{FILES_NOT_PREPARED}: {cause}");
     warn!(backend, "not started: {problem}");
     tell(observations, Observation::Failed(problem)).await;
     tell(observations, Observation::Gone).await;

@@ -15,7 +15,7 @@ const TOKEN_FILE_BYTES_MAX: u64 = 64 * 1024;
 pub struct ControllerAccess {
     /// PEM file with the CA of the controllers' certificates; by default the system's trusted CAs
     #[arg(long, global = true, value_name = "FILE")]
-    ca: Option<PathBuf>,
+    pub ca: Option<PathBuf>,
     /// PEM file with a certificate and its private key, for controllers that set --client-ca
     #[arg(long, global = true, value_name = "FILE")]
     client_cert: Option<PathBuf>,
