@@ -13,11 +13,13 @@ use crate::key_feed::KeyFeed;
 use crate::limits::client_limits::ClientLimit;
 use crate::limits::open_requests::OpenRequests;
 use crate::limits::turns::Turns;
+use crate::machine_reports::MachineReports;
 use crate::proposals::Proposals;
 use crate::reporting::health_cache::HealthCache;
 use crate::reporting::leader_changes::SeenLeaders;
 use crate::reporting::metrics::Metrics;
 use crate::settings::config::{Access, Settings};
+use crate::shared_settings::{self, ClusterNames};
 use crate::wakeups::Wakeups;
 use futures::future::{BoxFuture, Shared};
 use holdfast_api::ApiErrorKind;
@@ -30,10 +32,11 @@ use holdfast_raft_store::{Answer, ReadError, ReadPoint, Store};
 use holdfast_resolver::http::look_ahead;
 use parking_lot::Mutex;
 use reqwest::redirect::Policy;
+use std::borrow::Cow;
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -82,6 +85,8 @@ pub struct AppState {
     pub usage: BackendUsage,
     pub leaders: SeenLeaders,
     pub fleet_health: HealthCache,
+    pub machine_reports: MachineReports,
+    pub names: watch::Receiver<ClusterNames>,
     /// Asks other controllers.
     pub http: reqwest::Client,
     /// Cancelled when this controller stops: streams, waiting requests and sessions end.
@@ -156,6 +161,16 @@ async fn keep_names_resolved(store: Store, forward_auth: Option<String>) {
     }
 }
 
+/// Machines can report to this controller only once it has caught up, since it must check their tokens.
+async fn expect_reports(store: Store, reports: MachineReports) {
+    loop {
+        match store.linearizable(READ_DEADLINE).await {
+            Ok(point) => return reports.begin(point.now_ms),
+            Err(_) => tokio::time::sleep(LOOK_AHEAD_INTERVAL).await,
+        }
+    }
+}
+
 /// Runs `task` in the background until the controller stops.
 pub fn spawn_until(
     tasks: &TaskTracker,
@@ -195,6 +210,12 @@ impl App {
             Access::Open | Access::Tokens { .. } => None,
         };
         spawn_until(&tasks, &stopping, keep_names_resolved(store.clone(), forward_auth));
+        let (names, follow_names) = shared_settings::follow(settings.authority_dir.clone());
+        spawn_until(&tasks, &stopping, follow_names);
+        let machine_reports = MachineReports::default();
+        if settings.authority_dir.is_some() {
+            spawn_until(&tasks, &stopping, expect_reports(store.clone(), machine_reports.clone()));
+        }
         let sessions = LiveSessions::default();
         relayed_jobs::serve(&store, sessions.clone());
         let copies = crate::copies::start(
@@ -233,6 +254,8 @@ impl App {
             usage: BackendUsage::default(),
             leaders,
             fleet_health: HealthCache::default(),
+            machine_reports,
+            names,
             stopping,
             tasks,
             open: OpenRequests::default(),
@@ -326,7 +349,22 @@ impl App {
         Ok(())
     }
 
-    /// What was fixed when the cluster was formed: lease durations, and the key that encrypts the connection tokens.
+    /// The cluster's record for a key that asks for this ttl. The longest ttl may have been raised since [`Self::cluster`] was read.
+    pub async fn cluster_for(&self, ttl_ms: Option<u64>) -> Result<Cow<'_, ClusterRecord>, Failure> {
+        let is_enough = |cluster: &ClusterRecord| ttl_ms.is_none_or(|ms| ms <= cluster.ceiling_ms());
+        let first = self.cluster().await?;
+        if is_enough(first) {
+            return Ok(Cow::Borrowed(first));
+        }
+        let mut latest = self.store.local().view.cluster()?;
+        if !latest.as_ref().is_some_and(is_enough) {
+            latest = self.read(Consistency::Linearizable).await?.view.cluster()?;
+        }
+        Ok(latest.map_or(Cow::Borrowed(first), Cow::Owned))
+    }
+
+    /// What was fixed when the cluster was formed: lease durations, and the key that encrypts the connection tokens. For the longest
+    /// ttl, see [`Self::cluster_for`].
     pub async fn cluster(&self) -> Result<&ClusterRecord, Failure> {
         if let Some(cluster) = self.cluster.get() {
             return Ok(cluster);

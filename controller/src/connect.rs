@@ -301,7 +301,7 @@ pub async fn connect(
     }
     if let Some(ttl_ms) = plan.spawn.as_ref().and_then(|spawn| spawn.config.ttl_ms) {
         app.require_level(FORMAT_LEVEL_OWN_LEASES).await?;
-        plan.own_ttl_ms = app.cluster().await?.own_ttl_ms(Some(ttl_ms));
+        plan.own_ttl_ms = app.cluster_for(Some(ttl_ms)).await?.own_ttl_ms(Some(ttl_ms));
     }
     if let Some(config) = plan.spawn.as_ref().and_then(|spawn| spawn.config.files.as_ref()) {
         require_level(app, config).await?;
@@ -328,12 +328,13 @@ pub async fn connect(
             step => step?,
         };
         match step {
-            ConnectState::Done { holder, spawned, own_ttl_ms, as_of, replayed } => {
+            ConnectState::Done { mut holder, spawned, own_ttl_ms, as_of, replayed } => {
                 let cluster = app.cluster().await?;
                 let issued = plan.visitor.issue_token(&cluster.token_secret, &holder, spawned, as_of)?;
                 let url_as_of = AsOf { index: as_of.index.max(holder.token), ..as_of };
                 let ttl_ms = own_ttl_ms.unwrap_or(cluster.lease.expiry_ms);
                 let files = files::of_holder(app, &plan, &holder, spawned && !replayed).await?;
+                holder.cluster = app.names.borrow().public_host(holder.cluster);
                 let mut body = respond(&app.settings.advertise_url, *holder, spawned, issued, ttl_ms);
                 body.files = files;
                 if let Some(template) = plan.template {

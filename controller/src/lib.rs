@@ -15,9 +15,9 @@
 //! members' own connections (`drones/relayed_jobs.rs`). A few reads that only another controller can serve are forwarded to it over
 //! HTTP (`http/forwarding.rs`). No type of openraft or RocksDB appears here.
 //!
-//! From the bottom: `secrets`, `server`, `settings`, `limits`, `drones`, `reporting`; `proposals`, `key_feed`, `copies`; `app`, which every
-//! request shares; `websocket`, `alarms`, `starts`, `key_status`, `files`, `health`; `connect`, `session`, `proxies`; `http`; `console`;
-//! `routes`; `lifecycle`.
+//! From the bottom: `secrets`, `server`, `settings`, `limits`, `drones`, `reporting`, `machine_reports`, `shared_settings`; `proposals`,
+//! `key_feed`, `copies`; `app`, which every request shares; `websocket`, `alarms`, `starts`, `key_status`, `files`, `health`; `connect`,
+//! `session`, `proxies`; `http`; `console`; `routes`; `lifecycle`.
 //! A test checks that imports form no circle.
 //!
 //! Invariants (the numbers are those of the design):
@@ -46,6 +46,7 @@ mod key_feed;
 mod key_status;
 mod lifecycle;
 mod limits;
+mod machine_reports;
 mod namespace_turns;
 mod proposals;
 mod proxies;
@@ -55,6 +56,7 @@ mod secrets;
 mod server;
 mod session;
 mod settings;
+mod shared_settings;
 mod starts;
 #[cfg(test)]
 mod test_records;

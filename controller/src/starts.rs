@@ -133,6 +133,7 @@ impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
             cluster,
             pool,
             labels,
+            kind: launch.kind(),
             files: launch.options().files.as_ref(),
             own_ttl_ms,
             is_kept,

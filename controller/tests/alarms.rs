@@ -137,6 +137,10 @@ async fn an_alarm_starts_its_key_until_the_work_is_done() {
     assert_eq!(site.ok("GET /ctrl/keys/kept", Value::Null).await["keys"][0]["by_alarm"], true);
     let metrics = site.server.text("/metrics", &[]).await;
     assert!(metrics.contains("holdfast_alarms 1\n") && metrics.contains("holdfast_alarms_due 1\n"));
+    let health = site.ok("GET /ctrl/health", Value::Null).await;
+    let notes = health["notes"].as_array().unwrap();
+    let overdue = notes.iter().find(|note| note["kind"] == "alarms_overdue");
+    assert!(overdue.is_some_and(|note| note["message"].as_str().unwrap().contains(": k (")), "{health}");
 
     site.exit(&first, 1).await;
     let second = site.spawned("k").await;

@@ -19,7 +19,8 @@ async fn a_failed_backend_says_why_and_its_key_backs_off() {
     let server = Server::start().await;
     let mut drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
     server.wait_for_drone("dr-a").await;
-    let message = "/no/such/prog: No such file or directory";
+    let message = "/no/such/prog: No such file or directory in s3://bucket/files: denied to the account";
+    let public_message = "… No such file or directory in …";
     let failed = json!({"status": "terminated", "last_status": "starting", "reason": "internalerror",
                         "message": format!("{message}\n")});
     let killed = json!({"status": "terminated", "last_status": "waiting", "exit_code": 137, "signal": 9});
@@ -28,12 +29,12 @@ async fn a_failed_backend_says_why_and_its_key_backs_off() {
         drone.report(event_id, &backend, state, token).await;
         let (_, status) = server.get(&format!("/pub/b/{backend}/status")).await;
         let (_, page) = server.get(&format!("/ctrl/backends?prefix={backend}")).await;
-        let expected = if event_id == 1 {
-            (json!(message), Value::Null, Value::Null)
-        } else {
-            (Value::Null, json!(137), json!(9))
-        };
-        for shown in [&status, &page["backends"][0]] {
+        for (shown, message) in [(&status, public_message), (&page["backends"][0], message)] {
+            let expected = if event_id == 1 {
+                (json!(message), Value::Null, Value::Null)
+            } else {
+                (Value::Null, json!(137), json!(9))
+            };
             let shown = (shown["message"].clone(), shown["exit_code"].clone(), shown["signal"].clone());
             assert_eq!(shown, expected);
         }

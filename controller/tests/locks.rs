@@ -1,6 +1,6 @@
 //! Keys that programs hold without a drone.
 
-use crate::common::{Server, process};
+use crate::common::{Drone, Server, process};
 use reqwest::StatusCode;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -224,6 +224,36 @@ async fn a_wait_lengthens_the_deadlines_and_an_expired_key_is_taken_over() {
     let (_, late) = post(&server, "renew", json!({"name": "job", "token": first["token"]})).await;
     assert_eq!(late["code"], json!("NotHolder"));
     server.stop().await;
+}
+
+#[tokio::test]
+async fn a_raised_max_ttl_applies_on_controllers_that_have_read_the_old_one_and_is_never_lowered() {
+    let servers = Server::start_cluster(3).await;
+    let lock = |index: usize| json!({"name": format!("job-{index}"), "holder": "a", "ttl_ms": 600_000});
+    for (index, server) in servers.iter().enumerate() {
+        assert_eq!(post(server, "acquire", lock(index)).await.0, StatusCode::BAD_REQUEST);
+    }
+    let raise = async |ms: u64| servers[0].post("/ctrl/cluster/max-ttl", &json!({"max_ttl_ms": ms})).await;
+    for updated in [true, false] {
+        assert_eq!(raise(600_000).await, (StatusCode::OK, json!({"updated": updated})));
+    }
+    let (status, refused) = raise(599_999).await;
+    assert_eq!(status, StatusCode::BAD_REQUEST, "{refused}");
+    assert!(refused["message"].as_str().unwrap().contains("only a restore can lower it"), "{refused}");
+
+    for (index, server) in servers.iter().enumerate() {
+        let (status, held) = post(server, "acquire", lock(index)).await;
+        assert_eq!(status, StatusCode::OK, "{held}");
+        assert!(held["hard_in_ms"].as_u64().unwrap() > server.lease.expiry_ms, "{held}");
+    }
+    let _drone = Drone::connect_with(&servers[1], "dr-a", "own_leases", json!(true)).await;
+    let mut config = process();
+    config["ttl_ms"] = json!(600_000);
+    let (_, connected) = servers[1].post("/ctrl/connect", &json!({"spawn_config": config})).await;
+    assert_eq!(connected["ttl_ms"], 600_000, "{connected}");
+    for server in &servers {
+        server.stop().await;
+    }
 }
 
 #[tokio::test]

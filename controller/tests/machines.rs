@@ -2,6 +2,7 @@
 
 use crate::access_tokens::create;
 use crate::common::{ADMIN, Client, Server, TOKENS, free_addr, wait_until};
+use crate::templates::{question, template};
 use futures::future::join_all;
 use holdfast_api::machine::ProgramToken;
 use holdfast_api::machines::SharedSettings;
@@ -20,8 +21,14 @@ const CLUSTER: &str = "connect.example.test";
 const STORE_SECRET: &str = "the-secret-key-of-the-store";
 const ALL_ROLES: [&str; 3] = ["controller", "drone", "proxy"];
 const JOIN_ROUTES: [&str; 3] = ["GET /machine/join", "POST /machine/check", "POST /machine/join"];
-const OWN_ROUTES: [&str; 4] =
-    ["GET /machine/self", "POST /machine/certificate", "POST /machine/drain", "DELETE /machine/self"];
+const OWN_ROUTES: [&str; 6] = [
+    "GET /machine/self",
+    "GET /machine/settings",
+    "POST /machine/report",
+    "POST /machine/certificate",
+    "POST /machine/drain",
+    "DELETE /machine/self",
+];
 
 /// A cluster of one that admits machines.
 struct Site {
@@ -55,6 +62,7 @@ impl Joiner {
             "POST /machine/join" => join,
             "POST /machine/check" => json!({"join": join, "ports": [], "greeting": random_hex()}),
             "POST /machine/certificate" => json!({"public_key": PublicKey::generate().unwrap().0.to_hex()}),
+            "POST /machine/report" => json!({"problems": [format!("{} is on fire", self.name)]}),
             _ => Value::Null,
         }
     }
@@ -71,7 +79,7 @@ impl Site {
             certificate_lifetime_ms: 3_600_000,
             files_store: Some("s3://bucket/prefix".to_owned()),
             store_variables: [("AWS_SECRET_ACCESS_KEY".to_owned(), STORE_SECRET.to_owned())].into(),
-            files_backup: None,
+            ..SharedSettings::default()
         })
         .unwrap();
         let dir = tempfile::tempdir().unwrap();
@@ -362,6 +370,78 @@ async fn removing_and_leaving_revoke_the_tokens_of_that_machine_alone() {
     let names: Vec<_> =
         listed["machines"].as_array().unwrap().iter().map(|machine| &machine["name"]).collect();
     assert_eq!(names, ["dead-2"]);
+    site.server.stop().await;
+}
+
+#[tokio::test]
+async fn a_machine_gets_only_the_settings_of_its_roles_and_its_reports_are_not_audited() {
+    let site = Site::start().await;
+    for (role, has_credentials, has_keys) in
+        [("controller", true, true), ("drone", true, false), ("proxy", false, false)]
+    {
+        let (machine, joined) = site.admit(role, &[role]).await;
+        let settings = site.ok(&machine.token(), "GET /machine/settings", Value::Null).await;
+        assert_eq!(settings, joined, "{role}");
+        let text = settings.to_string();
+        assert_eq!(
+            [text.contains(STORE_SECRET), text.contains("PRIVATE KEY")],
+            [has_credentials, has_keys],
+            "{role}"
+        );
+    }
+
+    let (reporter, _) = site.admit("reporter", &["drone"]).await;
+    let route = "POST /machine/report";
+    site.ok(&reporter.token(), route, reporter.body(route)).await;
+    let listed = site.ok(ADMIN, "GET /ctrl/machines", Value::Null).await;
+    for machine in listed["machines"].as_array().unwrap() {
+        let is_on_fire = machine["problems"].to_string().contains("reporter is on fire");
+        assert_eq!(is_on_fire, machine["name"] == "reporter", "{machine}");
+    }
+
+    // The log keeps the order of requests, so a line of the report would precede this one.
+    site.ok(&reporter.token(), "DELETE /machine/self", Value::Null).await;
+    let audit = || fs::read_to_string(site.dir.path().join("audit.log")).unwrap_or_default();
+    wait_until("the audit line of the departure", || audit().contains("DELETE /machine/self")).await;
+    assert!(!audit().contains("/machine/report"), "{}", audit());
+    site.server.stop().await;
+}
+
+#[tokio::test]
+async fn key_urls_outlast_the_machine_that_has_issued_them_unless_it_was_stolen() {
+    let site = Site::start().await;
+    site.ok(ADMIN, "PUT /ctrl/templates/app", template()).await;
+    let mut machines = Vec::new();
+    let mut questions = Vec::new();
+    for name in ["dead", "stolen", "leaver"] {
+        let (machine, _) = site.admit(name, &["controller"]).await;
+        let issuer = program_token(&machine.seed, ProgramToken::Admin);
+        let request = json!({"name": "k", "template": "app", "ttl_ms": 600_000});
+        let issued = site.ok(&issuer, "POST /ctrl/key/url", request).await;
+        questions.push(question(&issued).replacen("start", "find", 1));
+        machines.push(machine);
+    }
+    let handshake = json!({"version": {"version": "1", "git_hash": "x"}, "name": "px-a"});
+    let path = format!("/ctrl/c/{}/proxy-socket", crate::common::CLUSTER);
+    let mut proxy = Client::open_with_token(&site.server, &path, ADMIN, Some(handshake)).await.unwrap();
+
+    let leaver = machines[2].token();
+    for (token, route, reasons) in [
+        (ADMIN, "DELETE /ctrl/machines/dead", ["asleep", "asleep", "asleep"]),
+        (ADMIN, "DELETE /ctrl/machines/stolen?stolen=true", ["asleep", "revoked", "asleep"]),
+        (leaver.as_str(), "DELETE /machine/self", ["asleep", "revoked", "asleep"]),
+        (ADMIN, "DELETE /ctrl/machines/dead/key-urls", ["revoked", "revoked", "asleep"]),
+    ] {
+        site.ok(token, route, Value::Null).await;
+        for (asked, reason) in questions.iter().zip(reasons) {
+            proxy.send(&json!({"RouteInfoRequest": {"token": asked}})).await;
+            assert_eq!(proxy.next("RouteInfoResponse").await["reason"], reason, "after {route}");
+        }
+    }
+    for machine in &machines {
+        assert!(site.valid_tokens(machine).await.is_empty(), "{}", machine.name);
+    }
+    assert_eq!(site.ask(ADMIN, "DELETE /ctrl/machines/unknown?stolen=true", Value::Null).await.0, 404);
     site.server.stop().await;
 }
 

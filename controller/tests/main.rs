@@ -28,6 +28,7 @@ mod proxies;
 mod registration;
 mod reuse;
 mod rounds;
+mod runtimes;
 mod single;
 mod sockets;
 mod spelling;

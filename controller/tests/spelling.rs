@@ -80,6 +80,7 @@ async fn every_operation_that_changes_something_refuses_each_of_its_names_if_mis
         "/ctrl/key/files/delete namespace",
         "/ctrl/templates/{name}/trial key.namespace",
         "/ctrl/key ?namespace",
+        "/ctrl/machines/{name} ?stolen",
         "/machine/drain deadline_ms",
     ] {
         assert!(checked.iter().any(|it| it == example), "{example} is not in {checked:?}");

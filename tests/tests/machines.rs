@@ -2,6 +2,7 @@
 
 mod certificates;
 mod checks;
+mod day_two;
 mod files;
 mod site;
 
@@ -14,8 +15,10 @@ use holdfast_tests::harness::{
 use serde_json::{Value, json};
 use site::{CLUSTER, DOMAIN, Machine, PROXY_PORT, Site, run};
 use std::fs::{self, Permissions};
+use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::process::Command;
 
 /// Three running machines with all roles, and the join token that `init` has printed.
 async fn three_machines(site: &Site) -> ([Machine; 3], String) {
@@ -49,19 +52,34 @@ async fn wait_until_healthy(controller: &Machine, names: &[&str]) {
     .await;
 }
 
-/// The environment of the `test-backend` behind a URL. It uses curl, so that a second TLS library checks the certificates.
+/// A request that goes to `server`, whatever its URL. With curl, a second TLS library checks the certificates.
+fn curl(server: SocketAddr, ca: &Path, url: &str, headers: &[String]) -> Command {
+    let mut curl = command(Path::new("curl"), None);
+    curl.args(["--disable", "--silent", "--show-error", "--fail", "--max-time", "10", "--noproxy", "*"]);
+    curl.arg("--connect-to").arg(format!("::{server}")).arg("--cacert").arg(ca);
+    for header in headers {
+        curl.arg("--header").arg(header);
+    }
+    curl.arg(url);
+    curl
+}
+
+/// The environment of the `test-backend` behind a URL.
 async fn fetch(proxy: &Machine, url: &str, headers: &[String]) -> Value {
     wait_slowly(url, SHORT, async || {
-        let mut curl = command(Path::new("curl"), None);
-        curl.args(["--disable", "--silent", "--show-error", "--fail", "--max-time", "10", "--noproxy", "*"]);
-        curl.arg("--connect-to").arg(format!("::{}", proxy.at(PROXY_PORT)));
-        curl.arg("--cacert").arg(proxy.file("proxy-ca.pem"));
-        for header in headers {
-            curl.arg("--header").arg(header);
-        }
-        serde_json::from_str::<Value>(&run(curl.arg(url))?).map_err(|error| error.to_string())
+        let body = run(&mut curl(proxy.at(PROXY_PORT), &proxy.file("proxy-ca.pem"), url, headers))?;
+        serde_json::from_str::<Value>(&body).map_err(|error| error.to_string())
     })
     .await
+}
+
+/// A template that runs `test-backend`.
+fn backend_template(site: &Site) -> Value {
+    let shared = site.dir.path().join("shared");
+    fs::create_dir_all(&shared).unwrap();
+    fs::set_permissions(&shared, Permissions::from_mode(0o777)).unwrap();
+    let env = json!({"JOURNAL": shared.join("journal"), "LOCKDIR": shared});
+    json!({"executable": {"command": [public_program(&binary("test-backend"))], "env": env}})
 }
 
 #[tokio::test]
@@ -74,13 +92,8 @@ async fn four_machines_form_a_cluster_that_serves_https_and_one_leaves() {
     four.start();
     wait_until_healthy(&one, &["four", "one", "three", "two"]).await;
 
-    let shared = site.dir.path().join("shared");
-    fs::create_dir(&shared).unwrap();
-    fs::set_permissions(&shared, Permissions::from_mode(0o777)).unwrap();
-    let env = json!({"JOURNAL": shared.join("journal"), "LOCKDIR": shared});
-    let template = json!({"executable": {"command": [public_program(&binary("test-backend"))], "env": env}});
     let admin = one.client();
-    admin.put_template("app", &template).await.unwrap();
+    admin.put_template("app", &backend_template(&site)).await.unwrap();
     let request: ConnectRequest = serde_json::from_value(KeyUrl::connect_body("k", "app")).unwrap();
     let connected = admin.connect_key(&request).await.unwrap();
     assert!(connected.url.starts_with(&format!("https://{CLUSTER}/")), "{}", connected.url);
@@ -95,8 +108,10 @@ async fn four_machines_form_a_cluster_that_serves_https_and_one_leaves() {
     }
 
     for machine in [&one, &three] {
+        let backups = machine.dir.join("lib/backups");
+        let before = files_below(&backups).len();
         run(&mut machine.unit("backup").unwrap()).unwrap();
-        assert!(!files_below(&machine.dir.join("lib/backups")).is_empty());
+        assert!(files_below(&backups).len() > before, "{}", machine.name);
     }
     wait_slowly("the first machine's settings name all controllers", SHORT, async || {
         let is_stale =

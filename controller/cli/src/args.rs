@@ -20,6 +20,7 @@ use crate::commands::run::RunArgs;
 use crate::commands::snapshot::SnapshotCommand;
 use crate::commands::templates::TemplatesCommand;
 use crate::commands::tokens::TokensCommand;
+use crate::commands::upgrade::UpgradeArgs;
 use crate::common::{ANY_MS, MACHINE_CONFIG};
 use clap::{Parser, Subcommand};
 use holdfast_api::{ControllerUrl, request_id};
@@ -98,7 +99,9 @@ pub(crate) enum Command {
     Join(JoinArgs),
     /// Drain this machine and take it out of its cluster
     Leave(LeaveArgs),
-    /// List the machines that have joined, remove a dead one, or renew this one's certificates
+    /// Restart this machine's programs after a new package was installed, without ending a backend
+    Upgrade(UpgradeArgs),
+    /// List and remove machines, or change their domain, CAs or credentials
     #[command(subcommand)]
     Machines(MachinesCommand),
     /// Create, list and revoke the tokens with which machines join
@@ -139,7 +142,7 @@ pub(crate) enum Command {
     Snapshot(SnapshotCommand),
     /// Create test certificates: a CA, and a certificate for each controller
     Certs(CertsArgs),
-    /// Check this machine and its connection to the cluster
+    /// Check this machine, and follow one request through each proxy to a backend and its save
     Doctor(DoctorArgs),
     /// Create, list and revoke access tokens
     #[command(subcommand)]

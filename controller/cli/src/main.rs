@@ -34,7 +34,7 @@ use args::{CONFIG_VARIABLE, Cli, Command};
 use commands::keys::args::KeysCommand;
 use commands::{
     backends, certs, cluster, connect, dev, doctor, drones, files, hosts, init, join, join_tokens, keys,
-    leave, lock, machines, run, snapshot, templates, tokens,
+    leave, lock, machines, run, snapshot, templates, tokens, upgrade,
 };
 use common::{CliError, Out};
 use holdfast_api::Build;
@@ -52,6 +52,9 @@ fn main() -> ExitCode {
     // Before anything else, so that the guard of `holdfast run` stays small and has one thread.
     if std::env::args_os().nth(1).is_some_and(|argument| argument == GUARD_ARGUMENT) {
         return holdfast_guard::main(Streams::Passed);
+    }
+    if std::env::args_os().nth(1).is_some_and(|argument| argument == doctor::BACKEND_ARGUMENT) {
+        return doctor::serve().unwrap_or_else(|error| CliError::io("serving", error).report());
     }
     Build::set_current(env!("CARGO_PKG_VERSION"), option_env!("HOLDFAST_COMMIT"));
     let cli = match args::read_on_this_machine() {
@@ -94,6 +97,7 @@ async fn run(cli: Cli) -> Result<ExitCode, CliError> {
         Command::Init(args) => init::run(args, options, &out).await,
         Command::Join(args) => join::run(args, options, &out).await,
         Command::Leave(args) => leave::run(args, options, &out).await,
+        Command::Upgrade(args) => upgrade::run(&client()?, args, &out).await,
         Command::Machines(command) => machines::run(client, command, &options, &out).await,
         Command::JoinTokens(command) => join_tokens::run(&client()?, command, &out).await,
         Command::Dev(args) => dev::run(args, &out).await,
@@ -111,7 +115,9 @@ async fn run(cli: Cli) -> Result<ExitCode, CliError> {
         Command::Tokens(command) => tokens::run(&client()?, command, &out).await,
         Command::Snapshot(command) => snapshot::run(client, command, &out).await,
         Command::Certs(args) => certs::run(&args, &out),
-        Command::Doctor(args) => doctor::run(&client()?, &cli.controller, args, &out).await,
+        Command::Doctor(args) => {
+            doctor::run(&client()?, &cli.controller, cli.access.ca.as_deref(), args, &out).await
+        }
         Command::Completions { shell } => {
             let mut script = Vec::new();
             let mut command = holdfast_settings::command::<Cli>(CONFIG_VARIABLE);

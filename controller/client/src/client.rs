@@ -372,6 +372,12 @@ impl Client {
         Ok(done.updated)
     }
 
+    /// Raises the longest ttl of a key. Returns whether it was lower before.
+    pub async fn raise_max_ttl(&self, max_ttl_ms: u64) -> Result<bool, ClientError> {
+        let call = self.post(["ctrl", "cluster", "max-ttl"], &holdfast_api::http::MaxTtl { max_ttl_ms })?;
+        Ok(self.run(&call).await?.json::<DrainResult>()?.updated)
+    }
+
     /// Asks the leader at `url` to hand over, to the member `to` or to one that it chooses. Returns whether it did. Makes one
     /// attempt.
     pub async fn transfer_leader_at(&self, url: &str, to: Option<u64>) -> Result<bool, ClientError> {

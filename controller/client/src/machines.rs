@@ -7,7 +7,8 @@ use crate::transport::Call;
 use holdfast_api::http::{DrainRequest, DrainResult};
 use holdfast_api::machines::{
     CertificateRequest, CreateJoinToken, CreatedJoinToken, JoinCheck, JoinChecked, JoinRequest, JoinTerms,
-    JoinTokenInfo, JoinTokenList, Joined, MachineInfo, MachineList, MachineStatus, SignedCertificate,
+    JoinTokenInfo, JoinTokenList, Joined, MachineInfo, MachineList, MachineReport, MachineStatus,
+    ReportReceipt, SignedCertificate,
 };
 
 impl Client {
@@ -34,7 +35,8 @@ impl Client {
         Ok(self.run(&self.get(["ctrl", "machines"])).await?.json::<MachineList>()?.machines)
     }
 
-    /// Removes a machine's controller from the members, and revokes the machine's tokens.
+    /// Removes a machine's controller from the members, and revokes the machine's tokens. The key URLs that they have issued stay
+    /// valid.
     pub async fn remove_machine(&self, name: &str) -> Result<(), ClientError> {
         self.remove_machine_with(name, false).await
     }
@@ -43,6 +45,33 @@ impl Client {
     pub async fn remove_machine_with(&self, name: &str, accept_loss: bool) -> Result<(), ClientError> {
         let call = Call { query: loss_query(accept_loss), ..self.delete(["ctrl", "machines", name]) };
         self.run(&call).await.map(drop)
+    }
+
+    /// As [`Self::remove_machine_with`], but also revokes the machine's key URLs.
+    pub async fn remove_stolen_machine(&self, name: &str, accept_loss: bool) -> Result<(), ClientError> {
+        let mut query = loss_query(accept_loss);
+        query.push(("stolen", "true".to_owned()));
+        self.run(&Call { query, ..self.delete(["ctrl", "machines", name]) }).await.map(drop)
+    }
+
+    /// Revokes the key URLs of the removed machines that had this name. Returns whether there were any such machines.
+    pub async fn revoke_key_urls_of_machine(&self, name: &str) -> Result<bool, ClientError> {
+        Ok(self
+            .run(&self.delete(["ctrl", "machines", name, "key-urls"]))
+            .await?
+            .json::<DrainResult>()?
+            .updated)
+    }
+
+    #[doc(hidden)]
+    pub async fn report_at(&self, url: &str, report: &MachineReport) -> Result<ReportReceipt, ClientError> {
+        let call = Call { changes_state: false, ..self.post(["machine", "report"], report)? };
+        self.transport.once(&call, &normal_url(url)?).await?.json()
+    }
+
+    #[doc(hidden)]
+    pub async fn shared_settings_at(&self, url: &str) -> Result<Joined, ClientError> {
+        self.transport.once(&self.get(["machine", "settings"]), &normal_url(url)?).await?.json()
     }
 
     #[doc(hidden)]

@@ -1,15 +1,23 @@
 //! A controller's `--authority-dir`: the cluster's CAs, and the settings that all machines share.
 
-use holdfast_api::machines::{CaFiles, ClusterCas, SharedSettings};
+use crate::pem;
+use holdfast_api::machines::{CaFiles, ClusterCas, Joined, SharedSettings, connect_host};
 use holdfast_tls::authority::{Authority, PublicKey, is_key_of};
+use holdfast_tls::{certificates_in, check_chain};
+use holdfast_types::machine::MachineRole;
 use holdfast_types::written::read_text;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 /// The file with the [`SharedSettings`].
 pub const SETTINGS_FILE: &str = "cluster.json";
-/// Nothing replaces a CA, so it must outlast its cluster.
+/// Has the whole new content while the other files are replaced one by one. As long as it exists, it alone counts.
+pub const PENDING_FILE: &str = "pending.json";
+/// Only an operator replaces a CA, so it must outlast its cluster.
 const CA_LIFETIME: Duration = Duration::from_secs(30 * 365 * 24 * 60 * 60);
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
@@ -22,6 +30,21 @@ pub enum Purpose {
 }
 
 impl Purpose {
+    pub const ALL: [Self; 3] = [Self::Api, Self::Peer, Self::Proxy];
+
+    /// The hosts that the certificate of the machine at `address` must be valid for, with one standing in for each wildcard.
+    pub fn hosts(self, address: &str, domains: &[String]) -> Vec<String> {
+        self.names(address, domains).iter().map(|name| name.replace('*', "any")).collect()
+    }
+
+    fn names(self, address: &str, domains: &[String]) -> Vec<String> {
+        let of_domain = |domain: &String| [format!("*.{domain}"), format!("*.{}", connect_host(domain))];
+        match self {
+            Self::Api | Self::Peer => vec![address.to_owned()],
+            Self::Proxy => domains.iter().flat_map(of_domain).collect(),
+        }
+    }
+
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Api => "api",
@@ -37,6 +60,7 @@ impl Purpose {
 }
 
 /// The content of the directory. Its errors are sentences for an operator, and show no secret.
+#[derive(Clone, Serialize, Deserialize)]
 pub struct AuthorityDir {
     pub settings: SharedSettings,
     pub cas: ClusterCas,
@@ -45,35 +69,68 @@ pub struct AuthorityDir {
 impl AuthorityDir {
     /// Makes the CAs of a new cluster.
     pub fn create(settings: SharedSettings) -> Result<Self, String> {
-        let create = |purpose: Purpose, domain| {
-            let made = Authority::create_for(purpose.as_str(), domain, SystemTime::now() + CA_LIFETIME);
-            let (_, own) = made.map_err(|error| format!("creating a CA failed: {error}"))?;
-            Ok::<_, String>(CaFiles { certificate: own.certificate, key: own.key })
-        };
-        let api = create(Purpose::Api, None)?;
-        let peer = create(Purpose::Peer, None)?;
-        let proxy = create(Purpose::Proxy, Some(settings.domain.as_str()))?;
+        let create = |purpose| create_ca(purpose, &settings.domains());
+        let api = create(Purpose::Api)?;
+        let peer = create(Purpose::Peer)?;
+        let proxy = create(Purpose::Proxy)?;
         Ok(Self { settings, cas: ClusterCas { api, peer, proxy } })
     }
 
     /// May wait for a disk.
     pub fn read(dir: &Path) -> Result<Self, String> {
+        // The settings are written last and read first, so their version is never newer than the CAs.
+        let settings = Self::read_settings(dir)?;
         let ca = |purpose| read_ca(dir, purpose);
         let cas = ClusterCas { api: ca(Purpose::Api)?, peer: ca(Purpose::Peer)?, proxy: ca(Purpose::Proxy)? };
-        Ok(Self { settings: read_settings(dir)?, cas })
+        Ok(Self::pending(dir).unwrap_or(Self { settings, cas }))
     }
 
-    /// Names and contents of its files. [`SETTINGS_FILE`] comes last, so that it marks a complete directory.
+    /// May wait for a disk.
+    pub fn read_settings(dir: &Path) -> Result<SharedSettings, String> {
+        Self::pending(dir).map_or_else(|| read_json(&dir.join(SETTINGS_FILE)), |pending| Ok(pending.settings))
+    }
+
+    /// The content that is being written, or whose writer was interrupted.
+    pub fn pending(dir: &Path) -> Option<Self> {
+        read_json(&dir.join(PENDING_FILE)).ok()
+    }
+
+    /// Fails if the domain was edited by hand, since the proxies' CA cannot sign for another.
+    pub fn check_domains(&self) -> Result<(), String> {
+        try_signing(&self.cas.proxy, &self.settings.domains())
+    }
+
+    /// What a machine with these roles gets of it.
+    pub fn share(self, roles: &BTreeSet<MachineRole>) -> Joined {
+        let Self { mut settings, cas } = self;
+        settings.restrict_to(roles);
+        Joined {
+            settings,
+            proxy_ca: cas.proxy.certificate.clone(),
+            api_ca: Some(cas.api.certificate.clone()),
+            cas: roles.contains(&MachineRole::Controller).then_some(cas),
+        }
+    }
+
+    /// Names and contents of its files, without [`PENDING_FILE`]. [`SETTINGS_FILE`] comes last, so that it marks a complete directory.
     pub fn files(&self) -> Vec<(String, String)> {
         let of_ca = |purpose: Purpose| {
             let CaFiles { certificate, key } = self.ca(purpose).clone();
             purpose.ca_files().into_iter().zip([certificate, key])
         };
         let settings = (SETTINGS_FILE.to_owned(), format!("{:#}\n", serde_json::json!(self.settings)));
-        [Purpose::Api, Purpose::Peer, Purpose::Proxy].into_iter().flat_map(of_ca).chain([settings]).collect()
+        Purpose::ALL.into_iter().flat_map(of_ca).chain([settings]).collect()
     }
 
-    fn ca(&self, purpose: Purpose) -> &CaFiles {
+    pub(crate) fn ca_mut(&mut self, purpose: Purpose) -> &mut CaFiles {
+        match purpose {
+            Purpose::Api => &mut self.cas.api,
+            Purpose::Peer => &mut self.cas.peer,
+            Purpose::Proxy => &mut self.cas.proxy,
+        }
+    }
+
+    pub(crate) fn ca(&self, purpose: Purpose) -> &CaFiles {
         match purpose {
             Purpose::Api => &self.cas.api,
             Purpose::Peer => &self.cas.peer,
@@ -84,18 +141,60 @@ impl AuthorityDir {
     /// Signs a key of the machine at `address`, and reads only the CA that this needs. Returns the certificate and that of its CA,
     /// which joiners look for, in PEM. May wait for a disk.
     pub fn sign(dir: &Path, purpose: Purpose, address: &str, key: &PublicKey) -> Result<String, String> {
-        let settings = read_settings(dir)?;
-        let ca = read_ca(dir, purpose)?;
-        let names = match purpose {
-            Purpose::Api | Purpose::Peer => vec![address.to_owned()],
-            Purpose::Proxy => vec![format!("*.{}", settings.domain), format!("*.{}", settings.cluster())],
-        };
+        let settings = Self::read_settings(dir)?;
         let lifetime = Duration::from_millis(settings.certificate_lifetime_ms).min(CA_LIFETIME);
-        let signed = Authority::open_for(purpose.as_str(), &ca.key)
-            .and_then(|authority| authority.sign(names, key, SystemTime::now() + lifetime))
-            .map_err(|error| format!("signing with the {} CA failed: {error}", purpose.as_str()))?;
-        Ok(signed + &ca.certificate)
+        sign_with(&read_ca(dir, purpose)?, purpose, address, &settings.domains(), key, lifetime)
     }
+}
+
+/// Only the proxies' CA is restricted to the `domains`.
+pub(crate) fn create_ca(purpose: Purpose, domains: &[String]) -> Result<CaFiles, String> {
+    let domains: Vec<_> = domains.iter().filter(|_| purpose == Purpose::Proxy).map(String::as_str).collect();
+    let made = Authority::create_for(purpose.as_str(), &domains, SystemTime::now() + CA_LIFETIME);
+    let (_, own) = made.map_err(|error| format!("creating a CA failed: {error}"))?;
+    Ok(CaFiles { certificate: own.certificate, key: own.key })
+}
+
+/// Whether this CA of proxies can sign for the `domains`.
+pub(crate) fn try_signing(ca: &CaFiles, domains: &[String]) -> Result<(), String> {
+    let (key, _) = PublicKey::generate().map_err(|error| format!("making a key failed: {error}"))?;
+    sign_with(ca, Purpose::Proxy, "", domains, &key, CA_LIFETIME).map(drop)
+}
+
+/// Returns only a chain that clients accept.
+fn sign_with(
+    ca: &CaFiles,
+    purpose: Purpose,
+    address: &str,
+    domains: &[String],
+    key: &PublicKey,
+    lifetime: Duration,
+) -> Result<String, String> {
+    let name = purpose.as_str();
+    let signer = signer(ca).ok_or_else(|| format!("the key of the {name} CA is missing"))?;
+    let signed = Authority::open_for(name, &signer.key)
+        .and_then(|authority| {
+            authority.sign(purpose.names(address, domains), key, SystemTime::now() + lifetime)
+        })
+        .map_err(|error| format!("signing with the {name} CA failed: {error}"))?;
+    let hosts = purpose.hosts(address, domains);
+    check_chain(&certificates_in(&signed), &certificates_in(&signer.certificate), &hosts).map_err(|why| {
+        let advice = match purpose {
+            Purpose::Proxy => format!(
+                ". If the domain in {SETTINGS_FILE} was edited, undo that, and run `holdfast machines set-domain`"
+            ),
+            Purpose::Api | Purpose::Peer => String::new(),
+        };
+        format!("the {name} CA cannot sign for {}: {why}{advice}", purpose.names(address, domains).join(", "))
+    })?;
+    Ok(signed + &signer.certificate)
+}
+
+/// The first certificate with its key. That is not the first key while the two files are being replaced.
+pub(crate) fn signer(ca: &CaFiles) -> Option<CaFiles> {
+    let certificate = pem::sections(&ca.certificate, pem::CERTIFICATE).into_iter().next()?;
+    let key = pem::sections(&ca.key, pem::KEY).into_iter().find(|key| is_key_of(key, &certificate))?;
+    Some(CaFiles { certificate, key })
 }
 
 fn read_file(path: &Path) -> Result<String, String> {
@@ -103,18 +202,20 @@ fn read_file(path: &Path) -> Result<String, String> {
     text.map_err(|error| format!("{}: {error}", path.display()))
 }
 
-fn read_settings(dir: &Path) -> Result<SharedSettings, String> {
-    let path = dir.join(SETTINGS_FILE);
+fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T, String> {
     // The parser's own message may quote a credential.
-    serde_json::from_str(&read_file(&path)?)
+    serde_json::from_str(&read_file(path)?)
         .map_err(|error| format!("{} is not valid at line {}", path.display(), error.line()))
 }
 
 /// A wrong key would sign certificates that no one accepts, and spread to the controllers that join.
 fn read_ca(dir: &Path, purpose: Purpose) -> Result<CaFiles, String> {
+    if let Some(pending) = AuthorityDir::pending(dir) {
+        return Ok(pending.ca(purpose).clone());
+    }
     let [certificate, key] = purpose.ca_files().map(|name| dir.join(name));
     let ca = CaFiles { certificate: read_file(&certificate)?, key: read_file(&key)? };
-    if !is_key_of(&ca.key, &ca.certificate) {
+    if signer(&ca).is_none() {
         return Err(format!(
             "{} is not the key of {}; copy both from another controller",
             key.display(),
@@ -129,14 +230,28 @@ mod tests {
     use super::*;
 
     #[test]
+    fn an_update_that_is_interrupted_after_any_file_is_read_whole() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |(name, text): &(String, String)| std::fs::write(dir.path().join(name), text).unwrap();
+        let old =
+            AuthorityDir::create(SharedSettings { domain: "a.test".into(), ..Default::default() }).unwrap();
+        old.files().iter().for_each(write);
+        let (_, new) = old.rotate_cas().unwrap();
+        for file in
+            [(PENDING_FILE.to_owned(), serde_json::json!(new).to_string())].into_iter().chain(new.files())
+        {
+            write(&file);
+            assert_eq!(AuthorityDir::read(dir.path()).unwrap().files(), new.files(), "after {}", file.0);
+        }
+    }
+
+    #[test]
     fn a_ca_with_a_wrong_key_is_not_used_and_does_not_stop_the_others() {
         let dir = tempfile::tempdir().unwrap();
         let settings = SharedSettings {
             domain: "example.net".into(),
             certificate_lifetime_ms: 60_000,
-            files_store: None,
-            store_variables: Default::default(),
-            files_backup: None,
+            ..SharedSettings::default()
         };
         for (name, text) in AuthorityDir::create(settings).unwrap().files() {
             std::fs::write(dir.path().join(name), text).unwrap();

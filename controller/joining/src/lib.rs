@@ -11,12 +11,18 @@
 //!     │── POST /machine/join {seed} ──────────────────────────────▶│   one log entry, with digests of the tokens
 //!     │◀─ settings; for a controller also the CAs ─────────────────│   from --authority-dir, never from the log
 //! ```
+//!
+//! From then on the machine reports to every controller, and learns from the responses whether one has a newer version of those
+//! settings and CAs, which it then fetches. A change is made in one controller's directory, and spreads in this way.
 
 mod authority_dir;
 mod join_token;
+pub mod pem;
+mod rotation;
 
-pub use authority_dir::{AuthorityDir, Purpose, SETTINGS_FILE};
+pub use authority_dir::{AuthorityDir, PENDING_FILE, Purpose, SETTINGS_FILE};
 pub use join_token::JoinToken;
+pub use rotation::RotationStep;
 
 use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
 use holdfast_types::machine::ProgramToken;

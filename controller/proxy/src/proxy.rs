@@ -20,7 +20,7 @@ use holdfast_metrics::Report;
 use hyper::header::HeaderValue;
 use hyper::upgrade::OnUpgrade;
 use ipnet::IpNet;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use std::sync::Arc;
@@ -33,6 +33,8 @@ use tokio_util::task::TaskTracker;
 /// What all connections of a proxy share.
 pub(crate) struct Proxy {
     pub(crate) cluster: String,
+    /// The cluster's other hosts, after a change of its domain.
+    pub(crate) aliases: RwLock<Vec<String>>,
     pub(crate) limits: Limits,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) root_redirect: Option<HeaderValue>,
@@ -61,6 +63,7 @@ impl Proxy {
             saves: Arc::new(Saves::new(config.save_timeout_ms, metrics.clone())),
             slots: Arc::new(RequestSlots::new(&limits, connections.clone())),
             cluster: config.cluster.clone(),
+            aliases: RwLock::default(),
             limits,
             metrics,
             root_redirect: config.root_redirect_url.clone(),

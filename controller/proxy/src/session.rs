@@ -196,6 +196,7 @@ impl Session {
                 }
                 Ok(MessageToProxy::SaveResponse { id, saved }) => self.proxy.saves.responded(id, saved),
                 Ok(MessageToProxy::Close(holders)) => self.proxy.routes().close(&holders),
+                Ok(MessageToProxy::ClusterAliases(aliases)) => *self.proxy.aliases.write() = aliases,
                 // This proxy asks for no certificates.
                 Ok(MessageToProxy::CertManagerResponse(_)) => {}
                 // A newer controller may say what this proxy does not know yet. The message is not logged: it may hold a

@@ -65,6 +65,7 @@ impl Plan {
             cluster,
             pool: &config.pool,
             labels: &config.labels,
+            kind: launch.kind(),
             files: config.files.as_ref(),
             own_ttl_ms: self.own_ttl_ms,
             is_kept: false,

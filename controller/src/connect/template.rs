@@ -19,7 +19,7 @@ const AUTH_BYTES_MAX: usize = 2048;
 #[derive(Debug)]
 pub(super) struct PlannedTemplate {
     pub(super) name: String,
-    /// The version that was read last. Apply reads it again.
+    /// The version that was read last, with the key domain of new URLs. Apply reads it again.
     pub(super) record: TemplateRecord,
 }
 
@@ -29,7 +29,10 @@ impl PlannedTemplate {
         app.require_level(FORMAT_LEVEL_TEMPLATES).await?;
         let point = app.read(Consistency::Linearizable).await?;
         let found = point.view.template_in(&key.namespace, &name)?;
-        let record = found.ok_or_else(|| Refusal::NoSuchTemplate(name.clone()))?;
+        let mut record = found.ok_or_else(|| Refusal::NoSuchTemplate(name.clone()))?;
+        let key_domain = record.template.key_domain.take();
+        record.template.key_domain =
+            key_domain.and_then(|domain| app.names.borrow().key_domains(domain).into_iter().next());
         // A read can see entries beyond its index, and a URL that is older than its template is void.
         let as_of = AsOf { now_ms: point.now_ms, index: point.applied.max(record.first_version) };
         Ok((Self { name, record }, as_of))

@@ -9,6 +9,7 @@ use super::kept_files::KeptFiles;
 use super::reserved::Reserved;
 use super::shortage::Shortage;
 use holdfast_api::files::FilesConfig;
+use holdfast_api::offer::BackendKind;
 use holdfast_api::{KeyConfig, Labels};
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::limits::CANDIDATES_MAX;
@@ -68,6 +69,7 @@ struct ListedDrone {
 pub struct SuitableDrones<'a> {
     list: &'a DroneList,
     labels: &'a Labels,
+    kind: Option<BackendKind>,
     own_ttl_ms: Option<u64>,
     need: Option<&'a Need>,
     is_kept: bool,
@@ -111,6 +113,7 @@ pub struct WantedStart<'a> {
     pub cluster: &'a str,
     pub pool: &'a str,
     pub labels: &'a Labels,
+    pub kind: Option<BackendKind>,
     pub files: Option<&'a FilesConfig>,
     pub own_ttl_ms: Option<u64>,
     pub is_kept: bool,
@@ -121,7 +124,7 @@ impl DroneList {
     pub fn candidates<R: ReadState>(
         &self,
         view: &View<R>,
-        WantedStart { key, cluster, pool, labels, files, own_ttl_ms, is_kept }: WantedStart<'_>,
+        WantedStart { key, cluster, pool, labels, kind, files, own_ttl_ms, is_kept }: WantedStart<'_>,
         mut need: Need,
         own_term: Option<u64>,
         presence: &DronePresence<impl Fn(i32) -> bool>,
@@ -142,7 +145,8 @@ impl DroneList {
                 home = Some(ListedDrone { id, fit: Fit::of(&record, presence.now_ms, demand), record });
             }
         }
-        let suitable = SuitableDrones { home, ..self.having(labels, own_ttl_ms).needing(&need, is_kept) };
+        let suitable =
+            SuitableDrones { home, kind, ..self.having(labels, own_ttl_ms).needing(&need, is_kept) };
         let picked = suitable.pick_present(cluster, pool, own_term, presence, rng);
         Ok(if picked.is_empty() { Err(suitable.shortage(cluster, pool)) } else { Ok(picked) })
     }
@@ -175,7 +179,7 @@ impl DroneList {
 
     /// The drones that have all of these labels, and can take a key with this ttl of its own.
     pub fn having<'a>(&'a self, labels: &'a Labels, own_ttl_ms: Option<u64>) -> SuitableDrones<'a> {
-        SuitableDrones { list: self, labels, own_ttl_ms, need: None, is_kept: false, home: None }
+        SuitableDrones { list: self, labels, kind: None, own_ttl_ms, need: None, is_kept: false, home: None }
     }
 
     /// Reads only the drones that were heard of lately, so dead drones cost nothing. None is eligible before the
@@ -202,6 +206,8 @@ impl DroneList {
             let files = KeptFiles::of(view, &name, &template, self.now_ms)?;
             let Some(pool) = self.pools.get_mut(&(template.cluster, template.pool)) else { continue };
             let drones = pool.drones.iter().filter(|drone| drone.record.offer.has(&template.labels));
+            let kind = template.launch.kind();
+            let drones = drones.filter(|drone| drone.record.offer.may_run(kind));
             // The keys would not go to a drone that has a problem.
             let drones = drones.filter(|drone| drone.record.scheduling().condition.problem.is_none());
             let drones =
@@ -248,6 +254,9 @@ impl<'a> SuitableDrones<'a> {
     fn lack(&self, record: &DroneRecord) -> Option<Shortage> {
         if !record.offer.has(self.labels) {
             return Some(Shortage::Labels);
+        }
+        if let Some(kind) = self.kind.filter(|_| !record.offer.may_run(self.kind)) {
+            return Some(Shortage::Runtime(kind));
         }
         let needed = self.need?.files.as_ref()?;
         let Some(offered) = &record.scheduling().condition.files else { return Some(Shortage::NoStore) };

@@ -2,6 +2,7 @@
 
 use crate::error::Failure;
 use holdfast_api::ApiErrorKind;
+use holdfast_api::offer::BackendKind;
 use holdfast_core::outcome::Refusal;
 
 /// In the order of how close a drone comes to taking it. The text completes "no drone can take the backend: ".
@@ -11,6 +12,8 @@ pub enum Shortage {
     NoDrone,
     #[error("no drone of its pool has the labels that it asks for")]
     Labels,
+    #[error("it needs a drone with --runtime {}, and its pool has none", .0.as_str())]
+    Runtime(BackendKind),
     #[error("the drones of its pool are too old for a ttl_ms")]
     OwnLeases,
     #[error("the key has `files`, and no suitable drone has a --files-store")]

@@ -157,6 +157,17 @@ pub fn each_with_save_problem<R: ReadState>(
     Ok(())
 }
 
+/// For a key that [`each_with_save_problem`] has found: whether saves were failing, or it cannot start without its lost home. Any
+/// other key has every write that was acknowledged after a save, and goes on from there.
+pub fn needs_operator<R: ReadState>(
+    view: &View<R>,
+    key: &KeyConfig,
+    record: &FilesRecord,
+    now_ms: u64,
+) -> Result<bool, StateError> {
+    Ok(record.save_problem.is_some() || why_unavailable(view, key, now_ms)?.is_some())
+}
+
 /// How many keys a drone has still to save, besides those of its backends. A drain does not wait for files that are gone: those
 /// that it reports missing, and all once it is declared lost.
 pub fn unsaved_on<R: ReadState>(

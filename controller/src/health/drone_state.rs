@@ -1,6 +1,7 @@
 //! The state of drones, as the verdict, the metrics, the listings and the warnings about templates name it.
 
 use holdfast_api::drone::{MOUNT_BASE_LABEL, MOUNT_BASE_UNKNOWN};
+use holdfast_api::lease::HEARTBEAT_MS_MAX;
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::records::DroneRecord;
 use holdfast_core::view::{Demand, View, is_eligible};
@@ -20,6 +21,8 @@ pub fn drone_state(drone: &DroneRecord, now_ms: u64, demand: &Demand) -> &'stati
         "draining"
     } else if drone_problem(drone).is_some() {
         "failing"
+    } else if has_missed_heartbeats(drone, now_ms) {
+        "connecting"
     } else if is_eligible(drone, now_ms, demand, None).is_some() {
         "ready"
     } else if !drone.offer.has_room(drone.backend_count) {
@@ -27,6 +30,17 @@ pub fn drone_state(drone: &DroneRecord, now_ms: u64, demand: &Demand) -> &'stati
     } else {
         "connecting"
     }
+}
+
+/// Placement passes over such a drone, so it does not count as ready, although it may be back before it counts as silent.
+fn has_missed_heartbeats(drone: &DroneRecord, now_ms: u64) -> bool {
+    !drone.is_plane() && now_ms.saturating_sub(drone.heard_at_ms()) > 3 * HEARTBEAT_MS_MAX
+}
+
+/// As [`drone_problem`], or else why those with files would not.
+pub fn any_problem(drone: &DroneRecord) -> Option<String> {
+    let of_files = drone.scheduling().condition.files.as_ref().and_then(|files| files.problem.as_ref());
+    drone_problem(drone).or(of_files.map(|problem| format!("it cannot use its store for files: {problem}")))
 }
 
 /// Why backends would not work on a drone.

@@ -3,9 +3,10 @@
 use super::NAMED_MAX;
 use super::drone_state::{drone_state, shown_drones};
 use crate::drones::schedule::DroneList;
-use crate::files::status::{each_with_save_problem, info};
+use crate::files::status::{each_with_save_problem, info, needs_operator};
 use crate::key_status::why_not_running;
 use holdfast_api::files_record::Handover;
+use holdfast_api::offer::BackendKind;
 use holdfast_api::{BackendStatus, KeyConfig, Labels};
 use holdfast_core::kv::{ReadState, StateError, keys};
 use holdfast_core::limits::KEY_RULES_MAX;
@@ -19,6 +20,8 @@ const FAILURES_MIN: u32 = 3;
 const FREE_MS_MAX: u64 = 10_000;
 /// The same for a key that only its alarm keeps. Many alarms can be due at once, and their keys take turns.
 const ALARM_FREE_MS_MAX: u64 = 60_000;
+/// An alarm that is due for longer is noted, in milliseconds. Its backend may be doing long work.
+const ALARM_DUE_MS_MAX: u64 = 60 * 60 * 1000;
 /// A kept key is down once its backend has been starting or terminating for this long, in milliseconds.
 const CHANGING_MS_MAX: u64 = 60_000;
 /// A drone has this long after it connects to claim a new store, in milliseconds.
@@ -52,8 +55,11 @@ pub struct Fleet {
     pub late_drones: Vec<String>,
     /// How many further awaited data directories there are, which no drone has any more.
     pub replaced_homes: usize,
-    /// Keys whose home reports a problem or is lost.
+    /// Keys whose home reports a problem, or that wait for a lost one.
     pub unsaved: KeySample,
+    /// Keys whose home is lost, and that can start without it.
+    pub homeless: KeySample,
+    pub overdue_alarms: KeySample,
 }
 
 #[derive(Debug, Default)]
@@ -63,6 +69,7 @@ pub struct TemplateNeeds {
     pub pool: String,
     pub labels: Labels,
     pub has_mount: bool,
+    pub kind: Option<BackendKind>,
 }
 
 /// How many keys have one fault, and the first few with their reasons.
@@ -73,6 +80,12 @@ pub struct KeySample {
 }
 
 impl KeySample {
+    /// The examples, and how many are left out.
+    pub fn listed(&self) -> String {
+        let more = self.count - self.examples.len() as u64;
+        self.examples.join(", ") + &if more > 0 { format!(", and {more} more") } else { String::new() }
+    }
+
     fn add(
         &mut self,
         key: &KeyConfig,
@@ -88,8 +101,8 @@ impl KeySample {
 }
 
 impl Fleet {
-    /// Reads every template and kept key, which takes long in a large cluster.
-    pub fn read<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<Self, StateError> {
+    /// Reads every template and kept key, which takes long in a large cluster. Alarms are judged by `wall_ms`.
+    pub fn read<R: ReadState>(view: &View<R>, now_ms: u64, wall_ms: u64) -> Result<Self, StateError> {
         let mut fleet = Self { now_ms, quarantine_ms: view.quarantine_left_ms(now_ms)?, ..Self::default() };
         let Some(demand) = view.demand()? else { return Ok(fleet) };
         fleet.trials = view.trials()?.into_iter().map(|(name, trial)| (name, trial.version)).collect();
@@ -101,14 +114,16 @@ impl Fleet {
         while let Some(after) = page.last().map(|(name, _)| name.clone()) {
             for (name, record) in page {
                 let has_mount = record.template.launch.has_mount();
+                let kind = record.template.launch.kind();
                 let Template { cluster, pool, labels, .. } = record.template;
-                fleet.templates.push(TemplateNeeds { name, cluster, pool, labels, has_mount });
+                fleet.templates.push(TemplateNeeds { name, cluster, pool, labels, has_mount, kind });
             }
             page = view.templates(&after, SCAN_ROWS)?;
         }
         let drones = DroneList::read(view, now_ms)?;
         let mut page = view.ruled_keys(&[], SCAN_ROWS)?;
         let mut checked = 0;
+        let has_due_alarms = view.alarm_counts()?.rung > 0;
         while let Some(after) = page.last().map(|(key, _)| keys::pair(&key.namespace, &key.name)) {
             if checked >= CHECKED_KEYS_MAX {
                 fleet.has_unchecked_keys = true;
@@ -116,6 +131,13 @@ impl Fleet {
             }
             checked += page.len() as u64;
             for (key, rules) in page {
+                if has_due_alarms && let Some(alarm) = view.alarm(&key.namespace, &key.name)? {
+                    let late_ms = wall_ms.saturating_sub(alarm.at_ms);
+                    if alarm.rung_index.is_some() && late_ms > ALARM_DUE_MS_MAX {
+                        let state = if rules.is_suspended { ", suspended" } else { "" };
+                        fleet.overdue_alarms.add(&key, || Ok(format!("{} min{state}", late_ms / 60_000)))?;
+                    }
+                }
                 match rules.keep {
                     Some(_) if rules.is_suspended => fleet.suspended += 1,
                     Some(keep) => fleet.add_kept_key(view, &drones, &key, &keep, rules.is_by_alarm)?,
@@ -158,6 +180,11 @@ impl Fleet {
             }
         }
         each_with_save_problem(view, now_ms, |key, record| {
+            if !needs_operator(view, &key, &record, now_ms)? {
+                return self.homeless.add(&key, || {
+                    Ok(format!("was on {}", record.home.map(|it| it.drone).unwrap_or_default()))
+                });
+            }
             self.unsaved.add(&key, || {
                 let info = info(view, key.clone(), record, now_ms)?;
                 Ok(format!("on {}: {}", info.drone.unwrap_or_default(), info.problem.unwrap_or_default()))

@@ -2,7 +2,7 @@
 
 use super::drone_state::{DRONE_STATES, demotions, drone_problem, mount_base, mount_bases_differ};
 use super::facts::{CHECKED_KEYS_MAX, Fleet, KeySample};
-use super::{NAMED_MAX, some_of};
+use super::{first_of_each_kind, some_of};
 use crate::files::status::RAISE_WATCHES;
 use holdfast_api::files_record::Usage;
 use holdfast_api::health::{Finding, FindingKind as Kind, Health};
@@ -42,6 +42,16 @@ pub fn judge(fleet: &Fleet) -> Health {
     }
     for template in &fleet.templates {
         let pool = pools.entry((&template.cluster, &template.pool)).or_default();
+        let runs = |drone: &DroneRecord| drone.offer.may_run(template.kind);
+        if let Some(kind) = template.kind.filter(|_| in_use(pool).next().is_some() && !in_use(pool).any(runs))
+        {
+            let message = format!(
+                "template {} needs a drone with --runtime {}, and its pool has none",
+                template.name,
+                kind.as_str()
+            );
+            problems.push(Finding::of(Kind::NoDroneReady, message));
+        }
         let drops = |drone: &&DroneRecord| {
             template.has_mount && drone.offer.has(&template.labels) && mount_base(drone).is_none()
         };
@@ -77,6 +87,10 @@ pub fn judge(fleet: &Fleet) -> Health {
     if fleet.has_unchecked_keys {
         let message = format!("so many alarms are due that only {CHECKED_KEYS_MAX} kept keys were checked");
         notes.push(Finding::of(Kind::KeptKeysUnchecked, message));
+    }
+    if fleet.overdue_alarms.count > 0 {
+        let message = format!("alarms have been due for over an hour: {}", fleet.overdue_alarms.listed());
+        notes.push(Finding::of(Kind::AlarmsOverdue, message).with_advice("see `holdfast keys logs KEY`"));
     }
     let trial = |(name, version): &(String, u64)| {
         Finding::of(Kind::VersionOnTrial, format!("version {version} of template {name} is on trial"))
@@ -151,6 +165,13 @@ fn judge_files(fleet: &Fleet, problems: &mut Vec<Finding>, notes: &mut Vec<Findi
             );
         }
     }
+    if fleet.homeless.count > 0 {
+        let message = format!(
+            "the drone of these sleeping keys is gone, so their next start has their last save: {}",
+            fleet.homeless.listed()
+        );
+        notes.push(Finding::of(Kind::FilesHomeGone, message));
+    }
     let KeySample { count, examples } = &fleet.unsaved;
     if *count > 0 {
         let s = if *count == 1 { "" } else { "s" };
@@ -171,9 +192,14 @@ fn unwell(state: &str, drone: &DroneRecord, now_ms: u64) -> Option<Finding> {
             format!("drone {name} is failing: {}", drone_problem(drone)?),
         ));
     }
+    let silent_s = now_ms.saturating_sub(drone.heard_at_ms()) / 1_000;
+    if state == "silent" && backends == 0 && !drone.draining && !drone.stopping {
+        let advice = format!("start it again, or run `holdfast drones lost {name}` if its machine is dead");
+        let message = format!("drone {name} was last heard from {silent_s}s ago");
+        return Some(Finding::of(Kind::DroneSilent, message).with_advice(advice));
+    }
     (state == "silent" && backends > 0).then(|| {
         let s = if backends == 1 { "" } else { "s" };
-        let silent_s = now_ms.saturating_sub(drone.heard_at_ms()) / 1_000;
         Finding::of(Kind::DroneSilent, format!("drone {name} has {backends} backend{s} and was last heard from {silent_s}s ago"))
             .with_advice(format!("its keys are free when they expire. If its machine is dead, `holdfast drones lost {name}` frees them now"))
     })
@@ -254,28 +280,15 @@ fn kept_keys_are(count: u64) -> String {
     if count == 1 { "1 kept key is".to_owned() } else { format!("{count} kept keys are") }
 }
 
-/// Groups findings by kind, and replaces all but the first few of each by their number.
-fn first_of_each_kind(mut all: Vec<Finding>) -> Vec<Finding> {
-    all.sort_by(|one, other| one.kind.cmp(&other.kind));
-    let mut shown = Vec::new();
-    for group in all.chunk_by(|one, other| one.kind == other.kind) {
-        shown.extend(group.iter().take(NAMED_MAX).cloned());
-        let more = |next: &Finding| {
-            Finding::new(&next.kind, format!("and {} more of this kind", group.len() - NAMED_MAX))
-        };
-        shown.extend(group.get(NAMED_MAX).map(more));
-    }
-    shown
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::health::drone_state::drone_state;
     use crate::health::facts::TemplateNeeds;
-    use crate::health::{PROBLEM_KINDS, verdict};
+    use crate::health::{NAMED_MAX, PROBLEM_KINDS, verdict};
     use crate::test_records;
     use holdfast_api::drone::MOUNT_BASE_LABEL;
+    use holdfast_api::offer::{BackendKind, RUNTIME_LABEL};
     use holdfast_core::records::{Demotion, Workload};
     use holdfast_core::view::Demand;
 
@@ -334,7 +347,26 @@ mod tests {
             "{waiting}"
         );
         assert!(said(&fleet(vec![silent("dr-a", 0)])).contains("is ready (1 silent)"));
-        assert_eq!(said(&fleet(vec![silent("dr-a", 0), drone("dr-b", |_| {})])), "");
+    }
+
+    #[test]
+    fn a_drone_without_backends_is_missed_unless_it_was_drained() {
+        let beside_a_ready_one = |other| said(&fleet(vec![other, drone("dr-b", |_| {})]));
+        assert!(beside_a_ready_one(silent("dr-a", 0)).starts_with("drone dr-a was last heard from 40s ago"));
+        assert_eq!(beside_a_ready_one(DroneRecord { draining: true, ..silent("dr-a", 0) }), "");
+    }
+
+    #[test]
+    fn a_template_needs_a_drone_of_its_runtime() {
+        let with = |runtime: &str| {
+            let drone =
+                drone("dr-a", |it| drop(it.offer.labels.insert(RUNTIME_LABEL.into(), runtime.into())));
+            let mut templates = template(false);
+            templates[0].kind = Some(BackendKind::Container);
+            said(&Fleet { templates, ..fleet(vec![drone]) })
+        };
+        assert_eq!(with("docker"), "");
+        assert!(with("process").starts_with("template db needs a drone with --runtime docker"));
     }
 
     #[test]
@@ -389,7 +421,7 @@ mod tests {
         assert_eq!(with(based("dr-b", "", "1")), "");
         assert_eq!(with(based("dr-b", "gpu", "2")), "");
         assert_eq!(with(drone("dr-b", |drone| drone.pool = "gpu".into())), "");
-        assert_eq!(with(DroneRecord { heartbeat: None, ..based("dr-gone", "", "2") }), "");
+        assert_eq!(with(DroneRecord { heartbeat: None, draining: true, ..based("dr-gone", "", "2") }), "");
         for (other, expected) in [
             (based("dr-b", "", "2"), " dr-a (1); dr-b (2):"),
             (drone("dr-b", |_| {}), " dr-b (none, or an older version); dr-a (1):"),

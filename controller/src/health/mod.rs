@@ -3,6 +3,7 @@
 //! ```text
 //!   each controller's view ─────────────▶ Members::judge ─┐
 //!   the copies of files ────────────────▶ copies::judge ──┤
+//!   machines' reports ──────────────────▶ Survey::judge ──┤
 //!   replicated state ──▶ Fleet::read ──▶ fleet::judge ────┴─▶ verdict
 //! ```
 //!
@@ -12,6 +13,7 @@ pub mod copies;
 pub mod drone_state;
 pub mod facts;
 pub mod fleet;
+pub mod machines;
 pub mod members;
 
 use holdfast_api::health::{Finding, FindingKind as Kind, Health};
@@ -20,7 +22,7 @@ use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 const NAMED_MAX: usize = 5;
 
 /// All kinds of problems, the worst first.
-pub const PROBLEM_KINDS: [Kind; 22] = [
+pub const PROBLEM_KINDS: [Kind; 23] = [
     Kind::NoLeader,
     Kind::StatesDiffer,
     Kind::MemberProblem,
@@ -29,6 +31,7 @@ pub const PROBLEM_KINDS: [Kind; 22] = [
     Kind::StateUnreadable,
     Kind::RestoreWait,
     Kind::NoDroneReady,
+    Kind::MachineProblem,
     Kind::DroneSilent,
     Kind::DroneFailing,
     Kind::DroneShortOfDisk,
@@ -77,4 +80,18 @@ fn some_of(all: impl IntoIterator<Item = String>, separator: &str) -> String {
     let more = all.count();
     named.extend((more > 0).then(|| format!("and {more} more")));
     named.join(separator)
+}
+
+/// Groups findings by kind, and replaces all but the first few of each by their number.
+fn first_of_each_kind(mut all: Vec<Finding>) -> Vec<Finding> {
+    all.sort_by(|one, other| one.kind.cmp(&other.kind));
+    let mut shown = Vec::new();
+    for group in all.chunk_by(|one, other| one.kind == other.kind) {
+        shown.extend(group.iter().take(NAMED_MAX).cloned());
+        let more = |next: &Finding| {
+            Finding::new(&next.kind, format!("and {} more of this kind", group.len() - NAMED_MAX))
+        };
+        shown.extend(group.get(NAMED_MAX).map(more));
+    }
+    shown
 }

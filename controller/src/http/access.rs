@@ -42,6 +42,8 @@ const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 const ORIGINAL_PATH: &str = "x-original-path";
 /// The paths below `/machine` that take a join token. Their bodies hold a secret.
 const JOIN_PATHS: [&str; 2] = ["/machine/join", "/machine/check"];
+/// Not audited, since every machine sends it every few seconds, and it changes nothing.
+const REPORT_PATH: &str = "/machine/report";
 /// Names a request in the audit log and in its answer.
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
@@ -124,7 +126,9 @@ async fn authorised(guard: Arc<Guard>, request: Request, next: Next) -> Response
     let request = Request::from_parts(parts, body);
     let named = endpoint.and(guard.app.as_ref()).and_then(|_| NamedRequest::of(&request));
     let is_audited = endpoint.is_some_and(|endpoint| endpoint.users.are_audited())
-        || (caller.machine.is_some() && request.method() != Method::GET);
+        || (caller.machine.is_some()
+            && request.method() != Method::GET
+            && request.uri().path() != REPORT_PATH);
     let mut response = if is_audited {
         Box::pin(audited(guard.audit.clone(), caller, request, next)).await
     } else {

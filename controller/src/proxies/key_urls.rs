@@ -9,6 +9,7 @@ use crate::drones::shortage::Shortage;
 use crate::files::writes::{save_mode, save_token};
 use crate::secrets::key_url::{self, KeyToken};
 use crate::secrets::proxy_secret;
+use crate::shared_settings::ClusterNames;
 use crate::starts::{self, PlacedStart, Placer};
 use crate::wakeups::{Subscription, Topic};
 use crate::websocket::End;
@@ -131,7 +132,8 @@ async fn follow(
         None => app.read_when_possible().await.map_err(End::go_elsewhere)?,
     };
     loop {
-        let next = decide(&point.view, point.now_ms, question, &token, &search.starts, proxy)?;
+        let names = app.names.borrow().clone();
+        let next = decide(&point.view, point.now_ms, question, &token, &search.starts, proxy, &names)?;
         let (holder, reason) = match next {
             Next::Respond(found) => return Ok(found),
             Next::Await(id, reason) => (Some(id), reason),
@@ -230,6 +232,7 @@ fn decide<R: ReadState>(
     token: &KeyToken,
     awaited: &[String],
     proxy: &AskingProxy,
+    names: &ClusterNames,
 ) -> Result<Next, StateError> {
     let nowhere = |reason| Ok(Next::Respond(Found::Route(Err(reason))));
     let by = token.starter();
@@ -240,8 +243,8 @@ fn decide<R: ReadState>(
     let Template { cluster, key_domain, allowed_origins, .. } = template;
     let is_keys =
         |host: HostRecord| host.key.namespace == token.key.namespace && host.key.name == token.key.name;
-    let is_own_host = key_domain
-        .is_some_and(|domain| host_name(&key_url::host(&token.key, &domain)) == question.host)
+    let mut domains = key_domain.into_iter().flat_map(|domain| names.key_domains(domain));
+    let is_own_host = domains.any(|domain| host_name(&key_url::host(&token.key, &domain)) == question.host)
         || view.host(question.host)?.is_some_and(is_keys);
     // A backend stays in its cluster when its template moves to another.
     if !is_own_host || !(proxy.serves(&cluster) || runs_at(view, &token.key, proxy)?) {

@@ -15,15 +15,18 @@ mod session;
 
 use crate::app::App;
 use crate::server::client_stream::EarlyBytes;
+use crate::shared_settings::ClusterNames;
 use crate::websocket::{Connection, End, handshake, service};
 use asking_proxy::AskingProxy;
-use axum::extract::ws::WebSocket;
+use axum::extract::ws::{Message, WebSocket};
 use dns::DnsSession;
 use holdfast_api::names::{check_dns_server_name, check_proxy_name};
-use holdfast_api::proxy::ProxyHandshake;
+use holdfast_api::proxy::{MessageToProxy, ProxyHandshake};
 use holdfast_core::records::ConnectedProxy;
 use session::ProxySession;
+use std::convert::Infallible;
 use std::sync::Arc;
+use tokio::sync::{mpsc, watch};
 use tracing::Instrument;
 use tracing::field::Empty;
 
@@ -84,9 +87,34 @@ async fn converse(app: &App, client: Client, early_bytes: &EarlyBytes, connectio
                 holds_everything: saves_always,
             };
             let session = ProxySession::new(app.clone(), name.clone(), proxy);
+            let aliases = send_aliases(app.names.clone(), cluster.clone(), out.clone());
             let _connected = app.proxies.enter(ConnectedProxy { cluster, name, version, git_hash });
-            service::run(app, session, stream, out).await
+            tokio::select! {
+                end = service::run(app, session, stream, out) => end,
+                never = aliases => match never {},
+            }
         }
         Client::DnsServer => service::run(app, DnsSession::new(app.clone()), stream, out).await,
+    }
+}
+
+/// Tells a proxy the other hosts of its cluster, whenever there are more. A cluster that has kept its domain has none.
+async fn send_aliases(
+    mut names: watch::Receiver<ClusterNames>,
+    cluster: String,
+    out: mpsc::Sender<Message>,
+) -> Infallible {
+    loop {
+        let mut aliases = names.borrow_and_update().hosts(cluster.clone());
+        aliases.retain(|host| *host != cluster);
+        if !aliases.is_empty()
+            && let Ok(text) = serde_json::to_string(&MessageToProxy::ClusterAliases(aliases))
+        {
+            // The session notices by itself when its socket is gone.
+            let _ = out.send(Message::Text(text.into())).await;
+        }
+        if names.changed().await.is_err() {
+            return std::future::pending().await;
+        }
     }
 }

@@ -160,7 +160,9 @@ async fn add(State(app): State<App>, caller: Caller, write: Write) -> Updated {
         check_may_change(&caller, &known.template, of_known.as_ref())?;
     }
     let mut clusters = BTreeSet::from([stored.cluster]);
-    clusters.extend(app.settings.default_cluster.clone());
+    clusters.extend(
+        app.settings.default_cluster.iter().flat_map(|cluster| app.names.borrow().hosts(cluster.clone())),
+    );
     let clusters = scan(move || {
         view.each_drone_heard(0, |_, drone| clusters.extend([drone.cluster]))?;
         Ok(clusters)

@@ -24,6 +24,8 @@ pub struct Drone {
     pub is_admin: bool,
     /// The timeline that the cluster was formed with, which never changes. A key may have another.
     pub lease: LeaseConfig,
+    /// The longest ttl that the drone was told of, or a lower one.
+    pub ceiling_ms: u64,
     /// The drone takes keys with timelines of their own, which the format level did not allow to record.
     pub awaits_level: bool,
     /// The response to one request for renewals may come in several messages. Drones without `own_leases` may expect one.

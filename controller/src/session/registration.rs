@@ -171,7 +171,8 @@ pub async fn register(
     let id = while_open(stream, &mut early, registered).await?;
     tracing::Span::current().record("drone_id", id);
     let cluster = app.store.local().view.cluster()?;
-    let lease = cluster.ok_or_else(|| End::go_elsewhere("the cluster is not formed here"))?.lease;
+    let cluster = cluster.ok_or_else(|| End::go_elsewhere("the cluster is not formed here"))?;
+    let lease = cluster.lease;
     // Before the first look at the actions that are due.
     let subscription = app.wakeups.subscribe(Topic::Drone(id));
     let record = app.store.local().view.drone(id)?;
@@ -189,6 +190,7 @@ pub async fn register(
         data_id,
         is_admin,
         lease,
+        ceiling_ms: cluster.ceiling_ms(),
         awaits_level,
         takes_parts: own_leases,
         takes_exec,

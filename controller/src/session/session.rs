@@ -462,6 +462,17 @@ impl Session {
         let reads = self.ticks.is_multiple_of(TICKS_PER_READ);
         self.condition.tick(reads);
         if reads {
+            if self
+                .drone
+                .app
+                .store
+                .local()
+                .view
+                .cluster()?
+                .is_some_and(|it| it.ceiling_ms() > self.drone.ceiling_ms)
+            {
+                return Err(End::go_elsewhere("the longest ttl was raised: register again"));
+            }
             self.actions.send_new(&mut self.drone)?;
         }
         self.ticks += 1;

@@ -503,6 +503,19 @@ impl Drone {
         drone
     }
 
+    /// As [`Self::connect`], with one more field in the handshake. Waits until the controller has the first heartbeat.
+    pub async fn connect_with(server: &Server, name: &str, field: &str, value: Value) -> Self {
+        let mut handshake = json!({"version": {"version": "1", "git_hash": "x"}, "name": name,
+            "incarnation": "one", "data_id": format!("disk of {name}")});
+        handshake[field] = value;
+        let path = format!("/ctrl/c/{CLUSTER}/drone-socket");
+        let mut drone = Self(Client::open(server, &path, Some(handshake)).await);
+        drone.begin(server).await;
+        drone.list(json!([])).await;
+        server.wait_for_drone(name).await;
+        drone
+    }
+
     async fn open_on(server: &Server, name: &str, incarnation: Option<&str>, pool: &str, disk: &str) -> Self {
         let mut handshake = json!({"version": {"version": "1", "git_hash": "x"}, "name": name});
         if let Some(incarnation) = incarnation {

@@ -1,7 +1,9 @@
 //! Where a key with files starts, and what its callers see while it cannot.
 
 use super::*;
+use crate::common::TOKENS;
 use crate::watch::Watch;
+use holdfast_tests::harness::wait_slowly;
 
 #[tokio::test]
 async fn a_key_starts_only_on_drones_of_its_store_and_at_home_if_it_can() {
@@ -117,6 +119,33 @@ async fn a_key_waits_for_a_home_that_cannot_save_until_that_is_declared_lost() {
     let resumed = new.next().await.unwrap();
     assert_eq!((&resumed["kind"], &resumed["drone"]), (&json!("files_resumed"), &json!("dr-a")));
     assert_eq!(get(&server, "/ctrl/key/files?name=k").await["loss"]["drone"], "dr-a");
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_sleeping_key_whose_drone_has_died_is_a_problem_only_if_it_waits_for_that_drone() {
+    let lease = "renew=1s,soft=4s,hard=5s,expiry=6s";
+    let server = Server::start_cluster_with(1, lease, TOKENS, &|_| ()).await.remove(0);
+    let mut home = FilesDrone::owner(&server, "dr-a", STORE).await;
+    home.leave_unsaved("resumer", json!(true)).await;
+    home.leave_unsaved("waiter", json!({"on_loss": "wait"})).await;
+    let _neighbour = FilesDrone::connect(&server, "dr-b", Some(STORE)).await;
+    drop(home);
+
+    let (problem, note) = wait_slowly("the verdict names both keys", PATIENCE, async || {
+        let health = get(&server, "/ctrl/health").await;
+        let message = |list: &str, kind: &str| {
+            let found = health[list].as_array().unwrap().iter().find(|finding| finding["kind"] == kind);
+            found.map(|finding| finding["message"].to_string())
+        };
+        let both = message("problems", "files_unsaved").zip(message("notes", "files_home_gone"));
+        both.ok_or_else(|| health.to_string())
+    })
+    .await;
+    assert!(problem.contains("waiter") && !problem.contains("resumer"), "{problem}");
+    assert!(note.contains("resumer") && !note.contains("waiter"), "{note}");
+    let metrics = server.text("/metrics", &[]).await;
+    assert!(metrics.lines().any(|line| line == "holdfast_files_unsaved 1"), "{metrics}");
     server.stop().await;
 }
 

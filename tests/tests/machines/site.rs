@@ -5,6 +5,8 @@ use holdfast_client::{Client, ClientTls, RequestOptions};
 use holdfast_tests::harness::{
     LONG, PortBlock, binary, command, files_below, kill_writers_below, wait_slowly,
 };
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
@@ -101,8 +103,14 @@ impl Machine {
     }
 
     pub fn set_up(&mut self, words: &str) {
-        let printed = run(&mut self.setup(words)).unwrap_or_else(|error| panic!("{}: {error}", self.name));
+        self.try_set_up(words, &[]).unwrap_or_else(|error| panic!("{}: {error}", self.name));
+    }
+
+    /// As [`Self::set_up`], with these environment variables. Returns the standard error if it fails.
+    pub fn try_set_up(&mut self, words: &str, variables: &[(String, String)]) -> Result<(), String> {
+        let printed = run(self.setup(words).envs(variables.iter().cloned()))?;
         self.printed = serde_json::from_str(&printed).unwrap();
+        Ok(())
     }
 
     /// Returns the join token.
@@ -130,11 +138,16 @@ impl Machine {
         is_unfinished
     }
 
-    /// Runs the command line with the settings that the machine was given.
-    pub fn cli(&self, words: &str) -> String {
+    /// The command line with the settings that the machine was given.
+    pub fn cli_command(&self, words: &str) -> Command {
         let mut holdfast = command(&binary("holdfast"), None);
         holdfast.env("HOLDFAST_CLI_CONFIG", self.file("cli.toml")).args(words.split_whitespace());
-        run(&mut holdfast).unwrap_or_else(|error| panic!("{words}: {error}")).trim().to_owned()
+        holdfast
+    }
+
+    /// Runs [`Self::cli_command`].
+    pub fn cli(&self, words: &str) -> String {
+        run(&mut self.cli_command(words)).unwrap_or_else(|error| panic!("{words}: {error}")).trim().to_owned()
     }
 
     /// A client of the controller on `controller`, with the token of this machine's command line.
@@ -176,6 +189,14 @@ impl Machine {
 
     pub fn start(&mut self) {
         self.start_only(&["controller", "proxy", "drone", "renew"]);
+    }
+
+    /// Sends a signal to one of its programs, and waits until that has exited.
+    pub fn stop(&mut self, unit: &str, signal: Signal) {
+        let index = self.running.iter().position(|(name, _)| name == unit).unwrap();
+        let (_, mut child) = self.running.remove(index);
+        kill(Pid::from_raw(i32::try_from(child.id()).unwrap()), signal).unwrap();
+        child.wait().unwrap();
     }
 
     fn log(&self, unit: &str) -> PathBuf {

@@ -1,8 +1,8 @@
 //! `holdfast init`: makes the CAs, forms a cluster of one, and then admits this machine as it would any other.
 
-use crate::common::{CliError, Out, progress};
+use crate::common::{CliError, Out};
 use crate::machine;
-use crate::machine::args::MachineArgs;
+use crate::machine::args::{MachineArgs, domain};
 use crate::machine::checks::{self, verdict};
 use crate::machine::install::{self, POLL};
 use crate::machine::layout::{AUTHORITY, BOOTSTRAP_TOKEN, CA, Layout, delete};
@@ -10,22 +10,21 @@ use crate::machine::record::Machine;
 use crate::machine::renew;
 use crate::machine::services::{self, Service, TemporaryController, has_systemd};
 use crate::machine::settings_files::{Entry, Plan, can_hold};
+use crate::machine::shared::write_authority;
+use crate::machine::store::StoreAccess;
 use clap::Args;
 use holdfast_api::files_record::{CLUSTER_STORE, is_cluster_store};
 use holdfast_api::http::InitCluster;
 use holdfast_api::machine::{MachineRole, ProgramToken};
 use holdfast_api::machines::{BackupStore, CreateJoinToken, JoinRequest, SharedSettings};
-use holdfast_api::names::check_cluster;
-use holdfast_api::{ApiErrorKind, FieldError, LeaseConfig};
+use holdfast_api::{ApiErrorKind, LeaseConfig};
 use holdfast_client::{Client, ClientError, RequestOptions};
-use holdfast_files::Store;
 use holdfast_joining::{AuthorityDir, JoinToken, SETTINGS_FILE, program_token, random_hex};
 use holdfast_settings::duration_ms;
 use nix::unistd::Uid;
-use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 /// Lifetimes of certificates, in milliseconds: up to ten years. Programs take five seconds to notice a new one.
 const CERTIFICATE_LIFETIME_MS: RangeInclusive<u64> = 30_000..=315_360_000_000;
@@ -37,8 +36,6 @@ const FIRST_TOKEN_CONTROLLERS: u32 = 2;
 const OWN_TOKEN: &str = "init";
 /// Name of the access token that a bootstrap token becomes.
 const BOOTSTRAP_NAME: &str = "bootstrap";
-/// How long the store may take to list a folder.
-const STORE_DEADLINE: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Args)]
 #[command(
@@ -67,7 +64,7 @@ pub(crate) struct InitArgs {
     /// Lease durations of keys without a --ttl; by default these. If given without renew, that is 30s
     #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_settings::lease)]
     lease: Option<LeaseConfig>,
-    /// Longest --ttl of a key; by default the lease's expiry
+    /// Longest --ttl of a key; by default the lease's expiry. `holdfast cluster max-ttl` raises it later
     #[arg(long = "max-ttl", value_name = "DURATION", value_parser = duration_ms("max-ttl", 0..=u64::MAX))]
     max_ttl_ms: Option<u64>,
     #[command(flatten)]
@@ -169,66 +166,40 @@ async fn shared_settings(
         domain: args.domain.clone(),
         certificate_lifetime_ms: args.certificate_lifetime_ms,
         files_store: Some(CLUSTER_STORE.to_owned()),
-        store_variables: BTreeMap::new(),
-        files_backup: None,
+        ..SharedSettings::default()
     };
     let url = &args.files_store;
     if !is_cluster_store(url) {
         problems.extend(checks::store_problem(layout, url).filter(|_| machine.has(MachineRole::Drone)));
-        shared.store_variables = check_store("--files-store", url, problems).await;
+        let access = check_store("--files-store", url, problems).await;
+        shared.store_variables = access.variables;
+        shared.store_ca = access.ca;
         shared.files_store = Some(url.clone());
     }
     if let Some(url) = &args.files_backup {
         problems.extend(checks::backup_problem(layout, url));
-        let variables = check_store("--files-backup", url, problems).await;
-        shared.files_backup = Some(BackupStore { url: url.clone(), variables });
+        let StoreAccess { variables, ca } = check_store("--files-backup", url, problems).await;
+        shared.files_backup = Some(BackupStore { url: url.clone(), variables, ca, rotated_in: 0 });
     }
     shared
 }
 
-/// Checks the store that `flag` names, and returns its variables from the environment.
-async fn check_store(flag: &str, url: &str, problems: &mut Vec<String>) -> BTreeMap<String, String> {
-    let mut variables: BTreeMap<String, String> = BTreeMap::new();
+/// Checks the store that `flag` names, and returns what the environment has for it. It only reads. Drones, or the first backup, find
+/// out whether they can write.
+async fn check_store(flag: &str, url: &str, problems: &mut Vec<String>) -> StoreAccess {
+    let mut access = StoreAccess::default();
     if !url.starts_with("file:") {
-        let all = std::env::vars_os()
-            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-        let is_word = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-        variables = all
-            .filter(|(name, value)| name.starts_with("AWS_") && is_word(name) && !value.is_empty())
-            .collect();
+        access = StoreAccess::of_environment().map_err(|found| problems.extend(found)).unwrap_or_default();
     }
-    let values = variables.iter().map(|(name, value)| (name.as_str(), value.as_str())).chain([(flag, url)]);
-    let unfit = values.filter(|(_, value)| !can_hold(value));
-    problems.extend(
-        unfit.map(|(name, _)| {
-            format!("{name} has a single quote or a control character, such as a line break")
-        }),
-    );
-    if variables.contains_key("AWS_SESSION_TOKEN") {
-        problems.push(format!("AWS_SESSION_TOKEN is set, but {flag} needs credentials that do not expire"));
+    if !can_hold(url) {
+        problems.push(format!("{flag} has a single quote or a control character, such as a line break"));
     }
+    problems.extend(access.expiry_problem(flag));
     if problems.is_empty() {
-        let failure = try_store(url, &variables).await.err();
+        let failure = access.try_store(url, false).await.err();
         problems.extend(failure.map(|why| format!("the store of {flag} cannot be used: {why}")));
     }
-    variables
-}
-
-/// Only reads. Drones, or the first backup, find out later whether they can write.
-async fn try_store(url: &str, variables: &BTreeMap<String, String>) -> Result<(), String> {
-    let store = Store::open_with(url, variables.clone()).map_err(|error| error.to_string())?;
-    if store.directory().is_some() {
-        return Ok(());
-    }
-    let listed = progress::until(
-        "trying the store",
-        timeout(STORE_DEADLINE, store.key("", "holdfast-init").largest()),
-    )
-    .await;
-    listed
-        .map_err(|_| "it does not respond".to_owned())?
-        .map(drop)
-        .map_err(|error| crate::common::format::clean(&error.to_string()))
+    access
 }
 
 /// Returns the join token for the next machines.
@@ -244,7 +215,7 @@ async fn set_up(
     let api_ca = &authority.cas.api.certificate;
     let proxy_ca = &authority.cas.proxy.certificate;
     machine.write(layout)?;
-    install::write_authority(layout, authority)?;
+    write_authority(layout, authority)?;
     let bootstrap = layout.read(BOOTSTRAP_TOKEN)?.unwrap_or_else(random_hex);
     layout.write(BOOTSTRAP_TOKEN, &bootstrap)?;
     install::write_settings(plan, Entry::FormsCluster, api_ca, proxy_ca)?;
@@ -268,6 +239,7 @@ async fn set_up(
         install::write_settings(plan, Entry::Added, api_ca, proxy_ca)?;
         delete(&layout.path(BOOTSTRAP_TOKEN))?;
         install::start(layout, machine, &own, out).await?;
+        install::first_backup(layout, out).await;
         let mut token = CreateJoinToken::new(FIRST_TOKEN, MachineRole::ALL.into(), FIRST_TOKEN_MS);
         token.controllers = Some(FIRST_TOKEN_CONTROLLERS);
         replace_token(&admin, token).await
@@ -313,38 +285,4 @@ async fn replace_token(admin: &Client, token: CreateJoinToken) -> Result<String,
 
 fn unless_missing(revoked: Result<(), ClientError>) -> Result<(), ClientError> {
     revoked.or_else(|error| if error.kind() == Some(ApiErrorKind::NotFound) { Ok(()) } else { Err(error) })
-}
-
-/// Takes the domain also as it stands in a DNS record.
-fn domain(text: &str) -> Result<String, FieldError> {
-    let domain = text.trim().trim_start_matches("*.").trim_end_matches('.').to_ascii_lowercase();
-    // No client accepts a wildcard certificate for a single label.
-    let is_sound = domain.contains('.')
-        && !domain.contains(':')
-        && holdfast_api::key_url::check_key_domain("domain", &domain).is_ok()
-        && check_cluster("domain", &format!("connect.{domain}")).is_ok();
-    if is_sound {
-        return Ok(domain);
-    }
-    Err(FieldError::new(
-        "domain",
-        format!("must be a DNS name such as example.net, without scheme or port, got {text:?}"),
-    ))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_domain_is_read_as_dns_records_show_it() {
-        for text in ["example.net", "*.Example.NET.", " example.net\r"] {
-            assert_eq!(domain(text).unwrap(), "example.net");
-        }
-        for text in
-            ["", "localhost", "https://example.net", "example.net:443", "10.0.0.1", "a b.net", "a..net"]
-        {
-            assert!(domain(text).is_err(), "{text}");
-        }
-    }
 }

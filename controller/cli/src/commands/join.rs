@@ -12,11 +12,15 @@ use crate::machine::record::Machine;
 use crate::machine::renew;
 use crate::machine::services::{self, Service, has_systemd};
 use crate::machine::settings_files::{Entry, Plan};
+use crate::machine::shared::write_authority;
+use crate::machine::store::StoreAccess;
 use clap::Args;
 use futures::future::{join_all, select_ok};
 use holdfast_api::ApiErrorKind;
+use holdfast_api::files_record::is_cluster_store;
 use holdfast_api::http::SetMember;
 use holdfast_api::machine::{MachineRole, ProgramToken};
+use holdfast_api::machines::SharedSettings;
 use holdfast_api::machines::{
     API_PORT, ControllerAddresses, JoinCheck, JoinRequest, JoinTerms, JoinTokenInfo, Joined, PEER_PORT,
 };
@@ -95,6 +99,10 @@ pub(crate) async fn run(args: JoinArgs, options: RequestOptions, out: &Out) -> R
     if machine.has(MachineRole::Drone) {
         problems.extend(terms.files_store.as_deref().and_then(|url| checks::store_problem(&layout, url)));
     }
+    let mut own_store = StoreAccess::default();
+    if terms.files_store.as_deref().is_some_and(is_remote) && machine.has(MachineRole::Drone) {
+        own_store = StoreAccess::of_environment().map_err(|found| problems.extend(found)).unwrap_or_default();
+    }
     let reached = check_network(&joiner, &terms, &request, &machine, is_resumed, out);
     problems.extend(progress::until("checking the network", reached).await);
     verdict(&problems)?;
@@ -108,6 +116,8 @@ pub(crate) async fn run(args: JoinArgs, options: RequestOptions, out: &Out) -> R
         }
         joined => joined.map_err(|error| install::unfinished(error.into()))?,
     };
+    let shared = with_own_store(&joined.settings, &machine, &own_store).await.map_err(install::unfinished)?;
+    let ca = joined.api_ca.clone().unwrap_or(ca);
     let others = controllers.clone();
     if machine.has(MachineRole::Controller) && !controllers.contains(&machine.url()) {
         controllers.push(machine.url());
@@ -117,12 +127,39 @@ pub(crate) async fn run(args: JoinArgs, options: RequestOptions, out: &Out) -> R
         args: given,
         machine: &machine,
         seed: &request.seed,
-        shared: &joined.settings,
+        shared: &shared,
         controllers: &controllers,
         is_root: Uid::effective().is_root(),
     };
     set_up(&plan, &joined, &ca, &others, &options, out).await.map_err(install::unfinished)?;
     install::finish(&plan, None, out)
+}
+
+fn is_remote(store: &str) -> bool {
+    !is_cluster_store(store) && !store.starts_with("file:")
+}
+
+/// The settings with this machine's own way to the store, once that has worked. Only a machine that has been admitted gets the
+/// credentials, so this cannot be among the first checks.
+async fn with_own_store(
+    shared: &SharedSettings,
+    machine: &Machine,
+    own: &StoreAccess,
+) -> Result<SharedSettings, CliError> {
+    let Some(url) =
+        shared.files_store.as_deref().filter(|url| is_remote(url) && machine.has(MachineRole::Drone))
+    else {
+        return Ok(shared.clone());
+    };
+    let access =
+        StoreAccess { variables: shared.store_variables.clone(), ca: shared.store_ca.clone() }.at(own);
+    access.try_store(url, false).await.map_err(|why| {
+        CliError::Failed(format!(
+            "the store {url} cannot be used from this machine: {why}\nIf this machine reaches it in another way, set AWS_ENDPOINT or \
+             SSL_CERT_FILE."
+        ))
+    })?;
+    Ok(SharedSettings { store_variables: access.variables, store_ca: access.ca, ..shared.clone() })
 }
 
 fn is_final(error: &ClientError) -> bool {
@@ -267,7 +304,7 @@ async fn set_up(
         out.note(&format!("warning: this machine cannot back up keys' files yet: {problem}"));
     }
     if let Some(cas) = joined.cas.clone() {
-        install::write_authority(layout, &AuthorityDir { settings: joined.settings.clone(), cas })?;
+        write_authority(layout, &AuthorityDir { settings: joined.settings.clone(), cas })?;
     }
     let entry = if has_systemd(layout) { Entry::Added } else { Entry::Asks };
     install::write_settings(plan, entry, ca, &joined.proxy_ca)?;

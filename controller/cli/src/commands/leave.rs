@@ -5,7 +5,7 @@ use crate::common::{CliError, Out, progress};
 use crate::machine;
 use crate::machine::args::DirArgs;
 use crate::machine::install::tolerance;
-use crate::machine::layout::{CLUSTER_DATA, Layout, SETTINGS, delete};
+use crate::machine::layout::{CLUSTER_DATA, LEFT_PREFIX, Layout, SETTINGS, delete, own_entries};
 use crate::machine::record::Machine;
 use crate::machine::services::{self, Service, has_systemd};
 use clap::Args;
@@ -41,7 +41,7 @@ pub(crate) struct LeaveArgs {
 
 pub(crate) async fn run(args: LeaveArgs, options: RequestOptions, out: &Out) -> Result<(), CliError> {
     let layout = Layout::new(&args.place)?;
-    let _lock = layout.lock()?;
+    let _lock = layout.lock_soon().await?;
     let machine = Machine::read_existing(&layout)?;
     let name = &machine.name;
     let mut lines = Vec::new();
@@ -65,10 +65,11 @@ pub(crate) async fn run(args: LeaveArgs, options: RequestOptions, out: &Out) -> 
         lines.push("Stop its programs now.".to_owned());
     }
     let data = set_aside(&layout.data, &CLUSTER_DATA)?;
-    lines.extend(
-        data.as_ref()
-            .map(|dir| format!("Its data is in {}; delete that when you do not need it.", dir.display())),
-    );
+    lines.extend(data.as_ref().map(|dir| {
+        let has_links = CLUSTER_DATA.iter().any(|name| dir.join(name).is_symlink());
+        let links = if has_links { ", and what its links lead to," } else { "" };
+        format!("Its data is in {}; delete that{links} when you do not need it.", dir.display())
+    }));
     // Unless the cluster has just confirmed that it goes on, this may be the only copy of the CAs' keys.
     let settings = if has_left { None } else { set_aside(&layout.settings, &SETTINGS)? };
     lines.extend(
@@ -174,15 +175,27 @@ async fn drain(client: &Client, machine: &Machine, deadline_ms: u64) -> Result<(
     }
 }
 
-/// Moves those of `names` that exist into a new directory beside them, and returns that.
+/// Moves those of `names` that exist into a new directory beside them, and returns that. A mount point cannot be moved, so its content
+/// goes into such a directory inside it, to which a link leads.
 fn set_aside(parent: &Path, names: &[&str]) -> Result<Option<PathBuf>, CliError> {
-    let aside = parent.join(format!("left-{}", WallTime::now().wall_ms()));
+    let folder = format!("{LEFT_PREFIX}{}", WallTime::now().wall_ms());
+    let aside = parent.join(&folder);
+    let make = |dir: &Path| std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
     let present: Vec<_> = names.iter().filter(|name| parent.join(name).exists()).collect();
     for name in &present {
-        let moved = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&aside);
-        let moved = moved.and_then(|()| std::fs::rename(parent.join(name), aside.join(name)));
-        moved
-            .map_err(|error| CliError::io(format!("moving {} aside", parent.join(name).display()), error))?;
+        let from = parent.join(name);
+        let moved = make(&aside).and_then(|()| match std::fs::rename(&from, aside.join(name)) {
+            Err(error) if error.kind() == std::io::ErrorKind::ResourceBusy => {
+                let inside = from.join(&folder);
+                make(&inside)?;
+                for entry in own_entries(&from)? {
+                    std::fs::rename(from.join(&entry), inside.join(&entry))?;
+                }
+                std::os::unix::fs::symlink(inside, aside.join(name))
+            }
+            moved => moved,
+        });
+        moved.map_err(|error| CliError::io(format!("moving {} aside", from.display()), error))?;
     }
     Ok((!present.is_empty()).then_some(aside))
 }

@@ -21,3 +21,4 @@ pub(crate) mod run;
 pub(crate) mod snapshot;
 pub(crate) mod templates;
 pub(crate) mod tokens;
+pub(crate) mod upgrade;

@@ -69,6 +69,8 @@ impl CliError {
                             "this machine's cluster is named in {MACHINE_CONFIG}, which only root can read"
                         )
                     }
+                    Ok(_) => "check them with `systemctl status holdfast-controller@1` on their machines"
+                        .to_owned(),
                     _ => "use --controller to name others, or `holdfast dev` to start a local cluster"
                         .to_owned(),
                 };

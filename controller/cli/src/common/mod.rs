@@ -5,6 +5,7 @@ mod clock;
 mod confirm;
 mod error;
 pub(crate) mod format;
+pub(crate) mod http;
 pub(crate) mod interrupt;
 pub(crate) mod listing;
 mod output;

@@ -1,11 +1,13 @@
 //! What `init` and `join` find out about this machine before they change it.
 
 use super::args::MachineArgs;
-use super::layout::{BACKEND_USER, CLUSTER_DATA, CONTROLLER_USER, Layout, PROXY_USER, SETTINGS};
+use super::layout::{BACKEND_USER, CLUSTER_DATA, CONTROLLER_USER, Layout, PROXY_USER, SETTINGS, own_entries};
 use super::record::{Machine, Unfinished};
 use super::services::{self, Service, has_systemd};
+use super::settings_files::can_hold;
 use super::settings_files::{DRONE_METRICS_PORT, PROXY_METRICS_PORT};
 use crate::common::{CliError, beside_this};
+use holdfast_api::limits::LABELS_MAX;
 use holdfast_api::machine::{MachineRole, check_machine_name};
 use holdfast_api::machines::{API_PORT, PEER_PORT, check_address};
 use nix::unistd::Uid;
@@ -44,8 +46,7 @@ pub(crate) fn interrupted(layout: &Layout) -> Result<Option<(Machine, Unfinished
         };
         return Ok(Some((machine, unfinished)));
     }
-    let has_content =
-        |path: &Path| path.read_dir().map_or(path.exists(), |mut entries| entries.next().is_some());
+    let has_content = |path: &Path| own_entries(path).map_or(path.exists(), |entries| !entries.is_empty());
     let entries = layout.settings.read_dir().into_iter().flatten().flatten();
     let controllers = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
     let controllers = controllers.filter(|name| name.starts_with("controller-") && name.ends_with(".env"));
@@ -124,6 +125,12 @@ pub(crate) async fn local_problems(
     ];
     for (_, user) in users.into_iter().filter(|(role, _)| machine.has(*role)) {
         problems.extend(layout.user(user).err().map(|error| error.to_string()));
+    }
+    if args.pool.iter().chain(&args.labels).any(|value| !can_hold(value)) {
+        problems.push("--pool and --labels cannot have a single quote".to_owned());
+    }
+    if args.labels.len() >= LABELS_MAX {
+        problems.push(format!("--labels must have fewer than {LABELS_MAX} labels"));
     }
     problems.extend(port_problems(args, machine, is_resumed));
     problems.extend(disk_problem(&layout.data));

@@ -2,17 +2,17 @@
 
 use super::checks::store_directory;
 use super::layout::{
-    AUTHORITY, BACKUPS, CA, CLI, CONTROLLER_DATA, CONTROLLER_FILES, CONTROLLER_USER, CONTROLLERS, DRONE_DATA,
-    Layout, PROXY_CA,
+    BACKUP_CA, BACKUPS, CA, CLI, CONTROLLER_DATA, CONTROLLER_FILES, CONTROLLER_USER, CONTROLLERS, DRONE_DATA,
+    Layout, PROXY_CA, STORE_CA,
 };
 use super::record::Machine;
 use super::services::{self, Service, has_systemd};
 use super::settings_files::{Entry, Plan};
+use super::shared::Applied;
 use crate::common::format::{clean, count, shell_word};
 use crate::common::{CliError, Out, fields, progress};
 use holdfast_api::machine::{MachineRole, roles_text};
 use holdfast_client::Client;
-use holdfast_joining::AuthorityDir;
 use serde_json::json;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -20,10 +20,6 @@ use tokio::time::{Instant, sleep};
 
 /// Time between two requests of a step that waits.
 pub(crate) const POLL: Duration = Duration::from_millis(100);
-
-pub(crate) fn write_authority(layout: &Layout, authority: &AuthorityDir) -> Result<(), CliError> {
-    authority.files().iter().try_for_each(|(name, text)| layout.write(&format!("{AUTHORITY}/{name}"), text))
-}
 
 pub(crate) fn write_settings(
     plan: &Plan<'_>,
@@ -35,6 +31,9 @@ pub(crate) fn write_settings(
     layout.write(CA, api_ca)?;
     layout.write(PROXY_CA, proxy_ca)?;
     layout.write(CONTROLLERS, &(plan.controllers.join("\n") + "\n"))?;
+    shared.store_ca.iter().try_for_each(|ca| layout.write(STORE_CA, ca))?;
+    shared.files_backup.iter().flat_map(|store| &store.ca).try_for_each(|ca| layout.write(BACKUP_CA, ca))?;
+    Applied::write(layout, shared)?;
     plan.files(entry).iter().try_for_each(|(name, text)| layout.write(name, text))?;
     if machine.has(MachineRole::Controller) {
         layout.make_data_dir(CONTROLLER_DATA, Some(CONTROLLER_USER))?;
@@ -89,6 +88,13 @@ pub(crate) async fn start(
         }
     }
     Ok(())
+}
+
+/// Without it, the cluster would have no backup for up to an hour. The cluster works even if it fails.
+pub(crate) async fn first_backup(layout: &Layout, out: &Out) {
+    if let Err(why) = progress::until("making the first backup", services::back_up(layout)).await {
+        out.note(&format!("warning: the first backup has failed: {why}"));
+    }
 }
 
 /// An error after the first change says how to go on.

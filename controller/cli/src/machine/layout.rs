@@ -4,15 +4,19 @@ use super::args::DirArgs;
 use crate::common::CliError;
 use holdfast_joining::Purpose;
 use nix::unistd::{Uid, User};
+use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 const SETTINGS_DIR: &str = "/etc/holdfast";
 const DATA_DIR: &str = "/var/lib/holdfast";
 /// Begins the name of a file that is being written.
 const UNFINISHED_PREFIX: &str = ".holdfast-new-";
+const LOCK_ATTEMPTS: u32 = 20;
+const LOCK_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) const CONTROLLER_USER: &str = "holdfast";
 /// The proxy faces the internet, so it must not be able to read what the controller can.
 pub(crate) const PROXY_USER: &str = "holdfast-proxy";
@@ -23,6 +27,14 @@ pub(crate) const RECORD: &str = "machine.json";
 pub(crate) const CONTROLLERS: &str = "controllers";
 pub(crate) const CA: &str = "ca.pem";
 pub(crate) const PROXY_CA: &str = "proxy-ca.pem";
+pub(crate) const STORE_CA: &str = "store-ca.pem";
+pub(crate) const BACKUP_CA: &str = "backup-ca.pem";
+/// Which version of the shared settings the other files have.
+pub(crate) const APPLIED: &str = "applied.json";
+/// Present while the running drone has credentials that were replaced.
+pub(crate) const STALE_DRONE: &str = "stale-drone";
+/// The longest ttl that the cluster has had, for a restore.
+pub(crate) const MAX_TTL: &str = "max-ttl";
 pub(crate) const CLI: &str = "cli.toml";
 pub(crate) const CONTROLLER_ENV: &str = "controller-1.env";
 pub(crate) const DRONE_ENV: &str = "drone.env";
@@ -33,7 +45,7 @@ pub(crate) const PROXY_DIR: &str = "proxy";
 pub(crate) const AUTHORITY: &str = "controller/authority";
 pub(crate) const BOOTSTRAP_TOKEN: &str = "controller/bootstrap-token";
 /// All that `init` and `join` write there. The record comes last, since `leave` needs it until the rest is gone.
-pub(crate) const SETTINGS: [&str; 11] = [
+pub(crate) const SETTINGS: [&str; 16] = [
     CONTROLLER_ENV,
     DRONE_ENV,
     PROXY_ENV,
@@ -44,6 +56,11 @@ pub(crate) const SETTINGS: [&str; 11] = [
     CONTROLLERS,
     CA,
     PROXY_CA,
+    STORE_CA,
+    BACKUP_CA,
+    APPLIED,
+    STALE_DRONE,
+    MAX_TTL,
     RECORD,
 ];
 
@@ -92,7 +109,7 @@ impl Layout {
         self.settings.join(name)
     }
 
-    /// Keeps other runs of `init`, `join` and `leave` out while the result is open. The package makes the directory.
+    /// Keeps other commands that change the settings out while the result is open. The package makes the directory.
     pub(crate) fn lock(&self) -> Result<File, CliError> {
         let failed = |error| CliError::io(format!("opening {}", self.settings.display()), error);
         DirBuilder::new().recursive(true).mode(0o755).create(&self.settings).map_err(failed)?;
@@ -100,10 +117,21 @@ impl Layout {
         match dir.try_lock() {
             Ok(()) => Ok(dir),
             Err(TryLockError::WouldBlock) => Err(CliError::Failed(
-                "another holdfast init, join or leave is running on this machine".to_owned(),
+                "another holdfast init, join or leave is running on this machine, or its settings are being updated".to_owned(),
             )),
             Err(TryLockError::Error(error)) => Err(failed(error)),
         }
+    }
+
+    /// As [`Self::lock`], but outwaits an update by `holdfast machines renew`.
+    pub(crate) async fn lock_soon(&self) -> Result<File, CliError> {
+        for _ in 0..LOCK_ATTEMPTS {
+            match self.lock() {
+                Err(CliError::Failed(_)) => tokio::time::sleep(LOCK_PAUSE).await,
+                locked => return locked,
+            }
+        }
+        self.lock()
     }
 
     /// Deletes the files that a killed command was writing, since they may hold secrets.
@@ -131,7 +159,7 @@ impl Layout {
         let user = match name.split_once('/') {
             Some((CONTROLLER_DIR, _)) => self.user(CONTROLLER_USER)?,
             Some(_) => self.user(PROXY_USER)?,
-            None if [CA, PROXY_CA].contains(&name) => return Ok((None, 0o644)),
+            None if [CA, PROXY_CA, STORE_CA, BACKUP_CA].contains(&name) => return Ok((None, 0o644)),
             None => None,
         };
         Ok(user.map_or((None, 0o600), |user| (Some(user.gid.as_raw()), 0o640)))
@@ -172,6 +200,11 @@ impl Layout {
         write().map_err(|error: io::Error| CliError::io(format!("writing {}", path.display()), error))
     }
 
+    /// Leaves a file with this text alone, so that no program reads it again.
+    pub(crate) fn update(&self, name: &str, text: &str) -> Result<(), CliError> {
+        if self.read(name)?.as_deref() == Some(text) { Ok(()) } else { self.write(name, text) }
+    }
+
     /// Makes a directory for data as systemd's `StateDirectory=` would.
     pub(crate) fn make_data_dir(&self, name: &str, owner: Option<&str>) -> Result<(), CliError> {
         let dir = self.data.join(name);
@@ -192,5 +225,29 @@ pub(crate) fn delete(path: &Path) -> Result<(), CliError> {
             Err(CliError::io(format!("deleting {}", path.display()), error))
         }
         _ => Ok(()),
+    }
+}
+
+/// Begins the names of the directories into which `holdfast leave` moves what it keeps.
+pub(crate) const LEFT_PREFIX: &str = "left-";
+
+/// What a program has put into a directory, which may be a mount point.
+pub(crate) fn own_entries(dir: &Path) -> io::Result<Vec<OsString>> {
+    let mut names = dir.read_dir()?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
+    names.retain(|name| name != "lost+found" && !name.to_string_lossy().starts_with(LEFT_PREFIX));
+    Ok(names)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fresh_file_system_and_what_a_leave_has_set_aside_are_no_installation() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["lost+found", "left-1", "backends"] {
+            fs::create_dir(dir.path().join(name)).unwrap();
+        }
+        assert_eq!(own_entries(dir.path()).unwrap(), ["backends"]);
     }
 }

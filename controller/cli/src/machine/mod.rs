@@ -7,14 +7,18 @@
 //!    the last one deletes the seed. So an interrupted command is finished by running it again.
 //! 3. Every file is replaced atomically, and has its owner and mode before it has its name.
 
+pub(crate) mod agent;
 pub(crate) mod args;
 pub(crate) mod checks;
 pub(crate) mod install;
 pub(crate) mod layout;
 pub(crate) mod record;
 pub(crate) mod renew;
+pub(crate) mod self_checks;
 pub(crate) mod services;
 pub(crate) mod settings_files;
+pub(crate) mod shared;
+pub(crate) mod store;
 
 use crate::common::CliError;
 use holdfast_api::{AccessToken, ControllerUrl};

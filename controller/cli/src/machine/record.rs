@@ -58,7 +58,7 @@ impl Machine {
         Self::read(layout)?.ok_or_else(|| {
             let record = layout.path(RECORD);
             CliError::Failed(format!(
-                "this machine has not run `holdfast init` or `holdfast join`: there is no {}",
+                "this machine has not run `holdfast init` or `holdfast join`: there is no {}. If they had a --dir, pass it here too",
                 record.display()
             ))
         })

@@ -1,25 +1,21 @@
-//! `holdfast machines renew`: keeps a machine's certificates valid, and its list of controllers current.
+//! Keeps a machine's certificates valid, and its list of controllers current.
 //!
 //! A controller's machine signs for itself, so a cluster recovers even if it was off until all its certificates expired.
 
-use super::layout::{AUTHORITY, CONTROLLERS, Layout, certificate};
+use super::layout::{AUTHORITY, CONTROLLERS, Layout, PROXY_CA, certificate};
 use super::record::{Machine, known_controllers};
 use super::settings_files::{WITH_CONTROLLERS, with_controllers};
+use super::shared::Applied;
+use crate::common::CliError;
 use crate::common::format::duration;
-use crate::common::{CliError, Out};
 use holdfast_api::machine::MachineRole;
 use holdfast_api::machines::CertificateRequest;
 use holdfast_client::RequestOptions;
 use holdfast_joining::{AuthorityDir, Purpose};
 use holdfast_tls::authority::PublicKey;
+use holdfast_tls::{certificates_in, check_chain};
 use std::time::{Duration, SystemTime};
-use tokio::time::sleep;
 
-/// Time between two looks at the certificates, which cost no request unless one is due.
-const CHECK_CERTIFICATES: Duration = Duration::from_secs(2);
-/// Time between two requests for the members. A new cluster's members change within seconds, and its first machines are few.
-const ASK_AS_CONTROLLER: Duration = Duration::from_secs(5);
-const ASK_AS_OTHER: Duration = Duration::from_secs(60);
 /// The first line of a certificate's file. A proxy's without it is the operator's, and is left alone.
 const OWN_MARK: &str = "# Issued by the cluster. `holdfast machines renew` replaces this file.";
 /// A certificate's file counts as written in the future only beyond this, because file systems round.
@@ -31,14 +27,51 @@ fn is_due(written: SystemTime, expiry: SystemTime, now: SystemTime) -> bool {
     written > now + CLOCK_SLACK || now >= written + lifetime / 3
 }
 
-fn needs_renewal(layout: &Layout, purpose: Purpose) -> Result<bool, CliError> {
+/// The certificates that a machine has.
+pub(super) fn purposes(machine: &Machine) -> impl Iterator<Item = Purpose> {
+    let role = |purpose| if purpose == Purpose::Proxy { MachineRole::Proxy } else { MachineRole::Controller };
+    Purpose::ALL.into_iter().filter(move |purpose| machine.has(role(*purpose)))
+}
+
+/// Whether the operator has replaced the proxy's certificate with one of another CA.
+pub(super) fn is_operators(layout: &Layout, purpose: Purpose) -> Result<bool, CliError> {
     let name = certificate(purpose);
+    let is_usable = || holdfast_tls::expiry(&layout.path(name)).is_some();
+    Ok(purpose == Purpose::Proxy && !layout.read(name)?.unwrap_or_default().contains(OWN_MARK) && is_usable())
+}
+
+/// Why a chain in PEM is not from the CA that signs now, or not for the names that it needs now.
+fn fault(
+    layout: &Layout,
+    machine: &Machine,
+    purpose: Purpose,
+    chain: &str,
+) -> Result<Option<String>, CliError> {
+    let (ca_file, domains) = if machine.has(MachineRole::Controller) {
+        let [ca, _] = purpose.ca_files();
+        let settings = AuthorityDir::read_settings(&layout.path(AUTHORITY)).map_err(CliError::Failed)?;
+        (format!("{AUTHORITY}/{ca}"), settings.domains())
+    } else {
+        (PROXY_CA.to_owned(), Applied::read(layout)?.unwrap_or_default().domains)
+    };
+    let mut signer = certificates_in(&layout.read(&ca_file)?.unwrap_or_default());
+    signer.truncate(1);
+    let hosts = purpose.hosts(&machine.address.to_string(), &domains);
+    Ok(check_chain(&certificates_in(chain), &signer, &hosts).err())
+}
+
+/// Whether the machine has a certificate for this purpose that fits the present CAs and domains, or one of the operator.
+pub(super) fn is_current(layout: &Layout, machine: &Machine, purpose: Purpose) -> Result<bool, CliError> {
+    let chain = layout.read(certificate(purpose))?.unwrap_or_default();
+    Ok(is_operators(layout, purpose)? || fault(layout, machine, purpose, &chain)?.is_none())
+}
+
+fn needs_renewal(layout: &Layout, machine: &Machine, purpose: Purpose) -> Result<bool, CliError> {
     let path = layout.path(certificate(purpose));
     let written = path.metadata().and_then(|file| file.modified()).ok();
     let Some((written, expiry)) = written.zip(holdfast_tls::expiry(&path)) else { return Ok(true) };
-    let is_operators =
-        purpose == Purpose::Proxy && !layout.read(name)?.unwrap_or_default().contains(OWN_MARK);
-    Ok(!is_operators && is_due(written, expiry, SystemTime::now()))
+    Ok(!is_operators(layout, purpose)?
+        && (is_due(written, expiry, SystemTime::now()) || !is_current(layout, machine, purpose)?))
 }
 
 /// Replaces the certificates that are missing or due. Returns what it has done. The failure of one does not hold up the others.
@@ -47,13 +80,8 @@ pub(crate) async fn certificates(
     machine: &Machine,
     options: &RequestOptions,
 ) -> Result<Vec<String>, CliError> {
-    let needed = [
-        (MachineRole::Controller, Purpose::Api),
-        (MachineRole::Controller, Purpose::Peer),
-        (MachineRole::Proxy, Purpose::Proxy),
-    ];
     let mut done = Vec::new();
-    for (_, purpose) in needed.into_iter().filter(|(role, _)| machine.has(*role)) {
+    for purpose in purposes(machine) {
         done.extend(renew(layout, machine, purpose, options).await.transpose());
     }
     done.into_iter().collect()
@@ -66,7 +94,7 @@ async fn renew(
     purpose: Purpose,
     options: &RequestOptions,
 ) -> Result<Option<String>, CliError> {
-    if !needs_renewal(layout, purpose)? {
+    if !needs_renewal(layout, machine, purpose)? {
         return Ok(None);
     }
     let (public, private) =
@@ -78,8 +106,14 @@ async fn renew(
         let request = CertificateRequest { public_key: public.to_hex() };
         machine.client(layout, options)?.sign_proxy_key(&request).await?.chain
     };
+    if let Some(why) = fault(layout, machine, purpose, &chain)? {
+        let name = purpose.as_str();
+        return Err(CliError::Failed(format!(
+            "the old {name} certificate stays, since clients would refuse the new one: {why}"
+        )));
+    }
     // A public certificate may have arrived meanwhile.
-    if !needs_renewal(layout, purpose)? {
+    if !needs_renewal(layout, machine, purpose)? {
         return Ok(None);
     }
     layout.write(certificate(purpose), &format!("{OWN_MARK}\n{private}{chain}"))?;
@@ -90,7 +124,7 @@ async fn renew(
 }
 
 /// Running programs discover new members by themselves. This is for their next start.
-async fn controllers(
+pub(super) async fn controllers(
     layout: &Layout,
     machine: &Machine,
     options: &RequestOptions,
@@ -109,53 +143,6 @@ async fn controllers(
     }
     layout.write(CONTROLLERS, &(urls.join("\n") + "\n"))?;
     Ok(vec![format!("the controllers are now {}", urls.join(","))])
-}
-
-pub(crate) async fn run(
-    layout: &Layout,
-    watch: bool,
-    options: &RequestOptions,
-    out: &Out,
-) -> Result<(), CliError> {
-    let machine = &Machine::read_existing(layout)?;
-    if !watch {
-        let done =
-            [certificates(layout, machine, options).await?, controllers(layout, machine, options).await?]
-                .concat();
-        let text = if done.is_empty() { "nothing is due".to_owned() } else { done.join("\n") };
-        return out.result(&done, &text);
-    }
-    let ask_every = if machine.has(MachineRole::Controller) { ASK_AS_CONTROLLER } else { ASK_AS_OTHER };
-    // Side by side, because a request waits long for controllers whose certificates have expired.
-    tokio::select! {
-        left = repeat(layout, CHECK_CERTIFICATES, async || certificates(layout, machine, options).await, out) => left,
-        left = repeat(layout, ask_every, async || controllers(layout, machine, options).await, out) => left,
-    }
-}
-
-/// Logs what each step has done, and a failure unless it is the same as the last. Returns when the machine has left.
-async fn repeat(
-    layout: &Layout,
-    pause: Duration,
-    step: impl AsyncFn() -> Result<Vec<String>, CliError>,
-    out: &Out,
-) -> Result<(), CliError> {
-    let mut last_failure = None;
-    while Machine::read(layout)?.is_some() {
-        let failure = match step().await {
-            Ok(done) => {
-                done.iter().for_each(|line| out.note(line));
-                None
-            }
-            Err(error) => Some(super::plain(error).to_string()),
-        };
-        if let Some(failure) = failure.as_ref().filter(|_| failure != last_failure) {
-            out.note(&format!("warning: {failure}; trying again"));
-        }
-        last_failure = failure;
-        sleep(pause).await;
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -163,6 +163,32 @@ pub(crate) async fn enable(service: Service) -> Result<(), CliError> {
     Err(CliError::Failed(format!("{unit} did not start: {problem}\n{}", log.unwrap_or_default())))
 }
 
+pub(crate) async fn is_active(service: Service) -> bool {
+    output("systemctl", &["is-active", "--quiet", service.unit()]).await.is_ok()
+}
+
+/// Starts the installed program in place of the running one. A drone is reloaded, so its backends keep running.
+pub(crate) async fn replace(service: Service) -> Result<(), CliError> {
+    let unit = service.unit();
+    let verb = if service == Service::Drone { "reload" } else { "restart" };
+    let replaced = output("systemctl", &[verb, unit]).await;
+    replaced.map(drop).map_err(|_| {
+        CliError::Failed(format!("`systemctl {verb} {unit}` has failed; `journalctl -u {unit}` shows why"))
+    })
+}
+
+/// Runs the hourly backup now, and waits for it.
+pub(crate) async fn back_up(layout: &Layout) -> Result<(), String> {
+    if has_systemd(layout) {
+        let unit = "holdfast-backup.service";
+        let started = output("systemctl", &["start", unit]).await;
+        return started.map(drop).map_err(|_| format!("`journalctl -u {unit}` shows why"));
+    }
+    let command = Service::Backups.shell_command(layout).map_err(|error| error.to_string())?;
+    let path = format!("PATH={}", std::env::var("PATH").unwrap_or_default());
+    output("env", &["-i", &path, "/bin/sh", "-c", &command]).await.map(drop)
+}
+
 /// Waits until it has stopped.
 pub(crate) async fn disable(service: Service) -> Result<(), CliError> {
     let unit = service.unit();

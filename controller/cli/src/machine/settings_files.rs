@@ -2,13 +2,14 @@
 
 use super::args::MachineArgs;
 use super::layout::{
-    AUTHORITY, BACKEND_USER, BACKUP_ENV, BOOTSTRAP_TOKEN, CA, CLI, CONTROLLER_ENV, CONTROLLER_FILES,
-    DRONE_ENV, Layout, PROXY_ENV, certificate,
+    AUTHORITY, BACKEND_USER, BACKUP_CA, BACKUP_ENV, BOOTSTRAP_TOKEN, CA, CLI, CONTROLLER_ENV,
+    CONTROLLER_FILES, DRONE_ENV, Layout, PROXY_ENV, STORE_CA, certificate,
 };
 use super::record::Machine;
 use crate::common::format::shell_word;
 use holdfast_api::machine::{MachineRole, ProgramToken, drone_name};
 use holdfast_api::machines::{API_PORT, SharedSettings};
+use holdfast_files::CA_VARIABLE;
 use holdfast_joining::{Purpose, program_token};
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -118,6 +119,7 @@ impl Plan<'_> {
         if let Some(store) = &self.shared.files_backup {
             text += &format!("FILES_BACKUP={}\n", shell_word(&store.url));
             text += &variable_lines(&store.variables);
+            text += &self.ca_line(store.ca.as_ref(), BACKUP_CA);
         }
         text
     }
@@ -133,13 +135,21 @@ impl Plan<'_> {
                 ("CLUSTER", self.shared.cluster()),
                 ("NAME", drone_name(&self.machine.name)),
                 ("IP", self.machine.address.to_string()),
+                ("IP_IS_LOCAL", "true".to_owned()),
                 ("METRICS_LISTEN", self.machine.at(DRONE_METRICS_PORT).to_string()),
                 ("RUNTIME", self.args.runtime.clone()),
                 (user.0, user.1.to_owned()),
                 ("ISOLATE_CONTAINERS", "true".to_owned()),
             ]);
+        text += &lines(self.args.pool.clone().map(|pool| ("POOL", pool)));
+        text += &lines((!self.args.labels.is_empty()).then(|| ("LABELS", self.args.labels.join(","))));
         text += &lines(self.shared.files_store.clone().map(|url| ("FILES_STORE", url)));
         text + &variable_lines(&self.shared.store_variables)
+            + &self.ca_line(self.shared.store_ca.as_ref(), STORE_CA)
+    }
+
+    fn ca_line(&self, ca: Option<&String>, file: &str) -> String {
+        variable_lines(&ca.map(|_| (CA_VARIABLE.to_owned(), self.path(file))).into_iter().collect())
     }
 
     fn proxy(&self) -> String {
@@ -170,6 +180,25 @@ pub(crate) fn can_hold(value: &str) -> bool {
     !value.contains(|c: char| c == '\'' || c.is_control())
 }
 
+/// The name and the value of a line that sets a variable.
+fn assignment(line: &str) -> Option<(&str, &str)> {
+    let (name, value) = line.trim().split_once('=').filter(|(name, _)| !name.starts_with('#'))?;
+    let value = value.trim();
+    let unquoted = |quote| value.strip_prefix(quote)?.strip_suffix(quote);
+    Some((name.trim(), unquoted('\'').or_else(|| unquoted('"')).unwrap_or(value)))
+}
+
+/// The variables that a settings file sets.
+pub(crate) fn variables(text: &str) -> BTreeMap<String, String> {
+    text.lines().filter_map(assignment).map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+}
+
+/// The text with these variables in place of any that have their names.
+pub(crate) fn with_variables(text: &str, new: &BTreeMap<String, String>) -> String {
+    let kept = text.lines().filter(|line| assignment(line).is_none_or(|(name, _)| !new.contains_key(name)));
+    kept.flat_map(|line| [line, "\n"]).collect::<String>() + &variable_lines(new)
+}
+
 /// The text with these URLs in each line that is kept current.
 pub(crate) fn with_controllers(text: &str, urls: &[String]) -> String {
     let mut is_kept = false;
@@ -189,6 +218,13 @@ pub(crate) fn with_controllers(text: &str, urls: &[String]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_variable_is_replaced_however_it_was_written_and_other_lines_stay() {
+        let text = "# A=0\r\nA=\"old\"\r\n  B='x y'\nA=older";
+        assert_eq!(variables(text), [("A".into(), "older".into()), ("B".into(), "x y".into())].into());
+        assert_eq!(with_variables(text, &[("A".into(), "n w".into())].into()), "# A=0\n  B='x y'\nA='n w'\n");
+    }
 
     #[test]
     fn only_the_marked_lists_of_controllers_are_replaced() {

@@ -17,7 +17,8 @@ use crate::proxy::Proxy;
 use crate::routing::route::Route;
 use crate::routing::slots::InUse;
 use access_log::{Record, request_id};
-use holdfast_api::key_url::is_key_host;
+use holdfast_api::key_settings::belongs_to_cluster;
+use holdfast_api::key_url::{host_name, is_key_host};
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode};
@@ -43,9 +44,13 @@ impl Proxy {
         let mut record = Record::new(id, self.metrics.clone(), from.peer, &parts);
         let for_person = request::is_navigation(&parts);
         let hold = if for_person { self.limits.hold_navigation } else { self.limits.hold };
-        let named = if request::named_host(&parts).is_some_and(|host| is_key_host(host, &self.cluster)) {
+        let named = if request::named_host(&parts)
+            .is_some_and(|host| is_key_host(host, &self.cluster) && !self.is_alias(host))
+        {
             Ok(NamedHost::Private)
-        } else if let Some(host) = named_host::candidate(&parts, &self.cluster) {
+        } else if let Some(host) =
+            named_host::candidate(&parts, &self.cluster).filter(|host| !self.is_alias(host))
+        {
             // Boxed, or the future of every other request would be as large.
             Box::pin(named_host::find(&self, &parts, &host, hold)).await
         } else {
@@ -76,6 +81,11 @@ impl Proxy {
         response.map(|content| ResponseBody::new(content, record, counted))
     }
 
+    /// Whether this host is one of the cluster's other names, or a subdomain of one.
+    fn is_alias(&self, host: &str) -> bool {
+        self.aliases.read().iter().any(|alias| belongs_to_cluster(&host_name(host), alias))
+    }
+
     async fn try_answer(
         self: &Arc<Self>,
         parts: Parts,
@@ -102,7 +112,9 @@ impl Proxy {
         request::check_service_worker(&parts).map_err(Own::BadRequest)?;
         let until = Instant::now() + hold;
         let route = self.route(token, hold).await?;
-        if !route.allows_host(&host) {
+        if !route.allows_host(&host)
+            && !self.aliases.read().iter().any(|alias| route.allows_host_of(alias, &host))
+        {
             return Err(Own::WrongHost);
         }
         record.set_backend(&route.backend.id);

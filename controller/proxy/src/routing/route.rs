@@ -71,11 +71,16 @@ impl Route {
     /// Clients leave out the port if the URL's scheme implies it: 80 if that is the cluster's, otherwise
     /// 443, since a cluster without a port is reached by HTTPS.
     pub(crate) fn allows_host(&self, host: &HeaderValue) -> bool {
+        self.allows_host_of(&self.cluster, host)
+    }
+
+    /// The same for another name of its cluster.
+    pub(crate) fn allows_host_of(&self, cluster: &str, host: &HeaderValue) -> bool {
         let Ok(host) = host.to_str() else { return false };
-        let implied = if self.cluster.ends_with(":80") { ":80" } else { ":443" };
+        let implied = if cluster.ends_with(":80") { ":80" } else { ":443" };
         let without_port = |name: &str| name.strip_suffix(implied).unwrap_or(name).to_ascii_lowercase();
         let host = without_port(host);
-        let cluster = without_port(&self.cluster);
+        let cluster = without_port(cluster);
         let Some(before) = host.strip_suffix(&cluster) else { return false };
         match (before.strip_suffix('.'), &self.subdomain) {
             (None, None) => before.is_empty(),

@@ -19,6 +19,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
+use holdfast_api::backend::public_message;
 use holdfast_api::http::{BackendInfo, BackendMetrics, BackendPage, BackendStatusMessage, RevokeRequest};
 use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX, LIST_LIMIT_MAX, NAME_BYTES_MAX};
 use holdfast_api::names::{check_name, check_name_or_empty, check_text};
@@ -39,8 +40,13 @@ pub const PAGES_READ_MAX: usize = 10;
 /// How long the controller with a drone's session may take. After that a backend is shown without its use.
 const USAGE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A recorded state as the status paths show it.
-pub fn status_message(time_ms: u64, state: &BackendState) -> BackendStatusMessage {
+/// A recorded state as the status paths show it, which need no access token.
+pub fn public_status(time_ms: u64, state: &BackendState) -> BackendStatusMessage {
+    let status = status_message(time_ms, state);
+    BackendStatusMessage { message: status.message.as_deref().map(public_message), ..status }
+}
+
+fn status_message(time_ms: u64, state: &BackendState) -> BackendStatusMessage {
     let (termination_kind, termination_reason) = match state {
         BackendState::Terminating { termination, reason, .. } => (Some(*termination), Some(*reason)),
         BackendState::HardTerminating { reason, .. } => (Some(TerminationKind::Hard), Some(*reason)),
@@ -149,7 +155,7 @@ async fn status(
     let point = app.read(query.consistency()?).await?;
     let backend = point.view.backend(id)?.ok_or_else(|| Failure::unknown_backend(id))?;
     let (time_ms, state) = backend.history.last().ok_or_else(|| Failure::unknown_backend(id))?;
-    Ok(Json(status_message(*time_ms, state)))
+    Ok(Json(public_status(*time_ms, state)))
 }
 
 /// Which backends a listing has.

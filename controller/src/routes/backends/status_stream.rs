@@ -3,7 +3,7 @@
 //! Statuses only rise, so the next events are the recorded statuses above the last one sent. None is sent twice or left
 //! out, however often the state changes between two reads, and `Last-Event-ID` resumes exactly.
 
-use super::status_message;
+use super::public_status;
 use crate::app::App;
 use crate::error::Failure;
 use crate::http::args::{Clients, PathArgs, QueryArgs, backend_in_path};
@@ -117,7 +117,7 @@ async fn status_stream(
     let follow = Follow { app, id, subscription, last, due, _slots: slots };
     let stream = futures::stream::unfold(follow, |mut follow| async move {
         let (time_ms, state) = follow.next().await?;
-        let message = status_message(time_ms, &state);
+        let message = public_status(time_ms, &state);
         let event = Event::default().id(message.status.as_str()).json_data(&message);
         let event =
             event.inspect_err(|error| tracing::error!(%error, "a status can't be written as JSON")).ok()?;

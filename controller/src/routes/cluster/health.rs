@@ -4,6 +4,7 @@ use super::own_view;
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::health::facts::Fleet;
+use crate::health::machines::Survey;
 use crate::health::members::Members;
 use crate::health::{copies, fleet, unreadable, verdict};
 use crate::http::caller::Caller;
@@ -16,6 +17,7 @@ use axum::http::{HeaderMap, Uri};
 use futures::future::join_all;
 use holdfast_api::health::{Finding, FindingKind, Health};
 use holdfast_api::http::ClusterInfo;
+use holdfast_api::time::WallTime;
 use holdfast_raft_store::ReadPoint;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -99,7 +101,14 @@ fn judge_members(app: &App, own: ClusterInfo, others: Vec<ClusterInfo>, is_servi
 /// Without a leader there is no `point` and no verdict: the state here may be out of date, and all drones would look silent.
 async fn judge_fleet(app: &App, point: Option<ReadPoint>, wait: Duration) -> Option<Health> {
     let point = point?;
-    let judge =
-        move || Fleet::read(&point.view, point.now_ms).map_or_else(unreadable, |facts| fleet::judge(&facts));
+    let members = app.store.status().members;
+    let reports = app.machine_reports.clone();
+    let judge = move || {
+        let ReadPoint { view, now_ms, .. } = &point;
+        let facts = Fleet::read(view, *now_ms, WallTime::now().wall_ms());
+        let machines = Survey { view, now_ms: *now_ms, members: &members, reports: &reports }.judge();
+        let parts = facts.and_then(|facts| Ok([fleet::judge(&facts), machines?]));
+        parts.map_or_else(unreadable, verdict)
+    };
     Some(app.fleet_health.get(wait, judge).await.unwrap_or_else(|| unreadable("it takes too long")))
 }

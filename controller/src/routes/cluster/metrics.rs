@@ -7,7 +7,7 @@ use super::health::for_scrape;
 use crate::app::App;
 use crate::drones::drone_clocks::SHOWN_MAX;
 use crate::error::Failure;
-use crate::files::status::each_with_save_problem;
+use crate::files::status::{each_with_save_problem, needs_operator};
 use crate::health::PROBLEM_KINDS;
 use crate::health::drone_state::{DRONE_STATES, drone_state, shown_drones};
 use crate::http::operation::{Operation, Route};
@@ -250,8 +250,8 @@ impl StateCounts {
         let Some(demand) = view.demand()? else { return Ok(counts) };
         counts.alarms = view.alarm_counts()?;
         counts.files_stores = view.files_stores()?.into_iter().map(|(_, store)| store).collect();
-        each_with_save_problem(view, now_ms, |_, _| {
-            counts.files_unsaved += 1;
+        each_with_save_problem(view, now_ms, |key, record| {
+            counts.files_unsaved += u64::from(needs_operator(view, &key, &record, now_ms)?);
             Ok(())
         })?;
         let mut reads_left = TTLS_READ_MAX;
@@ -490,7 +490,7 @@ mod tests {
         for (now_ms, expiring, drone_is) in [
             (3_000, 0, "ready"),
             (3_001, 1, "ready"),
-            (10_001, 2, "ready"),
+            (10_001, 2, "connecting"),
             (15_001, 2, "silent"),
             (1_200_000, 2, "silent"),
             (1_200_001, 3, "silent"),

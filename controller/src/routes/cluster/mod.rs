@@ -13,17 +13,20 @@ use crate::http::args::{QueryArgs, Write};
 use crate::http::endpoints::Users;
 use crate::http::forwarding::{forward, was_forwarded};
 use crate::http::operation::{Operation, Route, UPDATED};
+use crate::http::responses::{Updated, update};
 use axum::Json;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
 use holdfast_api::ApiErrorKind;
+use holdfast_api::http::MaxTtl;
 use holdfast_api::http::{
     Checksum, ChecksumAgreement, ClusterInfo, DrainResult, FormatLevel, LeaderChanges, MemberChecksum,
     MemberInfo, NoLeaderReason, RoundTrip, TransferLeader,
 };
 use holdfast_api::schemas::words;
 use holdfast_core::checksums::show_value;
+use holdfast_core::command::Command;
 use holdfast_raft_store::{ChecksumStatus, LeaderInfo, MemberStatus, ReplicaStatus};
 use members::{ORDER_DEADLINE, explained};
 use std::time::{Duration, Instant};
@@ -91,6 +94,12 @@ pub fn routes() -> Vec<Route> {
             "`ChangeInProgress`. `ChangeUnsafe`: the message names the members that lack the level.",
         )
         .serve(Users::Admins, raise_format_level),
+        Operation::post("/ctrl/cluster/max-ttl", "raiseMaxTtl", "Raise the longest ttl of a key")
+            .about("A lower value than the present one is rejected with 400. To restore a backup from before, pass `--quarantine`.")
+            .body::<MaxTtl>()
+            .answers::<DrainResult>(UPDATED)
+            .refuses(409, "`ChangeUnsafe`: the cluster is below format level 4.")
+            .serve(Users::Admins, raise_max_ttl),
         Operation::post(
             "/ctrl/cluster/checksum",
             "acceptChecksum",
@@ -185,6 +194,11 @@ async fn raise_format_level(State(app): State<App>, write: Write) -> Result<Json
     let updated = app.store.raise_format_level(level, ORDER_DEADLINE).await;
     let updated = updated.map_err(|error| explained(&app, error))?;
     Ok(Json(DrainResult { updated, remaining: None }))
+}
+
+async fn raise_max_ttl(State(app): State<App>, write: Write) -> Updated {
+    let MaxTtl { max_ttl_ms } = write.json()?;
+    update(&app, Command::RaiseMaxTtl { max_ttl_ms }, write).await
 }
 
 /// POST `/ctrl/cluster/transfer-leader`, body `{to?: id}`: another member takes over from this one, which must lead.

@@ -5,7 +5,7 @@ pub mod sockets;
 use crate::app::{App, Consistency};
 use crate::error::{Failure, shortened};
 use crate::files::status::unsaved_on;
-use crate::health::drone_state::{demotions, drone_problem, drone_state};
+use crate::health::drone_state::{any_problem, demotions, drone_state};
 use crate::http::args::{PathArgs, QueryArgs, Write, bad_cursor, encode_cursor};
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route, UPDATED};
@@ -68,14 +68,12 @@ fn state(drone: DroneRecord, now_ms: u64, demand: &Demand) -> DroneState {
 pub fn info(id: i32, drone: DroneRecord, lost: bool, now_ms: u64, demand: &Demand) -> DroneInfo {
     let state = drone_state(&drone, now_ms, demand);
     let scheduling = drone.scheduling();
-    let files_problem = scheduling.condition.files.as_ref().and_then(|files| files.problem.as_ref());
-    let files_problem = files_problem.map(|problem| format!("it cannot use its store for files: {problem}"));
     DroneInfo {
         id,
         lost,
         ready: state == "ready",
         state: Some(state.to_owned()),
-        problem: drone_problem(&drone).or(files_problem),
+        problem: any_problem(&drone),
         demotions: demotions(&drone),
         memory_bytes: scheduling.condition.memory_bytes,
         declared_memory_bytes: scheduling.declared_bytes,

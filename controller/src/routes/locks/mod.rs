@@ -87,9 +87,9 @@ async fn acquire(
     let key = request.key()?;
     caller.check_namespace(&key.namespace)?;
     let claim = id_header(&headers, CLAIM_HEADER)?;
-    let cluster = app.cluster().await?;
+    let cluster = app.cluster_for(request.ttl_ms).await?;
     let level = app.store.local().view.format_level()?;
-    let expiry_ms = request.ttl_ms.map(|ttl_ms| checked_ttl(ttl_ms, cluster, level)).transpose()?;
+    let expiry_ms = request.ttl_ms.map(|ttl_ms| checked_ttl(ttl_ms, &cluster, level)).transpose()?;
     let wait = Duration::from_millis(waited.share_of(request.wait_ms.unwrap_or(0)));
     let lock = Lock { key: key.clone(), holder: request.holder, expiry_ms };
     let attempt = Attempt::new(&app, slots, lock, claim.as_deref(), write.idempotency)?;
@@ -103,7 +103,7 @@ async fn acquire(
 fn checked_ttl(ttl_ms: u64, cluster: &ClusterRecord, level: u32) -> Result<u64, Failure> {
     if ttl_ms > cluster.ceiling_ms() {
         let problem = format!(
-            "must be at most {}, the longest ttl of this cluster, got {ttl_ms}",
+            "must be at most {}, the longest ttl of this cluster, got {ttl_ms}; `holdfast cluster max-ttl` raises it",
             cluster.ceiling_ms()
         );
         return Err(Failure::invalid("ttl_ms", problem));

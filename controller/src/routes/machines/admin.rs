@@ -1,21 +1,23 @@
 //! What administrators do with join tokens and machines.
 
-use super::{NO_AUTHORITY, authority, controller_urls, machine_info, propose, token_info, unusable};
+use super::{NO_AUTHORITY, authority, controller_urls, propose, token_info, unusable};
 use crate::app::{App, Consistency};
 use crate::error::{Failure, shortened};
+use crate::health::machines::Survey;
 use crate::http::args::{PathArgs, QueryArgs, Write};
 use crate::http::endpoints::Users;
-use crate::http::operation::{Operation, Route};
-use crate::http::responses::scan;
+use crate::http::operation::{Operation, Route, UPDATED};
+use crate::http::responses::{Updated, scan, update};
 use crate::secrets::access_secrets::digest;
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::http::DrainResult;
 use holdfast_api::machines::{CreateJoinToken, CreatedJoinToken, JoinTokenInfo, JoinTokenList, MachineList};
 use holdfast_api::names::check_name;
-use holdfast_api::schemas::matching;
-use holdfast_core::command::MachineCommand;
+use holdfast_api::schemas::{matching, of_type};
+use holdfast_core::command::{Command, MachineCommand};
 use holdfast_joining::JoinToken;
+use utoipa::openapi::Type;
 
 const DONE: DrainResult = DrainResult { updated: true, remaining: None };
 
@@ -45,10 +47,24 @@ pub fn routes() -> Vec<Route> {
         Operation::delete("/ctrl/machines/{name}", "removeMachine", "Remove a machine")
             .in_path("name", name(), "The machine's name.")
             .may_accept_loss()
+            .query(
+                "stolen",
+                of_type(Type::Boolean),
+                "Also revoke the key URLs that its tokens have issued. Below format level 4 they always are.",
+            )
             .answers::<DrainResult>("Its controller is no member any more, and its tokens are revoked.")
             .refuses(404, "`NotFound`: there is no such machine.")
             .refuses(409, "`ChangeInProgress`. `ChangeUnsafe`: the others could not continue without it.")
             .serve(Users::Admins, remove_machine),
+        Operation::delete(
+            "/ctrl/machines/{name}/key-urls",
+            "revokeKeyUrlsOfMachine",
+            "Revoke the key URLs of a removed machine",
+        )
+        .in_path("name", name(), "The name that it had. A present machine of that name is not affected.")
+        .answers::<DrainResult>(UPDATED)
+        .refuses(409, "`ChangeUnsafe`: the cluster is below format level 4.")
+        .serve(Users::Admins, revoke_key_urls),
     ]
 }
 
@@ -100,11 +116,13 @@ async fn list_machines(State(app): State<App>, query: QueryArgs) -> Result<Json<
     let point = app.read(query.consistency()?).await?;
     let members = app.store.status().members;
     let list = scan(move || {
-        let all =
-            point.view.machines()?.into_iter().map(|(_, machine)| machine_info(&point, &members, machine));
-        let mut machines = all.collect::<Result<Vec<_>, _>>()?;
-        machines.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        Ok(MachineList { machines })
+        let survey = Survey {
+            view: &point.view,
+            now_ms: point.now_ms,
+            members: &members,
+            reports: &app.machine_reports,
+        };
+        Ok(MachineList { machines: survey.all()? })
     });
     Ok(Json(list.await?))
 }
@@ -121,6 +139,12 @@ async fn remove_machine(
     let Some((digest, machine)) = machines.into_iter().find(|(_, machine)| machine.name == name) else {
         return Err(Failure::not_found(format!("there is no machine {:?}", shortened(&name))));
     };
-    super::remove(&app, digest, &machine, query.flag("accept_loss")?).await?;
+    super::remove(&app, digest, &machine, query.flag("accept_loss")?, query.flag("stolen")?).await?;
     Ok(Json(DONE))
+}
+
+async fn revoke_key_urls(State(app): State<App>, PathArgs(name): PathArgs<String>, write: Write) -> Updated {
+    write.ignored_body()?;
+    check_name("name", &name)?;
+    update(&app, Command::Machine(Box::new(MachineCommand::RevokeKeyUrls { name })), write).await
 }

@@ -1,8 +1,9 @@
 //! What the holder of a join token can do.
 
-use super::{NO_AUTHORITY, addresses, authority, digest_of, propose, runs, token_info};
+use super::{NO_AUTHORITY, addresses, authority, digest_of, propose, token_info};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
+use crate::health::machines::runs;
 use crate::http::args::Write;
 use crate::http::caller::Caller;
 use crate::http::operation::{Operation, Route};
@@ -18,7 +19,7 @@ use holdfast_api::machines::{
 use holdfast_core::command::{Join, MachineCommand};
 use holdfast_core::outcome::Refusal;
 use holdfast_core::view::Admission;
-use holdfast_joining::{AuthorityDir, machine_token, program_token};
+use holdfast_joining::{machine_token, program_token};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
@@ -126,13 +127,11 @@ async fn join(State(app): State<App>, caller: Caller, write: Write) -> Result<Js
     let token = digest_of(&caller)?;
     let request: JoinRequest = write.json()?;
     request.check()?;
-    let AuthorityDir { mut settings, cas } = authority(&app).await?;
-    let join = command(token, &request, &settings);
+    let authority = authority(&app).await?;
+    let join = command(token, &request, &authority.settings);
     admit(&app, join.clone()).await?;
     propose(&app, MachineCommand::Join(join)).await?;
     let JoinRequest { name, address, roles, .. } = request;
     tracing::info!(name, %address, roles = roles_text(&roles), "a machine has joined");
-    let is_controller = roles.contains(&MachineRole::Controller);
-    settings.restrict_to(&roles);
-    Ok(Json(Joined { settings, proxy_ca: cas.proxy.certificate.clone(), cas: is_controller.then_some(cas) }))
+    Ok(Json(authority.share(&roles)))
 }

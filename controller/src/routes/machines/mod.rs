@@ -11,19 +11,18 @@ pub use own::routes as own_routes;
 use crate::app::App;
 use crate::error::Failure;
 use crate::files::confirmed::accept_loss;
+use crate::health::machines::runs;
 use crate::http::caller::Caller;
 use crate::http::responses::scan;
 use crate::routes::access::change;
 use crate::routes::cluster::members::{ORDER_DEADLINE, explained};
-use crate::routes::drones;
 use holdfast_api::ApiErrorKind;
-use holdfast_api::machine::MachineRole;
-use holdfast_api::machines::{API_PORT, ControllerAddresses, JoinTokenInfo, MachineInfo, PEER_PORT};
+use holdfast_api::machines::{API_PORT, ControllerAddresses, JoinTokenInfo};
+use holdfast_core::codec::FORMAT_LEVEL_RETIRED_ISSUERS;
 use holdfast_core::command::{Command, MachineCommand};
 use holdfast_core::records::{JoinTokenRecord, MachineRecord};
 use holdfast_joining::AuthorityDir;
-use holdfast_raft_store::{MemberChange, MemberStatus, ReadPoint};
-use std::net::{IpAddr, SocketAddr};
+use holdfast_raft_store::{MemberChange, MemberStatus};
 use std::path::Path;
 
 const NO_AUTHORITY: &str =
@@ -37,7 +36,11 @@ fn digest_of(caller: &Caller) -> Result<String, Failure> {
 }
 
 async fn authority(app: &App) -> Result<AuthorityDir, Failure> {
-    in_authority_dir(app, AuthorityDir::read).await
+    in_authority_dir(app, |dir| {
+        let authority = AuthorityDir::read(dir)?;
+        authority.check_domains().map(|()| authority)
+    })
+    .await
 }
 
 async fn in_authority_dir<T: Send + 'static>(
@@ -66,30 +69,6 @@ fn token_info(token: JoinTokenRecord, now_ms: u64) -> JoinTokenInfo {
     JoinTokenInfo { name, roles, controllers_left, expires_in_ms: expires_at_ms.saturating_sub(now_ms) }
 }
 
-/// The role is checked because a machine chooses its address itself.
-fn runs(machine: &MachineRecord, member: &MemberStatus) -> bool {
-    let own = machine.address.parse::<IpAddr>().map(|address| SocketAddr::new(address, PEER_PORT));
-    machine.roles.contains(&MachineRole::Controller)
-        && own.is_ok_and(|own| member.peer_addr.parse() == Ok(own))
-}
-
-fn machine_info(
-    point: &ReadPoint,
-    members: &[MemberStatus],
-    machine: MachineRecord,
-) -> Result<MachineInfo, Failure> {
-    let mut drone = None;
-    if let Some(name) = machine.drone()
-        && let Some((id, record)) = point.view.drone_by_name(&machine.cluster, &name)?
-    {
-        drone = Some(drones::info(id, record, false, point.now_ms, &drones::demand(&point.view)?));
-    }
-    let member = members.iter().find(|member| runs(&machine, member)).map(|member| member.id);
-    let (drone_state, drone_problem) = drone.map_or((None, None), |drone| (drone.state, drone.problem));
-    let MachineRecord { name, address, roles, join_token, joined_at_ms: joined_at, .. } = machine;
-    Ok(MachineInfo { name, address, roles, join_token, joined_at, member, drone_state, drone_problem })
-}
-
 /// A member that has been down since this controller started has not told its URL, which is then taken to be the usual one.
 fn addresses(member: &MemberStatus, has_proxy: bool) -> ControllerAddresses {
     let host = member.peer_addr.rsplit_once(':').map_or("", |(host, _)| host);
@@ -107,6 +86,7 @@ async fn remove(
     digest: String,
     machine: &MachineRecord,
     accepts_loss: bool,
+    is_stolen: bool,
 ) -> Result<(), Failure> {
     if let Some(member) = app.store.status().members.iter().find(|member| runs(machine, member)) {
         if accepts_loss {
@@ -115,5 +95,18 @@ async fn remove(
         let removed = app.store.change_members(MemberChange::Remove { id: member.id }, ORDER_DEADLINE).await;
         removed.map_err(|error| explained(app, error))?;
     }
-    propose(app, MachineCommand::Remove { digest }).await.map(drop)
+    // Otherwise its drone would be missed. The next machine of this name undoes it.
+    if let Some(drone) = machine.drone()
+        && app.store.local().view.drone_by_name(&machine.cluster, &drone)?.is_some_and(|(_, it)| !it.draining)
+    {
+        change(
+            app,
+            Command::Drain { cluster: machine.cluster.clone(), drone, draining: true, deadline_in_ms: None },
+        )
+        .await?;
+    }
+    let keeps_urls = !is_stolen && app.store.local().view.format_level()? >= FORMAT_LEVEL_RETIRED_ISSUERS;
+    let command =
+        if keeps_urls { MachineCommand::Retire { digest } } else { MachineCommand::Remove { digest } };
+    propose(app, command).await.map(drop)
 }

@@ -1,8 +1,9 @@
 //! What a machine can do with its own token. It concerns that machine alone.
 
-use super::{NO_AUTHORITY, controller_urls, digest_of, in_authority_dir, machine_info, remove};
+use super::{NO_AUTHORITY, authority, controller_urls, digest_of, in_authority_dir, remove};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
+use crate::health::machines::Survey;
 use crate::http::args::{PathArgs, Write};
 use crate::http::authentication::unknown_machine;
 use crate::http::caller::Caller;
@@ -12,13 +13,19 @@ use crate::routes::drones;
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::ApiErrorKind;
+use holdfast_api::backend::message;
 use holdfast_api::http::{DrainRequest, DrainResult};
 use holdfast_api::machine::MachineRole;
-use holdfast_api::machines::{CertificateRequest, MachineStatus, SignedCertificate};
+use holdfast_api::machines::{
+    CertificateRequest, Joined, MachineReport, MachineStatus, ReportReceipt, SignedCertificate,
+};
 use holdfast_core::records::MachineRecord;
 use holdfast_joining::{AuthorityDir, Purpose};
 use holdfast_raft_store::ReadPoint;
 use holdfast_tls::authority::PublicKey;
+
+/// Most problems, and most domains, that are kept of a report.
+const REPORTED_MAX: usize = 8;
 
 pub fn routes() -> Vec<Route> {
     let of_machine = |operation: Operation| {
@@ -36,6 +43,24 @@ pub fn routes() -> Vec<Route> {
         ))
         .answers::<MachineStatus>("The machine.")
         .serve_openly(status),
+        of_machine(Operation::post(
+            "/machine/report",
+            "reportMachine",
+            "Report the results of the machine's checks",
+        ))
+        .body::<MachineReport>()
+        .answers::<ReportReceipt>(
+            "The report is kept in this controller's memory, so a machine sends it to each.",
+        )
+        .serve_openly(report),
+        of_machine(Operation::get(
+            "/machine/settings",
+            "getSharedSettings",
+            "Get this controller's version of the shared settings",
+        ))
+        .answers::<Joined>("What a machine with these roles gets when it joins.")
+        .refuses(409, NO_AUTHORITY)
+        .serve_openly(settings),
         of_machine(Operation::post(
             "/machine/certificate",
             "signProxyKey",
@@ -75,10 +100,32 @@ fn lacks(role: MachineRole) -> Failure {
 async fn status(State(app): State<App>, caller: Caller) -> Result<Json<MachineStatus>, Failure> {
     let (point, machine) = own(&app, &caller).await?;
     let members = app.store.status().members;
-    Ok(Json(MachineStatus {
-        machine: machine_info(&point, &members, machine)?,
-        controllers: controller_urls(&members),
-    }))
+    let survey =
+        Survey { view: &point.view, now_ms: point.now_ms, members: &members, reports: &app.machine_reports };
+    let machine = survey.describe(&digest_of(&caller)?, machine)?;
+    Ok(Json(MachineStatus { machine, controllers: controller_urls(&members) }))
+}
+
+async fn report(
+    State(app): State<App>,
+    caller: Caller,
+    write: Write,
+) -> Result<Json<ReportReceipt>, Failure> {
+    let mut report: MachineReport = write.json()?;
+    for texts in [&mut report.problems, &mut report.missing_domains] {
+        *texts = texts.iter().take(REPORTED_MAX).map(|text| message(text)).collect();
+    }
+    report.proxy_address.take_if(|address| address.parse::<std::net::SocketAddr>().is_err());
+    let local = app.store.local();
+    let next_in_ms = app.machine_reports.receive(digest_of(&caller)?, report, local.now_ms);
+    let max_ttl_ms = local.view.cluster()?.map_or(0, |cluster| cluster.ceiling_ms());
+    let settings = app.names.borrow().version;
+    Ok(Json(ReportReceipt { settings, next_in_ms, max_ttl_ms }))
+}
+
+async fn settings(State(app): State<App>, caller: Caller) -> Result<Json<Joined>, Failure> {
+    let (_, machine) = own(&app, &caller).await?;
+    Ok(Json(authority(&app).await?.share(&machine.roles)))
 }
 
 async fn certificate(
@@ -114,6 +161,6 @@ async fn drain(State(app): State<App>, caller: Caller, write: Write) -> Updated 
 async fn leave(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<DrainResult>, Failure> {
     write.ignored_body()?;
     let (_, machine) = own(&app, &caller).await?;
-    remove(&app, digest_of(&caller)?, &machine, false).await?;
+    remove(&app, digest_of(&caller)?, &machine, false, false).await?;
     Ok(Json(DrainResult { updated: true, remaining: None }))
 }

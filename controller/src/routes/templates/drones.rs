@@ -10,16 +10,18 @@ use holdfast_raft_store::ReadPoint;
 /// A drone counts as connected for this long after its last heartbeat, which outlasts a change of leader.
 const HEARD_MS_MAX: u64 = 60_000;
 
-/// The connected drones that have a template's cluster, pool and labels.
+/// The connected drones that have a template's cluster, pool, labels and runtime.
 pub async fn matching(app: &App, template: &Template) -> Result<Vec<DroneRecord>, Failure> {
     let ReadPoint { view, now_ms, .. } = app.store.local();
     let since_ms = now_ms.saturating_sub(HEARD_MS_MAX);
     let template = template.clone();
     scan(move || {
         let mut drones = Vec::new();
+        let kind = template.launch.kind();
         view.each_drone_heard(since_ms, |_, drone| {
             let is_of_pool = drone.cluster == template.cluster && drone.pool == template.pool;
-            if is_of_pool && drone.offer.has(&template.labels) && drone.heard_at_ms() >= since_ms {
+            let suits = drone.offer.has(&template.labels) && drone.offer.may_run(kind);
+            if is_of_pool && suits && drone.heard_at_ms() >= since_ms {
                 drones.push(drone);
             }
         })?;
@@ -36,7 +38,7 @@ pub fn never_fits(template: &Template, drones: &[DroneRecord]) -> Option<&'stati
         condition.limits_memory && condition.memory_bytes.is_some_and(|capacity| capacity < bytes)
     };
     if drones.is_empty() {
-        return Some("no connected drone has its cluster, pool and labels");
+        return Some("no connected drone has its cluster, pool and labels, and the runtime that it needs");
     }
     let too_small =
         drones.iter().all(is_too_small).then_some("its memory limit exceeds the --max-memory of every drone");

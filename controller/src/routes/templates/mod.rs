@@ -151,13 +151,16 @@ fn each_template<R: ReadState>(
 /// Refuses a template whose key domain, allowed origins or cluster overlap with each other, or with those of others.
 fn check_hosts<R: ReadState>(
     view: &View<R>,
-    settings: &Settings,
+    app: &App,
     name: &str,
     template: &Template,
 ) -> Result<(), Failure> {
+    let settings = &app.settings;
+    let names = app.names.borrow().clone();
     let mut clusters = BTreeSet::from([template.cluster.clone()]);
-    clusters.extend(settings.default_cluster.clone());
-    let mut domains: BTreeSet<_> = settings.default_key_domain.iter().cloned().collect();
+    clusters.extend(settings.default_cluster.iter().flat_map(|cluster| names.hosts(cluster.clone())));
+    let mut domains: BTreeSet<_> =
+        settings.default_key_domain.iter().flat_map(|domain| names.key_domains(domain.clone())).collect();
     if let Some(domain) = &template.key_domain {
         view.each_drone_heard(0, |_, drone| clusters.extend([drone.cluster]))?;
         clusters.iter().try_for_each(|cluster| check_apart(domain, cluster))?;
@@ -211,7 +214,7 @@ impl Draft {
         let own_app = app.clone();
         let name = name.to_owned();
         let template =
-            scan(move || check_hosts(&view, &own_app.settings, &name, &template).map(|()| template)).await?;
+            scan(move || check_hosts(&view, &own_app, &name, &template).map(|()| template)).await?;
         let drones = drones::matching(app, &template).await?;
         Ok(Self { template, spawn_config, drones })
     }

@@ -70,8 +70,13 @@ pub enum FindingKind {
     FilesCopyFailing,
     FilesCopyBehind,
     FilesCopies,
-    // A problem.
+    // Problems.
     DroneShortOfDisk,
+    MachineProblem,
+    // Notes.
+    AlarmsOverdue,
+    FilesHomeGone,
+    MachinesUnchecked,
 }
 
 impl fmt::Display for FindingKind {

@@ -19,8 +19,8 @@ pub use auth::check_auth_numbers;
 pub use clock::{ClockOffset, ClockOffsets};
 pub use cluster::{
     Checksum, ChecksumAgreement, ClusterInfo, FormatLevel, InitCluster, InitResult, LeaderChange,
-    LeaderChanges, MemberChangeResult, MemberChecksum, MemberInfo, NewMember, NoLeaderReason, RoundTrip,
-    SetMember, TransferLeader,
+    LeaderChanges, MaxTtl, MemberChangeResult, MemberChecksum, MemberInfo, NewMember, NoLeaderReason,
+    RoundTrip, SetMember, TransferLeader,
 };
 pub use connect::{ConnectRequest, ConnectResponse, KEY_URL_TTL_MS, SpawnConfig, TOKEN_TTL_MS};
 

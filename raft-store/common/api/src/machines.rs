@@ -130,6 +130,49 @@ pub struct MachineInfo {
     /// Why its drone gets no backends, or none with files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drone_problem: Option<String>,
+    /// What is wrong with the machine, as the verdict on the cluster's health says it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<String>,
+    /// Its last report to the responding controller; absent if there is no recent one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub report: Option<MachineReport>,
+}
+
+/// POST `/machine/report`: what a machine has found out about itself.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct MachineReport {
+    /// The version of the shared settings that it has written.
+    pub settings: SettingsVersion,
+    /// Whether its programs use those settings.
+    pub is_applied: bool,
+    /// The results of its own checks.
+    pub problems: Vec<String>,
+    /// The cluster's domains that the certificate of its proxy does not cover.
+    pub missing_domains: Vec<String>,
+    /// The `IP:PORT` at which its proxy serves HTTPS.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub proxy_address: Option<String>,
+}
+
+/// The response to a report.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct ReportReceipt {
+    /// The version of the shared settings that this controller has.
+    pub settings: SettingsVersion,
+    /// When the next report is due, in milliseconds.
+    pub next_in_ms: u64,
+    /// The longest ttl of a key, in milliseconds. A restore must wait that long, also if its backup is older.
+    pub max_ttl_ms: u64,
+}
+
+/// Tells versions of the shared settings apart. The greatest one spreads to all machines.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+pub struct SettingsVersion {
+    /// How many changes were made since `holdfast init`.
+    pub number: u32,
+    /// Random. It decides between two changes that were made at the same time.
+    pub tie_breaker: u32,
 }
 
 /// All machines.
@@ -220,11 +263,17 @@ pub struct JoinChecked {
     pub unreachable_ports: Vec<u16>,
 }
 
-/// What was given to `holdfast init`, and holds for all machines. It is kept in a file on controllers' machines, never in the log.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+/// What holds for all machines. It is kept in a file on controllers' machines, never in the log.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SharedSettings {
-    /// Key URLs and the cluster's name are directly under this domain.
+    /// Raised by each change.
+    #[serde(default)]
+    pub version: SettingsVersion,
+    /// New URLs are under this domain.
     pub domain: String,
+    /// Every domain that the cluster has had or is about to get, oldest first. Empty while it has only had one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub all_domains: Vec<String>,
     /// How long a machine's certificates are valid, in milliseconds.
     pub certificate_lifetime_ms: u64,
     /// URL of the store for keys' files. With `cluster://`, each controller gets a directory for its copy.
@@ -233,6 +282,12 @@ pub struct SharedSettings {
     /// The store's `AWS_*` variables. A machine that is only a proxy does not get them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub store_variables: BTreeMap<String, String>,
+    /// The CAs by which the store is verified, in PEM; by default those of each machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub store_ca: Option<String>,
+    /// The number of the version in which the store's credentials were last replaced.
+    #[serde(default)]
+    pub store_rotated_in: u32,
     /// Where the hourly backup of keys' files goes. Only a controller's machine gets it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files_backup: Option<BackupStore>,
@@ -246,12 +301,24 @@ pub struct BackupStore {
     /// Its `AWS_*` variables.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub variables: BTreeMap<String, String>,
+    /// The CAs by which it is verified, in PEM; by default those of each machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca: Option<String>,
+    /// The number of the version in which its credentials were last replaced.
+    #[serde(default)]
+    pub rotated_in: u32,
 }
 
 impl SharedSettings {
-    /// The name of the cluster, which is the host in the URLs of connects.
+    /// The name of the cluster. It stays that under the first domain, since drones, templates and backends are recorded with it.
     pub fn cluster(&self) -> String {
-        format!("connect.{}", self.domain)
+        connect_host(self.all_domains.first().unwrap_or(&self.domain))
+    }
+
+    /// The domains that are served, the current one first.
+    pub fn domains(&self) -> Vec<String> {
+        let others = self.all_domains.iter().filter(|domain| **domain != self.domain);
+        std::iter::once(&self.domain).chain(others).cloned().collect()
     }
 
     /// Whether the controllers keep the files.
@@ -267,6 +334,7 @@ impl SharedSettings {
         self.files_backup = None;
         if !roles.contains(&MachineRole::Drone) {
             self.store_variables.clear();
+            self.store_ca = None;
         }
     }
 }
@@ -274,9 +342,9 @@ impl SharedSettings {
 /// A certificate authority.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 pub struct CaFiles {
-    /// Its certificate, in PEM.
+    /// Its certificate, in PEM. During a rotation that of the next or the previous CA follows.
     pub certificate: String,
-    /// Its private key, in PEM.
+    /// Its private key, in PEM, followed by that of the next CA.
     pub key: String,
 }
 
@@ -287,17 +355,20 @@ pub struct ClusterCas {
     pub api: CaFiles,
     /// Signs those that controllers show each other.
     pub peer: CaFiles,
-    /// Signs those of proxies, and can sign only names under the cluster's domain.
+    /// Signs those of proxies, and can sign only names under the cluster's domains.
     pub proxy: CaFiles,
 }
 
-/// The machine has joined.
+/// What a machine gets when it joins, and after each change.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 pub struct Joined {
     /// What it needs for its settings files.
     pub settings: SharedSettings,
-    /// Certificate of the proxies' CA, in PEM.
+    /// Certificates of the proxies' CAs, in PEM. The first one signs.
     pub proxy_ca: String,
+    /// The same for the API. Controllers of version 0.4 omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub api_ca: Option<String>,
     /// Only for a controller, which signs its own certificates and admits other machines.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cas: Option<ClusterCas>,
@@ -325,6 +396,11 @@ pub struct CertificateRequest {
 pub struct SignedCertificate {
     /// The certificate and that of its CA, in PEM.
     pub chain: String,
+}
+
+/// The host in the URLs of connects under a domain.
+pub fn connect_host(domain: &str) -> String {
+    format!("connect.{domain}")
 }
 
 /// Checks that other machines could reach a machine at this address.

@@ -150,6 +150,8 @@ pub enum MessageToProxy {
     },
     /// Ours: the tokens of these holders from [`MessageFromProxy::InUse`] were revoked with `close_connections`.
     Close(Vec<TokenHolder>),
+    /// Ours: further hosts under which the URLs of connects are served, after a change of the cluster's domain.
+    ClusterAliases(Vec<String>),
 }
 
 impl MessageToProxy {

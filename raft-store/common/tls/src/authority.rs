@@ -75,19 +75,18 @@ fn authority(purpose: &str, key: &KeyPair) -> CertificateParams {
 impl Authority {
     /// Makes an authority for trials and its own certificate, which is valid until then.
     pub fn create(until: SystemTime) -> Result<(Self, Issued), Error> {
-        Self::create_for(TRIAL, None, until)
+        Self::create_for(TRIAL, &[], until)
     }
 
-    /// As [`Self::create`], with `purpose` in its name. With a `domain`, clients accept it only for names under that.
-    pub fn create_for(
-        purpose: &str,
-        domain: Option<&str>,
-        until: SystemTime,
-    ) -> Result<(Self, Issued), Error> {
+    /// As [`Self::create`], with `purpose` in its name. With `domains`, clients accept it only for names under those.
+    pub fn create_for(purpose: &str, domains: &[&str], until: SystemTime) -> Result<(Self, Issued), Error> {
         let key = KeyPair::generate()?;
         let mut params = valid(authority(purpose, &key), until);
-        params.name_constraints = domain.map(|domain| NameConstraints {
-            permitted_subtrees: vec![GeneralSubtree::DnsName(domain.to_owned())],
+        params.name_constraints = (!domains.is_empty()).then(|| NameConstraints {
+            permitted_subtrees: domains
+                .iter()
+                .map(|domain| GeneralSubtree::DnsName((*domain).to_owned()))
+                .collect(),
             excluded_subtrees: [CidrSubnet::V4([0; 4], [0; 4]), CidrSubnet::V6([0; 16], [0; 16])]
                 .map(GeneralSubtree::IpAddress)
                 .into(),

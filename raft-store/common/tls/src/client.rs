@@ -1,8 +1,9 @@
 //! The side that connects to controllers.
 
 use crate::error::TlsError;
-use crate::files::{provider, read_chain, read_key, read_roots, system_roots};
+use crate::files::{provider, read_chain, read_key, system_roots};
 use crate::stream::Stream;
+use crate::trust::CaFile;
 use std::fmt;
 use std::io;
 use std::path::Path;
@@ -24,18 +25,17 @@ impl fmt::Debug for ClientTls {
 
 impl ClientTls {
     /// Trusts the CAs in the file `ca`, or else those that the system trusts. `certificate` is a file with a certificate and
-    /// its key, for servers that demand one.
+    /// its key, for servers that demand one. A change of `ca` applies to the next connection.
     pub fn new(ca: Option<&Path>, certificate: Option<&Path>) -> Result<Self, TlsError> {
         static SYSTEM: OnceLock<Arc<RootCertStore>> = OnceLock::new();
-        let roots = match ca {
-            Some(ca) => read_roots(ca)?,
-            None => SYSTEM.get_or_init(|| Arc::new(system_roots())).clone(),
-        };
         let path = certificate.or(ca).unwrap_or(Path::new(""));
         let builder = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
-            .map_err(|error| TlsError::unusable(path, &error))?
-            .with_root_certificates(roots);
+            .map_err(|error| TlsError::unusable(path, &error))?;
+        let builder = match ca {
+            Some(ca) => builder.dangerous().with_custom_certificate_verifier(Arc::new(CaFile::load(ca)?)),
+            None => builder.with_root_certificates(SYSTEM.get_or_init(|| Arc::new(system_roots())).clone()),
+        };
         let config = match certificate {
             None => builder.with_no_client_auth(),
             Some(path) => builder

@@ -6,7 +6,7 @@
 //!   PEM files ──▶ Reloading ──┬──▶ ServerTls    serves clients: the API, the proxy
 //!        ▲                    └──▶ PeerTls      connects controllers; both sides show a certificate
 //!        └─ read again when they change, and on SIGHUP
-//!   PEM files ──────────────────▶ ClientTls    connects to controllers
+//!   PEM files ──────────────────▶ ClientTls    connects to controllers; reads its CAs again at a handshake
 //! ```
 //!
 //! Invariants:
@@ -25,6 +25,7 @@ mod presented;
 mod reload;
 mod server;
 mod stream;
+mod trust;
 
 pub use client::ClientTls;
 pub use error::{TlsError, explain};
@@ -35,3 +36,4 @@ pub use reload::{Reload, keep_fresh};
 pub use server::{ServerFiles, ServerTls};
 pub use stream::Stream;
 pub use tokio_rustls::rustls::pki_types::CertificateDer;
+pub use trust::{certificates_in, check_chain};

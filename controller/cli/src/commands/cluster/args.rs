@@ -41,8 +41,7 @@ Example:
         /// Lease durations of keys without a --ttl; by default these. If given without renew, that is 30s
         #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_settings::lease)]
         lease: Option<LeaseConfig>,
-        /// Longest --ttl of a key; by default the lease's expiry. It never changes, and a restored cluster acquires no key for
-        /// this long
+        /// Longest --ttl of a key; by default the lease's expiry. A restored cluster acquires no key for this long
         #[arg(long = "max-ttl", value_name = "DURATION", value_parser = duration_ms("max-ttl", ANY_MS))]
         max_ttl_ms: Option<u64>,
     },
@@ -106,6 +105,13 @@ started on the cluster's data directories.")]
     FormatLevel {
         /// The new level; if omitted, shows the current level and what each controller supports
         level: Option<u32>,
+    },
+    /// Raise the longest --ttl of a key; only a restore lowers it
+    #[command(after_help = "After a restore, the cluster acquires no key for this long.")]
+    MaxTtl {
+        /// The new value, at most 24h
+        #[arg(value_name = "DURATION", value_parser = duration_ms("max-ttl", ANY_MS))]
+        max_ttl_ms: u64,
     },
     /// Transfer leadership to another member
     TransferLeader {

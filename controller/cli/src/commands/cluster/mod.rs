@@ -6,7 +6,7 @@ mod waiting;
 
 pub(crate) use waiting::{when_done, when_free};
 
-use crate::common::format::or_dash;
+use crate::common::format::{duration, or_dash};
 use crate::common::{Cell, CliError, Out, progress, table};
 use args::ClusterCommand;
 use holdfast_api::ControllerUrl;
@@ -65,6 +65,16 @@ pub(crate) async fn run(
                 &DrainResult { updated, remaining: None },
                 &format!("the format level is {before} {level}"),
             )
+        }
+        ClusterCommand::MaxTtl { max_ttl_ms } => {
+            let updated = client.raise_max_ttl(max_ttl_ms).await?;
+            let text = format!(
+                "the longest ttl is {}\nSave a new backup now. A restore of an earlier one needs --quarantine {}s, \
+                 which is the default on controllers' machines that have joined.",
+                duration(max_ttl_ms),
+                max_ttl_ms.div_ceil(1_000)
+            );
+            out.result(&DrainResult { updated, remaining: None }, &text)
         }
         ClusterCommand::TransferLeader { to } => transfer_leader(client, urls, to, out).await,
     }

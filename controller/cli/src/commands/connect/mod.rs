@@ -201,7 +201,13 @@ async fn follow(
 ) -> Result<(), CliError> {
     let begun = Instant::now();
     let mut stream = pin!(stream);
-    while let Some(message) = stream.try_next().await? {
+    while let Some(mut message) = stream.try_next().await? {
+        // The stream is public, so it leaves out paths and URLs.
+        if message.message.as_ref().is_some_and(|text| text.contains('…'))
+            && let Ok(Some(backend)) = client.get_backend(&response.backend_id).await
+        {
+            message.message = backend.message.or(message.message);
+        }
         let waited_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
         out.note(&format!("{:>7}  {}", duration(waited_ms), described(&message)));
         response.status = message.status;

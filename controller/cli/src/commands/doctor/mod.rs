@@ -1,5 +1,10 @@
 //! `holdfast doctor`: what would go wrong with controllers, drones or clients on this machine, before it does.
 
+mod backend;
+mod visit;
+
+pub(crate) use backend::{BACKEND_ARGUMENT, serve};
+
 use crate::common::format::count;
 use crate::common::{Cell, CliError, Out, table};
 use crate::machine::checks::{FREE_BYTES_MIN, Guarantee, drone_guarantees, free_bytes};
@@ -32,7 +37,9 @@ const SYNC_WORST_US_MAX: u128 = 200_000;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Run it on each machine, as the user that will run the program there. FAIL means that something will not work, WARN that it
-will work, but not as well as it could.")]
+will work, but not as well as it could, or could not be checked.
+
+With an admin token it starts a backend for the key doctor-HOST in the namespace holdfast, writes to it, and deletes the key.")]
 pub(crate) struct DoctorArgs {
     /// Directory on the disk that a controller or drone will use
     #[arg(long, value_name = "DIR", default_value = ".")]
@@ -63,10 +70,14 @@ impl Grade {
 pub(crate) async fn run(
     client: &Client,
     urls: &[ControllerUrl],
+    ca: Option<&Path>,
     args: DoctorArgs,
     out: &Out,
 ) -> Result<(), CliError> {
     let mut findings = cluster(client, urls).await;
+    if findings.iter().any(|finding| finding.grade == Grade::Ok) {
+        findings.extend(visit::run(client, ca).await);
+    }
     findings.extend(disk(&args.data_dir));
     findings.extend(drone().await);
     let rows = findings.iter().map(|finding| {
@@ -114,6 +125,9 @@ async fn cluster(client: &Client, urls: &[ControllerUrl]) -> Vec<Diagnosis> {
     let problems = client.verdict_at(url.as_str()).await.map(|health| health.problems).unwrap_or_default();
     let unshared =
         problems.iter().filter(|problem| problem.known_kind() == Some(FindingKind::SeparateMountBases));
+    let of_machines =
+        problems.iter().filter(|problem| problem.known_kind() == Some(FindingKind::MachineProblem));
+    findings.extend(of_machines.map(|problem| Grade::Fail.of("machine", problem.to_string())));
     findings.extend(unshared.map(|problem| Grade::Warn.of("mount base", problem.to_string())));
     findings
 }

@@ -1,18 +1,29 @@
 //! `holdfast machines`.
 
+mod change;
+
 use crate::commands::cluster::when_free;
 use crate::common::{Cell, CliError, Out, confirm, listing};
 use crate::machine;
+use crate::machine::agent;
 use crate::machine::args::DirArgs;
 use crate::machine::layout::Layout;
-use crate::machine::renew;
+use change::ChangeCommand;
 use clap::Subcommand;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::machine::{MachineRole, check_machine_name, drone_name, roles_text};
 use holdfast_api::machines::MachineInfo;
+use holdfast_client::ClientError;
 use holdfast_client::{Client, RequestOptions};
 use holdfast_settings::checked;
 use serde_json::json;
+
+/// Longer than an election takes, in milliseconds.
+const ELECTION_MS_MAX: u64 = 4_000;
+/// From this format level on, key URLs outlast the machine on which they were requested.
+const FORMAT_LEVEL_KEEPS_URLS: u32 = 4;
+const AFTER_THEFT: &str =
+    "Now replace what it has known: see \"A stolen machine\" in docs/operating/machines.md.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MachinesCommand {
@@ -26,11 +37,22 @@ pub(crate) enum MachinesCommand {
         /// Do not wait until the other controllers have all saves of the built-in store; those that only its controller has are lost
         #[arg(long)]
         accept_loss: bool,
+        /// Also revoke the key URLs that were requested with its command line
+        #[arg(long)]
+        stolen: bool,
         /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
     },
-    /// Renew this machine's certificates if they are due, and update the controllers' URLs in its settings
+    /// Revoke the key URLs of a machine that was removed earlier, and turns out to be stolen
+    RevokeUrls {
+        /// The name that it had; a present machine of that name is not affected
+        #[arg(value_parser = checked("name", check_machine_name))]
+        name: String,
+    },
+    #[command(flatten)]
+    Change(ChangeCommand),
+    /// Renew this machine's certificates if they are due, update its settings, and report the results of its checks
     Renew {
         /// Keep doing so, as holdfast-renew.service does
         #[arg(long)]
@@ -51,11 +73,20 @@ pub(crate) async fn run(
             let none = "no machines; only those that have run `holdfast init` or `holdfast join` are listed";
             listing::print(&client()?.list_machines().await?, out, none, machine_row)
         }
-        MachinesCommand::Remove { name, accept_loss, yes } => {
-            remove(&client()?, &name, accept_loss, yes, out).await
+        MachinesCommand::Remove { name, accept_loss, stolen, yes } => {
+            remove(&client()?, &name, Removal { accept_loss, stolen, yes }, out).await
         }
+        MachinesCommand::RevokeUrls { name } => {
+            let updated = client()?.revoke_key_urls_of_machine(&name).await?;
+            let text = match updated {
+                true => format!("the key URLs of the removed machine {name} are revoked\n{AFTER_THEFT}"),
+                false => format!("no key URL of a removed machine {name} is valid"),
+            };
+            out.result(&json!({"updated": updated}), &text)
+        }
+        MachinesCommand::Change(command) => change::run(&client()?, command, out).await,
         MachinesCommand::Renew { watch, place } => {
-            renew::run(&Layout::new(&place)?, watch, options, out).await.map_err(machine::plain)
+            agent::run(&Layout::new(&place)?, watch, options, out).await.map_err(machine::plain)
         }
     }
 }
@@ -75,32 +106,74 @@ fn machine_row(machine: &MachineInfo) -> Vec<Cell> {
         ),
         Cell::Left("DRONE", of_role(MachineRole::Drone, machine.drone_state.clone(), "not registered")),
         Cell::Left("JOIN TOKEN", machine.join_token.clone()),
-        Cell::Maybe("REMARKS", machine.drone_problem.clone().unwrap_or_default()),
+        Cell::Maybe(
+            "REMARKS",
+            Vec::from_iter(machine.problems.iter().chain(&machine.drone_problem).cloned()).join("; "),
+        ),
     ]
+}
+
+/// The flags of [`MachinesCommand::Remove`].
+struct Removal {
+    accept_loss: bool,
+    stolen: bool,
+    yes: bool,
+}
+
+/// Returns the format level. Without a majority it fails at once, and says what to do instead.
+async fn require_majority(client: &Client) -> Result<u32, CliError> {
+    let options = client.options().clone();
+    let deadline_ms = options.deadline_ms.min(ELECTION_MS_MAX);
+    let brief = client.with_options(RequestOptions { deadline_ms, attempt_ms: deadline_ms, ..options });
+    match brief.get_cluster().await {
+        Ok(cluster) => Ok(cluster.format_level),
+        Err(error) if matches!(error, ClientError::Unreachable { .. }) || error.kind() == Some(ApiErrorKind::NoLeader) => {
+            Err(CliError::Failed(
+                "nothing was changed: removing a machine needs a majority of the controllers, and there is no leader. `holdfast cluster \
+                 status` shows which are missing. Start them again, or if they are lost, follow \"Restore\" in docs/operating/machines.md"
+                    .to_owned(),
+            ))
+        }
+        Err(error) => Err(error.into()),
+    }
 }
 
 async fn remove(
     client: &Client,
     name: &str,
-    accept_loss: bool,
-    yes: bool,
+    Removal { accept_loss, stolen, yes }: Removal,
     out: &Out,
 ) -> Result<(), CliError> {
-    let machine = client.list_machines().await?.into_iter().find(|machine| machine.name == name);
-    let machine = machine.ok_or_else(|| {
-        CliError::Failed(format!("there is no machine {name}; `holdfast machines list` shows them"))
-    })?;
+    let keeps_urls = require_majority(client).await? >= FORMAT_LEVEL_KEEPS_URLS && !stolen;
+    let Some(machine) = client.list_machines().await?.into_iter().find(|machine| machine.name == name) else {
+        return Err(CliError::Failed(format!(
+            "there is no machine {name}; `holdfast machines list` shows them"
+        )));
+    };
+    let is_controller = machine.roles.contains(&MachineRole::Controller);
+    let urls = match (is_controller, keeps_urls) {
+        (false, _) => "",
+        (true, true) => " Key URLs that were requested with its command line stay valid.",
+        (true, false) if stolen => " Key URLs that were requested with its command line stop working.",
+        (true, false) => {
+            " Below format level 4, key URLs that were requested with its command line stop working."
+        }
+    };
     if !yes {
         let drone =
             machine.drone_state.as_ref().map(|state| format!(" Its drone is {state}.")).unwrap_or_default();
         let loss = if accept_loss { " Saves that only its controller has are lost." } else { "" };
         let risk = format!(
             "{name} loses its tokens, so backends that still run there end when their leases do, and their files are \
-             not saved.{drone}{loss} A working machine runs `holdfast leave` instead."
+             not saved.{drone}{loss}{urls} A working machine runs `holdfast leave` instead."
         );
         confirm(&risk, "Remove it?", "if the machine is dead, or not to be trusted", out)?;
     }
-    match when_free(client, || client.remove_machine_with(name, accept_loss)).await {
+    let ask = async || match stolen {
+        true => client.remove_stolen_machine(name, accept_loss).await,
+        false => client.remove_machine_with(name, accept_loss).await,
+    };
+    match when_free(client, ask).await {
         // An attempt whose response was lost has revoked the token of the next one.
         Err(error) if error.kind() == Some(ApiErrorKind::Unauthorized) => {
             return Err(CliError::Failed(format!(
@@ -110,7 +183,7 @@ async fn remove(
         }
         removed => removed?,
     }
-    let mut text = format!("{name} is removed, and its tokens are revoked");
+    let mut text = format!("{name} is removed, and its tokens are revoked.{urls}");
     if machine.drone_state.is_some() {
         let drone = drone_name(name);
         text += &format!(
@@ -118,7 +191,10 @@ async fn remove(
              wait for `holdfast drones lost {drone}`."
         );
     }
-    if machine.roles.contains(&MachineRole::Controller) {
+    if stolen {
+        text += &format!("\n{AFTER_THEFT}");
+    }
+    if is_controller {
         text +=
             &format!("\nTo replace it: `holdfast join-tokens create --roles {}`", roles_text(&machine.roles));
     }

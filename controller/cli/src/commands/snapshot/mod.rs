@@ -9,6 +9,9 @@ mod retention;
 use crate::common::format::{duration, time};
 use crate::common::{CliError, Out, beside_this, fields, interrupt, progress};
 
+use crate::machine::agent::noted_max_ttl_ms;
+use crate::machine::args::DirArgs;
+use crate::machine::layout::Layout;
 use clap::{Args, Subcommand};
 use holdfast_api::address::check_host_port;
 use holdfast_backup::{Summary, inspect};
@@ -90,7 +93,8 @@ pub(crate) struct RestoreArgs {
     /// Issue only fencing tokens above this one; needed if a wall clock was wrong at this restore or an earlier one
     #[arg(long, value_name = "TOKEN")]
     above_token: Option<u64>,
-    /// How long to refuse acquisitions after startup; needed if another restore has raised --max-ttl since the backup
+    /// How long to refuse acquisitions after startup; needed if the longest ttl was raised after the backup. On a
+    /// controller's machine that has joined, by default the longest ttl that it has known
     #[arg(long, value_name = "DURATION")]
     quarantine: Option<String>,
     /// Lease durations of the new cluster, as for `cluster init`; by default those of the backup
@@ -128,6 +132,14 @@ pub(crate) async fn run(
         }
         SnapshotCommand::Restore(args) => restore(args, out).await,
     }
+}
+
+/// The longest ttl that this machine has known, if `data_dir` is in its place for data. The backup may be from before it was raised.
+fn known_max_ttl(data_dir: &Path) -> Option<String> {
+    let parent = std::path::absolute(data_dir).ok()?.parent()?.to_owned();
+    let places = [None, parent.parent().map(Path::to_owned)].into_iter();
+    let layout = places.flat_map(|dir| Layout::new(&DirArgs { dir })).find(|layout| layout.data == parent)?;
+    noted_max_ttl_ms(&layout).map(|ms| format!("{ms}ms"))
 }
 
 fn is_standard_stream(file: &Path) -> bool {
@@ -320,7 +332,7 @@ async fn restore(args: RestoreArgs, out: &Out) -> Result<(), CliError> {
         ("--id", args.id),
         ("--initial-cluster", args.initial_cluster),
         ("--above-token", args.above_token.map(|token| token.to_string())),
-        ("--quarantine", args.quarantine),
+        ("--quarantine", args.quarantine.or_else(|| known_max_ttl(&args.data_dir))),
         ("--lease", args.lease),
         ("--max-ttl", args.max_ttl),
     ] {

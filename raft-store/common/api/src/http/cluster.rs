@@ -130,8 +130,8 @@ pub struct InitCluster {
     /// Lease durations; the defaults if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseConfig>,
-    /// The maximum TTL of a key, in milliseconds: between the lease's expiry (the default) and one day. It cannot be changed, and
-    /// after a restore no key can be acquired for this long.
+    /// The maximum TTL of a key, in milliseconds: between the lease's expiry (the default) and one day. It can be raised later.
+    /// After a restore no key can be acquired for this long.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_ttl_ms: Option<u64>,
 }
@@ -194,6 +194,14 @@ pub struct MemberChangeResult {
 pub struct FormatLevel {
     /// The new format level.
     pub level: u32,
+}
+
+/// POST `/ctrl/cluster/max-ttl`: raises the longest ttl of a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct MaxTtl {
+    /// In milliseconds: at least the present value, and at most 24 hours.
+    #[schema(maximum = 86_400_000)]
+    pub max_ttl_ms: u64,
 }
 
 /// POST `/ctrl/cluster/transfer-leader`. The body may be absent.

@@ -1,0 +1,172 @@
+//! Follows one request through each proxy to a backend, and to the save of what that has written.
+
+use super::backend::BACKEND_ARGUMENT;
+use super::{Diagnosis, Grade, millis};
+use crate::common::format::cause;
+use crate::common::http;
+use crate::machine::layout::PROXY_CA;
+use futures::TryStreamExt;
+use holdfast_api::http::{ConnectRequest, ConnectResponse};
+use holdfast_api::key_url::host_name;
+use holdfast_api::machine::MachineRole;
+use holdfast_api::{ApiErrorKind, BackendStatus, TerminationKind};
+use holdfast_client::{Client, ClientError, ClientTls};
+use serde_json::json;
+use std::io;
+use std::path::Path;
+use std::pin::pin;
+use std::time::{Duration, Instant};
+use tokio::time::timeout;
+
+const NAMESPACE: &str = "holdfast";
+/// Ends the backend if this command is interrupted.
+const LIFETIME_SECONDS: u32 = 300;
+const START_DEADLINE: Duration = Duration::from_secs(30);
+/// Longer than a proxy waits for a save by default.
+const VISIT_DEADLINE: Duration = Duration::from_secs(35);
+const CONNECT_DEADLINE: Duration = Duration::from_secs(3);
+
+/// `ca` is the file with the API's CA. That of the proxies is beside it.
+pub(super) async fn run(client: &Client, ca: Option<&Path>) -> Vec<Diagnosis> {
+    let name = format!("doctor-{}", nix::unistd::gethostname().unwrap_or_default().to_string_lossy());
+    let (backend, lacks_files) = match start(client, &name).await {
+        Ok(started) => started,
+        Err(finding) => return vec![finding],
+    };
+    let mut findings = vec![wait_until_ready(client, &backend).await];
+    if findings.iter().all(|finding| finding.grade == Grade::Ok) {
+        let visits = visit_proxies(client, &backend.url, ca).await;
+        let has_written = visits.iter().any(|finding| finding.grade == Grade::Ok);
+        findings.extend(visits);
+        match lacks_files {
+            Some(why) => findings.push(Grade::Warn.of("save", format!("not checked: {why}"))),
+            None if has_written => findings.push(check_save(client, &name).await),
+            None => {}
+        }
+    }
+    // A cluster below format level 4 cannot delete keys. The next run uses the same one.
+    if client.delete_key(&name, NAMESPACE).await.is_err() {
+        let _ = client.terminate(&backend.backend_id, TerminationKind::Hard).await;
+    }
+    findings
+}
+
+/// Also returns why it could not have files.
+async fn start(client: &Client, name: &str) -> Result<(ConnectResponse, Option<ClientError>), Diagnosis> {
+    let unchecked = |why: &dyn std::fmt::Display| Grade::Warn.of("backend", format!("not checked: {why}"));
+    let program = std::env::current_exe().map_err(|error| unchecked(&error))?;
+    let connect = async |has_files: bool| {
+        let mut request = json!({
+            "key": {"name": name, "namespace": NAMESPACE},
+            "wait_ms": 2_000,
+            "spawn_config": {
+                "executable": {"command": [program.to_string_lossy(), BACKEND_ARGUMENT]},
+                "lifetime_limit_seconds": LIFETIME_SECONDS,
+            },
+        });
+        if has_files {
+            request["spawn_config"]["files"] = json!({});
+        }
+        let request: ConnectRequest = serde_json::from_value(request).map_err(|error| unchecked(&error))?;
+        Ok(client.connect_key(&request).await)
+    };
+    let refusal = match connect(true).await? {
+        Ok(backend) => return Ok((backend, None)),
+        Err(error)
+            if matches!(error.kind(), Some(ApiErrorKind::NoDroneAvailable | ApiErrorKind::ChangeUnsafe)) =>
+        {
+            error
+        }
+        Err(error) => return Err(unchecked(&error)),
+    };
+    let backend = connect(false).await?.map_err(|error| unchecked(&error))?;
+    Ok((backend, Some(refusal)))
+}
+
+async fn wait_until_ready(client: &Client, backend: &ConnectResponse) -> Diagnosis {
+    let drone = backend.drone.as_deref().unwrap_or_default();
+    let began = Instant::now();
+    let statuses = client.status_stream(&backend.backend_id).map_ok(|message| message.status);
+    let mut settled = pin!(statuses.try_filter(|status| {
+        std::future::ready(matches!(status, BackendStatus::Ready | BackendStatus::Terminated))
+    }));
+    if let Ok(Ok(Some(BackendStatus::Ready))) = timeout(START_DEADLINE, settled.try_next()).await {
+        return Grade::Ok
+            .of("backend", format!("ready on {drone} in {}", millis(began.elapsed().as_micros())));
+    }
+    let ended = client.get_backend(&backend.backend_id).await.ok().flatten();
+    let ended = ended.filter(|ended| ended.status == BackendStatus::Terminated);
+    let why = ended.as_ref().map_or_else(|| "it has not become ready in time".to_owned(), cause);
+    let is_elsewhere = ["No such file", "Permission denied"].iter().any(|error| why.contains(error));
+    // An earlier version takes the argument for wrong use.
+    if is_elsewhere || ended.is_some_and(|ended| ended.exit_code == Some(2)) {
+        return Grade::Warn.of(
+            "backend",
+            format!("not checked, since {drone} cannot run this program at the same path: {why}"),
+        );
+    }
+    Grade::Fail.of("backend", format!("it has failed on {drone}: {why}"))
+}
+
+async fn visit_proxies(client: &Client, url: &str, ca: Option<&Path>) -> Vec<Diagnosis> {
+    let (scheme, rest) = url.split_once("://").unwrap_or_default();
+    let (host, path) = rest.split_at(rest.find('/').unwrap_or(0));
+    let mut machines = client.list_machines().await.unwrap_or_default();
+    machines.retain(|machine| machine.roles.contains(&MachineRole::Proxy));
+    let mut proxies: Vec<_> =
+        machines.into_iter().filter_map(|machine| machine.report?.proxy_address).collect();
+    // A cluster that was set up by hand need not have a proxy, or one that this machine reaches.
+    let if_unreachable = if proxies.is_empty() { Grade::Warn } else { Grade::Fail };
+    if proxies.is_empty() {
+        proxies.push(if host_name(host) == host { format!("{host}:443") } else { host.to_owned() });
+    }
+    let own_ca = ca.map(|ca| ca.with_file_name(PROXY_CA)).filter(|file| file.exists());
+    let mut findings = Vec::new();
+    for address in proxies {
+        let began = Instant::now();
+        let mut visited = visit(&address, scheme, host, path, own_ca.as_deref()).await;
+        if own_ca.is_some() && visited.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidData)
+        {
+            visited = visit(&address, scheme, host, path, None).await;
+        }
+        findings.push(match visited {
+            Ok(200) => Grade::Ok.of(
+                "proxy",
+                format!("{address} passes a write on in {}", millis(began.elapsed().as_micros())),
+            ),
+            Ok(status) => {
+                Grade::Fail.of("proxy", format!("{address} responds with {status}; its log says why"))
+            }
+            Err(error) => if_unreachable.of(
+                "proxy",
+                format!("{address}: {}", holdfast_tls::explain(&error).unwrap_or(error.to_string())),
+            ),
+        });
+    }
+    findings
+}
+
+async fn visit(address: &str, scheme: &str, host: &str, path: &str, ca: Option<&Path>) -> io::Result<u16> {
+    let stream = timeout(CONNECT_DEADLINE, holdfast_resolver::connect(address)).await??;
+    let request = async {
+        if scheme == "http" {
+            return http::status(stream, "POST", host, path).await;
+        }
+        let tls = ClientTls::new(ca, None).map_err(io::Error::other)?;
+        http::status(tls.connect(&host_name(host), stream).await?, "POST", host, path).await
+    };
+    timeout(VISIT_DEADLINE, request).await?
+}
+
+async fn check_save(client: &Client, name: &str) -> Diagnosis {
+    match client.files(name, NAMESPACE).await {
+        Ok(files) if files.head.is_some_and(|save| save.bytes > 0) => {
+            Grade::Ok.of("save", format!("the write is in {}", files.store))
+        }
+        Ok(files) => Grade::Fail.of(
+            "save",
+            files.problem.unwrap_or_else(|| "the write was acknowledged, but is not saved".to_owned()),
+        ),
+        Err(error) => Grade::Warn.of("save", format!("not checked: {error}")),
+    }
+}

@@ -1,0 +1,195 @@
+//! `holdfast upgrade`: replaces this machine's running programs with the installed ones, one after another.
+
+use crate::common::{CliError, Out, progress};
+use crate::machine::args::DirArgs;
+use crate::machine::layout::{DRONE_ENV, Layout, PROXY_ENV};
+use crate::machine::record::Machine;
+use crate::machine::self_checks::{address_in, is_ready};
+use crate::machine::services::{self, Service, has_systemd};
+use crate::machine::shared::drone_start;
+use clap::Args;
+use holdfast_api::health::FindingKind;
+use holdfast_api::limits::WAIT_MS_MAX;
+use holdfast_api::lock::AcquireLock;
+use holdfast_api::{ApiErrorKind, Build};
+use holdfast_client::{Client, Lease};
+use serde_json::json;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The lock by which controllers' machines take turns, if the command is run on all at once.
+const LOCK_NAMESPACE: &str = "holdfast";
+const LOCK_NAME: &str = "upgrade";
+/// How often [`WAIT_MS_MAX`] is waited for it.
+const LOCK_WAITS_MAX: u32 = 15;
+/// How long one program may take to be back, and a controller to catch up.
+const STEP_DEADLINE: Duration = Duration::from_secs(5 * 60);
+/// How long the other controllers may take to be fit before anything is restarted.
+const OTHERS_DEADLINE: Duration = Duration::from_secs(20);
+const POLL: Duration = Duration::from_millis(250);
+/// With one of these, the cluster or its files may not survive the restart of a controller.
+const UNSAFE: [FindingKind; 7] = [
+    FindingKind::NoLeader,
+    FindingKind::StatesDiffer,
+    FindingKind::MemberProblem,
+    FindingKind::MemberUnreachable,
+    FindingKind::MemberLags,
+    FindingKind::FilesCopyFailing,
+    FindingKind::FilesCopyBehind,
+];
+
+#[derive(Debug, Args)]
+#[command(after_help = "Install the new package first. Run it on each machine; backends keep running.")]
+pub(crate) struct UpgradeArgs {
+    /// Restart this machine's controller without waiting for the others, even if the cluster stops meanwhile
+    #[arg(long)]
+    force: bool,
+}
+
+pub(crate) async fn run(client: &Client, args: UpgradeArgs, out: &Out) -> Result<(), CliError> {
+    let layout = Layout::new(&DirArgs { dir: None })?;
+    let machine = Machine::read_existing(&layout)?;
+    if !has_systemd(&layout) {
+        let advice = "restart the controller, send the drone SIGHUP, and restart the proxy and `holdfast machines renew`";
+        return Err(CliError::Failed(format!("this machine does not run systemd; {advice}")));
+    }
+    let mut turn = None;
+    let mut replaced = Vec::new();
+    let upgraded = async {
+        // The last one then reports for programs that are all new.
+        for service in [Service::Controller, Service::Drone, Service::Proxy, Service::Renew] {
+            if !Service::of(&machine).contains(&service) {
+                continue;
+            }
+            if !services::is_active(service).await {
+                out.note(&format!("warning: {} is not running, and is left alone", service.unit()));
+                continue;
+            }
+            if service == Service::Controller && !args.force {
+                turn = Some(
+                    progress::until("waiting for other machines' upgrades", take_turn(client, &machine))
+                        .await?,
+                );
+                wait_until(OTHERS_DEADLINE, async || controllers_problem(client, &machine).await)
+                    .await
+                    .map_err(|why| {
+                        CliError::Failed(format!(
+                            "nothing was restarted: {why}\nRepair that first, or add --force."
+                        ))
+                    })?;
+            }
+            progress::until(service.unit(), replace(client, &layout, &machine, service, args.force)).await?;
+            out.note(&format!("{} is back", service.unit()));
+            replaced.push(service.unit());
+        }
+        Ok::<_, CliError>(())
+    };
+    let upgraded = upgraded.await;
+    if let Some(turn) = turn {
+        // Otherwise it expires.
+        let _ = turn.release().await;
+    }
+    upgraded?;
+    let version = Build::current().version;
+    let text =
+        format!("{} runs version {version}{}", machine.name, level_advice(client).await.unwrap_or_default());
+    out.result(&json!({"version": version, "restarted": replaced}), &text)
+}
+
+async fn take_turn(client: &Client, machine: &Machine) -> Result<Lease, CliError> {
+    let request = AcquireLock {
+        name: LOCK_NAME.to_owned(),
+        namespace: LOCK_NAMESPACE.to_owned(),
+        holder: machine.name.clone(),
+        wait_ms: Some(WAIT_MS_MAX),
+        ..AcquireLock::default()
+    };
+    let mut turn = Lease::acquire(client, &request).await;
+    for _ in 1..LOCK_WAITS_MAX {
+        if !turn.as_ref().is_err_and(|error| error.kind() == Some(ApiErrorKind::KeyHeld)) {
+            break;
+        }
+        turn = Lease::acquire(client, &request).await;
+    }
+    turn.map_err(|error| {
+        CliError::Failed(format!("nothing was restarted: {error}\nRepair that first, or add --force."))
+    })
+}
+
+/// Waits until the new program serves.
+async fn replace(
+    client: &Client,
+    layout: &Layout,
+    machine: &Machine,
+    service: Service,
+    force: bool,
+) -> Result<(), CliError> {
+    let last_start = drone_start(layout);
+    services::replace(service).await?;
+    let settings = if service == Service::Drone { DRONE_ENV } else { PROXY_ENV };
+    let metrics = address_in(layout, machine, settings, "HOLDFAST_METRICS_LISTEN")?;
+    let problem = async || match (service, metrics) {
+        (Service::Controller, _) if !force => controllers_problem(client, machine).await,
+        (Service::Drone, _) if drone_start(layout) == last_start => {
+            Some("it has not started again".to_owned())
+        }
+        (Service::Drone | Service::Proxy, Some(metrics)) if !is_ready(metrics).await => {
+            Some("it is not connected to a controller".to_owned())
+        }
+        _ => None,
+    };
+    wait_until(STEP_DEADLINE, problem).await.map_err(|why| {
+        let unit = service.unit();
+        CliError::Failed(format!(
+            "{unit} is not back: {why}\nSee `journalctl -u {unit}`, and upgrade no other machine until it is."
+        ))
+    })
+}
+
+/// Why the cluster could not do without one of its controllers now, as this machine's sees it.
+async fn controllers_problem(client: &Client, machine: &Machine) -> Option<String> {
+    let url = machine.url();
+    if client.ready_at(&url).await != Ok(true) {
+        return Some(format!("{url} is not ready"));
+    }
+    let cluster = match client.get_cluster_at(&url).await {
+        Ok(cluster) => cluster,
+        Err(error) => return Some(error.to_string()),
+    };
+    for member in &cluster.members {
+        // A verdict names no member that is missing while the leader is new.
+        match &member.url {
+            Some(url) if client.ready_at(url).await == Ok(true) => {}
+            _ => return Some(format!("member {} at {} is not ready", member.id, member.peer_addr)),
+        }
+    }
+    match client.verdict_at(&url).await {
+        Ok(health) => {
+            let mut problems = health.problems.iter();
+            problems
+                .find(|it| it.known_kind().is_some_and(|kind| UNSAFE.contains(&kind)))
+                .map(ToString::to_string)
+        }
+        Err(error) => Some(error.to_string()),
+    }
+}
+
+/// Fails with the last problem.
+async fn wait_until(deadline: Duration, problem: impl AsyncFn() -> Option<String>) -> Result<(), String> {
+    let until = Instant::now() + deadline;
+    while let Some(problem) = problem().await {
+        if Instant::now() >= until {
+            return Err(crate::common::format::clean(&problem));
+        }
+        sleep(POLL).await;
+    }
+    Ok(())
+}
+
+async fn level_advice(client: &Client) -> Option<String> {
+    let cluster = client.get_cluster().await.ok()?;
+    let known = cluster.members.iter().map(|member| member.format_level_max).min()??;
+    (known > cluster.format_level).then(|| {
+        format!("\nOnce all machines are upgraded, and you will not go back, run `holdfast cluster format-level {known}`.")
+    })
+}

@@ -1,0 +1,243 @@
+//! `holdfast machines renew`: the process that looks after a machine. It renews certificates, reports to every controller, and
+//! applies newer shared settings.
+
+use super::layout::{Layout, MAX_TTL};
+use super::record::{Machine, known_controllers};
+use super::services::{self, Service, has_systemd};
+use super::shared::{self, Applied, is_drone_stale};
+use super::{plain, renew, self_checks};
+use crate::common::{CliError, Out};
+use futures::future::join_all;
+use holdfast_api::machine::MachineRole;
+use holdfast_api::machines::{MachineReport, ReportReceipt, SettingsVersion};
+use holdfast_client::{Client, RequestOptions};
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// Time between two checks of the certificates, which cost no request unless one is due.
+const CHECK_CERTIFICATES: Duration = Duration::from_secs(2);
+/// Time between two requests for the members. A new cluster's members change within seconds, and its first machines are few.
+const ASK_AS_CONTROLLER: Duration = Duration::from_secs(5);
+const ASK_AS_OTHER: Duration = Duration::from_secs(60);
+/// Time between two reports while a change is under way, and until a controller has named another.
+const REPORT_SOON: Duration = Duration::from_secs(1);
+/// How long one controller may take for a report, in milliseconds.
+const REPORT_MS_MAX: u64 = 3_000;
+/// Programs check their certificates' files every five seconds.
+const PROGRAMS_HAVE_RELOADED: Duration = Duration::from_secs(7);
+/// Time between two attempts to reload a drone.
+const RELOAD_AGAIN: Duration = Duration::from_secs(30);
+
+pub(crate) async fn run(
+    layout: &Layout,
+    watch: bool,
+    options: &RequestOptions,
+    out: &Out,
+) -> Result<(), CliError> {
+    let machine = &Machine::read_existing(layout)?;
+    let renewal_failure = &RefCell::new(None);
+    let mut reporter = Reporter::new(layout, machine, options, renewal_failure);
+    let certificates = async || {
+        let renewed = renew::certificates(layout, machine, options).await.map_err(plain);
+        renewal_failure.replace(renewed.as_ref().err().map(ToString::to_string));
+        renewed
+    };
+    let controllers = async || renew::controllers(layout, machine, options).await;
+    if !watch {
+        let mut done = [certificates().await?, controllers().await?].concat();
+        match reporter.report().await {
+            Ok(lines) => done.extend(lines),
+            // Controllers of version 0.4 take no reports.
+            Err(error) => out.note(&format!("warning: {}", plain(error))),
+        }
+        let text = if done.is_empty() { "nothing is due".to_owned() } else { done.join("\n") };
+        return out.result(&done, &text);
+    }
+    let ask_every = if machine.has(MachineRole::Controller) { ASK_AS_CONTROLLER } else { ASK_AS_OTHER };
+    let check_in = Cell::new(CHECK_CERTIFICATES);
+    let ask_in = Cell::new(ask_every);
+    let report_in = Cell::new(REPORT_SOON);
+    let report = async || {
+        let done = reporter.report().await;
+        report_in.set(reporter.next_in);
+        done
+    };
+    // Side by side, because a request waits long for controllers whose certificates have expired.
+    tokio::select! {
+        left = repeat(layout, &check_in, certificates, out) => left,
+        left = repeat(layout, &ask_in, controllers, out) => left,
+        left = repeat(layout, &report_in, report, out) => left,
+    }
+}
+
+/// Logs what each step has done, and a failure unless it is the same as the last. Returns when the machine has left.
+async fn repeat(
+    layout: &Layout,
+    pause: &Cell<Duration>,
+    mut step: impl AsyncFnMut() -> Result<Vec<String>, CliError>,
+    out: &Out,
+) -> Result<(), CliError> {
+    let mut last_failure = None;
+    while Machine::read(layout)?.is_some() {
+        let failure = match step().await {
+            Ok(done) => {
+                done.iter().for_each(|line| out.note(line));
+                None
+            }
+            Err(error) => Some(plain(error).to_string()),
+        };
+        if let Some(failure) = failure.as_ref().filter(|_| failure != last_failure) {
+            out.note(&format!("warning: {failure}; trying again"));
+        }
+        last_failure = failure;
+        sleep(pause.get()).await;
+    }
+    Ok(())
+}
+
+struct Reporter<'a> {
+    layout: &'a Layout,
+    machine: &'a Machine,
+    options: RequestOptions,
+    renewal_failure: &'a RefCell<Option<String>>,
+    /// Kept for its connections, with the URLs that it was made for.
+    client: Option<(Vec<String>, Client)>,
+    /// Why the last attempt to apply newer settings, or to reload the drone, has failed.
+    update_failure: Option<String>,
+    /// Problems are reported when two checks in a row find some, so that a restart is none.
+    had_problems: bool,
+    /// Since when all files have been those of this version.
+    complete_since: Option<(SettingsVersion, Instant)>,
+    reloaded_at: Option<Instant>,
+    next_in: Duration,
+}
+
+impl<'a> Reporter<'a> {
+    fn new(
+        layout: &'a Layout,
+        machine: &'a Machine,
+        options: &RequestOptions,
+        renewal_failure: &'a RefCell<Option<String>>,
+    ) -> Self {
+        Self {
+            layout,
+            machine,
+            options: RequestOptions { attempt_ms: REPORT_MS_MAX, ..options.clone() },
+            renewal_failure,
+            client: None,
+            update_failure: None,
+            had_problems: false,
+            complete_since: None,
+            reloaded_at: None,
+            next_in: REPORT_SOON,
+        }
+    }
+
+    /// Reports to each controller, and acts on the responses. It fails if none responds.
+    async fn report(&mut self) -> Result<Vec<String>, CliError> {
+        let applied = Applied::read(self.layout)?;
+        let report = self.check(applied.clone().unwrap_or_default()).await;
+        let (urls, client) = self.client()?;
+        let sent =
+            join_all(urls.iter().map(async |url| Ok((url, client.report_at(url, &report).await?)))).await;
+        let (receipts, failures): (Vec<Result<_, CliError>>, Vec<_>) =
+            sent.into_iter().partition(Result::is_ok);
+        let Some((url, receipt)) = receipts.into_iter().flatten().max_by_key(|(_, receipt)| receipt.settings)
+        else {
+            return failures.into_iter().find_map(Result::err).map_or(Ok(Vec::new()), Err);
+        };
+        let is_behind = applied.is_none_or(|applied| applied.version < receipt.settings);
+        let is_settling = is_behind || (!report.is_applied && report.problems.is_empty());
+        self.next_in = Duration::from_millis(receipt.next_in_ms).max(REPORT_SOON);
+        let updated = self.update(&client, url, &receipt, is_behind).await.map_err(plain);
+        if is_settling && updated.is_ok() {
+            self.next_in = REPORT_SOON;
+        }
+        self.update_failure = updated.as_ref().err().map(ToString::to_string);
+        updated
+    }
+
+    fn client(&mut self) -> Result<(Vec<String>, Client), CliError> {
+        let urls = known_controllers(self.layout)?;
+        let kept = match self.client.take().filter(|(known, _)| *known == urls) {
+            Some(kept) => kept,
+            None => (urls.clone(), self.machine.client_of(&urls, self.layout, &self.options)?),
+        };
+        Ok(self.client.insert(kept).clone())
+    }
+
+    async fn check(&mut self, applied: Applied) -> MachineReport {
+        let Self { layout, machine, .. } = *self;
+        let checked = self_checks::run(layout, machine, &applied.domains).await;
+        let mut report = checked.unwrap_or_else(|error| MachineReport {
+            problems: vec![error.to_string()],
+            ..MachineReport::default()
+        });
+        let renewal = self.renewal_failure.borrow().clone();
+        report.problems.extend(renewal.map(|why| format!("it cannot renew a certificate: {why}")));
+        report
+            .problems
+            .extend(self.update_failure.iter().map(|why| format!("it cannot apply new settings: {why}")));
+        let is_stale = is_drone_stale(layout).unwrap_or(true);
+        if is_stale {
+            report.problems.push(
+                "its drone still has the store's old credentials, and must be reloaded (SIGHUP)".to_owned(),
+            );
+        }
+        if !std::mem::replace(&mut self.had_problems, !report.problems.is_empty()) {
+            report.problems.clear();
+        }
+
+        let is_current = |purpose| renew::is_current(layout, machine, purpose).unwrap_or(false);
+        let is_complete = !is_stale && renew::purposes(machine).all(is_current);
+        let since = self.complete_since.filter(|(version, _)| *version == applied.version);
+        self.complete_since = is_complete.then(|| since.unwrap_or((applied.version, Instant::now())));
+        report.settings = applied.version;
+        report.is_applied =
+            self.complete_since.is_some_and(|(_, since)| since.elapsed() >= PROGRAMS_HAVE_RELOADED);
+        report
+    }
+
+    async fn update(
+        &mut self,
+        client: &Client,
+        url: &str,
+        receipt: &ReportReceipt,
+        is_behind: bool,
+    ) -> Result<Vec<String>, CliError> {
+        let layout = self.layout;
+        let mut done = Vec::new();
+        let notes_ttl =
+            self.machine.has(MachineRole::Controller) && noted_max_ttl_ms(layout) < Some(receipt.max_ttl_ms);
+        let new = if is_behind { Some(client.shared_settings_at(url).await?) } else { None };
+        // While `init`, `join` or `leave` is running, this waits for the next report.
+        if (notes_ttl || new.is_some())
+            && let Ok(_lock) = layout.lock()
+            && Machine::read(layout)?.is_some()
+        {
+            if notes_ttl {
+                layout.write(MAX_TTL, &format!("{}ms\n", receipt.max_ttl_ms))?;
+            }
+            if let Some(new) = new.filter(|new| new.settings.version >= receipt.settings) {
+                done.push(format!("the shared settings are now of version {}", new.settings.version.number));
+                shared::apply(layout, new)?;
+            }
+        }
+        if has_systemd(layout)
+            && is_drone_stale(layout)?
+            && self.reloaded_at.is_none_or(|at| at.elapsed() >= RELOAD_AGAIN)
+            && services::is_active(Service::Drone).await
+        {
+            self.reloaded_at = Some(Instant::now());
+            services::replace(Service::Drone).await?;
+            done.push("the drone is reloaded".to_owned());
+        }
+        Ok(done)
+    }
+}
+
+/// The longest ttl that this controller's machine has known its cluster to have.
+pub(crate) fn noted_max_ttl_ms(layout: &Layout) -> Option<u64> {
+    layout.read(MAX_TTL).ok()??.trim().strip_suffix("ms")?.parse().ok()
+}

@@ -1,0 +1,109 @@
+//! What a machine finds out about itself that the controllers cannot see: whether a visitor of its proxy would be served.
+
+use super::layout::{Layout, PROXY_CA, PROXY_ENV, certificate};
+use super::record::Machine;
+use super::renew::is_operators;
+use super::settings_files::variables;
+use crate::common::{CliError, http};
+use holdfast_api::machine::MachineRole;
+use holdfast_api::machines::{MachineReport, connect_host};
+use holdfast_joining::Purpose;
+use holdfast_tls::{CertificateDer, certificates_in, check_chain, presented_chain};
+use std::io::ErrorKind;
+use std::net::{SocketAddr, TcpListener};
+use std::path::Path;
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+/// How long a program on this machine may take to respond.
+const RESPONSE_DEADLINE: Duration = Duration::from_secs(2);
+
+/// A proxy checks its certificate's file every five seconds.
+const RELOAD_MAX: Duration = Duration::from_secs(10);
+
+/// The parts of a report that follow from the checks. `domains` are the cluster's, the current one first.
+pub(super) async fn run(
+    layout: &Layout,
+    machine: &Machine,
+    domains: &[String],
+) -> Result<MachineReport, CliError> {
+    let mut report = MachineReport::default();
+    if TcpListener::bind(machine.at(0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable) {
+        let address = machine.address;
+        report.problems.push(format!("it does not have its address {address} any more; give it that back, or let it leave and join again"));
+    } else if machine.has(MachineRole::Proxy) {
+        let checked = check_proxy(layout, machine, domains, &mut report).await?;
+        report.problems.extend(checked.err());
+    }
+    Ok(report)
+}
+
+/// The address in a variable of a settings file, as this machine reaches it.
+pub(crate) fn address_in(
+    layout: &Layout,
+    machine: &Machine,
+    file: &str,
+    variable: &str,
+) -> Result<Option<SocketAddr>, CliError> {
+    let value = variables(&layout.read(file)?.unwrap_or_default()).remove(variable);
+    let address = value.and_then(|text| text.parse::<SocketAddr>().ok());
+    Ok(address
+        .map(|address| if address.ip().is_unspecified() { machine.at(address.port()) } else { address }))
+}
+
+/// Whether the program with this metrics address is connected to a controller.
+pub(crate) async fn is_ready(metrics: SocketAddr) -> bool {
+    let asked = async {
+        http::status(TcpStream::connect(metrics).await?, "GET", &metrics.to_string(), "/ready").await
+    };
+    matches!(timeout(RESPONSE_DEADLINE, asked).await, Ok(Ok(200)))
+}
+
+async fn check_proxy(
+    layout: &Layout,
+    machine: &Machine,
+    domains: &[String],
+    report: &mut MachineReport,
+) -> Result<Result<(), String>, CliError> {
+    let Some(listen) = address_in(layout, machine, PROXY_ENV, "HOLDFAST_LISTEN")? else { return Ok(Ok(())) };
+    let stream = match timeout(RESPONSE_DEADLINE, TcpStream::connect(listen)).await {
+        Ok(Ok(stream)) => stream,
+        _ => return Ok(Err(format!("its proxy is not running at {listen}"))),
+    };
+    // The operator may have put a front before the proxy that terminates TLS, or named another file.
+    if let Some(file) = variables(&layout.read(PROXY_ENV)?.unwrap_or_default()).get("HOLDFAST_TLS_CERT") {
+        report.proxy_address = Some(listen.to_string());
+        let Ok(Ok(chain)) = timeout(RESPONSE_DEADLINE, presented_chain(stream)).await else {
+            return Ok(Err(format!("its proxy does not respond at {listen}")));
+        };
+        let chain: Vec<CertificateDer> = chain.into_iter().map(Into::into).collect();
+        if is_ignored(Path::new(file), &chain) {
+            return Ok(Err(format!(
+                "its proxy has refused {file}, and will not start with it; its log says why"
+            )));
+        }
+        let is_own =
+            layout.path(certificate(Purpose::Proxy)) == *file && !is_operators(layout, Purpose::Proxy)?;
+        let cas = certificates_in(&layout.read(PROXY_CA)?.filter(|_| is_own).unwrap_or_default());
+        let check = |domain: &String| check_chain(&chain, &cas, &[connect_host(domain)]);
+        report.missing_domains = domains.iter().filter(|domain| check(domain).is_err()).cloned().collect();
+        if let Some(Err(why)) = domains.first().map(check) {
+            return Ok(Err(format!("clients refuse its proxy: {why}")));
+        }
+    }
+    Ok(match address_in(layout, machine, PROXY_ENV, "HOLDFAST_METRICS_LISTEN")? {
+        Some(metrics) if !is_ready(metrics).await => {
+            Err("its proxy is not connected to a controller".to_owned())
+        }
+        _ => Ok(()),
+    })
+}
+
+/// Whether a proxy that serves `chain` has had the time to read this file, and has kept an earlier certificate.
+fn is_ignored(file: &Path, chain: &[CertificateDer]) -> bool {
+    let age = file.metadata().and_then(|file| file.modified()).ok().and_then(|at| at.elapsed().ok());
+    let in_file = std::fs::read_to_string(file).map(|text| certificates_in(&text)).unwrap_or_default();
+    age.is_some_and(|age| age > RELOAD_MAX)
+        && in_file.first().is_some_and(|first| Some(first) != chain.first())
+}

@@ -1,0 +1,126 @@
+//! Brings a machine's files to a newer version of the settings that all machines share.
+
+use super::layout::{
+    APPLIED, AUTHORITY, BACKUP_CA, BACKUP_ENV, CA, DRONE_DATA, DRONE_ENV, Layout, PROXY_CA, STALE_DRONE,
+    STORE_CA, delete,
+};
+use super::settings_files::{variables, with_variables};
+use super::store::{CREDENTIALS, merged};
+use crate::common::CliError;
+use holdfast_api::machines::{Joined, SettingsVersion, SharedSettings};
+use holdfast_files::CA_VARIABLE;
+use holdfast_joining::{AuthorityDir, PENDING_FILE};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+
+/// The file in its data directory that a drone writes each time it starts.
+const DRONE_START_NOTE: &str = "settings";
+
+/// The content of [`APPLIED`]. It is written last, so an interrupted update is repeated.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Applied {
+    pub(crate) version: SettingsVersion,
+    /// The current one first.
+    pub(crate) domains: Vec<String>,
+}
+
+impl Applied {
+    /// `None` on a machine that version 0.4 has set up, and if the file is damaged. The settings are then fetched again.
+    pub(crate) fn read(layout: &Layout) -> Result<Option<Self>, CliError> {
+        Ok(layout.read(APPLIED)?.and_then(|text| serde_json::from_str(&text).ok()))
+    }
+
+    pub(crate) fn write(layout: &Layout, settings: &SharedSettings) -> Result<(), CliError> {
+        let applied = Self { version: settings.version, domains: settings.domains() };
+        layout.write(APPLIED, &format!("{:#}\n", serde_json::json!(applied)))
+    }
+}
+
+/// Readers see all of it or nothing, wherever this is interrupted.
+pub(crate) fn write_authority(layout: &Layout, authority: &AuthorityDir) -> Result<(), CliError> {
+    let pending = format!("{AUTHORITY}/{PENDING_FILE}");
+    layout.update(&pending, &serde_json::json!(authority).to_string())?;
+    authority
+        .files()
+        .iter()
+        .try_for_each(|(name, text)| layout.update(&format!("{AUTHORITY}/{name}"), text))?;
+    delete(&layout.path(&pending))
+}
+
+/// Changes only what the versions since the applied one have changed, so that an operator's edits of the rest stay. The caller holds
+/// the lock.
+pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
+    let Joined { settings, proxy_ca, api_ca, cas } = new;
+    let before = Applied::read(layout)?.unwrap_or_default().version;
+    if settings.version > SettingsVersion::default() {
+        api_ca.iter().try_for_each(|api_ca| layout.update(CA, api_ca))?;
+        layout.update(PROXY_CA, &proxy_ca)?;
+    }
+    AuthorityDir::pending(&layout.path(AUTHORITY))
+        .iter()
+        .try_for_each(|pending| write_authority(layout, pending))?;
+    // A change that was made on this machine is in its directory already, perhaps with the next one.
+    let own = AuthorityDir::read(&layout.path(AUTHORITY)).map(|own| own.settings.version);
+    if let Some(cas) = cas.filter(|_| !own.is_ok_and(|own| own >= settings.version)) {
+        write_authority(layout, &AuthorityDir { settings: settings.clone(), cas })?;
+    }
+    // An equal number may be that of a concurrent change, which has won.
+    let is_new = |rotated_in: u32| rotated_in >= before.number.max(1);
+    if is_new(settings.store_rotated_in)
+        && let Some(text) = with_credentials(
+            layout,
+            DRONE_ENV,
+            &settings.store_variables,
+            (STORE_CA, settings.store_ca.as_deref()),
+        )?
+    {
+        // First, since a repetition would find nothing to change.
+        drone_start(layout).iter().try_for_each(|start| layout.write(STALE_DRONE, start))?;
+        layout.write(DRONE_ENV, &text)?;
+    }
+    if let Some(store) = settings.files_backup.as_ref().filter(|store| is_new(store.rotated_in))
+        && let Some(text) =
+            with_credentials(layout, BACKUP_ENV, &store.variables, (BACKUP_CA, store.ca.as_deref()))?
+    {
+        layout.write(BACKUP_ENV, &text)?;
+    }
+    layout.delete_unfinished()?;
+    Applied::write(layout, &settings)
+}
+
+/// Adds the store's CAs to their file, and returns the new text of a settings file, unless that is missing or current.
+fn with_credentials(
+    layout: &Layout,
+    file: &str,
+    shared: &BTreeMap<String, String>,
+    (ca_file, ca): (&str, Option<&str>),
+) -> Result<Option<String>, CliError> {
+    let Some(text) = layout.read(file)? else { return Ok(None) };
+    let mut new = shared.clone();
+    new.retain(|name, _| CREDENTIALS.contains(&name.as_str()));
+    let known_cas = layout.read(ca_file)?;
+    let cas = ca.and(merged(known_cas.as_deref(), ca));
+    if let Some(cas) = &cas {
+        layout.update(ca_file, cas)?;
+        new.insert(CA_VARIABLE.to_owned(), layout.path(ca_file).display().to_string());
+    }
+    let updated = with_variables(&text, &new);
+    let is_current = variables(&updated) == variables(&text) && (cas.is_none() || cas == known_cas);
+    Ok((!is_current).then_some(updated))
+}
+
+/// A text that differs for each start of the machine's drone.
+pub(crate) fn drone_start(layout: &Layout) -> Option<String> {
+    let note = layout.data.join(DRONE_DATA).join(DRONE_START_NOTE).metadata().ok()?;
+    Some(format!("{}.{}\n", note.mtime(), note.mtime_nsec()))
+}
+
+/// Whether the drone has not been started since its credentials were replaced.
+pub(crate) fn is_drone_stale(layout: &Layout) -> Result<bool, CliError> {
+    let Some(stale) = layout.read(STALE_DRONE)? else { return Ok(false) };
+    if drone_start(layout) == Some(stale) {
+        return Ok(true);
+    }
+    delete(&layout.path(STALE_DRONE)).map(|()| false)
+}

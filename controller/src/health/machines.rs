@@ -1,0 +1,123 @@
+//! Compares what each machine that has joined should run with what the cluster and the machine itself see of it.
+
+use super::drone_state::drone_state;
+use crate::machine_reports::MachineReports;
+use holdfast_api::health::{Finding, FindingKind as Kind, Health};
+use holdfast_api::machine::MachineRole;
+use holdfast_api::machines::{MachineInfo, PEER_PORT};
+use holdfast_core::codec::FORMAT_LEVEL_RETIRED_ISSUERS;
+use holdfast_core::kv::{ReadState, StateError};
+use holdfast_core::records::MachineRecord;
+use holdfast_core::view::View;
+use holdfast_raft_store::MemberStatus;
+use std::net::{IpAddr, SocketAddr};
+
+/// A machine has this long after it has joined to start its programs, in milliseconds.
+const START_MS_MAX: u64 = 30_000;
+/// Below this level the cluster is being upgraded, and a machine may run a version that does not report.
+const FORMAT_LEVEL_ALL_REPORT: u32 = FORMAT_LEVEL_RETIRED_ISSUERS;
+
+/// All that is known about machines at one moment.
+pub struct Survey<'a, R: ReadState> {
+    pub view: &'a View<R>,
+    pub now_ms: u64,
+    pub members: &'a [MemberStatus],
+    pub reports: &'a MachineReports,
+}
+
+impl<R: ReadState> Survey<'_, R> {
+    /// Sorted by name.
+    pub fn all(&self) -> Result<Vec<MachineInfo>, StateError> {
+        let machines = self.view.machines()?;
+        self.reports.set_machines(machines.len());
+        let described = machines.into_iter().map(|(digest, machine)| self.describe(&digest, machine));
+        let mut machines = described.collect::<Result<Vec<_>, _>>()?;
+        machines.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        Ok(machines)
+    }
+
+    pub fn describe(&self, digest: &str, machine: MachineRecord) -> Result<MachineInfo, StateError> {
+        let drone = machine.drone().map(|name| self.view.drone_by_name(&machine.cluster, &name));
+        let drone = drone.transpose()?.flatten().map(|(_, drone)| drone).zip(self.view.demand()?);
+        let (report, is_overdue) = self.reports.of(digest, self.now_ms);
+        let mut info = MachineInfo {
+            member: self.members.iter().find(|member| runs(&machine, member)).map(|member| member.id),
+            drone_state: drone
+                .as_ref()
+                .map(|(drone, demand)| drone_state(drone, self.now_ms, demand).to_owned()),
+            drone_problem: drone.as_ref().and_then(|(drone, _)| super::drone_state::any_problem(drone)),
+            name: machine.name,
+            address: machine.address,
+            roles: machine.roles,
+            join_token: machine.join_token,
+            joined_at: machine.joined_at_ms,
+            problems: Vec::new(),
+            report,
+        };
+        let is_silent = is_overdue && self.view.format_level()? >= FORMAT_LEVEL_ALL_REPORT;
+        info.problems = problems(&info, is_silent, self.now_ms);
+        Ok(info)
+    }
+
+    pub fn judge(&self) -> Result<Health, StateError> {
+        let machines = self.all()?;
+        let problems = machines.iter().filter(|machine| !machine.problems.is_empty()).map(|machine| {
+            let name = &machine.name;
+            let advice = match machine.report {
+                Some(_) => "see `journalctl -u 'holdfast-*'` there".to_owned(),
+                None => format!("start its units, or if it is dead, run `holdfast machines remove {name}`"),
+            };
+            Finding::of(Kind::MachineProblem, format!("machine {name}: {}", machine.problems.join("; ")))
+                .with_advice(advice)
+        });
+        let is_upgrading = self.view.format_level()? < FORMAT_LEVEL_ALL_REPORT;
+        let unchecked = machines.iter().filter(|machine| is_upgrading && machine.report.is_none());
+        let unchecked = super::some_of(unchecked.map(|machine| machine.name.clone()), ", ");
+        let note = (!unchecked.is_empty()).then(|| {
+            Finding::of(
+                Kind::MachinesUnchecked,
+                format!("the proxies and certificates of {unchecked} are not checked"),
+            )
+            .with_advice("run `holdfast upgrade` there")
+        });
+        Ok(Health::new(super::first_of_each_kind(problems.collect()), Vec::from_iter(note)))
+    }
+}
+
+/// Whether this member is the machine's controller. The role is checked because a machine chooses its address itself.
+pub fn runs(machine: &MachineRecord, member: &MemberStatus) -> bool {
+    let own = machine.address.parse::<IpAddr>().map(|address| SocketAddr::new(address, PEER_PORT));
+    machine.roles.contains(&MachineRole::Controller)
+        && own.is_ok_and(|own| member.peer_addr.parse() == Ok(own))
+}
+
+/// A member that does not respond, and a drone that fails its checks, have findings of their own.
+fn problems(machine: &MachineInfo, is_silent: bool, now_ms: u64) -> Vec<String> {
+    let is_settled = now_ms.saturating_sub(machine.joined_at) > START_MS_MAX;
+    let has = |role| is_settled && machine.roles.contains(&role);
+    let drone = machine.drone_state.as_deref();
+    let seen_here = [
+        (is_settled && is_silent, "it does not report, so it is down, or holdfast-renew is not running"),
+        (has(MachineRole::Controller) && machine.member.is_none(), "its controller is not a member"),
+        (has(MachineRole::Drone) && drone.is_none(), "its drone is not registered"),
+        (drone == Some("silent"), "its drone is not connected"),
+    ];
+    let seen_here = seen_here.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text.to_owned());
+    seen_here.chain(machine.report.iter().flat_map(|report| report.problems.clone())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_role_is_a_problem_once_the_machine_has_had_time_to_start() {
+        let machine: MachineInfo = serde_json::from_value(serde_json::json!({
+            "name": "m", "address": "10.0.0.1", "roles": ["controller", "drone"], "join_token": "t", "joined_at": 0,
+            "report": {"problems": ["its proxy is not running"]},
+        }))
+        .unwrap();
+        assert_eq!(problems(&machine, true, START_MS_MAX), ["its proxy is not running"]);
+        assert_eq!(problems(&machine, true, START_MS_MAX + 1).len(), 4);
+    }
+}

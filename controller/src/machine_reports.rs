@@ -1,0 +1,87 @@
+//! What the machines that have joined report about themselves. It is kept in memory, and `health::machines` judges it.
+
+use holdfast_api::machines::MachineReport;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+
+/// Time between two reports of a machine, in milliseconds.
+const REPORT_MS_MIN: u64 = 3_000;
+/// The same for each machine of a large cluster, so that a controller gets about 30 reports a second at most.
+const REPORT_MS_PER_MACHINE: u64 = 30;
+/// A machine is silent when it has missed three reports, and this many more milliseconds have passed.
+const SILENCE_SLACK_MS: u64 = 5_000;
+
+/// The last report of each machine to this controller. Times are cluster times, which stand still during an outage. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct MachineReports(Arc<Mutex<Received>>);
+
+#[derive(Debug, Default)]
+struct Received {
+    /// By the digest of the machine's token.
+    reports: HashMap<String, (u64, MachineReport)>,
+    /// Since when this controller has been able to receive reports.
+    since_ms: Option<u64>,
+    /// As of the last survey.
+    machines: usize,
+}
+
+impl Received {
+    fn interval_ms(&self) -> u64 {
+        (self.machines.max(self.reports.len()) as u64 * REPORT_MS_PER_MACHINE).max(REPORT_MS_MIN)
+    }
+
+    fn silence_ms_max(&self) -> u64 {
+        3 * self.interval_ms() + SILENCE_SLACK_MS
+    }
+}
+
+impl MachineReports {
+    /// Called once this controller has caught up with the cluster.
+    pub fn begin(&self, now_ms: u64) {
+        self.0.lock().since_ms.get_or_insert(now_ms);
+    }
+
+    /// The number of machines decides how often each reports.
+    pub fn set_machines(&self, count: usize) {
+        self.0.lock().machines = count;
+    }
+
+    /// Returns when the next report is due, in milliseconds.
+    pub fn receive(&self, digest: String, report: MachineReport, now_ms: u64) -> u64 {
+        let mut received = self.0.lock();
+        if received.reports.insert(digest, (now_ms, report)).is_none() {
+            // Machines that have left do not pile up, even if no one asks for a survey.
+            let forgotten_ms = now_ms.saturating_sub(100 * received.silence_ms_max());
+            received.reports.retain(|_, (at_ms, _)| *at_ms >= forgotten_ms);
+        }
+        received.interval_ms()
+    }
+
+    /// The machine's report if it is recent, and whether one is overdue.
+    pub fn of(&self, digest: &str, now_ms: u64) -> (Option<MachineReport>, bool) {
+        let received = self.0.lock();
+        let is_old = |at_ms: u64| now_ms.saturating_sub(at_ms) > received.silence_ms_max();
+        match received.reports.get(digest) {
+            Some((at_ms, report)) if !is_old(*at_ms) => (Some(report.clone()), false),
+            _ => (None, received.since_ms.is_some_and(is_old)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_machine_is_overdue_only_once_this_controller_could_have_heard_from_it() {
+        let reports = MachineReports::default();
+        let late_ms = 3 * REPORT_MS_MIN + SILENCE_SLACK_MS + 1;
+        assert_eq!(reports.of("m", 100_000), (None, false));
+        reports.begin(100_000);
+        assert_eq!([late_ms - 1, late_ms].map(|ms| reports.of("m", 100_000 + ms).1), [false, true]);
+        assert_eq!(reports.receive("m".into(), MachineReport::default(), 200_000), REPORT_MS_MIN);
+        assert_eq!(reports.of("m", 200_001), (Some(MachineReport::default()), false));
+        assert_eq!(reports.of("m", 200_000 + late_ms), (None, true));
+    }
+}

@@ -1,0 +1,96 @@
+//! What requests need of the settings in `--authority-dir`, which can change while the controller runs.
+
+use holdfast_api::machines::{SettingsVersion, SharedSettings, connect_host};
+use holdfast_joining::AuthorityDir;
+use std::path::PathBuf;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// Time between two checks for a change.
+const INTERVAL: Duration = Duration::from_millis(500);
+
+/// The default is that of a cluster that `holdfast init` has not set up, and changes no name.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ClusterNames {
+    pub version: SettingsVersion,
+    /// As drones, proxies and records have it.
+    cluster: String,
+    /// The current one first.
+    domains: Vec<String>,
+}
+
+impl ClusterNames {
+    fn of(settings: &SharedSettings) -> Self {
+        Self { version: settings.version, cluster: settings.cluster(), domains: settings.domains() }
+    }
+
+    /// The domains under which the keys of a template with this `key_domain` are served. New URLs get the first.
+    pub fn key_domains(&self, key_domain: String) -> Vec<String> {
+        if self.domains.contains(&key_domain) { self.domains.clone() } else { vec![key_domain] }
+    }
+
+    /// The host in new URLs of a cluster's connects.
+    pub fn public_host(&self, cluster: String) -> String {
+        self.domains
+            .first()
+            .filter(|_| cluster == self.cluster)
+            .map_or(cluster, |domain| connect_host(domain))
+    }
+
+    /// All hosts under which such URLs are served.
+    pub fn hosts(&self, cluster: String) -> Vec<String> {
+        if cluster != self.cluster {
+            return vec![cluster];
+        }
+        self.domains.iter().map(|domain| connect_host(domain)).collect()
+    }
+}
+
+/// Reads the directory once, and returns the task that keeps the result current. An unusable directory changes nothing; the machine's
+/// own checks report it.
+pub fn follow(dir: Option<PathBuf>) -> (watch::Receiver<ClusterNames>, impl Future<Output = ()>) {
+    let (sender, receiver) = watch::channel(ClusterNames::default());
+    let mut last_settings = None;
+    let mut refresh = move || {
+        let dir = dir.as_ref()?;
+        let settings = AuthorityDir::read_settings(dir).ok();
+        if settings != last_settings
+            && let Ok(authority) = AuthorityDir::read(dir)
+            && authority.check_domains().is_ok()
+        {
+            sender.send_replace(ClusterNames::of(&authority.settings));
+            last_settings = settings;
+        }
+        Some(())
+    };
+    let has_dir = refresh().is_some();
+    let task = async move {
+        if !has_dir {
+            return;
+        }
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            match tokio::task::spawn_blocking(move || refresh().map(|()| refresh)).await {
+                Ok(Some(returned)) => refresh = returned,
+                _ => return,
+            }
+        }
+    };
+    (receiver, task)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_clusters_own_names_follow_its_domain() {
+        let all_domains = vec!["a.test".into(), "b.test".into()];
+        let names =
+            ClusterNames::of(&SharedSettings { domain: "b.test".into(), all_domains, ..Default::default() });
+        assert_eq!(names.hosts("connect.a.test".into()), ["connect.b.test", "connect.a.test"]);
+        assert_eq!(names.key_domains("a.test".into()), ["b.test", "a.test"]);
+        assert_eq!(names.hosts("other".into()), ["other"]);
+        assert_eq!(names.key_domains("other.test".into()), ["other.test"]);
+    }
+}

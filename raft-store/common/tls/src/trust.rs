@@ -1,0 +1,164 @@
+//! Which certificates are accepted: by a client whose file of CAs may change, and by whoever is about to install one.
+
+use crate::error::{TlsError, explain};
+use crate::files::{provider, read_roots};
+use crate::reload::{Reload, Reloading};
+use std::fmt;
+use std::path::Path;
+use std::sync::Arc;
+use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use tokio_rustls::rustls::client::{
+    WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor, verify_server_name,
+};
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio_rustls::rustls::server::ParsedCertificate;
+use tokio_rustls::rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+
+/// Verifies servers by the CAs that a file has at the time of the handshake, so that a CA can be replaced without a restart.
+pub(crate) struct CaFile(Reloading<Arc<WebPkiServerVerifier>>);
+
+impl CaFile {
+    pub(crate) fn load(path: &Path) -> Result<Self, TlsError> {
+        let file = path.to_owned();
+        let make = move || {
+            let verifier =
+                WebPkiServerVerifier::builder_with_provider(read_roots(&file)?, provider()).build();
+            verifier.map_err(|error| TlsError::unusable(&file, &error))
+        };
+        Reloading::new(vec![path.to_owned()], Box::new(make)).map(Self)
+    }
+}
+
+impl fmt::Debug for CaFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("CaFile").field(&self.0.name()).finish()
+    }
+}
+
+impl ServerCertVerifier for CaFile {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        // A pipe can be read only once, and its second reader would wait forever.
+        if self.0.name().is_file() {
+            self.0.reload(false);
+        }
+        self.0.current().verify_server_cert(certificate, intermediates, name, ocsp, now)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.0.current().verify_tls12_signature(message, certificate, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.0.current().verify_tls13_signature(message, certificate, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.current().supported_verify_schemes()
+    }
+}
+
+/// The certificates in a text in PEM, up to the first that is damaged.
+pub fn certificates_in(pem: &str) -> Vec<CertificateDer<'static>> {
+    CertificateDer::pem_slice_iter(pem.as_bytes()).map_while(Result::ok).collect()
+}
+
+/// Checks a server's chain as a client would that trusts `cas` and connects to each of `names`. Without `cas` the issuer is not
+/// checked. The error is a sentence that begins with "its certificate".
+pub fn check_chain(
+    chain: &[CertificateDer<'_>],
+    cas: &[CertificateDer<'_>],
+    names: &[String],
+) -> Result<(), String> {
+    let explained = |error: Error| explain(&error).unwrap_or_default();
+    let (certificate, intermediates) = chain.split_first().ok_or("its certificate is missing")?;
+    let certificate = ParsedCertificate::try_from(certificate).map_err(explained)?;
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(cas.iter().cloned());
+    let algorithms = provider().signature_verification_algorithms.all;
+    let now = UnixTime::now();
+    if let Err(error) =
+        verify_server_cert_signed_by_trust_anchor(&certificate, &roots, intermediates, now, algorithms)
+    {
+        // The library checks the time first.
+        let is_about_time = matches!(
+            error,
+            Error::InvalidCertificate(
+                CertificateError::ExpiredContext { .. } | CertificateError::NotValidYetContext { .. }
+            )
+        );
+        if is_about_time || !cas.is_empty() {
+            return Err(explained(error));
+        }
+    }
+    names.iter().try_for_each(|name| {
+        let name = ServerName::try_from(name.as_str())
+            .map_err(|_| format!("its certificate cannot be valid for {name:?}"))?;
+        verify_server_name(&certificate, &name).map_err(explained)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::authority::Authority;
+    use std::time::{Duration, SystemTime};
+
+    const HOUR: Duration = Duration::from_secs(3_600);
+
+    #[test]
+    fn a_chain_is_checked_for_its_time_its_issuer_the_issuers_domains_and_its_names() {
+        let later = SystemTime::now() + HOUR;
+        let (authority, ca) = Authority::create_for("proxy", &["a.test"], later).unwrap();
+        let (_, other) = Authority::create(later).unwrap();
+        let check = |issued_for: &str, until, ca: &str, name: &str| {
+            let chain = certificates_in(&authority.issue(&[issued_for], until).unwrap().certificate);
+            check_chain(&chain, &certificates_in(ca), &[name.to_owned()]).err().unwrap_or_default()
+        };
+        assert_eq!(check("*.a.test", later, &ca.certificate, "x.a.test"), "");
+        assert_eq!(check("*.b.test", later, "", "x.b.test"), "");
+        assert!(check("*.b.test", later, &ca.certificate, "x.b.test").contains("NameConstraint"));
+        assert!(check("*.a.test", later, &other.certificate, "x.a.test").contains("trusted CA"));
+        assert!(check("*.a.test", later, "", "x.b.test").contains("not for x.b.test"));
+        assert!(check("*.a.test", SystemTime::now() - HOUR, "", "x.a.test").contains("expired"));
+    }
+
+    #[test]
+    fn a_client_trusts_what_its_file_has_now_or_had_last() {
+        let later = SystemTime::now() + HOUR;
+        let cas = [Authority::create(later).unwrap(), Authority::create(later).unwrap()];
+        let [old, new] = [0, 1].map(|index| cas[index].1.certificate.as_str());
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, old).unwrap();
+        let client = CaFile::load(file.path()).unwrap();
+        let name = ServerName::try_from("a.test").unwrap();
+        let both = format!("{old}{new}");
+        for (text, trusted) in
+            [(old, [true, false]), (&both, [true, true]), (new, [false, true]), ("", [false, true])]
+        {
+            std::fs::write(&file, text).unwrap();
+            let accepted = cas.each_ref().map(|(authority, _)| {
+                let certificate = authority.issue(&["a.test"], later).unwrap().der.into();
+                client.verify_server_cert(&certificate, &[], &name, &[], UnixTime::now()).is_ok()
+            });
+            assert_eq!(accepted, trusted);
+        }
+    }
+}
