@@ -22,6 +22,7 @@ use crate::commands::templates::TemplatesCommand;
 use crate::commands::tokens::TokensCommand;
 use crate::commands::upgrade::UpgradeArgs;
 use crate::common::{ANY_MS, MACHINE_CONFIG};
+use crate::help::{GLOBAL, HelpLayout};
 use clap::{Parser, Subcommand};
 use holdfast_api::{ControllerUrl, request_id};
 use holdfast_logging::{Filter, Format};
@@ -32,9 +33,6 @@ use std::path::PathBuf;
 /// The variable that names the settings file.
 pub(crate) const CONFIG_VARIABLE: &str = "HOLDFAST_CLI_CONFIG";
 
-/// Heading of the flags that all commands have.
-const GLOBAL: &str = "Global options";
-
 const AFTER_HELP: &str = "\
 A subcommand's flags are prefixed with its name: HOLDFAST_KEYS_LIST_LIMIT, or [keys.list] limit = 10 in the file.
 If neither controllers nor a file are given, /etc/holdfast/cli.toml is used by those who can read it.
@@ -43,7 +41,7 @@ Exit codes: 0 success, 1 refused by the service or failed, 2 usage error, 3 no c
 
 /// Holdfast keeps at most one running backend per key.
 #[derive(Debug, Parser)]
-#[command(name = "holdfast", after_help = AFTER_HELP)]
+#[command(name = "holdfast", after_help = AFTER_HELP, with_help_layout())]
 pub(crate) struct Cli {
     /// Controllers to connect to; the leader is found through any of them
     #[arg(
@@ -301,10 +299,40 @@ mod tests {
 
     #[test]
     fn the_help_shows_the_defaults_in_force() {
-        let help = parse(&["connect", "--help"], &[]).unwrap_err();
-        assert!(help.contains("[default: 30s]") && help.contains("[default: 60s]"), "{help}");
-        let help = parse(&["connect", "--help"], &[("HOLDFAST_TIMEOUT", "5s")]).unwrap_err();
-        assert!(help.contains("[default: 5s]"), "{help}");
+        for (args, default, variable) in [
+            (&["--help"][..], "[default: 30s]", "HOLDFAST_TIMEOUT"),
+            (&["connect", "--help"], "[default: 60s]", "HOLDFAST_CONNECT_WAIT_TIMEOUT"),
+        ] {
+            let help = parse(args, &[]).unwrap_err();
+            assert!(help.contains(default), "{help}");
+            let help = parse(args, &[(variable, "7s")]).unwrap_err();
+            assert!(help.contains("[default: 7s]"), "{help}");
+        }
+    }
+
+    #[test]
+    fn each_command_that_is_not_hidden_is_in_one_group_of_the_help() {
+        let command = holdfast_settings::command::<Cli>(CONFIG_VARIABLE);
+        let shown = command.get_subcommands().filter(|inner| !inner.is_hide_set());
+        let mut shown: Vec<&str> = shown.map(|inner| inner.get_name()).collect();
+        let mut grouped: Vec<&str> =
+            crate::help::GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        shown.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(shown, grouped, "GROUPS in help.rs must name each command once");
+        let help = parse(&["--help"], &[]).unwrap_err();
+        assert!(shown.iter().all(|name| help.contains(&format!("\n  {name} "))), "{help}");
+    }
+
+    #[test]
+    fn the_help_of_a_subcommand_names_the_global_options_in_one_line() {
+        for args in [&["dev", "--help"][..], &["keys", "list", "-h"], &["help", "keys", "url"]] {
+            let help = parse(args, &[]).unwrap_err();
+            let lines: Vec<&str> = help.lines().filter(|line| line.contains("--log-format")).collect();
+            assert_eq!(lines.len(), 1, "{help}");
+            assert!(lines[0].starts_with("Global options: --controller, "), "{help}");
+            assert!(lines[0].ends_with("--config; see `holdfast --help`."), "{help}");
+        }
     }
 
     #[test]

@@ -27,6 +27,7 @@ mod commands;
 mod common;
 #[cfg(test)]
 mod documented;
+mod help;
 mod machine;
 mod rollout;
 

@@ -6,6 +6,8 @@ use holdfast_tests::harness::{binary, command};
 const PROGRAMS: [&str; 4] = ["holdfast", "holdfast-controller", "holdfast-drone", "holdfast-proxy"];
 /// clap indents the name of an entry by less than this, and further lines of its description by at least this.
 const DESCRIPTION_INDENT: &str = "          ";
+/// Begins the line in which a subcommand names the global options. The page lists them once.
+const GLOBAL_OPTIONS_LINE: &str = "Global options: --";
 
 const INTRODUCTION: &str = "\
 # Flags
@@ -20,7 +22,7 @@ listed.
 /// A subcommand, argument or flag in a help text.
 #[derive(Debug)]
 struct Entry {
-    /// The heading that it is listed under, such as `Commands` or `Options`.
+    /// The heading that it is listed under, such as `Commands for operators` or `Options`.
     section: String,
     /// Such as `list`, `<NAME>` or `--limit <ROWS>`.
     name: String,
@@ -61,11 +63,13 @@ impl Help {
                 let (name, beside) = content.split_once("  ").unwrap_or((content, ""));
                 let description = format!("{} ", beside.trim());
                 entries.push(Entry { section: section.to_owned(), name: name.to_owned(), description });
-            } else {
+            } else if !line.starts_with(GLOBAL_OPTIONS_LINE) {
                 // Notes have headings too, such as "Examples:", but no flags below them.
                 let lists_flags = lines.get(at + 1).is_some_and(|next| next.trim_start().starts_with('-'));
                 match content.strip_suffix(':') {
-                    Some(heading) if lists_flags || matches!(heading, "Commands" | "Arguments") => {
+                    Some(heading)
+                        if lists_flags || heading.starts_with("Commands") || heading == "Arguments" =>
+                    {
                         section = heading;
                     }
                     _ => {
@@ -124,11 +128,11 @@ fn describe(words: &[&str], page: &mut String) {
         !is_inherited && !matches!(entry.name.as_str(), "help" | "-h, --help" | "-V, --version")
     };
     let (subcommands, flags): (Vec<&Entry>, Vec<&Entry>) =
-        entries.iter().filter(is_listed).partition(|entry| entry.section == "Commands");
-    if !subcommands.is_empty() {
+        entries.iter().filter(is_listed).partition(|entry| entry.section.starts_with("Commands"));
+    for group in subcommands.chunk_by(|a, b| a.section == b.section) {
+        let heading = group[0].section.replace("Commands", "Subcommands");
         let link = |entry: &&Entry| format!("[{0}](#{1}-{0})", entry.name, words.join("-"));
-        *page +=
-            &format!("\nSubcommands: {}.\n", subcommands.iter().map(link).collect::<Vec<_>>().join(", "));
+        *page += &format!("\n{heading}: {}.\n", group.iter().map(link).collect::<Vec<_>>().join(", "));
     }
     if !flags.is_empty() {
         *page += &table_head(&["flag or argument", "variable", "default", "meaning"]);

@@ -56,10 +56,12 @@ async fn nothing_that_was_released_has_disappeared() {
                 .take(2)
                 .any(|word| word == format!("--{flag}"))
         });
+        let global = shown.lines().find_map(|line| line.strip_prefix("Global options: ")).unwrap_or_default();
+        let is_global = global.split([' ', ',', ';']).any(|word| word == format!("--{flag}"));
         let last = words.rsplit(' ').next().unwrap();
         let is_command = shown.lines().any(|line| line.starts_with("Usage: ") && line.contains(last));
         // A deprecated flag is hidden from the help.
-        is_command && (is_shown || help(item).contains("a value is required for"))
+        is_command && (is_shown || is_global || help(item).contains("a value is required for"))
     };
     for absent in ["holdfast keys list --none", "holdfast none --help", "get /ctrl/none", "field none"] {
         assert!(!exists(absent), "{absent}");
