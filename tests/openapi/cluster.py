@@ -90,6 +90,7 @@ def fuzz(folder):
     command = [Path(sys.executable).with_name("schemathesis"), "--config-file", HERE / "schemathesis.toml", "run"]
     command += [f"{URL}/ctrl/openapi.json", "--checks", "all", "--header", f"Authorization: Bearer {TOKEN}", *sys.argv[1:]]
     env = {"SCHEMATHESIS_HOOKS": str(HERE / "hooks.py"), "PYTHONDONTWRITEBYTECODE": "1", "KNOWN_TOKEN": str(lock["token"])}
+    env["MAX_TTL_MS"] = str(succeed("GET", "/ctrl/cluster")["max_ttl_ms"])
     code = subprocess.call(command, cwd=folder, env=os.environ | env)
     # The cluster still serves.
     succeed("POST", "/ctrl/connect", {"spawn_config": {"executable": {"image": "app"}}})

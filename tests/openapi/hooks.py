@@ -10,11 +10,15 @@ from schemathesis.core.failures import AcceptedNegativeData, ServerError
 from schemathesis.openapi.checks import EnsureResourceAvailability, RejectedPositiveData
 
 WAIT_MS_MAX = 20
+TTL_MS_MAX = 86_400_000
 
 #: Rules that a schema can't express. A request that fits its schema may be refused with these messages.
 BEYOND_SCHEMAS = [
     # Schemas count characters.
     r"is \d+ bytes, at most \d+ are allowed",
+    # These limit a sum, or what a text decodes to.
+    r"(command|data|exclude) has \d+ bytes( of patterns)?, at most",
+    r"\b\d+ (bytes of )?variables",
     # Only the cursors of earlier answers are valid.
     r"^cursor ",
     # For JSON Schema 1.0 is an integer. For serde, and so for Plane too, it is not.
@@ -26,19 +30,31 @@ BEYOND_SCHEMAS = [
     r"does not lead|which is not a voter|^peer_addr is (that of member|not usable)",
     r"^the events after \S+ are not known",
     r"^the template cannot be tried",
+    r"^template .* does not allow alarms",
+    r"max_ttl_ms is \d+, and only a restore can lower it",
+    r"^store must be (one of|.*, which has the key's files)|^epoch must be later than",
+    r"^host (must not be or lie under the name of the cluster|begins with a label of the kind)",
     # A PUT only warns of the fields that a check and a trial reject, and all three share one schema.
     r"is unknown; the nearest valid field is",
     # These relate two fields.
     r"^(controllers|drone|namespace|templates) (can only be given with the role|is missing: each drone)",
     r"^deadline_ms can't be given together with undo",
     r"^template cannot be given together with spawn_config|^key_url_ttl_ms needs a template",
+    r"^to must be another store than|^checkpoints are saves of a key's files",
     # The patterns leave out the grammar of hosts and the range of the numbers in a text.
     r"(cluster|peer_addr) must be HOST",
     r"^key_domain must be a DNS name",
     r"^from must be INDEX or INDEX.SUB, got .*\d{10}",
+    r'^host must be a DNS name.*got "[^"]{60}',
+    r'^at must be an RFC 3339 time.*got "(9999-|.*:60)',
+    # They also leave out the grammar of `.gitignore`.
+    r"files.exclude pattern .* (is empty|is a comment|is invalid|ends with a space|as a name)",
     # The program and its user share their schemas with arguments and with the users of tokens, which may be empty.
     r"executable.(command must begin with the name|user must not be empty)",
 ]
+
+#: The same for the objects of the built-in store. OpenAPI can't relate two query parameters, and these depend on `folder`.
+BEYOND_PARAMETERS = r"^name is missing|^object must be|^save is only for manifests"
 
 statuses = defaultdict(set)
 
@@ -53,6 +69,9 @@ def before_call(context, case, kwargs):
         body["wait_ms"] = WAIT_MS_MAX
     if operation == "renewKey" and case.meta.generation.mode.is_positive and body.get("token") == 0:
         body.update(name="known", namespace="", token=int(os.environ["KNOWN_TOKEN"]))
+    if operation == "raiseMaxTtl" and type(body.get("max_ttl_ms")) is int and body["max_ttl_ms"] <= TTL_MS_MAX:
+        # A raise disconnects the drones, and those of cluster.py do not reconnect.
+        body["max_ttl_ms"] = min(body["max_ttl_ms"], int(os.environ["MAX_TTL_MS"]))
     if operation == "removeMember" and re.fullmatch("(%2B)?0*[123]", str(case.path_parameters["id"])):
         case.path_parameters["id"] = 4
     if operation == "revokeAccessToken" and case.query.get("name") == "bootstrap":
@@ -78,9 +97,11 @@ def filter_failure(context, failure, case, response):
 
 def is_accepted(failure, case, response):
     if isinstance(failure, ServerError):
-        # A random pool has no drones, and a drone that was declared lost has no output. A missing leader is a finding.
+        # A random pool has no drones, and a drone that was declared lost has no output. The cluster owns no store.
+        # A missing leader is a finding.
         error = response.json()
-        return error["code"] in ("NoDroneAvailable", "BackendFailing") or error["message"].startswith("the output is on dr-known")
+        expected = ("NoDroneAvailable", "BackendFailing", "FilesUnavailable")
+        return error["code"] in expected or error["message"].startswith("the output is on dr-known")
     if isinstance(failure, (RejectedPositiveData, AcceptedNegativeData)) and response.status_code == 426:
         # schemathesis opens no WebSockets.
         return True
@@ -88,7 +109,8 @@ def is_accepted(failure, case, response):
         # These routes refuse the run's access token before they look at the method or the body.
         return True
     if isinstance(failure, RejectedPositiveData):
-        return any(re.search(rule, response.json()["message"]) for rule in BEYOND_SCHEMAS)
+        rules = [*BEYOND_SCHEMAS, BEYOND_PARAMETERS] if case.path.startswith("/ctrl/files/object") else BEYOND_SCHEMAS
+        return any(re.search(rule, response.json()["message"]) for rule in rules)
     if isinstance(failure, EnsureResourceAvailability):
         # `before_call` has replaced the id.
         return case.operation.label == "DELETE /ctrl/cluster/members/{id}"
@@ -103,9 +125,13 @@ def template_fields(case: schemathesis.Case) -> set[str]:
 
 def is_tolerated(case):
     """Whether a request breaks its schema in a way that the controller allows on purpose."""
+    if case.path.startswith("/ctrl/files/object") and case.query.get("folder") in ("owners", "probes"):
+        # With a folder, the key is not read.
+        return "name" in case.query or "namespace" in case.query or case.query.get("save") == ""
     if not isinstance(case.body, dict):
         # Plane ignores the body of a drain. A flag without a value is true, and an empty Last-Event-ID is none.
-        may_be_empty = [case.query.get("follow"), case.query.get("renewals"), case.headers.get("Last-Event-ID")]
+        flags = [case.query.get(name) for name in ("follow", "renewals", "accept_loss", "stolen", "save")]
+        may_be_empty = [*flags, case.headers.get("Last-Event-ID")]
         return case.path.endswith("/drain") or "" in may_be_empty
     # OpenAPI has no format for unsigned integers, so the document says int64.
     if any(type(value) is int and 2**63 <= value < 2**64 for value in case.body.values()):

@@ -114,6 +114,8 @@ fn document() -> OpenApi {
     components.schemas.extend(schemas_of::<FilesResumed>());
     close_variants::<ReadyCheck>(&mut components);
     describe_templates(&mut components);
+    rules::add_to_types(&mut components);
+    rules::add_files_bodies(&mut paths, &mut components);
     let mut document = OpenApi::new(Info::new("Holdfast", env!("CARGO_PKG_VERSION")), paths);
     document.info.description = Some(introduction());
     document.components = Some(components);
@@ -123,5 +125,6 @@ fn document() -> OpenApi {
 
 #[cfg(test)]
 mod reference;
+mod rules;
 #[cfg(test)]
 mod tests;

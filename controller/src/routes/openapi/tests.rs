@@ -117,3 +117,14 @@ fn sockets_md_has_a_valid_example_of_every_message() {
     assert_described::<MessageFromDns>("From the DNS server");
     assert_described::<MessageToDns>("To the DNS server");
 }
+
+#[test]
+fn a_route_of_files_requires_the_fields_that_its_handler_does() {
+    let document = document();
+    for (path, field) in [("/ctrl/key/files/import", "store"), ("/ctrl/key/files/forget", "checkpoint")] {
+        let body = &document["paths"][path]["post"]["requestBody"]["content"]["application/json"]["schema"];
+        let schema = document.pointer(&body["$ref"].as_str().unwrap()[1..]).unwrap();
+        assert_eq!(schema["required"], serde_json::json!(["name", field]), "{path}");
+        assert_eq!(schema["properties"][field]["type"], "string", "{path}");
+    }
+}

@@ -39,9 +39,9 @@ named_schemas! {
             matching(r"^[^\x00]*$", 16_384).schema_type(SchemaType::from_iter([Type::String, Type::Null])),
         ));
     /// A DNS name with at least one dot.
-    HostName = matching(r"^[A-Za-z0-9-]+(\.[A-Za-z0-9-]+)+$", 253);
+    HostName = matching(r"^([A-Za-z0-9]+(-+[A-Za-z0-9]+)*\.)+([0-9]*[A-Za-z]|[0-9]+-+[A-Za-z0-9])(-*[A-Za-z0-9])*\.?$", 253);
     /// Bytes in base64.
-    Chunk = matching("^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$", crate::limits::EXEC_CHUNK_BYTES_MAX.div_ceil(3) * 4);
+    Chunk = matching("^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw]==|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=)?$", crate::limits::EXEC_CHUNK_BYTES_MAX.div_ceil(3) * 4);
     /// Environment variables of a container.
     ContainerEnvironment = of_type(Type::Object).additional_properties(Some(secret(of_type(Type::String))));
     /// Fields of the caller's choice, at most 4 KiB of JSON. The proxy passes them to the backend.

@@ -1,0 +1,167 @@
+//! The checks of requests that the derived schemas lack: rules that relate fields, and those that hold on only one route of a type.
+//! They are written as JSON, because `utoipa` has no `not`, and no `oneOf` beside the fields of an object.
+
+use crate::http::operation::JSON;
+use holdfast_api::files::STORE_URL_BYTES_MAX;
+use holdfast_api::files_copies::MOVED_KEYS_MAX;
+use holdfast_api::schemas::NO_CONTROL_CHARACTERS;
+use serde_json::{Value, json};
+use utoipa::openapi::request_body::RequestBodyBuilder;
+use utoipa::openapi::schema::SchemaType;
+use utoipa::openapi::{Components, Content, Object, Paths, Ref, RefOr, Required, Schema};
+
+/// Any number of 19 digits fits into 64 bits.
+const SAVE_ID: &str = "^[0-9]{1,19}-[0-9]{1,19}-[0-9]{1,19}$";
+
+/// A schema that is serialised as exactly this JSON. Extensions are written beside an object's other keywords.
+fn literal(schema: &Value) -> RefOr<Schema> {
+    let mut object = Object::with_type(SchemaType::AnyValue);
+    let keywords = schema.as_object().cloned().unwrap_or_default();
+    object.extensions = Some(keywords.into_iter().collect());
+    object.into()
+}
+
+/// Adds keywords to an object, which must not have them yet, and those in `properties` to its fields. The fields keep their order.
+fn add_rules(object: &mut Object, rules: &Value) {
+    for (keyword, value) in rules.as_object().into_iter().flatten() {
+        if keyword != "properties" {
+            object.extensions.get_or_insert_default().insert(keyword.clone(), value.clone());
+        }
+    }
+    for (name, added) in rules["properties"].as_object().into_iter().flatten() {
+        let mut field = json!(object.properties.get(name));
+        merge(&mut field, added);
+        object.properties.insert(name.clone(), literal(&field));
+    }
+}
+
+/// A copy of the schema of this name. A wrong name gives a bare object, which the tests of the document refuse.
+fn object_named(components: &Components, name: &str) -> Object {
+    match components.schemas.get(name) {
+        Some(RefOr::T(Schema::Object(object))) => object.clone(),
+        _ => Object::new(),
+    }
+}
+
+/// Adds keywords to a schema, at any depth. Objects are merged, and other values are replaced.
+fn merge(schema: &mut Value, added: &Value) {
+    match added.as_object() {
+        Some(keywords) => {
+            for (name, inner) in keywords {
+                merge(&mut schema[name.as_str()], inner);
+            }
+        }
+        None => *schema = added.clone(),
+    }
+}
+
+/// Matches an object that has this field, with another value than `null`.
+fn given(field: &str, kind: &str) -> Value {
+    json!({"required": [field], "properties": {field: {"type": kind}}})
+}
+
+fn both_given(first: &str, second: &str) -> Value {
+    json!({"allOf": [given(first, "string"), given(second, "string")]})
+}
+
+fn store() -> Value {
+    json!({"pattern": NO_CONTROL_CHARACTERS, "maxLength": STORE_URL_BYTES_MAX})
+}
+
+fn checkpoint() -> Value {
+    json!({
+        "pattern": "^[A-Za-z0-9][A-Za-z0-9._-]*$",
+        "maxLength": 64,
+        "not": {"type": "string", "pattern": SAVE_ID}
+    })
+}
+
+pub fn add_to_types(components: &mut Components) {
+    let save_id = json!({"pattern": SAVE_ID});
+    let pattern = json!({"pattern": NO_CONTROL_CHARACTERS, "minLength": 1, "maxLength": 256});
+    let target = json!({"pattern": NO_CONTROL_CHARACTERS, "minLength": 1, "maxLength": STORE_URL_BYTES_MAX});
+    let by_type = json!({
+        "WakeKey": {"oneOf": [given("in_seconds", "number"), given("at", "string")]},
+        "Save": {"properties": {"id": save_id}},
+        "FilesRequest": {"properties": {"save": save_id}},
+        "FilesCommit": {
+            "properties": {
+                "store": store(),
+                "parent": save_id,
+                "save": {"$ref": "#/components/schemas/ImportedSave"}
+            }
+        },
+        "CopyFiles": {
+            "properties": {"save": save_id, "checkpoint": checkpoint()},
+            "not": both_given("save", "checkpoint")
+        },
+        "TakeOver": {"properties": {"store": store()}},
+        "MoveFiles": {"properties": {"from": store(), "to": target, "keys": {"maxItems": MOVED_KEYS_MAX}}},
+        "FilesConfig": {
+            "properties": {"exclude": {"items": pattern, "maxItems": 128}},
+            "additionalProperties": false
+        }
+    });
+    for (name, rules) in by_type.as_object().into_iter().flatten() {
+        let mut object = object_named(components, name);
+        add_rules(&mut object, rules);
+        components.schemas.insert(name.clone(), object.into());
+    }
+
+    let mut imported = object_named(components, "Save");
+    imported.description = Some("A save that an import has written.".to_owned());
+    let kind = json!({"type": "string", "enum": ["import"], "description": "Why it was made."});
+    imported.properties.insert("kind".to_owned(), literal(&kind));
+    components.schemas.insert("ImportedSave".to_owned(), imported.into());
+}
+
+/// Five routes read a `FilesRequest`, and each uses and checks other fields of it. So each gets a body of its own.
+pub fn add_files_bodies(paths: &mut Paths, components: &mut Components) {
+    let shared = object_named(components, "FilesRequest");
+    let mut add = |action: &str, name: &str, fields: &[&str], rules: Value| {
+        let path = format!("/ctrl/key/files/{action}");
+        let mut body = shared.clone();
+        body.description = Some(format!("POST `{path}`."));
+        body.properties
+            .retain(|field, _| field == "name" || field == "namespace" || fields.contains(&field.as_str()));
+        body.required.clear();
+        add_rules(&mut body, &rules);
+        components.schemas.insert(name.to_owned(), body.into());
+        if let Some(operation) = paths.paths.get_mut(&path).and_then(|item| item.post.as_mut()) {
+            let content = Content::new(Some(Ref::from_schema_name(name)));
+            let request = RequestBodyBuilder::new().content(JSON, content).required(Some(Required::True));
+            operation.request_body = Some(request.build().into());
+        }
+    };
+
+    let restore = json!({
+        "required": ["name"],
+        "properties": {"store": store(), "checkpoint": checkpoint(), "at": {"format": "date-time"}},
+        "not": {
+            "anyOf": [both_given("save", "checkpoint"), both_given("save", "at"), both_given("checkpoint", "at")]
+        }
+    });
+    add("restore", "RestoreFiles", &["save", "store", "checkpoint", "at", "restart"], restore);
+
+    let restarts =
+        json!({"required": ["restart"], "properties": {"restart": {"type": "boolean", "const": true}}});
+    let delete = json!({
+        "required": ["name"],
+        "properties": {"store": store()},
+        "not": {
+            "anyOf": [given("save", "string"), given("checkpoint", "string"), given("at", "string"), restarts]
+        }
+    });
+    add("delete", "DeleteFiles", &["store"], delete);
+
+    let mut import = json!({"required": ["name", "store"], "properties": {"store": store()}});
+    import["properties"]["store"]["type"] = json!("string");
+    add("import", "ImportFiles", &["store"], import);
+
+    let save = json!({"required": ["name"], "properties": {"checkpoint": checkpoint()}});
+    add("save", "SaveFiles", &["checkpoint"], save);
+
+    let mut forget = json!({"required": ["name", "checkpoint"], "properties": {"checkpoint": checkpoint()}});
+    forget["properties"]["checkpoint"]["type"] = json!("string");
+    add("forget", "ForgetSave", &["checkpoint"], forget);
+}
