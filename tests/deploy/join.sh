@@ -8,10 +8,10 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 . tests/deploy/documents.sh
 . tests/deploy/nspawn.sh
 . tests/deploy/installed.sh
+. tests/deploy/ledger.sh
 isolate debian-root "" "$@"
 
 readonly LIFETIME_S=60
-readonly BACKEND=/mnt/shared/ledger-backend.pl
 
 # kill_at NUMBER COMMAND FILE: kills the command as soon as it has made that file.
 kill_at() {
@@ -28,37 +28,6 @@ kill_at_each_stage() {
         /etc/systemd/system/multi-user.target.wants/holdfast-{controller@1,proxy,drone}.service; do
         kill_at "$1" "$2" "$file"
     done
-}
-
-# request PROXY PATH [OPTION...]: to the key URL of the kept key.
-request() {
-    curl -fsS --max-time 60 --cacert "$work/proxy-ca.pem" --connect-to "::10.0.0.$1:" "${@:3}" "${key_url/\/\?//$2?}"
-}
-
-# Each line of $work/writes is `NUMBER token=TOKEN`, or `NUMBER failed: WHY`. No request is repeated.
-send_writes() {
-    local number=0 proxies response
-    while sleep 0.2; do
-        number=$((number + 1))
-        read -ra proxies <"$work/proxies"
-        response=$(request "${proxies[number % ${#proxies[@]}]}" "$number" --request POST 2>&1) || response="failed: $response"
-        echo "$number $response" >>"$work/writes"
-    done
-}
-acknowledged() { grep -c ' token=' "$work/writes" || true; }
-has_acknowledged() { [ "$(acknowledged)" -ge "$1" ]; }
-await_writes() {
-    wait_until "$WAIT_S" has_acknowledged $(($(acknowledged) + 6)) || fail "writes fail: $(tail -n 3 "$work/writes")"
-}
-
-# check_ledger PROXY
-check_ledger() {
-    local written
-    written=$(awk '/ token=/ { print $1 }' "$work/writes" | sort)
-    request "$1" "" | sort >"$work/ledger"
-    check "the key's file has all $(wc -l <<<"$written") acknowledged writes" "$(comm -23 - "$work/ledger" <<<"$written")" ""
-    check "it has no write twice" "$(uniq -d "$work/ledger")" ""
-    sed -n 's/.* token=//p' "$work/writes" | sort --check --numeric-sort || fail "a fencing token has gone down"
 }
 
 # DRONE ID FENCING_TOKEN of each backend that is ready.
@@ -102,14 +71,11 @@ await_expiry() {
     local file
     for file; do wait_until $((2 * LIFETIME_S)) has_expired "$file" || fail "$file has not expired"; done
 }
-# await_proxy NUMBER
-await_proxy() { wait_until "$WAIT_S" request "$1" "" --output /dev/null 2>"$work/why" || fail "proxy $1: $(tail -n 1 "$work/why")"; }
 # The runs of the programs of machines 1 to 3.
 invocations() { for m in 1 2 3; do on "$m" 'systemctl show --property InvocationID holdfast-{controller@1,drone,proxy}'; done; }
 # Without the certificates, which are renewed all the time.
 settings() { on "$1" 'find /etc/holdfast /etc/systemd/system -type f ! -name "api.pem" ! -name "peer.pem" ! -name "proxy.pem" ! -name ".tmp*" -exec sha256sum {} + | sort'; }
 
-cp tests/deploy/ledger-backend.pl "$work/shared/"
 mkdir -m 0700 "$work/shared/files"
 for m in 1 2 3; do new_machine "$m"; done
 SECONDS=0
@@ -121,9 +87,7 @@ for m in 1 2 3; do healthy "$m"; done
 check "systemd finds no fault in the units" "$(on 1 'systemd-analyze verify /usr/lib/systemd/system/holdfast-*' 2>&1)" ""
 
 cp "$work/1/etc/holdfast/proxy-ca.pem" "$work/"
-cli templates put ledger - "<<<'{\"executable\": {\"command\": [\"$BACKEND\"]}, \"files\": true, \"ttl_ms\": 20000}'" >/dev/null
-quietly cli keys keep ledger --template ledger
-key_url=$(cli keys url ledger --template ledger --ttl 1d --json | jq -r .key_url)
+keep_ledger
 use_proxies 1 2 3
 : >"$work/writes"
 send_writes &
@@ -289,7 +253,7 @@ for m in 2 5; do EDIT="s/10.0.0.2/10.0.0.$m/" follow "$m" operating/machines Res
 eventually 1 "the drones are connected" '[ "$(holdfast machines list | grep -cE " (ready|failing) ")" = 3 ]'
 follow 1 operating/machines Restore 6
 for m in 1 2 5; do follow "$m" operating/machines Restore 9; done
-key_url=$(cli keys url ledger --template ledger --ttl 1d --json | jq -r .key_url)
+key_url=$(new_key_url)
 for m in 1 2 5 6; do await_proxy "$m"; done
 check_ledger 1
 token=$(request 1 restored --request POST)

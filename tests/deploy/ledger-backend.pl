@@ -1,5 +1,5 @@
 #!/usr/bin/perl
-# A backend for join.sh, in what every Debian has (perl-base). A POST appends its path to the file `ledger` in the working
+# A backend for ledger.sh, in what every Debian has (perl-base). A POST appends its path to the file `ledger` in the working
 # directory, and gets the fencing token. A GET returns that file.
 use strict;
 use warnings;

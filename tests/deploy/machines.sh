@@ -53,7 +53,7 @@ follow 4 operating/monitoring Metrics
 eventually 4 "Prometheus scrapes five programs" "curl -s '127.0.0.1:9090/api/v1/query?query=sum(up)' | grep '\"5\"'"
 
 follow 1 operating/operations "Restart and upgrade, one at a time"
-follow 1 operating/upgrade "Upgrade a cluster"
+follow 1 operating/upgrade "A cluster that was installed by hand"
 follow 1 operating/upgrade "Upgrade a cluster" 2
 # A drone whose program was replaced must still start guards.
 on 5 'dpkg -i holdfast.deb >/dev/null'

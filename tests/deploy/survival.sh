@@ -60,10 +60,7 @@ await_three_copies
 healthy
 cp "$work/1/etc/holdfast/proxy-ca.pem" "$work/"
 
-# The manual's URL ends with the removal of the first machine, so the writers get one as a service would.
-web_token=$(cli tokens create web --role connect)
-url=$(on 1 "HOLDFAST_TOKEN=$web_token holdfast connect --key notes --template notes --key-url 1d --json" | jq -r .key_url)
-probe_url=$(cat "$work/shared/url")
+url=$(cat "$work/shared/url")
 use_proxies 1 2 3
 : >"$work/writes"
 python3 tests/deploy/writers.py "$WRITERS" "$url" "$work/proxy-ca.pem" "$work/proxies" >>"$work/writes" 2>"$work/failures" &
@@ -78,10 +75,9 @@ for m in 1 2 3; do
     await_writes
     started_ms=$(now_ms)
     crash "$m"
-    through "$admin" "$probe_url" --output "$work/response" || fail "the URL does not respond"
+    through "$admin" "$url" --output "$work/response" || fail "the URL does not respond"
     outages+=($(($(now_ms) - started_ms)))
     ok "the URL responds after ${outages[-1]} ms: $(head -n 1 "$work/response")"
-    probe_url=$url
     await_writes
     check_notes "$admin"
 

@@ -106,7 +106,7 @@ send_requests &
 on 1 'holdfast snapshot save before.backup; holdfast cluster transfer-leader --to 1' >/dev/null
 for m in 1 2 3 5; do cp "${HOLDFAST_DEB:-target/holdfast.deb}" "$work/$m/root/holdfast.deb"; done
 for m in 3 2 1; do
-    follow "$m" operating/upgrade "Upgrade a cluster"
+    follow "$m" operating/upgrade "A cluster that was installed by hand"
     runs_installed "$m" holdfast-controller@1
     undisturbed
 done
