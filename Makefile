@@ -33,7 +33,7 @@ demo: build ## build, then watch keys survive the death of the leader, and of a 
 # With all targets, so that what the tests start is built with the same features as the tests, and once.
 # Only the client library has doctests, which `make tidy` checks: others
 # would be linked with RocksDB. They are chosen by name, since `-p` would compile its dependencies again with other features.
-test: prerequisites-test lint ## formatting, clippy, build, all tests
+test: prerequisites-test lint ## formatting, clippy, build, and all tests but the long ones
 	$(CARGO) build --release --workspace --all-targets
 	$(CARGO) test --release --workspace --doc -- controller/client/
 	@if $(CARGO) nextest --version >/dev/null 2>&1; then \
@@ -41,6 +41,12 @@ test: prerequisites-test lint ## formatting, clippy, build, all tests
 	else \
 		set -x; tests/report-skips.sh $(CARGO) test --release --workspace --tests --no-fail-fast; \
 	fi
+
+# Needs cargo-nextest. Without that, `make test` runs these too.
+.PHONY: test-long
+test-long: prerequisites-test ## the long tests that .config/nextest.toml leaves out of `make test`; five minutes
+	$(CARGO) build --release --workspace --all-targets
+	tests/report-skips.sh $(CARGO) nextest run --release --workspace --ignore-default-filter -E 'not default()'
 
 build: prerequisites ## the programs, in target/release
 	@ls target/release/build/librocksdb-sys-*/out/librocksdb.a >/dev/null 2>&1 \
@@ -63,9 +69,11 @@ image: build ## the container image holdfast:dev
 test-deploy: prerequisites-test deb image ## run the commands of the operators' documents on the package, the image and the manifests
 	@.ci/prerequisites.sh deploy
 	tests/build-released.sh d4d9bae2
+	$(CARGO) build --release --workspace $(TEST_FEATURES) --bin test-s3
 	tests/deploy/survival.sh
 	tests/deploy/lost-machines.sh
 	tests/deploy/join.sh
+	tests/deploy/day-two.sh
 	tests/deploy/acme.sh
 	tests/deploy/machines.sh
 	tests/deploy/upgrade.sh
@@ -144,6 +152,12 @@ test-stores: prerequisites-test ## the tests of saved files on Garage, SeaweedFS
 	$(CARGO) build --release --workspace --all-targets
 	tests/stores/run.sh tests/report-skips.sh $(CARGO) nextest run --release --workspace \
 		-E 'package(holdfast-files) | (package(holdfast-tests) & test(/^files::/))' $(FILTER)
+
+# Needs all that its suites need. Those with planted bugs come last, since they leave such programs in target/release.
+.PHONY: test-all
+test-all: ## every suite outside `make test` that takes under an hour, one after the other; ends with a line for each
+	@MAKE="$(MAKE)" tests/run-suites.sh test-long doc deny lint-bench test-openapi test-upgrade test-stores test-apps test-deploy \
+		test-kubernetes model fuzz "torture MINUTES=20" sensitivity-tests sensitivity-torture build
 
 deny: ## licences, sources and known vulnerabilities of all dependencies (deny.toml)
 	@$(CARGO) deny --version >/dev/null 2>&1 || { echo "cargo-deny is missing. Install it: cargo install --locked cargo-deny" >&2; exit 1; }
