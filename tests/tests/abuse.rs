@@ -1,5 +1,5 @@
 //! Clients that mean harm, against a real controller. It must continue to serve, never panic, and take no more memory than
-//! `docs/operating/sizing.md` allows for what the clients hold open.
+//! `docs/reference/controllers.md` allows for what the clients hold open.
 
 use futures::future::join_all;
 use futures::{SinkExt, StreamExt, stream};

@@ -53,12 +53,12 @@ const OF_ALL_BACKENDS: [(&str, &str); 11] = [
     (
         "HOLDFAST_PROXY_SECRET",
         "The value of `x-verified-proxy-secret` in every request [from the proxy](../operating/proxy.md#what-the-backend-learns) \
-         and in the drone's probes. No client learns it. It needs a controller and a drone of version 0.4.",
+         and in the drone's probes. No client learns it.",
     ),
     (
         "HOLDFAST_SOCKET",
         "The path of the [Unix socket](../operating/drones.md#the-socket-of-a-backend) on which the backend can stay awake, \
-         set an alarm and save its files. Drones before 0.4 do not set it.",
+         set an alarm and save its files.",
     ),
     (
         "HOLDFAST_FILES_DIR",
