@@ -34,10 +34,12 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// How long a connection, with its handshake, may take.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
+/// How long a member that fails is asked again. One that has just been added needs a moment before it serves.
+const MEMBER_PATIENCE: Duration = Duration::from_secs(5);
 /// How long a new controller may take to catch up.
 const VOTE_DEADLINE: Duration = Duration::from_secs(10 * 60);
 /// The ports that a drone gives to processes.
@@ -250,7 +252,16 @@ async fn check_network(
         }
         let ports = own_ports.iter().copied().chain(backend_port.filter(|_| member.has_proxy)).collect();
         let check = JoinCheck { join: request.clone(), ports, greeting: greeting.clone() };
-        let unreachable = match joiner.check_join_at(url, &check).await {
+        let until = Instant::now() + MEMBER_PATIENCE;
+        let mut checked = joiner.check_join_at(url, &check).await;
+        while is_controller
+            && !matches!(checked, Ok(_) | Err(ClientError::Refused(_, 400..500)))
+            && Instant::now() < until
+        {
+            sleep(install::POLL).await;
+            checked = joiner.check_join_at(url, &check).await;
+        }
+        let unreachable = match checked {
             Ok(checked) => checked.unreachable_ports,
             Err(ClientError::Refused(refusal, 400..500)) => return vec![clean(&refusal.message)],
             Err(error) if is_controller => {
