@@ -71,7 +71,7 @@ impl OneVersion for CertificateRecord {}
 impl OneVersion for LostDroneRecord {}
 impl OneVersion for SubdomainRecord {}
 
-/// `meta/cluster`: written when the cluster is formed.
+/// `meta/cluster`: written when the cluster is formed, and when its longest ttl is raised.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct ClusterRecord {
     pub cluster_id: String,
@@ -88,7 +88,7 @@ pub struct ClusterRecord {
 }
 
 impl ClusterRecord {
-    /// The longest ttl of any key. It never changes, so every backup knows it.
+    /// The longest ttl of any key. It can be raised, so an earlier backup may have a lower one.
     pub fn ceiling_ms(&self) -> u64 {
         self.max_ttl_ms.unwrap_or(self.lease.expiry_ms)
     }
