@@ -84,6 +84,8 @@ async fn a_connect_token_changes_and_sees_only_host_names_that_its_templates_all
     assert_eq!(listed(&any).await, ["admins.customer.test", "web.customer.test"]);
     assert_eq!(listed(&web).await, ["web.customer.test"]);
     assert!(listed(&foreign).await.is_empty());
+    let too_long = format!("GET /ctrl/hosts?namespace={}", "n".repeat(1000));
+    assert_eq!(site.ask(&any, &too_long, Value::Null).await.0, 400);
 
     assert_eq!(site.ask(&any, "DELETE /ctrl/hosts/admins.customer.test", Value::Null).await.0, 403);
     for (token, label, updated) in [(&web, "admins", false), (&foreign, "web", false), (&web, "web", true)] {

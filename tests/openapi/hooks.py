@@ -15,7 +15,7 @@ TTL_MS_MAX = 86_400_000
 #: Rules that a schema can't express. A request that fits its schema may be refused with these messages.
 BEYOND_SCHEMAS = [
     # Schemas count characters.
-    r"is \d+ bytes, at most \d+ are allowed",
+    r"is \d+ bytes( of JSON)?, at most \d+ are allowed",
     # These limit a sum, or what a text decodes to.
     r"(command|data|exclude) has \d+ bytes( of patterns)?, at most",
     r"\b\d+ (bytes of )?variables",
@@ -23,11 +23,13 @@ BEYOND_SCHEMAS = [
     r"^cursor ",
     # For JSON Schema 1.0 is an integer. For serde, and so for Plane too, it is not.
     r"invalid type: floating point",
+    # JSON Schema has no limit on precision or depth.
+    r"^auth has the number|has more than \d+ levels",
     # These depend on the state of the cluster.
     r"^Idempotency-Key was used for another request",
     r"^name is already used by another access token",
     r"^ttl_ms (must be at most|is too short)",
-    r"does not lead|which is not a voter|^peer_addr is (that of member|not usable)",
+    r"is not the leader, so|which is not a voter|^peer_addr is (that of member|not usable)",
     r"^the events after \S+ are not known",
     r"^the template cannot be tried",
     r"^template .* does not allow alarms",
@@ -41,9 +43,11 @@ BEYOND_SCHEMAS = [
     r"^deadline_ms can't be given together with undo",
     r"^template cannot be given together with spawn_config|^key_url_ttl_ms needs a template",
     r"^to must be another store than|^checkpoints are saves of a key's files",
+    r"cannot be used with a static token",
     # The patterns leave out the grammar of hosts and the range of the numbers in a text.
     r"(cluster|peer_addr) must be HOST",
     r"^key_domain must be a DNS name",
+    r'^allowed_origins has "(?i:https?)://',
     r"^from must be INDEX or INDEX.SUB, got .*\d{10}",
     r'^host must be a DNS name.*got "[^"]{60}',
     r'^at must be an RFC 3339 time.*got "(9999-|.*:60)',
@@ -63,7 +67,7 @@ statuses = defaultdict(set)
 def before_call(context, case, kwargs):
     """Keeps the run short, and leaves it its members, its access token and one drone."""
     operation, body = case.operation.definition.raw["operationId"], case.body if isinstance(case.body, dict) else {}
-    if type(body.get("wait_ms")) is int and WAIT_MS_MAX < body["wait_ms"] < 2**64:
+    if type(body.get("wait_ms")) in (int, float) and body["wait_ms"] % 1 == 0 and WAIT_MS_MAX < body["wait_ms"] < 2**64:
         body["wait_ms"] = WAIT_MS_MAX
     if operation == "connect" and body.get("wait_ms") is None:
         body["wait_ms"] = WAIT_MS_MAX
@@ -128,6 +132,9 @@ def is_tolerated(case):
     if case.path.startswith("/ctrl/files/object") and case.query.get("folder") in ("owners", "probes"):
         # With a folder, the key is not read.
         return "name" in case.query or "namespace" in case.query or case.query.get("save") == ""
+    if case.path == "/ctrl/keys/watch" and "from" in case.query and case.headers.get("Last-Event-ID"):
+        # The header overrides `from`, which is then not read.
+        return True
     if not isinstance(case.body, dict):
         # Plane ignores the body of a drain. A flag without a value is true, and an empty Last-Event-ID is none.
         flags = [case.query.get(name) for name in ("follow", "renewals", "accept_loss", "stolen", "save")]

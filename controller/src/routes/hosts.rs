@@ -14,7 +14,7 @@ use axum::extract::State;
 use holdfast_api::http::DrainResult;
 use holdfast_api::key_settings::{HostPage, KeyHost, belongs_to_cluster, is_host_name};
 use holdfast_api::key_url::{host_name, is_key_host};
-use holdfast_api::limits::{KEY_TAG_BYTES_MAX, LIST_LIMIT_MAX};
+use holdfast_api::limits::{KEY_NAMESPACE_BYTES_MAX, KEY_TAG_BYTES_MAX, LIST_LIMIT_MAX};
 use holdfast_api::names::{check_name, check_text};
 use holdfast_api::schemas::{HostName, Namespace};
 use holdfast_api::{AccessRole, ApiErrorKind, KeyConfig};
@@ -104,7 +104,10 @@ fn sees(caller: &Caller, host: &HostRecord) -> bool {
 
 async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Json<HostPage>, Failure> {
     let namespace = query.text("namespace")?.map(str::to_owned);
-    namespace.iter().try_for_each(|namespace| caller.check_namespace(namespace))?;
+    if let Some(namespace) = &namespace {
+        check_text("namespace", namespace, KEY_NAMESPACE_BYTES_MAX)?;
+        caller.check_namespace(namespace)?;
+    }
     let limit = query.limit()?;
     // A cursor may name a host that the caller does not see.
     let secret = app.cluster().await?.token_secret;

@@ -23,7 +23,7 @@ use holdfast_api::backend::public_message;
 use holdfast_api::http::{BackendInfo, BackendMetrics, BackendPage, BackendStatusMessage, RevokeRequest};
 use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX, LIST_LIMIT_MAX, NAME_BYTES_MAX};
 use holdfast_api::names::{check_name, check_name_or_empty, check_text};
-use holdfast_api::schemas::{Name, Namespace, TemplateName, matching, of_type};
+use holdfast_api::schemas::{Namespace, TemplateName, matching, of_type, text};
 use holdfast_api::templates::StartedFrom;
 use holdfast_api::{ApiErrorKind, BackendState, TerminationKind, TerminationReason};
 use holdfast_core::command::Command;
@@ -119,7 +119,7 @@ pub fn routes() -> Vec<Route> {
             "List the backends, including recently terminated ones",
         )
         .query("prefix", matching("^[a-z0-9-]*$", NAME_BYTES_MAX), "Filter by id prefix.")
-        .query("key", Name::schema(), "Filter by the name of the key.")
+        .query("key", text(KEY_NAME_BYTES_MAX), "Filter by the name of the key.")
         .query(
             "namespace",
             Namespace::schema(),

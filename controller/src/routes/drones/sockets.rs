@@ -21,12 +21,11 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
 use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_api::names::{check_cluster, check_pool};
-use holdfast_api::schemas::{Pool, of_type};
+use holdfast_api::schemas::{IpAddress, Pool};
 use holdfast_link::flow_control::{PADDING_BYTES, PADDING_HEADER};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use utoipa::PartialSchema;
-use utoipa::openapi::Type;
 
 /// Room for a message that is over the bound, so that it is refused with a reason rather than with a broken connection.
 const OVERSIZE_ROOM_BYTES: usize = 1024 * 1024;
@@ -114,7 +113,7 @@ pub fn routes() -> Vec<Route> {
         socket("/ctrl/c/{cluster}/drone-socket", "openDroneSocket", "Open a drone session")
             .of_cluster()
             .query("pool", Pool::schema(), "The drone's pool.")
-            .query("ip", of_type(Type::String), "The IP address of its backends. Asks for `RoutedPorts`.")
+            .query("ip", IpAddress::schema(), "The IP address of its backends. Asks for `RoutedPorts`.")
             .serve(Users::Drones, drone),
         socket("/ctrl/c/{cluster}/proxy-socket", "openProxySocket", "Open a proxy session")
             .of_cluster()

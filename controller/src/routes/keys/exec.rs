@@ -41,6 +41,7 @@ pub fn routes() -> Vec<Route> {
                 404,
                 "`NotFound`: the command was closed or abandoned, or its drone is lost or was restarted.",
             )
+            .refuses(409, "`ChangeUnsafe`: the drone has `--no-exec` or is too old.")
             .refuses(503, "`NoLeader`, `Overloaded`: also if the drone does not respond. Repeat the request.")
     };
     vec![

@@ -66,6 +66,8 @@ fn kind(schema: &Value) -> String {
         format!("{{{}}}", joined(entries(fields).map(|(name, of)| format!("`{name}`: {}", kind(of))), ", "))
     } else if schema["additionalProperties"].is_object() {
         format!("map of ({})", kind(&schema["additionalProperties"]))
+    } else if let Some(version) = line(&schema["format"]).strip_prefix("ipv") {
+        format!("IPv{version} address")
     } else {
         joined(items(&schema["type"]).chain([&schema["type"]]).map(line), " or ")
     };

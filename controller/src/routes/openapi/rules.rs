@@ -12,6 +12,8 @@ use utoipa::openapi::{Components, Content, Object, Paths, Ref, RefOr, Required, 
 
 /// Any number of 19 digits fits into 64 bits.
 const SAVE_ID: &str = "^[0-9]{1,19}-[0-9]{1,19}-[0-9]{1,19}$";
+/// What `str::trim` removes, apart from control characters. `\s` differs between regex engines.
+const WHITESPACE: &str = "[ \u{a0}\u{1680}\u{2000}-\u{200a}\u{2028}\u{2029}\u{202f}\u{205f}\u{3000}]";
 
 /// A schema that is serialised as exactly this JSON. Extensions are written beside an object's other keywords.
 fn literal(schema: &Value) -> RefOr<Schema> {
@@ -60,6 +62,11 @@ fn given(field: &str, kind: &str) -> Value {
     json!({"required": [field], "properties": {field: {"type": kind}}})
 }
 
+/// Matches an object that has this field, with none of these values.
+fn other_than(field: &str, values: &Value) -> Value {
+    json!({"required": [field], "properties": {field: {"not": {"enum": values}}}})
+}
+
 fn both_given(first: &str, second: &str) -> Value {
     json!({"allOf": [given(first, "string"), given(second, "string")]})
 }
@@ -80,7 +87,19 @@ pub fn add_to_types(components: &mut Components) {
     let save_id = json!({"pattern": SAVE_ID});
     let pattern = json!({"pattern": NO_CONTROL_CHARACTERS, "minLength": 1, "maxLength": 256});
     let target = json!({"pattern": NO_CONTROL_CHARACTERS, "minLength": 1, "maxLength": STORE_URL_BYTES_MAX});
+    let unset = json!([null, false]);
+    let mut mounts = given("executable", "object");
+    merge(&mut mounts["properties"]["executable"], &other_than("mount", &unset));
+    let files_or_mount = json!({"not": {"allOf": [other_than("files", &unset), mounts]}});
+    let padded = format!("^{WHITESPACE}|{WHITESPACE}$");
+    let trimmed_user = json!({"properties": {"user": {"not": {"type": "string", "pattern": padded}}}});
     let by_type = json!({
+        "SpawnConfig": {"not": files_or_mount["not"], "properties": {"allow": {"items": {"not": {"const": "alarm"}}}}},
+        "TemplateConfig": files_or_mount,
+        "ConnectRequest": trimmed_user,
+        "KeyUrlRequest": trimmed_user,
+        "RevokeKeyTokens": trimmed_user,
+        "RevokeRequest": trimmed_user,
         "WakeKey": {"oneOf": [given("in_seconds", "number"), given("at", "string")]},
         "Save": {"properties": {"id": save_id}},
         "FilesRequest": {"properties": {"save": save_id}},
@@ -143,15 +162,9 @@ pub fn add_files_bodies(paths: &mut Paths, components: &mut Components) {
     });
     add("restore", "RestoreFiles", &["save", "store", "checkpoint", "at", "restart"], restore);
 
-    let restarts =
-        json!({"required": ["restart"], "properties": {"restart": {"type": "boolean", "const": true}}});
-    let delete = json!({
-        "required": ["name"],
-        "properties": {"store": store()},
-        "not": {
-            "anyOf": [given("save", "string"), given("checkpoint", "string"), given("at", "string"), restarts]
-        }
-    });
+    let mut refused = ["save", "checkpoint", "at"].map(|field| other_than(field, &json!([null]))).to_vec();
+    refused.push(other_than("restart", &json!([false])));
+    let delete = json!({"required": ["name"], "properties": {"store": store()}, "not": {"anyOf": refused}});
     add("delete", "DeleteFiles", &["store"], delete);
 
     let mut import = json!({"required": ["name", "store"], "properties": {"store": store()}});

@@ -51,7 +51,10 @@ fn assert_complete(document: &Value, part: &Value, place: &str) {
         let has_type = ["type", "$ref", "oneOf", "allOf"].iter().any(|word| schema.get(word).is_some());
         assert!(has_type, "{place} has a schema that allows anything: {schema}");
     }
-    entries(part).for_each(|(name, inner)| assert_complete(document, inner, &format!("{place}/{name}")));
+    // A `not` only excludes values of a form that is described beside it.
+    for (name, inner) in entries(part).filter(|(name, _)| *name != "not") {
+        assert_complete(document, inner, &format!("{place}/{name}"));
+    }
     items(part).for_each(|inner| assert_complete(document, inner, place));
 }
 

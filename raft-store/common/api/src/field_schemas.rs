@@ -40,11 +40,15 @@ named_schemas! {
         ));
     /// A DNS name with at least one dot.
     HostName = matching(r"^([A-Za-z0-9]+(-+[A-Za-z0-9]+)*\.)+([0-9]*[A-Za-z]|[0-9]+-+[A-Za-z0-9])(-*[A-Za-z0-9])*\.?$", 253);
+    /// An IPv4 or IPv6 address.
+    IpAddress = OneOfBuilder::new().item(formatted(KnownFormat::Ipv4)).item(formatted(KnownFormat::Ipv6));
+    /// A scheme, a host and an optional port, such as `https://app.example.com`.
+    Origin = of_type(Type::String).pattern(Some(r"^[Hh][Tt][Tt][Pp][Ss]?://[^/?#@]+/?$"));
     /// Bytes in base64.
     Chunk = matching("^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw]==|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=)?$", crate::limits::EXEC_CHUNK_BYTES_MAX.div_ceil(3) * 4);
     /// Environment variables of a container.
     ContainerEnvironment = of_type(Type::Object).additional_properties(Some(secret(of_type(Type::String))));
-    /// Fields of the caller's choice, at most 4 KiB of JSON. The proxy passes them to the backend.
+    /// Fields of the caller's choice, at most 4 KiB of JSON. The proxy passes them to the backend. Numbers must fit in 64 bits.
     UserData = of_type(Type::Object).additional_properties(Some(AdditionalProperties::FreeForm(true)));
     /// A position in the history of keys: a log index, and optionally the number of an event within that entry.
     Position = of_type(Type::String).pattern(Some(r"^[0-9]+(\.[0-9]+)?$"));
@@ -68,6 +72,10 @@ named_schemas! {
     PullPolicy = words(&["IfNotPresent", "Always", "Never"]);
     /// `true` for a directory named after the key, or a path below the drone's mount base.
     Mount = OneOfBuilder::new().item(of_type(Type::Boolean)).item(of_type(Type::String));
+}
+
+fn formatted(format: KnownFormat) -> ObjectBuilder {
+    of_type(Type::String).format(Some(SchemaFormat::KnownFormat(format)))
 }
 
 /// Marks a string as a secret. Only administrators are shown the values of a template's object that has one.

@@ -31,7 +31,7 @@ pub struct TemplateConfig {
     pub key_domain: Option<String>,
     /// Exact origins, such as `https://app.example.com`, whose pages may frame and call the template's key URLs. None may be under a key
     /// domain or a cluster's name. Needs format level 3.
-    #[schema(max_items = 32)]
+    #[schema(value_type = Option<Vec<schemas::Origin>>, max_items = 32)]
     pub allowed_origins: Option<Vec<String>>,
     /// The only namespaces for whose keys the template exists; by default all. Needs format level 3.
     #[schema(value_type = Option<Vec<schemas::Namespace>>, min_items = 1)]
