@@ -23,6 +23,7 @@ use crate::commands::tokens::TokensCommand;
 use crate::commands::upgrade::UpgradeArgs;
 use crate::common::{ANY_MS, MACHINE_CONFIG};
 use crate::help::{GLOBAL, HelpLayout};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Parser, Subcommand};
 use holdfast_api::{ControllerUrl, request_id};
 use holdfast_logging::{Filter, Format};
@@ -123,7 +124,7 @@ pub(crate) enum Command {
     Files(FilesCommand),
     /// Hold a key while a command runs on this machine, without a drone
     Run(RunArgs),
-    /// Hold keys from scripts, without a drone
+    /// Acquire, renew and release a key step by step; `run` does all three
     #[command(subcommand)]
     Lock(LockCommand),
     /// List backends, read their output, or terminate them
@@ -164,11 +165,17 @@ pub(crate) fn read(
     args: impl IntoIterator<Item = impl Into<OsString>>,
     env: impl Fn(&str) -> Option<OsString>,
 ) -> Result<Cli, clap::Error> {
-    holdfast_settings::read(
-        CONFIG_VARIABLE,
-        args,
-        holdfast_settings::with_shared_config(CONFIG_VARIABLE, env),
-    )
+    let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
+    let is_lock = args.get(1).is_some_and(|command| command == "lock");
+    let env = holdfast_settings::with_shared_config(CONFIG_VARIABLE, env);
+    holdfast_settings::read(CONFIG_VARIABLE, args, env).map_err(|mut error| {
+        // Users of `etcdctl lock` and `consul lock` type `lock KEY COMMAND`.
+        if is_lock && error.kind() == ErrorKind::InvalidSubcommand {
+            let tip = "to run a command under a lock: holdfast run --key KEY -- COMMAND";
+            error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+        }
+        error
+    })
 }
 
 /// Reads the arguments and the environment of this process.
@@ -333,6 +340,12 @@ mod tests {
             assert!(lines[0].starts_with("Global options: --controller, "), "{help}");
             assert!(lines[0].ends_with("--config; see `holdfast --help`."), "{help}");
         }
+    }
+
+    #[test]
+    fn a_command_after_lock_is_pointed_to_run() {
+        let refused = parse(&["lock", "nightly", "--", "backup"], &[]).unwrap_err();
+        assert!(refused.contains("holdfast run --key KEY -- COMMAND"), "{refused}");
     }
 
     #[test]

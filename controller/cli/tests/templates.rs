@@ -75,6 +75,8 @@ async fn keys_url_prints_only_the_url() {
     assert_eq!(stdout(&holdfast(&controller, line).await), "https://k/?t\n");
     let body = value!({"name": "k", "namespace": "n", "tag": "g", "template": "t", "ttl_ms": 60_000, "user": "u", "auth": {"a": 1}});
     assert_eq!(last_request(&controller), ("POST /ctrl/key/url".to_owned(), body));
+    holdfast(&controller, "keys url k --template t").await;
+    assert_eq!(last_request(&controller).1["ttl_ms"], 86_400_000);
     assert_fails(&holdfast(&controller, "keys url k --template t --ttl 31d").await, 2, "ttl");
 }
 

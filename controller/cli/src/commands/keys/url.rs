@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Example:
-  holdfast keys url doc-7 --template notes --ttl 1d --user ann")]
+  holdfast keys url doc-7 --template notes --user ann")]
 pub(crate) struct UrlArgs {
     #[command(flatten)]
     key: KeyArgs,
@@ -19,7 +19,7 @@ pub(crate) struct UrlArgs {
     #[arg(long, value_name = "NAME")]
     template: String,
     /// How long the URL is valid, at most 30d
-    #[arg(long = "ttl", value_name = "DURATION", value_parser = duration_ms("ttl", KEY_URL_TTL_MS))]
+    #[arg(long = "ttl", value_name = "DURATION", default_value = "1d", value_parser = duration_ms("ttl", KEY_URL_TTL_MS))]
     ttl_ms: u64,
     /// Tag with which the key is acquired
     #[arg(long, default_value = "", hide_default_value = true)]
