@@ -35,6 +35,8 @@ spec:
       securityContext:
         runAsNonRoot: true
         seccompProfile: {type: RuntimeDefault}
+      # The preStop hook takes 5 s, open connections get 10 s, and responses that wait for a save another 30 s.
+      terminationGracePeriodSeconds: 55
       containers:
         - name: proxy
           image: holdfast:dev
