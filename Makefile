@@ -11,11 +11,10 @@ export HOLDFAST_COMMIT
 # LTO=1 optimises across crates, as `make release` always does. Everything is compiled again, and linking takes minutes.
 ifneq ($(LTO)$(filter release,$(MAKECMDGOALS)),)
 export CARGO_PROFILE_RELEASE_LTO := fat
-export CARGO_PROFILE_RELEASE_CODEGEN_UNITS := 1
 else
-# With `--workspace`, this gives every dependency the features that it has in `make test`, which would otherwise compile most of
-# them a second time. A build with LTO shares nothing with the tests, so it does without those features.
-TEST_FEATURES := --examples
+# With `--workspace`, any example gives every dependency the features that it has in `make test`, which would otherwise compile most
+# of them a second time. A build with LTO shares nothing with the tests, so it does without those features.
+TEST_FEATURES := --example lock
 endif
 
 .DEFAULT_GOAL := help
@@ -50,7 +49,7 @@ test-long: prerequisites-test ## the long tests that .config/nextest.toml leaves
 
 build: prerequisites ## the programs, in target/release
 	@ls target/release/build/librocksdb-sys-*/out/librocksdb.a >/dev/null 2>&1 \
-		|| echo "The first build compiles RocksDB, which takes about ten minutes on two cores: the step 'librocksdb-sys(build)'."
+		|| echo "The first build compiles RocksDB, which takes some minutes: the step 'librocksdb-sys(build)'."
 	$(CARGO) build --release --workspace $(TEST_FEATURES) --bin holdfast --bin holdfast-controller --bin holdfast-drone \
 		--bin holdfast-guard --bin holdfast-proxy
 
@@ -220,14 +219,14 @@ fuzz: prerequisites ## feed every decoder with inputs that coverage guides, for 
 
 # Needs root. Everything that it makes ends with it. SEED= makes the faults of an earlier run again.
 torture: prerequisites-test build ## break a cluster on hosts of its own for MINUTES=60 and judge what clients saw
-	$(CARGO) build --release --workspace --examples --bin test-backend --bin test-s3 --bin torture
+	$(CARGO) build --release --workspace $(TEST_FEATURES) --bin test-backend --bin test-s3 --bin torture
 	target/release/torture --minutes $(or $(MINUTES),60) $(if $(SEED),--seed $(SEED)) $(TORTURE_FLAGS)
 
 # The journal is of one build of the program, so a run that was interrupted continues and a changed program begins again.
 .PHONY: soak-simulation
 soak: soak-simulation
 soak-simulation: prerequisites ## simulate SEEDS=10000 clusters on all cores, for at most MINUTES=180; continues an earlier run
-	$(CARGO) build --release --workspace --examples --bin holdfast-simulation
+	$(CARGO) build --release --workspace $(TEST_FEATURES) --bin holdfast-simulation
 	target/release/holdfast-simulation --seeds 0..$(or $(SEEDS),10000) --stop-after $(or $(MINUTES),180) --jobs $$(nproc) \
 		--keep-going --journal target/simulation-$$(sha256sum target/release/holdfast-simulation | cut -c-12).jsonl
 
@@ -245,12 +244,12 @@ sensitivity-tests: prerequisites
 # Needs root. The programs in target/release then obey PLANTED_BUG, until the next `make build`.
 .PHONY: sensitivity-torture
 sensitivity-torture: prerequisites-test
-	$(CARGO) build --release --workspace --features holdfast-simulation/planted --examples \
+	$(CARGO) build --release --workspace --features holdfast-simulation/planted $(TEST_FEATURES) \
 		$(foreach bin,holdfast holdfast-controller holdfast-drone holdfast-guard holdfast-proxy test-backend test-s3 torture,--bin $(bin))
 	tests/planted/torture.sh target/release/torture
 
 sensitivity: sensitivity-tests sensitivity-torture ## plant bugs one after the other, and see which test or seed of the simulation finds each; SEEDS=40
-	$(CARGO) build --release --workspace --features holdfast-simulation/planted --examples --bin sensitivity
+	$(CARGO) build --release --workspace --features holdfast-simulation/planted $(TEST_FEATURES) --bin sensitivity
 	target/release/sensitivity --seeds $(or $(SEEDS),40)
 
 # The benchmarks are a workspace of their own, which only these targets build. They start the programs of this one.
@@ -331,8 +330,9 @@ bench-proxy: build prerequisites-bench ## the proxy beside nginx: requests, and 
 rolling: build-bench ## how long clients pause while each controller is restarted under load
 	target/release/bench rolling $(BENCH_FLAGS)
 
-model: ## explore the models of membership and leases within large bounds; a quarter of an hour on two idle cores, 4 GiB
-	$(CARGO) run --release -p holdfast-model -- $(MODEL_FLAGS)
+model: prerequisites ## explore the models of membership and leases within large bounds; a quarter of an hour on two idle cores, 4 GiB
+	$(CARGO) build --release --workspace $(TEST_FEATURES) --bin holdfast-model
+	target/release/holdfast-model $(MODEL_FLAGS)
 
 clean: ## remove target/
 	$(CARGO) clean
