@@ -41,7 +41,7 @@ pub fn refuse(dir: &Path) -> io::Result<()> {
     Err(io_error(format!(
         "it has format 0, which must be migrated; nothing was changed. Stop all controllers. With the directory of the one \
          that led last, run \
-         \"holdfast snapshot restore {} --data-dir NEW_DIR --advertise-peer HOST:PORT\" (docs/operating/migrate-from-0.1.md)",
+         \"holdfast snapshot restore {} --data-dir NEW_DIR --advertise-peer HOST:PORT\" (docs/reference/migrate-from-0.1.md)",
         dir.display()
     )))
 }

@@ -1,4 +1,4 @@
-//! A cluster of the real programs of commit 8c4fa31 is migrated, as docs/operating/migrate-from-0.1.md says.
+//! A cluster of the real programs of commit 8c4fa31 is migrated, as docs/reference/migrate-from-0.1.md says.
 
 use super::command_lines::planned;
 use super::released;
