@@ -158,10 +158,14 @@ test-all: ## every suite outside `make test` that takes under an hour, one after
 	@MAKE="$(MAKE)" tests/run-suites.sh test-long doc deny lint-bench test-openapi test-upgrade test-stores test-apps test-deploy \
 		test-kubernetes model fuzz "torture MINUTES=20" sensitivity-tests sensitivity-torture build
 
-deny: ## licences, sources and known vulnerabilities of all dependencies (deny.toml)
-	@$(CARGO) deny --version >/dev/null 2>&1 || { echo "cargo-deny is missing. Install it: cargo install --locked cargo-deny" >&2; exit 1; }
-	$(CARGO) deny check licenses bans sources
-	@if $(CARGO) deny fetch db; then set -x; $(CARGO) deny check advisories; \
+DENY ?= $(or $(shell command -v cargo-deny),target/tools/deny/bin/cargo-deny)
+target/tools/deny/bin/cargo-deny:
+	@command -v micromamba >/dev/null || { echo "cargo-deny is missing. Install it: cargo install --locked cargo-deny" >&2; exit 1; }
+	micromamba create --yes --quiet --prefix $(CURDIR)/target/tools/deny --override-channels -c conda-forge cargo-deny
+
+deny: $(DENY) ## licences, sources and known vulnerabilities of all dependencies (deny.toml)
+	$(DENY) check licenses bans sources
+	@if $(DENY) fetch db; then set -x; $(DENY) check advisories; \
 	else echo "NOT CHECKED: known vulnerabilities, because the advisory database cannot be reached." >&2; fi
 
 released: build ## the programs of the released commits, into target/released; needs the repository's history
