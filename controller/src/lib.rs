@@ -80,6 +80,7 @@ pub mod simulated {
 pub use routes::endpoint_roles;
 mod wakeups;
 
+pub use lifecycle::program::run_program;
 pub use lifecycle::{disk_full, restore, serve};
 pub use server::tls;
 pub use settings::config;

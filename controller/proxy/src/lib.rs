@@ -38,6 +38,7 @@ mod http;
 mod limits;
 mod listener;
 mod metrics;
+mod program;
 mod proxy;
 mod routing;
 mod saves;
@@ -48,6 +49,7 @@ mod workers;
 
 pub use config::Config;
 pub use limits::Limits;
+pub use program::run_program;
 pub use server::{Server, StartError};
 
 /// What reads the requests of clients, for the fuzzer in `tests/fuzz`. No interface for others.

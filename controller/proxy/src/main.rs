@@ -1,74 +1,13 @@
 //! `holdfast-proxy`: the program of one proxy.
 
 use holdfast_api::Build;
-use holdfast_proxy::{Config, Limits, Server};
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use std::io;
 use std::process::ExitCode;
-use tokio::signal::unix::{SignalKind, signal};
 
 /// Each request makes many short-lived allocations, which jemalloc serves from a cache for each thread.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Exit code of a failure.
-const FAILED: u8 = 1;
-/// The limit of open files that a process has if nothing was set.
-const OPEN_FILES_DEFAULT: u64 = 1024;
-
 fn main() -> ExitCode {
     Build::set_current(env!("CARGO_PKG_VERSION"), option_env!("HOLDFAST_COMMIT"));
-    let config = match Config::read(std::env::args_os(), |name| std::env::var_os(name)) {
-        Ok(config) => config,
-        Err(error) => return holdfast_settings::report(&error),
-    };
-    holdfast_logging::start(&config.log, config.log_format);
-    tracing::info!("holdfast-proxy {}", Build::current());
-    let limits = config.limits(raise_open_files());
-    // The server starts its own threads for connections.
-    let ran = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(1)
-        .enable_all()
-        .build()
-        .map_err(|error| format!("cannot start: {error}"))
-        .and_then(|runtime| runtime.block_on(run(config, limits)));
-    match ran {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            holdfast_logging::line(&format!("holdfast-proxy: {error}"));
-            ExitCode::from(FAILED)
-        }
-    }
-}
-
-/// Raises the limit of open files as far as the system allows, and returns it.
-fn raise_open_files() -> u64 {
-    let raised = getrlimit(Resource::RLIMIT_NOFILE)
-        .and_then(|(_, most)| setrlimit(Resource::RLIMIT_NOFILE, most, most).map(|()| most));
-    raised.unwrap_or_else(|error| {
-        tracing::warn!(%error, "the limit of open files cannot be raised");
-        getrlimit(Resource::RLIMIT_NOFILE).map_or(OPEN_FILES_DEFAULT, |(limit, _)| limit)
-    })
-}
-
-async fn run(config: Config, limits: Limits) -> Result<(), String> {
-    let listen = |kind| signal(kind).map_err(|error: io::Error| format!("cannot receive signals: {error}"));
-    let mut terminate = listen(SignalKind::terminate())?;
-    let mut interrupt = listen(SignalKind::interrupt())?;
-    let server = Server::start(config, limits).await.map_err(|error| error.to_string())?;
-    holdfast_logging::notify_started("listening");
-    tokio::select! {
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
-        () = holdfast_tls::keep_fresh(server.certificates()) => {}
-    }
-    tracing::info!("stopping; a second signal ends open connections at once");
-    let hurry = async {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-    };
-    server.stop(hurry).await;
-    Ok(())
+    holdfast_proxy::run_program()
 }

@@ -4,6 +4,7 @@ pub mod disk_full;
 pub mod initial_cluster;
 pub mod join;
 pub mod not_serving;
+pub mod program;
 pub mod restore;
 pub mod serve;
 pub mod waiting;
