@@ -152,11 +152,10 @@ test-stores: prerequisites-test ## the tests of saved files on Garage, SeaweedFS
 	tests/stores/run.sh tests/report-skips.sh $(CARGO) nextest run --release --workspace \
 		-E 'package(holdfast-files) | (package(holdfast-tests) & test(/^files::/))' $(FILTER)
 
-# Needs all that its suites need. Those with planted bugs come last, since they leave such programs in target/release.
+# Needs all that its suites need.
 .PHONY: test-all
-test-all: ## every suite outside `make test` that takes under an hour, one after the other; ends with a line for each
-	@MAKE="$(MAKE)" tests/run-suites.sh test-long doc deny lint-bench test-openapi test-upgrade test-stores test-apps test-deploy \
-		test-kubernetes model fuzz "torture MINUTES=20" sensitivity-tests sensitivity-torture build
+test-all: ## every suite outside `make test` that takes under an hour; ends with a line for each
+	@MAKE="$(MAKE)" tests/run-suites.sh
 
 DENY ?= $(or $(shell command -v cargo-deny),target/tools/deny/bin/cargo-deny)
 target/tools/deny/bin/cargo-deny:
@@ -265,7 +264,7 @@ check-bench: prerequisites ## rustfmt and clippy on the benchmarks, which `make 
 	cd tests/bench && $(CARGO) fmt --check && $(CARGO) clippy --release --all-targets -- -D warnings
 
 lint-bench: check-bench ## the same, and their unit tests
-	cd tests/bench && $(CARGO) test --release
+	cd tests/bench && CARGO_PROFILE_RELEASE_OPT_LEVEL=0 $(CARGO) test --release
 
 figures: build-bench ## connects per second, and the time to the next connect after the leader was killed
 	target/release/bench compare --systems holdfast --operations acquire --clients 1,16,64 --json target/figures.json

@@ -4,6 +4,10 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 root=$PWD/target/released
+# `make test-all` may run this twice at once.
+mkdir -p "$root"
+exec {lock}>"$root/lock"
+flock "$lock"
 
 rocksdb_of() { grep -A1 'name = "librocksdb-sys"' "$1/Cargo.lock"; }
 
