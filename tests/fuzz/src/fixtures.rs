@@ -1,7 +1,9 @@
-//! Bytes that Holdfast has written and that other tests pin. The fuzzer runs in the root of the repository.
+//! Bytes that Holdfast has written and that other tests pin.
 
 use crate::Seeds;
 use std::process::Command;
+
+const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/v0.1/files.tar.gz");
 
 /// The pinned encodings whose line begins with `prefix`: a kind, or a kind and a name.
 pub fn pinned(prefix: &str) -> Seeds {
@@ -16,7 +18,7 @@ pub fn pinned(prefix: &str) -> Seeds {
 /// The files of a real controller, drone and backup that match a pattern.
 pub fn files(pattern: &str) -> Seeds {
     let tar = |mode: &str, pattern: &str| {
-        let arguments = [mode, "tests/fixtures/v0.1/files.tar.gz", "--wildcards", pattern];
+        let arguments = [mode, ARCHIVE, "--wildcards", pattern];
         let output = Command::new("tar").args(arguments).output().expect("tar");
         assert!(output.status.success(), "{output:?}");
         output.stdout

@@ -54,3 +54,16 @@ pub const TARGETS: &[Target] = &[
     Target { name: "http-bodies", run: http::body, seeds: http::bodies },
     Target { name: "http-texts", run: http::text, seeds: http::texts },
 ];
+
+#[cfg(test)]
+mod tests {
+    /// The pinned bytes of every new record are a seed, so this also notices a record that no target decodes.
+    #[test]
+    fn every_target_accepts_its_seeds() {
+        for target in super::TARGETS {
+            for seed in (target.seeds)() {
+                assert!((target.run)(&seed), "{} refuses {}", target.name, seed.escape_ascii());
+            }
+        }
+    }
+}

@@ -6,9 +6,11 @@ use crate::{Seeds, peers};
 use holdfast_core::codec::encode;
 use holdfast_core::kv::{format_level, keys};
 use holdfast_core::records::*;
+use holdfast_core::wall_clock::WallClockRecord;
 use holdfast_raft_store::DiskIdentity;
 use holdfast_raft_store::fuzzed::{WireLogId, WireStoredMembership, WireVote};
 use holdfast_raft_store::simulated::{Naming, Starts, StoredMembership};
+use holdfast_types::files::FilesRecord;
 
 pub fn run(input: &[u8]) -> bool {
     let _ = (
@@ -45,6 +47,19 @@ pub fn run(input: &[u8]) -> bool {
         | binary::<AlarmRecord>(input).is_some()
         | binary::<AlarmCounts>(input).is_some()
         | binary::<UnsavedAlarm>(input).is_some()
+        | binary::<TemplateRecord>(input).is_some()
+        | binary::<TemplateCounts>(input).is_some()
+        | binary::<KeyRevocation>(input).is_some()
+        | binary::<SubdomainRecord>(input).is_some()
+        | binary::<FilesRecord>(input).is_some()
+        | binary::<FilesStoreRecord>(input).is_some()
+        | binary::<CopiesRecord>(input).is_some()
+        | binary::<RequiredSave>(input).is_some()
+        | binary::<HostRecord>(input).is_some()
+        | binary::<KeySettings>(input).is_some()
+        | binary::<JoinTokenRecord>(input).is_some()
+        | binary::<MachineRecord>(input).is_some()
+        | binary::<WallClockRecord>(input).is_some()
         | binary::<DiskIdentity>(input).is_some()
         | binary::<Starts>(input).is_some()
         | binary::<Naming>(input).is_some()
