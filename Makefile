@@ -20,7 +20,7 @@ endif
 .DEFAULT_GOAL := help
 .PHONY: verify fix tidy doc deny release released fixtures test-upgrade torture sensitivity
 .PHONY: help demo test build lint figures figures-drone rolling model bench bench-million bench-overload bench-proxy soak soak-elections soak-locks clean
-.PHONY: prerequisites prerequisites-test prerequisites-bench build-bench check-bench lint-bench fuzz failover prerequisites-failover
+.PHONY: prerequisites prerequisites-test prerequisites-bench build-bench check-bench test-bench lint-bench fuzz failover prerequisites-failover
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -263,8 +263,11 @@ build-bench: build
 check-bench: prerequisites ## rustfmt and clippy on the benchmarks, which `make test` leaves out
 	cd tests/bench && $(CARGO) fmt --check && $(CARGO) clippy --release --all-targets -- -D warnings
 
-lint-bench: check-bench ## the same, and their unit tests
-	cd tests/bench && CARGO_PROFILE_RELEASE_OPT_LEVEL=0 $(CARGO) test --release
+# An unoptimised build shares nothing with the others. In a directory of its own, it does not wait for them either.
+test-bench: prerequisites ## the benchmarks' unit tests
+	cd tests/bench && CARGO_PROFILE_RELEASE_OPT_LEVEL=0 $(CARGO) test --release --target-dir $(CURDIR)/target/test-bench
+
+lint-bench: check-bench test-bench ## both
 
 figures: build-bench ## connects per second, and the time to the next connect after the leader was killed
 	target/release/bench compare --systems holdfast --operations acquire --clients 1,16,64 --json target/figures.json

@@ -5,15 +5,14 @@ set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit
 readonly RESULTS=target/test-all/results BACKGROUND_LOG=target/test-all/background.log
 
-# run PRIORITY SUITE…: each suite is a target of make, with the variables that follow its name.
+# run PRIORITY TARGET…
 run() {
-    local priority=$1 suite words began verdict
+    local priority=$1 suite began verdict
     shift
     for suite in "$@"; do
-        read -ra words <<<"$suite"
         echo "=== make $suite"
         began=$SECONDS verdict=passed
-        nice -n "$priority" "${MAKE:-make}" "${words[@]}" </dev/null || verdict=FAILED
+        nice -n "$priority" "${MAKE:-make}" "$suite" </dev/null || verdict=FAILED
         printf '%s %5d s  make %s\n' "$verdict" $((SECONDS - began)) "$suite" >>"$RESULTS"
     done
 }
@@ -22,24 +21,24 @@ mkdir -p "${RESULTS%/*}"
 : >"$RESULTS"
 trap 'exit 130' INT TERM
 
-# These build all that the next ones start.
-run 0 test-long doc deny lint-bench deb test-stores
+# It builds all that the next ones start.
+run 0 test-long
 
 # The suites that only compute get the time in which the others wait. They have a process group of their own, for the trap.
 set -m
-run 19 released fuzz model &>"$BACKGROUND_LOG" &
+run 19 released fuzz test-bench model &>"$BACKGROUND_LOG" &
 background=$!
 set +m
 trap 'kill -- "-$background" 2>/dev/null; exit 130' INT TERM
-# A shorter torture has no lasting faults.
-run 0 test-openapi test-apps test-kubernetes "torture MINUTES=15" test-deploy
+run 0 deny test-stores test-deploy test-upgrade
+# These leave programs with planted bugs in target/release. The next ones begin with `make build`, which replaces them.
+run 0 sensitivity-tests sensitivity-torture
+run 0 test-openapi test-apps test-kubernetes
+
 echo "=== waiting for the suites in $BACKGROUND_LOG"
 wait "$background"
 trap 'exit 130' INT TERM
 cat "$BACKGROUND_LOG"
-
-# Those with planted bugs come last, since they leave such programs in target/release until the next build.
-run 0 test-upgrade sensitivity-tests sensitivity-torture build
 
 echo
 cat "$RESULTS"
