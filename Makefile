@@ -64,18 +64,19 @@ deb: build ## the Debian package, target/holdfast.deb
 image: build ## the container image holdfast:dev
 	@deploy/image.sh
 
+# Each has its own machines and network, and mostly waits. survival.sh runs alone, since it measures an outage.
+MACHINE_TESTS := $(patsubst %,tests/deploy/%.sh,day-two join machines upgrade lost-machines acme)
+.PHONY: $(MACHINE_TESTS)
+$(MACHINE_TESTS):
+	$@
+
 # Needs root, Docker, and the ports of `holdfast dev`.
 test-deploy: prerequisites-test deb image ## run the commands of the operators' documents on the package, the image and the manifests
 	@.ci/prerequisites.sh deploy
 	tests/build-released.sh d4d9bae2
 	$(CARGO) build --release --workspace $(TEST_FEATURES) --bin test-s3
 	tests/deploy/survival.sh
-	tests/deploy/lost-machines.sh
-	tests/deploy/join.sh
-	tests/deploy/day-two.sh
-	tests/deploy/acme.sh
-	tests/deploy/machines.sh
-	tests/deploy/upgrade.sh
+	$(MAKE) --jobs=2 --keep-going --output-sync=target $(MACHINE_TESTS)
 	tests/deploy/quickstart.sh
 	python3 -m venv target/tools/python
 	target/tools/python/bin/pip install --quiet kubernetes-validate==1.37.0
