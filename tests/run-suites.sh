@@ -26,14 +26,14 @@ run 0 test-long
 
 # The suites that only compute get the time in which the others wait. They have a process group of their own, for the trap.
 set -m
-run 19 released fuzz test-bench model &>"$BACKGROUND_LOG" &
+run 19 test-bench released fuzz model &>"$BACKGROUND_LOG" &
 background=$!
 set +m
 trap 'kill -- "-$background" 2>/dev/null; exit 130' INT TERM
-run 0 deny test-stores test-deploy test-upgrade
+run 0 deny test-deploy test-upgrade
 # These leave programs with planted bugs in target/release. The next ones begin with `make build`, which replaces them.
 run 0 sensitivity-tests sensitivity-torture
-run 0 test-openapi test-apps test-kubernetes
+run 0 test-openapi test-apps test-kubernetes test-stores
 
 echo "=== waiting for the suites in $BACKGROUND_LOG"
 wait "$background"
