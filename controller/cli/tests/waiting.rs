@@ -32,7 +32,10 @@ async fn ready_waits_for_each_controller() {
     assert_eq!(run(&late.url, &["cluster", "ready"]).await.status.code(), Some(0));
     let dead = Fake::breaking("").await;
     let with_a_dead_one = format!("{},{}", late.url, dead.url);
-    assert_eq!(run(&with_a_dead_one, &once).await.status.code(), Some(3));
+    let partly = run(&with_a_dead_one, &once).await;
+    assert_fails(&partly, 3, &format!("{} could not be reached", dead.url));
+    assert_fails(&partly, 3, "Others respond");
+    assert_fails(&run(&dead.url, &once).await, 3, "no controller could be reached");
 }
 
 #[tokio::test]

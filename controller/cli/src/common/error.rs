@@ -27,6 +27,9 @@ pub(crate) enum CliError {
     /// A request to the controllers has failed.
     #[error(transparent)]
     Client(#[from] ClientError),
+    /// A command needs every controller, and only some of them respond.
+    #[error("{url} could not be reached: {detail}. Others respond; `holdfast cluster status` shows them")]
+    PartlyUnreachable { url: String, detail: String },
     /// Something else has failed.
     #[error("{0}")]
     Failed(String),
@@ -45,7 +48,9 @@ impl CliError {
         match self {
             Self::Io { error, .. } if error.kind() == ErrorKind::BrokenPipe => 0,
             Self::Usage(_) | Self::Client(ClientError::BadUrl(_)) => EXIT_USAGE,
-            Self::Client(ClientError::Unreachable { .. }) => EXIT_UNREACHABLE,
+            Self::Client(ClientError::Unreachable { .. }) | Self::PartlyUnreachable { .. } => {
+                EXIT_UNREACHABLE
+            }
             Self::Args(error) => u8::try_from(error.exit_code()).unwrap_or(EXIT_USAGE),
             Self::Client(_) | Self::Failed(_) | Self::Io { .. } => EXIT_REFUSED,
         }
@@ -99,7 +104,7 @@ fn next_step(error: &ApiError) -> Option<&'static str> {
         ApiErrorKind::NoDroneAvailable => {
             "`holdfast drones list` lists the drones. `connect --wait-for-drone` waits for one."
         }
-        ApiErrorKind::KeyHeld => "`holdfast keys show` shows its holder.",
+        ApiErrorKind::KeyHeld => "`holdfast keys show` shows its holder. `run --wait` waits for a lock.",
         ApiErrorKind::KeyUnheldNoSpawnConfig => {
             "To start a backend, add a --template, an --image or -- COMMAND."
         }
@@ -115,6 +120,7 @@ fn next_step(error: &ApiError) -> Option<&'static str> {
         ApiErrorKind::NotFound if error.message.starts_with("there is no path") => {
             "The controller is too old for this command. `holdfast cluster status` shows the versions."
         }
+        ApiErrorKind::NotFound if error.message.ends_with("from its template") => "Name it with --template.",
         ApiErrorKind::Overloaded => "Nothing was done. Try again in a moment.",
         _ => return None,
     })

@@ -155,11 +155,26 @@ async fn becomes_ready(client: &Client, url: &ControllerUrl, until: Instant) -> 
 async fn ready(client: &Client, urls: &[ControllerUrl], out: &Out) -> Result<(), CliError> {
     let until = Instant::now() + Duration::from_millis(client.options().deadline_ms);
     for url in urls {
-        if !becomes_ready(client, url, until).await? {
+        let is_ready = match becomes_ready(client, url, until).await {
+            Err(ClientError::Unreachable { detail }) if another_responds(client, urls, url).await => {
+                return Err(CliError::PartlyUnreachable { url: url.to_string(), detail });
+            }
+            result => result?,
+        };
+        if !is_ready {
             return Err(CliError::Failed(format!("{url} is not ready; `holdfast cluster status` shows why")));
         }
     }
     out.result(&serde_json::json!({ "ready": true }), "ready")
+}
+
+async fn another_responds(client: &Client, urls: &[ControllerUrl], silent: &ControllerUrl) -> bool {
+    for url in urls.iter().filter(|url| url.as_str() != silent.as_str()) {
+        if client.ready_at(url.as_str()).await.is_ok() {
+            return true;
+        }
+    }
+    false
 }
 
 async fn add(
