@@ -5,7 +5,8 @@ use crate::problem::{During, Problem, Result, problem};
 use crate::usage::{self, Servers};
 use hdrhistogram::Histogram;
 use std::future::Future;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// A client of one of the systems.
 pub trait Client: Send + 'static {
@@ -137,10 +138,10 @@ pub async fn run<C: Client>(clients: Vec<C>, span: Span, servers: &Servers) -> R
     let begin = Instant::now() + span.warm_up;
     let end = begin + span.measured;
     let tasks: Vec<_> = clients.into_iter().map(|client| tokio::spawn(one(client, begin, end))).collect();
-    tokio::time::sleep_until(begin.into()).await;
+    tokio::time::sleep_until(begin).await;
     let flushes_before = servers.flushes();
     let (before, driver_before) = (servers.cpu_s()?, usage::own_cpu_s(std::process::id())?);
-    tokio::time::sleep_until(end.into()).await;
+    tokio::time::sleep_until(end).await;
     let flushes = servers.flushes().zip(flushes_before).map(|(now, then)| now.saturating_sub(then));
     let (after, driver_after) = (servers.cpu_s()?, usage::own_cpu_s(std::process::id())?);
     let (mut all, mut clients) = (Tally::default(), Vec::with_capacity(tasks.len()));
@@ -218,7 +219,7 @@ mod tests {
         assert_eq!(Times::default().quantile_us(0.5), 0);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn only_the_window_counts_and_the_clients_come_back() {
         let span = Span { warm_up: Duration::from_millis(50), measured: Duration::from_millis(50) };
         let clients = prepare(vec![Counter(0), Counter(100)], 3).await.unwrap();
@@ -255,7 +256,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_failed_request_ends_the_run() {
         let span = Span { warm_up: Duration::ZERO, measured: Duration::from_millis(10) };
         let error = run(vec![Failing], span, &own()).await.map(|_| ()).unwrap_err();
