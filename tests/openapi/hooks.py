@@ -73,7 +73,7 @@ def before_call(context, case, kwargs):
         body["wait_ms"] = WAIT_MS_MAX
     if operation == "renewKey" and case.meta.generation.mode.is_positive and body.get("token") == 0:
         body.update(name="known", namespace="", token=int(os.environ["KNOWN_TOKEN"]))
-    if operation == "raiseMaxTtl" and type(body.get("max_ttl_ms")) is int and body["max_ttl_ms"] <= TTL_MS_MAX:
+    if operation == "raiseMaxTtl" and type(body.get("max_ttl_ms")) in (int, float) and body["max_ttl_ms"] <= TTL_MS_MAX:
         # A raise disconnects the drones, and those of cluster.py do not reconnect.
         body["max_ttl_ms"] = min(body["max_ttl_ms"], int(os.environ["MAX_TTL_MS"]))
     if operation == "removeMember" and re.fullmatch("(%2B)?0*[123]", str(case.path_parameters["id"])):
