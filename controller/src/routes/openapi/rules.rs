@@ -96,6 +96,7 @@ pub fn add_to_types(components: &mut Components) {
     let by_type = json!({
         "SpawnConfig": {"not": files_or_mount["not"], "properties": {"allow": {"items": {"not": {"const": "alarm"}}}}},
         "TemplateConfig": files_or_mount,
+        "DockerExecutable": {"not": {"required": ["command"]}},
         "ConnectRequest": trimmed_user,
         "KeyUrlRequest": trimmed_user,
         "RevokeKeyTokens": trimmed_user,
