@@ -37,7 +37,7 @@ BEYOND_SCHEMAS = [
     r"^store must be (one of|.*, which has the key's files)|^epoch must be later than",
     r"^host (must not be or lie under the name of the cluster|begins with a label of the kind)",
     # A PUT only warns of the fields that a check and a trial reject, and all three share one schema.
-    r"is unknown; the nearest valid field is",
+    r"is unknown; the nearest valid field is|is ignored: it is for (containers|processes)",
     # These relate two fields.
     r"^(controllers|drone|namespace|templates) (can only be given with the role|is missing: each drone)",
     r"^deadline_ms can't be given together with undo",
