@@ -2,6 +2,7 @@
 
 pub mod command;
 pub mod docker;
+mod evidence;
 mod guard_process;
 pub(crate) mod guard_program;
 mod leftovers;

@@ -37,10 +37,11 @@ mod stats;
 pub use labels::Owner;
 
 use super::command::{CommandStreams, RunningCommand};
+use super::evidence::note_container;
 use super::guard_process::{Guard, open_guard_log};
 use super::guard_program::OWN_PROGRAM;
 use super::leftovers::{Family, end_left};
-use super::proof::{note_container, prove_end};
+use super::proof::prove_end;
 use super::watcher::{GUARD_DIED, Watcher, acknowledge_renewals, end_desired, tell};
 use super::{BackendSpec, Runtime, mount, permit};
 use crate::adopt::Link;
