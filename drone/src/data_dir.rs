@@ -15,6 +15,7 @@
 //!   DIR/backends/<id>/journal.finished the journal after that, from which a later drone learns which port has to rest
 //!   DIR/backends/<id>/end              an end that was asked for, as long as the journal is there
 //!   DIR/backends/<id>/container        the id of its container, written before its guard is started
+//!   DIR/backends/<id>/init             when the init of its PID namespace was started, and in which time namespace
 //!   DIR/backends/<id>/outcome          how it ended, as its guard saw it
 //!   DIR/backends/<id>/guard.sock       where a later drone reaches its guard
 //!   DIR/backends/<id>/api, awake       see `backend_socket/paths.rs`

@@ -10,7 +10,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Child;
 
 /// What happens to a journal.
@@ -38,30 +38,45 @@ fn hold_up(pid: i32) -> Child {
     parent
 }
 
+fn init_beside(main: i32, guard: Pid) -> i32 {
+    processes::all().unwrap().iter().find(|p| p.parent == guard.as_raw() && p.pid != main).unwrap().pid
+}
+
+async fn init_note(data_dir: &Path, backend: &str) -> PathBuf {
+    let note = dir_of(data_dir, backend).join("init");
+    until("the init is noted", || std::fs::read(&note).is_ok_and(|note| !note.is_empty())).await;
+    note
+}
+
+/// Kills a process, and waits until it no longer shows whose it is.
+async fn begin_exit(pid: i32) {
+    kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
+    until("it exits", || processes::read(pid, "cmdline").unwrap().is_none_or(|command| command.is_empty()))
+        .await;
+}
+
 #[tokio::test]
 async fn a_backend_that_hangs_in_the_kernel_is_not_reported_as_ended() {
     if lacks_root() {
         return;
     }
-    for guard_lives in [true, false] {
+    for (guard_lives, is_shifted) in [(true, false), (false, false), (false, true)] {
         let mut fake = Fake::start(long_lease()).await;
         let dir = tempfile::tempdir().unwrap();
-        let backend = format!("ba-hangs-{guard_lives}");
+        let backend = format!("ba-hangs-{guard_lives}-{is_shifted}");
         let (drone, _conn) = running(&mut fake, dir.path(), &backend, FOREVER).await;
+        let note = init_note(dir.path(), &backend).await;
+        if is_shifted {
+            // As a drone in another time namespace writes it. It counts as missing, like that of an earlier release.
+            std::fs::write(note, "1\nmonotonic 0 0\nboottime -100 0\n").unwrap();
+        }
         let guard = drone.guard();
         let main = *pids(&backend).first().unwrap();
         let mut hangs = hold_up(main);
         kill9(drone);
         // As at a hard end.
-        let all = processes::all().unwrap();
-        let init = all.iter().find(|p| p.parent == guard.as_raw() && p.pid != main).unwrap().pid;
-        kill(Pid::from_raw(init), Signal::SIGKILL).unwrap();
-        soon("its processes end", async {
-            while processes::read(init, "cmdline").unwrap().is_some_and(|command| !command.is_empty()) {
-                tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-            }
-        })
-        .await;
+        let init = init_beside(main, guard);
+        begin_exit(init).await;
         if !guard_lives {
             kill(guard, Signal::SIGKILL).unwrap();
         }
@@ -72,7 +87,7 @@ async fn a_backend_that_hangs_in_the_kernel_is_not_reported_as_ended() {
         let until = boot_ms() + 4_000;
         while boot_ms() < until {
             if let MessageFromDrone::BackendEvent(event) = conn.any().await {
-                assert_ne!(event.state.status(), BackendStatus::Terminated, "guard lives: {guard_lives}");
+                assert_ne!(event.state.status(), BackendStatus::Terminated, "{backend}");
             }
         }
         assert!(processes::one(init).unwrap().is_some(), "it hangs");
@@ -81,6 +96,51 @@ async fn a_backend_that_hangs_in_the_kernel_is_not_reported_as_ended() {
         assert!(processes::one(init).unwrap().is_none_or(|init| init.zombie));
         hangs.wait().unwrap();
     }
+}
+
+#[tokio::test]
+async fn other_processes_that_hang_in_the_kernel_do_not_delay_the_end_of_a_backend() {
+    if lacks_root() {
+        return;
+    }
+    let mut other_fake = Fake::start(long_lease()).await;
+    let other_dir = tempfile::tempdir().unwrap();
+    let (other_drone, _conn) = running(&mut other_fake, other_dir.path(), "ba-next-door", FOREVER).await;
+    let main = *pids("ba-next-door").first().unwrap();
+    let other_guard = other_drone.guard();
+    let neighbour = init_beside(main, other_guard);
+    kill9(other_drone);
+    let mut unshare =
+        std::process::Command::new("unshare").args(["--pid", "--fork", "sleep", "300"]).spawn().unwrap();
+    let unshare_pid = i32::try_from(unshare.id()).unwrap();
+    let child = || processes::all().unwrap().into_iter().find(|process| process.parent == unshare_pid);
+    until("the stranger runs", || child().is_some()).await;
+    let stranger = child().unwrap().pid;
+
+    // Two inits of one tick cannot be told apart.
+    tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    let mut fake = Fake::start(long_lease()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (drone, _conn) = running(&mut fake, dir.path(), "ba-beside-hangs", FOREVER).await;
+    init_note(dir.path(), "ba-beside-hangs").await;
+    let hangs = [neighbour, stranger].map(hold_up);
+    begin_exit(neighbour).await;
+    kill(other_guard, Signal::SIGKILL).unwrap();
+    begin_exit(stranger).await;
+    let guard = drone.guard();
+    kill9(drone);
+    kill(guard, Signal::SIGKILL).unwrap();
+    let _next = Drone::start(&fake.url, dir.path());
+    terminated(&mut fake.conn().await, "ba-beside-hangs").await;
+    for pid in [neighbour, stranger] {
+        assert!(processes::one(pid).unwrap().is_some_and(|process| !process.zombie), "{pid} hangs");
+    }
+
+    for mut parent in hangs {
+        kill(Pid::from_raw(i32::try_from(parent.id()).unwrap()), Signal::SIGCONT).unwrap();
+        parent.wait().unwrap();
+    }
+    unshare.wait().unwrap();
 }
 
 #[tokio::test]

@@ -78,7 +78,7 @@ pub use holdfast_types::guard::{EndNow, OUTCOME_VERSION, OutcomeHead, Report, Up
 pub use isolation::{probe, probe_host_name};
 pub use job::{Job, Method};
 pub use main_loop::main;
-pub use pid_namespace::LAST_PID_FILE;
+pub use pid_namespace::{INIT_NAME, LAST_PID_FILE};
 pub use resource_limits::{
     ResourceLimits, lift_cpu_limit, machine_tasks_max, memory_cgroup_of, own_memory_cgroups, prepare_groups,
     remove_groups,

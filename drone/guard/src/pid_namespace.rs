@@ -17,11 +17,14 @@ use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, kill, killpg};
 use nix::sys::signalfd::{SfdFlags, SignalFd, siginfo};
 use nix::unistd::{ForkResult, Pid, fork, getegid, geteuid, pipe, read, write};
+use std::ffi::CStr;
 use std::hash::{BuildHasher, RandomState};
 use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::{fs, io};
 
+/// The name of the namespace's init in `/proc`, in every release.
+pub const INIT_NAME: &CStr = c"holdfast-init";
 /// Asks the namespace's init to send SIGTERM to everything in its namespace.
 const TERM_ALL: Signal = Signal::SIGPWR;
 /// Tells the namespace's init that the main process has ended, so that it is to end as soon as nothing else is left.
@@ -195,7 +198,7 @@ pub(crate) fn start_init(
         ForkResult::Child => {
             holdfast_logging::forked();
             drop(bound_read);
-            let _ = prctl::set_name(c"holdfast-init");
+            let _ = prctl::set_name(INIT_NAME);
             if prctl::set_pdeathsig(Signal::SIGKILL).is_err() {
                 exit_now(1);
             }

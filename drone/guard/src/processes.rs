@@ -7,6 +7,7 @@
 use crate::clock::boot_ms;
 use nix::sys::signal::{SigSet, Signal};
 use std::collections::{BTreeMap, HashSet};
+use std::ffi::CStr;
 use std::fs;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
@@ -118,6 +119,11 @@ pub(crate) fn stat_field(stat: &[u8], field: usize) -> Option<&str> {
 /// A file of `/proc/PID`; none if the process has been reaped.
 pub fn read(pid: i32, file: &str) -> io::Result<Option<Vec<u8>>> {
     if_there(fs::read(format!("/proc/{pid}/{file}")))
+}
+
+/// Whether a process has this name, which it keeps until it is reaped.
+pub fn has_name(pid: i32, name: &CStr) -> io::Result<bool> {
+    Ok(read(pid, "comm")?.is_some_and(|found| found.trim_ascii_end() == name.to_bytes()))
 }
 
 /// Takes the error of a process that has been reaped for its absence.

@@ -2,9 +2,15 @@
 
 use crate::data_dir::{BackendsDir, file_id};
 use crate::small_files;
-use holdfast_agent::{CONTAINER_NOTE, ContainerNote, Content, Evidence, FileId, JOURNAL_BYTES_MAX, Record};
-use holdfast_guard::processes;
+use holdfast_agent::{
+    CONTAINER_NOTE, ContainerNote, Content, Evidence, FileId, JOURNAL_BYTES_MAX, Proof, Record,
+};
+use holdfast_guard::INIT_NAME;
+use holdfast_guard::processes::{self, Process};
 use std::io;
+use tokio::task::spawn_blocking;
+
+const INIT_NOTE: &str = "init";
 
 /// This process's PID namespace; `None` if `/proc` hides other users' processes, of which the first is an example.
 fn visible_pid_namespace() -> Option<FileId> {
@@ -16,6 +22,26 @@ fn visible_pid_namespace() -> Option<FileId> {
 pub(super) async fn note_container(dirs: &BackendsDir, backend: &str, id: &str) -> io::Result<()> {
     let note = ContainerNote { id: id.to_owned(), pid_namespace: visible_pid_namespace() };
     tokio::fs::write(dirs.path().join(backend).join(CONTAINER_NOTE), serde_json::to_vec(&note)?).await
+}
+
+/// Notes when the init of a backend's PID namespace was started. Unlike its number, that is the same in every PID namespace.
+pub(super) fn note_init(dirs: &BackendsDir, backend: &str, pid: i32) {
+    let Ok(Some(init)) = processes::one(pid) else { return };
+    let path = dirs.path().join(backend).join(INIT_NOTE);
+    // The disk may hang. Without the note, a later drone only waits for more processes than it must.
+    spawn_blocking(move || std::fs::write(path, format!("{}\n{}", init.started, time_offsets()?)));
+}
+
+/// The start times in `/proc` are shifted by the offsets of the reader's time namespace.
+fn time_offsets() -> io::Result<String> {
+    Ok(processes::if_there(std::fs::read_to_string("/proc/self/timens_offsets"))?.unwrap_or_default())
+}
+
+fn noted_init(dirs: &BackendsDir, backend: &str) -> Option<u64> {
+    let note = small_files::read(&dirs.path().join(backend).join(INIT_NOTE), JOURNAL_BYTES_MAX).ok()?;
+    let Content::Bytes(bytes) = note else { return None };
+    let (started, offsets) = std::str::from_utf8(&bytes).ok()?.split_once('\n')?;
+    started.parse().ok().filter(|_| time_offsets().is_ok_and(|own| own == offsets))
 }
 
 pub(super) fn evidence(dirs: &BackendsDir, backend: &str) -> io::Result<Evidence> {
@@ -30,4 +56,34 @@ pub(super) fn evidence(dirs: &BackendsDir, backend: &str) -> io::Result<Evidence
         container_note: small_files::read(&note, JOURNAL_BYTES_MAX)?,
         pid_namespace: visible_pid_namespace(),
     })
+}
+
+/// Which of the processes that do not show whose they are a later drone must wait for. The lock shows whether the guard lives.
+pub(super) enum Suspects {
+    All,
+    /// The init of a PID namespace exits last. This is when the backend's own was started, if that was noted.
+    Init(Option<u64>),
+    /// A container is found by its cgroup.
+    None,
+}
+
+impl Suspects {
+    pub(super) fn of(dirs: &BackendsDir, backend: &str) -> Self {
+        match evidence(dirs, backend).unwrap_or_default().proof() {
+            Proof::Missing => Self::All,
+            Proof::InitExited => Self::Init(noted_init(dirs, backend)),
+            Proof::EmptyCgroup(_) | Proof::NoContainerStarted => Self::None,
+        }
+    }
+
+    pub(super) fn include(&self, process: &Process) -> bool {
+        match self {
+            Self::All => true,
+            Self::Init(started) => {
+                started.is_none_or(|started| started == process.started)
+                    && processes::has_name(process.pid, INIT_NAME).unwrap_or(true)
+            }
+            Self::None => false,
+        }
+    }
 }

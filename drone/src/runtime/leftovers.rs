@@ -3,6 +3,7 @@
 //! The drone is a child subreaper: what a dead guard has started comes to it. So every child of the drone that is no
 //! guard (and was not there before the drone: a shell may `exec` it) was left by a guard.
 
+use super::evidence::Suspects;
 use crate::data_dir::{BackendsDir, ENV_BACKEND_DIR};
 use crate::orphans::guards;
 use crate::ports::between_trials;
@@ -140,7 +141,7 @@ impl Family {
             }
             Ok(is_target)
         });
-        unseen.map_or(Ok(!targets.is_empty()), Err)
+        unseen.into_iter().next().map_or(Ok(!targets.is_empty()), |(_, e)| Err(e))
     }
 
     /// The children that were left behind.
@@ -196,14 +197,17 @@ fn is_own_mark(found: &[u8], own: &str) -> Option<bool> {
     own.ancestors().nth(2).filter(|backends| found.starts_with(backends)).map(|_| false)
 }
 
-/// Those that fit, and the first error of one that could not be judged.
-fn split(all: &[Process], fits: impl Fn(&Process) -> io::Result<bool>) -> (Vec<Process>, Option<io::Error>) {
-    let (mut fitting, mut unseen) = (Vec::new(), None);
+/// Those that fit, and those that could not be judged.
+fn split(
+    all: &[Process],
+    fits: impl Fn(&Process) -> io::Result<bool>,
+) -> (Vec<Process>, Vec<(Process, io::Error)>) {
+    let (mut fitting, mut unseen) = (Vec::new(), Vec::new());
     for process in all {
         match fits(process) {
             Ok(true) => fitting.push(*process),
             Ok(false) => {}
-            Err(e) => unseen = unseen.or(Some(e)),
+            Err(e) => unseen.push((*process, e)),
         }
     }
     (fitting, unseen)
@@ -214,7 +218,7 @@ fn split(all: &[Process], fits: impl Fn(&Process) -> io::Result<bool>) -> (Vec<P
 pub(super) async fn end_left(dirs: BackendsDir, backend: String) {
     let (id, mark) = (backend.clone(), dirs.mark(&backend));
     let look = move || {
-        let (left, unseen) = split(&processes::all()?, |process| {
+        let (left, mut unseen) = split(&processes::all()?, |process| {
             if process.zombie {
                 return Ok(false);
             }
@@ -227,7 +231,15 @@ pub(super) async fn end_left(dirs: BackendsDir, backend: String) {
             }
             Ok(is_left)
         });
-        unseen.map_or(Ok(!left.is_empty() || dirs.is_guarded(&id)), Err)
+        // Any process on the machine may hang in its exit.
+        if !unseen.is_empty() {
+            let suspects = Suspects::of(&dirs, &id);
+            unseen.retain(|(process, _)| suspects.include(process));
+        }
+        match unseen.into_iter().next() {
+            Some((_, e)) => Err(e),
+            None => Ok(!left.is_empty() || dirs.is_guarded(&id)),
+        }
     };
     hunt_down(&backend, look).await;
 }
@@ -235,8 +247,7 @@ pub(super) async fn end_left(dirs: BackendsDir, backend: String) {
 /// What ends a process of a guard. The watchdog ends by itself once the guard is dead, and kills the container first, whether
 /// the engine answers or not; it only has to run.
 fn ending_signal(pid: i32) -> io::Result<Signal> {
-    let name = processes::read(pid, "comm")?.unwrap_or_default();
-    Ok(if name.trim_ascii_end() == WATCHDOG_NAME.to_bytes() { Signal::SIGCONT } else { Signal::SIGKILL })
+    Ok(if processes::has_name(pid, WATCHDOG_NAME)? { Signal::SIGCONT } else { Signal::SIGKILL })
 }
 
 /// Runs a [`Hunt`] until nothing is left.

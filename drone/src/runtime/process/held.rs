@@ -2,6 +2,7 @@
 
 use crate::adopt::pidfd;
 use crate::data_dir::BackendsDir;
+use crate::runtime::evidence::note_init;
 use crate::runtime::guard_process::GuardProcess;
 use crate::runtime::leftovers::{Family, HUNT_INTERVAL, hunt_down, reap};
 use crate::runtime::watcher::Held;
@@ -72,6 +73,9 @@ impl Held for HeldProcesses<'_> {
                 } else {
                     Contained::in_namespace(*init_pid, pidfd(*init_pid))
                 };
+                if matches!(guard, GuardProcess::Child(_)) {
+                    note_init(self.dirs, backend, *init_pid);
+                }
             }
             Report::Uncontained { problem } => {
                 warn!(backend, "{problem}");
