@@ -56,7 +56,11 @@ impl State {
         let copy = self.home().and_then(|home| self.drones[home].copy.as_ref());
         let is_unnoted = record.is_open && copy.is_some_and(|copy| copy.note.opened.is_none());
         let has_other_save = self.store.largest() != record.head || !self.store.in_flight.is_empty();
-        self.truth.has_lost_copy |= record.needs_marker || (is_unnoted && has_other_save);
+        // A record that was closed without a save leaves no trace in the store. Once the home has evicted its copy, no one can tell
+        // that from a copy that was lost with unsaved writes.
+        let may_be_evicted =
+            record.is_open && copy.is_none() && record.reusable_head().is_some() && !has_other_save;
+        self.truth.has_lost_copy |= record.needs_marker || (is_unnoted && has_other_save) || may_be_evicted;
         self.truth.is_unnoted_in_backup = is_unnoted;
         self.in_flight.clear();
         self.backup = None;

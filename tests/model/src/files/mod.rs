@@ -27,8 +27,8 @@
 //!
 //! [`Violation::Stuck`] is checked by running a fair schedule from every state in which no one holds or works on the key. That
 //! schedule has an operator only for a damaged head, and for a key that waits after a power loss, a copy that is lost or was set
-//! aside after the backup, or a backup that was made during a start which then failed, if the store has a save that was never
-//! committed.
+//! aside after the backup, a copy that was closed without a save and evicted after the backup, or a backup that was made during a
+//! start which then failed, if the store has a save that was never committed.
 //!
 //! Two cases do not hold, and no scenario has them. If the controllers are restored twice, a home that missed the first take-over can
 //! win against one that has not saved since. And an operator's restore that was never committed can be a damaged head after a

@@ -48,6 +48,7 @@ const ALL: &[Fault] = &[
 const REPLACED_TWICE: Limits = Limits { replacements: 2, collections: 2, ..Limits::new(2, 0, &[]) };
 /// A write, a read, a write elsewhere that is not saved, and a start that must find it.
 const READ_AND_RESTORED: Limits = Limits { readers: 0b10, take_overs: 1, ..Limits::new(4, 0, &[]) };
+const READ_AND_EVICTED: Limits = Limits { readers: 0b10, take_overs: 1, ..Limits::new(3, 1, &[Eviction]) };
 
 impl Limits {
     /// So many starts and faults, for a key that resumes.
@@ -126,6 +127,8 @@ pub fn quick() -> Vec<Scenario<Files>> {
         ("readers: retries", Limits::new(3, 1, MESSAGES).reading()),
         ("readers: crashes", Limits::new(3, 1, REBOOTS).reading()),
         ("readers: a new cluster", READ_AND_RESTORED),
+        ("readers: a new cluster, eviction", READ_AND_EVICTED),
+        ("readers: a new cluster, eviction, wait", READ_AND_EVICTED.waiting()),
         ("saves: no fault", Limits::new(3, 0, &[]).saving(2, 2)),
         ("saves: the saver fails", Limits::new(2, 1, SAVER).saving(2, 2)),
         ("saves: stops", Limits::new(2, 1, &[StopEnds]).saving(3, 1)),
