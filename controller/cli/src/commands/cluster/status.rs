@@ -285,7 +285,10 @@ fn shown(status: &Status) -> String {
         (true, true) => "healthy",
     };
     let problems: String = problems.iter().map(|problem| format!("\n- {}", clean(problem))).collect();
-    let notes: String = notes.iter().map(|note| format!("\nnote: {}", clean(note))).collect();
+    let still_serving =
+        (status.serving && !status.healthy).then_some("the cluster has a leader, and still serves requests");
+    let notes = still_serving.into_iter().chain(notes.iter().map(String::as_str));
+    let notes: String = notes.map(|note| format!("\nnote: {}", clean(note))).collect();
     let measured_by = view.answered_by.filter(|_| view.members.len() > 1);
     let head = fields(&[
         ("cluster", view.cluster_id.clone().unwrap_or_else(|| "not formed yet".to_owned())),
@@ -395,6 +398,12 @@ mod tests {
         };
         assert!(shown(&status).starts_with("healthy\n\n"));
         assert_eq!(json!(status)["leader"], 1);
+
+        let status = Status { healthy: false, problems: vec!["a problem".to_owned()], ..status };
+        assert!(
+            shown(&status).starts_with("NOT HEALTHY\n- a problem\nnote: the cluster has a leader, and still")
+        );
+        assert!(shown(&Status { serving: false, ..status }).starts_with("NOT SERVING\n- a problem\n\n"));
     }
 
     #[test]

@@ -278,7 +278,8 @@ async fn watch(children: &mut [Running], signals: &mut Signals, out: &Out) -> Re
             (index, status) = next_end(children) => {
                 if let Some(running) = children.get(index) {
                     out.note(&format!(
-                        "{} (pid {}) exited unexpectedly: {}; its log: {}",
+                        "{} (pid {}) exited unexpectedly: {}; its log: {}. It stays down until you restart `holdfast dev`; \
+                         only a cluster with --data-dir keeps its data",
                         running.label, running.pid, described(status), running.log.display()
                     ));
                 }

@@ -19,7 +19,7 @@ use std::path::PathBuf;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TemplatesCommand {
-    /// Store a template, or its next version; running backends keep theirs
+    /// Store a template, or its next version; running backends keep theirs. Version numbers grow in jumps
     #[command(after_help = r#"Example:
   echo '{"executable": {"image": "notes:7"}, "max_idle_seconds": 600}' | holdfast templates put notes -"#)]
     Put {
