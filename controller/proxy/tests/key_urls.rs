@@ -49,6 +49,21 @@ async fn every_path_is_the_keys_and_only_its_tokens_count() {
 }
 
 #[tokio::test]
+async fn a_redirect_to_the_backends_own_port_leads_to_the_proxy() {
+    let backend = Backend::start(|mut stream| async move {
+        read_head(&mut stream).await;
+        let port = stream.local_addr().unwrap().port();
+        let head =
+            format!("HTTP/1.1 301 Moved\r\nlocation: http://{HOST}:{port}/d/\r\ncontent-length: 0\r\n\r\n");
+        stream.write_all(head.as_bytes()).await.unwrap();
+    })
+    .await;
+    let (_controller, proxy) = serving(&backend).await;
+    let answer = send(&proxy, "GET /d", &[BEARER]).await;
+    assert_eq!(answer.header("location"), Some(format!("//{HOST}/d/").as_str()));
+}
+
+#[tokio::test]
 async fn the_backend_sees_the_token_nowhere() {
     let backend = echo().await;
     let (_controller, proxy) = serving(&backend).await;

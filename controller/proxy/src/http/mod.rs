@@ -2,6 +2,7 @@
 
 pub(crate) mod cookie;
 pub(crate) mod headers;
+pub(crate) mod location;
 pub(crate) mod page;
 pub(crate) mod prefix;
 pub(crate) mod request;

@@ -6,6 +6,7 @@
 //! Invariant: the token is only added to URLs of the origin that the client has already sent it to.
 
 use crate::http::headers::mentions;
+use crate::http::location::{is_backend, split_authority};
 use crate::http::request::{self, STATIC_TOKEN};
 use holdfast_api::key_url::PARAMETER;
 use hyper::header::{self, HeaderMap, HeaderValue};
@@ -29,13 +30,6 @@ fn looks_like_token(segment: &str) -> bool {
 /// The first segment of a path, which may be followed by a query or a fragment.
 fn first_segment(path: &str) -> &str {
     path.strip_prefix('/').and_then(|path| path.split(['/', '?', '#']).next()).unwrap_or_default()
-}
-
-/// The authority of an `http://`, `https://` or `//` URL, and what follows it.
-fn split_authority(url: &str) -> Option<(&str, &str)> {
-    let (scheme, rest) = url.split_once("//")?;
-    let is_web = ["", "http:", "https:"].iter().any(|web| scheme.eq_ignore_ascii_case(web));
-    is_web.then(|| rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len())))
 }
 
 fn is_same_host(one: &str, other: &str) -> bool {
@@ -110,7 +104,7 @@ impl<'a> Prefix<'a> {
     fn url(&mut self, url: &str) -> Option<String> {
         let (origin, path) = match split_authority(url) {
             None => ("", url.starts_with('/').then_some(url)?),
-            Some((authority, path)) if self.is_backend(authority) => ("", path),
+            Some((authority, path)) if is_backend(authority, self.host, self.backend) => ("", path),
             Some((authority, path)) if is_same_host(authority, self.host.to_str().ok()?) => {
                 // Many backends write `http:` whatever the client uses. That would send the token in the clear, also if TLS
                 // ends in front of this proxy. Without an origin the client keeps its own scheme.
@@ -130,14 +124,6 @@ impl<'a> Prefix<'a> {
     /// Whether the backend has added the prefix itself, or sends the client to another backend.
     fn has_token(&self, path: &str) -> bool {
         first_segment(path) == self.token || looks_like_token(first_segment(path))
-    }
-
-    /// Whether it is the backend's own address, which clients cannot reach.
-    fn is_backend(&self, authority: &str) -> bool {
-        let is_local = |(host, port): (&str, &str)| {
-            ["localhost", "127.0.0.1", "0.0.0.0"].contains(&host) && port.parse() == Ok(self.backend.port())
-        };
-        authority.parse() == Ok(self.backend) || authority.rsplit_once(':').is_some_and(is_local)
     }
 
     /// `5; url=/next`, where `url=` and quotes around the URL are optional.
@@ -215,6 +201,7 @@ mod tests {
             ("location", "HTTP://c.example//other.example", "/TOKEN//other.example"),
             ("location", "http://c.example/TOKEN/a", "/TOKEN/a"),
             ("location", "http://10.0.0.5:4000/a", "/TOKEN/a"),
+            ("location", "http://c.example:4000/a", "/TOKEN/a"),
             ("location", "http://localhost:4000/TOKEN/a", "/TOKEN/a"),
             ("content-location", "/a.json", "/TOKEN/a.json"),
             ("refresh", "0;URL='/a?b=c'", "0; url=/TOKEN/a?b=c"),

@@ -22,6 +22,7 @@ use crate::dispatch::access_log::Record;
 use crate::dispatch::relay::Relay;
 use crate::dispatch::response_body::Content;
 use crate::http::cookie;
+use crate::http::location::keep_on_proxy;
 use crate::http::prefix::hide_other_tokens;
 use crate::http::request::{self, Origin};
 use crate::http::request_body::RequestBody;
@@ -100,7 +101,7 @@ async fn deliver(
     cookie::hide(&mut parts.headers);
     hide_other_tokens(&mut parts.headers, "");
     let (mut request, relay) = Relay::begin(parts, body, target, |parts, body| {
-        request::prepare(parts, body, None, &route.headers, host, record.id.clone(), from);
+        request::prepare(parts, body, None, &route.headers, host.clone(), record.id.clone(), from);
     });
     let mut backoff = BACKOFF;
     loop {
@@ -110,7 +111,8 @@ async fn deliver(
         let delivery = Delivery::Once { connect_within: left() };
         request = match forward(backend, request, delivery, &proxy.limits).await {
             Ok(responded) => {
-                let response = relay.finish(proxy, &route, responded, None, in_use, record).await?;
+                let mut response = relay.finish(proxy, &route, responded, None, in_use, record).await?;
+                keep_on_proxy(response.headers_mut(), &host, backend.address);
                 return Ok((response, Arc::clone(&route)));
             }
             Err(ForwardError::NotConnected { request, .. }) => *request,

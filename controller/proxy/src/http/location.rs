@@ -1,0 +1,58 @@
+//! Keeps a redirect from leading past the proxy, to a backend's own port. No IO in here.
+
+use hyper::header::{self, HeaderMap, HeaderValue};
+use std::net::SocketAddr;
+
+/// The authority of an `http://`, `https://` or `//` URL, and what follows it.
+pub(crate) fn split_authority(url: &str) -> Option<(&str, &str)> {
+    let (scheme, rest) = url.split_once("//")?;
+    let is_web = ["", "http:", "https:"].iter().any(|web| scheme.eq_ignore_ascii_case(web));
+    is_web.then(|| rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len())))
+}
+
+/// Whether an authority names the backend's own port. nginx, for one, joins that to the name in `host`, which the client has sent.
+pub(crate) fn is_backend(authority: &str, host: &HeaderValue, backend: SocketAddr) -> bool {
+    let Some((name, _)) = authority.rsplit_once(':').filter(|(_, port)| port.parse() == Ok(backend.port()))
+    else {
+        return false;
+    };
+    let host = host.to_str().unwrap_or_default();
+    let asked = host.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).map_or(host, |(name, _)| name);
+    authority.parse() == Ok(backend)
+        || ["localhost", "127.0.0.1", "0.0.0.0", asked].iter().any(|own| own.eq_ignore_ascii_case(name))
+}
+
+/// Points a `Location` with the backend's own port at `host`. Without a scheme, the client keeps its own.
+pub(crate) fn keep_on_proxy(headers: &mut HeaderMap, host: &HeaderValue, backend: SocketAddr) {
+    let corrected = |location: &HeaderValue| {
+        let (authority, path) = split_authority(str::from_utf8(location.as_bytes()).ok()?)?;
+        let public = host.to_str().ok().filter(|_| is_backend(authority, host, backend))?;
+        HeaderValue::try_from(format!("//{public}{path}")).ok()
+    };
+    if let Some(location) = headers.get(header::LOCATION).and_then(corrected) {
+        headers.insert(header::LOCATION, location);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_backends_own_port_is_replaced() {
+        for (host, sent, expected) in [
+            ("k.example", "http://K.example:4000/dä/?q#f", "//k.example/dä/?q#f"),
+            ("k.example:81", "http://k.example:4000//other.example", "//k.example:81//other.example"),
+            ("k.example", "http://10.0.0.5:4000/a", "//k.example/a"),
+            ("k.example", "http://localhost:4000", "//k.example"),
+            ("[::1]", "http://[::1]:4000/a", "//[::1]/a"),
+            ("k.example", "http://k.example:4001/a", "http://k.example:4001/a"),
+            ("k.example", "http://other.example:4000/a", "http://other.example:4000/a"),
+            ("k.example", "/a?next=http://k.example:4000/", "/a?next=http://k.example:4000/"),
+        ] {
+            let mut headers = HeaderMap::from_iter([(header::LOCATION, sent.try_into().unwrap())]);
+            keep_on_proxy(&mut headers, &HeaderValue::from_static(host), "10.0.0.5:4000".parse().unwrap());
+            assert_eq!(headers[header::LOCATION].as_bytes(), expected.as_bytes(), "{sent}");
+        }
+    }
+}
