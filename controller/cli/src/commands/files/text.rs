@@ -53,7 +53,11 @@ pub(crate) fn state_fields(
     let problem = info.problem.as_ref().map(|problem| format!(": {problem}")).unwrap_or_default();
     let loss = info.loss.as_ref().map(|loss| {
         let from = loss.resumed_from.as_ref().map_or_else(|| "an empty directory".to_owned(), described);
-        format!("{}: went on from {from}, without the changes on {}", clock.time(loss.at_ms), loss.drone)
+        format!(
+            "{}: went on from {from}, without any later changes on {}",
+            clock.time(loss.at_ms),
+            loss.drone
+        )
     });
     [
         (label, format!("{}{problem}", word(&info.state))),
@@ -93,7 +97,7 @@ pub(super) fn unsaved_changes(info: &FilesInfo) -> Option<String> {
     }
     matches!(info.state, FilesState::Unsaved | FilesState::Lost).then(|| {
         format!(
-            "What {key} has written since {since} was not saved. No backend gets these changes again. If {drone} still has \
+            "Any changes that {key} has made since {since} were not saved, and no backend gets them again. If {drone} still has \
              them, it sets them aside when it is connected, in files/unsaved below its data directory."
         )
     })

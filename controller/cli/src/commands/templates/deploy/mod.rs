@@ -187,7 +187,12 @@ async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliErro
             rollout.failing.push(format!("{} was failing before, and is not ready yet", named(&key.key)));
         }
     }
-    let text = format!("version {version} of {name} is {state}; {}", rollout.summary());
+    let outcome = match change {
+        Change::Unchanged => "unchanged;",
+        Change::Released { .. } => "released; after its trial,",
+        Change::RolledBack => "restored, as a copy of the earlier version;",
+    };
+    let text = format!("version {version} of {name} is {outcome} {}", rollout.summary());
     match &rollout.stopped_by {
         Some(_) if is_rollback => Err(CliError::Failed(text)),
         Some(setback) => {

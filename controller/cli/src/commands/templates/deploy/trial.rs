@@ -62,7 +62,7 @@ pub(super) async fn run(
         let named = named(&key.key);
         let watch = duration(trial.watch_ms);
         out.note(&format!(
-            "trying version {version} of {name} on {named}, which must stay ready for {watch}; the trial outlasts this command"
+            "trying version {version} of {name} on {named}, which must stay ready for {watch}; the trial continues if you interrupt this command"
         ));
         let files = last_files.insert(TrialFiles::new(key.key.clone(), version));
         let Some(verdict) = verdict(restarter, &key.key, &trial, files).await? else {
