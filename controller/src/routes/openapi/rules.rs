@@ -91,12 +91,15 @@ pub fn add_to_types(components: &mut Components) {
     let mut mounts = given("executable", "object");
     merge(&mut mounts["properties"]["executable"], &other_than("mount", &unset));
     let files_or_mount = json!({"not": {"allOf": [other_than("files", &unset), mounts]}});
+    let limits_of_containers = ["cpu_period", "cpu_period_percent", "cpu_time_limit", "disk_limit_bytes"]
+        .map(|limit| other_than(limit, &json!([null])));
     let padded = format!("^{WHITESPACE}|{WHITESPACE}$");
     let trimmed_user = json!({"properties": {"user": {"not": {"type": "string", "pattern": padded}}}});
     let by_type = json!({
         "SpawnConfig": {"not": files_or_mount["not"], "properties": {"allow": {"items": {"not": {"const": "alarm"}}}}},
         "TemplateConfig": files_or_mount,
         "DockerExecutable": {"not": {"required": ["command"]}},
+        "ProcessLimits": {"not": {"anyOf": limits_of_containers}},
         "ConnectRequest": trimmed_user,
         "KeyUrlRequest": trimmed_user,
         "RevokeKeyTokens": trimmed_user,
