@@ -48,7 +48,8 @@ async fn a_version_that_never_becomes_ready_costs_a_busy_key_no_write() {
     service.visitor.wait_acks(5).await;
     writers.finish().await;
     service.visitor.read_all().await;
-    assert!(said.contains("k is back on version") && said.contains("The files of k are restored"), "{said}");
+    assert!(said.contains("k is back on version"), "{said}");
+    assert_eq!(said.matches("The files of k are restored").count(), 1, "{said}");
     assert_eq!(service.site.files(&service.key).await.loss, None);
 
     service.s3.set_fault(None);

@@ -21,11 +21,13 @@ pub(super) struct TrialFiles {
     version: u64,
     /// The saves that were seen as the key's last. A backend that keeps crashing can push them out of the history.
     saves: BTreeMap<SaveId, Save>,
+    /// The advice that was returned last.
+    advised: Option<String>,
 }
 
 impl TrialFiles {
     pub(super) fn new(key: KeyConfig, version: u64) -> Self {
-        Self { key, version, saves: BTreeMap::new() }
+        Self { key, version, saves: BTreeMap::new(), advised: None }
     }
 
     /// Records the last save. `None` if the key has no files; no trial fails because they cannot be read.
@@ -69,12 +71,14 @@ impl TrialFiles {
         }
     }
 
-    /// What has become of the files, and how to get those from before the trial back. `None` if the key has no files, or has not run the version.
+    /// What has become of the files, and how to get those from before the trial back. `None` if the key has no files, if it has
+    /// not run the version, or if there is nothing new to say.
     pub(super) async fn advice(&mut self, restarter: &Restarter<'_>) -> Option<String> {
         self.poll(&restarter.client).await?;
         let kept = restarter.client.files_history(&self.key.name, &self.key.namespace).await;
         self.saves.extend(kept.unwrap_or_default().into_iter().map(|save| (save.id, save)));
-        self.text(&restarter.backends(Some(&self.key)).await.ok()?)
+        let advice = self.text(&restarter.backends(Some(&self.key)).await.ok()?)?;
+        self.advised.replace(advice.clone()).is_none_or(|earlier| earlier != advice).then_some(advice)
     }
 
     /// `backends` are those of the key.
