@@ -41,6 +41,9 @@ async fn a_running_key_goes_back_to_a_named_save_and_is_forked_by_a_drone() {
     let FilesHistory { saves } = site.get("key/files/history?name=k").await.ok();
     assert_eq!([saves[0].kind, saves[1].kind], [SaveKind::Restore, SaveKind::End]);
     assert!(saves.contains(&good), "{saves:?}");
+    let listed = site.holdfast(&["files", "history", "k"], 0).await;
+    let named = Vec::from_iter(listed.lines().filter(|row| row.ends_with(" good")));
+    assert!(matches!(named[..], [row] if row.starts_with(&good.id.to_string())), "{listed}");
     let all_rows = key.rows.clone();
     key.rows.truncate(1);
     site.wake(&mut key).await;

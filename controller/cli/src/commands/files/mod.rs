@@ -18,9 +18,10 @@ use crate::common::format::{clean, duration, key, word};
 use crate::common::{CliError, Clock, KeyArgs, Out, confirm, listing, progress};
 use args::{ChangeArgs, FilesCommand, RestoreArgs, SaveArg};
 use futures::StreamExt;
-use holdfast_api::files::{FilesInfo, FilesRequest, FilesState};
+use holdfast_api::files::{FilesInfo, FilesRequest, FilesState, Save};
 use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_client::{Client, ClientError, KeyFilter};
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 use store::Access;
@@ -59,11 +60,12 @@ pub(crate) async fn run(
         }
         FilesCommand::Copy(args) => checkpoints::copy(&client()?, args, out).await,
         FilesCommand::History { key: of, files_store } => {
-            let saves = match files_store {
-                Some(url) => store::history(&store::open(&url, access)?, &of, out).await?,
-                None => progress::until("reading", client()?.files_history(&of.name, &of.namespace)).await?,
+            let (saves, names) = match files_store {
+                // Only the cluster knows the names.
+                Some(url) => (store::history(&store::open(&url, access)?, &of, out).await?, BTreeMap::new()),
+                None => history(&client()?, &of).await?,
             };
-            listing::print(&saves, out, "no saves", text::save_row)
+            listing::print(&saves, out, "no saves", |save| text::save_row(save, &names))
         }
         FilesCommand::Restore(args) => restore(&client()?, args, out).await,
         FilesCommand::Delete { change, yes } => delete(&client()?, &change, yes, out).await,
@@ -85,6 +87,16 @@ pub(crate) async fn run(
         FilesCommand::TakeOver(args) => take_over::run(&client()?, access, args, out).await,
         FilesCommand::Backup(args) => backup::run(&client()?, access, args, out).await,
         FilesCommand::Move(args) => moving::run(&client()?, access, args, out).await,
+    }
+}
+
+/// A key's saves, and its checkpoints.
+async fn history(client: &Client, of: &KeyArgs) -> Result<(Vec<Save>, BTreeMap<String, Save>), CliError> {
+    let saves = progress::until("reading", client.files_history(&of.name, &of.namespace)).await?;
+    match client.files(&of.name, &of.namespace).await {
+        // After a take-over, the store may have saves of a key that the cluster has no record of.
+        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => Ok((saves, BTreeMap::new())),
+        info => Ok((saves, info?.checkpoints)),
     }
 }
 

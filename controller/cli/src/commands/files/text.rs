@@ -5,6 +5,7 @@ use crate::common::{Cell, Clock, fields};
 use holdfast_api::files::{FilesInfo, FilesState, Save};
 use holdfast_api::time::WallTime;
 use indicatif::HumanBytes;
+use std::collections::BTreeMap;
 
 pub(super) fn row(info: &FilesInfo) -> Vec<Cell> {
     vec![
@@ -28,13 +29,20 @@ fn age(info: &FilesInfo) -> String {
         .unwrap_or_default()
 }
 
-pub(super) fn save_row(save: &Save) -> Vec<Cell> {
+/// The checkpoints that were given a name. The others stand under their ids.
+fn named_saves(checkpoints: &BTreeMap<String, Save>) -> impl Iterator<Item = (&String, &Save)> {
+    checkpoints.iter().filter(|(name, save)| **name != save.id.to_string())
+}
+
+pub(super) fn save_row(save: &Save, checkpoints: &BTreeMap<String, Save>) -> Vec<Cell> {
+    let names = named_saves(checkpoints).filter(|(_, named)| named.id == save.id);
     vec![
         Cell::Left("SAVE", save.id.to_string()),
         Cell::Left("AS OF", time(save.as_of_ms)),
         Cell::Left("KIND", word(&save.kind)),
         Cell::Right("SIZE", HumanBytes(save.bytes).to_string()),
         Cell::Right("FILES", save.files.to_string()),
+        Cell::Maybe("NAME", Vec::from_iter(names.map(|(name, _)| name.as_str())).join(", ")),
     ]
 }
 
@@ -76,9 +84,7 @@ pub(super) fn shown(info: &FilesInfo, clock: &Clock) -> String {
     ];
     lines.extend(state_fields("state", info, clock));
     lines.extend(
-        info.checkpoints
-            .iter()
-            .filter(|(name, save)| **name != save.id.to_string())
+        named_saves(&info.checkpoints)
             .map(|(name, save)| ("named save", format!("{name}: {}", described(save)))),
     );
     fields(&lines)
