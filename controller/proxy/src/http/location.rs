@@ -1,5 +1,6 @@
 //! Keeps a redirect from leading past the proxy, to a backend's own port. No IO in here.
 
+use holdfast_api::drone::CONTAINER_PORT;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use std::net::SocketAddr;
 
@@ -10,23 +11,40 @@ pub(crate) fn split_authority(url: &str) -> Option<(&str, &str)> {
     is_web.then(|| rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len())))
 }
 
+/// A `Host` header without its port.
+fn host_name(host: &HeaderValue) -> &str {
+    let host = host.to_str().unwrap_or_default();
+    host.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).map_or(host, |(name, _)| name)
+}
+
 /// Whether an authority names the backend's own port. nginx, for one, joins that to the name in `host`, which the client has sent.
 pub(crate) fn is_backend(authority: &str, host: &HeaderValue, backend: SocketAddr) -> bool {
     let Some((name, _)) = authority.rsplit_once(':').filter(|(_, port)| port.parse() == Ok(backend.port()))
     else {
         return false;
     };
-    let host = host.to_str().unwrap_or_default();
-    let asked = host.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).map_or(host, |(name, _)| name);
+    let asked = host_name(host);
     authority.parse() == Ok(backend)
         || ["localhost", "127.0.0.1", "0.0.0.0", asked].iter().any(|own| own.eq_ignore_ascii_case(name))
 }
 
-/// Points a `Location` with the backend's own port at `host`. Without a scheme, the client keeps its own.
+/// Whether an authority is a key's own name with the port inside a container. With any other name, that common port may belong to
+/// another program, such as one on the user's `localhost` that waits for a sign-in.
+fn is_container(authority: &str, key_host: &HeaderValue) -> bool {
+    authority.rsplit_once(':').is_some_and(|(name, port)| {
+        port.parse() == Ok(CONTAINER_PORT) && name.eq_ignore_ascii_case(host_name(key_host))
+    })
+}
+
+/// Points a `Location` with the backend's own port at `host`, which is a key's. Without a scheme, the client keeps its own.
 pub(crate) fn keep_on_proxy(headers: &mut HeaderMap, host: &HeaderValue, backend: SocketAddr) {
     let corrected = |location: &HeaderValue| {
-        let (authority, path) = split_authority(str::from_utf8(location.as_bytes()).ok()?)?;
-        let public = host.to_str().ok().filter(|_| is_backend(authority, host, backend))?;
+        let location = str::from_utf8(location.as_bytes()).ok()?;
+        let (authority, path) = split_authority(location)?;
+        // A backend does not speak TLS, so with `https` that port is a proxy's.
+        let is_own = is_backend(authority, host, backend)
+            || (location.starts_with("http:") && is_container(authority, host));
+        let public = host.to_str().ok().filter(|_| is_own)?;
         HeaderValue::try_from(format!("//{public}{path}")).ok()
     };
     if let Some(location) = headers.get(header::LOCATION).and_then(corrected) {
@@ -46,6 +64,9 @@ mod tests {
             ("k.example", "http://10.0.0.5:4000/a", "//k.example/a"),
             ("k.example", "http://localhost:4000", "//k.example"),
             ("[::1]", "http://[::1]:4000/a", "//[::1]/a"),
+            ("k.example:81", "http://k.example:8080/a", "//k.example:81/a"),
+            ("k.example", "https://k.example:8080/a", "https://k.example:8080/a"),
+            ("k.example", "http://localhost:8080/a", "http://localhost:8080/a"),
             ("k.example", "http://k.example:4001/a", "http://k.example:4001/a"),
             ("k.example", "http://other.example:4000/a", "http://other.example:4000/a"),
             ("k.example", "/a?next=http://k.example:4000/", "/a?next=http://k.example:4000/"),

@@ -15,6 +15,7 @@ use bollard::models::{
 use bollard::query_parameters::{CreateContainerOptionsBuilder, CreateImageOptionsBuilder};
 use futures::StreamExt;
 use holdfast_api::FieldError;
+use holdfast_api::drone::CONTAINER_PORT;
 use holdfast_guard::machine_tasks_max;
 use holdfast_guard::precedence::BACKEND_OOM_SCORE_ADJ;
 use std::collections::HashMap;
@@ -24,9 +25,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-/// Where a backend listens in its container.
-pub(super) const CONTAINER_PORT: u16 = 8080;
-/// On which address: the engine leads to any.
+/// The address on which a backend listens in its container. The engine forwards to any.
 const CONTAINER_HOST: &str = "0.0.0.0";
 /// Where its directory is mounted, as Plane has it.
 const MOUNT_TARGET: &str = "/plane-data";

@@ -56,7 +56,7 @@ impl Held for HeldContainer<'_> {
                 // Connections from elsewhere come by the kernel's address translation, and are in its tables alone.
                 Some(Observation::ConnectionsAt(ScanTarget {
                     pid: Some(*pid),
-                    port: super::create::CONTAINER_PORT,
+                    port: holdfast_api::drone::CONTAINER_PORT,
                 }))
             }
             Report::NotStarted { .. } | Report::Exited { .. } => {

@@ -20,6 +20,8 @@ pub const CLOSE_DECLARED_LOST: u16 = 4410;
 pub const CLOSE_BAD_MESSAGE: u16 = 4400;
 /// Close code of a controller that is shutting down or cannot reach a leader. The drone connects to another one.
 pub const CLOSE_GO_ELSEWHERE: u16 = 4503;
+/// Where a backend listens in its container.
+pub const CONTAINER_PORT: u16 = 8080;
 /// The label of a drone with a `--mount-base`. Drones that share the storage have the same value.
 pub const MOUNT_BASE_LABEL: &str = "holdfast.mount-base";
 /// Begins the value of [`MOUNT_BASE_LABEL`] if the drone could not identify the storage. The reason follows.
