@@ -46,6 +46,9 @@ pub struct Ground {
 
 impl Drop for Ground {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("The drone's log:\n{}", std::fs::read_to_string(self.log_path()).unwrap_or_default());
+        }
         remove_all_of(&self.engine, &self.name);
     }
 }
