@@ -26,6 +26,9 @@ use tokio::time::timeout;
 
 /// Longest wait for anything that should happen.
 pub const PATIENCE: Duration = Duration::from_secs(20);
+/// Longest wait for a backend's start. The drone allows a container engine as much for one request, and an engine that shares two
+/// cores with clusters and browsers is several times slower than an idle one.
+const START_PATIENCE: Duration = Duration::from_secs(60);
 pub const TOKEN: u64 = 42;
 /// How late a kill may be seen on a loaded machine, in milliseconds.
 pub const LATE_MS: i64 = 1_500;
@@ -35,7 +38,11 @@ pub const UNPRIVILEGED: u32 = 65_534;
 
 /// Waits for what should happen, within [`PATIENCE`].
 pub async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
-    timeout(PATIENCE, future).await.unwrap_or_else(|_| panic!("{what}: not within {PATIENCE:?}"))
+    within(PATIENCE, what, future).await
+}
+
+async fn within<T>(limit: Duration, what: &str, future: impl Future<Output = T>) -> T {
+    timeout(limit, future).await.unwrap_or_else(|_| panic!("{what}: not within {limit:?}"))
 }
 
 /// Polls until a condition holds, within [`PATIENCE`].
@@ -361,15 +368,16 @@ impl Conn {
     }
 
     /// Passes over messages until `pick` finds what it looks for.
-    pub async fn until<T>(&mut self, what: &str, mut pick: impl FnMut(MessageFromDrone) -> Option<T>) -> T {
-        soon(what, async {
-            loop {
-                if let Some(found) = pick(self.any().await) {
-                    return found;
-                }
+    pub async fn until<T>(&mut self, what: &str, pick: impl FnMut(MessageFromDrone) -> Option<T>) -> T {
+        soon(what, self.find(pick)).await
+    }
+
+    async fn find<T>(&mut self, mut pick: impl FnMut(MessageFromDrone) -> Option<T>) -> T {
+        loop {
+            if let Some(found) = pick(self.any().await) {
+                return found;
             }
-        })
-        .await
+        }
     }
 
     /// Waits until the problem that the drone reports fits. It is empty while there is none.
@@ -383,7 +391,11 @@ impl Conn {
     }
 
     pub async fn event(&mut self) -> BackendEvent {
-        self.until("an event", |message| match message {
+        soon("an event", self.next_event()).await
+    }
+
+    async fn next_event(&mut self) -> BackendEvent {
+        self.find(|message| match message {
             MessageFromDrone::BackendEvent(event) => Some(event),
             _ => None,
         })
@@ -400,7 +412,9 @@ impl Conn {
 
     /// The next state of a backend, which must have this status.
     pub async fn expect(&mut self, backend: &str, status: BackendStatus) -> BackendState {
-        let event = self.event().await;
+        let is_start = matches!(status, BackendStatus::Starting | BackendStatus::Waiting);
+        let limit = if is_start { START_PATIENCE } else { PATIENCE };
+        let event = within(limit, &format!("{backend} is {status}"), self.next_event()).await;
         assert_eq!(event.backend_id, backend);
         assert_eq!(event.token, Some(TOKEN));
         assert_eq!(event.state.status(), status, "{:?}", event.state);
