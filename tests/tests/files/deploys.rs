@@ -101,10 +101,11 @@ async fn a_healthy_key_that_fails_after_its_trial_ends_the_deploy() {
     version.script = "touch migrated; exit 1".to_owned();
     let said = site.templates("deploy", TEMPLATE, &version, 1).await;
     assert_eq!(site.cluster.key("b").await.map(|held| held.token), Some(before.fencing_token), "{said}");
-    assert!(
-        said.contains("no other key got it") && said.contains("holdfast files restore a --save"),
-        "{said}"
-    );
+    assert!(said.contains("no other key got it"), "{said}");
+
+    let advised = said.lines().rev().find_map(|line| line.strip_prefix("  holdfast ")).expect(&said);
+    site.holdfast(&Vec::from_iter(advised.split(' ')), 0).await;
+    site.wake(&mut version).await;
 }
 
 #[tokio::test]

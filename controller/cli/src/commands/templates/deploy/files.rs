@@ -89,7 +89,7 @@ impl TrialFiles {
         let last_token = tried.map(|it| it.fencing_token).max()?;
         let old_token = backends.iter().map(|it| it.fencing_token).filter(|token| *token < first_token).max();
         let kept = format!(
-            "No files are restored: {} keeps what version {} has written.",
+            "No files are restored: {} keeps what version {} has written. Only a trial that never becomes ready is undone.",
             named(&self.key),
             self.version
         );
@@ -122,12 +122,9 @@ impl TrialFiles {
             key += &format!(" --namespace {}", shell_word(namespace));
         }
         Some(format!(
-            "{kept} Its last save from before that version is {}.{lacks}\n\
-             To restore it while the store still has it, which discards all later changes (a free key needs no `terminate`):\n  \
-             holdfast keys prevent-renewal {key}\n  \
-             holdfast backends terminate \"$(holdfast keys show {key} | sed -n 's/^backend  *//p')\"\n  \
-             holdfast files restore {key} --save {}\n  \
-             holdfast keys allow-renewal {key}",
+            "{kept}\nIts last save from before that version is {}.{lacks}\n\
+             To restore it while the store still has it, which discards all later changes:\n  \
+             holdfast files restore {key} --save {} --restart",
             described(save),
             save.id
         ))
@@ -163,16 +160,12 @@ mod tests {
     #[test]
     fn the_save_from_before_the_first_start_of_the_trial_is_named() {
         let whole = advice(&[5, 10, 20, 30], SaveKind::End);
-        assert!(whole.contains("holdfast files restore k --namespace n --save 1-10-7\n"), "{whole}");
-        assert!(
-            whole.contains("\n  holdfast backends terminate \"$(holdfast keys show k --namespace n | "),
-            "{whole}"
-        );
+        assert!(whole.ends_with("holdfast files restore k --namespace n --save 1-10-7 --restart"), "{whole}");
         assert!(!whole.contains("It lacks"), "{whole}");
         let aborted = advice(&[5, 20], SaveKind::End);
-        assert!(aborted.contains("--save 1-5-7\n") && aborted.contains("It lacks"), "{aborted}");
+        assert!(aborted.contains("--save 1-5-7 ") && aborted.contains("It lacks"), "{aborted}");
         let running = advice(&[10, 20], SaveKind::Running);
-        assert!(running.contains("--save 1-10-7\n") && running.contains("It lacks"), "{running}");
+        assert!(running.contains("--save 1-10-7 ") && running.contains("It lacks"), "{running}");
         assert!(advice(&[20], SaveKind::End).ends_with("No save from before the trial is known."));
     }
 }
