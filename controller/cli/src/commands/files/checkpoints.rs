@@ -45,7 +45,7 @@ pub(super) async fn save(
 pub(super) async fn forget(client: &Client, of: &KeyArgs, name: &str, out: &Out) -> Result<(), CliError> {
     let info =
         client.forget_files_save(&FilesRequest::new(&of.name, &of.namespace).with_checkpoint(name)).await?;
-    out.result(&info, &format!("the save {name} of {} is forgotten", key(&of.namespace, &of.name)))
+    out.result(&info, &format!("{} no longer has a save named {name}", key(&of.namespace, &of.name)))
 }
 
 pub(super) async fn copy(client: &Client, args: CopyArgs, out: &Out) -> Result<(), CliError> {
