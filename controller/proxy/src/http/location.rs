@@ -11,41 +11,28 @@ pub(crate) fn split_authority(url: &str) -> Option<(&str, &str)> {
     is_web.then(|| rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len())))
 }
 
-/// A `Host` header without its port.
-fn host_name(host: &HeaderValue) -> &str {
+/// If a URL names the backend's own port, returns what follows that. nginx, for one, joins the port to the name in `host`, which the
+/// client has sent.
+pub(crate) fn path_at_backend<'a>(url: &'a str, host: &HeaderValue, backend: SocketAddr) -> Option<&'a str> {
+    let (authority, path) = split_authority(url)?;
+    let (name, port) = authority.rsplit_once(':')?;
+    let port: u16 = port.parse().ok()?;
     let host = host.to_str().unwrap_or_default();
-    host.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).map_or(host, |(name, _)| name)
+    let asked = host.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).map_or(host, |(name, _)| name);
+    let is_asked = name.eq_ignore_ascii_case(asked);
+    let is_local =
+        ["localhost", "127.0.0.1", "[::1]", "0.0.0.0"].iter().any(|own| own.eq_ignore_ascii_case(name));
+    let is_published = authority.parse() == Ok(backend) || (port == backend.port() && (is_asked || is_local));
+    // That port is common. With `https` it is a proxy's, and on `localhost` it may be another program's, which waits for a sign-in.
+    let is_in_container = port == CONTAINER_PORT && is_asked && !is_local && url.starts_with("http:");
+    (is_published || is_in_container).then_some(path)
 }
 
-/// Whether an authority names the backend's own port. nginx, for one, joins that to the name in `host`, which the client has sent.
-pub(crate) fn is_backend(authority: &str, host: &HeaderValue, backend: SocketAddr) -> bool {
-    let Some((name, _)) = authority.rsplit_once(':').filter(|(_, port)| port.parse() == Ok(backend.port()))
-    else {
-        return false;
-    };
-    let asked = host_name(host);
-    authority.parse() == Ok(backend)
-        || ["localhost", "127.0.0.1", "0.0.0.0", asked].iter().any(|own| own.eq_ignore_ascii_case(name))
-}
-
-/// Whether an authority is a key's own name with the port inside a container. With any other name, that common port may belong to
-/// another program, such as one on the user's `localhost` that waits for a sign-in.
-fn is_container(authority: &str, key_host: &HeaderValue) -> bool {
-    authority.rsplit_once(':').is_some_and(|(name, port)| {
-        port.parse() == Ok(CONTAINER_PORT) && name.eq_ignore_ascii_case(host_name(key_host))
-    })
-}
-
-/// Points a `Location` with the backend's own port at `host`, which is a key's. Without a scheme, the client keeps its own.
+/// Points a `Location` with the backend's own port at `host`. Without a scheme, the client keeps its own.
 pub(crate) fn keep_on_proxy(headers: &mut HeaderMap, host: &HeaderValue, backend: SocketAddr) {
     let corrected = |location: &HeaderValue| {
-        let location = str::from_utf8(location.as_bytes()).ok()?;
-        let (authority, path) = split_authority(location)?;
-        // A backend does not speak TLS, so with `https` that port is a proxy's.
-        let is_own = is_backend(authority, host, backend)
-            || (location.starts_with("http:") && is_container(authority, host));
-        let public = host.to_str().ok().filter(|_| is_own)?;
-        HeaderValue::try_from(format!("//{public}{path}")).ok()
+        let path = path_at_backend(str::from_utf8(location.as_bytes()).ok()?, host, backend)?;
+        HeaderValue::try_from(format!("//{}{path}", host.to_str().ok()?)).ok()
     };
     if let Some(location) = headers.get(header::LOCATION).and_then(corrected) {
         headers.insert(header::LOCATION, location);
@@ -67,6 +54,7 @@ mod tests {
             ("k.example:81", "http://k.example:8080/a", "//k.example:81/a"),
             ("k.example", "https://k.example:8080/a", "https://k.example:8080/a"),
             ("k.example", "http://localhost:8080/a", "http://localhost:8080/a"),
+            ("localhost:81", "http://localhost:8080/a", "http://localhost:8080/a"),
             ("k.example", "http://k.example:4001/a", "http://k.example:4001/a"),
             ("k.example", "http://other.example:4000/a", "http://other.example:4000/a"),
             ("k.example", "/a?next=http://k.example:4000/", "/a?next=http://k.example:4000/"),

@@ -6,7 +6,7 @@
 //! Invariant: the token is only added to URLs of the origin that the client has already sent it to.
 
 use crate::http::headers::mentions;
-use crate::http::location::{is_backend, split_authority};
+use crate::http::location::{path_at_backend, split_authority};
 use crate::http::request::{self, STATIC_TOKEN};
 use holdfast_api::key_url::PARAMETER;
 use hyper::header::{self, HeaderMap, HeaderValue};
@@ -104,7 +104,7 @@ impl<'a> Prefix<'a> {
     fn url(&mut self, url: &str) -> Option<String> {
         let (origin, path) = match split_authority(url) {
             None => ("", url.starts_with('/').then_some(url)?),
-            Some((authority, path)) if is_backend(authority, self.host, self.backend) => ("", path),
+            Some((_, path)) if path_at_backend(url, self.host, self.backend).is_some() => ("", path),
             Some((authority, path)) if is_same_host(authority, self.host.to_str().ok()?) => {
                 // Many backends write `http:` whatever the client uses. That would send the token in the clear, also if TLS
                 // ends in front of this proxy. Without an origin the client keeps its own scheme.
@@ -202,6 +202,7 @@ mod tests {
             ("location", "http://c.example/TOKEN/a", "/TOKEN/a"),
             ("location", "http://10.0.0.5:4000/a", "/TOKEN/a"),
             ("location", "http://c.example:4000/a", "/TOKEN/a"),
+            ("location", "http://c.example:8080/a", "/TOKEN/a"),
             ("location", "http://localhost:4000/TOKEN/a", "/TOKEN/a"),
             ("content-location", "/a.json", "/TOKEN/a.json"),
             ("refresh", "0;URL='/a?b=c'", "0; url=/TOKEN/a?b=c"),
