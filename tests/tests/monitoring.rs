@@ -121,7 +121,7 @@ async fn a_confined_token_learns_nothing_of_drones_and_kept_keys() {
     tenant.namespace = Some("tenant".into());
     let web = CreateAccessToken::new("web", AccessRole::Connect).with_templates(vec!["app".into()]);
     for request in [tenant, web, CreateAccessToken::new("proxy", AccessRole::Proxy)] {
-        let token = cluster.client().issue_access_token(&request).await.unwrap();
+        let token = cluster.issue_token(&request).await;
         let health = cluster.client_with(Some(&token.secret)).verdict_at(&cluster.url(0)).await.unwrap();
         assert!(health.problems.is_empty() && health.notes[0].kind == "controllers_only", "{health:?}");
     }

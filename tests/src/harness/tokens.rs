@@ -1,8 +1,8 @@
 //! Access tokens of a test's cluster.
 
 use super::cluster::Cluster;
-use holdfast_api::AccessRole;
-use holdfast_api::access_tokens::CreateAccessToken;
+use holdfast_api::access_tokens::{CreateAccessToken, CreatedAccessToken};
+use holdfast_api::{AccessRole, ApiErrorKind};
 
 impl Cluster {
     /// Starts the drones, each with a token that is for it alone.
@@ -20,6 +20,21 @@ impl Cluster {
         let mut request = CreateAccessToken::new(name, role);
         request.drone = (role == AccessRole::Drone).then(|| name.to_owned());
         request.namespace = namespace.map(str::to_owned);
-        self.client().issue_access_token(&request).await.expect("a token").secret
+        self.issue_token(&request).await.secret
+    }
+
+    /// Creates an access token with a name that is not in use. During an election the client may give up an attempt that then takes
+    /// effect, and its retry is refused. That token's secret is lost, so it is revoked.
+    pub async fn issue_token(&self, request: &CreateAccessToken) -> CreatedAccessToken {
+        let client = self.client();
+        match client.issue_access_token(request).await {
+            Err(refusal) if refusal.kind() == Some(ApiErrorKind::InvalidRequest) => {
+                let revoked = client.revoke_access_token(&request.name).await;
+                assert!(revoked.is_ok(), "{refusal}, and then {revoked:?}");
+                client.issue_access_token(request).await
+            }
+            issued => issued,
+        }
+        .expect("a token")
     }
 }

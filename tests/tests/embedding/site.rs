@@ -60,7 +60,7 @@ impl Site {
 
         let mut request = CreateAccessToken::new("web", AccessRole::Connect);
         request.templates = Some(vec!["board".to_owned(), "app".to_owned()]);
-        let secret = cluster.client().issue_access_token(&request).await.unwrap().secret;
+        let secret = cluster.issue_token(&request).await.secret;
         let web = command(Path::new("python3"), None)
             .arg(format!("{GUIDE}/web.py"))
             .env("CONTROLLER", cluster.url(0))
