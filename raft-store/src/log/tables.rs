@@ -4,13 +4,13 @@ use crate::identity::naming::{Disk, DiskIdentity, Starts};
 use crate::raft::encoding::decode_entry;
 use crate::raft::types::{LogEntry, LogId};
 use crate::rocksdb::database::Database;
-use crate::rocksdb::options::{db_options, synced, tables_of};
+use crate::rocksdb::options::{column_family_options, db_options, synced, tables_of};
 use crate::rocksdb::sst_check::with_damaged_tables;
 use crate::rocksdb::wal_check::{Wal, check_db};
 use crate::system::files::io_error;
 use bytes::Bytes;
 use holdfast_core::codec::{Format, SameAtAllLevels, decode, encode};
-use rocksdb::{ColumnFamily, ColumnFamilyDescriptor, DB, Direction, IteratorMode, Options};
+use rocksdb::{BlockBasedOptions, ColumnFamily, ColumnFamilyDescriptor, DB, Direction, IteratorMode};
 use std::io;
 use std::path::Path;
 
@@ -45,7 +45,7 @@ pub fn open_db(dir: &Path) -> io::Result<Database> {
     let mut tables = tables_of(dir)?;
     tables.retain(|name| ![CF_LOG, CF_META].contains(&name.as_str()));
     let cfs = [CF_LOG, CF_META].map(str::to_owned).into_iter().chain(tables).map(|name| {
-        let mut options = Options::default();
+        let mut options = column_family_options(BlockBasedOptions::default());
         options.set_write_buffer_size(WRITE_BUFFER_BYTES);
         options.set_max_write_buffer_number(WRITE_BUFFERS_MAX);
         // Files can be deleted only below level 0. Those of entries overlap only after a truncation, so they are just moved.

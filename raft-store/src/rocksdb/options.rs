@@ -1,7 +1,7 @@
 //! Options that both databases of a replica share.
 
 use crate::rocksdb::open_files;
-use rocksdb::{DB, Options, WriteOptions};
+use rocksdb::{BlockBasedOptions, ChecksumType, DB, DBCompressionType, Options, WriteOptions};
 use std::io;
 use std::path::Path;
 
@@ -14,6 +14,8 @@ const NOTES_BYTES_MAX: usize = 8 << 20;
 const NOTES_FILES_MAX: usize = 4;
 /// Size at which RocksDB begins another manifest. Every flush adds to it, and a start reads all of it.
 const MANIFEST_BYTES_MAX: usize = 16 << 20;
+/// Format of table files that every release reads, and that `sst_check` understands.
+const TABLE_FORMAT_VERSION: i32 = 7;
 
 /// Options that both databases of a replica share.
 pub fn db_options(recovery: rocksdb::DBRecoveryMode) -> io::Result<Options> {
@@ -42,11 +44,24 @@ pub fn db_options(recovery: rocksdb::DBRecoveryMode) -> io::Result<Options> {
     Ok(options)
 }
 
+/// Options from which those of every column family start.
+///
+/// RocksDB's defaults depend on its version and on the libraries that it was built with. Releases have no
+/// compression library, so they could not read what another build compresses.
+pub fn column_family_options(mut blocks: BlockBasedOptions) -> Options {
+    blocks.set_format_version(TABLE_FORMAT_VERSION);
+    blocks.set_checksum_type(ChecksumType::XXH3);
+    let mut options = Options::default();
+    options.set_compression_type(DBCompressionType::None);
+    options.set_block_based_table_factory(&blocks);
+    options
+}
+
 /// The tables of the database in `dir`, those that this program does not know included: one of a newer version may have made
-/// them, and RocksDB opens a database only with all of its tables. None if there is no database.
+/// them, and RocksDB opens a database only with all of its tables. A new database has only the default table.
 pub fn tables_of(dir: &Path) -> io::Result<Vec<String>> {
     if !dir.join("CURRENT").try_exists()? {
-        return Ok(Vec::new());
+        return Ok(vec![rocksdb::DEFAULT_COLUMN_FAMILY_NAME.to_owned()]);
     }
     DB::list_cf(&Options::default(), dir).map_err(io::Error::other)
 }

@@ -2,7 +2,7 @@
 
 use crate::raft::encoding::{WireLogId, WireStoredMembership};
 use crate::rocksdb::database::Database;
-use crate::rocksdb::options::{db_options, synced, tables_of};
+use crate::rocksdb::options::{column_family_options, db_options, synced, tables_of};
 use crate::rocksdb::sst_check::with_damaged_tables;
 use crate::rocksdb::wal_check::{Wal, check_db};
 use crate::state::compaction_pace::CompactionPace;
@@ -79,18 +79,17 @@ impl Drop for Replaced {
 }
 
 fn table_options(cache: &Cache, memory: StateMemory, pace: &CompactionPace) -> Options {
-    let mut options = Options::default();
+    let mut blocks = BlockBasedOptions::default();
+    blocks.set_block_cache(cache);
+    blocks.set_bloom_filter(BLOOM_BITS, false);
+    blocks.set_data_block_index_type(DataBlockIndexType::BinaryAndHash);
+    let mut options = column_family_options(blocks);
     pace.install(&mut options);
     options.set_write_buffer_size(memory.write_buffers_bytes() / 2);
     options.set_arena_block_size(ARENA_BLOCK_BYTES);
     // Most rows are looked for by their whole key, and a new name or id mostly in vain.
     options.set_memtable_whole_key_filtering(true);
     options.set_memtable_prefix_bloom_ratio(0.01);
-    let mut blocks = BlockBasedOptions::default();
-    blocks.set_block_cache(cache);
-    blocks.set_bloom_filter(BLOOM_BITS, false);
-    blocks.set_data_block_index_type(DataBlockIndexType::BinaryAndHash);
-    options.set_block_based_table_factory(&blocks);
     options
 }
 

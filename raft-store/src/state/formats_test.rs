@@ -63,3 +63,26 @@ fn a_state_of_a_later_format_level_is_refused_by_name() {
     drop(state);
     refused(StateHandle::open(&root, StateMemory::default()).err().unwrap());
 }
+
+/// Releases have no compression library, and RocksDB's default is to use one if it was built with any.
+#[test]
+fn every_column_family_of_both_databases_has_the_released_table_format() {
+    let dir = tempfile::tempdir().unwrap();
+    let _log = crate::log::tables::open_db(&dir.path().join("log")).unwrap();
+    let _state = StateHandle::open(&dir.path().join("state"), StateMemory::default()).unwrap();
+    for db in ["log", "state/db-1"].map(|name| dir.path().join(name)) {
+        let families = DB::list_cf(&Options::default(), &db).unwrap();
+        let files = std::fs::read_dir(&db).unwrap().map(|entry| entry.unwrap().file_name());
+        let newest = files.filter(|name| name.to_string_lossy().starts_with("OPTIONS-")).max().unwrap();
+        let options = std::fs::read_to_string(db.join(newest)).unwrap();
+        for wanted in [
+            "compression=kNoCompression",
+            "bottommost_compression=kDisableCompressionOption",
+            "format_version=7",
+            "checksum=kXXH3",
+        ] {
+            let count = options.lines().filter(|line| line.trim() == wanted).count();
+            assert_eq!(count, families.len(), "{wanted} in {families:?}");
+        }
+    }
+}
