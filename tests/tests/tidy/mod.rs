@@ -63,6 +63,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         &["agent", "api", "client", "core", "drone", "files", "raft-store", "test-s3", "test-support"],
     ),
     ("holdfast-fake-controller", &["api"]),
+    ("holdfast-test-features", &["api", "resolver", "tls"]),
     ("holdfast-test-s3", &[]),
     ("holdfast-test-support", &[]),
     (
@@ -73,7 +74,7 @@ const ARROWS: &[(&str, &[&str])] = &[
 ];
 /// Arrows that are allowed in `[dev-dependencies]` alone: the controller's tests use the simulated drones, those of the
 /// command line and the client a fake controller, and those of the drone and of saved files start an S3 server and report
-/// skipped tests.
+/// skipped tests. Every crate may also have `test-features` there.
 const TEST_ARROWS: &[(&str, &str)] = &[
     ("controller", "tests"),
     ("cli", "fake-controller"),
@@ -211,7 +212,8 @@ fn crates_use_only_what_is_below_them() {
         let outside_tests = dependencies(&manifest.replace("[dev-dependencies]", "[skipped]"));
         for used in dependencies(manifest) {
             if let Some(own) = used.strip_prefix("holdfast-") {
-                let is_test_arrow = TEST_ARROWS.contains(&(short, own)) && !outside_tests.contains(&used);
+                let is_for_tests = own == "test-features" || TEST_ARROWS.contains(&(short, own));
+                let is_test_arrow = is_for_tests && !outside_tests.contains(&used);
                 if !allowed.contains(&own) && !is_test_arrow {
                     problems.push(format!("{path}: {name} must not use {used}; it may use {allowed:?}"));
                 }
