@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Installs version 0.4 as its own manual says, upgrades it to target/holdfast.deb as today's says, and turns TLS on, under
-# requests to one backend, which must not end. Needs `tests/build-released.sh d4d9bae2`.
+# Installs version 0.5 as its own manual says, upgrades it to target/holdfast.deb as today's says, and turns TLS on, under
+# requests to one backend, which must not end. Needs `tests/build-released.sh 053163a7`.
 # See nspawn.sh for the machines.
 # shellcheck disable=SC2016 # the machines' shells expand these
 set -euo pipefail
@@ -9,8 +9,8 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 . tests/deploy/documents.sh
 . tests/deploy/nspawn.sh
 
-readonly RELEASED=d4d9bae2
-[ -d "target/released/$RELEASED" ] || fail "the programs of 0.4 are missing. Run: tests/build-released.sh $RELEASED"
+readonly RELEASED=053163a7
+[ -d "target/released/$RELEASED" ] || fail "the programs of 0.5 are missing. Run: tests/build-released.sh $RELEASED"
 isolate debian-root "" "$@"
 
 # package_released FILE: the released programs, with the units and scripts of their commit.
@@ -23,8 +23,8 @@ package_released() {
     install -D -m 0644 -t "$to/usr/lib/systemd/system" "$from"/systemd/*.{service,timer}
     install -D -m 0644 "$from/systemd/holdfast.sysusers.conf" "$to/usr/lib/sysusers.d/holdfast.conf"
     install -D -t "$to/DEBIAN" "$from"/debian/{postinst,prerm,postrm}
-    printf '%s\n' "Package: holdfast" "Version: 0.4.0-1" "Architecture: $(dpkg --print-architecture)" \
-        "Maintainer: The Holdfast authors" "Description: version 0.4" >"$to/DEBIAN/control"
+    printf '%s\n' "Package: holdfast" "Version: 0.5.0-1" "Architecture: $(dpkg --print-architecture)" \
+        "Maintainer: The Holdfast authors" "Description: version 0.5" >"$to/DEBIAN/control"
     dpkg-deb -Znone --build "$to" "$1" >/dev/null
 }
 
@@ -93,7 +93,7 @@ mv "$work"/1/root/{drone,proxy}.env "$work/5/etc/holdfast/"
 follow 5 "$manual" "4. Start a drone and a proxy" 2
 follow 1 "$manual" "6. Back up every hour"
 for m in 2 3; do cp -p "$work"/1/root/{.profile,holdfast-token} "$work/$m/root/"; done
-on 1 'holdfast --version' | grep -q "$RELEASED" || fail "the cluster does not run version 0.4"
+on 1 'holdfast --version' | grep -q "$RELEASED" || fail "the cluster does not run version 0.5"
 
 on 1 'echo "{\"executable\": {\"command\": [\"sh\", \"-c\", \"echo started; exec /usr/share/holdfast/demo-backend.pl\"]}}" |
     holdfast templates put demo -

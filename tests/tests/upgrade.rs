@@ -6,6 +6,7 @@ mod mixed_files;
 mod old_programs;
 mod rolling;
 mod stored;
+mod stored_built_in;
 mod stored_files;
 mod surface;
 
@@ -18,7 +19,7 @@ fn fixture(commit: &str, name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures").join(commit).join(name)
 }
 
-/// A program of a released commit, which `make released` builds.
+/// A program of a released commit, which `tests/build-released.sh` builds.
 fn released(commit: &str, program: &str) -> PathBuf {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/released").join(commit).join(program);
     assert!(path.is_file(), "{} is missing: run `make test-upgrade`", path.display());

@@ -14,8 +14,14 @@ mod names_of_0_3 {
 }
 
 #[allow(dead_code, clippy::all, reason = "that it compiles is the test")]
+#[macro_use]
 mod names_of_0_4 {
     include!("../../../tests/fixtures/d4d9bae2/names.rs");
+}
+
+#[allow(dead_code, clippy::all, reason = "that it compiles is the test")]
+mod names_of_0_5 {
+    include!("../../../tests/fixtures/053163a7/names.rs");
 }
 
 use holdfast_client::wire::http::AddMember;

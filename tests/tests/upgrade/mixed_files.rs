@@ -1,11 +1,13 @@
-//! A key with files keeps its acknowledged writes while it moves between the programs of version 0.4 and today's.
+//! A key with files keeps its acknowledged writes while it moves between released programs and today's.
 
 use super::released;
 use super::rolling::{LEASE, raise_level, reload_drone, replace};
 use crate::files::key::Key;
-use crate::files::site::{Site, export};
+use crate::files::site::{Site, export, rows_in};
 use crate::files::visitor::{Visitor, assert_none_lost};
-use holdfast_tests::harness::{Cluster, KEY_DOMAIN, KeyUrl, LONG, Process, binary, wait_slowly, wait_until};
+use holdfast_tests::harness::{
+    Cluster, ClusterBuilder, KEY_DOMAIN, KeyUrl, LONG, Process, binary, wait_slowly, wait_until,
+};
 use holdfast_tests::hosts::HostClient;
 use serde_json::{Value, json};
 use std::fs;
@@ -14,7 +16,8 @@ use std::path::PathBuf;
 /// Finds a program of one version by its name.
 type Version = fn(&str) -> PathBuf;
 
-const OLD: Version = |program| released("d4d9bae2", program);
+const V0_4: Version = |program| released("d4d9bae2", program);
+const V0_5: Version = |program| released("053163a7", program);
 const NEW: Version = binary;
 
 struct Service {
@@ -25,9 +28,9 @@ struct Service {
 }
 
 impl Service {
-    /// A controller, two drones and a proxy, all of version 0.4.
-    async fn start() -> Self {
-        let mut cluster = Cluster::builder().controllers(1).waiting().drones(2).files().start().await;
+    /// The plan's controllers, two drones and a proxy, all of the old version.
+    async fn start(old: Version, plan: ClusterBuilder) -> Self {
+        let mut cluster = plan.waiting().drones(2).start().await;
         let dir = cluster.dir();
         let controllers = cluster.controllers.iter_mut().map(|process| (process, "holdfast-controller"));
         let drones = cluster.drones.iter_mut().map(|process| (process, "holdfast-drone"));
@@ -35,7 +38,8 @@ impl Service {
             process.kill9();
             // A drone may not have created its directory yet.
             let _ = fs::remove_dir_all(dir.join(&process.label));
-            process.set_program(&OLD(program));
+            let _ = fs::remove_dir_all(dir.join(format!("{}-files", process.label)));
+            process.set_program(&old(program));
             process.start();
         }
         cluster.form_again(LEASE).await;
@@ -43,7 +47,7 @@ impl Service {
             cluster.wait_drone(index).await;
         }
         let (mut proxy, address) = cluster.prepare_proxy();
-        proxy.set_program(&OLD("holdfast-proxy"));
+        proxy.set_program(&old("holdfast-proxy"));
         proxy.start();
 
         let mut key = Key::plain(&cluster, "ledger");
@@ -67,7 +71,10 @@ impl Service {
         self.visitor.read_all().await;
         let acks = self.visitor.acks();
         let files = self.site.files(&self.key).await;
-        let saved = export(&self.key, &files.store, &[], &self.site.cluster.dir().join("save.tar")).await;
+        let saved = match files.store.as_str() {
+            "cluster://" => rows_in(self.site.wait_head_in(0, &self.key).await.path()),
+            store => export(&self.key, store, &[], &self.site.cluster.dir().join("save.tar")).await,
+        };
         assert_none_lost(&acks, &saved, "the last save");
         assert_eq!(files.loss, None);
     }
@@ -92,27 +99,27 @@ impl Service {
         self.check().await;
     }
 
-    /// Begins and ends with the key on `dr-0`, and with all drones and the proxy of version 0.4. Each version of the drone adopts
+    /// Begins and ends with the key on `dr-0`, and with all drones and the proxy of the old version. Each version of the drone adopts
     /// the other's backend and downloads the other's save, and serves the key behind each version of the proxy.
-    async fn mix(&mut self) {
+    async fn mix(&mut self, old: Version) {
         self.replace_drone(0, NEW).await;
         self.replace_proxy(NEW).await;
         self.move_to(1).await;
         self.move_to(0).await;
-        self.replace_drone(0, OLD).await;
-        self.replace_proxy(OLD).await;
+        self.replace_drone(0, old).await;
+        self.replace_proxy(old).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the released programs: make test-upgrade"]
 async fn no_acknowledged_write_is_lost_between_the_programs_of_d4d9bae2_and_todays() {
-    let mut service = Service::start().await;
+    let mut service = Service::start(V0_4, Cluster::builder().controllers(1).files()).await;
     service.visitor.write().await;
     let writers = service.visitor.writers(2);
     service.move_to(0).await;
-    for controller in [NEW, OLD, NEW] {
-        service.mix().await;
+    for controller in [NEW, V0_4, NEW] {
+        service.mix(V0_4).await;
         replace(&mut service.site.cluster, 0, &controller("holdfast-controller")).await;
         service.check().await;
     }
@@ -133,7 +140,7 @@ async fn no_acknowledged_write_is_lost_between_the_programs_of_d4d9bae2_and_toda
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the released programs: make test-upgrade"]
 async fn at_level_4_a_drone_of_d4d9bae2_keeps_its_keys_and_gets_none_that_a_newer_drone_has_had() {
-    let mut service = Service::start().await;
+    let mut service = Service::start(V0_4, Cluster::builder().controllers(1).files()).await;
     let site = &mut service.site;
     replace(&mut site.cluster, 0, &NEW("holdfast-controller")).await;
     reload_drone(&mut site.cluster, 0, &NEW("holdfast-drone")).await;
@@ -172,4 +179,28 @@ async fn at_level_4_a_drone_of_d4d9bae2_keeps_its_keys_and_gets_none_that_a_newe
         site.visit(1, key).await;
     }
     site.cluster.journal.assert_no_overlap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released programs: make test-upgrade"]
+async fn no_write_to_the_built_in_store_is_lost_between_the_programs_of_053163a7_and_todays() {
+    let mut service = Service::start(V0_5, Cluster::builder().built_in_files()).await;
+    service.visitor.write().await;
+    let writers = service.visitor.writers(2);
+    service.move_to(0).await;
+    for version in [NEW, V0_5] {
+        for index in 0..3 {
+            replace(&mut service.site.cluster, index, &version("holdfast-controller")).await;
+            service.check().await;
+            // Each version leads the other, and keeps a copy for it.
+            if index == 0 {
+                service.site.cluster.make_leader(index).await;
+                service.mix(V0_5).await;
+            }
+        }
+    }
+    writers.finish().await;
+    service.visitor.read_all().await;
+    service.site.wait_copies(3).await;
+    service.site.cluster.journal.assert_no_overlap();
 }

@@ -4,6 +4,7 @@ use super::released;
 use crate::members::{assert_equal_checksums, assert_no_failure, wait_drones};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::ConnectResponse;
+use holdfast_core::codec::FORMAT_LEVEL_MAX;
 use holdfast_tests::harness::{Answer, Cluster, EventKind, LONG, Process, binary, wait_until};
 use holdfast_tests::load::{Load, drones};
 use nix::sys::signal::Signal;
@@ -126,10 +127,17 @@ async fn the_programs_of_d4d9bae2_mix_with_todays_in_every_role() {
     assert_mixes("d4d9bae2", 3).await;
 }
 
-/// Upgrades a cluster of that commit, goes back, upgrades it again, and raises it above the commit's highest level.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released programs: make test-upgrade"]
+async fn the_programs_of_053163a7_mix_with_todays_in_every_role() {
+    assert_mixes("053163a7", 4).await;
+}
+
+/// Upgrades a cluster of that commit, goes back, and upgrades it again. Then raises it above the commit's
+/// highest level, if there is a later one.
 async fn assert_mixes(commit: &str, its_level: u32) {
     let old = |program: &str| released(commit, program);
-    let next_level = its_level + 1;
+    let next_level = (its_level < FORMAT_LEVEL_MAX).then_some(its_level + 1);
     let (earlier, todays) = (old("holdfast-controller"), binary("holdfast-controller"));
     let (mut cluster, mut served) = released_cluster(commit).await;
     assert_eq!(level(&cluster, 0).await, u64::from(its_level));
@@ -146,7 +154,9 @@ async fn assert_mixes(commit: &str, its_level: u32) {
         cluster.make_leader(index).await;
         served.check(&cluster).await;
         assert_equal_checksums(&cluster).await;
-        raise_level(&cluster, next_level).await.refused(ApiErrorKind::ChangeUnsafe);
+        if let Some(next_level) = next_level {
+            raise_level(&cluster, next_level).await.refused(ApiErrorKind::ChangeUnsafe);
+        }
     }
     replace_all(&mut cluster, &todays).await;
     served.check(&cluster).await;
@@ -157,8 +167,10 @@ async fn assert_mixes(commit: &str, its_level: u32) {
     assert_equal_checksums(&cluster).await;
 
     replace_all(&mut cluster, &todays).await;
-    assert!(raise_level(&cluster, next_level).await.status.is_success());
-    assert_eq!(level(&cluster, 0).await, u64::from(next_level));
+    if let Some(next_level) = next_level {
+        assert!(raise_level(&cluster, next_level).await.status.is_success());
+        assert_eq!(level(&cluster, 0).await, u64::from(next_level));
+    }
     // Drones of both versions register and get backends at the new level.
     served.replace(&mut cluster, old).await;
     served.replace(&mut cluster, binary).await;
@@ -167,7 +179,9 @@ async fn assert_mixes(commit: &str, its_level: u32) {
     assert_equal_checksums(&cluster).await;
     served.assert_uninterrupted(&cluster).await;
     drop(simulated);
-    assert_refused(&mut cluster, &earlier).await;
+    if next_level.is_some() {
+        assert_refused(&mut cluster, &earlier).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,7 +1,7 @@
 //! What the programs of the released commits have stored opens, whole. `tests/fixtures/README.md` describes the files.
 
 use super::fixture;
-use super::stored_files::{ReleasedStore, assert_keys_wake};
+use super::stored_files::{ReleasedSaves, ReleasedStore, SAVES_OF_0_4, SAVES_OF_0_5, assert_keys_wake};
 use crate::backup::{holdfast, json, said};
 use holdfast_api::BackendStatus;
 use holdfast_api::http::KeyInfo;
@@ -14,13 +14,19 @@ use std::process::Command;
 
 /// Unpacks the data directories and the backup into `stored`. Returns it, and what they hold.
 pub(super) fn unpack(commit: &str, parent: &Path) -> (PathBuf, Value) {
+    (unpack_archive(&fixture(commit, "stored.tar.xz"), parent), read_json(&fixture(commit, "holds.json")))
+}
+
+pub(super) fn unpack_archive(archive: &Path, parent: &Path) -> PathBuf {
     let dir = parent.join("stored");
     fs::create_dir(&dir).unwrap();
     let mut tar = Command::new("tar");
-    assert!(
-        tar.arg("-xf").arg(fixture(commit, "stored.tar.xz")).current_dir(&dir).status().unwrap().success()
-    );
-    (dir, serde_json::from_slice(&fs::read(fixture(commit, "holds.json")).unwrap()).unwrap())
+    assert!(tar.args(["--xattrs", "-xf"]).arg(archive).current_dir(&dir).status().unwrap().success());
+    dir
+}
+
+pub(super) fn read_json(file: &Path) -> Value {
+    serde_json::from_slice(&fs::read(file).unwrap()).unwrap()
 }
 
 fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -101,14 +107,20 @@ async fn the_backup_of_934b95c1_is_restored() {
 #[tokio::test]
 async fn the_backup_of_d4d9bae2_is_restored_with_its_alarm_versions_and_files() {
     let (cluster, holds) = assert_restores("d4d9bae2", 3, &["backup"]).await;
-    assert_has_records_of_level_3(&cluster, &holds).await;
+    assert_has_records_of_level_3(&cluster, &holds, &SAVES_OF_0_4).await;
+}
+
+#[tokio::test]
+async fn the_backup_of_053163a7_is_restored_with_its_alarm_versions_and_files() {
+    let (cluster, holds) = assert_restores("053163a7", 4, &["backup"]).await;
+    assert_has_records_of_level_3(&cluster, &holds, &SAVES_OF_0_5).await;
 }
 
 async fn get(cluster: &Cluster, path: &str) -> Value {
     cluster.http.get(&format!("{}/ctrl/{path}", cluster.url(0))).await.ok()
 }
 
-async fn assert_has_records_of_level_3(cluster: &Cluster, holds: &Value) {
+async fn assert_has_records_of_level_3(cluster: &Cluster, holds: &Value, saves: &ReleasedSaves) {
     assert_eq!(get(cluster, "templates").await, holds["templates"]);
     let holds = &holds["files"];
     let versions = get(cluster, "templates/job/versions").await;
@@ -119,11 +131,9 @@ async fn assert_has_records_of_level_3(cluster: &Cluster, holds: &Value) {
     for field in ["at", "template"] {
         assert_eq!(status["alarm"][field], holds["alarm"]["alarm"][field], "{status}");
     }
-    for (key, state, head) in [
-        ("tree", "saved", "1-37-1798689250969"),
-        ("copy", "saved", "1-53-1798689253078"),
-        ("gone", "deleted", "1-48-1798689251643"),
-    ] {
+    for (key, state, head) in
+        [("tree", "saved", saves.tree[1]), ("copy", "saved", saves.copy), ("gone", "deleted", saves.gone[1])]
+    {
         let files = get(cluster, &format!("key/files?name={key}")).await;
         assert_eq!(files["store"], holds["store"]);
         assert!(files["state"] == state && files["head"]["id"] == head, "{files}");
@@ -159,6 +169,12 @@ async fn a_directory_of_format_0_is_left_as_it_is_with_the_step_that_helps() {
 
 /// Starts today's controllers on the data directories of that commit. Returns them, and what the directories hold.
 async fn continued(commit: &str, plan: ClusterBuilder) -> (Cluster, Value) {
+    let holds = read_json(&fixture(commit, "holds.json"));
+    (start_on(&fixture(commit, "stored.tar.xz"), &holds["peer"], plan).await, holds)
+}
+
+/// Starts today's controllers on the directories in an archive.
+pub(super) async fn start_on(archive: &Path, peer_ports: &Value, plan: ClusterBuilder) -> Cluster {
     // Their membership has ports that the kernel also gives to other tests' connections. Root can avoid that, if
     // this test has the process to itself: one thread starts the programs of all tests in it.
     // SAFETY: a system call without pointers. It moves this thread, and what the thread starts.
@@ -166,15 +182,19 @@ async fn continued(commit: &str, plan: ClusterBuilder) -> (Cluster, Value) {
         assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
     }
     let mut cluster = plan.start().await;
-    let (stored, holds) = unpack(commit, &cluster.dir());
+    let stored = unpack_archive(archive, &cluster.dir());
     for (id, controller) in (1..).zip(&mut cluster.controllers) {
         controller.terminate().await;
         controller.set_flag("--data-dir", stored.join(format!("c{id}")).to_str().unwrap());
-        controller.set_flag("--peer-listen", &format!("127.0.0.1:{}", holds["peer"][id.to_string()]));
+        controller.set_flag("--peer-listen", &format!("127.0.0.1:{}", peer_ports[id.to_string()]));
+        let files = stored.join(format!("files{id}"));
+        if files.exists() {
+            controller.set_flag("--files-dir", files.to_str().unwrap());
+        }
         controller.start();
     }
     cluster.wait_controllers().await;
-    (cluster, holds)
+    cluster
 }
 
 fn lasting(keys: Vec<KeyInfo>) -> Vec<KeyInfo> {
@@ -191,14 +211,25 @@ async fn the_data_directories_of_934b95c1_continue_with_their_templates_and_key_
 
 #[tokio::test]
 async fn the_data_directories_of_d4d9bae2_continue_with_their_alarm_versions_and_files() {
-    let store = ReleasedStore::unpack();
+    let store = ReleasedStore::unpack("d4d9bae2");
     let (mut cluster, holds) =
         continued("d4d9bae2", Cluster::builder().waiting().drones(1).files_store(&store.url, &[])).await;
     assert_eq!(cluster.info().await.format_level, 3);
     assert_has_keys_and_key_urls(&mut cluster, &holds).await;
-    assert_has_records_of_level_3(&cluster, &holds).await;
+    assert_has_records_of_level_3(&cluster, &holds, &SAVES_OF_0_4).await;
     raise_level(&cluster, 4).await;
-    assert_has_records_of_level_3(&cluster, &holds).await;
+    assert_has_records_of_level_3(&cluster, &holds, &SAVES_OF_0_4).await;
+    assert_keys_wake(cluster).await;
+}
+
+#[tokio::test]
+async fn the_data_directories_of_053163a7_continue_with_their_alarm_versions_and_files() {
+    let store = ReleasedStore::unpack("053163a7");
+    let (mut cluster, holds) =
+        continued("053163a7", Cluster::builder().waiting().drones(1).files_store(&store.url, &[])).await;
+    assert_eq!(cluster.info().await.format_level, 4);
+    assert_has_keys_and_key_urls(&mut cluster, &holds).await;
+    assert_has_records_of_level_3(&cluster, &holds, &SAVES_OF_0_5).await;
     assert_keys_wake(cluster).await;
 }
 

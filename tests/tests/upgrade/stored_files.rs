@@ -1,5 +1,5 @@
-//! The saved files of d4d9bae2, in format 1. The key `tree` has two saves, `copy` is an import of the second, and `gone` had one
-//! before it was deleted.
+//! The saved files of d4d9bae2, in format 1, and of 053163a7, in format 2. The key `tree` has two saves,
+//! `copy` is an import of the second, and `gone` had one before it was deleted.
 
 use super::stored::unpack;
 use crate::files::key::Key;
@@ -14,6 +14,33 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+/// The ids of the saves in a release's store.
+pub(super) struct ReleasedSaves {
+    pub(super) commit: &'static str,
+    pub(super) tree: [&'static str; 2],
+    pub(super) copy: &'static str,
+    /// Its only save, and its deletion.
+    pub(super) gone: [&'static str; 2],
+    /// A time just after the last save, in libfaketime's notation.
+    stored_at: &'static str,
+}
+
+pub(super) const SAVES_OF_0_4: ReleasedSaves = ReleasedSaves {
+    commit: "d4d9bae2",
+    tree: ["1-32-1798689250800", "1-37-1798689250969"],
+    copy: "1-53-1798689253078",
+    gone: ["1-42-1798689251277", "1-48-1798689251643"],
+    stored_at: "@2026-12-31 03:55:00",
+};
+
+pub(super) const SAVES_OF_0_5: ReleasedSaves = ReleasedSaves {
+    commit: "053163a7",
+    tree: ["1-34-1798842631080", "1-41-1798842631579"],
+    copy: "1-59-1798842632469",
+    gone: ["1-48-1798842631845", "1-55-1798842632029"],
+    stored_at: "@2027-01-01 22:31:00",
+};
+
 /// The store, at the URL that the controllers' records name. Its lock keeps out the tests of another checkout.
 pub(super) struct ReleasedStore {
     pub(super) url: String,
@@ -22,9 +49,9 @@ pub(super) struct ReleasedStore {
 }
 
 impl ReleasedStore {
-    pub(super) fn unpack() -> Self {
+    pub(super) fn unpack(commit: &str) -> Self {
         let parent = tempfile::tempdir().unwrap();
-        let (stored, holds) = unpack("d4d9bae2", parent.path());
+        let (stored, holds) = unpack(commit, parent.path());
         let url = holds["files"]["store"].as_str().unwrap().to_owned();
         let dir = PathBuf::from(url.strip_prefix("file://").unwrap());
         let lock = File::create(dir.with_extension("lock")).unwrap();
@@ -110,29 +137,36 @@ async fn export(key: &str, save: &str, store: &str) -> tempfile::TempDir {
 
 #[tokio::test]
 async fn every_save_of_d4d9bae2_is_exported_whole() {
+    assert_exports(&SAVES_OF_0_4).await;
+}
+
+#[tokio::test]
+async fn every_save_of_053163a7_is_exported_whole() {
+    assert_exports(&SAVES_OF_0_5).await;
+}
+
+async fn assert_exports(saves: &ReleasedSaves) {
     let Some(library) = libfaketime() else { return skip("libfaketime is not installed") };
     // A history lists only the saves that have not expired.
     let just_after_the_saves = [
         ("LD_PRELOAD", library.to_str().unwrap()),
-        ("FAKETIME", "@2026-12-31 03:55:00"),
+        ("FAKETIME", saves.stored_at),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
         ("TZ", "UTC"),
     ]
     .map(|(name, value)| (name.to_owned(), value.to_owned()));
     let parent = tempfile::tempdir().unwrap();
-    let (stored, _) = unpack("d4d9bae2", parent.path());
+    let (stored, _) = unpack(saves.commit, parent.path());
     let store = format!("file://{}/store", stored.display());
-    for (key, save, is_second) in [
-        ("tree", "1-32-1798689250800", false),
-        ("tree", "1-37-1798689250969", true),
-        ("copy", "1-53-1798689253078", true),
-    ] {
+    for (key, save, is_second) in
+        [("tree", saves.tree[0], false), ("tree", saves.tree[1], true), ("copy", saves.copy, true)]
+    {
         assert_is_tree(export(key, save, &store).await.path(), is_second);
         let history =
             holdfast(&["files", "history", key, "--files-store", &store], &just_after_the_saves, 0).await;
         assert!(history.contains(save), "{history}");
     }
-    let before = export("gone", "1-42-1798689251277", &store).await;
+    let before = export("gone", saves.gone[0], &store).await;
     assert_eq!(fs::read(before.path().join("x")).unwrap(), b"x\n");
     let refusal = holdfast(&["files", "export", "gone", "--files-store", &store], &[], 1).await;
     assert!(refusal.contains("were deleted"), "{refusal}");

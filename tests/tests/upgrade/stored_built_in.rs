@@ -1,0 +1,79 @@
+//! The built-in store of 053163a7, and its backup. The key `acme` has a host, a variable, and a file `note`
+//! that says `after`, or `before` in its checkpoint. `twin` is a fork of that checkpoint.
+
+use super::fixture;
+use super::stored::{read_json, restore, start_on, unpack_archive};
+use crate::files::site::{Site, holdfast};
+use holdfast_tests::harness::{Cluster, ClusterBuilder, LONG, wait_slowly};
+use serde_json::{Value, json};
+use std::path::Path;
+use std::process::Command;
+
+const COMMIT: &str = "053163a7";
+
+fn plan() -> ClusterBuilder {
+    Cluster::builder().waiting().name("localhost:9090").built_in_files()
+}
+
+/// Exports both keys from a directory alone, and compares the archives with those that the release exported.
+async fn assert_has_both_keys(dir: &Path) {
+    let digests = &read_json(&fixture(COMMIT, "built-in.json"))["exports"];
+    let store = format!("file://{}", dir.display());
+    for key in ["acme", "twin"] {
+        let archive = tempfile::NamedTempFile::new().unwrap();
+        let path = archive.path().to_str().unwrap();
+        holdfast(&["files", "export", key, "--files-store", &store, "-o", path], &[], 0).await;
+        let printed = Command::new("sha256sum").arg(path).output().unwrap().stdout;
+        assert_eq!(str::from_utf8(&printed[..64]).unwrap(), digests[key], "{key} in {store}");
+    }
+}
+
+#[tokio::test]
+async fn each_copy_and_the_files_backup_of_053163a7_export_what_that_commit_did() {
+    let parent = tempfile::tempdir().unwrap();
+    let stored = unpack_archive(&fixture(COMMIT, "built-in.tar.xz"), parent.path());
+    for dir in ["files1", "files2", "files3", "files-backup"] {
+        assert_has_both_keys(&stored.join(dir)).await;
+    }
+}
+
+#[tokio::test]
+async fn the_built_in_store_of_053163a7_continues_with_its_host_variable_checkpoint_fork_and_backup() {
+    let peer_ports = &read_json(&fixture(COMMIT, "built-in.json"))["peer"];
+    let cluster = start_on(&fixture(COMMIT, "built-in.tar.xz"), peer_ports, plan().drones(1)).await;
+    let mut site = Site { cluster };
+    site.wait_copies(3).await;
+    site.cluster.wait_drone(0).await;
+    let backup = site.cluster.dir().join("stored/files-backup");
+    site.holdfast(&["files", "backup", &format!("file://{}", backup.display())], 0).await;
+    assert_has_both_keys(&backup).await;
+
+    let (_proxy, address) = site.cluster.start_proxy();
+    let visitor = reqwest::Client::builder().no_proxy().build().unwrap();
+    let visit = async || -> Value {
+        wait_slowly("the host responds", LONG, async || {
+            let request = visitor.get(format!("http://{address}/")).header("host", "acme.test");
+            request.send().await?.error_for_status()?.json().await
+        })
+        .await
+    };
+    assert_eq!(visit().await, json!(["s", "after"]));
+    site.holdfast(&["files", "restore", "acme", "--save", "before", "--restart", "--yes"], 0).await;
+    assert_eq!(visit().await, json!(["s", "before"]));
+    let note = site.holdfast(&["keys", "exec", "twin", "--template", "app", "--", "cat", "note"], 0).await;
+    assert_eq!(note.trim(), "before");
+}
+
+#[tokio::test]
+async fn a_cluster_is_restored_from_the_files_backup_of_053163a7_alone() {
+    let mut cluster = plan().controllers(1).start().await;
+    let stored = unpack_archive(&fixture(COMMIT, "built-in.tar.xz"), &cluster.dir());
+    let backup = format!("file://{}/files-backup", stored.display());
+    let state = cluster.dir().join("fetched");
+    holdfast(&["snapshot", "fetch", &backup, "-o", state.to_str().unwrap()], &[], 0).await;
+    restore(&mut cluster, &state).await;
+    let site = Site { cluster };
+    site.holdfast(&["files", "take-over", "--from", &backup, "--accept-loss", "--yes"], 0).await;
+    assert_has_both_keys(&site.cluster.controllers[0].files_dir()).await;
+    assert!(site.holdfast(&["hosts", "list"], 0).await.contains("acme.test"));
+}
