@@ -35,7 +35,7 @@ const CLIENTS: usize = 8;
 /// Keys acquired in each part of the run.
 const KEYS_PER_PART: usize = 120;
 
-/// How much is done: little under `make test`, much under `make soak`.
+/// How much is done: little under `make test`, much under `make test-soak`.
 struct Size {
     parts: usize,
     cuts: usize,
@@ -352,11 +352,16 @@ async fn power_loss(size: Size, seed: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_acknowledged_is_lost_when_the_power_fails() {
+    power_loss(Size { parts: 3, cuts: 30, starts: 1 }, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hundreds_of_power_failures_lose_nothing_acknowledged() {
     power_loss(Size { parts: 4, cuts: 300, starts: 3 }, 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "minutes long: make soak"]
+#[ignore = "minutes long: make test-soak"]
 async fn thousands_of_power_failures_lose_nothing_acknowledged() {
     power_loss(Size { parts: 16, cuts: 3_000, starts: 100 }, seed()).await;
 }
