@@ -2,11 +2,12 @@
 # Builds the container image from the binaries in target/release, without a registry: FROM scratch, with the shared
 # libraries the binaries load here and Debian's static busybox.
 #
-#   deploy/image.sh [IMAGE]      the image's name, holdfast:dev if not given
+#   deploy/image.sh [IMAGE [DIR]]      the image's name, holdfast:dev if not given; another directory of binaries
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 readonly IMAGE=${1:-holdfast:dev}
+readonly BIN=${2:-target/release}
 readonly BINARIES=(holdfast holdfast-controller holdfast-drone holdfast-guard holdfast-proxy)
 # What backend commands may call by name in the container; `busybox NAME` reaches the rest.
 readonly APPLETS=(sh cat cp date echo env expr false head httpd id kill ls mkdir mv nc ps rm seq sleep tail test tr true wget)
@@ -18,7 +19,7 @@ die() {
 
 command -v docker >/dev/null || die "there is no docker here"
 for binary in "${BINARIES[@]}"; do
-    [ -x "target/release/$binary" ] || die "target/release/$binary is missing; run: make build"
+    [ -x "$BIN/$binary" ] || die "$BIN/$binary is missing; run: make build"
 done
 
 if ! busybox=$(command -v busybox) || ldd "$busybox" >/dev/null 2>&1; then
@@ -51,10 +52,10 @@ done
 
 for binary in "${BINARIES[@]}"; do
     # Debug information is most of the file, and no container needs it.
-    strip --strip-debug -o "$root/usr/local/bin/$binary" "target/release/$binary"
+    strip --strip-debug -o "$root/usr/local/bin/$binary" "$BIN/$binary"
     chmod 0755 "$root/usr/local/bin/$binary"
     # ldd prints the libraries it found, and the loader, by their paths; a library it did not find is an error.
-    libraries=$(ldd "target/release/$binary")
+    libraries=$(ldd "$BIN/$binary")
     ! grep -q 'not found' <<<"$libraries" || die "$binary lacks a library: $libraries"
     while read -r library; do
         [ -e "$root$library" ] || install -D -m 0755 "$(readlink -f "$library")" "$root$library"

@@ -1,45 +1,31 @@
 #!/usr/bin/env bash
-# `make test-all`: runs every suite outside `make test` that takes under an hour. It continues after a failure, ends with one line for
-# each suite, and fails if any of them has failed.
+# `make test-all`: runs every long suite that takes under an hour, or those in SUITES. It continues after a failure, ends with one
+# line for each suite, and fails if any of them has failed.
+#
+# A suite that has passed on the same sources is not run again, so an interrupted run continues. Delete target/test-all to start over.
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit
-readonly RESULTS=target/test-all/results BACKGROUND_LOG=target/test-all/background.log
+read -ra suites <<<"${SUITES:-long bench deny upgrade install openapi apps stores fuzz model planted planted-torture deploy kubernetes}"
 
-# run PRIORITY TARGET…
-run() {
-    local priority=$1 suite began verdict
-    shift
-    for suite in "$@"; do
-        echo "=== make $suite"
-        began=$SECONDS verdict=passed
-        nice -n "$priority" "${MAKE:-make}" "$suite" </dev/null || verdict=FAILED
-        printf '%s %5d s  make %s\n' "$verdict" $((SECONDS - began)) "$suite" >>"$RESULTS"
-    done
-}
+# The commit and all uncommitted changes. These settings make a suite shorter, so its result then counts only for them.
+sources=$({
+    git rev-parse HEAD && git diff --binary HEAD && git ls-files -z --others --exclude-standard | xargs -0r sha256sum &&
+        echo "${APPS-},${EXAMPLES-},${FILTER-},${FUZZ_SECONDS-},${MODEL_FLAGS-},${STORES-},${TARGETS-}"
+} | sha256sum) || exit
+results=target/test-all/${sources:0:12}
+mkdir -p "$results" || exit
+trap 'exit 130' INT TERM HUP
 
-mkdir -p "${RESULTS%/*}"
-: >"$RESULTS"
-trap 'exit 130' INT TERM
+for suite in "${suites[@]}"; do
+    if grep -qs ^passed "$results/$suite"; then
+        echo "=== make test-$suite has passed on these sources"
+        continue
+    fi
+    echo "=== make test-$suite"
+    began=$SECONDS verdict=passed
+    tests/suites.sh "$suite" </dev/null 2>&1 | tee "$results/$suite.log" || verdict=FAILED
+    printf '%s %5d s  make test-%s\n' "$verdict" $((SECONDS - began)) "$suite" >"$results/$suite"
+done
 
-# It builds all that the next ones start.
-run 0 test-long
-
-# The suites that only compute get the time in which the others wait. They have a process group of their own, for the trap.
-set -m
-run 19 test-bench released fuzz model &>"$BACKGROUND_LOG" &
-background=$!
-set +m
-trap 'kill -- "-$background" 2>/dev/null; exit 130' INT TERM
-run 0 deny test-deploy test-upgrade
-# These leave programs with planted bugs in target/release. The next ones begin with `make build`, which replaces them.
-run 0 sensitivity-tests sensitivity-torture
-run 0 test-openapi test-apps test-kubernetes test-stores
-
-echo "=== waiting for the suites in $BACKGROUND_LOG"
-wait "$background"
-trap 'exit 130' INT TERM
-cat "$BACKGROUND_LOG"
-
-echo
-cat "$RESULTS"
-! grep -q ^FAILED "$RESULTS"
+printf '\nThe logs are in %s.\n' "$results"
+cd "$results" && cat "${suites[@]}" && ! grep -q ^FAILED "${suites[@]}"

@@ -97,7 +97,7 @@ async fn an_acknowledged_terminate_survives_an_upgrade_at_any_moment() {
 // The controller's stand-in needs a thread of its own: while the test looks through thousands of processes, the drone would
 // take its silence for a broken connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "long: make soak"]
+#[ignore = "long: make test-soak"]
 async fn a_thousand_terminates_survive_kills_and_upgrades_for_20_rounds() {
     for round in 0..20 {
         for signal in [Signal::SIGKILL, Signal::SIGHUP] {

@@ -296,7 +296,7 @@ fn peak_mib() -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes: make soak"]
+#[ignore = "takes minutes: make test-soak"]
 async fn a_million_keys_reach_a_member_over_a_link_that_keeps_breaking() {
     let keys = soak("KEYS", 1_000_000);
     a_snapshot_arrives_over_a_link_that_keeps_breaking(usize::try_from(keys).unwrap(), 10, keys * 48).await;
@@ -304,7 +304,7 @@ async fn a_million_keys_reach_a_member_over_a_link_that_keeps_breaking() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes minutes: make soak"]
+#[ignore = "takes minutes: make test-soak"]
 async fn the_files_of_the_log_stay_bounded_under_minutes_of_writes() {
     /// Bytes of one entry, about.
     const ENTRY_BYTES: usize = 64 << 10;

@@ -28,7 +28,7 @@ customers() (
     block guides/apps Stop >"$work/stop.block"
     unset "${!HOLDFAST_@}" "${!GIT_@}" "${!XDG_@}" http_proxy all_proxy ALL_PROXY
     # The namespaces are as at the end of this file. With a /run of their own, drones can create /run/holdfast-data for any user.
-    env HOME="$OUTPUT/home" PATH="$PWD/target/release:$GITEA/bin:$PATH:/usr/sbin:/sbin" \
+    env HOME="$OUTPUT/home" PATH="$PWD/target/debug:$GITEA/bin:$PATH:/usr/sbin:/sbin" \
         unshare --map-root-user --net --pid --mount-proc --kill-child \
         sh -c 'ip link set lo up && mount -t tmpfs tmpfs /run && "$@"' sh tests/apps/customers.sh "$work"
 )
@@ -59,7 +59,7 @@ block guides/templates "At a key URL" 2 >"$OUTPUT/data-template.sh"
 
 # The settings of whoever runs the test must not apply.
 unset "${!HOLDFAST_@}" "${!JUPYTER_@}" "${!STREAMLIT_@}" "${!XDG_@}"
-export HOME=$OUTPUT/home PATH=$PWD/target/release:$VENV/bin:$PATH:/usr/sbin:/sbin
+export HOME=$OUTPUT/home PATH=$PWD/target/debug:$VENV/bin:$PATH:/usr/sbin:/sbin
 # In a network of its own, the ports of `holdfast dev` are free, and neither the browser nor an application can reach another
 # host. The PID namespace ends all processes.
 exec unshare --map-root-user --net --pid --mount-proc --kill-child \

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""What the built-in store costs on three controllers, compared with one MinIO. `make bench-built-in` runs it.
+"""What the built-in store costs on three controllers, compared with one MinIO. `make bench NAME=built-in` runs it.
 
 README.md has the method. PROGRAMS=DIR measures another build than target/release. A missed bar does not fail the run. Wrong data or a
 failed request fails its part, and the run once the other parts are done.

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""What a key's files cost, compared with a plain GET, restic and Litestream on one MinIO. `make bench-files` runs it.
+"""What a key's files cost, compared with a plain GET, restic and Litestream on one MinIO. `make bench NAME=files` runs it.
 
 docs/reference/benchmarks/files.md has the method. PROGRAMS=DIR measures another build than target/release.
 """

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""What one tenant's excess does to another on the same drone. `make bench-neighbours` runs it; README.md has the method."""
+"""What one tenant's excess does to another on the same drone. `make bench NAME=neighbours` runs it; README.md has the method."""
 
 import argparse
 import itertools

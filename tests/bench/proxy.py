@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""holdfast-proxy beside nginx's proxy_pass: requests, and many WebSockets at once. `make bench-proxy` runs it.
+"""holdfast-proxy beside nginx's proxy_pass: requests, and many WebSockets at once. `make bench NAME=proxy` runs it.
 
 `holdfast dev` starts controllers, a drone and a proxy. The drone runs the two backends: an nginx that answers with 1 KiB, and
 this program, which returns what it gets on a WebSocket. Both proxies have a worker for each core, keep connections to the

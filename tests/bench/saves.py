@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""What the saves of a running backend cost, on one MinIO. `make bench-saves` runs it.
+"""What the saves of a running backend cost, on one MinIO. `make bench NAME=saves` runs it.
 
 docs/reference/benchmarks/saves.md has the method. PROGRAMS=DIR measures another build than target/release. A missed bar does not
 fail the run. Wrong data or a failed request fails its part, and the run once the other parts are done.

@@ -4,7 +4,7 @@
 # that moment would have expired. Everything has a name of its own and is removed at the end.
 #
 # Exit codes: 0 all checks hold; 1 one does not; 77 there is no container engine here.
-# Needs the binaries in target/release (make build).
+# Needs the binaries in target/debug (make dev).
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 . tests/deploy/lib.sh
@@ -20,7 +20,7 @@ readonly READY_TIMEOUT_S=60
 readonly CONNECT_TIMEOUT_S=30
 # How long the cut-off leader is given to acknowledge what it must not.
 readonly ISOLATED_TIMEOUT_S=8
-readonly BIN=$PWD/target/release
+readonly BIN=$PWD/target/debug
 # The backend: one page, written once when it starts. Its last word is random, so no other process serves the same page.
 # shellcheck disable=SC2016 # expanded in the container
 readonly BACKEND='mkdir -p www && echo "$SESSION_BACKEND_ID $SESSION_BACKEND_FENCING_TOKEN $(cat /proc/sys/kernel/random/uuid)" >www/index.html && exec busybox httpd -f -p "$PORT" -h www'
@@ -39,7 +39,7 @@ elif command -v docker-compose >/dev/null; then
 else
     skip "neither docker compose nor docker-compose"
 fi
-[ -x "$BIN/holdfast" ] || fail "$BIN/holdfast is missing; run: make build"
+[ -x "$BIN/holdfast" ] || fail "$BIN/holdfast is missing; run: make dev"
 
 compose() { "${compose_command[@]}" -p "$project" -f deploy/compose.yaml "$@" >>"$work/compose.log" 2>&1; }
 
@@ -175,7 +175,7 @@ for ((id = 1; id <= CONTROLLERS; id++)); do
 done
 
 say "1. Image and containers ($project, $HOLDFAST_NET_PREFIX.0/24)"
-deploy/image.sh "$HOLDFAST_IMAGE" >"$work/image.log" 2>&1 || fail "no image: $(cat "$work/image.log")"
+deploy/image.sh "$HOLDFAST_IMAGE" "$BIN" >"$work/image.log" 2>&1 || fail "no image: $(cat "$work/image.log")"
 compose up -d || fail "compose up failed"
 wait_until "$READY_TIMEOUT_S" cluster_ready || fail "the cluster is not ready after $READY_TIMEOUT_S s"
 ok "$CONTROLLERS controllers and $DRONES drones are ready"

@@ -11,7 +11,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 . tests/deploy/installed.sh
 . tests/deploy/ledger.sh
 
-[ -x target/release/test-s3 ] || fail "test-s3 is missing. Run: cargo build --release --workspace --examples --bin test-s3"
+[ -x target/debug/test-s3 ] || fail "test-s3 is missing. Run: cargo build --bin test-s3"
 isolate debian-root "" "$@"
 
 # The store has two addresses, so that a machine can need its own way to it.
@@ -30,7 +30,7 @@ start_store() {
         -addext basicConstraints=CA:FALSE -addext "subjectAltName=IP:$STORE_ADDRESS,IP:10.0.0.254"
     cat "$work/store-key.pem" >>"$work/store.pem"
     : >"$work/s3.env"
-    env -u HOLDFAST_TEST_S3 TMPDIR="$work" target/release/test-s3 >>"$work/s3.env" &
+    env -u HOLDFAST_TEST_S3 TMPDIR="$work" target/debug/test-s3 >>"$work/s3.env" &
     wait_until "$WAIT_S" grep -q ^HOLDFAST_FILES_STORE= "$work/s3.env" || fail "test-s3 has not started"
     mapfile -t variables <"$work/s3.env"
     store_accepts first

@@ -2,14 +2,14 @@
 # `make demo`: a cluster of three controllers and two drones on this machine, a backend that holds a key, the death of the
 # leader under it, and under a SQLite database the death of a machine: a controller, its copy of the files and a drone, with their
 # disk. Every ✓ is a check; the first one that fails ends the demo with exit code 1. The demo ends by itself and leaves nothing
-# running. It needs the binaries in target/release, Python, and what every Debian has.
+# running. It needs the binaries in target/debug or $PROGRAMS, Python, and what every Debian has.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 . tests/deploy/lib.sh
 # A setting meant for another cluster must not reach this one.
 unset "${!HOLDFAST_@}"
 
-readonly BIN=$PWD/target/release
+readonly BIN=${PROGRAMS:-$PWD/target/debug}
 readonly CONTROLLERS=3
 readonly DRONES=2
 readonly ROWS=20
@@ -173,7 +173,7 @@ cleanup() {
 }
 
 for binary in holdfast holdfast-controller holdfast-drone holdfast-proxy; do
-    [ -x "$BIN/$binary" ] || fail "$BIN/$binary is missing; run: make build"
+    [ -x "$BIN/$binary" ] || fail "$BIN/$binary is missing; run: make dev"
 done
 
 python=$(python3 -c 'import sqlite3, sys; print(sys.executable)') || fail "python3 is missing; run: make demo"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Lints the Python, JavaScript and shell files that exempt.txt does not list, and checks the types of those that are not tests.
-# It needs no git. `make lint-scripts` installs the tools and runs it. ESLint and tsc are Debian's, whatever else is in PATH:
+# It needs no git. `make check` installs the tools and runs it. ESLint and tsc are Debian's, whatever else is in PATH:
 # later versions take other options.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."

@@ -19,7 +19,7 @@ from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
 HERE = Path(__file__).resolve().parent
-CONTROLLER = HERE / "../../target/release/holdfast-controller"
+CONTROLLER = HERE / "../../target/debug/holdfast-controller"
 MEMBERS = (1, 2, 3)
 URL = "http://127.0.0.1:7101"
 CLUSTER = "apps.test"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The second part of `make sensitivity`: bugs in code that the simulation does not reach, or has its own copy of. The test beside
+# `make test-planted`: bugs in code that the simulation does not reach, or has its own copy of. The test beside
 # each bug must pass without it and fail with it.
 #
 #   tests/planted/run.sh CARGO_TEST_COMMAND...

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A part of `make sensitivity`: bugs in saving a running backend's files and in the built-in store, planted in the real programs. The
+# `make test-planted-torture`: bugs in saving a running backend's files and in the built-in store, planted in the real programs. The
 # torture must pass without a bug, and with each it must report the violation beside it. A run stops at its first violation. Needs root.
 #
 #   tests/planted/torture.sh TORTURE_COMMAND...

@@ -172,13 +172,13 @@ async fn slow_loris(clients: usize, begin: &str, bodies_bytes: usize) {
     victim.finish(clients * CONNECTION_BYTES_MAX + bodies_bytes).await;
 }
 
-#[ignore = "two minutes: make soak"]
+#[ignore = "two minutes: make test-soak"]
 #[tokio::test]
 async fn clients_that_never_finish_the_largest_head_are_dropped() {
     slow_loris(10_000, &format!("{CONNECT}x-slow: {}", "a".repeat(63 * KIB)), 0).await;
 }
 
-#[ignore = "a gibibyte is sent: make soak"]
+#[ignore = "a gibibyte is sent: make test-soak"]
 #[tokio::test]
 async fn clients_that_never_finish_the_largest_body_are_dropped() {
     let begin =
@@ -199,7 +199,7 @@ async fn idle_drone(addr: &str, number: usize) -> Result<JoinHandle<()>, Error> 
     Ok(tokio::spawn(async move { while let Some(Ok(Message::Ping(_))) = socket.next().await {} }))
 }
 
-#[ignore = "ten thousand sockets: make soak"]
+#[ignore = "ten thousand sockets: make test-soak"]
 #[tokio::test]
 async fn ten_thousand_idle_drones_are_kept_and_one_more_is_refused() {
     const DRONES: usize = 10_000;
@@ -224,7 +224,7 @@ async fn ten_thousand_idle_drones_are_kept_and_one_more_is_refused() {
 }
 
 /// Every second connect has an `Idempotency-Key`, as those of our own clients do, and so costs an entry of the log.
-#[ignore = "a minute: make soak"]
+#[ignore = "a minute: make test-soak"]
 #[tokio::test]
 async fn a_flood_of_connects_without_a_drone_leaves_nothing_behind() {
     const CONNECTS: u32 = 100_000;

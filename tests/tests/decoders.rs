@@ -1,4 +1,4 @@
-//! Inputs that have made a decoder panic. What `make fuzz` finds is added here.
+//! Inputs that have made a decoder panic. What `make test-fuzz` finds is added here.
 
 use holdfast_raft_store::fuzzed::{Append, WireLogId, WireVote};
 

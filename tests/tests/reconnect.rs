@@ -52,7 +52,7 @@ fn svg(buckets: &[u64]) -> String {
     svg.finish(WIDTH + 60.0, HEIGHT + 60.0)
 }
 
-#[ignore = "a thousand drones: make soak"]
+#[ignore = "a thousand drones: make test-soak"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thousand_drones_survive_the_death_of_their_leader() {
     let mut cluster = Cluster::builder().drones(0).lease(LEASE).start().await;

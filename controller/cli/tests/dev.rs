@@ -21,7 +21,7 @@ const STEP_MAX: Duration = Duration::from_secs(30);
 
 /// Not a test, but the program that stands in for a controller, a drone or the proxy. As a controller it forms a cluster
 /// once, writes the request to a file, and answers that it and its drones are ready. As a drone it waits for SIGTERM. As the
-/// proxy it only listens. Without `STAND_IN` it does nothing, since `make soak` runs all ignored tests.
+/// proxy it only listens. Without `STAND_IN` it does nothing, since `make test-soak` runs all ignored tests.
 #[tokio::test]
 #[ignore = "run by the other tests, as a child process"]
 async fn stand_in() {

@@ -1,7 +1,7 @@
 //! Connects to a key and prints the address of its backend. If the key is free, a drone starts the command as its backend.
 //!
 //! ```text
-//! cargo run --release -p holdfast-client --example connect -- notes perl $PWD/deploy/demo-backend.pl
+//! cargo run -p holdfast-client --example connect -- notes perl $PWD/deploy/demo-backend.pl
 //! ```
 
 use futures::TryStreamExt;

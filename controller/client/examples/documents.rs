@@ -2,7 +2,7 @@
 //! asked; it opens the document, or sends the client to the server that has it open.
 //!
 //! ```text
-//! cargo run --release -p holdfast-client --example documents -- 127.0.0.1:8001      # and the same with 8002
+//! cargo run -p holdfast-client --example documents -- 127.0.0.1:8001      # and the same with 8002
 //! curl --location --data hello http://127.0.0.1:8001/notes                          # appends, and answers the whole text
 //! curl --location http://127.0.0.1:8002/notes
 //! ```

@@ -2,7 +2,7 @@
 //! Start it several times, and end the one that leads:
 //!
 //! ```text
-//! cargo run --release -p holdfast-client --example election -- a
+//! cargo run -p holdfast-client --example election -- a
 //! ```
 
 use holdfast_client::types::{AcquireLock, ApiErrorKind};

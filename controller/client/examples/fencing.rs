@@ -3,7 +3,7 @@
 //! `SESSION_BACKEND_FENCING_TOKEN`.
 //!
 //! ```text
-//! cargo run --release -p holdfast-client --example fencing
+//! cargo run -p holdfast-client --example fencing
 //! ```
 
 use holdfast_client::types::AcquireLock;

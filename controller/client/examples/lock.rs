@@ -1,7 +1,7 @@
 //! Does some work while this program alone holds a key, and stops in time if the key is lost. Prints the fencing token.
 //!
 //! ```text
-//! cargo run --release -p holdfast-client --example lock -- nightly
+//! cargo run -p holdfast-client --example lock -- nightly
 //! ```
 
 use holdfast_client::types::AcquireLock;

@@ -1,4 +1,4 @@
-//! What a checkpoint of a large state costs those who write meanwhile: `make soak` prints it.
+//! What a checkpoint of a large state costs those who write meanwhile: `make test-soak` prints it.
 
 use crate::raft::types::{CommittedLeader, LogId};
 use crate::state::handle::StateHandle;
@@ -55,7 +55,7 @@ fn renew(state: &StateHandle, from: u64, stop: &dyn Fn() -> bool) -> Vec<Duratio
 }
 
 #[test]
-#[ignore = "takes minutes: make soak"]
+#[ignore = "takes minutes: make test-soak"]
 fn commits_go_on_while_a_checkpoint_of_a_million_keys_is_made() {
     let dir = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/../target")).unwrap();
     let state = StateHandle::open(&dir.path().join("state"), StateMemory::default()).unwrap();

@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "writes as fast as the disk can: make soak"]
+    #[ignore = "writes as fast as the disk can: make test-soak"]
     fn checkpoints_that_are_made_while_write_buffers_fill_can_be_installed() {
         let dir = tempfile::tempdir().unwrap();
         let memory = StateMemory::new(StateMemory::BYTES_MIN).unwrap();

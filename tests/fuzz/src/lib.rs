@@ -1,4 +1,4 @@
-//! The targets of `make fuzz`. Each gives arbitrary bytes to the decoders of one source, and what they accept to the code that
+//! The targets of `make test-fuzz`. Each gives arbitrary bytes to the decoders of one source, and what they accept to the code that
 //! uses it first. A panic is a finding, and so is a value that changes when it is encoded and decoded again.
 //!
 //! This crate is unpublished test code, and its items may change.
@@ -24,7 +24,7 @@ type Seeds = Vec<Vec<u8>>;
 
 /// The decoders of one source of bytes.
 pub struct Target {
-    /// What `make fuzz TARGETS=…` calls it.
+    /// What `make test-fuzz TARGETS=…` calls it.
     pub name: &'static str,
     /// Tries an input, and returns whether a decoder accepted it.
     pub run: fn(&[u8]) -> bool,
@@ -32,7 +32,7 @@ pub struct Target {
     pub seeds: fn() -> Seeds,
 }
 
-/// In the order in which `make fuzz` runs them.
+/// In the order in which `make test-fuzz` runs them.
 pub const TARGETS: &[Target] = &[
     Target { name: "peer-greetings", run: peers::greeting, seeds: peers::greetings },
     Target { name: "peer-frames", run: peers::frame, seeds: peers::frames },

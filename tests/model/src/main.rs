@@ -1,4 +1,4 @@
-//! Explores the model and prints a table: `make model`.
+//! Explores the model and prints a table: `make test-model`.
 
 #![allow(
     clippy::print_stdout,

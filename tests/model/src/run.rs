@@ -15,7 +15,7 @@ pub trait Explored:
     + Sync
     + 'static
 {
-    /// After so many states in total `make model` cuts a run.
+    /// After so many states in total `make test-model` cuts a run.
     const STATES_MAX: usize = 10_000_000;
 
     /// The steps that have been taken before the run begins.

@@ -60,7 +60,7 @@ fn forms_twice(name: &'static str, limits: Limits) -> Scenario {
     Scenario { name, model, violates: Some(Violation::TwoClusters.property()) }
 }
 
-/// The protocol. `long` are the bounds of `make model`, the others fit into the tests.
+/// The protocol. `long` are the bounds of `make test-model`, the others fit into the tests.
 pub fn protocol(long: bool) -> Vec<Scenario> {
     let three = Limits { symmetry: true, ..Limits::formed(3) };
     let five = Limits { terms: 2, log: 3, symmetry: true, ..Limits::formed(5) };

@@ -1,4 +1,4 @@
-//! A committed save survives in the built-in store, within small bounds, and each rule is needed. `make model` explores larger
+//! A committed save survives in the built-in store, within small bounds, and each rule is needed. `make test-model` explores larger
 //! bounds.
 
 #![allow(clippy::print_stdout, reason = "what a test prints is read by people")]

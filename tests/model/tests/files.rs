@@ -1,5 +1,5 @@
 //! A backend starts with the files that the previous one left and with every acknowledged write, within small bounds, and each
-//! rule is needed. `make model` explores larger bounds.
+//! rule is needed. `make test-model` explores larger bounds.
 
 #![allow(clippy::print_stdout, reason = "what a test prints is read by people")]
 

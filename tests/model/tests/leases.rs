@@ -1,4 +1,4 @@
-//! No key has two running backends, within small bounds, and each rule of the leases is needed. `make model` explores
+//! No key has two running backends, within small bounds, and each rule of the leases is needed. `make test-model` explores
 //! larger bounds.
 
 #![allow(clippy::print_stdout, reason = "what a test prints is read by people")]

@@ -1,4 +1,4 @@
-//! The protocol holds in every state within the small bounds. `make model` explores larger ones.
+//! The protocol holds in every state within the small bounds. `make test-model` explores larger ones.
 
 #![allow(clippy::print_stdout, reason = "what a test prints is read by people")]
 #![allow(clippy::unwrap_used, reason = "a test that panics has found something")]

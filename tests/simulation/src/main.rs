@@ -141,7 +141,7 @@ impl Arguments {
 
     /// The command that runs a seed again.
     fn replay(&self, seed: u64) -> String {
-        let mut command = format!("cargo run --release -p holdfast-simulation -- --seed {seed}");
+        let mut command = format!("cargo run --bin holdfast-simulation -- --seed {seed}");
         if self.minutes != MINUTES_DEFAULT {
             command += &format!(" --minutes {}", self.minutes);
         }

@@ -17,11 +17,11 @@ use std::time::Duration;
 /// How much of a log is shown, in lines.
 const LOG_TAIL_LINES: usize = 60;
 
-/// The directory of the binaries: `target/release`.
+/// The directory of the binaries, such as `target/debug`.
 pub(super) fn target_dir() -> PathBuf {
     let this = std::env::current_exe().expect("the path of this test");
     let dir = this.parent().expect("a directory of this test");
-    if dir.ends_with("deps") { dir.parent().expect("target/release").to_owned() } else { dir.to_owned() }
+    if dir.ends_with("deps") { dir.parent().expect("a parent of deps").to_owned() } else { dir.to_owned() }
 }
 
 /// `target/tmp`, as Cargo's `CARGO_TARGET_TMPDIR`.
@@ -37,7 +37,7 @@ pub fn binary(name: &str) -> PathBuf {
     let path = std::env::var_os("HOLDFAST_TEST_PROGRAMS").map_or_else(target_dir, PathBuf::from).join(name);
     assert!(
         path.is_file(),
-        "{} is missing. Tests on real processes need the binaries: `cargo build --release --workspace` first (`make test` does it)",
+        "{} is missing. Tests on real processes need the binaries: run `cargo build` first, or `make test FILTER=NAME`",
         path.display()
     );
     path

@@ -28,7 +28,7 @@ async fn a_job_outlasts_its_idle_limit_and_idles_out_afterwards() {
 }
 
 #[tokio::test]
-#[ignore = "over a minute: make soak"]
+#[ignore = "over a minute: make test-soak"]
 async fn a_job_of_a_minute_outlasts_an_idle_limit_of_five_seconds() {
     finish_and_idle_out(60, 5).await;
 }

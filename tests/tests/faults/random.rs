@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 /// Faults of the run in `make test`.
 const SHORT_RUN: Duration = Duration::from_secs(20);
-/// Faults of the run in `make soak`.
+/// Faults of the run in `make test-soak`.
 const LONG_RUN: Duration = Duration::from_secs(600);
 /// Keys.
 const KEYS: usize = 5;
@@ -191,7 +191,7 @@ async fn under_random_faults_no_key_ever_has_two_backends() {
     run(SHORT_RUN).await;
 }
 
-#[ignore = "ten minutes: make soak"]
+#[ignore = "ten minutes: make test-soak"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_minutes_of_random_faults_give_no_key_two_backends() {
     run(LONG_RUN).await;

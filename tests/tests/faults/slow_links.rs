@@ -60,7 +60,7 @@ async fn spawns_that_cannot_arrive_in_time_cost_only_their_own_keys() {
 }
 
 /// The response takes longer than the drone waits before it repeats its request.
-#[ignore = "fifty backends for half a minute: make soak"]
+#[ignore = "fifty backends for half a minute: make test-soak"]
 #[tokio::test]
 async fn repeated_renewals_do_not_pile_up_on_a_link_that_just_carries_them() {
     let cluster = Cluster::builder().controllers(1).proxied_drones().start().await;
@@ -202,7 +202,7 @@ async fn a_drone_leaves_a_leader_that_gets_no_large_packets(is_up: bool) {
     assert!((0..20).all(|at| cluster.journal.kinds(&format!("k{at}")) == [EventKind::Start]));
 }
 
-#[ignore = "two clusters for half a minute: make soak"]
+#[ignore = "two clusters for half a minute: make test-soak"]
 #[tokio::test]
 async fn a_drone_stays_away_from_a_path_that_drops_large_packets_in_either_direction() {
     tokio::join!(

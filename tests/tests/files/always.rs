@@ -117,7 +117,7 @@ async fn no_client_has_seen_a_broadcast_row_that_the_backend_after_a_destroyed_m
 }
 
 #[tokio::test]
-#[ignore = "long: make soak"]
+#[ignore = "long: make test-soak"]
 async fn no_broadcast_row_is_lost_with_twenty_machines() {
     destroy_under_broadcasts(20).await;
 }

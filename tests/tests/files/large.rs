@@ -66,7 +66,7 @@ async fn no_write_fails_while_thousands_of_files_are_unpacked_and_deleted() {
 }
 
 #[tokio::test]
-#[ignore = "long: make soak"]
+#[ignore = "long: make test-soak"]
 async fn no_write_fails_while_a_hundred_thousand_files_are_unpacked_and_deleted() {
     unpack_and_delete(100_000).await;
 }

@@ -53,7 +53,7 @@ async fn no_acknowledged_write_is_lost_with_a_machine_and_its_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "timed: make soak"]
+#[ignore = "timed: make test-soak"]
 async fn the_same_url_responds_within_seven_seconds_of_each_of_twenty_power_offs() {
     // A run mostly waits for its key to expire, so they overlap. The power-offs are spread over the second between two renewals.
     let runs = (0..20).map(async |run| {
@@ -130,7 +130,7 @@ async fn with_an_interval_only_writes_after_the_last_save_are_lost_and_that_is_r
 }
 
 #[tokio::test]
-#[ignore = "timed: make soak"]
+#[ignore = "timed: make test-soak"]
 async fn no_more_than_the_interval_and_one_upload_is_lost() {
     const UPLOAD: Duration = Duration::from_millis(300);
     for delay_ms in [500, 800, 900, 1_000] {

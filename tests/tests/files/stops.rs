@@ -151,7 +151,7 @@ async fn a_stopped_backend_goes_on_if_its_drone_is_killed_or_paused_or_its_guard
 }
 
 #[tokio::test]
-#[ignore = "timed: make soak"]
+#[ignore = "timed: make test-soak"]
 async fn a_stop_ends_within_its_bound() {
     const TO_RESPOND_MS: u128 = 200;
     for (strike, took) in outlast_as_this_user().await {

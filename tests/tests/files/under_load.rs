@@ -109,43 +109,43 @@ async fn saves_of_a_container_are_whole() {
 }
 
 #[tokio::test]
-#[ignore = "long: make soak"]
+#[ignore = "long: make test-soak"]
 async fn two_hundred_saves_of_sqlite_with_a_write_ahead_log_are_whole() {
     check_saves(Engine::SqliteWal, MANY).await;
 }
 
 #[tokio::test]
-#[ignore = "long: make soak"]
+#[ignore = "long: make test-soak"]
 async fn two_hundred_saves_of_sqlite_with_a_rollback_journal_are_whole() {
     check_saves(Engine::SqliteJournal, MANY).await;
 }
 
 #[tokio::test]
-#[ignore = "long: make soak"]
+#[ignore = "long: make test-soak"]
 async fn two_hundred_saves_of_plain_files_are_whole() {
     check_saves(Engine::Plain, MANY).await;
 }
 
 #[tokio::test]
-#[ignore = "long: make soak"]
+#[ignore = "long: make test-soak"]
 async fn two_hundred_saves_of_a_mapped_file_are_whole() {
     check_saves(Engine::Mapping, MANY).await;
 }
 
 #[tokio::test]
-#[ignore = "long: make soak"]
+#[ignore = "long: make test-soak"]
 async fn two_hundred_saves_of_redis_are_whole() {
     check_saves(Engine::Redis, MANY).await;
 }
 
 #[tokio::test]
-#[ignore = "long: make soak"]
+#[ignore = "long: make test-soak"]
 async fn two_hundred_saves_of_postgres_are_whole() {
     check_saves(Engine::Postgres, MANY).await;
 }
 
 #[tokio::test]
-#[ignore = "long: make soak"]
+#[ignore = "long: make test-soak"]
 async fn two_hundred_saves_of_a_container_are_whole() {
     check_saves_of_a_container(MANY).await;
 }

@@ -139,19 +139,19 @@ async fn a_container_that_is_not_root_finds_every_row_in_data() {
 }
 
 #[tokio::test]
-#[ignore = "long: make soak"]
+#[ignore = "long: make test-soak"]
 async fn sqlite_finds_every_row_in_a_hundred_wakes() {
     sqlite(&a_hundred()).await;
 }
 
 #[tokio::test]
-#[ignore = "long: make soak"]
+#[ignore = "long: make test-soak"]
 async fn postgres_finds_every_row_in_a_hundred_wakes() {
     postgres(&a_hundred()).await;
 }
 
 #[tokio::test]
-#[ignore = "long: make soak"]
+#[ignore = "long: make test-soak"]
 async fn a_container_finds_every_row_in_a_hundred_wakes() {
     container(&a_hundred()).await;
 }

@@ -189,7 +189,7 @@ async fn a_drone_with_too_little_memory_fails_no_request() {
 }
 
 #[tokio::test]
-#[ignore = "five clusters for four minutes: make soak"]
+#[ignore = "five clusters for four minutes: make test-soak"]
 async fn a_broken_drone_fails_no_request_and_gets_at_most_5_percent_of_the_starts() {
     let all = join_all(FAULTS.map(|fault| wake(fault, 200, Some(Duration::from_secs(1))))).await;
     let all: Vec<_> =

@@ -78,7 +78,7 @@ pub fn quick() -> Vec<Scenario<Copies>> {
     ]
 }
 
-/// The protocol within the bounds of `make model`.
+/// The protocol within the bounds of `make test-model`.
 fn long() -> Vec<Scenario<Copies>> {
     let both = &[Emptied, Destroyed];
     vec![

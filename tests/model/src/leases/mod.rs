@@ -74,7 +74,7 @@
 //! - An entry that a cut-off leader appends, and that only advances time: the leader could have reached the others for a moment.
 //! - States in which no backend runs and none can be started have no successors.
 //!
-//! [`scenarios`] has the bounds, and `make model` prints the numbers of states.
+//! [`scenarios`] has the bounds, and `make test-model` prints the numbers of states.
 //!
 //! # What is left out
 //!

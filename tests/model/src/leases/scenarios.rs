@@ -70,7 +70,7 @@ pub fn all() -> Vec<Scenario<Leases>> {
     [protocol(true), variants()].concat()
 }
 
-/// The protocol. `long` are the bounds of `make model`, the others fit into the tests.
+/// The protocol. `long` are the bounds of `make test-model`, the others fit into the tests.
 pub fn protocol(long: bool) -> Vec<Scenario<Leases>> {
     let late = Limits::calm();
     let calm = Limits { in_flight: 0, ..late.clone() };

@@ -49,7 +49,7 @@ async fn no_acknowledged_write_is_lost_when_all_machines_lose_their_power() {
 }
 
 #[tokio::test]
-#[ignore = "long: make soak"]
+#[ignore = "long: make test-soak"]
 async fn no_acknowledged_write_is_lost_in_twenty_power_cuts_on_each_file_system() {
     for file_system in FileSystem::ALL {
         cut_all(file_system, 20).await;

@@ -15,7 +15,7 @@ fn ends(key: usize) -> Vec<RenewalStep> {
     vec![RenewalStep::Unlist(key), RenewalStep::Exit(key), RenewalStep::DeclareLost]
 }
 
-/// `long` are the bounds of `make model`, the others fit into the tests.
+/// `long` are the bounds of `make test-model`, the others fit into the tests.
 pub fn protocol(long: bool) -> Vec<Scenario<LeaseRounds>> {
     let calm = Limits { ticks: 2, ttls: vec![None; 2], shares_page: true, in_flight: 1, faults: Vec::new() };
     let mut all = vec![

@@ -1,4 +1,4 @@
-//! The small bounds. They are tests of the library so that `make sensitivity-tests` can run them with planted bugs.
+//! The small bounds. They are tests of the library so that `make test-planted` can run them with planted bugs.
 
 use std::collections::HashMap;
 
