@@ -20,6 +20,7 @@ const PRUNE_AFTER_MS: RangeInclusive<u64> = 3_600_000..=31_536_000_000;
 
 /// Values of `--files-keep`, in milliseconds: up to ten years.
 const FILES_KEEP_MS: RangeInclusive<u64> = 0..=315_360_000_000;
+pub const FILES_OVERDUE_MS: RangeInclusive<u64> = 1_000..=600_000;
 
 /// Values of `--max-backends`.
 const MAX_BACKENDS: RangeInclusive<u32> = 1..=20_000;
@@ -98,6 +99,14 @@ pub struct Config {
         value_parser = duration_ms("files-keep", FILES_KEEP_MS)
     )]
     pub files_keep_ms: u64,
+    /// With --files-store: report a save as overdue once it takes longer than this and than its key's interval
+    #[arg(
+        long = "files-overdue-after",
+        value_name = "DURATION",
+        default_value = "30s",
+        value_parser = duration_ms("files-overdue-after", FILES_OVERDUE_MS)
+    )]
+    pub files_overdue_after_ms: u64,
     /// Run every backend as this user of this machine, by name or number; a request cannot choose another
     #[arg(long, value_name = "USER[:GROUP]")]
     pub backend_user: Option<String>,
@@ -273,6 +282,7 @@ mod tests {
             ("shared-user", "false", !config.shared_user),
             ("engine-kills", "false", !config.engine_kills),
             ("files-keep", "7d", config.files_keep_ms == holdfast_files::KEEP_MS_DEFAULT),
+            ("files-overdue-after", "30s", config.files_overdue_after_ms == 30_000),
             ("output-bytes-max", "4GiB", config.output_bytes_max == 4 << 30),
         ] {
             let (_, rest) = help.split_once(&format!("--{flag} ")).unwrap();

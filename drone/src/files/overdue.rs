@@ -2,6 +2,7 @@
 
 use super::keeper::FilesKeeper;
 use super::slot::KeySlot;
+use crate::config::FILES_OVERDUE_MS;
 use holdfast_agent::files::Result;
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{FilesChange, SaveProblemKind};
@@ -9,10 +10,7 @@ use std::time::{Duration, Instant};
 use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
 
-/// A save is overdue once it takes longer than the key's interval, within these bounds. Proxies wait for 30 s by default.
-const OVERDUE_SECONDS_MIN: u32 = 30;
-const OVERDUE_SECONDS_MAX: u32 = 600;
-/// Time between attempts to report that.
+/// Time between attempts to report an overdue save.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Does a part of a save that precedes its commit, and tells the log if the save becomes overdue meanwhile.
@@ -21,8 +19,9 @@ pub(super) async fn reporting_overdue<T>(
     slot: &KeySlot,
     work: impl Future<Output = T>,
 ) -> T {
-    let every_seconds = slot.note().map_or(0, |note| note.every_seconds);
-    let limit = Duration::from_secs(every_seconds.clamp(OVERDUE_SECONDS_MIN, OVERDUE_SECONDS_MAX).into());
+    let interval_ms = slot.note().map_or(0, |note| u64::from(note.every_seconds) * 1_000);
+    let limit_ms = interval_ms.min(*FILES_OVERDUE_MS.end()).max(keeper.settings.overdue_after_ms);
+    let limit = Duration::from_millis(limit_ms);
     let mut due = *slot.copy.lock().backlog.since.get_or_insert_with(Instant::now) + limit;
     let done = CancellationToken::new();
     let work = async {

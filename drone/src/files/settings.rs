@@ -48,6 +48,7 @@ impl StoreVariables {
 pub struct FilesSettings {
     pub(super) store: Store,
     pub(super) keep_ms: u64,
+    pub(super) overdue_after_ms: u64,
     /// For the built-in store.
     controllers: Arc<OnceLock<KnownControllers>>,
 }
@@ -84,7 +85,12 @@ impl FilesSettings {
                 ));
             }
         }
-        Ok(Some(Self { store, keep_ms: config.files_keep_ms, controllers }))
+        Ok(Some(Self {
+            store,
+            keep_ms: config.files_keep_ms,
+            overdue_after_ms: config.files_overdue_after_ms,
+            controllers,
+        }))
     }
 
     /// Lets the built-in store reach the controllers that the drone knows of.

@@ -1,17 +1,19 @@
 //! Saves make progress although a key's backends keep restarting, and one that takes too long is reported.
 
 use super::key::{Key, LARGE_BYTES};
+use super::site::Site;
 use super::store::Store;
 use holdfast_api::BackendStatus;
 use holdfast_api::files::SaveKind;
 use holdfast_test_s3::Fault;
-use holdfast_tests::harness::{LONG, wait_slowly, wait_until};
+use holdfast_tests::harness::{LONG, SHORT, wait_slowly, wait_until};
 use serde_json::json;
 use std::time::Duration;
 
 #[tokio::test]
 async fn an_upload_outlives_its_backend_and_is_reported_once_it_is_overdue() {
-    let (store, site) = Store::with_site().await;
+    let store = Store::start().await;
+    let site = Site::start(store.plan().drone_env("HOLDFAST_FILES_OVERDUE_AFTER", "5s")).await;
     let mut key = Key::plain(&site.cluster, "k");
     key.config["files"] = json!({"save": "interval", "every_seconds": 1});
     key.script = format!("[ -e ballast ] || head -c {LARGE_BYTES} /dev/urandom >ballast");
@@ -22,7 +24,7 @@ async fn an_upload_outlives_its_backend_and_is_reported_once_it_is_overdue() {
         site.end(&backend.id).await;
         backend = site.wake(&mut key).await;
     }
-    wait_slowly("the save is overdue", 2 * LONG, async || {
+    wait_slowly("the save is overdue", SHORT, async || {
         site.files(&key).await.problem.filter(|problem| problem.contains("overdue")).ok_or(())
     })
     .await;
