@@ -112,11 +112,13 @@ async fn a_connect_restarts_the_idle_time() {
     let (server, mut drone) = with_drone().await;
     let body = body(json!({}), json!({"max_idle_seconds": 3}));
     let connected = ready(&server, &mut drone, &body).await;
+    let reading = drone.in_background();
     tokio::time::sleep(Duration::from_millis(3_100)).await;
     let before = server.store.local().applied;
     let connects = futures::future::join_all((0..100).map(|_| connect(&server, &body))).await;
     assert!(connects.iter().all(|connected| connected["spawned"] == false));
     assert!(server.store.local().applied - before < 50, "connects share their entries");
+    let mut drone = reading.stop_reading().await;
     let idle = json!({"backend": connected["backend_id"], "connections": 0, "idle_ms": 60_000});
     drone.send(&json!({"BackendActivity": {"activity_id": 1, "backends": [idle]}})).await;
     let acknowledged = drone.next("AckActivity").await;

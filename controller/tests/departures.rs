@@ -24,6 +24,17 @@ async fn chosen(servers: &[Server], prefix: &str) -> BTreeSet<String> {
     drones
 }
 
+/// Keeps a drone alive for however long the work takes.
+async fn with_heartbeats<T>(drone: &mut Drone, work: impl Future<Output = T>) -> T {
+    let mut work = std::pin::pin!(work);
+    loop {
+        drone.send(&json!({"Heartbeat": {"local_time": 1}})).await;
+        if let Ok(done) = tokio::time::timeout(Duration::from_millis(500), &mut work).await {
+            return done;
+        }
+    }
+}
+
 /// Plane's test `backend_action_resent_if_not_acked` does this.
 #[tokio::test]
 async fn a_spawn_that_was_acknowledged_just_before_the_close_is_not_sent_again() {
@@ -65,16 +76,20 @@ async fn a_drone_that_is_gone_gets_no_key_while_another_can_take_it() {
         drones.push(Drone::connect(server, name, Some("one"), "").await);
         futures::future::join_all(servers.iter().map(|server| server.wait_for_drone(name))).await;
     }
-    drop(drones.pop());
-    sleep(Duration::from_millis(200)).await;
-    assert!(!chosen(&servers, "closed").await.contains("dr-closes"));
-    // It answers pings, so its socket stays open.
-    let _silent = drones.pop().unwrap().in_background();
-    for _ in 0..9 {
-        drones[0].send(&json!({"Heartbeat": {"local_time": 1}})).await;
-        sleep(Duration::from_millis(500)).await;
-    }
-    assert_eq!(chosen(&servers, "silent").await, ["dr-stays".to_owned()].into());
+    let closing = drones.pop().unwrap();
+    let mut falling_silent = drones.pop().unwrap();
+    let check = async {
+        drop(closing);
+        sleep(Duration::from_millis(200)).await;
+        let after_close = with_heartbeats(&mut falling_silent, chosen(&servers, "closed")).await;
+        assert!(!after_close.contains("dr-closes"));
+        // It answers pings, so its socket stays open.
+        let silent = falling_silent.in_background();
+        sleep(Duration::from_millis(4_500)).await;
+        assert_eq!(chosen(&servers, "silent").await, ["dr-stays".to_owned()].into());
+        silent
+    };
+    let _silent = with_heartbeats(&mut drones[0], check).await;
     drop(drones);
     sleep(Duration::from_millis(200)).await;
     assert!(!chosen(&servers, "last").await.is_empty(), "one that may come back is better than none");
