@@ -5,12 +5,13 @@ use super::stored_files::{ReleasedSaves, ReleasedStore, SAVES_OF_0_4, SAVES_OF_0
 use crate::backup::{holdfast, json, said};
 use holdfast_api::BackendStatus;
 use holdfast_api::http::KeyInfo;
-use holdfast_tests::harness::{Cluster, ClusterBuilder, LONG, files_below, wait_until};
+use holdfast_tests::harness::{Cluster, ClusterBuilder, LONG, files_below, libfaketime, skip, wait_until};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::UNIX_EPOCH;
 
 /// Unpacks the data directories and the backup into `stored`. Returns it, and what they hold.
 pub(super) fn unpack(commit: &str, parent: &Path) -> (PathBuf, Value) {
@@ -27,6 +28,17 @@ pub(super) fn unpack_archive(archive: &Path, parent: &Path) -> PathBuf {
 
 pub(super) fn read_json(file: &Path) -> Value {
     serde_json::from_slice(&fs::read(file).unwrap()).unwrap()
+}
+
+/// From their next start on, the controllers have the date of the releases. Otherwise the stored alarms would
+/// ring one day, and the stored saves expire.
+fn turn_clocks_back(cluster: &mut Cluster) {
+    const RELEASED_AT_S: i64 = 1_798_843_000;
+    let Some(library) = libfaketime() else { return skip("libfaketime is not installed") };
+    let now_s = UNIX_EPOCH.elapsed().unwrap().as_secs().cast_signed();
+    for controller in &mut cluster.controllers {
+        controller.set_wall_clock(&library, &format!("{:+}", RELEASED_AT_S - now_s));
+    }
 }
 
 fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -56,6 +68,7 @@ pub(super) async fn refusal(source: &Path, into: &Path) -> String {
 async fn assert_restores(commit: &str, format_level: u32, sources: &[&str]) -> (Cluster, Value) {
     let mut cluster = Cluster::builder().controllers(1).drones(0).waiting().start().await;
     let (stored, holds) = unpack(commit, &cluster.dir());
+    turn_clocks_back(&mut cluster);
     let before = contents(&stored);
     let summary = json(&["snapshot", "inspect", stored.join("backup").to_str().unwrap()]).await;
     assert_eq!(
@@ -182,6 +195,7 @@ pub(super) async fn start_on(archive: &Path, peer_ports: &Value, plan: ClusterBu
         assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
     }
     let mut cluster = plan.start().await;
+    turn_clocks_back(&mut cluster);
     let stored = unpack_archive(archive, &cluster.dir());
     for (id, controller) in (1..).zip(&mut cluster.controllers) {
         controller.terminate().await;
