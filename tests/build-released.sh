@@ -17,7 +17,7 @@ for commit in "$@"; do
     mkdir -p "$sources" "$root/$commit.new"
     # With the commit's own dates, cargo could take the previous commit's crates for up to date.
     git archive "$commit" | tar -x --touch -C "$sources"
-    settings=("HOLDFAST_COMMIT=$commit" CARGO_PROFILE_DEV_{DEBUG,DEBUG_ASSERTIONS,INCREMENTAL}=false)
+    settings=("HOLDFAST_COMMIT=$commit" CARGO_PROFILE_DEV_{DEBUG,DEBUG_ASSERTIONS,INCREMENTAL}"=false")
     # The RocksDB that releases link, so that these programs refuse what the released ones would.
     if [[ $(rocksdb_of .) == "$(rocksdb_of "$sources")" ]]; then
         rocksdb=$(.cargo/rocksdb.sh release)

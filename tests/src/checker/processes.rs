@@ -7,6 +7,7 @@ use crate::harness::boot_ms;
 use holdfast_api::http::KeyPage;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::CStr;
 use std::fs::File;
 use std::io::Read;
 use std::sync::Arc;
@@ -258,7 +259,18 @@ fn environ_with(pid: u32, mark: &[u8]) -> Option<Vec<u8>> {
     // `/proc` reports a size of 0, so `fs::read` would begin with 32 bytes and need many calls. `take` hides that size.
     let mut environ = Vec::with_capacity(ENVIRON_BYTES);
     File::open(format!("/proc/{pid}/environ")).ok()?.take(u64::MAX).read_to_end(&mut environ).ok()?;
-    environ.split(|byte| *byte == 0).any(|variable| variable == mark).then_some(environ)
+    let has_mark = variables(&environ).any(|variable| variable == mark);
+    has_mark.then_some(environ)
+}
+
+/// Splits an environment at its NULs. `split` is many times slower in an unoptimised build, since it calls a
+/// closure for each byte.
+fn variables(mut environ: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let variable = CStr::from_bytes_until_nul(environ).ok()?.to_bytes();
+        environ = &environ[variable.len() + 1..];
+        Some(variable)
+    })
 }
 
 /// Whose a process is, if it lives and has the mark.
@@ -267,7 +279,7 @@ fn owner(pid: u32, mark: &[u8]) -> Option<Owner> {
     let mut key = None;
     let mut token = None;
     let mut backend = None;
-    for variable in environ.split(|byte| *byte == 0) {
+    for variable in variables(&environ) {
         let Ok(text) = std::str::from_utf8(variable) else { continue };
         match text.split_once('=') {
             Some(("SESSION_BACKEND_KEY", value)) => key = Some(value.to_owned()),

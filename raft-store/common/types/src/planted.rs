@@ -1,4 +1,4 @@
-//! Bugs that are planted on purpose, to see which tests notice them (`make sensitivity`, `docs/internals/testing.md`).
+//! Bugs that are planted on purpose, to see which tests notice them (`make test-planted`, `docs/internals/testing.md`).
 //!
 //! The code asks [`planted`] at the place where a bug is to be. Without the feature `planted` the answer is a constant, and the
 //! compiler removes the bug. With it, the environment variable `PLANTED_BUG` names the one bug of a process.
