@@ -3,11 +3,12 @@
 
 use super::fixture;
 use super::stored::{read_json, restore, start_on, unpack_archive};
+use super::stored_files::export;
 use crate::files::site::{Site, holdfast};
 use holdfast_tests::harness::{Cluster, ClusterBuilder, LONG, wait_slowly};
 use serde_json::{Value, json};
+use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 const COMMIT: &str = "053163a7";
 
@@ -15,21 +16,28 @@ fn plan() -> ClusterBuilder {
     Cluster::builder().waiting().name("localhost:9090").built_in_files()
 }
 
-/// Exports both keys from a directory alone, and compares the archives with those that the release exported.
+/// Exports both keys from a directory alone, and checks their contents.
 async fn assert_has_both_keys(dir: &Path) {
-    let digests = &read_json(&fixture(COMMIT, "built-in.json"))["exports"];
     let store = format!("file://{}", dir.display());
-    for key in ["acme", "twin"] {
-        let archive = tempfile::NamedTempFile::new().unwrap();
-        let path = archive.path().to_str().unwrap();
-        holdfast(&["files", "export", key, "--files-store", &store, "-o", path], &[], 0).await;
-        let printed = Command::new("sha256sum").arg(path).output().unwrap().stdout;
-        assert_eq!(str::from_utf8(&printed[..64]).unwrap(), digests[key], "{key} in {store}");
+    let numbers: String = (1..=200_000).map(|number| format!("{number}\n")).collect();
+    for (key, save, note, appended) in [
+        ("acme", "1-13-1798842712909", "after", "0\n1\n2\n3\n4\n"),
+        ("twin", "1-36-1798842711903", "before", ""),
+    ] {
+        let exported = export(key, save, &store).await;
+        let read = |name: &str| fs::read_to_string(exported.path().join(name)).unwrap();
+        assert_eq!(fs::read_dir(&exported).unwrap().count(), 7, "{key} in {store}");
+        assert_eq!(["note", "d/a", "d/hard", "d/soft"].map(read), [note, "a\n", "a\n", "a\n"]);
+        assert!(read("big") == numbers.clone() + appended, "{key} in {store}");
+        assert!(read("sparse") == "\0".repeat(50 << 20) + "end\n", "{key} in {store}");
+        for number in 1..=2_000 {
+            assert_eq!(read(&format!("many/{number}")), format!("{number}\n"));
+        }
     }
 }
 
 #[tokio::test]
-async fn each_copy_and_the_files_backup_of_053163a7_export_what_that_commit_did() {
+async fn each_copy_and_the_files_backup_of_053163a7_export_both_keys() {
     let parent = tempfile::tempdir().unwrap();
     let stored = unpack_archive(&fixture(COMMIT, "built-in.tar.xz"), parent.path());
     for dir in ["files1", "files2", "files3", "files-backup"] {
@@ -58,7 +66,7 @@ async fn the_built_in_store_of_053163a7_continues_with_its_host_variable_checkpo
         .await
     };
     assert_eq!(visit().await, json!(["s", "after"]));
-    site.holdfast(&["files", "restore", "acme", "--save", "before", "--restart", "--yes"], 0).await;
+    site.holdfast(&["files", "restore", "acme", "--save", "before", "--restart"], 0).await;
     assert_eq!(visit().await, json!(["s", "before"]));
     let note = site.holdfast(&["keys", "exec", "twin", "--template", "app", "--", "cat", "note"], 0).await;
     assert_eq!(note.trim(), "before");

@@ -126,7 +126,7 @@ pub(super) async fn assert_keys_wake(cluster: Cluster) {
 }
 
 /// Exports a save without a cluster, and unpacks it.
-async fn export(key: &str, save: &str, store: &str) -> tempfile::TempDir {
+pub(super) async fn export(key: &str, save: &str, store: &str) -> tempfile::TempDir {
     let archive = tempfile::NamedTempFile::new().unwrap();
     let path = archive.path().to_str().unwrap();
     holdfast(&["files", "export", key, "--save", save, "--files-store", store, "-o", path], &[], 0).await;
