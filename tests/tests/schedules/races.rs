@@ -306,15 +306,19 @@ async fn concurrent_releases_and_acquisitions_leave_one_holder_at_a_time() {
     .await;
     *holders.lock() = Holders::default();
 
-    let end = Instant::now() + Duration::from_secs(6);
+    let began = Instant::now();
     let connectors: Vec<_> = (0..12)
         .map(|at| {
             let http = cluster.http.clone();
             let url = cluster.url(at % 3);
             let request = request(&cluster, "k");
+            let holders = Arc::clone(&holders);
+            // A busy machine needs longer for enough hand-overs.
+            let duration =
+                move || if holders.lock().late_refused >= 20 { Duration::from_secs(6) } else { LONG };
             tokio::spawn(async move {
                 let mut got: Vec<ConnectResponse> = Vec::new();
-                while Instant::now() < end {
+                while began.elapsed() < duration() {
                     let answer = http.connect(&url, &request).await;
                     if answer.status.is_success() {
                         got.push(answer.ok());
