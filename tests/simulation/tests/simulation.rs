@@ -35,7 +35,7 @@ fn all_invariants_hold_while_machines_with_files_reboot_and_lose_their_disks() {
 /// eight have keys with files, two of them in the built-in store.
 #[test]
 fn all_invariants_hold_in_simulated_clusters() {
-    let (passed, printed) = simulate(&["--seeds", "0..63", "--minutes", "9"]);
+    let (passed, printed) = simulate(&["--seeds", "0..63", "--minutes", "9", "--jobs", "2"]);
     assert!(passed, "{printed}");
     for event in [
         "early elections",
