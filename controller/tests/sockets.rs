@@ -197,13 +197,20 @@ async fn a_large_renewal_is_answered_in_parts_only_for_a_drone_with_own_leases()
 async fn hundreds_of_due_actions_reach_a_drone_that_reads_them() {
     const COUNT: usize = 500;
     let server = Server::start().await;
-    let first = Drone::connect(&server, "dr-a", Some("one"), "").await;
+    let mut first = Drone::connect(&server, "dr-a", Some("one"), "").await;
     server.wait_for_drone("dr-a").await;
-    drop(first);
-    for at in 0..COUNT {
-        let request = json!({"key": {"name": format!("k{at}")}, "spawn_config": process()});
-        assert_eq!(server.post("/ctrl/connect", &request).await.0.as_u16(), 200);
+    // The first session stays alive however long this takes, and acknowledges nothing.
+    for batch in Vec::from_iter(0..COUNT).chunks(20) {
+        first.send(&json!({"Heartbeat": {"local_time": 1}})).await;
+        let reading = first.in_background();
+        let connects = batch.iter().map(async |at| {
+            let request = json!({"key": {"name": format!("k{at}")}, "spawn_config": process()});
+            assert_eq!(server.post("/ctrl/connect", &request).await.0.as_u16(), 200);
+        });
+        futures::future::join_all(connects).await;
+        first = reading.stop_reading().await;
     }
+    drop(first);
     let mut second = Drone::unlisted(&server, "dr-a", Some("one"), "").await;
     let begun = std::time::Instant::now();
     // The first actions can come before the answer to the list, so that is not waited for.

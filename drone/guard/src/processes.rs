@@ -368,14 +368,16 @@ mod tests {
         child.wait().unwrap();
         assert!(!foreign.unwrap());
         for pid in pids().unwrap() {
-            // One that is ending or replaces its program just now is looked at again.
-            let looks = (0..200).map(|_| {
-                let looked = variable(pid, "HOLDFAST_TEST_NOTHING");
-                std::thread::sleep(std::time::Duration::from_millis(if looked.is_ok() { 0 } else { 20 }));
-                looked
-            });
-            let looked = looks.into_iter().find(Result::is_ok);
-            assert_eq!(looked.expect("it can be looked at").unwrap(), None, "{pid}");
+            // A process that is ending cannot be read, and other tests keep some in that state for a while.
+            let began = std::time::Instant::now();
+            let value = loop {
+                match variable(pid, "HOLDFAST_TEST_NOTHING") {
+                    Ok(value) => break value,
+                    Err(error) => assert!(began.elapsed().as_secs() < 180, "{pid}: {error}"),
+                }
+                std::thread::sleep(std::time::Duration::from_millis(20));
+            };
+            assert_eq!(value, None, "{pid}");
         }
     }
 
