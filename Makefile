@@ -54,7 +54,7 @@ reference: prerequisites ## regenerate the pages in docs/reference that describe
 build: export HOLDFAST_COMMIT ?= $(shell git describe --always --dirty --exclude='*' --abbrev=12 2>/dev/null)
 build: prerequisites ## the programs, optimised, in target/release
 	@.cargo/rocksdb.sh release >/dev/null
-	$(CARGO) build --release $(PACKAGES)
+	$(CARGO) build --release --features jemalloc $(PACKAGES)
 
 deb: build ## the Debian package, target/holdfast.deb
 	@deploy/deb.sh
@@ -93,7 +93,7 @@ fix: prerequisites
 
 # Selecting the programs' packages too lets it share most dependencies with `build`.
 build-bench: build
-	$(CARGO) build --release $(PACKAGES) --package holdfast-bench --package holdfast-tests --bin bench --bin test-backend
+	$(CARGO) build --release --features jemalloc $(PACKAGES) --package holdfast-bench --package holdfast-tests --bin bench --bin test-backend
 
 # For a release. The test writes the files and reads them again. Those of an earlier release are never replaced.
 fixtures:

@@ -6,6 +6,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . tests/tasks.sh
 
 readonly RELEASED=(8c4fa31 1f9606c 934b95c1 d4d9bae2 053163a7)
+readonly SOAK=(--profile soak --features jemalloc)
 readonly PLANTED=--features=holdfast-simulation/planted
 
 # Builds what the tests on real processes start. Arguments go to cargo.
@@ -134,7 +135,7 @@ task_fuzz() { ## feed every decoder with inputs that coverage guides; FUZZ_SECON
 
 task_model() { ## explore the models within large bounds; a quarter of an hour on two cores, 4 GiB; MODEL_FLAGS=
     .ci/prerequisites.sh
-    cargo run --profile soak --bin holdfast-model -- ${MODEL_FLAGS-}
+    cargo run "${SOAK[@]}" --bin holdfast-model -- ${MODEL_FLAGS-}
 }
 
 task_planted() { ## plant bugs one after the other, and see which test finds each; needs root
@@ -152,13 +153,13 @@ task_planted_torture() { ## the same for the torture
 
 task_planted_simulation() { ## the same for the simulation; SEEDS=40; not in test-all
     .ci/prerequisites.sh
-    cargo run --profile soak "$PLANTED" --bin sensitivity -- --seeds "${SEEDS:-40}"
+    cargo run "${SOAK[@]}" "$PLANTED" --bin sensitivity -- --seeds "${SEEDS:-40}"
 }
 
 task_simulation() { ## SEEDS=10000 clusters on all cores, for at most MINUTES=180; continues an earlier run; not in test-all
     local program=target/soak/holdfast-simulation
     .ci/prerequisites.sh
-    cargo build --profile soak --bin holdfast-simulation
+    cargo build "${SOAK[@]}" --bin holdfast-simulation
     # The journal is of one build, so a changed program begins again.
     "$program" --seeds "0..${SEEDS:-10000}" --stop-after "${MINUTES:-180}" --jobs "$(nproc)" --keep-going \
         --journal "target/simulation-$(sha256sum "$program" | cut -c-12).jsonl"
@@ -166,9 +167,9 @@ task_simulation() { ## SEEDS=10000 clusters on all cores, for at most MINUTES=18
 
 task_soak() { ## the simulation, a million keys, thousands of power losses, abuse and fuzzing, for hours; not in test-all
     task_simulation
-    build_programs --profile soak
+    build_programs "${SOAK[@]}"
     tests/build-released.sh "${RELEASED[@]}"
-    cargo nextest run --cargo-profile soak --profile soak --run-ignored only
+    cargo nextest run --cargo-profile soak --features jemalloc --profile soak --run-ignored only
     FUZZ_SECONDS=${FUZZ_SECONDS:-600} task_fuzz
 }
 

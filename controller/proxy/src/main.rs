@@ -4,6 +4,7 @@ use holdfast_api::Build;
 use std::process::ExitCode;
 
 /// Each request makes many short-lived allocations, which jemalloc serves from a cache for each thread.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

@@ -14,6 +14,7 @@ use holdfast_model::scenarios::{self, Scenario};
 use holdfast_model::{Explored, Holdfast, Limits, Outcome, check, copies, files, leases, levels};
 
 /// Each step copies a state.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

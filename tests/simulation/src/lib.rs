@@ -41,6 +41,7 @@ mod runtime;
 mod world;
 
 /// A simulation allocates much and on one thread.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
