@@ -37,19 +37,17 @@ check_javascript_types() {
 }
 
 echo "lint-scripts: ${#shell[@]} shell, ${#python[@]} Python and ${#javascript[@]} JavaScript files"
-for file in "${shell[@]}"; do
-    shellcheck --external-sources "$file" || status=1
-done
+printf '%s\0' "${shell[@]}" | xargs --null --max-args=4 --max-procs="$(nproc)" shellcheck --external-sources || status=1
+"$TOOLS/bin/ruff" check --quiet --no-cache --isolated --target-version py311 --select E4,E7,E9,F,B "${python[@]}" || status=1
 for file in "${python[@]}"; do
-    "$TOOLS/bin/ruff" check --quiet --no-cache --isolated --target-version py311 --select E4,E7,E9,F,B "$file" || status=1
     # Exempt modules may lack annotations, so calling an untyped function is allowed.
     is_test "$file" || MYPYPATH=controller/client/python/src "$TOOLS/bin/mypy" --strict --allow-untyped-calls \
         --follow-imports silent --python-version 3.11 --no-error-summary --cache-dir "$TOOLS/cache" "$file" || status=1
 done
+# A Node that is not Debian's does not look for modules where Debian's ESLint has them.
+NODE_PATH=/usr/share/nodejs /usr/bin/eslint --no-eslintrc --no-ignore --config "$HERE/eslintrc.json" \
+    --format unix "${javascript[@]}" || status=1
 for file in "${javascript[@]}"; do
-    # A Node that is not Debian's does not look for modules where Debian's ESLint has them.
-    NODE_PATH=/usr/share/nodejs /usr/bin/eslint --no-eslintrc --no-ignore --config "$HERE/eslintrc.json" \
-        --format unix "$file" || status=1
     is_test "$file" || check_javascript_types "$file" || status=1
 done
 exit "$status"
