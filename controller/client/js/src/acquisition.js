@@ -3,7 +3,8 @@
 import { randomUUID } from "node:crypto";
 
 import { LeaseLost, OutcomeUnknown, Refused, Unreachable } from "./errors.js";
-import { Lease, readLease } from "./lease.js";
+import { readLease } from "./lease.js";
+import { Lock } from "./lock.js";
 import { pause } from "./transport.js";
 import { Wait, bootMs } from "./wait.js";
 
@@ -15,7 +16,7 @@ const ROUND_MS_MIN = 1_000;
 const LAST_RETRY_MS = 2_000;
 /** Shortest time between two warnings that a wait gets no response. */
 const WARN_EVERY_MS = 60_000;
-/** How long a withdrawal is tried. If it fails, the key expires. */
+/** How long a withdrawal is tried while its caller waits. */
 const WITHDRAW_MS = 2_000;
 
 /** @typedef {import("./transport.js").Transport} Transport */
@@ -24,6 +25,7 @@ const WITHDRAW_MS = 2_000;
 /** One call that acquires a key. */
 export class Acquisition {
   #transport;
+  #releases;
   #request;
   #key;
   #wait;
@@ -33,11 +35,13 @@ export class Acquisition {
 
   /**
    * @param {Transport} transport
+   * @param {import("./releases.js").Releases} releases
    * @param {LockRequest} request
    * @param {{ waitMs: number, deadlineMs: number, signal?: AbortSignal }} options
    */
-  constructor(transport, request, { waitMs, deadlineMs, signal }) {
+  constructor(transport, releases, request, { waitMs, deadlineMs, signal }) {
     this.#transport = transport;
+    this.#releases = releases;
     this.#wait = new Wait(waitMs);
     this.#request = { ...request, wait_ms: this.#wait.wholeMs };
     this.#key = { name: request.name, namespace: request.namespace };
@@ -45,7 +49,7 @@ export class Acquisition {
     this.#signal = signal;
   }
 
-  /** @returns {Promise<Lease>} */
+  /** @returns {Promise<Lock>} */
   async run() {
     for (;;) {
       const claim = randomUUID();
@@ -72,11 +76,13 @@ export class Acquisition {
     // Released controllers, and format level 1, know only the `Idempotency-Key`.
     const headers = { "x-holdfast-claim": claim, "idempotency-key": claim };
     const call = { method: "POST", path: ["ctrl", "key", "acquire"], body: this.#request, headers, wait };
+    // A request that waits for a held key would block those behind it in the queue.
+    const isQueued = wait.wholeMs === 0;
     for (;;) {
       const round = new Wait(ROUND_MS_MIN);
       const deadlineMs = Math.max(this.#deadlineMs - wait.waitedMs, Math.min(wait.leftMs + LAST_RETRY_MS, this.#deadlineMs));
       try {
-        const text = await this.#transport.run(call, deadlineMs, this.#signal);
+        const text = await this.#transport.run({ ...call, isQueued }, deadlineMs, this.#signal);
         return readLease(wait.lastSentAtMs, text);
       } catch (error) {
         if (isTransient(error)) this.#outlast(/** @type {Error} */ (error));
@@ -116,9 +122,9 @@ export class Acquisition {
       ({ deadlines } = readLease(askedAtMs, await this.#transport.run(renewal, this.#deadlineMs, this.#signal)));
     }
     this.#signal?.throwIfAborted();
-    const lease = new Lease(this.#transport, this.#key, token, deadlines);
-    if (!lease.held) throw lease.signal.reason;
-    return lease;
+    const lock = new Lock(this.#key, token, deadlines);
+    if (!lock.check(bootMs())) throw lock.signal.reason;
+    return lock;
   }
 
   /**
@@ -132,7 +138,9 @@ export class Acquisition {
     const call = { method: "POST", path: ["ctrl", "key", verb], body: { ...this.#key, ...proof } };
     const overdue = new AbortController();
     const timer = setTimeout(() => overdue.abort(), WITHDRAW_MS);
-    await this.#transport.run(call, WITHDRAW_MS, overdue.signal).catch(() => {});
+    await this.#transport.run(call, WITHDRAW_MS, overdue.signal).catch(() => {
+      if (token !== undefined) this.#releases.inBackground(call);
+    });
     clearTimeout(timer);
   }
 }

@@ -5,9 +5,13 @@ import { hostname } from "node:os";
 
 import { Acquisition } from "./acquisition.js";
 import { Controllers } from "./controllers.js";
+import { defaultCa, defaultToken, defaultUrls } from "./environment.js";
 import { BackendEnded, BadAnswer, HistoryGone, Refused } from "./errors.js";
 import { Execution, communicate } from "./exec.js";
+import { Lease } from "./lease.js";
 import { Management } from "./management.js";
+import { Releases } from "./releases.js";
+import { Renewals } from "./renewals.js";
 import { backoffMs } from "./retries.js";
 import { Parser } from "./sse.js";
 import { Transport, parse, pause } from "./transport.js";
@@ -21,13 +25,17 @@ const STATUSES = ["scheduled", "loading", "starting", "waiting", "ready", "termi
 export class Client extends Management {
   #transport;
   #deadlineMs;
+  #renewals;
+  #releases;
 
-  constructor(urls, { token, ca, deadlineMs = DEADLINE_MS_DEFAULT } = {}) {
-    const given = urls ?? (process.env.HOLDFAST_CONTROLLER || "http://127.0.0.1:7101");
+  constructor(urls, { token = defaultToken(), ca = defaultCa(), deadlineMs = DEADLINE_MS_DEFAULT } = {}) {
+    const given = urls ?? defaultUrls();
     const transport = new Transport(new Controllers(typeof given === "string" ? given.split(",") : given, token), ca);
     super(transport, deadlineMs);
     this.#transport = transport;
     this.#deadlineMs = deadlineMs;
+    this.#renewals = new Renewals(transport);
+    this.#releases = new Releases(transport);
   }
 
   async connect(key, spawnConfig, options = {}) {
@@ -142,12 +150,23 @@ export class Client extends Management {
     }
   }
 
-  async *watchKeys({ namespace, prefix = "", start, signal } = {}) {
-    if (start === undefined) {
-      const call = { method: "GET", path: ["ctrl", "keys"], query: { limit: 1 } };
-      start = parse(await this.#run(call, signal), { index: "number" }, "a controller").index;
-    }
+  watchKeys({ namespace, prefix = "", start, signal } = {}) {
+    const position = start === undefined ? this.#currentIndex(signal) : Promise.resolve(start);
+    const started = position.then(() => {});
+    // A caller that does not await it gets the error from its first read.
+    started.catch(() => {});
     const filters = { prefix, ...(namespace !== undefined && { namespace }) };
+    return Object.assign(this.#keyEvents(filters, position, signal), { started });
+  }
+
+  async #currentIndex(signal) {
+    const call = { method: "GET", path: ["ctrl", "keys"], query: { limit: 1 } };
+    const text = await this.#transport.runAsBarrier(call, this.#deadlineMs, signal);
+    return parse(text, { index: "number" }, "a controller").index;
+  }
+
+  async *#keyEvents(filters, position, signal) {
+    const start = await position;
     const resume = (from) => ({ path: ["ctrl", "keys", "watch"], query: { ...filters, from } });
     try {
       for await (const event of this.#events(resume, start, signal)) {
@@ -160,7 +179,10 @@ export class Client extends Management {
 
   async hold(name, work, { namespace = "", tag = "", holder, ttlMs, waitMs = 0, signal } = {}) {
     const request = { name, namespace, tag, holder: holder ?? `${hostname()} ${process.pid}`, ttl_ms: ttlMs };
-    const lease = await new Acquisition(this.#transport, request, { waitMs, deadlineMs: this.#deadlineMs, signal }).run();
+    const options = { waitMs, deadlineMs: this.#deadlineMs, signal };
+    const lock = await new Acquisition(this.#transport, this.#releases, request, options).run();
+    this.#renewals.add(lock, ttlMs);
+    const lease = new Lease(lock, this.#releases);
     try {
       signal?.throwIfAborted();
       const result = await work(lease);
@@ -192,7 +214,7 @@ export class Client extends Management {
     for (let quietRounds = 0; ; quietRounds += 1) {
       if (quietRounds > 0) await pause(backoffMs(quietRounds, Math.random()), signal);
       const { url, response } = await this.#run({ method: "GET", isStream: true, ...resume(lastId) }, signal);
-      if (response.statusCode === 204) return;
+      if (response.statusCode === 204) return void response.resume();
       const parser = new Parser();
       const chunks = response[Symbol.asyncIterator]();
       try {

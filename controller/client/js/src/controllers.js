@@ -2,6 +2,10 @@
 
 /** Most controllers that a client can be given or remembers. */
 const URLS_MAX = 64;
+/** Most URLs whose token is remembered, those of former members included. */
+const TOKENS_MAX = 256;
+/** Shortest time between two requests for the list of members. */
+const MEMBERS_AGAIN_MS = 500;
 /** How long a controller that could not be reached is asked last. */
 export const AVOID_MS = 5_000;
 
@@ -37,6 +41,10 @@ export class Controllers {
   #given = [];
   #tokens = new Map();
   #leader;
+  #members = [];
+  #membersVersion = -1;
+  #membersNotBeforeMs = 0;
+  #responded = new Set();
   #avoidedUntilMs = new Map();
 
   constructor(urls, givenToken) {
@@ -60,7 +68,7 @@ export class Controllers {
 
   /** All controllers in the order in which to ask them: the leader first, those that could not be reached last. */
   order(nowMs) {
-    const known = [...new Set(this.#leader ? [this.#leader, ...this.#given] : this.#given)];
+    const known = [...new Set([this.#leader, ...this.#given, ...this.#members])].filter(Boolean);
     const isAvoided = (url) => Number(nowMs < (this.#avoidedUntilMs.get(url) ?? 0));
     return known.sort((a, b) => isAvoided(a) - isAvoided(b));
   }
@@ -77,13 +85,28 @@ export class Controllers {
   /** Records an answer from `url`, and the leader that it names. */
   answered(url, leader) {
     this.#avoidedUntilMs.delete(url);
-    if (!leader) return;
-    try {
-      const named = splitUrl(leader).url;
-      if (this.#mayFollow(url, named)) this.#leader = named;
-    } catch {
-      // It names no URL, so the leader stays unknown.
-    }
+    if (this.#responded.size >= TOKENS_MAX) this.#responded.clear();
+    this.#responded.add(url);
+    if (leader) this.#leader = this.#follow(url, leader) ?? this.#leader;
+  }
+
+  /** Whether `url` was given or has responded. Others may be out of this machine's reach. */
+  isProven(url) {
+    return this.#given.includes(url) || this.#responded.has(url);
+  }
+
+  /** Whether the caller is to request the list of members, after a response that names this version of it. */
+  wantsMembers(version, nowMs) {
+    const isWanted = version > this.#membersVersion && nowMs >= this.#membersNotBeforeMs;
+    if (isWanted) this.#membersNotBeforeMs = nowMs + MEMBERS_AGAIN_MS;
+    return isWanted;
+  }
+
+  /** Records the members that `from` has listed. While one has no URL yet, the list is requested again. */
+  setMembers(from, version, urls) {
+    if (version < this.#membersVersion || !urls.some(Boolean)) return;
+    this.#members = urls.slice(0, URLS_MAX).flatMap((url) => this.#follow(from, url) ?? []);
+    if (urls.every(Boolean)) this.#membersVersion = version;
   }
 
   /** Records that `url` could not be reached, or that the connection broke. */
@@ -108,11 +131,21 @@ export class Controllers {
     if (this.#given[0] === url) this.#given.push(this.#given.shift());
   }
 
+  /** Returns the URL that `asked` has named, unless it is malformed or must not be used. */
+  #follow(asked, text) {
+    try {
+      const named = splitUrl(text).url;
+      return this.#mayFollow(asked, named) ? named : undefined;
+    } catch {
+      return undefined;
+    }
+  }
+
   #mayFollow(asked, named) {
     if (this.#tokens.has(named)) return true;
     const isDowngrade = asked.startsWith("https://") && !named.startsWith("https://");
     const token = this.#tokens.get(asked);
-    if (token && !isDowngrade && this.#tokens.size < URLS_MAX) {
+    if (token && !isDowngrade && this.#tokens.size < TOKENS_MAX) {
       this.#tokens.set(named, token);
       return true;
     }

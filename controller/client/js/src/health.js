@@ -71,8 +71,9 @@ export class Health {
    */
   async #probe(url, { leavers, ended: { signal } }) {
     for (;;) {
+      // Even the only known controller is probed, since its response tells of new members.
+      const isSuspect = !(await this.#firstHealthy([url], signal));
       const others = this.#controllers.order(performance.now()).filter((other) => other !== url);
-      const isSuspect = others.length > 0 && !(await this.#firstHealthy([url], signal));
       const better = isSuspect && (await this.#firstHealthy(others, signal));
       signal.throwIfAborted();
       if (better) {

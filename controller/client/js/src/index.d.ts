@@ -6,9 +6,12 @@
  */
 
 export interface ClientOptions {
-  /** Access token. One in a URL (`https://TOKEN@10.0.0.1:7101`) takes precedence. */
+  /** Access token, by default `HOLDFAST_TOKEN`. One in a URL (`https://TOKEN@10.0.0.1:7101`) takes precedence. */
   token?: string;
-  /** PEM certificates of the CAs that the controllers' certificates are checked against; by default those that Node trusts. */
+  /**
+   * PEM certificates of the CAs that the controllers' certificates are checked against. By default those in
+   * the file that `HOLDFAST_CA` names, or else those that Node trusts.
+   */
   ca?: string | string[];
   /** How long a request is repeated (30,000). */
   deadlineMs?: number;
@@ -48,6 +51,14 @@ export interface KeyOptions extends Cancellable {
 export interface WatchOptions extends KeyOptions {
   /** Begin after this: the `index` of a `KeyList`, or the `position` of an event. By default the watch begins now. */
   start?: number | string;
+}
+
+export interface KeyWatch extends AsyncGenerator<KeyEvent, void> {
+  /**
+   * Resolves once the watch's starting position is fixed, so that it has every later event. Later calls of
+   * the same client wait for that by themselves. If it rejects, the first read throws the same error.
+   */
+  readonly started: Promise<void>;
 }
 
 export interface HoldOptions extends Cancellable {
@@ -92,18 +103,19 @@ export class Client {
 
   /**
    * Yields what becomes of keys, without a gap however often the watch reconnects. Throws `HistoryGone` if the events after `start`
-   * are no longer kept.
+   * are no longer kept. Without `start`, the watch begins with this call, however late it is read.
    */
-  watchKeys(options?: WatchOptions): AsyncGenerator<KeyEvent, void>;
+  watchKeys(options?: WatchOptions): KeyWatch;
 
   /**
    * Holds a key for this program itself while `work` runs, and releases it then. Returns what `work` returns. Throws `LeaseLost` if
    * the key was lost by then, and `Refused` with the code `KeyHeld` if it was not free within `waitMs`.
    *
    * If `signal` is aborted or the outcome is unknown before `work` begins, a key that may have been acquired is freed before the
-   * promise rejects. That is tried for 2 s at most; if it fails, the key expires.
+   * promise rejects. That is tried for 2 s at most; if it fails, the key may stay held until it expires.
    *
    * The key is renewed in the background. That needs the event loop: work that blocks it for long loses the key.
+   * A lost key is released in the background once `work` has ended and `leftMs` has run out.
    */
   hold<T>(name: string, work: (lease: Lease) => T | Promise<T>, options?: HoldOptions): Promise<T>;
 

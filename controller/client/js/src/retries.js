@@ -44,6 +44,11 @@ export function renewalPauseMs(leftMs) {
   return Math.min(Math.max(leftMs / 40, 10), 250);
 }
 
+/** Whether an HTTP status says that repeating the request will not help. */
+export function isFinalStatus(status) {
+  return status >= 400 && status < 500 && status !== 408 && status !== 429;
+}
+
 /** The state of one request over all its attempts. No attempt begins after `giveUpAtMs`. */
 export class Retries {
   #giveUpAtMs;
@@ -59,13 +64,18 @@ export class Retries {
     this.#changesState = changesState;
   }
 
+  /** Records an attempt that may have taken effect. */
+  recordUnknown() {
+    this.#maybeApplied ||= this.#changesState;
+  }
+
   /**
    * Decides what follows an attempt at `url`, which `controllers` has recorded: a verdict, or the `url` to ask after `delayMs`.
    */
   decide(url, outcome, controllers, nowMs, jitter, retryAfterMs = 0) {
     if (outcome === Outcome.FINAL) return Verdict.DONE;
     if (outcome === Outcome.GARBLED) return this.#maybeApplied ? Verdict.OUTCOME_UNKNOWN : Verdict.DONE;
-    this.#maybeApplied ||= outcome === Outcome.UNKNOWN && this.#changesState;
+    if (outcome === Outcome.UNKNOWN) this.recordUnknown();
     this.#tried.add(url);
     if (retryAfterMs > 0) this.#notBeforeMs.set(url, nowMs + Math.min(retryAfterMs, RETRY_AFTER_MS_MAX));
 

@@ -11,9 +11,12 @@ import { createServer } from "node:http";
 export async function fakeController(test, answer, health = "healthy") {
   const requests = [];
   const probes = [];
+  const sockets = [];
+  const everyResponse = {};
   const server = createServer(async (incoming, response) => {
+    for (const [name, value] of Object.entries(everyResponse)) response.setHeader(name, value);
     let text = "";
-    for await (const chunk of incoming) text += chunk;
+    await new Promise((end) => incoming.on("data", (chunk) => (text += chunk)).on("end", end));
     const { pathname: path, searchParams } = new URL(incoming.url, "http://fake");
     if (path === "/pub/health") {
       probes.push(incoming);
@@ -33,13 +36,16 @@ export async function fakeController(test, answer, health = "healthy") {
     if (typeof reply === "string") response.write(reply, () => response.destroy());
     else if (reply) response.writeHead(reply[0]).end(JSON.stringify(reply[1]));
   });
+  server.keepAliveTimeout = 0;
+  server.on("connection", (socket) => sockets.push(socket));
   server.listen(0, "127.0.0.1");
   await once(server, "listening");
-  test.after(() => {
+  const stop = () => {
     server.close();
     server.closeAllConnections?.();
-  });
-  return { url: `http://127.0.0.1:${server.address().port}`, requests, probes };
+  };
+  test.after(stop);
+  return { url: `http://127.0.0.1:${server.address().port}`, requests, probes, sockets, everyResponse, stop };
 }
 
 /** The answer to a refused request. */

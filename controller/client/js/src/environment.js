@@ -1,0 +1,28 @@
+/** The defaults that a client takes from the variables of the CLI. An empty variable counts as unset. */
+
+import { readFileSync } from "node:fs";
+
+/** @returns {string} */
+export function defaultUrls() {
+  return process.env.HOLDFAST_CONTROLLER || "http://127.0.0.1:7101";
+}
+
+/** @returns {string | undefined} */
+export function defaultToken() {
+  return process.env.HOLDFAST_TOKEN;
+}
+
+/** @returns {string | undefined} The certificates in the file that `HOLDFAST_CA` names. */
+export function defaultCa() {
+  const path = process.env.HOLDFAST_CA;
+  if (!path) return undefined;
+  try {
+    const pem = readFileSync(path, "utf8");
+    // Given an empty text, Node would trust its own list of CAs.
+    if (!pem.includes("-----BEGIN CERTIFICATE-----")) throw new Error(`${path} has no certificate`);
+    return pem;
+  } catch (cause) {
+    const { message } = /** @type {Error} */ (cause);
+    throw new TypeError(`HOLDFAST_CA must name a PEM file with the controllers' CA: ${message}`, { cause });
+  }
+}

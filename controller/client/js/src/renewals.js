@@ -1,0 +1,189 @@
+/** Renews all locks of a client, and signals their loss. Its one timer keeps the process alive meanwhile. */
+
+import { randomUUID } from "node:crypto";
+import { setMaxListeners } from "node:events";
+
+import { readLease } from "./lease.js";
+import { isFinalStatus, renewalOverdueMs, renewalPauseMs } from "./retries.js";
+import { Round, timeLeftMs } from "./round.js";
+import { Slots } from "./slots.js";
+import { parse, pause } from "./transport.js";
+import { bootMs } from "./wait.js";
+
+/** Longest sleep: timers stand still while the machine is suspended, and leases do not. */
+const SLEEP_MS_MAX = 1_000;
+/** Shortest sleep, since each tick visits every lock. */
+const SLEEP_MS_MIN = 10;
+/** Most renewals in flight for one ttl. Ttls share no slots, so that a long one cannot delay a short one. */
+const IN_FLIGHT_MAX = 8;
+/** A member that has never responded is overdue this many times sooner: a firewall may hide all of them. */
+const UNPROVEN_DIVISOR = 8;
+
+/** @typedef {import("./lock.js").Lock} Lock */
+
+export class Renewals {
+  #transport;
+  /** @type {Map<number | undefined, { rounds: Set<Round>, slots: Slots }>} */
+  #byTtl = new Map();
+  /** @type {ReturnType<typeof setTimeout> | undefined} */
+  #timer;
+  #tickAtMs = Infinity;
+
+  /** @param {import("./transport.js").Transport} transport */
+  constructor(transport) {
+    this.#transport = transport;
+  }
+
+  /**
+   * Renews a held lock until it is lost or released.
+   *
+   * @param {Lock} lock @param {number | undefined} ttlMs
+   */
+  add(lock, ttlMs) {
+    const group = this.#byTtl.get(ttlMs) ?? { rounds: new Set(), slots: new Slots(IN_FLIGHT_MAX) };
+    this.#byTtl.set(ttlMs, group);
+    const round =
+      [...group.rounds].find((other) => other.accepts(lock)) ?? new Round(randomUUID(), lock.namespace);
+    group.rounds.add(round);
+    round.add(lock);
+    lock.signal.addEventListener("abort", () => {
+      round.delete(lock);
+      if (round.locks.size === 0) group.rounds.delete(round);
+      if (group.rounds.size === 0) this.#byTtl.delete(ttlMs);
+      if (this.#byTtl.size > 0) return;
+      clearTimeout(this.#timer);
+      this.#tickAtMs = Infinity;
+    });
+    this.#tickBy(lock.dueAtMs);
+  }
+
+  /** @param {number} atMs On `bootMs`. */
+  #tickBy(atMs) {
+    const sleepMs = Math.min(Math.max(atMs - bootMs(), SLEEP_MS_MIN), SLEEP_MS_MAX);
+    const tickAtMs = performance.now() + sleepMs;
+    if (this.#byTtl.size === 0 || tickAtMs >= this.#tickAtMs) return;
+    clearTimeout(this.#timer);
+    this.#tickAtMs = tickAtMs;
+    this.#timer = setTimeout(() => this.#tick(), sleepMs);
+  }
+
+  #tick() {
+    this.#tickAtMs = Infinity;
+    const nowMs = bootMs();
+    let nextAtMs = Infinity;
+    for (const { rounds, slots } of this.#byTtl.values()) {
+      for (const round of rounds) nextAtMs = Math.min(nextAtMs, this.#startDue(round, slots, nowMs));
+    }
+    this.#tickBy(nextAtMs);
+  }
+
+  /** @param {Round} round @param {Slots} slots @param {number} nowMs @returns {number} Its next event. */
+  #startDue(round, slots, nowMs) {
+    let nextAtMs = Infinity;
+    for (const lock of round.locks) {
+      if (!lock.check(nowMs)) continue;
+      nextAtMs = Math.min(nextAtMs, lock.softAtMs);
+      if (round.isRenewing || lock.isRenewing) continue;
+      const dueAtMs = Math.max(lock.dueAtMs, round.notBeforeMs);
+      if (nowMs < dueAtMs) nextAtMs = Math.min(nextAtMs, dueAtMs);
+      else this.#start(round, slots, nowMs < round.singlyUntilMs ? lock : undefined);
+    }
+    return nextAtMs;
+  }
+
+  /** @param {Round} round @param {Slots} slots @param {Lock} [only] Renews this in place of the round. */
+  async #start(round, slots, only) {
+    const subject = only ?? round;
+    const { signal } = only ?? round.emptied;
+    subject.isRenewing = true;
+    try {
+      await slots.run(() => this.#renew(round, only ? [only] : round.locks, signal), signal);
+    } catch (error) {
+      if (!signal.aborted) throw error;
+    }
+    subject.isRenewing = false;
+    this.#tickBy(only?.dueAtMs ?? 0);
+  }
+
+  /**
+   * Tries the controllers in turn. An overdue attempt stays in flight, since the whole cluster may be slow.
+   *
+   * @param {Round} round
+   * @param {Iterable<Lock>} current Read for each attempt, since locks come and go meanwhile.
+   * @param {AbortSignal} signal Aborted when none of them is left.
+   */
+  async #renew(round, current, signal) {
+    const asked = new Set();
+    /** @type {Set<Promise<"done" | "failed">>} */
+    const inFlight = new Set();
+    const over = new AbortController();
+    const end = () => over.abort();
+    setMaxListeners(0, over.signal);
+    signal.addEventListener("abort", end);
+    try {
+      for (;;) {
+        const nowMs = bootMs();
+        const locks = [...current].filter((lock) => lock.check(nowMs));
+        if (locks.length === 0) return;
+        const leftMs = timeLeftMs(locks, nowMs);
+        const url = this.#transport.nextInTurn(asked);
+        // Only one attempt waits as long as the lease allows, so that they do not pile up during an outage.
+        const attemptMs = inFlight.size === 0 ? Math.ceil(leftMs) : undefined;
+        /** @param {object} call @returns {Promise<any>} */
+        const send = (call) => this.#transport.once({ ...call, attemptMs }, url, over.signal);
+        const sent = locks.length === 1 ? renewOne(locks[0], send) : renewRound(round, locks, send);
+        /** @type {Promise<"done" | "failed">} */
+        const attempt = sent.then(
+          () => "done",
+          () => {
+            inFlight.delete(attempt);
+            return "failed";
+          },
+        );
+        inFlight.add(attempt);
+        const overdueMs = renewalOverdueMs(leftMs) / (this.#transport.isProven(url) ? 1 : UNPROVEN_DIVISOR);
+        const ended = await Promise.race([...inFlight, pause(overdueMs, over.signal)]);
+        if (ended === "done") return;
+        if (ended === "failed") await pause(renewalPauseMs(leftMs), over.signal);
+        else this.#transport.avoid(url);
+      }
+    } finally {
+      end();
+      signal.removeEventListener("abort", end);
+    }
+  }
+}
+
+/**
+ * One attempt, which throws if another is needed.
+ *
+ * @param {Lock} lock @param {(call: object) => Promise<string>} send
+ */
+async function renewOne(lock, send) {
+  const sentAtMs = bootMs();
+  try {
+    const { deadlines } = readLease(sentAtMs, await send(lock.call("renew")));
+    lock.extend(deadlines, bootMs());
+  } catch (error) {
+    const { code } = /** @type {{ code?: string }} */ (error);
+    if (code === "NotHolder") lock.revoke();
+    else if (code === "RenewalPrevented") lock.prevent(bootMs() + renewalOverdueMs(lock.softAtMs - bootMs()));
+    else throw error;
+  }
+}
+
+/**
+ * One attempt, which throws if another is needed.
+ *
+ * @param {Round} round @param {Lock[]} locks @param {(call: object) => Promise<string>} send
+ */
+async function renewRound(round, locks, send) {
+  const sentAtMs = bootMs();
+  try {
+    const response = parse(await send(round.call(locks)), {}, "a controller");
+    round.apply(locks, response, sentAtMs, bootMs());
+  } catch (error) {
+    if (!isFinalStatus(/** @type {{ status?: number }} */ (error).status)) throw error;
+    round.fallBack(bootMs());
+  }
+}

@@ -1,0 +1,236 @@
+/** Rounds of renewals, and giving lost locks back. The clock of leases moves only when a test says so. */
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+
+import { BadAnswer, Client, LeaseLost } from "holdfast-client";
+
+import { Lock, deadlinesOf } from "../src/lock.js";
+import { Releases } from "../src/releases.js";
+import { Round } from "../src/round.js";
+import { fakeController, refused } from "./fake.js";
+import { runProgram, stopClock, until } from "./support.js";
+
+// Renewals are due soon, so that the client's timer is short.
+const LEASE = { renew_in_ms: 50, soft_in_ms: 400_000, hard_in_ms: 500_000 };
+const DONE = [200, { updated: true }];
+
+const tokensOf = ({ keys }) => keys.map(({ token }) => token);
+const confirm = (tokens, rest) => ({ renewed: [{ ...LEASE, tokens }], prevented: [], lost: [], ...rest });
+const isFresh = ({ lease }) => lease.leftMs >= LEASE.hard_in_ms - 1_000;
+const newLock = (token, name = "k") => new Lock({ name, namespace: "" }, token, deadlinesOf(0, LEASE));
+
+/** A client and a controller whose `routes` a test can replace. A lock's name is its token. */
+async function setUp(t) {
+  const usual = {
+    acquire: ({ name }) => [200, { token: Number(name), ...LEASE }],
+    renew: ({ token }) => [200, { token, ...LEASE }],
+    "renew-round": (body) => [200, confirm(tokensOf(body))],
+    release: () => DONE,
+  };
+  const routes = { ...usual };
+  const ends = [];
+  t.after(() => Promise.all(ends.map((end) => end())));
+  const clock = stopClock(t);
+  const respond = ({ path, body }, response) => routes[path.split("/").pop()](body, response);
+  const fake = await fakeController(t, respond);
+  const client = new Client(fake.url);
+  const hold = (token, options) =>
+    new Promise((held, failed) => {
+      const work = (lease) =>
+        new Promise((finish) => {
+          const end = () => {
+            finish();
+            return result.catch((error) => error);
+          };
+          ends.push(end);
+          held({ lease, end });
+        });
+      const result = client.hold(String(token), work, options);
+      result.catch(failed);
+    });
+  const sent = (verb) => fake.requests.filter(({ path }) => path.endsWith(verb)).map(({ body }) => body);
+  const renewAt = (seconds, locks) => {
+    clock.seconds = seconds;
+    return until(() => locks.every(isFresh));
+  };
+  return { clock, fake, routes, usual, hold, sent, renewAt };
+}
+
+test("locks of one namespace and ttl share a round, until they are released", async (t) => {
+  const { hold, sent, renewAt } = await setUp(t);
+  const locks = [await hold(1), await hold(2), await hold(3)];
+  locks.push(await hold(4, { namespace: "n" }), await hold(5, { ttlMs: 9_000 }));
+  await renewAt(10, locks);
+  assert.deepEqual(new Set(sent("renew").map(({ token }) => token)), new Set([4, 5]));
+  await locks.shift().end();
+  await renewAt(20, locks);
+  const rounds = sent("renew-round");
+  assert.deepEqual(new Set(rounds.map((body) => tokensOf(body).join())), new Set(["1,2,3", "2,3"]));
+  assert.equal(new Set(rounds.map(({ round }) => round)).size, 1);
+});
+
+test("a response extends only the locks that it confirms, counted from the request", async (t) => {
+  const { clock, routes, hold } = await setUp(t);
+  const locks = await Promise.all([1, 2, 3, 4].map((token) => hold(token)));
+  routes["renew-round"] = () => {
+    if (clock.seconds !== 10) return undefined;
+    clock.seconds = 30;
+    return [200, confirm([1], { prevented: [2], lost: [3] })];
+  };
+  clock.seconds = 10;
+  await until(() => locks[2].lease.signal.aborted);
+  assert.deepEqual(locks.map(({ lease }) => Math.round(lease.leftMs / 10_000) * 10), [480, 470, 0, 470]);
+});
+
+test("a refused round falls back to single renewals for a minute", async (t) => {
+  const { routes, usual, hold, sent, renewAt } = await setUp(t);
+  const locks = [await hold(1), await hold(2)];
+  const refusals = [refused(409, "ChangeUnsafe"), [413, "too large"], [404]];
+  for (const [index, refusal] of refusals.entries()) {
+    const before = sent("renew-round").length;
+    routes["renew-round"] = () => refusal;
+    await renewAt(index * 70 + 10, locks);
+    assert.ok(sent("renew-round").length > before);
+    routes["renew-round"] = () => undefined;
+    await renewAt(index * 70 + 60, locks);
+  }
+  const replies = [[429, "slow down"], refused(503, "NoLeader")];
+  routes["renew-round"] = (body) => replies.shift() ?? usual["renew-round"](body);
+  routes.renew = () => undefined;
+  await renewAt(220, locks);
+});
+
+test("single renewals that hang are bounded, and do not delay another ttl", async (t) => {
+  const { routes, usual, hold, sent, renewAt } = await setUp(t);
+  const slow = await Promise.all(Array.from({ length: 12 }, (_, token) => hold(token)));
+  const other = await hold(99, { ttlMs: 9_000 });
+  let resume;
+  const resumed = new Promise((resolve) => (resume = resolve));
+  routes["renew-round"] = () => refused(404, "NotFound");
+  routes.renew = (body) => (body.token === 99 ? usual.renew(body) : resumed.then(() => usual.renew(body)));
+  const begun = () => new Set(sent("renew").map(({ token }) => token)).size;
+  await renewAt(10, [other]);
+  await until(() => begun() >= 8 + 1);
+  await renewAt(20, [other]);
+  assert.equal(begun(), 8 + 1);
+  resume();
+  await renewAt(30, slow);
+});
+
+test("a burst of acquisitions is queued, and leaves few connections open", async (t) => {
+  const { fake, routes, usual, hold, sent } = await setUp(t);
+  let resume;
+  const resumed = new Promise((resolve) => (resume = resolve));
+  routes.acquire = (body) => (body.wait_ms ? usual.acquire(body) : resumed.then(() => usual.acquire(body)));
+  const burst = Promise.all(Array.from({ length: 40 }, (_, token) => hold(token)));
+  const begun = () => new Set(sent("acquire").map(({ name }) => name)).size;
+  await assert.rejects(hold(98, { signal: AbortSignal.timeout(1) }), { name: "TimeoutError" });
+  await hold(99, { waitMs: 60_000 });
+  await until(() => begun() >= 32 + 1);
+  assert.equal(begun(), 32 + 1);
+  resume();
+  await burst;
+  await until(() => fake.sockets.filter((socket) => !socket.destroyed).length <= 8);
+});
+
+test("acquisitions whose deadline passes behind failing ones are not sent", async (t) => {
+  const { fake, routes, sent } = await setUp(t);
+  routes.acquire = () => refused(503, "NoLeader");
+  routes.withdraw = () => DONE;
+  const client = new Client(fake.url, { deadlineMs: 0 });
+  const holds = Array.from({ length: 33 }, (_, token) => client.hold(String(token), assert.fail));
+  assert.equal((await Promise.allSettled(holds)).at(-1).reason.name, "Unreachable");
+  assert.ok(sent("acquire").every(({ name }) => name !== "32"));
+});
+
+test("locks are renewed through a load balancer that has failed, while all members are silent", async (t) => {
+  const { fake, routes, usual, hold, renewAt } = await setUp(t);
+  const members = await Promise.all([1, 2].map(() => fakeController(t, () => undefined, "frozen")));
+  routes.cluster = () => [200, { members: members.map(({ url }) => ({ url })) }];
+  fake.everyResponse["x-holdfast-members"] = 1;
+  const locks = [await hold(1), await hold(2)];
+  const haveBeenTried = () => members.every(({ sockets }) => sockets.length > 0);
+  routes["renew-round"] = (body) => (haveBeenTried() ? usual["renew-round"](body) : [502, "Bad Gateway"]);
+  await renewAt(10, locks);
+  assert.ok(haveBeenTried());
+});
+
+test("a lost lock is given back only when both its work and its hard deadline have ended", async (t) => {
+  const { clock, routes, hold, sent } = await setUp(t);
+  const [early, working, ended] = [await hold(1), await hold(2), await hold(3)];
+  const failures = [refused(503, "NoLeader"), [502, "Bad Gateway"]];
+  routes.release = () => failures.shift() ?? DONE;
+  clock.seconds = 400;
+  await until(() => working.lease.signal.aborted);
+  assert.ok((await early.end()) instanceof LeaseLost);
+  clock.seconds = 500;
+  await ended.end();
+  await until(() => sent("release").length >= 3);
+  assert.deepEqual(new Set(sent("release").map(({ token }) => token)), new Set([3]));
+});
+
+test("failing releases are retried one at a time, for ten minutes", async (t) => {
+  let nowMs = 0;
+  t.mock.method(performance, "now", () => nowMs);
+  t.mock.method(process, "emitWarning", () => {});
+  const attempts = [];
+  const releases = new Releases({
+    run: () => Promise.reject(new Error("down")),
+    nextInTurn: () => "url",
+    once: ({ body }) => new Promise((succeed, fail) => attempts.push({ token: body.token, succeed, fail })),
+  });
+  await Promise.all([1, 2].map((token) => releases.now(newLock(token))));
+  for (nowMs of [0, 599_000, 600_000]) {
+    if (nowMs === 600_000) await releases.now(newLock(3));
+    const count = attempts.length;
+    attempts.at(-1).fail(new Error("down"));
+    await until(() => attempts.length > count);
+  }
+  attempts.at(-1).succeed();
+  await sleep(1);
+  assert.deepEqual(attempts.map(({ token }) => token), [1, 2, 1, 3]);
+});
+
+test("a program exits while it is giving a lock back", async (t) => {
+  const { fake, routes, sent } = await setUp(t);
+  routes.release = () => undefined;
+  routes.keys = () => until(() => sent("release").length > 0).then(() => [200, { keys: [] }]);
+  const output = await runProgram(`
+    import { stopClock } from ${JSON.stringify(new URL("support.js", import.meta.url))};
+    const clock = stopClock({ after() {} });
+    const client = new Client("${fake.url}");
+    await client.hold("1", () => (clock.seconds = 500)).catch((error) => console.log(error.name));
+    await client.keys();`);
+  assert.equal(output, "LeaseLost");
+});
+
+test("a round is bounded in locks and in bytes of JSON", () => {
+  const filled = (name) => {
+    const round = new Round("r", "");
+    for (let lock = newLock(1, name); round.accepts(lock); lock = newLock(1, name)) round.add(lock);
+    return round;
+  };
+  assert.equal(filled("k").locks.size, 3_000);
+  const round = filled('"é'.repeat(300));
+  const locks = [...round.locks];
+  const bytes = Buffer.byteLength(JSON.stringify(round.call(locks).body));
+  assert.ok(bytes > 1_000_000 && bytes <= 1024 * 1024, `${bytes} bytes`);
+  round.delete(locks[0]);
+  assert.ok(round.accepts(locks[0]));
+});
+
+test("a prevented lock waits for the next round, and no response shortens or revives a lease", () => {
+  const round = new Round("r", "");
+  const locks = [newLock(1), newLock(2)];
+  const renewed = [{ ...LEASE, renew_in_ms: 100_000, tokens: [1] }];
+  round.apply(locks, { renewed, prevented: [2] }, 9_000, 9_000);
+  assert.equal(locks[1].dueAtMs, locks[0].dueAtMs);
+  const deadlines = () => locks.map(({ softAtMs, hardAtMs }) => [softAtMs, hardAtMs]);
+  const before = deadlines();
+  round.apply(locks, confirm([1]), 5_000, 9_000);
+  round.apply(locks, confirm([2]), 390_000, 400_000);
+  assert.throws(() => round.apply(locks, { renewed: [{ tokens: [1] }] }, 400_000, 400_000), BadAnswer);
+  assert.deepEqual(deadlines(), before);
+});
