@@ -150,7 +150,8 @@ class LeaseTest(unittest.TestCase):
                 over.wait()
             return lease_of(9, 2_000)
 
-        with FakeController(answer) as fake:
+        # The lock would be given back a minute later, when another test may have this port.
+        with FakeController(answer) as fake, mock.patch("holdfast._releases.Releases.add"):
             with self.assertRaises(holdfast.LeaseLost):
                 with holdfast.Client(fake.url).hold("k") as lease:
                     self.assertTrue(lease.lost.wait(30))

@@ -120,7 +120,8 @@ class LeavingTest(unittest.TestCase):
 
 class BadControllerTest(unittest.TestCase):
     def test_a_frozen_controller_is_left(self) -> None:
-        with socket.create_server(("127.0.0.1", 0)) as frozen, FakeController(healthy) as good:
+        good = FakeController(healthy, sees_probes=True)
+        with socket.create_server(("127.0.0.1", 0)) as frozen, good:
             began_s = time.monotonic()
             client = holdfast.Client([f"127.0.0.1:{frozen.getsockname()[1]}", good.url])
             client.hold("k", wait_s=5).close()
@@ -128,7 +129,8 @@ class BadControllerTest(unittest.TestCase):
         self.assertEqual(verbs(good), ["acquire", "renew", "release"])
 
     def test_a_silent_stream_moves_to_a_healthy_controller(self) -> None:
-        with socket.create_server(("127.0.0.1", 0)) as frozen, FakeController(healthy) as good:
+        good = FakeController(healthy, sees_probes=True)
+        with socket.create_server(("127.0.0.1", 0)) as frozen, good:
 
             def send_one_event() -> None:
                 connection = frozen.accept()[0]
@@ -155,7 +157,7 @@ class BadControllerTest(unittest.TestCase):
             probed.set()
             return 503, {}
 
-        with FakeController(slow) as first, FakeController(leaderless) as second:
+        with FakeController(slow) as first, FakeController(leaderless, sees_probes=True) as second:
             holdfast.Client([first.url, second.url]).hold("k").close()
         self.assertEqual((verbs(first), verbs(second), probed.is_set()), (["acquire", "release"], [], True))
 
@@ -181,7 +183,8 @@ class RenewalTest(unittest.TestCase):
 
         with ExitStack() as stack:
             self.over = threading.Event()
-            urls = [stack.enter_context(FakeController(partial(answer, renew))).url for renew in renewals]
+            fakes = [FakeController(partial(answer, renew), sees_probes=True) for renew in renewals]
+            urls = [stack.enter_context(fake).url for fake in fakes]
             stack.callback(self.over.set)
             lease = stack.enter_context(holdfast.Client(urls).hold("k"))
             while lease.left_s <= first[1] / 1000:
@@ -231,7 +234,7 @@ class ProcessTest(unittest.TestCase):
 
                 process = multiprocessing.get_context("fork").Process(target=child)
                 # As if other threads were using both at that moment.
-                with client._transport._lock, lease._changed:
+                with client._transport._lock, client._transport._pool._lock, client._keeper.changed:
                     process.start()
                 process.join()
                 self.assertEqual((process.exitcode, lease.held), (0, True))

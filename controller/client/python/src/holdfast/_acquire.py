@@ -3,23 +3,31 @@
 from __future__ import annotations
 
 import uuid
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from ._deadlines import Deadlines, Wait, boot_s
+from ._keeper import Keeper
 from ._lease import Lease
+from ._releases import release_call
 from ._transport import Attempts, Call, Cancellation, Transport
 from ._waiting import ROUND_S_MIN, is_transient, run_waiting
 from .errors import HoldfastError, LeaseLost, Refused, Unreachable
 
 #: Most renewals by which an acquisition whose answer came late tries to get deadlines that lie ahead.
 CONFIRMATIONS_MAX = 3
-#: How long a withdrawal is tried, in seconds. If it fails, the key expires.
+#: How long the caller waits for a withdrawal, in seconds. If it fails and no token is known, the key expires.
 WITHDRAW_S = 2.0
 
 
-def acquire(transport: Transport, cancel: Cancellation, deadline_s: float, body: dict[str, Any], wait: Wait) -> Lease:
+def acquire(
+    transport: Transport,
+    keeper: Keeper,
+    cancel: Cancellation,
+    deadline_s: float,
+    body: dict[str, Any],
+    wait: Wait,
+) -> Lease:
     """Returns the lease of a key. Whatever it raises, a key that was acquired meanwhile is freed first."""
     key = {"name": body["name"], "namespace": body["namespace"]}
     while True:
@@ -41,22 +49,27 @@ def acquire(transport: Transport, cancel: Cancellation, deadline_s: float, body:
                 deadlines = transport.run(renew, cancel, deadline_s).read(renewed)
             if boot_s() >= deadlines.soft_at_s:
                 raise LeaseLost(f"the key {key['name']!r} was acquired, but the responses took longer than its lease")
-            return Lease(transport, key, token, deadlines)
+            return Lease(transport, key, token, deadlines, keeper)
         except BaseException as error:
             is_lost = isinstance(error, Refused) and error.code == "NotHolder"
             had_no_effect = isinstance(error, Refused | Unreachable) and token is None and not attempts.any_unknown
             if not is_lost and not had_no_effect:
-                _withdraw(transport, key, claim, token)
+                _withdraw(transport, keeper, key, claim, token)
             if wait.left_s() == 0 or not (is_lost or isinstance(error, LeaseLost) or is_transient(error)):
                 raise
         cancel.sleep(min(ROUND_S_MIN, wait.left_s()))
 
 
-def _withdraw(transport: Transport, key: dict[str, str], claim: str, token: int | None) -> None:
+def _withdraw(
+    transport: Transport, keeper: Keeper, key: dict[str, str], claim: str, token: int | None
+) -> None:
     """Frees the key by its token if that is known, which released controllers can do too."""
     if token is None:
         call = Call("POST", ("ctrl", "key", "withdraw"), body={**key, "claim": claim})
     else:
-        call = Call("POST", ("ctrl", "key", "release"), body={**key, "token": token})
-    with suppress(HoldfastError):
+        call = release_call({**key, "token": token})
+    try:
         transport.run_within(call, WITHDRAW_S)
+    except HoldfastError:
+        if token is not None:
+            keeper.releases.add({**key, "token": token})

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from urllib.parse import urlsplit
 
 #: Most controllers that a client can be given or remembers.
 URLS_MAX = 64
+#: Most URLs whose access token is remembered.
+TOKENS_MAX = 256
+#: Pause before the members are requested again, after a response and without one, in seconds.
+MEMBERS_AGAIN_S = 0.5
+MEMBERS_RETRY_S = 5.0
 #: How long a controller that could not be reached is asked last, in seconds.
 AVOID_S = 5.0
 #: What gets copied along with an access token: white space, a byte-order mark, and pairs of quotes.
@@ -49,7 +54,8 @@ def split_url(text: str) -> tuple[str, str | None]:
 class Controllers:
     """The controllers that a client knows.
 
-    Answers name the leader. A URL that a controller names gets the access token with which that controller was asked, so that a
+    Answers name the leader, and the version of the list of members.
+    A URL that a controller names gets the access token with which that controller was asked, so that a
     false answer steals nothing. `https` never leads to `http`. A URL that must get no token, while others need one, is not used.
     """
 
@@ -67,6 +73,12 @@ class Controllers:
             raise ValueError(f"1 to {URLS_MAX} controllers must be given, got {len(self._given)}")
         self._leader: str | None = None
         self._avoided_until_s: dict[str, float] = {}
+        self._responsive: set[str] = set()
+        self._members: list[str] = []
+        #: The version of the membership that `_members` shows, and those that controllers have named last.
+        self._members_version = 0
+        self._named_versions: dict[str, int] = {}
+        self._members_not_before_s = 0.0
 
     def token(self, url: str) -> str | None:
         """The access token for a controller."""
@@ -74,16 +86,19 @@ class Controllers:
 
     def order(self, now_s: float) -> list[str]:
         """All controllers in the order in which to ask them: the leader first, those that could not be reached last."""
-        known = ([self._leader] if self._leader else []) + self._given
-        order = list(dict.fromkeys(known))
+        order = self._known()
         order.sort(key=lambda url: now_s < self._avoided_until_s.get(url, 0.0))
         return order
 
-    def next_in_turn(self, asked: set[str], now_s: float) -> str:
+    def unproven(self) -> set[str]:
+        """The learned controllers that have never responded, or not since they failed."""
+        return set(self._known()).difference(self._given, self._responsive)
+
+    def next_in_turn(self, asked: set[str], now_s: float, skipped: Collection[str] = ()) -> str:
         """The first of `order` that was not `asked` in this round, to which it is added. After the last, a new round begins."""
-        order = self.order(now_s)
+        order = [url for url in self.order(now_s) if url not in skipped]
         if asked.issuperset(order):
-            asked.clear()
+            asked.difference_update(order)
         url = next(url for url in order if url not in asked)
         asked.add(url)
         return url
@@ -91,18 +106,40 @@ class Controllers:
     def answered(self, url: str, leader: str | None) -> None:
         """Records an answer from `url`, and the leader that it names."""
         self._avoided_until_s.pop(url, None)
-        if leader:
-            try:
-                named, _ = split_url(leader)
-            except ValueError:
-                return
-            if self._may_follow(url, named):
-                self._leader = named
+        self._responsive = self._responsive.intersection(self._known()) | {url}
+        if leader and (named := self._followed(url, leader)):
+            self._leader = named
+
+    def named_version(self, url: str, version: int) -> None:
+        """Records the version of the membership that a response from `url` names."""
+        known = self._known()
+        self._named_versions = {u: v for u, v in self._named_versions.items() if u in known} | {url: version}
+
+    def wanted_version(self, url: str, now_s: float) -> int | None:
+        """The version whose members the caller must now request from `url`. Others get none meanwhile."""
+        version = self._named_versions.get(url, 0)
+        if version <= self._members_version or now_s < self._members_not_before_s:
+            return None
+        self._members_not_before_s = now_s + MEMBERS_RETRY_S
+        return version
+
+    def set_members(self, url: str, version: int, members: Sequence[str], now_s: float) -> None:
+        """Records the members that `url` has listed. If one has no URL yet, the list is requested again."""
+        self._members_not_before_s = now_s + MEMBERS_AGAIN_S
+        # A load balancer may have led the request for the list to a member that lags.
+        version = min(version, self._named_versions.get(url, version))
+        if version < self._members_version or not any(members):
+            return
+        self._members = [named for member in members[:URLS_MAX] if (named := self._followed(url, member))]
+        if all(members):
+            self._members_version = version
+            self._members_not_before_s = 0.0
 
     def failed(self, url: str, now_s: float) -> None:
         """Records that `url` could not be reached, or that the connection broke."""
         self._avoided_until_s = {u: s for u, s in self._avoided_until_s.items() if now_s < s}
         self._avoided_until_s[url] = now_s + AVOID_S
+        self._responsive.discard(url)
         self.leaderless(url)
 
     def prefer(self, url: str) -> None:
@@ -117,12 +154,23 @@ class Controllers:
         if self._given[0] == url:
             self._given.append(self._given.pop(0))
 
+    def _known(self) -> list[str]:
+        return list(dict.fromkeys(([self._leader] if self._leader else []) + self._given + self._members))
+
+    def _followed(self, asked: str, text: str) -> str | None:
+        """The URL that the controller `asked` has named, in its one form, if it may be used."""
+        try:
+            named, _ = split_url(text)
+        except ValueError:
+            return None
+        return named if self._may_follow(asked, named) else None
+
     def _may_follow(self, asked: str, named: str) -> bool:
         if named in self._tokens:
             return True
         is_downgrade = asked.startswith("https://") and not named.startswith("https://")
         token = self._tokens.get(asked)
-        if token and not is_downgrade and len(self._tokens) < URLS_MAX:
+        if token and not is_downgrade and len(self._tokens) < TOKENS_MAX:
             self._tokens[named] = token
             return True
         return named in self._given or (not self._tokens and not is_downgrade)

@@ -11,6 +11,9 @@ from typing import Any
 
 #: A wait without end, in milliseconds: the largest integer that every parser of JSON keeps exactly.
 WAIT_MS_FOREVER = 2**53 - 1
+#: Longest sleep without reading the clock, in seconds: timers stand still while the machine is suspended,
+#: and leases do not.
+SLEEP_S_MAX = 1.0
 
 
 class Lost(Enum):

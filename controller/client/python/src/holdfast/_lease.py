@@ -5,19 +5,18 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable
-from functools import partial
-from queue import Empty, SimpleQueue
 from types import TracebackType
-from typing import Any, Self
+from typing import Self
 
 from ._deadlines import Deadlines, Holding, Lost, boot_s
+from ._keeper import Keeper
 from ._process import reset_after_fork
-from ._retries import renewal_overdue_s, renewal_pause_s
-from ._transport import Call, Cancellation, Transport
-from .errors import Cancelled, HoldfastError, LeaseLost, Refused
+from ._releases import release_call
+from ._rounds import HeldLock
+from ._transport import Cancellation, Transport
+from ._waiting import is_rejected
+from .errors import HoldfastError, LeaseLost
 
-#: Longest sleep without a look at the clock, in seconds: timers stand still while the machine is suspended, and leases do not.
-SLEEP_S_MAX = 1.0
 #: Longest time that the end of a `with` block waits until the key is released, in seconds.
 RELEASE_S_MAX = 5.0
 
@@ -25,31 +24,40 @@ _log = logging.getLogger("holdfast")
 
 
 class Lease:
-    """A key that this program holds. Threads of its own renew it and watch its deadline, until it is released or lost.
+    """A key that this program holds. Its client renews it in the background, until it is released or lost.
 
     No one else gets the key before `left_s` is over, unless this process is stopped for longer than that or its machine sleeps.
     So hand `token` to whatever the work writes to, and let that refuse tokens smaller than the largest it has seen.
 
     A `with` block releases the key at its end. If the key was lost by then, the block raises `LeaseLost`.
+    A lost key is given back in the background, once the block has ended and `left_s` is over.
 
     The key belongs to the process that acquired it. In a forked child the lease is not `held`, and releases nothing.
     """
 
-    def __init__(self, transport: Transport, key: dict[str, str], token: int, deadlines: Deadlines) -> None:
+    def __init__(
+        self,
+        transport: Transport,
+        key: dict[str, str],
+        token: int,
+        deadlines: Deadlines,
+        keeper: Keeper | None = None,
+    ) -> None:
         #: Fencing token: larger than that of every earlier holder.
         self.token = token
         #: Set once the key is lost or released. Event and `held` agree, but only `held` looks at the clock.
         self.lost = threading.Event()
         self._transport = transport
-        self._body: dict[str, Any] = {**key, "token": token}
+        self._keeper = keeper or Keeper(transport)
         self._holding = Holding(deadlines)
-        self._changed = threading.Condition()
-        self._released = Cancellation()
-        self._on_lost: Callable[[], None] = lambda: None
+        self._on_lost: Callable[[], None] | None = None
         self._is_inherited = False
+        lock = HeldLock(key["name"], key.get("namespace", ""), token, self._holding, self._signal_loss)
+        self._body = lock.body()
+        #: None once the program has given the key up.
+        self._lock: HeldLock | None = lock
         reset_after_fork(self)
-        for work in (self._renew, self._watch):
-            threading.Thread(target=work, name=f"holdfast {key['name']}", daemon=True).start()
+        self._keeper.add(lock)
 
     @property
     def held(self) -> bool:
@@ -59,13 +67,13 @@ class Lease:
     @property
     def why_lost(self) -> Lost | None:
         """Why the key is lost; none while it is held."""
-        with self._changed:
+        with self._keeper.changed:
             return self._holding.lost(boot_s())
 
     @property
     def left_s(self) -> float:
         """Seconds until no work that relies on the key may run. It grows with each renewal."""
-        with self._changed:
+        with self._keeper.changed:
             return self._holding.left_s(boot_s())
 
     def check(self) -> None:
@@ -81,19 +89,27 @@ class Lease:
         return LeaseLost(f"the key {self._body['name']!r} is lost: {why.value if why else 'it was released'}")
 
     def call_when_lost(self, callback: Callable[[], None]) -> None:
-        """Calls `callback` in a thread of the lease when the key is lost; at once if it is lost already."""
-        with self._changed:
+        """Calls `callback` in a thread of its own when the key is lost; at once if it is lost already."""
+        with self._keeper.changed:
             self._on_lost = callback
             if not self.lost.is_set():
                 return
         callback()
 
     def release(self) -> bool:
-        """Frees the key. Returns whether it was held until now."""
+        """Frees the key, even a lost one, so the work must have stopped. Returns whether it was still held.
+
+        If it raises because the cluster is unavailable, the client goes on trying in the background.
+        """
         self._stop()
         if self._is_inherited:
             return False
-        return self._transport.run(self._release_call(), Cancellation(), 30.0).read(lambda done: bool(done["updated"]))
+        try:
+            answer = self._transport.run(release_call(self._body), Cancellation(), 30.0)
+        except HoldfastError as error:
+            self._retry_release(error)
+            raise
+        return answer.read(lambda done: bool(done["updated"]))
 
     def __enter__(self) -> Self:
         return self
@@ -104,99 +120,42 @@ class Lease:
             raise self.loss()
 
     def close(self, within_s: float = RELEASE_S_MAX) -> None:
-        """Frees the key if that succeeds within `within_s`. If not, it is free when it expires."""
-        was_held = self.held
-        self._stop()
-        if not was_held:
+        """Frees the key as the end of a `with` block does. After `within_s` it goes on in the background."""
+        if not self._stop():
             return
-        try:
-            self._transport.run_within(self._release_call(), within_s)
-        except HoldfastError as error:
-            _log.warning("the key %r was not released and is held until it expires: %s", self._body["name"], error)
+        if self.why_lost is Lost.DEADLINE:
+            # Work that the block has started may rely on the key until the hard deadline.
+            self._keeper.releases.add(self._body, self._holding.deadlines.hard_at_s)
+        elif self.why_lost is None:
+            try:
+                self._transport.run_within(release_call(self._body), within_s)
+            except HoldfastError as error:
+                _log.warning("the key %r is not released yet: %s", self._body["name"], error)
+                self._retry_release(error)
 
-    def _stop(self) -> None:
-        self._released.cancel()
-        with self._changed:
+    def _retry_release(self, error: HoldfastError) -> None:
+        if not is_rejected(error):
+            self._keeper.releases.add(self._body)
+
+    def _stop(self) -> bool:
+        """Ends the renewals. Returns False if the key was given up before, or is inherited."""
+        with self._keeper.changed:
+            if (lock := self._lock) is None:
+                return False
+            self._lock = None
+            self._keeper.remove(lock)
             self._holding.released(boot_s())
             self.lost.set()
-            self._changed.notify_all()
+            return True
 
     def _after_fork(self) -> None:
         self._is_inherited = True
         self._holding.is_released = True
-        self._changed = threading.Condition()
+        self._lock = None
         # In place: the program may have a reference to the event.
         threading.Event.__init__(self.lost)
         self.lost.set()
 
-    def _release_call(self) -> Call:
-        return Call("POST", ("ctrl", "key", "release"), body=self._body)
-
-    def _watch(self) -> None:
-        """Signals the loss at the deadline, whatever the renewal is waiting for."""
-        with self._changed:
-            while (why := self._holding.lost(boot_s())) is None:
-                self._changed.wait(min(SLEEP_S_MAX, max(0.0, self._holding.deadlines.soft_at_s - boot_s())))
-                try:
-                    self._released.check()
-                except Cancelled:
-                    return
-            self.lost.set()
-            callback = self._on_lost
-        _log.warning("the key %r is lost: %s", self._body["name"], why.value)
-        callback()
-
-    def _renew(self) -> None:
-        try:
-            while self.held:
-                if (due_in_s := self._holding.deadlines.renew_at_s - boot_s()) > 0:
-                    self._released.sleep(min(SLEEP_S_MAX, due_in_s))
-                else:
-                    self._renew_once()
-        except Cancelled:
-            pass  # It is released.
-
-    def _renew_once(self) -> None:
-        """Asks one controller after the other. An overdue attempt stays in flight, since the whole cluster may be slow."""
-        asked: set[str] = set()
-        in_flight: set[Cancellation] = set()
-        ended: SimpleQueue[tuple[Cancellation, Deadlines | HoldfastError]] = SimpleQueue()
-
-        def ask(url: str, attempt_s: float, cancel: Cancellation) -> None:
-            call = Call("POST", ("ctrl", "key", "renew"), body=self._body, attempt_s=attempt_s)
-            from_now = partial(Deadlines.of, boot_s())
-            try:
-                ended.put((cancel, self._transport.once(call, url, cancel).read(from_now)))
-            except HoldfastError as error:
-                ended.put((cancel, error))
-
-        try:
-            while self.held and (left_s := self._holding.deadlines.soft_at_s - boot_s()) > 0:
-                url, cancel = self._transport.next_in_turn(asked), Cancellation()
-                # Only one attempt waits as long as the lease allows, so that they do not pile up during an outage.
-                attempt_s = Call.attempt_s if in_flight else left_s
-                in_flight.add(cancel)
-                try:
-                    threading.Thread(target=ask, args=(url, attempt_s, cancel), name="holdfast renewal", daemon=True).start()
-                except RuntimeError:
-                    # No thread can be started, as in an `atexit` handler. A third of the time leaves enough for the others.
-                    ask(url, min(Call.attempt_s, left_s / 3), cancel)
-                try:
-                    cancel, result = ended.get(timeout=renewal_overdue_s(left_s))
-                except Empty:
-                    self._transport.avoid(url)
-                    continue
-                in_flight.remove(cancel)
-                with self._changed:
-                    if isinstance(result, Deadlines):
-                        self._holding.renewed(result, boot_s())
-                        return
-                    if isinstance(result, Refused) and result.code == "NotHolder":
-                        self._holding.refused()
-                        self._changed.notify_all()
-                        return
-                _log.info("the key %r was not renewed, %.1f s left: %s", self._body["name"], left_s, result)
-                self._released.sleep(renewal_pause_s(left_s))
-        finally:
-            for cancel in in_flight:
-                cancel.cancel()
+    def _signal_loss(self) -> Callable[[], None] | None:
+        self.lost.set()
+        return self._on_lost

@@ -6,6 +6,7 @@ import os
 import socket
 import threading
 import weakref
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Protocol
 
@@ -43,8 +44,17 @@ def disown(connection: socket.socket) -> None:
             os.dup2(nothing.fileno(), connection.fileno(), inheritable=False)
 
 
-def start_optional(thread: threading.Thread) -> None:
-    """Starts a thread that a request can do without. From Python 3.12 on, none can be started in an `atexit` handler."""
+def start_optional(thread: threading.Thread) -> bool:
+    """Starts a daemon thread if possible. From Python 3.12 on, none can be started in an `atexit` handler."""
     thread.daemon = True
-    with suppress(RuntimeError):
+    try:
         thread.start()
+    except RuntimeError:
+        return False
+    return True
+
+
+def start_or_run(work: Callable[[], None], name: str) -> None:
+    """Runs `work` on a daemon thread, or on this thread if none can be started."""
+    if not start_optional(threading.Thread(target=work, name=name)):
+        work()

@@ -10,8 +10,10 @@ import socket
 import ssl
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, suppress
+import weakref
+from collections.abc import Callable, Collection, Iterator, Mapping
+from concurrent import futures
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeVar, cast
 from urllib.parse import quote, urlencode, urlsplit
@@ -19,7 +21,8 @@ from urllib.parse import quote, urlencode, urlsplit
 from ._controllers import Controllers
 from ._deadlines import Wait, boot_s
 from ._names import NAMES
-from ._process import disown, reset_after_fork, start_optional
+from ._pool import Pool, is_readable
+from ._process import disown, reset_after_fork, start_optional, start_or_run
 from ._retries import Again, Outcome, Retries, Verdict
 from .errors import BadAnswer, Cancelled, HoldfastError, OutcomeUnknown, Refused, Unreachable
 
@@ -39,12 +42,17 @@ PROBE_EVERY_S = 1.0
 #: Pause within a probe while the controller names no leader, in seconds.
 PROBE_POLL_S = 0.1
 LEADER_HEADER = "x-holdfast-leader"
+MEMBERS_HEADER = "x-holdfast-members"
+#: Timeout of a request for the list of members, in seconds.
+MEMBERS_TIMEOUT_S = 1.0
 #: Longest answer that is read, in bytes: a full page of the longest keys is about 5 MiB.
 ANSWER_BYTES_MAX = 16 * 1024 * 1024
 #: How much of an unexpected answer an error shows, in bytes.
 EXCERPT_BYTES_MAX = 200
 #: A connection is probed after 2 s of silence and closed after 3 lost probes, so that the loss of a machine is noticed.
 KEEPALIVE = (("TCP_KEEPIDLE", 2), ("TCP_KEEPINTVL", 1), ("TCP_KEEPCNT", 3))
+#: Those probes pause while sent bytes are unacknowledged, which may last for 5 s.
+USER_TIMEOUT = ("TCP_USER_TIMEOUT", 5_000)
 
 T = TypeVar("T")
 
@@ -55,17 +63,17 @@ class Cancellation:
     def __init__(self) -> None:
         self._cancelled = threading.Event()
         self._lock = threading.Lock()
-        self._socket: socket.socket | None = None
+        self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
         reset_after_fork(self)
 
     def __reduce__(self) -> tuple[object, ...]:
         return Cancellation, ()
 
     def _after_fork(self) -> None:
-        if self._socket is not None:
-            disown(self._socket)
+        for connection in self._sockets:
+            disown(connection)
         was_cancelled = self._cancelled.is_set()
-        self._cancelled, self._lock, self._socket = threading.Event(), threading.Lock(), None
+        self._cancelled, self._lock, self._sockets = threading.Event(), threading.Lock(), weakref.WeakSet()
         if was_cancelled:
             self._cancelled.set()
 
@@ -73,8 +81,8 @@ class Cancellation:
         """Ends what is in flight, and refuses what follows."""
         with self._lock:
             self._cancelled.set()
-            if self._socket is not None:
-                _shut_down(self._socket)
+            for connection in self._sockets:
+                _shut_down(connection)
 
     def check(self) -> None:
         """Raises `Cancelled` after `cancel`."""
@@ -89,8 +97,13 @@ class Cancellation:
     def use(self, connection: socket.socket) -> None:
         """Lets `cancel` end what waits for this connection."""
         with self._lock:
-            self._socket = connection
+            self._sockets.add(connection)
         self.check()
+
+    def forget(self, connection: socket.socket) -> None:
+        """Undoes `use`, before another request gets the connection."""
+        with self._lock:
+            self._sockets.discard(connection)
 
 
 class _Line(Cancellation):
@@ -99,6 +112,7 @@ class _Line(Cancellation):
     def __init__(self) -> None:
         super().__init__()
         self.heard_at_s = time.monotonic()
+        self.is_connected = False
         self.is_replaced = False
 
 
@@ -193,6 +207,12 @@ class _Attempt(Exception):
     def __init__(self, outcome: Outcome, error: HoldfastError, retry_after_s: float = 0.0) -> None:
         super().__init__(str(error))
         self.outcome, self.error, self.retry_after_s = outcome, error, retry_after_s
+        #: The status of a response that is not a controller's.
+        self.foreign_status: int | None = None
+
+
+class _Stale(_Attempt):
+    """An attempt on a kept connection that the other side has closed, perhaps for being idle."""
 
 
 class Transport:
@@ -202,7 +222,13 @@ class Transport:
         self._controllers = controllers
         self._lock = threading.Lock()
         self._ca_file = ca_file
-        self._tls = ssl.create_default_context(cafile=ca_file)
+        try:
+            self._tls = ssl.create_default_context(cafile=ca_file)
+        except OSError as error:
+            error.add_note(f"ca_file or HOLDFAST_CA must name a PEM file with certificates, got {ca_file}")
+            raise
+        self._pool = Pool()
+        self._ahead: set[futures.Future[Answer]] = set()
         self._healthy_until_s: dict[str, float] = {}
         reset_after_fork(self)
 
@@ -212,6 +238,29 @@ class Transport:
 
     def _after_fork(self) -> None:
         self._lock = threading.Lock()
+        for future in self._ahead:
+            # In place: a watch has a reference to it.
+            futures.Future.__init__(future)
+            future.set_exception(Cancelled("the request belongs to the parent process"))
+        self._ahead = set()
+
+    def run_ahead(self, call: Call, cancel: Cancellation, deadline_s: float) -> futures.Future[Answer]:
+        """As `run`, but in the background. Later calls of `run` wait for it, so that none overtakes it."""
+        future: futures.Future[Answer] = futures.Future()
+
+        def work() -> None:
+            try:
+                future.set_result(self._run(call, cancel, time.monotonic() + deadline_s, Attempts()))
+            except Exception as error:
+                future.set_exception(error)
+            with self._lock:
+                self._ahead.discard(future)
+
+        start_or_run(work, "holdfast request")
+        with self._lock:
+            if not future.done():
+                self._ahead.add(future)
+        return future
 
     def run_within(self, call: Call, limit_s: float) -> Answer:
         """As `run`, but also ends an attempt that is in flight after `limit_s`."""
@@ -227,23 +276,44 @@ class Transport:
 
     def run(self, call: Call, cancel: Cancellation, deadline_s: float, attempts: Attempts | None = None) -> Answer:
         """Sends a request until its outcome is definite, but begins no attempt later than `deadline_s` from now."""
-        attempts = attempts or Attempts()
-        now_s = time.monotonic()
-        retries = Retries(now_s + deadline_s, changes_state=call.method != "GET")
+        give_up_at_s = time.monotonic() + deadline_s
         with self._lock:
-            url = self._controllers.order(now_s)[0]
+            ahead = list(self._ahead)
+        while ahead and futures.wait(ahead, PROBE_POLL_S).not_done:
+            cancel.check()
+        return self._run(call, cancel, give_up_at_s, attempts or Attempts())
+
+    def _run(self, call: Call, cancel: Cancellation, give_up_at_s: float, attempts: Attempts) -> Answer:
+        retries = Retries(give_up_at_s, changes_state=call.method != "GET")
+        with self._lock:
+            url = self._controllers.order(time.monotonic())[0]
+        # A kept connection can be closed just as it is used, and the outcome is then unknown.
+        may_reuse = call.is_repeatable and not call.stream
         while True:
             cancel.check()
             attempts.last_sent_s = boot_s()
             try:
-                return self._attempt(call, url, cancel)
+                answer = self._attempt(call, url, cancel, may_reuse=may_reuse, is_supervised=True)
+                try:
+                    self.learn_members(url, cancel)
+                except BaseException:
+                    answer.close()
+                    raise
+                return answer
             except _Attempt as attempt:
                 cancel.check()
+                if isinstance(attempt, _Stale):
+                    # This says nothing about the controller, but the request may have arrived.
+                    retries.maybe_applied |= retries.changes_state
+                    attempts.any_unknown |= retries.maybe_applied
+                    may_reuse = False
+                    continue
                 decision = self._decide(retries, url, attempt)
                 attempts.any_unknown |= retries.maybe_applied
                 if retries.maybe_applied and not call.is_repeatable:
                     decision = Verdict.OUTCOME_UNKNOWN
                 if decision is Verdict.DONE:
+                    self.learn_members(url, cancel)
                     raise attempt.error from None
                 if decision is Verdict.UNREACHABLE:
                     raise Unreachable(f"no controller could be reached: {url}: {attempt}") from None
@@ -254,24 +324,52 @@ class Transport:
             url = decision.url
 
     def once(self, call: Call, url: str, cancel: Cancellation) -> Answer:
-        """Sends a request once, to `url`. An error does not say whether the request has taken effect."""
+        """Sends a request once, to `url`. An error does not say whether the request has taken effect.
+
+        A gateway's error status is raised as `Refused` too, with an empty code.
+        """
         try:
-            return self._attempt(call, url, cancel)
+            return self._attempt(call, url, cancel, may_reuse=True, is_supervised=False)
         except _Attempt as attempt:
             cancel.check()
-            self._record(url, attempt.outcome)
+            if not isinstance(attempt, _Stale):
+                self._record(url, attempt.outcome)
+            if attempt.foreign_status is not None:
+                raise Refused(attempt.foreign_status, "", str(attempt)) from None
             raise attempt.error from None
 
-    def next_in_turn(self, asked: set[str]) -> str:
+    def learn_members(self, url: str, cancel: Cancellation) -> None:
+        """Requests the members from `url` if it has named a newer version. A later call retries a failure."""
+        with self._lock:
+            version = self._controllers.wanted_version(url, time.monotonic())
+        if version is None:
+            return
+        call = Call("GET", ("ctrl", "cluster"), {"consistency": "local"}, attempt_s=MEMBERS_TIMEOUT_S)
+        with suppress(_Attempt, HoldfastError):
+            answer = self._attempt(call, url, cancel, may_reuse=True, is_supervised=False)
+            members = answer.read(lambda info: [str(member.get("url") or "") for member in info["members"]])
+            with self._lock:
+                self._controllers.set_members(url, version, members, time.monotonic())
+            self._look_ahead()
+
+    def unproven(self) -> set[str]:
+        """See `Controllers.unproven`."""
+        with self._lock:
+            return self._controllers.unproven()
+
+    def next_in_turn(self, asked: set[str], skipped: Collection[str]) -> str:
         """See `Controllers.next_in_turn`."""
         with self._lock:
-            return self._controllers.next_in_turn(asked, time.monotonic())
+            return self._controllers.next_in_turn(asked, time.monotonic(), skipped)
 
     def avoid(self, url: str) -> None:
         """Has the controller at `url` asked last for a while, or until it responds."""
         self._record(url, Outcome.UNKNOWN)
 
     def _record(self, url: str, outcome: Outcome) -> None:
+        if outcome is not Outcome.FINAL:
+            # A load balancer may lead a new connection to a better controller.
+            self._pool.discard(url)
         with self._lock:
             if outcome is Outcome.NO_LEADER:
                 self._controllers.leaderless(url)
@@ -284,20 +382,38 @@ class Transport:
             jitter, after_s = random.random(), attempt.retry_after_s
             return retries.decide(url, attempt.outcome, self._controllers, time.monotonic(), jitter, after_s)
 
-    def _attempt(self, call: Call, url: str, cancel: Cancellation) -> Answer:
+    def _attempt(
+        self, call: Call, url: str, cancel: Cancellation, *, may_reuse: bool, is_supervised: bool
+    ) -> Answer:
         line, response, is_streaming = _Line(), None, False
         limit_s = call.attempt_s if call.wait is None else min(call.wait.left_s(), WAIT_S_MAX) + ANSWER_S
         outcome = Outcome.NOT_CONNECTED
         self._look_ahead()
-        try:
+
+        def supervise() -> None:
             start_optional(threading.Thread(target=self._supervise, args=(url, line), name="holdfast probe"))
-            connection = self._connect(url, CONNECT_TIMEOUT_S, call.attempt_s, line, cancel)
+
+        kept = self._pool.take(url) if may_reuse else None
+        try:
+            if is_supervised and not kept:
+                supervise()
+            connection = kept or self._connect(url, CONNECT_TIMEOUT_S, call.attempt_s, line, cancel)
             raw: socket.socket = connection.sock
+            is_reusable = False
             try:
+                line.use(raw)
+                cancel.use(raw)
+                line.is_connected = True
                 raw.settimeout(limit_s)
                 outcome = Outcome.UNKNOWN
-                connection.request(call.method, call.target(urlsplit(url).path), *self._body_and_headers(call, url))
+                # A gateway may refuse a large body and close without reading it. Its response still counts.
+                with suppress(ConnectionError, ssl.SSLEOFError):
+                    target = call.target(urlsplit(url).path)
+                    connection.request(call.method, target, *self._body_and_headers(call, url))
+                if is_supervised and kept and not is_readable(raw, PROBE_S):
+                    supervise()
                 response = connection.getresponse()
+                self._note_version(url, response)
                 with self._lock:
                     self._controllers.answered(url, response.headers.get(LEADER_HEADER))
                 is_success = 200 <= response.status < 300
@@ -307,13 +423,21 @@ class Transport:
                     is_streaming = True
                     return Answer(url, response, line, b"")
                 body = _read_all(response)
+                is_reusable = not (response.will_close or call.stream or response.status == 408)
             finally:
-                if not is_streaming:
+                if is_reusable:
+                    # If either was cancelled just now, the pool finds the connection closed.
+                    line.forget(raw)
+                    cancel.forget(raw)
+                    self._pool.put(url, connection)
+                elif not is_streaming:
                     line.cancel()
                     connection.close()
         except (OSError, http.client.HTTPException, Cancelled) as error:
             detail = "it is not responding, or has no leader" if line.is_replaced else f"{type(error).__name__}: {error}"
-            raise _Attempt(outcome, Unreachable(detail)) from None
+            is_closed = isinstance(error, ConnectionError | ssl.SSLError) and not line.is_replaced
+            is_stale = kept is not None and response is None and is_closed
+            raise (_Stale if is_stale else _Attempt)(outcome, Unreachable(detail)) from None
         finally:
             if not is_streaming:
                 line.cancel()
@@ -321,7 +445,13 @@ class Transport:
                     response.close()
         if is_success:
             return Answer(url, response, line, body)
+        if kept and response.status == 408:
+            raise _Stale(outcome, Unreachable("the idle connection has timed out"))
         raise _refusal(response, body, url)
+
+    def _note_version(self, url: str, response: http.client.HTTPResponse) -> None:
+        with suppress(ValueError), self._lock:
+            self._controllers.named_version(url, int(response.headers.get(MEMBERS_HEADER, "")))
 
     def _look_ahead(self) -> None:
         with self._lock:
@@ -347,7 +477,7 @@ class Transport:
             connection.sock = NAMES.connect(host, connection.port, timeout_s, lookup_s, check)
             connection.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            for name, value in KEEPALIVE:
+            for name, value in (*KEEPALIVE, USER_TIMEOUT):
                 if hasattr(socket, name):
                     connection.sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
             if is_tls:
@@ -366,14 +496,19 @@ class Transport:
         """Ends `line` when its controller is frozen or cut off and another is not, which is then asked first.
 
         Without a better one a request stays where it is: the whole cluster may be slow, or have no majority.
+        It also follows the members, because a stream or a wait may be the client's only request.
         """
         with suppress(Cancelled):
+            line.sleep(max(0.0, line.heard_at_s + PROBE_S - time.monotonic()))
             while True:
-                while (pause_s := line.heard_at_s + PROBE_S - time.monotonic()) > 0:
-                    line.sleep(pause_s)
                 with self._lock:
                     others = [other for other in self._controllers.order(time.monotonic()) if other != url]
-                if others and not self._probe(url, line) and (better := next(filter(self._names_leader, others), None)):
+                if not others or time.monotonic() < line.heard_at_s + PROBE_S:
+                    if line.is_connected and self._names_leader(url):
+                        self.learn_members(url, Cancellation())
+                elif self._probe(url, line):
+                    self.learn_members(url, Cancellation())
+                elif better := next(filter(self._names_leader, others), None):
                     line.check()
                     with self._lock:
                         self._controllers.failed(url, time.monotonic())
@@ -395,21 +530,33 @@ class Transport:
         if time.monotonic() < self._healthy_until_s.get(url, 0.0):
             return True
         line = _Line()
+        connection = self._pool.take(url)
         try:
-            with closing(self._connect(url, PROBE_S, PROBE_S, line)) as connection:
-                connection.request("GET", f"{urlsplit(url).path}/pub/health", headers={"connection": "close"})
-                with connection.getresponse() as response:
-                    if LEADER_HEADER not in response.headers:
-                        return False
-        except (OSError, http.client.HTTPException):
+            connection = connection or self._connect(url, PROBE_S, PROBE_S, line)
+            line.use(connection.sock)
+            connection.sock.settimeout(2 * PROBE_S if url.startswith("https:") else PROBE_S)
+            connection.request("GET", f"{urlsplit(url).path}/pub/health")
+            with connection.getresponse() as response:
+                if LEADER_HEADER not in response.headers:
+                    return False
+                self._note_version(url, response)
+                if not response.will_close:
+                    _read_all(response)
+                    line.forget(connection.sock)
+                    self._pool.put(url, connection)
+                    connection = None
+        except (OSError, http.client.HTTPException, BadAnswer):
             return False
+        finally:
+            if connection is not None:
+                connection.close()
         with self._lock:
             now_s = time.monotonic()
             self._healthy_until_s = {u: s for u, s in self._healthy_until_s.items() if now_s < s} | {url: now_s + PROBE_S}
         return True
 
     def _body_and_headers(self, call: Call, url: str) -> tuple[bytes | None, dict[str, str]]:
-        headers = {**call.headers, "connection": "close"}
+        headers = {**call.headers, "connection": "close"} if call.stream else dict(call.headers)
         if call.wait is not None:
             headers["x-holdfast-waited-ms"] = str(int(call.wait.waited_s() * 1000))
         with self._lock:
@@ -450,7 +597,9 @@ def _refusal(response: http.client.HTTPResponse, body: bytes, url: str) -> _Atte
         detail = f"status {response.status}: {body[:EXCERPT_BYTES_MAX]!r}"
         # A proxy in between has lost the controller.
         outcome = Outcome.UNKNOWN if response.status in (429, 502, 503, 504) else Outcome.GARBLED
-        return _Attempt(outcome, BadAnswer(f"{url} does not respond like a Holdfast controller: {detail}"))
+        attempt = _Attempt(outcome, BadAnswer(f"{url} does not respond like a Holdfast controller: {detail}"))
+        attempt.foreign_status = response.status
+        return attempt
     after = response.headers.get("retry-after", "")
     after_s = float(after) if after.isdecimal() else 0.0
     outcomes = {"NoLeader": Outcome.NO_LEADER, "OutcomeUnknown": Outcome.UNKNOWN}

@@ -28,6 +28,11 @@ def is_transient(error: BaseException) -> bool:
     return isinstance(error, Unreachable | OutcomeUnknown)
 
 
+def is_rejected(error: BaseException) -> bool:
+    """Whether the request itself was refused, so that repeating it would not help."""
+    return isinstance(error, Refused) and 400 <= error.status < 500 and error.status not in (408, 429)
+
+
 def run_waiting(
     transport: Transport, call: Call, cancel: Cancellation, deadline_s: float, wait: Wait, attempts: Attempts
 ) -> Answer:

@@ -211,9 +211,14 @@ class Client(AsyncManagement):
     def watch_keys(
         self, *, namespace: str | None = None, prefix: str = "", start: str | int | None = None
     ) -> AsyncIterator[KeyEvent]:
-        """Yields what becomes of keys, without a gap however often the watch reconnects: see `holdfast.Client.watch_keys`."""
+        """Yields what becomes of keys, without a gap however often the watch reconnects: see `holdfast.Client.watch_keys`.
+
+        Without `start`, this call requests the current position without blocking the event loop. Later
+        requests of this client wait for that, so the watch misses nothing that they do or have not seen.
+        """
         cancel = Cancellation()
-        events = self._client.cancelled_by(cancel).watch_keys(namespace=namespace, prefix=prefix, start=start)
+        client = self._client.cancelled_by(cancel)
+        events = client._watch(namespace, prefix, client._list_ahead() if start is None else start)
         return _iterate(events, cancel)
 
     @asynccontextmanager

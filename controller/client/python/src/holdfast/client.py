@@ -8,6 +8,7 @@ import random
 import socket
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent import futures
 from typing import Any, Self
 
 from . import _sse
@@ -15,25 +16,29 @@ from ._acquire import acquire
 from ._controllers import Controllers
 from ._deadlines import Wait
 from ._exec import ExecOutput, Execution, communicate
+from ._keeper import Keeper
 from ._lease import Lease
 from ._management import Management
 from ._retries import backoff_s
 from ._transport import WAIT_S_MAX, Answer, Attempts, Call, Cancellation, Transport, converted
 from ._waiting import run_waiting
-from .errors import BackendEnded, BadAnswer, HistoryGone, Refused
+from .errors import BackendEnded, BadAnswer, HistoryGone, HoldfastError, Refused
 from .types import STATUSES, Connection, HeldKey, KeyEvent, KeyList, SpawnConfig, Status
 
 #: How long a request is repeated by default, in seconds.
 DEADLINE_S_DEFAULT = 30.0
+#: The listing from whose index a watch begins now.
+_LIST_ONE = Call("GET", ("ctrl", "keys"), {"limit": "1"})
 
 
 class Client(Management):
     """A client of a Holdfast cluster. Threads may share it, a forked child may use it, and it can be pickled.
 
-    It asks the leader, which it finds by any controller, and continues with another one when that fails. `urls` are like
-    `http://10.0.0.1:7101`, or `https://TOKEN@10.0.0.1:7101` with an access token; by default those of the environment variable
-    `HOLDFAST_CONTROLLER`, separated by commas. Certificates are checked against the CAs in `ca_file` (PEM), by default those that
-    the system trusts.
+    It learns the leader and the other members from any controller, and continues with another one when that
+    fails. `urls` are like `http://10.0.0.1:7101`, or `https://TOKEN@10.0.0.1:7101` with an access token.
+    `token` is for the URLs that have none. Certificates are checked against the CAs in `ca_file` (PEM), or
+    else those that the system trusts. The defaults are the environment variables `HOLDFAST_CONTROLLER` (URLs
+    separated by commas), `HOLDFAST_TOKEN` and `HOLDFAST_CA`. An empty `token` or `ca_file` means none.
 
     A request that fails is repeated for `deadline_s`. It raises `Refused`, `Unreachable`, `OutcomeUnknown` or `BadAnswer`.
     """
@@ -47,8 +52,11 @@ class Client(Management):
         deadline_s: float = DEADLINE_S_DEFAULT,
     ) -> None:
         given = urls or os.environ.get("HOLDFAST_CONTROLLER") or "http://127.0.0.1:7101"
+        token = os.environ.get("HOLDFAST_TOKEN") if token is None else token
+        ca_file = os.environ.get("HOLDFAST_CA") if ca_file is None else ca_file
         controllers = Controllers(given.split(",") if isinstance(given, str) else given, token)
         self._transport = Transport(controllers, os.path.abspath(ca_file) if ca_file else None)
+        self._keeper = Keeper(self._transport)
         self._deadline_s = deadline_s
         self._cancel = Cancellation()
 
@@ -186,12 +194,27 @@ class Client(Management):
     def watch_keys(self, *, namespace: str | None = None, prefix: str = "", start: str | int | None = None) -> Iterator[KeyEvent]:
         """Yields what becomes of keys, without a gap however often the watch reconnects.
 
-        It begins after `start`: the `index` of a `KeyList`, or the `position` of an event. By default it begins now. Raises
-        `HistoryGone` if the events after that are no longer kept.
+        It begins after `start`: the `index` of a `KeyList`, or the `position` of an event. By default it
+        begins at this call, which then waits for one request. Only reading it raises errors, such as
+        `HistoryGone` if the events after its start are no longer kept.
         """
-        if start is None:
-            first = self._run(Call("GET", ("ctrl", "keys"), {"limit": "1"}))
-            start = first.read(lambda page: page.get("index"))
+        if start is not None:
+            return self._watch(namespace, prefix, start)
+        listing: futures.Future[Answer] = futures.Future()
+        try:
+            listing.set_result(self._run(_LIST_ONE))
+        except HoldfastError as error:
+            listing.set_exception(error)
+        return self._watch(namespace, prefix, listing)
+
+    def _list_ahead(self) -> futures.Future[Answer]:
+        return self._transport.run_ahead(_LIST_ONE, self._cancel, self._deadline_s)
+
+    def _watch(
+        self, namespace: str | None, prefix: str, start: str | int | futures.Future[Answer]
+    ) -> Iterator[KeyEvent]:
+        if isinstance(start, futures.Future):
+            start = start.result().read(lambda page: page.get("index"))
         filters = {"prefix": prefix} | ({} if namespace is None else {"namespace": namespace})
 
         def resume(last_id: str | None) -> Call:
@@ -229,7 +252,8 @@ class Client(Management):
         body: dict[str, Any] = {**key, "holder": holder or f"{socket.gethostname()} {os.getpid()}"}
         body |= {} if ttl_s is None else {"ttl_ms": round(ttl_s * 1000)}
         wait = Wait(wait_s)
-        return acquire(self._transport, self._cancel, self._deadline_s, {**body, "wait_ms": wait.whole_ms}, wait)
+        body["wait_ms"] = wait.whole_ms
+        return acquire(self._transport, self._keeper, self._cancel, self._deadline_s, body, wait)
 
     def exec(
         self, name: str, command: Sequence[str], *, input: bytes | str | None = None, namespace: str = "",

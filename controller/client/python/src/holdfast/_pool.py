@@ -1,0 +1,82 @@
+"""Keeps idle connections for later requests, because a TLS handshake costs far more than a request."""
+
+from __future__ import annotations
+
+import select
+import socket
+import threading
+import weakref
+from http.client import HTTPConnection
+from typing import NamedTuple
+
+from ._deadlines import boot_s
+from ._process import reset_after_fork
+
+#: Most idle connections of a client, to all controllers together.
+IDLE_MAX = 5
+#: How long a connection may be idle and still be used, in seconds. Controllers close it after 100 s.
+IDLE_S_MAX = 30.0
+
+
+class _Idle(NamedTuple):
+    url: str
+    connection: HTTPConnection
+    since_s: float
+
+
+def is_readable(connection: socket.socket, within_s: float) -> bool:
+    """Whether bytes, the end of the connection or an error arrive in time."""
+    poll = select.poll()
+    poll.register(connection, select.POLLIN)
+    return bool(poll.poll(within_s * 1000))
+
+
+def _close_all(idle: list[_Idle]) -> None:
+    while idle:
+        idle.pop().connection.close()
+
+
+class Pool:
+    """The idle connections of a client, oldest first. Its garbage collection closes them."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._idle: list[_Idle] = []
+        weakref.finalize(self, _close_all, self._idle).atexit = False
+        reset_after_fork(self)
+
+    def _after_fork(self) -> None:
+        self._lock = threading.Lock()
+        # Closing the child's descriptor sends nothing, not even with TLS.
+        _close_all(self._idle)
+
+    def take(self, url: str) -> HTTPConnection | None:
+        """Removes and returns the newest connection to `url` that still looks open."""
+        while idle := self._pop(url):
+            # Whatever arrives on an idle connection, such as a gateway's 408, is no response to our request.
+            if boot_s() - idle.since_s < IDLE_S_MAX and not is_readable(idle.connection.sock, 0):
+                return idle.connection
+            idle.connection.close()
+        return None
+
+    def put(self, url: str, connection: HTTPConnection) -> None:
+        """Keeps a connection whose response was read to its end."""
+        now_s = boot_s()
+        surplus = []
+        with self._lock:
+            self._idle.append(_Idle(url, connection, now_s))
+            while len(self._idle) > IDLE_MAX or now_s - self._idle[0].since_s > IDLE_S_MAX:
+                surplus.append(self._idle.pop(0))
+        _close_all(surplus)
+
+    def discard(self, url: str) -> None:
+        """Closes the connections to `url`: after one has failed, the others probably would too."""
+        while idle := self._pop(url):
+            idle.connection.close()
+
+    def _pop(self, url: str) -> _Idle | None:
+        with self._lock:
+            for index in reversed(range(len(self._idle))):
+                if self._idle[index].url == url:
+                    return self._idle.pop(index)
+        return None

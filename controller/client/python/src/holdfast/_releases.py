@@ -1,0 +1,83 @@
+"""Gives back locks whose work has stopped.
+
+Cluster time stands still during an outage, so afterwards a lost lock would block its key for most of a ttl.
+"""
+
+from __future__ import annotations
+
+import heapq
+import logging
+import threading
+from dataclasses import dataclass, field
+from typing import Any
+
+from ._deadlines import SLEEP_S_MAX, boot_s
+from ._process import start_optional
+from ._transport import Call, Cancellation, Transport
+from ._waiting import is_rejected
+from .errors import HoldfastError
+
+#: How long a release is tried, in seconds. After that the key is left to expire.
+GIVE_UP_S = 600.0
+#: How long one release is retried before it is the next one's turn, in seconds.
+TURN_S = 10.0
+#: Pause after a turn that has failed, in seconds.
+PAUSE_S = 0.5
+
+_log = logging.getLogger("holdfast")
+
+
+def release_call(body: dict[str, Any]) -> Call:
+    """The request that frees a key. It names the token, so it never affects a later holder."""
+    return Call("POST", ("ctrl", "key", "release"), body=body)
+
+
+@dataclass(order=True)
+class _Release:
+    at_s: float
+    give_up_at_s: float
+    body: dict[str, Any] = field(compare=False)
+
+
+class Releases:
+    """Sends pending releases one at a time, on a thread that does not keep the process from exiting."""
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+        self._changed = threading.Condition()
+        self._pending: list[_Release] = []
+        self._is_running = False
+
+    def add(self, body: dict[str, Any], not_before_s: float = 0.0) -> None:
+        """Releases a lock in the background. No work may rely on it from `not_before_s` on."""
+        at_s = max(boot_s(), not_before_s)
+        with self._changed:
+            heapq.heappush(self._pending, _Release(at_s, at_s + GIVE_UP_S, body))
+            self._changed.notify()
+            if not self._is_running:
+                self._is_running = start_optional(threading.Thread(target=self._run, name="holdfast release"))
+
+    def _run(self) -> None:
+        cancel = Cancellation()
+        while release := self._next():
+            if boot_s() > release.give_up_at_s:
+                _log.warning("the key %r was not released and is held until it expires", release.body["name"])
+                continue
+            try:
+                self._transport.run(release_call(release.body), cancel, TURN_S)
+            except HoldfastError as error:
+                _log.info("the key %r was not released: %s", release.body["name"], error)
+                if not is_rejected(error):
+                    cancel.sleep(PAUSE_S)
+                    release.at_s = boot_s()
+                    with self._changed:
+                        heapq.heappush(self._pending, release)
+
+    def _next(self) -> _Release | None:
+        with self._changed:
+            while self._pending:
+                if (due_in_s := self._pending[0].at_s - boot_s()) <= 0:
+                    return heapq.heappop(self._pending)
+                self._changed.wait(min(SLEEP_S_MAX, due_in_s))
+            self._is_running = False
+            return None

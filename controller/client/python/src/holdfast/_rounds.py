@@ -1,0 +1,187 @@
+"""Decides which locks are renewed together, and when. No IO, clock or threads in here.
+
+A round is a set of locks of one namespace and one ttl. When any of them is due, one request names them all.
+Where controllers refuse that request, each lock of the round has a request of its own for a while.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import uuid
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from ._deadlines import Deadlines, Holding
+
+#: Most locks that controllers accept in a round.
+ROUND_LOCKS_MAX = 3000
+#: Most bytes of JSON for the keys of a round. The rest of a request's 1 MiB is for the other fields.
+ROUND_BYTES_MAX = 1_000_000
+#: How long the locks of a refused round are renewed singly, in seconds.
+FALLBACK_S = 60.0
+#: Shortest pause before a lock that was not extended makes its whole round due again, in seconds.
+ROUND_AGAIN_S_MIN = 1.0
+#: The same for a lock that is renewed singly.
+SINGLE_AGAIN_S_MIN = 0.25
+
+
+@dataclass(eq=False)
+class HeldLock:
+    """A lock that is to be renewed."""
+
+    name: str
+    namespace: str
+    token: int
+    holding: Holding
+    #: Marks the lease as lost without blocking, and returns the program's callback if it has one.
+    signal_loss: Callable[[], Callable[[], None] | None]
+    #: After a response that did not extend it, it is not due again before this time.
+    not_before_s: float = 0.0
+
+    def named(self) -> dict[str, Any]:
+        """Its entry in the request of a round."""
+        return {"name": self.name, "token": self.token}
+
+    def body(self) -> dict[str, Any]:
+        """The request that renews or releases it alone."""
+        return {**self.named(), "namespace": self.namespace}
+
+    def due_at_s(self) -> float:
+        """When it needs a renewal."""
+        return max(self.holding.deadlines.renew_at_s, self.not_before_s)
+
+
+@dataclass(eq=False)
+class Renewal:
+    """The recurring request of a round, or of one lock of it, and the state of its retries."""
+
+    round: Round
+    only: HeldLock | None = None
+    #: The controllers that were asked since the last response.
+    asked: set[str] = field(default_factory=set)
+    #: When the next attempt may begin.
+    not_before_s: float = 0.0
+    #: The earliest soft deadline of its locks, as of the last scan.
+    soft_at_s: float = 0.0
+
+    def locks(self) -> list[HeldLock]:
+        """The locks that the request names now."""
+        if self.only is None:
+            return list(self.round.singles)
+        return [self.only] if self.only in self.round.singles else []
+
+
+class Round:
+    """Locks that one request renews. A lock never moves to another round, which would cost a write."""
+
+    def __init__(self, group: tuple[str, int]) -> None:
+        self.id = uuid.uuid4().hex
+        self.group = group
+        self.together = Renewal(self)
+        #: Its locks, each with the renewal that it has until `singly_until_s`.
+        self.singles: dict[HeldLock, Renewal] = {}
+        self.singly_until_s = 0.0
+        self.json_bytes = 0
+
+
+@dataclass(frozen=True)
+class Renewed:
+    """What a response says, by token. A token that is in neither field keeps its old deadlines."""
+
+    extended: dict[int, Deadlines] = field(default_factory=dict)
+    lost: frozenset[int] = frozenset()
+
+    @classmethod
+    def of_round(cls, sent_s: float, response: dict[str, Any]) -> Renewed:
+        """Reads the response to an attempt that was sent at `sent_s`, or later."""
+        extended: dict[int, Deadlines] = {}
+        for lease in response.get("renewed", ()):
+            extended |= dict.fromkeys(lease["tokens"], Deadlines.of(sent_s, lease))
+        return cls(extended, frozenset(response.get("lost", ())))
+
+    def apply(self, named: Sequence[HeldLock], now_s: float) -> None:
+        """Updates the locks that the request has named."""
+        for lock in named:
+            before = lock.holding.deadlines
+            if lock.token in self.lost:
+                lock.holding.refused()
+            elif deadlines := self.extended.get(lock.token):
+                lock.holding.renewed(deadlines, now_s)
+            # A prevented renewal may be allowed again, so the lock stays in its round.
+            left_s = before.soft_at_s - now_s
+            if lock.holding.deadlines is not before or now_s < before.renew_at_s:
+                lock.not_before_s = 0.0
+            elif len(named) == 1:
+                lock.not_before_s = now_s + max(SINGLE_AGAIN_S_MIN, left_s / 8)
+            else:
+                lock.not_before_s = now_s + max(ROUND_AGAIN_S_MIN, left_s / 2)
+
+
+def _json_bytes(lock: HeldLock) -> int:
+    return len(json.dumps(lock.named())) + len(", ")
+
+
+class Rounds:
+    """All locks of a client."""
+
+    def __init__(self) -> None:
+        self._groups: dict[tuple[str, int], list[Round]] = {}
+        self._round_of: dict[HeldLock, Round] = {}
+
+    def __len__(self) -> int:
+        return len(self._round_of)
+
+    def add(self, lock: HeldLock) -> None:
+        """Puts a lock into the first round of its namespace and ttl that has room."""
+        deadlines = lock.holding.deadlines
+        # This span stands for the ttl in force. A wait for the key shifts both of its ends alike.
+        group = lock.namespace, round((deadlines.hard_at_s - deadlines.renew_at_s) * 1000)
+        rounds = self._groups.setdefault(group, [])
+        size = _json_bytes(lock)
+        for chosen in rounds:
+            if len(chosen.singles) < ROUND_LOCKS_MAX and chosen.json_bytes + size <= ROUND_BYTES_MAX:
+                break
+        else:
+            chosen = Round(group)
+            rounds.append(chosen)
+        chosen.singles[lock] = Renewal(chosen, lock)
+        chosen.json_bytes += size
+        self._round_of[lock] = chosen
+
+    def remove(self, lock: HeldLock) -> None:
+        """Stops naming a lock. It may have been removed already."""
+        if (left := self._round_of.pop(lock, None)) is None:
+            return
+        del left.singles[lock]
+        left.json_bytes -= _json_bytes(lock)
+        if not left.singles:
+            self._groups[left.group].remove(left)
+            if not self._groups[left.group]:
+                del self._groups[left.group]
+
+    def take_lost(self, now_s: float) -> list[HeldLock]:
+        """Removes and returns the locks that are lost."""
+        lost = [lock for lock in list(self._round_of) if lock.holding.lost(now_s)]
+        for lock in lost:
+            self.remove(lock)
+        return lost
+
+    def scan(self, now_s: float) -> tuple[list[Renewal], float]:
+        """Returns the due renewals, the most urgent last, and when another is due or a lock is lost."""
+        due = []
+        next_s = math.inf
+        for each in [each for rounds in self._groups.values() for each in rounds]:
+            for renewal in list(each.singles.values()) if now_s < each.singly_until_s else [each.together]:
+                due_at_s = renewal.soft_at_s = math.inf
+                for lock in renewal.locks():
+                    due_at_s = min(due_at_s, lock.due_at_s())
+                    renewal.soft_at_s = min(renewal.soft_at_s, lock.holding.deadlines.soft_at_s)
+                due_at_s = max(due_at_s, renewal.not_before_s)
+                if due_at_s <= now_s:
+                    due.append(renewal)
+                else:
+                    next_s = min(next_s, due_at_s)
+                next_s = min(next_s, renewal.soft_at_s)
+        return sorted(due, key=lambda renewal: -renewal.soft_at_s), next_s
