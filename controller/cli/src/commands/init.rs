@@ -2,7 +2,7 @@
 
 use crate::common::{CliError, Out};
 use crate::machine;
-use crate::machine::args::{MachineArgs, domain};
+use crate::machine::args::{MachineArgs, PLACEHOLDER_DOMAIN, domain};
 use crate::machine::checks::{self, verdict};
 use crate::machine::install::{self, POLL};
 use crate::machine::layout::{AUTHORITY, BOOTSTRAP_TOKEN, CA, Layout, delete};
@@ -39,12 +39,13 @@ const BOOTSTRAP_NAME: &str = "bootstrap";
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Examples:\n  holdfast init --domain example.net\n  holdfast init --domain example.net --files-backup s3://BUCKET/holdfast"
+    after_help = "Examples:\n  holdfast init --domain example.net\n  holdfast init --domain example.net --files-backup s3://BUCKET/holdfast\n  \
+                  holdfast init --roles controller    # only the key store, for locks and watches"
 )]
 pub(crate) struct InitArgs {
-    /// Domain of the cluster's URLs; point *.DOMAIN at the proxies
+    /// Domain of the cluster's URLs; point *.DOMAIN at the proxies. Required, except with --roles controller
     #[arg(long, value_parser = domain)]
-    domain: String,
+    domain: Option<String>,
     /// Store for keys' files: cluster:// for the controllers' own disks, s3://BUCKET/PREFIX with the AWS_* variables, or file:///PATH
     /// on storage that all drones share. Drones that join get the URL and the variables
     #[arg(long, value_name = "URL", default_value = CLUSTER_STORE)]
@@ -72,6 +73,14 @@ pub(crate) struct InitArgs {
 }
 
 pub(crate) async fn run(args: InitArgs, options: RequestOptions, out: &Out) -> Result<(), CliError> {
+    let roles = &args.machine.roles;
+    if args.domain.is_none() && (roles.is_empty() || roles.iter().any(|it| *it != MachineRole::Controller)) {
+        return Err(CliError::Usage(
+            "--domain is required for the URLs of backends. For locks and watches alone, pass --roles \
+             controller instead"
+                .to_owned(),
+        ));
+    }
     let layout = Layout::new(&args.machine.place)?;
     let _lock = layout.lock()?;
     let (request, is_resumed) = decide(&layout, &args)?;
@@ -163,7 +172,7 @@ async fn shared_settings(
     problems: &mut Vec<String>,
 ) -> SharedSettings {
     let mut shared = SharedSettings {
-        domain: args.domain.clone(),
+        domain: args.domain.as_deref().unwrap_or(PLACEHOLDER_DOMAIN).to_owned(),
         certificate_lifetime_ms: args.certificate_lifetime_ms,
         files_store: Some(CLUSTER_STORE.to_owned()),
         ..SharedSettings::default()

@@ -5,9 +5,12 @@ use crate::common::{CliError, Out, progress};
 use crate::machine;
 use crate::machine::args::DirArgs;
 use crate::machine::install::tolerance;
-use crate::machine::layout::{CLUSTER_DATA, LEFT_PREFIX, Layout, SETTINGS, delete, own_entries};
+use crate::machine::layout::{
+    BACKUP_ENV, CA, CLUSTER_DATA, LEFT_PREFIX, Layout, SETTINGS, delete, own_entries,
+};
 use crate::machine::record::Machine;
 use crate::machine::services::{self, Service, has_systemd};
+use crate::machine::settings_files::variables;
 use clap::Args;
 use futures::future::join_all;
 use holdfast_api::ApiErrorKind;
@@ -17,6 +20,7 @@ use holdfast_api::time::WallTime;
 use holdfast_client::{Client, ClientError, RequestOptions};
 use holdfast_settings::duration_ms;
 use serde_json::json;
+use std::collections::BTreeSet;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -26,6 +30,11 @@ use tokio::time::{Instant, sleep};
 const POLL: Duration = Duration::from_secs(1);
 /// How long backends may take to stop and to be saved after the deadline.
 const DRAIN_PATIENCE: Duration = Duration::from_secs(10 * 60);
+/// How long machines may take to report to a new controller. In the largest cluster they request the members
+/// once a minute, and report as rarely.
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(150);
+/// How long one controller may take to list the machines, in milliseconds.
+const LISTING_MS_MAX: u64 = 5_000;
 
 #[derive(Debug, Args)]
 pub(crate) struct LeaveArgs {
@@ -119,6 +128,8 @@ async fn leave_cluster(
     let client = machine.client_of(&others, layout, options)?;
     if machine.has(MachineRole::Controller) {
         check_majority(&client, &others).await?;
+        let followed = wait_until_known(layout, machine, &others, options);
+        progress::until("waiting until all machines know another controller", followed).await?;
     }
     if machine.has(MachineRole::Drone) {
         progress::until("draining", drain(&client, machine, args.deadline_ms)).await?;
@@ -150,6 +161,45 @@ async fn check_majority(client: &Client, others: &[String]) -> Result<(), CliErr
          machine is dead, run `holdfast machines remove NAME` first",
         down.join(", ")
     )))
+}
+
+/// Waits until no machine reports to this controller alone, since it would not find the cluster again.
+async fn wait_until_known(
+    layout: &Layout,
+    machine: &Machine,
+    others: &[String],
+    options: &RequestOptions,
+) -> Result<(), CliError> {
+    // The machine's own token may not list the others.
+    let token = variables(&layout.read(BACKUP_ENV)?.unwrap_or_default()).remove("HOLDFAST_TOKEN");
+    let options = RequestOptions { deadline_ms: LISTING_MS_MAX, all_unreachable_ms: 0, ..options.clone() };
+    // Each request has a new client, because one that has learned the leader would go there.
+    let reporting_to = async |url: String| {
+        let client = machine::client(&[url], &layout.path(CA), token.as_ref()?, &options).ok()?;
+        let mut machines = client.list_machines().await.ok()?;
+        machines.retain(|other| other.report.is_some() && other.name != machine.name);
+        Some(BTreeSet::from_iter(machines.into_iter().map(|other| other.name)))
+    };
+    let until = Instant::now() + FOLLOW_TIMEOUT;
+    loop {
+        // No machine can learn anything from a controller that is down, so that one may leave at once.
+        let mut dependent = reporting_to(machine.url()).await.unwrap_or_default();
+        for names in join_all(others.iter().cloned().map(&reporting_to)).await.into_iter().flatten() {
+            dependent.retain(|name| !names.contains(name));
+        }
+        if dependent.is_empty() {
+            return Ok(());
+        }
+        if Instant::now() >= until {
+            return Err(CliError::Failed(format!(
+                "nothing was changed: these machines report to no other controller, and would lose the \
+                 cluster: {}. Check that they reach {}, and see `journalctl -u holdfast-renew` there",
+                Vec::from_iter(dependent).join(", "),
+                others.join(", ")
+            )));
+        }
+        sleep(POLL).await;
+    }
 }
 
 /// Waits until the drone has neither backends nor unsaved files.

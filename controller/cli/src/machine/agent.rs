@@ -1,11 +1,11 @@
-//! `holdfast machines renew`: the process that looks after a machine. It renews certificates, reports to every controller, and
-//! applies newer shared settings.
+//! `holdfast machines renew`: the process that looks after a machine. It renews certificates, follows the
+//! members, reports to every controller, and applies newer shared settings.
 
 use super::layout::{Layout, MAX_TTL};
 use super::record::{Machine, known_controllers};
 use super::services::{self, Service, has_systemd};
 use super::shared::{self, Applied, is_drone_stale};
-use super::{plain, renew, self_checks};
+use super::{members, plain, renew, self_checks};
 use crate::common::{CliError, Out};
 use futures::future::join_all;
 use holdfast_api::machine::MachineRole;
@@ -17,15 +17,16 @@ use tokio::time::{Instant, sleep};
 
 /// Time between two checks of the certificates, which cost no request unless one is due.
 const CHECK_CERTIFICATES: Duration = Duration::from_secs(2);
-/// Time between two requests for the members. A new cluster's members change within seconds, and its first machines are few.
-const ASK_AS_CONTROLLER: Duration = Duration::from_secs(5);
-const ASK_AS_OTHER: Duration = Duration::from_secs(60);
+/// Least time between two requests for the members. In a large cluster they are as rare as reports.
+const MEMBERS_PAUSE: Duration = Duration::from_secs(2);
 /// Time between two reports while a change is under way, and until a controller has named another.
 const REPORT_SOON: Duration = Duration::from_secs(1);
 /// How long one controller may take for a report, in milliseconds.
 const REPORT_MS_MAX: u64 = 3_000;
-/// Programs check their certificates' files every five seconds.
-const PROGRAMS_HAVE_RELOADED: Duration = Duration::from_secs(7);
+/// How late a program may be with the check of its certificates' files.
+const RELOAD_SLACK: Duration = Duration::from_secs(2);
+/// How long reports stay frequent once a version is applied, since the next step of a rotation may follow.
+const NEXT_STEP: Duration = Duration::from_secs(3);
 /// Time between two attempts to reload a drone.
 const RELOAD_AGAIN: Duration = Duration::from_secs(30);
 
@@ -36,14 +37,20 @@ pub(crate) async fn run(
     out: &Out,
 ) -> Result<(), CliError> {
     let machine = &Machine::read_existing(layout)?;
-    let renewal_failure = &RefCell::new(None);
-    let mut reporter = Reporter::new(layout, machine, options, renewal_failure);
+    let common = &AgentState::default();
+    let mut reporter = Reporter::new(layout, machine, options, common);
     let certificates = async || {
         let renewed = renew::certificates(layout, machine, options).await.map_err(plain);
-        renewal_failure.replace(renewed.as_ref().err().map(ToString::to_string));
+        common.renewal_failure.replace(renewed.as_ref().err().map(ToString::to_string));
         renewed
     };
-    let controllers = async || renew::controllers(layout, machine, options).await;
+    let controllers = async || -> Result<Vec<String>, CliError> {
+        let (_, client) = common.client(layout, machine, options)?;
+        let urls = client.own_machine().await?.controllers;
+        let stored = members::store(layout, &urls);
+        common.members_failure.replace(stored.as_ref().err().map(ToString::to_string));
+        Ok(Vec::from_iter(stored?.then(|| format!("the controllers are now {}", urls.join(",")))))
+    };
     if !watch {
         let mut done = [certificates().await?, controllers().await?].concat();
         match reporter.report().await {
@@ -54,13 +61,15 @@ pub(crate) async fn run(
         let text = if done.is_empty() { "nothing is due".to_owned() } else { done.join("\n") };
         return out.result(&done, &text);
     }
-    let ask_every = if machine.has(MachineRole::Controller) { ASK_AS_CONTROLLER } else { ASK_AS_OTHER };
     let check_in = Cell::new(CHECK_CERTIFICATES);
-    let ask_in = Cell::new(ask_every);
+    let ask_in = Cell::new(MEMBERS_PAUSE);
     let report_in = Cell::new(REPORT_SOON);
     let report = async || {
         let done = reporter.report().await;
         report_in.set(reporter.next_in);
+        if !machine.has(MachineRole::Controller) {
+            ask_in.set(reporter.next_in.max(MEMBERS_PAUSE));
+        }
         done
     };
     // Side by side, because a request waits long for controllers whose certificates have expired.
@@ -96,13 +105,37 @@ async fn repeat(
     Ok(())
 }
 
+/// What the agent's loops share.
+#[derive(Default)]
+struct AgentState {
+    /// Kept for its connections, with the URLs that it was made for.
+    client: RefCell<Option<(Vec<String>, Client)>>,
+    renewal_failure: RefCell<Option<String>>,
+    /// Why the members could not be written into the settings.
+    members_failure: RefCell<Option<String>>,
+}
+
+impl AgentState {
+    fn client(
+        &self,
+        layout: &Layout,
+        machine: &Machine,
+        options: &RequestOptions,
+    ) -> Result<(Vec<String>, Client), CliError> {
+        let urls = known_controllers(layout)?;
+        let client = match self.client.take() {
+            Some((known, client)) if known == urls => client.with_options(options.clone()),
+            _ => machine.client_of(&urls, layout, options)?,
+        };
+        Ok(self.client.borrow_mut().insert((urls, client)).clone())
+    }
+}
+
 struct Reporter<'a> {
     layout: &'a Layout,
     machine: &'a Machine,
     options: RequestOptions,
-    renewal_failure: &'a RefCell<Option<String>>,
-    /// Kept for its connections, with the URLs that it was made for.
-    client: Option<(Vec<String>, Client)>,
+    common: &'a AgentState,
     /// Why the last attempt to apply newer settings, or to reload the drone, has failed.
     update_failure: Option<String>,
     /// Problems are reported when two checks in a row find some, so that a restart is none.
@@ -118,14 +151,13 @@ impl<'a> Reporter<'a> {
         layout: &'a Layout,
         machine: &'a Machine,
         options: &RequestOptions,
-        renewal_failure: &'a RefCell<Option<String>>,
+        common: &'a AgentState,
     ) -> Self {
         Self {
             layout,
             machine,
             options: RequestOptions { attempt_ms: REPORT_MS_MAX, ..options.clone() },
-            renewal_failure,
-            client: None,
+            common,
             update_failure: None,
             had_problems: false,
             complete_since: None,
@@ -138,7 +170,7 @@ impl<'a> Reporter<'a> {
     async fn report(&mut self) -> Result<Vec<String>, CliError> {
         let applied = Applied::read(self.layout)?;
         let report = self.check(applied.clone().unwrap_or_default()).await;
-        let (urls, client) = self.client()?;
+        let (urls, client) = self.common.client(self.layout, self.machine, &self.options)?;
         let sent =
             join_all(urls.iter().map(async |url| Ok((url, client.report_at(url, &report).await?)))).await;
         let (receipts, failures): (Vec<Result<_, CliError>>, Vec<_>) =
@@ -148,7 +180,8 @@ impl<'a> Reporter<'a> {
             return failures.into_iter().find_map(Result::err).map_or(Ok(Vec::new()), Err);
         };
         let is_behind = applied.is_none_or(|applied| applied.version < receipt.settings);
-        let is_settling = is_behind || (!report.is_applied && report.problems.is_empty());
+        let is_recent = !report.is_applied || self.applied_for().is_some_and(|time| time < NEXT_STEP);
+        let is_settling = is_behind || (is_recent && report.problems.is_empty());
         self.next_in = Duration::from_millis(receipt.next_in_ms).max(REPORT_SOON);
         let updated = self.update(&client, url, &receipt, is_behind).await.map_err(plain);
         if is_settling && updated.is_ok() {
@@ -158,13 +191,10 @@ impl<'a> Reporter<'a> {
         updated
     }
 
-    fn client(&mut self) -> Result<(Vec<String>, Client), CliError> {
-        let urls = known_controllers(self.layout)?;
-        let kept = match self.client.take().filter(|(known, _)| *known == urls) {
-            Some(kept) => kept,
-            None => (urls.clone(), self.machine.client_of(&urls, self.layout, &self.options)?),
-        };
-        Ok(self.client.insert(kept).clone())
+    /// How long the programs have been using the present settings; `None` until they must have read them.
+    fn applied_for(&self) -> Option<Duration> {
+        let (_, since) = self.complete_since?;
+        since.elapsed().checked_sub(holdfast_tls::reload_interval() + RELOAD_SLACK)
     }
 
     async fn check(&mut self, applied: Applied) -> MachineReport {
@@ -174,7 +204,9 @@ impl<'a> Reporter<'a> {
             problems: vec![error.to_string()],
             ..MachineReport::default()
         });
-        let renewal = self.renewal_failure.borrow().clone();
+        let unstored = self.common.members_failure.borrow().clone();
+        report.problems.extend(unstored.map(|why| format!("it cannot store the controllers' URLs: {why}")));
+        let renewal = self.common.renewal_failure.borrow().clone();
         report.problems.extend(renewal.map(|why| format!("it cannot renew a certificate: {why}")));
         report
             .problems
@@ -194,8 +226,7 @@ impl<'a> Reporter<'a> {
         let since = self.complete_since.filter(|(version, _)| *version == applied.version);
         self.complete_since = is_complete.then(|| since.unwrap_or((applied.version, Instant::now())));
         report.settings = applied.version;
-        report.is_applied =
-            self.complete_since.is_some_and(|(_, since)| since.elapsed() >= PROGRAMS_HAVE_RELOADED);
+        report.is_applied = self.applied_for().is_some();
         report
     }
 

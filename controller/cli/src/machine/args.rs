@@ -10,6 +10,10 @@ use holdfast_settings::{checked, listen_addr};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
+/// The domain of a cluster that was given none. No public name ends in `.internal`. Programs of every version
+/// treat it as any other domain, so `holdfast machines set-domain` replaces it without a restart.
+pub(crate) const PLACEHOLDER_DOMAIN: &str = "holdfast.internal";
+
 #[derive(Debug, Args)]
 pub(crate) struct DirArgs {
     /// For trials: keep settings and data in this directory, run as the current user, and do not use systemd

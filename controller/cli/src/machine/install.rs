@@ -1,9 +1,10 @@
 //! The steps that `init` and `join` share once their checks have passed.
 
+use super::args::PLACEHOLDER_DOMAIN;
 use super::checks::store_directory;
 use super::layout::{
     BACKUP_CA, BACKUPS, CA, CLI, CONTROLLER_DATA, CONTROLLER_FILES, CONTROLLER_USER, CONTROLLERS, DRONE_DATA,
-    Layout, PROXY_CA, STORE_CA,
+    Layout, MEMBERS, PROXY_CA, STORE_CA,
 };
 use super::record::Machine;
 use super::services::{self, Service, has_systemd};
@@ -30,7 +31,9 @@ pub(crate) fn write_settings(
     let Plan { layout, machine, shared, .. } = plan;
     layout.write(CA, api_ca)?;
     layout.write(PROXY_CA, proxy_ca)?;
-    layout.write(CONTROLLERS, &(plan.controllers.join("\n") + "\n"))?;
+    for name in [MEMBERS, CONTROLLERS] {
+        layout.write(name, &(plan.controllers.join("\n") + "\n"))?;
+    }
     shared.store_ca.iter().try_for_each(|ca| layout.write(STORE_CA, ca))?;
     shared.files_backup.iter().flat_map(|store| &store.ca).try_for_each(|ca| layout.write(BACKUP_CA, ca))?;
     Applied::write(layout, shared)?;
@@ -114,17 +117,17 @@ pub(crate) fn finish(plan: &Plan<'_>, join_token: Option<&str>, out: &Out) -> Re
             machine.address
         ));
     }
+    let has_domain = shared.domain != PLACEHOLDER_DOMAIN;
+    if !has_domain && machine.roles != [MachineRole::Controller].into() {
+        out.note(&format!(
+            "warning: the cluster has no domain, so its URLs are under {PLACEHOLDER_DOMAIN}. To give it one, \
+             run `holdfast machines set-domain DOMAIN` on a controller's machine"
+        ));
+    }
     let mut text = fields(&[
         ("machine", format!("{} at {}: {}", machine.name, machine.address, roles_text(&machine.roles))),
         ("cluster", tolerance(controllers.len())),
-        (
-            "URLs",
-            format!(
-                "https://*.{}; until they have a public certificate, trust {}",
-                shared.domain,
-                layout.path(PROXY_CA).display()
-            ),
-        ),
+        ("URLs", if has_domain { urls_text(plan) } else { String::new() }),
         ("files", files_text(plan)),
         ("backups", if machine.has(MachineRole::Controller) { backups_text(plan) } else { String::new() }),
     ]);
@@ -151,12 +154,21 @@ pub(crate) fn finish(plan: &Plan<'_>, join_token: Option<&str>, out: &Out) -> Re
     let mut text = text.trim_end().to_owned();
     if let Some(token) = join_token {
         value["join_token"] = token.into();
-        text += "\n\nWithin an hour, run this on two more machines. Any further ones become drones. Keep it secret:\n";
-        text += &format!("  holdfast join {token}");
+        text += "\n\nWithin an hour, run this on two more machines. ";
+        text += &if has_domain {
+            format!("Any further ones become drones. Keep it secret:\n  holdfast join {token}")
+        } else {
+            format!("Keep it secret:\n  holdfast join {token} --roles controller")
+        };
     }
     out.result(&value, &text)?;
     layout.delete_unfinished()?;
     machine.write_finished(layout)
+}
+
+fn urls_text(plan: &Plan<'_>) -> String {
+    let ca = plan.layout.path(PROXY_CA);
+    format!("https://*.{}; until they have a public certificate, trust {}", plan.shared.domain, ca.display())
 }
 
 fn files_text(plan: &Plan<'_>) -> String {

@@ -25,6 +25,8 @@ pub(crate) const BACKEND_USER: &str = "holdfast-backend";
 // Below the directory of settings.
 pub(crate) const RECORD: &str = "machine.json";
 pub(crate) const CONTROLLERS: &str = "controllers";
+/// The URLs that Holdfast has put into the lists of controllers. Any others there are the operator's.
+pub(crate) const MEMBERS: &str = "members";
 pub(crate) const CA: &str = "ca.pem";
 pub(crate) const PROXY_CA: &str = "proxy-ca.pem";
 pub(crate) const STORE_CA: &str = "store-ca.pem";
@@ -45,7 +47,7 @@ pub(crate) const PROXY_DIR: &str = "proxy";
 pub(crate) const AUTHORITY: &str = "controller/authority";
 pub(crate) const BOOTSTRAP_TOKEN: &str = "controller/bootstrap-token";
 /// All that `init` and `join` write there. The record comes last, since `leave` needs it until the rest is gone.
-pub(crate) const SETTINGS: [&str; 16] = [
+pub(crate) const SETTINGS: [&str; 17] = [
     CONTROLLER_ENV,
     DRONE_ENV,
     PROXY_ENV,
@@ -54,6 +56,7 @@ pub(crate) const SETTINGS: [&str; 16] = [
     CONTROLLER_DIR,
     PROXY_DIR,
     CONTROLLERS,
+    MEMBERS,
     CA,
     PROXY_CA,
     STORE_CA,

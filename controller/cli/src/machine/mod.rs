@@ -13,6 +13,7 @@ pub(crate) mod args;
 pub(crate) mod checks;
 pub(crate) mod install;
 pub(crate) mod layout;
+pub(crate) mod members;
 pub(crate) mod record;
 pub(crate) mod renew;
 pub(crate) mod self_checks;

@@ -104,7 +104,7 @@ impl Machine {
     }
 }
 
-/// The URLs of the members when this machine last asked.
+/// The URLs of the members when this machine last asked, and any that the operator has added.
 pub(crate) fn known_controllers(layout: &Layout) -> Result<Vec<String>, CliError> {
     let text = layout.read(CONTROLLERS)?.unwrap_or_default();
     let urls: Vec<_> = text.split_whitespace().map(str::to_owned).collect();

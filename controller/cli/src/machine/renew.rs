@@ -1,10 +1,9 @@
-//! Keeps a machine's certificates valid, and its list of controllers current.
+//! Keeps a machine's certificates valid.
 //!
 //! A controller's machine signs for itself, so a cluster recovers even if it was off until all its certificates expired.
 
-use super::layout::{AUTHORITY, CONTROLLERS, Layout, PROXY_CA, certificate};
-use super::record::{Machine, known_controllers};
-use super::settings_files::{WITH_CONTROLLERS, with_controllers};
+use super::layout::{AUTHORITY, Layout, PROXY_CA, certificate};
+use super::record::Machine;
 use super::shared::Applied;
 use crate::common::CliError;
 use crate::common::format::duration;
@@ -121,28 +120,6 @@ async fn renew(
     let left = holdfast_tls::expiry(&path).and_then(|expiry| expiry.duration_since(SystemTime::now()).ok());
     let left = duration(u64::try_from(left.unwrap_or_default().as_millis()).unwrap_or(u64::MAX));
     Ok(Some(format!("{} is renewed, and expires in {left}", path.display())))
-}
-
-/// Running programs discover new members by themselves. This is for their next start.
-pub(super) async fn controllers(
-    layout: &Layout,
-    machine: &Machine,
-    options: &RequestOptions,
-) -> Result<Vec<String>, CliError> {
-    let urls = machine.client(layout, options)?.own_machine().await?.controllers;
-    if urls.is_empty() || urls == known_controllers(layout)? {
-        return Ok(Vec::new());
-    }
-    for name in WITH_CONTROLLERS {
-        if let Some(text) = layout.read(name)? {
-            let updated = with_controllers(&text, &urls);
-            if updated != text {
-                layout.write(name, &updated)?;
-            }
-        }
-    }
-    layout.write(CONTROLLERS, &(urls.join("\n") + "\n"))?;
-    Ok(vec![format!("the controllers are now {}", urls.join(","))])
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use super::layout::{
 };
 use super::record::Machine;
 use crate::common::format::shell_word;
+use holdfast_api::ControllerUrl;
 use holdfast_api::machine::{MachineRole, ProgramToken, drone_name};
 use holdfast_api::machines::{API_PORT, SharedSettings};
 use holdfast_files::CA_VARIABLE;
@@ -17,7 +18,7 @@ use std::collections::BTreeMap;
 pub(crate) const DRONE_METRICS_PORT: u16 = 7180;
 pub(crate) const PROXY_METRICS_PORT: u16 = 7190;
 /// Stands above each list of the controllers' URLs.
-const KEPT_CURRENT: &str =
+pub(super) const KEPT_CURRENT: &str =
     "# `holdfast machines renew` keeps the next line current for as long as this comment is above it.";
 /// The files that have such a list.
 pub(crate) const WITH_CONTROLLERS: [&str; 5] = [CONTROLLER_ENV, DRONE_ENV, PROXY_ENV, BACKUP_ENV, CLI];
@@ -199,20 +200,57 @@ pub(crate) fn with_variables(text: &str, new: &BTreeMap<String, String>) -> Stri
     kept.flat_map(|line| [line, "\n"]).collect::<String>() + &variable_lines(new)
 }
 
-/// The text with these URLs in each line that is kept current.
-pub(crate) fn with_controllers(text: &str, urls: &[String]) -> String {
-    let mut is_kept = false;
-    let updated = |line: &str| {
-        let follows_mark = std::mem::replace(&mut is_kept, line.trim() == KEPT_CURRENT);
-        match line.split_once('=').filter(|_| follows_mark) {
-            Some(("controller ", _)) => format!("controller = {}\n", json!(urls)),
-            Some((name @ ("HOLDFAST_CONTROLLER" | "HOLDFAST_JOIN"), _)) => {
-                format!("{name}={}\n", shell_word(&urls.join(",")))
+/// An update of a machine's lists of controllers.
+pub(crate) struct MemberUpdate<'a> {
+    /// URLs that were written into the lists as those of members.
+    pub(crate) written: &'a [String],
+    pub(crate) members: &'a [String],
+}
+
+impl MemberUpdate<'_> {
+    /// The list with all members and without former ones. Other URLs, such as a load balancer's, stay.
+    pub(crate) fn of_list(&self, listed: &[String]) -> Vec<String> {
+        let has = |urls: &[String], url: &str| urls.iter().any(|other| comparable(other) == comparable(url));
+        let kept = listed.iter().filter(|url| has(self.members, url) || !has(self.written, url));
+        kept.chain(self.members.iter().filter(|url| !has(listed, url))).cloned().collect()
+    }
+
+    /// The text of a settings file with each marked list updated.
+    pub(crate) fn of_settings(&self, text: &str) -> String {
+        let mut is_marked = false;
+        let updated = |line: &str| {
+            let follows_mark = std::mem::replace(&mut is_marked, line.trim() == KEPT_CURRENT);
+            let updated = if follows_mark { self.of_line(line) } else { None };
+            updated.unwrap_or_else(|| line.to_owned())
+        };
+        text.split_inclusive('\n').map(updated).collect()
+    }
+
+    /// `None` if the line is current, or if an edit has made it more than a plain list of URLs.
+    fn of_line(&self, line: &str) -> Option<String> {
+        let (name, value) = assignment(line)?;
+        let listed: Vec<String> = match name {
+            "controller" if value.starts_with('[') => serde_json::from_str(value).ok()?,
+            "controller" | "HOLDFAST_CONTROLLER" | "HOLDFAST_JOIN" => {
+                value.split_terminator(',').map(|url| url.trim().to_owned()).collect()
             }
-            _ => line.to_owned(),
+            _ => return None,
+        };
+        let urls = self.of_list(&listed);
+        if urls == listed || listed.iter().any(|url| url.contains([' ', '\t', '"', '\'', '\\', '$', '`'])) {
+            return None;
         }
-    };
-    text.split_inclusive('\n').map(updated).collect()
+        Some(match name {
+            "controller" => format!("controller = {}\n", json!(urls)),
+            _ => format!("{name}={}\n", shell_word(&urls.join(","))),
+        })
+    }
+}
+
+/// A URL without its token and its last slash.
+fn comparable(url: &str) -> String {
+    ControllerUrl::parse_socket("controller", url)
+        .map_or_else(|_| url.to_owned(), |url| url.as_str().to_owned())
 }
 
 #[cfg(test)]
@@ -227,17 +265,39 @@ mod tests {
     }
 
     #[test]
+    fn an_operators_edit_of_a_marked_list_stays() {
+        let update = MemberUpdate { written: &["https://old".into()], members: &["https://new".into()] };
+        let marked = |line: &str| format!("{KEPT_CURRENT}\n{line}\n");
+        for (before, after) in [
+            (r#"controller=["https://lb", "https://old/"]"#, r#"controller = ["https://lb","https://new"]"#),
+            ("controller = 'https://lb'", r#"controller = ["https://lb","https://new"]"#),
+            (r#"controller = ["https://old","https://t@new"]"#, r#"controller = ["https://t@new"]"#),
+        ] {
+            assert_eq!(update.of_settings(&marked(before)), marked(after));
+        }
+        for unchanged in [
+            "controller = [\n  'https://old',\n]",
+            "controller = 'https://lb' # ours",
+            "HOLDFAST_CONTROLLER=https://old,\\\nhttps://lb",
+            "HOLDFAST_CONTROLLER=$URLS",
+            "HOLDFAST_CONTROLLER=\"https://new, https://lb\"\r",
+        ] {
+            assert_eq!(update.of_settings(&marked(unchanged)), marked(unchanged));
+        }
+    }
+
+    #[test]
     fn only_the_marked_lists_of_controllers_are_replaced() {
         let urls = ["https://10.0.0.2:7101".to_owned(), "https://[fd00::3]:7101".to_owned()];
+        let update = MemberUpdate { written: &["old".to_owned()], members: &urls };
         let own = "HOLDFAST_CONTROLLER=https://balancer\r\nOTHER=1";
-        assert_eq!(with_controllers(own, &urls), own);
+        assert_eq!(update.of_settings(own), own);
         let stray = format!("{KEPT_CURRENT}\nHOLDFAST_TOKEN=a\n");
-        assert_eq!(with_controllers(&stray, &urls), stray);
+        assert_eq!(update.of_settings(&stray), stray);
         assert_eq!(
-            with_controllers(
-                &format!("{KEPT_CURRENT}\nHOLDFAST_CONTROLLER=old\n{KEPT_CURRENT}\ncontroller = []\n{own}"),
-                &urls
-            ),
+            update.of_settings(&format!(
+                "{KEPT_CURRENT}\nHOLDFAST_CONTROLLER=old\n{KEPT_CURRENT}\ncontroller = []\n{own}"
+            ),),
             format!(
                 "{KEPT_CURRENT}\nHOLDFAST_CONTROLLER='https://10.0.0.2:7101,https://[fd00::3]:7101'\n\
                  {KEPT_CURRENT}\ncontroller = [\"https://10.0.0.2:7101\",\"https://[fd00::3]:7101\"]\n{own}"

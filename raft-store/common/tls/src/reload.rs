@@ -26,12 +26,18 @@ pub trait Reload: Send + Sync {
     fn expiry(&self) -> (&Path, Option<SystemTime>);
 }
 
+/// How often [`keep_fresh`] checks the files. A test of rotations shortens it by `HOLDFAST_TEST_RELOAD_MS`.
+pub fn reload_interval() -> Duration {
+    let given = std::env::var("HOLDFAST_TEST_RELOAD_MS").ok().and_then(|ms| ms.parse::<u64>().ok());
+    given.map_or(CHECK_EVERY, |ms| Duration::from_millis(ms.max(1)).min(CHECK_EVERY))
+}
+
 /// Reads certificates again on SIGHUP and when their files have changed. Never returns.
 pub async fn keep_fresh(certificates: Vec<Arc<dyn Reload>>) {
     let mut hang_ups = signal(SignalKind::hangup())
         .inspect_err(|error| tracing::warn!(%error, "SIGHUP can't be received: certificates are read again only when their files change"))
         .ok();
-    let mut checks = interval(CHECK_EVERY);
+    let mut checks = interval(reload_interval());
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut warned: Option<Instant> = None;
     loop {
