@@ -53,9 +53,24 @@ async fn a_watch_prints_a_line_for_each_event() {
 }
 
 #[tokio::test]
+async fn a_watch_says_where_it_begins_and_resumes_there_if_its_first_stream_brings_nothing() {
+    let controller = Fake::start(|number, _| match number {
+        0 => json(r#"{"keys":[],"index":7}"#),
+        1 => sse(""),
+        2 => sse(EVENTS),
+        _ => refusal(ApiErrorKind::Gone),
+    })
+    .await;
+    let watched = run(&controller.url, &["keys", "watch", "--json"]).await;
+    assert!(stderr(&watched).starts_with("watching from 7\n"), "{watched:?}");
+    assert_eq!(controller.lines()[1..3], ["GET /ctrl/keys/watch?from=7"; 2]);
+    assert_eq!(stdout(&watched).lines().count(), 3);
+}
+
+#[tokio::test]
 async fn a_watch_as_json_has_one_object_on_each_line() {
     let controller = controller().await;
-    let watched = run(&controller.url, &["keys", "watch", "--json"]).await;
+    let watched = run(&controller.url, &["keys", "watch", "--json", "--from", "7"]).await;
     let events: Vec<Value> =
         stdout(&watched).lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let ids: Vec<_> = events.iter().map(|event| event["id"].as_str()).collect();

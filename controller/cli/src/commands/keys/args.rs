@@ -30,6 +30,7 @@ pub(crate) enum KeysCommand {
     /// Print acquisitions and releases of keys until Ctrl-C
     #[command(after_help = "\
 With --json each event is one line of JSON, whose `id` can be passed to --from. A key's fencing token is also a log index.
+Without --from it first prints `watching from INDEX` to standard error, and misses no event after that.
 
 Example:
   holdfast keys watch --prefix room- --from 4711    # everything since the acquisition with token 4711")]

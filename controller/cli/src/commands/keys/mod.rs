@@ -19,7 +19,7 @@ use futures::StreamExt;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{BackendInfo, KeyInfo, KeyStatus};
 use holdfast_api::templates::{KeepKey, RevokeKeyTokens, TemplateConfig};
-use holdfast_api::watch::KeyEvent;
+use holdfast_api::watch::{KeyEvent, KeyPosition};
 use holdfast_client::{Client, KeyFilter, KeyWatch};
 use serde_json::json;
 use std::pin::pin;
@@ -192,7 +192,15 @@ fn row(info: &KeyInfo) -> Vec<Cell> {
     ]
 }
 
-async fn watch(client: &Client, what: KeyWatch, out: &Out) -> Result<(), CliError> {
+async fn watch(client: &Client, mut what: KeyWatch, out: &Out) -> Result<(), CliError> {
+    // With a position, nothing is missed even if the stream fails before its first event.
+    if what.from.is_none() {
+        let any_key = KeyFilter { namespace: what.namespace.clone(), prefix: None, page_rows: Some(1) };
+        what.from = client.list_keys_page(&any_key, None).await?.index.map(KeyPosition::end_of);
+        if let Some(from) = what.from {
+            out.note(&format!("watching from {from}"));
+        }
+    }
     let mut events = pin!(client.watch_keys(what));
     let mut last = None;
     let mut clock = Clock::default();
