@@ -4,6 +4,7 @@ mod certificates;
 mod checks;
 mod day_two;
 mod files;
+mod members;
 mod site;
 
 use holdfast_api::ApiErrorKind;

@@ -22,10 +22,10 @@ const NEW_DOMAIN: &str = "moved.test";
 const SHARED_SETTINGS: &str = "controller/authority/cluster.json";
 const PROXY_CERTIFICATE: &str = "proxy/proxy.pem";
 /// Time between two writes. It leaves CPU time to the tests that run in parallel.
-const WRITE_PAUSE: Duration = Duration::from_millis(300);
+const WRITE_PAUSE: Duration = Duration::from_millis(200);
 
 /// Connects to the key that has the name of its template, and asks for a key URL.
-async fn connect(controller: &Machine, template: &str) -> ConnectResponse {
+pub async fn connect(controller: &Machine, template: &str) -> ConnectResponse {
     let request: ConnectRequest = serde_json::from_value(KeyUrl::connect_body(template, template)).unwrap();
     let client = controller.client();
     wait_slowly("a backend", LONG, async || client.connect_key(&request).await).await
@@ -82,7 +82,8 @@ impl Writer {
 
 #[tokio::test]
 async fn the_domain_and_the_cas_are_replaced_under_a_backend_that_keeps_taking_writes() {
-    let site = Site::new();
+    let mut site = Site::new();
+    site.variables = &[("HOLDFAST_TEST_RELOAD_MS", "250")];
     let ([one, two, three], first_token) = three_machines(&site).await;
     let mut edge = site.machine("edge", 4);
     edge.join(&first_token, "--roles drone,proxy --pool edge");
@@ -277,7 +278,8 @@ async fn a_join_tries_the_store_at_its_own_endpoint_and_only_working_credentials
     let s3 = S3::start().await;
     let variables = s3.variables();
     let value_of = |name: &str| variables.iter().find(|(known, _)| known == name).unwrap().1.clone();
-    let site = Site::new();
+    let mut site = Site::new();
+    site.variables = &[("HOLDFAST_TEST_RELOAD_MS", "250")];
     let mut one = site.machine("one", 1);
     let init = format!("init --domain {DOMAIN} --roles controller --files-store {}", s3.url());
     one.try_set_up(&init, &variables).unwrap();

@@ -25,6 +25,8 @@ pub struct Site {
     pub dir: tempfile::TempDir,
     /// The middle bytes of its addresses: a port of the block, which no other test has.
     network: [u8; 2],
+    /// Environment variables of all programs on its machines.
+    pub variables: &'static [(&'static str, &'static str)],
     _ports: PortBlock,
 }
 
@@ -34,7 +36,7 @@ impl Site {
         // Root's backends run as another user.
         fs::set_permissions(&dir, Permissions::from_mode(0o755)).unwrap();
         let mut ports = PortBlock::take();
-        Self { dir, network: ports.give().port().to_be_bytes(), _ports: ports }
+        Self { dir, network: ports.give().port().to_be_bytes(), variables: &[], _ports: ports }
     }
 
     /// A machine with an empty directory. `host` is the last byte of its address.
@@ -42,7 +44,14 @@ impl Site {
         let dir = tempfile::Builder::new().prefix(name).tempdir_in(&self.dir).unwrap().keep();
         fs::set_permissions(&dir, Permissions::from_mode(0o755)).unwrap();
         let address = Ipv4Addr::new(127, self.network[0], self.network[1], host);
-        Machine { name: name.to_owned(), address, dir, printed: Value::Null, running: Vec::new() }
+        Machine {
+            name: name.to_owned(),
+            address,
+            dir,
+            printed: Value::Null,
+            variables: self.variables,
+            running: Vec::new(),
+        }
     }
 }
 
@@ -52,6 +61,7 @@ pub struct Machine {
     pub dir: PathBuf,
     /// The output of `init` or `join`.
     pub printed: Value,
+    variables: &'static [(&'static str, &'static str)],
     running: Vec<(String, Child)>,
 }
 
@@ -150,11 +160,15 @@ impl Machine {
         run(&mut self.cli_command(words)).unwrap_or_else(|error| panic!("{words}: {error}")).trim().to_owned()
     }
 
+    /// The token of its command line.
+    pub fn token(&self) -> String {
+        let settings = self.read("cli.toml");
+        settings.lines().find_map(|line| line.strip_prefix("token = ")).unwrap().trim_matches('"').to_owned()
+    }
+
     /// A client of the controller on `controller`, with the token of this machine's command line.
     pub fn client_of(&self, controller: &Self) -> Client {
-        let settings = self.read("cli.toml");
-        let token =
-            settings.lines().find_map(|line| line.strip_prefix("token = ")).unwrap().trim_matches('"');
+        let token = self.token();
         let url =
             ControllerUrl::parse("url", &format!("https://{token}@{}", controller.at(API_PORT))).unwrap();
         let tls = ClientTls::new(Some(&self.file("ca.pem")), None).unwrap();
@@ -180,11 +194,17 @@ impl Machine {
     /// Starts those of these programs that the machine has.
     pub fn start_only(&mut self, units: &[&str]) {
         for unit in units {
-            let Some(mut shell) = self.unit(unit) else { continue };
-            let log = File::options().create(true).append(true).open(self.log(unit)).unwrap();
-            let child = shell.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
-            self.running.push(((*unit).to_owned(), child));
+            if let Some(mut shell) = self.unit(unit) {
+                self.spawn(unit, &mut shell);
+            }
         }
+    }
+
+    /// Runs a program on this machine. Its output goes to [`Self::log`].
+    pub fn spawn(&mut self, name: &str, program: &mut Command) {
+        let log = File::options().create(true).append(true).open(self.log(name)).unwrap();
+        program.envs(self.variables.iter().copied()).stdout(log.try_clone().unwrap()).stderr(log);
+        self.running.push((name.to_owned(), program.spawn().unwrap()));
     }
 
     pub fn start(&mut self) {
@@ -199,7 +219,7 @@ impl Machine {
         child.wait().unwrap();
     }
 
-    fn log(&self, unit: &str) -> PathBuf {
+    pub fn log(&self, unit: &str) -> PathBuf {
         self.dir.join(format!("{unit}.log"))
     }
 
