@@ -40,6 +40,7 @@ for m in 2 4; do cp -p "$work"/1/root/{.profile,holdfast-token} "$work/$m/root/"
 
 follow 1 operating/operations "Check a machine"
 follow 1 operating/operations "Look at the cluster"
+follow 1 operating/operations "Test failover"
 follow 1 operating/monitoring "Sign in"
 follow 1 operating/access "A new cluster with TLS and tokens"
 follow 1 operating/proxy "Run one"

@@ -12,6 +12,7 @@
 mod by_key;
 mod commands;
 mod dev;
+mod drill;
 mod files;
 mod files_copies;
 mod lost;
