@@ -15,6 +15,7 @@ use crate::limits::open_requests::OpenRequests;
 use crate::limits::turns::Turns;
 use crate::machine_reports::MachineReports;
 use crate::proposals::Proposals;
+use crate::reach::Probers;
 use crate::reporting::health_cache::HealthCache;
 use crate::reporting::leader_changes::SeenLeaders;
 use crate::reporting::metrics::Metrics;
@@ -81,6 +82,7 @@ pub struct AppState {
     pub sessions: LiveSessions,
     pub clocks: DroneClocks,
     pub metrics: Metrics,
+    pub probers: Probers,
     pub proxies: ConnectedProxies,
     pub usage: BackendUsage,
     pub leaders: SeenLeaders,
@@ -217,7 +219,8 @@ impl App {
             spawn_until(&tasks, &stopping, expect_reports(store.clone(), machine_reports.clone()));
         }
         let sessions = LiveSessions::default();
-        relayed_jobs::serve(&store, sessions.clone());
+        let probers = Probers::default();
+        relayed_jobs::serve(&store, sessions.clone(), probers.clone());
         let copies = crate::copies::start(
             &store,
             proposals.proposer.clone(),
@@ -248,6 +251,7 @@ impl App {
             proposals,
             drones: Arc::default(),
             sessions,
+            probers,
             clocks: DroneClocks::default(),
             metrics,
             proxies,

@@ -50,6 +50,7 @@ mod machine_reports;
 mod namespace_turns;
 mod proposals;
 mod proxies;
+mod reach;
 mod reporting;
 mod routes;
 mod secrets;

@@ -20,6 +20,7 @@ use clap::CommandFactory;
 use futures::future::join_all;
 use holdfast_agent::{Content, JOURNAL, JOURNAL_BYTES_MAX, Record};
 use holdfast_api::offer::check_labels;
+use holdfast_files::Members;
 use holdfast_guard::probe;
 use holdfast_link::discovery::try_as_drone;
 use holdfast_logging::line;
@@ -86,7 +87,7 @@ async fn problems(config: &Config, store_variables: StoreVariables, pid: Option<
         check_data_dir(&data_dir, last.as_ref()),
         check_runtime(config, &data_dir).await,
         find_backend_user(config).map(drop),
-        FilesSettings::read(config, store_variables, &data_dir).map(drop),
+        FilesSettings::read(config, &Members::new(&config.controllers), store_variables, &data_dir).map(drop),
         check_mount_base(config, &data_dir, last.as_ref()),
         check_metrics(config, last.as_ref()),
         // A controller refuses the drone's handshake otherwise.

@@ -78,7 +78,7 @@ pub use adopt::Link;
 pub use backend_socket::BackendSocket;
 pub use data_dir::DataDir;
 pub use event::{Event, SessionEvent};
-pub use holdfast_link::discovery::Discovery;
+pub use holdfast_link::discovery::{Discovery, Members};
 pub use runtime::command::{CommandStreams, OutputPiece, RunningCommand};
 pub use runtime::process::ProcessRuntime;
 pub use runtime::supervised::Supervised;

@@ -24,7 +24,7 @@ use holdfast_api::offer::{BackendKind, RUNTIME_LABEL};
 use holdfast_api::{DroneCondition, Labels, Offer};
 use holdfast_guard::open_files::{self, OpenFiles};
 use holdfast_guard::{Credentials, own_memory_cgroups, precedence, prepare_groups, probe, processes};
-use holdfast_link::discovery::Discovery;
+use holdfast_link::discovery::{Discovery, Members};
 use std::io;
 use std::path::Path;
 use std::process::ExitCode;
@@ -108,7 +108,14 @@ fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> 
         );
     }
     let backend_user = find_backend_user(&config)?;
-    let files = FilesSettings::read(&config, variables, data_dir.path())?;
+    let members = match config.access.authorise(config.controllers.clone()) {
+        Ok(controllers) => Members::new(&controllers),
+        Err(e) => {
+            error!("cannot start: {e}");
+            return Ok(ExitCode::from(EXIT_FAILED));
+        }
+    };
+    let files = FilesSettings::read(&config, &members, variables, data_dir.path())?;
     let settings = LastSettings::of(&config);
     let is_adopting = || data_dir.backends().has_unfinished().unwrap_or(true);
     let wait =
@@ -171,7 +178,7 @@ fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> 
         (hides_data_dir, can_hide),
         backends_open_files,
         docker,
-        files,
+        (members, files),
     ));
     // Threads that wait for the disk or for a name server are not waited for.
     runtime.shutdown_background();
@@ -284,7 +291,7 @@ async fn run_on(
     (hides_data_dir, can_hide): (bool, bool),
     backends_open_files: Option<OpenFiles>,
     docker: Option<DockerConfig>,
-    files: Option<FilesSettings>,
+    (members, files): (Members, Option<FilesSettings>),
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let boot_id = data_id::boot_id()?;
     let new_data_id = random_id();
@@ -358,9 +365,7 @@ async fn run_on(
         config.ip_is_local.then_some(config.ip),
         Arc::clone(&backends),
     );
-    let controllers = config.access.authorise(config.controllers)?;
-    let discovery = Discovery::new(controllers, config.access.tls()?)?;
-    let files = files.inspect(|settings| settings.reach_controllers(&discovery));
+    let discovery = Discovery::new(members, config.access.tls()?)?;
     let files = files.map(|settings| start_keeper(settings, &data_dir, boot.clone(), checks.publisher()));
     let backends =
         Arc::new(Supervised::new(Arc::new(WithFiles { inner: backends, keeper: files.clone(), clock })));

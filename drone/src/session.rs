@@ -241,6 +241,8 @@ impl Session {
             let session = self.session;
             let backlog = Backlog::new(handshake.parts);
             let sends_condition = handshake.conditions;
+            // Weak, because the event loop ends a session by dropping its sender.
+            let replies = sender.downgrade();
             let connected = SessionEvent::Connected { session, handshake, sender, output: output_sender };
             if !self.tell(connected).await {
                 return (url, End::Stopping);
@@ -258,13 +260,21 @@ impl Session {
                 sends_condition,
                 backlog,
             };
+            let (latest_probe, probes) = watch::channel(0);
+            let probing = self.discovery.serve_probes(&url, probes, |found| {
+                if let Some(replies) = replies.upgrade() {
+                    // The controller reports a missing reply.
+                    let _ = replies.try_send(MessageFromDrone::Reach(found));
+                }
+            });
             let talk = async {
                 tokio::select! {
                     end = writer.run(sink, stop) => end,
-                    end = self.read(stream, latest_pong) => end,
+                    end = self.read(stream, latest_pong, latest_probe) => end,
+                    never = probing => match never {},
                 }
             };
-            let next = self.until_moved(url, talk).await;
+            let next = self.until_moved(url.clone(), talk).await;
             let is_heard = self.tell(SessionEvent::Lost { session }).await;
             opened = match next {
                 Ok(next) if is_heard => next,
@@ -336,6 +346,7 @@ impl Session {
             parts: true,
             condition: Some(condition.borrow_and_update().clone()),
             exec: true,
+            reach: true,
         };
         let by_lease = Duration::from_millis(self.renewal_wait.lock().timeout_ms(self.room_ms()));
         let limit = OPEN_TIMEOUT_MIN.max(2 * by_lease.max(*self.timed_out_after.lock()));
@@ -358,6 +369,7 @@ impl Session {
         &self,
         mut stream: futures::stream::SplitStream<Socket>,
         latest_pong: watch::Sender<Vec<u8>>,
+        latest_probe: watch::Sender<u64>,
     ) -> End {
         let mut parts = Parts::new(MESSAGE_BYTES_MAX);
         loop {
@@ -382,6 +394,9 @@ impl Session {
                     }
                     // The queue keeps its order, so the loop has the ports before any spawn of a later session.
                     *self.asks_ports_at.lock() = None;
+                }
+                Ok(MessageToDrone::ProbeControllers { id }) => {
+                    latest_probe.send_replace(id);
                 }
                 Ok(message) => {
                     if matches!(

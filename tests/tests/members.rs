@@ -1,5 +1,7 @@
 //! Members come, go, move and are restarted, on real processes.
 
+mod reach;
+
 use crate::forming::gate;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{ClusterInfo, MemberChangeResult};

@@ -40,10 +40,9 @@ use commands::{
 use common::{CliError, Out};
 use holdfast_api::Build;
 use holdfast_client::{Client, RequestOptions};
-use holdfast_files::ClusterAccess;
+use holdfast_files::{ClusterAccess, Members};
 use holdfast_guard::{GUARD_ARGUMENT, Streams};
 use std::process::ExitCode;
-use std::sync::Arc;
 
 /// How long a command retries while no controller can be reached, in milliseconds. It is shorter than `--timeout` because
 /// most likely none is running.
@@ -91,7 +90,8 @@ async fn run(cli: Cli) -> Result<ExitCode, CliError> {
         let controllers = cli.access.authorise(cli.controller.clone())?;
         Ok::<_, CliError>(ClusterAccess {
             tls: cli.access.tls()?,
-            controllers: Arc::new(move || controllers.clone()),
+            members: Members::new(&controllers),
+            near: None,
         })
     };
     match cli.command {

@@ -70,6 +70,7 @@ mod listing;
 mod lock;
 mod machines;
 mod policy;
+mod reach;
 mod released;
 mod sse;
 mod stream;

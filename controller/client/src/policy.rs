@@ -1,8 +1,8 @@
 //! Decides whether to retry a request, at which controller, and when. No IO, no clock and no randomness in here.
 
-use crate::targets::Targets;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::backoff::{Backoff, jittered};
+use holdfast_members::MemberList;
 use std::collections::HashMap;
 
 /// How long a request is retried by default, in milliseconds.
@@ -133,7 +133,7 @@ impl Plan {
         &mut self,
         url: &str,
         outcome: AttemptOutcome,
-        targets: &Targets,
+        targets: &MemberList,
         now_ms: u64,
         jitter: f64,
     ) -> Decision {
@@ -240,12 +240,12 @@ mod tests {
     const UNKNOWN: AttemptOutcome =
         AttemptOutcome::Refused { kind: ApiErrorKind::OutcomeUnknown, retry_after_ms: None };
 
-    fn targets_of(urls: &[&str]) -> Targets {
+    fn targets_of(urls: &[&str]) -> MemberList {
         let urls = urls.iter().map(|url| holdfast_api::ControllerUrl::parse("url", url).unwrap());
-        Targets::new(&urls.collect::<Vec<_>>()).unwrap()
+        MemberList::new(&urls.collect::<Vec<_>>())
     }
 
-    fn two() -> Targets {
+    fn two() -> MemberList {
         targets_of(&[A, B])
     }
 

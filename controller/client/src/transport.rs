@@ -2,30 +2,28 @@
 
 use crate::error::ClientError;
 use crate::policy::{AttemptOutcome, Decision, Plan, RequestOptions};
-use crate::targets::{HEALTHY_MS, Targets};
+use crate::targets;
 use bytes::{Bytes, BytesMut};
 use futures::future::select_ok;
 use holdfast_api::boot_clock::boot_ms;
-use holdfast_api::credentials::TLS_ONLY_HEADER;
 use holdfast_api::http::{
-    CLAIM_HEADER, ClusterInfo, IDEMPOTENCY_HEADER, LEADER_HEADER, MEMBERS_HEADER, REQUEST_ID_HEADER,
-    WAITED_HEADER,
+    CLAIM_HEADER, ClusterInfo, IDEMPOTENCY_HEADER, LEADER_HEADER, REQUEST_ID_HEADER, WAITED_HEADER,
 };
 use holdfast_api::limits::WAIT_MS_MAX;
 use holdfast_api::{ApiError, ApiErrorKind, ControllerUrl};
-use holdfast_resolver::http::{awaits_first_lookup, look_ahead};
+use holdfast_members::{HEALTHY_MS, Members};
+use holdfast_resolver::http::awaits_first_lookup;
 use holdfast_tls::ClientTls;
 use parking_lot::Mutex;
 use reqwest::header::{CONTENT_TYPE, RETRY_AFTER};
-use reqwest::{Method, RequestBuilder, Response, Url};
+use reqwest::{Method, Response, Url};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::error::Elapsed;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 /// Time-out of a TCP connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,8 +36,6 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const KEEPALIVE_PROBES: u32 = 3;
 /// How long sent bytes may be unacknowledged before the connection is closed.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time-out of a request for the list of members.
-const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an idle connection is kept.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest answer that is read, in bytes: a full page of the longest keys is about 5 MiB.
@@ -194,10 +190,7 @@ pub(crate) fn random_idempotency_key() -> String {
 #[derive(Debug)]
 pub(crate) struct Transport {
     http: reqwest::Client,
-    targets: Arc<Mutex<Targets>>,
-    epoch: Instant,
-    /// The second since `epoch` from which the names of all controllers are checked again.
-    look_ahead_due_s: AtomicU64,
+    members: Members,
     /// One call at a time probes a controller. The others wait for what it finds.
     probing: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
     /// Each withdrawal that runs in the background holds a receiver.
@@ -206,7 +199,7 @@ pub(crate) struct Transport {
 
 impl Transport {
     pub(crate) fn new(urls: &[ControllerUrl], tls: &ClientTls) -> Result<Self, ClientError> {
-        let targets = Targets::new(urls)?;
+        let members = targets::given(urls)?;
         let http = holdfast_resolver::http::client(CONNECT_TIMEOUT)
             .use_preconfigured_tls(tls.config())
             // A proxy would turn every failed connection into an answer of its own.
@@ -220,14 +213,7 @@ impl Transport {
             .pool_idle_timeout(POOL_IDLE_TIMEOUT)
             .build()
             .map_err(|error| ClientError::Unreachable { detail: with_causes(&error) })?;
-        Ok(Self {
-            http,
-            targets: Arc::new(Mutex::new(targets)),
-            epoch: Instant::now(),
-            look_ahead_due_s: AtomicU64::new(0),
-            probing: Mutex::default(),
-            withdrawals: watch::Sender::new(()),
-        })
+        Ok(Self { http, members, probing: Mutex::default(), withdrawals: watch::Sender::new(()) })
     }
 
     /// Sends `call` until the outcome is definite or `options` allow no further attempt.
@@ -260,7 +246,7 @@ impl Transport {
         let mut plan = Plan::new(options, call.changes_state, self.now_ms());
         plan.is_repeatable = call.is_repeatable;
         plan.retries_overloaded = call.retries_overloaded;
-        let first = self.targets.lock().order(self.now_ms()).into_iter().next();
+        let first = self.members.order().into_iter().next();
         let Some(mut url) = first else {
             return Err(ClientError::Unreachable { detail: "no controller is configured".to_owned() });
         };
@@ -269,14 +255,14 @@ impl Transport {
             let (attempt, leader) = tokio::select! {
                 biased;
                 ended = self.attempt(call, &url) => ended,
-                () = self.until_replaced(&url) => (Attempt::Lost("it is not responding, or has no leader".to_owned()), None),
+                () = self.until_other_is_better(&url) => (Attempt::Lost("it is not responding, or has no leader".to_owned()), None),
             };
             self.record(&url, &attempt, leader.as_deref());
             if matches!(attempt, Attempt::NotConnected(_)) && awaits_first_lookup(&url) {
                 plan.awaits_lookup(self.now_ms());
             }
             let decision =
-                plan.decide(&url, attempt.outcome(), &self.targets.lock(), self.now_ms(), rand::random());
+                plan.decide(&url, attempt.outcome(), &self.members.list(), self.now_ms(), rand::random());
             attempts.any_unknown |= plan.maybe_applied;
             match (decision, attempt) {
                 (Decision::Retry { url: next, delay_ms }, attempt) => {
@@ -320,31 +306,39 @@ impl Transport {
         attempt.into_result(call, url)
     }
 
-    /// See [`Targets::next_in_turn`].
+    /// See [`holdfast_members::MemberList::next_in_turn`].
     pub(crate) fn next_in_turn(&self, asked: &mut Vec<String>) -> String {
-        self.targets.lock().next_in_turn(asked, self.now_ms())
+        self.members.list().next_in_turn(asked, self.now_ms())
     }
 
     /// Has the controller at `url` asked last for a while, or until it responds.
     pub(crate) fn avoid(&self, url: &str) {
-        self.targets.lock().failed(url, self.now_ms());
+        self.members.list().failed(url, self.now_ms());
+    }
+
+    /// As [`Self::until_other_is_better`], between the chunks of a stream. Those have no headers that would
+    /// show a change of the members.
+    pub(crate) async fn until_replaced(&self, url: &str) {
+        self.members.keep_fresh(&self.http, url);
+        self.until_other_is_better(url).await;
     }
 
     /// Resolves when the controller at `url` is frozen or cut off and another is not, which is then asked first. Without a better
     /// one a request stays where it is: the whole cluster may be slow, or have no majority.
-    pub(crate) async fn until_replaced(&self, url: &str) {
+    async fn until_other_is_better(&self, url: &str) {
         sleep(PROBE).await;
         loop {
-            let mut others = self.targets.lock().order(self.now_ms());
+            let mut others = self.members.order();
             others.retain(|other| other != url);
             if !others.is_empty()
                 && self.probe(url).await.is_err()
                 && let Ok((better, _)) =
                     select_ok(others.iter().map(|other| Box::pin(self.probe(other)))).await
             {
-                return self.targets.lock().replace(url, better, self.now_ms());
+                return self.members.list().replace(url, better, self.now_ms());
             }
             sleep(PROBE_EVERY).await;
+            self.members.keep_fresh(&self.http, url);
         }
     }
 
@@ -353,10 +347,10 @@ impl Transport {
         let turn = self.probing.lock().entry(url.to_owned()).or_default().clone();
         let poll = async {
             let _turn = turn.lock().await;
-            while !self.targets.lock().is_healthy(url, self.now_ms()) {
+            while !self.members.list().is_healthy(url, self.now_ms()) {
                 match self.http.get(format!("{url}/pub/health")).send().await {
                     Ok(response) if response.headers().contains_key(LEADER_HEADER) => {
-                        self.targets.lock().found_healthy(url, self.now_ms());
+                        self.members.observe(&self.http, url, &response);
                         // Only a response that was read leaves its connection in the pool.
                         let _ = read_bounded(response).await;
                     }
@@ -368,11 +362,11 @@ impl Transport {
     }
 
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.epoch.elapsed().as_millis()).unwrap_or(u64::MAX)
+        self.members.now_ms()
     }
 
     fn record(&self, url: &str, attempt: &Attempt, leader: Option<&str>) {
-        let mut targets = self.targets.lock();
+        let mut targets = self.members.list();
         match attempt {
             Attempt::NotConnected(_) | Attempt::Lost(_) => targets.failed(url, self.now_ms()),
             Attempt::Refused(error, ..) if error.kind == ApiErrorKind::NoLeader => targets.leaderless(url),
@@ -380,17 +374,7 @@ impl Transport {
         }
     }
 
-    /// Keeps the addresses of all controllers fresh while the client is in use. It checks at most once a second.
-    fn look_ahead(&self) {
-        let now_s = self.epoch.elapsed().as_secs();
-        if self.look_ahead_due_s.fetch_max(now_s + 1, Ordering::Relaxed) <= now_s {
-            let urls = self.targets.lock().order(self.now_ms());
-            urls.iter().for_each(|url| look_ahead(url));
-        }
-    }
-
     async fn attempt(&self, call: &Call, url: &str) -> (Attempt, Option<String>) {
-        self.look_ahead();
         let request = match self.request(call, url) {
             Ok(request) => request,
             Err(detail) => return (Attempt::Garbled(detail), None),
@@ -407,16 +391,8 @@ impl Transport {
                 Err(error) if error.is_connect() => return Attempt::NotConnected(with_causes(&error)),
                 Err(error) => return Attempt::Lost(with_causes(&error)),
             };
-            if response.headers().contains_key(TLS_ONLY_HEADER) {
-                self.targets.lock().upgrade(url);
-            }
+            self.members.observe(&self.http, url, &response);
             leader = header(&response, LEADER_HEADER);
-            if let Some(version) = header(&response, MEMBERS_HEADER).and_then(|text| text.parse().ok()) {
-                self.learn_members(url, version);
-            }
-            if leader.is_some() {
-                self.targets.lock().found_healthy(url, self.now_ms());
-            }
             match read(response, call.stream).await {
                 Ok(body) => Attempt::Answered(Reply { url: url.to_owned(), body }),
                 Err(attempt) => attempt,
@@ -426,41 +402,9 @@ impl Transport {
         (ended.unwrap_or_else(|_| Attempt::Lost(format!("no response within {limit_ms} ms"))), leader)
     }
 
-    /// Requests the list of members in the background if `version` is newer than the known one.
-    fn learn_members(&self, url: &str, version: u64) {
-        if !self.targets.lock().wants_members(version, self.now_ms()) {
-            return;
-        }
-        let (url, targets) = (url.to_owned(), Arc::clone(&self.targets));
-        let request = self.http.get(format!("{url}/ctrl/cluster?consistency=local"));
-        let request = self.authorised(request, &url);
-        tokio::spawn(async move {
-            let answer = timeout(MEMBERS_TIMEOUT, async {
-                let body = read_bounded(request.send().await.ok()?).await.ok()?;
-                serde_json::from_slice::<ClusterInfo>(&body).ok()
-            });
-            // If there is no answer, a later request tries again.
-            let Ok(Some(info)) = answer.await else { return };
-            let urls = member_urls(&info);
-            let complete = urls.len() == info.members.len();
-            targets.lock().set_members(&url, version, &urls, complete);
-            let known = targets.lock().order(0);
-            known.iter().for_each(|url| look_ahead(url));
-        });
-    }
-
     /// Lets later calls go to the members that the controller at `from` has listed, each with its token.
     pub(crate) fn follow_members(&self, from: &str, info: &ClusterInfo) {
-        self.targets.lock().follow(from, &member_urls(info));
-    }
-
-    /// Adds the access token for the controller at `url`, if it needs one.
-    fn authorised(&self, request: RequestBuilder, url: &str) -> RequestBuilder {
-        match self.targets.lock().token(url) {
-            // The header counts as sensitive: it is left out where requests are printed.
-            Some(token) => request.bearer_auth(token.secret()),
-            None => request,
-        }
+        self.members.list().follow(from, &member_urls(info));
     }
 
     fn request(&self, call: &Call, url: &str) -> Result<reqwest::Request, String> {
@@ -472,7 +416,7 @@ impl Transport {
         if !call.query.is_empty() {
             full.query_pairs_mut().extend_pairs(&call.query);
         }
-        let mut request = self.authorised(self.http.request(call.method.clone(), full), url);
+        let mut request = self.members.prepare(self.http.request(call.method.clone(), full), url);
         if let Some(body) = &call.body {
             request = request.header(CONTENT_TYPE, "application/json").body(body.clone());
         }

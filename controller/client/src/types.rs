@@ -22,9 +22,12 @@ pub use holdfast_api::http::{
     RoundTrip, SetMember, StatusResponse,
 };
 pub use holdfast_api::key_settings::{ChangeKeyEnv, KeyEnv, KeyHost, KnownKey};
-pub use holdfast_api::lock::{AcquireLock, HeldLock, LockLease};
+pub use holdfast_api::lock::{
+    AcquireLock, HeldLock, LockLease, NamedLock, RenewLocks, RenewedLocks, SharedLease,
+};
 pub use holdfast_api::machine::MachineRole;
 pub use holdfast_api::machines::{CreateJoinToken, CreatedJoinToken, JoinTokenInfo, MachineInfo};
+pub use holdfast_api::reach::{ProgramKind, ProgramReach, Reach, ReachVerdict, UrlProbe};
 pub use holdfast_api::template_versions::{
     CheckedTemplate, RollbackRequest, StoredTemplate, TemplateHistory, TemplateVersionInfo,
     TemplateVersionState, TrialInfo, TrialRequest,

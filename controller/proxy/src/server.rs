@@ -7,7 +7,7 @@ use crate::proxy::Proxy;
 use crate::session::Session;
 use crate::workers::Workers;
 use holdfast_api::FieldError;
-use holdfast_link::discovery::Discovery;
+use holdfast_link::discovery::{Discovery, Members};
 use holdfast_tls::{Reload, ServerFiles, ServerTls, TlsError};
 use std::future::ready;
 use std::io;
@@ -70,7 +70,7 @@ impl Server {
         };
         let name = config.name();
         let controllers = config.access.authorise(config.controllers.clone())?;
-        let discovery = Discovery::new(controllers, config.access.tls()?)
+        let discovery = Discovery::new(Members::new(&controllers), config.access.tls()?)
             .map_err(|error| StartError::Discovery(error.to_string()))?;
         let (listener, address) = listen(config.listen)?;
         let metrics = config.metrics_listen.map(listen).transpose()?;

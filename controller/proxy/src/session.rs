@@ -27,6 +27,7 @@ use holdfast_types::names::is_same_cluster;
 use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tracing::{info, warn};
 
@@ -63,7 +64,7 @@ pub(crate) struct Session {
 
 impl Session {
     /// Keeps a session. Never returns.
-    pub(crate) async fn run(mut self) {
+    pub(crate) async fn run(self) {
         let mut backoff = BACKOFF;
         loop {
             let begun = Instant::now();
@@ -103,21 +104,31 @@ impl Session {
             name: self.name.clone(),
             saves: true,
             saves_always: true,
+            reach: true,
         };
         let (socket, handshake) = self.discovery.open_socket(url, purpose, &handshake).await?;
         info!(controller = url, name = handshake.name, "connected");
         let lease_ms = handshake.lease.map(|lease| lease.expiry_ms);
         self.proxy.routes().begin_session(lease_ms, self.proxy.now_ms());
         let (sink, stream) = socket.split();
+        let (latest_probe, probes) = watch::channel(0);
+        let (latest_reach, reach) = watch::channel(None);
+        let reply = |found| drop(latest_reach.send_replace(frame(&MessageFromProxy::Reach(found))));
         Ok(tokio::select! {
-            end = self.write(sink, handshake.closes) => end.into(),
-            end = self.read(stream) => end.into(),
+            end = self.write(sink, reach, handshake.closes) => end.into(),
+            end = self.read(stream, latest_probe) => end.into(),
+            never = self.discovery.serve_probes(url, probes, reply) => match never {},
             end = self.watch(url) => end,
         })
     }
 
     /// `closes` is what the controller has announced.
-    async fn write(&self, mut sink: SplitSink<Socket, Message>, closes: bool) -> SocketError {
+    async fn write(
+        &self,
+        mut sink: SplitSink<Socket, Message>,
+        mut reach: watch::Receiver<Option<Message>>,
+        closes: bool,
+    ) -> SocketError {
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut reports = interval(IN_USE_INTERVAL);
@@ -130,6 +141,7 @@ impl Session {
             tokio::select! {
                 () = self.proxy.questions.notified() => {}
                 () = saves.is_due.notified() => {}
+                Ok(()) = reach.changed() => frames.extend(reach.borrow_and_update().clone()),
                 _ = reports.tick(), if closes && unreported.is_empty() => {
                     unreported = self.proxy.routes().holders_in_use(self.proxy.now_ms());
                 }
@@ -166,7 +178,7 @@ impl Session {
         }
     }
 
-    async fn read(&self, mut stream: SplitStream<Socket>) -> SocketError {
+    async fn read(&self, mut stream: SplitStream<Socket>, latest_probe: watch::Sender<u64>) -> SocketError {
         loop {
             let text = match receive(&mut stream).await {
                 Ok(text) => text,
@@ -197,6 +209,9 @@ impl Session {
                 Ok(MessageToProxy::SaveResponse { id, saved }) => self.proxy.saves.responded(id, saved),
                 Ok(MessageToProxy::Close(holders)) => self.proxy.routes().close(&holders),
                 Ok(MessageToProxy::ClusterAliases(aliases)) => *self.proxy.aliases.write() = aliases,
+                Ok(MessageToProxy::ProbeControllers { id }) => {
+                    latest_probe.send_replace(id);
+                }
                 // This proxy asks for no certificates.
                 Ok(MessageToProxy::CertManagerResponse(_)) => {}
                 // A newer controller may say what this proxy does not know yet. The message is not logged: it may hold a
@@ -211,7 +226,7 @@ impl Session {
         }
     }
 
-    /// Returns when the controller can serve no requests.
+    /// Returns when the controller can serve no requests. The checks also keep the list of members fresh.
     async fn watch(&self, url: &str) -> End {
         let mut checks = interval(READY_CHECK_INTERVAL);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -32,6 +32,21 @@ async fn open_connections_and_held_requests_outlast_a_controller() {
     assert!(is_echoed(&mut socket, "still here").await);
 }
 
+#[tokio::test]
+async fn a_member_that_joins_during_a_session_takes_over() {
+    let first = Controller::start().await;
+    let _proxy = start(&first).await;
+    until("a session", async || first.sessions() > 0).await;
+    let second = first.another().await;
+    second.join();
+    until("a request for the members", async || first.listings() > 0).await;
+    // By the next check the proxy has read the list.
+    let checks = first.ready_checks();
+    until("another check", async || first.ready_checks() > checks).await;
+    drop(first);
+    until("a session with the new member", async || second.sessions() > 0).await;
+}
+
 /// It answers pings on its socket, but never a question.
 #[tokio::test]
 async fn a_controller_that_is_cut_off_from_the_others_is_left() {

@@ -3,6 +3,7 @@
 //! Jobs travel on the members' own connections. Those are authenticated in every access mode, so no caller's credentials are needed.
 
 use super::live_sessions::{Asked, LiveSessions};
+use crate::reach::Probers;
 use holdfast_api::exec::{ExecQuery, ExecReply};
 use holdfast_api::files::Save;
 use holdfast_api::files_socket::{FilesFailure, FilesJob};
@@ -83,15 +84,18 @@ impl<J: DroneJob> RelayedJob<J> {
     }
 }
 
-/// Passes the jobs of other controllers to these sessions.
-pub fn serve(store: &Store, sessions: LiveSessions) {
+/// Passes the jobs and surveys of other controllers to these sessions.
+pub fn serve(store: &Store, sessions: LiveSessions, probers: Probers) {
     store.serve_relayed(move |message| {
         let sessions = sessions.clone();
+        let probers = probers.clone();
         Box::pin(async move {
             let response = if let Ok(job) = serde_json::from_slice::<RelayedJob<FilesJob>>(&message) {
                 serde_json::to_vec(&job.run_here(&sessions).await)
             } else if let Ok(job) = serde_json::from_slice::<RelayedJob<ExecQuery>>(&message) {
                 serde_json::to_vec(&job.run_here(&sessions).await)
+            } else if let Ok(survey) = serde_json::from_slice(&message) {
+                serde_json::to_vec(&probers.survey(&survey).await)
             } else {
                 serde_json::to_vec(&failed::<()>(
                     "the controller that has its session does not know this job",

@@ -14,6 +14,7 @@ mod routes;
 mod session;
 
 use crate::app::App;
+use crate::reach::ProbingProgram;
 use crate::server::client_stream::EarlyBytes;
 use crate::shared_settings::ClusterNames;
 use crate::websocket::{Connection, End, handshake, service};
@@ -22,6 +23,7 @@ use axum::extract::ws::{Message, WebSocket};
 use dns::DnsSession;
 use holdfast_api::names::{check_dns_server_name, check_proxy_name};
 use holdfast_api::proxy::{MessageToProxy, ProxyHandshake};
+use holdfast_api::reach::ProgramKind;
 use holdfast_core::records::ConnectedProxy;
 use session::ProxySession;
 use std::convert::Infallible;
@@ -64,7 +66,7 @@ async fn converse(app: &App, client: Client, early_bytes: &EarlyBytes, connectio
         }
     };
     let greeted = handshake::receive(app, &mut connection.stream, check).await;
-    let (ProxyHandshake { version, name, saves, saves_always }, answer) =
+    let (ProxyHandshake { version, name, saves, saves_always, reach }, answer) =
         match greeted.and_then(|greeting| Ok((greeting, handshake::answer(app, false)?))) {
             Ok(greeted) => greeted,
             Err(end) => return end,
@@ -86,7 +88,13 @@ async fn converse(app: &App, client: Client, early_bytes: &EarlyBytes, connectio
                 holds_responses: saves,
                 holds_everything: saves_always,
             };
-            let session = ProxySession::new(app.clone(), name.clone(), proxy);
+            let prober = app.probers.enter(ProbingProgram {
+                kind: ProgramKind::Proxy,
+                cluster: cluster.clone(),
+                name: name.clone(),
+                out: reach.then(|| out.downgrade()),
+            });
+            let session = ProxySession::new(app.clone(), name.clone(), proxy, prober);
             let aliases = send_aliases(app.names.clone(), cluster.clone(), out.clone());
             let _connected = app.proxies.enter(ConnectedProxy { cluster, name, version, git_hash });
             tokio::select! {

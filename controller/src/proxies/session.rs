@@ -20,6 +20,7 @@ use super::key_urls::{self, Found, Search};
 use super::routes;
 use crate::app::App;
 use crate::files::writes;
+use crate::reach::Prober;
 use crate::websocket::End;
 use crate::websocket::service::Service;
 use futures::StreamExt;
@@ -64,6 +65,7 @@ pub struct ProxySession {
     app: App,
     name: String,
     proxy: Arc<AskingProxy>,
+    prober: Prober,
     saves_in_flight: usize,
     in_use_in_flight: usize,
     /// Lets one `InUse` at a time take a thread.
@@ -135,10 +137,11 @@ fn take_warning(warned_at: &mut Option<Instant>) -> bool {
 }
 
 impl ProxySession {
-    pub fn new(app: App, name: String, proxy: AskingProxy) -> Self {
+    pub fn new(app: App, name: String, proxy: AskingProxy, prober: Prober) -> Self {
         Self {
             name,
             proxy: Arc::new(proxy),
+            prober,
             saves_in_flight: 0,
             in_use_in_flight: 0,
             in_use_turn: Arc::default(),
@@ -474,6 +477,7 @@ impl Service for ProxySession {
             MessageFromProxy::KeepAlive(backend) => self.keep_alive(backend)?,
             MessageFromProxy::SaveRequest(request) => self.begin_save(request),
             MessageFromProxy::InUse(holders) => self.begin_in_use(holders),
+            MessageFromProxy::Reach(reply) => self.prober.take_reply(&reply),
             MessageFromProxy::CertManagerRequest(request) => {
                 if self.certificate_requests.len() < CERTIFICATE_REQUESTS_MAX {
                     self.certificate_requests.push_back(request);

@@ -23,7 +23,7 @@ use crate::http::operation::{Route, router_of};
 use crate::http::with_refusals;
 use axum::Router;
 use axum::http::Method;
-use cluster::{clock, health, members, metrics, ready, snapshot};
+use cluster::{clock, health, members, metrics, reach, ready, snapshot};
 use holdfast_api::AccessRole;
 
 /// All paths on one listener.
@@ -73,7 +73,14 @@ fn sections() -> [(&'static str, Vec<Route>); 13] {
         ("Drones", drones::routes()),
         (
             "Controllers",
-            of(&[health::routes, cluster::routes, clock::routes, members::routes, snapshot::routes]),
+            of(&[
+                health::routes,
+                cluster::routes,
+                clock::routes,
+                reach::routes,
+                members::routes,
+                snapshot::routes,
+            ]),
         ),
         ("Access tokens", of(&[access::own::routes, access::routes])),
         ("Machines", of(&[machines::admin_routes, machines::join_routes, machines::own_routes])),

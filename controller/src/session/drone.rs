@@ -2,6 +2,7 @@
 
 use super::drone_outbox::DroneOutbox;
 use crate::app::App;
+use crate::reach::Prober;
 use crate::websocket::End;
 use holdfast_api::LeaseConfig;
 use holdfast_api::drone::MessageToDrone;
@@ -32,6 +33,7 @@ pub struct Drone {
     pub takes_parts: bool,
     /// It knows the messages about commands in its backends.
     pub takes_exec: bool,
+    pub prober: Prober,
     pub outbox: DroneOutbox,
 }
 

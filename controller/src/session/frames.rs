@@ -10,7 +10,7 @@ use holdfast_api::names::check_name;
 use serde_json::Value;
 
 /// Tags of the messages that this controller knows.
-const KINDS: [&str; 15] = [
+const KINDS: [&str; 16] = [
     "Heartbeat",
     "RenewKey",
     "RenewKeys",
@@ -26,6 +26,7 @@ const KINDS: [&str; 15] = [
     "FilesJobDone",
     "AlarmQuery",
     "ExecReply",
+    "Reach",
 ];
 /// Longest action id that can be acknowledged, in bytes. Ours are shorter.
 const ACTION_ID_BYTES_MAX: usize = 64;
@@ -74,6 +75,7 @@ fn check(message: &MessageFromDrone) -> Result<(), String> {
         | MessageFromDrone::BackendMetrics(_)
         | MessageFromDrone::FilesJobDone(_)
         | MessageFromDrone::ExecReply(_)
+        | MessageFromDrone::Reach(_)
         | MessageFromDrone::Draining {} => Ok(()),
         MessageFromDrone::FilesQuery(query) => match &query.body {
             FilesQuery::Read { key } | FilesQuery::Change { key, .. } => {

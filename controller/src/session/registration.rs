@@ -8,6 +8,7 @@ use super::drone_outbox::DroneOutbox;
 use super::session::{BEHIND_MAX, Session};
 use crate::app::App;
 use crate::drones::name_owner::{OWNED_ELSEWHERE, is_owned_elsewhere};
+use crate::reach::ProbingProgram;
 use crate::secrets::ids;
 use crate::wakeups::Topic;
 use crate::websocket::End;
@@ -19,6 +20,7 @@ use holdfast_api::FieldError;
 use holdfast_api::drone::DroneHandshake;
 use holdfast_api::names::{check_drone_name, check_text};
 use holdfast_api::offer::check_labels;
+use holdfast_api::reach::ProgramKind;
 use holdfast_core::codec::FORMAT_LEVEL_OWN_LEASES;
 use holdfast_core::command::{Command, RegisterDrone};
 use holdfast_core::outcome::{Outcome, Refusal};
@@ -134,6 +136,12 @@ pub async fn register(
     let mut handshake: DroneHandshake = handshake::receive(app, stream, allowed).await?;
     let (own_leases, parts) = (handshake.own_leases, handshake.parts);
     let takes_exec = handshake.exec;
+    let program = ProbingProgram {
+        kind: ProgramKind::Drone,
+        cluster: origin.cluster.clone(),
+        name: handshake.name.clone(),
+        out: handshake.reach.then(|| out.downgrade()),
+    };
     let Origin { asks_ports_at, is_admin, .. } = origin;
     // A resumed session would get actions before the ports.
     handshake.backends_digest = handshake.backends_digest.filter(|_| asks_ports_at.is_none());
@@ -194,6 +202,7 @@ pub async fn register(
         awaits_level,
         takes_parts: own_leases,
         takes_exec,
+        prober: app.probers.enter(program),
         outbox: DroneOutbox::new(out.clone(), parts),
     };
     Ok((Session::new(drone, live, subscription, clock, list, condition), early))

@@ -323,6 +323,7 @@ impl Session {
             MessageFromDrone::Logs(logs) => self.logs.take(logs),
             MessageFromDrone::Condition(condition) => self.condition.set(condition),
             MessageFromDrone::ExecReply(reply) => self.exec.take_reply(reply),
+            MessageFromDrone::Reach(reply) => self.drone.prober.take_reply(&reply),
             MessageFromDrone::FilesQuery(query) => self.files.push(query),
             MessageFromDrone::FilesJobDone(done) => self.files.job_done(done),
             MessageFromDrone::AlarmQuery(query) => return self.alarms.push(query, &mut self.drone),

@@ -2,6 +2,7 @@
 //!
 //! Requests stay with one controller for as long as it works. A slow request is no reason to change, since the link may be what is
 //! slow. The controller is then asked whether it is ready, and is given up only if it does not say so while another one does.
+//! Failures are not recorded in the shared list: a full disk is no reason for the drone's session to move.
 
 use crate::error::{FilesError, Result};
 use crate::http::{CONNECT_TIMEOUT, STALL_TIMEOUT, UPLOAD_BYTES_PER_SECOND_MIN, innermost};
@@ -10,11 +11,12 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::select_ok;
+use holdfast_members::Members;
 use holdfast_tls::ClientTls;
-use holdfast_types::ControllerUrl;
 use parking_lot::Mutex;
 use reqwest::header::CONTENT_TYPE;
 use reqwest::{Method, StatusCode};
+use std::net::IpAddr;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,8 +48,9 @@ const RETURN_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub struct ClusterAccess {
     pub tls: ClientTls,
-    /// Those that are known at the moment, with their tokens. The first is preferred.
-    pub controllers: Arc<dyn Fn() -> Vec<ControllerUrl> + Send + Sync>,
+    pub members: Members,
+    /// This machine's address. A controller there is preferred, since its copy is read without the network.
+    pub near: Option<IpAddr>,
 }
 
 #[derive(Clone)]
@@ -133,76 +136,77 @@ impl Controllers {
         Ok(Self { http, access, choice: Arc::new(Mutex::new(choice)), asking: Arc::default() })
     }
 
-    fn chosen(&self, known: &[ControllerUrl]) -> usize {
+    fn chosen(&self) -> Option<String> {
+        let known = self.access.members.order();
+        let host =
+            self.access.near.map(|ip| if ip.is_ipv4() { format!("://{ip}:") } else { format!("://[{ip}]:") });
+        let list = self.access.members.list();
+        let mut urls = list.configured().iter().chain(list.advertised());
+        let near = host.and_then(|host| urls.find(|url| url.contains(&host)));
+        let preferred = near.or(list.configured().first())?.clone();
         let mut choice = self.choice.lock();
-        let at = known.iter().position(|it| Some(it.as_str()) == choice.url.as_deref()).unwrap_or(0);
-        if at > 0 && choice.preferred_checked_at.elapsed() >= RETURN_INTERVAL {
+        let chosen = choice.url.as_ref().filter(|url| known.contains(url)).unwrap_or(&preferred).clone();
+        if chosen != preferred && choice.preferred_checked_at.elapsed() >= RETURN_INTERVAL {
             choice.preferred_checked_at = Instant::now();
             let this = self.clone();
-            let preferred = known[0].clone();
             tokio::spawn(async move { this.ready(&preferred).await.map(|it| this.choose(it)) });
         }
-        at
+        Some(chosen)
     }
 
-    fn choose(&self, controller: &ControllerUrl) {
+    fn choose(&self, controller: &str) {
         let now = Instant::now();
         *self.choice.lock() =
-            Choice { url: Some(controller.as_str().to_owned()), heard_at: now, preferred_checked_at: now };
+            Choice { url: Some(controller.to_owned()), heard_at: now, preferred_checked_at: now };
     }
 
-    async fn ready<'a>(&self, controller: &'a ControllerUrl) -> std::result::Result<&'a ControllerUrl, ()> {
+    async fn ready<'a>(&self, controller: &'a str) -> std::result::Result<&'a str, ()> {
         let response = self.http.get(format!("{controller}/ctrl/ready")).timeout(READY_TIMEOUT).send().await;
         let body = response.and_then(reqwest::Response::error_for_status).map_err(drop)?.bytes().await;
         body.map(|_| controller).map_err(drop)
     }
 
-    /// Resolves once another controller than the one at this position is chosen.
-    async fn replaced(&self, known: &[ControllerUrl], at: usize) {
+    /// Resolves once another controller than the one at `url` is chosen.
+    async fn replaced(&self, url: &str) {
         loop {
             sleep(QUIET).await;
             let _asking = self.asking.lock().await;
-            if self.chosen(known) != at {
+            if self.chosen().as_deref() != Some(url) {
                 return;
             }
+            let known = self.access.members.order();
             if known.len() == 1 || self.choice.lock().heard_at.elapsed() < QUIET {
                 continue;
             }
-            let asked = known.iter().enumerate().map(|(position, controller)| {
-                let delay = if position == at { Duration::ZERO } else { READY_PATIENCE };
+            let asked = known.iter().map(|controller| {
+                let delay = if controller == url { Duration::ZERO } else { READY_PATIENCE };
                 sleep(delay).then(|()| self.ready(controller)).boxed()
             });
             match select_ok(asked).await {
-                Ok((ready, _)) if *ready == known[at] => self.choice.lock().heard_at = Instant::now(),
+                Ok((ready, _)) if ready == url => self.choice.lock().heard_at = Instant::now(),
                 Ok((ready, _)) => return self.choose(ready),
                 Err(()) => {}
             }
         }
     }
 
-    async fn send(
-        &self,
-        controller: &ControllerUrl,
-        request: &Request,
-    ) -> std::result::Result<Reply, String> {
+    async fn send(&self, controller: &str, request: &Request) -> std::result::Result<Reply, String> {
         let failed = |error: reqwest::Error| {
             let why = holdfast_tls::explain(&error).unwrap_or_else(|| innermost(&error).to_string());
             format!("cannot reach {controller}: {why}")
         };
         let silent = |_| format!("{controller} does not respond");
-        let mut builder = self
-            .http
-            .request(request.method.clone(), format!("{controller}{}", request.path))
-            .query(&request.query);
-        if let Some(token) = controller.token() {
-            builder = builder.bearer_auth(token.secret());
-        }
+        let builder = self.http.request(request.method.clone(), format!("{controller}{}", request.path));
+        let mut builder = self.access.members.prepare(builder, controller).query(&request.query);
         let mut patience = COPIES_TIMEOUT + STALL_TIMEOUT;
         if let Some(body) = request.body.clone() {
             patience += Duration::from_secs(body.len() as u64 / UPLOAD_BYTES_PER_SECOND_MIN);
             builder = builder.header(CONTENT_TYPE, OCTETS).body(body);
         }
         let mut response = timeout(patience, builder.send()).await.map_err(silent)?.map_err(failed)?;
+        if self.access.members.observe(&self.http, controller, &response).is_some() {
+            return Err(format!("{controller} accepts only TLS"));
+        }
         let mut body =
             Vec::with_capacity(response.content_length().unwrap_or(0).min(READ_BYTES_MAX) as usize);
         while let Some(chunk) =
@@ -221,17 +225,15 @@ impl Controllers {
     async fn request(&self, request: Request) -> Result<Reply> {
         let began = Instant::now();
         let mut failures = 0;
+        let mut asked = Vec::new();
+        let members = &self.access.members;
         // A controller's own words say more than that another one is down.
         let mut refusal = None;
         loop {
-            let known = (self.access.controllers)();
-            if known.is_empty() {
-                return Err(FilesError::Store("no controller is known".into()));
-            }
-            let at = self.chosen(&known);
+            let url = self.chosen().ok_or_else(|| FilesError::Store("no controller is known".into()))?;
             let why = tokio::select! {
                 biased;
-                sent = self.send(&known[at], &request) => match sent {
+                sent = self.send(&url, &request) => match sent {
                     Ok(reply) if reply.is_final() => {
                         self.choice.lock().heard_at = Instant::now();
                         let is_good = reply.status.is_success() || reply.is_missing();
@@ -244,11 +246,14 @@ impl Controllers {
                     Ok(reply) => refusal.insert(reply.message()).clone(),
                     Err(why) => why,
                 },
-                () = self.replaced(&known, at) => continue,
+                () = self.replaced(&url) => continue,
             };
-            if self.chosen(&known) == at {
-                self.choose(&known[(at + 1) % known.len()]);
+            if self.chosen().as_ref() == Some(&url) {
+                asked.push(url);
+                let next = members.list().next_in_turn(&mut asked, members.now_ms());
+                self.choose(&next);
             }
+            let known = members.order();
             failures += 1;
             if failures >= known.len() && began.elapsed() >= RETRY_TIMEOUT {
                 return Err(FilesError::Store(refusal.unwrap_or(why)));

@@ -72,6 +72,7 @@ pub use courtesy::{Awaited, Load, LoadTurn};
 pub use disk::{hand_over, hand_over_all, remove_tree};
 pub use error::FilesError;
 pub use exclude::Exclude;
+pub use holdfast_members::Members;
 pub use http::CA_VARIABLE;
 pub use live::LiveFiles;
 pub use manifest::{NewSave, SUMMARY_END_MAX, identify_manifest};

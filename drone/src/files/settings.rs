@@ -2,14 +2,10 @@
 
 use crate::config::Config;
 use crate::runtime::mount_base::within;
-use holdfast_api::ControllerUrl;
-use holdfast_files::{ClusterAccess, Store};
-use holdfast_link::discovery::Discovery;
+use holdfast_files::{ClusterAccess, Members, Store};
 use holdfast_types::files::is_cluster_store;
 use percent_encoding::percent_decode_str;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 const VARIABLE_PREFIX: &str = "AWS_";
@@ -49,26 +45,20 @@ pub struct FilesSettings {
     pub(super) store: Store,
     pub(super) keep_ms: u64,
     pub(super) overdue_after_ms: u64,
-    /// For the built-in store.
-    controllers: Arc<OnceLock<KnownControllers>>,
 }
-
-type KnownControllers = Box<dyn Fn() -> Vec<ControllerUrl> + Send + Sync>;
 
 impl FilesSettings {
     /// Returns `None` without `--files-store`. It makes no request to the store.
-    pub fn read(config: &Config, variables: StoreVariables, data_dir: &Path) -> Result<Option<Self>, String> {
+    pub fn read(
+        config: &Config,
+        members: &Members,
+        variables: StoreVariables,
+        data_dir: &Path,
+    ) -> Result<Option<Self>, String> {
         let Some(url) = &config.files_store else { return Ok(None) };
-        let controllers = Arc::new(OnceLock::<KnownControllers>::new());
         let store = if is_cluster_store(url) {
-            let known = Arc::clone(&controllers);
-            let ip = config.ip;
-            let controllers =
-                Arc::new(move || own_first(known.get().map(|known| known()).unwrap_or_default(), ip));
-            Store::of_cluster(ClusterAccess {
-                tls: config.access.tls().map_err(|e| e.to_string())?,
-                controllers,
-            })
+            let tls = config.access.tls().map_err(|e| e.to_string())?;
+            Store::of_cluster(ClusterAccess { tls, members: members.clone(), near: Some(config.ip) })
         } else {
             Store::open_with(url, variables.0)
         };
@@ -89,21 +79,8 @@ impl FilesSettings {
             store,
             keep_ms: config.files_keep_ms,
             overdue_after_ms: config.files_overdue_after_ms,
-            controllers,
         }))
     }
-
-    /// Lets the built-in store reach the controllers that the drone knows of.
-    pub fn reach_controllers(&self, discovery: &Discovery) {
-        self.controllers.get_or_init(|| Box::new(discovery.known_controllers()));
-    }
-}
-
-/// Prefers the controller on this machine, whose copy a download reads without the network.
-fn own_first(mut controllers: Vec<ControllerUrl>, ip: IpAddr) -> Vec<ControllerUrl> {
-    let host = if ip.is_ipv4() { format!("://{ip}:") } else { format!("://[{ip}]:") };
-    controllers.sort_by_key(|url| !url.as_str().contains(&host));
-    controllers
 }
 
 /// Whether one directory is or contains the other. Neither has to exist.

@@ -9,7 +9,9 @@ use holdfast_api::ControllerUrl;
 use holdfast_api::Offer;
 use holdfast_api::drone::MessageFromDrone;
 use holdfast_client::ClientTls;
-use holdfast_drone::{Discovery, DroneClock, Event, Holdings, Identity, Session, SessionEvent, random_id};
+use holdfast_drone::{
+    Discovery, DroneClock, Event, Holdings, Identity, Members, Session, SessionEvent, random_id,
+};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -74,9 +76,10 @@ impl Fleet {
                 incarnation: random_id(),
                 data_id: random_id(),
             };
-            let given = urls.iter().map(|url| ControllerUrl::parse("url", url).expect("a URL")).collect();
+            let given: Vec<_> =
+                urls.iter().map(|url| ControllerUrl::parse("url", url).expect("a URL")).collect();
             let tls = ClientTls::new(None, None).expect("TLS");
-            let discovery = Discovery::new(given, tls).expect("an HTTP client");
+            let discovery = Discovery::new(Members::new(&given), tls).expect("an HTTP client");
             let holdings = watch::Sender::new(Holdings::default());
             let session = Session::new(identity, None, clock, discovery, inputs, holdings.subscribe());
             let drone = Drone {

@@ -92,6 +92,7 @@ impl Frames {
             parts: false,
             condition: None,
             exec: false,
+            reach: false,
         };
         let open = async {
             let mut frames = Self::open(controller_url, &identity.cluster, &identity.pool).await?;

@@ -277,6 +277,7 @@ async fn restless(mut sim: SimDrone, clock: LocalClock, holders: Arc<Mutex<Holde
             MessageToDrone::AckDraining {}
             | MessageToDrone::AckActivity { .. }
             | MessageToDrone::AlarmReply(_)
+            | MessageToDrone::ProbeControllers { .. }
             | MessageToDrone::Exec(_)
             | MessageToDrone::FilesJob(_)
             | MessageToDrone::FilesReply(_)

@@ -6,6 +6,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::get;
 use holdfast_api::drone::{ControllerHandshake, VersionInfo};
+use holdfast_api::http::MEMBERS_HEADER;
 use holdfast_api::key_url::Question;
 use holdfast_api::proxy::{
     MessageFromProxy, MessageToProxy, NoRoute, ProxyHandshake, RouteInfo, SaveRequest, TokenHolder,
@@ -26,6 +27,9 @@ pub struct FakeCluster {
     received: Mutex<Vec<MessageFromProxy>>,
     /// Whether new sessions announce `closes`.
     closes: AtomicBool,
+    /// The URLs of the members. Their number is also the version of the membership.
+    members: Mutex<Vec<String>>,
+    listings: AtomicUsize,
     /// None: the routes have changed.
     to_proxies: broadcast::Sender<Option<Value>>,
 }
@@ -62,13 +66,25 @@ impl Controller {
         let to_proxies = broadcast::channel(64).0;
         let routes = Mutex::default();
         let received = Mutex::default();
-        Self::with(Arc::new(FakeCluster { routes, received, closes: AtomicBool::new(true), to_proxies }))
-            .await
+        Self::with(Arc::new(FakeCluster {
+            routes,
+            received,
+            members: Mutex::default(),
+            listings: AtomicUsize::new(0),
+            closes: AtomicBool::new(true),
+            to_proxies,
+        }))
+        .await
     }
 
     /// Another controller of the same cluster.
     pub async fn another(&self) -> Self {
         Self::with(self.shared.clone()).await
+    }
+
+    /// Has all controllers list this one as a member.
+    pub fn join(&self) {
+        self.shared.members.lock().push(self.url.clone());
     }
 
     async fn with(shared: Arc<FakeCluster>) -> Self {
@@ -91,10 +107,20 @@ impl Controller {
                 StatusCode::SERVICE_UNAVAILABLE
             }
         };
+        let members = |State(app): State<App>| async move {
+            app.shared.listings.fetch_add(1, Ordering::Relaxed);
+            let members: Vec<_> = app.shared.members.lock().iter().map(|url| json!({"url": url})).collect();
+            json!({"members": members}).to_string()
+        };
+        let with_version = |State(app): State<App>, response: axum::response::Response| async move {
+            ([(MEMBERS_HEADER, app.shared.members.lock().len().to_string())], response)
+        };
         let router = Router::new()
             .route("/pub/health", get(|| async { "" }))
             .route("/ctrl/ready", get(ready))
             .route("/ctrl/c/{cluster}/proxy-socket", get(socket))
+            .route("/ctrl/cluster", get(members))
+            .layer(axum::middleware::map_response_with_state(app.clone(), with_version))
             .with_state(app);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -150,6 +176,11 @@ impl Controller {
 
     pub fn sessions(&self) -> usize {
         self.sessions.load(Ordering::Relaxed)
+    }
+
+    /// How often the members were requested.
+    pub fn listings(&self) -> usize {
+        self.shared.listings.load(Ordering::Relaxed)
     }
 
     pub fn ready_checks(&self) -> usize {

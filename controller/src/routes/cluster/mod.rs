@@ -4,6 +4,7 @@ pub mod clock;
 pub mod health;
 pub mod members;
 pub mod metrics;
+pub mod reach;
 pub mod ready;
 pub mod snapshot;
 

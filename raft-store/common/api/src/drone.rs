@@ -3,6 +3,7 @@
 use crate::alarms::{AlarmQuery, AlarmReply};
 use crate::exec::{ExecQuery, ExecResult};
 use crate::files_socket::{FilesFailure, FilesJob, FilesQuery, FilesReply, JobResult, Numbered};
+use crate::reach::UrlProbe;
 pub use holdfast_types::lease::{HEARTBEAT_MS_MAX, heartbeat_ms};
 use holdfast_types::{
     BackendState, Build, Deadlines, DroneCondition, KeyConfig, LeaseConfig, Offer, TerminationKind,
@@ -76,6 +77,9 @@ pub struct DroneHandshake {
     /// Ours: the drone knows [`MessageToDrone::Exec`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exec: bool,
+    /// Ours: the drone knows [`MessageToDrone::ProbeControllers`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reach: bool,
 }
 
 /// First frame from the controller.
@@ -152,6 +156,8 @@ pub enum MessageFromDrone {
     AlarmQuery(Numbered<AlarmQuery>),
     /// Ours: the answer to [`MessageToDrone::Exec`].
     ExecReply(Numbered<ExecResult>),
+    /// Ours: the response to [`MessageToDrone::ProbeControllers`], and to any earlier one.
+    Reach(Numbered<Vec<UrlProbe>>),
 }
 
 /// See [`MessageFromDrone::Heartbeat`].
@@ -325,6 +331,11 @@ pub enum MessageToDrone {
     AlarmReply(Numbered<AlarmReply>),
     /// Ours: answered by [`MessageFromDrone::ExecReply`].
     Exec(Numbered<ExecQuery>),
+    /// Ours: asks to try every known controller, and to respond with [`MessageFromDrone::Reach`].
+    ProbeControllers {
+        /// Grows within a session.
+        id: u64,
+    },
 }
 
 /// See [`MessageToDrone::RoutedPorts`].

@@ -13,7 +13,7 @@ pub const KEYS_PER_REPLY_MAX: usize = 64;
 pub const QUERIES_MAX: usize = 64;
 
 /// A message with the number that its response repeats.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Numbered<T> {
     /// The asker's number.
     pub id: u64,

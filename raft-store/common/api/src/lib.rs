@@ -36,6 +36,7 @@ pub mod lock;
 pub mod machines;
 pub mod message;
 pub mod proxy;
+pub mod reach;
 pub mod request_id;
 pub mod schemas;
 pub mod template_versions;

@@ -4,6 +4,8 @@
 //! The controller answers the handshake with a [`crate::drone::ControllerHandshake`], as it does for drones.
 
 use crate::drone::VersionInfo;
+use crate::files_socket::Numbered;
+use crate::reach::UrlProbe;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::net::SocketAddr;
@@ -28,6 +30,9 @@ pub struct ProxyHandshake {
     /// Ours: the proxy also holds all that [`RouteInfo::saves_always`] asks for. Other proxies get no route that has it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub saves_always: bool,
+    /// Ours: the proxy knows [`MessageToProxy::ProbeControllers`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reach: bool,
 }
 
 /// From the proxy.
@@ -44,6 +49,8 @@ pub enum MessageFromProxy {
     /// Ours: these have open connections, or routes that may still be used. Sent every few seconds, and only to a controller that
     /// has announced `closes`. The controller responds with [`MessageToProxy::Close`] if there is anything to close.
     InUse(Vec<TokenHolder>),
+    /// Ours: the response to [`MessageToProxy::ProbeControllers`], and to any earlier one.
+    Reach(Numbered<Vec<UrlProbe>>),
 }
 
 /// Who has got a token, and when. A revocation is judged by this, without the token itself.
@@ -152,6 +159,11 @@ pub enum MessageToProxy {
     Close(Vec<TokenHolder>),
     /// Ours: further hosts under which the URLs of connects are served, after a change of the cluster's domain.
     ClusterAliases(Vec<String>),
+    /// Ours: asks to try every known controller, and to respond with [`MessageFromProxy::Reach`].
+    ProbeControllers {
+        /// Grows within a session.
+        id: u64,
+    },
 }
 
 impl MessageToProxy {

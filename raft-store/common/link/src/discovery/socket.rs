@@ -159,7 +159,7 @@ impl Discovery {
         };
         let stream = stream.map_err(|error| explain(&error).unwrap_or_else(|| text(&error)))?;
         let mut request = purpose.url(controller).into_client_request().map_err(|error| text(&error))?;
-        if let Some(token) = self.learned.lock().credentials.token(controller) {
+        if let Some(token) = self.members.list().token(controller) {
             let mut value = HeaderValue::try_from(format!("Bearer {}", token.secret()));
             if let Ok(value) = &mut value {
                 value.set_sensitive(true);
@@ -198,7 +198,7 @@ impl Discovery {
         // The body is missing if it did not arrive together with the head.
         let reason = refusal_text(status, body);
         if self.complaints.lock().is_due(controller, &reason, Instant::now()) {
-            let refused = match self.learned.lock().credentials.token(controller) {
+            let refused = match self.members.list().token(controller) {
                 Some(_) => "this program with the access token from --token-file, HOLDFAST_TOKEN or its URL",
                 None => "this program, which has no access token",
             };

@@ -24,7 +24,7 @@ pub struct Acceptance {
 
 /// Tries the controller at `url` as a drone of `cluster`. The error says why that drone would get no session there.
 pub async fn try_as_drone(url: &ControllerUrl, tls: &ClientTls, cluster: &str) -> Result<Acceptance, String> {
-    let http = http_client(tls, REQUEST_MAX, REQUEST_MAX).map_err(|error| cause(&error))?;
+    let http = http_client(tls, REQUEST_MAX, REQUEST_MAX).build().map_err(|error| cause(&error))?;
     let get = |path: &str| {
         let request = http.get(format!("{}{path}", url.as_str()));
         match url.token() {
@@ -67,7 +67,7 @@ async fn refusal(response: Response) -> String {
 }
 
 /// reqwest's own text only says that a request failed.
-fn cause(error: &reqwest::Error) -> String {
+pub(super) fn cause(error: &reqwest::Error) -> String {
     let mut innermost: &(dyn Error + 'static) = error;
     while let Some(source) = innermost.source() {
         innermost = source;

@@ -1,0 +1,18 @@
+//! Which controllers the drones and proxies reach.
+
+use crate::client::Client;
+use crate::error::ClientError;
+use crate::transport::Call;
+use holdfast_api::reach::Reach;
+
+/// The controller waits up to 16 s for the other members.
+const ATTEMPT_MS: u64 = 25_000;
+
+impl Client {
+    /// Has every connected drone and proxy try the controllers that it knows, which can take 16 s. It needs
+    /// an `admin` token. Controllers of version 0.5 refuse it as `NotFound`.
+    pub async fn reach(&self) -> Result<Reach, ClientError> {
+        let call = Call { attempt_ms: ATTEMPT_MS, ..self.get(["ctrl", "cluster", "reach"]) };
+        self.transport.run(&call, self.options()).await?.json()
+    }
+}

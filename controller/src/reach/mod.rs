@@ -1,0 +1,137 @@
+//! Asks the drones and proxies of this controller which controllers they reach. Nothing is stored, and
+//! nothing is sent until an administrator asks.
+
+mod verdict;
+
+pub use verdict::Voter;
+
+use axum::extract::ws::Message;
+use futures::future::join_all;
+use holdfast_api::drone::MessageToDrone;
+use holdfast_api::files_socket::Numbered;
+use holdfast_api::proxy::MessageToProxy;
+use holdfast_api::reach::{ProgramKind, ProgramReach, UrlProbe};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{sleep, timeout};
+
+/// Pause between the requests to two programs, so that their TLS handshakes do not all arrive at once.
+const STAGGER: Duration = Duration::from_millis(4);
+const STAGGER_TOTAL_MAX: Duration = Duration::from_secs(4);
+/// A program takes up to 5 s, and may have to finish an earlier probe first.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(11);
+/// Longest wait for another member's survey: the two above, and a margin.
+pub const SURVEY_TIMEOUT: Duration = Duration::from_secs(16);
+/// Bounds on what is kept of one reply.
+const PROBES_MAX: usize = 128;
+const TEXT_CHARS_MAX: usize = 256;
+
+/// What a member is asked. Controllers exchange it, and the result, as JSON.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ReachSurvey {
+    /// The member that is asked.
+    pub controller: u64,
+    pub voters: Vec<Voter>,
+}
+
+/// A connected drone or proxy.
+#[derive(Debug, Clone)]
+pub struct ProbingProgram {
+    pub kind: ProgramKind,
+    pub cluster: String,
+    pub name: String,
+    /// Its socket's writer, if its handshake had `reach`.
+    pub out: Option<mpsc::WeakSender<Message>>,
+}
+
+type ProbeReply = Numbered<Vec<UrlProbe>>;
+
+/// The programs that have a session here. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct Probers(Arc<Mutex<ProberRegistry>>);
+
+#[derive(Debug, Default)]
+struct ProberRegistry {
+    sessions: BTreeMap<u64, (ProbingProgram, watch::Receiver<ProbeReply>)>,
+    last_session: u64,
+    last_request: u64,
+}
+
+impl Probers {
+    /// Adds a program, until the result is dropped.
+    pub fn enter(&self, program: ProbingProgram) -> Prober {
+        let (latest, replies) = watch::channel(Numbered { id: 0, body: Vec::new() });
+        let mut registry = self.0.lock();
+        registry.last_session += 1;
+        let session = registry.last_session;
+        registry.sessions.insert(session, (program, replies));
+        Prober { all: self.clone(), session, latest }
+    }
+
+    pub async fn survey(&self, survey: &ReachSurvey) -> Vec<ProgramReach> {
+        let sessions: Vec<_> = self.0.lock().sessions.values().cloned().collect();
+        let stagger = STAGGER.min(STAGGER_TOTAL_MAX.div_f64(sessions.len().max(1) as f64));
+        let each = sessions.into_iter().zip(0_u32..).map(|((program, replies), position)| async move {
+            sleep(stagger * position).await;
+            let probes = match timeout(REPLY_TIMEOUT, self.request(&program, replies)).await {
+                Ok(Some(probes)) => Ok(probes),
+                Ok(None) if program.out.is_none() => Err("its version cannot probe the controllers"),
+                Ok(None) => Err("its session ended before it replied"),
+                Err(_) => Err("it did not reply in time"),
+            };
+            verdict::judge(program, survey, probes)
+        });
+        join_all(each).await
+    }
+
+    async fn request(
+        &self,
+        program: &ProbingProgram,
+        mut replies: watch::Receiver<ProbeReply>,
+    ) -> Option<Vec<UrlProbe>> {
+        let permit = program.out.as_ref()?.upgrade()?.reserve_owned().await.ok()?;
+        // Sent under the lock, so that ids grow on each socket.
+        let id = {
+            let mut registry = self.0.lock();
+            registry.last_request += 1;
+            let id = registry.last_request;
+            let text = match program.kind {
+                ProgramKind::Drone => serde_json::to_string(&MessageToDrone::ProbeControllers { id }),
+                ProgramKind::Proxy => serde_json::to_string(&MessageToProxy::ProbeControllers { id }),
+            };
+            permit.send(Message::text(text.ok()?));
+            id
+        };
+        Some(replies.wait_for(|reply| reply.id >= id).await.ok()?.body.clone())
+    }
+}
+
+/// One session's side.
+#[derive(Debug)]
+pub struct Prober {
+    all: Probers,
+    session: u64,
+    latest: watch::Sender<ProbeReply>,
+}
+
+impl Prober {
+    pub fn take_reply(&self, reply: &ProbeReply) {
+        let printable = |text: &str| text.chars().filter(|c| !c.is_control()).take(TEXT_CHARS_MAX).collect();
+        let bounded = reply.body.iter().take(PROBES_MAX).map(|probe| UrlProbe {
+            url: printable(&probe.url),
+            members: probe.members.iter().copied().take(PROBES_MAX).collect(),
+            problem: probe.problem.as_deref().map(printable),
+        });
+        self.latest.send_replace(Numbered { id: reply.id, body: bounded.collect() });
+    }
+}
+
+impl Drop for Prober {
+    fn drop(&mut self) {
+        self.all.0.lock().sessions.remove(&self.session);
+    }
+}

@@ -1,0 +1,91 @@
+//! GET `/ctrl/cluster/reach`: which controllers the drones and proxies know, and can connect to.
+
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use utoipa::ToSchema;
+
+/// What the connected drones and proxies have found just now.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct Reach {
+    /// Sorted by kind, cluster and name.
+    pub programs: Vec<ProgramReach>,
+    /// Members that did not respond, or are of version 0.5. Their drones and proxies are not listed.
+    pub unasked: Vec<u64>,
+}
+
+/// The controllers that one drone or proxy reaches.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct ProgramReach {
+    /// Whether it is a drone or a proxy.
+    pub kind: ProgramKind,
+    /// The cluster that it serves.
+    pub cluster: String,
+    /// Its name.
+    pub name: String,
+    /// The member that has its session.
+    pub controller: u64,
+    /// The conclusion from `probes`.
+    pub verdict: ReachVerdict,
+    /// The voters that it did not reach; empty if that is unknown.
+    pub missing: Vec<u64>,
+    /// The reason for any verdict but `all`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub detail: Option<String>,
+    /// One for each URL that it knows.
+    pub probes: Vec<UrlProbe>,
+}
+
+/// A program that keeps a session with a controller.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ProgramKind {
+    /// A drone.
+    Drone,
+    /// A proxy.
+    Proxy,
+}
+
+impl fmt::Display for ProgramKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Drone => "drone",
+            Self::Proxy => "proxy",
+        })
+    }
+}
+
+/// Whether a drone or a proxy reaches every voter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ReachVerdict {
+    /// It does, directly or through a load balancer.
+    All,
+    /// It does not know some voter, or cannot connect to it.
+    Partial,
+    /// It depends on an address that is no member's, such as a load balancer, and saw only some voters there.
+    Indirect,
+    /// It is too old to probe, or did not reply.
+    Unknown,
+}
+
+/// The result of new connections from a drone or a proxy to one URL.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct UrlProbe {
+    /// The URL, without an access token.
+    pub url: String,
+    /// The members that have identified themselves there.
+    pub members: Vec<u64>,
+    /// Why no controller responded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+}
+
+impl UrlProbe {
+    /// `found` has the members, or the problem.
+    pub fn new(url: String, found: Result<Vec<u64>, String>) -> Self {
+        Self { url, problem: found.clone().err(), members: found.unwrap_or_default() }
+    }
+}

@@ -1,0 +1,145 @@
+//! The controllers that a program knows: [`MemberList`] decides, and [`Members`] keeps it up to date.
+//!
+//! This crate is an unpublished part of the programs, and its items may change.
+
+mod list;
+
+pub use list::{HEALTHY_MS, MemberList, URLS_MAX};
+
+use holdfast_api::ControllerUrl;
+use holdfast_api::credentials::TLS_ONLY_HEADER;
+use holdfast_api::http::{LEADER_HEADER, MEMBERS_HEADER};
+use holdfast_resolver::http::look_ahead;
+use parking_lot::{Mutex, MutexGuard};
+use reqwest::{Client, RequestBuilder, Response, StatusCode};
+use serde::Deserialize;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Where a controller lists the members, with or without a leader.
+pub const LISTING_PATH: &str = "/ctrl/cluster?consistency=local";
+const LISTING_BYTES_MAX: usize = 1 << 20;
+/// A new TLS connection and a request take three round trips of up to 500 ms.
+const TIMEOUT: Duration = Duration::from_millis(2_500);
+
+/// One list for all of a program's connections to controllers. Clones share it.
+#[derive(Debug, Clone)]
+pub struct Members {
+    list: Arc<Mutex<MemberList>>,
+    epoch: Instant,
+    /// The second since `epoch` from which the names of all controllers are checked again.
+    look_ahead_due_s: Arc<AtomicU64>,
+}
+
+/// What matters here of the response at [`LISTING_PATH`].
+#[derive(Debug, Deserialize)]
+pub struct MemberListing {
+    /// The member that has responded.
+    pub answered_by: Option<u64>,
+    members: Vec<ListedMember>,
+}
+
+#[derive(Debug, Deserialize)]
+struct ListedMember {
+    url: Option<String>,
+}
+
+impl MemberListing {
+    /// Returns `None` if the body is incomplete, too long, or something else.
+    pub async fn read(mut response: Response) -> Option<Self> {
+        let mut body = Vec::new();
+        while body.len() <= LISTING_BYTES_MAX {
+            let Some(chunk) = response.chunk().await.ok()? else { return serde_json::from_slice(&body).ok() };
+            body.extend_from_slice(&chunk);
+        }
+        None
+    }
+}
+
+impl Members {
+    /// Knows only these controllers.
+    pub fn new(given: &[ControllerUrl]) -> Self {
+        let list = Arc::new(Mutex::new(MemberList::new(given)));
+        Self { list, epoch: Instant::now(), look_ahead_due_s: Arc::default() }
+    }
+
+    /// Locks the list.
+    pub fn list(&self) -> MutexGuard<'_, MemberList> {
+        self.list.lock()
+    }
+
+    /// The time to pass to the list.
+    pub fn now_ms(&self) -> u64 {
+        u64::try_from(self.epoch.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// See [`MemberList::order`].
+    pub fn order(&self) -> Vec<String> {
+        self.list().order(self.now_ms())
+    }
+
+    /// Adds the access token for the controller at `url`. While requests are made, this also keeps the
+    /// addresses of the other controllers fresh.
+    pub fn prepare(&self, request: RequestBuilder, url: &str) -> RequestBuilder {
+        let now_s = self.epoch.elapsed().as_secs();
+        if self.look_ahead_due_s.fetch_max(now_s + 1, Ordering::Relaxed) <= now_s {
+            self.order().iter().for_each(|url| look_ahead(url));
+        }
+        match self.list().token(url) {
+            // The header counts as sensitive: it is left out where requests are printed.
+            Some(token) => request.bearer_auth(token.secret()),
+            None => request,
+        }
+    }
+
+    /// Learns from any response of the controller at `url`, and fetches a newer list in the background.
+    /// Returns the URL to use instead if the controller accepts only TLS.
+    pub fn observe(&self, http: &Client, url: &str, response: &Response) -> Option<String> {
+        let mut list = self.list();
+        if response.headers().contains_key(LEADER_HEADER) {
+            list.found_healthy(url, self.now_ms());
+        }
+        if version_in(response).is_some_and(|version| list.wants_members(version, self.now_ms())) {
+            tokio::spawn(self.clone().fetch(http.clone(), url.to_owned()));
+        }
+        if response.headers().contains_key(TLS_ONLY_HEADER) { list.upgrade(url) } else { None }
+    }
+
+    /// Checks in the background whether the members have changed, unless a response has lately shown that.
+    pub fn keep_fresh(&self, http: &Client, url: &str) {
+        if self.list().wants_news(self.now_ms()) {
+            tokio::spawn(self.clone().poll(http.clone(), url.to_owned()));
+        }
+    }
+
+    async fn poll(self, http: Client, url: String) -> Option<()> {
+        let request = self.prepare(http.get(format!("{url}/pub/health")), &url);
+        let mut response = request.timeout(TIMEOUT).send().await.ok()?;
+        self.observe(&http, &url, &response);
+        // Only a response that was read leaves its connection in the pool.
+        while response.chunk().await.ok()?.is_some() {}
+        Some(())
+    }
+
+    /// Requests the list from the controller at `url`. If that fails, a later response causes a retry.
+    pub async fn fetch(self, http: Client, url: String) -> Option<()> {
+        let request = self.prepare(http.get(format!("{url}{LISTING_PATH}")), &url);
+        let response = request.timeout(TIMEOUT).send().await.ok()?;
+        if matches!(response.status(), StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
+            self.list().members_refused(self.now_ms());
+        }
+        // Not the version that caused this request: a load balancer may have chosen a member that lags.
+        let version = version_in(&response).unwrap_or(0);
+        let listed = MemberListing::read(response).await?.members;
+        let urls: Vec<String> = listed.iter().filter_map(|member| member.url.clone()).collect();
+        self.list().set_members(&url, version, &urls, urls.len() == listed.len());
+        self.order().iter().for_each(|url| look_ahead(url));
+        Some(())
+    }
+}
+
+fn version_in(response: &Response) -> Option<u64> {
+    response.headers().get(MEMBERS_HEADER)?.to_str().ok()?.parse().ok()
+}

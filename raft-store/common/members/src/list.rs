@@ -1,0 +1,375 @@
+//! The controllers that a program knows, and the order in which it asks them. No IO in here.
+
+use holdfast_api::address::advertised_url;
+use holdfast_api::credentials::Credentials;
+use holdfast_api::{AccessToken, ControllerUrl};
+use std::collections::HashMap;
+use std::ops::Range;
+
+/// Most controllers that a client can be given.
+pub const URLS_MAX: usize = 64;
+/// Shortest time between two requests for the list of members, in milliseconds.
+const MEMBERS_AGAIN_MS: u64 = 500;
+/// The same after a refusal: a `--forward-auth` service may withhold the list for good.
+const REFUSED_AGAIN_MS: u64 = 60_000;
+/// How long a program with an open stream goes without news of the membership, in milliseconds.
+const NEWS_EVERY_MS: u64 = 2_000;
+/// How long a controller is asked last after its first failure, in milliseconds. Otherwise, if the leader
+/// advertises a URL that only controllers can reach, every request would begin with a failed attempt.
+const AVOID_MS: u64 = 5_000;
+/// The period grows by this factor whenever the controller fails its next chance.
+const AVOID_GROWTH: u64 = 4;
+const AVOID_MS_MAX: u64 = 600_000;
+/// A failure is forgotten this long after its period. By then a session there has renewed its keys.
+const PROBATION_MS: u64 = 60_000;
+/// How long a response that names a leader shows that its controller is healthy, in milliseconds.
+pub const HEALTHY_MS: u64 = 500;
+
+/// The controllers that a program knows.
+#[derive(Debug, Default)]
+pub struct MemberList {
+    /// Those that the program was given.
+    configured: Vec<String>,
+    /// The `https` URLs of controllers that have refused a request without TLS.
+    upgraded: Vec<String>,
+    /// The leader that a controller has named last, or the controller that has replaced it.
+    leader: Option<String>,
+    /// The members that a controller has listed. Through them the program still finds the cluster when all of `configured` are
+    /// gone.
+    members: Vec<String>,
+    /// Version of the membership that `members` shows.
+    members_version: u64,
+    /// When the list of members may be requested again.
+    members_not_before_ms: u64,
+    /// When a response last had the version of the membership, or one was requested for that purpose.
+    news_at_ms: Option<u64>,
+    /// For each controller that has failed, the latest period in which it is asked last.
+    avoided: HashMap<String, Range<u64>>,
+    /// Controllers that need no probe, and until when.
+    healthy: HashMap<String, u64>,
+    /// Index into `configured` of the one to ask if no leader is known.
+    cursor: usize,
+    /// Which of the URLs that controllers name are used, and with which access token.
+    credentials: Credentials,
+}
+
+impl MemberList {
+    /// Knows only these controllers.
+    pub fn new(urls: &[ControllerUrl]) -> Self {
+        let mut configured: Vec<String> = Vec::new();
+        for url in urls {
+            if !configured.iter().any(|known| known == url.as_str()) {
+                configured.push(url.as_str().to_owned());
+            }
+        }
+        Self { configured, credentials: Credentials::new(urls), ..Self::default() }
+    }
+
+    /// The URLs that the program was given, each once.
+    pub fn configured(&self) -> &[String] {
+        &self.configured
+    }
+
+    /// The URLs that the members advertise, as far as they may be used.
+    pub fn advertised(&self) -> &[String] {
+        &self.members
+    }
+
+    /// The access token for a controller.
+    pub fn token(&self, url: &str) -> Option<&AccessToken> {
+        self.credentials.token(url)
+    }
+
+    /// Returns those of `named` that can be used, in their one form. The controller at `from` has named them.
+    pub fn follow(&mut self, from: &str, named: &[String]) -> Vec<String> {
+        let urls = named.iter().filter_map(|url| advertised_url("controller URL", url).ok());
+        urls.filter(|url| self.credentials.follow(from, url)).collect()
+    }
+
+    /// Records that the controller at `url` accepts only TLS, and returns its URL for that.
+    pub fn upgrade(&mut self, url: &str) -> Option<String> {
+        let secure = self.credentials.upgrade(url)?;
+        if self.upgraded.len() < URLS_MAX && !self.upgraded.contains(&secure) {
+            self.upgraded.push(secure.clone());
+        }
+        Some(secure)
+    }
+
+    /// All controllers, in the order in which to ask them: the leader, those that have turned on TLS, those of the
+    /// configuration from the cursor on, and the other members. Those that could not be reached lately come last.
+    pub fn order(&self, now_ms: u64) -> Vec<String> {
+        let (before, from) = self.configured.split_at(self.cursor);
+        let mut order: Vec<String> = Vec::with_capacity(self.configured.len() + self.members.len() + 1);
+        for url in self.leader.iter().chain(&self.upgraded).chain(from).chain(before).chain(&self.members) {
+            if !order.contains(url) {
+                order.push(url.clone());
+            }
+        }
+        // A stable sort: otherwise the order stays.
+        order.sort_by_key(|url| self.avoided_since(url, now_ms).is_some());
+        order
+    }
+
+    /// The first controller of [`Self::order`] that is not among those `asked` in this round, to which it is added. When all have
+    /// been asked, the next round begins.
+    pub fn next_in_turn(&self, asked: &mut Vec<String>, now_ms: u64) -> String {
+        let order = self.order(now_ms);
+        if order.iter().all(|url| asked.contains(url)) {
+            asked.clear();
+        }
+        let url = order.into_iter().find(|url| !asked.contains(url)).unwrap_or_default();
+        asked.push(url.clone());
+        url
+    }
+
+    /// Whether to request the list of members now, after an answer that names this version of it. The caller must do so if it
+    /// is true: others are told no for a while.
+    pub(crate) fn wants_members(&mut self, version: u64, now_ms: u64) -> bool {
+        self.news_at_ms = Some(now_ms);
+        let wanted = version > self.members_version && now_ms >= self.members_not_before_ms;
+        if wanted {
+            self.members_not_before_ms = now_ms.saturating_add(MEMBERS_AGAIN_MS);
+        }
+        wanted
+    }
+
+    /// Whether to make a request only to see the version of the membership. It is true for one caller.
+    pub(crate) fn wants_news(&mut self, now_ms: u64) -> bool {
+        let wanted = self.news_at_ms.is_some_and(|at_ms| now_ms >= at_ms + NEWS_EVERY_MS);
+        if wanted {
+            self.news_at_ms = Some(now_ms);
+        }
+        wanted
+    }
+
+    pub(crate) fn members_refused(&mut self, now_ms: u64) {
+        self.members_not_before_ms = now_ms + REFUSED_AGAIN_MS;
+    }
+
+    /// Records the members of a version, as the controller at `from` has listed them. `complete` says that all of them have a
+    /// URL.
+    pub(crate) fn set_members(&mut self, from: &str, version: u64, urls: &[String], complete: bool) {
+        let is_older = version < self.members_version || (version == self.members_version && !complete);
+        if is_older || urls.is_empty() {
+            return;
+        }
+        self.members = self.follow(from, urls);
+        self.members.truncate(URLS_MAX);
+        if complete {
+            self.members_version = version;
+        }
+    }
+
+    /// Records an answer from `url`, with its leader header if it had one.
+    pub fn answered(&mut self, url: &str, leader: Option<&str>) {
+        if let Some(index) = self.configured.iter().position(|u| u == url) {
+            self.cursor = index;
+        }
+        self.avoided.remove(url);
+        self.follow_leader(url, leader);
+    }
+
+    /// Records the leader that the controller at `from` has named, and returns it, if its URL can be used.
+    pub fn follow_leader(&mut self, from: &str, named: Option<&str>) -> Option<String> {
+        self.leader = Some(self.follow(from, &[named?.to_owned()]).pop()?);
+        self.leader.clone()
+    }
+
+    /// When the controller last failed, if it is still asked last.
+    pub fn avoided_since(&self, url: &str, now_ms: u64) -> Option<u64> {
+        self.avoided.get(url).filter(|period| now_ms < period.end).map(|period| period.start)
+    }
+
+    /// Records that `url` has failed. Others are preferred for a while, and for longer if it fails again.
+    pub fn failed(&mut self, url: &str, now_ms: u64) {
+        self.avoided.retain(|_, period| now_ms < period.end + PROBATION_MS);
+        let period_ms = match self.avoided.get(url) {
+            // It was tried because nothing better answered, as during an election.
+            Some(last) if now_ms < last.end => last.end - last.start,
+            Some(last) => ((last.end - last.start) * AVOID_GROWTH).min(AVOID_MS_MAX),
+            None => AVOID_MS,
+        };
+        self.avoided.insert(url.to_owned(), now_ms..now_ms + period_ms);
+        self.leaderless(url);
+    }
+
+    pub(crate) fn found_healthy(&mut self, url: &str, now_ms: u64) {
+        self.healthy.retain(|_, until_ms| now_ms < *until_ms);
+        self.healthy.insert(url.to_owned(), now_ms.saturating_add(HEALTHY_MS));
+    }
+
+    /// Whether the controller has named a leader within [`HEALTHY_MS`].
+    pub fn is_healthy(&self, url: &str, now_ms: u64) -> bool {
+        self.healthy.get(url).is_some_and(|until_ms| now_ms < *until_ms)
+    }
+
+    /// Records that `url` has failed a probe, and that `better` has passed one and is to be asked first.
+    pub fn replace(&mut self, url: &str, better: &str, now_ms: u64) {
+        self.failed(url, now_ms);
+        self.avoided.remove(better);
+        self.leader = Some(better.to_owned());
+    }
+
+    /// Records that `url` knows no leader.
+    pub fn leaderless(&mut self, url: &str) {
+        if self.leader.as_deref() == Some(url) {
+            self.leader = None;
+        }
+        if self.configured.get(self.cursor).is_some_and(|u| u == url) {
+            self.cursor = (self.cursor + 1) % self.configured.len();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn given(urls: &[&str]) -> MemberList {
+        MemberList::new(&urls.iter().map(|url| ControllerUrl::parse("url", url).unwrap()).collect::<Vec<_>>())
+    }
+
+    fn three() -> MemberList {
+        given(&["http://a:1/", "b:2", "http://c:3"])
+    }
+
+    #[test]
+    fn the_leader_comes_first_once_known() {
+        let mut list = three();
+        assert_eq!(list.order(0), ["http://a:1", "http://b:2", "http://c:3"]);
+        list.answered("http://a:1", Some("http://c:3/"));
+        assert_eq!(list.order(0), ["http://c:3", "http://a:1", "http://b:2"]);
+    }
+
+    #[test]
+    fn a_controller_that_accepts_only_tls_is_asked_with_it_first() {
+        let mut list = given(&["http://one@a:1", "http://two@b:2"]);
+        list.upgrade("http://b:2");
+        list.upgrade("http://b:2");
+        assert_eq!(list.order(0), ["https://b:2", "http://a:1", "http://b:2"]);
+        assert_eq!(list.token("https://b:2").map(AccessToken::secret), Some("two"));
+        list.answered("https://b:2", Some("http://c:3"));
+        assert_eq!(list.order(0).len(), 3, "https never leads to http");
+    }
+
+    #[test]
+    fn each_controller_has_one_turn_in_a_round() {
+        let (mut list, mut asked) = (three(), Vec::new());
+        assert_eq!(list.next_in_turn(&mut asked, 0), "http://a:1");
+        list.answered("http://a:1", Some("http://c:3"));
+        let turns = [(); 3].map(|()| list.next_in_turn(&mut asked, 0));
+        assert_eq!(turns, ["http://c:3", "http://b:2", "http://c:3"]);
+    }
+
+    #[test]
+    fn a_failed_leader_is_forgotten_and_not_preferred_for_a_while() {
+        let mut list = three();
+        list.answered("http://a:1", Some("http://c:3"));
+        list.failed("http://c:3", 1_000);
+        assert_eq!(list.order(1_000)[0], "http://a:1");
+        // A follower that has not noticed yet names it again.
+        list.answered("http://a:1", Some("http://c:3"));
+        assert_eq!(list.order(1_000 + AVOID_MS - 1)[0], "http://a:1");
+        assert_eq!(list.order(1_000 + AVOID_MS)[0], "http://c:3");
+    }
+
+    #[test]
+    fn a_controller_without_a_leader_is_not_asked_first_again() {
+        let mut list = three();
+        list.answered("http://a:1", Some("http://a:1"));
+        list.leaderless("http://a:1");
+        assert_eq!(list.order(0), ["http://b:2", "http://c:3", "http://a:1"]);
+    }
+
+    #[test]
+    fn a_leader_outside_the_configuration_is_asked_first() {
+        let mut list = three();
+        for leader in ["http://new:1", "http://new:2", "not a url"] {
+            list.answered("http://a:1", Some(leader));
+        }
+        assert_eq!(list.order(0), ["http://new:2", "http://a:1", "http://b:2", "http://c:3"]);
+    }
+
+    #[test]
+    fn members_are_asked_when_all_configured_controllers_are_gone() {
+        let mut list = three();
+        assert!(list.wants_members(7, 0));
+        assert!(!list.wants_members(7, MEMBERS_AGAIN_MS - 1), "another request was just sent");
+        list.set_members(
+            "http://a:1",
+            7,
+            &["http://d:4/".into(), "http://c:3".into(), "no url".into()],
+            true,
+        );
+        assert!(!list.wants_members(7, 10_000) && list.wants_members(8, 10_000));
+        for gone in ["http://a:1", "http://b:2", "http://c:3"] {
+            list.failed(gone, 1_000);
+        }
+        assert_eq!(list.order(1_000)[0], "http://d:4");
+        assert_eq!(list.order(1_000).len(), 4);
+        // An older or an empty list changes nothing, nor does a part of the known one.
+        list.set_members("http://a:1", 7, &["http://c:3".into()], false);
+        list.set_members("http://a:1", 6, &["http://e:5".into()], true);
+        list.set_members("http://a:1", 9, &[], true);
+        assert_eq!(list.order(1_000)[0], "http://d:4");
+        // An incomplete list is used, and requested again.
+        list.set_members("http://a:1", 9, &["http://f:6".into()], false);
+        assert!(list.order(1_000).contains(&"http://f:6".to_owned()));
+        assert!(list.wants_members(9, 20_000));
+    }
+
+    #[test]
+    fn a_leader_that_must_not_get_the_token_is_not_asked() {
+        let mut list = given(&["https://secret@a:1"]);
+        list.answered("https://a:1", Some("http://b:2"));
+        assert_eq!(list.order(0), ["https://a:1"]);
+        list.answered("https://a:1", Some("https://c:3"));
+        assert_eq!(list.order(0)[0], "https://c:3");
+        assert_eq!(list.token("https://c:3").map(AccessToken::secret), Some("secret"));
+        assert!(!format!("{list:?}").contains("secret"), "{list:?}");
+    }
+
+    /// Lets a controller fail, and moves `now_ms` to the end of its period. Returns the period in seconds.
+    fn fail(list: &mut MemberList, now_ms: &mut u64) -> u64 {
+        let failed_ms = *now_ms;
+        list.failed("a", failed_ms);
+        while list.avoided_since("a", *now_ms).is_some() {
+            *now_ms += 1_000;
+        }
+        (*now_ms - failed_ms) / 1_000
+    }
+
+    #[test]
+    fn a_controller_that_keeps_failing_is_tried_ever_more_rarely() {
+        let mut list = three();
+        let mut now_ms = 0;
+        assert_eq!([(); 6].map(|()| fail(&mut list, &mut now_ms)), [5, 20, 80, 320, 600, 600]);
+        now_ms += PROBATION_MS;
+        assert_eq!(fail(&mut list, &mut now_ms), 5);
+        list.answered("a", None);
+        assert_eq!(fail(&mut list, &mut now_ms), 5);
+    }
+
+    #[test]
+    fn failures_in_quick_succession_count_as_one() {
+        let mut list = three();
+        (0..100).for_each(|attempt| list.failed("a", attempt * 2_000));
+        assert_eq!(fail(&mut list, &mut 200_000), 5);
+    }
+
+    #[test]
+    fn news_is_requested_once_and_only_while_no_response_brings_it() {
+        let mut list = three();
+        assert!(!list.wants_news(10_000), "a gateway may drop the header");
+        list.wants_members(0, 10_000);
+        let due_ms = 10_000 + NEWS_EVERY_MS;
+        assert_eq!([due_ms - 1, due_ms, due_ms].map(|now_ms| list.wants_news(now_ms)), [false, true, false]);
+    }
+
+    #[test]
+    fn a_refused_list_is_requested_rarely() {
+        let mut list = three();
+        list.members_refused(0);
+        assert!(!list.wants_members(1, REFUSED_AGAIN_MS - 1) && list.wants_members(1, REFUSED_AGAIN_MS));
+    }
+}
