@@ -125,7 +125,7 @@ pub(crate) fn acquire(key: &str, drone: Drone, backend: BackendNumber, ttl_ms: O
 /// What a controller proposes for one key. It reads the state to which the command is applied, so a round is refused only if the
 /// key has expired, and naming it then would change nothing.
 pub(crate) fn renew(view: &View<&MemState>, drone: Drone, backend_id: String, token: Option<u64>) -> Command {
-    let key = RenewKey { backend_id, token };
+    let key = RenewKey { id: backend_id, token };
     Command::Batch(sound(RenewalPlan::new(view, drone_id(drone), &[&key])).commands(&[&key]))
 }
 

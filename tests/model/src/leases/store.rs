@@ -349,9 +349,9 @@ impl Machine {
                 Table::Meta | Table::DroneNames => value.clone(),
                 Table::Keys => {
                     let record: KeyRecord = sound(decode(value));
-                    let (expires_at_ms, indexed_at_ms) = match record.page() {
-                        Some(_) => (0, KeyRecord::PAGED),
-                        None => (shifted(record.expires_at_ms).max(NOW_MS), NOW_MS),
+                    let (expires_at_ms, indexed_at_ms) = match record.is_paged() {
+                        true => (0, KeyRecord::PAGED),
+                        false => (shifted(record.expires_at_ms).max(NOW_MS), NOW_MS),
                     };
                     encode(&KeyRecord {
                         token: rank(record.token),

@@ -60,8 +60,8 @@ pub enum KeyEvent {
 /// All fields of a [`RenewRound`]. Requests that lead to equal commands have named the same members.
 type RoundId = (i32, Option<u64>, u64, Vec<String>, u32);
 
-fn round_id(round: &RenewRound) -> RoundId {
-    (round.drone_id, round.own_ttl_ms, round.serial, round.leave.clone(), round.members)
+fn round_id(drone_id: i32, round: &RenewRound) -> RoundId {
+    (drone_id, round.own_ttl_ms, round.serial, round.leave.clone(), round.members)
 }
 
 #[derive(Default)]
@@ -137,13 +137,13 @@ impl Keys {
             })
         };
         for command in commands {
-            let FromDrone::RenewRound(round) = command else { continue };
+            let FromDrone::RenewRound { drone_id, round } = command else { continue };
             let named = requested.iter().copied().filter(|key| {
-                let KeyTimeline { lease, is_own } = self.timeline(&key.backend_id);
+                let KeyTimeline { lease, is_own } = self.timeline(&key.id);
                 is_own.then_some(lease.expiry_ms) == round.own_ttl_ms && !is_listed(key)
             });
             let named = named.cloned().collect();
-            self.named.insert(round_id(round), named);
+            self.named.insert(round_id(*drone_id, round), named);
         }
     }
 
@@ -158,7 +158,7 @@ impl Keys {
                 return vec![KeyEvent::Confirmed { held: self.held(&lock.key.name).cloned(), token: *token }];
             }
             (Command::RenewLock(lock), Outcome::Locked { .. }) => {
-                let item = RenewKey { backend_id: program_name(lock.token), token: Some(lock.token) };
+                let item = RenewKey { id: program_name(lock.token), token: Some(lock.token) };
                 events.push(self.renewed(&item, committed));
             }
             (Command::FormCluster(form), Outcome::Formed(true)) => {
@@ -242,13 +242,14 @@ impl Keys {
             (FromDrone::Renew(renew) | FromDrone::RenewAndJoin(renew), Outcome::Renewed(each)) => {
                 renew.keys.iter().cloned().zip(each.iter().copied()).collect()
             }
-            (FromDrone::RenewRound(round), Outcome::Renewed(all)) => {
+            (FromDrone::RenewRound { drone_id, round }, Outcome::Renewed(all)) => {
                 self.rounds_renewed += 1;
                 self.left_out += round.leave.len() as u64;
-                let named = self.named.get(&round_id(round)).expect("a session has proposed the round");
+                let named =
+                    self.named.get(&round_id(*drone_id, round)).expect("a session has proposed the round");
                 named.iter().cloned().zip(all.iter().copied().cycle()).collect()
             }
-            (FromDrone::RenewRound(_), _) => {
+            (FromDrone::RenewRound { .. }, _) => {
                 self.rounds_refused += 1;
                 Vec::new()
             }
@@ -259,7 +260,7 @@ impl Keys {
             if outcome.granted(&self.formed).is_some() {
                 events.push(self.renewed(&item, committed));
             }
-            if let Some(held) = self.held.values_mut().find(|held| held.backend == item.backend_id) {
+            if let Some(held) = self.held.values_mut().find(|held| held.backend == item.id) {
                 held.was_refused = outcome == RenewOutcome::Prevented;
             }
         }
@@ -267,13 +268,13 @@ impl Keys {
     }
 
     fn renewed(&mut self, item: &RenewKey, committed: &Committed<'_>) -> KeyEvent {
-        let held = self.held.values_mut().find(|held| held.backend == item.backend_id);
+        let held = self.held.values_mut().find(|held| held.backend == item.id);
         let before = held.as_deref().cloned();
         if let Some(held) = held {
             held.expires_at_ms = held.expires_at_ms.max(committed.cluster_time_ms + held.ttl_ms);
             held.extended_ns = committed.appended_ns;
         }
-        let by = Renewer { backend: item.backend_id.clone(), token: item.token };
+        let by = Renewer { backend: item.id.clone(), token: item.token };
         KeyEvent::Renewed { held: before, by }
     }
 }

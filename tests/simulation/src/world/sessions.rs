@@ -232,6 +232,7 @@ impl World {
             | MessageFromDrone::FilesJobDone(_)
             | MessageFromDrone::AlarmQuery(_)
             | MessageFromDrone::ExecReply(_)
+            | MessageFromDrone::Reach(_)
             | MessageFromDrone::Condition(_) => {}
             MessageFromDrone::Draining {} => {
                 let command = FromDrone::Stopping { drone_id, session: name };

@@ -77,7 +77,7 @@ impl Proposed {
     /// What a controller that reads `store` proposes for the set `named`.
     pub fn plan(store: &Store, keys: &[Key], named: u8) -> Vec<Proposed> {
         let positions: Vec<usize> = (0..keys.len()).filter(|at| named & (1 << *at) != 0).collect();
-        let item = |key: &Key| RenewKey { backend_id: backend_id(key.backend), token: Some(key.token) };
+        let item = |key: &Key| RenewKey { id: backend_id(key.backend), token: Some(key.token) };
         let items: Vec<_> = positions.iter().map(|at| item(&keys[*at])).collect();
         let plan = sound(RenewalPlan::new(&store.view(), drone_id(DRONE), &Vec::from_iter(&items)));
         Request { plan, positions, items }.proposals()
@@ -100,14 +100,14 @@ impl Proposed {
 
     /// Whether it renews a round that no longer has its serial. Serials are log indexes, so the round never has it again.
     pub fn is_outdated(&self, rounds: &Rounds) -> bool {
-        let FromDrone::RenewRound(asked) = &self.command else { return false };
+        let FromDrone::RenewRound { round: asked, .. } = &self.command else { return false };
         rounds.get(asked.own_ttl_ms).is_none_or(|round| round.serial != asked.serial)
     }
 
     pub fn digest(&self, rounds: &Rounds) -> u64 {
         let mut hasher = DefaultHasher::new();
         self.covers.hash(&mut hasher);
-        if let FromDrone::RenewRound(asked) = &self.command {
+        if let FromDrone::RenewRound { round: asked, .. } = &self.command {
             (asked.own_ttl_ms, &asked.leave, asked.members, self.is_outdated(rounds)).hash(&mut hasher);
         }
         hasher.finish()

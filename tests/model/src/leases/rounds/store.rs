@@ -129,7 +129,7 @@ impl Store {
                     (key, page.filed_at_ms.map(left_ms), page.leases.len()).hash(&mut hasher);
                     for lease in &page.leases {
                         // A member's own expiry counts even if its round's is later, since a bug could fall back to it.
-                        (lease.backend_id.as_str(), left_ms(lease.expires_at_ms)).hash(&mut hasher);
+                        (lease.id.as_str(), left_ms(lease.expires_at_ms)).hash(&mut hasher);
                         (lease.is_in_round(), lease.renewable == Renewable::InDoubt).hash(&mut hasher);
                     }
                 }
