@@ -1,8 +1,6 @@
 //! A committed save survives in the built-in store, within small bounds, and each rule is needed. `make test-model` explores larger
 //! bounds.
 
-#![allow(clippy::print_stdout, reason = "what a test prints is read by people")]
-
 use holdfast_model::check;
 use holdfast_model::copies::{Copies, scenarios};
 use holdfast_model::scenarios::Scenario;

@@ -1,8 +1,6 @@
 //! A backend starts with the files that the previous one left and with every acknowledged write, within small bounds, and each
 //! rule is needed. `make test-model` explores larger bounds.
 
-#![allow(clippy::print_stdout, reason = "what a test prints is read by people")]
-
 use holdfast_model::check;
 use holdfast_model::files::{Files, scenarios};
 use holdfast_model::scenarios::Scenario;

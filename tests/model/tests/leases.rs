@@ -1,9 +1,6 @@
 //! No key has two running backends, within small bounds, and each rule of the leases is needed. `make test-model` explores
 //! larger bounds.
 
-#![allow(clippy::print_stdout, reason = "what a test prints is read by people")]
-#![allow(clippy::unwrap_used, reason = "a test that panics has found something")]
-
 use std::fmt::Debug;
 
 use holdfast_model::leases::{Leases, Limits, Violation, scenarios};

@@ -1,8 +1,5 @@
 //! The protocol holds in every state within the small bounds. `make test-model` explores larger ones.
 
-#![allow(clippy::print_stdout, reason = "what a test prints is read by people")]
-#![allow(clippy::unwrap_used, reason = "a test that panics has found something")]
-
 use holdfast_model::{Holdfast, Limits, Variant, Violation, check, scenarios};
 
 /// No run of these tests may need more states.

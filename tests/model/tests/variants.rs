@@ -1,8 +1,5 @@
 //! Each rule is needed: without it, the checker finds a schedule that violates the property named here.
 
-#![allow(clippy::print_stdout, reason = "what a test prints is read by people")]
-#![allow(clippy::unwrap_used, reason = "a test that panics has found something")]
-
 use holdfast_model::{SERVES, Violation, check, scenarios};
 
 /// Runs a broken rule, prints the counterexample and its length, and compares the property that it violates.

@@ -89,13 +89,12 @@
 mod commands;
 mod config;
 mod drone;
+pub mod reductions;
 pub mod rounds;
 pub mod scenarios;
 mod state;
 mod steps;
 mod store;
-#[cfg(test)]
-mod tests;
 
 use std::fmt;
 use std::sync::Arc;

@@ -35,8 +35,7 @@ use super::commands::{self, backend_id, drone_id};
 use super::config::{Limits, Variant};
 use super::state::{BACKENDS, BackendNumber, DRONES, Drone, Request, Session};
 
-#[cfg(test)]
-mod tests;
+pub(super) mod reductions;
 
 /// Cluster time in every state.
 pub(crate) const NOW_MS: u64 = 1_000_000_000;

@@ -14,10 +14,9 @@
 //! Drones' clocks, leader changes and the next holder of a key are left to the model of one key.
 
 mod proposed;
+pub(super) mod reductions;
 pub mod scenarios;
 mod store;
-#[cfg(test)]
-mod tests;
 
 use std::collections::VecDeque;
 use std::fmt;

@@ -1,38 +1,12 @@
-//! The small bounds. They are tests of the library so that `make test-planted` can run them with planted bugs.
+//! The digest loses nothing: times, log indexes and serials may differ between equal states.
 
 use std::collections::HashMap;
 
 use super::*;
-use crate::check;
-use crate::leases::tests::Random;
+use crate::leases::reductions::Random;
 
-fn holds(name: &str) {
-    let scenario = scenarios::protocol(false).into_iter().find(|scenario| scenario.name == name).unwrap();
-    let outcome = check(scenario.model, 1, 1_000_000);
-    println!("{name}: {outcome}");
-    assert!(outcome.counterexamples.is_empty());
-    assert!(outcome.complete);
-    assert!(outcome.unreached.is_empty());
-}
-
-#[test]
-fn a_round_renews_exactly_the_keys_that_are_granted() {
-    holds("rounds: two keys");
-}
-
-#[test]
-fn a_round_goes_on_without_a_key_whose_renewal_is_prevented() {
-    holds("rounds: prevented");
-}
-
-#[test]
-fn a_round_goes_on_without_a_backend_that_leaves_or_ends() {
-    holds("rounds: leaving, ended, lost");
-}
-
-/// The digest loses nothing: times, log indexes and serials may differ between equal states.
-#[test]
-fn equal_states_have_equal_successors() {
+/// Takes the same random steps from states that count as equal.
+pub fn compare_equal_states_of_rounds() {
     let mut random = Random(88_172_645_463_325_252);
     let mut compared = 0;
     for scenario in scenarios::protocol(true) {

@@ -1,5 +1,8 @@
-//! The reductions of the model lose nothing: random runs show it step by step.
+//! The reductions of the model lose nothing: random runs show it step by step. Each function here panics
+//! at a difference, and a test calls it.
 
+pub use super::rounds::reductions::compare_equal_states_of_rounds;
+pub use super::store::reductions::{compare_with_plain_runs, compare_without_heartbeats};
 use super::*;
 
 /// Random numbers that are the same in each run (xorshift).
@@ -29,9 +32,9 @@ fn without_loss(state: &State, step: LeaseStep) -> Vec<LeaseStep> {
     }
 }
 
-/// So the long runs change leaders and lose no disks.
-#[test]
-fn a_lost_disk_allows_nothing_that_a_leader_change_does_not() {
+/// Repeats each step without lost disks. So the long runs change leaders and lose no disks.
+#[allow(clippy::unwrap_used, reason = "a check that panics has found something")]
+pub fn compare_without_lost_disks() {
     let limits =
         Limits { leader_changes: 4, lost_disks: 4, restarts: 1, other_machines: true, ..Limits::calm() };
     let model = Leases::new(limits, &[]);

@@ -4,7 +4,7 @@
 use holdfast_core::outcome::Holder;
 
 use super::*;
-use crate::leases::tests::Random;
+use crate::leases::reductions::Random;
 
 /// The same state as the machine's, with its own times and log indexes.
 struct Plain {
@@ -73,17 +73,8 @@ fn request(machine: &Machine, random: &mut Random, acquired: &mut u8, sessions: 
     }
 }
 
-#[test]
-fn states_are_shifted_and_renumbered_without_a_difference() {
-    compare_with_plain_runs(Limits::calm());
-}
-
-#[test]
-fn so_are_states_with_own_timelines() {
-    compare_with_plain_runs(Limits { ttls_ms: [Some(21_000), None, Some(42_000)], ..Limits::calm() });
-}
-
-fn compare_with_plain_runs(limits: Limits) {
+/// Applies the same entries to a state that is shifted and renumbered, and to one that is not.
+pub fn compare_with_plain_runs(limits: Limits) {
     let machine = Machine::new(limits, Vec::new());
     let mut random = Random(88_172_645_463_325_252);
     let mut outcomes = HashMap::new();
@@ -136,8 +127,7 @@ fn compare_with_plain_runs(limits: Limits) {
 }
 
 /// What the form without heartbeats loses decides about acquisitions alone.
-#[test]
-fn heartbeats_decide_nothing_once_the_last_spawn_has_arrived() {
+pub fn compare_without_heartbeats() {
     let machine = Machine::new(Limits::calm(), Vec::new());
     let mut random = Random(362_436_069_362_436_069);
     let mut forgotten = 0;
