@@ -51,4 +51,4 @@ pub use invariants::Violation;
 pub use options::{MINUTES_DEFAULT, Options};
 pub use report::Counts;
 pub use run::{Outcome, run};
-pub use world::{Breakage, Failure, Fault, Lasting, Operation};
+pub use world::{Breakage, Failure, Fault, Lasting, Operation, scripted};

@@ -5,7 +5,7 @@ use crate::invariants::Invariants;
 use crate::invariants::progress::Measured;
 use crate::world::{Fault, SECOND};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 /// See the module.
@@ -64,6 +64,11 @@ pub struct Counts {
     pub alarms_done: u64,
     pub alarms_changed: u64,
     pub alarms_fenced: u64,
+    /// Alarms of a key with files, by whether the result of their work was saved.
+    pub alarms_saved: u64,
+    pub alarms_repeated: u64,
+    /// The kinds of changes of keys' settings that were not refused.
+    pub settings_applied: BTreeSet<String>,
     pub machines_joined: u64,
     pub joins_repeated: u64,
     pub joins_refused: u64,
@@ -141,6 +146,9 @@ impl Counts {
         let alarms = &invariants.alarms_are_done;
         (self.alarms_done, self.alarms_changed, self.alarms_fenced) =
             (alarms.done, alarms.changed, alarms.fenced);
+        self.alarms_saved = alarms.saved;
+        self.alarms_repeated = alarms.repeated;
+        self.settings_applied = invariants.settings_applied.iter().map(|kind| (*kind).to_owned()).collect();
         let joins = &invariants.joins_are_allowed;
         (self.joins_repeated, self.joins_refused) = (joins.repeated, joins.refused);
         (self.machines_joined, self.machines_removed, self.machines_restored) =
@@ -172,13 +180,14 @@ impl Counts {
         for (membership, count) in &other.lasting_memberships {
             *self.lasting_memberships.entry(membership.clone()).or_default() += count;
         }
+        self.settings_applied.extend(other.settings_applied.iter().cloned());
         self.heal_s_max = self.heal_s_max.max(other.heal_s_max);
         for (sum, count) in self.numbers().into_iter().zip(other.clone().numbers()) {
             *sum.1 += *count.1;
         }
     }
 
-    fn numbers(&mut self) -> [(&'static str, &mut u64); 68] {
+    fn numbers(&mut self) -> [(&'static str, &mut u64); 70] {
         [
             ("runs", &mut self.runs),
             ("simulated seconds", &mut self.simulated_s),
@@ -221,6 +230,8 @@ impl Counts {
             ("alarms done", &mut self.alarms_done),
             ("alarms changed by their holder", &mut self.alarms_changed),
             ("changes of alarms refused to a former holder", &mut self.alarms_fenced),
+            ("alarms whose result was saved", &mut self.alarms_saved),
+            ("alarms that came back", &mut self.alarms_repeated),
             ("machines joined", &mut self.machines_joined),
             ("joins repeated", &mut self.joins_repeated),
             ("joins refused", &mut self.joins_refused),

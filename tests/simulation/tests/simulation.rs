@@ -3,7 +3,8 @@
 #![allow(clippy::unwrap_used, clippy::panic, reason = "these are tests")]
 
 use clap::ValueEnum;
-use holdfast_simulation::{Breakage, Fault, Lasting, Options, run};
+use holdfast_simulation::{Breakage, Fault, Lasting, Options, Outcome, run, scripted};
+use std::collections::BTreeSet;
 use std::process::Command;
 
 /// Runs the program. Returns whether all seeds passed, and what it printed.
@@ -247,4 +248,50 @@ fn the_same_seed_gives_the_same_run() {
         let other = run(&Options { seed: seed + 100, ..options });
         assert_ne!(first.digest, other.digest);
     }
+}
+
+#[test]
+fn the_alarm_of_a_job_with_files_comes_back_unless_its_result_is_saved() {
+    let mut saved = 0;
+    let mut repeated = 0;
+    for seed in 0..8 {
+        // Among all kinds of faults, a disk is seldom lost between a job's end and its save.
+        let faults = if seed < 2 { Vec::new() } else { vec![Fault::DroneDataLost, Fault::MachineReboot] };
+        let options = Options { minutes: 5, has_files: true, has_alarms: true, faults, ..Options::new(seed) };
+        let Outcome { result, counts, .. } = run(&options);
+        assert!(result.is_ok(), "seed {seed}: {result:?}");
+        saved += counts.alarms_saved;
+        repeated += counts.alarms_repeated;
+    }
+    assert!(saved > 0 && repeated > 0, "{saved} were saved, and {repeated} came back");
+}
+
+#[test]
+fn settings_deletions_and_checkpoints_break_no_invariant() {
+    let mut applied = BTreeSet::new();
+    for seed in 400..403 {
+        let options = Options { minutes: 4, has_files: true, has_key_settings: true, ..Options::new(seed) };
+        let Outcome { result, counts, .. } = run(&options);
+        assert!(result.is_ok(), "seed {seed}: {result:?}");
+        applied.extend(counts.settings_applied);
+    }
+    let all = ["template", "variables", "host", "first step", "last step", "name", "keep", "pause"];
+    assert_eq!(applied, BTreeSet::from(all.map(str::to_owned)));
+}
+
+#[test]
+fn a_leader_that_dies_just_after_a_restart_of_followers_is_replaced_within_a_lease() {
+    scripted::a_new_leader_commits_in_time(1, false);
+    scripted::a_new_leader_commits_in_time(usize::MAX, false);
+}
+
+#[test]
+fn a_cluster_whose_members_all_restart_elects_a_leader_within_a_lease() {
+    scripted::a_new_leader_commits_in_time(usize::MAX, true);
+}
+
+/// Otherwise the drone would wait for messages of a session that no one has.
+#[test]
+fn the_end_of_a_session_arrives_after_what_was_sent_on_it() {
+    scripted::a_session_ends_in_order();
 }

@@ -112,28 +112,3 @@ impl World {
         self.after(late_ns, move |world| world.propose_and_forget(host, command));
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use crate::invariants::observe;
-    use crate::options::Options;
-    use crate::run::run;
-    use crate::world::Fault;
-
-    #[test]
-    fn the_alarm_of_a_job_with_files_comes_back_unless_its_result_is_saved() {
-        let mut saved = 0;
-        let mut repeated = 0;
-        for seed in 0..8 {
-            // Among all kinds of faults, a disk is seldom lost between a job's end and its save.
-            let faults = if seed < 2 { Vec::new() } else { vec![Fault::DroneDataLost, Fault::MachineReboot] };
-            let options =
-                Options { minutes: 5, has_files: true, has_alarms: true, faults, ..Options::new(seed) };
-            let result = run(&options).result;
-            assert!(result.is_ok(), "seed {seed}: {result:?}");
-            saved += observe(|it| it.alarms_are_done.saved);
-            repeated += observe(|it| it.alarms_are_done.repeated);
-        }
-        assert!(saved > 0 && repeated > 0, "{saved} were saved, and {repeated} came back");
-    }
-}

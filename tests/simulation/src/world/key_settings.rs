@@ -70,25 +70,3 @@ impl World {
         self.after(pause_ns, Self::use_key_settings);
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use crate::invariants::observe;
-    use crate::options::Options;
-    use crate::run::run;
-    use std::collections::BTreeSet;
-
-    #[test]
-    fn settings_deletions_and_checkpoints_break_no_invariant() {
-        let mut applied = BTreeSet::new();
-        for seed in 400..403 {
-            let options =
-                Options { minutes: 4, has_files: true, has_key_settings: true, ..Options::new(seed) };
-            let result = run(&options).result;
-            assert!(result.is_ok(), "seed {seed}: {result:?}");
-            applied.extend(observe(|it| it.settings_applied.clone()));
-        }
-        let all = ["template", "variables", "host", "first step", "last step", "name", "keep", "pause"];
-        assert_eq!(applied, BTreeSet::from(all));
-    }
-}

@@ -26,9 +26,8 @@ mod programs;
 mod proposals;
 mod registration;
 mod renewals;
-#[cfg(test)]
-mod restarts_test;
 mod restores;
+pub mod scripted;
 mod sessions;
 mod templates;
 

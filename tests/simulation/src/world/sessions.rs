@@ -450,26 +450,3 @@ fn check_timelines(message: &MessageToDrone, own_leases: bool) {
         _ => {}
     });
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::options::Options;
-    use crate::world::MS;
-
-    /// Otherwise the drone would wait for messages of a session that no one has.
-    #[test]
-    fn the_end_of_a_session_arrives_after_what_was_sent_on_it() {
-        let mut world = World::new(Options::new(0));
-        let answered_ns = world.now_ns() + 900 * MS;
-        let owner = Owner { host: 0, start: 0, member: 1 };
-        let session = Session::new("se-0".to_owned(), owner, (0, 0), 1, (0, answered_ns));
-        let number = world.number();
-        world.sessions.insert(number, session);
-        let until_answered = |world: &World| world.events.range(..=(answered_ns, u64::MAX)).count();
-        let count = world.events.len();
-        let earlier = until_answered(&world);
-        world.end_session(number, false);
-        assert_eq!((world.events.len(), until_answered(&world)), (count + 1, earlier));
-    }
-}

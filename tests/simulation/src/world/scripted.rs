@@ -1,7 +1,12 @@
-//! openraft lets a restarted follower refuse its vote for a whole lease, four election timeouts here. No election may wait for that.
+//! Runs that drive a world step by step, and panic if it goes wrong. The crate's integration tests call them:
+//! a unit test that made a world would have openraft compiled and optimised a second time.
 
+#![allow(clippy::unwrap_used, reason = "a run that panics has found something")]
+
+use super::sessions::Session;
 use super::{MS, SECOND, World};
 use crate::options::Options;
+use crate::raft::Owner;
 use crate::runtime;
 
 /// How long the cluster may be without a leader, in percent of the election timeout. A member takes part in elections 180 % after
@@ -22,7 +27,10 @@ fn leader_and_term(world: &World) -> Option<(usize, u64)> {
 }
 
 /// Restarts up to `followers` followers, and kills the leader at the same moment.
-fn a_new_leader_commits_in_time(followers: usize, restarts_leader: bool) {
+///
+/// openraft lets a restarted follower refuse its vote for a whole lease, four election timeouts here. No
+/// election may wait for that.
+pub fn a_new_leader_commits_in_time(followers: usize, restarts_leader: bool) {
     for seed in 0..10 {
         let mut world = World::new(Options { minutes: 0, has_templates: false, ..Options::new(seed) });
         pass(&mut world, 30 * SECOND);
@@ -44,13 +52,17 @@ fn a_new_leader_commits_in_time(followers: usize, restarts_leader: bool) {
     }
 }
 
-#[test]
-fn a_leader_that_dies_just_after_a_restart_of_followers_is_replaced_within_a_lease() {
-    a_new_leader_commits_in_time(1, false);
-    a_new_leader_commits_in_time(usize::MAX, false);
-}
-
-#[test]
-fn a_cluster_whose_members_all_restart_elects_a_leader_within_a_lease() {
-    a_new_leader_commits_in_time(usize::MAX, true);
+/// Ends a session while a message to its drone is in flight.
+pub fn a_session_ends_in_order() {
+    let mut world = World::new(Options::new(0));
+    let answered_ns = world.now_ns() + 900 * MS;
+    let owner = Owner { host: 0, start: 0, member: 1 };
+    let session = Session::new("se-0".to_owned(), owner, (0, 0), 1, (0, answered_ns));
+    let number = world.number();
+    world.sessions.insert(number, session);
+    let until_answered = |world: &World| world.events.range(..=(answered_ns, u64::MAX)).count();
+    let count = world.events.len();
+    let earlier = until_answered(&world);
+    world.end_session(number, false);
+    assert_eq!((world.events.len(), until_answered(&world)), (count + 1, earlier));
 }
