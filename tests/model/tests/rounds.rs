@@ -26,3 +26,18 @@ fn a_round_goes_on_without_a_key_whose_renewal_is_prevented() {
 fn a_round_goes_on_without_a_backend_that_leaves_or_ends() {
     holds("rounds: leaving, ended, lost");
 }
+
+#[test]
+fn a_round_goes_on_without_a_lock_whose_renewal_is_prevented() {
+    holds("lock rounds: prevented");
+}
+
+#[test]
+fn a_late_round_does_not_renew_the_next_holder_of_a_lock() {
+    holds("lock rounds: acquired again");
+}
+
+#[test]
+fn a_lock_of_a_round_can_be_renewed_alone_or_under_another_id() {
+    holds("lock rounds: alone, other id");
+}

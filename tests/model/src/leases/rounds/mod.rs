@@ -1,4 +1,4 @@
-//! A model of the rounds in which one drone renews several keys.
+//! A model of the rounds in which one drone renews several keys, or one client several locks.
 //!
 //! The [model of one key](super) shows that a backend is gone when its key expires, provided that a key lasts as long as its
 //! renewal said. This one shows that rounds keep that promise, and renew no other key. The real `RenewalPlan` chooses the
@@ -11,8 +11,13 @@
 //! A grant counts from the moment at which its command is applied. A drone counts from its request, which is earlier. Each
 //! property compares the expiries before and after one entry, so a state needs no history.
 //!
-//! Drones' clocks, leader changes and the next holder of a key are left to the model of one key.
+//! A client does the same. It may also renew a lock by itself or under another id, release it, and acquire its
+//! name again while requests with the earlier token are in flight. Each step of its plan gets an entry of its
+//! own here, so more can come between them than in production.
+//!
+//! Clocks, leader changes and the next holder of a backend's key are left to the model of one key.
 
+mod plan;
 mod proposed;
 pub(super) mod reductions;
 pub mod scenarios;
@@ -21,9 +26,11 @@ mod store;
 use std::collections::VecDeque;
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
 
 use holdfast_core::command::Command;
-use holdfast_core::records::Rounds;
+use holdfast_core::outcome::{Outcome, RenewOutcome};
+use holdfast_core::records::{Renewer, Rounds};
 use holdfast_types::LeaseConfig;
 use stateright::{Model, Property};
 
@@ -31,7 +38,7 @@ use super::commands;
 use super::store::sound;
 use crate::Explored;
 use proposed::Proposed;
-use store::{DRONE, Held, Key, SESSION, Store};
+use store::{DRONE, Held, Key, OTHER_CLIENT, SESSION, Store};
 
 /// The expiry of a key is never earlier than what its drone was granted.
 pub const LASTS: &str = "1: a key lasts as long as was granted";
@@ -41,11 +48,16 @@ pub const EXPIRES: &str = "a key that is unnamed, prevented or leaving is not re
 pub const STAYS_EXPIRED: &str = "4: an expired key is never renewed";
 /// No expired key is held after the sweep that a leader would propose.
 pub const SWEPT: &str = "a sweep frees every expired key";
-const ALWAYS: [&str; 4] = [LASTS, EXPIRES, STAYS_EXPIRED, SWEPT];
+/// A renewal is granted exactly if it names the token of a key that may be renewed. For a lock in another
+/// client's page, the outcome tells the controller to renew it by itself.
+pub const GRANTS_HOLDER: &str = "4: the holder is granted its renewal, and no other";
+const ALWAYS: [&str; 5] = [LASTS, EXPIRES, STAYS_EXPIRED, SWEPT, GRANTS_HOLDER];
 
 const LEFT_BEHIND: &str = "reached: a key expires while a round goes on";
 const BARRED: &str = "reached: a key is prevented or leaving while a round goes on";
 const OUTDATED: &str = "reached: a round changes while its command is in flight";
+const SUCCEEDED: &str = "reached: a lock is renewed while its earlier token is in flight";
+const SPLIT: &str = "reached: the locks are in the pages of two clients";
 
 /// Cluster time between two ticks.
 const TICK_MS: u64 = 10_500;
@@ -53,6 +65,8 @@ const TICK_MS: u64 = 10_500;
 /// The bounds of a run.
 #[derive(Clone, Debug)]
 pub struct Limits {
+    /// Whether the keys are a client's locks. Otherwise a drone runs a backend for each.
+    pub are_locks: bool,
     /// The expiry of the cluster's timeline.
     pub ticks: u32,
     /// For each key its own ttl, in ticks.
@@ -72,9 +86,9 @@ pub enum RenewalStep {
     Tick,
     /// The leader sweeps, if a sweep is due.
     Sweep,
-    /// The drone names these keys, and all commands of the plan are applied.
+    /// The drone or client names these keys, and all commands of the plan are applied.
     Renew { named: u8 },
-    /// The drone names these keys, and this command of the plan stays in flight.
+    /// The drone or client names these keys, and this command of the plan stays in flight.
     Delay { named: u8, command: usize },
     /// A command in flight is applied. It may be applied again, unless it is a refused round.
     Arrive(usize),
@@ -88,12 +102,23 @@ pub enum RenewalStep {
     Exit(usize),
     /// An operator declares the drone lost.
     DeclareLost,
+    /// The client renews this lock by itself.
+    RenewAlone(usize),
+    /// The client names these locks under another id.
+    RenewAsOther { named: u8 },
+    /// A late request reaches a controller. It names all locks, and this one by an earlier token.
+    RenewStale(usize),
+    /// The client releases this lock.
+    Release(usize),
+    /// The client tries to acquire the name of this lock again.
+    Acquire(usize),
 }
 
 /// The replicated state and the commands in flight. States that behave alike have the same digest, and count as equal.
 #[derive(Clone)]
 pub struct State {
     store: Store,
+    keys: Arc<Vec<Key>>,
     /// What `store` says of each key.
     held: Vec<Option<Held>>,
     rounds: Rounds,
@@ -125,6 +150,15 @@ impl State {
         self.violated = self.violated.or((!holds).then_some(property));
     }
 
+    fn may_renew(&self, key: usize) -> bool {
+        self.held[key].is_some_and(|held| held.left_ms > 0 && !held.is_barred())
+    }
+
+    /// For each lock that is in a page, the id of its client.
+    fn clients(&self) -> impl Iterator<Item = u128> {
+        self.held.iter().flatten().filter_map(|held| held.client)
+    }
+
     fn has_expired_key(&self) -> bool {
         self.held.iter().flatten().any(|held| held.left_ms == 0)
     }
@@ -135,8 +169,9 @@ impl State {
 
     fn with_digest(mut self) -> State {
         self.rounds = self.store.rounds();
-        self.in_flight.sort_by_cached_key(|proposed| proposed.digest(&self.rounds));
-        let in_flight: Vec<_> = self.in_flight.iter().map(|proposed| proposed.digest(&self.rounds)).collect();
+        self.in_flight.sort_by_cached_key(|proposed| proposed.digest(&self.rounds, &self.keys));
+        let in_flight: Vec<_> =
+            self.in_flight.iter().map(|proposed| proposed.digest(&self.rounds, &self.keys)).collect();
         let mut hasher = DefaultHasher::new();
         (self.store.digest(), &self.held, in_flight, self.violated).hash(&mut hasher);
         State { digest: hasher.finish(), ..self }
@@ -153,7 +188,7 @@ pub struct LeaseRounds {
 }
 
 impl LeaseRounds {
-    /// Begins when the drone has acquired all keys and renewed none.
+    /// Begins when all keys are acquired and none is renewed.
     pub fn new(limits: Limits) -> LeaseRounds {
         let formed = super::scenarios::lease(10_000, limits.ticks);
         assert_eq!(formed.expiry_ms, u64::from(limits.ticks) * TICK_MS);
@@ -163,10 +198,11 @@ impl LeaseRounds {
 
     fn step(&self, state: &State, step: RenewalStep) -> Option<State> {
         let mut next = state.clone();
+        let renewer = state.store.renewer;
         match step {
             RenewalStep::Tick => {
                 next.store.now_ms += TICK_MS;
-                next.held = next.store.held(&self.keys);
+                next.held = next.store.held(&next.keys);
             }
             RenewalStep::Sweep => {
                 if let Some(sweep) = sound(next.store.view().due_sweep(next.store.now_ms)) {
@@ -174,14 +210,10 @@ impl LeaseRounds {
                 }
                 next.check(!next.has_expired_key(), SWEPT);
             }
-            RenewalStep::Renew { named } => {
-                let mut waiting = VecDeque::from(Proposed::plan(&next.store, &self.keys, named));
-                while let Some(proposed) = waiting.pop_front() {
-                    waiting.extend(self.renew(&mut next, &proposed));
-                }
-            }
+            RenewalStep::Renew { named } => self.request(&mut next, renewer, &state.keys, named),
             RenewalStep::Delay { named, command } => {
-                next.in_flight.push(Proposed::plan(&next.store, &self.keys, named).into_iter().nth(command)?);
+                next.in_flight
+                    .push(Proposed::plan(&next.store, renewer, &next.keys, named).into_iter().nth(command)?);
             }
             RenewalStep::Arrive(at) => {
                 if let Some(by_name) = self.renew(&mut next, &state.in_flight[at]) {
@@ -193,25 +225,63 @@ impl LeaseRounds {
             }
             RenewalStep::SetAllowRenew { key, allow } => {
                 state.held[key].filter(|held| held.is_prevented == allow)?;
-                let name = self.keys[key].name.clone();
+                let name = next.keys[key].name.clone();
                 self.enter(&mut next, Command::SetAllowRenew { namespace: String::new(), name, allow }, 0);
             }
             RenewalStep::Unlist(key) => {
                 state.held[key].filter(|held| !held.is_leaving)?;
-                let Key { backend, token, .. } = self.keys[key];
+                let Key { backend, token, .. } = next.keys[key];
                 self.enter(&mut next, commands::absent(DRONE, SESSION, backend, token), 0);
             }
             RenewalStep::Exit(key) => {
                 state.held[key]?;
-                let Key { backend, token, .. } = self.keys[key];
+                let Key { backend, token, .. } = next.keys[key];
                 self.enter(&mut next, commands::report(DRONE, SESSION, backend, true, Some(token)), 1 << key);
             }
             RenewalStep::DeclareLost => self.enter(&mut next, commands::declare_lost(DRONE, 0), u8::MAX),
+            RenewalStep::RenewAlone(key) => self.renew_alone(&mut next, key),
+            RenewalStep::RenewAsOther { named } => self.request(&mut next, OTHER_CLIENT, &state.keys, named),
+            RenewalStep::RenewStale(key) => {
+                let mut keys = state.keys.to_vec();
+                keys[key].token -= 1;
+                self.request(&mut next, renewer, &keys, u8::MAX);
+            }
+            RenewalStep::Release(key) => {
+                state.held[key]?;
+                self.enter(&mut next, Command::Unlock(state.keys[key].lock_token()), 1 << key);
+            }
+            RenewalStep::Acquire(key) => {
+                let Outcome::Locked { token, lease } = next.store.apply(state.keys[key].lock()) else {
+                    return None;
+                };
+                next.check(state.held[key].is_none_or(|held| held.left_ms == 0), LASTS);
+                Arc::make_mut(&mut next.keys)[key].token = token;
+                next.held[key] = Some(Held { left_ms: lease.expiry_ms, ..Held::default() });
+                self.judge(&mut next, &vec![0; self.keys.len()], 0);
+            }
         }
         Some(next.with_digest())
     }
 
-    /// Applies a command that renews nothing. It may free the keys of the set `ended`, whose backends are gone.
+    /// Plans the renewal of the set `named`, and applies all commands of the plan.
+    fn request(&self, next: &mut State, renewer: Renewer, keys: &[Key], named: u8) {
+        let mut waiting = VecDeque::from(Proposed::plan(&next.store, renewer, keys, named));
+        while let Some(proposed) = waiting.pop_front() {
+            waiting.extend(self.renew(next, &proposed));
+        }
+    }
+
+    fn renew_alone(&self, next: &mut State, key: usize) {
+        let mut granted_ms = vec![0; self.keys.len()];
+        let outcome = next.store.apply(Command::RenewLock(next.keys[key].lock_token()));
+        if let Outcome::Locked { lease, .. } = outcome {
+            granted_ms[key] = lease.expiry_ms;
+        }
+        next.check((granted_ms[key] > 0) == next.may_renew(key), GRANTS_HOLDER);
+        self.judge(next, &granted_ms, 0);
+    }
+
+    /// Applies a command that renews nothing. It may free the keys of the set `ended`, whose holders are gone.
     fn enter(&self, next: &mut State, command: Command, ended: u8) {
         next.store.apply(command);
         self.judge(next, &vec![0; self.keys.len()], ended);
@@ -219,15 +289,27 @@ impl LeaseRounds {
 
     /// Applies a command of a plan, and returns the one that follows if it was a refused round.
     fn renew(&self, next: &mut State, proposed: &Proposed) -> Option<Proposed> {
-        let outcome = next.store.apply(Command::Batch(vec![proposed.command.clone()]));
-        let (granted_ms, by_name) = proposed.answer(&self.keys, &self.formed, &outcome);
+        let (outcomes, by_name) = proposed.answer(&next.store.apply(proposed.command.clone()));
+        let stale = proposed.stale(&next.keys);
+        let mut granted_ms = vec![0; self.keys.len()];
+        for (key, outcome) in outcomes {
+            granted_ms[key] = outcome.granted(&self.formed).map_or(0, |lease| lease.expiry_ms);
+            let is_holder = stale & (1 << key) == 0;
+            let paged_by = next.held[key].and_then(|held| held.client);
+            let is_right = if is_holder && paged_by.is_some() && paged_by != proposed.client() {
+                outcome == RenewOutcome::Unknown
+            } else {
+                (granted_ms[key] > 0) == (is_holder && next.may_renew(key))
+            };
+            next.check(is_right, GRANTS_HOLDER);
+        }
         self.judge(next, &granted_ms, 0);
         by_name
     }
 
     /// Reads the keys after an entry, and compares them with what they were before and what the entry has granted.
     fn judge(&self, next: &mut State, granted_ms: &[u64], ended: u8) {
-        let before = std::mem::replace(&mut next.held, next.store.held(&self.keys));
+        let before = std::mem::replace(&mut next.held, next.store.held(&next.keys));
         for (at, key) in self.keys.iter().enumerate() {
             let [was_ms, is_ms] = [before[at], next.held[at]].map(|held| held.map_or(0, |held| held.left_ms));
             let may_renew = before[at].is_some_and(|held| !held.is_barred()) && granted_ms[at] > 0;
@@ -247,6 +329,7 @@ impl Model for LeaseRounds {
     fn init_states(&self) -> Vec<State> {
         let first = State {
             store: self.first.clone(),
+            keys: Arc::new(self.keys.clone()),
             held: self.first.held(&self.keys),
             rounds: Rounds::default(),
             in_flight: Vec::new(),
@@ -284,8 +367,8 @@ impl Model for LeaseRounds {
         fn holds<const N: usize>(_: &LeaseRounds, state: &State) -> bool {
             state.violated != Some(ALWAYS[N])
         }
-        let conditions: [fn(&LeaseRounds, &State) -> bool; 4] =
-            [holds::<0>, holds::<1>, holds::<2>, holds::<3>];
+        let conditions: [fn(&LeaseRounds, &State) -> bool; 5] =
+            [holds::<0>, holds::<1>, holds::<2>, holds::<3>, holds::<4>];
         let always = ALWAYS.into_iter().zip(conditions);
         let mut properties: Vec<_> =
             always.map(|(name, condition)| Property::always(name, condition)).collect();
@@ -296,12 +379,19 @@ impl Model for LeaseRounds {
             state.has_live_round()
                 && state.in_flight.iter().any(|proposed| proposed.is_outdated(&state.rounds))
         }));
-        if self
-            .limits
-            .faults
-            .iter()
-            .any(|step| matches!(step, RenewalStep::SetAllowRenew { .. } | RenewalStep::Unlist(_)))
-        {
+        let may = |is_meant: fn(&RenewalStep) -> bool| self.limits.faults.iter().any(is_meant);
+        if may(|step| matches!(step, RenewalStep::Acquire(_))) {
+            properties.push(Property::sometimes(SUCCEEDED, |_, state: &State| {
+                state.clients().count() == state.keys.len()
+                    && state.in_flight.iter().any(|proposed| proposed.stale(&state.keys) != 0)
+            }));
+        }
+        if may(|step| matches!(step, RenewalStep::RenewAsOther { .. })) {
+            properties.push(Property::sometimes(SPLIT, |_, state: &State| {
+                state.clients().min() != state.clients().max()
+            }));
+        }
+        if may(|step| matches!(step, RenewalStep::SetAllowRenew { .. } | RenewalStep::Unlist(_))) {
             properties.push(Property::sometimes(BARRED, |_, state: &State| {
                 state.has_live_round() && state.held.iter().flatten().any(|held| held.is_barred())
             }));

@@ -6,12 +6,12 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use holdfast_core::codec::decode;
-use holdfast_core::command::Command;
+use holdfast_core::command::{Command, Lock, LockToken};
 use holdfast_core::kv::{MemState, Table, keys};
 use holdfast_core::outcome::Outcome;
-use holdfast_core::records::{LeasePage, Presence, Renewable, Rounds};
+use holdfast_core::records::{LeasePage, Presence, Renewable, Renewer, Rounds};
 use holdfast_core::view::View;
-use holdfast_types::LeaseConfig;
+use holdfast_types::{KeyConfig, LeaseConfig};
 
 use super::{Limits, TICK_MS};
 use crate::leases::commands::{self, backend_id, drone_id};
@@ -23,22 +23,41 @@ pub(super) const DRONE: Drone = 0;
 /// Its session, which began after the acquisitions and has not finished its list.
 pub(super) const SESSION: Session = 1;
 
-/// What never changes about a key.
+const CLIENT: Renewer = Renewer::Client { namespace: "", id: 1 };
+/// The same client under another id.
+pub(super) const OTHER_CLIENT: Renewer = Renewer::Client { namespace: "", id: 2 };
+
+/// A key, as its latest holder knows it.
 #[derive(Clone)]
 pub(super) struct Key {
     pub name: String,
+    /// What a renewal calls it.
+    pub id: String,
     pub backend: BackendNumber,
     pub token: u64,
     pub ttl_ms: u64,
 }
 
+impl Key {
+    pub fn lock(&self) -> Command {
+        let key = KeyConfig { name: self.name.clone(), ..KeyConfig::default() };
+        Command::Lock(Lock { key, holder: String::new(), expiry_ms: Some(self.ttl_ms) })
+    }
+
+    pub fn lock_token(&self) -> LockToken {
+        LockToken { namespace: String::new(), name: self.name.clone(), token: self.token }
+    }
+}
+
 /// A key that has not been freed.
-#[derive(Clone, Copy, Debug, Hash)]
+#[derive(Clone, Copy, Debug, Default, Hash)]
 pub(super) struct Held {
     /// 0 if it has expired.
     pub left_ms: u64,
     pub is_prevented: bool,
     pub is_leaving: bool,
+    /// The id of the client whose page has this lock.
+    pub client: Option<u128>,
 }
 
 impl Held {
@@ -54,28 +73,40 @@ pub(super) struct Store {
     index: u64,
     /// The stamp of the next entry.
     pub now_ms: u64,
+    pub renewer: Renewer<'static>,
 }
 
 impl Store {
-    /// A cluster of the highest format level, whose drone runs a backend for each key.
+    /// A cluster of the highest format level, in which all keys are held.
     pub fn form(limits: &Limits, formed: LeaseConfig) -> (Store, Vec<Key>) {
-        let mut store = Store { rows: Arc::default(), index: 0, now_ms: NOW_MS };
+        let renewer = if limits.are_locks { CLIENT } else { Renewer::Drone(drone_id(DRONE)) };
+        let mut store = Store { rows: Arc::default(), index: 0, now_ms: NOW_MS, renewer };
         let own_ttls_ms = limits.ttls.iter().map(|ticks| ticks.map(|ticks| ticks * TICK_MS));
         let ceiling_ms = own_ttls_ms.clone().flatten().fold(formed.expiry_ms, u64::max);
         store.apply(commands::form(formed, Some(ceiling_ms)));
-        store.apply(commands::register(DRONE, 0, 0, 0, true, None));
-        store.apply(commands::listed(&store.view(), DRONE, 0, 0, 0));
-        store.apply(commands::heartbeat(DRONE, 0, CLOCK_MS));
+        if !limits.are_locks {
+            store.apply(commands::register(DRONE, 0, 0, 0, true, None));
+            store.apply(commands::listed(&store.view(), DRONE, 0, 0, 0));
+            store.apply(commands::heartbeat(DRONE, 0, CLOCK_MS));
+        }
         let mut held = Vec::new();
         for (backend, own_ttl_ms) in backends(limits.shares_page).zip(own_ttls_ms) {
-            let name = format!("k{}", held.len());
-            store.apply(commands::acquire(&name, DRONE, backend, own_ttl_ms));
-            let token = store.index;
-            // The spawn has arrived, so a list that lacks the backend does not have it sent again.
-            store.apply(commands::report(DRONE, 0, backend, false, Some(token)));
-            held.push(Key { name, backend, token, ttl_ms: own_ttl_ms.unwrap_or(formed.expiry_ms) });
+            let id = backend_id(backend);
+            let name = if limits.are_locks { id.clone() } else { format!("k{}", held.len()) };
+            let ttl_ms = own_ttl_ms.unwrap_or(formed.expiry_ms);
+            let key = Key { name, id, backend, token: store.index + 1, ttl_ms };
+            if limits.are_locks {
+                store.apply(key.lock());
+            } else {
+                store.apply(commands::acquire(&key.name, DRONE, backend, own_ttl_ms));
+                // The spawn has arrived, so a list that lacks the backend does not have it sent again.
+                store.apply(commands::report(DRONE, 0, backend, false, Some(key.token)));
+            }
+            held.push(key);
         }
-        store.apply(commands::register(DRONE, 0, 0, SESSION, true, None));
+        if !limits.are_locks {
+            store.apply(commands::register(DRONE, 0, 0, SESSION, true, None));
+        }
         assert_eq!(
             store.held(&held).iter().flatten().count(),
             limits.ttls.len(),
@@ -94,18 +125,20 @@ impl Store {
     }
 
     pub fn rounds(&self) -> Rounds {
-        sound(self.view().rounds(drone_id(DRONE)))
+        sound(self.view().rounds(self.renewer))
     }
 
     pub fn held(&self, of: &[Key]) -> Vec<Option<Held>> {
         let view = self.view();
         let read = |key: &Key| {
             let record = sound(view.key("", &key.name))?;
-            let backend = sound(view.backend(&backend_id(key.backend)))?;
+            let is_leaving = record.backend_id().is_some()
+                && sound(view.backend(&key.id))?.drone.presence == Presence::Leaving;
             Some(Held {
                 left_ms: self.left_ms(record.expires_at_ms),
                 is_prevented: !record.allow_renew,
-                is_leaving: backend.drone.presence == Presence::Leaving,
+                is_leaving,
+                client: record.client,
             })
         };
         of.iter().map(read).collect()
@@ -135,7 +168,7 @@ impl Store {
                 }
                 Table::Rounds => {
                     let Rounds { rounds, filed_at_ms } = sound(decode(value));
-                    (filed_at_ms.map(left_ms), rounds.len()).hash(&mut hasher);
+                    (key, filed_at_ms.map(left_ms), rounds.len()).hash(&mut hasher);
                     for round in rounds {
                         (round.own_ttl_ms, left_ms(round.expires_at_ms), round.members).hash(&mut hasher);
                     }
