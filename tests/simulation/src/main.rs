@@ -19,6 +19,8 @@ const LINES_SHOWN: usize = 40;
 const SEEDS_PER_LASTING: u64 = 3;
 /// One of so many seeds has a broken drone, unless faults are named.
 const SEEDS_PER_BROKEN_DRONE: u64 = 7;
+/// One of so many seeds has rounds of locks, unless faults are named.
+const SEEDS_PER_LOCK_ROUNDS: u64 = 5;
 
 /// Simulates clusters with everything that goes wrong, one for each seed.
 #[derive(Parser)]
@@ -61,6 +63,9 @@ struct Arguments {
     /// Have machines join and leave in every seed. It then has neither a lasting fault nor a broken drone.
     #[arg(long, conflicts_with_all = ["lasting", "broken_drone"])]
     joins: bool,
+    /// Have programs renew locks in rounds in every seed. It then has neither a lasting fault nor a broken drone.
+    #[arg(long, conflicts_with_all = ["lasting", "broken_drone"])]
+    lock_rounds: bool,
     /// Continue after other invariants are broken, to see whether a key gets two running backends.
     #[arg(long)]
     only_exclusion: bool,
@@ -109,6 +114,8 @@ impl Arguments {
             has_built_in_store: self.built_in_store || usual.has_built_in_store,
             has_alarms: self.alarms,
             has_joins: self.joins,
+            has_lock_rounds: self.lock_rounds
+                || (!self.names_scenario() && seed % SEEDS_PER_LOCK_ROUNDS == SEEDS_PER_LOCK_ROUNDS - 1),
             broken_drone,
             faults: self.faults.clone(),
             lasting: self.lasting(seed),
@@ -119,7 +126,7 @@ impl Arguments {
 
     /// Whether a flag keeps the seeds from drawing a lasting fault or a broken drone.
     fn names_scenario(&self) -> bool {
-        !self.faults.is_empty() || self.alarms || self.joins || self.built_in_store
+        !self.faults.is_empty() || self.alarms || self.joins || self.lock_rounds || self.built_in_store
     }
 
     fn lasting(&self, seed: u64) -> Option<Lasting> {
@@ -151,6 +158,7 @@ impl Arguments {
             (self.only_exclusion, " --only-exclusion"),
             (self.alarms, " --alarms"),
             (self.joins, " --joins"),
+            (self.lock_rounds, " --lock-rounds"),
             (self.built_in_store, " --built-in-store"),
         ] {
             command += if is_set { flag } else { "" };

@@ -32,6 +32,8 @@ pub struct Options {
     pub has_key_settings: bool,
     /// Keys join rounds at the format levels that have them, and requests sometimes leave one out.
     pub has_rounds: bool,
+    /// Two programs hold several locks each, unless the run has a lasting fault or a broken drone.
+    pub has_lock_rounds: bool,
     /// The response to a write waits for a save.
     pub responses_wait: bool,
     /// A save also releases the responses that began to wait after its capture.
@@ -79,6 +81,7 @@ impl Options {
             has_joins: false,
             has_key_settings: false,
             has_rounds: true,
+            has_lock_rounds: false,
             responses_wait: !planted(Bug::ResponseDoesNotWait),
             saves_begin_too_early: false,
             starts_kept_keys: true,

@@ -1,8 +1,8 @@
 //! What has happened in a run, or in many, in numbers.
 
 use crate::controller::Connected;
-use crate::invariants::Invariants;
 use crate::invariants::progress::Measured;
+use crate::invariants::{Invariants, RoundCounts};
 use crate::world::{Fault, SECOND};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,10 +49,12 @@ pub struct Counts {
     /// Keys that were acquired with a ttl below the formed expiry, and above it.
     pub shorter: u64,
     pub longer: u64,
-    pub rounds_renewed: u64,
-    pub rounds_refused: u64,
-    /// Keys that a renewed round has left out, because their drone did not name them.
-    pub left_out: u64,
+    pub drone_rounds: RoundCounts,
+    pub lock_rounds: RoundCounts,
+    pub lock_rounds_below_level: u64,
+    pub locks_of_other_rounds: u64,
+    pub locks_prevented: u64,
+    pub lost_locks_released: u64,
     pub started_by_leader: u64,
     pub started_by_url: u64,
     /// Starts that reached the log with a void key URL, and for a suspended key.
@@ -136,9 +138,8 @@ impl Counts {
         self.taken_over = invariants.keys.taken_over;
         self.released = invariants.keys.released;
         (self.shorter, self.longer) = (invariants.keys.shorter, invariants.keys.longer);
-        self.rounds_renewed = invariants.keys.rounds_renewed;
-        self.rounds_refused = invariants.keys.rounds_refused;
-        self.left_out = invariants.keys.left_out;
+        self.drone_rounds = invariants.keys.drone_rounds;
+        self.lock_rounds = invariants.keys.lock_rounds;
         let starts = &invariants.starts_are_allowed;
         (self.started_by_leader, self.started_by_url) = (starts.by_leader, starts.by_url);
         (self.void_starts, self.suspended_starts) = (starts.void, starts.suspended);
@@ -187,7 +188,7 @@ impl Counts {
         }
     }
 
-    fn numbers(&mut self) -> [(&'static str, &mut u64); 70] {
+    fn numbers(&mut self) -> [(&'static str, &mut u64); 77] {
         [
             ("runs", &mut self.runs),
             ("simulated seconds", &mut self.simulated_s),
@@ -219,9 +220,16 @@ impl Counts {
             ("keys released", &mut self.released),
             ("keys with a shorter ttl", &mut self.shorter),
             ("keys with a longer ttl", &mut self.longer),
-            ("rounds renewed", &mut self.rounds_renewed),
-            ("rounds refused", &mut self.rounds_refused),
-            ("keys left out of a round", &mut self.left_out),
+            ("rounds renewed", &mut self.drone_rounds.renewed),
+            ("rounds refused", &mut self.drone_rounds.refused),
+            ("keys left out of a round", &mut self.drone_rounds.left_out),
+            ("renewed rounds of locks", &mut self.lock_rounds.renewed),
+            ("refused rounds of locks", &mut self.lock_rounds.refused),
+            ("locks left out of a round", &mut self.lock_rounds.left_out),
+            ("rounds of locks below their format level", &mut self.lock_rounds_below_level),
+            ("locks named in another round", &mut self.locks_of_other_rounds),
+            ("prevented locks named in a round", &mut self.locks_prevented),
+            ("lost locks given back", &mut self.lost_locks_released),
             ("keys started by the leader", &mut self.started_by_leader),
             ("keys started by a key URL", &mut self.started_by_url),
             ("starts proposed with a void key URL", &mut self.void_starts),

@@ -48,6 +48,7 @@ fn all_invariants_hold_in_simulated_clusters() {
         "rounds renewed",
         "rounds refused",
         "keys left out of a round",
+        "renewed rounds of locks",
         "backends that a released drone could not adopt",
         "sessions left for an overdue renewal",
         "keys started by the leader",
@@ -152,6 +153,23 @@ fn machines_join_only_as_their_tokens_allow_in_simulated_clusters() {
     {
         let count = printed.lines().find_map(|line| line.strip_suffix(event)).unwrap();
         assert_ne!(count.trim(), "0", "{event}");
+    }
+}
+
+#[test]
+fn programs_hold_their_locks_in_rounds_in_simulated_clusters() {
+    let (passed, printed) = simulate(&["--seeds", "500..504", "--minutes", "4", "--lock-rounds"]);
+    assert!(passed, "{printed}");
+    for event in [
+        "renewed rounds of locks",
+        "refused rounds of locks",
+        "locks left out of a round",
+        "rounds of locks below their format level",
+        "locks named in another round",
+        "prevented locks named in a round",
+        "lost locks given back",
+    ] {
+        assert_has_happened(&printed, event);
     }
 }
 

@@ -60,12 +60,13 @@ fn look_for(bug: Bug, seeds: u64) -> Found {
         bug,
         Bug::CommitOnOneCopy | Bug::ManifestBeforePacks | Bug::EmptyDiskIsComplete | Bug::RemovalDoesNotWait
     );
+    let has_lock_rounds = bug == Bug::LockIgnoresHolder;
     let needs_files = has_built_in_store || bug == Bug::AlarmEndsUnsaved;
     let run_with = |bug, seed| {
         plant(bug);
         let usual = Options::new(seed);
         let has_files = usual.has_files || needs_files;
-        run(&Options { has_alarms, has_files, has_built_in_store, has_joins, ..usual }).result
+        run(&Options { has_alarms, has_files, has_built_in_store, has_joins, has_lock_rounds, ..usual }).result
     };
     (0..seeds).find_map(|seed| {
         let failure = run_with(Some(bug), seed).err()?;

@@ -1,12 +1,14 @@
 //! Follows the keys through the committed entries: who holds each, since when and until when. It reads what was asked and
 //! what was answered, and not the state, which could be wrong.
 //!
-//! A round's command does not list its keys, so the session says which keys the drone has named for it.
+//! A round's command does not list its keys, so its proposer says which keys were named for it.
 
 use super::{Committed, KeyTimeline};
 use holdfast_api::{BackendStatus, LeaseConfig};
-use holdfast_core::command::{Command, FromDrone, RenewKey, RenewRound};
+use holdfast_core::command::{Command, FromDrone, RenewKey, RenewRound, RenewStep};
 use holdfast_core::outcome::{Outcome, RenewOutcome, Wakeup};
+use holdfast_core::records::Renewer as RoundOwner;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A key that is held.
@@ -57,11 +59,20 @@ pub enum KeyEvent {
     },
 }
 
-/// All fields of a [`RenewRound`]. Requests that lead to equal commands have named the same members.
-type RoundId = (i32, Option<u64>, u64, Vec<String>, u32);
+/// The owner's row and all fields of a [`RenewRound`]. Requests that lead to equal commands have named the
+/// same members.
+type RoundId = (Vec<u8>, Option<u64>, u64, Vec<String>, u32);
 
-fn round_id(drone_id: i32, round: &RenewRound) -> RoundId {
-    (drone_id, round.own_ttl_ms, round.serial, round.leave.clone(), round.members)
+fn round_id(owner: RoundOwner, round: &RenewRound) -> RoundId {
+    (owner.row(), round.own_ttl_ms, round.serial, round.leave.clone(), round.members)
+}
+
+#[derive(Debug, Default, Clone, Copy, Serialize, Deserialize)]
+pub struct RoundCounts {
+    pub renewed: u64,
+    pub refused: u64,
+    /// Keys that a renewed round has left out, because they were not named.
+    pub left_out: u64,
 }
 
 #[derive(Default)]
@@ -84,10 +95,8 @@ pub struct Keys {
     /// Keys that were acquired with a ttl below the formed expiry, and above it.
     pub shorter: u64,
     pub longer: u64,
-    pub rounds_renewed: u64,
-    pub rounds_refused: u64,
-    /// Keys that a renewed round has left out.
-    pub left_out: u64,
+    pub drone_rounds: RoundCounts,
+    pub lock_rounds: RoundCounts,
 }
 
 impl Keys {
@@ -128,22 +137,27 @@ impl Keys {
         self.held.values()
     }
 
-    /// A session proposes these commands for the keys of a request. A round is meant for those of its ttl that no command lists.
+    /// A session proposes these commands for the keys of a request.
     pub fn renewal_proposed(&mut self, requested: &[&RenewKey], commands: &[FromDrone]) {
+        let (owners, steps): (Vec<_>, Vec<_>) = commands.iter().filter_map(step_of).unzip();
+        if let Some(owner) = owners.first() {
+            self.steps_proposed(*owner, requested, &steps);
+        }
+    }
+
+    /// A round is meant for the requested keys of its ttl that no step lists.
+    pub fn steps_proposed(&mut self, owner: RoundOwner, requested: &[&RenewKey], steps: &[RenewStep]) {
         let is_listed = |key: &RenewKey| {
-            commands.iter().any(|command| match command {
-                FromDrone::Renew(renew) | FromDrone::RenewAndJoin(renew) => renew.keys.contains(key),
-                _ => false,
-            })
+            steps.iter().any(|step| matches!(step, RenewStep::ByName(keys) if keys.contains(key)))
         };
-        for command in commands {
-            let FromDrone::RenewRound { drone_id, round } = command else { continue };
+        for step in steps {
+            let RenewStep::Round(round) = step else { continue };
             let named = requested.iter().copied().filter(|key| {
-                let KeyTimeline { lease, is_own } = self.timeline(&key.id);
+                let KeyTimeline { lease, is_own } = self.timeline(&renewer_of(owner, key).backend);
                 is_own.then_some(lease.expiry_ms) == round.own_ttl_ms && !is_listed(key)
             });
             let named = named.cloned().collect();
-            self.named.insert(round_id(*drone_id, round), named);
+            self.named.insert(round_id(owner, round), named);
         }
     }
 
@@ -158,8 +172,13 @@ impl Keys {
                 return vec![KeyEvent::Confirmed { held: self.held(&lock.key.name).cloned(), token: *token }];
             }
             (Command::RenewLock(lock), Outcome::Locked { .. }) => {
-                let item = RenewKey { id: program_name(lock.token), token: Some(lock.token) };
-                events.push(self.renewed(&item, committed));
+                let by = Renewer { backend: program_name(lock.token), token: Some(lock.token) };
+                events.push(self.renewed(by, committed));
+            }
+            (Command::RenewLocks { client, steps }, Outcome::Batch(outcomes)) => {
+                for (step, outcome) in steps.iter().zip(outcomes) {
+                    events.extend(self.follow_step(client.into(), step, outcome, committed));
+                }
             }
             (Command::FormCluster(form), Outcome::Formed(true)) => {
                 (self.formed, self.ceiling_ms) =
@@ -175,8 +194,9 @@ impl Keys {
                 }
             }
             (Command::Batch(commands), Outcome::Batch(outcomes)) => {
-                for pair in commands.iter().zip(outcomes) {
-                    events.extend(self.follow_drone(pair, committed));
+                for (command, outcome) in commands.iter().zip(outcomes) {
+                    let Some((owner, step)) = step_of(command) else { continue };
+                    events.extend(self.follow_step(owner, &step, outcome, committed));
                 }
             }
             _ => {}
@@ -236,47 +256,75 @@ impl Keys {
         events
     }
 
-    /// Follows one command of a batch.
-    fn follow_drone(&mut self, pair: (&FromDrone, &Outcome), committed: &Committed<'_>) -> Vec<KeyEvent> {
-        let answered: Vec<(RenewKey, RenewOutcome)> = match pair {
-            (FromDrone::Renew(renew) | FromDrone::RenewAndJoin(renew), Outcome::Renewed(each)) => {
-                renew.keys.iter().cloned().zip(each.iter().copied()).collect()
+    fn follow_step(
+        &mut self,
+        owner: RoundOwner,
+        step: &RenewStep,
+        outcome: &Outcome,
+        committed: &Committed<'_>,
+    ) -> Vec<KeyEvent> {
+        let counts = match owner {
+            RoundOwner::Drone(_) => &mut self.drone_rounds,
+            RoundOwner::Client { .. } => &mut self.lock_rounds,
+        };
+        let by = |key| renewer_of(owner, key);
+        let answered: Vec<(Renewer, RenewOutcome)> = match (step, outcome) {
+            (RenewStep::ByName(keys), Outcome::Renewed(each)) => {
+                keys.iter().map(by).zip(each.iter().copied()).collect()
             }
-            (FromDrone::RenewRound { drone_id, round }, Outcome::Renewed(all)) => {
-                self.rounds_renewed += 1;
-                self.left_out += round.leave.len() as u64;
-                let named =
-                    self.named.get(&round_id(*drone_id, round)).expect("a session has proposed the round");
-                named.iter().cloned().zip(all.iter().copied().cycle()).collect()
+            (RenewStep::Round(round), Outcome::Renewed(all)) => {
+                counts.renewed += 1;
+                counts.left_out += round.leave.len() as u64;
+                let named = self.named.get(&round_id(owner, round)).expect("the round was proposed");
+                named.iter().map(by).zip(all.iter().copied().cycle()).collect()
             }
-            (FromDrone::RenewRound { .. }, _) => {
-                self.rounds_refused += 1;
+            (RenewStep::Round(_), _) => {
+                counts.refused += 1;
                 Vec::new()
             }
             _ => Vec::new(),
         };
         let mut events = Vec::new();
-        for (item, outcome) in answered {
-            if outcome.granted(&self.formed).is_some() {
-                events.push(self.renewed(&item, committed));
-            }
-            if let Some(held) = self.held.values_mut().find(|held| held.backend == item.id) {
+        for (by, outcome) in answered {
+            if let Some(held) = self.held.values_mut().find(|held| held.backend == by.backend) {
                 held.was_refused = outcome == RenewOutcome::Prevented;
+            }
+            if outcome.granted(&self.formed).is_some() {
+                events.push(self.renewed(by, committed));
             }
         }
         events
     }
 
-    fn renewed(&mut self, item: &RenewKey, committed: &Committed<'_>) -> KeyEvent {
-        let held = self.held.values_mut().find(|held| held.backend == item.id);
+    fn renewed(&mut self, by: Renewer, committed: &Committed<'_>) -> KeyEvent {
+        let held = self.held.values_mut().find(|held| held.backend == by.backend);
         let before = held.as_deref().cloned();
         if let Some(held) = held {
             held.expires_at_ms = held.expires_at_ms.max(committed.cluster_time_ms + held.ttl_ms);
             held.extended_ns = committed.appended_ns;
         }
-        let by = Renewer { backend: item.id.clone(), token: item.token };
         KeyEvent::Renewed { held: before, by }
     }
+}
+
+/// `None` if the command is no renewal.
+fn step_of(command: &FromDrone) -> Option<(RoundOwner<'static>, RenewStep)> {
+    let (drone_id, step) = match command {
+        FromDrone::Renew(renew) | FromDrone::RenewAndJoin(renew) => {
+            (renew.drone_id, RenewStep::ByName(renew.keys.clone()))
+        }
+        FromDrone::RenewRound { drone_id, round } => (*drone_id, RenewStep::Round(round.clone())),
+        _ => return None,
+    };
+    Some((RoundOwner::Drone(drone_id), step))
+}
+
+fn renewer_of(owner: RoundOwner, key: &RenewKey) -> Renewer {
+    let backend = match owner {
+        RoundOwner::Drone(_) => key.id.clone(),
+        RoundOwner::Client { .. } => program_name(key.token.expect("a client names its tokens")),
+    };
+    Renewer { backend, token: key.token }
 }
 
 const PROGRAM: &str = "program-";

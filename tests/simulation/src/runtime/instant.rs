@@ -1,6 +1,6 @@
 //! Moments on the clock of a process.
 
-use super::executor::clock_ns;
+use super::executor::{clock_ns, real_ns};
 use openraft::async_runtime::instant::Instant;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 use std::time::Duration;
@@ -8,6 +8,13 @@ use std::time::Duration;
 /// A moment on the clock of the process that asked. It means nothing to others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SimInstant(pub(super) u64);
+
+impl SimInstant {
+    /// When the clock of the current process shows this, in real time.
+    pub fn real_ns(self) -> u64 {
+        real_ns(self.0)
+    }
+}
 
 fn nanoseconds(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)

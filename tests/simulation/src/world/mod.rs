@@ -18,6 +18,8 @@ mod kept_keys;
 mod key_settings;
 mod lasting;
 mod liveness;
+mod lock_holders;
+mod lock_rounds;
 mod net;
 mod operator;
 mod peers;
@@ -147,6 +149,7 @@ impl World {
         options.has_built_in_store &= options.has_files;
         options.has_alarms &= options.lasting.is_none() && options.broken_drone.is_none();
         options.has_joins &= options.lasting.is_none() && options.broken_drone.is_none();
+        options.has_lock_rounds &= options.lasting.is_none() && options.broken_drone.is_none();
         runtime::reset(options.seed);
         invariants::reset();
         observe(|it| it.only_exclusion = options.only_exclusion);
@@ -219,6 +222,9 @@ impl World {
         }
         if world.options.has_joins {
             world.use_join_tokens();
+        }
+        if world.options.has_lock_rounds {
+            world.make_lock_holders();
         }
         if let Some(breakage) = world.options.broken_drone {
             world.begin_fleet(breakage);

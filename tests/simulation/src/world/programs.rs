@@ -6,7 +6,7 @@ use crate::controller::submit;
 use crate::dice::Dice;
 use crate::invariants::{observe, program_name};
 use crate::runtime::{SimInstant, SimRuntime, new_process, spawn_in};
-use holdfast_api::KeyConfig;
+use holdfast_api::{KeyConfig, LeaseConfig};
 use holdfast_core::codec::FORMAT_LEVEL_CLAIMS;
 use holdfast_core::command::{Command, Idempotency, Lock, LockToken, Proposal, Withdrawal};
 use holdfast_core::outcome::Outcome;
@@ -39,7 +39,7 @@ impl World {
 }
 
 /// Sends a request to some controller, which does what `routes/locks` does. `None` if no outcome arrives.
-async fn ask(command: Command, idempotency: Option<Idempotency>) -> Option<Outcome> {
+pub(super) async fn ask(command: Command, idempotency: Option<Idempotency>) -> Option<Outcome> {
     let (reply, answered) = oneshot::channel();
     later(move |world| {
         // A key that a program holds is healthy, but cannot show that it gets a backend again.
@@ -90,14 +90,13 @@ fn withdraw(name: &str, what: Withdrawal) -> Command {
     Command::Withdraw { namespace: String::new(), name: name.to_owned(), what }
 }
 
-/// Acquires a key, works under it for a few renewals, and gives it back. Deadlines count from the attempt that was answered.
-async fn hold(dice: &mut Dice, formation: Formation) {
-    // One more than the clients use, so that one key is often free.
-    let name = key_name(dice.index(2 * KEYS).min(KEYS));
-    let key = KeyConfig { name: name.clone(), ..KeyConfig::default() };
-    // A lock may be shorter than a backend's key.
-    let expiry_ms =
-        if dice.chance(100) { Some(dice.within(1_000..=6_000)) } else { formation.draw_ttl_ms(dice) };
+/// Returns the token, the lease, and when the attempt that was answered was sent. Deadlines count from then.
+pub(super) async fn acquire(
+    dice: &mut Dice,
+    name: &str,
+    expiry_ms: Option<u64>,
+) -> Option<(u64, LeaseConfig, SimInstant)> {
+    let key = KeyConfig { name: name.to_owned(), ..KeyConfig::default() };
     let lock = Lock { key, holder: "program".to_owned(), expiry_ms };
     let claim = u128::from(dice.roll());
     // Released clients send only an `Idempotency-Key`, and a controller that has not seen the level rise makes no claim of it.
@@ -115,9 +114,20 @@ async fn hold(dice: &mut Dice, formation: Formation) {
         outcome = attempt(dice).await;
     }
     if outcome.is_none() {
-        ask(withdraw(&name, Withdrawal::Claim(claim)), None).await;
+        ask(withdraw(name, Withdrawal::Claim(claim)), None).await;
     }
-    let Some(Outcome::Locked { token, lease }) = outcome else { return };
+    let Some(Outcome::Locked { token, lease }) = outcome else { return None };
+    Some((token, lease, from))
+}
+
+/// Acquires a key, works under it for a few renewals, and gives it back.
+async fn hold(dice: &mut Dice, formation: Formation) {
+    // One more than the clients use, so that one key is often free.
+    let name = key_name(dice.index(2 * KEYS).min(KEYS));
+    // A lock may be shorter than a backend's key.
+    let expiry_ms =
+        if dice.chance(100) { Some(dice.within(1_000..=6_000)) } else { formation.draw_ttl_ms(dice) };
+    let Some((token, lease, mut from)) = acquire(dice, &name, expiry_ms).await else { return };
     let [renew, hard] = [lease.renew_ms, lease.hard_terminate_ms].map(Duration::from_millis);
     let held = LockToken { namespace: String::new(), name: name.clone(), token };
     if SimInstant::now() < from + hard {
