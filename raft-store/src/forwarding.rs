@@ -92,7 +92,7 @@ pub async fn propose_at(
     if leader == replica.id() {
         return propose_here(replica, proposal.clone(), slot, deadline).await;
     }
-    let Some(client) = replica.client_for(admitted.lane, leader) else {
+    let Some(client) = replica.client_for(admitted.lane, proposal.len(), leader) else {
         return Err(ProposeRefusal::NotLeader);
     };
     let deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);

@@ -357,7 +357,7 @@ async fn keep_bulk_connections(replica: &Replica) {
     let timing = replica.election.timing;
     loop {
         let clients =
-            replica.election.links().into_keys().filter_map(|id| replica.client_for(Lane::Requests, id));
+            replica.election.links().into_keys().filter_map(|id| replica.client_for(Lane::Requests, 0, id));
         // Any request will do that every version answers without side effects. One that times out closes a dead connection.
         join_all(
             clients.map(|client| async move { client.request(&Request::MayLead, timing.steady()).await }),

@@ -81,7 +81,7 @@ pub struct Replica {
     pub leader_link: Arc<LeaderLink>,
     /// For requests to its peers.
     pub clients: RpcClients,
-    /// For the proposals of [bulky](Lane::is_bulky) lanes, which must not hold up renewals and reads.
+    /// For [bulky](Lane::is_bulky) proposals, which must not hold up renewals and reads.
     pub bulk_clients: RpcClients,
     /// For pulses, votes and heartbeats, which must not wait behind proposals.
     pub election_clients: Arc<RpcClients>,
@@ -235,9 +235,9 @@ impl Replica {
         Some(self.clients.get(target, self.node(target)?))
     }
 
-    /// As [`Self::client`], for the proposals of that lane.
-    pub fn client_for(&self, lane: Lane, target: u64) -> Option<Arc<RpcClient>> {
-        let clients = if lane.is_bulky() { &self.bulk_clients } else { &self.clients };
+    /// As [`Self::client`], for a proposal of that lane and size.
+    pub fn client_for(&self, lane: Lane, bytes: usize, target: u64) -> Option<Arc<RpcClient>> {
+        let clients = if lane.is_bulky(bytes) { &self.bulk_clients } else { &self.clients };
         Some(clients.get(target, self.node(target)?))
     }
 

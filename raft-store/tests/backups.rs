@@ -164,8 +164,8 @@ async fn a_restored_cluster_waits_one_expiry_and_continues_above_old_tokens() {
 
     // Neither what the backup knows nor what it does not can be renewed.
     let keys = vec![
-        RenewKey { backend_id: "ba-k0".into(), token: None },
-        RenewKey { backend_id: "ba-later".into(), token: Some(later.token) },
+        RenewKey { id: "ba-k0".into(), token: None },
+        RenewKey { id: "ba-later".into(), token: Some(later.token) },
     ];
     let renew = Command::Batch(vec![FromDrone::Renew(Renew { drone_id, keys })]);
     let refused = Outcome::Renewed(vec![RenewOutcome::NotHolder, RenewOutcome::Unknown]);

@@ -105,7 +105,7 @@ impl Cluster {
 
     /// Renews the key, which rewrites its record, and continues to the next index at which checksums are published.
     async fn renew(&self, through: u64) {
-        let keys = vec![RenewKey { backend_id: "ba-held".into(), token: None }];
+        let keys = vec![RenewKey { id: "ba-held".into(), token: None }];
         let renew = FromDrone::Renew(Renew { drone_id: self.drone_id, keys });
         let renewed = self.propose(through, Command::Batch(vec![renew])).await;
         assert_eq!(renewed, Outcome::Batch(vec![Outcome::Renewed(vec![RenewOutcome::Renewed])]));

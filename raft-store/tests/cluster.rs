@@ -80,7 +80,7 @@ async fn a_stopped_leader_is_replaced_and_nothing_acknowledged_is_lost() {
         cluster.store(other),
         Command::Batch(vec![FromDrone::Renew(Renew {
             drone_id,
-            keys: vec![RenewKey { backend_id: "ba-1".into(), token: Some(held.token) }],
+            keys: vec![RenewKey { id: "ba-1".into(), token: Some(held.token) }],
         })]),
     )
     .await;

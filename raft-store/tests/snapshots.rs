@@ -79,7 +79,7 @@ fn keep_writing(store: Store, drone_id: i32, stop: Arc<AtomicBool>) -> tokio::ta
     tokio::spawn(async move {
         let mut entries = 0;
         while !stop.load(Ordering::Relaxed) {
-            let keys = (0..64).map(|n| RenewKey { backend_id: format!("ba-k{n}"), token: None }).collect();
+            let keys = (0..64).map(|n| RenewKey { id: format!("ba-k{n}"), token: None }).collect();
             let answer =
                 propose(&store, Command::Batch(vec![FromDrone::Renew(Renew { drone_id, keys })])).await;
             let renewed = Outcome::Renewed(vec![RenewOutcome::Renewed; 64]);
@@ -201,7 +201,7 @@ async fn the_log_stays_bounded_while_a_member_is_away() {
     cluster.store(away).wait_applied(cluster.store(leader).status().applied, DEADLINE).await.unwrap();
     cluster.stop(away).await;
     let renew = || {
-        let keys = vec![RenewKey { backend_id: "ba-k0".into(), token: None }];
+        let keys = vec![RenewKey { id: "ba-k0".into(), token: None }];
         propose(cluster.store(leader), Command::Batch(vec![FromDrone::Renew(Renew { drone_id, keys })]))
     };
     // Kept beside a snapshot, written since, and too few for a purge. How many more are written while a snapshot is made depends

@@ -159,6 +159,7 @@ mod tests {
             expires_at_ms: 1,
             indexed_at_ms: 1,
             claim: None,
+            client: None,
         };
         let mut writes = Writes::new();
         for (namespace, name) in positions() {

@@ -190,6 +190,7 @@ mod tests {
             expires_at_ms: key_expires_at_ms,
             indexed_at_ms: key_expires_at_ms,
             claim: None,
+            client: None,
         };
         let mut writes = Writes::new();
         writes.insert((Table::Backends, b"ba-1".to_vec()), Some(encode(backend)));

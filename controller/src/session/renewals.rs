@@ -49,7 +49,7 @@ pub struct Request {
 
 impl Request {
     pub fn single(request: RenewKeyRequest, received: Instant) -> Self {
-        let key = RenewKey { backend_id: request.backend, token: request.token };
+        let key = RenewKey { id: request.backend, token: request.token };
         Self { local_time_ms: request.local_time, received, single: true, keys: vec![key] }
     }
 
@@ -57,7 +57,7 @@ impl Request {
         let keys = request
             .keys
             .into_iter()
-            .map(|item| RenewKey { backend_id: item.backend, token: Some(item.token) })
+            .map(|item| RenewKey { id: item.backend, token: Some(item.token) })
             .collect();
         Self { local_time_ms: request.local_time, received, single: false, keys }
     }
@@ -108,7 +108,7 @@ impl Renewals {
     }
 
     fn hash(&self, key: &RenewKey) -> u64 {
-        self.unanswered.hasher().hash_one(&key.backend_id)
+        self.unanswered.hasher().hash_one(&key.id)
     }
 
     /// Whether no request waits for its response.
@@ -267,9 +267,9 @@ pub fn answers(
                     RenewOutcome::Unknown => Some(RenewRefusal::Unknown),
                 };
                 if matches!(refused, Some(RenewRefusal::NotHolder | RenewRefusal::Unknown)) {
-                    answers.unheld.push(key.backend_id.clone());
+                    answers.unheld.push(key.id.clone());
                 }
-                RenewedKey { backend: key.backend_id.clone(), deadlines, refused }
+                RenewedKey { backend: key.id.clone(), deadlines, refused }
             })
             .collect();
         if request.single {
@@ -307,7 +307,7 @@ mod tests {
         queue.push(batch(200, 2, now));
         let taken = queue.take();
         assert!(queue.requests.is_empty());
-        assert!(keys(&taken).map(|key| &key.backend_id).eq(["ba-x", "ba-0", "ba-1"]));
+        assert!(keys(&taken).map(|key| &key.id).eq(["ba-x", "ba-0", "ba-1"]));
         let lease = LeaseConfig::default();
         let outcomes = [RenewOutcome::Renewed, RenewOutcome::Renewed, RenewOutcome::Prevented];
         let answers = answers(&taken, &outcomes, &lease, now);
@@ -348,7 +348,7 @@ mod tests {
         queue.push(single(3, "ba-0", now + REPETITION_AFTER));
         queue.push(batch(4, 3, now + REPETITION_AFTER));
         let later = queue.take();
-        assert_eq!((counts(&later), later[0].keys[0].backend_id.as_str()), (vec![1], "ba-2"));
+        assert_eq!((counts(&later), later[0].keys[0].id.as_str()), (vec![1], "ba-2"));
         queue.forget(&in_flight);
         queue.push(batch(5, 3, now + 2 * REPETITION_AFTER));
         assert_eq!(counts(&queue.take()), [2]);

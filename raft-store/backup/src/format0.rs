@@ -203,7 +203,17 @@ impl From<Key> for KeyRecord {
             indexed_at_ms,
         } = old;
         let holder = KeyHolder::Backend { id, drone_id };
-        Self { tag, holder, token, allow_renew, acquired_at_ms, expires_at_ms, indexed_at_ms, claim: None }
+        Self {
+            tag,
+            holder,
+            token,
+            allow_renew,
+            acquired_at_ms,
+            expires_at_ms,
+            indexed_at_ms,
+            claim: None,
+            client: None,
+        }
     }
 }
 

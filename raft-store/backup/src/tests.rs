@@ -33,6 +33,7 @@ fn key_record(n: u64, filler: usize) -> Vec<u8> {
         expires_at_ms: 2,
         indexed_at_ms: 2,
         claim: None,
+        client: None,
     })
 }
 

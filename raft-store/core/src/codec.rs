@@ -95,8 +95,10 @@ pub const FORMAT_LEVEL_KEY_SETTINGS: u32 = 4;
 pub const FORMAT_LEVEL_RETIRED_ISSUERS: u32 = 4;
 /// From this level on, the longest ttl of a running cluster can be raised.
 pub const FORMAT_LEVEL_RAISED_CEILING: u32 = 4;
+/// From this level on, a client's locks can be renewed as a round.
+pub const FORMAT_LEVEL_LOCK_ROUNDS: u32 = 5;
 /// The newest format level that this program knows.
-pub const FORMAT_LEVEL_MAX: u32 = 4;
+pub const FORMAT_LEVEL_MAX: u32 = 5;
 
 /// The version byte of types that have had one layout only.
 const VERSION: u8 = 1;

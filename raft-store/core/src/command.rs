@@ -9,17 +9,19 @@ mod files;
 mod key_settings;
 mod machines;
 mod released;
+mod renewals;
 
 pub use alarms::AlarmCommand;
 pub use copies::CopiesCommand;
 pub use files::{CheckpointAction, FilesAction, FilesCommand};
 pub use key_settings::KeySettingsCommand;
 pub use machines::{Join, MachineCommand};
+pub use renewals::{LockClient, Renew, RenewKey, RenewRound, RenewStep};
 
 use crate::codec::{
     FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_COPIES,
     FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FILES, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_KEY_SETTINGS,
-    FORMAT_LEVEL_LASTING_ALARMS, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT,
+    FORMAT_LEVEL_LASTING_ALARMS, FORMAT_LEVEL_LOCK_ROUNDS, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT,
     FORMAT_LEVEL_RAISED_CEILING, FORMAT_LEVEL_ROUNDS, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES,
     FORMAT_LEVEL_TYPED_OPTIONS, FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer,
     read_body, write_version,
@@ -318,6 +320,11 @@ pub enum Command {
     RaiseMaxTtl {
         max_ttl_ms: u64,
     },
+    /// Renews locks of one client ([`crate::renewal`]). The outcome is a `Batch`, with an item for each step.
+    RenewLocks {
+        client: LockClient,
+        steps: Vec<RenewStep>,
+    },
 }
 
 impl Command {
@@ -387,6 +394,7 @@ impl Command {
             Self::Alarm(_) => FORMAT_LEVEL_ALARMS,
             Self::Machine(command) => command.level(),
             Self::RaiseMaxTtl { .. } => FORMAT_LEVEL_RAISED_CEILING,
+            Self::RenewLocks { .. } => FORMAT_LEVEL_LOCK_ROUNDS,
             Self::WallClock { .. } => FORMAT_LEVEL_WALL_CLOCK,
             Self::DroneCondition { .. } => FORMAT_LEVEL_PLACEMENT,
         };
@@ -460,7 +468,10 @@ pub enum FromDrone {
     Listed(Listed),
     /// As [`Self::Renew`], and the keys that are renewed join the drone's rounds of their ttls.
     RenewAndJoin(Renew),
-    RenewRound(RenewRound),
+    RenewRound {
+        drone_id: i32,
+        round: RenewRound,
+    },
 }
 
 impl FromDrone {
@@ -472,7 +483,7 @@ impl FromDrone {
             | Self::Activity { .. }
             | Self::Stopping { .. }
             | Self::Listed(_) => FORMAT_LEVEL_FIRST,
-            Self::RenewAndJoin(_) | Self::RenewRound(_) => FORMAT_LEVEL_ROUNDS,
+            Self::RenewAndJoin(_) | Self::RenewRound { .. } => FORMAT_LEVEL_ROUNDS,
         }
     }
 
@@ -480,7 +491,7 @@ impl FromDrone {
     pub fn items(&self) -> usize {
         1 + match self {
             Self::Renew(renew) | Self::RenewAndJoin(renew) => renew.keys.len(),
-            Self::RenewRound(round) => round.leave.len(),
+            Self::RenewRound { round, .. } => round.leave.len(),
             Self::ReportStates(report) => report.reports.len(),
             Self::AckActions { action_ids, .. } => action_ids.len(),
             Self::Activity { items, .. } => items.len(),
@@ -623,35 +634,6 @@ pub struct LockToken {
     pub namespace: String,
     pub name: String,
     pub token: u64,
-}
-
-/// Renews keys whose backends run on one drone.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Renew {
-    pub drone_id: i32,
-    pub keys: Vec<RenewKey>,
-}
-
-/// Renews all members of a [round](crate::records::Round) but those that leave it ([`crate::renewal`]). The outcome is
-/// `Renewed`, with one item for all of them. It is `Updated(false)`, and nothing changes, if the round has expired or has other
-/// members than the proposer saw.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct RenewRound {
-    pub drone_id: i32,
-    pub own_ttl_ms: Option<u64>,
-    /// The round's serial before the proposer read its members.
-    pub serial: u64,
-    /// Backends whose keys keep the expiry that they have now.
-    pub leave: Vec<String>,
-    /// How many members the drone has named, which is how many must stay.
-    pub members: u32,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct RenewKey {
-    pub backend_id: String,
-    /// `None` from a Plane drone.
-    pub token: Option<u64>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

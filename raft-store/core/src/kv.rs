@@ -27,7 +27,7 @@
 //! | `access_token_ends` | `{expires_at_ms: u64 BE}{key in access_tokens}` | empty; one for each access token that expires |
 //! | `failed_starts` | `{namespace}\0{name}` | id of a free key's last backend; below format level 3 only if it has failed to start |
 //! | `key_events` | `{number modulo the number kept: u32 BE}` | `KeyEventRecord` |
-//! | `lease_pages` | `{drone id: u32 BE}{hash of the backend id modulo the number of pages: u8}` | `LeasePage` |
+//! | `lease_pages` | `{key in rounds}{hash of the backend id or lock name modulo the number of pages: u8}` | `LeasePage` |
 //! | `page_expiry` | `{expires_at_ms: u64 BE}{key in lease_pages}` | empty; one for each page |
 //! | `namespace_backends` | `{namespace}\0{backend id}` | empty; one for each row of `backends`, from format level 2 on |
 //! | `templates` | `{name}` | `TemplateRecord` |
@@ -50,8 +50,8 @@
 //! | `issuer_revocations` | `{issuer}` | the number of its rows in `key_revocations`, u64 BE |
 //! | `join_tokens` | `{SHA-256 of the secret, hexadecimal}` | `JoinTokenRecord` |
 //! | `machines` | `{SHA-256 of the machine's token, hexadecimal}` | `MachineRecord` |
-//! | `rounds` | `{drone id: u32 BE}` | `Rounds` |
-//! | `round_expiry` | `{expires_at_ms: u64 BE}{drone id: u32 BE}` | empty; one for each row of `rounds` |
+//! | `rounds` | `{drone id: u32 BE}`, or `\xff{client id: u128 BE}{namespace}\0` | `Rounds` |
+//! | `round_expiry` | `{expires_at_ms: u64 BE}{key in rounds}` | empty; one for each row of `rounds` |
 //! | `access_token_names` | `{name}` | key in `access_tokens`; one for each, once `meta` has `access_token_count` |
 //! | `unsaved_alarms` | `{namespace}\0{name}` | `UnsavedAlarm` |
 //! | `undos` | `{namespace}\0{name}` | `Undo` |
@@ -425,18 +425,9 @@ pub mod keys {
         std::str::from_utf8(id).ok()
     }
 
-    /// Which of its drone's pages a backend's lease belongs to.
-    pub fn page_number(backend_id: &str) -> u8 {
-        xxh3_64(backend_id.as_bytes()).to_le_bytes()[0] % PAGES_PER_DRONE
-    }
-
-    pub fn numbered_page(drone_id: i32, number: u8) -> Vec<u8> {
-        [&drone_id.to_be_bytes()[..], &[number]].concat()
-    }
-
-    /// The page that a backend's lease belongs to.
-    pub fn lease_page(drone_id: i32, backend_id: &str) -> Vec<u8> {
-        numbered_page(drone_id, page_number(backend_id))
+    /// Which of its renewer's pages a lease belongs to.
+    pub fn page_number(id: &str) -> u8 {
+        xxh3_64(id.as_bytes()).to_le_bytes()[0] % PAGES_PER_DRONE
     }
 
     /// The first key after all that begin with a drone's id.

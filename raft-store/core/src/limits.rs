@@ -139,16 +139,19 @@ pub const KEY_EVENTS_KEPT_DEFAULT: u32 = 65_536;
 /// Tokens stay below 2^53, so that JSON readers that use doubles keep them exact.
 pub const TOKEN_MAX: u64 = (1 << 53) - 1;
 
-/// Pages over which the leases of a drone are spread. With more, a round of renewals touches more rows. With fewer, each release
+/// Pages over which the leases of a drone or a client are spread. With more, a round of renewals touches more rows. With fewer, each release
 /// and each single renewal writes more bytes.
 pub const PAGES_PER_DRONE: u8 = 16;
 /// Most leases in a page: about 8 KiB with generated backend ids. Further keys are renewed in their own rows.
 pub const LEASES_PER_PAGE_MAX: usize = 256;
-/// Most rounds of one drone. Keys of further ttls are renewed by name.
+/// Most bytes of ids in a page, which is rewritten whenever one of its keys is freed. Only names of locks reach it.
+pub const PAGE_ID_BYTES_MAX: usize = 16 * 1024;
+const _: () = assert!(LEASES_PER_PAGE_MAX * holdfast_types::limits::NAME_BYTES_MAX <= PAGE_ID_BYTES_MAX);
+/// Most rounds of one drone or client. Keys of further ttls are renewed by name.
 pub const ROUNDS_PER_DRONE_MAX: usize = 16;
-/// Most drones whose rounds one sweep entry looks at.
+/// Most drones and clients whose rounds one sweep entry looks at.
 pub const SWEEP_ROUNDS_MAX: usize = 256;
-/// A sweep entry looks at no further drone once it has dissolved so many rounds. Each rewrites the pages of its drone.
+/// A sweep entry looks no further once it has dissolved so many rounds that rewrite all pages of their renewer.
 pub const SWEEP_EXPIRED_ROUNDS_MAX: usize = 8;
 /// Most pages that one sweep entry reads.
 pub const SWEEP_PAGES_MAX: usize = 256;

@@ -249,7 +249,7 @@ pub enum RenewOutcome {
     Prevented,
     /// The backend does not hold its key under this drone and token, or the key has expired.
     NotHolder,
-    /// There is no such backend.
+    /// There is no such backend, or the lock is in a page of another client.
     Unknown,
     /// Renewed with this ttl of the key's own.
     RenewedFor(u64),
@@ -312,7 +312,8 @@ pub enum RenewedKey {
     },
     /// Nor for the members of a round. [`crate::view::View::renewed_keys`] finds them.
     OfRound {
-        drone_id: i32,
+        /// See [`crate::records::Renewer::row`].
+        row: Vec<u8>,
         own_ttl_ms: Option<u64>,
     },
 }

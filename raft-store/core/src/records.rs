@@ -14,6 +14,7 @@ mod launch;
 mod lease_page;
 mod machine;
 mod placement;
+mod renewer;
 mod rounds;
 mod template;
 mod version;
@@ -30,6 +31,7 @@ pub use launch::Launch;
 pub use lease_page::{LeasePage, PagedId, PagedLease, Renewable};
 pub use machine::{JoinTokenRecord, MachineRecord};
 pub use placement::{Demotion, SchedulingState, StartRecord, Workload};
+pub use renewer::Renewer;
 pub use rounds::{Round, Rounds};
 pub use template::{
     BackendTemplate, Due, Keep, KeyRevocation, KeyRules, StartQueue, Template, TemplateCounts,

@@ -1,17 +1,19 @@
-//! Which commands renew the keys that a drone has named.
+//! Which commands renew the keys that a drone or a client has named.
 //!
 //! A drone names every key that it wants renewed. Its controller compares the names with the members of the drone's
 //! [rounds](crate::records::Round) and proposes the difference, so a drone whose keys stay the same costs the log a few bytes.
 //!
 //! Nothing is remembered from one request to the next, so a key that the drone stops naming leaves its round, whatever the reason.
 //! The state that is read may be stale or may change meanwhile. `apply` then refuses the round, and its keys are renewed by name.
+//!
+//! The same holds for a client and its locks.
 
 use crate::codec::FORMAT_LEVEL_ROUNDS;
-use crate::command::{FromDrone, Renew, RenewKey, RenewRound};
+use crate::command::{Command, FromDrone, LockClient, Renew, RenewKey, RenewRound, RenewStep};
 use crate::kv::{ReadState, StateError, keys};
 use crate::limits::PAGES_PER_DRONE;
 use crate::outcome::{Outcome, RenewOutcome};
-use crate::records::{LeasePage, Renewable, Round};
+use crate::records::{LeasePage, Renewable, Renewer, Round};
 use crate::view::View;
 
 /// Most keys that one command names. It fills one of the controller's entries, and other drones' commands wait behind it.
@@ -19,8 +21,9 @@ const KEYS_PER_COMMAND_MAX: usize = 1024;
 
 /// A renewal in progress. Keys are known by their positions, so each method must get the same `keys`.
 #[derive(Debug, Clone)]
-pub struct RenewalPlan {
-    drone_id: i32,
+pub struct RenewalPlan<Owner = i32> {
+    /// A drone's id, or a [`LockClient`].
+    owner: Owner,
     joins: bool,
     /// Rounds come first: a key that joins one would void its command.
     parts: Vec<Part>,
@@ -35,7 +38,7 @@ struct Part {
     positions: Vec<usize>,
 }
 
-/// A page, and which of its leases the drone has named.
+/// A page, and which of its leases were named.
 #[derive(Default)]
 struct NamedPage {
     page: LeasePage,
@@ -50,15 +53,53 @@ impl RenewalPlan {
         plan
     }
 
-    /// Renews each round of which the drone has named at least half, and names the other keys.
     pub fn new<R: ReadState>(view: &View<R>, drone_id: i32, keys: &[&RenewKey]) -> Result<Self, StateError> {
         if view.format_level()? < FORMAT_LEVEL_ROUNDS {
             return Ok(Self::by_name(drone_id, keys));
         }
+        Self::empty(drone_id, keys, true).in_rounds(view, drone_id.into(), keys)
+    }
+
+    /// What to propose next, in this order. Each may be applied twice.
+    pub fn commands(&self, keys: &[&RenewKey]) -> Vec<FromDrone> {
+        let drone_id = self.owner;
+        let command = |step| match step {
+            RenewStep::Round(round) => FromDrone::RenewRound { drone_id, round },
+            RenewStep::ByName(keys) if self.joins => FromDrone::RenewAndJoin(Renew { drone_id, keys }),
+            RenewStep::ByName(keys) => FromDrone::Renew(Renew { drone_id, keys }),
+        };
+        self.steps(keys).map(command).collect()
+    }
+}
+
+impl RenewalPlan<LockClient> {
+    /// Needs [`crate::codec::FORMAT_LEVEL_LOCK_ROUNDS`]. A lock whose outcome is `Unknown` must be renewed by itself.
+    pub fn of_locks<R: ReadState>(
+        view: &View<R>,
+        client: &LockClient,
+        keys: &[&RenewKey],
+    ) -> Result<Self, StateError> {
+        Self::empty(client.clone(), keys, true).in_rounds(view, client.into(), keys)
+    }
+
+    /// What to propose next. It may be applied twice.
+    pub fn command(&self, keys: &[&RenewKey]) -> Command {
+        Command::RenewLocks { client: self.owner.clone(), steps: self.steps(keys).collect() }
+    }
+}
+
+impl<Owner> RenewalPlan<Owner> {
+    /// Renews each round of which at least half is named, and names the other keys.
+    fn in_rounds<R: ReadState>(
+        mut self,
+        view: &View<R>,
+        renewer: Renewer,
+        keys: &[&RenewKey],
+    ) -> Result<Self, StateError> {
         // Before the pages: if a round still has this serial when its command is applied, they have shown its members.
-        let rounds = view.rounds(drone_id)?.rounds;
+        let rounds = view.rounds(renewer)?.rounds;
         let mut pages: [NamedPage; PAGES_PER_DRONE as usize] = Default::default();
-        for (row_key, page) in view.lease_pages(drone_id)? {
+        for (row_key, page) in view.lease_pages(renewer)? {
             if let Some(named) = row_key.last().and_then(|number| pages.get_mut(usize::from(*number))) {
                 *named = NamedPage { is_named: vec![false; page.leases.len()], page };
             }
@@ -66,45 +107,38 @@ impl RenewalPlan {
         let mut of_rounds = vec![Vec::new(); rounds.len()];
         let mut others = Vec::new();
         for (position, key) in keys.iter().enumerate() {
-            let page = &mut pages[usize::from(keys::page_number(&key.backend_id))];
+            let page = &mut pages[usize::from(keys::page_number(&key.id))];
             page.mark(key, &rounds).map_or(&mut others, |round| &mut of_rounds[round]).push(position);
         }
-        let mut plan = Self::empty(drone_id, keys, true);
         for (round, positions) in rounds.iter().zip(of_rounds) {
-            match renew_round(drone_id, round, &pages) {
-                Some(round) => plan.parts.push(Part { round: Some(round), positions }),
+            match renew_round(round, &pages) {
+                Some(round) => self.parts.push(Part { round: Some(round), positions }),
                 None => others.extend(positions),
             }
         }
-        plan.name(keys, others);
-        Ok(plan)
+        self.name(keys, others);
+        Ok(self)
     }
 
-    fn empty(drone_id: i32, keys: &[&RenewKey], joins: bool) -> Self {
-        Self { drone_id, joins, parts: Vec::new(), outcomes: vec![RenewOutcome::Unknown; keys.len()] }
+    fn empty(owner: Owner, keys: &[&RenewKey], joins: bool) -> Self {
+        Self { owner, joins, parts: Vec::new(), outcomes: vec![RenewOutcome::Unknown; keys.len()] }
     }
 
-    /// Adds commands that name these keys, page by page. Otherwise each of them would read and write all pages of the drone.
+    /// Adds commands that name these keys, page by page. Otherwise each of them would read and write all pages.
     fn name(&mut self, keys: &[&RenewKey], mut positions: Vec<usize>) {
-        positions.sort_by_cached_key(|at| keys::page_number(&keys[*at].backend_id));
+        positions.sort_by_cached_key(|at| keys::page_number(&keys[*at].id));
         let pieces = positions.chunks(KEYS_PER_COMMAND_MAX);
         self.parts.extend(pieces.map(|piece| Part { round: None, positions: piece.to_vec() }));
     }
 
-    /// What to propose next, in this order. Each may be applied twice.
-    pub fn commands(&self, keys: &[&RenewKey]) -> Vec<FromDrone> {
-        let command = |Part { round, positions }: &Part| match round {
-            Some(round) => FromDrone::RenewRound(round.clone()),
-            None => {
-                let keys = positions.iter().map(|at| keys[*at].clone()).collect();
-                let renew = Renew { drone_id: self.drone_id, keys };
-                if self.joins { FromDrone::RenewAndJoin(renew) } else { FromDrone::Renew(renew) }
-            }
-        };
-        self.parts.iter().map(command).collect()
+    fn steps(&self, keys: &[&RenewKey]) -> impl Iterator<Item = RenewStep> {
+        self.parts.iter().map(|Part { round, positions }| match round {
+            Some(round) => RenewStep::Round(round.clone()),
+            None => RenewStep::ByName(positions.iter().map(|at| keys[*at].clone()).collect()),
+        })
     }
 
-    /// Takes the outcomes of [`Self::commands`]. The error is one that its command cannot have.
+    /// Takes the outcomes of what was proposed. The error is one that its command cannot have.
     pub fn record(&mut self, keys: &[&RenewKey], outcomes: Vec<Outcome>) -> Result<(), Box<Outcome>> {
         if outcomes.len() != self.parts.len() {
             return Err(Box::new(Outcome::Batch(outcomes)));
@@ -136,7 +170,7 @@ impl RenewalPlan {
 impl NamedPage {
     /// Marks a key as named if it is a member under that token, and returns the position of its round.
     fn mark(&mut self, key: &RenewKey, rounds: &[Round]) -> Option<usize> {
-        let at = self.page.find(&key.backend_id).ok()?;
+        let at = self.page.find(&key.id).ok()?;
         let lease = Some(&self.page.leases[at]).filter(|lease| key.token == Some(lease.token))?;
         let round =
             rounds.iter().position(|round| lease.renewable == Renewable::InRound(round.own_ttl_ms))?;
@@ -146,7 +180,7 @@ impl NamedPage {
 }
 
 /// `None` if most members were not named. Such a request is a repetition or is for new keys, and the others would join again.
-fn renew_round(drone_id: i32, round: &Round, pages: &[NamedPage]) -> Option<RenewRound> {
+fn renew_round(round: &Round, pages: &[NamedPage]) -> Option<RenewRound> {
     let &Round { own_ttl_ms, serial, .. } = round;
     let leases = pages.iter().flat_map(|named| named.page.leases.iter().zip(&named.is_named));
     let all = leases.filter(|(lease, _)| lease.renewable == Renewable::InRound(own_ttl_ms));
@@ -154,7 +188,6 @@ fn renew_round(drone_id: i32, round: &Round, pages: &[NamedPage]) -> Option<Rene
     if members == 0 || members < round.members.div_ceil(2) {
         return None;
     }
-    let leave =
-        all.filter(|(_, is_named)| !**is_named).map(|(lease, _)| lease.backend_id.as_str().to_owned());
-    Some(RenewRound { drone_id, own_ttl_ms, serial, leave: leave.collect(), members })
+    let leave = all.filter(|(_, is_named)| !**is_named).map(|(lease, _)| lease.id.as_str().to_owned());
+    Some(RenewRound { own_ttl_ms, serial, leave: leave.collect(), members })
 }

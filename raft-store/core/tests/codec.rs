@@ -15,8 +15,9 @@ use holdfast_core::codec::{
 };
 use holdfast_core::command::{
     ActivityReport, AlarmCommand, CertificateRequest, Command, CopiesCommand, FilesAction, FilesCommand,
-    FromDrone, Join, Listed, Lock, LockToken, MachineCommand, Proposal, RegisterDrone, Renew, RenewKey,
-    RenewRound, ReportStates, Spawn, Stamp, Starter, StateReport, Sweep, SweepKey, Withdrawal,
+    FromDrone, Join, Listed, Lock, LockClient, LockToken, MachineCommand, Proposal, RegisterDrone, Renew,
+    RenewKey, RenewRound, RenewStep, ReportStates, Spawn, Stamp, Starter, StateReport, Sweep, SweepKey,
+    Withdrawal,
 };
 use holdfast_core::kv::StateError;
 use holdfast_core::outcome::{Holder, Outcome, Refusal, RenewOutcome, ReportOutcome};
@@ -156,8 +157,8 @@ fn proposals() -> Vec<(&'static str, Proposal)> {
                 FromDrone::Renew(Renew {
                     drone_id: 3,
                     keys: vec![
-                        RenewKey { backend_id: text("b1"), token: Some(1 << 40) },
-                        RenewKey { backend_id: text("b2"), token: None },
+                        RenewKey { id: text("b1"), token: Some(1 << 40) },
+                        RenewKey { id: text("b2"), token: None },
                     ],
                 }),
                 FromDrone::ReportStates(ReportStates {
@@ -810,12 +811,12 @@ fn machine_records(out: &mut String) {
 }
 
 fn round_commands() -> [(&'static str, Command); 2] {
-    let keys = vec![RenewKey { backend_id: "b1".to_owned(), token: Some(1 << 40) }];
+    let keys = vec![RenewKey { id: "b1".to_owned(), token: Some(1 << 40) }];
     let leave = vec!["b2".to_owned()];
-    let round = RenewRound { drone_id: 3, own_ttl_ms: Some(6_000), serial: 77, leave, members: 300 };
+    let round = RenewRound { own_ttl_ms: Some(6_000), serial: 77, leave, members: 300 };
     [
         ("renew_and_join", from_drone(FromDrone::RenewAndJoin(Renew { drone_id: 3, keys }))),
-        ("renew_round", from_drone(FromDrone::RenewRound(round))),
+        ("renew_round", from_drone(FromDrone::RenewRound { drone_id: 3, round })),
     ]
 }
 
@@ -824,13 +825,23 @@ fn round_records(out: &mut String) {
     let rounds = ttls.map(|own_ttl_ms| Round { own_ttl_ms, expires_at_ms: 91_000, members: 300, serial: 77 });
     line(out, "record", "rounds", &Rounds { rounds: rounds.into(), filed_at_ms: Some(90_000) });
     let leases = ttls.map(|own_ttl_ms| PagedLease {
-        backend_id: "b1".into(),
+        id: "b1".into(),
         token: 77,
         expires_at_ms: 61_000,
         renewable: Renewable::InRound(own_ttl_ms),
     });
     let page = LeasePage { leases: leases.into(), filed_at_ms: Some(LeasePage::NEVER) };
     line(out, "record", "lease-page-of-members", &page);
+}
+
+fn lock_rounds(out: &mut String, locked: KeyRecord) {
+    let client = LockClient { namespace: "games".to_owned(), id: 1 << 100 };
+    part(out, "row", "client-page", &holdfast_core::records::Renewer::from(&client).page("room"));
+    line(out, "record", "paged_lock", &KeyRecord { client: Some(client.id), ..locked });
+    let round = RenewRound { own_ttl_ms: Some(6_000), serial: 77, leave: vec!["a".to_owned()], members: 300 };
+    let keys = vec![RenewKey { id: "room".to_owned(), token: Some(77) }];
+    let steps = vec![RenewStep::Round(round), RenewStep::ByName(keys)];
+    line_at(out, "proposal", "renew_locks", &plain(Command::RenewLocks { client, steps }), 5);
 }
 
 fn all_proposals() -> Vec<(&'static str, Proposal)> {
@@ -1153,15 +1164,15 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
         expires_at_ms: 61_000,
         indexed_at_ms: 61_000,
         claim: None,
+        client: None,
     };
     line(&mut out, "record", "key", &key);
     let program = KeyHolder::Program { name: "cron on h1".to_owned(), expiry_ms: 30_000 };
     let locked = KeyRecord { holder: program, ..key };
     line(&mut out, "record", "locked_key", &locked);
     let claim = Some(Claim { id: 1 << 100, only_attempt: Some(300) });
-    line(&mut out, "record", "claimed_key", &KeyRecord { claim, ..locked });
-    let lease =
-        PagedLease { backend_id: "b1".into(), token: 77, expires_at_ms: 91_000, renewable: Renewable::Yes };
+    line(&mut out, "record", "claimed_key", &KeyRecord { claim, ..locked.clone() });
+    let lease = PagedLease { id: "b1".into(), token: 77, expires_at_ms: 91_000, renewable: Renewable::Yes };
     line(&mut out, "record", "lease-page", &LeasePage { leases: vec![lease.clone()], filed_at_ms: None });
     let leases = [Renewable::InDoubt, Renewable::For(6_000)]
         .map(|renewable| PagedLease { renewable, ..lease.clone() });
@@ -1325,6 +1336,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     for (name, command) in commands_of_level_4_for_operators() {
         line_at(&mut out, "proposal", name, &plain(command), 4);
     }
+    lock_rounds(&mut out, locked);
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/bytes-v1.txt");
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {

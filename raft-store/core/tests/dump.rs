@@ -71,7 +71,7 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
                     };
                     format!(
                         " {} token={} expires={}{note};",
-                        lease.backend_id.as_str(),
+                        lease.id.as_str(),
                         lease.token,
                         seconds(lease.expires_at_ms)
                     )

@@ -44,7 +44,7 @@ impl Leader {
 
     /// Acquires a key of the same name for each backend, and returns their renewals.
     fn hold(&mut self, ids: impl Iterator<Item = String>) -> Vec<RenewKey> {
-        ids.map(|id| RenewKey { token: self.acquire(&id, &id), backend_id: id }).collect()
+        ids.map(|id| RenewKey { token: self.acquire(&id, &id), id }).collect()
     }
 
     fn renew(&mut self, keys: &[RenewKey]) -> (Vec<RenewOutcome>, Writes) {
@@ -118,7 +118,7 @@ fn keys_beyond_a_full_page_are_renewed_in_their_rows_until_there_is_room() {
         assert!(outcomes.iter().all(|outcome| *outcome == RenewOutcome::Renewed));
         assert_eq!(rows_of(&writes, Table::Keys), 2);
     }
-    leader.apply(report(1, "s1", &held[0].backend_id, state_of(BackendStatus::Terminated), None));
+    leader.apply(report(1, "s1", &held[0].id, state_of(BackendStatus::Terminated), None));
     leader.renew(&held[1..]);
     assert_eq!(rows_of(&leader.renew(&held[1..]).1, Table::Keys), 1);
     assert!(leader.expiries().values().all(|at_ms| *at_ms == leader.now_ms + LEASE.expiry_ms));
@@ -160,7 +160,10 @@ fn a_missing_lease_is_damage_unless_its_key_was_freed_meanwhile() {
     assert_eq!(racing().keys(None, "", None, 9).unwrap().0, []);
 
     let mut damaged = before.clone();
-    damaged.commit(Writes::from([((Table::LeasePages, keys::lease_page(1, "b0")), None)]));
+    damaged.commit(Writes::from([(
+        (Table::LeasePages, holdfast_core::records::Renewer::Drone(1).page("b0")),
+        None,
+    )]));
     assert!(matches!(View(&damaged).key("", "b0"), Err(StateError::Damaged(_))));
 }
 
@@ -210,8 +213,7 @@ struct Plain {
 }
 
 fn renew_plain(held: &mut BTreeMap<String, Plain>, item: &RenewKey, now_ms: u64) -> RenewOutcome {
-    let named =
-        |key: &&mut Plain| key.id == item.backend_id && item.token.is_none_or(|token| token == key.token);
+    let named = |key: &&mut Plain| key.id == item.id && item.token.is_none_or(|token| token == key.token);
     match held.values_mut().find(named).filter(|key| key.expires_at_ms > now_ms && !key.is_leaving) {
         None => RenewOutcome::NotHolder,
         Some(key) if !key.allow_renew => RenewOutcome::Prevented,
@@ -245,7 +247,7 @@ proptest! {
                 Event::Renew(items) => {
                     let item = |(backend, more): (usize, Option<u64>)| {
                         let (id, token) = backends.get(backend)?;
-                        Some(RenewKey { backend_id: id.clone(), token: more.map(|more| token + more) })
+                        Some(RenewKey { id: id.clone(), token: more.map(|more| token + more) })
                     };
                     let items: Vec<_> = items.into_iter().filter_map(item).collect();
                     let expected: Vec<_> = items.iter().map(|item| renew_plain(&mut held, item, now_ms)).collect();

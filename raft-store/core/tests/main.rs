@@ -26,6 +26,7 @@ mod key_events;
 mod key_settings;
 mod kv;
 mod lease_pages;
+mod lock_rounds;
 mod lost_drones;
 mod machine_commands;
 mod model;

@@ -49,7 +49,7 @@ fn commands() -> impl Strategy<Value = Command> {
                 acquire(key(&name, &tag), spawn)
             }),
         4 => (drone(), prop::collection::vec((backend(), token()), 0..4)).prop_map(|(drone_id, keys)| {
-            let keys = keys.into_iter().map(|(backend_id, token)| RenewKey { backend_id, token }).collect();
+            let keys = keys.into_iter().map(|(backend_id, token)| RenewKey { id: backend_id, token }).collect();
             from_drone(FromDrone::Renew(Renew { drone_id, keys }))
         }),
         1 => (name("k", 4), any::<bool>()).prop_map(|(name, allow)| {

@@ -81,7 +81,7 @@ impl Leader {
         let own_leases = self.replica.view().format_level().unwrap() >= 2;
         let registered = self.apply(if own_leases { with_leases(register) } else { register });
         assert_eq!(registered, Outcome::Registered { drone_id: 1 });
-        let backends = Vec::from_iter(backends.iter().map(|key| listed_backend(&key.backend_id, None)));
+        let backends = Vec::from_iter(backends.iter().map(|key| listed_backend(&key.id, None)));
         self.apply(listed(&list(&self.replica.view(), 1, &backends)));
     }
 
@@ -104,7 +104,7 @@ impl Leader {
         else {
             return None;
         };
-        let held = RenewKey { backend_id: holder.backend_id, token: Some(holder.token) };
+        let held = RenewKey { id: holder.backend_id, token: Some(holder.token) };
         self.report(&held, BackendStatus::Ready);
         Some(held)
     }
@@ -120,7 +120,7 @@ impl Leader {
     }
 
     fn report(&mut self, held: &RenewKey, status: BackendStatus) {
-        self.apply(report(1, &self.session, &held.backend_id, state_of(status), held.token));
+        self.apply(report(1, &self.session, &held.id, state_of(status), held.token));
     }
 
     fn allow(&mut self, name: &str, allow: bool) {
@@ -203,7 +203,7 @@ impl Leader {
 
     /// `None` if the key is free.
     fn left_ms(&self, held: &RenewKey) -> Option<u64> {
-        self.replica.view().key("", &held.backend_id).unwrap().map(|key| key.expires_at_ms - self.now_ms)
+        self.replica.view().key("", &held.id).unwrap().map(|key| key.expires_at_ms - self.now_ms)
     }
 
     /// Token and expiry of each held key.
@@ -223,7 +223,7 @@ fn an_idle_round_writes_one_row_whatever_its_size() {
         let swept = leader.take_written();
         assert!(swept.iter().all(|table| matches!(table, Table::Rounds | Table::RoundExpiry)), "{swept:?}");
         let commands = leader.commands(&held);
-        assert!(matches!(&commands[..], [FromDrone::RenewRound(round)] if round.leave.is_empty()));
+        assert!(matches!(&commands[..], [FromDrone::RenewRound { round, .. }] if round.leave.is_empty()));
         leader.renew_all(&held);
         assert_eq!(leader.take_written(), [Table::Rounds]);
     }
@@ -270,9 +270,9 @@ fn a_round_whose_members_have_changed_is_refused() {
     leader.renew_all(&newcomer);
     leader.pass(10_000);
     let serial = leader.replica.view().rounds(1).unwrap().rounds[0].serial;
-    let miscounted = RenewRound { drone_id: 1, own_ttl_ms: None, serial, leave: Vec::new(), members: 2 };
+    let miscounted = RenewRound { own_ttl_ms: None, serial, leave: Vec::new(), members: 2 };
     leader.take_written();
-    for commands in [stale, vec![FromDrone::RenewRound(miscounted)]] {
+    for commands in [stale, vec![FromDrone::RenewRound { drone_id: 1, round: miscounted }]] {
         assert_eq!(leader.deliver(commands, Delivery::OwnEntries), [Outcome::Updated(false)]);
         assert_eq!(leader.take_written(), []);
     }
@@ -306,7 +306,7 @@ fn rounds_leave_nothing_behind() {
         match end {
             "released" => held.iter().for_each(|key| leader.report(key, BackendStatus::Terminated)),
             "lost" => leader.lose_drone(),
-            "prevented" => held.iter().for_each(|key| leader.allow(&key.backend_id, false)),
+            "prevented" => held.iter().for_each(|key| leader.allow(&key.id, false)),
             _ => {}
         }
         if matches!(end, "expired" | "prevented") {
@@ -341,7 +341,7 @@ fn one_sweep_dissolves_a_bounded_number_of_rounds() {
         leader.apply(register(&name, "i1", &name, true));
         leader.apply(Command::Heartbeats(vec![heartbeat(drone_id, &name, 0)]));
         leader.apply(acquire(key(&name, ""), Some(spawn(&name, &[drone_id]))));
-        let keys = vec![RenewKey { backend_id: name, token: None }];
+        let keys = vec![RenewKey { id: name, token: None }];
         let joined = leader.apply(from_drone(FromDrone::RenewAndJoin(Renew { drone_id, keys })));
         assert_eq!(joined, Outcome::Renewed(vec![RenewOutcome::Renewed]));
     }
@@ -354,9 +354,9 @@ fn below_level_3_rounds_are_refused_and_plans_name_their_keys() {
     for level in [1, 2] {
         let mut leader = Leader::at_level(level);
         let held = leader.hold(3);
-        let round = RenewRound { drone_id: 1, own_ttl_ms: None, serial: 0, leave: Vec::new(), members: 3 };
+        let round = RenewRound { own_ttl_ms: None, serial: 0, leave: Vec::new(), members: 3 };
         let join = Renew { drone_id: 1, keys: held.clone() };
-        for command in [FromDrone::RenewAndJoin(join), FromDrone::RenewRound(round)] {
+        for command in [FromDrone::RenewAndJoin(join), FromDrone::RenewRound { drone_id: 1, round }] {
             assert_eq!(leader.apply(from_drone(command)), Outcome::Refused(Refusal::LevelTooLow));
         }
         leader.renew_all(&held);
@@ -408,14 +408,14 @@ fn a_watch_is_told_of_each_renewed_key_once() {
         told.extend(leader.replica.view().renewed_keys(&renewal).unwrap());
     }
     told.sort_by_key(|(_, _, token)| *token);
-    let expected = renewed.into_iter().map(|key| (String::new(), key.backend_id, key.token.unwrap()));
+    let expected = renewed.into_iter().map(|key| (String::new(), key.id, key.token.unwrap()));
     assert_eq!((told, rounds), (Vec::from_iter(expected), 1));
 }
 
 #[test]
 fn a_plan_names_keys_page_by_page_and_returns_outcomes_in_the_order_asked() {
     let mut leader = Leader::at_level(3);
-    let unknown = |number: usize| RenewKey { backend_id: format!("unknown-{number}"), token: Some(1) };
+    let unknown = |number: usize| RenewKey { id: format!("unknown-{number}"), token: Some(1) };
     let (asked, expected): (Vec<_>, Vec<_>) = (0..3_000)
         .map(|number| match number % 30 {
             0 => (leader.hold_for(LEASE.expiry_ms), RenewOutcome::Renewed),
@@ -429,7 +429,7 @@ fn a_plan_names_keys_page_by_page_and_returns_outcomes_in_the_order_asked() {
     assert!(commands.len() > 1);
     for command in commands {
         let FromDrone::RenewAndJoin(renew) = command else { panic!("{command:?}") };
-        pages.extend(renew.keys.iter().map(|key| keys::page_number(&key.backend_id)));
+        pages.extend(renew.keys.iter().map(|key| keys::page_number(&key.id)));
     }
     assert!(pages.len() == asked.len() && pages.is_sorted());
     // By name, and then with two rounds.

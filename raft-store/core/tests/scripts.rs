@@ -301,7 +301,8 @@ impl World {
             "renew" => {
                 let drone_id = next(args, "the drone")?.parse()?;
                 let token = args.lookup_parse("token")?;
-                let keys = rest(args).into_iter().map(|backend_id| RenewKey { backend_id, token }).collect();
+                let keys =
+                    rest(args).into_iter().map(|backend_id| RenewKey { id: backend_id, token }).collect();
                 from_drone(FromDrone::Renew(Renew { drone_id, keys }))
             }
             "allow_renewal" | "prevent_renewal" => Command::SetAllowRenew {

@@ -34,11 +34,8 @@ pub fn show_key(name: &[u8], key: &KeyRecord) -> String {
         KeyHolder::Backend { id, drone_id } => format!("backend={id} drone={drone_id}"),
         KeyHolder::Program { name, .. } => format!("program={name}"),
     };
-    let filed = if key.page().is_some() {
-        "paged".to_owned()
-    } else {
-        format!("indexed={}", seconds(key.indexed_at_ms))
-    };
+    let filed =
+        if key.is_paged() { "paged".to_owned() } else { format!("indexed={}", seconds(key.indexed_at_ms)) };
     format!(
         "{}{tag} {holder} token={} expires={} {filed}{renew}",
         show_pair(name),

@@ -25,6 +25,8 @@ pub enum Lane {
 /// The window of each lane, in KiB. Applying all of them must take well under a second, except the first, which must hold the
 /// renewals of a million keys for a second.
 pub const WINDOWS_KIB: [u32; 5] = [1024, 64, 128, 256, 256];
+/// A round of locks is larger only if hundreds of them join or leave it.
+const SMALL_ROUND_BYTES_MAX: usize = 8 * 1024;
 
 impl Lane {
     /// A batch that mixes lanes, as those of earlier versions do, takes the first of them.
@@ -53,21 +55,25 @@ impl Lane {
             Command::Files(_) | Command::Copies(_) | Command::Alarm(AlarmCommand::Settle { .. }) => {
                 Self::Reports
             }
-            Command::RenewLock(_) => Self::LockRenewals,
+            Command::RenewLock(_) | Command::RenewLocks { .. } => Self::LockRenewals,
             Command::Batch(commands) => commands.iter().map(Self::of_drone).min().unwrap_or(Self::Reports),
             _ => Self::Renewals,
         }
     }
 
-    /// Whether its proposals can be large although no key depends on their speed.
-    pub fn is_bulky(self) -> bool {
-        matches!(self, Self::Lists | Self::Reports | Self::Requests)
+    /// Whether a proposal of this size must stay off the connection that drones' renewals take.
+    pub fn is_bulky(self, bytes: usize) -> bool {
+        match self {
+            Self::Renewals => false,
+            Self::LockRenewals => bytes > SMALL_ROUND_BYTES_MAX,
+            Self::Lists | Self::Reports | Self::Requests => true,
+        }
     }
 
     /// The lane of a command in a batch: one of the first three.
     pub fn of_drone(command: &FromDrone) -> Self {
         match command {
-            FromDrone::Renew(_) | FromDrone::RenewAndJoin(_) | FromDrone::RenewRound(_) => Self::Renewals,
+            FromDrone::Renew(_) | FromDrone::RenewAndJoin(_) | FromDrone::RenewRound { .. } => Self::Renewals,
             FromDrone::Listed(_) | FromDrone::Stopping { .. } => Self::Lists,
             FromDrone::ReportStates(_) | FromDrone::AckActions { .. } | FromDrone::Activity { .. } => {
                 Self::Reports

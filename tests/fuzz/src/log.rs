@@ -85,7 +85,7 @@ fn of_first_drone(bytes: &[u8]) -> Vec<u8> {
                 *drone_id = DRONE;
                 items.iter_mut().for_each(|item| item.token = None);
             }
-            FromDrone::RenewRound(round) => round.drone_id = DRONE,
+            FromDrone::RenewRound { drone_id, .. } => *drone_id = DRONE,
             FromDrone::Listed(listed) => listed.drone_id = DRONE,
             FromDrone::AckActions { drone_id, .. } | FromDrone::Stopping { drone_id, .. } => {
                 *drone_id = DRONE

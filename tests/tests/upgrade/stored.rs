@@ -248,6 +248,7 @@ async fn the_data_directories_of_053163a7_continue_with_their_alarm_versions_and
     }
     assert_has_keys_and_key_urls(&mut cluster, &holds).await;
     assert_has_records_of_level_3(&cluster, &holds, &SAVES_OF_0_5).await;
+    raise_level(&cluster, 5).await;
     assert_keys_wake(cluster).await;
 }
 

@@ -26,6 +26,8 @@ bugs! {
     // Keys.
     /// A renewal extends a key that another backend holds.
     RenewalIgnoresHolder,
+    /// A lock that is held is granted again.
+    LockIgnoresHolder,
     /// A renewal extends an expired key.
     RenewalRevivesKeys,
     /// A renewal extends a key whose renewal is prevented.

@@ -157,6 +157,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             expires_at_ms,
             indexed_at_ms: expires_at_ms,
             claim,
+            client: None,
         };
         self.put_key(&key.namespace, &key.name, &record);
         self.file_key(&key.namespace, &key.name, &record);

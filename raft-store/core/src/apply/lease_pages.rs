@@ -14,7 +14,7 @@ use super::applier::Applier;
 use crate::codec::FORMAT_LEVEL_OWN_LEASES;
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::limits::{SWEEP_KEYS_MAX, SWEEP_PAGES_MAX};
-use crate::records::{BackendRecord, KeyRecord, LeasePage, PagedLease, Presence, Renewable};
+use crate::records::{BackendRecord, KeyRecord, LeasePage, PagedLease, Presence, Renewable, Renewer};
 use holdfast_types::planted::{Bug, planted};
 
 impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
@@ -25,8 +25,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         name: &str,
         key: &KeyRecord,
     ) -> Result<(), StateError> {
-        match key.paged_holder() {
-            Some((drone_id, id)) => self.change_lease(drone_id, id, |leases, at| drop(leases.remove(at))),
+        match key.paged(namespace, name) {
+            Some((renewer, id)) => self.change_lease(renewer, id, |leases, at| drop(leases.remove(at))),
             None => {
                 self.txn
                     .delete(Table::KeyExpiry, keys::timed(key.indexed_at_ms, &keys::pair(namespace, name)));
@@ -35,31 +35,31 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         }
     }
 
-    /// Has the next renewal of a backend's key decided by their records. Whatever forbids a renewal must call this.
-    pub(super) fn doubt_renewals(&mut self, drone_id: i32, id: &str) -> Result<(), StateError> {
-        self.change_lease(drone_id, id, |leases, at| leases[at].renewable = Renewable::InDoubt)
+    /// Has the next renewal of a key decided by its records. Whatever forbids a renewal must call this.
+    pub(super) fn doubt_renewals(&mut self, renewer: Renewer, id: &str) -> Result<(), StateError> {
+        self.change_lease(renewer, id, |leases, at| leases[at].renewable = Renewable::InDoubt)
     }
 
     /// Makes a backend [`Presence::Leaving`]. The caller writes the record.
     pub(super) fn mark_leaving(&mut self, id: &str, backend: &mut BackendRecord) -> Result<(), StateError> {
         backend.drone.presence = Presence::Leaving;
-        self.doubt_renewals(backend.drone.id, id)
+        self.doubt_renewals(Renewer::Drone(backend.drone.id), id)
     }
 
-    /// Takes the lease of that backend out of its round and changes it, if a page has it.
-    fn change_lease(
+    /// Takes a lease out of its round and changes it, if a page has it.
+    pub(super) fn change_lease(
         &mut self,
-        drone_id: i32,
+        renewer: Renewer,
         id: &str,
         change: impl FnOnce(&mut Vec<PagedLease>, usize),
     ) -> Result<(), StateError> {
-        let row_key = keys::lease_page(drone_id, id);
+        let row_key = renewer.page(id);
         let mut page = self.view().lease_page(&row_key)?.unwrap_or_default();
         let Ok(at) = page.find(id) else { return Ok(()) };
         if page.leases[at].is_in_round() {
-            let mut rounds = self.view().rounds(drone_id)?;
+            let mut rounds = self.view().rounds(renewer)?;
             self.leave_round(&mut rounds, &mut page.leases[at])?;
-            self.store_rounds(drone_id, rounds);
+            self.store_rounds(renewer, rounds);
         }
         change(&mut page.leases, at);
         self.store_page(row_key, page, false);
@@ -109,12 +109,9 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             if freed > SWEEP_KEYS_MAX {
                 break;
             }
-            for PagedLease { backend_id, token, .. } in &expired {
-                let id = backend_id.as_str();
-                let of = self.view().known_backend(id)?.key;
-                let key = self.view().key(&of.namespace, &of.name)?.filter(|key| key.token == *token);
-                let key = key.ok_or_else(|| damaged(format!("backend {id} has a lease and no key")))?;
-                self.end_expired(&of.namespace, &of.name, &key)?;
+            let renewer = Renewer::of_page(row_key).ok_or_else(no_page)?;
+            for lease in &expired {
+                self.end_expired_lease(renewer, lease)?;
             }
             let mut page = LeasePage { leases: held, filed_at_ms: None };
             if page.leases.is_empty() {
@@ -129,5 +126,20 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             self.txn.delete(Table::PageExpiry, entry);
         }
         Ok(())
+    }
+
+    fn end_expired_lease(&mut self, renewer: Renewer, lease: &PagedLease) -> Result<(), StateError> {
+        let id = lease.id.as_str();
+        let of_backend;
+        let (namespace, name) = match renewer {
+            Renewer::Drone(_) => {
+                of_backend = self.view().known_backend(id)?.key;
+                (of_backend.namespace.as_str(), of_backend.name.as_str())
+            }
+            Renewer::Client { namespace, .. } => (namespace, id),
+        };
+        let key = self.view().key(namespace, name)?.filter(|key| key.token == lease.token);
+        let key = key.ok_or_else(|| damaged(format!("{id:?} has a lease and no key")))?;
+        self.end_expired(namespace, name, &key)
     }
 }

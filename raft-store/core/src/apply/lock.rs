@@ -4,10 +4,10 @@
 //! moment when it sent the request, and ends what relies on the key by itself.
 
 use super::applier::Applier;
-use crate::command::{Command, Lock, LockToken};
+use crate::command::{Command, Lock, LockClient, LockToken, RenewStep};
 use crate::kv::{ReadState, StateError};
-use crate::limits::KEYS_HELD_FOR_LOCK_MAX;
-use crate::outcome::{Outcome, Refusal};
+use crate::limits::{BATCH_ITEMS_MAX, KEYS_HELD_FOR_LOCK_MAX};
+use crate::outcome::{Outcome, Refusal, RenewedKey};
 use crate::records::{Claim, KeyHolder, KeyRecord};
 use holdfast_types::planted::{Bug, planted};
 
@@ -20,6 +20,11 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     ) -> Result<Outcome, StateError> {
         let refused = |refusal| Ok(Outcome::Refused(refusal));
         let mut held = self.view().key(&key.namespace, &key.name)?;
+        if let Some(record) =
+            held.take_if(|record| planted(Bug::LockIgnoresHolder) && record.backend_id().is_none())
+        {
+            self.free_key(&key.namespace, &key.name, &record, None)?;
+        }
         if let Some(record) = held.take_if(|record| record.expires_at_ms > self.now_ms) {
             let holder = match record.holder {
                 KeyHolder::Backend { id, .. } => id,
@@ -67,11 +72,32 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             Ok(lease) => lease,
             Err(error) => return refused(Refusal::Lease(error.to_string())),
         };
-        if let Some(claim) = key.claim.as_mut().filter(|_| !planted(Bug::ReceivedLockIsWithdrawn)) {
-            claim.only_attempt = None;
+        let &LockToken { ref namespace, ref name, token } = held;
+        if let Some((renewer, id)) = key.paged(namespace, name) {
+            let expires_at_ms = key.expires_at_ms.max(self.now_ms.saturating_add(expiry_ms));
+            self.change_lease(renewer, id, |leases, at| leases[at].expires_at_ms = expires_at_ms)?;
+            let named = || RenewedKey::Named { namespace: namespace.clone(), name: name.clone(), token };
+            self.tell_renewal(named, expires_at_ms);
+        } else {
+            key.mark_received();
+            self.extend_key(namespace, name, key, expiry_ms);
         }
-        self.extend_key(&held.namespace, &held.name, key, expiry_ms);
-        Ok(Outcome::Locked { token: held.token, lease })
+        Ok(Outcome::Locked { token, lease })
+    }
+
+    pub(super) fn renew_locks(
+        &mut self,
+        client: &LockClient,
+        steps: &[RenewStep],
+    ) -> Result<Outcome, StateError> {
+        if steps.iter().map(RenewStep::items).sum::<usize>() > BATCH_ITEMS_MAX {
+            return Ok(Outcome::Refused(Refusal::Full("the number of items in one entry".to_owned())));
+        }
+        let outcomes = steps.iter().map(|step| match step {
+            RenewStep::Round(round) => self.renew_round(client.into(), round),
+            RenewStep::ByName(keys) => self.renew(client.into(), keys, true),
+        });
+        Ok(Outcome::Batch(outcomes.collect::<Result<_, _>>()?))
     }
 
     /// Answers whether the token held the key until now.

@@ -226,6 +226,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             Command::Claim { lock, claim, attempt } => self.claim(lock, *claim, *attempt),
             Command::Withdraw { namespace, name, what } => self.withdraw(namespace, name, what),
             Command::RenewLock(held) => self.renew_lock(held),
+            Command::RenewLocks { client, steps } => self.renew_locks(client, steps),
             Command::Unlock(held) => self.unlock(held),
             Command::DeclareDroneLost { cluster, drone, incarnation } => {
                 self.declare_drone_lost(cluster, drone, incarnation)
@@ -252,9 +253,9 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             return Ok(Outcome::Refused(Refusal::Full("the number of items in one entry".to_owned())));
         }
         let outcomes = commands.iter().map(|command| match command {
-            FromDrone::Renew(renew) => self.renew(renew, false),
-            FromDrone::RenewAndJoin(renew) => self.renew(renew, true),
-            FromDrone::RenewRound(round) => self.renew_round(round),
+            FromDrone::Renew(renew) => self.renew(renew.drone_id.into(), &renew.keys, false),
+            FromDrone::RenewAndJoin(renew) => self.renew(renew.drone_id.into(), &renew.keys, true),
+            FromDrone::RenewRound { drone_id, round } => self.renew_round((*drone_id).into(), round),
             FromDrone::ReportStates(report) => self.report_states(report),
             FromDrone::AckActions { drone_id, session, action_ids } => {
                 self.ack_actions(*drone_id, session, action_ids)

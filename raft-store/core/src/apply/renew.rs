@@ -1,11 +1,10 @@
 //! Renewing keys, and preventing it.
 
 use super::applier::Applier;
-use crate::command::{Renew, RenewKey};
+use crate::command::RenewKey;
 use crate::kv::{ReadState, StateError, keys};
-use crate::limits::LEASES_PER_PAGE_MAX;
 use crate::outcome::{Outcome, Refusal, RenewOutcome, RenewedKey};
-use crate::records::{KeyHolder, KeyRecord, LeasePage, PagedLease, Presence, Renewable};
+use crate::records::{KeyHolder, KeyRecord, LeasePage, PagedLease, Presence, Renewable, Renewer};
 use holdfast_types::LeaseConfig;
 use holdfast_types::planted::{Bug, planted};
 
@@ -14,21 +13,21 @@ pub(super) fn renewed(own_ttl_ms: Option<u64>) -> RenewOutcome {
 }
 
 impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
-    /// Renews keys by name. Reads and writes each of the drone's pages once at most. `joins`: they join the drone's rounds.
+    /// Renews keys by name. Reads and writes each page once at most. `joins`: they join the renewer's rounds.
     pub(super) fn renew(
         &mut self,
-        Renew { drone_id, keys: items }: &Renew,
+        renewer: Renewer,
+        items: &[RenewKey],
         joins: bool,
     ) -> Result<Outcome, StateError> {
         let formed = self.cluster()?.lease;
-        let mut rounds = self.view().rounds(*drone_id)?;
+        let mut rounds = self.view().rounds(renewer)?;
         let mut has_joined = false;
         let mut outcomes = vec![RenewOutcome::Unknown; items.len()];
-        let mut by_page: Vec<_> =
-            items.iter().map(|item| keys::page_number(&item.backend_id)).zip(0..).collect();
+        let mut by_page: Vec<_> = items.iter().map(|item| keys::page_number(&item.id)).zip(0..).collect();
         by_page.sort_unstable();
         for of_page in by_page.chunk_by(|a, b| a.0 == b.0) {
-            let row_key = keys::numbered_page(*drone_id, of_page[0].0);
+            let row_key = renewer.numbered_page(of_page[0].0);
             let stored = self.view().lease_page(&row_key)?;
             let is_new = stored.is_none();
             let mut page = stored.unwrap_or_default();
@@ -36,22 +35,22 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             let joins = joins && (is_new || page.filed_at_ms.is_some());
             for &(_, at) in of_page {
                 let item = &items[at];
-                outcomes[at] = match page.find(&item.backend_id).map(|found| &mut page.leases[found]) {
+                outcomes[at] = match page.find(&item.id).map(|found| &mut page.leases[found]) {
                     Ok(paged @ PagedLease { renewable: Renewable::Yes, .. }) => {
-                        self.renew_paged(paged, item, &formed, None)
+                        self.renew_paged(renewer, paged, item, &formed, None)
                     }
                     Ok(paged @ &mut PagedLease { renewable: Renewable::For(ttl_ms), .. }) => {
-                        self.renew_paged(paged, item, &formed, Some(ttl_ms))
+                        self.renew_paged(renewer, paged, item, &formed, Some(ttl_ms))
                     }
                     Ok(paged @ &mut PagedLease { renewable: Renewable::InRound(own_ttl_ms), .. }) => {
                         paged.expires_at_ms = rounds.expiry_of(paged);
-                        self.renew_paged(paged, item, &formed, own_ttl_ms)
+                        self.renew_paged(renewer, paged, item, &formed, own_ttl_ms)
                     }
-                    _ => self.renew_by_records(*drone_id, (&mut page, is_new), item, &formed)?,
+                    _ => self.renew_by_records(renewer, (&mut page, is_new), item, &formed)?,
                 };
                 if joins
                     && outcomes[at].granted(&formed).is_some()
-                    && let Ok(found) = page.find(&item.backend_id)
+                    && let Ok(found) = page.find(&item.id)
                 {
                     has_joined |= self.join_round(&mut rounds, &mut page.leases[found]);
                 }
@@ -61,7 +60,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             }
         }
         if has_joined {
-            self.store_rounds(*drone_id, rounds);
+            self.store_rounds(renewer, rounds);
         }
         Ok(Outcome::Renewed(outcomes))
     }
@@ -72,18 +71,21 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             && (expires_at_ms > self.now_ms || planted(Bug::RenewalRevivesKeys))
     }
 
-    pub(super) fn is_late(&self, expires_at_ms: u64, lease: &LeaseConfig) -> bool {
+    /// Only a drone's renewal can be late. When a client renews says nothing about the cluster.
+    pub(super) fn is_late(&self, renewer: Renewer, expires_at_ms: u64, lease: &LeaseConfig) -> bool {
         let late_after_ms = lease.renew_ms.midpoint(lease.soft_terminate_ms);
-        expires_at_ms.saturating_sub(self.now_ms) < lease.expiry_ms.saturating_sub(late_after_ms)
+        matches!(renewer, Renewer::Drone(_))
+            && expires_at_ms.saturating_sub(self.now_ms) < lease.expiry_ms.saturating_sub(late_after_ms)
     }
 
-    pub(super) fn count_if_late(&mut self, expires_at_ms: u64, lease: &LeaseConfig) {
-        self.tally.late_renewals += u64::from(self.is_late(expires_at_ms, lease));
+    pub(super) fn count_if_late(&mut self, renewer: Renewer, expires_at_ms: u64, lease: &LeaseConfig) {
+        self.tally.late_renewals += u64::from(self.is_late(renewer, expires_at_ms, lease));
     }
 
     /// Renews a key whose records are known to allow it.
     fn renew_paged(
         &mut self,
+        renewer: Renewer,
         paged: &mut PagedLease,
         item: &RenewKey,
         formed: &LeaseConfig,
@@ -93,12 +95,19 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         if !self.is_held_by(item, paged.token, paged.expires_at_ms) {
             return RenewOutcome::NotHolder;
         }
-        self.count_if_late(paged.expires_at_ms, lease);
+        self.count_if_late(renewer, paged.expires_at_ms, lease);
         paged.expires_at_ms = paged.expires_at_ms.max(self.now_ms.saturating_add(lease.expiry_ms));
         if !paged.is_in_round() {
             paged.renewable = Renewable::granted(own_ttl_ms);
         }
-        let key = || RenewedKey::OfBackend { id: item.backend_id.clone(), token: paged.token };
+        let key = || match renewer {
+            Renewer::Drone(_) => RenewedKey::OfBackend { id: item.id.clone(), token: paged.token },
+            Renewer::Client { namespace, .. } => RenewedKey::Named {
+                namespace: namespace.to_owned(),
+                name: item.id.clone(),
+                token: paged.token,
+            },
+        };
         self.tell_renewal(key, paged.expires_at_ms);
         renewed(own_ttl_ms)
     }
@@ -109,51 +118,72 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     /// not list does not.
     fn renew_by_records(
         &mut self,
-        drone_id: i32,
+        renewer: Renewer,
         (page, is_new): (&mut LeasePage, bool),
         item: &RenewKey,
         formed: &LeaseConfig,
     ) -> Result<RenewOutcome, StateError> {
-        let id = &item.backend_id;
-        let Some(backend) = self.view().backend(id)? else { return Ok(RenewOutcome::Unknown) };
-        if backend.drone.id != drone_id || backend.drone.presence == Presence::Leaving {
-            return Ok(RenewOutcome::NotHolder);
-        }
-        let namespace = &backend.key.namespace;
-        let name = &backend.key.name;
-        let Some(key) = self.view().key_row(namespace, name)? else { return Ok(RenewOutcome::NotHolder) };
+        let id = item.id.as_str();
+        let of_backend;
+        let (namespace, name, client, backend_ttl_ms) = match renewer {
+            Renewer::Drone(drone_id) => {
+                let Some(backend) = self.view().backend(id)? else { return Ok(RenewOutcome::Unknown) };
+                if backend.drone.id != drone_id || backend.drone.presence == Presence::Leaving {
+                    return Ok(RenewOutcome::NotHolder);
+                }
+                of_backend = backend.key;
+                (of_backend.namespace.as_str(), of_backend.name.as_str(), None, backend.ttl_ms)
+            }
+            Renewer::Client { namespace, id: client } => (namespace, id, Some(client), None),
+        };
+        let Some(mut key) = self.view().key_row(namespace, name)? else { return Ok(RenewOutcome::NotHolder) };
+        let own_ttl_ms = match (renewer, &key.holder) {
+            (Renewer::Drone(_), _) if key.backend_id() == Some(id) || planted(Bug::RenewalIgnoresHolder) => {
+                backend_ttl_ms
+            }
+            (Renewer::Client { .. }, KeyHolder::Program { expiry_ms, .. })
+                if item.token == Some(key.token) =>
+            {
+                // Readers rely on a lease staying in its page, and a page's write for each key would be too much for one entry.
+                if key.is_paged() && key.client != client {
+                    return Ok(RenewOutcome::Unknown);
+                }
+                self.cluster()?.own_ttl_ms(Some(*expiry_ms))
+            }
+            _ => return Ok(RenewOutcome::NotHolder),
+        };
         let found = page.find(id);
         let expires_at_ms = found.map_or(key.expires_at_ms, |at| page.leases[at].expires_at_ms);
-        let is_holder = key.backend_id() == Some(id) || planted(Bug::RenewalIgnoresHolder);
-        if !is_holder || !self.is_held_by(item, key.token, expires_at_ms) {
+        if !self.is_held_by(item, key.token, expires_at_ms) {
             return Ok(RenewOutcome::NotHolder);
         }
         if !key.allow_renew && !planted(Bug::RenewalIgnoresPrevention) {
             return Ok(RenewOutcome::Prevented);
         }
-        let can_be_filed = backend.ttl_ms.is_none() || is_new || page.filed_at_ms.is_some();
+        key.mark_received();
+        let can_be_filed = own_ttl_ms.is_none() || is_new || page.filed_at_ms.is_some();
         let at = match found {
             Ok(at) => at,
-            Err(_) if page.leases.len() >= LEASES_PER_PAGE_MAX || !can_be_filed => {
-                let lease = formed.or_ttl(backend.ttl_ms);
-                self.count_if_late(expires_at_ms, &lease);
+            Err(_) if !page.has_room_for(id) || !can_be_filed => {
+                let lease = formed.or_ttl(own_ttl_ms);
+                self.count_if_late(renewer, expires_at_ms, &lease);
                 self.extend_key(namespace, name, key, lease.expiry_ms);
-                return Ok(renewed(backend.ttl_ms));
+                return Ok(renewed(own_ttl_ms));
             }
             Err(at) => {
                 let paged = PagedLease {
-                    backend_id: id.as_str().into(),
+                    id: id.into(),
                     token: key.token,
                     expires_at_ms,
                     renewable: Renewable::InDoubt,
                 };
                 page.leases.insert(at, paged);
                 self.unfile_key(namespace, name, &key)?;
-                self.put_key(namespace, name, &KeyRecord { indexed_at_ms: KeyRecord::PAGED, ..key });
+                self.put_key(namespace, name, &KeyRecord { indexed_at_ms: KeyRecord::PAGED, client, ..key });
                 at
             }
         };
-        Ok(self.renew_paged(&mut page.leases[at], item, formed, backend.ttl_ms))
+        Ok(self.renew_paged(renewer, &mut page.leases[at], item, formed, own_ttl_ms))
     }
 
     pub(super) fn set_allow_renew(
@@ -171,8 +201,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         if changed {
             key.allow_renew = allow;
             self.put_key(namespace, name, &key);
-            if let KeyHolder::Backend { id, drone_id } = &key.holder {
-                self.doubt_renewals(*drone_id, id)?;
+            if let Some((renewer, id)) = key.paged(namespace, name) {
+                self.doubt_renewals(renewer, id)?;
             }
         }
         Ok(Outcome::Updated(changed || suspension == Some(Outcome::Updated(true))))

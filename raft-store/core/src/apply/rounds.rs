@@ -1,4 +1,4 @@
-//! Rounds: one write renews all keys of a drone that have one ttl.
+//! Rounds: one write renews all keys of a drone or a client that have one ttl.
 //!
 //! ```text
 //!   renewable in its page ──RenewAndJoin──▶ member ◀──RenewRound──┐
@@ -15,22 +15,26 @@
 use super::applier::Applier;
 use super::renew::renewed;
 use crate::command::RenewRound;
-use crate::kv::{ReadState, StateError, Table, damaged, drone_of, keys};
-use crate::limits::{ROUNDS_PER_DRONE_MAX, SWEEP_EXPIRED_ROUNDS_MAX, SWEEP_ROUNDS_MAX};
+use crate::kv::{ReadState, StateError, Table, damaged, keys};
+use crate::limits::{PAGES_PER_DRONE, ROUNDS_PER_DRONE_MAX, SWEEP_EXPIRED_ROUNDS_MAX, SWEEP_ROUNDS_MAX};
 use crate::outcome::{Outcome, RenewedKey};
-use crate::records::{PagedLease, Renewable, Round, Rounds};
+use crate::records::{PagedLease, Renewable, Renewer, Round, Rounds};
 use holdfast_types::planted::{Bug, planted};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
-    pub(super) fn renew_round(&mut self, asked: &RenewRound) -> Result<Outcome, StateError> {
-        let &RenewRound { drone_id, own_ttl_ms, serial, ref leave, members } = asked;
-        let mut rounds = self.view().rounds(drone_id)?;
+    pub(super) fn renew_round(
+        &mut self,
+        renewer: Renewer,
+        asked: &RenewRound,
+    ) -> Result<Outcome, StateError> {
+        let &RenewRound { own_ttl_ms, serial, ref leave, members } = asked;
+        let mut rounds = self.view().rounds(renewer)?;
         let is_as_seen = rounds.get(own_ttl_ms).is_some_and(|round| round.serial == serial);
         let mut pages = BTreeMap::new();
         for id in leave.iter().filter(|_| !planted(Bug::RoundKeepsUnnamedKeys)) {
-            let page = match pages.entry(keys::lease_page(drone_id, id)) {
+            let page = match pages.entry(renewer.page(id)) {
                 Entry::Occupied(read) => read.into_mut(),
                 Entry::Vacant(unread) => match self.view().lease_page(unread.key())? {
                     Some(page) => unread.insert(page),
@@ -54,15 +58,15 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             self.store_page(row_key, page, false);
         }
         let lease = self.cluster()?.lease.or_ttl(own_ttl_ms);
-        if self.is_late(round.expires_at_ms, &lease) {
+        if self.is_late(renewer, round.expires_at_ms, &lease) {
             // Members may have been renewed by name since.
-            for member in self.view().members(drone_id, own_ttl_ms)? {
-                self.count_if_late(member.expires_at_ms.max(round.expires_at_ms), &lease);
+            for member in self.view().members(renewer, own_ttl_ms)? {
+                self.count_if_late(renewer, member.expires_at_ms.max(round.expires_at_ms), &lease);
             }
         }
         round.expires_at_ms = round.expires_at_ms.max(self.now_ms.saturating_add(lease.expiry_ms));
-        self.tell_renewal(|| RenewedKey::OfRound { drone_id, own_ttl_ms }, round.expires_at_ms);
-        self.store_rounds(drone_id, rounds);
+        self.tell_renewal(|| RenewedKey::OfRound { row: renewer.row(), own_ttl_ms }, round.expires_at_ms);
+        self.store_rounds(renewer, rounds);
         Ok(Outcome::Renewed(vec![renewed(own_ttl_ms)]))
     }
 
@@ -93,8 +97,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     /// Takes a key out of its round, if it is in one. The caller writes the rounds and the page.
     pub(super) fn leave_round(&self, rounds: &mut Rounds, lease: &mut PagedLease) -> Result<(), StateError> {
         let Renewable::InRound(own_ttl_ms) = lease.renewable else { return Ok(()) };
-        let no_round =
-            || damaged(format!("backend {} is in no round of its drone", lease.backend_id.as_str()));
+        let no_round = || damaged(format!("the round of {:?} is missing", lease.id.as_str()));
         let round = rounds.get_mut(own_ttl_ms).filter(|round| round.members > 0).ok_or_else(no_round)?;
         (round.members, round.serial) = (round.members - 1, self.at.index);
         if !planted(Bug::LeavingKeyLosesItsRenewals) {
@@ -105,9 +108,9 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     }
 
     /// Writes the rounds that have members, and keeps their entry in `round_expiry` no later than the first expiry.
-    pub(super) fn store_rounds(&mut self, drone_id: i32, mut rounds: Rounds) {
+    pub(super) fn store_rounds(&mut self, renewer: Renewer, mut rounds: Rounds) {
         rounds.rounds.retain(|round| round.members > 0);
-        let row = keys::drone(drone_id);
+        let row = renewer.row();
         let first_ms = rounds.rounds.iter().map(|round| round.expires_at_ms).min();
         let filed_at_ms =
             first_ms.map(|first_ms| rounds.filed_at_ms.map_or(first_ms, |at_ms| at_ms.min(first_ms)));
@@ -120,22 +123,31 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         }
     }
 
-    /// Dissolves the rounds that have expired, and files the others of their drones under their next expiry.
+    /// Dissolves the rounds that have expired, and files the others of their renewers under their next expiry.
     pub(super) fn sweep_rounds(&mut self) -> Result<(), StateError> {
         let end = keys::after_time(self.now_ms);
-        let mut dissolved = 0;
+        let pages = usize::from(PAGES_PER_DRONE);
+        let mut rewritten = 0;
         for (entry, _) in self.txn.scan(Table::RoundExpiry, &[], Some(&end), SWEEP_ROUNDS_MAX)? {
-            let drone_id = drone_of(Table::RoundExpiry, &entry)?;
-            let mut rounds = Rounds { filed_at_ms: None, ..self.view().rounds(drone_id)? };
-            let expired = rounds.rounds.iter().filter(|round| round.expires_at_ms <= self.now_ms);
-            let expired: Vec<_> = expired.map(|round| Renewable::InRound(round.own_ttl_ms)).collect();
-            if !expired.is_empty() {
-                self.dissolve(drone_id, &mut rounds, &expired)?;
+            let renewer = keys::split_timed(&entry).and_then(|(_, row)| Renewer::of_row(row));
+            let renewer = renewer.ok_or_else(|| damaged("an entry of round_expiry"))?;
+            let mut rounds = Rounds { filed_at_ms: None, ..self.view().rounds(renewer)? };
+            let members = rounds.rounds.iter().map(|round| round.members as usize).sum();
+            let mut expired = Vec::new();
+            for round in rounds.rounds.iter().filter(|round| round.expires_at_ms <= self.now_ms) {
+                expired.push(Renewable::InRound(round.own_ttl_ms));
+                rewritten += match renewer {
+                    Renewer::Drone(_) => pages,
+                    // There can be far more clients than drones, each with a few locks.
+                    Renewer::Client { .. } => pages.min(members),
+                };
             }
-            self.txn.delete(Table::RoundExpiry, entry);
-            self.store_rounds(drone_id, rounds);
-            dissolved += expired.len();
-            if dissolved >= SWEEP_EXPIRED_ROUNDS_MAX {
+            if !expired.is_empty() {
+                self.dissolve(renewer, &mut rounds, &expired)?;
+            }
+            self.txn.delete(Table::RoundExpiry, entry.clone());
+            self.store_rounds(renewer, rounds);
+            if rewritten >= SWEEP_EXPIRED_ROUNDS_MAX * pages {
                 break;
             }
         }
@@ -144,11 +156,11 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
 
     fn dissolve(
         &mut self,
-        drone_id: i32,
+        renewer: Renewer,
         rounds: &mut Rounds,
         expired: &[Renewable],
     ) -> Result<(), StateError> {
-        for (row_key, mut page) in self.view().lease_pages(drone_id)? {
+        for (row_key, mut page) in self.view().lease_pages(renewer)? {
             if page.leases.iter().any(|lease| expired.contains(&lease.renewable)) {
                 for lease in page.leases.iter_mut().filter(|lease| expired.contains(&lease.renewable)) {
                     self.leave_round(rounds, lease)?;

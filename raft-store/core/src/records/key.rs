@@ -1,11 +1,12 @@
 //! The record of a key.
 
+use super::Renewer;
 use crate::codec::appended_field;
-use crate::kv::keys;
 use crate::limits::IDEMPOTENCY_KEEP_MS;
 use bincode::{Decode, Encode};
+use holdfast_types::planted::{Bug, planted};
 
-appended_field!(KeyRecord, claim: Option<Claim>);
+appended_field!(KeyRecord, claim: Option<Claim>, client: Option<u128>);
 
 /// `keys/{namespace}\0{name}`: a held key.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -17,12 +18,14 @@ pub struct KeyRecord {
     /// Whether renewals are accepted.
     pub allow_renew: bool,
     pub acquired_at_ms: u64,
-    /// Out of date in the row of a [paged](Self::page) key. A [`crate::view::View`] gives the present one.
+    /// Out of date in the row of a [paged](Self::paged) key. A [`crate::view::View`] gives the present one.
     pub expires_at_ms: u64,
     /// The expiry under which the expiry index has the key, or [`Self::PAGED`]. Renewals leave it behind, and sweeps move it.
     pub indexed_at_ms: u64,
     /// Set if a [`crate::command::Command::Claim`] acquired the key.
     pub claim: Option<Claim>,
+    /// The id of the [`crate::command::LockClient`] whose page has this lock.
+    pub client: Option<u128>,
 }
 
 /// The request that acquired a key for a program.
@@ -54,16 +57,16 @@ impl KeyRecord {
     /// The `indexed_at_ms` of a key that has left the expiry index for a page. No key expires at this time.
     pub const PAGED: u64 = 0;
 
-    /// Where the [`super::LeasePage`] is that has this key's expiry, and under which backend id. `None` if the row has it.
-    pub fn page(&self) -> Option<(Vec<u8>, &str)> {
-        self.paged_holder().map(|(drone_id, id)| (keys::lease_page(drone_id, id), id))
+    pub fn is_paged(&self) -> bool {
+        self.indexed_at_ms == Self::PAGED
     }
 
-    /// Drone and backend of a key that is in a page.
-    pub(crate) fn paged_holder(&self) -> Option<(i32, &str)> {
+    /// Whose [`super::LeasePage`] has the expiry of this key, and under which id. `None` if the row has it.
+    pub fn paged<'a>(&'a self, namespace: &'a str, name: &'a str) -> Option<(Renewer<'a>, &'a str)> {
         match &self.holder {
-            KeyHolder::Backend { id, drone_id } if self.indexed_at_ms == Self::PAGED => Some((*drone_id, id)),
-            _ => None,
+            _ if !self.is_paged() => None,
+            KeyHolder::Backend { id, drone_id } => Some((Renewer::Drone(*drone_id), id)),
+            KeyHolder::Program { .. } => Some((Renewer::Client { namespace, id: self.client? }, name)),
         }
     }
 
@@ -72,6 +75,15 @@ impl KeyRecord {
     pub fn is_claimed_by(&self, id: u128, now_ms: u64) -> bool {
         self.claim.is_some_and(|claim| claim.id == id)
             && now_ms < self.expires_at_ms.min(self.acquired_at_ms.saturating_add(IDEMPOTENCY_KEEP_MS))
+    }
+
+    /// Records that the holder has its token, as a renewal shows. The attempt that acquired the key can no longer free it.
+    pub(crate) fn mark_received(&mut self) {
+        if let Some(claim) = &mut self.claim
+            && !planted(Bug::ReceivedLockIsWithdrawn)
+        {
+            claim.only_attempt = None;
+        }
     }
 
     /// The backend that holds the key, if one does.

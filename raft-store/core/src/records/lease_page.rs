@@ -1,6 +1,7 @@
-//! The expiries of keys that a drone renews, many in one row.
+//! The expiries of keys that a drone or a client renews, many in one row.
 
 use crate::codec::appended_field;
+use crate::limits::{LEASES_PER_PAGE_MAX, PAGE_ID_BYTES_MAX};
 use bincode::de::Decoder;
 use bincode::de::read::Reader;
 use bincode::enc::Encoder;
@@ -10,14 +11,14 @@ use compact_str::CompactString;
 
 appended_field!(LeasePage, filed_at_ms: Option<u64>);
 
-/// `lease_pages/{drone id}{page number}`: all that a renewal needs to know of some keys of one drone.
+/// A row of `lease_pages`: all that a renewal needs to know of some keys of one [`super::Renewer`].
 ///
-/// A drone renews all its keys of one ttl at once. With a row for each key that would cost far more than everything else in a large
+/// It renews all its keys of one ttl at once. With a row for each key that would cost far more than everything else in a large
 /// cluster. So the first renewal of a key moves its expiry here, if the page has room, and there it stays until the key is
 /// freed. While the key is a member of a [round](super::Round), its renewals do not write the page.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct LeasePage {
-    /// In the order of backend ids; at most [`crate::limits::LEASES_PER_PAGE_MAX`]. An empty page waits for its sweep.
+    /// In the order of ids; at most [`LEASES_PER_PAGE_MAX`]. An empty page waits for its sweep.
     pub leases: Vec<PagedLease>,
     /// The time under which `page_expiry` has it. A page that was last filed at format level 1 does not know, and takes no key
     /// with a timeline of its own.
@@ -27,8 +28,8 @@ pub struct LeasePage {
 /// A held key in a [`LeasePage`].
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct PagedLease {
-    /// The holder.
-    pub backend_id: PagedId,
+    /// The id of the backend that holds it, or the name of a lock.
+    pub id: PagedId,
     pub token: u64,
     /// A member of a round may expire later: see [`super::Rounds::expiry_of`].
     pub expires_at_ms: u64,
@@ -44,7 +45,7 @@ pub enum Renewable {
     Yes,
     /// It is granted, with this ttl of the key's own.
     For(u64),
-    /// It is granted, and the key is a member of its drone's round of this ttl; `None` stands for the cluster's timeline.
+    /// It is granted, and the key is a member of its renewer's round of this ttl; `None` stands for the cluster's timeline.
     InRound(Option<u64>),
 }
 
@@ -71,13 +72,18 @@ impl LeasePage {
         alone.map(|lease| lease.expires_at_ms).min().unwrap_or(Self::NEVER)
     }
 
-    /// Where a backend's lease is, or where it belongs.
-    pub fn find(&self, backend_id: &str) -> Result<usize, usize> {
-        self.leases.binary_search_by(|lease| lease.backend_id.as_str().cmp(backend_id))
+    pub(crate) fn has_room_for(&self, id: &str) -> bool {
+        let bytes: usize = self.leases.iter().map(|lease| lease.id.0.len()).sum();
+        self.leases.len() < LEASES_PER_PAGE_MAX && bytes + id.len() <= PAGE_ID_BYTES_MAX
+    }
+
+    /// Where a lease is, or where it belongs.
+    pub fn find(&self, id: &str) -> Result<usize, usize> {
+        self.leases.binary_search_by(|lease| lease.id.as_str().cmp(id))
     }
 }
 
-/// A backend id that is stored like a `String`. A generated one needs no allocation, of which a page would take dozens.
+/// An id that is stored like a `String`. A generated one needs no allocation, of which a page would take dozens.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PagedId(CompactString);
 

@@ -1,4 +1,4 @@
-//! The expiry that the keys of one drone and one ttl share.
+//! The expiry that the keys of one [`super::Renewer`] and one ttl share.
 
 use super::{PagedLease, Renewable};
 use crate::codec::OneVersion;
@@ -6,7 +6,7 @@ use bincode::{Decode, Encode};
 
 impl OneVersion for Rounds {}
 
-/// `rounds/{drone id}`. The drone's [pages](super::LeasePage) say which keys are members.
+/// A row of `rounds`. The renewer's [pages](super::LeasePage) say which keys are members.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Rounds {
     /// At most [`crate::limits::ROUNDS_PER_DRONE_MAX`], each with another ttl.
@@ -35,7 +35,7 @@ impl Rounds {
         self.rounds.iter_mut().find(|round| round.own_ttl_ms == own_ttl_ms)
     }
 
-    /// When a key of this drone expires.
+    /// When a key of this renewer expires.
     pub fn expiry_of(&self, lease: &PagedLease) -> u64 {
         let Renewable::InRound(own_ttl_ms) = lease.renewable else { return lease.expires_at_ms };
         self.get(own_ttl_ms).map_or(0, |round| round.expires_at_ms).max(lease.expires_at_ms)

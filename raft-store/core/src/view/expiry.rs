@@ -6,14 +6,14 @@ use crate::command::{Command, Sweep, SweepKey};
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::limits::{DRONE_KEEP_MS, PAGES_PER_DRONE, SWEEP_KEYS_MAX};
 use crate::outcome::{Renewal, RenewedKey};
-use crate::records::{KeyRecord, LeasePage, PagedLease, Renewable, Rounds};
+use crate::records::{KeyRecord, LeasePage, PagedLease, Renewable, Renewer, Rounds};
 
 impl<R: ReadState> View<R> {
     /// `None` if the key is free. It may have expired: compare `expires_at_ms` with the cluster time.
     pub fn key(&self, namespace: &str, name: &str) -> Result<Option<KeyRecord>, StateError> {
         let mut missed = None;
         while let Some(mut key) = self.key_row(namespace, name)? {
-            if self.update_expiry(&mut key)? {
+            if self.update_expiry(namespace, name, &mut key)? {
                 return Ok(Some(key));
             }
             // Entries can be applied between two reads. But a lease leaves its page only when its key is freed.
@@ -24,41 +24,46 @@ impl<R: ReadState> View<R> {
         Ok(None)
     }
 
-    /// The record as it is stored: the expiry of a [paged](KeyRecord::page) key is out of date.
+    /// The record as it is stored: the expiry of a [paged](KeyRecord::paged) key is out of date.
     pub(crate) fn key_row(&self, namespace: &str, name: &str) -> Result<Option<KeyRecord>, StateError> {
         read(&self.0, Table::Keys, &keys::pair(namespace, name))
     }
 
     /// Gives a stored record its present expiry. Returns `false` if its page no longer has it.
-    pub(super) fn update_expiry(&self, key: &mut KeyRecord) -> Result<bool, StateError> {
-        let Some((drone_id, id)) = key.paged_holder() else { return Ok(true) };
+    pub(super) fn update_expiry(
+        &self,
+        namespace: &str,
+        name: &str,
+        key: &mut KeyRecord,
+    ) -> Result<bool, StateError> {
+        let Some((renewer, id)) = key.paged(namespace, name) else { return Ok(true) };
         // In this order the expiry is one that the key has had, even if it joins or leaves its round between the reads.
-        let rounds = self.rounds(drone_id)?;
-        let page = self.lease_page(&keys::lease_page(drone_id, id))?.unwrap_or_default();
+        let rounds = self.rounds(renewer)?;
+        let page = self.lease_page(&renewer.page(id))?.unwrap_or_default();
         let lease = page.find(id).ok().map(|at| &page.leases[at]).filter(|lease| lease.token == key.token);
         Ok(lease.map(|lease| key.expires_at_ms = rounds.expiry_of(lease)).is_some())
     }
 
-    /// The page at [`keys::lease_page`].
+    /// The page at [`Renewer::page`].
     pub(crate) fn lease_page(&self, row_key: &[u8]) -> Result<Option<LeasePage>, StateError> {
         read(&self.0, Table::LeasePages, row_key)
     }
 
-    /// All pages of a drone, with their keys.
-    pub(crate) fn lease_pages(&self, drone_id: i32) -> Result<Vec<(Vec<u8>, LeasePage)>, StateError> {
-        let start = keys::drone(drone_id);
-        let end = keys::after_drone(drone_id);
+    /// All pages of a renewer, with their keys.
+    pub(crate) fn lease_pages(&self, renewer: Renewer) -> Result<Vec<(Vec<u8>, LeasePage)>, StateError> {
+        let start = renewer.row();
+        let end = renewer.numbered_page(PAGES_PER_DRONE);
         let rows = self.0.scan(Table::LeasePages, &start, Some(&end), PAGES_PER_DRONE.into())?;
         rows.into_iter().map(|(row_key, page)| Ok((row_key, decode(&page)?))).collect()
     }
 
-    pub fn rounds(&self, drone_id: i32) -> Result<Rounds, StateError> {
-        Ok(read(&self.0, Table::Rounds, &keys::drone(drone_id))?.unwrap_or_default())
+    pub fn rounds<'a>(&self, renewer: impl Into<Renewer<'a>>) -> Result<Rounds, StateError> {
+        Ok(read(&self.0, Table::Rounds, &renewer.into().row())?.unwrap_or_default())
     }
 
-    /// The members of a drone's round of that ttl.
-    pub fn members(&self, drone_id: i32, own_ttl_ms: Option<u64>) -> Result<Vec<PagedLease>, StateError> {
-        let leases = self.lease_pages(drone_id)?.into_iter().flat_map(|(_, page)| page.leases);
+    /// The members of a renewer's round of that ttl.
+    pub fn members(&self, renewer: Renewer, own_ttl_ms: Option<u64>) -> Result<Vec<PagedLease>, StateError> {
+        let leases = self.lease_pages(renewer)?.into_iter().flat_map(|(_, page)| page.leases);
         Ok(leases.filter(|lease| lease.renewable == Renewable::InRound(own_ttl_ms)).collect())
     }
 
@@ -72,12 +77,18 @@ impl<R: ReadState> View<R> {
                 Ok(vec![(namespace.clone(), name.clone(), *token)])
             }
             RenewedKey::OfBackend { id, token } => Ok(Vec::from_iter(of_backend(id, *token)?)),
-            RenewedKey::OfRound { drone_id, own_ttl_ms } => {
-                let members = self.members(*drone_id, *own_ttl_ms)?.into_iter();
+            RenewedKey::OfRound { row, own_ttl_ms } => {
+                let renewer = Renewer::of_row(row).ok_or_else(|| damaged("a key of rounds"))?;
+                let members = self.members(renewer, *own_ttl_ms)?.into_iter();
                 // The others were renewed by name at the same time or later, which is told too.
                 let renewed = members.filter(|member| member.expires_at_ms < renewal.expires_at_ms);
                 renewed
-                    .filter_map(|member| of_backend(member.backend_id.as_str(), member.token).transpose())
+                    .filter_map(|PagedLease { id, token, .. }| match renewer {
+                        Renewer::Drone(_) => of_backend(id.as_str(), token).transpose(),
+                        Renewer::Client { namespace, .. } => {
+                            Some(Ok((namespace.to_owned(), id.as_str().to_owned(), token)))
+                        }
+                    })
                     .collect()
             }
         }

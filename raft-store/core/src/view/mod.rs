@@ -294,7 +294,7 @@ impl<R: ReadState> View<R> {
                 }
                 // A key that was freed since the scan has no expiry to show.
                 let mut record = decode(&value)?;
-                if self.update_expiry(&mut record)? {
+                if self.update_expiry(ns, name, &mut record)? {
                     found.push(NamedKey { namespace: ns.to_owned(), name: name.to_owned(), record });
                 }
             } else if namespace.is_some() {

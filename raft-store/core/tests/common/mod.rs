@@ -236,7 +236,7 @@ pub fn report(
 }
 
 pub fn renew(drone_id: i32, backend_id: &str, token: Option<u64>) -> Command {
-    let keys = vec![RenewKey { backend_id: backend_id.to_owned(), token }];
+    let keys = vec![RenewKey { id: backend_id.to_owned(), token }];
     from_drone(FromDrone::Renew(Renew { drone_id, keys }))
 }
 
@@ -323,12 +323,12 @@ pub fn tables_agree(state: &MemState) {
     let mut leases = BTreeMap::new();
     for (row_key, bytes) in table(Table::LeasePages) {
         let page: LeasePage = decode(bytes).unwrap();
-        assert!(page.leases.is_sorted_by(|a, b| a.backend_id < b.backend_id));
+        assert!(page.leases.is_sorted_by(|a, b| a.id < b.id));
         assert!(page.filed_at_ms.is_none_or(|at_ms| at_ms == filed_pages[row_key]));
         assert!(filed_pages[row_key] <= page.due_at_ms());
         for lease in page.leases {
             assert!(lease.is_in_round() || filed_pages[row_key] <= lease.expires_at_ms);
-            leases.insert((row_key.to_vec(), lease.backend_id.as_str().to_owned()), lease);
+            leases.insert((row_key.to_vec(), lease.id.as_str().to_owned()), lease);
         }
     }
 
@@ -336,13 +336,15 @@ pub fn tables_agree(state: &MemState) {
     let mut filed = BTreeSet::new();
     for (name, bytes) in table(Table::Keys) {
         let key: KeyRecord = decode(bytes).unwrap();
-        if let Some((row_key, id)) = key.page() {
-            let lease = leases.remove(&(row_key, id.to_owned())).unwrap();
-            let rounds = View(state).rounds(backends[id].drone.id).unwrap();
+        let (namespace, name_of_key) = keys::split_pair(name).unwrap();
+        if let Some((renewer, id)) = key.paged(namespace, name_of_key) {
+            let lease = leases.remove(&(renewer.page(id), id.to_owned())).unwrap();
+            let rounds = View(state).rounds(renewer).unwrap();
             assert!(lease.token == key.token && rounds.expiry_of(&lease) >= key.expires_at_ms);
             assert!(
                 lease.renewable == Renewable::InDoubt
-                    || key.allow_renew && backends[id].drone.presence != Presence::Leaving
+                    || key.allow_renew
+                        && key.backend_id().is_none_or(|id| backends[id].drone.presence != Presence::Leaving)
             );
         } else {
             let entry = keys::timed(key.indexed_at_ms, name);

@@ -3,7 +3,7 @@
 use holdfast_core::codec::{FORMAT_LEVEL_ROUNDS, decode};
 use holdfast_core::kv::{MemState, ReadState, Table, keys};
 use holdfast_core::limits::ROUNDS_PER_DRONE_MAX;
-use holdfast_core::records::{LeasePage, Presence, Renewable, Rounds};
+use holdfast_core::records::{KeyHolder, LeasePage, Presence, Renewable, Renewer, Rounds};
 use holdfast_core::view::View;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,18 +12,28 @@ pub fn tables_agree(state: &MemState) {
     let rows = |table| state.scan(table, &[], None, usize::MAX).unwrap();
 
     // A round is renewed without reading its members, so each of them must be allowed to renew with that ttl.
-    let mut members: BTreeMap<(i32, Option<u64>), u32> = BTreeMap::new();
+    let mut members: BTreeMap<(Vec<u8>, Option<u64>), u32> = BTreeMap::new();
     for (row_key, bytes) in rows(Table::LeasePages) {
-        let drone_id = keys::split_drone(&row_key[..4]).unwrap();
+        let renewer = Renewer::of_page(&row_key).unwrap();
         let page: LeasePage = decode(&bytes).unwrap();
         for lease in &page.leases {
             let Renewable::InRound(own_ttl_ms) = lease.renewable else { continue };
-            let backend = view.backend(lease.backend_id.as_str()).unwrap().unwrap();
-            let key = view.key(&backend.key.namespace, &backend.key.name).unwrap().unwrap();
-            assert!(key.allow_renew && backend.drone.presence != Presence::Leaving, "{lease:?}");
-            assert_eq!((backend.drone.id, backend.ttl_ms), (drone_id, own_ttl_ms), "{lease:?}");
+            match renewer {
+                Renewer::Drone(drone_id) => {
+                    let backend = view.backend(lease.id.as_str()).unwrap().unwrap();
+                    let key = view.key(&backend.key.namespace, &backend.key.name).unwrap().unwrap();
+                    assert!(key.allow_renew && backend.drone.presence != Presence::Leaving, "{lease:?}");
+                    assert_eq!((backend.drone.id, backend.ttl_ms), (drone_id, own_ttl_ms), "{lease:?}");
+                }
+                Renewer::Client { namespace, .. } => {
+                    let key = view.key(namespace, lease.id.as_str()).unwrap().unwrap();
+                    let KeyHolder::Program { expiry_ms, .. } = key.holder else { panic!("{key:?}") };
+                    assert!(key.allow_renew, "{lease:?}");
+                    assert_eq!(view.cluster().unwrap().unwrap().own_ttl_ms(Some(expiry_ms)), own_ttl_ms);
+                }
+            }
             assert!(page.filed_at_ms.is_some(), "the page could not be filed earlier when {lease:?} leaves");
-            *members.entry((drone_id, own_ttl_ms)).or_default() += 1;
+            *members.entry((renewer.row(), own_ttl_ms)).or_default() += 1;
         }
     }
 
@@ -31,12 +41,11 @@ pub fn tables_agree(state: &MemState) {
     let mut filed = BTreeSet::new();
     for (row, bytes) in rows(Table::Rounds) {
         assert!(view.format_level().unwrap() >= FORMAT_LEVEL_ROUNDS);
-        let drone_id = keys::split_drone(&row).unwrap();
         let Rounds { rounds, filed_at_ms } = decode(&bytes).unwrap();
         assert!((1..=ROUNDS_PER_DRONE_MAX).contains(&rounds.len()), "{rounds:?}");
         let filed_at_ms = filed_at_ms.unwrap();
         for round in rounds {
-            assert_eq!(members.remove(&(drone_id, round.own_ttl_ms)), Some(round.members), "{round:?}");
+            assert_eq!(members.remove(&(row.clone(), round.own_ttl_ms)), Some(round.members), "{round:?}");
             assert!(filed_at_ms <= round.expires_at_ms, "{round:?} is filed under {filed_at_ms}");
         }
         filed.insert(keys::timed(filed_at_ms, &row));

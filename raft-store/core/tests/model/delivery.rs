@@ -6,10 +6,10 @@ use super::sim::{LEASE, Sim};
 use crate::common::{from_drone, list, register_from, report, state_of};
 use holdfast_core::codec::decode;
 use holdfast_core::command::{Command, FromDrone, RegisterDrone, Renew, RenewKey};
-use holdfast_core::kv::{Table, keys::lease_page};
+use holdfast_core::kv::Table;
 use holdfast_core::listing::Differences;
 use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome, ReportOutcome};
-use holdfast_core::records::{LeasePage, PendingAction, Presence};
+use holdfast_core::records::{LeasePage, PendingAction, Presence, Renewer};
 use holdfast_core::view::DueAction;
 use holdfast_types::{BackendStatus, TerminationKind};
 
@@ -110,7 +110,7 @@ impl Sim {
     ) -> Result<(), String> {
         let drone_id = self.drones[drone].id;
         let filed_at_ms = |sim: &Self| {
-            let row_key = lease_page(drone_id, &keys.first()?.backend_id);
+            let row_key = Renewer::Drone(drone_id).page(&keys.first()?.id);
             let (_, bytes) =
                 sim.replica.state.rows().find(|(row, _)| row.0 == Table::LeasePages && row.1 == row_key)?;
             decode::<LeasePage>(bytes).unwrap().filed_at_ms
@@ -124,12 +124,12 @@ impl Sim {
         let mut granted = Vec::new();
         for (item, outcome) in keys.into_iter().zip(outcomes) {
             let held = self.model.values_mut().find(|held| {
-                held.backend_id == item.backend_id
+                held.backend_id == item.id
                     && held.drone == drone
                     && item.token.is_none_or(|token| token == held.token)
                     && held.expires_at_ms > now_ms
             });
-            let presence = self.replica.view().backend(&item.backend_id).unwrap().map(|b| b.drone.presence);
+            let presence = self.replica.view().backend(&item.id).unwrap().map(|b| b.drone.presence);
             let held = held.filter(|_| presence != Some(Presence::Leaving));
             match (outcome, held) {
                 (_, Some(held)) if held.allow_renew && outcome.granted(&LEASE) == Some(held.lease()) => {
@@ -139,7 +139,7 @@ impl Sim {
                     self.stats.renewed_longer += u64::from(lease.expiry_ms > LEASE.expiry_ms);
                     held.expires_at_ms = held.expires_at_ms.max(now_ms + lease.expiry_ms);
                     held.extended_real_ms = self.real_ms;
-                    granted.push((item.backend_id, lease));
+                    granted.push((item.id, lease));
                 }
                 (RenewOutcome::Prevented, Some(held)) if !held.allow_renew => {}
                 (RenewOutcome::NotHolder | RenewOutcome::Unknown, None) => self.stats.renewals_refused += 1,

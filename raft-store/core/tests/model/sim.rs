@@ -565,7 +565,7 @@ impl Sim {
         let keys = it
             .backends
             .iter()
-            .map(|(id, backend)| RenewKey { backend_id: id.clone(), token: token(backend) })
+            .map(|(id, backend)| RenewKey { id: id.clone(), token: token(backend) })
             .collect();
         let (session, local_time_ms) = (it.session, it.local_ms(self.real_ms));
         self.network.push(Message::Renew { drone, session, local_time_ms, keys });
