@@ -149,6 +149,7 @@ async fn a_token_of_one_namespace_sees_and_touches_nothing_else() {
             "/ctrl/key/env" => ("", json!({"name": "k", "namespace": "other", "env": {"A": "1"}})),
             "/ctrl/key/exec" => ("", json!({"name": "k", "namespace": "other", "command": ["true"]})),
             "/ctrl/b/{backend}/exec/{id}/input" => ("", json!({})),
+            "/ctrl/key/renew-round" => ("", json!({"round": "r", "namespace": "other", "keys": []})),
             "/ctrl/key/withdraw" => ("", json!({"name": "k", "namespace": "other", "claim": "c"})),
             "/ctrl/key/wake" => {
                 ("", json!({"name": "k", "namespace": "other", "template": "t", "in_seconds": 1}))

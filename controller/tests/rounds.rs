@@ -1,4 +1,4 @@
-//! A drone's keys are renewed as a round, which its socket does not show.
+//! A drone's keys are renewed as a round, which its socket does not show. So are a client's locks.
 
 use crate::common::{Drone, Server, process};
 use crate::watch::Watch;
@@ -113,6 +113,85 @@ async fn a_watch_sees_the_renewal_of_each_key_of_a_round() {
             assert_eq!(
                 (&event["kind"], &event["name"], &event["token"], &event["expires_at"]),
                 (&json!("renewed"), &json!(name), &item["token"], &key["expires_at"])
+            );
+        }
+    }
+    server.stop().await;
+}
+
+async fn lock(server: &Server, name: &str, ttl_ms: Option<u64>) -> Value {
+    let (status, lease) =
+        server.post("/ctrl/key/acquire", &json!({"name": name, "holder": "h", "ttl_ms": ttl_ms})).await;
+    assert_eq!(status, StatusCode::OK, "{lease}");
+    json!({"name": name, "token": lease["token"]})
+}
+
+async fn renew_round(server: &Server, request: Value) -> Value {
+    tokio::time::sleep(Duration::from_millis(10)).await;
+    let (status, response) = server.post("/ctrl/key/renew-round", &request).await;
+    assert_eq!(status, StatusCode::OK, "{response}");
+    response
+}
+
+#[tokio::test]
+async fn each_lock_of_a_round_gets_what_its_single_renewal_gets() {
+    let server = Server::start().await;
+    let mut keys = Vec::new();
+    for (name, ttl_ms) in [("a", None), ("b", Some(50_000)), ("prevented", None), ("released", None)] {
+        keys.push(lock(&server, name, ttl_ms).await);
+    }
+    renew_round(&server, json!({"round": "first", "keys": keys})).await;
+    server.post("/ctrl/key/prevent-renewal", &json!({"name": "prevented"})).await;
+    server.post("/ctrl/key/release", &keys[3]).await;
+    let mut renewed = Vec::new();
+    for key in &keys[..2] {
+        let mut lease = server.post("/ctrl/key/renew", key).await.1;
+        lease["tokens"] = json!([lease.as_object_mut().unwrap().remove("token")]);
+        renewed.push(lease);
+    }
+    let expected = json!({"renewed": renewed, "prevented": [keys[2]["token"]], "lost": [keys[3]["token"]]});
+    for round in ["first", "first", "second"] {
+        assert_eq!(renew_round(&server, json!({"round": round, "keys": keys})).await, expected);
+    }
+    let foreign = renew_round(&server, json!({"round": "first", "namespace": "other", "keys": keys})).await;
+    assert_eq!(foreign["lost"], Value::from_iter(keys.iter().map(|key| key["token"].clone())));
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_round_of_locks_renews_no_backends_key_and_is_bounded() {
+    let server = Server::start().await;
+    let (_drone, items) = with_a_round(&server).await;
+    let key = json!({"name": "a", "token": items[0]["token"]});
+    let response = renew_round(&server, json!({"round": "r", "keys": [key, key]})).await;
+    assert_eq!(response, json!({"renewed": [], "prevented": [], "lost": [key["token"]]}));
+    for (request, field) in [
+        (json!({"round": "", "keys": []}), "round"),
+        (json!({"round": "r", "namespace": "a\0b", "keys": []}), "namespace"),
+        (json!({"round": "r", "keys": [{"name": "a\0b", "token": 1}]}), "name"),
+        (json!({"round": "r", "keys": vec![key; 3001]}), "keys"),
+    ] {
+        let (status, refusal) = server.post("/ctrl/key/renew-round", &request).await;
+        assert_eq!(status, StatusCode::BAD_REQUEST, "{refusal}");
+        assert!(refusal["message"].as_str().unwrap().starts_with(field), "{refusal}");
+    }
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_watch_sees_the_renewal_of_each_lock_of_a_round() {
+    let server = Server::start().await;
+    let keys = [lock(&server, "a", None).await, lock(&server, "b", None).await];
+    let mut watch = Watch::open(&server, "", "renewals=true").await;
+    for _ in 0..3 {
+        renew_round(&server, json!({"round": "r", "keys": keys})).await;
+        let mut events = [watch.next().await.unwrap(), watch.next().await.unwrap()];
+        events.sort_by_key(|event| event["token"].as_u64());
+        for (event, name) in events.iter().zip(KEYS) {
+            let (_, key) = server.get(&format!("/ctrl/key?name={name}")).await;
+            assert_eq!(
+                (&event["kind"], &event["name"], &event["expires_at"]),
+                (&json!("renewed"), &json!(name), &key["expires_at"])
             );
         }
     }

@@ -5,7 +5,7 @@ use super::endpoints::query_pairs;
 use super::spelling::Spelling;
 use crate::app::Consistency;
 use crate::error::Failure;
-use crate::limits::client_limits::Client;
+use crate::limits::client_limits::{Client, ClientLimit};
 use crate::limits::open_requests::Slots;
 use axum::body::{Body, HttpBody};
 use axum::extract::rejection::PathRejection;
@@ -38,6 +38,9 @@ const LARGE_BODIES_MAX: usize = 256;
 /// Of the process, since it bounds its memory.
 static LARGE_BODIES: LazyLock<Slots> =
     LazyLock::new(|| Slots::new(LARGE_BODIES_MAX, "large bodies that are arriving"));
+/// One access token gets half of them, so that its stalled uploads keep no other from renewing a round of locks.
+static LARGE_BODIES_OF_A_TOKEN: LazyLock<ClientLimit> =
+    LazyLock::new(|| ClientLimit::new(LARGE_BODIES_MAX / 2, ("large bodies arriving", "fixed")));
 /// How long a body may take to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Of UTF-8 and of UTF-16.
@@ -71,12 +74,15 @@ impl<S: Send + Sync> FromRequestParts<S> for Clients {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
-        let token = parts.extensions.get::<Caller>().and_then(Caller::token);
-        let by_token = token.map(|token| Client::AccessToken(token.name.clone()));
         let connection = parts.extensions.get::<ConnectInfo<SocketAddr>>();
         let by_address = connection.map(|ConnectInfo(from)| Client::at(from.ip()));
-        Ok(Self(by_token.or(by_address)))
+        Ok(Self(token_holder(parts).or(by_address)))
     }
+}
+
+fn token_holder(parts: &Parts) -> Option<Client> {
+    let token = parts.extensions.get::<Caller>()?.token()?;
+    Some(Client::AccessToken(token.name.clone()))
 }
 
 /// A backend's id from a path. If it breaks the rules for ids, there is no such backend.
@@ -164,9 +170,11 @@ impl<S: Send + Sync> FromRequest<S> for Write {
         let key = id_header(&parts.headers, "Idempotency-Key")?;
         // With `Expect` the client sends its body only after an interim answer.
         let waits = parts.headers.contains_key(header::EXPECT);
-        let body = tokio::time::timeout(BODY_TIMEOUT, read_body(body, waits)).await.map_err(|_| {
-            Failure::new(ApiErrorKind::InvalidRequest, "the body did not arrive within 30 s")
-        })??;
+        let body = tokio::time::timeout(BODY_TIMEOUT, read_body(body, waits, || token_holder(&parts)))
+            .await
+            .map_err(|_| {
+                Failure::new(ApiErrorKind::InvalidRequest, "the body did not arrive within 30 s")
+            })??;
         if let Some(ReadBody(read)) = parts.extensions.get() {
             // It is read once.
             let _ = read.set(body.clone());
@@ -217,7 +225,11 @@ impl Write {
     }
 }
 
-async fn read_body(body: Body, client_waits: bool) -> Result<Bytes, Failure> {
+async fn read_body(
+    body: Body,
+    client_waits: bool,
+    sender: impl Fn() -> Option<Client> + Sync,
+) -> Result<Bytes, Failure> {
     let too_large =
         || Failure::too_large(format!("the body is larger than the limit of {BODY_BYTES_MAX} bytes"));
     if client_waits && body.size_hint().lower() > BODY_BYTES_MAX as u64 {
@@ -226,6 +238,7 @@ async fn read_body(body: Body, client_waits: bool) -> Result<Bytes, Failure> {
     let mut stream = body.into_data_stream();
     let mut kept = BytesMut::new();
     let mut seen_bytes = 0usize;
+    let take_slot = || Ok((LARGE_BODIES_OF_A_TOKEN.begin(sender())?, LARGE_BODIES.take()?));
     let mut slot = None;
     while let Some(chunk) = stream.next().await {
         let chunk = chunk.map_err(|error| {
@@ -237,7 +250,7 @@ async fn read_body(body: Body, client_waits: bool) -> Result<Bytes, Failure> {
         }
         if seen_bytes <= GROWING_BYTES_MAX {
             kept.extend_from_slice(&chunk);
-        } else if seen_bytes <= BODY_BYTES_MAX && slot.get_or_insert_with(|| LARGE_BODIES.take()).is_ok() {
+        } else if seen_bytes <= BODY_BYTES_MAX && slot.get_or_insert_with(take_slot).is_ok() {
             kept.reserve(BODY_BYTES_MAX - kept.len());
             kept.extend_from_slice(&chunk);
         } else {

@@ -23,17 +23,20 @@ const PAUSE_MIN: Duration = Duration::from_millis(1);
 /// Longest pause. A turn that took longer was held up by something else, such as a stalled disk.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 static TURN: Semaphore = Semaphore::const_new(1);
+/// Rounds of locks have half a thread of their own, so that a flood of other requests lets no lock lapse.
+static ROUNDS_TURN: Semaphore = Semaphore::const_new(1);
 
 /// A layer for all paths.
 pub async fn take_turns(request: Request, next: Next) -> Response {
+    let turn = if request.uri().path() == "/ctrl/key/renew-round" { &ROUNDS_TURN } else { &TURN };
     match request.body().size_hint().exact() {
         // It is not parsed, and has permits of its own.
         _ if request.uri().path() == OBJECT_PATH => next.run(request).await,
         Some(bytes) if bytes <= SMALL_BYTES_MAX as u64 => next.run(request).await,
-        Some(_) => in_turns(&TURN, &AtomicUsize::new(usize::MAX), next.run(request)).await,
+        Some(_) => in_turns(turn, &AtomicUsize::new(usize::MAX), next.run(request)).await,
         None => {
             let read = Arc::new(AtomicUsize::new(0));
-            in_turns(&TURN, &read, next.run(request.map(|body| counted(body, read.clone())))).await
+            in_turns(turn, &read, next.run(request.map(|body| counted(body, read.clone())))).await
         }
     }
 }

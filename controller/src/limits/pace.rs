@@ -18,7 +18,7 @@ pub fn paces() -> Paces {
 fn kind(path: &str) -> Option<usize> {
     Some(match path {
         "/pub/health" => return None,
-        "/ctrl/key/renew" => 0,
+        "/ctrl/key/renew" | "/ctrl/key/renew-round" => 0,
         _ if ["/ctrl/connect", "/ctrl/key", "/ctrl/b", "/pub/b"].iter().any(|it| path.starts_with(it)) => 1,
         _ if path.ends_with("-socket") => 2,
         _ => 3,

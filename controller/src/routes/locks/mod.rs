@@ -1,6 +1,7 @@
 //! Keys that programs hold themselves, without a drone.
 
 mod attempt;
+mod round;
 
 use crate::app::App;
 use crate::error::Failure;
@@ -61,6 +62,7 @@ pub fn routes() -> Vec<Route> {
             .answers::<LockLease>("New deadlines, measured from when this request was sent.")
             .refuses(409, "`NotHolder`: stop work immediately. `RenewalPrevented`: the old deadlines still apply.")
             .serve(Users::Connectors, renew),
+        round::route(),
         Operation::post("/ctrl/key/release", "releaseKey", "Release a key after the work that relies on it has stopped")
             .body::<HeldLock>()
             .answers::<DrainResult>("`updated` indicates whether the token was holding the key.")

@@ -28,6 +28,10 @@ pub const WAIT_SLICE_MS: u64 = 20_000;
 pub const WAIT_MS_DEFAULT: u64 = 40_000;
 /// Most keys in one `RenewKeys` message.
 pub const RENEW_KEYS_MAX: usize = 4096;
+/// Most locks in one round. Their names are hashed over pages for 4,096, of which none may fill up.
+pub const ROUND_LOCKS_MAX: usize = 3000;
+/// Longest id of a round of locks, in bytes.
+pub const ROUND_ID_BYTES_MAX: usize = 128;
 /// Most backends in one `BackendActivity` message.
 pub const ACTIVITIES_MAX: usize = 1024;
 /// Most backends in one `Backends` message.

@@ -1,5 +1,5 @@
 //! Keys that programs hold themselves, without a drone: bodies of POST `/ctrl/key/acquire`, `/ctrl/key/renew`,
-//! `/ctrl/key/release` and `/ctrl/key/withdraw`.
+//! `/ctrl/key/renew-round`, `/ctrl/key/release` and `/ctrl/key/withdraw`.
 //!
 //! A program counts its deadlines on its own `CLOCK_BOOTTIME`, from the moment when it *first* sent the request. So a slow
 //! network can only make them early.
@@ -97,4 +97,53 @@ pub struct LockLease {
     pub soft_in_ms: u64,
     /// When the work must have stopped, in milliseconds.
     pub hard_in_ms: u64,
+}
+
+/// POST `/ctrl/key/renew-round`: renews many keys of one namespace at once.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RenewLocks {
+    /// A random id, which one client instance uses for all renewals of these keys.
+    #[schema(min_length = 1, max_length = 128, pattern = "^[!-~]+$")]
+    pub round: String,
+    /// The keys' namespace.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schema(value_type = schemas::Namespace)]
+    pub namespace: String,
+    /// All keys of the round that are to stay held, at most 3,000. A key that is left out keeps its expiry.
+    #[schema(max_items = 3000)]
+    pub keys: Vec<NamedLock>,
+}
+
+/// A key in a round.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct NamedLock {
+    /// Name of the key.
+    #[schema(value_type = schemas::Name)]
+    pub name: String,
+    /// The fencing token under which it is held.
+    pub token: u64,
+}
+
+/// The outcome for each key of a round, by its token. No two keys of a cluster have the same token.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RenewedLocks {
+    /// One entry for each ttl. No other key was renewed.
+    pub renewed: Vec<SharedLease>,
+    /// Their renewal is prevented, and the old deadlines still apply.
+    pub prevented: Vec<u64>,
+    /// They do not hold their keys: stop the work immediately.
+    pub lost: Vec<u64>,
+}
+
+/// The new deadlines of several keys, measured from when the request was sent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SharedLease {
+    /// When to renew, in milliseconds.
+    pub renew_in_ms: u64,
+    /// When to stop the work gracefully unless the keys were renewed, in milliseconds.
+    pub soft_in_ms: u64,
+    /// When the work must have stopped, in milliseconds.
+    pub hard_in_ms: u64,
+    /// The tokens of the keys.
+    pub tokens: Vec<u64>,
 }

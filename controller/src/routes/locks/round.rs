@@ -1,0 +1,142 @@
+//! Renews many locks by one request, in the [rounds](holdfast_core::renewal) that drones have too.
+
+use super::attempt::claim_id;
+use crate::app::App;
+use crate::error::Failure;
+use crate::http::args::Write;
+use crate::http::caller::Caller;
+use crate::http::endpoints::Users;
+use crate::http::operation::{Operation, Route};
+use crate::routes::keys::check_key;
+use axum::Json;
+use axum::extract::State;
+use futures::future::try_join_all;
+use holdfast_api::LeaseConfig;
+use holdfast_api::limits::{ROUND_ID_BYTES_MAX, ROUND_LOCKS_MAX};
+use holdfast_api::lock::{RenewLocks, RenewedLocks, SharedLease};
+use holdfast_core::codec::FORMAT_LEVEL_LOCK_ROUNDS;
+use holdfast_core::command::{Command, LockClient, LockToken, RenewKey};
+use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
+use holdfast_core::renewal::RenewalPlan;
+use std::collections::BTreeMap;
+
+/// How many locks of other rounds one request renews at a time.
+const SINGLE_RENEWALS_MAX: usize = 32;
+
+pub fn route() -> Route {
+    Operation::post("/ctrl/key/renew-round", "renewRound", "Renew many keys at once")
+        .about(
+            "Name all keys of the round whenever one of them is due. That costs the cluster one small write, plus the \
+             keys that have come or gone. Keep each key in its first round: in any other it is renewed by itself.",
+        )
+        .body::<RenewLocks>()
+        .destroys_nothing()
+        .answers::<RenewedLocks>("The outcome for each key. Deadlines are measured from when this request was sent.")
+        .refuses(409, "`ChangeUnsafe`: the cluster is below format level 5. Renew each key by itself.")
+        .serve(Users::Connectors, renew_round)
+}
+
+async fn renew_round(
+    State(app): State<App>,
+    caller: Caller,
+    write: Write,
+) -> Result<Json<RenewedLocks>, Failure> {
+    let request: RenewLocks = write.json()?;
+    drop(write);
+    check(&request)?;
+    let RenewLocks { round, namespace, mut keys } = request;
+    caller.check_namespace(&namespace)?;
+    app.require_level(FORMAT_LEVEL_LOCK_ROUNDS).await?;
+    let formed = app.cluster().await?.lease;
+    let client = LockClient { id: claim_id(&namespace, "", round.as_bytes()), namespace };
+    // A lock that is named many times must not cost many entries.
+    keys.sort_unstable_by(|a, b| (a.token, &a.name).cmp(&(b.token, &b.name)));
+    keys.dedup();
+    let tokens = Vec::from_iter(keys.iter().map(|key| key.token));
+    let keys = Vec::from_iter(keys.into_iter().map(|key| RenewKey { id: key.name, token: Some(key.token) }));
+    let mut outcomes = renew_together(&app, &client, &Vec::from_iter(&keys)).await?;
+
+    let of_other_rounds = Vec::from_iter((0..keys.len()).filter(|at| outcomes[*at] == RenewOutcome::Unknown));
+    for positions in of_other_rounds.chunks(SINGLE_RENEWALS_MAX) {
+        let lock = |at: usize| LockToken {
+            namespace: client.namespace.clone(),
+            name: keys[at].id.clone(),
+            token: tokens[at],
+        };
+        let renewed = try_join_all(positions.iter().map(|at| renew_alone(&app, lock(*at), formed))).await?;
+        for (at, outcome) in positions.iter().zip(renewed) {
+            outcomes[*at] = outcome;
+        }
+    }
+    Ok(Json(response(&tokens, &outcomes, &formed)))
+}
+
+fn check(RenewLocks { round, namespace, keys }: &RenewLocks) -> Result<(), Failure> {
+    if !(1..=ROUND_ID_BYTES_MAX).contains(&round.len()) || !round.bytes().all(|byte| byte.is_ascii_graphic())
+    {
+        let problem = format!("must be 1 to {ROUND_ID_BYTES_MAX} printable ASCII characters, without spaces");
+        return Err(Failure::invalid("round", problem));
+    }
+    if keys.len() > ROUND_LOCKS_MAX {
+        let problem = format!(
+            "must be at most {ROUND_LOCKS_MAX}, got {}; put the others into another round",
+            keys.len()
+        );
+        return Err(Failure::invalid("keys", problem));
+    }
+    check_key("any", namespace)?;
+    keys.iter().try_for_each(|key| check_key(&key.name, ""))
+}
+
+async fn renew_together(
+    app: &App,
+    client: &LockClient,
+    keys: &[&RenewKey],
+) -> Result<Vec<RenewOutcome>, Failure> {
+    let mut plan = RenewalPlan::of_locks(&app.store.local().view, client, keys)?;
+    loop {
+        if let Some(outcomes) = plan.outcomes() {
+            return Ok(outcomes.to_vec());
+        }
+        match app.propose(plan.command(keys), None).await?.outcome {
+            Outcome::Batch(outcomes) => {
+                plan.record(keys, outcomes).map_err(|other| Failure::unexpected(&other))?
+            }
+            other => return Err(Failure::unexpected(&other)),
+        }
+    }
+}
+
+async fn renew_alone(app: &App, lock: LockToken, formed: LeaseConfig) -> Result<RenewOutcome, Failure> {
+    match app.propose(Command::RenewLock(lock), None).await?.outcome {
+        Outcome::Locked { lease, .. } if lease == formed => Ok(RenewOutcome::Renewed),
+        Outcome::Locked { lease, .. } => Ok(RenewOutcome::RenewedFor(lease.expiry_ms)),
+        Outcome::Refused(Refusal::RenewalPrevented) => Ok(RenewOutcome::Prevented),
+        Outcome::Refused(Refusal::NotHolder) => Ok(RenewOutcome::NotHolder),
+        other => Err(Failure::unexpected(&other)),
+    }
+}
+
+fn response(tokens: &[u64], outcomes: &[RenewOutcome], formed: &LeaseConfig) -> RenewedLocks {
+    let mut response = RenewedLocks::default();
+    let mut by_ttl: BTreeMap<Option<u64>, Vec<u64>> = BTreeMap::new();
+    for (token, outcome) in tokens.iter().zip(outcomes) {
+        let list = match outcome {
+            RenewOutcome::Renewed => by_ttl.entry(None).or_default(),
+            RenewOutcome::RenewedFor(ttl_ms) => by_ttl.entry(Some(*ttl_ms)).or_default(),
+            RenewOutcome::Prevented => &mut response.prevented,
+            RenewOutcome::NotHolder | RenewOutcome::Unknown => &mut response.lost,
+        };
+        list.push(*token);
+    }
+    for (own_ttl_ms, tokens) in by_ttl {
+        let lease = formed.or_ttl(own_ttl_ms);
+        response.renewed.push(SharedLease {
+            renew_in_ms: lease.renew_ms,
+            soft_in_ms: lease.soft_terminate_ms,
+            hard_in_ms: lease.hard_terminate_ms,
+            tokens,
+        });
+    }
+    response
+}
