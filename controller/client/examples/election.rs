@@ -50,5 +50,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
             () = lead(lease.token()) => {}
             why = lease.lost() => println!("{worker} leads no more: {why:?}"),
         }
+        // The work has stopped, so the next leader need not wait until the key expires. If the cluster is
+        // down, the client keeps trying in the background.
+        let _ = lease.release().await;
     }
 }

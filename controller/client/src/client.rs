@@ -1,8 +1,10 @@
 //! The calls of the API, typed.
 
 use crate::error::ClientError;
+use crate::lease::{LockRounds, ReleaseRetries};
 use crate::listing::{BackendQuery, DroneFilter, KeyFilter, query, rows};
 use crate::policy::RequestOptions;
+use crate::stream::StartingWatches;
 use crate::targets::normal_url;
 use crate::transport::{Attempts, Body, Call, Reply, Transport, Wait, random_idempotency_key, with_causes};
 use bytes::Bytes;
@@ -17,7 +19,7 @@ use holdfast_api::http::{
     RevokeRequest, SetMember, StatusResponse, TransferLeader,
 };
 use holdfast_api::limits::WAIT_SLICE_MS;
-use holdfast_api::lock::{HeldLock, LockLease};
+use holdfast_api::lock::{HeldLock, LockLease, RenewLocks, RenewedLocks};
 use holdfast_api::{ApiError, ApiErrorKind, ControllerUrl, TerminationKind};
 use holdfast_tls::ClientTls;
 use reqwest::Method;
@@ -34,7 +36,16 @@ pub(crate) const SNAPSHOT_SILENCE: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone)]
 pub struct Client {
     pub(crate) transport: Arc<Transport>,
+    pub(crate) background: Arc<BackgroundWork>,
     options: Arc<RequestOptions>,
+}
+
+/// The state of the tasks that a client and its clones have started.
+#[derive(Debug, Default)]
+pub(crate) struct BackgroundWork {
+    pub(crate) rounds: LockRounds,
+    pub(crate) releases: ReleaseRetries,
+    pub(crate) watches: StartingWatches,
 }
 
 impl Client {
@@ -50,12 +61,12 @@ impl Client {
     /// As [`Client::new`], with other CAs, or with a certificate of its own.
     pub fn with_tls(urls: &[ControllerUrl], tls: &ClientTls) -> Result<Self, ClientError> {
         let transport = Arc::new(Transport::new(urls, tls)?);
-        Ok(Self { transport, options: Arc::new(RequestOptions::default()) })
+        Ok(Self { transport, background: Arc::default(), options: Arc::new(RequestOptions::default()) })
     }
 
     /// Returns the same client with other options.
     pub fn with_options(&self, options: RequestOptions) -> Self {
-        Self { transport: Arc::clone(&self.transport), options: Arc::new(options) }
+        Self { options: Arc::new(options), ..self.clone() }
     }
 
     /// The options of this client.
@@ -79,6 +90,7 @@ impl Client {
             call.idempotency_key = Some(random_idempotency_key());
         }
         let wait = Wait::from_now(request.capped_wait_ms());
+        self.after_starting_watches().await;
         let mut attempts = Attempts::default();
         let reply = loop {
             match self.transport.run_waiting(&call, wait, &self.options, &mut attempts).await {
@@ -224,7 +236,14 @@ impl Client {
 
     /// Renews a key that this program holds. The deadlines count as those of [`Self::acquire_lock`].
     pub async fn renew_lock(&self, held: &HeldLock) -> Result<LockLease, ClientError> {
-        self.run(&self.post(["ctrl", "key", "renew"], held)?).await?.json()
+        self.transport.run(&self.post(["ctrl", "key", "renew"], held)?, &self.options).await?.json()
+    }
+
+    /// Renews many keys that this program holds by one request, as [`Lease`](crate::Lease) does by itself.
+    /// Only the tokens in `renewed` are extended, and their deadlines count from this call. The request is
+    /// refused below format level 5.
+    pub async fn renew_locks(&self, request: &RenewLocks) -> Result<RenewedLocks, ClientError> {
+        self.transport.run(&self.post(["ctrl", "key", "renew-round"], request)?, &self.options).await?.json()
     }
 
     /// Frees a key that this program holds. Returns whether it was held until now.
@@ -465,7 +484,7 @@ impl Client {
 
     /// Returns the URL of the controller that responds, and its response with the body unread.
     pub(crate) async fn open_stream(&self, call: Call) -> Result<(String, reqwest::Response), ClientError> {
-        let Reply { url, body } = self.run(&Call { stream: true, ..call }).await?;
+        let Reply { url, body } = self.transport.run(&Call { stream: true, ..call }, &self.options).await?;
         match body {
             Body::Stream(response) => Ok((url, response)),
             Body::Whole(_) => Err(ClientError::BadResponse { url, detail: "is no stream".to_owned() }),
@@ -497,7 +516,10 @@ impl Client {
         })
     }
 
+    /// Sends a request after the watches that were created before it have begun. Renewals and streams must not
+    /// wait for that, and use the transport directly.
     pub(crate) async fn run(&self, call: &Call) -> Result<Reply, ClientError> {
+        self.after_starting_watches().await;
         self.transport.run(call, &self.options).await
     }
 

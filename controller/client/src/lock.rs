@@ -31,6 +31,16 @@ pub(crate) fn is_transient(error: &ClientError) -> bool {
     )
 }
 
+/// Whether a controller or a gateway has rejected the request itself, so that a retry would fail too.
+pub(crate) fn is_rejection(error: &ClientError) -> bool {
+    match error {
+        ClientError::Refused(_, status) => (400..500).contains(status) && !matches!(status, 408 | 429),
+        // A gateway's error page. Its statuses 429 and 502 to 504 count as lost attempts instead.
+        ClientError::BadResponse { detail, .. } => !detail.starts_with("status 408"),
+        _ => false,
+    }
+}
+
 /// An acquisition that may hold a key which the caller has not got. When it is dropped, it frees the key in the background.
 struct Unsettled<'a> {
     client: &'a Client,
@@ -84,6 +94,7 @@ impl Client {
     /// the options have an `Idempotency-Key`, under which an earlier call may be at work.
     pub async fn acquire_lock(&self, request: &AcquireLock) -> Result<LockLease, ClientError> {
         let wait = Wait::from_now(request.wait_ms.unwrap_or(0));
+        self.after_starting_watches().await;
         let has_own_key = self.options().idempotency_key.is_some();
         loop {
             let claim = (!has_own_key).then(|| WithdrawClaim {

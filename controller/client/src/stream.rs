@@ -4,15 +4,19 @@ use crate::client::Client;
 use crate::error::ClientError;
 use crate::policy::backoff_ms;
 use crate::sse::{Event, Parser};
-use crate::transport::{Call, with_causes};
+use crate::transport::{Call, Wait, with_causes};
 use crate::watch::KeyWatch;
-use futures::{Stream, stream};
+use futures::future::{Shared, join_all};
+use futures::{FutureExt, Stream, stream};
 use holdfast_api::BackendStatus;
 use holdfast_api::http::BackendStatusMessage;
 use holdfast_api::watch::KeyEvent;
+use parking_lot::Mutex;
 use reqwest::Response;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 /// If nothing arrives for this long, not even a comment, the stream reconnects: a proxy may have lost it.
@@ -37,19 +41,26 @@ impl Events {
             if let Some(event) = self.parser.next() {
                 return Ok(Some(event));
             }
-            let chunk = tokio::select! {
-                biased;
-                chunk = timeout(SILENCE, self.response.chunk()) => chunk,
-                () = client.transport.until_replaced(&self.url) => return Ok(None),
-            };
-            match chunk {
-                Ok(Ok(Some(bytes))) => self.parser.push(&bytes).map_err(|error| self.bad(&error))?,
-                Ok(Err(error)) => {
-                    tracing::debug!(url = %self.url, error = %with_causes(&error), "a stream broke");
-                    return Ok(None);
-                }
-                Ok(Ok(None)) | Err(_) => return Ok(None),
+            if !self.receive(client).await? {
+                return Ok(None);
             }
+        }
+    }
+
+    /// Parses the next bytes. Returns false once the connection has ended or must be replaced.
+    async fn receive(&mut self, client: &Client) -> Result<bool, ClientError> {
+        let chunk = tokio::select! {
+            biased;
+            chunk = timeout(SILENCE, self.response.chunk()) => chunk,
+            () = client.transport.until_replaced(&self.url) => return Ok(false),
+        };
+        match chunk {
+            Ok(Ok(Some(bytes))) => self.parser.push(&bytes).map(|()| true).map_err(|error| self.bad(&error)),
+            Ok(Err(error)) => {
+                tracing::debug!(url = %self.url, error = %with_causes(&error), "a stream broke");
+                Ok(false)
+            }
+            Ok(Ok(None)) | Err(_) => Ok(false),
         }
     }
 
@@ -117,13 +128,19 @@ impl Client {
     /// To miss nothing, list the keys first, and watch from the `index` of the first page ([`Self::keys_page`]). What had
     /// happened to the keys of a later page before that was read comes again: it has no larger token than the row of its key.
     ///
+    /// Without `from`, the watch connects at once, or at its first read if there is no tokio runtime yet. Later
+    /// requests of this client and its clones wait until it has begun, for their deadline at most. So it shows
+    /// every change that they make or do not see yet. If it could not begin, its first item is the error.
+    ///
     /// The stream never ends. After an error it tries again when the next event is asked for, and continues where it was. Only
     /// `Gone` stays: the watch was interrupted for so long that events are missing. Then list the keys again.
     pub fn watch_keys(
         &self,
         watch: KeyWatch,
     ) -> impl Stream<Item = Result<KeyEvent, ClientError>> + Send + use<> {
-        let watching = Watching { client: self.clone(), watch, open: None, pauses: Pauses::default() };
+        let starting = if watch.from.is_none() { self.start_watch(&watch) } else { None };
+        let watching =
+            Watching { client: self.clone(), watch, starting, open: None, pauses: Pauses::default() };
         stream::unfold(watching, |mut watching| async move {
             let next = watching.next().await;
             if next.is_err() {
@@ -132,6 +149,74 @@ impl Client {
             }
             Some((next, watching))
         })
+    }
+
+    /// Opens a watch in a task, which is cancelled if the result is dropped.
+    fn start_watch(&self, watch: &KeyWatch) -> Option<oneshot::Receiver<Result<Events, ClientError>>> {
+        let runtime = Handle::try_current().ok()?;
+        let (mut sender, opened) = oneshot::channel();
+        let starting = self.background.watches.add();
+        let client = self.clone();
+        let call = self.watch_call(watch);
+        runtime.spawn(async move {
+            tokio::select! {
+                events = open_with_position(&client, call) => drop(sender.send(events)),
+                () = sender.closed() => {}
+            }
+            drop(starting);
+        });
+        Some(opened)
+    }
+
+    fn watch_call(&self, watch: &KeyWatch) -> Call {
+        Call { query: watch.query(), ..self.get(["ctrl", "keys", "watch"]) }
+    }
+
+    /// Waits until the watches that were created so far have begun or failed.
+    pub(crate) async fn after_starting_watches(&self) {
+        let starting = self.background.watches.pending().clone();
+        if !starting.is_empty() {
+            let limit_ms = self.options().deadline_ms.max(self.options().attempt_ms);
+            let _ = timeout(Duration::from_millis(limit_ms), join_all(starting)).await;
+        }
+    }
+}
+
+/// The watches of a client that begin "now", and do not know their position yet.
+#[derive(Debug, Default)]
+pub(crate) struct StartingWatches(Mutex<Vec<Shared<oneshot::Receiver<()>>>>);
+
+impl StartingWatches {
+    /// Counts a watch as starting until the result is dropped.
+    fn add(&self) -> oneshot::Sender<()> {
+        let (starting, begun) = oneshot::channel();
+        self.pending().push(begun.shared());
+        starting
+    }
+
+    fn pending(&self) -> parking_lot::MutexGuard<'_, Vec<Shared<oneshot::Receiver<()>>>> {
+        let mut watches = self.0.lock();
+        watches.retain(|begun| begun.clone().now_or_never().is_none());
+        watches
+    }
+}
+
+/// Opens a watch and reads up to its first id, from which it can resume if the connection breaks.
+async fn open_with_position(client: &Client, call: Call) -> Result<Events, ClientError> {
+    let retries = Wait::from_now(client.options().deadline_ms);
+    let mut pauses = Pauses::default();
+    loop {
+        pauses.before_connection().await;
+        let mut events = Events::open(client, call.clone()).await?;
+        while events.receive(client).await? {
+            if events.parser.last_id().is_some() || retries.left_ms() == 0 {
+                return Ok(events);
+            }
+        }
+        if retries.left_ms() == 0 {
+            let detail = format!("{}: the watch ended before it reported its position", events.url);
+            return Err(ClientError::Unreachable { detail });
+        }
     }
 }
 
@@ -164,16 +249,23 @@ struct Watching {
     client: Client,
     /// Its `from` moves on.
     watch: KeyWatch,
+    /// The first connection of a watch that begins now.
+    starting: Option<oneshot::Receiver<Result<Events, ClientError>>>,
     open: Option<Events>,
     pauses: Pauses,
 }
 
 impl Watching {
     async fn next(&mut self) -> Result<KeyEvent, ClientError> {
+        if let Some(starting) = self.starting.take()
+            && let Ok(opened) = starting.await
+        {
+            self.open = Some(opened?);
+        }
         loop {
             let Some(open) = &mut self.open else {
                 self.pauses.before_connection().await;
-                let call = Call { query: self.watch.query(), ..self.client.get(["ctrl", "keys", "watch"]) };
+                let call = self.client.watch_call(&self.watch);
                 self.open = Some(Events::open(&self.client, call).await?);
                 continue;
             };

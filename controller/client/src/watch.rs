@@ -41,7 +41,7 @@ pub struct KeyWatch {
     /// Only names that begin with this.
     pub prefix: Option<String>,
     /// Only what follows this position: the `id` of an event, or [`KeyPosition::end_of`] the `index` of a listing. Without it,
-    /// the watch begins when the first event is asked for.
+    /// the watch begins at the call: see [`Client::watch_keys`](crate::Client::watch_keys).
     pub from: Option<KeyPosition>,
     /// Show renewals too. They are not kept: those that happen while the watch reconnects, or faster than they are read, are
     /// missing.

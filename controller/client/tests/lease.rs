@@ -2,6 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is a failed test")]
 
+#[path = "lease/rounds.rs"]
+mod rounds;
+
 use axum::response::Response;
 use holdfast_client::types::{AcquireLock, ApiErrorKind, ConnectRequest, SpawnConfig};
 use holdfast_client::{Client, ClientError, Lease, LeaseState, Lost, RequestOptions};

@@ -74,6 +74,37 @@ async fn a_watch_from_now_on_continues_from_its_first_moment() {
 }
 
 #[tokio::test]
+async fn a_watch_from_now_on_has_its_position_before_the_next_request_is_sent() {
+    let controller = Fake::start(|number, _| match number {
+        0 => refusal(ApiErrorKind::NoLeader),
+        1 => sse(""),
+        2 => sse("id: 7\n\n"),
+        3 => refusal(ApiErrorKind::NotFound),
+        _ => sse(&event("8.0")),
+    })
+    .await;
+    let client = client(&controller);
+    let mut events = pin!(client.watch_keys(KeyWatch::default()));
+    assert_eq!(client.get_key("k", "n").await.unwrap_err().kind(), Some(ApiErrorKind::NotFound));
+    assert_eq!(events.next().await.unwrap().unwrap().kind, KeyEventKind::Acquired);
+    assert_eq!(controller.lines()[3..], ["GET /ctrl/key?name=k&namespace=n", "GET /ctrl/keys/watch?from=7"]);
+}
+
+#[tokio::test]
+async fn a_watch_that_could_not_begin_says_so_first() {
+    let controller = Fake::start(|number, _| match number {
+        ..2 => refusal(ApiErrorKind::Overloaded),
+        _ => sse(&event("8.0")),
+    })
+    .await;
+    let client = client(&controller);
+    let mut events = pin!(client.watch_keys(KeyWatch::default()));
+    client.get_key("k", "n").await.unwrap_err();
+    assert_eq!(events.next().await.unwrap().unwrap_err().kind(), Some(ApiErrorKind::Overloaded));
+    assert_eq!(events.next().await.unwrap().unwrap().kind, KeyEventKind::Acquired);
+}
+
+#[tokio::test]
 async fn keep_alives_are_no_part_of_a_backends_output() {
     let controller =
         Fake::start(|_, _| axum::response::Response::new(b"\xffone\n\xff\xfftwo\n".to_vec().into())).await;

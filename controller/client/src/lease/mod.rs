@@ -1,18 +1,23 @@
 //! Keys that this program holds itself, without a drone.
+//!
+//! A lease has no task or timer of its own. `rounds` assigns it to a round of leases with the same namespace
+//! and ttl. Each round has one task (`renewer`), which sends the requests that its `schedule` decides on.
+
+mod release;
+mod renewer;
+mod rounds;
+mod schedule;
+
+pub(crate) use release::ReleaseRetries;
+pub(crate) use rounds::LockRounds;
 
 use crate::client::Client;
 use crate::error::ClientError;
-use crate::lock::is_transient;
-use crate::policy::{renewal_overdue_ms, renewal_pause_ms};
-use crate::transport::Call;
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
-use holdfast_api::ApiErrorKind;
 use holdfast_api::boot_clock::boot_ms;
 use holdfast_api::lock::{AcquireLock, HeldLock, LockLease};
+use rounds::RoundMember;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 
 /// Longest sleep without a look at the clock: timers stand still while the machine is suspended, and the lease does not.
 const SLEEP_MAX_MS: u64 = 1_000;
@@ -69,6 +74,7 @@ pub enum LeaseState {
 }
 
 /// A key that this program holds. It is renewed in the background until it is released, dropped or [lost](Self::lost).
+/// The leases of one client are renewed together, on the runtime that acquired them.
 ///
 /// No other program gets the key before the lease is lost and its deadline is over, unless this program is stopped or its machine
 /// is asleep: then it cannot notice the deadline. So hand [`Self::token`] to whatever the work writes to, and let that refuse
@@ -104,7 +110,7 @@ pub struct Lease {
     client: Client,
     held: HeldLock,
     state: watch::Receiver<LeaseState>,
-    renewal: JoinHandle<()>,
+    member: RoundMember,
 }
 
 impl Lease {
@@ -114,20 +120,19 @@ impl Lease {
         let lease = client.acquire_lock(request).await?;
         let held =
             HeldLock { name: request.name.clone(), namespace: request.namespace.clone(), token: lease.token };
-        Ok(Self::start(client, held, Deadlines::new(asked_ms, &lease)))
+        Ok(Self::start(client, held, request.ttl_ms, Deadlines::new(asked_ms, &lease)))
     }
 
     /// Renews a lock that this program holds already, as after [`Client::begin_files_import`], and keeps renewing it.
     pub async fn adopt(client: &Client, held: HeldLock) -> Result<Self, ClientError> {
         let asked_ms = boot_ms();
         let lease = client.renew_lock(&held).await?;
-        Ok(Self::start(client, held, Deadlines::new(asked_ms, &lease)))
+        Ok(Self::start(client, held, None, Deadlines::new(asked_ms, &lease)))
     }
 
-    fn start(client: &Client, held: HeldLock, deadlines: Deadlines) -> Self {
-        let (sender, state) = watch::channel(LeaseState::Held(deadlines));
-        let renewal = tokio::spawn(renew(client.clone(), held.clone(), sender));
-        Self { client: client.clone(), held, state, renewal }
+    fn start(client: &Client, held: HeldLock, ttl_ms: Option<u64>, deadlines: Deadlines) -> Self {
+        let (member, state) = rounds::join(client, &held, ttl_ms, deadlines);
+        Self { client: client.clone(), held, state, member }
     }
 
     /// The fencing token: larger than that of every earlier holder of the key.
@@ -177,78 +182,14 @@ impl Lease {
     }
 
     /// Frees the key. Returns whether it was held until now.
+    ///
+    /// Call it once the work has stopped, even if the lease is lost: after an outage the cluster still counts
+    /// the key as held. Dropping a lease never frees its key, because the work may still be running.
+    ///
+    /// If the cluster is unavailable, or this future is dropped while it waits, the release is retried in the
+    /// background for ten minutes, or until the runtime shuts down.
     pub async fn release(self) -> Result<bool, ClientError> {
-        self.renewal.abort();
-        self.client.release_lock(&self.held).await
+        drop(self.member);
+        release::release(self.client, self.held).await
     }
-}
-
-impl Drop for Lease {
-    fn drop(&mut self) {
-        self.renewal.abort();
-    }
-}
-
-/// Renews a key until it is lost.
-async fn renew(client: Client, held: HeldLock, state: watch::Sender<LeaseState>) {
-    loop {
-        let LeaseState::Held(deadlines) = *state.borrow() else { return };
-        let renewed = tokio::select! {
-            biased;
-            () = sleep_until(deadlines.soft_at_ms) => Err(Lost::Deadline),
-            renewed = renew_once(&client, &held, deadlines) => renewed,
-        };
-        // The clock is read under the lock that readers take, so a lease that one of them saw as lost stays lost.
-        state.send_modify(|state| {
-            *state = match renewed {
-                Ok(renewed) if boot_ms() < deadlines.soft_at_ms => LeaseState::Held(renewed),
-                Ok(_) => LeaseState::Lost(Lost::Deadline, deadlines),
-                Err(why) => LeaseState::Lost(why, deadlines),
-            };
-        });
-    }
-}
-
-/// Asks for the next deadlines when they are due, at one controller after the other. An overdue attempt stays in flight next to
-/// the following ones, since the whole cluster may be slow.
-async fn renew_once(client: &Client, held: &HeldLock, deadlines: Deadlines) -> Result<Deadlines, Lost> {
-    sleep_until(deadlines.renew_at_ms).await;
-    let left_ms = || deadlines.soft_at_ms.saturating_sub(boot_ms());
-    let mut in_flight = FuturesUnordered::new();
-    let mut asked = Vec::new();
-    loop {
-        let url = client.transport.next_in_turn(&mut asked);
-        // Only one attempt waits as long as the lease allows, so that they do not pile up during an outage.
-        let attempt_ms = if in_flight.is_empty() { left_ms() } else { client.options().attempt_ms };
-        in_flight.push(ask(client, held, url.clone(), attempt_ms));
-        let overdue = Duration::from_millis(renewal_overdue_ms(left_ms()));
-        let Ok(Some(ended)) = tokio::time::timeout(overdue, in_flight.next()).await else {
-            client.transport.avoid(&url);
-            continue;
-        };
-        match ended {
-            Ok(renewed) => return Ok(renewed),
-            Err(error) if error.kind() == Some(ApiErrorKind::NotHolder) => return Err(Lost::NotHolder),
-            Err(error) if is_transient(&error) => {
-                tracing::debug!(key = held.name, %error, left_ms = left_ms(), "renewing a lease again");
-            }
-            Err(error) => {
-                tracing::warn!(key = held.name, %error, left_ms = left_ms(), "a lease was not renewed")
-            }
-        }
-        tokio::time::sleep(Duration::from_millis(renewal_pause_ms(left_ms()))).await;
-    }
-}
-
-/// One attempt at a renewal. Its deadlines count from its own start.
-async fn ask(
-    client: &Client,
-    held: &HeldLock,
-    url: String,
-    attempt_ms: u64,
-) -> Result<Deadlines, ClientError> {
-    let call = Call { attempt_ms, ..client.post(["ctrl", "key", "renew"], held)? };
-    let asked_ms = boot_ms();
-    let lease = client.transport.once_recorded(&call, &url).await?.json()?;
-    Ok(Deadlines::new(asked_ms, &lease))
 }

@@ -1,0 +1,200 @@
+//! The task that renews one round. It sends the requests that its [`RenewalSchedule`] says are due.
+
+use super::schedule::{LeaseId, LockOutcome, Renewal, RenewalSchedule};
+use super::{Deadlines, LeaseState, sleep_until};
+use crate::client::Client;
+use crate::error::ClientError;
+use crate::lock::{is_rejection, is_transient};
+use crate::policy::{RequestOptions, renewal_overdue_ms, renewal_pause_ms};
+use crate::transport::{Call, random_idempotency_key};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use holdfast_api::ApiErrorKind;
+use holdfast_api::boot_clock::boot_ms;
+use holdfast_api::lock::{HeldLock, LockLease, RenewLocks, RenewedLocks, SharedLease};
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::time::{sleep, timeout};
+
+/// Most single renewals of one round that are in flight or wait for a slot.
+const SINGLES_MAX: usize = 16;
+
+/// What a lease tells its round. It sends each of these once, which bounds the queue.
+#[derive(Debug)]
+pub(super) enum RoundChange {
+    Add { id: LeaseId, name: String, state: watch::Sender<LeaseState> },
+    Remove(LeaseId),
+}
+
+pub(super) struct Renewer {
+    client: Client,
+    round: String,
+    namespace: String,
+    /// Bounds the requests, and so the connections, of all rounds with this ttl.
+    slots: Arc<Semaphore>,
+    /// Only this task locks it, so a program that borrows the state of a lease cannot deadlock on it.
+    schedule: Mutex<RenewalSchedule>,
+}
+
+impl Renewer {
+    pub(super) fn new(client: &Client, namespace: String, window_ms: u64, slots: Arc<Semaphore>) -> Self {
+        Self {
+            client: client.with_options(RequestOptions { idempotency_key: None, ..client.options().clone() }),
+            // A forked child draws the same random numbers as its parent.
+            round: format!("{}-{}", random_idempotency_key(), std::process::id()),
+            namespace,
+            slots,
+            schedule: Mutex::new(RenewalSchedule::new(window_ms)),
+        }
+    }
+
+    /// Runs until the last lease of the round is dropped.
+    pub(super) async fn run(self, mut changes: mpsc::UnboundedReceiver<RoundChange>) {
+        let mut in_flight = FuturesUnordered::new();
+        loop {
+            let wake_ms = {
+                let mut schedule = self.schedule.lock();
+                schedule.expire(boot_ms());
+                while in_flight.len() < SINGLES_MAX
+                    && let Some((renewal, urgent_ms)) = schedule.begin(boot_ms())
+                {
+                    in_flight.push(self.renew(renewal, urgent_ms));
+                }
+                let due_ms = if in_flight.len() < SINGLES_MAX { schedule.next_due_ms() } else { None };
+                due_ms.into_iter().chain(schedule.next_expiry_ms()).min()
+            };
+            tokio::select! {
+                // Changes come first, so that no request names a lease that was dropped.
+                biased;
+                change = changes.recv() => match change {
+                    Some(RoundChange::Add { id, name, state }) => {
+                        self.schedule.lock().add(id, name, state, boot_ms());
+                    }
+                    Some(RoundChange::Remove(id)) => self.schedule.lock().remove(id),
+                    None => return,
+                },
+                Some(renewal) = in_flight.next() => self.schedule.lock().end(renewal),
+                () = sleep_until(wake_ms.unwrap_or(u64::MAX)) => {}
+            }
+        }
+    }
+
+    /// Asks one controller after the other, until one responds or the locks are gone. An overdue attempt
+    /// stays in flight next to the following ones, since the whole cluster may be slow.
+    async fn renew(&self, renewal: Renewal, urgent_ms: u64) -> Renewal {
+        // One more connection is better than a lost lock.
+        let _slot = tokio::select! {
+            biased;
+            slot = self.slots.acquire() => slot.ok(),
+            () = sleep_until(urgent_ms) => None,
+        };
+        let time_left = || self.schedule.lock().left_ms(renewal, boot_ms());
+        let mut in_flight = FuturesUnordered::new();
+        let mut asked = Vec::new();
+        while let Some(left_ms) = time_left() {
+            let url = self.client.transport.next_in_turn(&mut asked);
+            // Only one attempt waits as long as the lease allows, so that they do not pile up in an outage.
+            let attempt_ms = if in_flight.is_empty() { left_ms } else { self.client.options().attempt_ms };
+            in_flight.push(self.attempt(renewal, url.clone(), attempt_ms));
+            let overdue = Duration::from_millis(renewal_overdue_ms(left_ms));
+            let Ok(Some(ended)) = timeout(overdue, in_flight.next()).await else {
+                self.client.transport.avoid(&url);
+                continue;
+            };
+            if ended.is_ok() {
+                break;
+            }
+            sleep(Duration::from_millis(renewal_pause_ms(left_ms))).await;
+        }
+        renewal
+    }
+
+    /// Makes one attempt for the locks that are held now, and applies its response. An error asks for a retry.
+    async fn attempt(&self, renewal: Renewal, url: String, attempt_ms: u64) -> Result<(), ClientError> {
+        let (ids, mut keys) = self.schedule.lock().named(renewal);
+        keys.dedup();
+        let Some(key) = keys.first().map(|key| key.name.clone()) else { return Ok(()) };
+        let namespace = self.namespace.clone();
+        let outcomes = match renewal {
+            Renewal::Single(LeaseId { token, .. }) => {
+                let held = HeldLock { name: key.clone(), namespace, token };
+                self.send_single(&held, &url, attempt_ms).await.map(|outcome| [(token, outcome)].into())
+            }
+            Renewal::Round => {
+                let request = RenewLocks { round: self.round.clone(), namespace, keys };
+                self.send_round(&request, &url, attempt_ms).await
+            }
+        };
+        let locks = ids.len();
+        match outcomes {
+            Ok(outcomes) => {
+                let mut schedule = self.schedule.lock();
+                for id in ids {
+                    let outcome = outcomes.get(&id.token).copied().unwrap_or(LockOutcome::Unconfirmed);
+                    schedule.settle(id, outcome, boot_ms);
+                }
+                Ok(())
+            }
+            Err(error) if renewal == Renewal::Round && is_rejection(&error) => {
+                tracing::debug!(locks, %error, "a round was refused, so its leases are renewed singly");
+                self.schedule.lock().fall_back(boot_ms());
+                Ok(())
+            }
+            Err(error) if is_transient(&error) => {
+                tracing::debug!(key, locks, %error, "renewing a lease again");
+                Err(error)
+            }
+            Err(error) => {
+                tracing::warn!(key, locks, %error, "a lease was not renewed");
+                Err(error)
+            }
+        }
+    }
+
+    async fn send_single(
+        &self,
+        held: &HeldLock,
+        url: &str,
+        attempt_ms: u64,
+    ) -> Result<LockOutcome, ClientError> {
+        let call = Call { attempt_ms, ..self.client.post(["ctrl", "key", "renew"], held)? };
+        let sent_ms = boot_ms();
+        match self.client.transport.once_recorded(&call, url).await {
+            Ok(reply) => Ok(LockOutcome::Renewed(Deadlines::new(sent_ms, &reply.json()?))),
+            Err(error) if error.kind() == Some(ApiErrorKind::NotHolder) => Ok(LockOutcome::NotHolder),
+            Err(error) if error.kind() == Some(ApiErrorKind::RenewalPrevented) => {
+                tracing::warn!(key = held.name, %error, "a lease was not renewed");
+                Ok(LockOutcome::Unconfirmed)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the outcomes by token.
+    async fn send_round(
+        &self,
+        request: &RenewLocks,
+        url: &str,
+        attempt_ms: u64,
+    ) -> Result<HashMap<u64, LockOutcome>, ClientError> {
+        let call = Call { attempt_ms, ..self.client.post(["ctrl", "key", "renew-round"], request)? };
+        let sent_ms = boot_ms();
+        let response: RenewedLocks = self.client.transport.once_recorded(&call, url).await?.json()?;
+        if let Some(first) = request.keys.iter().find(|key| response.prevented.first() == Some(&key.token)) {
+            let locks = response.prevented.len();
+            tracing::warn!(key = first.name, locks, "a lease was not renewed, because that is prevented");
+        }
+        let mut outcomes = HashMap::with_capacity(request.keys.len());
+        for SharedLease { renew_in_ms, soft_in_ms, hard_in_ms, tokens, .. } in response.renewed {
+            outcomes.extend(tokens.into_iter().map(|token| {
+                let lease = LockLease { token, renew_in_ms, soft_in_ms, hard_in_ms };
+                (token, LockOutcome::Renewed(Deadlines::new(sent_ms, &lease)))
+            }));
+        }
+        outcomes.extend(response.lost.into_iter().map(|token| (token, LockOutcome::NotHolder)));
+        Ok(outcomes)
+    }
+}

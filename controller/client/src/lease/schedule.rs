@@ -1,0 +1,257 @@
+//! The locks of one round: which request is due, and what a response means for each lock. No IO and no clock
+//! in here. All times are in milliseconds of `CLOCK_BOOTTIME`.
+
+use super::{Deadlines, LeaseState, Lost};
+use crate::policy::renewal_pause_ms;
+use holdfast_api::lock::NamedLock;
+use std::collections::{BTreeMap, BTreeSet};
+use tokio::sync::watch;
+
+/// How long the locks are renewed singly after their round was refused.
+const FALLBACK_MS: u64 = 60_000;
+/// How long a new lock that is already due waits for the others of its round, at most.
+const JOIN_DELAY_MS_MAX: u64 = 1_000;
+
+/// Identifies a lease within its client. The token is not enough, because a lock can be adopted twice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct LeaseId {
+    pub(super) token: u64,
+    pub(super) serial: u64,
+}
+
+/// The locks that one request renews.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Renewal {
+    Round,
+    Single(LeaseId),
+}
+
+/// What a response says about one lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum LockOutcome {
+    Renewed(Deadlines),
+    /// The renewal is prevented, or the response omits the lock. Its deadlines stand.
+    Unconfirmed,
+    NotHolder,
+}
+
+#[derive(Debug)]
+struct ScheduledLock {
+    name: String,
+    state: watch::Sender<LeaseState>,
+    deadlines: Deadlines,
+    due_ms: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct RenewalSchedule {
+    /// The time from when a renewal is due until the soft deadline, which is the same for all locks.
+    window_ms: u64,
+    locks: BTreeMap<LeaseId, ScheduledLock>,
+    /// A lock is missing here while its single renewal is in flight.
+    by_due: BTreeSet<(u64, LeaseId)>,
+    by_soft_deadline: BTreeSet<(u64, LeaseId)>,
+    is_round_in_flight: bool,
+    singly_until_ms: u64,
+}
+
+impl RenewalSchedule {
+    pub(super) fn new(window_ms: u64) -> Self {
+        Self { window_ms, ..Self::default() }
+    }
+
+    pub(super) fn add(&mut self, id: LeaseId, name: String, state: watch::Sender<LeaseState>, now_ms: u64) {
+        let LeaseState::Held(deadlines) = *state.borrow() else { return };
+        let mut due_ms = deadlines.renew_at_ms;
+        // Otherwise each of many slow acquisitions would repeat the whole round.
+        if !self.locks.is_empty() {
+            let left_ms = deadlines.soft_at_ms.saturating_sub(now_ms);
+            due_ms = due_ms.max(now_ms + (left_ms / 8).min(JOIN_DELAY_MS_MAX));
+        }
+        self.insert(id, ScheduledLock { name, state, deadlines, due_ms });
+    }
+
+    pub(super) fn remove(&mut self, id: LeaseId) {
+        self.take(id);
+    }
+
+    fn insert(&mut self, id: LeaseId, lock: ScheduledLock) {
+        self.by_due.insert((lock.due_ms, id));
+        self.by_soft_deadline.insert((lock.deadlines.soft_at_ms, id));
+        self.locks.insert(id, lock);
+    }
+
+    fn take(&mut self, id: LeaseId) -> Option<ScheduledLock> {
+        let lock = self.locks.remove(&id)?;
+        self.by_due.remove(&(lock.due_ms, id));
+        self.by_soft_deadline.remove(&(lock.deadlines.soft_at_ms, id));
+        Some(lock)
+    }
+
+    /// Marks the locks as lost whose soft deadlines have passed.
+    pub(super) fn expire(&mut self, now_ms: u64) {
+        while let Some(&(soft_at_ms, id)) = self.by_soft_deadline.first()
+            && soft_at_ms <= now_ms
+            && let Some(lock) = self.take(id)
+        {
+            lock.state.send_replace(LeaseState::Lost(Lost::Deadline, lock.deadlines));
+        }
+    }
+
+    pub(super) fn next_expiry_ms(&self) -> Option<u64> {
+        self.by_soft_deadline.first().map(|(soft_at_ms, _)| *soft_at_ms)
+    }
+
+    pub(super) fn next_due_ms(&self) -> Option<u64> {
+        if self.is_round_in_flight { None } else { self.by_due.first().map(|(due_ms, _)| *due_ms) }
+    }
+
+    /// Begins a renewal if one is due. Also returns the time from which it is too urgent to queue.
+    pub(super) fn begin(&mut self, now_ms: u64) -> Option<(Renewal, u64)> {
+        let due_ms = self.next_due_ms().filter(|due_ms| *due_ms <= now_ms)?;
+        self.is_round_in_flight = self.locks.len() > 1 && now_ms >= self.singly_until_ms;
+        let renewal = if self.is_round_in_flight {
+            Renewal::Round
+        } else {
+            Renewal::Single(self.by_due.pop_first()?.1)
+        };
+        Some((renewal, due_ms.saturating_add(self.window_ms / 3)))
+    }
+
+    pub(super) fn end(&mut self, renewal: Renewal) {
+        self.is_round_in_flight &= renewal != Renewal::Round;
+    }
+
+    /// Records that the round was refused. Its locks remain due.
+    pub(super) fn fall_back(&mut self, now_ms: u64) {
+        self.singly_until_ms = now_ms + FALLBACK_MS;
+    }
+
+    /// The locks that the next attempt at `renewal` names, in the order of their tokens.
+    pub(super) fn named(&self, renewal: Renewal) -> (Vec<LeaseId>, Vec<NamedLock>) {
+        let locks = match renewal {
+            Renewal::Round => self.locks.range(..),
+            Renewal::Single(id) => self.locks.range(id..=id),
+        };
+        locks.map(|(id, lock)| (*id, NamedLock { name: lock.name.clone(), token: id.token })).unzip()
+    }
+
+    /// The time by which the attempts at `renewal` are paced, or `None` if its locks are gone. A round goes
+    /// by its latest deadline, so that a prevented lock does not cut the others' attempts short.
+    pub(super) fn left_ms(&self, renewal: Renewal, now_ms: u64) -> Option<u64> {
+        let soft_at_ms = match renewal {
+            Renewal::Round => self.by_soft_deadline.last()?.0,
+            Renewal::Single(id) => self.locks.get(&id)?.deadlines.soft_at_ms,
+        };
+        Some(soft_at_ms.saturating_sub(now_ms).min(self.window_ms))
+    }
+
+    /// Applies a response to one of the locks that its request named.
+    pub(super) fn settle(&mut self, id: LeaseId, outcome: LockOutcome, now_ms: impl Fn() -> u64) {
+        let Some(mut lock) = self.take(id) else { return };
+        let old = lock.deadlines;
+        match outcome {
+            LockOutcome::NotHolder => {
+                lock.state.send_replace(LeaseState::Lost(Lost::NotHolder, old));
+            }
+            LockOutcome::Unconfirmed => {
+                // The renewal may be allowed again in time. Only a lone lock can ask often at little cost.
+                let pause_ms = renewal_pause_ms(old.soft_at_ms.saturating_sub(now_ms()));
+                let pause_ms =
+                    if self.locks.is_empty() { pause_ms } else { pause_ms.max(self.window_ms / 6) };
+                lock.due_ms = now_ms() + pause_ms;
+            }
+            LockOutcome::Renewed(new) => {
+                lock.deadlines = Deadlines {
+                    renew_at_ms: new.renew_at_ms.max(old.renew_at_ms),
+                    soft_at_ms: new.soft_at_ms.max(old.soft_at_ms),
+                    hard_at_ms: new.hard_at_ms.max(old.hard_at_ms),
+                };
+                lock.due_ms = lock.deadlines.renew_at_ms;
+                // The clock is read under the lock that readers take, so a lease that one of them saw as
+                // lost stays lost.
+                lock.state.send_modify(|state| {
+                    *state = if now_ms() < old.soft_at_ms {
+                        LeaseState::Held(lock.deadlines)
+                    } else {
+                        LeaseState::Lost(Lost::Deadline, old)
+                    };
+                });
+            }
+        }
+        if matches!(*lock.state.borrow(), LeaseState::Held(_)) {
+            self.insert(id, lock);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn id(token: u64) -> LeaseId {
+        LeaseId { token, serial: 0 }
+    }
+
+    fn sent_at(ms: u64) -> Deadlines {
+        Deadlines { renew_at_ms: ms + 10_000, soft_at_ms: ms + 40_000, hard_at_ms: ms + 50_000 }
+    }
+
+    /// Adds a lock that was requested at time 0.
+    fn add(schedule: &mut RenewalSchedule, token: u64, now_ms: u64) -> watch::Receiver<LeaseState> {
+        let (sender, state) = watch::channel(LeaseState::Held(sent_at(0)));
+        schedule.add(id(token), token.to_string(), sender, now_ms);
+        state
+    }
+
+    /// Two locks whose round was sent at 10 s.
+    fn two_in_flight() -> (RenewalSchedule, [watch::Receiver<LeaseState>; 2]) {
+        let mut schedule = RenewalSchedule::new(30_000);
+        let states = [0, 1].map(|token| add(&mut schedule, token, 0));
+        let begun = [9_999, 10_000, 10_001].map(|ms| schedule.begin(ms));
+        assert_eq!(begun, [None, Some((Renewal::Round, 20_000)), None]);
+        (schedule, states)
+    }
+
+    #[test]
+    fn neither_a_prevented_nor_a_new_lock_repeats_the_round_at_once() {
+        let (mut schedule, states) = two_in_flight();
+        schedule.settle(id(0), LockOutcome::Renewed(sent_at(10_000)), || 10_000);
+        schedule.settle(id(1), LockOutcome::Unconfirmed, || 10_000);
+        schedule.end(Renewal::Round);
+        assert_eq!(schedule.next_due_ms(), Some(15_000));
+        add(&mut schedule, 2, 10_000);
+        assert_eq!(schedule.next_due_ms(), Some(11_000));
+
+        assert_eq!(schedule.left_ms(Renewal::Round, 39_999), Some(10_001));
+        schedule.expire(40_000);
+        assert_eq!(*states[1].borrow(), LeaseState::Lost(Lost::Deadline, sent_at(0)));
+        assert_eq!(schedule.named(Renewal::Round).0, [id(0)]);
+    }
+
+    #[test]
+    fn a_late_response_shortens_nothing_and_revives_nothing() {
+        let (mut schedule, states) = two_in_flight();
+        schedule.settle(id(0), LockOutcome::Renewed(sent_at(20_000)), || 20_000);
+        for token in [0, 1] {
+            schedule.settle(id(token), LockOutcome::Renewed(sent_at(10_000)), || 40_000);
+        }
+        assert_eq!(*states[0].borrow(), LeaseState::Held(sent_at(20_000)));
+        assert_eq!(*states[1].borrow(), LeaseState::Lost(Lost::Deadline, sent_at(0)));
+    }
+
+    #[test]
+    fn a_refused_round_is_renewed_singly_at_once_and_tried_again_after_a_minute() {
+        let (mut schedule, _) = two_in_flight();
+        schedule.fall_back(10_000);
+        schedule.end(Renewal::Round);
+        for now_ms in (10_000..70_000).step_by(10_000) {
+            let begun = [(); 3].map(|()| schedule.begin(now_ms).map(|(renewal, _)| renewal));
+            assert_eq!(begun, [Some(Renewal::Single(id(0))), Some(Renewal::Single(id(1))), None]);
+            for token in [0, 1] {
+                schedule.settle(id(token), LockOutcome::Renewed(sent_at(now_ms)), || now_ms);
+            }
+        }
+        assert_eq!(schedule.begin(70_000), Some((Renewal::Round, 80_000)));
+    }
+}
