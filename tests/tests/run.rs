@@ -153,7 +153,9 @@ async fn whatever_fails_no_two_commands_of_a_key_run_and_the_next_starts() {
             Fault::Silenced => silent_links.urls(),
             _ => direct.clone(),
         };
-        let first = Run::with(&cluster, &checker, &urls, &key, "first", &["--containment", method]);
+        // One that is cut off tries to release its key until the timeout.
+        let flags = ["--containment", method, "--timeout", "3s"];
+        let first = Run::with(&cluster, &checker, &urls, &key, "first", &flags);
         first.started(&cluster).await;
         pairs.push((fault, first, Run::start(&cluster, &checker, &direct, &key, "second")));
     }
@@ -223,6 +225,36 @@ async fn the_death_of_the_leader_ends_no_command_and_no_wait() {
     kill(second.pid(), Signal::SIGTERM).unwrap();
     second.ended().await;
     checker.finish(&cluster);
+}
+
+#[tokio::test]
+async fn a_key_that_was_lost_in_an_outage_is_released_after_it() {
+    // The key does not expire during the test.
+    let lease = "renew=500ms,soft=4s,hard=4500ms,expiry=10m";
+    let mut cluster = Cluster::builder().drones(0).lease(lease).start().await;
+    let checker = Checker::start(&cluster);
+    let mut runs = Vec::new();
+    for key in ["patient", "stopped"] {
+        let run = Run::with(&cluster, &checker, &cluster.urls(), key, "first", &["--timeout", "3s"]);
+        run.started(&cluster).await;
+        runs.push(run);
+    }
+    cluster.controllers[..2].iter_mut().for_each(|controller| controller.kill9());
+    for run in &runs {
+        wait_until("the command has ended", LONG, async || {
+            let log = std::fs::read_to_string(cluster.dir().join(format!("run-{}.log", run.id))).unwrap();
+            if log.contains("could not be renewed in time") { Ok(()) } else { Err(log) }
+        })
+        .await;
+    }
+    kill(runs[1].pid(), Signal::SIGTERM).unwrap();
+    assert!(!runs[1].ended().await.success());
+
+    // The outage outlasts both `--timeout` and an ordinary release.
+    tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+    cluster.restart_controller(0);
+    assert!(!runs[0].ended().await.success());
+    assert_eq!(cluster.key("patient").await, None);
 }
 
 /// Each command leaves a child that ignores SIGTERM, which must be gone before the next command starts.

@@ -155,7 +155,8 @@ async fn the_grace_period_ends_by_itself_or_by_a_signal() {
 async fn the_soft_deadline_also_applies_during_the_grace_period() {
     let mut cluster = Cluster::builder().controllers(1).drones(0).lease(super::LEASE).start().await;
     let text = r#"exit if fork; $| = 1; $SIG{TERM} = sub { print "term\n"; exit }; print "up\n"; sleep 30"#;
-    let mut job = Started::new(run(&cluster, &["--grace", "1m"]).args(["perl", "-e", text]));
+    let mut job =
+        Started::new(run(&cluster, &["--grace", "1m", "--timeout", "2s"]).args(["perl", "-e", text]));
     cluster.controllers[0].kill9();
     assert_eq!(job.line(), "term\n");
     assert_eq!(job.finish().1.code(), Some(1));

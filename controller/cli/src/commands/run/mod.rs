@@ -9,6 +9,7 @@
 
 mod decisions;
 mod guarded;
+mod release;
 pub(crate) mod signals;
 mod witness;
 
@@ -19,12 +20,13 @@ use clap::{Args, ValueEnum};
 use decisions::{Decisions, Event, RunAction, code_of, is_stop};
 use guarded::{Guarded, inheritable};
 use holdfast_api::ApiErrorKind;
-use holdfast_api::lock::AcquireLock;
+use holdfast_api::lock::{AcquireLock, HeldLock};
 use holdfast_client::{Client, ClientError, Lease, Lost};
 use holdfast_guard::{Arm, Containment, Job, Method, Update, boot_ms};
 use holdfast_settings::duration_ms;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
+use release::{release, release_lost};
 use signals::{catch_forwarded, die_of};
 use std::ffi::OsString;
 use std::io;
@@ -39,8 +41,6 @@ use witness::Witness;
 /// Longest sleep without a look at the clock, in milliseconds: timers stand still while the machine is suspended, and the lease
 /// does not.
 const SLEEP_MS_MAX: i64 = 1_000;
-/// Longest wait for the release of the key after the command has ended. Without the release the key expires.
-const RELEASE_MAX: Duration = Duration::from_secs(5);
 /// Longest wait for the death of a guard that was killed, and again for that of what it has left.
 const KILLED_MAX: Duration = Duration::from_secs(5);
 /// Shortest wait of PID 1 for what a dead guard has left, in milliseconds.
@@ -197,17 +197,24 @@ pub(crate) async fn run(client: &Client, args: RunArgs, out: &Out) -> Result<Exi
     if has_run && fatal_signal.is_none() && !decisions.is_stopped() {
         fatal_signal = keep(&lease, hold_until, &mut signals).await;
     }
-    if decisions.lost != Some(Lost::NotHolder) {
-        let problem = match timeout(RELEASE_MAX, lease.release()).await {
-            Ok(Ok(_)) => None,
-            Ok(Err(error)) => Some(error.to_string()),
-            Err(_) => Some("no controller answers".to_owned()),
-        };
-        if let Some(problem) = problem {
-            out.note(&format!(
-                "holdfast: {shown} was not released and stays held until it expires: {problem}"
-            ));
+    let lock = HeldLock { name: args.name.clone(), namespace: args.namespace.clone(), token: lease.token() };
+    drop(lease);
+    let released = match decisions.lost {
+        Some(Lost::NotHolder) => Ok(()),
+        Some(Lost::Deadline) if fatal_signal.is_none() && !decisions.is_stopped() => {
+            out.note(&format!("holdfast: waiting for the cluster, to release {shown}"));
+            tokio::select! {
+                released = release_lost(client, &lock) => released,
+                signal = next_stop(&mut signals) => {
+                    fatal_signal = Some(signal);
+                    Err("a signal has ended the wait".to_owned())
+                }
+            }
         }
+        _ => release(client, &lock).await,
+    };
+    if let Err(problem) = released {
+        out.note(&format!("holdfast: {shown} was not released and stays held until it expires: {problem}"));
     }
     held?;
     let exit_code = decisions.exit_code();
@@ -245,10 +252,20 @@ async fn keep(lease: &Lease, until_boot_ms: i64, signals: &mut Signals) -> Optio
         tokio::select! {
             () = sleep_until(Some(until_boot_ms)) => {}
             _ = lease.lost() => break,
-            signal = signals.next() => if is_stop(signal) { return Some(signal) },
+            signal = next_stop(signals) => return Some(signal),
         }
     }
     None
+}
+
+/// Waits for a signal that asks this program to stop.
+async fn next_stop(signals: &mut Signals) -> i32 {
+    loop {
+        let signal = signals.next().await;
+        if is_stop(signal) {
+            return signal;
+        }
+    }
 }
 
 /// What is left of the command.

@@ -1,0 +1,51 @@
+//! Releases the key once nothing of the command is left.
+
+use holdfast_api::lock::HeldLock;
+use holdfast_client::{Client, ClientError, RequestOptions};
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+/// Longest wait for the release of a key that was not lost. Without the release the key expires.
+const RELEASE_MAX: Duration = Duration::from_secs(5);
+/// Longest wait for the release of a lost key, in milliseconds.
+const LOST_RELEASE_MS_MAX: u64 = 600_000;
+/// Pause between two checks that some controller still responds.
+const PROBE_EVERY: Duration = Duration::from_secs(1);
+
+const NO_RESPONSE: &str = "no controller answers";
+
+/// The error says why the key was not released.
+pub(super) async fn release(client: &Client, held: &HeldLock) -> Result<(), String> {
+    let released = timeout(RELEASE_MAX, client.release_lock(held)).await.map_err(|_| NO_RESPONSE)?;
+    released.map(drop).map_err(|error| error.to_string())
+}
+
+/// Releases a key that could not be renewed, when the outage is over. Cluster time stands still until then,
+/// so the key would otherwise block the next command for up to a ttl.
+///
+/// It gives up when no controller has responded for `--timeout`, because this machine may be the one that is
+/// cut off, and then the key expires as usual.
+pub(super) async fn release_lost(client: &Client, held: &HeldLock) -> Result<(), String> {
+    let retrying = client.with_options(RequestOptions {
+        deadline_ms: LOST_RELEASE_MS_MAX,
+        all_unreachable_ms: LOST_RELEASE_MS_MAX,
+        ..client.options().clone()
+    });
+    tokio::select! {
+        released = retrying.release_lock(held) => released.map(drop).map_err(|error| error.to_string()),
+        () = until_cut_off(client) => Err(NO_RESPONSE.to_owned()),
+    }
+}
+
+async fn until_cut_off(client: &Client) {
+    let mut responded = Instant::now();
+    loop {
+        sleep(PROBE_EVERY).await;
+        // This route needs no leader.
+        if !matches!(client.status().await, Err(ClientError::Unreachable { .. })) {
+            responded = Instant::now();
+        } else if responded.elapsed() >= Duration::from_millis(client.options().deadline_ms) {
+            return;
+        }
+    }
+}
