@@ -3,6 +3,7 @@
 
 mod load_balancers;
 mod locker;
+mod rounds;
 
 use futures::TryStreamExt;
 use futures::future::join_all;
@@ -28,8 +29,10 @@ const LEASE: &str = "renew=60s,soft=120s,hard=150s,expiry=180s";
 /// What a bad controller may cost, including the start of all clients on a busy machine. A client that waits for its request to
 /// time out takes at least 12 s.
 const PROMPT: Duration = Duration::from_secs(10);
-/// Longer than the 30 s for which clients retry a request that does not wait.
-const OUTAGE: Duration = Duration::from_secs(35);
+/// How long the clients in an outage retry a request that does not wait, in seconds.
+const RETRY_S: u64 = 2;
+/// Long enough for all clients to start and to use up their retries.
+const OUTAGE: Duration = Duration::from_secs(3 * RETRY_S);
 /// The metric that counts a controller's waiters.
 const WAITERS: &str = "holdfast_open_requests{kind=\"requests that wait for a key or a drone\"} ";
 
@@ -360,11 +363,11 @@ async fn a_wait_continues_through_an_outage() {
     let mut cluster = plan(1).start().await;
     let route = Route::to(cluster.urls());
     let held = occupy(&cluster, "before").await;
-    let mut lockers = route.hold_all("before", Wait::Forever);
+    let mut lockers = route.hold_all_retrying("before", Wait::Forever, RETRY_S);
     wait_for_waiters(&cluster, &cluster.urls(), lockers.len()).await;
 
     cluster.controllers[0].kill9();
-    lockers.extend(route.hold_all("during", Wait::Seconds(100)));
+    lockers.extend(route.hold_all_retrying("during", Wait::Seconds(100), RETRY_S));
     sleep(OUTAGE).await;
     cluster.restart_controller(0);
     release(&cluster, &held).await;

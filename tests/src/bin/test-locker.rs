@@ -4,7 +4,7 @@
 
 use futures::TryStreamExt;
 use holdfast_api::lock::AcquireLock;
-use holdfast_client::{Client, KeyWatch, Lease};
+use holdfast_client::{Client, KeyWatch, Lease, RequestOptions};
 use std::error::Error;
 use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
@@ -39,6 +39,9 @@ async fn watch(client: &Client, prefix: String) -> Result<(), Box<dyn Error>> {
 async fn run() -> Result<(), Box<dyn Error>> {
     let urls = std::env::var("HOLDFAST_CONTROLLER")?;
     let client = Client::new(urls.split(',').map(str::to_owned).collect())?;
+    let timeout = std::env::var("HOLDFAST_TIMEOUT").unwrap_or_else(|_| "30s".to_owned());
+    let deadline_ms = timeout.trim_end_matches('s').parse::<u64>()? * 1_000;
+    let client = client.with_options(RequestOptions { deadline_ms, ..RequestOptions::default() });
     match std::env::args().skip(1).collect::<Vec<_>>().as_slice() {
         [verb, key, wait_s] if verb == "hold" => hold(&client, key.clone(), wait_s).await,
         [verb, key] if verb == "watch" => watch(&client, key.clone()).await,

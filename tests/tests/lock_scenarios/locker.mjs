@@ -5,6 +5,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { Client } from "../../../controller/client/js/src/index.js";
 
 const [verb, key, waitS] = process.argv.slice(2);
+const deadlineMs = parseInt(process.env.HOLDFAST_TIMEOUT ?? "30s", 10) * 1_000;
 
 async function hold() {
   const terminated = new AbortController();
@@ -16,7 +17,7 @@ async function hold() {
     await sleep(3_600_000, undefined, { signal });
   };
   try {
-    await new Client().hold(key, work, { waitMs: Number(waitS) * 1_000, signal });
+    await new Client(undefined, { deadlineMs }).hold(key, work, { waitMs: Number(waitS) * 1_000, signal });
   } catch (error) {
     if (!signal.aborted) throw error;
   }

@@ -10,10 +10,13 @@ import sys
 import holdfast
 import holdfast.aio
 
+DEADLINE_S = float(os.environ.get("HOLDFAST_TIMEOUT", "30s").removesuffix("s"))
+
 
 def hold(key: str, wait_s: str) -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with contextlib.suppress(KeyboardInterrupt), holdfast.Client().hold(key, wait_s=float(wait_s)) as lease:
+    client = holdfast.Client(deadline_s=DEADLINE_S)
+    with contextlib.suppress(KeyboardInterrupt), client.hold(key, wait_s=float(wait_s)) as lease:
         print(lease.token)
         while True:
             signal.pause()
@@ -29,7 +32,7 @@ async def hold_async(key: str, wait_s: str) -> None:
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     with contextlib.suppress(asyncio.CancelledError):
-        async with holdfast.aio.Client().hold(key, wait_s=float(wait_s)) as lease:
+        async with holdfast.aio.Client(deadline_s=DEADLINE_S).hold(key, wait_s=float(wait_s)) as lease:
             print(lease.token)
             await asyncio.Event().wait()
 

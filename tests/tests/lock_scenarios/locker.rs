@@ -5,6 +5,8 @@
 //! - `hold KEY SECONDS` waits for the key (`Infinity` is forever), prints its token and holds it. SIGTERM cancels the wait in
 //!   the way of the language, or releases the key. An error goes to standard error, and the exit code is then 1.
 //! - `watch KEY` prints the kind of each event.
+//!
+//! Like the command line, `hold` retries a request for `HOLDFAST_TIMEOUT`, such as `30s`.
 
 use holdfast_tests::harness::{Namespace, SHORT, binary, command};
 use nix::sys::signal::{Signal, kill};
@@ -18,6 +20,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 const HERE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lock_scenarios");
 const PYTHON_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../controller/client/python/src");
+/// How long all clients retry a request by default, in seconds.
+const RETRY_S_DEFAULT: u64 = 30;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
@@ -59,23 +63,28 @@ impl Route {
 
     /// Starts all clients, each with its own key of the group.
     pub fn hold_all(&self, group: &str, wait: Wait) -> Vec<Locker> {
-        KINDS.map(|kind| self.hold(kind, &key_of(group, kind), wait)).into()
+        self.hold_all_retrying(group, wait, RETRY_S_DEFAULT)
     }
 
-    fn hold(&self, kind: Kind, key: &str, wait: Wait) -> Locker {
+    /// As [`Self::hold_all`], with another deadline for the retries of a request.
+    pub fn hold_all_retrying(&self, group: &str, wait: Wait, retry_s: u64) -> Vec<Locker> {
+        KINDS.map(|kind| self.hold(kind, &key_of(group, kind), wait, retry_s)).into()
+    }
+
+    fn hold(&self, kind: Kind, key: &str, wait: Wait, retry_s: u64) -> Locker {
+        let start = |arguments: &[&str]| self.spawn(kind, key, arguments, retry_s);
         let (seconds, duration) = match wait {
             Wait::Seconds(seconds) => (seconds.to_string(), format!("{seconds}s")),
             Wait::Forever => ("Infinity".to_owned(), "24h".to_owned()),
         };
         let work = ["--", "sh", "-c", "echo $SESSION_BACKEND_FENCING_TOKEN; exec sleep 3600"];
-        let run =
-            |flags: &[&str]| self.start(kind, key, &[&["run", "--key", key][..], flags, &work].concat());
+        let run = |flags: &[&str]| start(&[&["run", "--key", key][..], flags, &work].concat());
         match (kind, wait) {
             (Kind::Run, Wait::Seconds(0)) => run(&[]),
             (Kind::Run, Wait::Seconds(_)) => run(&["--wait-timeout", &duration]),
             (Kind::Run, Wait::Forever) => run(&["--wait"]),
-            (Kind::Lock, _) => self.start(kind, key, &["lock", "acquire", key, "--wait", &duration]),
-            _ => self.start(kind, key, &["hold", key, &seconds]),
+            (Kind::Lock, _) => start(&["lock", "acquire", key, "--wait", &duration]),
+            _ => start(&["hold", key, &seconds]),
         }
     }
 
@@ -92,6 +101,10 @@ impl Route {
     }
 
     pub fn start(&self, kind: Kind, key: &str, arguments: &[&str]) -> Locker {
+        self.spawn(kind, key, arguments, RETRY_S_DEFAULT)
+    }
+
+    fn spawn(&self, kind: Kind, key: &str, arguments: &[&str], retry_s: u64) -> Locker {
         let (python, javascript) = (format!("{HERE}/locker.py"), format!("{HERE}/locker.mjs"));
         let (program, first) = match kind {
             Kind::Rust => (binary("test-locker"), vec![]),
@@ -104,6 +117,7 @@ impl Route {
             .args(first)
             .args(arguments)
             .env("HOLDFAST_CONTROLLER", self.urls.join(","))
+            .env("HOLDFAST_TIMEOUT", format!("{retry_s}s"))
             .env("PYTHONPATH", PYTHON_PATH)
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
