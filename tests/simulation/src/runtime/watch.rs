@@ -1,101 +1,119 @@
-//! A watch channel that wakes its receivers in a fixed order. tokio's own wakes them in a random order, so here it only holds
-//! the value, and no one waits on it.
+//! A watch channel that wakes its receivers in a fixed order. tokio's own wakes them in a random order, from
+//! eight lists that it locks for every value.
 
 use openraft::async_runtime::watch::{RecvError, SendError, Watch, WatchReceiver, WatchSender};
 use openraft::{OptionalSend, OptionalSync};
+use parking_lot::{RwLock, RwLockReadGuard};
 use std::sync::Arc;
-use tokio::sync::{Notify, watch};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use tokio::sync::Notify;
 
 pub struct SimWatch;
 
-pub struct SimWatchSender<T> {
-    /// Dropped first, so that the receivers that are woken next find the channel closed.
-    value: watch::Sender<T>,
-    waiters: WakeOnDrop,
+/// Only one thread uses a channel.
+struct Channel<T> {
+    value: RwLock<T>,
+    version: AtomicU64,
+    /// All other references to the channel are receivers.
+    senders: AtomicUsize,
+    waiters: Notify,
 }
+
+pub struct SimWatchSender<T>(Arc<Channel<T>>);
 
 pub struct SimWatchReceiver<T> {
-    value: watch::Receiver<T>,
-    waiters: Arc<Notify>,
+    channel: Arc<Channel<T>>,
+    seen_version: u64,
 }
 
-#[derive(Clone)]
-struct WakeOnDrop(Arc<Notify>);
-
-impl Drop for WakeOnDrop {
+impl<T> Drop for SimWatchSender<T> {
     fn drop(&mut self) {
-        self.0.notify_waiters();
+        self.0.senders.fetch_sub(1, Relaxed);
+        self.0.waiters.notify_waiters();
     }
 }
 
 impl<T> Clone for SimWatchSender<T> {
     fn clone(&self) -> Self {
-        Self { value: self.value.clone(), waiters: self.waiters.clone() }
+        self.0.senders.fetch_add(1, Relaxed);
+        Self(self.0.clone())
     }
 }
 
 impl<T> Clone for SimWatchReceiver<T> {
     fn clone(&self) -> Self {
-        Self { value: self.value.clone(), waiters: self.waiters.clone() }
+        Self { channel: self.channel.clone(), seen_version: self.seen_version }
     }
 }
 
 impl Watch for SimWatch {
     type Sender<T: OptionalSend + OptionalSync> = SimWatchSender<T>;
     type Receiver<T: OptionalSend + OptionalSync> = SimWatchReceiver<T>;
-    type Ref<'a, T: OptionalSend + 'a> = watch::Ref<'a, T>;
+    type Ref<'a, T: OptionalSend + 'a> = RwLockReadGuard<'a, T>;
 
     fn channel<T: OptionalSend + OptionalSync>(first: T) -> (Self::Sender<T>, Self::Receiver<T>) {
-        let ((sender, receiver), waiters) = (watch::channel(first), Arc::new(Notify::new()));
-        let sender = SimWatchSender { value: sender, waiters: WakeOnDrop(waiters.clone()) };
-        (sender, SimWatchReceiver { value: receiver, waiters })
+        let channel = Channel {
+            value: RwLock::new(first),
+            version: 0.into(),
+            senders: 1.into(),
+            waiters: Notify::new(),
+        };
+        let sender = SimWatchSender(Arc::new(channel));
+        let receiver = sender.subscribe();
+        (sender, receiver)
     }
 }
 
 impl<T: OptionalSend + OptionalSync> WatchSender<SimWatch, T> for SimWatchSender<T> {
     fn send(&self, value: T) -> Result<(), SendError<T>> {
-        self.value.send(value).map_err(|refused| SendError(refused.0))?;
-        self.waiters.0.notify_waiters();
+        if Arc::strong_count(&self.0) == self.0.senders.load(Relaxed) {
+            return Err(SendError(value));
+        }
+        self.send_if_modified(|current| {
+            *current = value;
+            true
+        });
         Ok(())
     }
 
     fn send_if_modified<F: FnOnce(&mut T) -> bool>(&self, modify: F) -> bool {
-        let is_modified = self.value.send_if_modified(modify);
+        let is_modified = modify(&mut self.0.value.write());
         if is_modified {
-            self.waiters.0.notify_waiters();
+            self.0.version.fetch_add(1, Relaxed);
+            self.0.waiters.notify_waiters();
         }
         is_modified
     }
 
     fn borrow_watched(&self) -> <SimWatch as Watch>::Ref<'_, T> {
-        self.value.borrow()
+        self.0.value.read()
     }
 
     fn subscribe(&self) -> SimWatchReceiver<T> {
-        SimWatchReceiver { value: self.value.subscribe(), waiters: self.waiters.0.clone() }
+        SimWatchReceiver { channel: self.0.clone(), seen_version: self.0.version.load(Relaxed) }
     }
 }
 
 impl<T: OptionalSend + OptionalSync> WatchReceiver<SimWatch, T> for SimWatchReceiver<T> {
     async fn changed(&mut self) -> Result<(), RecvError> {
-        loop {
-            let woken = self.waiters.notified();
-            let has_changed = self.value.borrow_and_update().has_changed();
-            if has_changed {
-                return Ok(());
+        while self.seen_version == self.channel.version.load(Relaxed) {
+            if self.channel.senders.load(Relaxed) == 0 {
+                return Err(RecvError(()));
             }
-            // It fails once every sender is dropped.
-            self.value.has_changed().map_err(|_| RecvError(()))?;
-            woken.await;
+            self.channel.waiters.notified().await;
         }
+        self.seen_version = self.channel.version.load(Relaxed);
+        Ok(())
     }
 
     fn borrow_watched(&self) -> <SimWatch as Watch>::Ref<'_, T> {
-        self.value.borrow()
+        self.channel.value.read()
     }
 
     fn borrow_and_update(&mut self) -> <SimWatch as Watch>::Ref<'_, T> {
-        self.value.borrow_and_update()
+        self.seen_version = self.channel.version.load(Relaxed);
+        self.channel.value.read()
     }
 }
 
@@ -114,5 +132,16 @@ mod tests {
         assert_eq!(receiver.changed().now_or_never(), Some(Ok(())));
         assert_eq!(*receiver.borrow_watched(), 2);
         assert_eq!(receiver.changed().now_or_never(), Some(Err(RecvError(()))));
+    }
+
+    #[test]
+    fn a_value_is_sent_only_while_there_is_a_receiver() {
+        let sender = SimWatch::channel(1_u64).0;
+        assert!(sender.clone().send(2).is_err());
+        let mut receiver = sender.subscribe();
+        assert_eq!(*receiver.borrow_watched(), 1);
+        sender.send(3).unwrap();
+        assert_eq!(*receiver.borrow_and_update(), 3);
+        assert_eq!(receiver.changed().now_or_never(), None);
     }
 }
