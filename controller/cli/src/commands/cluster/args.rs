@@ -1,7 +1,7 @@
 //! The command line of `holdfast cluster`.
 
 use crate::common::ANY_MS;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use holdfast_api::LeaseConfig;
 use holdfast_api::address::check_host_port;
 use holdfast_settings::{checked, duration_ms};
@@ -113,10 +113,30 @@ started on the cluster's data directories.")]
         #[arg(value_name = "DURATION", value_parser = duration_ms("max-ttl", ANY_MS))]
         max_ttl_ms: u64,
     },
-    /// Transfer leadership to another member
+    /// Transfer leadership to another member; fails unless that member leads afterwards
     TransferLeader {
         /// Id of the new leader; by default the current leader chooses
         #[arg(long, value_name = "ID")]
         to: Option<u64>,
     },
+    /// Test failover on this cluster: contend for locks while each voter leads in turn
+    #[command(after_help = "\
+The drill needs an admin token, and uses the namespace holdfast-drill. It stops no process, and does not move
+the leader of a degraded cluster. It gives the leadership back and releases its locks, also after Ctrl-C. The
+exit code is 0 only if every check has passed.
+
+Examples:
+  holdfast cluster drill
+  holdfast cluster drill --watch 2m --max-pause 3s")]
+    Drill(DrillArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct DrillArgs {
+    /// Do not move the leader; measure for this long while you stop a controller or cut it off
+    #[arg(long = "watch", value_name = "DURATION", value_parser = duration_ms("watch", 1_000..=86_400_000))]
+    pub(super) watch_ms: Option<u64>,
+    /// Fail if writes pause for longer; by default the longest pause that keys without a --ttl survive
+    #[arg(long = "max-pause", value_name = "DURATION", value_parser = duration_ms("max-pause", 1..=u64::MAX))]
+    pub(super) max_pause_ms: Option<u64>,
 }

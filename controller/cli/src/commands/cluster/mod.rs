@@ -1,7 +1,9 @@
 //! `holdfast cluster`.
 
 pub(crate) mod args;
+mod drill;
 mod status;
+mod transfer;
 mod waiting;
 
 pub(crate) use waiting::{when_done, when_free};
@@ -13,12 +15,11 @@ use holdfast_api::ControllerUrl;
 use holdfast_api::health::TWO_VOTERS;
 use holdfast_api::http::{Checksum, ClusterInfo, DrainResult, InitCluster, SetMember};
 use holdfast_client::{Client, ClientError};
-use status::leader_of;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long `init` waits for the first leader.
-const FIRST_LEADER_MAX: Duration = Duration::from_secs(10);
+/// How long `init` waits for the first leader, even if `--timeout` is shorter.
+const FIRST_LEADER_WAIT_MIN: Duration = Duration::from_secs(10);
 /// Time between two requests of a command that waits.
 const WAIT_POLL: Duration = Duration::from_millis(200);
 
@@ -76,7 +77,8 @@ pub(crate) async fn run(
             );
             out.result(&DrainResult { updated, remaining: None }, &text)
         }
-        ClusterCommand::TransferLeader { to } => transfer_leader(client, urls, to, out).await,
+        ClusterCommand::TransferLeader { to } => transfer::run(client, urls, to, out).await,
+        ClusterCommand::Drill(args) => drill::run(client, urls, args, out).await,
     }
 }
 
@@ -110,15 +112,14 @@ async fn init(
                 let members = members.join(", ");
                 let id = &formed.cluster_id;
                 // Until the first leader is elected, only the disk of this controller holds the members.
-                let ready = becomes_ready(client, url, Instant::now() + FIRST_LEADER_MAX).await;
-                let text = if matches!(ready, Ok(true)) {
-                    format!("cluster {id} is formed: {members}")
-                } else {
-                    format!(
-                        "all members of cluster {id} have responded: {members}\nit has no leader yet; `holdfast cluster \
-                         status` shows when it has one"
-                    )
-                };
+                let wait = FIRST_LEADER_WAIT_MIN.max(Duration::from_millis(client.options().deadline_ms));
+                if !matches!(becomes_ready(client, url, Instant::now() + wait).await, Ok(true)) {
+                    return Err(CliError::Failed(format!(
+                        "all members of cluster {id} have responded ({members}), but it has no leader yet. \
+                         Keep their data: `holdfast cluster status` shows what is missing, and `holdfast \
+                         cluster ready` waits longer"
+                    )));
+                }
                 if init.max_ttl_ms.is_some()
                     && let Ok(view) = client.get_cluster_at(url.as_str()).await
                     && view.lease.is_some()
@@ -131,7 +132,7 @@ async fn init(
                 if formed.members.len() == 2 {
                     out.note(TWO_VOTERS);
                 }
-                return out.result(&formed, &text);
+                return out.result(&formed, &format!("cluster {id} is formed: {members}"));
             }
             Err(error @ ClientError::Unreachable { .. }) => unreachable = Some(error),
             Err(error) => return Err(error.into()),
@@ -242,35 +243,6 @@ async fn accept_checksum(client: &Client, checksum: Checksum, out: &Out) -> Resu
         format!("checksum {value} at index {index} was already accepted")
     };
     out.result(&DrainResult { updated, remaining: None }, &text)
-}
-
-async fn transfer_leader(
-    client: &Client,
-    urls: &[ControllerUrl],
-    to: Option<u64>,
-    out: &Out,
-) -> Result<(), CliError> {
-    let info = client.get_cluster().await?;
-    let Some(url) = leader_of(&info).and_then(|leader| leader.url.clone()) else {
-        return Err(CliError::Failed("no leader is known; try again in a few seconds".to_owned()));
-    };
-    if to.is_some() && to == info.leader {
-        return out
-            .result(&DrainResult { updated: false, remaining: None }, "that member is already the leader");
-    }
-    let updated = match (client.transfer_leader_at(&url, to).await, urls) {
-        // Through a port-forward the leader is reached only under the URL that was given.
-        (Err(ClientError::Unreachable { .. }), [given]) if given.as_str() != url => {
-            client.transfer_leader_at(given.as_str(), to).await?
-        }
-        (updated, _) => updated?,
-    };
-    let text = if updated {
-        "the leader has handed over"
-    } else {
-        "the leader has not handed over: no other voter responds; see `holdfast cluster status`"
-    };
-    out.result(&DrainResult { updated, remaining: None }, text)
 }
 
 #[cfg(test)]

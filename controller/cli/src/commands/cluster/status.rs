@@ -6,7 +6,9 @@ use crate::common::format::{clean, count, or_dash, time, yes_no};
 use crate::common::{Cell, CliError, Out, fields, table};
 use futures::future::join_all;
 use holdfast_api::health::Finding;
-use holdfast_api::health::FindingKind::{MemberProblem, MemberUnreachable, NoLeader, StatesDiffer};
+use holdfast_api::health::FindingKind::{
+    MemberLags, MemberProblem, MemberUnreachable, NoLeader, RestoreWait, StatesDiffer,
+};
 use holdfast_api::http::{ChecksumAgreement, ClusterInfo, DroneInfo, MemberInfo};
 use holdfast_api::limits::LIST_LIMIT_MAX;
 use holdfast_api::{ApiErrorKind, ControllerUrl};
@@ -39,15 +41,18 @@ struct Responses {
 
 /// What is shown. In JSON it is the cluster as the controllers describe it, and whether it is healthy.
 #[derive(Debug, Serialize)]
-struct Status {
+pub(super) struct Status {
     #[serde(flatten)]
     view: ClusterInfo,
     /// Whether a controller leads, so that keys can be acquired and renewed.
-    serving: bool,
+    pub(super) serving: bool,
     /// Whether there is nothing to do.
     healthy: bool,
     /// What is wrong, and what to do about it; the worst first.
-    problems: Vec<String>,
+    pub(super) problems: Vec<String>,
+    /// Why the leader cannot safely be moved from here, and back. Problems of drones and keys are no obstacle.
+    #[serde(skip)]
+    pub(super) handover_obstacles: Vec<String>,
     /// What is worth knowing, although nothing has failed.
     notes: Vec<String>,
     #[serde(skip)]
@@ -101,7 +106,7 @@ pub(crate) async fn members(client: &Client, urls: &[ControllerUrl], out: &Out) 
     out.result(&view.members, &member_table(&view, &views))
 }
 
-async fn poll(client: &Client, urls: &[ControllerUrl]) -> Result<Status, CliError> {
+pub(super) async fn poll(client: &Client, urls: &[ControllerUrl]) -> Result<Status, CliError> {
     let (mut view, source) = view(client, urls).await?;
     let Responses { views, answering, is_indirect } = ask_members(client, urls, &mut view).await;
     let url = source.clone().or(answering).or_else(|| urls.first().map(ToString::to_string));
@@ -114,6 +119,11 @@ async fn poll(client: &Client, urls: &[ControllerUrl]) -> Result<Status, CliErro
     }
     let serving = !findings.iter().any(is_no_leader);
     let mut problems: Vec<String> = findings.iter().map(Finding::to_string).collect();
+    let mut handover_obstacles =
+        Vec::from_iter(findings.iter().filter(|it| degrades(it)).map(Finding::to_string));
+    // A handover goes to the leader's own URL, so here a member that only its peers reach counts too.
+    handover_obstacles
+        .extend(view.members.iter().filter_map(|it| seen_from_here(it, &findings, &views, &[])));
     let mut notes = Vec::new();
     match verdict {
         Ok(health) => notes.extend(health.notes.iter().map(Finding::to_string)),
@@ -123,7 +133,11 @@ async fn poll(client: &Client, urls: &[ControllerUrl]) -> Result<Status, CliErro
                     .to_owned(),
             );
         }
-        Err(error) => problems.push(format!("the controller has not checked the cluster: {error}")),
+        Err(error) => {
+            let unchecked = format!("the controller has not checked the cluster: {error}");
+            handover_obstacles.push(unchecked.clone());
+            problems.push(unchecked);
+        }
     }
     notes.extend(source.map(|url| format!("below is the last state that {url} knew")));
     let hidden = if is_indirect { reached_only_by_peers(&view, &views) } else { Vec::new() };
@@ -135,7 +149,24 @@ async fn poll(client: &Client, urls: &[ControllerUrl]) -> Result<Status, CliErro
     let unreported = |member| seen_from_here(member, &findings, &views, &hidden);
     problems.extend(view.members.iter().filter_map(unreported));
     let drones = if serving { first_drones(client).await } else { None };
-    Ok(Status { serving, healthy: problems.is_empty(), view, problems, notes, views, drones })
+    Ok(Status {
+        serving,
+        healthy: problems.is_empty(),
+        view,
+        problems,
+        handover_obstacles,
+        notes,
+        views,
+        drones,
+    })
+}
+
+/// Whether a problem concerns the controllers' replicated log.
+fn degrades(problem: &Finding) -> bool {
+    matches!(
+        problem.known_kind(),
+        Some(NoLeader | StatesDiffer | MemberProblem | MemberUnreachable | MemberLags | RestoreWait)
+    )
 }
 
 /// The problems if the controller gives no verdict, as one of version 0.3 does during an upgrade.
@@ -393,6 +424,7 @@ mod tests {
             serving: true,
             healthy: true,
             problems: Vec::new(),
+            handover_obstacles: Vec::new(),
             notes: Vec::new(),
             drones: Some(Vec::new()),
         };

@@ -1,0 +1,221 @@
+//! Judges the evidence. A check passes only if the drill has seen something that could have failed it.
+
+use super::evidence::{Counts, Evidence, TimelineEvent, Violation, responds};
+use crate::common::format::{count, duration, word};
+use crate::common::{Cell, table};
+use Grade::{Failed, Inconclusive, Passed};
+use holdfast_api::http::ClusterInfo;
+use holdfast_api::reach::{ProgramKind, ProgramReach, ReachVerdict};
+use serde::Serialize;
+
+/// Most drones and proxies that the text names. The JSON has all that did not pass.
+const NAMED_PROGRAMS_MAX: usize = 3;
+
+/// Ordered from best to worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Grade {
+    Passed,
+    Inconclusive,
+    Failed,
+}
+
+pub(super) struct Criteria {
+    /// The cluster before the drill.
+    pub(super) baseline: ClusterInfo,
+    pub(super) pause_ms_max: u64,
+    /// Whether the operator causes the failure.
+    pub(super) is_watch: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct DrillCheck {
+    name: &'static str,
+    result: Grade,
+    detail: String,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct DrillReport<'a> {
+    pub(super) verdict: Grade,
+    checks: Vec<DrillCheck>,
+    longest_pause_ms: u64,
+    #[serde(flatten)]
+    counts: Counts,
+    /// The drones and proxies that were not seen to reach every voter.
+    programs_at_risk: Vec<&'a ProgramReach>,
+    timeline: &'a [TimelineEvent],
+}
+
+impl DrillReport<'_> {
+    /// The checks and the verdict. The timeline has been printed while it grew.
+    pub(super) fn text(&self) -> String {
+        let shown = |grade| if grade == Passed { word(&grade) } else { word(&grade).to_uppercase() };
+        let rows = self.checks.iter().map(|check| {
+            vec![
+                Cell::Left("CHECK", check.name.to_owned()),
+                Cell::Left("RESULT", shown(check.result)),
+                Cell::Left("DETAIL", check.detail.clone()),
+            ]
+        });
+        format!("\n{}\n\nverdict: {}", table(rows), shown(self.verdict))
+    }
+
+    /// The names of the checks that decide the verdict.
+    pub(super) fn worst_checks(&self) -> String {
+        let worst = self.checks.iter().filter(|check| check.result == self.verdict);
+        Vec::from_iter(worst.map(|check| check.name)).join(", ")
+    }
+}
+
+pub(super) fn judge<'a>(evidence: &'a Evidence, criteria: &Criteria) -> DrillReport<'a> {
+    let checks = [
+        ("failover", failover(evidence, criteria)),
+        ("writes", writes(evidence, criteria)),
+        ("leases", leases(evidence, criteria)),
+        ("tokens", tokens(evidence)),
+        ("exclusion", exclusion(evidence)),
+        ("majority", majority(&criteria.baseline)),
+        ("reach", reach(evidence)),
+    ]
+    .map(|(name, (result, detail))| DrillCheck { name, result, detail });
+    DrillReport {
+        verdict: checks.iter().map(|check| check.result).max().unwrap_or(Inconclusive),
+        checks: checks.into(),
+        longest_pause_ms: evidence.longest_pause_ms,
+        counts: evidence.counts,
+        programs_at_risk: programs_at_risk(evidence),
+        timeline: &evidence.timeline,
+    }
+}
+
+pub(super) fn voters(view: &ClusterInfo) -> impl Iterator<Item = u64> {
+    view.members.iter().filter(|member| member.role != "learner").map(|member| member.id)
+}
+
+fn violation(evidence: &Evidence, kind: Violation) -> Option<(Grade, String)> {
+    let seen = evidence.violations.get(&kind)?;
+    Some((Failed, format!("{}{}", seen.first, and_more(seen.count - 1))))
+}
+
+fn and_more(more: u64) -> String {
+    if more == 0 { String::new() } else { format!(" (and {more} more)") }
+}
+
+fn failover(evidence: &Evidence, criteria: &Criteria) -> (Grade, String) {
+    if let Some(failed) = violation(evidence, Violation::Handover) {
+        return failed;
+    }
+    if let Some(why) = &evidence.cut_short {
+        return (Inconclusive, format!("the drill ended early: {why}"));
+    }
+    match (evidence.counts.leader_changes, evidence.counts.member_outages) {
+        (0, 0) if criteria.is_watch => {
+            (Inconclusive, "no controller failed; stop one or cut it off while the drill runs".to_owned())
+        }
+        (0, _) if !criteria.is_watch => (Inconclusive, "there is no other voter to hand over to".to_owned()),
+        (changes, 0) => (Passed, format!("{} of leader", count(changes, "change"))),
+        (changes, outages) => (
+            Passed,
+            format!("{} of leader, {} of a member", count(changes, "change"), count(outages, "outage")),
+        ),
+    }
+}
+
+fn writes(evidence: &Evidence, criteria: &Criteria) -> (Grade, String) {
+    let grade = match evidence.counts.writes {
+        _ if evidence.longest_pause_ms > criteria.pause_ms_max => Failed,
+        0 | 1 => Inconclusive,
+        _ => Passed,
+    };
+    let limit = match criteria.pause_ms_max {
+        ms if ms % 1_000 == 0 => duration(ms),
+        ms => format!("{ms}ms"),
+    };
+    let writes = count(evidence.counts.writes, "write");
+    (
+        grade,
+        format!("the longest pause in {writes} was {}ms; the limit is {limit}", evidence.longest_pause_ms),
+    )
+}
+
+fn leases(evidence: &Evidence, criteria: &Criteria) -> (Grade, String) {
+    if let Some(failed) = violation(evidence, Violation::Lapse) {
+        return failed;
+    }
+    match violation(evidence, Violation::ForeignExpiry) {
+        Some(failed) if criteria.is_watch => failed,
+        _ if evidence.counts.renewals == 0 => (Inconclusive, "no lock was renewed".to_owned()),
+        _ if !evidence.is_watch_complete => {
+            (Inconclusive, "the drill kept its locks, but did not watch the other keys to the end".to_owned())
+        }
+        // The handovers take seconds, so the holder of such a key has most likely stopped before them.
+        Some((_, expired)) => (Passed, format!("the drill kept its locks; not counted: {expired}")),
+        None => (Passed, "the drill kept its locks, and no other key expired".to_owned()),
+    }
+}
+
+fn tokens(evidence: &Evidence) -> (Grade, String) {
+    violation(evidence, Violation::StaleToken).unwrap_or_else(|| match evidence.compared_tokens {
+        0 => (Inconclusive, "no lock was acquired twice".to_owned()),
+        _ => (Passed, format!("tokens only grew in {}", count(evidence.counts.acquisitions, "acquisition"))),
+    })
+}
+
+fn exclusion(evidence: &Evidence) -> (Grade, String) {
+    violation(evidence, Violation::Overlap).unwrap_or_else(|| match evidence.counts.refusals {
+        0 => (Inconclusive, "no request met a held lock".to_owned()),
+        times => {
+            (Passed, format!("no two holders overlapped; a held lock was refused {}", count(times, "time")))
+        }
+    })
+}
+
+fn majority(view: &ClusterInfo) -> (Grade, String) {
+    let all = voters(view).count();
+    let responding = voters(view).filter(|id| responds(view, *id)).count();
+    let needed = all / 2 + 1;
+    let found = format!("{responding} of {all} voters responded at the start, and a majority is {needed}");
+    if all < 3 {
+        let voters = count(all as u64, "voter");
+        (Failed, format!("a cluster of {voters} stops when a controller fails; run at least three"))
+    } else if responding > needed {
+        (Passed, found)
+    } else {
+        (Failed, format!("{found}, so the next failure stops the cluster"))
+    }
+}
+
+/// Those that certainly miss a voter come first.
+fn programs_at_risk(evidence: &Evidence) -> Vec<&ProgramReach> {
+    let programs = evidence.reach.iter().flat_map(|reach| &reach.programs);
+    let mut at_risk = Vec::from_iter(programs.filter(|program| program.verdict != ReachVerdict::All));
+    at_risk.sort_by_key(|program| program.verdict != ReachVerdict::Partial);
+    at_risk
+}
+
+fn reach(evidence: &Evidence) -> (Grade, String) {
+    let Some(reach) = &evidence.reach else {
+        return (Inconclusive, "drones and proxies were not checked; see the timeline".to_owned());
+    };
+    let at_risk = programs_at_risk(evidence);
+    if let Some(worst) = at_risk.first() {
+        let named = Vec::from_iter(at_risk.iter().take(NAMED_PROGRAMS_MAX).map(|program| {
+            let detail = program.detail.as_deref().unwrap_or("it was not seen to reach every voter");
+            format!("{} {}: {detail}", program.kind, program.name)
+        }));
+        let grade = if worst.verdict == ReachVerdict::Partial { Failed } else { Inconclusive };
+        return (grade, named.join("; ") + &and_more((at_risk.len() - named.len()) as u64));
+    }
+    if let Some(id) = reach.unasked.first() {
+        let detail = format!("member {id} is down or too old, so its drones and proxies were not checked");
+        return (Inconclusive, detail);
+    }
+    let drones = reach.programs.iter().filter(|program| program.kind == ProgramKind::Drone).count();
+    let proxies = match reach.programs.len() - drones {
+        0 if drones == 0 => return (Passed, "no drone or proxy is connected".to_owned()),
+        1 => "1 proxy".to_owned(),
+        proxies => format!("{proxies} proxies"),
+    };
+    (Passed, format!("{} and {proxies} reach every voter", count(drones as u64, "drone")))
+}

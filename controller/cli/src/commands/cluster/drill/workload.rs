@@ -1,0 +1,200 @@
+//! The requests that run throughout a drill, and record what they see.
+
+use super::evidence::{Evidence, Violation};
+use crate::common::Out;
+use crate::common::format::{clean, key};
+use futures::StreamExt;
+use futures::future::join_all;
+use holdfast_api::ApiErrorKind;
+use holdfast_api::boot_clock::boot_ms;
+use holdfast_api::lock::{AcquireLock, HeldLock};
+use holdfast_api::watch::{KeyEventKind, KeyPosition};
+use holdfast_client::{Client, ClientError, KeyWatch, Lease, RequestOptions};
+use std::cell::{Ref, RefCell};
+use std::time::Duration;
+use tokio::time::sleep;
+
+pub(super) const NAMESPACE: &str = "holdfast-drill";
+/// Held from the start of a drill to its end. It must survive every failover, and it keeps other drills out.
+pub(super) const DRILL_LOCK: &str = "drill";
+/// A contender's average pause between two requests. Five contenders make about 100 writes per second.
+pub(super) const STEP: Duration = Duration::from_millis(50);
+const MEMBERS_POLL: Duration = Duration::from_millis(250);
+const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(500);
+/// Requests are retried through any outage, since an abandoned acquisition could leave its key held.
+const RETRY_MS: u64 = 2 * 86_400_000;
+
+/// Gives observations their time, and prints the timeline as it grows.
+pub(super) struct Recorder {
+    evidence: RefCell<Evidence>,
+    began_ms: u64,
+    out: Out,
+}
+
+impl Recorder {
+    pub(super) fn start(out: Out) -> Self {
+        Self { evidence: RefCell::default(), began_ms: boot_ms(), out }
+    }
+
+    pub(super) fn now_ms(&self) -> u64 {
+        boot_ms().saturating_sub(self.began_ms)
+    }
+
+    pub(super) fn evidence(&self) -> Ref<'_, Evidence> {
+        self.evidence.borrow()
+    }
+
+    /// Calls `observe` with the evidence and the present time.
+    pub(super) fn record(&self, observe: impl FnOnce(&mut Evidence, u64)) {
+        let mut evidence = self.evidence.borrow_mut();
+        let printed = evidence.timeline.len();
+        observe(&mut evidence, self.now_ms());
+        for event in evidence.timeline.iter().skip(printed) {
+            let line = format!("{:7.2}s  {}", event.at_ms as f64 / 1e3, clean(&event.message));
+            if self.out.json {
+                self.out.note(&line);
+            } else {
+                // The drill must go on to its cleanup even if no one reads it.
+                let _ = self.out.text(&line);
+            }
+        }
+    }
+
+    pub(super) fn note(&self, message: impl Into<String>) {
+        self.record(|evidence, now_ms| evidence.note(now_ms, message.into()));
+    }
+}
+
+pub(super) fn lock_request(name: &str, holder: &str) -> AcquireLock {
+    AcquireLock {
+        name: name.to_owned(),
+        namespace: NAMESPACE.to_owned(),
+        holder: holder.to_owned(),
+        ..AcquireLock::default()
+    }
+}
+
+pub(super) struct Workload<'a> {
+    client: Client,
+    recorder: &'a Recorder,
+}
+
+impl<'a> Workload<'a> {
+    pub(super) fn new(client: &Client, recorder: &'a Recorder) -> Self {
+        let options = RequestOptions {
+            deadline_ms: RETRY_MS,
+            all_unreachable_ms: RETRY_MS,
+            ..client.options().clone()
+        };
+        Self { client: client.with_options(options), recorder }
+    }
+
+    /// Runs until it is dropped. `lease` holds [`DRILL_LOCK`].
+    pub(super) async fn run(self, lease: Lease, holder: &str, watch_from: Option<KeyPosition>) {
+        // The names are new, because the locks of a drill that was killed may still be held.
+        let [a, b] = ["a", "b"].map(|letter| format!("{}-{letter}", lease.token()));
+        let contenders = [DRILL_LOCK, &a, &a, &b, &b].map(|name| self.contend(lock_request(name, holder)));
+        tokio::join!(
+            self.hold(&lease),
+            join_all(contenders),
+            self.poll_members(),
+            self.watch_keys(watch_from)
+        );
+    }
+
+    async fn hold(&self, lease: &Lease) {
+        let token = lease.token();
+        let hard_at_ms = |now_ms: u64| now_ms.saturating_add(lease.left().as_millis() as u64);
+        self.recorder.record(|seen, now_ms| seen.acquired(now_ms, DRILL_LOCK, token, hard_at_ms(now_ms)));
+        while lease.is_held() {
+            self.recorder.record(|seen, now_ms| seen.holds_until(DRILL_LOCK, token, hard_at_ms(now_ms)));
+            sleep(STEP).await;
+        }
+        self.lapsed(DRILL_LOCK, token);
+    }
+
+    async fn contend(&self, request: AcquireLock) {
+        let name = &request.name;
+        loop {
+            pause().await;
+            let sent_ms = self.recorder.now_ms();
+            match self.client.acquire_lock(&request).await {
+                Ok(lease) => {
+                    let token = lease.token;
+                    let hard_at_ms = sent_ms.saturating_add(lease.hard_in_ms);
+                    self.recorder.record(|seen, now_ms| seen.acquired(now_ms, name, token, hard_at_ms));
+                    let held = HeldLock { name: name.clone(), namespace: NAMESPACE.to_owned(), token };
+                    self.renew_and_release(&held).await;
+                }
+                Err(error) if error.kind() == Some(ApiErrorKind::KeyHeld) => {
+                    self.recorder.record(|seen, now_ms| seen.refused(now_ms, name));
+                }
+                Err(error) => self.failed("a write", &error).await,
+            }
+        }
+    }
+
+    async fn renew_and_release(&self, held: &HeldLock) {
+        pause().await;
+        match self.client.renew_lock(held).await {
+            Ok(_) => self.recorder.record(Evidence::renewed),
+            Err(error) if error.kind() == Some(ApiErrorKind::NotHolder) => {
+                self.lapsed(&held.name, held.token)
+            }
+            Err(error) => self.failed("a write", &error).await,
+        }
+        pause().await;
+        self.recorder.record(|seen, now_ms| seen.holds_until(&held.name, held.token, now_ms));
+        // A release that finds the key free is no lapse: it may be the retry of one that has freed it.
+        while let Err(error) = self.client.release_lock(held).await {
+            self.failed("a write", &error).await;
+        }
+        self.recorder.record(Evidence::wrote);
+    }
+
+    async fn poll_members(&self) {
+        loop {
+            sleep(MEMBERS_POLL).await;
+            match self.client.get_cluster().await {
+                Ok(view) => self.recorder.record(|seen, now_ms| seen.saw_cluster(now_ms, &view)),
+                Err(error) => self.failed("a read", &error).await,
+            }
+        }
+    }
+
+    async fn watch_keys(&self, from: Option<KeyPosition>) {
+        let mut events = std::pin::pin!(self.client.watch_keys(KeyWatch { from, ..KeyWatch::default() }));
+        while let Some(event) = events.next().await {
+            match event {
+                Ok(event) => self.recorder.record(|seen, now_ms| {
+                    seen.watched_token = seen.watched_token.max(event.token);
+                    if event.kind == KeyEventKind::Expired && event.namespace != NAMESPACE {
+                        let message = format!("key {} expired", key(&event.namespace, &event.name));
+                        seen.violated(now_ms, Violation::ForeignExpiry, message);
+                    }
+                }),
+                Err(error) => {
+                    self.failed("the watch of keys", &error).await;
+                    if error.kind() == Some(ApiErrorKind::Gone) {
+                        return;
+                    }
+                }
+            }
+        }
+    }
+
+    fn lapsed(&self, name: &str, token: u64) {
+        let message = format!("lock {name} with token {token} lapsed");
+        self.recorder.record(|seen, now_ms| seen.violated(now_ms, Violation::Lapse, message));
+    }
+
+    async fn failed(&self, what: &str, error: &ClientError) {
+        self.recorder.note(format!("{what} failed: {error}"));
+        sleep(PAUSE_AFTER_ERROR).await;
+    }
+}
+
+/// The length is random, so that the contenders do not fall into step.
+async fn pause() {
+    sleep(STEP.mul_f64(0.5 + rand::random::<f64>())).await;
+}

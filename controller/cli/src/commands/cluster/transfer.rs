@@ -1,0 +1,77 @@
+//! `holdfast cluster transfer-leader`.
+
+use super::status::leader_of;
+use crate::common::{CliError, Out};
+use holdfast_api::ControllerUrl;
+use holdfast_api::http::DrainResult;
+use holdfast_client::{Client, ClientError};
+
+pub(super) async fn run(
+    client: &Client,
+    urls: &[ControllerUrl],
+    to: Option<u64>,
+    out: &Out,
+) -> Result<(), CliError> {
+    let updated = transfer(client, urls, to).await?;
+    let text = if updated { "the leader has handed over" } else { "that member is already the leader" };
+    out.result(&DrainResult { updated, remaining: None }, text)
+}
+
+/// Makes member `to` the leader, or else any other voter, and fails unless it leads afterwards. Returns
+/// whether the leader had to change.
+pub(super) async fn transfer(
+    client: &Client,
+    urls: &[ControllerUrl],
+    to: Option<u64>,
+) -> Result<bool, CliError> {
+    let info = client.get_cluster().await?;
+    let Some((old, url)) = leader_of(&info).and_then(|leader| Some((leader.id, leader.url.as_ref()?))) else {
+        return Err(CliError::Failed("no leader is known; try again in a few seconds".to_owned()));
+    };
+    if to == Some(old) {
+        return Ok(false);
+    }
+    let mut response = client.transfer_leader_at(url, to).await;
+    // Through port-forwards the leader is reached only under a URL that was given. Followers refuse.
+    for given in urls.iter().filter(|given| given.as_str() != url) {
+        if matches!(response, Err(ClientError::Unreachable { .. }))
+            && (urls.len() == 1
+                || client.get_cluster_at(given.as_str()).await.is_ok_and(|it| it.answered_by == Some(old)))
+        {
+            response = client.transfer_leader_at(given.as_str(), to).await;
+        }
+    }
+    response?;
+    // The response only says whether the leader has stepped down. Any voter may have won the election.
+    match failure(old, to, client.get_cluster().await?.leader) {
+        Some(why) => Err(CliError::Failed(format!("{why}; see `holdfast cluster status`"))),
+        None => Ok(true),
+    }
+}
+
+fn failure(old: u64, wanted: Option<u64>, leader: Option<u64>) -> Option<String> {
+    let Some(leader) = leader else { return Some("no leader is known after the transfer".to_owned()) };
+    match wanted {
+        Some(wanted) if leader == wanted => None,
+        Some(wanted) if leader == old => Some(format!(
+            "member {wanted} has not taken over, and member {old} still leads. A member cannot lead while it \
+             is down, lags, or has a full or stuck disk"
+        )),
+        Some(wanted) => Some(format!("member {leader} has become the leader instead of member {wanted}")),
+        None if leader == old => Some(format!("no other voter has taken over, and member {old} still leads")),
+        None => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_transfer_succeeds_only_if_the_wanted_member_leads_afterwards() {
+        let succeeds =
+            |wanted| [None, Some(1), Some(2), Some(3)].map(|now| failure(1, wanted, now).is_none());
+        assert_eq!(succeeds(Some(2)), [false, false, true, false]);
+        assert_eq!(succeeds(None), [false, false, true, true]);
+    }
+}
