@@ -61,7 +61,8 @@ task_million() { bench million; } ## a million held keys on 1,000 drones, into t
 task_overload() { bench overload; } ## floods, a mass end and a mass expiry with a million keys; 10 to 30 minutes
 task_elections() { bench elections; } ## elections and pauses during an hour at full load
 task_locks() { bench locks; } ## 2,000 short locks a second for an hour; none may be refused
-task_held_locks() { bench held-locks; } ## how many locks can be held before their renewals fall behind
+task_held_locks() { bench held-locks; } ## a million locks through a failover, beside a million backends' keys; half an hour
+task_lock_clients() { bench lock-clients; } ## one process with 10,000 locks over TLS, in each language; needs Node
 task_drone() { bench drone; } ## time until a backend is ready; memory and CPU of a drone with 1,000 backends
 task_rolling() { bench rolling; } ## how long clients pause while each controller is restarted under load
 task_wake() { run_script wake; } ## the first byte from a sleeping key's URL, beside starting its program by hand

@@ -221,10 +221,8 @@ async fn lock(request: LockRequest, clients: usize, options: &Options) -> Result
 
 async fn long_lock(clients: usize, options: &Options) -> Result<Measured> {
     let cluster = options.cluster().await?;
-    let load = LongLocker::open(&cluster, clients, options.holdfast_place, RENEW_KEYS).await?;
-    // From here on, acquisitions and renewals alternate.
-    let load = load::prepare(load, RENEW_KEYS).await?;
-    Ok(load::run(load, options.span(), &cluster.servers()).await?.0)
+    let load = LongLocker::open(&cluster, clients, options.holdfast_place).await?;
+    LongLocker::measure(load, options.span(), options.renew_every(), &cluster.servers()).await
 }
 
 async fn renew(system: System, clients: usize, options: &Options, dir: &Path) -> Result<Measured> {
@@ -267,7 +265,7 @@ async fn renew_batched(clients: usize, options: &Options) -> Result<Measured> {
 async fn renew_lock(clients: usize, options: &Options) -> Result<Measured> {
     let keys = BATCH_KEYS.min(BATCH_KEYS_ALL / clients).max(1);
     let cluster = options.cluster().await?;
-    let lockers = LongLocker::open(&cluster, clients, options.holdfast_place, keys).await?;
+    let lockers = LongLocker::open(&cluster, clients, options.holdfast_place).await?;
     let load = load::prepare(lockers, keys).await?.into_iter().map(LockRenewer).collect();
     Ok(load::run(load, options.span(), &cluster.servers()).await?.0)
 }

@@ -20,6 +20,7 @@ mod flood;
 mod held_locks;
 mod holdfast;
 mod load;
+mod lock_clients;
 mod locks;
 mod million;
 mod overload;
@@ -58,8 +59,13 @@ enum Command {
     Elections(elections::Options),
     /// Acquire and release locks at a steady rate for an hour.
     Locks(locks::Options),
-    /// Hold more and more locks, until their renewals fall behind.
+    /// Hold very many locks, kill the leader, and compare their cost with that of backends' keys.
     HeldLocks(held_locks::Options),
+    /// Measure what many locks cost one process in Rust, Python and JavaScript.
+    LockClients(lock_clients::Options),
+    /// Hold locks until standard input ends. The Rust program of `lock-clients`.
+    #[command(hide = true)]
+    Hold { prefix: String, locks: u64 },
     /// Measure what many watches cost the controllers.
     Watches(watches::Options),
     /// Kill the leader and time the next connect of two clients.
@@ -99,6 +105,8 @@ fn run(command: Command) -> Result<()> {
             Command::Elections(options) => elections::run(&options).await,
             Command::Locks(options) => locks::run(&options).await,
             Command::HeldLocks(options) => held_locks::run(&options).await,
+            Command::LockClients(options) => lock_clients::run(&options).await,
+            Command::Hold { prefix, locks } => lock_clients::hold(&prefix, locks).await,
             Command::Watches(options) => watches::run(&options).await,
             Command::ClientFailover(options) => client_failover::run(&options).await,
             Command::Failover(options) => failover::run(&options).await,

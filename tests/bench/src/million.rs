@@ -15,6 +15,7 @@ use crate::load::{Times, float};
 use crate::place::NodeChoice;
 use crate::plot;
 use crate::problem::{During, Result, problem, write_json};
+use crate::report::check_limits;
 use crate::usage::{self, Memory, Steal};
 use holdfast_api::http::KeyPage;
 use holdfast_tests::harness::Process;
@@ -397,13 +398,9 @@ async fn hold(
 
 /// Kills the leader, starts it again once another controller leads, and continues to hold all keys.
 async fn kill_leader(cluster: &mut Cluster, fleet: &Fleet, options: &Options) -> Result<AfterKill> {
-    let old = cluster.inner.leader().await;
     println!("killing the leader");
     let lists = fleet.published().counts.lists;
-    let killed = Instant::now();
-    cluster.inner.controllers[old].kill9();
-    cluster.leader = cluster.inner.leader_other_than(old).await;
-    cluster.inner.restart_controller(old);
+    let killed = cluster.replace_leader().await;
     let renewed = fleet.published().counts.renewed;
     let mut looker = Looker { cluster, fleet, begin: killed, renewed, steal: Steal::read()?, looks: vec![] };
     let (holding, failed_connects) =
@@ -525,15 +522,7 @@ fn verdict(report: &Report) -> Result<()> {
         ),
         ("elections", float(report.elections), 0.0),
     ];
-    let mut missed = Vec::new();
-    for (what, value, limit) in limits.into_iter().chain(missing) {
-        let met = value <= limit;
-        println!("{value:>10.1}  {what} (at most {limit:.0}){}", if met { "" } else { "  MISSED" });
-        if !met {
-            missed.push(what);
-        }
-    }
-    if missed.is_empty() { Ok(()) } else { problem(format!("missed: {}", missed.join("; "))) }
+    check_limits(limits.into_iter().chain(missing))
 }
 
 #[cfg(test)]

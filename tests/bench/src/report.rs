@@ -1,6 +1,7 @@
 //! The rows of `bench compare`, their table, and the ratios between the systems.
 
 use crate::load::{Measured, float};
+use crate::problem::{Result, problem};
 use clap::ValueEnum;
 use serde::Serialize;
 use std::fmt;
@@ -162,6 +163,19 @@ impl Bar {
     }
 }
 
+/// Prints figures, each given as a name, a value and an upper limit. The error names those above their limit.
+pub fn check_limits<'a>(figures: impl IntoIterator<Item = (&'a str, f64, f64)>) -> Result<()> {
+    let mut missed = Vec::new();
+    for (what, value, limit) in figures {
+        let met = value <= limit;
+        println!("{value:>10.1}  {what} (at most {limit:.0}){}", if met { "" } else { "  MISSED" });
+        if !met {
+            missed.push(what);
+        }
+    }
+    if missed.is_empty() { Ok(()) } else { problem(format!("missed: {}", missed.join("; "))) }
+}
+
 /// Returns the bar for the ratio of one of Holdfast's values to a peer's.
 fn bar(ours: &Row, value: &str, peer: System) -> Option<Bar> {
     use System::{Etcd, Etcd35, Zookeeper};
@@ -169,6 +183,7 @@ fn bar(ours: &Row, value: &str, peer: System) -> Option<Bar> {
         (Operation::Lookup, 1, "p50", Etcd | Etcd35) => Some(Bar::AtMost(1.0)),
         (Operation::Lookup | Operation::Renew, 64, "ops/s", Etcd | Etcd35)
         | (Operation::Lock, 64, "ops/s", Zookeeper) => Some(Bar::AtLeast(1.0)),
+        (Operation::LongLock, 64, "ops/s", Zookeeper) => Some(Bar::AtLeast(1.5)),
         _ => None,
     }
 }

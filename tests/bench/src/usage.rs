@@ -1,4 +1,4 @@
-//! CPU, memory and disk writes of processes, from `/proc`.
+//! CPU, memory, threads, sockets and disk writes of processes, from `/proc`.
 
 use crate::disk::{self, Disk};
 use crate::load::float;
@@ -159,6 +159,25 @@ pub fn own_cpu_s(pid: u32) -> Result<f64> {
     let path = format!("/proc/{pid}/stat");
     let text = std::fs::read_to_string(&path).during(&path)?;
     seconds(parse_stat(&text).during(path)?.own_ticks)
+}
+
+/// Returns the number of threads of a process.
+pub fn threads(pid: u32) -> Result<u64> {
+    let path = format!("/proc/{pid}/task");
+    Ok(std::fs::read_dir(&path).during(&path)?.count() as u64)
+}
+
+/// Returns the inodes of a process's TCP sockets over IPv4.
+pub fn tcp_sockets(pid: u32) -> Result<HashSet<String>> {
+    let path = format!("/proc/{pid}/fd");
+    let files = std::fs::read_dir(&path).during(&path)?;
+    let open: HashSet<PathBuf> = files.filter_map(|file| file.ok()?.path().read_link().ok()).collect();
+    let table = std::fs::read_to_string("/proc/net/tcp").during("/proc/net/tcp")?;
+    let inodes = table.lines().filter_map(|line| line.split_whitespace().nth(9));
+    Ok(inodes
+        .filter(|inode| open.contains(Path::new(&format!("socket:[{inode}]"))))
+        .map(str::to_owned)
+        .collect())
 }
 
 /// Memory of a process, in bytes.

@@ -7,13 +7,13 @@
 //!   also renews all its keys in the window.
 //! - *lookup*: `POST /ctrl/connect` to a held key, which is a linearizable read. The drones renew as for *acquire*.
 //! - *lock*: `POST /ctrl/key/acquire` of a free key, with the headers that the clients send. No backend is started.
-//! - *long_lock*: the same, and one `POST /ctrl/key/renew` for each lock.
+//! - *long_lock*: the same, and each client renews all its locks by `POST /ctrl/key/renew-round`.
 //! - *empty_write*: `POST /ctrl/key/release` of a free key: a request and a log entry that change no key. This is the limit for
 //!   any write.
 //! - *renew*: a frame for one key (`RenewKey`). Each client is the session of a drone, with one frame in flight.
 //! - *renew_batched*: a frame for all keys of a drone (`RenewKeys`), with one frame in flight for each drone. An operation is
 //!   one key; a time is that of a frame.
-//! - *renew_lock*: `POST /ctrl/key/renew` of one held lock after another. Its rate limits how many locks can be held.
+//! - *renew_lock*: `POST /ctrl/key/renew` of one held lock after another.
 //!
 //! Every renewal is part of an entry that a quorum has synced. Clients and drones connect to the leader by default, as
 //! `holdfast-client` and the real drone do.
@@ -21,6 +21,7 @@
 pub mod fleet;
 pub mod hosted;
 pub mod http;
+pub mod lock_holders;
 pub mod long_locks;
 pub mod lookup;
 
@@ -28,6 +29,8 @@ use crate::load::Client;
 use crate::place::NodeChoice;
 use crate::problem::{During, Result, problem};
 use crate::usage::Servers;
+use futures::TryStreamExt;
+use holdfast_client::KeyFilter;
 use holdfast_tests::harness;
 use holdfast_tests::sim_drone::{Behaviour, Identity, LeanDrone as Drone};
 use http::HttpClient;
@@ -97,6 +100,13 @@ pub async fn connect<T>(
     Ok(look(connected))
 }
 
+/// Returns how many held keys with this prefix a cluster lists.
+pub async fn count_keys(cluster: &harness::Cluster, prefix: &str) -> Result<u64> {
+    let filter = KeyFilter { namespace: None, prefix: Some(prefix.to_owned()), page_rows: Some(1_000) };
+    let keys = cluster.client().list_keys(filter);
+    keys.try_fold(0, |count, _| async move { Ok(count + 1) }).await.during("listing the keys")
+}
+
 impl Cluster {
     /// Starts three controllers with these flags.
     pub async fn start(election_timeout: Option<&str>, flags: &[(&str, &str)]) -> Result<Self> {
@@ -124,6 +134,16 @@ impl Cluster {
             .collect::<Result<_>>()?;
         let leader = inner.leader().await;
         Ok(Self { inner, addrs, leader, ttl_ms: None })
+    }
+
+    /// Kills the leader, and starts it again once another controller leads. Returns the time of the kill.
+    pub async fn replace_leader(&mut self) -> Instant {
+        let old = self.inner.leader().await;
+        let killed = Instant::now();
+        self.inner.controllers[old].kill9();
+        self.leader = self.inner.leader_other_than(old).await;
+        self.inner.restart_controller(old);
+        killed
     }
 
     /// Returns the process ids of the controllers.
