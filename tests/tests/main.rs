@@ -21,6 +21,7 @@ mod console;
 mod damage;
 mod decoders;
 mod disks;
+mod drill;
 mod embedding;
 mod examples;
 mod failover;
