@@ -20,6 +20,8 @@ export function deadlinesOf(sentAtMs, lease) {
 
 export class Lock {
   #lost = new AbortController();
+  /** Mirrors `signal.aborted`, which is too slow to read for thousands of locks at each tick. */
+  #isLost = false;
   signal = this.#lost.signal;
   /** Whether a renewal outside its round is queued or in flight. */
   isRenewing = false;
@@ -40,7 +42,7 @@ export class Lock {
   /** @param {number} nowMs @returns {boolean} Whether it is held. If it has lapsed, that is signalled. */
   check(nowMs) {
     if (nowMs >= this.softAtMs) this.lose("it could not be renewed in time");
-    return !this.signal.aborted;
+    return !this.#isLost;
   }
 
   /** @param {Deadlines} deadlines @param {number} nowMs */
@@ -67,7 +69,9 @@ export class Lock {
 
   /** @param {string} why */
   lose(why) {
-    if (!this.signal.aborted) this.#lost.abort(new LeaseLost(`the key ${this.name} is lost: ${why}`));
+    if (this.#isLost) return;
+    this.#isLost = true;
+    this.#lost.abort(new LeaseLost(`the key ${this.name} is lost: ${why}`));
   }
 
   /** @param {"renew" | "release"} verb */

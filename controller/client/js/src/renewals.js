@@ -14,16 +14,31 @@ import { bootMs } from "./wait.js";
 const SLEEP_MS_MAX = 1_000;
 /** Shortest sleep, since each tick visits every lock. */
 const SLEEP_MS_MIN = 10;
-/** Most renewals in flight for one ttl. Ttls share no slots, so that a long one cannot delay a short one. */
+/**
+ * Most rounds in flight for one ttl, and most single renewals of its refused rounds. They share no slots, so
+ * that a long ttl cannot delay a short one, and a round does not queue behind thousands of single renewals.
+ */
 const IN_FLIGHT_MAX = 8;
 /** A member that has never responded is overdue this many times sooner: a firewall may hide all of them. */
 const UNPROVEN_DIVISOR = 8;
+/**
+ * A renewal goes to the back of the queue if it has waited this many times longer than it has left. Otherwise
+ * an overloaded client would serve only locks that lapse in flight, and lose all in place of the excess.
+ */
+const REQUEUE_RATIO = 5;
 
 /** @typedef {import("./lock.js").Lock} Lock */
 
+class TtlGroup {
+  /** @type {Set<Round>} */
+  rounds = new Set();
+  roundSlots = new Slots(IN_FLIGHT_MAX);
+  singleSlots = new Slots(IN_FLIGHT_MAX);
+}
+
 export class Renewals {
   #transport;
-  /** @type {Map<number | undefined, { rounds: Set<Round>, slots: Slots }>} */
+  /** @type {Map<number | undefined, TtlGroup>} */
   #byTtl = new Map();
   /** @type {ReturnType<typeof setTimeout> | undefined} */
   #timer;
@@ -40,7 +55,7 @@ export class Renewals {
    * @param {Lock} lock @param {number | undefined} ttlMs
    */
   add(lock, ttlMs) {
-    const group = this.#byTtl.get(ttlMs) ?? { rounds: new Set(), slots: new Slots(IN_FLIGHT_MAX) };
+    const group = this.#byTtl.get(ttlMs) ?? new TtlGroup();
     this.#byTtl.set(ttlMs, group);
     const round =
       [...group.rounds].find((other) => other.accepts(lock)) ?? new Round(randomUUID(), lock.namespace);
@@ -71,33 +86,44 @@ export class Renewals {
     this.#tickAtMs = Infinity;
     const nowMs = bootMs();
     let nextAtMs = Infinity;
-    for (const { rounds, slots } of this.#byTtl.values()) {
-      for (const round of rounds) nextAtMs = Math.min(nextAtMs, this.#startDue(round, slots, nowMs));
+    for (const group of this.#byTtl.values()) {
+      for (const round of group.rounds) nextAtMs = Math.min(nextAtMs, this.#startDue(round, group, nowMs));
     }
     this.#tickBy(nextAtMs);
   }
 
-  /** @param {Round} round @param {Slots} slots @param {number} nowMs @returns {number} Its next event. */
-  #startDue(round, slots, nowMs) {
+  /** @param {Round} round @param {TtlGroup} group @param {number} nowMs @returns {number} Its next event. */
+  #startDue(round, group, nowMs) {
+    const isSingly = nowMs < round.singlyUntilMs;
     let nextAtMs = Infinity;
     for (const lock of round.locks) {
       if (!lock.check(nowMs)) continue;
       nextAtMs = Math.min(nextAtMs, lock.softAtMs);
-      if (round.isRenewing || lock.isRenewing) continue;
+      if (round.isRenewing || (isSingly && lock.isRenewing)) continue;
       const dueAtMs = Math.max(lock.dueAtMs, round.notBeforeMs);
       if (nowMs < dueAtMs) nextAtMs = Math.min(nextAtMs, dueAtMs);
-      else this.#start(round, slots, nowMs < round.singlyUntilMs ? lock : undefined);
+      else if (isSingly) this.#start(round, group.singleSlots, nowMs, lock);
+      else this.#start(round, group.roundSlots, nowMs);
     }
     return nextAtMs;
   }
 
-  /** @param {Round} round @param {Slots} slots @param {Lock} [only] Renews this in place of the round. */
-  async #start(round, slots, only) {
+  /**
+   * @param {Round} round @param {Slots} slots @param {number} queuedAtMs
+   * @param {Lock} [only] Renews this in place of the round.
+   */
+  async #start(round, slots, queuedAtMs, only) {
     const subject = only ?? round;
     const { signal } = only ?? round.emptied;
     subject.isRenewing = true;
+    const locks = only ? [only] : round.locks;
+    const renew = async () => {
+      const nowMs = bootMs();
+      if (nowMs - queuedAtMs > REQUEUE_RATIO * timeLeftMs([...locks], nowMs)) return;
+      await this.#renew(round, locks, signal);
+    };
     try {
-      await slots.run(() => this.#renew(round, only ? [only] : round.locks, signal), signal);
+      await slots.run(renew, signal);
     } catch (error) {
       if (!signal.aborted) throw error;
     }
@@ -117,7 +143,8 @@ export class Renewals {
     /** @type {Set<Promise<"done" | "failed">>} */
     const inFlight = new Set();
     const over = new AbortController();
-    const end = () => over.abort();
+    // Without a reason, each renewal would pay for the stack trace of an exception.
+    const end = () => over.abort("ended");
     setMaxListeners(0, over.signal);
     signal.addEventListener("abort", end);
     try {

@@ -8,7 +8,9 @@ import { BadAnswer, Client, LeaseLost } from "holdfast-client";
 
 import { Lock, deadlinesOf } from "../src/lock.js";
 import { Releases } from "../src/releases.js";
+import { Renewals } from "../src/renewals.js";
 import { Round } from "../src/round.js";
+import { bootMs } from "../src/wait.js";
 import { fakeController, refused } from "./fake.js";
 import { runProgram, stopClock, until } from "./support.js";
 
@@ -102,7 +104,7 @@ test("a refused round falls back to single renewals for a minute", async (t) => 
   await renewAt(220, locks);
 });
 
-test("single renewals that hang are bounded, and do not delay another ttl", async (t) => {
+test("single renewals that hang are bounded, and delay neither another ttl nor a round", async (t) => {
   const { routes, usual, hold, sent, renewAt } = await setUp(t);
   const slow = await Promise.all(Array.from({ length: 12 }, (_, token) => hold(token)));
   const other = await hold(99, { ttlMs: 9_000 });
@@ -115,8 +117,34 @@ test("single renewals that hang are bounded, and do not delay another ttl", asyn
   await until(() => begun() >= 8 + 1);
   await renewAt(20, [other]);
   assert.equal(begun(), 8 + 1);
+  routes["renew-round"] = usual["renew-round"];
+  await renewAt(90, slow);
   resume();
-  await renewAt(30, slow);
+});
+
+test("a lock that has nearly lapsed in the queue yields to one that can still be saved", async (t) => {
+  const clock = stopClock(t);
+  const attempts = new Map();
+  const renewals = new Renewals({
+    nextInTurn: () => "url",
+    isProven: () => true,
+    avoid() {},
+    once: ({ body }) => new Promise((respond) => attempts.set(body.token, respond)),
+  });
+  const locks = Array.from({ length: 10 }, (_, token) => {
+    const deadlines = deadlinesOf(bootMs(), { ...LEASE, soft_in_ms: token === 8 ? 100_000 : 400_000 });
+    return new Lock({ name: "k", namespace: `n${token}` }, token, deadlines);
+  });
+  t.after(() => locks.forEach((lock) => lock.lose("the test has ended")));
+  for (const lock of locks) renewals.add(lock, undefined);
+  clock.seconds = 1;
+  await until(() => attempts.size === 8);
+  clock.seconds = 99;
+  for (const token of [0, 1]) {
+    attempts.get(token)(JSON.stringify({ token, ...LEASE, renew_in_ms: 200_000 }));
+    await until(() => attempts.size === 9 + token);
+  }
+  assert.deepEqual([...attempts.keys()].slice(8), [9, 8]);
 });
 
 test("a burst of acquisitions is queued, and leaves few connections open", async (t) => {
