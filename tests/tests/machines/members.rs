@@ -18,7 +18,7 @@ use std::path::Path;
 
 const CLIENTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../controller/client");
 /// Keys are renewed every second, so the test sees a holder's requests arrive without waiting for an expiry.
-const LEASE: &str = "renew=1s,soft=100s,hard=110s,expiry=120s";
+const LEASE: &str = "renew=1s,soft=100s,hard=110s,expiry=130s";
 /// An expiry that has moved this far was renewed by a request sent after it was first read.
 const TWO_RENEWALS_MS: u64 = 1_500;
 const HELD_KEYS: [&str; 5] = ["app", "js", "python", "run", "rust"];
@@ -37,7 +37,12 @@ await new Client().hold('js', async ({ signal }) => {
 });";
 
 async fn hold(controller: &Machine, name: &str) -> Lease {
-    let request = AcquireLock { name: name.into(), wait_ms: Some(60_000), ..AcquireLock::default() };
+    let request = AcquireLock {
+        name: name.into(),
+        holder: "test".into(),
+        wait_ms: Some(60_000),
+        ..AcquireLock::default()
+    };
     Lease::acquire(&controller.client(), &request).await.unwrap()
 }
 
