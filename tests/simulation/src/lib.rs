@@ -52,3 +52,11 @@ pub use options::{MINUTES_DEFAULT, Options};
 pub use report::Counts;
 pub use run::{Outcome, run};
 pub use world::{Breakage, Failure, Fault, Lasting, Operation, scripted};
+
+/// What the tests try without a world.
+pub mod parts {
+    pub use crate::invariants::KeptKeysRun;
+    pub use crate::invariants::progress::{CATCH_UP_NS_MAX, HAND_OVER_NS_MAX, Measured, Progress};
+    pub use crate::runtime::{Clock, EXACT_PPM, SimWatch};
+    pub use crate::world::{MS, SECOND};
+}

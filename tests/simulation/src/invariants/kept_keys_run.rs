@@ -110,22 +110,3 @@ impl KeptKeysRun {
         self.waits.keys().next().cloned()
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_broken_drone_may_cost_a_kept_key_only_one_start_in_a_row() {
-        let may_fail_after = |between: fn(&mut KeptKeysRun)| {
-            let mut check = KeptKeysRun::default();
-            check.fails_on_broken_drone("k", 0).unwrap();
-            between(&mut check);
-            check.acquired("k", true);
-            check.fails_on_broken_drone("k", 20 * SECOND).is_ok()
-        };
-        assert!(!may_fail_after(|_| {}));
-        assert!(may_fail_after(|check| check.may_fail_again("k")));
-        assert!(may_fail_after(|check| check.acquired("k", true)));
-    }
-}

@@ -35,6 +35,7 @@ mod versions_are_tried;
 
 pub use files_follow_their_key::WriteIds;
 pub use keeps_its_timeline::KeyTimeline;
+pub use kept_keys_run::KeptKeysRun;
 pub use keys::{RoundCounts, program_name};
 pub use starts_are_placed::Choice;
 pub use versions_are_tried::BROKEN_SOURCE;

@@ -48,28 +48,3 @@ impl Clock {
         self.real_ns(u64::try_from(boot_ms).unwrap_or(0).saturating_mul(1_000_000))
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_clock_that_changes_its_speed_does_not_jump() {
-        let clock = Clock { offset_ns: -5_000, speed_ppm: 1_049_000 };
-        let slow = clock.at_speed(951_000, 7_000_000);
-        assert_eq!(slow.shows(7_000_000), clock.shows(7_000_000));
-        assert_eq!(slow.shows(8_000_000) - slow.shows(7_000_000), 951_000);
-    }
-
-    #[test]
-    fn a_deadline_is_met_at_the_first_moment_that_shows_it() {
-        for speed_ppm in [950_000, EXACT_PPM, 1_049_999] {
-            let clock = Clock { offset_ns: 77, speed_ppm };
-            for clock_ns in [0, 78, 1_000_000_007, 3_600_000_000_000] {
-                let real_ns = clock.real_ns(clock_ns);
-                assert!(clock.shows(real_ns) >= clock_ns);
-                assert!(real_ns == 0 || clock.shows(real_ns - 1) < clock_ns);
-            }
-        }
-    }
-}

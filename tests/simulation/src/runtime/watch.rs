@@ -116,32 +116,3 @@ impl<T: OptionalSend + OptionalSync> WatchReceiver<SimWatch, T> for SimWatchRece
         self.channel.value.read()
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use futures::FutureExt;
-
-    #[test]
-    fn a_receiver_sees_the_last_value_and_then_that_all_senders_are_gone() {
-        let (sender, mut receiver) = SimWatch::channel(1_u64);
-        drop(sender.clone());
-        assert_eq!(receiver.changed().now_or_never(), None);
-        sender.send(2).unwrap();
-        drop(sender);
-        assert_eq!(receiver.changed().now_or_never(), Some(Ok(())));
-        assert_eq!(*receiver.borrow_watched(), 2);
-        assert_eq!(receiver.changed().now_or_never(), Some(Err(RecvError(()))));
-    }
-
-    #[test]
-    fn a_value_is_sent_only_while_there_is_a_receiver() {
-        let sender = SimWatch::channel(1_u64).0;
-        assert!(sender.clone().send(2).is_err());
-        let mut receiver = sender.subscribe();
-        assert_eq!(*receiver.borrow_watched(), 1);
-        sender.send(3).unwrap();
-        assert_eq!(*receiver.borrow_and_update(), 3);
-        assert_eq!(receiver.changed().now_or_never(), None);
-    }
-}

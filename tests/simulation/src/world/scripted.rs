@@ -1,5 +1,4 @@
-//! Runs that drive a world step by step, and panic if it goes wrong. The crate's integration tests call them:
-//! a unit test that made a world would have openraft compiled and optimised a second time.
+//! Runs that drive a world step by step, and panic if it goes wrong. The tests call them.
 
 #![allow(clippy::unwrap_used, reason = "a run that panics has found something")]
 

@@ -1,7 +1,5 @@
 //! Seeds for every run of `make test`, and tests of the simulation itself.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "these are tests")]
-
 use clap::ValueEnum;
 use holdfast_simulation::{Breakage, Fault, Lasting, Options, Outcome, run, scripted};
 use std::collections::BTreeSet;
