@@ -1,10 +1,9 @@
 //! The calls of the API, typed.
 
+use crate::background::BackgroundWork;
 use crate::error::ClientError;
-use crate::lease::{LockRounds, ReleaseRetries};
 use crate::listing::{BackendQuery, DroneFilter, KeyFilter, query, rows};
 use crate::policy::RequestOptions;
-use crate::stream::StartingWatches;
 use crate::targets::normal_url;
 use crate::transport::{Attempts, Body, Call, Reply, Transport, Wait, random_idempotency_key, with_causes};
 use bytes::Bytes;
@@ -38,14 +37,6 @@ pub struct Client {
     pub(crate) transport: Arc<Transport>,
     pub(crate) background: Arc<BackgroundWork>,
     options: Arc<RequestOptions>,
-}
-
-/// The state of the tasks that a client and its clones have started.
-#[derive(Debug, Default)]
-pub(crate) struct BackgroundWork {
-    pub(crate) rounds: LockRounds,
-    pub(crate) releases: ReleaseRetries,
-    pub(crate) watches: StartingWatches,
 }
 
 impl Client {

@@ -59,6 +59,7 @@
 //! 6. A status stream yields each status once and in order, however often it reconnects. So does a watch of keys.
 #![warn(missing_docs)]
 
+mod background;
 mod client;
 mod error;
 mod exec;
@@ -66,6 +67,7 @@ mod files;
 mod health;
 mod key_settings;
 mod lease;
+mod lease_state;
 mod listing;
 mod lock;
 mod machines;
@@ -83,7 +85,8 @@ mod watch;
 pub use client::{Client, OutputStream, SnapshotStream};
 pub use error::ClientError;
 pub use exec::Execution;
-pub use lease::{Deadlines, Lease, LeaseState, Lost};
+pub use lease::Lease;
+pub use lease_state::{Deadlines, LeaseState, Lost};
 pub use listing::{BackendQuery, DroneFilter, KeyFilter};
 pub use policy::RequestOptions;
 pub use released::api;

@@ -6,12 +6,11 @@ use crate::policy::backoff_ms;
 use crate::sse::{Event, Parser};
 use crate::transport::{Call, Wait, with_causes};
 use crate::watch::KeyWatch;
-use futures::future::{Shared, join_all};
-use futures::{FutureExt, Stream, stream};
+use futures::future::join_all;
+use futures::{Stream, stream};
 use holdfast_api::BackendStatus;
 use holdfast_api::http::BackendStatusMessage;
 use holdfast_api::watch::KeyEvent;
-use parking_lot::Mutex;
 use reqwest::Response;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
@@ -179,25 +178,6 @@ impl Client {
             let limit_ms = self.options().deadline_ms.max(self.options().attempt_ms);
             let _ = timeout(Duration::from_millis(limit_ms), join_all(starting)).await;
         }
-    }
-}
-
-/// The watches of a client that begin "now", and do not know their position yet.
-#[derive(Debug, Default)]
-pub(crate) struct StartingWatches(Mutex<Vec<Shared<oneshot::Receiver<()>>>>);
-
-impl StartingWatches {
-    /// Counts a watch as starting until the result is dropped.
-    fn add(&self) -> oneshot::Sender<()> {
-        let (starting, begun) = oneshot::channel();
-        self.pending().push(begun.shared());
-        starting
-    }
-
-    fn pending(&self) -> parking_lot::MutexGuard<'_, Vec<Shared<oneshot::Receiver<()>>>> {
-        let mut watches = self.0.lock();
-        watches.retain(|begun| begun.clone().now_or_never().is_none());
-        watches
     }
 }
 

@@ -8,13 +8,11 @@ mod renewer;
 mod rounds;
 mod schedule;
 
-pub(crate) use release::ReleaseRetries;
-pub(crate) use rounds::LockRounds;
-
 use crate::client::Client;
 use crate::error::ClientError;
+use crate::lease_state::{Deadlines, LeaseState, Lost};
 use holdfast_api::boot_clock::boot_ms;
-use holdfast_api::lock::{AcquireLock, HeldLock, LockLease};
+use holdfast_api::lock::{AcquireLock, HeldLock};
 use rounds::RoundMember;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -30,47 +28,6 @@ async fn sleep_until(at_ms: u64) {
         }
         tokio::time::sleep(Duration::from_millis(left_ms.min(SLEEP_MAX_MS))).await;
     }
-}
-
-/// The deadlines of a lease, in milliseconds of `CLOCK_BOOTTIME`: since the machine was started, suspensions included.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Deadlines {
-    /// When the lease is renewed.
-    pub renew_at_ms: u64,
-    /// When the lease counts as lost unless it was renewed, and the work is to end gracefully.
-    pub soft_at_ms: u64,
-    /// When the work must have ended.
-    pub hard_at_ms: u64,
-}
-
-impl Deadlines {
-    /// Those of a request that was sent no earlier than `asked_ms`.
-    fn new(asked_ms: u64, lease: &LockLease) -> Self {
-        let at = |in_ms: u64| asked_ms.saturating_add(in_ms);
-        Self {
-            renew_at_ms: at(lease.renew_in_ms),
-            soft_at_ms: at(lease.soft_in_ms),
-            hard_at_ms: at(lease.hard_in_ms),
-        }
-    }
-}
-
-/// Why a [`Lease`] is lost.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lost {
-    /// It could not be renewed in time. The work must have ended within [`Lease::left`].
-    Deadline,
-    /// The controllers say that the token does not hold the key any more. The work must end at once.
-    NotHolder,
-}
-
-/// What is known of a [`Lease`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LeaseState {
-    /// It is held until these deadlines, and longer if it is renewed.
-    Held(Deadlines),
-    /// It is lost for good. These were its last deadlines.
-    Lost(Lost, Deadlines),
 }
 
 /// A key that this program holds. It is renewed in the background until it is released, dropped or [lost](Self::lost).

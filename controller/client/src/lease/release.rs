@@ -1,36 +1,19 @@
 //! Releases a lease, and keeps trying in the background if that fails. Cluster time stands still during an
 //! outage, so the key would otherwise stay held for up to a ttl after it.
 
+use crate::background::ReleaseRetries;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::lock::is_rejection;
 use crate::policy::{BACKOFF_MS_MAX, RequestOptions};
 use holdfast_api::lock::HeldLock;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{sleep, timeout};
 
 /// How long a release is retried in the background. After that the key expires.
 const RETRY_MAX: Duration = Duration::from_secs(600);
-/// Most retried releases in flight while they succeed.
-const SLOTS: usize = 4;
-
-/// Paces the retried releases of a client and its clones.
-#[derive(Debug)]
-pub(crate) struct ReleaseRetries {
-    is_failing: AtomicBool,
-    /// Held for a whole request while releases fail, so that only one is in flight.
-    queue: Mutex<()>,
-    slots: Semaphore,
-}
-
-impl Default for ReleaseRetries {
-    fn default() -> Self {
-        Self { is_failing: AtomicBool::new(false), queue: Mutex::new(()), slots: Semaphore::new(SLOTS) }
-    }
-}
 
 /// A release that continues in the background if it is dropped before it is settled.
 struct PendingRelease {

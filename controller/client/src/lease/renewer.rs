@@ -1,9 +1,11 @@
 //! The task that renews one round. It sends the requests that its [`RenewalSchedule`] says are due.
 
-use super::schedule::{LeaseId, LockOutcome, Renewal, RenewalSchedule};
-use super::{Deadlines, LeaseState, sleep_until};
+use super::schedule::{LockOutcome, Renewal, RenewalSchedule};
+use super::sleep_until;
+use crate::background::RoundChange;
 use crate::client::Client;
 use crate::error::ClientError;
+use crate::lease_state::{Deadlines, LeaseId};
 use crate::lock::{is_rejection, is_transient};
 use crate::policy::{RequestOptions, renewal_overdue_ms, renewal_pause_ms};
 use crate::transport::{Call, random_idempotency_key};
@@ -16,18 +18,11 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{sleep, timeout};
 
 /// Most single renewals of one round that are in flight or wait for a slot.
 const SINGLES_MAX: usize = 16;
-
-/// What a lease tells its round. It sends each of these once, which bounds the queue.
-#[derive(Debug)]
-pub(super) enum RoundChange {
-    Add { id: LeaseId, name: String, state: watch::Sender<LeaseState> },
-    Remove(LeaseId),
-}
 
 pub(super) struct Renewer {
     client: Client,

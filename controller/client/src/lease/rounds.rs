@@ -1,16 +1,15 @@
 //! Assigns each lease of a client to a round, in which it stays for life.
 
-use super::renewer::{Renewer, RoundChange};
-use super::schedule::LeaseId;
-use super::{Deadlines, LeaseState};
+use super::renewer::Renewer;
+use crate::background::{LeaseClass, LockRounds, RoundChange, RoundsOfClass, RunningRound};
 use crate::client::Client;
+use crate::lease_state::{Deadlines, LeaseId, LeaseState};
 use holdfast_api::limits::{BODY_BYTES_MAX, ROUND_LOCKS_MAX};
 use holdfast_api::lock::HeldLock;
-use parking_lot::Mutex;
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use tokio::runtime::{self, Handle};
+use std::sync::atomic::Ordering;
+use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
 /// Most renewals in flight for the locks of one ttl, apart from those that have become urgent.
@@ -22,31 +21,6 @@ const LOCK_BYTES_MIN: usize = (BODY_BYTES_MAX - 4096) / ROUND_LOCKS_MAX;
 const LOCK_FRAME_BYTES: usize = r#"{"name":"","token":18446744073709551615},"#.len();
 /// Most rounds in which a new lock looks for room. The next lock continues where it stopped.
 const SEARCHED_ROUNDS_MAX: usize = 8;
-
-/// What the locks of a round have in common, besides their namespace.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct LeaseClass {
-    /// A lease is renewed by the runtime that acquired it, since any other may be idle or shut down.
-    runtime: runtime::Id,
-    /// The requested ttl. It is unknown for an adopted lock, and the cluster may have lowered it.
-    ttl_ms: Option<u64>,
-    /// The granted time from renewal to soft deadline, which tells those ttls apart.
-    window_ms: u64,
-}
-
-#[derive(Debug)]
-struct RoundsOfClass {
-    slots: Arc<Semaphore>,
-    by_namespace: HashMap<String, VecDeque<RunningRound>>,
-}
-
-#[derive(Debug)]
-struct RunningRound {
-    /// Weak, so that the round ends with its last lease.
-    changes: mpsc::WeakUnboundedSender<RoundChange>,
-    /// The free bytes of its request.
-    room: Arc<Semaphore>,
-}
 
 impl RunningRound {
     fn admit(&self, id: LeaseId, bytes: u32) -> Option<RoundMember> {
@@ -68,13 +42,6 @@ impl Drop for RoundMember {
         // It fails only if the runtime has shut down.
         let _ = self.changes.send(RoundChange::Remove(self.id));
     }
-}
-
-/// The rounds of a client and its clones.
-#[derive(Debug, Default)]
-pub(crate) struct LockRounds {
-    classes: Mutex<HashMap<LeaseClass, RoundsOfClass>>,
-    next_serial: AtomicU64,
 }
 
 /// Has a lock renewed from now on.

@@ -1,7 +1,7 @@
 //! The locks of one round: which request is due, and what a response means for each lock. No IO and no clock
 //! in here. All times are in milliseconds of `CLOCK_BOOTTIME`.
 
-use super::{Deadlines, LeaseState, Lost};
+use crate::lease_state::{Deadlines, LeaseId, LeaseState, Lost};
 use crate::policy::renewal_pause_ms;
 use holdfast_api::lock::NamedLock;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,13 +11,6 @@ use tokio::sync::watch;
 const FALLBACK_MS: u64 = 60_000;
 /// How long a new lock that is already due waits for the others of its round, at most.
 const JOIN_DELAY_MS_MAX: u64 = 1_000;
-
-/// Identifies a lease within its client. The token is not enough, because a lock can be adopted twice.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct LeaseId {
-    pub(super) token: u64,
-    pub(super) serial: u64,
-}
 
 /// The locks that one request renews.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

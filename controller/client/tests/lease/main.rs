@@ -2,7 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is a failed test")]
 
-#[path = "lease/rounds.rs"]
 mod rounds;
 
 use axum::response::Response;

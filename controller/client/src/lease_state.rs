@@ -1,0 +1,51 @@
+//! What is known of a lease.
+
+use holdfast_api::lock::LockLease;
+
+/// The deadlines of a lease, in milliseconds of `CLOCK_BOOTTIME`: since the machine was started, suspensions included.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Deadlines {
+    /// When the lease is renewed.
+    pub renew_at_ms: u64,
+    /// When the lease counts as lost unless it was renewed, and the work is to end gracefully.
+    pub soft_at_ms: u64,
+    /// When the work must have ended.
+    pub hard_at_ms: u64,
+}
+
+impl Deadlines {
+    /// Those of a request that was sent no earlier than `asked_ms`.
+    pub(crate) fn new(asked_ms: u64, lease: &LockLease) -> Self {
+        let at = |in_ms: u64| asked_ms.saturating_add(in_ms);
+        Self {
+            renew_at_ms: at(lease.renew_in_ms),
+            soft_at_ms: at(lease.soft_in_ms),
+            hard_at_ms: at(lease.hard_in_ms),
+        }
+    }
+}
+
+/// Why a [`Lease`](crate::Lease) is lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lost {
+    /// It could not be renewed in time. The work must have ended within [`Lease::left`](crate::Lease::left).
+    Deadline,
+    /// The controllers say that the token does not hold the key any more. The work must end at once.
+    NotHolder,
+}
+
+/// What is known of a [`Lease`](crate::Lease).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LeaseState {
+    /// It is held until these deadlines, and longer if it is renewed.
+    Held(Deadlines),
+    /// It is lost for good. These were its last deadlines.
+    Lost(Lost, Deadlines),
+}
+
+/// Identifies a lease within its client. The token is not enough, because a lock can be adopted twice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LeaseId {
+    pub(crate) token: u64,
+    pub(crate) serial: u64,
+}
