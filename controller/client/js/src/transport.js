@@ -78,7 +78,7 @@ export class Transport {
   #controllers;
   #ca;
   #slots = new Slots(QUEUED_IN_FLIGHT_MAX);
-  #queueFailedAtMs = 0;
+  #queueFailedAtMs = -Infinity;
   #barriers = new Set();
   #membersCheckedAtMs = 0;
 
@@ -117,9 +117,11 @@ export class Transport {
     signal?.removeEventListener("abort", end);
   }
 
-  /** A call whose deadline has passed in the queue is still sent, unless a call ahead of it has given up. */
+  /** Time in the queue counts against a deadline only if a call ahead has given up meanwhile. */
   async #runQueued(call, queuedAtMs, giveUpAtMs, signal) {
-    if (this.#queueFailedAtMs > queuedAtMs && performance.now() > giveUpAtMs) {
+    if (this.#queueFailedAtMs <= queuedAtMs) {
+      giveUpAtMs += performance.now() - queuedAtMs;
+    } else if (performance.now() > giveUpAtMs) {
       throw new Unreachable("the request was not sent: no controller has served those ahead of it");
     }
     try {

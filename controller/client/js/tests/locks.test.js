@@ -173,6 +173,18 @@ test("acquisitions whose deadline passes behind failing ones are not sent", asyn
   assert.ok(sent("acquire").every(({ name }) => name !== "32"));
 });
 
+test("an acquisition that has queued behind successful ones still has its time for retries", async (t) => {
+  const { routes, usual, hold } = await setUp(t);
+  const failures = [refused(503, "NoLeader")];
+  routes.acquire = (body) => (body.name === "32" && failures.shift()) || usual.acquire(body);
+  const ahead = Promise.all(Array.from({ length: 32 }, (_, token) => hold(token)));
+  const anHourAgo = t.mock.method(performance, "now", () => -3_600_000);
+  const last = hold(32);
+  anHourAgo.mock.restore();
+  await ahead;
+  assert.equal((await last).lease.token, 32);
+});
+
 test("locks are renewed through a load balancer that has failed, while all members are silent", async (t) => {
   const { fake, routes, usual, hold, renewAt } = await setUp(t);
   const members = await Promise.all([1, 2].map(() => fakeController(t, () => undefined, "frozen")));
