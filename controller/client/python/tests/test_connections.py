@@ -119,6 +119,14 @@ class KeptConnectionTest(unittest.TestCase):
         self.client.keys()
         self.assertEqual(self.connections(), 1)
 
+    def test_a_failure_replaces_it_only_if_it_may_lead_through_a_load_balancer(self) -> None:
+        for members in ([], [self.fake.url]):
+            self.client._transport._controllers.set_members(self.fake.url, 1, members, 0)
+            self.replies.append(refused(503, "NoLeader"))
+            self.assertRaises(holdfast.Refused, self.client.keys)
+            self.client.keys()
+            self.assertEqual(self.connections(), 2)
+
     def test_what_arrives_while_it_is_idle_is_not_taken_for_a_response(self) -> None:
         self.fake.requests[0].connection.sendall(b"HTTP/1.1 400 Idle\r\ncontent-length: 0\r\n\r\n")
         until(lambda: holdfast._pool.is_readable(self.client._transport._pool._idle[0].connection.sock, 0))

@@ -90,6 +90,10 @@ class Controllers:
         order.sort(key=lambda url: now_s < self._avoided_until_s.get(url, 0.0))
         return order
 
+    def is_member(self, url: str) -> bool:
+        """Whether `url` is listed as a member. Any other URL may be a load balancer."""
+        return url in self._members
+
     def unproven(self) -> set[str]:
         """The learned controllers that have never responded, or not since they failed."""
         return set(self._known()).difference(self._given, self._responsive)

@@ -222,8 +222,10 @@ class Transport:
         self._controllers = controllers
         self._lock = threading.Lock()
         self._ca_file = ca_file
+        # Loading the system's CAs costs more than a hundred requests, so a client without TLS puts it off.
+        needs_tls = ca_file or any(url.startswith("https:") for url in controllers.order(0))
         try:
-            self._tls = ssl.create_default_context(cafile=ca_file)
+            self._tls = ssl.create_default_context(cafile=ca_file) if needs_tls else None
         except OSError as error:
             error.add_note(f"ca_file or HOLDFAST_CA must name a PEM file with certificates, got {ca_file}")
             raise
@@ -367,8 +369,9 @@ class Transport:
         self._record(url, Outcome.UNKNOWN)
 
     def _record(self, url: str, outcome: Outcome) -> None:
-        if outcome is not Outcome.FINAL:
-            # A load balancer may lead a new connection to a better controller.
+        if outcome is not Outcome.FINAL and not self._controllers.is_member(url):
+            # A load balancer may lead a new connection to a better controller. An overloaded member would
+            # only get more handshakes.
             self._pool.discard(url)
         with self._lock:
             if outcome is Outcome.NO_LEADER:
@@ -397,7 +400,11 @@ class Transport:
         try:
             if is_supervised and not kept:
                 supervise()
-            connection = kept or self._connect(url, CONNECT_TIMEOUT_S, call.attempt_s, line, cancel)
+            # A renewal asks other controllers meanwhile, so it can wait for an overloaded one.
+            handshake_s = 2 * CONNECT_TIMEOUT_S if is_supervised else call.attempt_s
+            connection = kept or self._connect(
+                url, CONNECT_TIMEOUT_S, call.attempt_s, handshake_s, line, cancel
+            )
             raw: socket.socket = connection.sock
             is_reusable = False
             try:
@@ -459,7 +466,9 @@ class Transport:
         for url in urls:
             NAMES.look_ahead(urlsplit(url).hostname or "")
 
-    def _connect(self, url: str, timeout_s: float, lookup_s: float, *cancels: Cancellation) -> http.client.HTTPConnection:
+    def _connect(
+        self, url: str, timeout_s: float, lookup_s: float, handshake_s: float, *cancels: Cancellation
+    ) -> http.client.HTTPConnection:
         """Returns a connection that each of `cancels` can end, already during the handshake: a frozen process accepts TCP.
 
         `lookup_s` limits the wait for the first addresses of a name.
@@ -481,11 +490,12 @@ class Transport:
                 if hasattr(socket, name):
                     connection.sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
             if is_tls:
+                self._tls = self._tls or ssl.create_default_context()
                 connection.sock = self._tls.wrap_socket(connection.sock, server_hostname=host, do_handshake_on_connect=False)
             for cancel in cancels:
                 cancel.use(connection.sock)
             if is_tls:
-                connection.sock.settimeout(2 * timeout_s)
+                connection.sock.settimeout(handshake_s)
                 cast(ssl.SSLSocket, connection.sock).do_handshake()
         except BaseException:
             connection.close()
@@ -532,7 +542,7 @@ class Transport:
         line = _Line()
         connection = self._pool.take(url)
         try:
-            connection = connection or self._connect(url, PROBE_S, PROBE_S, line)
+            connection = connection or self._connect(url, PROBE_S, PROBE_S, 2 * PROBE_S, line)
             line.use(connection.sock)
             connection.sock.settimeout(2 * PROBE_S if url.startswith("https:") else PROBE_S)
             connection.request("GET", f"{urlsplit(url).path}/pub/health")
