@@ -25,7 +25,7 @@ async fn wait_reach(url: String, verdict: ReachVerdict, missing: &[u64]) -> Reac
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn programs_that_were_given_one_controller_reach_the_others_and_report_a_missing_one() {
-    let mut cluster = Cluster::builder().controllers(1).drones(1).no_elections().start().await;
+    let mut cluster = Cluster::builder().controllers(1).drones(1).files_dirs().no_elections().start().await;
     let _proxy = cluster.start_proxy();
     let members = Members::new(&[ControllerUrl::parse("url", &cluster.url(0)).unwrap()]);
     let tls = ClientTls::new(None, None).unwrap();
