@@ -18,8 +18,10 @@ use holdfast_client::{Client, ClientError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long `init` waits for the first leader, even if `--timeout` is shorter.
-const FIRST_LEADER_WAIT_MIN: Duration = Duration::from_secs(10);
+/// How long `init` waits for the first leader. The members create their databases first, which can be slow.
+const FIRST_LEADER_MAX: Duration = Duration::from_secs(60);
+/// After so many failed requests `init` gives up earlier. They fail that fast only if the controller is gone.
+const FAILED_POLLS_MAX: u32 = 25;
 /// Time between two requests of a command that waits.
 const WAIT_POLL: Duration = Duration::from_millis(200);
 
@@ -112,8 +114,7 @@ async fn init(
                 let members = members.join(", ");
                 let id = &formed.cluster_id;
                 // Until the first leader is elected, only the disk of this controller holds the members.
-                let wait = FIRST_LEADER_WAIT_MIN.max(Duration::from_millis(client.options().deadline_ms));
-                if !matches!(becomes_ready(client, url, Instant::now() + wait).await, Ok(true)) {
+                if !elects_first_leader(client, url).await {
                     return Err(CliError::Failed(format!(
                         "all members of cluster {id} have responded ({members}), but it has no leader yet. \
                          Keep their data: `holdfast cluster status` shows what is missing, and `holdfast \
@@ -140,6 +141,20 @@ async fn init(
     }
     Err(unreachable
         .map_or_else(|| CliError::Usage("--controller must name a controller".to_owned()), Into::into))
+}
+
+async fn elects_first_leader(client: &Client, url: &ControllerUrl) -> bool {
+    let began = Instant::now();
+    let mut failed_polls = 0;
+    while began.elapsed() < FIRST_LEADER_MAX && failed_polls < FAILED_POLLS_MAX {
+        match client.ready_at(url.as_str()).await {
+            Ok(true) => return true,
+            Ok(false) => {}
+            Err(_) => failed_polls += 1,
+        }
+        tokio::time::sleep(WAIT_POLL).await;
+    }
+    false
 }
 
 /// Asks at least once, and returns the last answer.
