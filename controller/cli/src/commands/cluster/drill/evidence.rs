@@ -66,6 +66,8 @@ pub(super) struct Evidence {
     /// Acquisitions whose token could be compared with an earlier one.
     pub(super) compared_tokens: u64,
     pub(super) longest_pause_ms: u64,
+    /// Whether writes had not resumed at the end, so that the length of the last pause is unknown.
+    pub(super) ended_in_pause: bool,
     /// Which controllers the drones and proxies reach; `None` if the cluster has not told.
     pub(super) reach: Option<Reach>,
     /// The highest token that the watch of all keys has shown.
@@ -111,8 +113,16 @@ impl Evidence {
         self.end_pause(at_ms);
     }
 
-    /// Also called when the measurement ends, so that a pause counts even if no write follows it.
-    pub(super) fn end_pause(&mut self, at_ms: u64) {
+    /// Ends the measurement. A pause counts even if no write follows it.
+    pub(super) fn finish(&mut self, at_ms: u64, cut_short: Option<String>) {
+        // A drill that runs to its end has waited for writes after the last failure.
+        self.ended_in_pause =
+            cut_short.is_some() && at_ms.saturating_sub(self.last_write_ms) >= NOTABLE_PAUSE_MS;
+        self.cut_short = cut_short;
+        self.end_pause(at_ms);
+    }
+
+    fn end_pause(&mut self, at_ms: u64) {
         let pause_ms = at_ms.saturating_sub(self.last_write_ms);
         self.last_write_ms = at_ms;
         self.longest_pause_ms = self.longest_pause_ms.max(pause_ms);

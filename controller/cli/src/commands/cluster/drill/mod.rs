@@ -93,10 +93,7 @@ async fn drill(
             Err(CliError::Failed("its workload stopped".to_owned()))
         }
     };
-    recorder.record(|seen, now_ms| {
-        seen.end_pause(now_ms);
-        seen.cut_short = ended.err().map(|error| error.to_string());
-    });
+    recorder.record(|seen, now_ms| seen.finish(now_ms, ended.err().map(|error| error.to_string())));
     match release_all(client, &holder).await {
         Ok(()) => recorder.note("released the drill's locks"),
         Err(error) => recorder.note(format!("the drill's locks are left to expire: {error}")),

@@ -65,7 +65,7 @@ fn assert_passes(seen: &Evidence) {
 fn nothing_passes_without_evidence() {
     assert_verdict(&Evidence::default(), Inconclusive, "failover, writes, leases, tokens, exclusion, reach");
     assert_verdict(&after(|seen| seen.is_watch_complete = false), Inconclusive, "leases");
-    assert_verdict(&after(|seen| seen.cut_short = Some("why".to_owned())), Inconclusive, "failover");
+    assert_verdict(&after(|seen| seen.finish(60, Some("why".to_owned()))), Inconclusive, "failover");
 }
 
 #[test]
@@ -106,7 +106,8 @@ fn a_token_must_grow_unless_its_response_came_after_its_deadline() {
 fn a_long_pause_fails_even_if_writes_never_resume() {
     assert_passes(&after(|seen| seen.wrote(1_050)));
     assert_verdict(&after(|seen| seen.wrote(1_051)), Failed, "writes");
-    assert_verdict(&after(|seen| seen.end_pause(1_051)), Failed, "writes");
+    assert_verdict(&after(|seen| seen.finish(1_051, None)), Failed, "writes");
+    assert_verdict(&after(|seen| seen.finish(900, Some("why".to_owned()))), Inconclusive, "failover, writes");
 }
 
 #[test]

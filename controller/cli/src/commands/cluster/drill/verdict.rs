@@ -125,6 +125,9 @@ fn failover(evidence: &Evidence, criteria: &Criteria) -> (Grade, String) {
 fn writes(evidence: &Evidence, criteria: &Criteria) -> (Grade, String) {
     let grade = match evidence.counts.writes {
         _ if evidence.longest_pause_ms > criteria.pause_ms_max => Failed,
+        _ if evidence.ended_in_pause => {
+            return (Inconclusive, "writes had not resumed at the end".to_owned());
+        }
         0 | 1 => Inconclusive,
         _ => Passed,
     };
