@@ -8,7 +8,7 @@ use super::long_locks::acquire;
 use crate::problem::{During, Result};
 use holdfast_api::ControllerUrl;
 use holdfast_api::lock::{NamedLock, RenewLocks, RenewedLocks};
-use holdfast_client::{Client, ClientTls};
+use holdfast_client::{Client, ClientTls, RequestOptions};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,6 +19,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 /// How long a failing acquisition is retried, and the pause between its attempts.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(20);
 const ACQUIRE_PAUSE: Duration = Duration::from_millis(200);
+/// The time from a due renewal to the soft deadline of the default lease.
+const ROUND_TIMEOUT_MS: u64 = 30_000;
 
 /// What one client knows.
 #[derive(Default)]
@@ -85,7 +87,9 @@ impl LockHolders {
         let mut all = Self { holders: Vec::new(), tasks: JoinSet::new() };
         let start = Instant::now();
         for number in 0..u32::from(count) {
-            let client = Client::with_tls(&urls, &tls).during("a client")?;
+            // Like a `Lease`, it waits for a slow response. Abandoning it would only add load.
+            let options = RequestOptions { attempt_ms: ROUND_TIMEOUT_MS, ..RequestOptions::default() };
+            let client = Client::with_tls(&urls, &tls).during("a client")?.with_options(options);
             let holder = Arc::default();
             all.holders.push(Arc::clone(&holder));
             let mut rounds = interval_at(start + every * number / u32::from(count), every);
