@@ -137,7 +137,8 @@ const FAULTS: [Fault; 7] = [
 
 /// Each fault has a key of its own for each containment, with one who holds it and one who waits. Every command has a child that ignores SIGTERM and
 /// has left its session.
-#[tokio::test]
+// The links need a thread of their own: reading the journal would delay the renewals that cross them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whatever_fails_no_two_commands_of_a_key_run_and_the_next_starts() {
     let mut cluster = Cluster::builder().drones(0).lease(LEASE).start().await;
     let checker = Checker::start(&cluster);
