@@ -28,9 +28,10 @@ export class Client extends Management {
   #renewals;
   #releases;
 
-  constructor(urls, { token = defaultToken(), ca = defaultCa(), deadlineMs = DEADLINE_MS_DEFAULT } = {}) {
+  constructor(urls, { token = defaultToken(), ca, deadlineMs = DEADLINE_MS_DEFAULT } = {}) {
     const given = urls ?? defaultUrls();
-    const transport = new Transport(new Controllers(typeof given === "string" ? given.split(",") : given, token), ca);
+    const list = typeof given === "string" ? given.split(",") : given;
+    const transport = new Transport(new Controllers(list, token), ca === undefined ? defaultCa(list) : ca);
     super(transport, deadlineMs);
     this.#transport = transport;
     this.#deadlineMs = deadlineMs;

@@ -2,6 +2,8 @@
 
 import { readFileSync } from "node:fs";
 
+import { splitUrl } from "./controllers.js";
+
 /** @returns {string} */
 export function defaultUrls() {
   return process.env.HOLDFAST_CONTROLLER || "http://127.0.0.1:7101";
@@ -12,8 +14,11 @@ export function defaultToken() {
   return process.env.HOLDFAST_TOKEN;
 }
 
-/** @returns {string | undefined} The certificates in the file that `HOLDFAST_CA` names. */
-export function defaultCa() {
+/**
+ * @param {string[]} urls The controllers that the client was given.
+ * @returns {string | string[] | undefined} The certificates in the file that `HOLDFAST_CA` names.
+ */
+export function defaultCa(urls) {
   const path = process.env.HOLDFAST_CA;
   if (!path) return undefined;
   try {
@@ -22,6 +27,8 @@ export function defaultCa() {
     if (!pem.includes("-----BEGIN CERTIFICATE-----")) throw new Error(`${path} has no certificate`);
     return pem;
   } catch (cause) {
+    // The variable may be meant for another program, so a client without TLS goes on, and trusts no CA.
+    if (urls.every((text) => splitUrl(text).url.startsWith("http:"))) return [];
     const { message } = /** @type {Error} */ (cause);
     throw new TypeError(`HOLDFAST_CA must name a PEM file with the controllers' CA: ${message}`, { cause });
   }

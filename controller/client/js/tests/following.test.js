@@ -151,3 +151,10 @@ test("HOLDFAST_CA names the file of the default CA", async (t) => {
   writeFileSync(process.env.HOLDFAST_CA, "-----BEGIN CERTIFICATE-----");
   await assert.rejects(request(), /trusts -----BEGIN/);
 });
+
+test("an unreadable HOLDFAST_CA does not stop a client without TLS", async (t) => {
+  const { url } = await fakeController(t, () => OK);
+  process.env.HOLDFAST_CA = "/dev/null/ca.pem";
+  t.after(() => delete process.env.HOLDFAST_CA);
+  assert.equal((await new Client(url).keys()).index, 7);
+});

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import pickle
 import threading
 import unittest
 from unittest import mock
@@ -39,6 +40,15 @@ class EnvironmentTest(unittest.TestCase):
                 with mock.patch("ssl.create_default_context") as create:
                     holdfast.Client("https://127.0.0.1:1", ca_file=given)
             create.assert_called_once_with(cafile=used)
+
+    def test_an_unreadable_ca_of_the_environment_fails_only_https(self) -> None:
+        self.enterContext(mock.patch.dict(os.environ, HOLDFAST_CA=f"{os.devnull}/ca.pem"))
+        with FakeController(lambda _: LISTING) as fake:
+            client = holdfast.Client(fake.url)
+            self.assertEqual(client.keys().index, 7)
+            self.assertEqual(pickle.loads(pickle.dumps(client)).keys().index, 7)
+            self.assertRaises(OSError, holdfast.Client, fake.url.replace("http:", "https:"))
+            self.assertRaises(OSError, holdfast.Client, fake.url, ca_file=os.environ["HOLDFAST_CA"])
 
 
 class MembersTest(unittest.TestCase):

@@ -218,12 +218,13 @@ class _Stale(_Attempt):
 class Transport:
     """Sends requests to whichever controller can answer. Threads may share it."""
 
-    def __init__(self, controllers: Controllers, ca_file: str | None) -> None:
+    def __init__(self, controllers: Controllers, ca_file: str | None, is_ca_lazy: bool = False) -> None:
         self._controllers = controllers
         self._lock = threading.Lock()
         self._ca_file = ca_file
         # Loading the system's CAs costs more than a hundred requests, so a client without TLS puts it off.
-        needs_tls = ca_file or any(url.startswith("https:") for url in controllers.order(0))
+        has_https = any(url.startswith("https:") for url in controllers.order(0))
+        needs_tls = has_https or (ca_file and not is_ca_lazy)
         try:
             self._tls = ssl.create_default_context(cafile=ca_file) if needs_tls else None
         except OSError as error:
@@ -236,7 +237,7 @@ class Transport:
 
     def __reduce__(self) -> tuple[object, ...]:
         with self._lock:
-            return Transport, (copy.deepcopy(self._controllers), self._ca_file)
+            return Transport, (copy.deepcopy(self._controllers), self._ca_file, self._tls is None)
 
     def _after_fork(self) -> None:
         self._lock = threading.Lock()
@@ -490,7 +491,7 @@ class Transport:
                 if hasattr(socket, name):
                     connection.sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
             if is_tls:
-                self._tls = self._tls or ssl.create_default_context()
+                self._tls = self._tls or ssl.create_default_context(cafile=self._ca_file)
                 connection.sock = self._tls.wrap_socket(connection.sock, server_hostname=host, do_handshake_on_connect=False)
             for cancel in cancels:
                 cancel.use(connection.sock)

@@ -53,9 +53,11 @@ class Client(Management):
     ) -> None:
         given = urls or os.environ.get("HOLDFAST_CONTROLLER") or "http://127.0.0.1:7101"
         token = os.environ.get("HOLDFAST_TOKEN") if token is None else token
+        # The variable may be meant for another program, so it must not stop a client without TLS.
+        is_ca_lazy = ca_file is None
         ca_file = os.environ.get("HOLDFAST_CA") if ca_file is None else ca_file
         controllers = Controllers(given.split(",") if isinstance(given, str) else given, token)
-        self._transport = Transport(controllers, os.path.abspath(ca_file) if ca_file else None)
+        self._transport = Transport(controllers, os.path.abspath(ca_file) if ca_file else None, is_ca_lazy)
         self._keeper = Keeper(self._transport)
         self._deadline_s = deadline_s
         self._cancel = Cancellation()
