@@ -66,6 +66,16 @@ class MembersTest(unittest.TestCase):
             self.assertEqual(client.keys().index, 7)
         self.assertEqual(member.requests[0].headers["authorization"], "Bearer secret")
 
+    def test_the_members_that_formed_the_cluster_are_learned(self) -> None:
+        with FakeController(lambda _: LISTING) as member:
+            with FakeController(lambda _: (200, {"keys": [], "members": [{"url": member.url}]})) as given:
+                given.headers["x-holdfast-members"] = "0"
+                client = holdfast.Client(given.url)
+                client.keys()
+                client.keys()
+            self.assertEqual([r.path for r in given.requests], ["/ctrl/keys", "/ctrl/cluster", "/ctrl/keys"])
+            self.assertEqual(client.keys().index, 7)
+
     def test_a_request_succeeds_although_the_members_cannot_be_listed(self) -> None:
         with FakeController(lambda request: LISTING if "keys" in request.path else (403, "gateway")) as fake:
             fake.headers["x-holdfast-members"] = "3"

@@ -76,7 +76,8 @@ class Controllers:
         self._responsive: set[str] = set()
         self._members: list[str] = []
         #: The version of the membership that `_members` shows, and those that controllers have named last.
-        self._members_version = 0
+        #: A cluster whose members have never changed has version 0.
+        self._members_version = -1
         self._named_versions: dict[str, int] = {}
         self._members_not_before_s = 0.0
 
@@ -121,7 +122,7 @@ class Controllers:
 
     def wanted_version(self, url: str, now_s: float) -> int | None:
         """The version whose members the caller must now request from `url`. Others get none meanwhile."""
-        version = self._named_versions.get(url, 0)
+        version = self._named_versions.get(url, -1)
         if version <= self._members_version or now_s < self._members_not_before_s:
             return None
         self._members_not_before_s = now_s + MEMBERS_RETRY_S
