@@ -125,3 +125,23 @@ async fn the_leader_is_moved_only_to_an_address_that_leads_to_it() {
     server.stop().await;
     stranger.stop().await;
 }
+
+#[tokio::test]
+async fn a_client_learns_the_founding_members_from_the_leader() {
+    let servers = Server::start_cluster(3).await;
+    let leader = servers[0].get("/ctrl/cluster").await.1["leader"].as_u64().unwrap();
+    let leader = &servers[leader as usize - 1];
+    let response = leader.answer("GET", "/pub/health", &[], None).await;
+    assert_ne!(response.headers()[holdfast_api::http::MEMBERS_HEADER], "0");
+
+    let client = holdfast_client::Client::new(vec![leader.url.clone()]).unwrap();
+    // The list is fetched in the background, beside these.
+    for _ in 0..20 {
+        client.get_cluster().await.unwrap();
+    }
+    leader.stop().await;
+    client.get_cluster().await.unwrap();
+    for server in servers.iter().filter(|server| server.url != leader.url) {
+        server.stop().await;
+    }
+}
