@@ -233,3 +233,19 @@ async fn a_command_in_a_cgroup_dies_with_its_watchdog() {
     let (rest, status) = job.finish();
     assert_eq!((rest.as_str(), status.code()), ("", Some(137)));
 }
+
+#[tokio::test]
+async fn a_command_that_finishes_during_an_outage_releases_its_key_after_it() {
+    let lease = "renew=1m,soft=4m,hard=5m,expiry=10m";
+    let mut cluster = Cluster::builder().controllers(1).drones(0).lease(lease).start().await;
+    let done = cluster.dir().join("done");
+    let text = r#"echo up; until [ -e "$0" ]; do sleep 0.1; done"#;
+    let job = Started::new(run(&cluster, &["--timeout", "1m"]).args(["sh", "-c", text]).arg(&done));
+    cluster.controllers[0].kill9();
+    std::fs::write(done, "").unwrap();
+    // Longer than an ordinary release is tried.
+    tokio::time::sleep(std::time::Duration::from_secs(6)).await;
+    cluster.restart_controller(0);
+    assert_eq!(job.finish().1.code(), Some(0));
+    assert_eq!(cluster.keys().await, []);
+}

@@ -26,7 +26,7 @@ use holdfast_guard::{Arm, Containment, Job, Method, Update, boot_ms};
 use holdfast_settings::duration_ms;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
-use release::{release, release_lost};
+use release::{release, release_after_outage};
 use signals::{catch_forwarded, die_of};
 use std::ffi::OsString;
 use std::io;
@@ -199,20 +199,19 @@ pub(crate) async fn run(client: &Client, args: RunArgs, out: &Out) -> Result<Exi
     }
     let lock = HeldLock { name: args.name.clone(), namespace: args.namespace.clone(), token: lease.token() };
     drop(lease);
-    let released = match decisions.lost {
+    let may_wait = fatal_signal.is_none() && !decisions.is_stopped();
+    let mut released = match decisions.lost {
         Some(Lost::NotHolder) => Ok(()),
-        Some(Lost::Deadline) if fatal_signal.is_none() && !decisions.is_stopped() => {
-            out.note(&format!("holdfast: waiting for the cluster, to release {shown}"));
-            tokio::select! {
-                released = release_lost(client, &lock) => released,
-                signal = next_stop(&mut signals) => {
-                    fatal_signal = Some(signal);
-                    Err("a signal has ended the wait".to_owned())
-                }
-            }
-        }
+        Some(Lost::Deadline) if may_wait => Err("it could not be renewed".to_owned()),
         _ => release(client, &lock).await,
     };
+    if released.is_err() && may_wait {
+        out.note(&format!("holdfast: waiting for the cluster, to release {shown}"));
+        tokio::select! {
+            result = release_after_outage(client, &lock) => released = result,
+            signal = next_stop(&mut signals) => fatal_signal = Some(signal),
+        }
+    }
     if let Err(problem) = released {
         out.note(&format!("holdfast: {shown} was not released and stays held until it expires: {problem}"));
     }

@@ -5,10 +5,10 @@ use holdfast_client::{Client, ClientError, RequestOptions};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Longest wait for the release of a key that was not lost. Without the release the key expires.
+/// Longest wait for an ordinary release.
 const RELEASE_MAX: Duration = Duration::from_secs(5);
-/// Longest wait for the release of a lost key, in milliseconds.
-const LOST_RELEASE_MS_MAX: u64 = 600_000;
+/// Longest wait for the end of an outage, in milliseconds.
+const OUTAGE_MS_MAX: u64 = 600_000;
 /// Pause between two checks that some controller still responds.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 
@@ -20,15 +20,15 @@ pub(super) async fn release(client: &Client, held: &HeldLock) -> Result<(), Stri
     released.map(drop).map_err(|error| error.to_string())
 }
 
-/// Releases a key that could not be renewed, when the outage is over. Cluster time stands still until then,
+/// Releases a key when an outage is over. Cluster time stands still until then,
 /// so the key would otherwise block the next command for up to a ttl.
 ///
 /// It gives up when no controller has responded for `--timeout`, because this machine may be the one that is
 /// cut off, and then the key expires as usual.
-pub(super) async fn release_lost(client: &Client, held: &HeldLock) -> Result<(), String> {
+pub(super) async fn release_after_outage(client: &Client, held: &HeldLock) -> Result<(), String> {
     let retrying = client.with_options(RequestOptions {
-        deadline_ms: LOST_RELEASE_MS_MAX,
-        all_unreachable_ms: LOST_RELEASE_MS_MAX,
+        deadline_ms: OUTAGE_MS_MAX,
+        all_unreachable_ms: OUTAGE_MS_MAX,
         ..client.options().clone()
     });
     tokio::select! {
