@@ -48,6 +48,8 @@ pub(super) struct Counts {
     pub(super) leader_changes: u64,
     /// How often a member has stopped responding.
     pub(super) member_outages: u64,
+    /// Keys that expired because their backends ran on a controller's machine that was down.
+    pub(super) keys_of_lost_machines: u64,
 }
 
 #[derive(Debug, Default)]
@@ -99,6 +101,17 @@ impl Evidence {
         seen.count += 1;
         if seen.count <= SHOWN_VIOLATIONS_MAX {
             self.note(at_ms, message);
+        }
+    }
+
+    /// Records the expiry of a key that is not the drill's.
+    pub(super) fn expired(&mut self, at_ms: u64, key: &str, lost_machine: Option<String>) {
+        let Some(machine) = lost_machine else {
+            return self.violated(at_ms, Violation::ForeignExpiry, format!("key {key} expired"));
+        };
+        self.counts.keys_of_lost_machines += 1;
+        if self.counts.keys_of_lost_machines <= SHOWN_VIOLATIONS_MAX {
+            self.note(at_ms, format!("key {key} is free: it ran on machine {machine}, which is down"));
         }
     }
 

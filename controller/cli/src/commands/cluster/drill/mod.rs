@@ -10,6 +10,7 @@
 //! order in which they record is the real order.
 
 mod evidence;
+mod lost_machines;
 mod steps;
 #[cfg(test)]
 mod tests;

@@ -151,3 +151,9 @@ fn a_full_timeline_hides_no_violation() {
     assert_eq!(seen.timeline.len(), 1_000);
     assert_verdict(&seen, Failed, "exclusion");
 }
+
+#[test]
+fn a_key_may_expire_only_with_its_machine() {
+    assert_passes(&after(|seen| seen.expired(60, "k", Some("one".to_owned()))));
+    assert_verdict(&after(|seen| seen.expired(60, "k", None)), Failed, "leases");
+}

@@ -154,6 +154,10 @@ fn leases(evidence: &Evidence, criteria: &Criteria) -> (Grade, String) {
         }
         // The handovers take seconds, so the holder of such a key has most likely stopped before them.
         Some((_, expired)) => (Passed, format!("the drill kept its locks; not counted: {expired}")),
+        None if evidence.counts.keys_of_lost_machines > 0 => {
+            let keys = count(evidence.counts.keys_of_lost_machines, "key");
+            (Passed, format!("the drill kept its locks; only {keys} of a machine that was down expired"))
+        }
         None => (Passed, "the drill kept its locks, and no other key expired".to_owned()),
     }
 }

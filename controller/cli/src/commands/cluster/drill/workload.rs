@@ -1,6 +1,7 @@
 //! The requests that run throughout a drill, and record what they see.
 
 use super::evidence::{Evidence, Violation};
+use super::lost_machines::LostMachines;
 use crate::common::Out;
 use crate::common::format::{clean, key};
 use futures::StreamExt;
@@ -164,15 +165,17 @@ impl<'a> Workload<'a> {
 
     async fn watch_keys(&self, from: Option<KeyPosition>) {
         let mut events = std::pin::pin!(self.client.watch_keys(KeyWatch { from, ..KeyWatch::default() }));
+        let mut lost_machines = LostMachines::default();
         while let Some(event) = events.next().await {
             match event {
-                Ok(event) => self.recorder.record(|seen, now_ms| {
-                    seen.watched_token = seen.watched_token.max(event.token);
-                    if event.kind == KeyEventKind::Expired && event.namespace != NAMESPACE {
-                        let message = format!("key {} expired", key(&event.namespace, &event.name));
-                        seen.violated(now_ms, Violation::ForeignExpiry, message);
-                    }
-                }),
+                Ok(event) if event.kind == KeyEventKind::Expired && event.namespace != NAMESPACE => {
+                    let machine = lost_machines.of_key(&self.client, &event).await;
+                    let key = key(&event.namespace, &event.name);
+                    self.recorder.record(|seen, now_ms| seen.expired(now_ms, &key, machine));
+                }
+                Ok(event) => {
+                    self.recorder.record(|seen, _| seen.watched_token = seen.watched_token.max(event.token))
+                }
                 Err(error) => {
                     self.failed("the watch of keys", &error).await;
                     if error.kind() == Some(ApiErrorKind::Gone) {
