@@ -158,6 +158,7 @@ impl Plan<'_> {
         self.access(ProgramToken::Proxy)
             + &lines([
                 ("CLUSTER", self.shared.cluster()),
+                ("NAME", format!("px-{}", self.machine.name)),
                 ("LISTEN", self.args.proxy_listen.to_string()),
                 ("TLS_CERT", certificate.clone()),
                 ("TLS_KEY", certificate),
