@@ -120,7 +120,7 @@ impl Workload {
             assert_eq!(Vec::from_iter(keys.iter().map(|key| key.token)), self.tokens, "{when}: {keys:?}");
             let mut pairs = keys.into_iter().zip(&before);
             let stale = pairs.find(|(now, then)| now.expires_at < then.expires_at + TWO_RENEWALS_MS);
-            stale.map_or(Ok(()), |(key, _)| Err(key))
+            stale.map_or(Ok(()), |(key, _)| Err(Box::new(key)))
         })
         .await;
         assert!(self.lease.is_held(), "{when}");

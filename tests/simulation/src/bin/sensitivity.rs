@@ -66,7 +66,8 @@ fn look_for(bug: Bug, seeds: u64) -> Found {
         plant(bug);
         let usual = Options::new(seed);
         let has_files = usual.has_files || needs_files;
-        run(&Options { has_alarms, has_files, has_built_in_store, has_joins, has_lock_rounds, ..usual }).result
+        run(&Options { has_alarms, has_files, has_built_in_store, has_joins, has_lock_rounds, ..usual })
+            .result
     };
     (0..seeds).find_map(|seed| {
         let failure = run_with(Some(bug), seed).err()?;
