@@ -14,13 +14,18 @@
 //! a page that did not reach the disk reads as zeroes. A record that is all there and whose checksum does not fit is
 //! damaged, and so is one whose length is wrong (some shorter length fits the checksum). This works only if every
 //! write but the last is synced, which the log ensures. A file that was cut at the end of a record *after* its sync
-//! looks whole: that is a disk that lies about what it has stored. The last write of a manifest may be several records.
+//! looks whole: that is a disk that lies about what it has stored.
+//!
+//! RocksDB appends several records to a manifest under one sync, each with a write of its own (`ProcessManifestWrites`), so there
+//! whole records can follow a lost page. At most one atomic flush is among them, whose records count down to 0.
 //!
 //! The format (RocksDB, `db/log_format.h`): blocks of 32 KiB; in them fragments of a masked CRC-32C over type and payload,
 //! a length of two bytes, and a type (whole, first, middle, last); up to six bytes at the end of a block are unused.
 
 use std::fs::{self, OpenOptions};
 use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 const BLOCK: usize = 32 * 1024;
@@ -30,8 +35,12 @@ const PAGE: usize = 4096;
 /// Fewer zeroes than this could be data.
 const ZEROES_MIN: usize = 16;
 
-/// Most bytes of the records that RocksDB adds to a manifest under one sync: one of a few hundred bytes for each table.
+/// Most bytes that RocksDB adds to a manifest under one sync, besides an atomic flush.
 const MANIFEST_GROUP_BYTES_MAX: usize = 2 * PAGE;
+/// The same with an atomic flush, which has a record with two keys for each table.
+const MANIFEST_FLUSH_BYTES_MAX: usize = 2 * BLOCK;
+/// `kInAtomicGroup` as a varint. A record of an atomic flush ends with it, and with the number of those that follow.
+const ATOMIC_GROUP_TAG: [u8; 2] = [0xac, 0x02];
 
 const FULL: u8 = 1;
 const FIRST: u8 = 2;
@@ -186,28 +195,101 @@ fn has_lost_its_end(content: &[u8], at: usize) -> bool {
     if last_page <= at || last_page >= block + BLOCK || content[last_page..].iter().any(|byte| *byte != 0) {
         return false;
     }
-    let mut trial = content[block..].to_vec();
-    let start = at - block;
-    !(8 * start..8 * trial.len()).any(|bit| {
-        trial[bit / 8] ^= 1 << (bit % 8);
-        let is_whole = fragment(&trial, start).is_some();
-        trial[bit / 8] ^= 1 << (bit % 8);
+    flipped_bit(content, at, at..content.len()).is_none()
+}
+
+/// The offset of a byte in `range`, and the value for it, with which one other bit makes the fragment at `at` whole.
+fn flipped_bit(content: &[u8], at: usize, range: Range<usize>) -> Option<(usize, u8)> {
+    let block = at / BLOCK * BLOCK;
+    let mut trial = content[block..content.len().min(block + BLOCK)].to_vec();
+    let mut flips = range.flat_map(|byte| (0..8).map(move |bit| (byte, content[byte] ^ (1 << bit))));
+    flips.find(|&(byte, value)| {
+        trial[byte - block] = value;
+        let is_whole = fragment(&trial, at - block).is_some();
+        trial[byte - block] = content[byte];
         is_whole
     })
 }
 
-/// As [`examine`], but the last write may have been several records: whole ones can follow a lost page at the end of a block.
+/// Where the first fragment begins that is not whole.
+fn first_broken(content: &[u8]) -> Option<usize> {
+    let mut at = 0;
+    while let Some((_, end)) = fragment(content, at) {
+        at = next(end);
+    }
+    (at < content.len()).then_some(at)
+}
+
+/// The end of the fragment at `at` according to its header, within its block and the file.
+fn stated_end(content: &[u8], at: usize) -> usize {
+    let len = content.get(at + 4..at + 6).map_or(0, |len| u16::from_le_bytes([len[0], len[1]]));
+    (at + HEADER + usize::from(len)).min((at / BLOCK + 1) * BLOCK).min(content.len())
+}
+
+/// The pages of the fragment at `at` that are as they were before it was written: zeroes from its beginning, or theirs, to their end.
+fn lost_pages(content: &[u8], at: usize) -> impl Iterator<Item = Range<usize>> {
+    (at / PAGE..stated_end(content, at).div_ceil(PAGE))
+        .map(move |page| at.max(page * PAGE)..((page + 1) * PAGE).min(content.len()))
+        .filter(|range| content[range.clone()].iter().all(|byte| *byte == 0))
+}
+
+/// As [`flipped_bit`], if the first broken fragment had only a single set bit in a page that looks lost.
+fn lost_bit(content: &[u8]) -> Option<(usize, u8)> {
+    let at = first_broken(content)?;
+    lost_pages(content, at)
+        .filter(|page| page.len() < ZEROES_MIN)
+        .find_map(|page| flipped_bit(content, at, page))
+}
+
+/// Such a loss cannot be told from a flipped bit in a record that was synced. Either way the checksum shows what was written.
+fn restore_lost_bits(file: &Path) -> io::Result<()> {
+    let mut content = fs::read(file)?;
+    while let Some((at, value)) = lost_bit(&content) {
+        tracing::warn!(file = %file.display(), at, "a write was torn by a crash; its checksum restores the missing bit");
+        let writable = OpenOptions::new().write(true).open(file)?;
+        writable.write_all_at(&[value], at as u64)?;
+        writable.sync_all()?;
+        content[at] = value;
+    }
+    Ok(())
+}
+
+/// As [`examine`], but whole records may follow a lost page, if they can all belong to the last sync.
 fn examine_manifest(content: &[u8]) -> Result<Found, String> {
-    examine(content).or_else(|what| {
-        let blocks = &content[..content.len() / BLOCK * BLOCK];
-        let is_lost = |at: usize| blocks[at..].iter().rev().take(PAGE).all(|byte| *byte == 0);
-        match examine(blocks) {
-            Ok(Found::Torn(at)) if content.len() - at <= MANIFEST_GROUP_BYTES_MAX && is_lost(at) => {
-                Ok(Found::Torn(at))
-            }
-            _ => Err(what),
-        }
-    })
+    let Some(at) = first_broken(content) else { return examine(content) };
+    let record = match examine(&content[..at])? {
+        Found::Torn(record) => record,
+        Found::Whole => at,
+    };
+    let whole_at = |start: usize| {
+        let begins_record = matches!(*content.get(start + HEADER - 1)?, FULL | FIRST);
+        if begins_record { fragment(content, start).map(|(_, end)| &content[start..end]) } else { None }
+    };
+    let later: Vec<&[u8]> = (at..content.len()).filter_map(whole_at).collect();
+    if later.is_empty() {
+        return examine(content);
+    }
+    let is_lost = lost_pages(content, at).any(|page| {
+        page.len() >= ZEROES_MIN || flipped_bit(content, at, at..stated_end(content, at)).is_none()
+    });
+    if is_lost && is_one_sync(&content[..record], &later, content.len() - record) {
+        return Ok(Found::Torn(record));
+    }
+    Err(format!("the record at offset {record} can't be read, and more follows"))
+}
+
+/// Whether the last `bytes` of a manifest, which follow `before` and of which these records are left, can have had a single sync.
+fn is_one_sync(before: &[u8], records: &[&[u8]], bytes: usize) -> bool {
+    let remaining = |record: &[u8]| {
+        record.split_last().filter(|(_, rest)| rest.ends_with(&ATOMIC_GROUP_TAG)).map(|(count, _)| *count)
+    };
+    let begun = remaining(before).filter(|count| *count > 0);
+    let countdown: Vec<u8> = begun.into_iter().chain(records.iter().copied().filter_map(remaining)).collect();
+    let other_bytes: usize = records.iter().filter(|it| remaining(it).is_none()).map(|it| it.len()).sum();
+    let bytes_max = if countdown.is_empty() { MANIFEST_GROUP_BYTES_MAX } else { MANIFEST_FLUSH_BYTES_MAX };
+    countdown.is_sorted_by(|earlier, later| earlier > later)
+        && other_bytes <= MANIFEST_GROUP_BYTES_MAX
+        && bytes <= bytes_max
 }
 
 fn damage(file: &Path, what: impl Into<String>) -> Damage {
@@ -283,6 +365,7 @@ pub fn check_db(dir: &Path, wal: Wal) -> io::Result<()> {
         let also = if manifests { ", though there are others" } else { "" };
         return Err(damage(&manifest, format!("it is missing{also}; CURRENT names it")).into());
     }
+    restore_lost_bits(&manifest)?;
     check(&manifest, examine_manifest, true)?;
     if wals.is_empty()
         && named.trim_start_matches("MANIFEST-").parse::<u64>().is_ok_and(|n| n > FIRST_MANIFEST)
@@ -292,6 +375,7 @@ pub fn check_db(dir: &Path, wal: Wal) -> io::Result<()> {
         );
     }
     if wal == Wal::Synced {
+        wals.last().map_or(Ok(()), |(_, file)| restore_lost_bits(file))?;
         let newest = wals.len().saturating_sub(1);
         for (at, (_, file)) in wals.iter().enumerate() {
             check(file, examine, at == newest)?;
@@ -386,6 +470,82 @@ mod tests {
             content[at] ^= 4;
             assert!(examine_manifest(&content).is_err(), "at {at}");
         }
+    }
+
+    /// The records of an atomic flush, each of 96 bytes with its header.
+    fn flush(tables: u8) -> Vec<Vec<u8>> {
+        (0..tables).rev().map(|left| [&[9; 86][..], &ATOMIC_GROUP_TAG, &[left]].concat()).collect()
+    }
+
+    /// What is left of a manifest once its database has been checked.
+    fn recovered(content: &[u8]) -> io::Result<Vec<u8>> {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("MANIFEST-000001");
+        fs::write(dir.path().join("CURRENT"), "MANIFEST-000001\n").unwrap();
+        fs::write(&file, content).unwrap();
+        check_db(dir.path(), Wal::Unsynced).and_then(|()| fs::read(file))
+    }
+
+    #[test]
+    fn a_lost_last_page_of_a_manifest_that_had_a_single_bit_is_restored() {
+        let mut written = write(&[vec![vec![9; 3 * PAGE - 95 - HEADER]], flush(3)].concat());
+        written.truncate(3 * PAGE + 1);
+        let mut left = written.clone();
+        left[3 * PAGE] = 0;
+        assert!(recovered(&left).unwrap() == written);
+    }
+
+    #[test]
+    fn any_pages_of_the_last_flush_may_be_lost_wherever_it_begins() {
+        for synced in [PAGE, BLOCK - PAGE, BLOCK].into_iter().flat_map(|end| end - 100..=end) {
+            let written = write(&[vec![vec![9; synced - HEADER]], flush(90)].concat());
+            for records in [1, 2, 90] {
+                let size = write(&[&[vec![9; synced - HEADER]], &flush(90)[..records]].concat()).len();
+                let pages = synced / PAGE..size.div_ceil(PAGE);
+                for lost in 1..1 << pages.len() {
+                    let mut left = written[..size].to_vec();
+                    for page in pages.clone().filter(|page| (lost >> (page - pages.start)) & 1 == 1) {
+                        left[synced.max(page * PAGE)..size.min((page + 1) * PAGE)].fill(0);
+                    }
+                    while let Some((at, value)) = lost_bit(&left) {
+                        left[at] = value;
+                    }
+                    let kept = match examine_manifest(&left) {
+                        Ok(Found::Torn(at)) => at,
+                        Ok(Found::Whole) => size,
+                        Err(what) => panic!("{synced}..{size} without the pages {lost:b}: {what}"),
+                    };
+                    assert!(kept >= synced && left[..kept] == written[..kept], "{synced}..{size}, {lost:b}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_lost_page_of_a_manifest_is_damage_if_a_later_flush_follows() {
+        let mut content = write(&[flush(90), flush(3)].concat());
+        content[PAGE..2 * PAGE].fill(0);
+        assert!(recovered(&content).is_err());
+    }
+
+    #[test]
+    fn rocksdb_counts_the_records_of_an_atomic_flush_down() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut options = rocksdb::Options::default();
+        options.create_if_missing(true);
+        options.create_missing_column_families(true);
+        options.set_atomic_flush(true);
+        let db = rocksdb::DB::open_cf(&options, dir.path(), ["a", "b"]).unwrap();
+        let [a, b] = ["a", "b"].map(|name| db.cf_handle(name).unwrap());
+        db.put_cf(&a, "k", "v").unwrap();
+        db.put_cf(&b, "k", "v").unwrap();
+        db.flush_cfs_opt(&[&a, &b], &rocksdb::FlushOptions::default()).unwrap();
+        let named = fs::read_to_string(dir.path().join("CURRENT")).unwrap();
+        let content = fs::read(dir.path().join(named.trim_end())).unwrap();
+        let ends = std::iter::successors(fragment(&content, 0), |(_, end)| fragment(&content, *end));
+        let tagged = ends.filter(|(_, end)| content[..end - 1].ends_with(&ATOMIC_GROUP_TAG));
+        let countdown: Vec<u8> = tagged.map(|(_, end)| content[end - 1]).collect();
+        assert!(countdown.ends_with(&[1, 0]), "{countdown:?}");
     }
 
     #[test]
