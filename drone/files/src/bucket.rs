@@ -8,6 +8,7 @@ use crate::http;
 use crate::objects::{Folder, KEYS, Objects, READ_BYTES_MAX};
 use async_trait::async_trait;
 use bytes::Bytes;
+use object_store::aws::AmazonS3;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{GetOptions, ObjectStore, ObjectStoreExt, PutPayload};
@@ -17,6 +18,7 @@ use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 pub(crate) struct Bucket {
     /// Normalised.
@@ -24,6 +26,9 @@ pub(crate) struct Bucket {
     /// The directory of a `file://` store.
     pub root: Option<PathBuf>,
     objects: Box<dyn ObjectStore>,
+    /// Takes the PUTs once the server has required a checksum. Not every server accepts that header.
+    checksummed: Option<AmazonS3>,
+    requires_checksum: AtomicBool,
     prefix: Path,
 }
 
@@ -40,14 +45,23 @@ impl Bucket {
             return Err(invalid());
         }
         let prefix = Path::from_url_path(path).map_err(|_| invalid())?;
-        let (objects, root): (Box<dyn ObjectStore>, _) = if parsed.scheme() == "s3" && !bucket.is_empty() {
-            (Box::new(http::s3_client(bucket, variables)?), None)
-        } else if url.starts_with("file:///") && !path.is_empty() {
-            (Box::new(LocalFileSystem::new().with_fsync(true)), Some(format!("/{prefix}").into()))
-        } else {
-            return Err(invalid());
-        };
-        Ok(Self { url: format!("{}://{bucket}{path}", parsed.scheme()), root, objects, prefix })
+        let (objects, checksummed, root): (Box<dyn ObjectStore>, _, _) =
+            if parsed.scheme() == "s3" && !bucket.is_empty() {
+                let (plain, checksummed) = http::s3_clients(bucket, variables)?;
+                (Box::new(plain), Some(checksummed), None)
+            } else if url.starts_with("file:///") && !path.is_empty() {
+                (Box::new(LocalFileSystem::new().with_fsync(true)), None, Some(format!("/{prefix}").into()))
+            } else {
+                return Err(invalid());
+            };
+        Ok(Self {
+            url: format!("{}://{bucket}{path}", parsed.scheme()),
+            root,
+            objects,
+            checksummed,
+            requires_checksum: AtomicBool::new(false),
+            prefix,
+        })
     }
 
     /// Creates the directory of a `file://` store. Its folders are private too, since the operator may have made the directory.
@@ -132,7 +146,21 @@ impl Bucket {
 impl Objects for Bucket {
     async fn put(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> Result<()> {
         self.require_root().await?;
-        let put = self.objects.put(&self.path_in(folder, name)?, PutPayload::from_iter(pieces)).await;
+        let path = self.path_in(folder, name)?;
+        let payload = PutPayload::from_iter(pieces);
+        let put = match &self.checksummed {
+            None => self.objects.put(&path, payload).await,
+            Some(checksummed) if self.requires_checksum.load(Ordering::Relaxed) => {
+                checksummed.put(&path, payload).await
+            }
+            Some(checksummed) => match self.objects.put(&path, payload.clone()).await {
+                Err(error) if http::requires_checksum(&error) => {
+                    let put = checksummed.put(&path, payload).await;
+                    put.inspect(|_| self.requires_checksum.store(true, Ordering::Relaxed))
+                }
+                put => put,
+            },
+        };
         put.map(drop).map_err(|error| failure(&error))
     }
 

@@ -3,10 +3,11 @@
 use crate::error::{FilesError, Result};
 use crate::hedge::Hedges;
 use async_trait::async_trait;
+use bytes::Bytes;
 use futures::stream;
 use holdfast_tls::ClientTls;
 use http_body_util::{BodyExt, Limited};
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
     HttpService,
@@ -40,12 +41,14 @@ const RETRIES: RetryConfig = RetryConfig {
 pub(crate) const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 8 << 10;
 /// Bounds an error's body, or a page of a listing.
 const DOCUMENT_BYTES_MAX: usize = 16 << 20;
+/// Most characters of a server's message that are shown.
+const MESSAGE_CHARS_MAX: usize = 300;
 
-/// Reads the variables as `AmazonS3Builder::from_env` does.
-pub(crate) fn s3_client(
+/// Reads the variables as `AmazonS3Builder::from_env` does. The second client sends a checksum with each PUT.
+pub(crate) fn s3_clients(
     bucket: &str,
     variables: impl IntoIterator<Item = (String, String)>,
-) -> Result<AmazonS3> {
+) -> Result<(AmazonS3, AmazonS3)> {
     let invalid = |error: &dyn Error| FilesError::Invalid(format!("cannot set up the S3 client: {error}"));
     let mut builder = AmazonS3Builder::new();
     let mut ca = None;
@@ -66,7 +69,11 @@ pub(crate) fn s3_client(
     let connector =
         Connector(ca.map_or_else(|| ClientTls::new(None, None), Ok).map_err(|error| invalid(&error))?);
     let builder = builder.with_bucket_name(bucket).with_disable_bulk_delete(true).with_retry(RETRIES);
-    builder.with_http_connector(connector).build().map_err(|error| invalid(&error))
+    let builder = builder.with_http_connector(connector);
+    let plain = builder.clone().build().map_err(|error| invalid(&error))?;
+    let checksummed =
+        builder.with_credentials(plain.credentials().clone()).with_checksum_algorithm(Checksum::SHA256);
+    Ok((plain, checksummed.build().map_err(|error| invalid(&error))?))
 }
 
 fn check_endpoint(endpoint: &str, allows_http: bool) -> Result<(), &'static str> {
@@ -137,8 +144,22 @@ impl HttpService for Transport {
                 "the response is not an S3 listing; check AWS_ENDPOINT",
             ));
         }
+        let document =
+            if head.status.is_success() { document } else { redacted(&document, request.headers()) };
         Ok(HttpResponse::from_parts(head, document.into()))
     }
+}
+
+/// An error's body, without the request's credentials in its message.
+fn redacted(document: &[u8], request: &http::HeaderMap) -> Bytes {
+    let document = String::from_utf8_lossy(document);
+    let header = |name: &str| request.get(name)?.to_str().ok();
+    let signed = |field: &str| header("authorization")?.split_once(field)?.1.split(['/', ',']).next();
+    let secrets = [header("x-amz-security-token"), signed("Signature="), signed("Credential=")];
+    let message = element(&document, "Message").unwrap_or_default();
+    let secrets = secrets.into_iter().flatten().filter(|secret| !secret.is_empty());
+    let shown = secrets.fold(message.to_owned(), |text, secret| text.replace(secret, "***"));
+    document.replacen(&format!("<Message>{message}"), &format!("<Message>{shown}"), 1).into()
 }
 
 impl Transport {
@@ -186,9 +207,39 @@ fn find<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a 
     error.downcast_ref().or_else(|| find(error.source()?))
 }
 
-/// S3's code for an error. The rest of the body is never shown, since it may repeat the request's credentials.
+fn element<'a>(document: &'a str, name: &str) -> Option<&'a str> {
+    Some(document.split_once(&format!("<{name}>"))?.1.split_once('<')?.0)
+}
+
+/// The server's message on one line. The other elements of the body may repeat the request's credentials.
+fn server_message(body: &str) -> Option<String> {
+    const ENTITIES: [(&str, &str); 7] = [
+        ("&quot;", "\""),
+        ("&#34;", "\""),
+        ("&apos;", "'"),
+        ("&#39;", "'"),
+        ("&lt;", "<"),
+        ("&gt;", ">"),
+        ("&amp;", "&"),
+    ];
+    let start = element(body, "Message")?.trim().chars().take(MESSAGE_CHARS_MAX);
+    let line: String = start.map(|c| if c.is_control() { ' ' } else { c }).collect();
+    (!line.is_empty())
+        .then(|| ENTITIES.iter().fold(line, |line, (entity, plain)| line.replace(entity, plain)))
+}
+
+/// Whether a PUT was refused for lack of a checksum, as by a bucket with Object Lock.
+pub(crate) fn requires_checksum(error: &object_store::Error) -> bool {
+    find::<RetryError>(error).is_some_and(|response| {
+        let body = response.body().unwrap_or_default().to_ascii_lowercase();
+        response.status() == Some(StatusCode::BAD_REQUEST)
+            && ["content-md5", "contentmd5", "x-amz-checksum"].iter().any(|name| body.contains(name))
+    })
+}
+
+/// S3's code for an error.
 fn code(response: &RetryError) -> Option<&str> {
-    let code = response.body()?.split_once("<Code>")?.1.split_once('<')?.0;
+    let code = element(response.body()?, "Code")?;
     Some(code).filter(|code| {
         code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'.')
     })
@@ -238,5 +289,7 @@ pub(crate) fn cause(error: &(dyn Error + 'static)) -> String {
         (400..=499, _) => ("request refused", ""),
         _ => ("the store has failed", ""),
     };
-    format!("{what} ({status} {code}){advice}")
+    let said =
+        server_message(body).map(|message| format!("; the server says \"{message}\"")).unwrap_or_default();
+    format!("{what} ({status} {code}){advice}{said}")
 }

@@ -263,13 +263,16 @@ async fn each_fault_has_a_short_error_that_names_its_cause() {
         ),
         (
             Fault::Refuses(400, "KMS.DisabledException"),
-            "the bucket's encryption key cannot be used (400 KMS.DisabledException), at",
+            "the bucket's encryption key cannot be used (400 KMS.DisabledException); the server says",
         ),
         (
             Fault::Refuses(429, "TooManyRequests"),
-            "the store limits the rate of requests (429 TooManyRequests), at",
+            "the store limits the rate of requests (429 TooManyRequests); the server says",
         ),
-        (Fault::Refuses(400, "RequestTimeout"), "request refused (400 RequestTimeout), at"),
+        (
+            Fault::Refuses(400, "RequestTimeout"),
+            "request refused (400 RequestTimeout); the server says \"The request is refused.\", at",
+        ),
     ] {
         s3.set_fault(Some(fault));
         let requests = s3.requests();
@@ -286,6 +289,17 @@ async fn each_fault_has_a_short_error_that_names_its_cause() {
     }
     s3.set_fault(Some(Fault::Slow(Duration::from_millis(20))));
     assert_restores(&key, id_at(1), &[1]).await;
+}
+
+#[tokio::test]
+async fn only_a_bucket_that_requires_checksums_gets_them() {
+    for fault in [Fault::RequiresChecksums, Fault::RefusesChecksums] {
+        let s3 = S3::start().await;
+        s3.set_fault(Some(fault));
+        let key = claimed_key(&on_s3(&s3)).await;
+        save_at(&key, [1]).await;
+        assert_restores(&key, id_at(1), &[1]).await;
+    }
 }
 
 #[tokio::test]

@@ -42,6 +42,10 @@ pub enum Fault {
     IgnoresOne,
     /// As on R2 and Google Cloud Storage, a PUT gets status 429 within a second after another to the same name.
     OneWriteASecond,
+    /// As in a bucket with Object Lock, a PUT without a checksum gets status 400.
+    RequiresChecksums,
+    /// A PUT with a checksum gets status 501.
+    RefusesChecksums,
 }
 
 /// Requests that have reached the front, by the kinds that a bill has.
@@ -160,7 +164,18 @@ impl Front {
             fault => fault,
         };
         self.count(&request);
+        let has_checksum = request.headers().keys().any(|name| name.as_str().starts_with("x-amz-checksum-"));
         match (fault, request.method()) {
+            (Some(Fault::RequiresChecksums), &Method::PUT) if !has_checksum => {
+                return refusal(
+                    400,
+                    "InvalidRequest",
+                    "Object Lock requires Content-MD5 or an x-amz-checksum- header.",
+                );
+            }
+            (Some(Fault::RefusesChecksums), &Method::PUT) if has_checksum => {
+                return refusal(501, "NotImplemented", "A header is not supported.");
+            }
             (Some(Fault::Refuses(status, code)), _) => {
                 return refusal(status, code, "The request is refused.");
             }
