@@ -60,6 +60,7 @@
 #![warn(missing_docs)]
 
 mod background;
+mod backups;
 mod client;
 mod error;
 mod exec;

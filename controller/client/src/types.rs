@@ -11,6 +11,7 @@ pub use holdfast_api::files::{
     CopyFiles, FilesCommit, FilesImport, FilesInfo, FilesLoss, FilesRequest, FilesState, FilesStoreInfo,
     OnLoss, Save, SaveId, SaveKind, SaveMode,
 };
+pub use holdfast_api::files_backups::{BackupEvent, BackupReport, BackupStatus};
 pub use holdfast_api::files_copies::{CopyStatus, FilesStatus, KeyHead, MoveFiles, MovedFiles};
 pub use holdfast_api::files_record::Generation;
 pub use holdfast_api::health::{Finding, FindingKind, Health};

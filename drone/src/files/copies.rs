@@ -1,7 +1,7 @@
 //! The copies of keys' files on this drone's disk. Everything here blocks.
 //!
 //! ```text
-//!   DIR/files/copies/<hash>/key       whose copy it is; never changed
+//!   DIR/files/copies/<hash>/key       whose copy it is, and of which store
 //!   DIR/files/copies/<hash>/note      what it is good for; one sector that is overwritten, which works on a full disk
 //!   DIR/files/copies/<hash>/exclude   the patterns that its saves leave out, if the note says so
 //!   DIR/files/copies/<hash>/data/     the files, and all that a backend sees
@@ -156,7 +156,7 @@ impl Copies {
                 warn!(
                     key.namespace,
                     key = key.name,
-                    "its unsaved files wait for the --files-store that this drone had before"
+                    "its unsaved files wait for the --files-store that this drone had before, unless the key has moved"
                 );
             }
             (key, Some(_)) if is_foreign => self.set_aside(dir, key.as_ref(), "they are of another store")?,
@@ -165,15 +165,37 @@ impl Copies {
         Ok(None)
     }
 
+    /// The generation that wrote the copy in `dir`, if that is open and of another store.
+    pub(super) fn opened_in_other_store(&self, dir: &Path) -> io::Result<Option<Generation>> {
+        if read_json::<CopyKey>(&dir.join(KEY), KEY_BYTES_MAX)?.is_none_or(|owner| owner.store == self.store)
+        {
+            return Ok(None);
+        }
+        Ok(read_json::<CopyNote>(&dir.join(NOTE), NOTE_BYTES as u64)?.and_then(|note| note.facts.opened))
+    }
+
+    /// Durably makes the key's copy one of this store.
+    pub(super) fn adopt(&self, key: &KeyConfig) -> io::Result<()> {
+        let dir = self.dir_of(key);
+        let new = dir.join(KEY).with_extension("new");
+        self.write_key(&new, key)?;
+        fs::rename(new, dir.join(KEY))?;
+        sync_dir(&dir)
+    }
+
+    fn write_key(&self, path: &Path, key: &KeyConfig) -> io::Result<()> {
+        let owner =
+            CopyKey { namespace: key.namespace.clone(), name: key.name.clone(), store: self.store.clone() };
+        write_synced(path, &serde_json::to_vec(&owner)?)
+    }
+
     /// Both files are synced, so that a power loss does not leave a cached copy that has to be set aside.
     pub(super) fn begin(self: &Arc<Self>, key: &KeyConfig, note: &CopyNote) -> io::Result<Incoming> {
         self.place(COPIES)?;
         let incoming = Incoming { copies: Arc::clone(self), dir: self.place(INCOMING)?.join(random_id()) };
         self.downloads.lock().insert(incoming.dir.clone());
         fs::create_dir(&incoming.dir)?;
-        let owner =
-            CopyKey { namespace: key.namespace.clone(), name: key.name.clone(), store: self.store.clone() };
-        write_synced(&incoming.dir.join(KEY), &serde_json::to_vec(&owner)?)?;
+        self.write_key(&incoming.dir.join(KEY), key)?;
         write_synced(&incoming.dir.join(NOTE), &encode(note)?)?;
         Ok(incoming)
     }

@@ -82,7 +82,10 @@ impl CopyWorker {
                 keeper.counters.saves.inc();
                 return Ok(logged.into());
             }
-            Refresh => turn.on_disk(KeySlot::refresh).await?,
+            Refresh => {
+                self.follow_move().await?;
+                turn.on_disk(KeySlot::refresh).await?;
+            }
             WriteNote(update) => self.write_note(update).await?,
             RequestSync => keeper.needs_sync.notify_one(),
             FindBackend(backend) => return Ok(FilesEvent::Answer(self.find_backend(backend).await?)),
@@ -121,6 +124,25 @@ impl CopyWorker {
             }
         }
         Ok(FilesEvent::Done)
+    }
+
+    /// Adopts the unsaved files of a key that has moved to this drone's store. A refresh would set them aside.
+    async fn follow_move(&self) -> Result<()> {
+        let Self { keeper, turn } = self;
+        if turn.slot.copy.lock().note.is_some() {
+            return Ok(());
+        }
+        let copies = Arc::clone(&keeper.copies);
+        let Some(opened) = turn.on_disk(move |slot| copies.opened_in_other_store(&slot.dir)).await? else {
+            return Ok(());
+        };
+        let record = keeper.read(&turn.slot.key).await?.record;
+        let has_moved = opened.epoch < record.generation.epoch && opened.token <= record.generation.token;
+        if has_moved && record.is_open_at(&keeper.boot.data_id) {
+            let copies = Arc::clone(&keeper.copies);
+            turn.on_disk(move |slot| copies.adopt(&slot.key)).await?;
+        }
+        Ok(())
     }
 
     async fn write_note(&self, update: NoteUpdate) -> io::Result<()> {

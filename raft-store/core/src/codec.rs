@@ -97,6 +97,12 @@ pub const FORMAT_LEVEL_RETIRED_ISSUERS: u32 = 4;
 pub const FORMAT_LEVEL_RAISED_CEILING: u32 = 4;
 /// From this level on, a client's locks can be renewed as a round.
 pub const FORMAT_LEVEL_LOCK_ROUNDS: u32 = 5;
+/// From this level on, the state has the age and the result of backups.
+pub const FORMAT_LEVEL_BACKUP_STATUS: u32 = 5;
+/// From this level on, a key can move to another store while its home has unsaved changes.
+pub const FORMAT_LEVEL_UNSAVED_MOVES: u32 = 5;
+/// From this level on, controllers tell each other which saves are being read, and to verify their copies.
+pub const FORMAT_LEVEL_COPY_REQUESTS: u32 = 5;
 /// The newest format level that this program knows.
 pub const FORMAT_LEVEL_MAX: u32 = 5;
 

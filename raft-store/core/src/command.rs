@@ -19,15 +19,15 @@ pub use machines::{Join, MachineCommand};
 pub use renewals::{LockClient, Renew, RenewKey, RenewRound, RenewStep};
 
 use crate::codec::{
-    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_COPIES,
-    FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FILES, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_KEY_SETTINGS,
-    FORMAT_LEVEL_LASTING_ALARMS, FORMAT_LEVEL_LOCK_ROUNDS, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT,
-    FORMAT_LEVEL_RAISED_CEILING, FORMAT_LEVEL_ROUNDS, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES,
-    FORMAT_LEVEL_TYPED_OPTIONS, FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer,
-    read_body, write_version,
+    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_BACKUP_STATUS, FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_CLAIMS,
+    FORMAT_LEVEL_COPIES, FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FILES, FORMAT_LEVEL_FIRST,
+    FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_LASTING_ALARMS, FORMAT_LEVEL_LOCK_ROUNDS,
+    FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_RAISED_CEILING, FORMAT_LEVEL_ROUNDS,
+    FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_TYPED_OPTIONS, FORMAT_LEVEL_VERSIONS,
+    FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer, read_body, write_version,
 };
 use crate::extensible::Extensible;
-use crate::records::{ConnectedProxy, Launch, Template, needs_paged_saves};
+use crate::records::{BackupChange, ConnectedProxy, Launch, Template, needs_paged_saves};
 use crate::state_error::StateError;
 use bincode::{Decode, Encode};
 use holdfast_types::files::FilesChange;
@@ -325,6 +325,12 @@ pub enum Command {
         client: LockClient,
         steps: Vec<RenewStep>,
     },
+    /// Records what has become of the backups to a target. `wall_ms` is the proposer's wall clock.
+    Backup {
+        target: String,
+        wall_ms: u64,
+        change: BackupChange,
+    },
 }
 
 impl Command {
@@ -395,6 +401,7 @@ impl Command {
             Self::Machine(command) => command.level(),
             Self::RaiseMaxTtl { .. } => FORMAT_LEVEL_RAISED_CEILING,
             Self::RenewLocks { .. } => FORMAT_LEVEL_LOCK_ROUNDS,
+            Self::Backup { .. } => FORMAT_LEVEL_BACKUP_STATUS,
             Self::WallClock { .. } => FORMAT_LEVEL_WALL_CLOCK,
             Self::DroneCondition { .. } => FORMAT_LEVEL_PLACEMENT,
         };

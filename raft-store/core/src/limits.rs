@@ -215,6 +215,8 @@ pub const CHECKSUM_SPLIT_VALUES_MAX: usize = 32;
 /// Most runs of successive member ids that were ever used. Past it a leader takes only an id next to a used one.
 pub const MEMBER_ID_RANGES_MAX: usize = 1000;
 
+/// Most targets of backups that are on record.
+pub const BACKUP_TARGETS_MAX: usize = 16;
 /// Most stores for files that a cluster has ever owned.
 pub const FILES_STORES_MAX: usize = 64;
 /// Most keys with files in one store, deleted ones included.

@@ -4,6 +4,7 @@
 //! are cluster time.
 
 mod alarm;
+mod backups;
 mod condition;
 mod copies;
 mod files;
@@ -20,6 +21,7 @@ mod template;
 mod version;
 
 pub use alarm::{AlarmCounts, AlarmRecord, LaterAlarm, UnsavedAlarm};
+pub use backups::{BackupChange, BackupTarget, BackupsRecord};
 pub use condition::condition_for_level;
 pub(crate) use condition::needs_paged_saves;
 pub use copies::{CopiesRecord, RequiredSave};

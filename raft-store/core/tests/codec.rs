@@ -844,6 +844,28 @@ fn lock_rounds(out: &mut String, locked: KeyRecord) {
     line_at(out, "proposal", "renew_locks", &plain(Command::RenewLocks { client, steps }), 5);
 }
 
+fn backups(out: &mut String) {
+    use holdfast_core::records::{BackupChange, BackupsRecord};
+    let mut record = BackupsRecord::default();
+    for (name, change) in [
+        ("backup_forgotten", BackupChange::Forgotten),
+        ("backup_scheduled", BackupChange::Scheduled),
+        ("backup_started", BackupChange::Started),
+        ("backup_succeeded", BackupChange::Succeeded { keep_ms: Some(7) }),
+        ("backup_failed", BackupChange::Failed("x".to_owned())),
+    ] {
+        record.change("t", 9, &change);
+        line_at(
+            out,
+            "proposal",
+            name,
+            &plain(Command::Backup { target: "t".to_owned(), wall_ms: 9, change }),
+            5,
+        );
+    }
+    line(out, "record", "backups", &record);
+}
+
 fn all_proposals() -> Vec<(&'static str, Proposal)> {
     [proposals(), proposals_of_level_3()].concat()
 }
@@ -1337,6 +1359,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
         line_at(&mut out, "proposal", name, &plain(command), 4);
     }
     lock_rounds(&mut out, locked);
+    backups(&mut out);
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/bytes-v1.txt");
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {

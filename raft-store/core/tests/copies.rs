@@ -8,11 +8,12 @@ use crate::common::templates::{put, template};
 use crate::files_commands::disown_stores;
 use holdfast_core::command::{Command, CopiesCommand, FilesAction, FilesCommand};
 use holdfast_core::kv::Table;
-use holdfast_core::limits::ACCEPTED_LOSS_MS;
+use holdfast_core::limits::{ACCEPTED_LOSS_MS, BACKUP_TARGETS_MAX};
 use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::{CopiesRecord, FilesStoreRecord, RequiredSave, Template};
+use holdfast_core::records::{BackupChange, CopiesRecord, FilesStoreRecord, RequiredSave, Template};
 use holdfast_types::files::{
-    CLUSTER_STORE, CopyId, FilesChange, FilesRecord, Generation, Save, SaveId, SaveKind, Verdict,
+    CLUSTER_STORE, CopyId, FilesChange, FilesRecord, Generation, HomeState, Save, SaveId, SaveKind,
+    SaveProblemKind, Verdict,
 };
 
 const MAJORITY: &[CopyId] = &[copy(1), copy(2)];
@@ -444,4 +445,43 @@ fn level_3_refuses_all_of_it_and_records_no_voters() {
         assert_eq!(fleet.apply(command), Outcome::Refused(Refusal::LevelTooLow), "{name}");
     }
     assert_eq!(fleet.replica.view().copies().unwrap(), CopiesRecord::default());
+}
+
+#[test]
+fn from_level_5_an_unsaved_key_moves_and_waits_for_its_home_to_follow() {
+    let mut site = Site::new(CLUSTER_STORE);
+    let head = Some(site.run_and_commit("k"));
+    let refused = site.run("k");
+    site.own(STORE, 2);
+    site.fleet.set_condition(1, condition(CLUSTER_STORE, None));
+    assert_eq!(site.move_from(CLUSTER_STORE, head, &[]), Verdict::Unavailable);
+    assert!(!site.fleet.replica.view().has_left_built_in_store().unwrap());
+    site.fleet.apply(Command::RaiseFormatLevel { level: 5, members: vec![1, 2, 3] });
+    assert_eq!(site.move_from(CLUSTER_STORE, head, &[]), Verdict::Done);
+    assert!(site.fleet.replica.view().has_left_built_in_store().unwrap());
+
+    site.fleet.advance(100_000);
+    let record = site.record("k");
+    assert!(record.is_open && record.has_save_problem(SaveProblemKind::Pending), "{record:?}");
+    assert_eq!(site.fleet.replica.view().home_state(&record, 60_000, 100_000).unwrap(), HomeState::Present);
+    assert_eq!(site.commit("k", refused, &[]), Verdict::Fenced, "that upload went to the old store");
+    assert_eq!(site.commit("k", final_save(record.generation), &[]), Verdict::Done);
+    assert!(!site.record("k").is_open && site.record("k").loss.is_none());
+}
+
+#[test]
+fn reports_of_backups_need_level_5_and_never_displace_the_scheduled_target() {
+    let report = |wall_ms: u64, change| Command::Backup { target: wall_ms.to_string(), wall_ms, change };
+    assert_eq!(
+        Fleet::at_level(4).apply(report(0, BackupChange::Started)),
+        Outcome::Refused(Refusal::LevelTooLow)
+    );
+    let mut fleet = Fleet::at_level(5);
+    assert_eq!(fleet.apply(report(0, BackupChange::Scheduled)), Outcome::Updated(true));
+    assert_eq!(fleet.apply(report(0, BackupChange::Scheduled)), Outcome::Updated(false));
+    for wall_ms in 1..=BACKUP_TARGETS_MAX as u64 {
+        fleet.apply(report(wall_ms, BackupChange::Started));
+    }
+    let targets = fleet.replica.view().backups().unwrap().targets;
+    assert!(targets.len() == BACKUP_TARGETS_MAX && targets.contains_key("0") && !targets.contains_key("1"));
 }

@@ -51,6 +51,7 @@ impl Lane {
             | Command::Unlock(_)
             | Command::Machine(_)
             | Command::KeySettings(_)
+            | Command::Backup { .. }
             | Command::Terminate { .. } => Self::Requests,
             Command::Files(_) | Command::Copies(_) | Command::Alarm(AlarmCommand::Settle { .. }) => {
                 Self::Reports

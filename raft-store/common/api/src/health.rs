@@ -77,6 +77,10 @@ pub enum FindingKind {
     AlarmsOverdue,
     FilesHomeGone,
     MachinesUnchecked,
+    // Of backups. The last one is a note.
+    BackupFailed,
+    BackupOverdue,
+    BackupAge,
 }
 
 impl fmt::Display for FindingKind {

@@ -24,6 +24,7 @@ pub mod exec;
 mod executable;
 mod field_schemas;
 pub mod files;
+pub mod files_backups;
 pub mod files_copies;
 pub mod files_socket;
 pub mod headers;

@@ -279,6 +279,9 @@ pub struct SharedSettings {
     /// URL of the store for keys' files. With `cluster://`, each controller gets a directory for its copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files_store: Option<String>,
+    /// The stores that `holdfast files move` has left. A drone that still has one of them is switched to `files_store`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub former_stores: BTreeSet<String>,
     /// The store's `AWS_*` variables. A machine that is only a proxy does not get them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub store_variables: BTreeMap<String, String>,

@@ -1,12 +1,12 @@
 //! The records of keys' files and of their stores. [`holdfast_types::files`] has the rules.
 
 use super::applier::Applier;
-use crate::codec::{FORMAT_LEVEL_LATE_HOMES, FORMAT_LEVEL_PAGED_SAVES};
+use crate::codec::{FORMAT_LEVEL_LATE_HOMES, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_UNSAVED_MOVES};
 use crate::command::{FilesAction, FilesCommand};
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::{FILES_AWAITED_MAX, FILES_CLAIM_MS_MIN, FILES_KEYS_MAX, FILES_STORES_MAX};
 use crate::outcome::{Outcome, Refusal, Wakeup};
-use crate::records::{DroneRecord, FilesStoreRecord, KeyChange, KeyHolder, RequiredSave};
+use crate::records::{BackupChange, DroneRecord, FilesStoreRecord, KeyChange, KeyHolder, RequiredSave};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{
     CLUSTER_STORE, ChangeContext, CopyId, FilesChange, FilesRecord, Holding, Home, Save, SaveFormat, Verdict,
@@ -68,6 +68,21 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             }
             (FilesAction::Move { .. } | FilesAction::Adopt { .. }, _) => Ok(Outcome::Updated(false)),
         }
+    }
+
+    pub(super) fn backup(
+        &mut self,
+        target: &str,
+        wall_ms: u64,
+        change: &BackupChange,
+    ) -> Result<Outcome, StateError> {
+        let before = self.view().backups()?;
+        let mut record = before.clone();
+        record.change(target, wall_ms, change);
+        if record != before {
+            self.txn.put(Table::Meta, keys::BACKUPS.to_vec(), self.encode(&record));
+        }
+        Ok(Outcome::Updated(record != before))
     }
 
     fn put_store(&mut self, url: &str, store: &FilesStoreRecord) {
@@ -259,7 +274,9 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         };
         let is_held =
             self.view().key(&key.namespace, &key.name)?.is_some_and(|it| it.expires_at_ms > self.now_ms);
-        if before.is_open || is_held || !source.awaited.is_empty() {
+        let may_stay_open =
+            self.format_level >= FORMAT_LEVEL_UNSAVED_MOVES && before.is_current(source.epoch);
+        if (before.is_open && !may_stay_open) || is_held || !source.awaited.is_empty() {
             return respond(Verdict::Unavailable, before);
         }
         let required = self.view().required_save(key)?.filter(|_| self.is_built_in(from)).unwrap_or_default();

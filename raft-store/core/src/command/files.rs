@@ -35,7 +35,8 @@ pub enum FilesAction {
         drone: Option<(i32, String)>,
         change: FilesChange,
     },
-    /// Points the closed record of a free key at this store, which has `head`, the key's last save in the store `from`.
+    /// Points the record of a free key at this store, which has `head`, the key's last save in the store `from`. Below format
+    /// level 5 the record must be closed.
     Move {
         key: KeyConfig,
         from: String,

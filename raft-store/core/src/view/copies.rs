@@ -6,10 +6,25 @@ use crate::codec::decode;
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::records::{CopiesRecord, RequiredSave};
 use holdfast_types::KeyConfig;
+use holdfast_types::files::CLUSTER_STORE;
 
 impl<R: ReadState> View<R> {
     pub fn copies(&self) -> Result<CopiesRecord, StateError> {
         Ok(read(&self.0, Table::Meta, keys::COPIES)?.unwrap_or_default())
+    }
+
+    /// Whether all keys of the built-in store have moved to another, so that a controller needs no copy any more.
+    pub fn has_left_built_in_store(&self) -> Result<bool, StateError> {
+        let Some(own) = self.owned_files_store(CLUSTER_STORE)?.filter(|store| store.keys == 0) else {
+            return Ok(false);
+        };
+        // After a take-over the store may have keys that are not counted yet.
+        for (_, key) in self.saved_after(self.copies()?.last_save_index.saturating_sub(1), 1)? {
+            if self.required_save(&key)?.is_some_and(|last| !last.has_moved) {
+                return Ok(false);
+            }
+        }
+        Ok(self.files_stores()?.iter().any(|(_, it)| it.cluster_id == own.cluster_id && it.epoch > own.epoch))
     }
 
     pub fn required_save(&self, key: &KeyConfig) -> Result<Option<RequiredSave>, StateError> {

@@ -1,11 +1,11 @@
 //! The records of keys' files and of their stores.
 
 use super::{Demand, FilesNeed, Need, View, is_eligible, read};
-use crate::codec::{FORMAT_LEVEL_FILES, FORMAT_LEVEL_LATE_HOMES, decode};
+use crate::codec::{FORMAT_LEVEL_FILES, FORMAT_LEVEL_LATE_HOMES, FORMAT_LEVEL_UNSAVED_MOVES, decode};
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::limits::FILES_STORES_MAX;
 use crate::outcome::Refusal;
-use crate::records::{BackendRecord, DroneRecord, FilesStoreRecord};
+use crate::records::{BackendRecord, BackupsRecord, DroneRecord, FilesStoreRecord};
 use holdfast_types::files::{
     FilesConfig, FilesRecord, Handover, Home, HomeState, OnLoss, SaveFormat, SaveProblemKind, StartScope,
     Usage,
@@ -78,6 +78,10 @@ impl<R: ReadState> View<R> {
         rows.iter().map(|(row, _)| key_of(row.get(start.len()..).unwrap_or_default())).collect()
     }
 
+    pub fn backups(&self) -> Result<BackupsRecord, StateError> {
+        Ok(read(&self.0, Table::Meta, keys::BACKUPS)?.unwrap_or_default())
+    }
+
     pub fn files_store(&self, url: &str) -> Result<Option<FilesStoreRecord>, StateError> {
         read(&self.0, Table::FilesStores, url.as_bytes())
     }
@@ -114,17 +118,25 @@ impl<R: ReadState> View<R> {
         };
         let is_present = |drone: &DroneRecord| {
             // One that was restarted without the store can neither start the key nor close the record.
-            let has_store = drone.scheduling().condition.files_store() == Some(&record.store);
-            now_ms.saturating_sub(if has_store { drone.heard_at_ms() } else { drone.registered_at_ms })
-                < ttl_ms
+            let at_ms =
+                if self.can_save(drone, record)? { drone.heard_at_ms() } else { drone.registered_at_ms };
+            Ok::<_, StateError>(now_ms.saturating_sub(at_ms) < ttl_ms)
         };
         Ok(match self.home_drone(home)? {
             drone if lost.is_some() && !drone.as_ref().is_some_and(|(_, drone)| has_returned(drone)) => {
                 HomeState::Declared
             }
-            Some((_, drone)) if is_present(&drone) => HomeState::Present,
+            Some((_, drone)) if is_present(&drone)? => HomeState::Present,
             _ => HomeState::Gone,
         })
+    }
+
+    /// Whether a drone has the record's store, or an earlier one of this cluster: after a move it has still to be switched.
+    fn can_save(&self, drone: &DroneRecord, record: &FilesRecord) -> Result<bool, StateError> {
+        let Some(url) = drone.scheduling().condition.files_store() else { return Ok(false) };
+        Ok(url == record.store
+            || (self.format_level()? >= FORMAT_LEVEL_UNSAVED_MOVES
+                && self.owned_files_store(url)?.is_some_and(|store| store.epoch < record.generation.epoch)))
     }
 
     /// The token under which a drone is to restore the files of a free key: that of a pause once they are saved, or that of an undo.

@@ -129,7 +129,8 @@ impl FilesRecord {
         }
     }
 
-    /// Points a closed record at a store that has its head, and whose epoch is later. A record that was not current stays so.
+    /// Points the record at a store that has its head, and whose epoch is later. A record that was not current stays so. An open one
+    /// keeps its home, which saves to the new store.
     pub fn move_to(&mut self, store: &str, from_epoch: u64, epoch: u64, now_ms: u64) {
         if self.is_current(from_epoch) {
             self.generation.epoch = epoch;
@@ -137,7 +138,20 @@ impl FilesRecord {
         store.clone_into(&mut self.store);
         let at_ms = now_ms.saturating_add(COLLECTION_DELAY_MS);
         self.collection = self.head_id().map(|anchor| Collection { at_ms, anchor });
-        self.home = None;
+        if !self.is_open {
+            self.home = None;
+            return;
+        }
+        if self.abandoned.epoch == from_epoch {
+            // Responses may still wait for writes that were lost.
+            self.abandoned.epoch = epoch;
+        }
+        if !self.has_save_problem(SaveProblemKind::Missing) {
+            // The failures of the old store are no reason for another drone to claim the key.
+            let message = message(&format!("the key has moved, and is saved once its drone uses {store}"));
+            self.save_problem =
+                Some(SaveProblem { kind: SaveProblemKind::Pending, message, since_ms: now_ms, claim: None });
+        }
     }
 
     /// Applies a change. The record may change with a verdict other than [`Verdict::Done`] too.

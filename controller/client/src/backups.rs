@@ -1,0 +1,18 @@
+//! The age and the result of backups, which need format level 5.
+
+use crate::client::Client;
+use crate::error::ClientError;
+use holdfast_api::files_backups::{BackupList, BackupReport, BackupStatus};
+use holdfast_api::http::DrainResult;
+
+impl Client {
+    /// Gets the age and the result of the backups to each target.
+    pub async fn backups(&self) -> Result<Vec<BackupStatus>, ClientError> {
+        Ok(self.run(&self.get(["ctrl", "files", "backups"])).await?.json::<BackupList>()?.backups)
+    }
+
+    /// Tells the cluster what has become of a backup. Returns whether anything changed.
+    pub async fn report_backup(&self, report: &BackupReport) -> Result<bool, ClientError> {
+        Ok(self.run(&self.post(["ctrl", "files", "backups"], report)?).await?.json::<DrainResult>()?.updated)
+    }
+}

@@ -1,0 +1,70 @@
+//! The age and the result of backups: the bodies of `/ctrl/files/backups`, which needs format level 5.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// POST `/ctrl/files/backups`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct BackupReport {
+    /// The URL of the store that the backup is written to.
+    pub target: String,
+    /// What has happened.
+    pub event: BackupEvent,
+    /// With `succeeded`: for how long the target keeps generations, in milliseconds. Absent if it keeps none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_ms: Option<u64>,
+    /// With `failed`: the cause, in human-readable form. The first 512 bytes are kept.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<String>,
+}
+
+impl BackupReport {
+    /// A report without details.
+    pub fn new(target: impl Into<String>, event: BackupEvent) -> Self {
+        Self { target: target.into(), event, keep_ms: None, failure: None }
+    }
+}
+
+/// What a [`BackupReport`] says.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub enum BackupEvent {
+    /// A run has begun. The target becomes overdue if none succeeds.
+    Started,
+    /// A run has backed everything up.
+    Succeeded,
+    /// A run has failed.
+    Failed,
+    /// The target gets no more backups.
+    Forgotten,
+}
+
+/// GET `/ctrl/files/backups`.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct BackupList {
+    /// In the order of their targets.
+    pub backups: Vec<BackupStatus>,
+}
+
+/// The backups to one target.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct BackupStatus {
+    /// The URL of the store that they are written to.
+    pub target: String,
+    /// Whether any run has succeeded.
+    pub has_succeeded: bool,
+    /// Milliseconds since the last successful run ended, or else since the cluster learned of the target.
+    pub age_ms: u64,
+    /// Whether that is more than 3 hours for the target of `holdfast init`, or 26 hours for another.
+    pub overdue: bool,
+    /// Why the last run has failed, if it has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<String>,
+    /// For how long the target keeps generations, in milliseconds, as of the last successful run. Absent if it keeps none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_ms: Option<u64>,
+}
