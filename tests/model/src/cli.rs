@@ -88,6 +88,7 @@ pub fn run() -> ExitCode {
             & explore(leases::rounds::scenarios::protocol(true), &options, &mut table)
             & explore(files::scenarios::all(), &options, &mut table)
             & explore(copies::scenarios::all(), &options, &mut table)
+            & explore(copies::restore::scenarios(), &options, &mut table)
             & explore(levels::scenarios(), &options, &mut table)
     };
     println!("{table}");

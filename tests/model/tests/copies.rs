@@ -1,15 +1,15 @@
 //! A committed save survives in the built-in store, within small bounds, and each rule is needed. `make test-model` explores larger
 //! bounds.
 
-use holdfast_model::check;
-use holdfast_model::copies::{Copies, scenarios};
+use holdfast_model::copies::{restore, scenarios};
 use holdfast_model::scenarios::Scenario;
+use holdfast_model::{Explored, check};
 
 /// No run of these tests may need more states.
 const STATES: usize = 1_000_000;
 
 /// Runs the scenarios whose names contain `part`, and prints what each explored.
-fn run(mut all: Vec<Scenario<Copies>>, part: &str) {
+fn run<M: Explored + Clone>(mut all: Vec<Scenario<M>>, part: &str) {
     all.retain(|scenario| scenario.name.contains(part));
     assert!(!all.is_empty());
     for scenario in all {
@@ -48,8 +48,8 @@ fn a_take_over_finds_every_committed_save() {
 }
 
 #[test]
-fn a_replaced_directory_can_mislead_a_take_over() {
-    run(scenarios::limits(), "");
+fn a_restore_takes_the_newest_save_and_needs_each_of_its_rules() {
+    run(restore::scenarios(), "");
 }
 
 #[test]

@@ -150,4 +150,6 @@ pub enum Variant {
     ClaimsBeforeNoting,
     /// A directory keeps its cursor in a restored cluster.
     CursorSurvivesRestore,
+    /// A directory that replaces another confirms saves before the other voters have noted it.
+    ReplacementConfirmsAtOnce,
 }

@@ -26,6 +26,17 @@ impl State {
         self.append_membership();
     }
 
+    /// Whether every majority with the predecessor of this member's directory has a voter that has noted the successor.
+    pub(super) fn may_confirm(&self, member: usize) -> bool {
+        let own = Some(self.controllers[member].directory);
+        let is_witness = |other: &usize| {
+            *other != member
+                && self.directory(*other).noted.is_some_and(|(_, it)| it.directories[member] == own)
+        };
+        let has_witnesses = |set| 2 * bits(set).filter(is_witness).count() >= bits(set).count();
+        !self.directory(member).is_replacement || self.log.voters.sets().all(has_witnesses)
+    }
+
     /// The last report of a member, which the leader keeps when the member is destroyed.
     fn report(&self, member: usize) -> (CopyId, u64) {
         (copy_id(member, self.controllers[member].directory), self.directory(member).published.into())
@@ -50,7 +61,10 @@ impl Copies {
                 *directory = destroyed;
                 state.give_empty_directory(member);
             }
-            Fault::Unmounted => state.give_empty_directory(member),
+            Fault::Unmounted => {
+                state.give_empty_directory(member);
+                state.directory_mut(member).is_replacement = !self.breaks(Variant::ReplacementConfirmsAtOnce);
+            }
         }
     }
 

@@ -22,9 +22,9 @@
 //! 6. **A member that knows of a later save does not respond that it lacks the earlier one**, which it may have collected.
 //! 7. **A directory has caught up only once it is on record and has skipped no lost save.** Until it is on record, its
 //!    predecessor's confirmations still count.
-//!
-//! One case does not hold, and [`scenarios::limits`] shows it. A directory is replaced by an empty one, a save commits on that and a
-//! second copy, and the third hears of neither. A take-over that is given the *replaced* directory and the third misses the save.
+//! 8. **A directory that replaces another confirms no save until enough other voters have noted it**: those that have not,
+//!    with its predecessor, must be no majority. Otherwise a save commits on it and a second copy, and a take-over that is
+//!    given the *replaced* directory and the third misses the save.
 //!
 //! # What is left out
 //!
@@ -32,10 +32,12 @@
 //! - *Time.* A collection is due at once, and keeps no history.
 //! - *Damage*, `--accept-loss`, moves between stores, and the records of keys, which [`crate::files`] checks.
 //! - *Faults during a take-over*, which is one step here: it lists exactly the directories that it has counted.
+//!   [`restore`] has the command around it, with interruptions, losses and the other sources.
 
 mod config;
 mod follower;
 mod membership;
+pub mod restore;
 mod saves;
 pub mod scenarios;
 mod state;

@@ -46,7 +46,7 @@ impl Copies {
             return None;
         }
         state.directory_mut(member).manifests |= 1 << save;
-        if state.uploaded() == Some(save) {
+        if state.uploaded() == Some(save) && state.may_confirm(member) {
             state.upload.as_mut()?[member] = Some(state.controllers[member].directory);
         }
         Some(())

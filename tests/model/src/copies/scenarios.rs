@@ -34,6 +34,7 @@ const RESTORED_CURSOR: Limits =
     Limits { has_cursor: true, followers: 0b110, saves: 2, notes_early: false, ..TWO_RESTORES };
 const RESTORED_LOSSES: Limits =
     Limits { lagging: 0, followers: 0b11, fragile: 0b11, take_overs: 1, ..LOSSES }.failing(2, &[Emptied]);
+const UNMOUNTED: Limits = THREE.noting_early().failing(1, &[Unmounted]);
 
 impl Limits {
     const fn failing(self, faults_max: u8, faults: &'static [Fault]) -> Self {
@@ -51,7 +52,7 @@ impl Limits {
 
 /// All scenarios.
 pub fn all() -> Vec<Scenario<Copies>> {
-    [quick(), long(), variants(), limits()].concat()
+    [quick(), long(), variants()].concat()
 }
 
 fn holds(name: &'static str, limits: Limits) -> Scenario<Copies> {
@@ -71,6 +72,7 @@ pub fn quick() -> Vec<Scenario<Copies>> {
         holds("copies: voters shrink", SHRINKING),
         holds("copies: voters replaced", REPLACEMENT),
         holds("copies: take-over, emptied", THREE.noting_early().failing(1, &[Emptied])),
+        holds("copies: take-over, replaced directory", UNMOUNTED),
         holds("copies: take-over, growth", GROWTH.restored()),
         holds("copies: take-over, lost saves", RESTORED_LOSSES),
         holds("copies: take-over, resumed scan", RESTORED_CURSOR),
@@ -91,6 +93,7 @@ fn long() -> Vec<Scenario<Copies>> {
             "copies, long: take-over, emptied",
             Limits { lagging: 0b1, ..THREE }.noting_early().failing(2, &[Emptied]),
         ),
+        holds("copies, long: take-over, replaced directories", THREE.restored().failing(2, &[Unmounted])),
         holds("copies, long: take-over, growth", GROWTH.noting_early()),
         holds("copies, long: take-over, growth, emptied", GROWTH.restored().failing(1, &[Emptied])),
         holds("copies, long: take-over, shrinking", SHRINKING.noting_early()),
@@ -129,16 +132,11 @@ pub fn variants() -> Vec<Scenario<Copies>> {
         ("copies: counts an incomplete directory", emptied.noting_early(), CountsIncomplete, MissedSave),
         ("copies: complete before it is on record", emptied.noting_early(), CompleteBeforeRecord, MissedSave),
         ("copies: complete despite a loss", RESTORED_LOSSES, CompleteDespiteLoss, MissedSave),
+        ("copies: a replacement confirms at once", UNMOUNTED, ReplacementConfirmsAtOnce, MissedSave),
         ("copies: claims before noting", TWO_RESTORES, ClaimsBeforeNoting, MissedSave),
         ("copies: cursor survives a restore", RESTORED_CURSOR, CursorSurvivesRestore, UntrueIndex),
     ];
     all.map(|(name, limits, variant, violation)| violates(name, limits, Some(variant), violation)).into()
-}
-
-/// What the protocol does not promise.
-pub fn limits() -> Vec<Scenario<Copies>> {
-    let limits = THREE.restored().failing(1, &[Unmounted]);
-    vec![violates("copies: take-over with a replaced directory", limits, None, Violation::MissedSave)]
 }
 
 fn violates(

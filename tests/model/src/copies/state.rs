@@ -87,6 +87,8 @@ pub struct Directory {
     /// The epoch and the voters.
     pub noted: Option<(u8, Membership)>,
     pub was_complete: bool,
+    /// It has replaced a directory that may come back.
+    pub is_replacement: bool,
     /// It has passed over a lost save.
     pub has_skipped: bool,
     /// No one can read it any more. Its objects stay, to judge its confirmations.
