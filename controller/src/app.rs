@@ -76,7 +76,8 @@ pub struct AppState {
     /// The built-in store for files.
     pub copies: Arc<Copies>,
     /// The take-over of that store which this controller has begun, until a request has got its result.
-    pub take_over: Mutex<Option<TakeOverTask>>,
+    pub take_over: Mutex<Option<TakeOverTask<()>>>,
+    pub take_over_plan: Mutex<Option<TakeOverTask<holdfast_api::files_copies::TakeOverPlan>>>,
     /// Drones that may take a backend.
     pub drones: Arc<DroneCache>,
     pub sessions: LiveSessions,
@@ -120,10 +121,11 @@ pub struct AppState {
 
 /// It goes on between the requests that wait for it.
 #[derive(Clone)]
-pub struct TakeOverTask {
+pub struct TakeOverTask<T> {
+    pub handle: tokio::task::AbortHandle,
     /// For people.
     pub progress: Arc<Mutex<String>>,
-    pub result: Shared<BoxFuture<'static, Result<(), Failure>>>,
+    pub result: Shared<BoxFuture<'static, Result<T, Failure>>>,
 }
 
 impl Deref for App {
@@ -230,6 +232,7 @@ impl App {
         Ok(Self(Arc::new(AppState {
             copies,
             take_over: Mutex::default(),
+            take_over_plan: Mutex::default(),
             http: http_client(
                 holdfast_resolver::http::client(CONNECT_TIMEOUT),
                 settings.controllers_tls.as_ref(),

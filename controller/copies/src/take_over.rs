@@ -1,26 +1,33 @@
 //! Adopts the directories of an earlier cluster: finds each key's newest save in them, gives it to a majority, and claims the store.
 
 use crate::error::CopyError;
+use crate::own::OPENING;
 use crate::quorum::Quorum;
 use crate::replica::{folder_of, key_of, key_text};
 use crate::survey::Survey;
-use crate::wire::{Reply, Request};
+use crate::wire::{Reply, Report, Request};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt};
+use holdfast_api::files_copies::{KeyRollback, TakeOverPlan};
 use holdfast_core::command::{Command, CopiesCommand, FilesAction, FilesCommand};
 use holdfast_core::kv::keys;
 use holdfast_core::outcome::Outcome;
-use holdfast_files::{Folder, Store, claim_object};
+use holdfast_files::{Folder, ObjectName, Store, claim_object, parse_claim};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{CLUSTER_STORE, CopyId, Save, SaveId, have_all_saves};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 const OPENING_POLL: Duration = Duration::from_millis(500);
 const OPENING_POLLS_MAX: usize = 10;
+/// Half an hour, for a directory that was copied and has to be measured first.
+const MEASURING_POLLS_MAX: usize = 3_600;
 const KEYS_AT_ONCE: usize = 16;
+/// Most keys that a plan names.
+const ROLLBACKS_MAX: usize = 10_000;
 const SCAN_ROWS: usize = 256;
 /// How often a key's entry is proposed. It is refused if the voters have changed meanwhile.
 const ATTEMPTS_MAX: usize = 3;
@@ -47,18 +54,79 @@ pub(crate) struct TakeOver<'a> {
     pub progress: &'a Mutex<String>,
 }
 
+/// The directories that the members have now.
+struct Directories {
+    reports: BTreeMap<u64, Report>,
+    /// Why the other members have none.
+    problems: Vec<String>,
+    /// Together they may lack saves that were committed.
+    are_too_few: bool,
+}
+
+/// The save from which a key goes on.
+struct KeyChoice {
+    key: KeyConfig,
+    save: Option<Save>,
+    /// The copies that have confirmed the save.
+    copies: Vec<CopyId>,
+    /// A later save that the key's record or a directory knows of.
+    lost: Option<SaveId>,
+    /// With its checkpoints, for people.
+    problems: Vec<String>,
+}
+
 impl TakeOver<'_> {
+    /// Says what [`Self::run`] would lose. It copies saves between the directories, and changes nothing else.
+    pub async fn plan(&self) -> Result<TakeOverPlan> {
+        let directories = self.directories().await?;
+        let choices = self.choose_all(&directories).await?;
+        let rollbacks = choices.iter().filter_map(|KeyChoice { key, save, lost, .. }| {
+            let lost = (*lost)?;
+            Some(KeyRollback { name: key.name.clone(), namespace: key.namespace.clone(), lost, save: *save })
+        });
+        let of_checkpoints = choices.iter().flat_map(|it| it.problems.iter().cloned()).take(ROLLBACKS_MAX);
+        Ok(TakeOverPlan {
+            keys: choices.len() as u64,
+            too_few_copies: directories.are_too_few,
+            rollback_count: rollbacks.clone().count() as u64,
+            rollbacks: rollbacks.take(ROLLBACKS_MAX).collect(),
+            problems: directories.problems.into_iter().chain(of_checkpoints).collect(),
+        })
+    }
+
     /// Returns the epoch that it has claimed. The log has still to be told.
     pub async fn run(&self) -> Result<u64> {
-        let replica = &self.quorum.peers.replica;
+        let directories = self.directories().await?;
+        if directories.are_too_few && !self.accepts_loss {
+            let absent: String = directories.problems.iter().flat_map(|why| ["; ", why]).collect();
+            return Err(TakeOverError::WouldLose(format!(
+                "the controllers do not have a majority of the directories that the earlier cluster had, so the latest saves \
+                 of any key may be missing{absent}. Add the other controllers with their --files-dir, or if those are lost, use \
+                 --accept-loss, with --from if there is a backup of the files"
+            )));
+        }
+        let choices = self.choose_all(&directories).await?;
+        choices.iter().try_for_each(|choice| self.check_consent(choice))?;
+        // A drone may have uploaded a save of an epoch whose claim was only in the lost directories.
+        let saved_epoch = choices.iter().filter_map(|it| Some(it.save?.id.generation.epoch)).max();
+        let adoptions = choices.into_iter().map(|it| self.adopt(it, directories.are_too_few).boxed());
+        self.each_key("recorded", adoptions.collect()).await?;
+        self.claim(&directories, saved_epoch.unwrap_or(0)).await
+    }
+
+    async fn directories(&self) -> Result<Directories> {
         let mut reports = BTreeMap::new();
-        let mut absent = String::new();
+        let mut problems = Vec::new();
         let mut asked = self.survey.ask_all().await?;
         // A controller that has just been added opens its directory a moment later.
-        for _ in 0..OPENING_POLLS_MAX {
-            if !asked.iter().any(|(_, report)| report.as_ref().is_ok_and(|it| it.directory.is_none())) {
+        for poll in 0.. {
+            let mut closed = asked.values().flatten().filter(|report| report.directory.is_none());
+            let is_measured = |it: &Report| it.problem.as_ref().is_some_and(|why| why.ends_with(OPENING));
+            let polls_max = |it| if is_measured(it) { MEASURING_POLLS_MAX } else { OPENING_POLLS_MAX };
+            if closed.all(|report| poll >= polls_max(report)) {
                 break;
             }
+            *self.progress.lock() = "a controller is opening its directory".to_owned();
             tokio::time::sleep(OPENING_POLL).await;
             asked = self.survey.ask_all().await?;
         }
@@ -66,9 +134,9 @@ impl TakeOver<'_> {
             match report {
                 Ok(report) if report.directory.is_some() => drop(reports.insert(member, report)),
                 Ok(report) => {
-                    absent += &format!("; controller {member}: {}", report.problem.unwrap_or_default())
+                    problems.push(format!("controller {member}: {}", report.problem.unwrap_or_default()))
                 }
-                Err(why) => absent += &format!("; controller {member}: {why}"),
+                Err(why) => problems.push(format!("controller {member}: {why}")),
             }
         }
         let found: Vec<_> =
@@ -77,49 +145,53 @@ impl TakeOver<'_> {
             reports.values().filter_map(|it| Some(it.voters.as_ref()?.epoch)).max().unwrap_or(0);
         // A later cluster has taken the store over, and none of these directories knows its voters.
         let is_outdated = reports.values().any(|it| it.foreign_epoch > noted_epoch);
-        let may_have_lost = is_outdated || !have_all_saves(&found);
-        if may_have_lost && !self.accepts_loss {
-            return Err(TakeOverError::WouldLose(format!(
-                "the controllers do not have a majority of the directories that the earlier cluster had, so the latest saves \
-                 of any key may be missing{absent}. Add the other controllers with their --files-dir, or if those are lost, use \
-                 --accept-loss"
-            )));
-        }
-        let keys = self.newest_saves(reports.keys().copied().collect()).await?;
-        let count = keys.len();
-        let adoptions: Vec<_> =
-            keys.into_iter().map(|(key, id)| self.adopt(key, id, may_have_lost).boxed()).collect();
-        let mut adoptions = futures::stream::iter(adoptions).buffer_unordered(KEYS_AT_ONCE);
-        for done in 0.. {
-            *self.progress.lock() = format!("{done} of {count} keys are on a majority of the controllers");
-            if adoptions.try_next().await?.is_none() {
-                break;
+        Ok(Directories { reports, problems, are_too_few: is_outdated || !have_all_saves(&found) })
+    }
+
+    /// Claims an epoch after `saved_epoch` and all that are known, and returns it.
+    async fn claim(&self, directories: &Directories, saved_epoch: u64) -> Result<u64> {
+        let replica = &self.quorum.peers.replica;
+        let unclaimed = |member, error| {
+            CopyError::Failed(format!("cannot claim the directory of controller {member}: {error}"))
+        };
+        let mut claims = BTreeSet::new();
+        for &member in directories.reports.keys() {
+            let listed =
+                self.quorum.ask(member, Request::List { folder: Folder::Owners }, Bytes::new()).await;
+            if let (Reply::Listing { objects, .. }, _) = listed.map_err(|error| unclaimed(member, error))? {
+                claims.extend(objects.iter().filter_map(|(name, _)| parse_claim(name)));
             }
         }
         let recorded =
             replica.view().files_store(CLUSTER_STORE).map_err(failed)?.map_or(0, |store| store.epoch);
         let cluster_id =
             replica.view().cluster().map_err(failed)?.map(|it| it.cluster_id).unwrap_or_default();
-        let store = self.store();
-        let claimed = store.owner().await.map_err(failed)?.epoch();
-        let epoch = reports
-            .values()
-            .map(|it| it.epoch)
-            .chain([recorded, claimed])
-            .max()
-            .unwrap_or(0)
-            .saturating_add(1);
-        // Every directory that has counted must show it, or it could count for the earlier cluster once more.
-        let (name, text) = claim_object(&cluster_id, epoch);
-        for member in reports.into_keys() {
-            let put = Request::Put { folder: Folder::Owners, name: name.clone() };
-            let unclaimed = |error| {
-                CopyError::Failed(format!("cannot claim the directory of controller {member}: {error}"))
-            };
-            self.quorum.ask(member, put, text.clone()).await.map_err(unclaimed)?;
+        let known = claims.iter().map(|(_, epoch)| *epoch).fold(recorded.max(saved_epoch), u64::max);
+        let epoch = known.saturating_add(1);
+        // Every directory that has counted must show the new claim, or it could count for the earlier cluster
+        // once more. By the earlier claims, a backup of the files is recognised as one of this store.
+        claims.insert((cluster_id.clone(), epoch));
+        for (id, epoch) in &claims {
+            let (name, text) = claim_object(id, *epoch);
+            for &member in directories.reports.keys() {
+                let put = Request::Put { folder: Folder::Owners, name: name.clone() };
+                self.quorum.ask(member, put, text.clone()).await.map_err(|error| unclaimed(member, error))?;
+            }
         }
-        store.claim(&cluster_id, epoch).await.map_err(failed)?;
+        self.store().claim(&cluster_id, epoch).await.map_err(failed)?;
         Ok(epoch)
+    }
+
+    /// Runs several steps at a time. `done` says in the progress what has become of their keys.
+    async fn each_key<T>(&self, done: &str, steps: Vec<BoxFuture<'_, Result<T>>>) -> Result<Vec<T>> {
+        let count = steps.len();
+        let mut steps = futures::stream::iter(steps).buffer_unordered(KEYS_AT_ONCE);
+        let mut results = Vec::new();
+        while let Some(result) = steps.try_next().await? {
+            results.push(result);
+            *self.progress.lock() = format!("{} of {count} keys are {done}", results.len());
+        }
+        Ok(results)
     }
 
     fn store(&self) -> Store {
@@ -162,42 +234,68 @@ impl TakeOver<'_> {
         }
     }
 
-    async fn adopt(&self, key: KeyConfig, newest: Option<SaveId>, may_have_lost: bool) -> Result<()> {
-        let replica = &self.quorum.peers.replica;
-        let record =
-            replica.view().files(&key).map_err(failed)?.filter(|record| record.store == CLUSTER_STORE);
-        let wanted = newest.max(record.and_then(|record| record.head_id()));
-        for _ in 0..ATTEMPTS_MAX {
-            let (save, copies) = self.newest_whole(&key, newest).await?.unzip();
-            let goes_back = save.map(|save| save.id) < wanted;
-            if let Some(wanted) = wanted.filter(|_| goes_back && !self.accepts_loss) {
-                return Err(TakeOverError::WouldLose(format!(
-                    "no directory has all of save {wanted} of {}; with --accept-loss such keys go back to an earlier save",
-                    key_text(&key)
-                )));
-            }
-            let action =
-                FilesAction::Adopt { key: key.clone(), save, may_have_lost: may_have_lost || goes_back };
-            let command = FilesCommand { store: CLUSTER_STORE.to_owned(), epoch: 0, action };
-            let confirmed = CopiesCommand::Confirmed { copies: copies.unwrap_or_default(), command };
-            if replica.propose(Command::Copies(Box::new(confirmed))).await == Ok(Outcome::Updated(true)) {
-                return Ok(());
-            }
-        }
-        Err(CopyError::Failed(format!("the log has not taken the save of {}; try again", key_text(&key)))
-            .into())
+    async fn choose_all(&self, directories: &Directories) -> Result<Vec<KeyChoice>> {
+        let keys = self.newest_saves(directories.reports.keys().copied().collect()).await?;
+        let steps = keys.into_iter().map(|(key, newest)| self.choose(key, newest).boxed()).collect();
+        let mut choices = self.each_key("on a majority of the controllers", steps).await?;
+        choices.sort_by_cached_key(|it| (it.key.namespace.clone(), it.key.name.clone()));
+        Ok(choices)
     }
 
-    /// The newest save up to this one that the directories have all of, once a majority has it.
-    async fn newest_whole(
-        &self,
-        key: &KeyConfig,
-        mut next: Option<SaveId>,
-    ) -> Result<Option<(Save, Vec<CopyId>)>> {
-        let files = self.store().key(&key.namespace, &key.name);
+    /// Finds the newest complete save up to `newest`, and gives it and the key's named saves to a majority.
+    async fn choose(&self, key: KeyConfig, newest: Option<SaveId>) -> Result<KeyChoice> {
+        let record = self.quorum.peers.replica.view().files(&key).map_err(failed)?;
+        let record = record.filter(|record| record.store == CLUSTER_STORE).unwrap_or_default();
+        let mut problems = Vec::new();
+        for (name, named) in &record.checkpoints.saves {
+            let why = match self.spread(&key, named.id).await {
+                Ok(Some(_)) => continue,
+                Ok(None) => "no source has it".to_owned(),
+                Err(error @ TakeOverError::Failed(CopyError::Full(_))) => return Err(error),
+                // While a member is down, even a save that was forgotten long ago is not known to be missing.
+                Err(error) => error.to_string(),
+            };
+            problems.push(format!("checkpoint {name} of {}: {why}", key_text(&key)));
+        }
+        let known = newest.max(record.head_id());
+        let mut next = newest;
         while let Some(id) = next {
+            if let Some(copies) = self.spread(&key, id).await? {
+                let save = self.store().key(&key.namespace, &key.name).read_save(id).await.map_err(failed)?;
+                return Ok(KeyChoice {
+                    key,
+                    save: Some(save),
+                    copies,
+                    lost: known.filter(|it| *it > id),
+                    problems,
+                });
+            }
+            next = self.save_before(&key, id).await?;
+        }
+        Ok(KeyChoice { key, save: None, copies: Vec::new(), lost: known, problems })
+    }
+
+    /// Lists every directory, since the majority that responds first may be the empty ones. It does not go
+    /// back past a deletion of which only the marker is left.
+    async fn save_before(&self, key: &KeyConfig, id: SaveId) -> Result<Option<SaveId>> {
+        let voters = self.quorum.peers.replica.view().copies().map_err(failed)?.voters;
+        let mut found = Vec::new();
+        for member in voters.directories.into_keys() {
+            let list = Request::List { folder: folder_of(key) };
+            if let (Reply::Listing { objects, .. }, _) = self.quorum.ask(member, list, Bytes::new()).await? {
+                found.extend(objects.iter().filter_map(|(name, _)| ObjectName::parse(name)));
+            }
+        }
+        let saves_with = |part| found.iter().filter(move |it| it.part == part).map(|it| it.save);
+        let deletion = saves_with(u32::MAX).filter(|save| *save <= id).max();
+        Ok(saves_with(0).filter(|save| *save < id && Some(*save) >= deletion).max())
+    }
+
+    /// Completes a save on a majority. Returns `None` if the directories together lack a part of it.
+    async fn spread(&self, key: &KeyConfig, id: SaveId) -> Result<Option<Vec<CopyId>>> {
+        loop {
             match self.quorum.complete(folder_of(key), id, Bytes::new()).await {
-                Ok(copies) => return Ok(Some((files.read_save(id).await.map_err(failed)?, copies))),
+                Ok(copies) => return Ok(Some(copies)),
                 // A large key takes longer than one request.
                 Err(CopyError::Busy(why)) => {
                     let bytes: u64 =
@@ -206,12 +304,38 @@ impl TakeOver<'_> {
                         format!("copying {}; the copies have {} MiB together", key_text(key), bytes >> 20);
                     tracing::debug!(why, "a take-over waits");
                 }
-                Err(CopyError::Missing(_)) => {
-                    next = files.save_ids().await.map_err(failed)?.into_iter().find(|it| *it < id)
-                }
+                Err(CopyError::Missing(_)) => return Ok(None),
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok(None)
+    }
+
+    fn check_consent(&self, choice: &KeyChoice) -> Result<()> {
+        match choice.lost {
+            Some(lost) if !self.accepts_loss => Err(TakeOverError::WouldLose(format!(
+                "no directory has all of save {lost} of {}; with --accept-loss such keys go back to an earlier save",
+                key_text(&choice.key)
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    async fn adopt(&self, choice: KeyChoice, are_too_few: bool) -> Result<()> {
+        let KeyChoice { key, save, mut copies, lost, .. } = choice;
+        let replica = &self.quorum.peers.replica;
+        for _ in 0..ATTEMPTS_MAX {
+            let may_have_lost = are_too_few || lost.is_some();
+            let action = FilesAction::Adopt { key: key.clone(), save, may_have_lost };
+            let command = FilesCommand { store: CLUSTER_STORE.to_owned(), epoch: 0, action };
+            let confirmed = CopiesCommand::Confirmed { copies: copies.clone(), command };
+            if replica.propose(Command::Copies(Box::new(confirmed))).await == Ok(Outcome::Updated(true)) {
+                return Ok(());
+            }
+            if let Some(save) = save {
+                copies = self.spread(&key, save.id).await?.unwrap_or_default();
+            }
+        }
+        Err(CopyError::Failed(format!("the log has not taken the save of {}; try again", key_text(&key)))
+            .into())
     }
 }

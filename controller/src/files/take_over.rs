@@ -1,43 +1,98 @@
 //! Takes the built-in store over, which the controllers do without a drone.
 
 use super::confirmed;
-use super::status::awaited_drones;
+use super::jobs::JOBS_DEADLINE;
+use super::status::{awaited_drones, store_drones};
 use crate::app::{App, Consistency, TakeOverTask};
+use crate::drones::relayed_jobs::RelayedJob;
 use crate::error::Failure;
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use holdfast_api::ApiErrorKind;
+use holdfast_api::backend::message;
+use holdfast_api::files_copies::TakeOverPlan;
 use holdfast_api::files_record::CLUSTER_STORE;
+use holdfast_api::files_socket::{FilesFailure, FilesJob, RESCUE_IN_PROGRESS};
 use holdfast_copies::TakeOverError;
 use holdfast_core::command::{FilesAction, FilesCommand};
 use holdfast_core::outcome::Outcome;
+use holdfast_core::records::DroneRecord;
 use holdfast_files::Owner;
+use holdfast_raft_store::ReadPoint;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// How long one request waits. The take-over goes on after it.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
+/// How long a plan waits for one drone, whose disk may hang. The next plan waits for the same uploads again.
+const RESCUE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// Begins the take-over unless it is running here. Fails with `ChangeInProgress` if it takes longer than a request may.
 pub async fn take_over(app: &App, accepts_loss: bool) -> Result<(), Failure> {
+    begin_or_join(app, &app.take_over, |progress| run(app.clone(), accepts_loss, progress).boxed()).await
+}
+
+/// Gathers each key's newest save, and says what a take-over would lose. It takes requests as [`take_over`] does.
+pub async fn prepare(app: &App) -> Result<TakeOverPlan, Failure> {
+    begin_or_join(app, &app.take_over_plan, |progress| plan(app.clone(), progress).boxed()).await
+}
+
+async fn begin_or_join<T: Clone + Send + Sync + 'static>(
+    app: &App,
+    slot: &Mutex<Option<TakeOverTask<T>>>,
+    work: impl FnOnce(Arc<Mutex<String>>) -> BoxFuture<'static, Result<T, Failure>>,
+) -> Result<T, Failure> {
     let begin = || {
         let progress = Arc::new(Mutex::new("asking the controllers".to_owned()));
-        let task = app.tasks.spawn(app.stopping.clone().run_until_cancelled_owned(run(
-            app.clone(),
-            accepts_loss,
-            progress.clone(),
-        )));
+        let task = app.tasks.spawn(app.stopping.clone().run_until_cancelled_owned(work(progress.clone())));
+        let handle = task.abort_handle();
         let result = task.map(|result| result.ok().flatten().unwrap_or_else(|| Err(Failure::stopping())));
-        TakeOverTask { progress, result: result.boxed().shared() }
+        TakeOverTask { handle, progress, result: result.boxed().shared() }
     };
-    let task = app.take_over.lock().get_or_insert_with(begin).clone();
-    let Ok(result) = timeout(REQUEST_DEADLINE, task.result).await else {
+    // A result that no request has waited for may be from before other machines came back.
+    slot.lock().take_if(|task| task.handle.is_finished());
+    let task = slot.lock().get_or_insert_with(begin).clone();
+    timeout(REQUEST_DEADLINE, task.result).await.unwrap_or_else(|_| {
         let message = format!("the take-over is in progress: {}", task.progress.lock());
-        return Err(Failure::new(ApiErrorKind::ChangeInProgress, message));
-    };
-    app.take_over.lock().take_if(|present| Arc::ptr_eq(&present.progress, &task.progress));
-    result
+        Err(Failure::new(ApiErrorKind::ChangeInProgress, message))
+    })
+}
+
+async fn plan(app: App, progress: Arc<Mutex<String>>) -> Result<TakeOverPlan, Failure> {
+    let ReadPoint { view, now_ms, .. } = app.read(Consistency::Linearizable).await?;
+    if view.owned_files_store(CLUSTER_STORE)?.is_some() {
+        return Ok(TakeOverPlan::default());
+    }
+    let drones = tokio::task::spawn_blocking(move || store_drones(&view, now_ms)).await;
+    let mut drones = drones.map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))??;
+    drones.retain(|(_, drone)| drone.scheduling().condition.files_store() == Some(CLUSTER_STORE));
+    let unavailable = |error: TakeOverError| Failure::files_unavailable(error.to_string());
+    let plan = app.copies.plan_take_over(progress.clone()).await.map_err(unavailable)?;
+    if drones.is_empty() || (!plan.too_few_copies && plan.rollback_count == 0) {
+        return Ok(plan);
+    }
+    let mut problems = Vec::new();
+    // One at a time, since two drones with copies of the same save would give their uploads the same id.
+    for (_, drone) in &drones {
+        *progress.lock() = format!("drone {} uploads what the store lacks", drone.name);
+        problems.extend(rescue(&app, drone).await.err().map(|why| format!("drone {}: {why}", drone.name)));
+    }
+    let mut plan = app.copies.plan_take_over(progress).await.map_err(unavailable)?;
+    plan.problems.extend(problems);
+    Ok(plan)
+}
+
+async fn rescue(app: &App, drone: &DroneRecord) -> Result<(), String> {
+    let job = RelayedJob::new(drone, FilesJob::Rescue {}, JOBS_DEADLINE);
+    let until = Instant::now() + RESCUE_TIMEOUT;
+    loop {
+        match job.run(&app.store, &app.sessions).await.ok_or("it is not connected")? {
+            Err(FilesFailure::Failed(why)) if why == RESCUE_IN_PROGRESS && Instant::now() < until => {}
+            result => return result.map(drop).map_err(|failure| message(&failure.to_string())),
+        }
+    }
 }
 
 async fn run(app: App, accepts_loss: bool, progress: Arc<Mutex<String>>) -> Result<(), Failure> {

@@ -4,6 +4,7 @@ use super::closer::close_now;
 use super::copies::wall_ms;
 use super::deletions::drop_deleted;
 use super::keeper::FilesKeeper;
+use super::rescue::rescue;
 use super::slot::KeySlot;
 use crate::backend_socket::SavesFiles;
 use futures::future::BoxFuture;
@@ -98,6 +99,7 @@ async fn do_job(keeper: &Arc<FilesKeeper>, job: FilesJob) -> Result<Vec<Save>> {
             let log = keeper.link.ask(FilesQuery::Unsaved {}).await?;
             return keeper.health.acquire(&keeper.link, &log, true).await.map(|()| Vec::new());
         }
+        FilesJob::Rescue {} => return rescue(keeper).await.map(|()| Vec::new()),
         FilesJob::Fork { key, token, from, save } => return fork(keeper, &key, token, &from, save).await,
         FilesJob::Restore { key, token, save } => (key, token, SaveKind::Restore, save),
         FilesJob::Delete { key, token } => (key, token, SaveKind::Delete, None),
@@ -156,6 +158,12 @@ async fn history(
         .health
         .request(keeper.store_of(key).history(head, logged.record.head, now_ms, keeper.settings.keep_ms))
         .await?;
+    // A store that was filled from a backup has some earlier manifests only for their blocks.
+    let is_inherited = |save: &mut Save| save.id != head && save.id.generation.epoch < logged.log.epoch;
+    let inherited: Vec<Save> = saves.extract_if(.., is_inherited).collect();
+    if !inherited.is_empty() {
+        saves.extend(keeper.health.request(keeper.store_of(key).without_incomplete(&inherited)).await?);
+    }
     // A record from a backup can have names from before a deletion.
     let deletion = saves.iter().find(|save| save.kind == SaveKind::Delete).map(|save| save.id);
     saves.extend(logged.record.checkpoints.saves.values().filter(|save| Some(save.id) > deletion));

@@ -57,6 +57,8 @@ pub struct FilesKeeper {
     pub(super) bulk_downloads: Shares,
     pub(super) job_permits: Arc<Semaphore>,
     pub(super) save_job_permits: Arc<Semaphore>,
+    /// The uploads of a `FilesJob::Rescue`, which outlast the job.
+    pub(super) rescue: tokio::sync::Mutex<Option<tokio::task::JoinHandle<Result<()>>>>,
     pub(super) counters: FilesCounters,
     pub(super) stop_seconds: Histogram,
     /// Destructors start tasks too, which must not panic while the drone exits.
@@ -94,6 +96,7 @@ impl FilesKeeper {
             needs_sync: Notify::new(),
             needs_flush: AtomicBool::new(false),
             room: Room::default(),
+            rescue: Default::default(),
             bulk_saves: Shares::new(BULK_TRANSFERS_MAX),
             bulk_downloads: Shares::new(BULK_TRANSFERS_MAX),
             job_permits: Arc::new(Semaphore::new(JOBS_MAX)),

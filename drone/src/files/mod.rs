@@ -20,6 +20,7 @@ mod jobs;
 mod keeper;
 mod link;
 mod overdue;
+mod rescue;
 mod room;
 mod running;
 mod runtime;

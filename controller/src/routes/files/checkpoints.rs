@@ -105,7 +105,10 @@ async fn forget(State(app): State<App>, caller: Caller, write: Write) -> Result<
     let key = key_of(&name, &namespace)?;
     check_access(&app, &caller, &key).await?;
     let checkpoint = checkpoint.ok_or_else(|| Failure::invalid("checkpoint", "is missing"))?;
-    check_checkpoint_name(&checkpoint)?;
+    // A save that was asked for without a name stands under its id, and a restore may have lost it.
+    if checkpoint.parse::<holdfast_api::files::SaveId>().is_err() {
+        check_checkpoint_name(&checkpoint)?;
+    }
     app.require_level(FORMAT_LEVEL_CHECKPOINTS).await?;
     if !record_of(&app, &key).await?.checkpoints.saves.contains_key(&checkpoint) {
         return Err(no_such_name(&checkpoint));

@@ -23,6 +23,7 @@ use holdfast_api::files::{
     FilesCommit, FilesHistory, FilesImport, FilesInfo, FilesRequest, FilesState, FilesStoreInfo,
     STORE_URL_BYTES_MAX, SaveKind, TakeOver, check_store,
 };
+use holdfast_api::files_copies::TakeOverPlan;
 use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_api::files_socket::FilesJob;
 use holdfast_api::schemas::text;
@@ -84,6 +85,11 @@ pub fn routes() -> Vec<Route> {
             .refuses(404, "`NotFound`: no store is known.")
             .refuses(409, "`ChangeInProgress`. `ChangeUnsafe`: the format level is too low, the drone has refused, or it needs `accept_loss`.")
             .serve(Users::Admins, take_over),
+        post("/ctrl/files/take-over/prepare", "prepareFilesTakeOver", "List what a take-over of the built-in store would lose")
+            .about("It first gathers each key's newest save from the controllers and the connected drones. Repeat it while the response is `ChangeInProgress`.")
+            .answers::<TakeOverPlan>("The plan is empty if this cluster owns the store.")
+            .refuses(409, "`ChangeInProgress`. `ChangeUnsafe`: the format level is below 4.")
+            .serve(Users::Admins, prepare_take_over),
     ]
 }
 
@@ -332,6 +338,12 @@ async fn take_over(
         replace::await_files(&app, &store.url, epoch, connected).await?;
     }
     Ok(Json(FilesStoreInfo { epoch: owned.map(|store| store.epoch), ..store }))
+}
+
+async fn prepare_take_over(State(app): State<App>, write: Write) -> Result<Json<TakeOverPlan>, Failure> {
+    write.ignored_body()?;
+    app.require_level(FORMAT_LEVEL_COPIES).await?;
+    Ok(Json(take_over::prepare(&app).await?))
 }
 
 async fn take_over_built_in(app: &App, query: &QueryArgs) -> Result<(), Failure> {

@@ -196,7 +196,8 @@ async fn read(body: Body, len: usize) -> Result<Bytes, Failure> {
     Ok(bytes.into())
 }
 
-/// A drone may make the first claim, and write once the cluster owns the store. An administrator also fills it for a take-over or a move.
+/// A drone may make the first claim, and write once the cluster owns the store. Between a restore and the
+/// take-over it may upload saves, for `FilesJob::Rescue`. An administrator also fills it for a take-over or a move.
 async fn check_write(app: &App, caller: &Caller, folder: &Folder, name: &str) -> Result<(), Failure> {
     let is_admin = caller.token().is_none_or(|token| token.grant.role == AccessRole::Admin);
     let is_owned = app.store.local().view.owned_files_store(CLUSTER_STORE)?.is_some();
@@ -206,7 +207,12 @@ async fn check_write(app: &App, caller: &Caller, folder: &Folder, name: &str) ->
     let view = app.read(Consistency::Linearizable).await?.view;
     let is_owned = view.owned_files_store(CLUSTER_STORE)?.is_some();
     if *folder != Folder::Owners {
-        return if is_owned { Ok(()) } else { Err(Failure::files_unavailable(not_owned(CLUSTER_STORE))) };
+        let is_rescue = matches!(folder, Folder::Key { .. }) && view.restored()?.is_some();
+        return if is_owned || is_rescue {
+            Ok(())
+        } else {
+            Err(Failure::files_unavailable(not_owned(CLUSTER_STORE)))
+        };
     }
     let (cluster_id, epoch) =
         parse_claim(name).ok_or_else(|| Failure::invalid("object", "must be EPOCH-CLUSTER"))?;

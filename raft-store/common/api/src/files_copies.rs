@@ -1,6 +1,6 @@
 //! The built-in store for files, and moves between stores: the bodies below `/ctrl/files` that need format level 4.
 
-use holdfast_types::files::Save;
+use holdfast_types::files::{Save, SaveId};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -44,6 +44,12 @@ pub struct CopyStatus {
     /// The first few of them, as `NAMESPACE/NAME` or `NAME`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lost: Vec<String>,
+    /// Whether it is reading all its objects for `holdfast files verify`.
+    #[serde(default)]
+    pub verifying: bool,
+    /// The number of damaged objects that it has repaired since its controller started; 0 below format level 5.
+    #[serde(default)]
+    pub repaired_objects: u64,
     /// Why it takes no saves, in human-readable form. If the controller does not respond, all numbers are 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
@@ -76,6 +82,39 @@ pub struct KeyHeads {
     /// Pass as `cursor` for the next page; absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_cursor: Option<String>,
+}
+
+/// The response to POST `/ctrl/files/take-over/prepare`: what a take-over of the built-in store would lose.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct TakeOverPlan {
+    /// The number of keys that have a save or a record.
+    pub keys: u64,
+    /// Whether too few of the earlier cluster's copies are left, so that any key may lack saves of which
+    /// nothing is known.
+    pub too_few_copies: bool,
+    /// The number of keys that are known to go back.
+    pub rollback_count: u64,
+    /// The first 10,000 of them, in the order of namespaces and names.
+    pub rollbacks: Vec<KeyRollback>,
+    /// The controllers, drones and checkpoints that could not be read, with the causes, in human-readable form.
+    pub problems: Vec<String>,
+}
+
+/// A key whose last known save is not complete anywhere.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct KeyRollback {
+    /// The key's name.
+    pub name: String,
+    /// The key's namespace.
+    pub namespace: String,
+    /// The id of that save.
+    #[schema(value_type = String)]
+    pub lost: SaveId,
+    /// The save from which the key goes on; absent if it starts empty.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub save: Option<Save>,
 }
 
 /// POST `/ctrl/files/move`.

@@ -137,7 +137,13 @@ pub enum FilesJob {
         /// The save.
         save: SaveId,
     },
+    /// Before a take-over of the built-in store, upload the closed copies that are newer than its saves.
+    /// Drones of version 0.5 do not respond to this job.
+    Rescue {},
 }
+
+/// The text with which [`FilesJob::Rescue`] fails while the uploads go on. The controller then repeats it.
+pub const RESCUE_IN_PROGRESS: &str = "it is still uploading";
 
 /// Why a query or a job has no result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]

@@ -31,10 +31,10 @@ async fn restore_first(site: &mut Site, source: &Path) {
 }
 
 /// A take-over waits for the reports of the drones that it knows.
-async fn wait_drones(site: &Site) {
-    wait_until("both drones are connected", LONG, async || {
+async fn wait_drones(site: &Site, count: u64) {
+    wait_until("the drones are connected", LONG, async || {
         let FilesStores { stores } = site.get("files/stores").await.success()?;
-        if stores.iter().any(|store| store.drones == 2) { Ok(()) } else { Err(format!("{stores:?}")) }
+        if stores.iter().any(|store| store.drones == count) { Ok(()) } else { Err(format!("{stores:?}")) }
     })
     .await;
 }
@@ -67,7 +67,7 @@ async fn lose_two_of_three(restores_the_survivor: bool) {
         std::fs::write(&backup, rescued.error_for_status().unwrap().bytes().await.unwrap()).unwrap();
     }
     restore_first(&mut site, &backup).await;
-    wait_drones(&site).await;
+    wait_drones(&site, 2).await;
     site.steer(1).await;
 
     let refusal = site.holdfast(&["files", "take-over", "--yes"], 1).await;
@@ -106,7 +106,7 @@ async fn a_restore_with_all_directories_loses_nothing_and_finds_keys_that_the_ba
     site.cluster.wipe(2);
     restore_first(&mut site, &backup).await;
     add_the_others(&mut site).await;
-    wait_drones(&site).await;
+    wait_drones(&site, 2).await;
 
     site.holdfast(&["files", "take-over", "--yes"], 0).await;
     for key in keys.iter_mut().chain([&mut unseen]) {
@@ -145,4 +145,30 @@ async fn all_three_are_lost_and_a_backup_of_the_files_brings_the_keys_back() {
         site.visit(1, key).await;
         site.wait_rows_in(0, key).await;
     }
+}
+
+#[tokio::test]
+async fn a_take_over_gets_the_last_save_from_a_drone_and_keeps_the_checkpoints_that_the_backup_has() {
+    let mut site = Site::start(plan().drones(1)).await;
+    let mut key = Key::plain(&site.cluster, "k");
+    let url = format!("file://{}", site.cluster.dir().join("elsewhere").display());
+    site.visit(0, &mut key).await;
+    site.holdfast(&["files", "save", "k", "--name", "kept"], 0).await;
+    site.visit(0, &mut key).await;
+    site.holdfast(&["files", "backup", &url], 0).await;
+    site.visit(0, &mut key).await;
+    site.holdfast(&["files", "save", "k", "--name", "lost"], 0).await;
+    let backup = site.cluster.dir().join("backup");
+    site.holdfast(&["snapshot", "save", backup.to_str().unwrap()], 0).await;
+    for index in 0..3 {
+        site.destroy_controller(index);
+    }
+
+    restore_first(&mut site, &backup).await;
+    wait_drones(&site, 1).await;
+    site.holdfast(&["files", "take-over", "--from", &url, "--accept-loss", "--yes"], 0).await;
+    site.wait_rows_in(0, &key).await;
+    assert_eq!(Vec::from_iter(site.files(&key).await.checkpoints.into_keys()), ["kept"]);
+    let archive = site.cluster.dir().join("kept.tar");
+    site.holdfast(&["files", "export", "k", "--save", "kept", "-o", archive.to_str().unwrap()], 0).await;
 }

@@ -68,6 +68,7 @@ impl Note {
                 // The drone ended between the log's entry and its own note. A copy in place of a missing one is no such case.
                 true if is_home && !record.has_save_problem(SaveProblemKind::Missing) => CopyVerdict::Home,
                 true => CopyVerdict::Equal,
+                false if self.has_lost_base(record, head, epoch) => CopyVerdict::Unsaved,
                 false => CopyVerdict::Outdated,
             };
         };
@@ -92,7 +93,54 @@ impl Note {
             && self.opened.is_some_and(|opened| !head.is_some_and(|head| head.outdates(opened)))
     }
 
+    /// The save that the copy certainly equals.
+    pub fn equal_save(&self, here: Here<'_>) -> Option<SaveId> {
+        let is_whole = self.data_id == here.data_id && !self.may_be_torn(here);
+        if is_whole && self.opened.is_none() { self.base } else { None }
+    }
+
+    /// Whether a take-over has gone on from an earlier save than the base, of which the copy may be all that
+    /// is left. The record has only its last loss, and one from before the take-over errs towards keeping.
+    fn has_lost_base(&self, record: &FilesRecord, head: Option<Save>, epoch: u64) -> bool {
+        let Some(base) = self.base.filter(|base| base.generation.epoch < epoch) else { return false };
+        let went_on_from = match &record.loss {
+            _ if !record.is_current(epoch) => head,
+            _ if record.has_deleted(base.generation, epoch) => return false,
+            Some(loss) => loss.resumed_from,
+            None => return false,
+        };
+        went_on_from.map(|save| save.id) < Some(base)
+    }
+
     fn may_be_torn(&self, here: Here<'_>) -> bool {
         self.boot_id != here.boot_id && !self.is_synced
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::files::SaveKind;
+
+    fn save(id: &str, kind: SaveKind) -> Option<Save> {
+        Some(Save { id: id.parse().unwrap(), kind, as_of_ms: 0, bytes: 0, files: 0 })
+    }
+
+    #[test]
+    fn a_closed_copy_that_a_take_over_has_passed_over_is_set_aside() {
+        let base = "1-5-1".parse().ok();
+        let note = Note { data_id: "d".into(), boot_id: "b".into(), base, opened: None, is_synced: true };
+        let here = Here { data_id: "d", boot_id: "b" };
+        let verdict = |record: &FilesRecord| note.copy_verdict(record, record.head, 2, here);
+        for (found, expected) in [("1-4-9", CopyVerdict::Unsaved), ("1-6-1", CopyVerdict::Outdated)] {
+            let mut record = FilesRecord { head: save(found, SaveKind::End), ..FilesRecord::default() };
+            assert_eq!(verdict(&record), expected);
+            record.note_lost_saves(record.head, 0);
+            record.generation = Generation { epoch: 2, token: 9 };
+            record.head = save("2-9-1", SaveKind::End);
+            assert_eq!(verdict(&record), expected, "the key has run since");
+            record.head = save("2-10-1", SaveKind::Delete);
+            assert_eq!(verdict(&record), CopyVerdict::Outdated);
+        }
     }
 }

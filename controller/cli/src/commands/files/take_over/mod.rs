@@ -1,17 +1,23 @@
 //! `holdfast files take-over`, which can first fill the built-in store from a backup.
 
+pub(crate) mod backup;
+pub(crate) mod checkpoints;
+pub(crate) mod losses;
+
 use super::args::TakeOverArgs;
-use super::copying::{copy_claims, each_key};
-use super::source::{SourceKey, verified};
 use super::store::{self, Access};
 use crate::commands::cluster::when_done;
-use crate::common::format::{clean, count, key};
+use crate::common::format::clean;
 use crate::common::stores::open_external;
-use crate::common::{CliError, Out, confirm, progress};
-use holdfast_api::files::{FilesStoreInfo, SaveKind};
+use crate::common::{CliError, Out, confirm};
+use futures::TryStreamExt;
+use holdfast_api::ApiErrorKind;
+use holdfast_api::files::{FilesInfo, FilesStoreInfo, SaveId};
 use holdfast_api::files_record::CLUSTER_STORE;
-use holdfast_client::Client;
-use holdfast_files::{FilesError, Store};
+use holdfast_api::limits::LIST_LIMIT_MAX;
+use holdfast_client::{Client, KeyFilter};
+use holdfast_files::{FilesError, KeyStore, Store};
+use std::io::IsTerminal;
 
 const RISK: &str = "\
 This cluster becomes the owner of the store. The cluster that has owned it until now can then neither save nor delete there, \
@@ -39,17 +45,28 @@ pub(super) async fn run(
             "--from copies only into {CLUSTER_STORE}, but the store is {url}"
         )));
     }
-    if !yes {
-        let loss = if accept_loss { possible_loss(backup.as_ref()) } else { String::new() };
-        confirm(&format!("{RISK}{loss}"), "Take the store over?", "to take the store over", out)?;
+    let loss = if accept_loss { possible_loss(backup.as_ref()) } else { String::new() };
+    let ask = || confirm(&format!("{RISK}{loss}"), "Take the store over?", "to take the store over", out);
+    // Without a terminal the question fails, which must happen before anything is copied.
+    if !yes && !std::io::stdin().is_terminal() {
+        return ask();
     }
-    if let Some(backup) = &backup {
-        fill(client, backup, &store::open(CLUSTER_STORE, access)?, out).await?;
+    if let Some(from) = &backup {
+        refuse_if_owned(client, from).await?;
+        let advice = "Run this command again, or without --from to go on without those keys' files.";
+        backup::fill(&records(client).await?, from, &store::open(CLUSTER_STORE, access)?, advice, out)
+            .await?;
     }
     let url = match named.as_deref() {
         None if backup.is_some() || has_only_built_in(client).await => Some(CLUSTER_STORE),
         named => named,
     };
+    if url == Some(CLUSTER_STORE) {
+        list_losses(client, backup.is_some(), out).await?;
+    }
+    if !yes {
+        ask()?;
+    }
     let taken = when_done(|| client.take_over_files_with(url, accept_loss)).await?;
     let epoch = taken.epoch.map(|epoch| format!(", in epoch {epoch}")).unwrap_or_default();
     out.result(&taken, &format!("this cluster owns {}{epoch}", clean(&taken.url)))?;
@@ -59,11 +76,13 @@ pub(super) async fn run(
     // The store is taken, so a failed listing must not fail the command.
     let stores = client.files_stores().await.unwrap_or_default();
     for other in stores.iter().filter(|store| store.epoch.is_none() && store.url != taken.url) {
-        let url = clean(&other.url);
-        let when = if other.drones == 0 && url != CLUSTER_STORE { " once a drone offers it" } else { "" };
-        out.note(&format!(
-            "{url} is not taken over; run `holdfast files take-over --files-store {url}`{when}"
-        ));
+        out.note(&not_taken(other));
+    }
+    if taken.url == CLUSTER_STORE
+        && taken.epoch.is_some()
+        && let Err(error) = checkpoints::forget_lost(client, &store::open(CLUSTER_STORE, access)?, out).await
+    {
+        out.note(&format!("warning: the checkpoints are not checked; run this command again: {error}"));
     }
     Ok(())
 }
@@ -78,7 +97,7 @@ fn possible_loss(backup: Option<&Store>) -> String {
 }
 
 /// If the requests fail, the controller chooses the store, or says why it cannot.
-async fn has_only_built_in(client: &Client) -> bool {
+pub(crate) async fn has_only_built_in(client: &Client) -> bool {
     let Ok(stores) = client.files_stores().await else { return false };
     if stores.is_empty() {
         // The controllers' backup may be older than the first use of the store.
@@ -89,54 +108,54 @@ async fn has_only_built_in(client: &Client) -> bool {
         && stores.iter().all(|it| is_built_in(it) || (it.keys == 0 && it.drones == 0))
 }
 
-/// Copies the claims, and each key's last save, into the built-in store. The take-over then finds them by listing.
-async fn fill(client: &Client, backup: &Store, built_in: &Store, out: &Out) -> Result<(), CliError> {
-    let url = backup.url();
-    // The backup's claims could displace this cluster's own, and its saves would not count.
+/// Says how to take over a store that remains.
+pub(crate) fn not_taken(store: &FilesStoreInfo) -> String {
+    let url = clean(&store.url);
+    let when = if store.drones == 0 && url != CLUSTER_STORE { " once a drone offers it" } else { "" };
+    format!("{url} is not taken over; run `holdfast files take-over --files-store {url}`{when}")
+}
+
+/// The backup's claims could displace this cluster's own, and its saves would not count.
+async fn refuse_if_owned(client: &Client, backup: &Store) -> Result<(), CliError> {
     if client.files_stores().await?.iter().any(|store| store.url == CLUSTER_STORE && store.epoch.is_some()) {
         return Err(CliError::Failed(format!(
             "this cluster already owns {CLUSTER_STORE}, and --from is for one that was just restored. To bring single keys back, \
-             use `holdfast files export --files-store {url}` and `holdfast files import`"
+             use `holdfast files restore KEY --from {}`",
+            backup.url()
         )));
     }
-    let claims = backup.claims().await?;
-    if claims.is_empty() {
-        return Err(CliError::Failed(format!("{url} has no backup of files; check the URL")));
-    }
-    let found = progress::until("listing the backup", backup.other_keys(std::iter::empty())).await?;
-    let keys: Vec<SourceKey> = found.iter().map(SourceKey::without_record).collect();
-    copy_claims(&claims, built_in).await?;
-    let (copied, failures) = each_key(&keys, |key| copy_newest(key, backup, built_in, out)).await;
-    let advice = "The store is not taken over. Run this command again, or without --from to go on without those keys' files.";
-    failures.check("cannot copy", advice)?;
-    out.note(&format!("copied {} from {url}", count(copied.len() as u64, "key")));
     Ok(())
 }
 
-/// An interrupted backup can leave a manifest whose save is incomplete. The save before it is then still whole.
-async fn copy_newest(of: &SourceKey, backup: &Store, built_in: &Store, out: &Out) -> Result<(), CliError> {
-    let source = of.files_in(backup);
-    let target = of.files_in(built_in);
-    let mut damage = None;
-    for id in source.save_ids().await? {
-        let why = match target.complete(id, None, verified(backup)).await {
-            Ok(_) => {
-                if let Some(why) = &damage {
-                    let key = key(&of.namespace, &of.name);
-                    out.note(&format!(
-                        "{key} gets the earlier save {id}, because a later one is incomplete: {why}"
-                    ));
-                }
-                return Ok(());
-            }
-            Err(FilesError::Damaged(why)) => why,
-            Err(error) => return Err(error.into()),
-        };
-        damage = Some(clean(&why));
-        // An unreadable manifest may be that of a deletion, which must not be undone.
-        if !source.read_save(id).await.is_ok_and(|save| save.kind != SaveKind::Delete) {
-            break;
+/// Lists the keys that go back, unless the controllers are of version 0.5.
+async fn list_losses(client: &Client, has_backup: bool, out: &Out) -> Result<(), CliError> {
+    let plan = match when_done(|| client.prepare_files_take_over()).await {
+        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => return Ok(()),
+        plan => plan?,
+    };
+    if let Some(text) = losses::text(&plan, &records(client).await?) {
+        out.note(&text);
+        if !has_backup {
+            out.note(
+                "A backup of the files may have newer saves. Pass it as --from, or after the take-over use \
+                 `holdfast files restore KEY --from URL`.",
+            );
         }
     }
-    damage.map_or(Ok(()), |why| Err(CliError::Failed(why)))
+    Ok(())
+}
+
+/// The records of the keys in all stores.
+pub(crate) async fn records(client: &Client) -> Result<Vec<FilesInfo>, CliError> {
+    let filter = KeyFilter { page_rows: Some(LIST_LIMIT_MAX), ..KeyFilter::default() };
+    Ok(client.list_files(filter).try_collect().await?)
+}
+
+/// Whether the store has every object of a save.
+async fn is_complete(files: &KeyStore, id: SaveId) -> Result<bool, FilesError> {
+    match files.read_save(id).await {
+        Ok(save) => Ok(!files.without_incomplete(&[save]).await?.is_empty()),
+        Err(FilesError::Damaged(_)) => Ok(false),
+        Err(error) => Err(error),
+    }
 }

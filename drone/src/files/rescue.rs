@@ -1,0 +1,97 @@
+//! Before a take-over of the built-in store, uploads the closed copies whose saves the store has lost.
+//!
+//! The new save gets the next id after the lost one, in the same generation. So it takes that save's place in
+//! the order, and the take-over chooses among all drones by id. Open copies are saved after the take-over.
+
+use super::copies::DATA;
+use super::exclusions;
+use super::keeper::FilesKeeper;
+use super::slot::KeySlot;
+use futures::{StreamExt, stream};
+use holdfast_agent::files::{Failure, KeyCopy, Result};
+use holdfast_api::files_socket::RESCUE_IN_PROGRESS;
+use holdfast_files::{FilesError, KeyStore, NewSave, Progress};
+use holdfast_types::files::{Here, SaveId, SaveKind};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+use tracing::{info, warn};
+
+/// How long one job waits. The uploads go on after it.
+const JOB_TIMEOUT: Duration = Duration::from_secs(3);
+const KEYS_AT_ONCE: usize = 4;
+
+/// Does a `FilesJob::Rescue`.
+pub(super) async fn rescue(keeper: &Arc<FilesKeeper>) -> Result<()> {
+    let mut running = keeper.rescue.lock().await;
+    let task = running.get_or_insert_with(|| tokio::spawn(rescue_all(Arc::clone(keeper))));
+    let ended = timeout(JOB_TIMEOUT, task).await.map_err(|_| Failure::NotYet(RESCUE_IN_PROGRESS))?;
+    *running = None;
+    ended.map_err(|error| Failure::Other(error.to_string()))?
+}
+
+/// One key's failure does not stop the others.
+async fn rescue_all(keeper: Arc<FilesKeeper>) -> Result<()> {
+    keeper.loaded.cancelled().await;
+    let mut uploads = Vec::new();
+    for slot in keeper.slots_where(KeyCopy::is_closed) {
+        let keeper = &keeper;
+        uploads.push(async move {
+            Box::pin(rescue_key(keeper, &slot)).await.inspect_err(|failure| {
+                warn!(slot.key.namespace, key = slot.key.name, "cannot upload its copy: {failure}");
+            })
+        });
+    }
+    let results: Vec<_> = stream::iter(uploads).buffer_unordered(KEYS_AT_ONCE).collect().await;
+    results.into_iter().collect()
+}
+
+async fn rescue_key(keeper: &FilesKeeper, slot: &Arc<KeySlot>) -> Result<()> {
+    let turn = slot.turn().await;
+    turn.on_disk(KeySlot::refresh).await?;
+    let here = Here { data_id: &keeper.boot.data_id, boot_id: &keeper.boot.id };
+    let Some(base) = slot.note().and_then(|note| note.facts.equal_save(here)) else { return Ok(()) };
+    let store = keeper.store_of(&slot.key);
+    let parent = newest_complete(&store).await?;
+    if parent >= Some(base) {
+        return Ok(());
+    }
+    let logged = keeper.read(&slot.key).await?;
+    if logged.log.is_owner || logged.is_foreign {
+        return Ok(());
+    }
+    let id = slot.copy.lock().name_save(base.generation, Some(base), 0);
+    let new = NewSave {
+        id,
+        // A final save would claim that no other drone has later writes of this generation.
+        kind: SaveKind::Import,
+        parent,
+        donor: None,
+        logged_head: None,
+        reuses: true,
+        format: logged.record.format,
+        now_ms: base.sequence,
+        keep_ms: keeper.settings.keep_ms,
+    };
+    let exclude = turn.on_disk(exclusions::read).await?;
+    store.save(&slot.dir.join(DATA), &exclude, None, new, &Progress::default()).await?;
+    info!(slot.key.namespace, key = slot.key.name, "uploaded its copy as {id}, since save {base} is lost");
+    let rebase = move |slot: &KeySlot| {
+        slot.change_note(|note| {
+            note.facts.base = Some(id);
+            true
+        })
+    };
+    Ok(turn.on_disk(rebase).await?)
+}
+
+async fn newest_complete(store: &KeyStore) -> Result<Option<SaveId>> {
+    for id in store.save_ids().await? {
+        match store.read_save(id).await {
+            Ok(save) if !store.without_incomplete(&[save]).await?.is_empty() => return Ok(Some(id)),
+            Ok(_) | Err(FilesError::Damaged(_)) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(None)
+}
