@@ -8,8 +8,10 @@
 //! sense: a sequence number) while entries are applied. Memory is bounded by the frames in the channel. A backup
 //! whose reader stops reading is ended: the snapshot that it holds keeps overwritten values on disk.
 
+use crate::data_dir::lock::lock_whole_dir;
 use crate::state::bulk::{Frozen, is_position};
 use crate::state::handle::StateHandle;
+use crate::state::memory::StateMemory;
 use crate::store::Store;
 use crate::system::boot_clock::wall_ms;
 use bytes::Bytes;
@@ -18,6 +20,7 @@ use holdfast_core::codec::PROGRAM;
 use holdfast_core::kv::Table;
 use holdfast_core::view::View;
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc::error::TrySendError;
@@ -76,6 +79,20 @@ impl Store {
             Err(_) => Err(BackupRefused::State("the backup ended before it began".to_owned())),
         }
     }
+}
+
+/// Writes a backup of what a stopped replica has applied. Its header names member 0, since the log is not read.
+pub fn export_state(data_dir: &Path, to: &mut dyn io::Write) -> io::Result<()> {
+    let root = data_dir.join("state");
+    if !root.try_exists()? {
+        return Err(io::Error::other("it is not a controller's data directory"));
+    }
+    let _lock = lock_whole_dir(data_dir).map_err(|error| io::Error::other(error.to_string()))?;
+    StateHandle::open(&root, StateMemory::default())?.frozen(|frozen| {
+        let header = header(frozen, 0).map_err(io::Error::other)?;
+        write_rows(frozen, &header, &mut |bytes| to.write_all(&bytes), &|| false)?;
+        to.flush()
+    })?
 }
 
 /// Where the frames go.
@@ -154,7 +171,7 @@ fn write(
         if begun.send(Ok(header.clone())).is_err() {
             return;
         }
-        if let Err(error) = write_rows(frozen, &header, sink, stopping) {
+        if let Err(error) = write_rows(frozen, &header, &mut |bytes| sink.put(bytes), stopping) {
             tracing::warn!(%error, "a backup was not finished");
             let _ = sink.sender.try_send(Err(error));
         }
@@ -167,11 +184,11 @@ fn write(
 fn write_rows(
     frozen: &Frozen<'_>,
     header: &Header,
-    sink: &Sink,
+    put: &mut dyn FnMut(Vec<u8>) -> io::Result<()>,
     stopping: &dyn Fn() -> bool,
 ) -> io::Result<()> {
     let (mut writer, first) = Writer::new(header);
-    sink.put(first)?;
+    put(first)?;
     for table in Table::ALL {
         for row in frozen.rows(table).map_err(io::Error::other)? {
             let (key, value) = row?;
@@ -182,9 +199,9 @@ fn write_rows(
                 if stopping() {
                     return Err(io::Error::new(io::ErrorKind::Interrupted, "this controller is stopping"));
                 }
-                sink.put(frame)?;
+                put(frame)?;
             }
         }
     }
-    sink.put(writer.finish())
+    put(writer.finish())
 }

@@ -84,7 +84,7 @@ mod tasks;
 mod transport;
 
 pub use api::*;
-pub use backup::{Backup, BackupRefused};
+pub use backup::{Backup, BackupRefused, export_state};
 pub use holdfast_backup as backup_file;
 pub use identity::naming::{CHOSEN_IDS, DiskIdentity, MEMBERS_MAX};
 pub use in_flight::InFlightNow;

@@ -47,6 +47,16 @@ fn restore(flags: RestoreFlags) -> ExitCode {
     }
 }
 
+/// `holdfast-controller export DIR` prints a backup of a stopped controller's state, for `holdfast restore`.
+fn export(data_dir: &std::path::Path) -> ExitCode {
+    raise_open_files();
+    create_private_files();
+    match holdfast_raft_store::export_state(data_dir, &mut std::io::stdout().lock()) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => fail(&format_args!("{}: {error}", data_dir.display())),
+    }
+}
+
 /// Raises the limit of open files as far as the system allows. Each drone and each client needs one, and a shell's default is
 /// 1,024.
 fn raise_open_files() {
@@ -96,7 +106,11 @@ async fn stop() {
 /// Runs `holdfast-controller` in this process, and returns its exit code.
 pub fn run_program() -> ExitCode {
     ignore_hangup();
-    // The only subcommand.
+    if let [_, first, data_dir] = &Vec::from_iter(std::env::args_os())[..]
+        && first == "export"
+    {
+        return export(data_dir.as_ref());
+    }
     if std::env::args_os().nth(1).is_some_and(|first| first == "restore") {
         return restore(RestoreFlags::parse_from(std::env::args_os().skip(1)));
     }
