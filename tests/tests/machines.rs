@@ -5,6 +5,7 @@ mod checks;
 mod day_two;
 mod files;
 mod members;
+mod restore;
 mod site;
 
 use holdfast_api::ApiErrorKind;

@@ -16,6 +16,7 @@ use crate::commands::keys::args::KeysCommand;
 use crate::commands::leave::LeaveArgs;
 use crate::commands::lock::LockCommand;
 use crate::commands::machines::MachinesCommand;
+use crate::commands::restore::RestoreArgs;
 use crate::commands::run::RunArgs;
 use crate::commands::snapshot::SnapshotCommand;
 use crate::commands::templates::TemplatesCommand;
@@ -100,6 +101,8 @@ pub(crate) enum Command {
     Leave(LeaveArgs),
     /// Restart this machine's programs after a new package was installed, without ending a backend
     Upgrade(UpgradeArgs),
+    /// Bring the cluster and its files back after most or all of its controllers are lost
+    Restore(RestoreArgs),
     /// List and remove machines, or change their domain, CAs or credentials
     #[command(subcommand)]
     Machines(MachinesCommand),
@@ -194,7 +197,10 @@ pub(crate) fn read_on_this_machine() -> Result<Cli, clap::Error> {
 /// These commands need nothing of the machine's file, so a mistake in it must not stop them, least of all the renewal.
 fn manages_this_machine(args: &[OsString]) -> bool {
     let word = |at: usize| args.get(at).and_then(|arg| arg.to_str()).unwrap_or_default();
-    matches!((word(1), word(2)), ("init" | "join" | "leave", _) | ("machines", "renew"))
+    matches!(
+        (word(1), word(2)),
+        ("init" | "join" | "leave" | "restore", _) | ("machines", "renew" | "save-settings")
+    )
 }
 
 /// Whether controllers or a settings file are given. The machine's own token must then stay out of it.

@@ -18,6 +18,7 @@ pub(crate) const GROUPS: [(&str, &[&str]); 2] = [
             "join",
             "leave",
             "upgrade",
+            "restore",
             "doctor",
             "cluster",
             "machines",

@@ -35,7 +35,7 @@ use args::{CONFIG_VARIABLE, Cli, Command};
 use commands::keys::args::KeysCommand;
 use commands::{
     backends, certs, cluster, connect, dev, doctor, drones, files, hosts, init, join, join_tokens, keys,
-    leave, lock, machines, run, snapshot, templates, tokens, upgrade,
+    leave, lock, machines, restore, run, snapshot, templates, tokens, upgrade,
 };
 use common::{CliError, Out};
 use holdfast_api::Build;
@@ -98,6 +98,7 @@ async fn run(cli: Cli) -> Result<ExitCode, CliError> {
         Command::Init(args) => init::run(args, options, &out).await,
         Command::Join(args) => join::run(args, options, &out).await,
         Command::Leave(args) => leave::run(args, options, &out).await,
+        Command::Restore(args) => restore::run(args, options, &out).await,
         Command::Upgrade(args) => upgrade::run(&client()?, args, &out).await,
         Command::Machines(command) => machines::run(client, command, &options, &out).await,
         Command::JoinTokens(command) => join_tokens::run(&client()?, command, &out).await,

@@ -43,6 +43,11 @@ pub fn program_token(seed: &str, kind: ProgramToken) -> String {
     derived(seed, kind.as_str())
 }
 
+/// The key under which the cluster's state has a token.
+pub fn token_digest(secret: &str) -> String {
+    HEXLOWER.encode(&Sha256::digest(secret))
+}
+
 /// Tokens are derived so that a repeated join yields the same ones, and hashed so that a joiner cannot choose one, such as a
 /// revoked token whose key URLs it wants to revive. No token reveals the seed or another token.
 fn derived(seed: &str, purpose: &str) -> String {

@@ -5,9 +5,7 @@ use crate::common::{CliError, Out, progress};
 use crate::machine;
 use crate::machine::args::DirArgs;
 use crate::machine::install::tolerance;
-use crate::machine::layout::{
-    BACKUP_ENV, CA, CLUSTER_DATA, LEFT_PREFIX, Layout, SETTINGS, delete, own_entries,
-};
+use crate::machine::layout::{BACKUP_ENV, CA, CLUSTER_DATA, Layout, SETTINGS, delete, set_aside};
 use crate::machine::record::Machine;
 use crate::machine::services::{self, Service, has_systemd};
 use crate::machine::settings_files::variables;
@@ -16,13 +14,10 @@ use futures::future::join_all;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::DrainRequest;
 use holdfast_api::machine::{MachineRole, drone_name};
-use holdfast_api::time::WallTime;
 use holdfast_client::{Client, ClientError, RequestOptions};
 use holdfast_settings::duration_ms;
 use serde_json::json;
 use std::collections::BTreeSet;
-use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -223,29 +218,4 @@ async fn drain(client: &Client, machine: &Machine, deadline_ms: u64) -> Result<(
         request.deadline_ms = None;
         sleep(POLL).await;
     }
-}
-
-/// Moves those of `names` that exist into a new directory beside them, and returns that. A mount point cannot be moved, so its content
-/// goes into such a directory inside it, to which a link leads.
-fn set_aside(parent: &Path, names: &[&str]) -> Result<Option<PathBuf>, CliError> {
-    let folder = format!("{LEFT_PREFIX}{}", WallTime::now().wall_ms());
-    let aside = parent.join(&folder);
-    let make = |dir: &Path| std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    let present: Vec<_> = names.iter().filter(|name| parent.join(name).exists()).collect();
-    for name in &present {
-        let from = parent.join(name);
-        let moved = make(&aside).and_then(|()| match std::fs::rename(&from, aside.join(name)) {
-            Err(error) if error.kind() == std::io::ErrorKind::ResourceBusy => {
-                let inside = from.join(&folder);
-                make(&inside)?;
-                for entry in own_entries(&from)? {
-                    std::fs::rename(from.join(&entry), inside.join(&entry))?;
-                }
-                std::os::unix::fs::symlink(inside, aside.join(name))
-            }
-            moved => moved,
-        });
-        moved.map_err(|error| CliError::io(format!("moving {} aside", from.display()), error))?;
-    }
-    Ok((!present.is_empty()).then_some(aside))
 }

@@ -17,6 +17,7 @@ pub(crate) mod keys;
 pub(crate) mod leave;
 pub(crate) mod lock;
 pub(crate) mod machines;
+pub(crate) mod restore;
 pub(crate) mod run;
 pub(crate) mod snapshot;
 pub(crate) mod templates;

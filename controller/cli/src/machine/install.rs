@@ -154,6 +154,8 @@ pub(crate) fn finish(plan: &Plan<'_>, join_token: Option<&str>, out: &Out) -> Re
     let mut text = text.trim_end().to_owned();
     if let Some(token) = join_token {
         value["join_token"] = token.into();
+        text += "\n\nBackups lack the CAs, which a restore needs if no machine is left. Keep this file elsewhere:\n";
+        text += "  holdfast machines save-settings machine.tar";
         text += "\n\nWithin an hour, run this on two more machines. ";
         text += &if has_domain {
             format!("Any further ones become drones. Keep it secret:\n  holdfast join {token}")
@@ -181,17 +183,12 @@ fn files_text(plan: &Plan<'_>) -> String {
     }
 }
 
-/// Says what is needed after the loss of all machines.
 fn backups_text(plan: &Plan<'_>) -> String {
-    let settings = plan.layout.settings.display();
     if let Some(store) = &plan.shared.files_backup {
-        return format!("hourly to {}; a restore also needs {settings}, so keep a copy elsewhere", store.url);
+        return format!("hourly to {}", store.url);
     }
     let backups = plan.layout.data.join(BACKUPS);
-    format!(
-        "hourly in {}, without keys' files; keep a copy of that and of {settings} elsewhere",
-        backups.display()
-    )
+    format!("hourly in {}, without keys' files; keep a copy of that elsewhere", backups.display())
 }
 
 fn is_public(address: IpAddr) -> bool {

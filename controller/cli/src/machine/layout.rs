@@ -2,6 +2,7 @@
 
 use super::args::DirArgs;
 use crate::common::CliError;
+use holdfast_api::time::WallTime;
 use holdfast_joining::Purpose;
 use nix::unistd::{Uid, User};
 use std::ffi::OsString;
@@ -37,6 +38,8 @@ pub(crate) const APPLIED: &str = "applied.json";
 pub(crate) const STALE_DRONE: &str = "stale-drone";
 /// The longest ttl that the cluster has had, for a restore.
 pub(crate) const MAX_TTL: &str = "max-ttl";
+/// Present while this machine is the first of an unfinished restore.
+pub(crate) const RESTORE_JOURNAL: &str = "restore.json";
 pub(crate) const CLI: &str = "cli.toml";
 pub(crate) const CONTROLLER_ENV: &str = "controller-1.env";
 pub(crate) const DRONE_ENV: &str = "drone.env";
@@ -47,7 +50,7 @@ pub(crate) const PROXY_DIR: &str = "proxy";
 pub(crate) const AUTHORITY: &str = "controller/authority";
 pub(crate) const BOOTSTRAP_TOKEN: &str = "controller/bootstrap-token";
 /// All that `init` and `join` write there. The record comes last, since `leave` needs it until the rest is gone.
-pub(crate) const SETTINGS: [&str; 17] = [
+pub(crate) const SETTINGS: [&str; 18] = [
     CONTROLLER_ENV,
     DRONE_ENV,
     PROXY_ENV,
@@ -64,6 +67,7 @@ pub(crate) const SETTINGS: [&str; 17] = [
     APPLIED,
     STALE_DRONE,
     MAX_TTL,
+    RESTORE_JOURNAL,
     RECORD,
 ];
 
@@ -120,7 +124,7 @@ impl Layout {
         match dir.try_lock() {
             Ok(()) => Ok(dir),
             Err(TryLockError::WouldBlock) => Err(CliError::Failed(
-                "another holdfast init, join or leave is running on this machine, or its settings are being updated".to_owned(),
+                "another holdfast init, join or leave is running on this machine, or a restore is, or its settings are being updated".to_owned(),
             )),
             Err(TryLockError::Error(error)) => Err(failed(error)),
         }
@@ -231,7 +235,7 @@ pub(crate) fn delete(path: &Path) -> Result<(), CliError> {
     }
 }
 
-/// Begins the names of the directories into which `holdfast leave` moves what it keeps.
+/// Begins the names of the directories into which `holdfast leave` and `restore` move what they keep.
 pub(crate) const LEFT_PREFIX: &str = "left-";
 
 /// What a program has put into a directory, which may be a mount point.
@@ -239,6 +243,31 @@ pub(crate) fn own_entries(dir: &Path) -> io::Result<Vec<OsString>> {
     let mut names = dir.read_dir()?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
     names.retain(|name| name != "lost+found" && !name.to_string_lossy().starts_with(LEFT_PREFIX));
     Ok(names)
+}
+
+/// Moves those of `names` that exist into a new directory beside them, and returns that. A mount point cannot be moved, so its content
+/// goes into such a directory inside it, to which a link leads.
+pub(crate) fn set_aside(parent: &Path, names: &[&str]) -> Result<Option<PathBuf>, CliError> {
+    let folder = format!("{LEFT_PREFIX}{}", WallTime::now().wall_ms());
+    let aside = parent.join(&folder);
+    let make = |dir: &Path| DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    let present: Vec<_> = names.iter().filter(|name| parent.join(name).exists()).collect();
+    for name in &present {
+        let from = parent.join(name);
+        let moved = make(&aside).and_then(|()| match fs::rename(&from, aside.join(name)) {
+            Err(error) if error.kind() == ErrorKind::ResourceBusy => {
+                let inside = from.join(&folder);
+                make(&inside)?;
+                for entry in own_entries(&from)? {
+                    fs::rename(from.join(&entry), inside.join(&entry))?;
+                }
+                std::os::unix::fs::symlink(inside, aside.join(name))
+            }
+            moved => moved,
+        });
+        moved.map_err(|error| CliError::io(format!("moving {} aside", from.display()), error))?;
+    }
+    Ok((!present.is_empty()).then_some(aside))
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@
 //! 3. Every file is replaced atomically, and has its owner and mode before it has its name.
 
 pub(crate) mod agent;
+pub(crate) mod archive;
 pub(crate) mod args;
 pub(crate) mod checks;
 pub(crate) mod install;

@@ -72,6 +72,11 @@ impl Machine {
         Self { unfinished: None, ..self.clone() }.write(layout)
     }
 
+    /// Whether both records are of one admission to one cluster.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        self.token == other.token
+    }
+
     pub(crate) fn has(&self, role: MachineRole) -> bool {
         self.roles.contains(&role)
     }

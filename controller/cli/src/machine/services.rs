@@ -119,7 +119,7 @@ pub(crate) fn has_systemd(layout: &Layout) -> bool {
 }
 
 /// Returns its standard output, or else why it has failed.
-async fn output(program: &str, arguments: &[&str]) -> Result<String, String> {
+pub(super) async fn output(program: &str, arguments: &[&str]) -> Result<String, String> {
     let ended = Command::new(program).args(arguments).stdin(Stdio::null()).output().await;
     let ended = ended.map_err(|error| format!("{program} cannot be run: {error}"))?;
     let text = |bytes: &[u8]| {

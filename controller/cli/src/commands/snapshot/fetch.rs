@@ -10,7 +10,7 @@ use std::fs::File;
 use std::path::Path;
 use tempfile::NamedTempFile;
 
-pub(super) async fn run(url: &str, target: &Path, out: &Out) -> Result<(), CliError> {
+pub(super) async fn run(url: &str, at_ms: Option<u64>, target: &Path, out: &Out) -> Result<(), CliError> {
     // The rename would replace a device or a link instead of writing to it.
     if is_standard_stream(target) || target.symlink_metadata().is_ok_and(|about| !about.is_file()) {
         return Err(CliError::Usage(format!("{} is not a regular file", target.display())));
@@ -20,9 +20,16 @@ pub(super) async fn run(url: &str, target: &Path, out: &Out) -> Result<(), CliEr
     let failed = |error| CliError::io(format!("writing {}", target.display()), error);
     let interrupted = interrupt::catch()?;
     let partial = tokio::select! {
-        partial = newest(&store, dir, failed, out) => partial?,
+        partial = newest(&store, at_ms.unwrap_or(u64::MAX), dir, failed, out) => partial?,
         () = interrupted => return Err(CliError::Failed("interrupted: no backup was fetched".to_owned())),
     };
+    let partial = partial.ok_or_else(|| {
+        CliError::Failed(format!(
+            "{} has no usable backup of the controllers{}; `holdfast files backup --with-controllers` puts them there",
+            store.url(),
+            at_ms.map(|ms| format!(" made by {}", time(ms))).unwrap_or_default()
+        ))
+    })?;
     let summary = check(partial.path())?;
     partial.as_file().sync_all().map_err(failed)?;
     partial.persist(target).map_err(|error| failed(error.error))?;
@@ -31,14 +38,17 @@ pub(super) async fn run(url: &str, target: &Path, out: &Out) -> Result<(), CliEr
     out.result(&json!({ "file": target.to_string_lossy(), "backup": summary }), &text)
 }
 
-/// Writes the newest backup that is not damaged to a temporary file in `dir`, with the mode 0600.
-async fn newest(
+/// Writes the newest undamaged backup made by `at_ms` to a temporary file in `dir`, with the mode 0600.
+pub(crate) async fn newest(
     store: &Store,
+    at_ms: u64,
     dir: &Path,
     failed: impl Fn(std::io::Error) -> CliError,
     out: &Out,
-) -> Result<NamedTempFile, CliError> {
-    for number in progress::until("reading the store", store.controller_backups()).await? {
+) -> Result<Option<NamedTempFile>, CliError> {
+    let numbers = progress::until("reading the store", store.controller_backups()).await?;
+    // Times are printed in whole seconds.
+    for number in numbers.into_iter().filter(|made_at_ms| made_at_ms / 1000 <= at_ms / 1000) {
         let mut partial = tempfile::Builder::new()
             .prefix(".holdfast-")
             .suffix(".part")
@@ -46,7 +56,7 @@ async fn newest(
             .map_err(&failed)?;
         let fetched = progress::until("fetching", store.get_controller_backup(number, &mut partial)).await;
         match fetched {
-            Ok(()) => return Ok(partial),
+            Ok(()) => return Ok(Some(partial)),
             Err(FilesError::Damaged(why)) => {
                 out.note(&format!(
                     "the backup of {} is damaged, and is skipped: {}",
@@ -57,8 +67,5 @@ async fn newest(
             Err(error) => return Err(error.into()),
         }
     }
-    Err(CliError::Failed(format!(
-        "{} has no usable backup of the controllers; `holdfast files backup --with-controllers` puts them there",
-        store.url()
-    )))
+    Ok(None)
 }

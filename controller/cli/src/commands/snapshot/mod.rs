@@ -3,7 +3,7 @@
 //! Saving and checking need only the format of the file. Restoring writes databases: for that this program starts
 //! `holdfast-controller`, so that it needs no RocksDB itself.
 
-mod fetch;
+pub(crate) mod fetch;
 mod retention;
 
 use crate::common::format::{duration, time};
@@ -14,6 +14,7 @@ use crate::machine::args::DirArgs;
 use crate::machine::layout::Layout;
 use clap::{Args, Subcommand};
 use holdfast_api::address::check_host_port;
+use holdfast_api::alarms::AlarmTime;
 use holdfast_backup::{Summary, inspect};
 use holdfast_client::Client;
 use holdfast_settings::{checked, number};
@@ -56,6 +57,9 @@ pub(crate) enum SnapshotCommand {
         /// File to write, which only its owner can read; an existing file is replaced only after the backup is verified
         #[arg(long, short, value_name = "FILE")]
         output: PathBuf,
+        /// Get the newest backup that was made by this time, in RFC 3339 with an offset, such as 2027-01-31T12:00:00Z
+        #[arg(long = "at", value_name = "TIME", value_parser = |at: &str| AlarmTime::at(at).resolve(0))]
+        at_ms: Option<u64>,
     },
     /// Verify a backup and show what it contains
     Inspect {
@@ -66,9 +70,11 @@ pub(crate) enum SnapshotCommand {
     Restore(RestoreArgs),
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 #[command(after_help = "\
-Then start a controller with that directory, and add the other controllers with `holdfast cluster add`.
+On machines that `holdfast init` has set up, use `holdfast restore` instead, which does all steps.
+
+After this command, start a controller with that directory, and add the other controllers with `holdfast cluster add`.
 
 With --auth tokens, provide a file with the new cluster's first access token: old admin tokens are not restored.
 
@@ -77,38 +83,38 @@ Example:
       --bootstrap-token-file /etc/holdfast/bootstrap-token")]
 pub(crate) struct RestoreArgs {
     /// The backup, - for standard input, or the data directory of a stopped controller of format 0
-    file: PathBuf,
+    pub(crate) file: PathBuf,
     /// Data directory to create; it must be missing or empty
     #[arg(long, value_name = "DIR")]
-    data_dir: PathBuf,
+    pub(crate) data_dir: PathBuf,
     /// Peer address at which members added later reach the new member
     #[arg(long, value_name = "HOST:PORT", value_parser = checked("advertise-peer", check_host_port))]
-    advertise_peer: Option<String>,
+    pub(crate) advertise_peer: Option<String>,
     /// Deprecated: id of the member
     #[arg(long, hide = true)]
-    id: Option<String>,
+    pub(crate) id: Option<String>,
     /// Deprecated: all members, as passed to their controllers
     #[arg(long, hide = true)]
-    initial_cluster: Option<String>,
+    pub(crate) initial_cluster: Option<String>,
     /// Issue only fencing tokens above this one; needed if a wall clock was wrong at this restore or an earlier one
     #[arg(long, value_name = "TOKEN")]
-    above_token: Option<u64>,
+    pub(crate) above_token: Option<u64>,
     /// How long to refuse acquisitions after startup; needed if the longest ttl was raised after the backup. On a
     /// controller's machine that has joined, by default the longest ttl that it has known
     #[arg(long, value_name = "DURATION")]
-    quarantine: Option<String>,
+    pub(crate) quarantine: Option<String>,
     /// Lease durations of the new cluster, as for `cluster init`; by default those of the backup
     #[arg(long, value_name = "DURATIONS")]
-    lease: Option<String>,
+    pub(crate) lease: Option<String>,
     /// Longest ttl of a key in the new cluster; by default that of the backup
     #[arg(long, value_name = "DURATION")]
-    max_ttl: Option<String>,
+    pub(crate) max_ttl: Option<String>,
     /// File with a new admin token for the new cluster, such as the output of `openssl rand -hex 32`
     #[arg(long, value_name = "FILE")]
-    bootstrap_token_file: Option<PathBuf>,
+    pub(crate) bootstrap_token_file: Option<PathBuf>,
     /// Keep admin tokens, although some may have been revoked after the backup was made
     #[arg(long)]
-    keep_admin_tokens: bool,
+    pub(crate) keep_admin_tokens: bool,
 }
 
 pub(crate) async fn run(
@@ -122,7 +128,7 @@ pub(crate) async fn run(
             save_to_stdout(&client()?, out).await
         }
         SnapshotCommand::Save { file, keep } => save(&client()?, &file, keep, out).await,
-        SnapshotCommand::Fetch { url, output } => fetch::run(&url, &output, out).await,
+        SnapshotCommand::Fetch { url, output, at_ms } => fetch::run(&url, at_ms, &output, out).await,
         SnapshotCommand::Inspect { file } => {
             let summary = match is_standard_stream(&file) {
                 true => check_source("standard input", stdin()?, None)?,
@@ -263,7 +269,8 @@ async fn download(
     check(partial.path()).map_err(|error| damaged(stream.url(), error))
 }
 
-fn check(file: &Path) -> Result<Summary, CliError> {
+/// Reads all of a backup.
+pub(crate) fn check(file: &Path) -> Result<Summary, CliError> {
     let source =
         File::open(file).map_err(|error| CliError::io(format!("reading {}", file.display()), error))?;
     let bytes = source.metadata().ok().map(|about| about.len());
@@ -311,6 +318,20 @@ fn shown(summary: &Summary) -> String {
 }
 
 async fn restore(args: RestoreArgs, out: &Out) -> Result<(), CliError> {
+    let printed = make_data_dir(args, out.json.then_some("--json").as_slice()).await?;
+    out.bytes(&printed)?;
+    if String::from_utf8_lossy(&printed).contains("holdfast files take-over") {
+        return Ok(());
+    }
+    if out.json {
+        out.note(TAKE_OVER_STEP);
+        return Ok(());
+    }
+    out.text(TAKE_OVER_STEP)
+}
+
+/// Runs `holdfast-controller restore` with these further `flags`, and returns what it has printed.
+pub(crate) async fn make_data_dir(args: RestoreArgs, flags: &[&str]) -> Result<Vec<u8>, CliError> {
     if args.advertise_peer.is_none() && args.initial_cluster.is_none() {
         return Err(CliError::Usage("--advertise-peer HOST:PORT is required".to_owned()));
     }
@@ -344,9 +365,7 @@ async fn restore(args: RestoreArgs, out: &Out) -> Result<(), CliError> {
     if args.keep_admin_tokens {
         command.arg("--keep-admin-tokens");
     }
-    if out.json {
-        command.arg("--json");
-    }
+    command.args(flags);
     command.stdin(input).stderr(Stdio::piped()).stdout(Stdio::piped());
     let bar = progress::spinner("restoring");
     let output = command
@@ -355,15 +374,7 @@ async fn restore(args: RestoreArgs, out: &Out) -> Result<(), CliError> {
         .map_err(|error| CliError::io(format!("starting {}", program.display()), error))?;
     drop(bar);
     if output.status.success() {
-        out.bytes(&output.stdout)?;
-        if String::from_utf8_lossy(&output.stdout).contains("holdfast files take-over") {
-            return Ok(());
-        }
-        if out.json {
-            out.note(TAKE_OVER_STEP);
-            return Ok(());
-        }
-        return out.text(TAKE_OVER_STEP);
+        return Ok(output.stdout);
     }
     let said = String::from_utf8_lossy(&output.stderr);
     let problem = said.trim().trim_start_matches("holdfast-controller: ").to_owned();

@@ -1,0 +1,72 @@
+//! The flags of `holdfast restore`.
+
+use crate::common::ANY_MS;
+use crate::machine::args::DirArgs;
+use clap::Args;
+use holdfast_api::FieldError;
+use holdfast_api::machine::check_machine_name;
+use holdfast_settings::{checked, duration_ms};
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Run it on one controller's machine. It prints the command for the others, and lists the keys that go back before it takes their
+files over. It ends all backends, deletes nothing, and can be repeated after an interruption.
+
+Examples:
+  holdfast restore
+  holdfast restore --settings machine.tar    # on a new machine, if none is left")]
+pub(crate) struct RestoreArgs {
+    /// Archive from `holdfast machines save-settings`, for a new machine that has the address of that one
+    #[arg(long, value_name = "FILE")]
+    pub(super) settings: Option<PathBuf>,
+    /// Backup of the controllers to restore; by default the newest of this controller's state, this machine's backups, and
+    /// those in the backup of the files
+    #[arg(long, value_name = "FILE")]
+    pub(super) backup: Option<PathBuf>,
+    /// Backup of the files, with the AWS_* variables, or none; by default that of this machine's hourly backups
+    #[arg(long, value_name = "URL|none")]
+    pub(super) from: Option<String>,
+    /// Machines to remove instead of waiting for them, besides the controllers' machines that cannot be reached
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = checked("lost", check_machine_name))]
+    pub(super) lost: Vec<String>,
+    /// How long to wait for the other machines
+    #[arg(long = "wait-timeout", value_name = "DURATION", default_value = "30m", value_parser = duration_ms("wait-timeout", ANY_MS))]
+    pub(super) wait_timeout_ms: u64,
+    /// How long to refuse acquisitions; needed if the longest ttl was raised after both the backup and the settings were saved
+    #[arg(long, value_name = "DURATION")]
+    pub(super) quarantine: Option<String>,
+    /// Issue only fencing tokens above this one; needed if a wall clock was wrong at this restore or an earlier one
+    #[arg(long, value_name = "TOKEN")]
+    pub(super) above_token: Option<u64>,
+    /// Go on although keys may lose writes
+    #[arg(long)]
+    pub(super) accept_loss: bool,
+    /// Confirm that the controllers that cannot be reached stay off, and ask nothing; a loss still needs --accept-loss
+    #[arg(long)]
+    pub(super) yes: bool,
+    /// Bring this machine into the cluster that another one is restoring, which prints the value
+    #[arg(long, value_name = "CLUSTER@IP", value_parser = new_cluster, conflicts_with_all = ["backup", "from", "lost", "quarantine", "above_token"])]
+    pub(super) join: Option<NewCluster>,
+    #[command(flatten)]
+    pub(super) place: DirArgs,
+}
+
+/// A restored cluster, and the address of its first machine.
+#[derive(Debug, Clone)]
+pub(super) struct NewCluster {
+    pub(super) id: String,
+    pub(super) address: IpAddr,
+}
+
+fn new_cluster(text: &str) -> Result<NewCluster, FieldError> {
+    let parse =
+        |(id, address): (&str, &str)| Some(NewCluster { id: id.to_owned(), address: address.parse().ok()? });
+    text.trim().split_once('@').and_then(parse).ok_or_else(|| {
+        FieldError::new(
+            "join",
+            format!("must be CLUSTER@IP as the first machine has printed it, got {text:?}"),
+        )
+    })
+}

@@ -1,0 +1,61 @@
+//! Makes sure that no controller of the old cluster runs, since it could renew leases beyond the quarantine.
+
+use crate::common::CliError;
+use futures::future::join_all;
+use holdfast_api::machines::{API_PORT, PEER_PORT};
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+use tokio::time::timeout;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// What a connection shows of a controller's machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Probed {
+    Unreachable,
+    /// The machine refuses the connection.
+    Stopped,
+    Running,
+}
+
+/// Only connects, so a controller counts even if it hangs or its certificate has expired.
+pub(super) async fn probe(address: IpAddr) -> Probed {
+    let connect = async |port| {
+        let to = SocketAddr::new(address, port);
+        match timeout(CONNECT_TIMEOUT, tokio::net::TcpStream::connect(to)).await {
+            Ok(Ok(_)) => Probed::Running,
+            Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => Probed::Stopped,
+            _ => Probed::Unreachable,
+        }
+    };
+    let (api, peer) = tokio::join!(connect(API_PORT), connect(PEER_PORT));
+    api.max(peer)
+}
+
+/// Returns the machines that cannot be reached. Fails if a controller runs on any of the others.
+pub(super) async fn check(controllers: &BTreeSet<IpAddr>) -> Result<BTreeSet<IpAddr>, CliError> {
+    let probed = join_all(controllers.iter().map(async |address| (*address, probe(*address).await))).await;
+    let those = |wanted| BTreeSet::from_iter(probed.iter().filter(|it| it.1 == wanted).map(|it| it.0));
+    let running = those(Probed::Running);
+    if running.is_empty() {
+        return Ok(those(Probed::Unreachable));
+    }
+    Err(CliError::Failed(format!(
+        "a controller of the old cluster responds at {}, and could keep backends alive beside the new cluster's. \
+         Run `systemctl disable --now holdfast-controller@1` there first. If `holdfast restore` has already \
+         begun there, run the command that it prints instead",
+        listed(&running)
+    )))
+}
+
+/// The addresses in URLs or peer addresses, without this machine's `own`.
+pub(super) fn others<'a>(texts: impl Iterator<Item = &'a str>, own: IpAddr) -> BTreeSet<IpAddr> {
+    let parse = |text: &str| text.trim_start_matches("https://").trim_end_matches('/').parse::<SocketAddr>();
+    texts.flat_map(parse).map(|address| address.ip()).filter(|address| *address != own).collect()
+}
+
+pub(super) fn listed(addresses: &BTreeSet<IpAddr>) -> String {
+    Vec::from_iter(addresses.iter().map(IpAddr::to_string)).join(", ")
+}

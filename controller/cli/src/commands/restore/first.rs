@@ -1,0 +1,178 @@
+//! The order of the steps on the first machine.
+
+use super::args::RestoreArgs;
+use super::journal::RestoreJournal;
+use super::this_machine::ThisMachine;
+use super::{fence, state, stores, survivors, unfinished};
+use crate::commands::cluster::when_free;
+use crate::commands::snapshot;
+use crate::common::format::duration;
+use crate::common::{CliError, confirm, fields};
+use crate::machine::checks::failure;
+use crate::machine::install::tolerance;
+use crate::machine::layout::{CONTROLLER_DATA, CONTROLLERS, MEMBERS, RESTORE_JOURNAL, delete};
+use holdfast_files::Store;
+use serde::Deserialize;
+use serde_json::json;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+pub(super) async fn run(here: &ThisMachine, args: &RestoreArgs) -> Result<(), CliError> {
+    let backup = stores::open_backup(here, args.from.as_deref()).await?;
+    let journal = match RestoreJournal::read(&here.layout)? {
+        Some(journal) => {
+            here.out.note(&format!(
+                "continuing the restore from {}; to begin another, delete {}",
+                journal.origin,
+                here.layout.path(RESTORE_JOURNAL).display()
+            ));
+            journal
+        }
+        None => begin(here, args, backup.as_ref()).await?,
+    };
+    finish(here, args, &journal, backup.as_ref()).await.map_err(unfinished)
+}
+
+/// What `holdfast-controller restore` prints.
+#[derive(Deserialize)]
+struct RestoredCluster {
+    cluster_id: String,
+    quarantine_ms: u64,
+}
+
+/// Makes the data directory of the new cluster, and does not start it.
+async fn begin(
+    here: &ThisMachine,
+    args: &RestoreArgs,
+    backup: Option<&Store>,
+) -> Result<RestoreJournal, CliError> {
+    let ThisMachine { layout, machine, .. } = here;
+    if here.admin(machine.url())?.ready_at(&machine.url()).await == Ok(true) {
+        return Err(failure(&[
+            "this cluster has a leader, so it needs no restore. To roll it back all the same, first \
+             run `systemctl disable --now holdfast-controller@1` on every controller's machine"
+                .to_owned(),
+        ]));
+    }
+    let given = args.backup.as_deref().map(|file| state::named(here, file)).transpose()?;
+    let known = layout.read(MEMBERS)?.or(layout.read(CONTROLLERS)?).unwrap_or_default();
+    let mut controllers = fence::others(known.split_whitespace(), machine.address);
+    let mut off = fence::check(&controllers).await?;
+    confirm_off(here, args, &off)?;
+    let restore = async {
+        here.stop_controller().await?;
+        let state = match given {
+            Some(state) => state,
+            None => state::newest(here, backup).await?,
+        };
+        // Saved settings may be older than some of the members.
+        let members = fence::others(state.summary.members.values().map(String::as_str), machine.address);
+        let also_off = fence::check(&(&members - &controllers)).await?;
+        if !also_off.is_empty() {
+            confirm_off(here, args, &also_off)?;
+        }
+        off.extend(also_off);
+        controllers.extend(members);
+        here.out.note(&format!("restoring the state of {}, at index {}", state.origin, state.summary.index));
+        here.set_controller_aside()?;
+        let flags = snapshot::RestoreArgs {
+            file: state.file.clone(),
+            data_dir: layout.data.join(CONTROLLER_DATA),
+            advertise_peer: Some(machine.peer_addr()),
+            above_token: args.above_token,
+            quarantine: args.quarantine.clone(),
+            keep_admin_tokens: true,
+            ..snapshot::RestoreArgs::default()
+        };
+        let printed = snapshot::make_data_dir(flags, &["--json"]).await?;
+        let RestoredCluster { cluster_id, quarantine_ms } =
+            serde_json::from_slice(&printed).map_err(|error| {
+                CliError::Failed(format!("holdfast-controller has printed no result: {error}"))
+            })?;
+        let journal = RestoreJournal {
+            cluster_id,
+            quarantine_ms,
+            controllers,
+            off,
+            origin: state.origin,
+            has_started: false,
+        };
+        journal.write(layout).map(|()| journal)
+    };
+    restore.await.map_err(unfinished)
+}
+
+fn confirm_off(here: &ThisMachine, args: &RestoreArgs, off: &BTreeSet<IpAddr>) -> Result<(), CliError> {
+    let mut risk =
+        "A restore makes a new cluster: all backends end, and all key URLs become invalid.".to_owned();
+    let mut question = "Restore?";
+    if !off.is_empty() {
+        risk += &format!(
+            "\nThese controllers' machines cannot be reached, and will be removed: {}. They must be off, and stay \
+             off. If they are only cut off from this one, a key can get two backends.",
+            fence::listed(off)
+        );
+        question = "Are they off for good?";
+    }
+    if args.yes {
+        here.out.note(&risk);
+        return Ok(());
+    }
+    confirm(&risk, question, "to confirm this", &here.out)
+}
+
+async fn finish(
+    here: &ThisMachine,
+    args: &RestoreArgs,
+    journal: &RestoreJournal,
+    backup: Option<&Store>,
+) -> Result<(), CliError> {
+    if !journal.has_started {
+        fence::check(&journal.controllers).await?;
+    }
+    here.start().await?;
+    let client = here.admin(here.machine.url())?;
+    if client.get_cluster().await?.cluster_id.as_ref() != Some(&journal.cluster_id) {
+        return Err(CliError::Failed(format!(
+            "this machine's controller is not of the restored cluster {}; delete {} to begin a new restore",
+            journal.cluster_id,
+            here.layout.path(RESTORE_JOURNAL).display()
+        )));
+    }
+    RestoreJournal { has_started: true, ..journal.clone() }.write(&here.layout)?;
+    let lost = survivors::wait(here, &client, args, journal).await?;
+    let awaited_members = client.get_cluster().await?.members.len();
+    let pending = stores::prepare(here, &client, backup, &lost).await?;
+    pending.get_consent(here, args, &journal.origin)?;
+    // The operator may have taken long to decide.
+    let members = client.get_cluster().await?.members;
+    if members.len() != awaited_members {
+        return Err(CliError::Failed(
+            "another machine has come back meanwhile, which changes the list".to_owned(),
+        ));
+    }
+    let joined = fence::others(members.iter().map(|it| it.peer_addr.as_str()), here.machine.address);
+    fence::check(&(&journal.controllers - &joined)).await?;
+    let owned = pending.take_over(here, &client, &lost).await?;
+    for name in &lost.machines {
+        when_free(&client, || client.remove_machine(name)).await?;
+    }
+
+    let mut text = fields(&[
+        ("restored", format!("cluster {}, from {}", journal.cluster_id, journal.origin)),
+        ("cluster", tolerance(members.len())),
+        ("files", owned.join(", ")),
+        ("keys", format!("can be acquired {} after the controller's start", duration(journal.quarantine_ms))),
+        ("removed", lost.machines.join(", ")),
+    ]);
+    text += "\n\nCheck `holdfast tokens list` and `holdfast machines list` for what you have revoked or removed since that state.";
+    if !lost.machines.is_empty() {
+        text += "\nTo replace a machine: `holdfast join-tokens create --roles controller,drone,proxy`";
+    }
+    let result = json!({
+        "cluster_id": journal.cluster_id, "controllers": members.len(), "files_stores": owned,
+        "quarantine_ms": journal.quarantine_ms, "removed": lost.machines, "plan": pending.plan,
+    });
+    here.out.result(&result, &text)?;
+    delete(&here.layout.path(RESTORE_JOURNAL))
+}

@@ -1,0 +1,50 @@
+//! `holdfast restore --join`: brings a surviving controller, with its copy of the files, into the new cluster.
+
+use super::args::NewCluster;
+use super::this_machine::ThisMachine;
+use super::unfinished;
+use crate::commands::cluster::{wait_for_vote, when_free};
+use crate::common::CliError;
+use crate::machine::checks::failure;
+use crate::machine::plain;
+use holdfast_api::ApiErrorKind;
+use holdfast_api::http::SetMember;
+use holdfast_api::machines::API_PORT;
+use serde_json::json;
+use std::net::SocketAddr;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long the controller may take to catch up.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+
+pub(super) async fn run(here: &ThisMachine, NewCluster { id, address }: &NewCluster) -> Result<(), CliError> {
+    let client = here.admin(format!("https://{}", SocketAddr::new(*address, API_PORT)))?;
+    let cluster = client.get_cluster().await.map_err(|error| match error.kind() {
+        Some(ApiErrorKind::Unauthorized) => failure(&["the restored cluster does not know this machine: it was \
+             given up as lost, or has joined after the backup. Run `holdfast leave --force`, which sets its data \
+             aside, and join again"
+            .to_owned()]),
+        _ => failure(&[plain(error.into()).to_string()]),
+    })?;
+    if cluster.cluster_id.as_ref() != Some(id) {
+        return Err(failure(&[format!(
+            "the controller at {address} is not of cluster {id}; use the command that `holdfast restore` has printed last"
+        )]));
+    }
+    let change = SetMember { id: None, peer_addr: here.machine.peer_addr() };
+    let join = async {
+        if !cluster.members.iter().any(|member| member.peer_addr == change.peer_addr) {
+            here.stop_controller().await?;
+            here.set_controller_aside()?;
+        }
+        here.start().await?;
+        let added = when_free(&client, || client.set_member(&change)).await?;
+        wait_for_vote(&client, &change, added.id, Instant::now() + VOTE_TIMEOUT).await.map(|()| added.id)
+    };
+    let member = join.await.map_err(unfinished)?;
+    let name = &here.machine.name;
+    let text =
+        format!("{name} is member {member} of the restored cluster. The restore goes on at {address}.");
+    here.out.result(&json!({"cluster_id": id, "member": member}), &text)
+}

@@ -1,0 +1,39 @@
+//! What the first machine remembers of a restore until that is finished.
+
+use crate::common::CliError;
+use crate::machine::layout::{Layout, RESTORE_JOURNAL};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct RestoreJournal {
+    /// Of the new cluster.
+    pub(super) cluster_id: String,
+    pub(super) quarantine_ms: u64,
+    /// The addresses of the old cluster's other controllers.
+    pub(super) controllers: BTreeSet<IpAddr>,
+    /// Those that could not be reached, and that the operator has confirmed to stay off.
+    pub(super) off: BTreeSet<IpAddr>,
+    /// Where the state came from, for people.
+    pub(super) origin: String,
+    /// The new cluster has served, so other controllers that respond may be its members.
+    pub(super) has_started: bool,
+}
+
+impl RestoreJournal {
+    pub(super) fn read(layout: &Layout) -> Result<Option<Self>, CliError> {
+        let damaged = |error| {
+            let path = layout.path(RESTORE_JOURNAL);
+            CliError::Failed(format!(
+                "{} is not valid: {error}. Delete it to begin a new restore",
+                path.display()
+            ))
+        };
+        layout.read(RESTORE_JOURNAL)?.map(|text| serde_json::from_str(&text).map_err(damaged)).transpose()
+    }
+
+    pub(super) fn write(&self, layout: &Layout) -> Result<(), CliError> {
+        layout.write(RESTORE_JOURNAL, &format!("{:#}\n", serde_json::json!(self)))
+    }
+}

@@ -1,0 +1,46 @@
+//! `holdfast restore`: a front for `snapshot restore`, `cluster add`, `files take-over` and `machines remove`.
+//!
+//! ```text
+//!   first machine:  fence ─▶ newest state ─▶ new cluster ─▶ survivors ─▶ list, consent ─▶ take-over
+//!   the others:                                 └─ --join ─────┘
+//! ```
+//!
+//! `tests/model/src/copies/restore.rs` shows that each of these rules is needed:
+//!
+//! 1. The new cluster starts only while no old controller responds, since its quarantine begins then.
+//! 2. The take-over waits for every machine that the operator has not given up.
+//! 3. A loss is listed, and needs consent, before the take-over.
+//! 4. The journal names the new cluster before that starts, so a repeated command makes no second one.
+
+mod args;
+mod fence;
+mod first;
+mod follow;
+mod journal;
+mod state;
+mod stores;
+mod survivors;
+mod this_machine;
+
+pub(crate) use args::RestoreArgs;
+
+use crate::common::{CliError, Out};
+use crate::machine::layout::Layout;
+use holdfast_client::RequestOptions;
+use this_machine::ThisMachine;
+
+pub(crate) async fn run(args: RestoreArgs, options: RequestOptions, out: &Out) -> Result<(), CliError> {
+    let layout = Layout::new(&args.place)?;
+    let _lock = layout.lock_soon().await?;
+    let here = ThisMachine::open(layout, args.settings.as_deref(), options, *out).await?;
+    match &args.join {
+        Some(cluster) => follow::run(&here, cluster).await,
+        None => first::run(&here, &args).await,
+    }
+}
+
+/// An error after the first change says how to go on.
+fn unfinished(error: CliError) -> CliError {
+    let problem = crate::machine::plain(error);
+    CliError::Failed(format!("{problem}\nThe restore is not finished. Run the command again to continue it."))
+}

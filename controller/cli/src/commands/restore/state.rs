@@ -1,0 +1,117 @@
+//! Finds the newest state of the controllers. That is the one with the largest log index, which also grows
+//! from one restore to the next.
+
+use super::this_machine::ThisMachine;
+use crate::commands::snapshot::{check, fetch};
+use crate::common::format::{clean, time};
+use crate::common::{CliError, beside_this};
+use crate::machine::layout::{BACKUPS, CONTROLLER_DATA, CONTROLLER_USER};
+use holdfast_backup::{BackupError, Reader, Summary};
+use holdfast_files::Store;
+use holdfast_joining::token_digest;
+use std::cmp::Reverse;
+use std::fs::File;
+use std::io::{self, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use tempfile::NamedTempFile;
+
+/// Begins the name of the old controller's state among the backups, where a repeated command finds it.
+const EXPORTED_PREFIX: &str = "before-restore-";
+
+/// A verified backup that knows this machine.
+pub(super) struct ChosenState {
+    pub(super) file: PathBuf,
+    pub(super) summary: Summary,
+    /// For people.
+    pub(super) origin: String,
+    _fetched: Option<NamedTempFile>,
+}
+
+pub(super) fn named(here: &ThisMachine, file: &Path) -> Result<ChosenState, CliError> {
+    let summary = check(file)?;
+    let made_at = time(summary.made_at);
+    if !has_token(file, &here.admin_token).map_err(|error| CliError::Failed(error.to_string()))? {
+        return Err(CliError::Failed(format!(
+            "the backup of {made_at} does not know this machine: it is of another cluster, or of a time when {} was \
+             not part of this one",
+            here.machine.name
+        )));
+    }
+    let is_exported =
+        file.file_name().is_some_and(|name| name.to_string_lossy().starts_with(EXPORTED_PREFIX));
+    let origin = if is_exported {
+        "this machine's old controller".to_owned()
+    } else {
+        format!("the backup of {made_at}")
+    };
+    Ok(ChosenState { file: file.to_owned(), summary, origin, _fetched: None })
+}
+
+/// The controller must be stopped.
+pub(super) async fn newest(here: &ThisMachine, remote: Option<&Store>) -> Result<ChosenState, CliError> {
+    let dir = here.layout.data.join(BACKUPS);
+    let failed = |error| CliError::io(format!("using {}", dir.display()), error);
+    if let Err(why) = export(here, &dir).await {
+        here.out.note(&format!("warning: the old controller's state cannot be used: {why}"));
+    }
+    let files = dir.read_dir().map_err(failed)?.flatten().map(|entry| entry.path());
+    let mut files = Vec::from_iter(files.filter(|file| file.extension().is_some_and(|it| it == "backup")));
+    let mut fetched = None;
+    if let Some(store) = remote {
+        fetched = fetch::newest(store, u64::MAX, &dir, failed, &here.out).await?;
+        files.extend(fetched.as_ref().map(|file| file.path().to_owned()));
+    }
+    // A file without a readable header comes first, since it may have been the newest.
+    files.sort_by_cached_key(|file| Reverse(open(file).map_or(u64::MAX, |reader| reader.header().index)));
+    for file in files {
+        match named(here, &file) {
+            Ok(state) => return Ok(ChosenState { _fetched: fetched, ..state }),
+            Err(why) => here.out.note(&format!("warning: skipped a backup: {why}")),
+        }
+    }
+    Err(CliError::Failed(format!(
+        "there is no usable backup of the controllers in {}{}; name one with --backup FILE or --from URL",
+        dir.display(),
+        remote.map(|store| format!(" or {}", store.url())).unwrap_or_default()
+    )))
+}
+
+/// Writes the stopped controller's state into `dir`, if it has one.
+async fn export(here: &ThisMachine, dir: &Path) -> io::Result<()> {
+    let data_dir = here.layout.data.join(CONTROLLER_DATA);
+    if !data_dir.join("state").exists() {
+        return Ok(());
+    }
+    let program = beside_this("holdfast-controller").map_err(|error| io::Error::other(error.to_string()))?;
+    let partial = NamedTempFile::with_prefix_in(".holdfast-", dir)?;
+    let mut command = tokio::process::Command::new(program);
+    command.arg("export").arg(&data_dir).stdout(partial.reopen()?).stderr(Stdio::piped());
+    // Opening the database writes files, which must stay the controller's.
+    if let Some(user) = here.layout.user(CONTROLLER_USER)? {
+        command.uid(user.uid.as_raw()).gid(user.gid.as_raw());
+    }
+    let ended = command.spawn()?.wait_with_output().await?;
+    if !ended.status.success() {
+        return Err(io::Error::other(clean(String::from_utf8_lossy(&ended.stderr).trim())));
+    }
+    let index = open(partial.path()).map_err(io::Error::other)?.header().index;
+    partial.as_file().sync_all()?;
+    partial.persist(dir.join(format!("{EXPORTED_PREFIX}{index}.backup")))?;
+    File::open(dir)?.sync_all()
+}
+
+fn open(file: &Path) -> Result<Reader<BufReader<File>>, BackupError> {
+    Reader::open(BufReader::new(File::open(file).map_err(BackupError::Read)?))
+}
+
+fn has_token(file: &Path, token: &str) -> Result<bool, BackupError> {
+    let digest = token_digest(token);
+    let mut reader = open(file)?;
+    while let Some(rows) = reader.next_rows()? {
+        if rows.iter().any(|row| row.table.name() == "access_tokens" && row.key == digest.as_bytes()) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

@@ -1,0 +1,157 @@
+//! Gathers the keys' files, shows what would be lost, and takes their stores over.
+
+use super::args::RestoreArgs;
+use super::survivors::GivenUp;
+use super::this_machine::ThisMachine;
+use crate::commands::cluster::when_done;
+use crate::commands::files::take_over::{self, backup, checkpoints, losses};
+use crate::common::format::{clean, key, time};
+use crate::common::stores::open_external;
+use crate::common::{Cell, CliError, confirm, progress, table};
+use crate::machine::layout::{CA, DRONE_ENV};
+use crate::machine::settings_files::variables;
+use holdfast_api::files::{FilesInfo, FilesState};
+use holdfast_api::files_copies::TakeOverPlan;
+use holdfast_api::files_record::CLUSTER_STORE;
+use holdfast_api::http::LostRequest;
+use holdfast_api::{AccessToken, ControllerUrl};
+use holdfast_client::{Client, ClientTls};
+use holdfast_files::{ClusterAccess, Members, Store};
+use std::collections::BTreeSet;
+use std::io::IsTerminal;
+
+const WITHOUT_BACKUP: &str = "To go on without that backup, add --from none.";
+
+/// The backup of the files. One that cannot be read is an error, since it may have the newest saves.
+pub(super) async fn open_backup(here: &ThisMachine, from: Option<&str>) -> Result<Option<Store>, CliError> {
+    let store = match (from, here.backup_variables.get("FILES_BACKUP").filter(|url| !url.is_empty())) {
+        (Some("none"), _) | (None, None) => return Ok(None),
+        (Some(url), _) => open_external(url)?,
+        (None, Some(url)) => Store::open_with(url, here.backup_variables.clone())?,
+    };
+    let problem = match progress::until("reading the backup", store.claims()).await {
+        Ok(claims) if !claims.is_empty() => return Ok(Some(store)),
+        Ok(_) => "is empty, or not mounted".to_owned(),
+        Err(error) => format!("cannot be read: {}", clean(&error.to_string())),
+    };
+    Err(CliError::Failed(format!("the backup {} {problem}\n{WITHOUT_BACKUP}", store.url())))
+}
+
+/// Opens a store of the cluster, unless this machine lacks its credentials.
+fn open(here: &ThisMachine, url: &str) -> Result<Option<Store>, CliError> {
+    if url != CLUSTER_STORE {
+        let settings = here.layout.read(DRONE_ENV)?;
+        return Ok(settings.map(|text| Store::open_with(url, variables(&text))).transpose()?);
+    }
+    let tls =
+        ClientTls::new(Some(&here.layout.path(CA)), None).map_err(|it| CliError::Failed(it.to_string()))?;
+    let token = AccessToken::parse("token", &here.admin_token)?;
+    let controller = ControllerUrl::parse("controller", &here.machine.url())?.or_token(Some(&token));
+    Ok(Some(Store::of_cluster(ClusterAccess { tls, members: Members::new(&[controller]), near: None })?))
+}
+
+/// The stores that the new cluster does not own yet.
+pub(super) struct PendingStores {
+    urls: BTreeSet<String>,
+    /// Of the built-in store.
+    pub(super) plan: TakeOverPlan,
+    /// What would be lost, for people; empty if nothing.
+    losses: Vec<String>,
+}
+
+pub(super) async fn prepare(
+    here: &ThisMachine,
+    client: &Client,
+    from: Option<&Store>,
+    lost: &GivenUp,
+) -> Result<PendingStores, CliError> {
+    let stores = client.files_stores().await?;
+    let mut urls = BTreeSet::new();
+    for store in stores.iter().filter(|it| it.epoch.is_none() && (it.keys > 0 || it.drones > 0)) {
+        if store.url == CLUSTER_STORE || store.drones > 0 {
+            urls.insert(store.url.clone());
+        } else {
+            here.out.note(&format!("warning: {}", take_over::not_taken(store)));
+        }
+    }
+    if stores.iter().all(|it| it.epoch.is_none()) && take_over::has_only_built_in(client).await {
+        urls.insert(CLUSTER_STORE.to_owned());
+    }
+    let records = take_over::records(client).await?;
+    let mut plan = TakeOverPlan::default();
+    if urls.contains(CLUSTER_STORE) {
+        if let Some((from, built_in)) = from.zip(open(here, CLUSTER_STORE)?) {
+            backup::fill(&records, from, &built_in, WITHOUT_BACKUP, &here.out).await?;
+        }
+        plan = when_done(|| client.prepare_files_take_over()).await?;
+    }
+    let is_stranded = |record: &FilesInfo| match record.state {
+        FilesState::Saved | FilesState::Deleted => false,
+        FilesState::Lost => true,
+        _ => lost.drones.iter().any(|drone| record.drone.as_ref() == Some(&drone.name)),
+    };
+    let (mut stranded, others): (Vec<_>, Vec<_>) = records.into_iter().partition(is_stranded);
+    stranded.retain(|record| urls.contains(&record.store));
+    let losses = losses::text(&plan, &others).into_iter().chain(stranded_text(&stranded)).collect();
+    Ok(PendingStores { urls, plan, losses })
+}
+
+fn stranded_text(records: &[FilesInfo]) -> Option<String> {
+    let row = |record: &FilesInfo| {
+        vec![
+            Cell::Left("KEY", key(&record.namespace, &record.name)),
+            Cell::Left("DRONE", record.drone.clone().unwrap_or_default()),
+            Cell::Left("LAST KNOWN SAVE", record.head.map_or("none".to_owned(), |head| time(head.as_of_ms))),
+        ]
+    };
+    let heading = "These keys were running on drones that are lost, and lose what they had not saved:";
+    (!records.is_empty()).then(|| format!("{heading}\n{}", table(records.iter().map(row))))
+}
+
+impl PendingStores {
+    pub(super) fn get_consent(
+        &self,
+        here: &ThisMachine,
+        args: &RestoreArgs,
+        origin: &str,
+    ) -> Result<(), CliError> {
+        if self.losses.is_empty() {
+            return Ok(());
+        }
+        here.out.note(&format!("\nCompared with the state of {origin}:\n{}\n", self.losses.join("\n")));
+        if args.accept_loss {
+            return Ok(());
+        }
+        let risk = "No key with files starts until you accept this, or bring more machines back.";
+        if args.yes || !std::io::stdin().is_terminal() {
+            return Err(CliError::Failed(format!(
+                "keys may lose writes. {risk} To accept it, add --accept-loss"
+            )));
+        }
+        confirm(risk, "Accept the loss?", "and --accept-loss", &here.out)
+    }
+
+    /// Needs [`Self::get_consent`]. Returns the URLs of all stores that the cluster then owns.
+    pub(super) async fn take_over(
+        &self,
+        here: &ThisMachine,
+        client: &Client,
+        lost: &GivenUp,
+    ) -> Result<Vec<String>, CliError> {
+        for drone in &lost.drones {
+            let request = LostRequest { incarnation: Some(drone.incarnation.clone()), undo: false };
+            client.declare_lost(&drone.cluster, &drone.name, &request).await?;
+        }
+        for url in &self.urls {
+            when_done(|| client.take_over_files_with(Some(url), losses::is_possible(&self.plan))).await?;
+        }
+        let stores = client.files_stores().await?.into_iter();
+        let owned = Vec::from_iter(stores.filter(|store| store.epoch.is_some()).map(|store| store.url));
+        for url in &owned {
+            if let Some(store) = open(here, url)? {
+                checkpoints::forget_lost(client, &store, &here.out).await?;
+            }
+        }
+        Ok(owned)
+    }
+}

@@ -1,0 +1,145 @@
+//! Waits until every machine is back or given up, because a take-over uses only the files that it finds.
+
+use super::args::RestoreArgs;
+use super::journal::RestoreJournal;
+use super::this_machine::ThisMachine;
+use crate::common::CliError;
+use futures::TryStreamExt;
+use holdfast_api::http::DroneInfo;
+use holdfast_api::machine::{MachineRole, drone_name};
+use holdfast_client::{Client, DroneFilter};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+const POLL: Duration = Duration::from_millis(500);
+/// How long a drone without a machine has to connect. Most are left from machines that were removed earlier.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// What the restore goes on without.
+pub(super) struct GivenUp {
+    pub(super) machines: Vec<String>,
+    pub(super) drones: Vec<DroneInfo>,
+}
+
+/// Which of a machine's programs are in the new cluster; `None` for a role that it lacks.
+#[derive(Clone, Copy)]
+struct MachineFacts {
+    votes: Option<bool>,
+    is_connected: Option<bool>,
+    /// The operator has confirmed that it stays off.
+    is_off: bool,
+    /// The operator has named it in `--lost`.
+    is_named: bool,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum MachineVerdict {
+    Back,
+    Lost,
+    AwaitController,
+    AwaitDrone,
+}
+
+impl MachineFacts {
+    fn verdict(self) -> MachineVerdict {
+        let is_alive = self.votes == Some(true) || self.is_connected == Some(true);
+        match self {
+            // Only its drone is given up.
+            Self { is_named: true, votes: Some(true), .. } => MachineVerdict::Back,
+            Self { is_named: true, .. } => MachineVerdict::Lost,
+            Self { is_off: true, .. } if !is_alive => MachineVerdict::Lost,
+            Self { votes: Some(false), .. } => MachineVerdict::AwaitController,
+            Self { is_connected: Some(false), .. } => MachineVerdict::AwaitDrone,
+            _ => MachineVerdict::Back,
+        }
+    }
+}
+
+/// A drone that came with the backup has had no heartbeat.
+fn is_connected(drone: &DroneInfo) -> bool {
+    drone.last_heartbeat_age_ms.is_some() && drone.state.as_deref() != Some("silent")
+}
+
+pub(super) async fn wait(
+    here: &ThisMachine,
+    client: &Client,
+    args: &RestoreArgs,
+    journal: &RestoreJournal,
+) -> Result<GivenUp, CliError> {
+    let began = Instant::now();
+    let mut printed = String::new();
+    loop {
+        let members = client.get_cluster().await?.members;
+        let machines = client.list_machines().await?;
+        let mut drones: Vec<DroneInfo> = client.list_drones(DroneFilter::default()).try_collect().await?;
+        let votes = |id| members.iter().any(|it| it.id == id && ["leader", "follower"].contains(&&*it.role));
+        let verdicts = Vec::from_iter(machines.iter().map(|machine| {
+            let drone = drone_name(&machine.name);
+            let has = |role| machine.roles.contains(&role);
+            let facts = MachineFacts {
+                votes: has(MachineRole::Controller).then(|| machine.member.is_some_and(votes)),
+                is_connected: has(MachineRole::Drone)
+                    .then(|| drones.iter().any(|it| it.name == drone && is_connected(it))),
+                is_off: machine.address.parse().is_ok_and(|address| journal.off.contains(&address)),
+                is_named: args.lost.contains(&machine.name),
+            };
+            (&machine.name, facts.verdict())
+        }));
+        let those =
+            |wanted| Vec::from_iter(verdicts.iter().filter(|it| it.1 == wanted).map(|it| it.0.clone()));
+        let join = format!("holdfast restore --join {}@{}", journal.cluster_id, here.machine.address);
+        let awaited =
+            awaited_text(&those(MachineVerdict::AwaitController), &those(MachineVerdict::AwaitDrone), &join);
+        if awaited.is_empty() {
+            drones.retain(|drone| !is_connected(drone) && !drone.lost && drone.unsaved_files.is_some());
+            let has_machine =
+                |drone: &DroneInfo| machines.iter().any(|it| drone_name(&it.name) == drone.name);
+            if drones.iter().all(has_machine) || began.elapsed() >= RECONNECT_TIMEOUT {
+                return Ok(GivenUp { machines: those(MachineVerdict::Lost), drones });
+            }
+        } else if began.elapsed() >= Duration::from_millis(args.wait_timeout_ms) {
+            return Err(CliError::Failed(format!("still {awaited}")));
+        } else if awaited != printed {
+            here.out.note(&awaited);
+            printed = awaited;
+        }
+        sleep(POLL).await;
+    }
+}
+
+/// Empty if no machine is awaited.
+fn awaited_text(controllers: &[String], drones: &[String], join: &str) -> String {
+    const IF_LOST: &str = "if a machine is lost, repeat this command with --lost NAME";
+    match (controllers, drones) {
+        ([], []) => String::new(),
+        ([], _) => format!("waiting for the drones of: {}; {IF_LOST}", drones.join(", ")),
+        _ => format!(
+            "waiting for the controllers of: {}; {IF_LOST}. Run this on each:\n  {join}",
+            controllers.join(", ")
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::MachineVerdict::{AwaitController, AwaitDrone, Back, Lost};
+    use super::*;
+
+    #[test]
+    fn a_machine_is_awaited_unless_the_operator_has_given_it_up() {
+        let absent =
+            MachineFacts { votes: Some(false), is_connected: Some(false), is_off: false, is_named: false };
+        for (facts, verdict) in [
+            (absent, AwaitController),
+            (MachineFacts { votes: Some(true), ..absent }, AwaitDrone),
+            (MachineFacts { votes: None, ..absent }, AwaitDrone),
+            (MachineFacts { votes: None, is_connected: None, ..absent }, Back),
+            (MachineFacts { is_off: true, ..absent }, Lost),
+            (MachineFacts { is_off: true, is_connected: Some(true), ..absent }, AwaitController),
+            (MachineFacts { is_named: true, ..absent }, Lost),
+            (MachineFacts { is_named: true, votes: Some(true), ..absent }, Back),
+        ] {
+            assert_eq!(facts.verdict(), verdict);
+        }
+    }
+}

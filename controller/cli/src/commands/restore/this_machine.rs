@@ -1,0 +1,138 @@
+//! The steps on this machine that the first machine and the others share.
+
+use super::fence::{Probed, probe};
+use crate::common::format::shell_word;
+use crate::common::{CliError, Out};
+use crate::machine::checks::failure;
+use crate::machine::install::POLL;
+use crate::machine::layout::{BACKUP_ENV, BACKUPS, CA, CONTROLLER_DATA, CONTROLLER_USER, Layout, set_aside};
+use crate::machine::record::Machine;
+use crate::machine::services::{self, Service, has_systemd};
+use crate::machine::settings_files::variables;
+use crate::machine::{self, archive, renew};
+use holdfast_api::machine::MachineRole;
+use holdfast_client::{Client, RequestOptions};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// How long a controller may take to listen. Without systemd an operator has to start it.
+const START_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+
+pub(super) struct ThisMachine {
+    pub(super) layout: Layout,
+    pub(super) machine: Machine,
+    /// The variables of the hourly backup.
+    pub(super) backup_variables: BTreeMap<String, String>,
+    pub(super) admin_token: String,
+    pub(super) out: Out,
+    options: RequestOptions,
+}
+
+impl ThisMachine {
+    /// Unpacks the saved `settings` unless the machine has some, and renews its certificates if they are due.
+    pub(super) async fn open(
+        layout: Layout,
+        settings: Option<&Path>,
+        options: RequestOptions,
+        out: Out,
+    ) -> Result<Self, CliError> {
+        let machine = match (Machine::read(&layout)?, settings) {
+            (Some(machine), None) => machine,
+            (present, Some(file)) => take_place_of(&layout, file, present).await?,
+            (None, None) => {
+                return Err(failure(&["this machine is not part of a cluster. If none of the cluster's machines is \
+                     left, pass --settings with the archive from `holdfast machines save-settings`. For a cluster \
+                     that was installed by hand, use `holdfast snapshot restore`"
+                    .to_owned()]));
+            }
+        };
+        if !machine.has(MachineRole::Controller) {
+            return Err(failure(&[
+                "this machine has no controller. Its drone and proxy follow a restore by \
+                 themselves"
+                    .to_owned(),
+            ]));
+        }
+        let backup_variables = variables(&layout.read(BACKUP_ENV)?.unwrap_or_default());
+        let admin_token = backup_variables.get("HOLDFAST_TOKEN").cloned().ok_or_else(|| {
+            failure(&[format!(
+                "{} needs an admin token as HOLDFAST_TOKEN",
+                layout.path(BACKUP_ENV).display()
+            )])
+        })?;
+        renew::certificates(&layout, &machine, &options).await?;
+        Ok(Self { layout, machine, backup_variables, admin_token, out, options })
+    }
+
+    /// A client of the controller at this URL, which may be about to listen.
+    pub(super) fn admin(&self, url: String) -> Result<Client, CliError> {
+        let options = RequestOptions { all_unreachable_ms: self.options.deadline_ms, ..self.options.clone() };
+        machine::client(&[url], &self.layout.path(CA), &self.admin_token, &options)
+    }
+
+    /// The controller also stays off after a reboot.
+    pub(super) async fn stop_controller(&self) -> Result<(), CliError> {
+        if has_systemd(&self.layout) {
+            services::disable(Service::Controller).await?;
+        }
+        if probe(self.machine.address).await == Probed::Running {
+            return Err(CliError::Failed("this machine's controller is running; stop it first".to_owned()));
+        }
+        self.layout.make_data_dir(BACKUPS, Some(CONTROLLER_USER))
+    }
+
+    /// Leaves an empty data directory. The copy of the keys' files stays where it is.
+    pub(super) fn set_controller_aside(&self) -> Result<(), CliError> {
+        if let Some(dir) = set_aside(&self.layout.data, &[CONTROLLER_DATA])? {
+            self.out.note(&format!("the old controller's data is set aside in {}", dir.display()));
+        }
+        self.layout.make_data_dir(CONTROLLER_DATA, Some(CONTROLLER_USER))
+    }
+
+    /// Starts the programs that are not running, and waits until the controller listens.
+    pub(super) async fn start(&self) -> Result<(), CliError> {
+        let programs = Service::of(&self.machine).into_iter();
+        if has_systemd(&self.layout) {
+            for service in programs {
+                services::enable(service).await?;
+            }
+        } else if probe(self.machine.address).await != Probed::Running {
+            self.out.note("Start the controller now, and those of the other programs that are not running:");
+            for service in programs.filter(|service| *service != Service::Backups) {
+                self.out.note(&format!("  sh -c {}", shell_word(&service.shell_command(&self.layout)?)));
+            }
+        }
+        let until = Instant::now() + START_TIMEOUT;
+        while probe(self.machine.address).await != Probed::Running {
+            if Instant::now() >= until {
+                return Err(CliError::Failed(format!("no controller listens at {}", self.machine.url())));
+            }
+            sleep(POLL).await;
+        }
+        Ok(())
+    }
+}
+
+/// Makes this the machine whose settings are in `file`. `present` is what an earlier run has unpacked.
+async fn take_place_of(layout: &Layout, file: &Path, present: Option<Machine>) -> Result<Machine, CliError> {
+    let saved = archive::machine_in(layout, file).await?;
+    let Machine { name, address, .. } = &saved;
+    match present {
+        Some(present) if present.is_same(&saved) => Ok(present),
+        Some(present) => Err(failure(&[format!(
+            "this machine has other settings, as {}. Leave out --settings, or run `holdfast leave --force` first",
+            present.name
+        )])),
+        None => {
+            std::net::TcpListener::bind((*address, 0)).map_err(|error| {
+                failure(&[format!(
+                    "the settings are those of {name}, so this machine needs its address {address}: {error}"
+                )])
+            })?;
+            archive::unpack(layout, file, &saved).await?;
+            Ok(saved)
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! The saved settings of a controller's machine, with which a new machine takes its place. They are a tar
+//! archive of paths below the root directory, or below `--dir`.
+
+use super::args::DirArgs;
+use super::layout::{LEFT_PREFIX, Layout, RECORD, RESTORE_JOURNAL};
+use super::record::Machine;
+use super::services::output;
+use crate::common::{CliError, Out};
+use clap::Args;
+use holdfast_api::machine::MachineRole;
+use serde_json::json;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+/// Has the drop-ins of the units.
+const UNITS_DIR: &str = "etc/systemd/system";
+
+#[derive(Debug, Args)]
+pub(crate) struct SaveArgs {
+    /// Archive to write, which only its owner can read; it has an admin token and the keys of the CAs
+    file: PathBuf,
+    #[command(flatten)]
+    place: DirArgs,
+}
+
+/// The directory to which the archive's paths are relative, and the path of the settings below it.
+fn paths(layout: &Layout) -> (String, String) {
+    let root = layout.trial_dir.as_deref().unwrap_or(Path::new("/"));
+    let settings = layout.settings.strip_prefix(root).unwrap_or(&layout.settings);
+    (root.display().to_string(), settings.display().to_string())
+}
+
+async fn tar(root: &str, archive: &Path, arguments: &[&str]) -> Result<String, String> {
+    let archive = std::path::absolute(archive).map_err(|error| error.to_string())?;
+    output("tar", &[&["-C", root, "-f", &archive.to_string_lossy()], arguments].concat()).await
+}
+
+pub(crate) async fn save(args: &SaveArgs, out: &Out) -> Result<(), CliError> {
+    let layout = Layout::new(&args.place)?;
+    if !Machine::read_existing(&layout)?.has(MachineRole::Controller) {
+        return Err(CliError::Failed(
+            "run this on a controller's machine: only those have the CAs".to_owned(),
+        ));
+    }
+    let file = args.file.display();
+    // The rename would replace a device or a link instead of writing to it.
+    if args.file == Path::new("-") || args.file.symlink_metadata().is_ok_and(|about| !about.is_file()) {
+        return Err(CliError::Usage(format!("{file} is not a regular file")));
+    }
+    let _lock = layout.lock_soon().await?;
+    let failed = |error| CliError::io(format!("writing {file}"), error);
+    let dir = args.file.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new("."));
+    let partial = tempfile::NamedTempFile::with_prefix_in(".holdfast-", dir).map_err(failed)?;
+    let (root, settings) = paths(&layout);
+    let mut arguments = vec![
+        "-c".to_owned(),
+        format!("--exclude={settings}/{LEFT_PREFIX}*"),
+        format!("--exclude={settings}/{RESTORE_JOURNAL}"),
+        settings,
+    ];
+    let units = Path::new(&root).join(UNITS_DIR).read_dir().into_iter().flatten().flatten();
+    let units = units.flat_map(|entry| entry.file_name().into_string());
+    arguments
+        .extend(units.filter(|name| name.starts_with("holdfast-")).map(|name| format!("{UNITS_DIR}/{name}")));
+    let packed = tar(&root, partial.path(), &Vec::from_iter(arguments.iter().map(String::as_str))).await;
+    packed.map_err(|why| CliError::Failed(format!("{file} was not written: {why}")))?;
+    partial.as_file().sync_all().map_err(failed)?;
+    partial.persist(&args.file).map_err(|error| failed(error.error))?;
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
+    let text = format!(
+        "{file} has this machine's settings and the cluster's CAs. Keep it off the machines, and guard it like an \
+         admin token.\nIf no machine is left, `holdfast restore --settings FILE` needs it."
+    );
+    out.result(&json!({"file": file.to_string()}), &text)
+}
+
+/// Reads whose settings an archive has, and writes nothing.
+pub(crate) async fn machine_in(layout: &Layout, archive: &Path) -> Result<Machine, CliError> {
+    let (root, settings) = paths(layout);
+    let record = tar(&root, archive, &["-xO", &format!("{settings}/{RECORD}")]).await;
+    // The parser's own message may quote a secret.
+    let parse = |text: String| serde_json::from_str(&text).map_err(|_| format!("its {RECORD} is not valid"));
+    record.and_then(parse).map_err(|why| {
+        let archive = archive.display();
+        CliError::Failed(format!("{archive} is not an archive from `holdfast machines save-settings`: {why}"))
+    })
+}
+
+/// Writes the machine's record last, so that an interrupted run is repeated. Files that are in the way are
+/// renamed, and no unit is enabled.
+pub(crate) async fn unpack(layout: &Layout, archive: &Path, machine: &Machine) -> Result<(), CliError> {
+    let (root, settings) = paths(layout);
+    let record = format!("--exclude={settings}/{RECORD}");
+    let unpacked = tar(&root, archive, &["-xp", "--backup=numbered", "--exclude=*.wants", &record]).await;
+    unpacked.map_err(|why| CliError::Failed(format!("{} cannot be unpacked: {why}", archive.display())))?;
+    File::open(&layout.settings)
+        .and_then(|dir| Ok(nix::unistd::syncfs(&dir)?))
+        .map_err(|error| CliError::io("syncing the settings", error))?;
+    machine.write(layout)
+}

@@ -1,0 +1,152 @@
+//! `holdfast restore`. The keys get their files by imports, so that no test waits out the quarantine.
+
+use super::site::{DOMAIN, Machine, Site, run};
+use holdfast_test_s3::S3;
+use holdfast_tests::harness::{LONG, files_below, wait_slowly};
+use nix::sys::signal::Signal;
+use serde_json::Value;
+use std::fs;
+use std::process::Command;
+
+type Variables = [(String, String)];
+
+/// Makes `text` the content of the key's only file.
+async fn write(machine: &Machine, key: &str, text: &str, store: &str, variables: &Variables) {
+    fs::write(machine.dir.join("text"), text).unwrap();
+    run(Command::new("tar").args(["-cf", "in.tar", "text"]).current_dir(&machine.dir)).unwrap();
+    let import = format!("files import {key} {}/in.tar --files-store {store}", machine.dir.display());
+    wait_slowly("an import", LONG, async || run(machine.cli_command(&import).envs(variables.to_vec()))).await;
+}
+
+async fn read(machine: &Machine, key: &str, variables: &Variables) -> String {
+    let export = format!("files export {key} -o {}/out.tar", machine.dir.display());
+    wait_slowly("an export", LONG, async || run(machine.cli_command(&export).envs(variables.to_vec()))).await;
+    run(Command::new("tar").args(["-xOf", "out.tar"]).current_dir(&machine.dir)).unwrap()
+}
+
+/// Waits until the program `name` has printed `text`, and returns all that it has printed.
+async fn printed(machine: &Machine, name: &str, text: &str) -> String {
+    wait_slowly(text, LONG, async || {
+        let log = fs::read_to_string(machine.log(name)).unwrap();
+        if log.contains(text) { Ok(log) } else { Err(log) }
+    })
+    .await
+}
+
+/// Runs the command as `restore`, and starts these programs when it asks for them.
+async fn begin(machine: &mut Machine, words: &str, programs: &[&str]) {
+    machine.spawn("restore", &mut machine.local(words));
+    printed(machine, "restore", "Start the controller now").await;
+    machine.start_only(programs);
+}
+
+async fn back_up(machine: &Machine) {
+    wait_slowly("a backup", LONG, async || {
+        let said = run(&mut machine.unit("backup").unwrap())?;
+        if said.contains("backed up") { Ok(()) } else { Err(said) }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_restore_waits_for_survivors_takes_the_newest_saves_and_lists_a_loss_before_it_is_accepted() {
+    let site = Site::new();
+    let [mut one, mut two, mut three] =
+        [site.machine("one", 1), site.machine("two", 2), site.machine("three", 3)];
+    let backup = site.dir.path().join("backup");
+    fs::create_dir(&backup).unwrap();
+    let token = one.init(&format!("--roles controller,drone --files-backup file://{}", backup.display()));
+    one.start();
+    one.wait_for_voters(1).await;
+    for (voters, machine) in [(2, &mut two), (3, &mut three)] {
+        machine.join(&token, "--roles controller");
+        machine.start_only(&["controller"]);
+        machine.wait_for_voters(voters).await;
+    }
+    for key in ["backed-up", "behind"] {
+        write(&three, key, "old", "cluster://", &[]).await;
+    }
+    wait_slowly("three copies that the first machine knows of", LONG, async || {
+        let status: Value =
+            serde_json::from_str(&run(&mut three.cli_command("files status --json"))?).unwrap();
+        let is_known = one.read("members").contains(&three.url());
+        if status["copies"] == 3 && is_known { Ok(()) } else { Err(status.to_string()) }
+    })
+    .await;
+    one.stop("renew", Signal::SIGKILL);
+    one.stop("controller", Signal::SIGTERM);
+    write(&three, "backed-up", "new", "cluster://", &[]).await;
+    back_up(&three).await;
+    write(&three, "behind", "new", "cluster://", &[]).await;
+    three.cli(&format!("snapshot save {}/lib/backups/last.backup", one.dir.display()));
+    three.kill();
+
+    let refusal = run(&mut one.local("restore --yes")).unwrap_err();
+    assert!(refusal.contains(&format!("responds at {},", two.address)), "{refusal}");
+    two.kill();
+    fs::remove_dir_all(two.dir.join("lib/files-1")).unwrap();
+    assert!(run(&mut one.local("restore")).unwrap_err().contains("Add --yes"));
+    begin(&mut one, "restore --yes", &["controller"]).await;
+    let said = printed(&one, "restore", &format!("@{}\n", one.address)).await;
+    assert!(said.contains("controllers of: three, two") && !said.contains("warning"), "{said}");
+    one.stop("restore", Signal::SIGKILL);
+    let join = said.lines().find_map(|line| line.strip_prefix("  holdfast ")).unwrap();
+    begin(&mut two, join, &["controller"]).await;
+    printed(&two, "restore", "of the restored cluster").await;
+
+    // A change of the leader may interrupt it.
+    let refusal = wait_slowly("the list", LONG, async || {
+        let said = run(&mut one.local("restore --yes --lost three")).unwrap_err();
+        if said.contains("add --accept-loss") { Ok(said) } else { Err(said) }
+    })
+    .await;
+    assert!(refusal.contains("1 will go back") && refusal.contains("\nbehind "), "{refusal}");
+    assert_eq!(one.client().files_stores().await.unwrap()[0].epoch, None);
+    wait_slowly(
+        "the restore",
+        LONG,
+        async || run(&mut one.local("restore --yes --lost three --accept-loss")),
+    )
+    .await;
+    assert_eq!([read(&one, "backed-up", &[]).await, read(&one, "behind", &[]).await], ["new", "old"]);
+    assert!(!one.cli("machines list").contains("three"));
+    for machine in [&one, &two] {
+        let claims = files_below(&machine.dir.join("lib/files-1/owners"));
+        assert!(
+            claims.iter().any(|it| it.to_string_lossy().starts_with(&format!("{:020}-", 1))),
+            "{claims:?}"
+        );
+        let entries = machine.dir.join("lib").read_dir().unwrap().flatten();
+        assert_eq!(entries.filter(|it| it.path().join("controller-1/state").exists()).count(), 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn with_no_machine_left_the_saved_settings_restore_a_cluster_whose_store_is_a_bucket() {
+    let site = Site::new();
+    let s3 = S3::start().await;
+    let variables = s3.variables();
+    let mut one = site.machine("one", 1);
+    let init = format!("init --domain {DOMAIN} --roles controller,drone --files-store {}", s3.url());
+    one.try_set_up(&init, &variables).unwrap();
+    one.start_only(&["controller", "drone"]);
+    write(&one, "k", "old", &s3.url(), &variables).await;
+    let elsewhere = site.dir.path().display();
+    run(&mut one.local(&format!("machines save-settings {elsewhere}/machine.tar"))).unwrap();
+    one.cli(&format!("snapshot save {elsewhere}/state"));
+    write(&one, "k", "new", &s3.url(), &variables).await;
+    one.kill();
+    for dir in ["etc", "lib"] {
+        fs::remove_dir_all(one.dir.join(dir)).unwrap();
+    }
+
+    assert!(run(&mut one.local("restore --yes")).unwrap_err().contains("--settings"));
+    let restore = format!("restore --yes --settings {elsewhere}/machine.tar");
+    assert!(run(&mut one.local(&restore)).unwrap_err().contains("--backup FILE"));
+    begin(&mut one, &format!("{restore} --backup {elsewhere}/state"), &["controller", "drone"]).await;
+    printed(&one, "restore", "holdfast tokens list").await;
+    assert_eq!(one.client().files_stores().await.unwrap()[0].epoch, Some(2));
+    let last =
+        wait_slowly("the history", LONG, async || one.client().files_history("k", "").await).await[0].id;
+    assert_eq!(read(&one, &format!("k --save {last} --files-store {}", s3.url()), &variables).await, "new");
+}
