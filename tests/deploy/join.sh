@@ -244,15 +244,9 @@ step "A restore, on a new machine in the place of one"
 last_token=$(request 6 last --request POST)
 crash 1
 destroy 1
-for m in 2 5; do follow "$m" operating/machines Restore; done
 new_machine 1
 cp "$work/machine.tar" "$work/shared/holdfast.backup" "$work/1/root/"
-follow 1 operating/machines Restore 2
-follow 1 operating/machines Restore 4
-for m in 2 5; do EDIT="s/10.0.0.2/10.0.0.$m/" follow "$m" operating/machines Restore 5; done
-eventually 1 "the drones are connected" '[ "$(holdfast machines list | grep -cE " (ready|failing) ")" = 3 ]'
-follow 1 operating/machines Restore 6
-for m in 1 2 5; do follow "$m" operating/machines Restore 9; done
+restore_with "--settings machine.tar --backup holdfast.backup --accept-loss" 2 5
 key_url=$(new_key_url)
 for m in 1 2 5 6; do await_proxy "$m"; done
 check_ledger 1
