@@ -43,11 +43,15 @@ fn indexed(objects: &[(u64, u64)]) -> Vec<u64> {
     objects.iter().rev().filter(|(_, part)| *part == 0).map(|(number, _)| *number).collect()
 }
 
+fn damaged(number: u64, why: &str) -> FilesError {
+    FilesError::Damaged(format!("{}/{}: {why}", Folder::Controllers.path(), name_of(number, 0)))
+}
+
 impl Store {
-    /// Stores a backup in a store that has a claim, and then deletes all but the newest 48. Reading `backup` may block the thread.
-    pub async fn put_controller_backup(&self, made_at_ms: u64, mut backup: impl Read) -> Result<()> {
-        let mut objects = self.backup_objects().await?;
-        self.create_backup_folder().await?;
+    /// Stores a backup in a store that has a claim, and returns its number. Reading `backup` may block the thread.
+    pub async fn put_controller_backup(&self, made_at_ms: u64, mut backup: impl Read) -> Result<u64> {
+        let objects = self.backup_objects().await?;
+        self.create_private(&Folder::Controllers).await?;
         let number = objects.last().map_or(0, |(number, _)| number.saturating_add(1)).max(made_at_ms);
         let mut hasher = blake3::Hasher::new();
         for part in 1.. {
@@ -62,9 +66,15 @@ impl Store {
         let index = BackupIndex { bytes: hasher.count(), blake3: hasher.finalize().to_hex().to_string() };
         let index = serde_json::to_vec(&index).map_err(|error| FilesError::Invalid(error.to_string()))?;
         self.write(&Folder::Controllers, &name_of(number, 0), vec![index.into()]).await?;
+        Ok(number)
+    }
 
+    /// Deletes all but the newest 48 and the `needed` ones.
+    pub(crate) async fn prune_controller_backups(&self, needed: &[u64]) -> Result<()> {
+        let mut objects = self.backup_objects().await?;
         let mut kept = indexed(&objects);
-        kept.truncate(KEPT_MAX - 1);
+        kept.truncate(KEPT_MAX);
+        kept.extend(needed);
         objects.retain(|(number, _)| !kept.contains(number));
         for (number, part) in objects {
             self.delete(&Folder::Controllers, &name_of(number, part)).await?;
@@ -79,11 +89,7 @@ impl Store {
 
     /// Writes a backup to `sink`, which may block the thread. What was written is verified only if this succeeds.
     pub async fn get_controller_backup(&self, number: u64, mut sink: impl Write) -> Result<()> {
-        let damaged = |why: &str| {
-            FilesError::Damaged(format!("{}/{}: {why}", Folder::Controllers.path(), name_of(number, 0)))
-        };
-        let index = self.read(&Folder::Controllers, &name_of(number, 0), None).await?;
-        let index: BackupIndex = serde_json::from_slice(&index).map_err(|_| damaged("it is not an index"))?;
+        let index = self.controller_backup_index(number).await?;
         let mut hasher = blake3::Hasher::new();
         for part in 1..=index.bytes.div_ceil(PART_BYTES) {
             let bytes = self.read(&Folder::Controllers, &name_of(number, part), None).await?;
@@ -92,9 +98,25 @@ impl Store {
                 .map_err(|error| FilesError::Disk(format!("cannot write the backup: {error}")))?;
         }
         if hasher.count() != index.bytes || hasher.finalize().to_hex().as_str() != index.blake3 {
-            return Err(damaged("its parts do not match its size and hash"));
+            return Err(damaged(number, "its parts do not match its size and hash"));
         }
         Ok(())
+    }
+
+    /// Checks that no part of a backup is missing or cut short, without reading the parts.
+    pub(crate) async fn check_controller_backup(&self, number: u64) -> Result<()> {
+        let index = self.controller_backup_index(number).await?;
+        let mut parts = self.list(&Folder::Controllers).await?;
+        parts.retain(|(name, _)| parse(name).is_some_and(|(of, part)| of == number && part > 0));
+        if parts.iter().map(|(_, size)| size).sum::<u64>() != index.bytes {
+            return Err(damaged(number, "a part is missing or has the wrong size"));
+        }
+        Ok(())
+    }
+
+    async fn controller_backup_index(&self, number: u64) -> Result<BackupIndex> {
+        let index = self.read(&Folder::Controllers, &name_of(number, 0), None).await?;
+        serde_json::from_slice(&index).map_err(|_| damaged(number, "it is not an index"))
     }
 
     /// The number and the part of each object, in ascending order.
@@ -106,8 +128,8 @@ impl Store {
     }
 
     /// A backup has secrets, and the directory of a `file://` store may be readable by all.
-    async fn create_backup_folder(&self) -> Result<()> {
-        let Some(folder) = self.directory().map(|root| root.join(Folder::Controllers.path())) else {
+    pub(crate) async fn create_private(&self, folder: &Folder) -> Result<()> {
+        let Some(folder) = self.directory().map(|root| root.join(folder.path())) else {
             return Ok(());
         };
         self.counted(blocking(move || {
@@ -165,6 +187,9 @@ mod tests {
         for round in 1..=KEPT_MAX {
             store.put_controller_backup(5, round.to_string().as_bytes()).await.unwrap();
         }
+        store.prune_controller_backups(&[100]).await.unwrap();
+        assert_eq!(fetched(&store, 100).await.unwrap(), b"first");
+        store.prune_controller_backups(&[]).await.unwrap();
         assert_eq!(store.controller_backups().await.unwrap(), Vec::from_iter((201..=248).rev()));
         assert_eq!(fetched(&store, 248).await.unwrap(), b"48");
         assert_eq!(fs::read_dir(folder).unwrap().count(), 2 * KEPT_MAX + 1);

@@ -150,7 +150,7 @@ impl KeyStore {
         self.put(object.name(), vec![bytes]).await
     }
 
-    fn check_object(&self, object: &Object, bytes: &[u8], chunks: &[Chunk]) -> Result<()> {
+    pub(crate) fn check_object(&self, object: &Object, bytes: &[u8], chunks: &[Chunk]) -> Result<()> {
         if bytes.len() as u64 != object.size() {
             return Err(self.damaged(object.name(), "it has the wrong size"));
         }

@@ -37,6 +37,7 @@ mod file_type;
 mod finish;
 mod fork;
 mod format1;
+mod generations;
 mod hedge;
 mod history;
 mod http;
@@ -72,6 +73,9 @@ pub use courtesy::{Awaited, Load, LoadTurn};
 pub use disk::{hand_over, hand_over_all, remove_tree};
 pub use error::FilesError;
 pub use exclude::Exclude;
+pub use generations::{
+    Backup, BackupGeneration, BackupReport, BackupRun, BackupSettings, KeptSave, KeptSaves,
+};
 pub use holdfast_members::Members;
 pub use http::CA_VARIABLE;
 pub use live::LiveFiles;

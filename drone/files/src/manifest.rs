@@ -21,6 +21,10 @@ pub(crate) const TREE_BYTES_MAX: usize = 48 << 20;
 const USUAL_SUMMARY_BYTES: usize = 16 << 10;
 const SUMMARY_BYTES_MAX: usize = 4 << 20;
 
+/// Ends the message about a damaged object.
+pub(crate) const DAMAGE_ADVICE: &str = "; put the object back, or choose another save from \
+    `holdfast files history` for `holdfast files restore --save`";
+
 const MAGIC: &[u8; 8] = b"HFFILES\n";
 const VERSION_MAX: u32 = 2;
 /// The magic, the checksum, the version and the summary's length. Every version must keep these.
@@ -300,8 +304,7 @@ impl KeyStore {
     pub(crate) fn damaged(&self, object: ObjectName, why: impl Display) -> FilesError {
         let (ObjectName { save, part }, (_, key)) = (object, self.names());
         FilesError::Damaged(format!(
-            "part {part} of save {save} of key {key:?} is damaged: {why}; put the object back, or choose another save \
-             from `holdfast files history` for `holdfast files restore --save`"
+            "part {part} of save {save} of key {key:?} is damaged: {why}{DAMAGE_ADVICE}"
         ))
     }
 }

@@ -8,6 +8,7 @@
 //! keys/NAME-HASH/EPOCH-TOKEN-SEQUENCE       the manifest of a save
 //! keys/NAME-HASH/EPOCH-TOKEN-SEQUENCE.PART  a pack of that save, counted from 1
 //! controllers/                              backups of the controllers, in the target of `holdfast files backup`
+//! generations/                              the index of such a target
 //! ```
 //!
 //! `NAME` is the start of the key's name, for people. `HASH` identifies the key: it is the first 128 bits, in hex, of the BLAKE3
@@ -38,6 +39,7 @@ pub enum Folder {
     Probes,
     Controllers,
     Key { namespace: String, name: String },
+    Generations,
 }
 
 impl Folder {
@@ -47,6 +49,7 @@ impl Folder {
             Self::Owners => return "owners".to_owned(),
             Self::Probes => return "probes".to_owned(),
             Self::Controllers => return "controllers".to_owned(),
+            Self::Generations => return "generations".to_owned(),
             Self::Key { namespace, name } => (namespace, name),
         };
         let length = (namespace.len() as u64).to_le_bytes();

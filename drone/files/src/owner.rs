@@ -2,6 +2,9 @@
 //!
 //! A cluster claims a store by writing an object that is named after an epoch and itself. Claims are never changed or deleted, so
 //! no conditional write is needed: if two clusters claim the same epoch, the listing shows both, and neither is the owner.
+//!
+//! A backup records its retention in an object that looks like a claim of epoch 0. Version 0.5, which would delete the generations,
+//! takes that for another cluster's and refuses to write there, but still restores from it.
 
 use crate::error::{FilesError, Result};
 use crate::objects::Folder;
@@ -10,6 +13,8 @@ use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
+/// Version 0.5 prints this name when it refuses the target. `EPOCH-KEEP_MS` follows.
+const RETENTION_PREFIX: &str = "00000000000000000000-upgrade-holdfast-to-continue-this-backup-";
 
 /// Who has claimed the largest epoch of a store.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,7 +56,11 @@ pub fn claim_object(cluster_id: &str, epoch: u64) -> (String, Bytes) {
 pub fn parse_claim(name: &str) -> Option<(String, u64)> {
     let (epoch, id) = name.split_once('-')?;
     let (id, epoch) = (percent_decode_str(id).decode_utf8().ok()?.into_owned(), epoch.parse().ok()?);
-    (claim_name(&id, epoch) == name).then_some((id, epoch))
+    (claim_name(&id, epoch) == name && !name.starts_with(RETENTION_PREFIX)).then_some((id, epoch))
+}
+
+fn parse_retention(name: &str) -> Option<u64> {
+    name.strip_prefix(RETENTION_PREFIX)?.split_once('-')?.1.parse().ok()
 }
 
 impl Store {
@@ -82,6 +91,29 @@ impl Store {
         let mut claims: Vec<_> = listing.iter().filter_map(|(name, _)| parse_claim(name)).collect();
         claims.sort_by_key(|(_, epoch)| *epoch);
         Ok(claims)
+    }
+
+    /// The retention in milliseconds, if this store is a backup that keeps generations.
+    pub async fn backup_retention(&self) -> Result<Option<u64>> {
+        if self.bucket.is_none() {
+            return Ok(None);
+        }
+        Ok(self.list(&Folder::Owners).await?.iter().filter_map(|(name, _)| parse_retention(name)).max())
+    }
+
+    /// The name has the source's epoch because a restore by version 0.5 copies the object, after which that version accepts it.
+    pub(crate) async fn set_backup_retention(&self, keep_ms: u64, epoch: u64) -> Result<()> {
+        let wanted = format!("{RETENTION_PREFIX}{epoch}-{keep_ms}");
+        let listing = self.list(&Folder::Owners).await?;
+        if keep_ms > 0 && listing.iter().all(|(name, _)| *name != wanted) {
+            let text = "This Holdfast backup keeps generations. Do not delete this object.\n";
+            self.write(&Folder::Owners, &wanted, vec![text.into()]).await?;
+        }
+        for (name, _) in listing.iter().filter(|(name, _)| *name != wanted && parse_retention(name).is_some())
+        {
+            self.delete(&Folder::Owners, name).await?;
+        }
+        Ok(())
     }
 
     /// Reads the owner again, and fails with [`FilesError::NotOwner`] unless it is this cluster in this epoch.

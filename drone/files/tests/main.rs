@@ -17,6 +17,7 @@ mod damage;
 mod directories;
 mod forged_pages;
 mod format;
+mod generations;
 mod live;
 mod ordinary_stores;
 mod random;

@@ -131,6 +131,11 @@ impl Catalog {
             .try_for_each(|leaf| leaf.items().map(|items| items.into_iter().for_each(&mut visit)))
     }
 
+    /// Where its unchanged pages are stored.
+    pub fn stored_pages(&self) -> impl Iterator<Item = Chunk> {
+        self.index.values().copied().chain(self.leaves.values().map(|leaf| leaf.stored)).flatten()
+    }
+
     /// Marks the pages that are in leaving objects as changed, and returns the files that have extents in such objects.
     pub fn evacuate(&mut self) -> Result<Vec<SavedId>> {
         self.close()?;

@@ -1,0 +1,164 @@
+//! Which saves of one key a backup keeps, and why. No IO.
+
+use holdfast_types::files::{Save, SaveId, SaveKind};
+use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+/// The generation that is being made, and the time by the index's clock.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RunStamp {
+    pub generation: u64,
+    pub clock_ms: u64,
+}
+
+/// Why a save stays although no generation has it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum SaveHold {
+    /// For the whole retention after this time, by the index's clock.
+    Since(u64),
+    /// Until the key is deleted, because a restored cluster went on without this save.
+    SetAside,
+}
+
+/// A save that was a key's head, or one of its checkpoints, in a range of generations.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptSave {
+    pub save: Save,
+    /// The checkpoint's name.
+    pub name: Option<String>,
+    /// What a run found wrong with it and could not repair.
+    pub damage: Option<String>,
+    since: u64,
+    /// The first generation that lacks it.
+    until: Option<u64>,
+    hold: Option<SaveHold>,
+}
+
+impl KeptSave {
+    /// Whether a restored cluster went on without it.
+    pub fn is_set_aside(&self) -> bool {
+        self.hold == Some(SaveHold::SetAside)
+    }
+
+    fn is_head(&self) -> bool {
+        self.name.is_none() && self.until.is_none()
+    }
+}
+
+/// All that a backup has of one key.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptSaves {
+    /// In the order in which they were added.
+    pub saves: Vec<KeptSave>,
+    /// A later save that is damaged or incomplete, with the cause, if the index does not know the key.
+    #[serde(skip)]
+    pub unreadable: Option<(SaveId, String)>,
+    /// The source's epoch when the checkpoints were recorded.
+    epoch: u64,
+    /// When every byte was last read, by the index's clock.
+    pub(super) read_ms: u64,
+}
+
+impl KeptSaves {
+    pub(super) fn new(now: RunStamp) -> Self {
+        Self { read_ms: now.clock_ms, ..Self::default() }
+    }
+
+    /// Each save once, deletions included, in descending order of their ids.
+    pub fn newest_first(&self) -> Vec<Save> {
+        let mut saves: Vec<Save> = self.saves.iter().map(|kept| kept.save).collect();
+        saves.sort_unstable_by_key(|save| Reverse(save.id));
+        saves.dedup_by_key(|save| save.id);
+        saves
+    }
+
+    /// The named saves of the last generation.
+    pub fn checkpoints(&self) -> BTreeMap<String, Save> {
+        let current = self.saves.iter().filter(|kept| kept.until.is_none());
+        current.filter_map(|kept| Some((kept.name.clone()?, kept.save))).collect()
+    }
+
+    pub(super) fn head(&self) -> Option<&KeptSave> {
+        self.saves.iter().find(|kept| kept.is_head())
+    }
+
+    pub(super) fn largest_id(&self) -> Option<SaveId> {
+        self.saves.iter().map(|kept| kept.save.id).max()
+    }
+
+    /// Makes `save` the head. `earlier` is the history in its manifest.
+    pub(super) fn advance(&mut self, save: Save, earlier: &[Save], hold: Option<SaveHold>, now: RunStamp) {
+        if self.head().is_some_and(|head| head.save.id == save.id) {
+            return;
+        }
+        let deletion = std::iter::once(&save).chain(earlier).find(|it| it.kind == SaveKind::Delete);
+        for kept in &mut self.saves {
+            let is_deleted = deletion.is_some_and(|deletion| kept.save.id < deletion.id);
+            if is_deleted && (kept.until.is_none() || kept.is_set_aside()) {
+                // Thinning the generations must not shorten the time in which a deletion can be undone.
+                kept.hold = Some(SaveHold::Since(now.clock_ms));
+                kept.until.get_or_insert(now.generation);
+            } else if kept.is_head() {
+                kept.until = Some(now.generation);
+                if !supersedes(&save, earlier, &kept.save) {
+                    kept.hold = Some(SaveHold::SetAside);
+                }
+            }
+        }
+        self.saves.push(KeptSave {
+            save,
+            name: None,
+            damage: None,
+            since: now.generation,
+            until: None,
+            hold,
+        });
+    }
+
+    /// A name that vanishes between two epochs may have been lost with the controllers' state, so its save is set aside.
+    pub(super) fn set_checkpoints(&mut self, mut named: BTreeMap<String, Save>, epoch: u64, now: RunStamp) {
+        for kept in self.saves.iter_mut().filter(|kept| kept.until.is_none()) {
+            let Some(name) = &kept.name else { continue };
+            if named.get(name) == Some(&kept.save) {
+                named.remove(name);
+            } else {
+                kept.until = Some(now.generation);
+                kept.hold = (self.epoch != epoch).then_some(SaveHold::SetAside);
+            }
+        }
+        self.epoch = epoch;
+        for (name, save) in named {
+            let name = Some(name);
+            self.saves.push(KeptSave {
+                save,
+                name,
+                damage: None,
+                since: now.generation,
+                until: None,
+                hold: None,
+            });
+        }
+    }
+
+    /// Drops the saves that none of these generations has, and returns whether there were any. A damaged head keeps them all.
+    pub(super) fn expire(&mut self, generations: &[u64], clock_ms: u64, keep_ms: u64) -> bool {
+        if self.head().is_some_and(|head| head.damage.is_some()) {
+            return false;
+        }
+        let before = self.saves.len();
+        self.saves.retain(|kept| match (kept.until, kept.hold) {
+            (None, _) | (_, Some(SaveHold::SetAside)) => true,
+            (_, Some(SaveHold::Since(since_ms))) if clock_ms.saturating_sub(since_ms) < keep_ms => true,
+            (Some(until), _) => generations.iter().any(|number| (kept.since..until).contains(number)),
+        });
+        self.saves.len() < before
+    }
+}
+
+/// Whether `new` went on from `old` or a later save. After a restore every id is larger, so only the history can tell.
+fn supersedes(new: &Save, earlier: &[Save], old: &Save) -> bool {
+    let continues = |it: &Save| it.id.generation.epoch == old.id.generation.epoch && it.id >= old.id;
+    new.id > old.id && (old.kind == SaveKind::Delete || continues(new) || earlier.iter().any(continues))
+}

@@ -1,0 +1,15 @@
+//! The target of `holdfast files backup`: a store with an *index*, which says what each *generation* has of each key.
+//!
+//! Generations share the objects in the keys' folders. A run copies first, then writes the index, and deletes last, so it can be
+//! interrupted anywhere. Saves that the index does not know yet are found by listing, which also covers the targets of version 0.5.
+
+mod check;
+mod index;
+mod kept;
+mod run;
+mod target;
+
+pub use index::BackupGeneration;
+pub use kept::{KeptSave, KeptSaves};
+pub use run::{BackupReport, BackupRun, BackupSettings};
+pub use target::Backup;

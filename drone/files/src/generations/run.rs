@@ -1,0 +1,392 @@
+//! One run of `holdfast files backup`: it copies, looks for what is missing, records a generation, collects, and reads a share.
+
+use super::check::finding;
+use super::index::{BackupGeneration, DAY_MS};
+use super::kept::{KeptSaves, RunStamp};
+use super::target::{Backup, delete_objects};
+use crate::complete::Source;
+use crate::error::{FilesError, Result};
+use crate::history::{DELETION_TEXT, deletion_marker, marked_deletion};
+use crate::objects::ObjectName;
+use crate::store::{KeyStore, Store};
+use futures::StreamExt;
+use holdfast_types::files::{Save, SaveId, SaveKind};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+use xxhash_rust::xxh3::xxh3_64;
+
+const KEYS_AT_ONCE: usize = 8;
+/// Each key is due once in this time, which leaves a day of the week for runs that are late.
+const READ_PERIOD_MS: u64 = 6 * DAY_MS;
+const UNREAD_MS_MAX: u64 = 7 * DAY_MS;
+/// A run begins to read no further key after this long, because its systemd unit has 30 minutes.
+const READ_TIME_MAX: Duration = Duration::from_secs(10 * 60);
+/// What a run reads besides the keys that are due, so that a small backup is read whole every time.
+const EXTRA_BYTES_MAX: u64 = 16 << 20;
+/// What a key counts for at least, which bounds the requests for small ones.
+const KEY_BYTES_MIN: u64 = 256 << 10;
+
+/// What a run knows before it begins.
+#[derive(Debug, Clone)]
+pub struct BackupSettings {
+    /// The retention to record. Without one, the recorded one applies.
+    pub keep_ms: Option<u64>,
+    /// Whether to read everything instead of a share.
+    pub reads_all: bool,
+    pub cluster_id: String,
+    pub cluster_ms: u64,
+    /// The epoch in which the cluster owns the source.
+    pub epoch: u64,
+    /// The time of day, which labels the generation.
+    pub wall_ms: u64,
+}
+
+/// What a run has found. Keys are given by their namespace and name.
+#[derive(Debug, Default)]
+pub struct BackupReport {
+    /// The number of generations that the target has now.
+    pub generations: usize,
+    pub repaired_objects: u64,
+    /// The keys that could not be copied, checked or repaired, each with the first cause.
+    pub failures: BTreeMap<(String, String), String>,
+    /// The other reasons for which the run has failed.
+    pub problems: Vec<String>,
+    pub notices: Vec<String>,
+}
+
+/// What a key's listing and manifests show.
+#[derive(Default)]
+struct KeySurvey {
+    bytes: u64,
+    incomplete: BTreeSet<SaveId>,
+    garbage: BTreeSet<ObjectName>,
+}
+
+/// Only one run at a time may write to a target. One that is dropped before [`Self::finish`] has deleted no save.
+pub struct BackupRun<'a> {
+    backup: Backup,
+    source: Source<'a>,
+    settings: BackupSettings,
+    now: RunStamp,
+    report: Mutex<BackupReport>,
+}
+
+impl<'a> BackupRun<'a> {
+    /// Records the retention in a target that has the source's claims.
+    pub async fn begin(target: &Store, source: Source<'a>, settings: BackupSettings) -> Result<Self> {
+        let mut backup = Backup::open(target).await?;
+        let keep_ms = settings.keep_ms.unwrap_or(backup.keep_ms());
+        let index = backup.index.get_mut();
+        index.advance_clock(&settings.cluster_id, settings.cluster_ms);
+        let now = index.next_stamp();
+        target.set_backup_retention(keep_ms, settings.epoch).await?;
+        let notices =
+            backup.index_damage.iter().map(|why| format!("{why}; this run writes it again")).collect();
+        let report = Mutex::new(BackupReport { notices, ..BackupReport::default() });
+        Ok(Self {
+            backup,
+            source,
+            settings: BackupSettings { keep_ms: Some(keep_ms), ..settings },
+            now,
+            report,
+        })
+    }
+
+    /// The retention that applies, or 0 if there is none.
+    pub fn keep_ms(&self) -> u64 {
+        self.settings.keep_ms.unwrap_or(0)
+    }
+
+    /// Copies a key's head and checkpoints into its folder in the target. Returns the number of bytes, or `None` if none has changed.
+    pub async fn copy(
+        &self,
+        key: &KeyStore,
+        head: Save,
+        checkpoints: &BTreeMap<String, Save>,
+    ) -> Result<Option<u64>> {
+        let mut kept = self.backup.recorded(key);
+        let has_head = |kept: &KeptSaves| kept.head().is_some_and(|it| it.save.id == head.id);
+        let set_aside = |kept: &KeptSaves| kept.saves.iter().filter(|it| it.is_set_aside()).count();
+        let set_aside_before = set_aside(&kept);
+        let mut copied = None;
+        if !has_head(&kept) {
+            let was_damaged = kept.head().is_some_and(|it| it.damage.is_some());
+            kept = self.backup.saves(key).await?;
+            if !has_head(&kept) {
+                copied = Some(key.complete(head.id, None, self.source).await?.copied_bytes);
+                let manifest = key.manifest(head.id).await?;
+                kept.advance(manifest.save, &manifest.earlier, None, self.now);
+                kept.unreadable = None;
+            }
+            if was_damaged {
+                // The new head may share the damaged object.
+                self.read(key, &mut kept).await?;
+            }
+            self.backup.record(key, kept.clone());
+        }
+        let recorded = kept.checkpoints();
+        let mut named = checkpoints.clone();
+        for (name, save) in checkpoints.iter().filter(|(name, save)| recorded.get(*name) != Some(save)) {
+            match finding(key.complete(save.id, None, self.source).await)? {
+                Ok(completed) => *copied.get_or_insert(0) += completed.copied_bytes,
+                Err(why) => {
+                    named.remove(name);
+                    self.notify(
+                        key,
+                        &format!("the save named {name} is left out, because the store has lost it: {why}"),
+                    );
+                }
+            }
+        }
+        kept.set_checkpoints(named, self.settings.epoch, self.now);
+        if set_aside(&kept) > set_aside_before {
+            self.notify(key, "the backup keeps a save that the restored cluster may lack; `holdfast files generations URL KEY` shows it");
+        }
+        self.backup.record(key, kept);
+        Ok(copied)
+    }
+
+    /// Counts a key as failed. It keeps the saves that it had.
+    pub fn fail(&self, key: &KeyStore, why: String) {
+        let (namespace, name) = key.names();
+        self.report.lock().failures.entry((namespace.to_owned(), name.to_owned())).or_insert(why);
+    }
+
+    fn notify(&self, key: &KeyStore, text: &str) {
+        let (namespace, name) = key.names();
+        let separator = if namespace.is_empty() { "" } else { "/" };
+        self.report.lock().notices.push(format!("{namespace}{separator}{name}: {text}"));
+    }
+
+    /// Makes the generation, with the backup of the controllers that has this number. Keys that were not copied stay as they were.
+    pub async fn finish(mut self, controllers: Option<u64>) -> Result<BackupReport> {
+        let keys = self.backup.keys().await?;
+        let checked = self.each_key(keys.iter().collect(), |key| self.check(key)).await;
+        self.check_controllers().await?;
+        let generations = self.add_generation(&keys, controllers);
+        let numbers: Vec<u64> = generations.iter().map(|it| it.number).collect();
+        let mut collectable = Vec::new();
+        for (key, survey) in &checked {
+            let mut kept = self.backup.recorded(key);
+            if kept.expire(&numbers, self.now.clock_ms, self.keep_ms()) || !survey.garbage.is_empty() {
+                self.backup.record(key, kept);
+                collectable.push(*key);
+            }
+        }
+        match self.backup.store_index().await {
+            // A full target has room for the index only once what has expired is gone.
+            Err(FilesError::Store(_)) => self.backup.check_unchanged().await?,
+            stored => stored?,
+        }
+        self.each_key(collectable, |key| self.collect(key)).await;
+        let needed: Vec<u64> = generations.iter().filter_map(|it| it.controllers).collect();
+        self.backup.store.prune_controller_backups(&needed).await?;
+
+        self.read_share(checked).await;
+        if let Some(last) = self.backup.index.get_mut().generations.last_mut() {
+            last.failed_keys = self.report.get_mut().failures.len() as u64;
+        }
+        self.backup.store_index().await?;
+        Ok(BackupReport { generations: numbers.len(), ..self.report.into_inner() })
+    }
+
+    /// Returns the results of the keys for which `work` succeeds, and counts the others as failed.
+    async fn each_key<'k, T, F>(
+        &self,
+        keys: Vec<&'k KeyStore>,
+        work: impl Fn(&'k KeyStore) -> F,
+    ) -> Vec<(&'k KeyStore, T)>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        let work = &work;
+        let results = futures::stream::iter(keys).map(|key| async move { (key, work(key).await) });
+        let mut results = results.buffer_unordered(KEYS_AT_ONCE);
+        let mut done = Vec::new();
+        while let Some((key, result)) = results.next().await {
+            match result {
+                Ok(value) => done.push((key, value)),
+                Err(error) => self.fail(key, error.to_string()),
+            }
+        }
+        done
+    }
+
+    /// Looks for missing objects. A key that lacks one is read in full, which repairs it.
+    async fn check(&self, key: &KeyStore) -> Result<KeySurvey> {
+        let listing = key.list().await?;
+        let mut kept = self.backup.saves_in(key, &listing).await?;
+        let survey = survey(key, &kept, &listing).await?;
+        let has_new_damage =
+            kept.saves.iter().any(|it| it.damage.is_none() && survey.incomplete.contains(&it.save.id));
+        if has_new_damage || kept.head().is_some_and(|head| head.damage.is_some()) {
+            self.read(key, &mut kept).await?;
+        }
+        if let Some(head) = kept.head().map(|head| head.save)
+            && head.kind == SaveKind::Delete
+            && marked_deletion(&listing, head.id).is_none()
+        {
+            key.put(deletion_marker(head.id), vec![DELETION_TEXT.into()]).await?;
+        }
+        if let Some((id, why)) = kept.unreadable.take() {
+            self.fail(key, format!("the backup cannot restore the save {id}: {why}"));
+        }
+        self.backup.record(key, kept);
+        Ok(survey)
+    }
+
+    /// Damage fails every run while it is in the head. In an earlier save it fails only the run that finds it, since it has no remedy.
+    async fn read(&self, key: &KeyStore, kept: &mut KeptSaves) -> Result<()> {
+        let (namespace, name) = key.names();
+        let source = self.source.store.key(namespace, name);
+        let read = key.read_saves(kept.saves.iter().map(|it| it.save.id).collect(), Some(&source)).await?;
+        self.report.lock().repaired_objects += read.repaired_objects;
+        let head = kept.head().map(|head| head.save.id);
+        for it in kept.saves.iter_mut().rev() {
+            let id = it.save.id;
+            let was_whole = it.damage.is_none();
+            it.damage = read.damage.get(&id).cloned();
+            let is_wanted = self.keep_ms() > 0 || it.name.is_some() || it.is_set_aside();
+            if let Some(why) = &it.damage
+                && (Some(id) == head || (was_whole && is_wanted))
+            {
+                self.fail(
+                    key,
+                    format!(
+                        "the save {id} is damaged in the backup, and cannot be repaired from the store: {why}"
+                    ),
+                );
+            }
+        }
+        kept.read_ms = self.now.clock_ms;
+        Ok(())
+    }
+
+    /// A damaged backup of the controllers cannot be repaired, so its generation goes on without one.
+    async fn check_controllers(&mut self) -> Result<()> {
+        let store = &self.backup.store;
+        let index = self.backup.index.get_mut();
+        let checked_ms = std::mem::replace(&mut index.controllers_checked_ms, self.now.clock_ms);
+        for generation in &mut index.generations {
+            let Some(number) = generation.controllers else { continue };
+            let checked =
+                if self.settings.reads_all || is_due(&number.to_le_bytes(), checked_ms, self.now.clock_ms) {
+                    store.get_controller_backup(number, std::io::sink()).await
+                } else {
+                    store.check_controller_backup(number).await
+                };
+            if let Err(why) = finding(checked)? {
+                generation.controllers = None;
+                let number = generation.number;
+                self.report
+                    .get_mut()
+                    .problems
+                    .push(format!("generation {number} has lost its backup of the controllers: {why}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the generations that are kept.
+    fn add_generation(&self, keys: &[KeyStore], controllers: Option<u64>) -> Vec<BackupGeneration> {
+        let heads = keys.iter().filter_map(|key| Some(self.backup.recorded(key).head()?.save));
+        let sizes: Vec<u64> =
+            heads.filter(|head| head.kind != SaveKind::Delete).map(|head| head.bytes).collect();
+        let mut index = self.backup.index.lock();
+        index.keep_ms = self.keep_ms();
+        index.push(BackupGeneration {
+            number: self.now.generation,
+            made_at_ms: self.settings.wall_ms,
+            keys: sizes.len() as u64,
+            bytes: sizes.into_iter().fold(0, u64::saturating_add),
+            failed_keys: self.report.lock().failures.len() as u64,
+            controllers,
+            superseded_ms: None,
+        });
+        index.generations.clone()
+    }
+
+    async fn collect(&self, key: &KeyStore) -> Result<()> {
+        let survey = survey(key, &self.backup.recorded(key), &key.list().await?).await?;
+        delete_objects(key, survey.garbage.into_iter().collect()).await
+    }
+
+    /// Reads the keys that are due, beginning with those that have waited longest.
+    async fn read_share(&self, mut keys: Vec<(&KeyStore, KeySurvey)>) {
+        let read_ms = |key: &KeyStore| self.backup.recorded(key).read_ms;
+        keys.sort_by_cached_key(|(key, _)| read_ms(key));
+        let mut extra_bytes = EXTRA_BYTES_MAX;
+        let mut share = Vec::new();
+        for (key, survey) in keys {
+            if self.settings.reads_all
+                || is_due(key.folder.path().as_bytes(), read_ms(key), self.now.clock_ms)
+            {
+                share.push(key);
+            } else if let Some(left) = extra_bytes.checked_sub(survey.bytes.max(KEY_BYTES_MIN)) {
+                extra_bytes = left;
+                share.push(key);
+            }
+        }
+        let began = Instant::now();
+        let read = |key| async move {
+            let mut kept = self.backup.recorded(key);
+            if self.settings.reads_all || began.elapsed() < READ_TIME_MAX {
+                self.read(key, &mut kept).await?;
+                self.backup.record(key, kept);
+            } else if self.now.clock_ms.saturating_sub(kept.read_ms) > UNREAD_MS_MAX {
+                self.fail(
+                    key,
+                    "no run has had the time to read it for a week; run one with --read-all".to_owned(),
+                );
+            }
+            Ok(())
+        };
+        self.each_key(share, read).await;
+    }
+}
+
+async fn survey(key: &KeyStore, kept: &KeptSaves, listing: &[(ObjectName, u64)]) -> Result<KeySurvey> {
+    let mut survey = KeySurvey { bytes: listing.iter().map(|(_, size)| size).sum(), ..KeySurvey::default() };
+    // Later objects belong to a copy that the next run continues.
+    let largest = kept.largest_id();
+    survey.garbage.extend(listing.iter().map(|(name, _)| *name).filter(|name| Some(name.save) < largest));
+    for save in kept.newest_first() {
+        survey.garbage.remove(&deletion_marker(save.id));
+        let manifest = finding(key.manifest(save.id).await)?.ok();
+        match &manifest {
+            Some(manifest) => manifest.objects().for_each(|name| _ = survey.garbage.remove(&name)),
+            // The manifest may be put back, and can need any object up to its own.
+            None => survey.garbage.retain(|name| name.save > save.id),
+        }
+        if manifest.is_none_or(|manifest| key.check_listed(&manifest, listing).is_err()) {
+            survey.incomplete.insert(save.id);
+        }
+    }
+    Ok(survey)
+}
+
+/// Each name has its own moment in every period, which spreads the reads evenly over the runs.
+fn is_due(name: &[u8], read_ms: u64, now_ms: u64) -> bool {
+    let period_of = |ms: u64| ms.saturating_add(xxh3_64(name) % READ_PERIOD_MS) / READ_PERIOD_MS;
+    period_of(read_ms) < period_of(now_ms)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hourly_runs_read_each_key_once_in_six_days_and_few_at_a_time() {
+        let hour_ms = DAY_MS / 24;
+        let mut read = Vec::new();
+        for hour in 0..6 * 24 {
+            let due =
+                (0..1_000u32).filter(|key| is_due(&key.to_le_bytes(), hour * hour_ms, (hour + 1) * hour_ms));
+            assert!(due.clone().count() < 25);
+            read.extend(due);
+        }
+        read.sort_unstable();
+        assert_eq!(read, Vec::from_iter(0..1_000));
+    }
+}
