@@ -6,7 +6,7 @@ use holdfast_api::ApiErrorKind::{ChangeInProgress, KeyHeld, NotFound};
 use holdfast_api::files::{Save, SaveId, SaveKind};
 use holdfast_api::files_copies::MoveFiles;
 use holdfast_fake_controller::{Fake, json, refusal};
-use holdfast_files::Store;
+use holdfast_files::{Folder, Store};
 use serde_json::json as value;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -40,7 +40,7 @@ async fn controller(site: &Site, facts: Facts) -> Fake {
             "POST /ctrl/key/acquire" => {
                 value!({"token": 9, "renew_in_ms": 600_000, "soft_in_ms": 700_000, "hard_in_ms": 800_000})
             }
-            "POST /ctrl/key/release" => value!({"updated": true}),
+            "POST /ctrl/key/release" | "POST /ctrl/files/backups" => value!({"updated": true}),
             "POST /ctrl/files/move" => {
                 let request: MoveFiles = serde_json::from_str(&asked.body).unwrap();
                 let problems = vec![None::<String>; request.keys.len()];
@@ -83,11 +83,41 @@ async fn a_backup_copies_what_has_changed_and_follows_a_deletion() {
     let cluster = controller(&site, IDLE).await;
     assert!(site.run(&cluster, &backup).await.status.success());
     assert_eq!(saves(&target, "k").await, ["1-6-1"]);
-    assert_eq!(posts(&cluster), ["key/acquire", "key/release"]);
+    assert_eq!(posts(&cluster), ["files/backups", "key/acquire", "key/release", "files/backups"]);
 
     let fetched = site.alone(&format!("snapshot fetch {} -o backup", target.url())).await;
     assert_fails(&fetched, 1, "no usable backup of the controllers");
     assert_eq!(site.written(), [""; 0]);
+}
+
+#[tokio::test]
+async fn a_backup_is_listed_verified_and_repaired_and_one_key_is_erased_from_it() {
+    let site = Site::new().await;
+    let target = target_of(&site);
+    let url = target.url();
+    let verify = format!("files verify {url}");
+    assert_fails(&site.alone(&verify).await, 1, "has no backup");
+    save(&site, "other", "1-2-1", SaveKind::End, "").await;
+    let cluster = controller(&site, IDLE).await;
+    let first = site.run(&cluster, &format!("files backup {url} --keep 7d")).await;
+    assert!(stdout(&first).ends_with("1 generation, kept for 7d\n"), "{first:?}");
+
+    let folder = Folder::Key { namespace: String::new(), name: "k".to_owned() };
+    std::fs::remove_dir_all(target.directory().unwrap().join(folder.path())).unwrap();
+    assert_fails(&site.alone(&verify).await, 1, "- k: 1 save, up to 1-5-1");
+    let second = site.run(&cluster, &format!("files backup {url}")).await;
+    assert!(stdout(&second).contains("repaired 1 missing"), "{second:?}");
+    assert_eq!(stdout(&site.alone(&format!("files generations {url}")).await).lines().count(), 3);
+    assert!(stdout(&site.alone(&format!("files generations {url} k")).await).contains("1-5-1"));
+
+    let erase = format!("files erase k --from {url} --yes");
+    assert_fails(&site.run(&cluster, &format!("files erase k --from {url}")).await, 2, "Add --yes");
+    assert_fails(&site.run(&cluster, &erase.replace(url, site.store.url())).await, 1, "of its own");
+    let busy = controller(&site, Facts { is_locked: true, ..IDLE }).await;
+    assert_fails(&site.run(&busy, &erase).await, 1, "nothing was done");
+    assert!(site.run(&cluster, &erase).await.status.success());
+    assert_eq!(saves(&target, "k").await, [""; 0]);
+    assert!(stdout(&site.alone(&verify).await).ends_with(" of 1 key\n"));
 }
 
 #[tokio::test]
@@ -144,6 +174,7 @@ async fn a_take_over_finds_the_built_in_store_without_a_drone_and_waits_for_the_
         let left = value!({"url": "s3://b/left", "drones": 0, "keys": 0, "bytes": 0});
         match asked.line.as_str() {
             "GET /ctrl/files/stores" => json(&value!({"stores": [store, left]}).to_string()),
+            "POST /ctrl/files/take-over/prepare" => refusal(NotFound),
             _ if requests.fetch_add(1, Ordering::SeqCst) == 0 => refusal(ChangeInProgress),
             _ => json(&store.to_string()),
         }
@@ -151,8 +182,8 @@ async fn a_take_over_finds_the_built_in_store_without_a_drone_and_waits_for_the_
     .await;
     let taken = run(&controller.url, &["files", "take-over", "--accept-loss", "--yes"]).await;
     assert_eq!(stdout(&taken), "this cluster owns cluster://\n");
-    assert_eq!(posts(&controller), ["files/take-over?accept_loss=true"; 2]);
-    assert_eq!(controller.asked()[1].body, r#"{"store":"cluster://"}"#);
+    assert_eq!(posts(&controller)[1..], ["files/take-over?accept_loss=true"; 2]);
+    assert_eq!(controller.asked()[2].body, r#"{"store":"cluster://"}"#);
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use holdfast_api::files::{
     CopyFiles, FilesCommit, FilesHistory, FilesImport, FilesInfo, FilesRequest, FilesStoreInfo, FilesStores,
     Save, TakeOver,
 };
-use holdfast_api::files_copies::{FilesStatus, KeyHead, MoveFiles, MovedFiles};
+use holdfast_api::files_copies::{FilesStatus, KeyHead, MoveFiles, MovedFiles, TakeOverPlan};
 use holdfast_api::{ApiError, ApiErrorKind};
 use serde::de::DeserializeOwned;
 
@@ -114,6 +114,18 @@ impl Client {
     /// Gets the state of each controller's copy of the built-in store.
     pub async fn files_status(&self) -> Result<FilesStatus, ClientError> {
         self.ask_store(self.get(["ctrl", "files", "status"])).await
+    }
+
+    /// Has every controller begin to read and repair its whole copy. [`Self::files_status`] shows when each is done. Needs format
+    /// level 5.
+    pub async fn verify_files(&self) -> Result<FilesStatus, ClientError> {
+        self.ask_store(self.post_without_body(["ctrl", "files", "verify"])).await
+    }
+
+    /// Gathers each key's newest save in the built-in store, and gets what a take-over would lose. Repeat the request
+    /// while it is refused as `ChangeInProgress`. Controllers of version 0.5 refuse it as `NotFound`.
+    pub async fn prepare_files_take_over(&self) -> Result<TakeOverPlan, ClientError> {
+        self.ask_store(self.post(["ctrl", "files", "take-over", "prepare"], &serde_json::json!({}))?).await
     }
 
     /// Streams the keys of which the built-in store has a committed save, page by page. After a take-over that includes keys which

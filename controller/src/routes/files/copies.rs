@@ -13,7 +13,7 @@ use axum::extract::State;
 use holdfast_api::KeyConfig;
 use holdfast_api::files::check_store;
 use holdfast_api::files_copies::{FilesStatus, KeyHead, KeyHeads, MOVED_KEYS_MAX, MoveFiles, MovedFiles};
-use holdfast_core::codec::FORMAT_LEVEL_COPIES;
+use holdfast_core::codec::{FORMAT_LEVEL_COPIES, FORMAT_LEVEL_COPY_REQUESTS};
 
 pub fn routes() -> Vec<Route> {
     vec![
@@ -26,6 +26,12 @@ pub fn routes() -> Vec<Route> {
             .paged()
             .answers::<KeyHeads>("A page may be empty even if more follow.")
             .serve(Users::Drones, heads),
+        Operation::post("/ctrl/files/verify", "verifyFiles", "Have the controllers read and repair their copies of the files")
+            .about("It only begins that. `/ctrl/files/status` has `verifying` for each copy until it is done.")
+            .answers::<FilesStatus>("Every controller has begun.")
+            .refuses(409, "`ChangeUnsafe`: the format level is below 5.")
+            .refuses(503, "`NoLeader`, `Overloaded`. `FilesUnavailable`: a controller or its copy is down.")
+            .serve(Users::Admins, verify),
         Operation::post("/ctrl/files/move", "moveFiles", "Switch keys to another store")
             .about("The caller has claimed that store and copied the saves. This cluster becomes its owner. It is safe to repeat.")
             .body::<MoveFiles>()
@@ -40,6 +46,13 @@ async fn status(State(app): State<App>) -> Result<Json<FilesStatus>, Failure> {
     if app.read(Consistency::Linearizable).await?.view.format_level()? < FORMAT_LEVEL_COPIES {
         return Ok(Json(FilesStatus::default()));
     }
+    Ok(Json(app.copies.exact_status().await?))
+}
+
+async fn verify(State(app): State<App>, write: Write) -> Result<Json<FilesStatus>, Failure> {
+    write.ignored_body()?;
+    app.require_level(FORMAT_LEVEL_COPY_REQUESTS).await?;
+    app.copies.scrub_now().await?;
     Ok(Json(app.copies.exact_status().await?))
 }
 

@@ -3,8 +3,10 @@
 use super::copies::plan;
 use crate::files::key::{Key, LARGE_BYTES};
 use crate::files::site::{Site, export, holdfast};
+use holdfast_api::alarms::rfc3339;
 use holdfast_test_s3::S3;
 use holdfast_tests::harness::files_below;
+use std::path::Path;
 
 /// Returns the number of bytes that it has uploaded.
 async fn back_up(site: &Site, s3: &S3) -> u64 {
@@ -71,4 +73,58 @@ async fn a_backup_lists_only_saves_that_it_has_and_never_goes_into_a_controllers
         let refusal = site.holdfast(&["files", command, &site.copy_url(0)], 1).await;
         assert!(refusal.contains("is a controller's --files-dir"), "{refusal}");
     }
+}
+
+/// Flips a bit in the largest file below the directory.
+fn damage_a_pack(dir: &Path) {
+    let pack =
+        files_below(dir).into_iter().max_by_key(|path| path.metadata().map_or(0, |it| it.len())).unwrap();
+    let mut bytes = std::fs::read(&pack).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    std::fs::write(pack, bytes).unwrap();
+}
+
+#[tokio::test]
+async fn a_deleted_key_comes_back_from_a_backup_as_it_was_last_or_at_a_time_or_name() {
+    let site = Site::start(plan().controllers(1).drones(1)).await;
+    let target = tempfile::tempdir().unwrap();
+    let url = format!("file://{}", target.path().display());
+    let restore = async |flags: &[&str], code| {
+        site.holdfast(&[&["files", "restore", "k", "--from", &url], flags].concat(), code).await
+    };
+    let mut key = Key::large(&site.cluster, "k");
+    let at = rfc3339(site.visit(0, &mut key).await.id.sequence);
+    let earlier = key.clone();
+    site.holdfast(&["files", "save", "k", "--name", "good"], 0).await;
+    site.visit(0, &mut key).await;
+    site.holdfast(&["files", "backup", &url, "--keep", "7d", "--with-controllers"], 0).await;
+    site.holdfast(&["keys", "delete", "k", "--yes"], 0).await;
+    site.holdfast(&["files", "backup", &url], 0).await;
+    site.holdfast(&["files", "verify", &url], 0).await;
+
+    for flags in [["--at", at.as_str()], ["--save", "good"]] {
+        restore(&flags, 0).await;
+        site.wait_rows_in(0, &earlier).await;
+    }
+    site.wake(&mut earlier.clone()).await;
+    assert!(restore(&["--at", "2001-01-01T00:00:00Z"], 1).await.contains("no save from"));
+    restore(&["--restart"], 0).await;
+    let head = site.visit(0, &mut key).await;
+
+    damage_a_pack(target.path());
+    assert!(restore(&[], 1).await.contains("nothing was restored"));
+    assert_eq!(site.saved(&key).await, head);
+}
+
+#[tokio::test]
+async fn a_verification_repairs_a_copy_before_it_returns() {
+    let site = Site::start(plan().drones(1)).await;
+    let mut key = Key::large(&site.cluster, "k");
+    site.visit(0, &mut key).await;
+    site.wait_copies(3).await;
+    site.wait_rows_in(2, &key).await;
+    damage_a_pack(site.objects(2, &key).keys().next().unwrap().parent().unwrap());
+    site.holdfast(&["files", "verify"], 0).await;
+    site.assert_rows_in(2, &key).await;
 }

@@ -32,8 +32,12 @@ pub(crate) enum FilesCommand {
     },
     /// Show how far a key's files are saved
     Show(KeyArgs),
-    /// Show each controller's copy of the built-in store
-    Status,
+    /// Show the controllers' copies of the files, and the age and result of backups
+    Status {
+        /// Stop reporting on the backups to this URL, until the next one runs
+        #[arg(long, value_name = "URL")]
+        forget_backup: Option<String>,
+    },
     /// Save a key's files now, whether its backend runs or has ended, and wait until that is done
     Save {
         #[command(flatten)]
@@ -79,8 +83,17 @@ pub(crate) enum FilesCommand {
     Import(ImportArgs),
     /// Make this cluster the owner of a store, as after `holdfast snapshot restore`
     TakeOver(TakeOverArgs),
-    /// Copy each key's last save to another store, as far as that lacks it
+    /// Copy each key's last save and named saves to another store, and check what that has
     Backup(BackupArgs),
+    /// List the generations of a backup, or what it has of one key; this needs no cluster
+    Generations(GenerationsArgs),
+    /// Read everything in a backup, or in the controllers' copies, and exit with 1 if anything cannot be restored
+    Verify {
+        /// The backup, which needs no cluster. Without it, the controllers read and repair their copies
+        url: Option<String>,
+    },
+    /// Remove a key from all generations of a backup
+    Erase(EraseArgs),
     /// Move the files of all keys, with their history, to another store
     Move(MoveArgs),
 }
@@ -109,26 +122,55 @@ pub(crate) struct TakeOverArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The target keeps only each key's last save, and files that were deleted in the cluster are deleted there too. If another backup to
-the same URL is running, this one does nothing and exits with 0.
+A target that was never given --keep has only the last run's saves, so files that were deleted in the cluster are deleted there
+too. If another backup to the same URL is running, this one does nothing and exits with 0.
 
 Example:
-  holdfast files backup s3://backups/holdfast --with-controllers")]
+  holdfast files backup s3://backups/holdfast --with-controllers --keep 7d")]
 pub(crate) struct BackupArgs {
     /// The target, s3://BUCKET/PREFIX with the AWS_* variables, or file:///PATH
     pub(super) url: String,
     /// The store to copy from, if several have keys
     #[arg(long, value_name = "URL")]
     pub(super) files_store: Option<String>,
-    /// Also put a backup of the controllers there, for `holdfast snapshot fetch`; the newest 48 are kept
+    /// Also put a backup of the controllers there, for `holdfast snapshot fetch`; the newest 48 are kept, and those of the generations
     #[arg(long)]
     pub(super) with_controllers: bool,
+    /// Keep hourly generations for a day, and daily ones for this long. The target records it for later runs; 0 ends it
+    #[arg(long = "keep", value_name = "DURATION", value_parser = duration_ms("keep", 0..=u64::MAX))]
+    pub(super) keep_ms: Option<u64>,
+    /// Read and repair everything in the target, and not only this run's share
+    #[arg(long)]
+    pub(super) read_all: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct GenerationsArgs {
+    /// The backup, s3://BUCKET/PREFIX with the AWS_* variables, or file:///PATH
+    pub(super) url: String,
+    /// List the saves of the key with this name
+    pub(super) name: Option<String>,
+    /// Namespace of the key
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pub(super) namespace: String,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct EraseArgs {
+    #[command(flatten)]
+    pub(super) key: KeyArgs,
+    /// The backup, s3://BUCKET/PREFIX with the AWS_* variables, or file:///PATH
+    #[arg(long, value_name = "URL")]
+    pub(super) from: String,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    pub(super) yes: bool,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Run it once while the keys run: it copies their saves, switches nothing, and exits with 1. Then drain the drones and run it again:
-it copies the rest, and switches the keys. An S3 store needs the AWS_* variables.
+On a controller's machine of `holdfast init` it also restarts the backends with files and switches every machine. Elsewhere it
+names the steps that are left. An S3 store needs the AWS_* variables.
 
 Example:
   holdfast files move s3://files/holdfast")]
@@ -138,6 +180,11 @@ pub(crate) struct MoveArgs {
     /// The store to move from, if several have keys
     #[arg(long, value_name = "URL")]
     pub(super) files_store: Option<String>,
+    /// Only copy the saves, while the keys keep running
+    #[arg(long)]
+    pub(super) prepare: bool,
+    #[command(flatten)]
+    pub(super) place: crate::machine::args::DirArgs,
 }
 
 #[derive(Debug, Args)]
@@ -150,9 +197,12 @@ pub(crate) struct RestoreArgs {
     /// The newest kept save that was made by this time, in RFC 3339 with an offset, such as 2027-01-31T12:00:00Z
     #[arg(long, value_name = "TIME", conflicts_with = "save", value_parser = |at: &str| AlarmTime::at(at).resolve(0).map(|_| at.to_owned()))]
     pub(super) at: Option<String>,
-    /// First terminate the key's backend and wait for its final save; starts wait until the restore is done
+    /// First terminate the key's backend and wait for its final save; without --from, starts wait until the restore is done
     #[arg(long)]
     pub(super) restart: bool,
+    /// Take the save from this backup, even if the key was deleted; `holdfast files generations` lists what it has
+    #[arg(long, value_name = "URL")]
+    pub(super) from: Option<String>,
 }
 
 #[derive(Debug, Args)]

@@ -1,28 +1,36 @@
-//! `holdfast files backup`: keeps each key's last save in another store.
+//! `holdfast files backup`: copies each key's last save and its checkpoints to another store.
 //!
 //! The target is a valid store with the source's claims, so `files export` reads it, and a take-over gets a later epoch than any of
 //! its saves has.
 
 use super::args::BackupArgs;
-use super::copying::{copy_claims, each_key};
-use super::source::{self, SourceKey, SourceStore};
+use super::backup_target::{Locked, check_claims, refuse_store_in_use, while_locked};
+use super::copying::{Failures, copy_claims, each_key};
+use super::source::{self, SourceKey, SourceStore, verified};
+use super::status;
 use super::store::{self, Access};
-use crate::commands::run::holder;
+use super::text::named_saves;
 use crate::commands::snapshot;
-use crate::common::format::{clean, count};
-use crate::common::stores::{open_external, refuse_copy};
-use crate::common::{CliError, Out, interrupt, progress};
-use holdfast_api::ApiErrorKind;
-use holdfast_api::files::SaveKind;
-use holdfast_api::lock::AcquireLock;
-use holdfast_client::{Client, ClientError, Lease};
-use holdfast_files::Store;
+use crate::common::format::{clean, count, duration};
+use crate::common::stores::open_external;
+use crate::common::{CliError, Out, progress};
+use holdfast_api::files::{FilesInfo, Save};
+use holdfast_api::time::WallTime;
+use holdfast_client::Client;
+use holdfast_files::{BackupReport, BackupRun, BackupSettings, Store};
 use indicatif::HumanBytes;
-use nix::unistd::getpid;
 use serde_json::json;
+use std::collections::{BTreeMap, HashMap};
 
-/// The namespace of the lock, whose name ends with the target's URL.
-const LOCK_NAMESPACE: &str = "holdfast";
+/// If this machine's clock differs from the cluster's by more, the cluster's labels the generation.
+const CLOCK_SKEW_MS_MAX: u64 = 60_000;
+
+/// What a run that has succeeded prints.
+struct BackupSummary {
+    keep_ms: u64,
+    json: serde_json::Value,
+    text: String,
+}
 
 pub(super) async fn run(
     client: &Client,
@@ -30,117 +38,158 @@ pub(super) async fn run(
     args: BackupArgs,
     out: &Out,
 ) -> Result<(), CliError> {
-    let target = open_external(&args.url)?;
-    refuse_copy(&target)?;
-    let url = target.url();
-    let named = store::normal_url(args.files_store.as_deref())?;
-    let stores = client.files_stores().await?;
-    if stores.iter().any(|store| store.url == url && (store.keys > 0 || store.drones > 0)) {
-        return Err(CliError::Failed(format!(
-            "this cluster keeps files in {url}; a backup needs a store of its own"
-        )));
+    let target = open_external(&args.url);
+    // Wrong AWS_* variables are a backup that fails, but a URL that names no target is only a usage error.
+    if let Err(error) = &target
+        && args.url.starts_with("s3://")
+    {
+        status::report(client, &args.url, status::BackupRun::Failed(error), out).await;
     }
-    let source = SourceStore::open(client, access, source::choose(&stores, named.as_deref(), url)?).await?;
-
-    // A backup deletes what its saves do not need, and so could delete what another one has just found present.
-    let interrupted = interrupt::catch()?;
-    let lease = match Lease::acquire(client, &lock_of(url)).await {
-        Err(ClientError::Refused(refusal, _)) if refusal.kind == ApiErrorKind::KeyHeld => {
-            let text = format!(
-                "another backup to {url} is running, so nothing was done: {}",
-                clean(&refusal.message)
-            );
-            return out.result(&json!({ "target": url, "skipped": true }), &text);
+    let target = target?;
+    status::report(client, target.url(), status::BackupRun::Started, out).await;
+    match attempt(client, access, &target, &args, out).await {
+        Ok(Locked::Done(BackupSummary { keep_ms, json, text })) => {
+            let keep_ms = (keep_ms > 0).then_some(keep_ms);
+            status::report(client, target.url(), status::BackupRun::Succeeded { keep_ms }, out).await;
+            out.result(&json, &text)
         }
-        lease => lease?,
-    };
-    let done = tokio::select! {
-        biased;
-        _ = lease.lost() => Err(CliError::Failed(
-            "the backup is incomplete, because its lock could not be renewed; see `holdfast cluster status`".to_owned(),
-        )),
-        () = interrupted => Err(CliError::Failed("interrupted: the next backup copies the rest".to_owned())),
-        done = back_up(client, &source, &target, args.with_controllers, out) => done,
-    };
-    if lease.release().await.is_err() {
-        out.note("the backup's lock stays held until its lease expires");
+        Ok(Locked::Busy { url, why }) => out.result(&json!({ "target": url, "skipped": true }), &why),
+        Err(error) => {
+            status::report(client, target.url(), status::BackupRun::Failed(&error), out).await;
+            Err(error)
+        }
     }
-    done
 }
 
-fn lock_of(url: &str) -> AcquireLock {
-    let name = format!("files-backup:{url}");
-    AcquireLock {
-        name,
-        namespace: LOCK_NAMESPACE.to_owned(),
-        holder: holder(getpid()),
-        ..AcquireLock::default()
-    }
+async fn attempt(
+    client: &Client,
+    access: Access<'_>,
+    target: &Store,
+    args: &BackupArgs,
+    out: &Out,
+) -> Result<Locked<BackupSummary>, CliError> {
+    let named = store::normal_url(args.files_store.as_deref())?;
+    let stores = client.files_stores().await?;
+    refuse_store_in_use(target, &stores)?;
+    let source =
+        SourceStore::open(client, access, source::choose(&stores, named.as_deref(), target.url())?).await?;
+    while_locked(client, target, Box::pin(back_up(client, &source, target, args, out)), out).await
 }
 
 async fn back_up(
     client: &Client,
     source: &SourceStore<'_>,
     target: &Store,
-    with_controllers: bool,
+    args: &BackupArgs,
     out: &Out,
-) -> Result<(), CliError> {
-    let from = source.store.url();
-    let url = target.url();
+) -> Result<BackupSummary, CliError> {
     let claims = source.store.claims().await?;
-    if let Some((cluster_id, epoch)) = target.claims().await?.iter().find(|claim| !claims.contains(claim)) {
-        return Err(CliError::Failed(format!(
-            "{url} is not a backup of {from}: the cluster {} has claimed it in epoch {epoch}. Name an unused prefix or directory",
-            clean(cluster_id)
-        )));
-    }
+    check_claims(target, source, &claims).await?;
     copy_claims(&claims, target).await?;
 
     // Taken before the keys are listed and stored after they are copied, so that it names no later save than the target has.
-    let controllers = if with_controllers { Some(snapshot::save_temporary(client).await?) } else { None };
+    let controllers =
+        if args.with_controllers { Some(snapshot::save_temporary(client).await?) } else { None };
     let records = source.records().await?;
     let keys = source.keys(&records).await?;
-    let (copied, failures) = each_key(&keys, |key| copy_key(source, key, target)).await;
-    // Also if some keys have failed: one damaged key must not stop the backups of the controllers.
+    let run =
+        BackupRun::begin(target, verified(&source.store), settings(client, source, args).await?).await?;
+    let changed = copy_keys(&run, source, &keys, &records, target).await;
+    // One failure must stop neither the backup of the controllers, nor the collection that a full target needs.
+    let mut stored = Ok(None);
     if let Some((file, summary)) = controllers {
-        let stored = target.put_controller_backup(summary.made_at, file.as_file());
-        progress::until("storing the controllers' backup", stored).await?;
+        let put = target.put_controller_backup(summary.made_at, file.as_file());
+        stored = progress::until("storing the controllers' backup", put).await.map(Some);
     }
-    failures.check("cannot back up", &format!("The other keys are backed up to {url}."))?;
+    let keep_ms = run.keep_ms();
+    let mut report =
+        progress::until("checking the backup", run.finish(stored.clone().unwrap_or(None))).await?;
+    report
+        .problems
+        .extend(stored.err().map(|error| format!("cannot store the controllers' backup: {error}")));
+    report.notices.iter().for_each(|notice| out.note(&clean(notice)));
+    check_report(&report, target)?;
 
-    let changed: Vec<u64> = copied.iter().filter_map(|(_, bytes)| *bytes).collect();
+    let url = target.url();
     let bytes: u64 = changed.iter().sum();
-    let also = if with_controllers { " and the controllers" } else { "" };
-    let text = format!(
+    let also = if args.with_controllers { " and the controllers" } else { "" };
+    let mut text = format!(
         "backed up {}{also} to {url}; copied {} of {}",
         count(keys.len() as u64, "key"),
         HumanBytes(bytes),
         count(changed.len() as u64, "changed key")
     );
-    let result = json!({
-        "source": from, "target": url, "skipped": false, "keys": keys.len(), "copied_keys": changed.len(),
-        "copied_bytes": bytes, "with_controllers": with_controllers,
+    if report.repaired_objects > 0 {
+        text += &format!("; repaired {}", count(report.repaired_objects, "missing or damaged object"));
+    }
+    if keep_ms > 0 {
+        text += &format!(
+            "; it has {}, kept for {}",
+            count(report.generations as u64, "generation"),
+            duration(keep_ms)
+        );
+    }
+    let json = json!({
+        "source": source.store.url(), "target": url, "skipped": false, "keys": keys.len(),
+        "copied_keys": changed.len(), "copied_bytes": bytes, "with_controllers": args.with_controllers,
+        "repaired_objects": report.repaired_objects, "generations": report.generations, "keep_ms": keep_ms,
     });
-    out.result(&result, &text)
+    Ok(BackupSummary { keep_ms, json, text })
 }
 
-/// Returns the number of bytes that were copied, or `None` if the target was up to date.
-async fn copy_key(
+async fn settings(
+    client: &Client,
     source: &SourceStore<'_>,
-    key: &SourceKey,
+    args: &BackupArgs,
+) -> Result<BackupSettings, CliError> {
+    let cluster_ms = client.get_cluster().await?.cluster_time;
+    let own_ms = WallTime::now().wall_ms();
+    let leaders_ms = client.clock_offsets().await.map_or(own_ms, |offsets| offsets.time_of_day(cluster_ms));
+    Ok(BackupSettings {
+        keep_ms: args.keep_ms,
+        reads_all: args.read_all,
+        cluster_id: source.cluster_id.clone(),
+        cluster_ms,
+        epoch: source.epoch,
+        wall_ms: if own_ms.abs_diff(leaders_ms) > CLOCK_SKEW_MS_MAX { leaders_ms } else { own_ms },
+    })
+}
+
+/// Returns the number of bytes that were copied for each key that has changed. The run is told of the keys that fail.
+async fn copy_keys(
+    run: &BackupRun<'_>,
+    source: &SourceStore<'_>,
+    keys: &[SourceKey],
+    records: &[FilesInfo],
     target: &Store,
-) -> Result<Option<u64>, CliError> {
-    let Some(save) = source.last_save(key).await? else { return Ok(None) };
-    let files = key.files_in(target);
-    let is_current = match save.kind {
-        // If a backup was interrupted before it collected, no later save would make up for that.
-        SaveKind::Delete => files.save_ids().await? == [save.id],
-        _ => files.has_manifest(save.id).await?,
+) -> Vec<u64> {
+    let records: HashMap<_, _> = records.iter().map(|it| ((&it.namespace, &it.name), it)).collect();
+    let copy = async |key: &SourceKey| {
+        let Some(save) = source.last_save(key).await? else { return Ok(None) };
+        let named =
+            records.get(&(&key.namespace, &key.name)).into_iter().flat_map(|it| named_saves(&it.checkpoints));
+        let checkpoints: BTreeMap<String, Save> = named.map(|(name, save)| (name.clone(), *save)).collect();
+        let files = key.files_in(target);
+        source.with_latest(key, save, |save| run.copy(&files, save, &checkpoints)).await
     };
-    if is_current {
-        return Ok(None);
+    let copy = &copy;
+    let (copied, _) = each_key(keys, |key| async move {
+        copy(key).await.inspect_err(|error| run.fail(&key.files_in(target), error.to_string()))
+    })
+    .await;
+    copied.into_iter().filter_map(|(_, bytes)| bytes).collect()
+}
+
+fn check_report(report: &BackupReport, target: &Store) -> Result<(), CliError> {
+    let mut failures = Failures::default();
+    for ((namespace, name), why) in &report.failures {
+        failures.add(&SourceKey::without_record(&target.key(namespace, name)), &clean(why));
     }
-    let completed = source.copy(key, save, target).await?;
-    files.collect_own(completed.save.id, &[], u64::MAX, 0).await?;
-    Ok(Some(completed.copied_bytes))
+    let url = target.url();
+    let problems: String = report.problems.iter().map(|problem| format!("{}\n", clean(problem))).collect();
+    failures.check("cannot back up", &format!("{problems}The other keys are backed up to {url}."))?;
+    if problems.is_empty() {
+        return Ok(());
+    }
+    Err(CliError::Failed(format!("{problems}The keys are backed up to {url}.")))
 }

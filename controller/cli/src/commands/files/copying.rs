@@ -40,7 +40,16 @@ pub(super) async fn each_key<'a, T, F: Future<Output = Result<T, CliError>>>(
     keys: &'a [SourceKey],
     copy: impl Fn(&'a SourceKey) -> F,
 ) -> (Vec<(&'a SourceKey, T)>, Failures) {
-    let bar = progress::keys("copying", keys.len() as u64);
+    each_key_doing("copying", keys, copy).await
+}
+
+/// The same with another word for the progress bar.
+pub(super) async fn each_key_doing<'a, T, F: Future<Output = Result<T, CliError>>>(
+    doing: &str,
+    keys: &'a [SourceKey],
+    copy: impl Fn(&'a SourceKey) -> F,
+) -> (Vec<(&'a SourceKey, T)>, Failures) {
+    let bar = progress::keys(doing, keys.len() as u64);
     let copies = keys.iter().map(|key| {
         let copied = copy(key);
         async move { (key, copied.await) }

@@ -41,9 +41,9 @@ pub(super) async fn run(
     let save = store::find(&store, &of, save).await?;
     if save.kind == SaveKind::Delete {
         let earlier = if store.url() == CLUSTER_STORE {
-            "The built-in store removes the earlier saves at once; the target of `holdfast files backup` has the last one until the next backup"
+            "The built-in store removes the earlier saves at once; `holdfast files generations URL KEY` shows what a backup still has"
         } else {
-            "An earlier save can be exported with --save ID until the store has removed it, which takes at least an hour, except in a backup or a controller's directory"
+            "An earlier save can be exported with --save ID until the store has removed it, which takes at least an hour, except in a controller's directory or a backup without --keep"
         };
         return Err(CliError::Failed(format!(
             "the files of {named} were deleted at {}. {earlier}",

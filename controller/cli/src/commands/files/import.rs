@@ -33,15 +33,35 @@ pub(super) async fn run(
     let archive = open(&args.file)?;
     let request = FilesRequest::new(args.key.name, args.key.namespace).with_store(store.url());
     let named = key(&request.namespace, &request.name);
+    let (info, FilesCommit { parent, save, .. }) =
+        replace_files(client, &store, &request, archive, out).await?;
+    if let Some(parent) = parent.filter(|_| save.files == 0) {
+        out.note(&format!(
+            "the archive is of an empty directory, so {named} has no files now; `holdfast files restore` with \
+             `--save {parent}` undoes the import"
+        ));
+    }
+    out.result(&info, &format!("imported the save {} of {named}", described(&save)))
+}
+
+/// Makes the content of an archive the key's files.
+pub(super) async fn replace_files(
+    client: &Client,
+    store: &Store,
+    request: &FilesRequest,
+    archive: File,
+    out: &Out,
+) -> Result<(FilesInfo, FilesCommit), CliError> {
+    let named = key(&request.namespace, &request.name);
     let interrupted = interrupt::catch()?;
     let mut lock = None;
     let import = async {
-        let begun = progress::until("locking", client.begin_files_import(&request)).await?;
+        let begun = progress::until("locking", client.begin_files_import(request)).await?;
         let held =
             HeldLock { name: request.name.clone(), namespace: request.namespace.clone(), token: begun.token };
         let lease = Lease::adopt(client, lock.insert(held).clone()).await?;
         let (parent, save) = tokio::select! {
-            uploaded = upload(&store, &request, &begun, archive) => uploaded?,
+            uploaded = upload(store, request, &begun, archive) => uploaded?,
             _ = lease.lost() => return Err(CliError::Failed(format!(
                 "the lock of {named} could not be renewed, so nothing was imported; see `holdfast cluster status`, and try again"
             ))),
@@ -61,14 +81,7 @@ pub(super) async fn run(
     {
         out.note(&format!("{named} stays locked until its lease expires"));
     }
-    let (info, FilesCommit { parent, save, .. }) = imported?;
-    if let Some(parent) = parent.filter(|_| save.files == 0) {
-        out.note(&format!(
-            "the archive is of an empty directory, so {named} has no files now; `holdfast files restore` with \
-             `--save {parent}` undoes the import"
-        ));
-    }
-    out.result(&info, &format!("imported the save {} of {named}", described(&save)))
+    imported
 }
 
 fn open(path: &Path) -> Result<File, CliError> {

@@ -2,24 +2,29 @@
 
 pub(crate) mod args;
 mod backup;
+mod backup_target;
 mod checkpoints;
 mod copying;
 mod export;
+mod from_backup;
+mod generations;
 mod import;
 mod list;
 mod moving;
 mod source;
 mod status;
 pub(crate) mod store;
-mod take_over;
+pub(crate) mod take_over;
 pub(crate) mod text;
+mod verify;
 
 use crate::common::format::{clean, duration, key, word};
 use crate::common::{CliError, Clock, KeyArgs, Out, confirm, listing, progress};
 use args::{ChangeArgs, FilesCommand, RestoreArgs, SaveArg};
+use from_backup::BackupRestore;
 use futures::StreamExt;
 use holdfast_api::files::{FilesInfo, FilesRequest, FilesState, Save};
-use holdfast_api::{ApiErrorKind, BackendStatus};
+use holdfast_api::{ApiErrorKind, BackendStatus, TerminationKind};
 use holdfast_client::{Client, ClientError, KeyFilter};
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -30,6 +35,8 @@ use store::Access;
 const POLL: Duration = Duration::from_millis(250);
 /// How long a command waits for a backend that is terminating: twice the default grace period.
 const END_WAIT: Duration = Duration::from_secs(60);
+/// How long `restore --from --restart` waits for the backend's final save.
+const FINAL_SAVE_WAIT: Duration = Duration::from_secs(300);
 
 pub(crate) async fn run(
     client: impl FnOnce() -> Result<Client, CliError>,
@@ -47,9 +54,8 @@ pub(crate) async fn run(
             let info = client.files(&of.name, &of.namespace).await?;
             out.result(&info, &text::shown(&info, &Clock::read(&client, out).await.unwrap_or_default()))
         }
-        FilesCommand::Status => {
-            let copies = progress::until("asking the controllers", client()?.files_status()).await?;
-            out.result(&copies, &status::shown(&copies))
+        FilesCommand::Status { forget_backup } => {
+            status::run(&client()?, forget_backup.as_deref(), out).await
         }
         FilesCommand::Save { key, wait_timeout_ms, checkpoint } => match checkpoint {
             Some(name) => checkpoints::save(&client()?, &key, &name, wait_timeout_ms, out).await,
@@ -67,7 +73,10 @@ pub(crate) async fn run(
             };
             listing::print(&saves, out, "no saves", |save| text::save_row(save, &names))
         }
-        FilesCommand::Restore(args) => restore(&client()?, args, out).await,
+        FilesCommand::Restore(args) => match &args.from {
+            Some(url) => restore_from(&client()?, access, url, &args, out).await,
+            None => restore(&client()?, args, out).await,
+        },
         FilesCommand::Delete { change, yes } => delete(&client()?, &change, yes, out).await,
         FilesCommand::Export(args) => {
             let id = match &args.save {
@@ -86,6 +95,10 @@ pub(crate) async fn run(
         }
         FilesCommand::TakeOver(args) => take_over::run(&client()?, access, args, out).await,
         FilesCommand::Backup(args) => backup::run(&client()?, access, args, out).await,
+        FilesCommand::Generations(args) => generations::list(args, out).await,
+        FilesCommand::Verify { url: Some(url) } => verify::backup(&url, out).await,
+        FilesCommand::Verify { url: None } => verify::copies(&client()?, out).await,
+        FilesCommand::Erase(args) => generations::erase(&client()?, args, out).await,
         FilesCommand::Move(args) => moving::run(&client()?, access, args, out).await,
     }
 }
@@ -170,7 +183,7 @@ async fn save(client: &Client, of: &KeyArgs, wait_ms: u64, out: &Out) -> Result<
 }
 
 async fn restore(client: &Client, args: RestoreArgs, out: &Out) -> Result<(), CliError> {
-    let RestoreArgs { change, save, at, restart } = args;
+    let RestoreArgs { change, save, at, restart, .. } = args;
     let request = request(&change)?.with_restart(restart);
     let (from, request) = match (save, at) {
         (Some(SaveArg::Id(id)), _) => (format!("the save {id}"), request.with_save(id)),
@@ -182,6 +195,60 @@ async fn restore(client: &Client, args: RestoreArgs, out: &Out) -> Result<(), Cl
     let info = progress::until("restoring", client.restore_files(&request)).await.map_err(explained)?;
     unsaved.iter().for_each(|unsaved| out.note(unsaved));
     report(&info, &format!("restored from {from}"), out)
+}
+
+async fn restore_from(
+    client: &Client,
+    access: Access<'_>,
+    url: &str,
+    args: &RestoreArgs,
+    out: &Out,
+) -> Result<(), CliError> {
+    let of = &args.change.key;
+    let restore = BackupRestore::find(client, access, url, args).await?;
+    if args.restart {
+        progress::until("terminating the backend", terminate_and_save(client, of)).await?;
+    }
+    let unsaved = unsaved_changes(client, of).await?;
+    let info = match Box::pin(restore.run(client, out)).await {
+        Err(CliError::Client(error)) if error.kind() == Some(ApiErrorKind::KeyHeld) => {
+            return Err(CliError::Failed(
+                "nothing was restored, because the key is held or kept. --restart terminates its backend. If the key is kept or \
+                 requests start it again, also run `holdfast keys prevent-renewal` before, and `holdfast keys allow-renewal` after"
+                    .to_owned(),
+            ));
+        }
+        info => info?,
+    };
+    unsaved.iter().for_each(|unsaved| out.note(unsaved));
+    report(&info, &format!("restored from the backup's save {}", text::described(&restore.save)), out)
+}
+
+/// Fails if the key is left with unsaved changes, which a restore would give up.
+async fn terminate_and_save(client: &Client, of: &KeyArgs) -> Result<(), CliError> {
+    let began = Instant::now();
+    let ended = async {
+        if client.files(&of.name, &of.namespace).await?.state == FilesState::Running {
+            let held = client.get_key(&of.name, &of.namespace).await?;
+            client.terminate(&held.backend, TerminationKind::Soft).await?;
+        }
+        loop {
+            let state = client.files(&of.name, &of.namespace).await?.state;
+            let is_pending = state == FilesState::Saving
+                || (state == FilesState::Running && is_ending(client, of).await?);
+            if !is_pending || began.elapsed() >= FINAL_SAVE_WAIT {
+                return Ok::<_, ClientError>(state);
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    };
+    match ended.await {
+        Ok(FilesState::Saving | FilesState::Unsaved | FilesState::Lost) => Err(CliError::Failed(
+            "nothing was restored: the key's last changes are not saved; a restore without --restart gives them up".to_owned(),
+        )),
+        Err(error) if error.kind() != Some(ApiErrorKind::NotFound) => Err(error.into()),
+        _ => Ok(()),
+    }
 }
 
 async fn delete(client: &Client, args: &ChangeArgs, yes: bool, out: &Out) -> Result<(), CliError> {

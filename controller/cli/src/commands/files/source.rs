@@ -117,13 +117,23 @@ impl<'a> SourceStore<'a> {
     pub(super) async fn copy(
         &self,
         key: &SourceKey,
-        mut save: Save,
+        save: Save,
         target: &Store,
     ) -> Result<Completed, CliError> {
         let files = key.files_in(target);
+        self.with_latest(key, save, |save| files.complete(save.id, None, verified(&self.store))).await
+    }
+
+    /// Calls `copy` with the save, and again with the key's present head if that save is gone.
+    pub(super) async fn with_latest<T, F: Future<Output = Result<T, FilesError>>>(
+        &self,
+        key: &SourceKey,
+        mut save: Save,
+        copy: impl Fn(Save) -> F,
+    ) -> Result<T, CliError> {
         let mut retargets = 0;
         loop {
-            match files.complete(save.id, None, verified(&self.store)).await {
+            match copy(save).await {
                 Err(damage @ FilesError::Damaged(_)) if retargets < RETARGETS_MAX => {
                     save = self.later_head(key, save).await.ok_or(damage)?;
                     retargets += 1;
@@ -196,7 +206,7 @@ pub(super) fn choose<'a>(
         ([], None) => Err(CliError::Failed(format!("this cluster has no store for files besides {target}"))),
         (several, _) => {
             let urls: Vec<String> = several.iter().map(|store| clean(&store.url)).collect();
-            Err(CliError::Usage(format!("name the source with --files-store: one of {}", urls.join(", "))))
+            Err(CliError::Usage(format!("name the store with --files-store: one of {}", urls.join(", "))))
         }
     }
 }

@@ -1,0 +1,97 @@
+//! Which stores a backup may change, and the lock that lets one command at a time do so.
+
+use super::source::SourceStore;
+use crate::commands::run::holder;
+use crate::common::format::clean;
+use crate::common::stores::refuse_copy;
+use crate::common::{CliError, Out, interrupt};
+use holdfast_api::ApiErrorKind;
+use holdfast_api::files::FilesStoreInfo;
+use holdfast_api::lock::AcquireLock;
+use holdfast_client::{Client, ClientError, Lease};
+use holdfast_files::{Owner, Store};
+use nix::unistd::getpid;
+
+/// The namespace of the lock, whose name ends with the target's URL.
+const LOCK_NAMESPACE: &str = "holdfast";
+
+pub(super) enum Locked<T> {
+    Done(T),
+    /// Another command holds the lock of this target.
+    Busy {
+        url: String,
+        why: String,
+    },
+}
+
+pub(super) fn refuse_store_in_use(target: &Store, stores: &[FilesStoreInfo]) -> Result<(), CliError> {
+    let url = target.url();
+    if stores.iter().any(|store| store.url == url && (store.keys > 0 || store.drones > 0)) {
+        return Err(CliError::Failed(format!(
+            "this cluster keeps files in {url}; a backup needs a store of its own"
+        )));
+    }
+    refuse_copy(target)
+}
+
+/// Refuses another cluster's store or backup. `claims` are the source's, which lacks the earlier ones after a move.
+pub(super) async fn check_claims(
+    target: &Store,
+    source: &SourceStore<'_>,
+    claims: &[(String, u64)],
+) -> Result<(), CliError> {
+    if matches!(target.owner().await?, Owner::Cluster { id, epoch } if id == source.cluster_id && epoch <= source.epoch)
+    {
+        return Ok(());
+    }
+    let present = target.claims().await?;
+    let last_epoch = present.last().map(|(_, epoch)| *epoch);
+    match present.iter().find(|claim| Some(claim.1) == last_epoch && !claims.contains(claim)) {
+        Some((cluster_id, epoch)) => Err(CliError::Failed(format!(
+            "{} is not a backup of {}: the cluster {} has claimed it in epoch {epoch}. Name an unused prefix or directory",
+            target.url(),
+            source.store.url(),
+            clean(cluster_id)
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// A backup deletes what its saves do not need, and so could delete what another one has just found present.
+pub(super) async fn while_locked<T>(
+    client: &Client,
+    target: &Store,
+    work: impl Future<Output = Result<T, CliError>>,
+    out: &Out,
+) -> Result<Locked<T>, CliError> {
+    let url = target.url();
+    let lock = AcquireLock {
+        name: format!("files-backup:{url}"),
+        namespace: LOCK_NAMESPACE.to_owned(),
+        holder: holder(getpid()),
+        ..AcquireLock::default()
+    };
+    let interrupted = interrupt::catch()?;
+    let lease = match Lease::acquire(client, &lock).await {
+        Err(ClientError::Refused(refusal, _)) if refusal.kind == ApiErrorKind::KeyHeld => {
+            let why = format!(
+                "another backup to {url} is running, so nothing was done: {}",
+                clean(&refusal.message)
+            );
+            return Ok(Locked::Busy { url: url.to_owned(), why });
+        }
+        lease => lease?,
+    };
+    let done = tokio::select! {
+        biased;
+        _ = lease.lost() => Err(CliError::Failed(
+            "stopped midway, because the backup's lock could not be renewed; see `holdfast cluster status`".to_owned(),
+        )),
+        () = interrupted => Err(CliError::Failed("interrupted: the next run does the rest".to_owned())),
+        done = work => done,
+    };
+    if lease.release().await.is_err() {
+        out.note("the backup's lock stays held until its lease expires");
+    }
+    done.map(Locked::Done)
+}

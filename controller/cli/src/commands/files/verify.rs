@@ -1,0 +1,121 @@
+//! `holdfast files verify`: reads all of a backup, or has each controller read all of its copy.
+
+use super::copying::each_key_doing;
+use super::source::SourceKey;
+use crate::common::format::{clean, count};
+use crate::common::stores::open_external;
+use crate::common::{CliError, Out, progress};
+use holdfast_api::ApiErrorKind;
+use holdfast_api::files_copies::CopyStatus;
+use holdfast_client::Client;
+use holdfast_files::{Backup, Store};
+use indicatif::HumanBytes;
+use serde_json::json;
+use std::time::Duration;
+
+const POLL: Duration = Duration::from_millis(500);
+/// For so many polls a copy may be incomplete or silent, since one that is a save behind has no fault.
+const FAULTY_POLLS_MAX: usize = 20;
+
+pub(super) async fn backup(url: &str, out: &Out) -> Result<(), CliError> {
+    let store = open_external(url)?.patient();
+    let url = store.url();
+    let backup = Backup::open(&store).await?;
+    let found = progress::until("listing the backup", backup.keys()).await?;
+    let problems = progress::until("reading the controllers' backups", backup.verify_rest(&found)).await?;
+    let problems: String = problems.iter().map(|problem| format!("{}\n", clean(problem))).collect();
+    let keys: Vec<SourceKey> = found.iter().map(SourceKey::without_record).collect();
+    let is_whole = async |key: &SourceKey| Ok(verify_key(&backup, &store, key).await.is_ok());
+    let (read, _) = each_key_doing("reading", &keys, is_whole).await;
+
+    // A run may have collected or repaired saves meanwhile.
+    let suspects: Vec<SourceKey> =
+        read.into_iter().filter(|(_, is_whole)| !is_whole).map(|(key, _)| key.clone()).collect();
+    let backup = Backup::open(&store).await?;
+    let (_, failures) =
+        each_key_doing("reading again", &suspects, |key| verify_key(&backup, &store, key)).await;
+    let advice =
+        format!("{problems}`holdfast files backup {url} --read-all` repairs what the cluster still has.");
+    failures.check("the backup cannot restore all saves of", &advice)?;
+    if !problems.is_empty() {
+        return Err(CliError::Failed(advice));
+    }
+    let bytes = store.stats().downloaded_bytes;
+    let text = format!("{url} is whole: read {} of {}", HumanBytes(bytes), count(keys.len() as u64, "key"));
+    out.result(&json!({ "target": url, "keys": keys.len(), "read_bytes": bytes }), &text)
+}
+
+async fn verify_key(backup: &Backup, store: &Store, key: &SourceKey) -> Result<(), CliError> {
+    let damage = backup.verify_key(&key.files_in(store)).await?;
+    let Some((id, why)) = damage.last_key_value() else { return Ok(()) };
+    Err(CliError::Failed(format!("{}, up to {id}: {}", count(damage.len() as u64, "save"), clean(why))))
+}
+
+pub(super) async fn copies(client: &Client, out: &Out) -> Result<(), CliError> {
+    let before = client.files_status().await?;
+    if !before.in_use {
+        return Err(CliError::Failed(
+            "the built-in store is not in use; to verify a backup, give its URL".to_owned(),
+        ));
+    }
+    let mut status = match client.verify_files().await {
+        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => {
+            return Err(CliError::Failed(
+                "verifying the copies needs format level 5; upgrade the controllers".to_owned(),
+            ));
+        }
+        status => status?,
+    };
+    let spinner = progress::spinner("the controllers are reading their copies");
+    let mut faulty_polls = 0;
+    // Under steady writes the copies need not all be complete at the same moment.
+    let mut whole = Vec::new();
+    loop {
+        let done = status.controllers.iter().filter(|copy| !copy.verifying && fault(copy).is_none());
+        whole.extend(done.map(|copy| copy.member));
+        whole.sort_unstable();
+        whole.dedup();
+        let pending: Vec<_> =
+            status.controllers.iter().filter(|copy| !whole.contains(&copy.member)).collect();
+        if pending.is_empty() {
+            break;
+        }
+        let is_reading = pending.iter().any(|copy| copy.verifying && copy.problem.is_none());
+        faulty_polls = if is_reading { 0 } else { faulty_polls + 1 };
+        if faulty_polls > FAULTY_POLLS_MAX {
+            let line =
+                |copy: &CopyStatus| Some(format!("\n- member {}: {}", copy.member, clean(&fault(copy)?)));
+            let faults: String = pending.into_iter().filter_map(line).collect();
+            return Err(CliError::Failed(format!(
+                "not all copies are whole:{faults}\nSee `holdfast files status`. `holdfast files restore KEY --from URL` brings a \
+                 key back from a backup."
+            )));
+        }
+        tokio::time::sleep(POLL).await;
+        status = client.files_status().await?;
+    }
+    drop(spinner);
+    let repairs = |copies: &[CopyStatus]| copies.iter().map(|copy| copy.repaired_objects).sum::<u64>();
+    let repaired = repairs(&status.controllers).saturating_sub(repairs(&before.controllers));
+    let controllers = count(whole.len() as u64, "controller");
+    out.result(
+        &status,
+        &format!("the files on {controllers} are whole; repaired {}", count(repaired, "object")),
+    )
+}
+
+fn fault(copy: &CopyStatus) -> Option<String> {
+    if copy.lost_keys > 0 {
+        Some(format!(
+            "no controller has the last save of {}: {}",
+            count(copy.lost_keys, "key"),
+            copy.lost.join(", ")
+        ))
+    } else if copy.damaged_objects > 0 {
+        Some(format!("it cannot repair {}", count(copy.damaged_objects, "damaged object")))
+    } else if copy.problem.is_some() {
+        copy.problem.clone()
+    } else {
+        (!copy.complete).then(|| format!("it lacks saves of {}", count(copy.lacking_keys, "key")))
+    }
+}
