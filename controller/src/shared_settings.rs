@@ -2,6 +2,7 @@
 
 use holdfast_api::machines::{SettingsVersion, SharedSettings, connect_host};
 use holdfast_joining::AuthorityDir;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -17,11 +18,21 @@ pub struct ClusterNames {
     cluster: String,
     /// The current one first.
     domains: Vec<String>,
+    /// The stores that `holdfast files move` has left.
+    pub former_stores: BTreeSet<String>,
+    /// Where the machines' timers write backups.
+    pub backup_target: Option<String>,
 }
 
 impl ClusterNames {
     fn of(settings: &SharedSettings) -> Self {
-        Self { version: settings.version, cluster: settings.cluster(), domains: settings.domains() }
+        Self {
+            version: settings.version,
+            cluster: settings.cluster(),
+            domains: settings.domains(),
+            former_stores: settings.former_stores.clone(),
+            backup_target: settings.files_backup.as_ref().map(|store| store.url.clone()),
+        }
     }
 
     /// The domains under which the keys of a template with this `key_domain` are served. New URLs get the first.

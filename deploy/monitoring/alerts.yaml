@@ -190,6 +190,13 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No controller has all of the last save of {{ $value }} keys.
+      - alert: HoldfastBackupFailing
+        expr: max(holdfast_health_problem{kind=~"backup_failed|backup_overdue"}) == 1
+        # The next hourly run has not helped either.
+        for: 90m
+        labels: {severity: critical}
+        annotations:
+          summary: Backups keep failing, or do not run.
       - alert: HoldfastFilesRoomLow
         # Less than 1 GiB, or than a tenth of what it holds.
         expr: holdfast_files_copy_room_bytes < 2^30 or holdfast_files_copy_room_bytes < holdfast_files_copy_bytes / 10

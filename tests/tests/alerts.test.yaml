@@ -227,3 +227,15 @@ tests:
             exp_annotations: {summary: "Controller small has room for only 512MiB more of keys' files."}
           - exp_labels: {severity: warning, instance: large}
             exp_annotations: {summary: "Controller large has room for only 4GiB more of keys' files."}
+
+  - name: One failed backup wakes no one.
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_health_problem{kind="backup_failed"}', values: '1x100'}
+    alert_rule_test:
+      - {eval_time: 70m, alertname: HoldfastBackupFailing}
+      - eval_time: 91m
+        alertname: HoldfastBackupFailing
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations: {summary: "Backups keep failing, or do not run."}

@@ -10,6 +10,7 @@
 //!   queries, replace, moves ──▶ confirmed ──▶ the controllers' copies, and then the log
 //! ```
 
+pub mod backups;
 pub mod checkpoints;
 pub mod choice;
 pub mod confirmed;

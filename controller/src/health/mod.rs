@@ -3,12 +3,14 @@
 //! ```text
 //!   each controller's view ─────────────▶ Members::judge ─┐
 //!   the copies of files ────────────────▶ copies::judge ──┤
+//!   reports of backups ─────────────────▶ backups::judge ─┤
 //!   machines' reports ──────────────────▶ Survey::judge ──┤
 //!   replicated state ──▶ Fleet::read ──▶ fleet::judge ────┴─▶ verdict
 //! ```
 //!
 //! All judging is pure. `routes/cluster/health.rs` gathers the views, and caches the verdict on the fleet.
 
+pub mod backups;
 pub mod copies;
 pub mod drone_state;
 pub mod facts;
@@ -22,7 +24,7 @@ use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 const NAMED_MAX: usize = 5;
 
 /// All kinds of problems, the worst first.
-pub const PROBLEM_KINDS: [Kind; 23] = [
+pub const PROBLEM_KINDS: [Kind; 25] = [
     Kind::NoLeader,
     Kind::StatesDiffer,
     Kind::MemberProblem,
@@ -44,6 +46,8 @@ pub const PROBLEM_KINDS: [Kind; 23] = [
     Kind::FilesUnsaved,
     Kind::KeptKeysDown,
     Kind::CrashLoop,
+    Kind::BackupFailed,
+    Kind::BackupOverdue,
     Kind::SeparateMountBases,
     Kind::DroppedMount,
 ];

@@ -66,6 +66,7 @@ fn sections() -> [(&'static str, Vec<Route>); 13] {
                 files::jobs::routes,
                 files::checkpoints::routes,
                 files::copies::routes,
+                files::backups::routes,
                 files::objects::routes,
             ]),
         ),

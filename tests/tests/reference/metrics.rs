@@ -1,6 +1,7 @@
 //! Generates `docs/reference/metrics.md` from what the programs of a running cluster serve at `/metrics`.
 
 use super::{assert_current, repository, row, table_head};
+use holdfast_api::files_backups::{BackupEvent, BackupReport};
 use holdfast_tests::harness::{Cluster, LONG, files_below, wait_slowly};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -107,6 +108,7 @@ async fn the_page_is_generated_from_what_a_cluster_serves() {
     proxy.start();
     cluster.wait_drone(0).await;
     cluster.connect_ready("held").await;
+    cluster.client().report_backup(&BackupReport::new("s3://backups", BackupEvent::Succeeded)).await.unwrap();
     // A controller that is not a member has a metric of its own.
     let waiting = cluster.new_controller(&[]);
     cluster.restart_controller(waiting);

@@ -6,7 +6,7 @@ use crate::error::Failure;
 use crate::health::facts::Fleet;
 use crate::health::machines::Survey;
 use crate::health::members::Members;
-use crate::health::{copies, fleet, unreadable, verdict};
+use crate::health::{backups, copies, fleet, unreadable, verdict};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::forwarding::forward;
@@ -101,6 +101,9 @@ fn judge_members(app: &App, own: ClusterInfo, others: Vec<ClusterInfo>, is_servi
 /// Without a leader there is no `point` and no verdict: the state here may be out of date, and all drones would look silent.
 async fn judge_fleet(app: &App, point: Option<ReadPoint>, wait: Duration) -> Option<Health> {
     let point = point?;
+    // It is one row, and so is not cached.
+    let backups = point.view.backups().map(|record| backups::statuses(record, WallTime::now()));
+    let backups = backups.map_or_else(unreadable, |all| backups::judge(&all));
     let members = app.store.status().members;
     let reports = app.machine_reports.clone();
     let judge = move || {
@@ -110,5 +113,6 @@ async fn judge_fleet(app: &App, point: Option<ReadPoint>, wait: Duration) -> Opt
         let parts = facts.and_then(|facts| Ok([fleet::judge(&facts), machines?]));
         parts.map_or_else(unreadable, verdict)
     };
-    Some(app.fleet_health.get(wait, judge).await.unwrap_or_else(|| unreadable("it takes too long")))
+    let fleet = app.fleet_health.get(wait, judge).await.unwrap_or_else(|| unreadable("it takes too long"));
+    Some(verdict([fleet, backups]))
 }

@@ -8,15 +8,17 @@ use crate::app::App;
 use crate::drones::drone_clocks::SHOWN_MAX;
 use crate::error::Failure;
 use crate::files::status::{each_with_save_problem, needs_operator};
-use crate::health::PROBLEM_KINDS;
 use crate::health::drone_state::{DRONE_STATES, drone_state, shown_drones};
+use crate::health::{PROBLEM_KINDS, backups};
 use crate::http::operation::{Operation, Route};
 use crate::limits::open_requests::Slots;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use holdfast_api::ApiErrorKind;
+use holdfast_api::files_backups::BackupStatus;
 use holdfast_api::health::Health;
 use holdfast_api::schemas::of_type;
+use holdfast_api::time::WallTime;
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::records::{AlarmCounts, DroneRecord, FilesStoreRecord, TemplateCounts};
 use holdfast_core::view::{Demand, View};
@@ -240,6 +242,7 @@ struct StateCounts {
     leases_expiring: u64,
     files_stores: Vec<FilesStoreRecord>,
     files_unsaved: u64,
+    backups: Vec<BackupStatus>,
 }
 
 impl StateCounts {
@@ -248,6 +251,7 @@ impl StateCounts {
         let mut counts =
             Self { keys: view.progress()?.keys_held, templates: view.template_counts()?, ..Self::default() };
         let Some(demand) = view.demand()? else { return Ok(counts) };
+        counts.backups = backups::statuses(view.backups()?, WallTime::now());
         counts.alarms = view.alarm_counts()?;
         counts.files_stores = view.files_stores()?.into_iter().map(|(_, store)| store).collect();
         each_with_save_problem(view, now_ms, |key, record| {
@@ -306,6 +310,10 @@ impl StateCounts {
         );
         let help = "How often a key has gone on from its last save, without a lost drone's changes";
         scrape.counter("files_resumed", help, sum(|it| it.losses));
+        let help =
+            "Time since the last successful backup to a target, or else since the cluster learned of it";
+        let ages = self.backups.iter().map(|backup| (&backup.target, backup.age_ms / 1000));
+        scrape.gauges_by("target", "backup_age_seconds", help, ages);
         let drones = DRONE_STATES.map(|state| (state, self.drones.get(state).copied().unwrap_or(0)));
         let help = "Drones that have backends or were heard from within ten minutes";
         scrape.gauges_by("state", "drones", help, drones);

@@ -1,5 +1,6 @@
 //! Keys' files and their stores, as the state has them.
 
+pub mod backups;
 pub mod checkpoints;
 pub mod copies;
 pub mod jobs;

@@ -119,6 +119,7 @@ pub fn add_to_types(components: &mut Components) {
             "not": both_given("save", "checkpoint")
         },
         "TakeOver": {"properties": {"store": store()}},
+        "BackupReport": {"properties": {"target": target}},
         "MoveFiles": {"properties": {"from": store(), "to": target, "keys": {"maxItems": MOVED_KEYS_MAX}}},
         "FilesConfig": {
             "properties": {"exclude": {"items": pattern, "maxItems": 128}},

@@ -1,13 +1,98 @@
-//! `holdfast files status`: the controllers' copies of the built-in store, as text for people.
+//! `holdfast files status`: the controllers' copies of the built-in store, and the backups, whose runs report here.
 
-use crate::common::format::{clean, count, yes_no};
-use crate::common::{Cell, table};
+use crate::common::format::{clean, count, duration, yes_no};
+use crate::common::{Cell, CliError, Out, table};
+use holdfast_api::ApiErrorKind;
+use holdfast_api::backend::message;
+use holdfast_api::files_backups::{BackupEvent, BackupReport, BackupStatus};
 use holdfast_api::files_copies::{CopyStatus, FilesStatus};
+use holdfast_client::{Client, ClientError};
 use indicatif::HumanBytes;
+use serde_json::json;
 
 const NOT_IN_USE: &str = "\
 the built-in store is not in use; it needs a --files-dir on the controllers and --files-store cluster:// on the drones";
-const NOT_OWNED: &str = "the copies have files, but this cluster does not own them; after a restore, run `holdfast files take-over`";
+const NOT_OWNED: &str = "the copies have files, but this cluster does not own them or has moved them away; after a restore, run `holdfast files take-over`";
+
+pub(super) enum BackupRun<'a> {
+    Started,
+    /// With the time for which the target keeps generations.
+    Succeeded {
+        keep_ms: Option<u64>,
+    },
+    Failed(&'a CliError),
+}
+
+/// Tells the cluster about a run. If that fails, the backup goes on, and becomes overdue in the status.
+pub(super) async fn report(client: &Client, url: &str, run: BackupRun<'_>, out: &Out) {
+    // No store has such a URL, and it may hold a password.
+    if url.contains('?') || (url.contains('@') && !url.starts_with("file:///")) {
+        return;
+    }
+    let mut report = BackupReport::new(url, BackupEvent::Started);
+    match run {
+        BackupRun::Started => {}
+        BackupRun::Succeeded { keep_ms } => {
+            report.event = BackupEvent::Succeeded;
+            report.keep_ms = keep_ms;
+        }
+        BackupRun::Failed(error) => {
+            report.event = BackupEvent::Failed;
+            report.failure = Some(message(&error.to_string()));
+        }
+    }
+    if let Err(error) = client.report_backup(&report).await
+        && report.event == BackupEvent::Succeeded
+        && !is_too_old(&error)
+    {
+        out.note(&format!(
+            "warning: the cluster's status does not show this backup: {}",
+            clean(&error.to_string())
+        ));
+    }
+}
+
+/// Whether the controller lacks the route, or the cluster the format level.
+fn is_too_old(error: &ClientError) -> bool {
+    matches!(error.kind(), Some(ApiErrorKind::NotFound | ApiErrorKind::ChangeUnsafe))
+}
+
+pub(super) async fn run(client: &Client, forget_backup: Option<&str>, out: &Out) -> Result<(), CliError> {
+    if let Some(url) = forget_backup
+        && !client.report_backup(&BackupReport::new(url, BackupEvent::Forgotten)).await?
+    {
+        out.note("no backup to that URL is on record");
+    }
+    let status = client.files_status().await?;
+    let backups = match client.backups().await {
+        Err(error) if is_too_old(&error) => Vec::new(),
+        backups => backups?,
+    };
+    let mut text = shown(&status);
+    if !backups.is_empty() {
+        text = format!("{}\n\n{}", text.trim_end(), table(backups.iter().map(backup_row)));
+    }
+    let mut result = json!(status);
+    result["backups"] = json!(backups);
+    out.result(&result, &text)
+}
+
+fn backup_row(backup: &BackupStatus) -> Vec<Cell> {
+    let last =
+        if backup.has_succeeded { format!("{} ago", duration(backup.age_ms)) } else { "never".to_owned() };
+    let result = match &backup.failure {
+        Some(why) => format!("failed: {why}"),
+        None if backup.overdue => "overdue".to_owned(),
+        None if backup.has_succeeded => "ok".to_owned(),
+        None => "-".to_owned(),
+    };
+    vec![
+        Cell::Left("BACKUP", backup.target.clone()),
+        Cell::Left("LAST GOOD", last),
+        Cell::Maybe("KEEPS", backup.keep_ms.map(duration).unwrap_or_default()),
+        Cell::Left("RESULT", result),
+    ]
+}
 
 pub(super) fn shown(status: &FilesStatus) -> String {
     if !status.in_use && status.controllers.iter().all(|copy| copy.bytes == 0) {

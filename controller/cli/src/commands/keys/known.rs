@@ -1,7 +1,8 @@
 //! `holdfast keys list --all` and `holdfast keys delete`.
 
-use crate::common::format::key;
+use crate::common::format::{clean, duration, key};
 use crate::common::{Cell, CliError, KeyArgs, Out, confirm, progress};
+use holdfast_api::files_backups::BackupStatus;
 use holdfast_api::key_settings::KnownKey;
 use holdfast_client::Client;
 use indicatif::HumanBytes;
@@ -30,7 +31,7 @@ pub(super) async fn delete(client: &Client, of: &KeyArgs, yes: bool, out: &Out) 
     if !yes {
         let risk = format!(
             "This kills the backend of {named}, revokes its URLs, and deletes its files with all their saves, its alarm, its variables \
-             and its host names. It cannot be undone."
+             and its host names. Only a backup can bring its files back."
         );
         confirm(&risk, "Delete the key?", "to delete it", out)?;
     }
@@ -38,9 +39,27 @@ pub(super) async fn delete(client: &Client, of: &KeyArgs, yes: bool, out: &Out) 
     let existed = client.delete_key(&of.name, &of.namespace).await?;
     drop(spinner);
     let text = if existed {
-        format!("{named} is deleted")
+        // The token may not read them, and a cluster below format level 5 knows of none.
+        let backups = client.backups().await.unwrap_or_default();
+        format!("{named} is deleted{}", backups.iter().map(retention).collect::<String>())
     } else {
         format!("nothing was stored of {named}; any URLs of it are revoked")
     };
     out.result(&json!({ "name": of.name, "namespace": of.namespace, "existed": existed }), &text)
+}
+
+/// A line on how long a backup keeps the files of a deleted key.
+fn retention(backup: &BackupStatus) -> String {
+    let target = clean(&backup.target);
+    match backup.keep_ms {
+        Some(keep_ms) => format!(
+            "\nthe backup {target} keeps its files for {} after the next run; `holdfast files restore --from` brings them back, and \
+             `holdfast files erase` erases them now",
+            duration(keep_ms)
+        ),
+        None if backup.has_succeeded => format!("\nthe backup {target} keeps its files until the next run"),
+        None => {
+            format!("\nthe backup {target} may keep its files; no successful run has reported for how long")
+        }
+    }
 }

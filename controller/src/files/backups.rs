@@ -1,0 +1,40 @@
+//! Records what becomes of backups. [`crate::health::backups`] judges that.
+
+use crate::app::App;
+use crate::error::Failure;
+use holdfast_api::time::WallTime;
+use holdfast_core::codec::FORMAT_LEVEL_BACKUP_STATUS;
+use holdfast_core::command::Command;
+use holdfast_core::records::BackupChange;
+use std::time::Duration;
+
+const INTERVAL: Duration = Duration::from_secs(2);
+
+fn normal(target: &str) -> &str {
+    target.trim_end_matches('/')
+}
+
+pub fn command(target: &str, change: BackupChange) -> Command {
+    Command::Backup { target: normal(target).to_owned(), wall_ms: WallTime::now().wall_ms(), change }
+}
+
+/// The leader's loop that records the target of the machines' timers, so that it becomes overdue even if no timer ever runs.
+pub async fn record_schedule(app: App) {
+    while app.until_leader().await {
+        if let Err(error) = schedule(&app).await {
+            tracing::debug!(%error, "the target of backups was not recorded");
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+async fn schedule(app: &App) -> Result<(), Failure> {
+    let Some(target) = app.names.borrow().backup_target.clone() else { return Ok(()) };
+    let view = app.store.local().view;
+    if view.format_level()? >= FORMAT_LEVEL_BACKUP_STATUS
+        && view.backups()?.scheduled.as_deref() != Some(normal(&target))
+    {
+        app.propose(command(&target, BackupChange::Scheduled), None).await?;
+    }
+    Ok(())
+}
