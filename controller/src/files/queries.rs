@@ -49,7 +49,11 @@ pub fn calls_for(job: &FilesJob, query: &FilesQuery) -> bool {
         FilesJob::TakeOver {} => return matches!(query, FilesQuery::Own { .. }),
         FilesJob::Restore { key, token, .. } => (key, *token, SaveKind::Restore),
         FilesJob::Delete { key, token } => (key, *token, SaveKind::Delete),
-        FilesJob::Look { .. } | FilesJob::Save { .. } | FilesJob::History { .. } | FilesJob::Fork { .. } => {
+        FilesJob::Look { .. }
+        | FilesJob::Save { .. }
+        | FilesJob::History { .. }
+        | FilesJob::Fork { .. }
+        | FilesJob::Rescue {} => {
             return false;
         }
     };
@@ -116,6 +120,14 @@ impl Asker {
         epoch: u64,
         change: &FilesChange,
     ) -> Result<Option<(Verdict, FilesRecord)>, FilesFailure> {
+        // A machine that was down during a move has the old store for a moment, and a new key would be left behind there.
+        if matches!(change, FilesChange::Open { .. })
+            && self.app.names.borrow().former_stores.contains(&self.store)
+        {
+            let why =
+                "the cluster has moved away from this drone's --files-store; see `holdfast machines list`";
+            return Err(FilesFailure::Refused(why.to_owned()));
+        }
         if change.is_always_permitted() {
             return Ok(None);
         }

@@ -6,7 +6,9 @@ use holdfast_api::ControllerUrl;
 use holdfast_api::machine::MachineRole;
 use holdfast_api::machines::JoinRequest;
 use holdfast_client::{Client, ClientTls};
+use holdfast_test_s3::S3;
 use holdfast_tests::harness::{LONG, files_below, wait_slowly};
+use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use std::fs;
 
@@ -97,6 +99,87 @@ async fn the_hourly_command_puts_the_controllers_backup_into_the_files_backup() 
     let fetched = one.dir.join("fetched.backup");
     one.cli(&format!("snapshot fetch {backup} -o {}", fetched.display()));
     one.cli(&format!("snapshot inspect {}", fetched.display()));
+}
+
+async fn wait_status(machine: &Machine, words: &str, text: &str) {
+    wait_slowly(text, LONG, async || {
+        let said = String::from_utf8(machine.cli_command(words).output().unwrap().stdout).unwrap();
+        if said.contains(text) { Ok(()) } else { Err(said) }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_status_has_a_backup_that_never_ran_and_one_that_failed_before_a_restart() {
+    let site = Site::new();
+    let backup = directory_store(&site, "backup");
+    let mut one = site.machine("one", 1);
+    one.init(&format!("--roles controller --files-backup {backup}"));
+    start_controller(&mut one).await;
+    wait_status(&one, "cluster status", &format!("no backup to {backup} has succeeded yet")).await;
+
+    run(&mut one.cli_command("files backup nonsense://target")).unwrap_err();
+    one.kill();
+    start_controller(&mut one).await;
+    wait_status(&one, "cluster status", "the last run has failed (").await;
+    assert!(one.cli("files status").contains("failed: "));
+    let rest = one.cli("files status --forget-backup nonsense://target");
+    assert!(rest.contains(&backup) && !rest.contains("nonsense"), "{rest}");
+}
+
+#[tokio::test]
+async fn a_move_switches_a_running_key_and_all_machines_also_absent_and_later_ones() {
+    let site = Site::new();
+    let s3 = S3::start().await;
+    let mut one = site.machine("one", 1);
+    let token = one.init("");
+    one.start();
+    one.wait_for_voters(1).await;
+    let mut absent = site.machine("absent", 2);
+    absent.join(&token, "--roles drone");
+    let template = site.dir.path().join("template.json");
+    let script =
+        "cd $HOLDFAST_FILES_DIR && echo started >>log && exec python3 -m http.server --bind $HOST $PORT";
+    fs::write(&template, json!({"executable": {"command": ["sh", "-c", script]}, "files": true}).to_string())
+        .unwrap();
+    one.cli(&format!("templates put t {}", template.display()));
+    let connect = async |one: &Machine| {
+        wait_slowly("the key runs", LONG, async || {
+            run(&mut one.cli_command("connect --key k --template t --wait"))
+        })
+        .await;
+    };
+    connect(&one).await;
+    // A machine that has not reported yet would not be waited for.
+    wait_status(&one, "machines list --json", "is_applied").await;
+
+    let words = format!("files move {} --dir {}", s3.url(), one.dir.display());
+    let said = run(one.cli_command(&words).envs(s3.variables())).unwrap();
+    assert!(said.starts_with("moved 1 key") && said.contains("machine absent is not up"), "{said}");
+    run(&mut absent.local("machines renew")).unwrap();
+    let mut later = site.machine("later", 3);
+    later.join(&token, "");
+    for machine in [&one, &absent, &later] {
+        wait_slowly("the drone's settings have the new store", LONG, async || {
+            let text = machine.read("drone.env");
+            let is_new =
+                text.contains(&s3.url()) && text.contains("AWS_ENDPOINT") && !text.contains("cluster://");
+            if is_new { Ok(()) } else { Err(text) }
+        })
+        .await;
+    }
+    one.stop("drone", Signal::SIGHUP);
+    one.start_only(&["drone"]);
+    connect(&one).await;
+    one.cli("files save k");
+    let archive = site.dir.path().join("k.tar");
+    run(one.cli_command(&format!("files export k -o {}", archive.display())).envs(s3.variables())).unwrap();
+    assert!(String::from_utf8_lossy(&fs::read(archive).unwrap()).contains("started\nstarted\n"));
+
+    // It has no copy of the built-in store, and needs none to vote.
+    later.start_only(&["controller"]);
+    later.wait_for_voters(2).await;
+    assert!(run(one.cli_command(&words).envs(s3.variables())).unwrap().starts_with("moved 0 keys"));
 }
 
 #[tokio::test]

@@ -214,7 +214,8 @@ impl<'a> Reporter<'a> {
         let is_stale = is_drone_stale(layout).unwrap_or(true);
         if is_stale {
             report.problems.push(
-                "its drone still has the store's old credentials, and must be reloaded (SIGHUP)".to_owned(),
+                "its drone still has the store's old credentials or URL, and must be reloaded (SIGHUP)"
+                    .to_owned(),
             );
         }
         if !std::mem::replace(&mut self.had_problems, !report.problems.is_empty()) {

@@ -17,6 +17,9 @@ use std::os::unix::fs::MetadataExt;
 /// The file in its data directory that a drone writes each time it starts.
 const DRONE_START_NOTE: &str = "settings";
 
+/// Names the store in a drone's settings.
+const STORE_VARIABLE: &str = "HOLDFAST_FILES_STORE";
+
 /// The content of [`APPLIED`]. It is written last, so an interrupted update is repeated.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Applied {
@@ -65,6 +68,9 @@ pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
     if let Some(cas) = cas.filter(|_| !own.is_ok_and(|own| own >= settings.version)) {
         write_authority(layout, &AuthorityDir { settings: settings.clone(), cas })?;
     }
+    if let Some(text) = with_moved_store(layout, &settings)? {
+        write_drone_settings(layout, &text)?;
+    }
     // An equal number may be that of a concurrent change, which has won.
     let is_new = |rotated_in: u32| rotated_in >= before.number.max(1);
     if is_new(settings.store_rotated_in)
@@ -75,9 +81,7 @@ pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
             (STORE_CA, settings.store_ca.as_deref()),
         )?
     {
-        // First, since a repetition would find nothing to change.
-        drone_start(layout).iter().try_for_each(|start| layout.write(STALE_DRONE, start))?;
-        layout.write(DRONE_ENV, &text)?;
+        write_drone_settings(layout, &text)?;
     }
     if let Some(store) = settings.files_backup.as_ref().filter(|store| is_new(store.rotated_in))
         && let Some(text) =
@@ -87,6 +91,32 @@ pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
     }
     layout.delete_unfinished()?;
     Applied::write(layout, &settings)
+}
+
+fn write_drone_settings(layout: &Layout, text: &str) -> Result<(), CliError> {
+    // First, since a repetition would find nothing to change.
+    drone_start(layout).iter().try_for_each(|start| layout.write(STALE_DRONE, start))?;
+    layout.write(DRONE_ENV, text)
+}
+
+/// If the drone's settings name a store that the cluster has left: writes the present store's CAs, and returns their new text.
+fn with_moved_store(layout: &Layout, settings: &SharedSettings) -> Result<Option<String>, CliError> {
+    let Some((text, url)) = layout.read(DRONE_ENV)?.zip(settings.files_store.clone()) else {
+        return Ok(None);
+    };
+    if !variables(&text).get(STORE_VARIABLE).is_some_and(|own| settings.former_stores.contains(own)) {
+        return Ok(None);
+    }
+    let mut new = settings.store_variables.clone();
+    new.insert(STORE_VARIABLE.to_owned(), url);
+    if let Some(ca) = &settings.store_ca {
+        layout.update(STORE_CA, ca)?;
+        new.insert(CA_VARIABLE.to_owned(), layout.path(STORE_CA).display().to_string());
+    }
+    let is_of_store = |name: &String| name.starts_with("AWS_") || name == CA_VARIABLE;
+    let kept: String =
+        text.split_inclusive('\n').filter(|line| !variables(line).keys().any(is_of_store)).collect();
+    Ok(Some(with_variables(&kept, &new)))
 }
 
 /// Adds the store's CAs to their file, and returns the new text of a settings file, unless that is missing or current.
@@ -116,7 +146,7 @@ pub(crate) fn drone_start(layout: &Layout) -> Option<String> {
     Some(format!("{}.{}\n", note.mtime(), note.mtime_nsec()))
 }
 
-/// Whether the drone has not been started since its credentials were replaced.
+/// Whether the drone has not been started since its store or its credentials were replaced.
 pub(crate) fn is_drone_stale(layout: &Layout) -> Result<bool, CliError> {
     let Some(stale) = layout.read(STALE_DRONE)? else { return Ok(false) };
     if drone_start(layout) == Some(stale) {

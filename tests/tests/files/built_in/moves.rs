@@ -3,8 +3,8 @@
 use super::copies::STORE;
 use crate::files::key::Key;
 use crate::files::site::{Site, holdfast, rows_in};
-use holdfast_api::files::{FilesHistory, Save};
-use holdfast_test_s3::S3;
+use holdfast_api::files::{FilesHistory, FilesState, Save};
+use holdfast_test_s3::{Fault, S3};
 use holdfast_tests::harness::{Cluster, LONG, wait_slowly};
 use tokio::process::Command;
 
@@ -85,4 +85,29 @@ async fn every_key_moves_with_its_history_from_s3_to_the_controllers_and_back() 
 
     Box::pin(move_all(&mut site, &s3, &s3.url(), &mut keys, 0)).await;
     site.visit(1, &mut deleted).await;
+}
+
+#[tokio::test]
+async fn a_full_store_moves_with_the_changes_that_it_has_refused() {
+    let s3 = S3::start().await;
+    let plan =
+        Cluster::builder().controllers(1).drones(2).files_dirs().files_store(&s3.url(), &s3.variables());
+    let mut site = Site::start(plan).await;
+    let mut key = Key::plain(&site.cluster, "k");
+    site.visit(0, &mut key).await;
+    let backend = site.wake_at(0, &mut key).await;
+    s3.set_fault(Some(Fault::Full));
+    site.end(&backend.id).await;
+    site.wait_state(&key, FilesState::Unsaved).await;
+
+    site.holdfast(&["drones", "drain", &site.cluster.drones[0].label], 0).await;
+    holdfast(&["--controller", &site.url(), "files", "move", STORE], &s3.variables(), 0).await;
+    for index in [0, 1] {
+        site.cluster.drones[index].kill9();
+        site.cluster.drones[index].set_flag("--files-store", STORE);
+        site.restart(index).await;
+    }
+    site.saved(&key).await;
+    site.visit(1, &mut key).await;
+    assert_eq!(site.files(&key).await.loss, None);
 }

@@ -1,7 +1,10 @@
 //! `holdfast files move`: copies every key with its history to another store, and has the cluster switch the records.
 //!
 //! The target is claimed in a later epoch than the source's, so that the keys' next saves sort after the copied ones. Every step can
-//! be repeated, and nothing is deleted from a bucket or a directory.
+//! be repeated, and nothing is deleted from a bucket or a directory. A key whose last changes the source has refused moves with
+//! its last save, and its drone saves the rest to the target.
+
+mod machines;
 
 use super::args::MoveArgs;
 use super::copying::{Failures, each_key};
@@ -9,8 +12,9 @@ use super::source::{self, SourceKey, SourceStore, verified};
 use super::store::{self, Access};
 use crate::common::format::{clean, count, key, word};
 use crate::common::stores::refuse_copy;
-use crate::common::{CliError, Out, progress};
-use futures::TryStreamExt;
+use crate::common::{CliError, Out, interrupt, progress};
+use futures::{StreamExt, TryStreamExt};
+use holdfast_api::TerminationKind;
 use holdfast_api::files::{FilesInfo, FilesState, FilesStoreInfo, Save, SaveId};
 use holdfast_api::files_copies::{KeyHead, MOVED_KEYS_MAX, MoveFiles};
 use holdfast_api::files_record::CLUSTER_STORE;
@@ -19,11 +23,24 @@ use holdfast_api::limits::LIST_LIMIT_MAX;
 use holdfast_api::time::WallTime;
 use holdfast_client::{Client, DroneFilter};
 use holdfast_files::{FilesError, Owner, Store};
+use machines::MovingMachines;
 use serde_json::json;
 use std::collections::HashSet;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
 
 /// Most keys, and most drones, that a message names.
 const NAMED_MAX: usize = 5;
+/// The format level at which a key can move with unsaved changes, and all controllers know of former stores.
+const UNSAVED_MOVES_LEVEL: u32 = 5;
+/// How long the keys may take to stop, after the last one that did.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+const POLL: Duration = Duration::from_secs(1);
+/// A key that was starting when its drone was drained is stopped only in the next round.
+const ROUNDS_MAX: u32 = 5;
+const UPGRADE_ADVICE: &str = "\
+Once all programs are upgraded and the format level is raised, a move takes unsaved keys along, and switches the machines of \
+`holdfast init` by itself.";
 const NOT_COPIED_ADVICE: &str = "\
 No key was switched. Run this command again; if a key's last save is damaged, restore an earlier one or delete its files first.";
 
@@ -36,6 +53,8 @@ struct Mover<'a> {
     target: Store,
     /// Of the target.
     epoch: u64,
+    /// Whether the controllers and all drones can follow a key that moves with unsaved changes.
+    is_upgraded: bool,
 }
 
 pub(super) async fn run(
@@ -46,13 +65,30 @@ pub(super) async fn run(
 ) -> Result<(), CliError> {
     let target = store::open(&args.url, access)?;
     refuse_copy(&target)?;
+    if target.url() != CLUSTER_STORE
+        && target.owner().await? != Owner::Nobody
+        && target.backup_retention().await?.is_some()
+    {
+        return Err(CliError::Failed(format!("{} is a backup; name an unused store", target.url())));
+    }
     let named = store::normal_url(args.files_store.as_deref())?;
     let stores = client.files_stores().await?;
+    // When a move is repeated after its last key, the source is the store that was left last.
+    let others = || stores.iter().filter(|store| store.url != target.url());
+    let last = others().max_by_key(|store| store.epoch).map(|store| store.url.clone());
+    let named =
+        if others().all(|store| store.keys == 0 && store.drones == 0) { named.or(last) } else { named };
     let chosen = source::choose(&stores, named.as_deref(), target.url())?;
     let source = SourceStore::open(client, access, chosen).await?;
+    let is_upgraded = is_upgraded(client).await?;
+    let machines = if is_upgraded {
+        MovingMachines::find(client, &args.place, source.store.url(), target.url(), out).await?
+    } else {
+        None
+    };
     let records = source.records().await?;
     let epoch = claim(&source, &target, &stores, &records).await?;
-    let mover = Mover { client, source, target, epoch };
+    let mover = Mover { client, source, target, epoch, is_upgraded };
     let from = mover.source.store.url();
     let to = mover.target.url();
     if stores.iter().any(|store| store.url == to && store.drones > 0) {
@@ -63,30 +99,139 @@ pub(super) async fn run(
     let first_keys = mover.source.keys(&records).await?;
     let (first, failures) = each_key(&first_keys, |key| mover.copy_last(key, None)).await;
     failures.check("cannot copy", NOT_COPIED_ADVICE)?;
-    let records = mover.source.records().await?;
-    let obstacles = obstacles(&records, from, &mover.drones_of_source().await?);
-    if !obstacles.is_empty() {
-        return Err(CliError::Failed(format!(
-            "the saves of {} are copied to {to}, but no key was switched:{obstacles}\nDrain each drone with `holdfast drones \
-             drain NAME --wait`, and run this command again. It then copies only what is new.",
-            count(first.len() as u64, "key")
-        )));
+    let result = |keys: usize| json!({ "source": from, "target": to, "epoch": epoch, "keys": keys, "switched": !args.prepare });
+    if args.prepare {
+        let keys = count(first.len() as u64, "key");
+        let text = format!(
+            "the saves of {keys} are copied to {to}; run this again without --prepare to switch to it"
+        );
+        return out.result(&result(first.len()), &text);
     }
 
     let present: Present<'_> = first.iter().map(|(key, save)| (&*key.namespace, &*key.name, *save)).collect();
-    let keys = mover.source.keys(&records).await?;
-    let (copied, failures) = each_key(&keys, |key| mover.copy_last(key, Some(&present))).await;
-    failures.check("cannot copy", NOT_COPIED_ADVICE)?;
-    let advice = format!("The other keys are in {to}. Run this command again before you change the drones.");
-    mover.switch_all(&copied).await?.check("cannot switch", &advice)?;
-    let result = json!({ "source": from, "target": to, "epoch": epoch, "keys": copied.len() });
-    out.result(&result, &next_steps(from, to, copied.len()))
+    let (keys, notes) = match machines {
+        None => Box::pin(mover.finish_by_hand(&present)).await?,
+        Some(mut machines) => {
+            let interrupted = interrupt::catch()?;
+            let finished = tokio::select! {
+                finished = Box::pin(mover.finish(&mut machines, &present)) => finished,
+                () = interrupted => Err(CliError::Failed("interrupted: keys that have moved cannot start until this is run again".to_owned())),
+            };
+            machines.undrain().await?;
+            finished?
+        }
+    };
+    out.result(&result(keys), &format!("moved {} from {from} to {to}.\n{notes}", count(keys as u64, "key")))
 }
 
 /// The saves that this run has copied with their history, each with its key's namespace and name.
 type Present<'a> = HashSet<(&'a str, &'a str, Option<Save>)>;
 
 impl Mover<'_> {
+    /// Switches the keys if the operator has drained the drones. Returns their number, and the next steps.
+    async fn finish_by_hand(&self, present: &Present<'_>) -> Result<(usize, String), CliError> {
+        let records = self.source.records().await?;
+        let obstacles = obstacles(&self.busy_keys(&records), &self.drones_of_source().await?);
+        if obstacles.is_empty() {
+            return Ok((
+                self.move_keys(&records, present).await?,
+                next_steps(self.source.store.url(), self.target.url()),
+            ));
+        }
+        let shortcut = if self.is_upgraded {
+            "After `holdfast init`, run it as root on a controller's machine instead, where it does all that by itself."
+        } else {
+            UPGRADE_ADVICE
+        };
+        Err(CliError::Failed(format!(
+            "the saves of {} are copied to {}, but no key was switched:{obstacles}\nDrain each drone with `holdfast drones drain NAME \
+             --deadline 0s`, and run this command again once its backends have ended. It then copies only what is new.\n{shortcut}",
+            count(present.len() as u64, "key"),
+            self.target.url()
+        )))
+    }
+
+    /// Stops and switches the keys, and then the machines. It leaves the drones drained.
+    async fn finish(
+        &self,
+        machines: &mut MovingMachines<'_>,
+        present: &Present<'_>,
+    ) -> Result<(usize, String), CliError> {
+        let moved = self.stop_and_move(machines, present).await?;
+        let notes = machines.switch(self.source.store.url(), self.target.url()).await?;
+        // Until the settings changed, a drone that came up could still begin a key in the source.
+        let late = self.source.records().await?.iter().any(|it| it.store == self.source.store.url());
+        Ok((moved + if late { self.stop_and_move(machines, present).await? } else { 0 }, notes))
+    }
+
+    async fn stop_and_move(
+        &self,
+        machines: &MovingMachines<'_>,
+        present: &Present<'_>,
+    ) -> Result<usize, CliError> {
+        let mut keys = 0;
+        let mut round = 1;
+        loop {
+            let records = progress::until("stopping the keys", self.stop_keys(machines)).await?;
+            keys = keys.max(records.iter().filter(|it| it.store == self.source.store.url()).count());
+            match self.move_keys(&records, present).await {
+                Err(_) if round < ROUNDS_MAX => sleep(POLL * round).await,
+                moved => return Ok(moved?.max(keys)),
+            }
+            round += 1;
+        }
+    }
+
+    /// Terminates the backends with files in the source. Returns the records once each final save has succeeded or failed.
+    async fn stop_keys(&self, machines: &MovingMachines<'_>) -> Result<Vec<FilesInfo>, CliError> {
+        let mut fewest = (usize::MAX, Instant::now());
+        loop {
+            machines.drain(&self.drones_of_source().await?).await?;
+            let records = self.source.records().await?;
+            let busy = self.busy_keys(&records);
+            if busy.is_empty() {
+                return Ok(records);
+            }
+            if busy.len() < fewest.0 {
+                fewest = (busy.len(), Instant::now());
+            } else if fewest.1.elapsed() > STOP_TIMEOUT {
+                return Err(CliError::Failed(format!(
+                    "some keys do not stop; see `holdfast files show`, and run this command again:{}",
+                    obstacles(&busy, &[])
+                )));
+            }
+            let running = futures::stream::iter(busy.iter().filter(|it| it.state == FilesState::Running));
+            // The backend may have ended meanwhile, and the next poll makes up for any other failure.
+            let terminate = async |it: &&FilesInfo| {
+                if let Ok(held) = self.client.get_key(&it.name, &it.namespace).await {
+                    let _ = self.client.terminate(&held.backend, TerminationKind::Soft).await;
+                }
+            };
+            running.for_each_concurrent(MOVED_KEYS_MAX, terminate).await;
+            sleep(POLL).await;
+        }
+    }
+
+    /// The keys of the source that cannot be switched yet.
+    fn busy_keys<'r>(&self, records: &'r [FilesInfo]) -> Vec<&'r FilesInfo> {
+        let mut open = open_keys(records, self.source.store.url());
+        open.retain(|it| !self.is_upgraded || !matches!(it.state, FilesState::Unsaved | FilesState::Lost));
+        open
+    }
+
+    /// Copies what is new, and switches the keys. Returns their number.
+    async fn move_keys(&self, records: &[FilesInfo], present: &Present<'_>) -> Result<usize, CliError> {
+        let keys = self.source.keys(records).await?;
+        let (copied, failures) = each_key(&keys, |key| self.copy_last(key, Some(present))).await;
+        failures.check("cannot copy", NOT_COPIED_ADVICE)?;
+        let advice = format!(
+            "The other keys are in {}. Run this command again before you change the drones.",
+            self.target.url()
+        );
+        self.switch_all(&copied).await?.check("cannot switch", &advice)?;
+        Ok(copied.len())
+    }
+
     async fn copy_last(
         &self,
         key: &SourceKey,
@@ -128,9 +273,8 @@ impl Mover<'_> {
         if !stores.iter().any(|store| store.url == self.source.store.url() && store.drones > 0) {
             return Ok(Vec::new());
         }
-        let filter = DroneFilter { cluster: None, page_rows: Some(LIST_LIMIT_MAX) };
-        let mut drones: Vec<DroneInfo> = self.client.list_drones(filter).try_collect().await?;
-        drones.retain(|it| it.unsaved_files.is_some() && !it.lost && it.state.as_deref() != Some("silent"));
+        let mut drones = drones_with_files(self.client).await?;
+        drones.retain(|it| it.state.as_deref() != Some("silent"));
         Ok(drones)
     }
 
@@ -181,6 +325,21 @@ impl Mover<'_> {
     }
 }
 
+async fn drones_with_files(client: &Client) -> Result<Vec<DroneInfo>, CliError> {
+    let filter = DroneFilter { cluster: None, page_rows: Some(LIST_LIMIT_MAX) };
+    let mut drones: Vec<DroneInfo> = client.list_drones(filter).try_collect().await?;
+    drones.retain(|it| it.unsaved_files.is_some() && !it.lost);
+    Ok(drones)
+}
+
+/// An earlier drone would set the unsaved files of a moved key aside, and its machine would not take the new store.
+async fn is_upgraded(client: &Client) -> Result<bool, CliError> {
+    let is_old =
+        |drone: &DroneInfo| ["0.1.", "0.4.", "0.5."].iter().any(|old| drone.version.starts_with(old));
+    Ok(client.get_cluster().await?.format_level >= UNSAVED_MOVES_LEVEL
+        && !drones_with_files(client).await?.iter().any(is_old))
+}
+
 /// Claims the target unless an earlier run has, and returns the epoch.
 async fn claim(
     source: &SourceStore<'_>,
@@ -201,7 +360,7 @@ async fn claim(
         if !open.is_empty() {
             return Err(CliError::Failed(format!(
                 "{url} needs a new epoch, which would stop the saves of the keys that use it: {}. Drain its drones first",
-                first_few(&open)
+                first_few(&with_states(&open))
             )));
         }
         target.claim(&source.cluster_id, epoch).await?;
@@ -236,24 +395,25 @@ fn target_epoch(
     )
 }
 
-/// The keys of a store whose drones may have more than their last saves, each with its state.
-fn open_keys(records: &[FilesInfo], url: &str) -> Vec<String> {
-    let open = records
+/// The keys of a store whose drones may have more than their last saves.
+fn open_keys<'r>(records: &'r [FilesInfo], url: &str) -> Vec<&'r FilesInfo> {
+    records
         .iter()
-        .filter(|it| it.store == url && !matches!(it.state, FilesState::Saved | FilesState::Deleted));
-    open.map(|it| format!("{} ({})", key(&it.namespace, &it.name), word(&it.state))).collect()
+        .filter(|it| it.store == url && !matches!(it.state, FilesState::Saved | FilesState::Deleted))
+        .collect()
+}
+
+fn with_states(keys: &[&FilesInfo]) -> Vec<String> {
+    keys.iter().map(|it| format!("{} ({})", key(&it.namespace, &it.name), word(&it.state))).collect()
 }
 
 /// A line for each reason not to switch yet.
-fn obstacles(records: &[FilesInfo], url: &str, drones: &[DroneInfo]) -> String {
+fn obstacles(busy: &[&FilesInfo], drones: &[DroneInfo]) -> String {
     let undrained: Vec<String> = drones.iter().filter(|it| !it.draining).map(|it| clean(&it.name)).collect();
-    [
-        ("keys that are in use or not saved", open_keys(records, url)),
-        ("drones that are not drained", undrained),
-    ]
-    .iter()
-    .filter(|(_, names)| !names.is_empty())
-    .fold(String::new(), |text, (what, names)| format!("{text}\n- {what}: {}", first_few(names)))
+    [("keys that are in use or not saved", with_states(busy)), ("drones that are not drained", undrained)]
+        .iter()
+        .filter(|(_, names)| !names.is_empty())
+        .fold(String::new(), |text, (what, names)| format!("{text}\n- {what}: {}", first_few(names)))
 }
 
 fn first_few(names: &[String]) -> String {
@@ -264,19 +424,17 @@ fn first_few(names: &[String]) -> String {
     }
 }
 
-fn next_steps(from: &str, to: &str, keys: usize) -> String {
+fn next_steps(from: &str, to: &str) -> String {
     let last = match from {
-        CLUSTER_STORE => "\n5. Restart each controller without --files-dir, and delete that directory.",
+        CLUSTER_STORE => "\n4. Restart each controller without --files-dir, and delete that directory.",
         _ => "",
     };
     format!(
-        "moved {} from {from} to {to}. They start only on drones of that store, so now:\n\
-         1. Set HOLDFAST_FILES_STORE={to} on each drone, with the AWS_* variables for S3, and reload it.\n\
+        "They start only on drones of that store, so now:\n\
+         1. Set HOLDFAST_FILES_STORE={to} on each drone, with the AWS_* variables for S3, and reload it. It then saves what is unsaved.\n\
          2. Undo each drain with `holdfast drones undrain NAME`.\n\
-         3. If `holdfast init` has set the cluster up, edit files_store and store_variables in cluster.json on each \
-         controller's machine, for the drones that join later.\n\
-         4. If you run `holdfast files backup`, give it a new target.{last}",
-        count(keys as u64, "key")
+         3. If `holdfast init` has set the cluster up, run this again as root on a controller's machine, at format level \
+         {UNSAVED_MOVES_LEVEL} or later, for the machines that join later.{last}"
     )
 }
 

@@ -26,9 +26,11 @@ const POLL: Duration = Duration::from_millis(500);
 const SPREAD_DEADLINE: Duration = Duration::from_secs(5 * 60);
 /// How long a machine that has a problem, or does not report, is waited for.
 const PROBLEM_PATIENCE: Duration = Duration::from_secs(30);
-const WILL_FOLLOW: &str = "The others have the change, and these take it by themselves once they can.";
+pub(crate) const WILL_FOLLOW: &str =
+    "The others have the change, and these take it by themselves once they can.";
 const RUN_AGAIN: &str = "The cluster can stay like this. Repair or remove them, and run this again.";
-const SAVE_ARCHIVE: &str = "Save a new copy of this machine's settings; a restore cannot use an earlier one.";
+pub(crate) const SAVE_ARCHIVE: &str =
+    "Save a new copy of this machine's settings; a restore cannot use an earlier one.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ChangeCommand {
@@ -89,16 +91,16 @@ pub(super) async fn run(client: &Client, command: ChangeCommand, out: &Out) -> R
     out.result(&json!({"updated": true}), &text)
 }
 
-struct Change<'a> {
+pub(crate) struct Change<'a> {
     client: &'a Client,
-    layout: Layout,
+    pub(crate) layout: Layout,
     /// As this machine has it.
-    authority: AuthorityDir,
+    pub(crate) authority: AuthorityDir,
     out: &'a Out,
 }
 
 impl<'a> Change<'a> {
-    async fn begin(client: &'a Client, place: &DirArgs, out: &'a Out) -> Result<Self, CliError> {
+    pub(crate) async fn begin(client: &'a Client, place: &DirArgs, out: &'a Out) -> Result<Self, CliError> {
         let layout = Layout::new(place)?;
         let machine = Machine::read_existing(&layout)?;
         if !machine.has(MachineRole::Controller) {
@@ -292,7 +294,7 @@ impl<'a> Change<'a> {
         self.publish(next).await
     }
 
-    async fn publish(&mut self, mut next: AuthorityDir) -> Result<(), CliError> {
+    pub(crate) async fn publish(&mut self, mut next: AuthorityDir) -> Result<(), CliError> {
         let _lock = self.layout.lock_soon().await?;
         let base = self.authority.settings.version;
         if AuthorityDir::read_settings(&self.layout.path(AUTHORITY)).map_err(CliError::Failed)?.version
@@ -310,15 +312,24 @@ impl<'a> Change<'a> {
 
     /// Waits until every machine uses this machine's version, and returns them. `advice` ends the error if some do not.
     async fn spread(&self, advice: &str) -> Result<Vec<MachineInfo>, CliError> {
-        let spinner = progress::spinner("waiting for the machines");
         let version = self.authority.settings.version;
+        self.wait_for(advice, |machine| {
+            machine.report.as_ref().is_some_and(|it| it.settings == version && it.is_applied)
+        })
+        .await
+    }
+
+    /// As [`Self::spread`], until `has_it` holds for every machine.
+    pub(crate) async fn wait_for(
+        &self,
+        advice: &str,
+        has_it: impl Fn(&MachineInfo) -> bool,
+    ) -> Result<Vec<MachineInfo>, CliError> {
+        let spinner = progress::spinner("waiting for the machines");
         let began = Instant::now();
         loop {
             let machines = self.client.list_machines().await?;
             self.check_newest(&machines)?;
-            let has_it = |machine: &&MachineInfo| {
-                machine.report.as_ref().is_some_and(|it| it.settings == version && it.is_applied)
-            };
             let behind: Vec<_> = machines.iter().filter(|machine| !has_it(machine)).collect();
             if behind.is_empty() {
                 return Ok(machines);

@@ -1,6 +1,6 @@
 //! `holdfast machines`.
 
-mod change;
+pub(super) mod change;
 
 use crate::commands::cluster::when_free;
 use crate::common::{Cell, CliError, Out, confirm, listing};
@@ -50,6 +50,8 @@ pub(crate) enum MachinesCommand {
         #[arg(value_parser = checked("name", check_machine_name))]
         name: String,
     },
+    /// Save the settings and CAs of this machine, which a restore needs if no machine is left
+    SaveSettings(machine::archive::SaveArgs),
     #[command(flatten)]
     Change(ChangeCommand),
     /// Renew this machine's certificates if they are due, update its settings, and report the results of its checks
@@ -76,6 +78,7 @@ pub(crate) async fn run(
         MachinesCommand::Remove { name, accept_loss, stolen, yes } => {
             remove(&client()?, &name, Removal { accept_loss, stolen, yes }, out).await
         }
+        MachinesCommand::SaveSettings(args) => machine::archive::save(&args, out).await,
         MachinesCommand::RevokeUrls { name } => {
             let updated = client()?.revoke_key_urls_of_machine(&name).await?;
             let text = match updated {
