@@ -17,7 +17,9 @@ use tokio::sync::watch;
 /// The longest request to a `file://` store, whose file system may hang.
 const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Messages go into the Raft log, which bounds their size.
-const MESSAGE_BYTES_MAX: usize = 250;
+const MESSAGE_BYTES_MAX: usize = 480;
+/// The part of that for the store's URL, which leaves room for a server's message.
+const SHOWN_URL_BYTES_MAX: usize = 100;
 
 /// What a [`Store`] and its clones have done since it was opened. A request's retries and pages are not counted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -185,7 +187,8 @@ impl Store {
     fn located(&self, error: FilesError) -> FilesError {
         match error {
             FilesError::Store(cause) if !self.url.is_empty() => {
-                let mut message = format!("{cause}, at {}", self.url).replace(char::is_control, " ");
+                let url = &self.url[..self.url.floor_char_boundary(SHOWN_URL_BYTES_MAX)];
+                let mut message = format!("{cause}, at {url}").replace(char::is_control, " ");
                 message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
                 FilesError::Store(message)
             }
