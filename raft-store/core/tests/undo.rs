@@ -134,6 +134,8 @@ fn a_backend_that_never_became_ready_is_undone_after_its_own_final_save_and_befo
     let mut site = Site::new();
     let (before, id) = site.begin_trial();
     let token = site.fleet.backend(&id).token + 1;
+    let undo_point = |site: &Site| site.fleet.replica.view().undo_point(&key("k", "")).unwrap();
+    assert_eq!(undo_point(&site), Some(before));
     assert_eq!(site.restore(token), Verdict::Fenced);
     site.fleet.exit(&id, 1);
     assert_eq!(site.restore(token), Verdict::Fenced);
@@ -144,6 +146,7 @@ fn a_backend_that_never_became_ready_is_undone_after_its_own_final_save_and_befo
     assert_eq!(site.due().map(|undo| (undo.save, undo.token)), Some((before, token)));
 
     assert_eq!(site.restore(token), Verdict::Done);
+    assert_eq!(undo_point(&site), None);
     assert_eq!((site.due(), site.record().loss), (None, None));
     let next = site.start_current().unwrap();
     assert!(site.fleet.backend(&next).token > token);

@@ -53,6 +53,12 @@ impl<R: ReadState> View<R> {
         read(&self.0, Table::Undos, &keys::pair(&key.namespace, &key.name))
     }
 
+    /// The save to which a trial may still take the key back.
+    pub fn undo_point(&self, key: &KeyConfig) -> Result<Option<SaveId>, StateError> {
+        let Some(undo) = self.undo(key)? else { return Ok(None) };
+        Ok(self.undo_subject(key, &undo)?.map(|_| undo.save))
+    }
+
     /// The backend of an undo and its key's files. `None` if the undo is void, which it then remains.
     pub(crate) fn undo_subject(
         &self,
