@@ -9,7 +9,8 @@ use crate::wire::Progress;
 use holdfast_types::KeyConfig;
 use holdfast_types::backoff::Backoff;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 const RETRY_PAUSES: Backoff = Backoff::from_ms(250, 5_000);
 /// A lost save may come back with a controller, or be put back by an operator.
@@ -17,6 +18,8 @@ const LOST_RETRY_PAUSE: Duration = Duration::from_secs(30);
 /// However many keys keep failing, as on a full disk, they are tried at most this often together.
 const RETRY_SPACING: Duration = Duration::from_millis(2);
 const LOST_NAMED_MAX: usize = 5;
+/// A copy is stuck once a key has failed so many times in a row, which takes about four seconds.
+const STUCK_FAILURES: u32 = 5;
 
 struct Lacking {
     /// The copy has all that the log required of the key up to this index.
@@ -37,11 +40,19 @@ pub(crate) struct Backlog {
     reached: u64,
     keys: BTreeMap<KeyConfig, Lacking>,
     queue: BTreeSet<(Instant, KeyConfig)>,
+    /// The last key that has failed too often, and why.
+    stuck: Option<(KeyConfig, CopyError)>,
 }
 
 impl Backlog {
     pub fn new(complete: u64) -> Self {
-        Self { scanned: complete, reached: complete, keys: BTreeMap::new(), queue: BTreeSet::new() }
+        Self {
+            scanned: complete,
+            reached: complete,
+            keys: BTreeMap::new(),
+            queue: BTreeSet::new(),
+            stuck: None,
+        }
     }
 
     /// Takes a key whose required save has changed at this index.
@@ -84,6 +95,14 @@ impl Backlog {
         let Some(lacking) = self.keys.get_mut(&key) else { return };
         let is_latest = index >= lacking.index;
         lacking.is_lost = is_latest && matches!(outcome, Err(CopyError::Missing(_)));
+        match outcome {
+            Ok(()) | Err(CopyError::Missing(_)) => drop(self.stuck.take_if(|(stuck, _)| *stuck == key)),
+            Err(CopyError::Busy(_)) => {}
+            Err(error) if lacking.failures >= STUCK_FAILURES - 1 => {
+                self.stuck = Some((key.clone(), error.clone()))
+            }
+            Err(_) => {}
+        }
         let pause = match outcome {
             Ok(()) if is_latest => {
                 self.keys.remove(&key);
@@ -105,6 +124,11 @@ impl Backlog {
         };
         lacking.due = Some(now + pause);
         self.queue.insert((now + pause, key));
+    }
+
+    /// Why the copy will not catch up unless something changes.
+    pub fn problem(&self) -> Option<String> {
+        self.stuck.as_ref().map(|(_, error)| format!("it cannot fetch all saves: {error}"))
     }
 
     /// Also returns the index from which a restarted copy must go on, which lost saves hold back too.
@@ -136,6 +160,22 @@ mod tests {
 
     fn complete(backlog: &Backlog) -> u64 {
         backlog.progress().0.complete
+    }
+
+    #[test]
+    fn a_key_that_keeps_failing_is_a_problem_until_it_succeeds() {
+        let now = Instant::now();
+        let mut backlog = Backlog::new(0);
+        backlog.add(key("a"), 5, 1, now);
+        backlog.add(key("b"), 6, 1, now);
+        for _ in 0..STUCK_FAILURES {
+            assert_eq!(backlog.problem(), None);
+            backlog.finish(key("a"), 5, &Err(CopyError::Full("no room".into())), now);
+        }
+        backlog.finish(key("b"), 6, &Ok(()), now);
+        assert!(backlog.problem().unwrap().ends_with("no room"));
+        backlog.finish(key("a"), 5, &Ok(()), now);
+        assert_eq!(backlog.problem(), None);
     }
 
     #[test]

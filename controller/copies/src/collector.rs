@@ -7,24 +7,27 @@ use crate::replica::folder_of;
 use holdfast_core::records::RequiredSave;
 use holdfast_files::ObjectName;
 use holdfast_types::KeyConfig;
-use holdfast_types::files::{SaveId, SaveKind};
+use holdfast_types::files::{Save, SaveId, SaveKind};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// How long an object outlives its last use, so that a download or an export that has begun can finish.
 const DELAY: Duration = Duration::from_secs(3_600);
-/// The same while the disk is short. Failing an export is better than failing every write.
+/// The same while the disk is short. The reclaimer does not wait at all.
 const SHORT_DELAY: Duration = Duration::from_secs(60);
+/// How long a collection may hold up the saves of its key while it waits for one in progress.
+const BARRIER_TIMEOUT: Duration = Duration::from_millis(100);
 const TICK: Duration = Duration::from_millis(500);
 const SCAN_ROWS: usize = 256;
 
 #[derive(Default)]
 struct Queues {
     /// By the log index of their anchor, which is absent for a key that has moved away, with the time since which this copy has had it.
-    anchors: BTreeMap<u64, (KeyConfig, Option<SaveId>, Instant)>,
+    anchors: BTreeMap<u64, (KeyConfig, Option<Save>, Instant)>,
     /// The index of each key in `anchors`.
     anchored: HashMap<KeyConfig, u64>,
     /// The indexes of those that are deletions, which do not wait.
@@ -59,9 +62,7 @@ impl Collector {
             queues.anchors.remove(&earlier);
             queues.deletions.remove(&earlier);
         }
-        queues
-            .anchors
-            .insert(required.index, (key.clone(), required.save.map(|save| save.id), Instant::now()));
+        queues.anchors.insert(required.index, (key.clone(), required.save, Instant::now()));
         queues.deletions.extend(is_deletion.then_some(required.index));
     }
 
@@ -91,7 +92,7 @@ impl Collector {
         loop {
             tokio::time::sleep(TICK).await;
             // Until a take-over, the directory may have all that is left of another cluster.
-            if let Ok(Some(epoch)) = self.completer.fetching.peers.replica.epoch() {
+            if let Ok(Some(epoch)) = self.completer.replica.epoch() {
                 self.collect_due(epoch).await;
             }
             let first =
@@ -103,7 +104,7 @@ impl Collector {
 
     /// Finds the keys that were waiting when the directory was last open.
     async fn resume(&self) -> Result<()> {
-        let replica = &self.completer.fetching.peers.replica;
+        let replica = &self.completer.replica;
         let marker = self.completer.own.state.lock().marker.clone();
         let mut after = marker.collected;
         while after < marker.complete {
@@ -118,7 +119,7 @@ impl Collector {
     }
 
     fn required(&self, key: &KeyConfig) -> Result<RequiredSave> {
-        Ok(self.completer.fetching.peers.replica.view().required_save(key)?.unwrap_or_default())
+        Ok(self.completer.replica.view().required_save(key)?.unwrap_or_default())
     }
 
     fn note_current(&self, key: &KeyConfig) -> Result<()> {
@@ -153,7 +154,7 @@ impl Collector {
     }
 
     /// Leaves out those that were noted after `began`, so that a deletion that fails is not tried again at once.
-    fn due_anchor(&self, began: Instant) -> Option<(KeyConfig, Option<SaveId>)> {
+    fn due_anchor(&self, began: Instant) -> Option<(KeyConfig, Option<Save>)> {
         let delay = self.delay();
         let queues = &mut *self.queues.lock();
         let deletion =
@@ -180,27 +181,29 @@ impl Collector {
         Some(key)
     }
 
-    async fn collect(&self, key: &KeyConfig, anchor: Option<SaveId>) -> Result<()> {
+    async fn collect(&self, key: &KeyConfig, anchor: Option<Save>) -> Result<()> {
         let completer = &*self.completer;
-        let _collecting = completer.begin_collection(key).await.ok_or_else(busy)?;
+        // A deletion does not wait for readers.
+        let readable = anchor.filter(|save| save.kind != SaveKind::Delete).map(|save| save.id);
+        let collecting = completer.begin_collection(key, readable, BARRIER_TIMEOUT).await?;
+        let anchor = anchor.map(|save| save.id);
         let mut again_in_ms = None;
         if let Some(anchor) = anchor {
-            let as_of_ms =
-                completer.fetching.peers.replica.wall_ms().saturating_sub(self.delay().as_millis() as u64);
-            let named = completer.fetching.peers.replica.named_saves(key)?;
+            let as_of_ms = completer.replica.wall_ms().saturating_sub(self.delay().as_millis() as u64);
+            let spared = [&completer.replica.protected_saves(key)?[..], &collecting.being_read].concat();
             again_in_ms =
-                completer.key_store(key).collect_own(anchor, &named, as_of_ms, completer.keep_ms).await?;
+                completer.key_store(key).collect_own(anchor, &spared, as_of_ms, completer.keep_ms).await?;
         } else if self.required(key)?.has_moved {
             // A move back relies on what it has found present, and younger objects are those that it has written.
             if self.queues.lock().uploaded.contains(key) {
-                return Err(busy());
+                return Err(CopyError::Busy("it has had an upload".into()));
             }
             let old =
                 self.objects_after(key, None).await?.into_iter().filter(|(_, age)| *age >= self.delay());
             self.delete(key, old.map(|(object, _)| object).collect()).await?;
         }
         let required = self.required(key)?;
-        if required.save.map(|save| save.id) != anchor {
+        if required.save.map(|save| save.id) != anchor || !collecting.being_read.is_empty() {
             self.note_save(key, &required);
         } else if let Some(at) =
             again_in_ms.and_then(|ms| Instant::now().checked_add(Duration::from_millis(ms)))
@@ -212,8 +215,8 @@ impl Collector {
 
     /// Returns whether nothing of this epoch is left beyond the key's required save.
     async fn drop_uploads(&self, key: &KeyConfig, epoch: u64) -> Result<bool> {
-        let replica = &self.completer.fetching.peers.replica;
-        let _collecting = self.completer.begin_collection(key).await.ok_or_else(busy)?;
+        let replica = &self.completer.replica;
+        let _collecting = self.completer.begin_collection(key, None, BARRIER_TIMEOUT).await?;
         let applied = replica.applied();
         let is_held = replica.view().key(&key.namespace, &key.name)?.is_some();
         let is_open = replica.view().files(key)?.is_some_and(|record| record.is_open);
@@ -255,10 +258,6 @@ impl Collector {
         }
         Ok(())
     }
-}
-
-fn busy() -> CopyError {
-    CopyError::Busy("one of its saves is being fetched".into())
 }
 
 /// Which of the objects beyond a key's last committed save may go. No save under a token up to `fenced_up_to` can be committed any

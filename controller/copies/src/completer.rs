@@ -2,80 +2,95 @@
 
 use crate::error::{CopyError, Result};
 use crate::fetcher::{Fetcher, Fetching};
-use crate::own::{OwnCopy, OwnObjects, needs_no_room};
-use crate::replica::folder_of;
+use crate::key_state::{Admission, Completion, SaveRole};
+use crate::key_work::{KeyPermit, KeyStep, KeyWork};
+use crate::own::{Deleting, OwnCopy, needs_no_room};
+use crate::own_objects::{OwnObjects, Purpose};
+use crate::replica::{Replica, folder_of, key_of};
 use crate::search::MissingOn;
 use bytes::Bytes;
-use holdfast_files::{Completed, KeyStore, ObjectName, Source, Store};
+use holdfast_files::{Completed, FilesError, Folder, KeyStore, ObjectName, Source, Store};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{DirectoryId, Save, SaveId};
 use parking_lot::Mutex;
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::{Duration, Instant};
-use tokio::sync::RwLock;
-use tokio::time::timeout;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
 
 /// How long a request to confirm waits for a key. The work goes on, and the proposer asks again.
-const CONFIRM_PATIENCE: Duration = Duration::from_secs(2);
-/// Tasks that may wait for one key. A key that is far behind must not fill the window that all keys share.
-const WAITERS_MAX: usize = 4;
-/// How long a collection may hold up the saves of its key while it waits for one in progress.
-const BARRIER_TIMEOUT: Duration = Duration::from_millis(100);
-/// How many saves of a key are remembered to be complete, and for how long after the key's last use.
-const REMEMBERED_MAX: usize = 1_024;
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+/// For how long a key's state is kept after its last use.
 const REMEMBERED_FOR: Duration = Duration::from_secs(30);
-
-#[derive(Default)]
-struct KeyWork {
-    /// Held while its newest save is completed, so that nothing is fetched twice.
-    head: Arc<tokio::sync::Mutex<()>>,
-    /// Read-locked while any save is completed.
-    completing: RwLock<()>,
-    complete: Mutex<BTreeSet<SaveId>>,
-    /// The last two that were completed, so that the follower need not read a busy key's head again.
-    recent: Mutex<VecDeque<Completed>>,
-    /// The last save that a proposer has asked for and not got at once, and when it first did.
-    asked: Mutex<Option<(SaveId, Instant)>>,
-    /// A proposer keeps asking, so it lacks a majority without this copy.
-    is_urgent: Arc<AtomicBool>,
-}
 
 pub(crate) struct Completer {
     pub own: Arc<OwnCopy>,
+    pub replica: Arc<dyn Replica>,
     pub fetching: Arc<Fetching>,
+    /// This copy, for each [`Purpose`].
     pub store: Store,
+    catching_up: Store,
+    summaries: Store,
     pub keep_ms: u64,
     keys: Mutex<HashMap<KeyConfig, (Arc<KeyWork>, Instant)>>,
 }
 
-/// While it exists, what a save of the key comes to rely on is not deleted.
-pub(crate) struct Collecting<'a>(&'a OwnCopy, Arc<KeyWork>);
+/// While it exists, the key's objects can be deleted, except those that a save has come to rely on.
+pub(crate) struct Collecting {
+    /// The saves before the anchor that the collection must spare for their readers.
+    pub being_read: Vec<SaveId>,
+    deleting: Deleting,
+    _permit: KeyPermit,
+}
 
-impl Drop for Collecting<'_> {
-    fn drop(&mut self) {
-        self.1.complete.lock().clear();
-        self.0.set_collection(None);
+impl Collecting {
+    /// Whether a new reader has made its further deletions fail.
+    pub fn was_stopped(&self) -> bool {
+        self.deleting.was_stopped()
+    }
+}
+
+/// A completion that may proceed.
+struct Completing {
+    work: Arc<KeyWork>,
+    save: SaveId,
+    completion: Completion,
+    _permit: KeyPermit,
+}
+
+impl Completing {
+    async fn begin(work: &Arc<KeyWork>, save: SaveId, role: SaveRole) -> Self {
+        let completion = work.wait_for(|state| state.begin_completion(save, role)).await;
+        Self { work: work.clone(), save, completion, _permit: work.permit(KeyStep::Completion(completion)) }
     }
 }
 
 impl Completer {
     pub fn new(fetching: Fetching, keep_ms: u64) -> Self {
         let own = fetching.own.clone();
-        let store = Store::of("", Arc::new(OwnObjects(own.clone())));
-        Self { own, fetching: Arc::new(fetching), store, keep_ms, keys: Mutex::default() }
+        let store = |purpose| Store::of("", Arc::new(OwnObjects(own.clone(), purpose)));
+        Self {
+            store: store(Purpose::Upload),
+            catching_up: store(Purpose::CatchUp),
+            summaries: store(Purpose::Summaries),
+            own,
+            replica: fetching.peers.replica.clone(),
+            fetching: Arc::new(fetching),
+            keep_ms,
+            keys: Mutex::default(),
+        }
     }
 
+    /// The key's saves in this copy, for listing and collecting them.
     pub fn key_store(&self, key: &KeyConfig) -> KeyStore {
-        self.store.key(&key.namespace, &key.name)
+        self.summaries.key(&key.namespace, &key.name)
     }
 
-    pub fn others(&self, missing_on: MissingOn, needs_room: bool, is_urgent: Arc<AtomicBool>) -> Store {
-        Store::of("", Arc::new(Fetcher::new(self.fetching.clone(), missing_on, needs_room, is_urgent)))
+    pub fn others(&self, missing_on: MissingOn) -> Fetcher {
+        Fetcher::new(self.fetching.clone(), missing_on)
     }
 
-    fn work(&self, key: &KeyConfig) -> Arc<KeyWork> {
+    pub fn work(&self, key: &KeyConfig) -> Arc<KeyWork> {
         let mut keys = self.keys.lock();
         let (work, used_at) = keys.entry(key.clone()).or_insert_with(|| (Arc::default(), Instant::now()));
         *used_at = Instant::now();
@@ -84,36 +99,60 @@ impl Completer {
 
     pub fn forget_idle_keys(&self) {
         let mut keys = self.keys.lock();
-        keys.retain(|_, (work, used_at)| Arc::strong_count(work) > 1 || used_at.elapsed() < REMEMBERED_FOR);
+        keys.retain(|_, (work, used_at)| {
+            Arc::strong_count(work) > 1
+                || used_at.elapsed() < REMEMBERED_FOR
+                || work.state.lock().saves_being_read(Instant::now()).next().is_some()
+        });
         keys.shrink_to_fit();
     }
 
     /// Forgets which saves are complete, of one key or of all.
     pub fn forget(&self, key: Option<&KeyConfig>) {
         match key {
-            Some(key) => self.work(key).complete.lock().clear(),
-            // Work in progress goes on with what it has.
-            None => self.keys.lock().values().for_each(|(work, _)| work.complete.lock().clear()),
+            Some(key) => self.work(key).state.lock().forget(),
+            None => self.keys.lock().values().for_each(|(work, _)| work.state.lock().forget()),
+        }
+    }
+
+    /// Keeps the saves that this read may belong to from collections, for the time `hold`.
+    pub fn note_read(&self, folder: &Folder, name: &str, offset: u64, hold: Duration) {
+        let Some((key, object)) = key_of(folder).zip(ObjectName::parse(name)) else { return };
+        let must_stop = self.work(&key).state.lock().note_read(object, offset, Instant::now(), hold);
+        if must_stop {
+            self.own.stop_deleting(folder);
+        }
+    }
+
+    /// Returns `None` unless this copy has every object of the save, by their sizes. It fetches nothing.
+    pub async fn find_whole(&self, key: &KeyConfig, save: SaveId) -> Result<Option<Completed>> {
+        let itself = Source { store: &self.summaries, is_verified: false, objects_at_once: 1 };
+        match self.key_store(key).complete(save, None, itself).await {
+            Err(FilesError::Damaged(_)) => Ok(None),
+            result => Ok(Some(result?)),
         }
     }
 
     async fn complete(
         &self,
         key: &KeyConfig,
-        work: &KeyWork,
-        id: SaveId,
+        completing: Completing,
         given: Option<Bytes>,
-        others: Store,
+        others: Fetcher,
     ) -> Result<Completed> {
-        let _completing = work.completing.read().await;
+        let Completing { work, save, completion, .. } = &completing;
         let opened = self.own.opened.subscribe();
-        // Writing a manifest syncs its folder. One that is found may have been left by a crash before that, as may the folder.
         let is_synced = {
-            let complete = work.complete.lock();
-            complete.contains(&id) || (given.is_some() && !complete.is_empty())
+            let state = work.state.lock();
+            if let Some(completed) = state.summary(*save) {
+                return Ok(completed);
+            }
+            // Writing a manifest syncs its folder. One that is found may have been left by a crash before that, as may the folder.
+            state.is_whole(*save) || (given.is_some() && state.has_whole_save())
         };
-        let source = Source { store: &others, is_verified: false, objects_at_once: 1 };
-        let completed = self.key_store(key).complete(id, given, source).await?;
+        let source = Source { store: &others.into_store(), is_verified: false, objects_at_once: 1 };
+        let target = if given.is_some() { &self.store } else { &self.catching_up };
+        let completed = target.key(&key.namespace, &key.name).complete(*save, given, source).await?;
         if !is_synced {
             let path = folder_of(key).path();
             self.own.on_disk(false, move |_, disk| disk.sync_folder(&path)).await?;
@@ -121,14 +160,9 @@ impl Completer {
         if opened.has_changed().unwrap_or(true) {
             return Err(CopyError::Busy(self.own.named("it has been replaced")));
         }
-        let mut recent = work.recent.lock();
-        recent.push_front(completed.clone());
-        recent.truncate(2);
-        let mut complete = work.complete.lock();
-        complete.insert(id);
-        if complete.len() > REMEMBERED_MAX {
-            complete.pop_first();
-        }
+        let mut state = work.state.lock();
+        state.note_whole(*completion);
+        state.note_summary(completed.clone());
         Ok(completed)
     }
 
@@ -140,86 +174,95 @@ impl Completer {
         given: Option<Bytes>,
     ) -> Result<DirectoryId> {
         let directory = self.own.directory()?;
+        self.own.check_announced()?;
         self.fetching.note_live_save();
         let work = self.work(&key);
-        let is_known = move |work: &KeyWork| work.complete.lock().contains(&id);
-        if is_known(&work) {
-            return Ok(directory);
-        }
-        {
-            let mut asked = work.asked.lock();
-            let since =
-                asked.filter(|(earlier, _)| *earlier == id).map_or_else(Instant::now, |(_, since)| since);
-            *asked = Some((id, since));
-            work.is_urgent.store(since.elapsed() >= CONFIRM_PATIENCE / 2, Relaxed);
+        if self.own.has_damage(&folder_of(&key)) {
+            work.state.lock().forget();
         }
         let busy = || CopyError::Busy("its copy is still catching up with this key".into());
-        if Arc::strong_count(&work) > WAITERS_MAX + 1 {
-            return Err(busy());
-        }
+        let admission = work.state.lock().admit_proposer(id, Instant::now());
+        let _slot = match admission {
+            Admission::AlreadyWhole => return Ok(directory),
+            Admission::TooMany => return Err(busy()),
+            Admission::Admitted => work.permit(KeyStep::Proposal),
+        };
         let this = self.clone();
         let confirm = async move {
-            let head = work.head.clone().lock_owned().await;
-            let task = tokio::spawn(async move {
-                let _head = head;
-                if !is_known(&work) {
-                    this.complete(
-                        &key,
-                        &work,
-                        id,
-                        given,
-                        this.others(MissingOn::All, true, work.is_urgent.clone()),
-                    )
-                    .await?;
-                }
-                Ok(directory)
-            });
+            let completing = Completing::begin(&work, id, SaveRole::Head).await;
+            let others = this.others(MissingOn::All).for_head_of(work);
+            let task = tokio::spawn(async move { this.complete(&key, completing, given, others).await });
             task.await.unwrap_or_else(|error| Err(CopyError::Failed(error.to_string())))
         };
-        timeout(CONFIRM_PATIENCE, confirm).await.unwrap_or_else(|_| Err(busy()))
+        timeout(CONFIRM_TIMEOUT, confirm).await.map_err(|_| busy())?.map(|_| directory)
     }
 
-    /// Completes a committed save, and then the earlier ones that it keeps or that have names, if the other copies have them.
+    /// Completes a committed save, and then the earlier ones that it keeps or that are protected, if the other copies have them.
     /// Returns a deletion among them that this copy has not carried out, because the key was used again before it saw that.
     pub async fn catch_up(&self, key: &KeyConfig, head: Save) -> Result<Option<Save>> {
         let work = self.work(key);
-        let is_known = |id| work.complete.lock().contains(&id);
-        let turn = if is_known(head.id) { None } else { Some(work.head.lock().await) };
-        let others = self.others(MissingOn::All, !needs_no_room(head.kind), work.is_urgent.clone());
-        let recent = work.recent.lock().iter().find(|it| it.save.id == head.id).cloned();
-        let completed = match recent.filter(|_| is_known(head.id)) {
-            Some(completed) => completed,
-            None => self.complete(key, &work, head.id, None, others).await?,
-        };
-        drop(turn);
-        let mut history = completed.history(self.fetching.peers.replica.wall_ms(), self.keep_ms);
-        history.extend(self.fetching.peers.replica.named_saves(key)?);
-        let unchecked_deletion =
-            completed.deletion().filter(|it| history.contains(&it.id) && !is_known(it.id));
-        for &id in history.iter().filter(|id| !is_known(**id)) {
-            match self
-                .complete(key, &work, id, None, self.others(MissingOn::Majority, true, Arc::default()))
-                .await
-            {
-                Ok(_) | Err(CopyError::Missing(_)) => {}
+        let is_whole = |id| work.state.lock().is_whole(id);
+        let role = if is_whole(head.id) { SaveRole::Earlier } else { SaveRole::Head };
+        let mut others = self.others(MissingOn::All).for_head_of(work.clone());
+        if needs_no_room(head.kind) {
+            others = others.even_when_full();
+        }
+        let completed =
+            self.complete(key, Completing::begin(&work, head.id, role).await, None, others).await?;
+        let protected = self.replica.protected_saves(key)?;
+        let kept = [protected.clone(), completed.history(self.replica.wall_ms(), self.keep_ms)].concat();
+        let deletion = completed.deletion().filter(|it| kept.contains(&it.id) && !is_whole(it.id));
+        let mut found_deletion = None;
+        for &id in &kept {
+            let deletion = deletion.filter(|it| it.id == id);
+            let is_optional = !protected.contains(&id) && deletion.is_none();
+            if is_whole(id) || (is_optional && work.state.lock().is_dropped(id)) {
+                continue;
+            }
+            let completing = Completing::begin(&work, id, SaveRole::Earlier).await;
+            let missing_on =
+                if protected.contains(&id) { self.protected_missing_on(id) } else { MissingOn::Majority };
+            match self.complete(key, completing, None, self.others(missing_on)).await {
+                Ok(_) => found_deletion = found_deletion.or(deletion),
+                Err(CopyError::Missing(_)) => {}
                 Err(error) => return Err(error),
             }
         }
-        work.complete.lock().retain(|id| *id >= head.id || history.contains(id));
-        let Some(deletion) = unchecked_deletion.filter(|it| is_known(it.id)) else { return Ok(None) };
+        work.state.lock().forget_superseded(head.id, &kept);
+        let Some(deletion) = found_deletion else { return Ok(None) };
         let objects = self.own.list(folder_of(key).path()).await?;
         let mut objects = objects.iter().filter_map(|(name, _)| ObjectName::parse(name));
         Ok(objects.any(|object| object.save < deletion.id).then_some(deletion))
     }
 
-    /// Returns `None` while a save of the key takes long to complete. Only one key is collected at a time.
-    pub async fn begin_collection(&self, key: &KeyConfig) -> Option<Collecting<'_>> {
+    /// A single copy may be all that has a protected save. But a restored state can name saves that are gone, and a copy that has
+    /// once looked for those everywhere must not fall behind whenever a member is away.
+    fn protected_missing_on(&self, save: SaveId) -> MissingOn {
+        match &self.own.state.lock().marker.voters {
+            Some(voters) if voters.was_complete && save.generation.epoch < voters.epoch => {
+                MissingOn::Majority
+            }
+            _ => MissingOn::All,
+        }
+    }
+
+    /// Holds up the key's saves for at most `wait`, until those in progress have ended. A collection without an `anchor` takes no
+    /// notice of readers.
+    pub async fn begin_collection(
+        &self,
+        key: &KeyConfig,
+        anchor: Option<SaveId>,
+        wait: Duration,
+    ) -> Result<Collecting> {
         let work = self.work(key);
-        let barrier = timeout(BARRIER_TIMEOUT, work.completing.write()).await.ok()?;
-        self.own.set_collection(Some(folder_of(key)));
-        // A save that is confirmed from memory would pin nothing.
-        work.complete.lock().clear();
-        drop(barrier);
-        Some(Collecting(&self.own, work))
+        let begin = async {
+            work.wait_for(|state| state.request_collection().then_some(())).await;
+            let _permit = work.permit(KeyStep::Collection);
+            let being_read = work.wait_for(|state| state.begin_collection(anchor, Instant::now())).await;
+            // All tasks share one thread, so no completion begins in between.
+            Some(Collecting { being_read, deleting: self.own.begin_deleting(folder_of(key))?, _permit })
+        };
+        let begun = timeout(wait, begin).await.ok().flatten();
+        begun.ok_or_else(|| CopyError::Busy("its saves are being fetched or collected".into()))
     }
 }

@@ -3,8 +3,9 @@
 //! An object is written to `incoming/`, synced, and renamed. Its checksum is an extended attribute, so that the directory remains a
 //! `file://` store.
 
+use crate::contents::Fingerprint;
 use crate::wire::{Integrity, SMALL_BYTES_MAX};
-use holdfast_files::{Folder, KEYS, list_directory};
+use holdfast_files::{Folder, KEYS, ObjectName, list_directory};
 use parking_lot::Mutex;
 use rustix::fs::{Advice, AtFlags, FlockOperation, XattrFlags};
 use rustix::io::Errno;
@@ -13,7 +14,7 @@ use std::io::{self, ErrorKind, Write};
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 const INCOMING: &str = "incoming";
@@ -37,6 +38,12 @@ pub(crate) struct Space {
     pub room_bytes: u64,
     /// The same for large objects, which stop earlier. One oversized upload then leaves room for the writes of other keys.
     pub bulk_room_bytes: u64,
+    /// The room that large objects must leave.
+    pub small_only_bytes: u64,
+    /// How much of the reserve is used.
+    pub overdrawn_bytes: u64,
+    /// The inodes that are free beyond their reserve.
+    pub room_inodes: u64,
     /// Less than twice the reserve is free.
     pub is_short: bool,
 }
@@ -60,6 +67,28 @@ fn create_directory(path: &Path) -> io::Result<()> {
 
 fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
+}
+
+/// Durably replaces a small file outside the copy.
+pub(crate) fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let temporary = path.with_extension("new");
+    unless_missing(fs::remove_file(&temporary))?;
+    write_synced(&temporary, bytes)?;
+    fs::rename(&temporary, path)?;
+    path.parent().map_or(Ok(()), sync_directory)
+}
+
+pub(crate) fn fingerprint_of(bytes: &[u8]) -> Fingerprint {
+    Fingerprint { size: bytes.len() as u64, checksum: xxh3_128(bytes) as u64 }
+}
+
+/// A synced file in `incoming/`, which is removed unless it is placed.
+pub(crate) struct Incoming(PathBuf);
+
+impl Drop for Incoming {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.0);
+    }
 }
 
 impl Disk {
@@ -100,6 +129,20 @@ impl Disk {
         Ok(self.root.join(KEYS).metadata()?.nlink().checked_sub(2))
     }
 
+    /// The top of the file system that has the directory, or would have it.
+    pub fn mount_point(&self) -> PathBuf {
+        let mut devices = self.root.ancestors().filter_map(|path| Some((path, path.metadata().ok()?.dev())));
+        let Some((nearest, device)) = devices.next() else { return PathBuf::new() };
+        devices.take_while(|(_, above)| *above == device).last().map_or(nearest, |(path, _)| path).to_owned()
+    }
+
+    /// Identifies the inode of `keys/`. Its number alone may be the same on another disk.
+    pub fn inode(&self) -> io::Result<u64> {
+        let keys = self.root.join(KEYS).metadata()?;
+        let created = keys.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        Ok(keys.ino() ^ created.unwrap_or_default().as_nanos() as u64)
+    }
+
     pub fn has_checksums(&self) -> bool {
         rustix::fs::getxattr(&self.root, CHECKSUM_ATTRIBUTE, &mut [0u8; 16]) != Err(Errno::NOTSUP)
     }
@@ -109,29 +152,66 @@ impl Disk {
         let reserve = (stats.f_blocks.saturating_mul(stats.f_frsize) / 10).min(RESERVE_BYTES_MAX);
         let reserve = reserve.max(self.reserve_bytes_min);
         let free = stats.f_bavail.saturating_mul(stats.f_frsize);
-        // It is 0 on a file system that has no fixed number of inodes.
         let inode_reserve = (stats.f_files / 10).min(RESERVE_INODES_MAX);
-        let room_bytes = if stats.f_favail < inode_reserve { 0 } else { free.saturating_sub(reserve) };
+        // Some file systems have no fixed number of inodes.
+        let room_inodes =
+            if stats.f_files == 0 { u64::MAX } else { stats.f_favail.saturating_sub(inode_reserve) };
+        let room_bytes = if room_inodes == 0 { 0 } else { free.saturating_sub(reserve) };
+        let small_only_bytes = reserve / 4;
         Ok(Space {
             room_bytes,
-            bulk_room_bytes: room_bytes.saturating_sub(reserve / 4),
+            bulk_room_bytes: room_bytes.saturating_sub(small_only_bytes),
+            small_only_bytes,
+            overdrawn_bytes: reserve.saturating_sub(free),
+            room_inodes,
             is_short: free / 2 < reserve || stats.f_favail / 2 < inode_reserve,
         })
     }
 
     /// Writes or replaces a file durably. `path` is relative, and its folder's own name is durable only after [`Self::sync_folder`].
     pub fn write(&self, path: &str, bytes: &[u8]) -> io::Result<()> {
-        let temporary = self.root.join(INCOMING).join(format!("{:016x}", rand::random::<u64>()));
+        self.place(self.receive(bytes)?, path)?;
+        self.sync_name(path)
+    }
+
+    fn incoming(&self) -> Incoming {
+        Incoming(self.root.join(INCOMING).join(format!("{:016x}", rand::random::<u64>())))
+    }
+
+    pub fn receive(&self, bytes: &[u8]) -> io::Result<Incoming> {
+        let incoming = self.incoming();
+        write_synced(&incoming.0, bytes).map(|()| incoming)
+    }
+
+    /// Makes a hard link to `twin` in place of a new file. Returns `None` unless that has these bytes and takes another link.
+    pub fn receive_as_link(&self, twin: &str, bytes: &[u8]) -> Option<Incoming> {
+        let incoming = self.incoming();
+        fs::hard_link(self.root.join(twin), &incoming.0).ok()?;
+        let found = self.read(twin, 0..u64::MAX).ok()??;
+        if found.integrity == Integrity::Damaged || found.bytes != bytes {
+            return None;
+        }
+        let file = File::open(&incoming.0).ok()?;
+        // A repair may have replaced the twin in between.
+        let is_same = file.metadata().ok()?.ino() == self.root.join(twin).metadata().ok()?.ino();
+        // An old pack without a manifest would be taken for a failed upload.
+        file.set_modified(SystemTime::now()).and_then(|()| file.sync_all()).ok()?;
+        is_same.then_some(incoming)
+    }
+
+    /// Returns what it has replaced. The name is durable only after [`Self::sync_name`].
+    pub fn place(&self, incoming: Incoming, path: &str) -> io::Result<Option<Fingerprint>> {
         let target = self.root.join(path);
-        let folder = target.parent().unwrap_or(&self.root);
-        let written = write_synced(&temporary, bytes).and_then(|()| {
-            if unless_missing(fs::rename(&temporary, &target))?.is_none() {
-                create_directory(folder)?;
-                fs::rename(&temporary, &target)?;
-            }
-            sync_directory(folder)
-        });
-        written.inspect_err(|_| drop(fs::remove_file(&temporary)))
+        let replaced = self.fingerprint(path)?;
+        if unless_missing(fs::rename(&incoming.0, &target))?.is_none() {
+            create_directory(target.parent().unwrap_or(&self.root))?;
+            fs::rename(&incoming.0, &target)?;
+        }
+        Ok(replaced)
+    }
+
+    pub fn sync_name(&self, path: &str) -> io::Result<()> {
+        sync_directory(self.root.join(path).parent().unwrap_or(&self.root))
     }
 
     /// Makes a hard link, which is durable only after [`Self::sync_folder`]. Returns false if `from` is missing, or `to` exists.
@@ -183,8 +263,33 @@ impl Disk {
         Ok(Some(DiskObject { bytes, size, integrity }))
     }
 
-    pub fn size(&self, path: &str) -> io::Result<Option<u64>> {
-        Ok(unless_missing(fs::metadata(self.root.join(path)))?.map(|file| file.len()))
+    /// Reads as much of the range as the file has, and nothing else. A file that the device cannot read counts as missing.
+    pub fn read_unverified(&self, path: &str, range: Range<u64>) -> io::Result<Option<Vec<u8>>> {
+        let Some(file) = unless_missing(File::open(self.root.join(path)))? else { return Ok(None) };
+        let mut bytes = vec![0; range.end.min(file.metadata()?.len()).saturating_sub(range.start) as usize];
+        match file.read_exact_at(&mut bytes, range.start) {
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => Ok(None),
+            result => result.map(|()| Some(bytes)),
+        }
+    }
+
+    /// Goes by the stored checksum, and does not read the file.
+    pub fn fingerprint(&self, path: &str) -> io::Result<Option<Fingerprint>> {
+        let path = self.root.join(path);
+        let Some(file) = unless_missing(path.metadata())? else { return Ok(None) };
+        let mut checksum = [0; 16];
+        let _ = rustix::fs::getxattr(&path, CHECKSUM_ATTRIBUTE, &mut checksum);
+        Ok(Some(Fingerprint { size: file.len(), checksum: u128::from_le_bytes(checksum) as u64 }))
+    }
+
+    /// The objects in a key's folder, sorted.
+    pub fn objects(&self, folder: &str) -> io::Result<Vec<ObjectName>> {
+        let mut objects = Vec::new();
+        for entry in unless_missing(fs::read_dir(self.root.join(folder)))?.into_iter().flatten() {
+            objects.extend(entry?.file_name().to_str().and_then(ObjectName::parse));
+        }
+        objects.sort_unstable();
+        Ok(objects)
     }
 
     /// The sizes of some files of one folder.
@@ -276,5 +381,17 @@ mod tests {
         file.write_all_at(&[255], 2 * PIECE_BYTES as u64).unwrap();
         assert_eq!(read(0..1).integrity, states[1]);
         assert!(disk.read("keys/k/other", 0..1).unwrap().is_none());
+    }
+
+    #[test]
+    fn only_an_object_with_the_same_bytes_is_shared() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Disk { root: dir.path().join("copy"), reserve_bytes_min: 0 };
+        let _lock = disk.open().unwrap();
+        disk.write("keys/a/o", b"one").unwrap();
+        assert!(disk.receive_as_link("keys/a/o", b"two").is_none());
+        assert!(disk.receive_as_link("keys/a/gone", b"one").is_none());
+        disk.place(disk.receive_as_link("keys/a/o", b"one").unwrap(), "keys/b/o").unwrap();
+        assert_eq!(disk.root.join("keys/b/o").metadata().unwrap().nlink(), 2);
     }
 }

@@ -8,6 +8,8 @@ pub(crate) type Result<T> = std::result::Result<T, CopyError>;
 
 /// What the messages about a full copy begin with.
 pub(crate) const FULL: &str = "the store is full";
+/// What they end with if it lacks inodes.
+pub(crate) const NO_INODES: &str = "its file system has run out of inodes";
 
 /// Members send it to each other, so variants may only be appended.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Encode, Decode)]

@@ -1,6 +1,7 @@
 //! The other members' copies, as the source from which this one gets what it lacks.
 
 use crate::error::{CopyError, Result};
+use crate::key_work::KeyWork;
 use crate::own::OwnCopy;
 use crate::peers::Peers;
 use crate::search::{Found, MissingOn, search};
@@ -9,14 +10,14 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::join_all;
-use holdfast_files::{FilesError, Folder, Objects};
+use holdfast_files::{FilesError, Folder, Objects, Store};
 use holdfast_types::files::CopyId;
 use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 
 /// Saves that are fetched at a time. Each holds its manifest and one more object in memory.
 const FETCHES_MAX: usize = 8;
@@ -78,8 +79,8 @@ pub(crate) struct Fetcher {
     fetching: Arc<Fetching>,
     missing_on: MissingOn,
     needs_room: bool,
-    /// While it is set, a commit waits for this save, and the fetch does not rest.
-    is_urgent: Arc<AtomicBool>,
+    /// The key, if a commit may be waiting for this save.
+    head_of: Option<Arc<KeyWork>>,
     /// Taken at the first read, since most saves need none.
     permit: OnceCell<Option<OwnedSemaphorePermit>>,
     /// When the last read returned. The time since then went into writing that object.
@@ -87,20 +88,27 @@ pub(crate) struct Fetcher {
 }
 
 impl Fetcher {
-    pub fn new(
-        fetching: Arc<Fetching>,
-        missing_on: MissingOn,
-        needs_room: bool,
-        is_urgent: Arc<AtomicBool>,
-    ) -> Self {
+    pub fn new(fetching: Arc<Fetching>, missing_on: MissingOn) -> Self {
         Self {
             fetching,
             missing_on,
-            needs_room,
-            is_urgent,
+            needs_room: true,
+            head_of: None,
             permit: OnceCell::new(),
             returned_at: Mutex::default(),
         }
+    }
+
+    pub fn for_head_of(self, key: Arc<KeyWork>) -> Self {
+        Self { head_of: Some(key), ..self }
+    }
+
+    pub fn even_when_full(self) -> Self {
+        Self { needs_room: false, ..self }
+    }
+
+    pub fn into_store(self) -> Store {
+        Store::of("", Arc::new(self))
     }
 }
 
@@ -121,6 +129,7 @@ impl Objects for Fetcher {
         let fetching = &*self.fetching;
         match fetching.own.check_writable() {
             Err(CopyError::Full(_)) if !self.needs_room => {}
+            Err(CopyError::Full(_)) => return Err(fetching.own.refuse(1).into()),
             writable => writable?,
         }
         self.permit
@@ -135,7 +144,8 @@ impl Objects for Fetcher {
             state.fetched_objects += 1;
             state.fetched_bytes += bytes.len() as u64;
         }
-        if bytes.len() > SMALL_BYTES_MAX && !self.is_urgent.load(Relaxed) {
+        let is_urgent = self.head_of.as_ref().is_some_and(|key| key.state.lock().is_urgent());
+        if bytes.len() > SMALL_BYTES_MAX && !is_urgent {
             let is_live = fetching.last_live_save.lock().is_some_and(|at| at.elapsed() < LIVE_WINDOW);
             let rest = began.elapsed() * if is_live { LIVE_REST_FACTOR } else { REST_FACTOR };
             tokio::time::sleep(rest.min(REST_MAX)).await;

@@ -9,9 +9,9 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use holdfast_core::records::RequiredSave;
 use holdfast_types::KeyConfig;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::mpsc::UnboundedReceiver;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, MissedTickBehavior};
 
 /// The saves of a busy key between two scans cost one check.
 const SCAN_INTERVAL: Duration = Duration::from_millis(200);
@@ -27,7 +27,7 @@ pub(crate) async fn follow(
     doubted: &mut UnboundedReceiver<KeyConfig>,
 ) {
     let own = &completer.own;
-    let replica = &*completer.fetching.peers.replica;
+    let replica = &*completer.replica;
     let mut backlog = Backlog::new(own.state.lock().marker.complete);
     let mut running = FuturesUnordered::new();
     let mut scans = tokio::time::interval(SCAN_INTERVAL);
@@ -39,6 +39,7 @@ pub(crate) async fn follow(
             running.push(catch_up(completer, collector, key));
         }
         tokio::select! {
+            biased;
             _ = scans.tick() => {
                 let room = LACKING_KEYS_MAX.saturating_sub(own.state.lock().progress.lacking_keys);
                 if let Err(error) = scan(replica, &mut backlog, room).await {
@@ -47,7 +48,10 @@ pub(crate) async fn follow(
                 let (progress, resume) = backlog.progress();
                 let mut state = own.state.lock();
                 state.progress = progress;
+                state.stuck_because = backlog.problem();
                 state.marker.complete = resume;
+                // After a long scan the next tick would be due at once, and starve the fetches.
+                scans.reset();
             }
             Some((key, index, outcome)) = running.next() => backlog.finish(key, index, &outcome, Instant::now()),
             Some(key) = doubted.recv() => {
@@ -79,13 +83,13 @@ async fn scan(replica: &(dyn Replica + 'static), backlog: &mut Backlog, room: u6
     Ok(())
 }
 
-/// Returns the index of what it has aimed at.
+/// Returns the log index of the save that it tried to fetch.
 async fn catch_up(
     completer: &Completer,
     collector: &Collector,
     key: KeyConfig,
 ) -> (KeyConfig, u64, Result<()>) {
-    let replica = &completer.fetching.peers.replica;
+    let replica = &completer.replica;
     let read = || {
         Ok((replica.view().required_save(&key)?.unwrap_or_default(), replica.view().copies()?.voters.index))
     };

@@ -7,9 +7,8 @@ use std::io;
 
 /// Also returns the id of its newest manifest, readable or not. It blocks.
 pub(crate) fn identify(disk: &Disk, path: &str) -> io::Result<Option<(Folder, SaveId)>> {
-    let objects = disk.list(path)?.into_iter().filter_map(|(name, _)| ObjectName::parse(&name));
-    let mut manifests: Vec<ObjectName> = objects.filter(|object| object.part == 0).collect();
-    manifests.sort_unstable_by(|a, b| b.cmp(a));
+    let manifests: Vec<ObjectName> =
+        disk.objects(path)?.into_iter().rev().filter(|it| it.part == 0).collect();
     for manifest in &manifests {
         let found = disk.read(&format!("{path}/{manifest}"), 0..SUMMARY_END_MAX)?;
         if let Some((folder, _)) =

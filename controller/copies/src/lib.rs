@@ -4,33 +4,41 @@
 //!   drone ──HTTP──▶ service ──▶ quorum ─┬─▶ local ──▶ completer ──▶ own ──▶ disk
 //!                                       │      ▲          │  ▲
 //!                                       └─▶ peers ◀── fetcher │
-//!   the log of required saves ──▶ follower ───────────────────┴── collector, scrub, upkeep
+//!   the log of required saves ──▶ follower ───────────────────┴── collector, reclaimer, scrub, upkeep
 //! ```
 //!
 //! Objects never change, and the Raft log says which save counts, so the store needs no consensus of its own. The rules are in
-//! [`holdfast_types::files::Voters`], and `docs/internals/mechanisms.md` gives the reasons.
+//! [`holdfast_types::files::Voters`], and `docs/internals/mechanisms.md` gives the reasons. `key_state` orders the work on
+//! one key, and `opening` decides whether a directory is the one that it claims to be.
 //!
 //! Invariants:
 //!
 //! 1. A copy takes a save's manifest, and confirms the save, only after it has synced every object that the save needs.
 //! 2. A copy that publishes a log index has every required save up to it, or a later one of the same key, unless no member has it.
 //! 3. A copy that cannot respond is an error, and never counts as empty.
-//! 4. A copy deletes only by a committed save, and never what a save that it confirms relies on.
+//! 4. A copy deletes only what a committed save has superseded, and never what a save that it confirms relies on.
 //! 5. Nothing here holds a thread, a connection or unbounded memory of the replica, whatever its own disk or a member does.
 
 mod backlog;
 mod collector;
 mod completer;
+mod contents;
 mod disk;
 mod error;
 mod fetcher;
 mod follower;
 mod identify;
+mod inspection;
+mod key_state;
+mod key_work;
 mod local;
 mod marker;
+mod opening;
 mod own;
+mod own_objects;
 mod peers;
 mod quorum;
+mod reclaimer;
 mod replica;
 mod scrub;
 mod search;

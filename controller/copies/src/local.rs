@@ -7,11 +7,13 @@ use crate::error::{CopyError, Result};
 use crate::fetcher::Fetching;
 use crate::follower::follow;
 use crate::identify::identify;
-use crate::own::OwnCopy;
+use crate::inspection::inspect;
+use crate::own::{ObjectSource, OwnCopy};
 use crate::peers::{Peers, Replied, SMALL_REQUESTS_MAX, WORK_TIMEOUT};
+use crate::reclaimer::Reclaimer;
 use crate::replica::{Channel, key_of};
 use crate::scrub::Scrubber;
-use crate::upkeep::{copy_earlier_claims, keep_open};
+use crate::upkeep::{await_witnesses, keep_earlier_claims, keep_open};
 use crate::wire::{Frame, Integrity, Reply, Request};
 use bytes::Bytes;
 use futures::StreamExt;
@@ -19,20 +21,27 @@ use futures::stream::FuturesUnordered;
 use holdfast_files::{Folder, ObjectName};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::io::BufReader;
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// Bounds of one page of a take-over's listing.
 const KEYS_PER_PAGE: usize = 4_096;
 const PAGE_TIME_MAX: Duration = Duration::from_secs(2);
 const NAME_BYTES_MAX: usize = 255;
-const REGISTRATION_POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// For how long after a read its save is kept: for a client, and for another copy, which reads most saves of a busy key while it lags.
+const CLIENT_HOLD: Duration = Duration::from_secs(60);
+const COPY_HOLD: Duration = Duration::from_secs(15);
+/// How often a write that a full copy has refused is tried again after a collection.
+const FULL_RETRIES: usize = 2;
 
 #[derive(Debug, Clone)]
 pub struct CopySettings {
     pub dir: PathBuf,
+    /// A file beside the replica's state, in which the member records which directory it has, and on which mount.
+    pub last_opened: PathBuf,
     /// The least that it leaves free on its file system.
     pub reserve_bytes_min: u64,
     /// For how long daily and displaced saves are kept.
@@ -44,6 +53,8 @@ pub(crate) struct LocalCopy {
     pub own: Arc<OwnCopy>,
     completer: Arc<Completer>,
     collector: Collector,
+    reclaimer: Reclaimer,
+    last_opened: PathBuf,
     scrub_every_ms: u64,
 }
 
@@ -55,20 +66,20 @@ pub fn is_valid_name(folder: &Folder, name: &str) -> bool {
         Folder::Owners | Folder::Probes => {
             (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain)
         }
-        Folder::Controllers => false,
+        Folder::Controllers | Folder::Generations => false,
     }
 }
 
 impl LocalCopy {
     pub fn new(settings: CopySettings, peers: Arc<Peers>) -> Self {
-        let own = Arc::new(OwnCopy::new(Disk {
-            root: settings.dir,
-            reserve_bytes_min: settings.reserve_bytes_min,
-        }));
+        let disk = Disk { root: settings.dir, reserve_bytes_min: settings.reserve_bytes_min };
+        let own = Arc::new(OwnCopy::new(disk, peers.replica.clone()));
         let completer = Arc::new(Completer::new(Fetching::new(own.clone(), peers), settings.keep_ms));
         Self {
             own,
             collector: Collector::new(completer.clone()),
+            reclaimer: Reclaimer::new(completer.clone()),
+            last_opened: settings.last_opened,
             completer,
             scrub_every_ms: settings.scrub_every_ms,
         }
@@ -78,26 +89,56 @@ impl LocalCopy {
         let Self { completer, collector, .. } = self;
         let (doubt, mut doubted) = mpsc::unbounded_channel();
         let scrubber = Scrubber { completer, collector, doubted: &doubt, every_ms: self.scrub_every_ms };
-        keep_open(completer, async || {
+        keep_open(completer, &self.last_opened, async || {
             // A replica that has applied that has also applied every save that an earlier directory has confirmed.
             while !self.is_registered() {
-                sleep(REGISTRATION_POLL).await;
+                sleep(POLL_INTERVAL).await;
             }
-            let _ = tokio::join!(
-                follow(completer, collector, &mut doubted),
-                collector.run(),
-                scrubber.run(),
-                copy_earlier_claims(completer)
-            );
+            let work = async {
+                inspect(completer).await;
+                let following = follow(completer, collector, &mut doubted);
+                tokio::join!(following, collector.run(), self.reclaimer.run(), scrubber.run());
+            };
+            tokio::join!(work, await_witnesses(completer), keep_earlier_claims(completer));
         })
         .await;
     }
 
     fn is_registered(&self) -> bool {
-        let replica = &self.completer.fetching.peers.replica;
+        let replica = &self.completer.replica;
         let recorded =
             replica.view().copies().ok().and_then(|it| it.voters.directories.get(&replica.id()).copied());
         recorded.is_some() && recorded == self.own.directory().ok()
+    }
+
+    pub fn note_client_read(&self, folder: &Folder, name: &str, offset: u64) {
+        self.completer.note_read(folder, name, offset, CLIENT_HOLD);
+    }
+
+    /// Returns once a restart would not forget it.
+    async fn begin_verification(&self) {
+        let state = &self.own.state;
+        state.lock().marker.is_verifying = true;
+        state.lock().marker.scrubbed_key = None;
+        self.own.verification.notify_one();
+        let is_written = || {
+            let state = state.lock();
+            state.written.is_verifying || !state.marker.is_verifying
+        };
+        while !is_written() {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// The wait for room is outside the request, since a key cannot be collected while one of its saves is being completed.
+    async fn handle_with_room(&self, request: Request, payload: Bytes) -> Result<Replied> {
+        let mut retries = 0..FULL_RETRIES;
+        loop {
+            match self.handle(request.clone(), payload.clone()).await {
+                Err(CopyError::Full(_)) if retries.next().is_some() => self.reclaimer.wait_for_pass().await,
+                handled => return handled,
+            }
+        }
     }
 
     async fn handle(&self, request: Request, payload: Bytes) -> Result<Replied> {
@@ -116,7 +157,7 @@ impl LocalCopy {
         let reply = match request {
             Request::Put { folder, name } => {
                 key_of(&folder).inspect(|key| self.collector.note_upload(key));
-                own.write(&folder, &name, payload).await?;
+                own.write(&folder, &name, payload, ObjectSource::Client).await?;
                 key_of(&folder).inspect(|key| self.collector.note_late_upload(key));
                 Reply::Stored(directory)
             }
@@ -133,6 +174,7 @@ impl LocalCopy {
                 size.map_or(Reply::Lacks(directory), |size| Reply::Object(size, Integrity::Good))
             }
             Request::Get { folder, name, range } => {
+                self.completer.note_read(&folder, &name, range.as_ref().map_or(0, |it| it.start), COPY_HOLD);
                 own.read(&folder, &name, range).await?.map_or(Reply::Lacks(directory), |found| {
                     bytes = found.bytes.into();
                     Reply::Object(found.size, found.integrity)
@@ -155,6 +197,21 @@ impl LocalCopy {
             }
             Request::Keys { after } => own.on_disk(true, move |_, disk| keys_after(disk, &after)).await?,
             Request::Report => Reply::Report(Box::new(own.report())),
+            Request::Reading { folder, name, offset } => {
+                self.note_client_read(&folder, &name, offset);
+                Reply::Done
+            }
+            Request::Verify => {
+                self.begin_verification().await;
+                Reply::Done
+            }
+            Request::ScrubReport => {
+                let state = own.state.lock();
+                Reply::ScrubReport {
+                    is_verifying: state.marker.is_verifying,
+                    repaired_objects: state.repaired_objects,
+                }
+            }
         };
         if opened.has_changed().unwrap_or(true) {
             return Err(CopyError::Busy(own.named("it has been replaced")));
@@ -179,7 +236,7 @@ fn keys_after(disk: &Disk, after: &str) -> std::io::Result<Reply> {
 /// Serves a request of any member, this one included.
 pub(crate) async fn handle(local: Option<&LocalCopy>, request: Request, payload: Bytes) -> Result<Replied> {
     let local = local.ok_or_else(|| CopyError::Failed("it has no --files-dir".into()))?;
-    let handled = timeout(WORK_TIMEOUT, local.handle(request, payload)).await;
+    let handled = timeout(WORK_TIMEOUT, local.handle_with_room(request, payload)).await;
     handled.unwrap_or_else(|_| Err(CopyError::Failed(local.own.named("its disk does not respond"))))
 }
 
@@ -201,6 +258,7 @@ pub(crate) async fn serve(local: Option<&LocalCopy>, channel: Box<dyn Channel>) 
         let mut running = FuturesUnordered::new();
         loop {
             tokio::select! {
+                biased;
                 request = requests.next(), if running.len() < SMALL_REQUESTS_MAX => match request {
                     Some(frame) => running.push(respond(frame)),
                     None => return,
@@ -217,6 +275,7 @@ pub(crate) async fn serve(local: Option<&LocalCopy>, channel: Box<dyn Channel>) 
         }
     };
     tokio::select! {
+        biased;
         () = work => {}
         () = write => {}
     }

@@ -16,16 +16,31 @@ pub(crate) struct Marker {
     pub complete: u64,
     /// The keys that were last saved up to this index have been collected since.
     pub collected: u64,
-    /// The size of its objects. After a crash it may be a little off until the next scrub.
+    /// The size of its objects. They are measured again whenever the directory is opened.
     pub bytes: u64,
     /// When the last scrub ended, in milliseconds since 1970.
     pub scrubbed_ms: u64,
     /// The namespace and name up to which the present scrub has got.
     pub scrubbed_key: Option<(String, String)>,
     pub voters: Option<RecordedVoters>,
+    /// Identifies the inode of `keys/`, which a copy of the directory does not share. Version 0.5 leaves it 0.
+    pub inode: u64,
+    /// It replaces another directory, and confirms no save until enough voters have noted that.
+    pub is_unannounced: bool,
+    /// An operator is waiting for the present scrub.
+    pub is_verifying: bool,
 }
 
 impl Marker {
+    /// Withdraws the claim to have any save, until the copy has caught up again.
+    pub fn start_over(&mut self) {
+        self.complete = 0;
+        self.collected = 0;
+        if let Some(voters) = &mut self.voters {
+            voters.was_complete = false;
+        }
+    }
+
     pub fn text(&self) -> String {
         let json = serde_json::to_string(self).unwrap_or_default();
         format!("{json}\n{:016x}\n", xxh3_64(json.as_bytes()))

@@ -2,21 +2,25 @@
 //!
 //! The disk is used only from a bounded number of threads. If it hangs, they do, and nothing else in the controller.
 
-use crate::disk::{Disk, DiskObject, Space, unless_missing};
-use crate::error::{CopyError, FULL, Result};
+use crate::contents::{Contents, Fingerprint};
+use crate::disk::{Disk, DiskObject, Incoming, Space, fingerprint_of, unless_missing};
+use crate::error::{CopyError, FULL, NO_INODES, Result};
 use crate::marker::Marker;
+use crate::opening::CONSENT;
+use crate::replica::Replica;
 use crate::wire::{Integrity, Progress, Report, SMALL_BYTES_MAX, is_bulk_read};
-use async_trait::async_trait;
 use bytes::Bytes;
-use holdfast_files::{FilesError, Folder, ObjectName, Objects, identify_manifest};
+use holdfast_files::{Folder, ObjectName, identify_manifest};
 use holdfast_types::files::{DirectoryId, SaveKind};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::io;
 use std::ops::Range;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
-use tokio::sync::{Notify, Semaphore, watch};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::sync::{Notify, Semaphore, oneshot, watch};
+use tokio::time::Instant;
 
 /// Threads for small objects, whose syncs then share commits of the file system's journal, and for all other work.
 const SMALL_THREADS: usize = 32;
@@ -25,14 +29,57 @@ const BULK_THREADS: usize = 2;
 const STALL: Duration = Duration::from_secs(5);
 /// Bounds the memory of a copy that is damaged throughout. The scrub finds the others again.
 const DAMAGED_MAX: usize = 10_000;
+/// Fetched objects of one size are written one at a time, so that the second of two equal ones finds the first.
+const FETCH_LANES: usize = 16;
 
-/// The names that a collection must not delete, because a save has come to rely on them since it began.
-type Pins = Arc<Mutex<HashSet<String>>>;
+/// The problem of a directory whose first attempt to open has not ended.
+pub(crate) const OPENING: &str = "it is not open yet";
+
+/// What a collection shares with the threads that use its folder. It lasts until its last deletion has left the disk.
+#[derive(Default)]
+struct Pins {
+    /// What a save has come to rely on since the collection began. It is locked during a deletion, and so only on the disk's threads.
+    names: Mutex<HashSet<String>>,
+    is_stopped: AtomicBool,
+}
+
+/// Allows deletions in one folder while it exists.
+pub(crate) struct Deleting(Arc<Pins>);
+
+impl Deleting {
+    pub fn was_stopped(&self) -> bool {
+        self.0.is_stopped.load(SeqCst)
+    }
+}
+
+impl Drop for Deleting {
+    fn drop(&mut self) {
+        self.0.is_stopped.store(true, SeqCst);
+    }
+}
+
+/// Counts as in progress on the disk until it is dropped.
+struct Operation(Arc<OwnCopy>, u64);
+
+impl Drop for Operation {
+    fn drop(&mut self) {
+        self.0.state.lock().operations.remove(&self.1);
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ObjectSource {
+    Client,
+    /// What another copy has must fit here too. So it shares the file of an equal object, as a fork does there, and may use all room.
+    OtherCopy,
+}
 
 #[derive(Default)]
 pub(crate) struct CopyState {
     /// It is written to the disk from time to time.
     pub marker: Marker,
+    /// The marker that the disk has.
+    pub written: Marker,
     pub progress: Progress,
     /// The marker on the disk has the voters as of this log index. No later one is published as complete.
     pub noted_index: u64,
@@ -40,6 +87,11 @@ pub(crate) struct CopyState {
     pub epoch: u64,
     pub foreign_epoch: u64,
     pub space: Space,
+    pub contents: Contents,
+    /// The most room that a refused write has needed since the reclaimer last looked.
+    pub wanted_room_bytes: Option<u64>,
+    /// Why the copy cannot become complete.
+    pub stuck_because: Option<String>,
     pub has_checksums: bool,
     /// Why the directory is not open.
     pub closed_because: Option<String>,
@@ -56,16 +108,20 @@ pub(crate) struct CopyState {
     /// When each operation in progress began, by its number.
     operations: BTreeMap<u64, Instant>,
     next_operation: u64,
-    collection: Option<(Folder, Pins)>,
+    collections: BTreeMap<Folder, Weak<Pins>>,
 }
 
 pub(crate) struct OwnCopy {
     disk: Disk,
+    replica: Arc<dyn Replica>,
     pub state: Mutex<CopyState>,
     /// The directory's id while it is open. All that is known of its content is void when this is sent, even with the same id.
     pub opened: watch::Sender<Option<DirectoryId>>,
     /// An object has failed its check.
     pub suspicion: Notify,
+    /// An operator has asked for a scrub.
+    pub verification: Notify,
+    fetch_lanes: [tokio::sync::Mutex<()>; FETCH_LANES],
     small_threads: Arc<Semaphore>,
     bulk_threads: Arc<Semaphore>,
 }
@@ -87,13 +143,16 @@ fn is_taken_when_full(folder: &Folder, name: &str, bytes: &[u8]) -> bool {
 }
 
 impl OwnCopy {
-    pub fn new(disk: Disk) -> Self {
-        let state = CopyState { closed_because: Some("it is not open yet".into()), ..CopyState::default() };
+    pub fn new(disk: Disk, replica: Arc<dyn Replica>) -> Self {
+        let state = CopyState { closed_because: Some(OPENING.into()), ..CopyState::default() };
         Self {
             disk,
+            replica,
             state: Mutex::new(state),
             opened: watch::Sender::new(None),
             suspicion: Notify::new(),
+            verification: Notify::new(),
+            fetch_lanes: Default::default(),
             small_threads: Arc::new(Semaphore::new(SMALL_THREADS)),
             bulk_threads: Arc::new(Semaphore::new(BULK_THREADS)),
         }
@@ -121,22 +180,60 @@ impl OwnCopy {
         let state = self.state.lock();
         match stall.or(state.write_failure.clone()) {
             Some(why) => Err(CopyError::Failed(why)),
-            None if state.space.room_bytes == 0 => Err(self.full()),
+            None if state.space.room_bytes == 0 => Err(self.full(state.space)),
             None => Ok(()),
         }
     }
 
-    fn full(&self) -> CopyError {
-        CopyError::Full(format!("{FULL}: {}", self.named("only the reserve of its disk is free")))
+    fn full(&self, space: Space) -> CopyError {
+        let why = match space.room_inodes {
+            0 => NO_INODES,
+            _ => "only the reserve of its disk is free",
+        };
+        CopyError::Full(format!("{FULL}: {}", self.named(why)))
+    }
+
+    /// Asks the reclaimer for room, and returns the error for the write that lacks it.
+    pub fn refuse(&self, needed_room_bytes: u64) -> CopyError {
+        let mut state = self.state.lock();
+        state.wanted_room_bytes = state.wanted_room_bytes.max(Some(needed_room_bytes));
+        self.full(state.space)
+    }
+
+    pub async fn refresh_space(self: &Arc<Self>) -> Result<Space> {
+        let space = self.on_disk(false, |_, disk| disk.space()).await?;
+        self.state.lock().space = space;
+        Ok(space)
+    }
+
+    /// Fails while this directory must confirm no save.
+    pub fn check_announced(&self) -> Result<()> {
+        if !self.state.lock().marker.is_unannounced {
+            return Ok(());
+        }
+        Err(CopyError::Failed(self.named(format_args!(
+            "it replaces another directory, and counts once the other controllers have noted that; start them, or create the \
+             file {CONSENT} in it if the old directory is gone for good"
+        ))))
+    }
+
+    pub fn has_damage(&self, folder: &Folder) -> bool {
+        self.state
+            .lock()
+            .damaged
+            .range((folder.clone(), String::new())..)
+            .next()
+            .is_some_and(|it| it.0 == *folder)
     }
 
     pub fn report(&self) -> Report {
         let directory = self.directory().ok();
-        let problem = self.check_writable().err().map(|error| error.to_string());
+        let problem =
+            self.check_writable().and_then(|()| self.check_announced()).err().map(|error| error.to_string());
         let state = self.state.lock();
         Report {
             directory,
-            voters: state.marker.voters.clone(),
+            voters: state.written.voters.clone(),
             epoch: state.epoch,
             foreign_epoch: state.foreign_epoch,
             progress: Progress {
@@ -146,7 +243,7 @@ impl OwnCopy {
             bytes: state.marker.bytes,
             room_bytes: state.space.bulk_room_bytes,
             damaged_objects: state.damaged.len() as u64,
-            problem,
+            problem: problem.or(state.stuck_because.clone()),
             has_checksums: state.has_checksums,
         }
     }
@@ -159,36 +256,77 @@ impl OwnCopy {
     ) -> Result<T> {
         let permit =
             if is_bulk { &self.bulk_threads } else { &self.small_threads }.clone().acquire_owned().await;
-        let this = self.clone();
-        let task = tokio::task::spawn_blocking(move || {
-            let _permit = permit;
-            let number = {
-                let mut state = this.state.lock();
-                let number = state.next_operation;
-                state.next_operation += 1;
-                state.operations.insert(number, Instant::now());
-                number
-            };
-            let result = holdfast_files::yielding(is_bulk, || work(&this, &this.disk)).flatten();
-            this.state.lock().operations.remove(&number);
-            result
+        let operation = {
+            let mut state = self.state.lock();
+            let number = state.next_operation;
+            state.next_operation += 1;
+            state.operations.insert(number, Instant::now());
+            Operation(self.clone(), number)
+        };
+        let (sender, result) = oneshot::channel();
+        let run = move || {
+            let result = work(&operation.0, &operation.0.disk);
+            drop((operation, permit));
+            drop(sender.send(result));
+        };
+        self.replica.spawn_disk_work(is_bulk, Box::new(run));
+        let result = result.await.unwrap_or_else(|_| Err(io::Error::other("its thread has failed")));
+        result.map_err(|error| CopyError::Failed(self.named(error)))
+    }
+
+    fn note_write(&self, written: io::Result<()>) -> io::Result<()> {
+        let failure = written.as_ref().err().map(|error| match self.disk.space() {
+            Ok(space) if error.kind() == io::ErrorKind::StorageFull && space.room_bytes == 0 => {
+                self.full(space).to_string()
+            }
+            _ => self.named(error),
         });
-        task.await
-            .unwrap_or_else(|error| Err(error.into()))
-            .map_err(|error| CopyError::Failed(self.named(error)))
+        self.state.lock().write_failure = failure;
+        written
     }
 
     /// Notes how a write has ended. It blocks.
     pub fn write_file(&self, path: &str, bytes: &[u8]) -> io::Result<()> {
-        let written = self.disk.write(path, bytes);
-        self.state.lock().write_failure = written.as_ref().err().map(|error| self.named(error));
-        written
+        self.note_write(self.disk.write(path, bytes))
+    }
+
+    /// Only keys' objects count towards the copy's size.
+    fn note_change(&self, path: &str, before: Option<Fingerprint>, after: Option<Fingerprint>) {
+        if let Some((folder, name)) = path.rsplit_once('/')
+            && folder.starts_with(holdfast_files::KEYS)
+            && let Some(object) = ObjectName::parse(name)
+        {
+            let [removed, added] = [before, after].map(|it| it.map_or(0, |it| it.size));
+            let mut state = self.state.lock();
+            state.marker.bytes = (state.marker.bytes + added).saturating_sub(removed);
+            state.contents.change(folder, object, before, after);
+        }
+    }
+
+    /// Links to an equal object under another path, if the copy has one. It blocks.
+    fn share(&self, path: &str, bytes: &[u8], content: Fingerprint) -> Option<Incoming> {
+        let twin = self.state.lock().contents.find(content).filter(|twin| twin != path)?;
+        let shared = self.disk.receive_as_link(&twin, bytes);
+        if shared.is_none() {
+            self.state.lock().contents.remove_from_index(content);
+        }
+        shared
     }
 
     /// An object never changes, so an existing one is replaced only if it cannot be shown to be good.
-    pub async fn write(self: &Arc<Self>, folder: &Folder, name: &str, bytes: Bytes) -> Result<()> {
+    pub async fn write(
+        self: &Arc<Self>,
+        folder: &Folder,
+        name: &str,
+        bytes: Bytes,
+        source: ObjectSource,
+    ) -> Result<()> {
         let object = (folder.clone(), name.to_owned());
         let is_bulk = bytes.len() > SMALL_BYTES_MAX;
+        let is_fetched = source == ObjectSource::OtherCopy;
+        // A small object must not queue behind bulk.
+        let lane = &self.fetch_lanes[(2 * bytes.len() + usize::from(is_bulk)) % FETCH_LANES];
+        let _lane = if is_fetched { Some(lane.lock().await) } else { None };
         let write = move |this: &Self, disk: &Disk| {
             let (folder, name) = &object;
             let path = format!("{}/{name}", folder.path());
@@ -201,23 +339,30 @@ impl OwnCopy {
                     return Err(io::Error::other(format!("{path} exists, and has another content")));
                 }
                 this.state.lock().damaged.remove(&object);
-                return disk.sync_folder(&folder.path()).map(|()| true);
+                return disk.sync_folder(&folder.path()).map(Ok);
             }
+            let content = fingerprint_of(&bytes);
+            let shared = if is_fetched { this.share(&path, &bytes, content) } else { None };
             let space = disk.space()?;
             this.state.lock().space = space;
-            let needed_room = if is_bulk { bytes.len() as u64 } else { 1 };
-            let room = if is_bulk { space.bulk_room_bytes } else { space.room_bytes };
-            if room < needed_room && existing.is_none() && !is_taken_when_full(folder, name, &bytes) {
-                return Ok(false);
+            let needed_room = match source {
+                _ if !is_bulk => 1,
+                ObjectSource::OtherCopy => content.size,
+                ObjectSource::Client => content.size + space.small_only_bytes,
+            };
+            let takes_room = shared.is_none() && existing.is_none();
+            if space.room_bytes < needed_room && takes_room && !is_taken_when_full(folder, name, &bytes) {
+                return Ok(Err(this.refuse(needed_room)));
             }
-            this.write_file(&path, &bytes)?;
+            this.note_write(shared.map_or_else(|| disk.receive(&bytes), Ok).and_then(|incoming| {
+                this.note_change(&path, disk.place(incoming, &path)?, Some(content));
+                disk.sync_name(&path)
+            }))?;
             let mut state = this.state.lock();
-            state.marker.bytes =
-                (state.marker.bytes + bytes.len() as u64).saturating_sub(existing.map_or(0, |it| it.size));
             state.repaired_objects += u64::from(state.damaged.remove(&object));
-            Ok(true)
+            Ok(Ok(()))
         };
-        if self.on_disk(is_bulk, write).await? { Ok(()) } else { Err(self.full()) }
+        self.on_disk(is_bulk, write).await?
     }
 
     /// Leaves out the objects that this copy lacks or knows to be damaged. It fetches those when it completes the save that needs them.
@@ -234,10 +379,9 @@ impl OwnCopy {
         self.on_disk(false, move |this, disk| {
             disk.create_folder(&to)?;
             for ((name, new_name), size) in names.iter().zip(sizes) {
-                if let Some(size) = size
-                    && disk.link(&format!("{from}/{name}"), &format!("{to}/{new_name}"))?
-                {
-                    this.state.lock().marker.bytes += size;
+                let path = format!("{to}/{new_name}");
+                if size.is_some() && disk.link(&format!("{from}/{name}"), &path)? {
+                    this.note_change(&path, None, disk.fingerprint(&path)?);
                 }
             }
             disk.sync_folder(&to)
@@ -279,7 +423,7 @@ impl OwnCopy {
     pub async fn sizes(self: &Arc<Self>, folder: &Folder, names: Vec<String>) -> Result<Vec<Option<u64>>> {
         let folder = folder.clone();
         self.on_disk(false, move |this, disk| {
-            this.pins(&folder).inspect(|pins| pins.lock().extend(names.iter().cloned()));
+            this.pins(&folder).inspect(|pins| pins.names.lock().extend(names.iter().cloned()));
             let sizes = disk.sizes(&folder.path(), &names)?;
             let damaged = &this.state.lock().damaged;
             let is_good = |name| damaged.is_empty() || !damaged.contains(&(folder.clone(), name));
@@ -292,12 +436,15 @@ impl OwnCopy {
         self.on_disk(false, move |_, disk| disk.list(&path)).await
     }
 
+    /// Fails unless a [`Deleting`] allows it.
     pub async fn delete(self: &Arc<Self>, folder: &Folder, name: &str) -> Result<()> {
         let object = (folder.clone(), name.to_owned());
+        let pins = self.pins(folder);
         self.on_disk(true, move |this, disk| {
-            let pins = this.pins(&object.0).unwrap_or_default();
-            let pins = pins.lock();
-            if !pins.contains(&object.1) {
+            let pins = pins.filter(|pins| !pins.is_stopped.load(SeqCst));
+            let pins = pins.ok_or_else(|| io::Error::other("the collection was stopped"))?;
+            let pinned = pins.names.lock();
+            if !pinned.contains(&object.1) {
                 this.remove_file(disk, &format!("{}/{}", object.0.path(), object.1))?;
                 this.state.lock().damaged.remove(&object);
             }
@@ -308,57 +455,30 @@ impl OwnCopy {
 
     /// It blocks.
     pub fn remove_file(&self, disk: &Disk, path: &str) -> io::Result<()> {
-        let size = disk.size(path)?.unwrap_or(0);
-        unless_missing(std::fs::remove_file(disk.root.join(path)))?;
-        let marker = &mut self.state.lock().marker;
-        marker.bytes = marker.bytes.saturating_sub(size);
+        let content = disk.fingerprint(path)?;
+        if unless_missing(std::fs::remove_file(disk.root.join(path)))?.is_some() {
+            self.note_change(path, content, None);
+        }
         Ok(())
     }
 
-    /// Names the one folder that is being collected.
-    pub fn set_collection(&self, folder: Option<Folder>) {
-        self.state.lock().collection = folder.map(|folder| (folder, Pins::default()));
+    /// Returns `None` while a deletion of an earlier collection is still on the disk.
+    pub fn begin_deleting(&self, folder: Folder) -> Option<Deleting> {
+        let collections = &mut self.state.lock().collections;
+        collections.retain(|_, pins| pins.strong_count() > 0);
+        if collections.contains_key(&folder) {
+            return None;
+        }
+        let pins = Arc::default();
+        collections.insert(folder, Arc::downgrade(&pins));
+        Some(Deleting(pins))
     }
 
-    fn pins(&self, folder: &Folder) -> Option<Pins> {
-        self.state.lock().collection.as_ref().filter(|(of, _)| of == folder).map(|(_, pins)| pins.clone())
-    }
-}
-
-/// The copy as a store of its own, in which a damaged object is missing.
-pub(crate) struct OwnObjects(pub Arc<OwnCopy>);
-
-type FilesResult<T> = std::result::Result<T, FilesError>;
-
-#[async_trait]
-impl Objects for OwnObjects {
-    async fn put(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> FilesResult<()> {
-        Ok(self.0.write(folder, name, holdfast_files::joined(pieces)).await?)
+    pub fn stop_deleting(&self, folder: &Folder) {
+        self.pins(folder).inspect(|pins| pins.is_stopped.store(true, SeqCst));
     }
 
-    async fn get(
-        &self,
-        folder: &Folder,
-        name: &str,
-        range: Option<Range<u64>>,
-    ) -> FilesResult<Option<Bytes>> {
-        let found = self.0.read(folder, name, range).await?;
-        Ok(found.filter(|it| it.integrity != Integrity::Damaged).map(|it| it.bytes.into()))
-    }
-
-    async fn size(&self, folder: &Folder, name: &str) -> FilesResult<Option<u64>> {
-        Ok(self.0.sizes(folder, vec![name.to_owned()]).await?.pop().flatten())
-    }
-
-    async fn sizes(&self, folder: &Folder, names: Vec<String>) -> FilesResult<Vec<Option<u64>>> {
-        Ok(self.0.sizes(folder, names).await?)
-    }
-
-    async fn list(&self, folder: &Folder) -> FilesResult<Vec<(String, u64)>> {
-        Ok(self.0.list(folder.path()).await?)
-    }
-
-    async fn delete(&self, folder: &Folder, name: &str) -> FilesResult<()> {
-        Ok(self.0.delete(folder, name).await?)
+    fn pins(&self, folder: &Folder) -> Option<Arc<Pins>> {
+        self.state.lock().collections.get(folder)?.upgrade()
     }
 }

@@ -84,6 +84,7 @@ impl Connection {
                 }
             };
             tokio::select! {
+                biased;
                 () = read => {}
                 () = write => {}
                 () = connection.closed.cancelled() => {}

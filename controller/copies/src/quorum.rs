@@ -1,6 +1,6 @@
 //! The store as a whole: a write needs a majority of the voters' copies, a listing too, and a read one copy.
 
-use crate::error::{CopyError, FULL, Result, reasons};
+use crate::error::{CopyError, FULL, NO_INODES, Result, reasons};
 use crate::local::{LocalCopy, handle};
 use crate::peers::{Peers, Replied, Window};
 use crate::replica::key_of;
@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use holdfast_core::codec::FORMAT_LEVEL_COPIES;
+use holdfast_core::codec::{FORMAT_LEVEL_COPIES, FORMAT_LEVEL_COPY_REQUESTS};
 use holdfast_files::cluster::COPIES_TIMEOUT;
 use holdfast_files::{FilesError, Folder, ObjectName, Objects};
 use holdfast_types::files::{CLUSTER_STORE, CopyId, SaveId, Voters};
@@ -19,13 +19,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long a listing waits for a majority of copies that have caught up, once any majority has responded.
 const LISTING_GRACE: Duration = Duration::from_secs(1);
 /// For how long the confirmations of a manifest's upload serve for its commit. A proposal can take as long.
 const CONFIRMED_FOR: Duration = Duration::from_secs(1);
+/// How long the notice of a read waits for a slot in a member's window.
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct Confirmed {
     at: Instant,
@@ -116,12 +118,12 @@ impl Quorum {
                 Ok(_) => CopyError::Failed("its reply is of another kind".into()),
                 Err(error) => error,
             };
-            if may_pass(&error) {
+            if is_transient(&error) {
                 asked.push(ask(member, RETRY_PAUSE));
             }
             errors.insert(member, error);
-            let hopeless = |member: &&u64| errors.get(*member).is_some_and(|error| !may_pass(error));
-            if voters.sets.iter().any(|set| 2 * set.iter().filter(hopeless).count() >= set.len()) {
+            let has_failed = |member: &&u64| errors.get(*member).is_some_and(|error| !is_transient(error));
+            if voters.sets.iter().any(|set| 2 * set.iter().filter(has_failed).count() >= set.len()) {
                 break;
             }
         }
@@ -168,6 +170,9 @@ impl Quorum {
         self.check_level()?;
         let missing_on =
             if range.as_ref().is_some_and(Range::is_empty) { MissingOn::Majority } else { MissingOn::All };
+        if missing_on == MissingOn::All {
+            self.announce_read(&folder, &name, range.as_ref().map_or(0, |range| range.start))?;
+        }
         let is_bulk = is_bulk_read(range.as_ref());
         let request = Request::Get { folder, name, range };
         let mut members = self.peers.sources()?;
@@ -185,6 +190,23 @@ impl Quorum {
                 self.peers.note_source(it.member);
             }
         }))
+    }
+
+    /// Makes every copy keep the save that is being read, since the reader's next request may reach another controller.
+    fn announce_read(&self, folder: &Folder, name: &str, offset: u64) -> Result<()> {
+        if let Some(local) = &self.local {
+            local.note_client_read(folder, name, offset);
+        }
+        if self.peers.replica.view().format_level()? >= FORMAT_LEVEL_COPY_REQUESTS {
+            for member in self.peers.sources()? {
+                let peers = self.peers.clone();
+                let notice = Request::Reading { folder: folder.clone(), name: name.to_owned(), offset };
+                tokio::spawn(async move {
+                    timeout(NOTICE_TIMEOUT, peers.ask(member, notice, Bytes::new())).await
+                });
+            }
+        }
+        Ok(())
     }
 
     /// As [`Self::list`], without the saves of earlier epochs that a take-over has passed over. A drone would start from the newest.
@@ -242,7 +264,7 @@ impl Quorum {
     }
 }
 
-fn may_pass(error: &CopyError) -> bool {
+fn is_transient(error: &CopyError) -> bool {
     matches!(error, CopyError::Busy(_) | CopyError::Unreachable(_))
 }
 
@@ -250,17 +272,19 @@ fn may_pass(error: &CopyError) -> bool {
 fn verdict(mut errors: BTreeMap<u64, CopyError>) -> CopyError {
     // The request may have ended before the others could respond.
     if errors.values().any(|error| matches!(error, CopyError::Missing(_) | CopyError::Full(_))) {
-        errors.retain(|_, error| !may_pass(error));
+        errors.retain(|_, error| !is_transient(error));
     }
     if let Some(missing) = errors.values().find(|error| matches!(error, CopyError::Missing(_))) {
         return missing.clone();
     }
     let full = errors.iter().filter(|(_, error)| matches!(error, CopyError::Full(_)));
+    let lacks_inodes = full.clone().any(|(_, error)| error.to_string().ends_with(NO_INODES));
+    let lacking = if lacks_inodes { "inodes" } else { "disk space" };
     let full: Vec<String> = full.map(|(member, _)| member.to_string()).collect();
     let text = format!("too few of the controllers' copies can be used ({})", reasons(&errors));
     match () {
         () if !full.is_empty() => CopyError::Full(format!(
-            "{FULL} on controller {}; delete files or add disk space, and see `holdfast files status`",
+            "{FULL} on controller {}; delete files or add {lacking}, and see `holdfast files status`",
             full.join(" and ")
         )),
         () if errors.values().any(|error| matches!(error, CopyError::Busy(_))) => CopyError::Busy(text),

@@ -37,6 +37,11 @@ pub trait Replica: ReadState + Send + Sync {
     async fn propose(&self, command: Command) -> Result<Outcome, String>;
 
     async fn connect(&self, member: u64) -> Result<Box<dyn Channel>, String>;
+
+    /// Runs blocking work on the copy's disk, to its end.
+    fn spawn_disk_work(&self, is_bulk: bool, work: Box<dyn FnOnce() + Send>) {
+        tokio::task::spawn_blocking(move || holdfast_files::yielding(is_bulk, work));
+    }
 }
 
 impl dyn Replica {
@@ -49,9 +54,11 @@ impl dyn Replica {
         Ok(self.view().owned_files_store(CLUSTER_STORE)?.map(|store| store.epoch))
     }
 
-    /// The saves of a key that have names.
-    pub(crate) fn named_saves(&self, key: &KeyConfig) -> Result<Vec<SaveId>, StateError> {
-        Ok(self.view().files(key)?.map(|record| record.checkpoints.ids()).unwrap_or_default())
+    /// The saves of a key that no collection takes: those with names, and the one to which a trial may go back.
+    pub(crate) fn protected_saves(&self, key: &KeyConfig) -> Result<Vec<SaveId>, StateError> {
+        let mut saves = self.view().files(key)?.map(|record| record.checkpoints.ids()).unwrap_or_default();
+        saves.extend(self.view().undo_point(key)?);
+        Ok(saves)
     }
 
     /// With the learners.

@@ -4,15 +4,17 @@ use crate::collector::Collector;
 use crate::completer::Completer;
 use crate::error::Result;
 use crate::identify::identify;
+use crate::inspection::measure;
+use crate::own::ObjectSource;
 use crate::replica::{folder_of, key_of};
 use crate::search::MissingOn;
 use crate::wire::Integrity;
 use holdfast_files::Folder;
 use holdfast_types::KeyConfig;
 use std::collections::HashSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::mpsc::UnboundedSender;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// A scrub rests so many times as long as it has worked.
 const REST_FACTOR: u32 = 9;
@@ -30,27 +32,39 @@ pub(crate) struct Scrubber<'a> {
     pub every_ms: u64,
 }
 
-async fn slowly<T>(work: impl Future<Output = T>) -> T {
-    let began = Instant::now();
-    let done = work.await;
-    sleep(began.elapsed().min(CHECK_INTERVAL) * REST_FACTOR).await;
-    done
-}
-
 impl Scrubber<'_> {
     /// Runs for as long as the directory stays open.
     pub async fn run(&self) {
-        tokio::join!(self.keep_scrubbing(), self.keep_repairing());
+        let restarting = async {
+            loop {
+                tokio::select! {
+                    biased;
+                    () = self.completer.own.verification.notified() => {}
+                    () = self.keep_scrubbing() => {}
+                }
+            }
+        };
+        tokio::join!(restarting, self.keep_repairing());
+    }
+
+    async fn throttled<T>(&self, work: impl Future<Output = T>) -> T {
+        let began = Instant::now();
+        let done = work.await;
+        if !self.completer.own.state.lock().marker.is_verifying {
+            sleep(began.elapsed().min(CHECK_INTERVAL) * REST_FACTOR).await;
+        }
+        done
     }
 
     /// A disk that has damaged one object has likely damaged more, so that starts a scrub too.
     async fn keep_scrubbing(&self) {
         let own = &self.completer.own;
-        let replica = &self.completer.fetching.peers.replica;
+        let replica = &self.completer.replica;
         loop {
             let is_suspect = timeout(CHECK_INTERVAL, own.suspicion.notified()).await.is_ok();
             let marker = own.state.lock().marker.clone();
-            let is_due = marker.scrubbed_key.is_some()
+            let is_due = marker.is_verifying
+                || marker.scrubbed_key.is_some()
                 || replica.wall_ms().abs_diff(marker.scrubbed_ms) >= self.every_ms;
             if !(is_suspect || is_due) || !matches!(replica.epoch(), Ok(Some(_))) {
                 continue;
@@ -82,7 +96,7 @@ impl Scrubber<'_> {
 
     async fn scrub(&self, mut after: Option<KeyConfig>) -> Result<()> {
         let own = &self.completer.own;
-        let replica = &self.completer.fetching.peers.replica;
+        let replica = &self.completer.replica;
         loop {
             let keys = replica.view().required_saves(after.as_ref(), 1)?;
             let Some((key, _)) = keys.into_iter().next() else { break };
@@ -91,7 +105,10 @@ impl Scrubber<'_> {
             after = Some(key);
         }
         self.sweep_folders().await?;
+        // The follower has to report the keys in doubt before the scrub counts as done.
+        sleep(CHECK_INTERVAL).await;
         let marker = &mut own.state.lock().marker;
+        marker.is_verifying = false;
         marker.scrubbed_key = None;
         marker.scrubbed_ms = replica.wall_ms();
         Ok(())
@@ -100,19 +117,20 @@ impl Scrubber<'_> {
     async fn scrub_key(&self, key: &KeyConfig) -> Result<()> {
         let folder = folder_of(key);
         for (name, _) in self.completer.own.list(folder.path()).await? {
-            if let Err(error) = slowly(self.check(&folder, &name)).await {
+            if let Err(error) = self.throttled(self.check(&folder, &name)).await {
                 tracing::debug!(%error, name, "an object cannot be checked or repaired now");
             }
         }
         self.completer.forget(Some(key));
-        let required = self.completer.fetching.peers.replica.view().required_save(key)?.unwrap_or_default();
+        let required = self.completer.replica.view().required_save(key)?.unwrap_or_default();
         if let Some(save) = required.save
-            && slowly(self.completer.catch_up(key, save)).await.is_err()
+            && self.throttled(self.completer.catch_up(key, save)).await.is_err()
         {
             // The follower reports the key, and keeps trying.
             let _ = self.doubted.send(key.clone());
+        } else {
+            self.collector.note_save(key, &required);
         }
-        self.collector.note_save(key, &required);
         self.collector.note_upload(key);
         Ok(())
     }
@@ -124,12 +142,13 @@ impl Scrubber<'_> {
         else {
             return Ok(true);
         };
-        let bytes = match self.completer.fetching.find(folder, name, None, MissingOn::Majority).await? {
+        // An object that was cut short must not get a checksum while an absent copy has all of it.
+        let bytes = match self.completer.fetching.find(folder, name, None, MissingOn::All).await? {
             Some(theirs) if theirs.integrity > mine.integrity => theirs.bytes,
             _ if mine.integrity == Integrity::Unknown => mine.bytes.into(),
             _ => return Ok(false),
         };
-        own.write(folder, name, bytes).await.map(|()| true)
+        own.write(folder, name, bytes, ObjectSource::OtherCopy).await.map(|()| true)
     }
 
     /// Measures the copy, and finds the folders of keys that have never had a committed save.
@@ -138,8 +157,7 @@ impl Scrubber<'_> {
         let mut required = HashSet::new();
         let mut after = None;
         loop {
-            let keys =
-                self.completer.fetching.peers.replica.view().required_saves(after.as_ref(), SCAN_ROWS)?;
+            let keys = self.completer.replica.view().required_saves(after.as_ref(), SCAN_ROWS)?;
             required.extend(
                 keys.iter().filter(|(_, it)| it.save.is_some()).map(|(key, _)| folder_of(key).path()),
             );
@@ -147,30 +165,27 @@ impl Scrubber<'_> {
             after = Some(last);
             tokio::task::yield_now().await;
         }
-        let mut bytes = 0;
         for path in own.on_disk(true, |_, disk| disk.key_folders()).await? {
-            let is_required = required.contains(&path);
-            let (size, stray) = slowly(own.on_disk(true, move |own, disk| {
+            self.throttled(measure(own, &path)).await?;
+            if required.contains(&path) {
+                continue;
+            }
+            let sweep = own.on_disk(true, move |own, disk| {
                 let objects = disk.list(&path)?;
-                let size: u64 = objects.iter().map(|(_, size)| size).sum();
-                if is_required {
-                    return Ok((size, None));
-                }
                 let is_old =
                     disk.root.join(&path).metadata()?.modified()?.elapsed().is_ok_and(|age| age >= STRAY_AGE);
                 if is_old && objects.iter().all(|(name, _)| name.contains('.')) {
                     objects
                         .iter()
                         .try_for_each(|(name, _)| own.remove_file(disk, &format!("{path}/{name}")))?;
-                    return Ok((0, None));
+                    return Ok(None);
                 }
-                Ok((size, identify(disk, &path)?.and_then(|(folder, _)| key_of(&folder))))
-            }))
-            .await?;
-            bytes += size;
-            stray.inspect(|key| self.collector.note_upload(key));
+                Ok(identify(disk, &path)?.and_then(|(folder, _)| key_of(&folder)))
+            });
+            self.throttled(sweep).await?.inspect(|key| self.collector.note_upload(key));
         }
-        own.state.lock().marker.bytes = bytes;
+        let state = &mut *own.state.lock();
+        state.marker.bytes = state.contents.bytes();
         Ok(())
     }
 }

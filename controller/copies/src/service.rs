@@ -11,7 +11,7 @@ use crate::take_over::{TakeOver, TakeOverError};
 use crate::upkeep::keep_registered;
 use bytes::Bytes;
 use futures::future::OptionFuture;
-use holdfast_api::files_copies::FilesStatus;
+use holdfast_api::files_copies::{FilesStatus, TakeOverPlan};
 use holdfast_files::{Folder, NewSave, Owner, Store};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{CopyId, Save, SaveId};
@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 /// The built-in store, as one controller serves it.
+#[derive(Clone)]
 pub struct Copies {
     quorum: Arc<Quorum>,
     survey: Arc<Survey>,
@@ -51,28 +52,35 @@ impl Copies {
         settings: Option<CopySettings>,
         stopping: CancellationToken,
     ) -> io::Result<Self> {
-        let peers = Arc::new(Peers::new(replica.clone()));
-        let local = settings.map(|settings| Arc::new(LocalCopy::new(settings, peers.clone())));
-        let quorum = Arc::new(Quorum::new(peers, local.clone()));
-        let survey = Arc::new(Survey::new(quorum.clone()));
-        let (started, handle) = std::sync::mpsc::channel();
-        let surveyor = survey.clone();
+        let (started, copies) = std::sync::mpsc::channel();
         std::thread::Builder::new().name("copies".to_owned()).spawn(move || {
             let runtime = Builder::new_current_thread().enable_all().thread_name("copies-disk").build();
             let runtime = match runtime {
                 Ok(runtime) => runtime,
                 Err(error) => return drop(started.send(Err(error))),
             };
-            drop(started.send(Ok(runtime.handle().clone())));
-            runtime.block_on(stopping.run_until_cancelled(async {
-                let own = local.as_ref().map(|local| &*local.own);
-                let copy = OptionFuture::from(local.as_deref().map(LocalCopy::run));
-                tokio::join!(copy, keep_registered(&*replica, own), surveyor.run())
-            }));
+            let copies = Self::new(replica, settings, runtime.handle().clone());
+            drop(started.send(Ok(copies.clone())));
+            runtime.block_on(stopping.run_until_cancelled(copies.run_tasks()));
             // A disk that hangs must not keep the controller from stopping.
             runtime.shutdown_background();
         })?;
-        Ok(Self { quorum, survey, thread: handle.recv().map_err(io::Error::other)?? })
+        copies.recv().map_err(io::Error::other)?
+    }
+
+    /// As [`Self::start`], on the caller's runtime. That must have a single thread, and run [`Self::run_tasks`].
+    pub fn new(replica: Arc<dyn Replica>, settings: Option<CopySettings>, thread: Handle) -> Self {
+        let peers = Arc::new(Peers::new(replica));
+        let local = settings.map(|settings| Arc::new(LocalCopy::new(settings, peers.clone())));
+        let quorum = Arc::new(Quorum::new(peers, local));
+        Self { survey: Arc::new(Survey::new(quorum.clone())), quorum, thread }
+    }
+
+    /// Does the store's background work until it is dropped.
+    pub async fn run_tasks(&self) {
+        let local = self.quorum.local.as_deref();
+        let registration = keep_registered(&*self.quorum.peers.replica, local.map(|local| &*local.own));
+        tokio::join!(OptionFuture::from(local.map(LocalCopy::run)), registration, self.survey.run());
     }
 
     /// The work is cancelled with the result.
@@ -156,6 +164,12 @@ impl Copies {
         self.run(async move { Ok(store.owner().await?) }).await
     }
 
+    /// Makes every member read all of its copy now. [`Self::exact_status`] shows when they are done.
+    pub async fn scrub_now(&self) -> Result<()> {
+        let survey = self.survey.clone();
+        self.run(async move { survey.scrub_now().await }).await
+    }
+
     /// Asks all members, and counts a copy as complete only if it has every save that this replica knows of.
     pub async fn exact_status(&self) -> Result<FilesStatus> {
         let survey = self.survey.clone();
@@ -193,10 +207,23 @@ impl Copies {
         .await
     }
 
+    /// Says what [`Self::take_over`] would find.
+    pub async fn plan_take_over(
+        &self,
+        progress: Arc<Mutex<String>>,
+    ) -> std::result::Result<TakeOverPlan, TakeOverError> {
+        let quorum = self.quorum.clone();
+        let survey = self.survey.clone();
+        self.run(async move {
+            TakeOver { quorum, survey: &survey, accepts_loss: false, progress: &progress }.plan().await
+        })
+        .await
+    }
+
     /// Returns `None` without a directory.
     pub fn metrics(&self) -> Option<CopyMetrics> {
         let own = &self.quorum.local.as_ref()?.own;
-        let is_usable = own.check_writable().is_ok();
+        let is_usable = own.report().problem.is_none();
         let state = own.state.lock();
         Some(CopyMetrics {
             is_usable,

@@ -1,24 +1,26 @@
 //! What all members say of their copies: for the status, and for the wait before the voters change.
 
-use crate::error::Result;
+use crate::error::{CopyError, Result, reasons};
 use crate::quorum::Quorum;
 use crate::wire::{Reply, Report, Request};
 use bytes::Bytes;
 use futures::future::join_all;
 use holdfast_api::files_copies::{CopyStatus, FilesStatus};
+use holdfast_core::codec::FORMAT_LEVEL_COPY_REQUESTS;
 use holdfast_core::records::CopiesRecord;
 use holdfast_types::files::{CopyId, Voters};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest time between two polls, while something waits for the copies.
 const EAGER_INTERVAL: Duration = Duration::from_millis(100);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(5);
 /// A report that is older counts for no change of the voters.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(3);
 /// A copy may lack the saves of so many polls before it counts as behind.
@@ -61,6 +63,9 @@ impl Survey {
     /// Returns `None` unless the store is in use, or a take-over or a move is filling it.
     fn record(&self) -> Result<Option<CopiesRecord>> {
         let replica = &self.quorum.peers.replica;
+        if replica.view().has_left_built_in_store()? {
+            return Ok(None);
+        }
         let record = replica.view().copies()?;
         let is_kept = record.voters.directories.keys().any(|member| record.voters.contains(*member));
         Ok((is_kept && (record.last_save_index > 0 || replica.epoch()?.is_some())).then_some(record))
@@ -85,22 +90,72 @@ impl Survey {
         }
     }
 
-    pub async fn ask_all(&self) -> Result<Reports> {
-        self.quorum.check_level()?;
+    async fn ask_each(&self, request: Request, limit: Duration) -> Result<BTreeMap<u64, Result<Reply>>> {
         let ask = async |member| {
-            let report =
-                match timeout(REPORT_TIMEOUT, self.quorum.ask(member, Request::Report, Bytes::new())).await {
-                    Ok(Ok((Reply::Report(report), _))) => Ok(*report),
-                    Ok(Err(error)) => Err(error.to_string()),
-                    _ => Err("it does not respond".to_owned()),
-                };
-            (member, report)
+            let reply = timeout(limit, self.quorum.ask(member, request.clone(), Bytes::new())).await;
+            let reply = reply.unwrap_or_else(|_| Err(CopyError::Unreachable("it does not respond".into())));
+            (member, reply.map(|(reply, _)| reply))
         };
         Ok(join_all(self.quorum.peers.replica.members()?.into_iter().map(ask)).await.into_iter().collect())
     }
 
-    /// Counts a copy as complete only if it has all that this replica knows of.
+    pub async fn ask_all(&self) -> Result<Reports> {
+        self.quorum.check_level()?;
+        let report = |reply: Result<Reply>| match reply {
+            Ok(Reply::Report(report)) => Ok(*report),
+            Ok(_) => Err("its reply is of another kind".to_owned()),
+            Err(error) => Err(error.to_string()),
+        };
+        let replies = self.ask_each(Request::Report, REPORT_TIMEOUT).await?;
+        Ok(replies.into_iter().map(|(member, reply)| (member, report(reply))).collect())
+    }
+
+    fn can_verify(&self) -> Result<bool> {
+        let replica = &self.quorum.peers.replica;
+        Ok(replica.view().format_level()? >= FORMAT_LEVEL_COPY_REQUESTS && replica.epoch()?.is_some())
+    }
+
+    pub async fn scrub_now(&self) -> Result<()> {
+        if !self.can_verify()? {
+            return Err(CopyError::Failed(format!(
+                "only a cluster that owns the built-in store and has format level {FORMAT_LEVEL_COPY_REQUESTS} can verify its \
+                 copies; see `holdfast files status`"
+            )));
+        }
+        let replies = self.ask_each(Request::Verify, VERIFY_TIMEOUT).await?;
+        let failed =
+            reasons(replies.iter().filter_map(|(member, reply)| Some((member, reply.as_ref().err()?))));
+        if failed.is_empty() {
+            Ok(())
+        } else {
+            Err(CopyError::Failed(format!("not every copy can be verified ({failed})")))
+        }
+    }
+
+    /// As [`Self::settled_status`], with the state of each copy's scrub.
     pub async fn exact_status(&self) -> Result<FilesStatus> {
+        // The reports come second, so that they have all findings of a scrub that has ended.
+        let scrubs = match self.can_verify()? {
+            true => self.ask_each(Request::ScrubReport, REPORT_TIMEOUT).await?,
+            false => BTreeMap::new(),
+        };
+        let mut status = self.settled_status().await?;
+        for copy in &mut status.controllers {
+            match scrubs.get(&copy.member) {
+                Some(Ok(Reply::ScrubReport { is_verifying, repaired_objects })) => {
+                    copy.verifying = *is_verifying;
+                    copy.repaired_objects = *repaired_objects;
+                }
+                // A copy that has missed only this request must not pass for verified.
+                Some(_) => copy.verifying = copy.problem.is_none(),
+                None => {}
+            }
+        }
+        Ok(status)
+    }
+
+    /// Counts a copy as complete only if it has all that this replica knows of.
+    async fn settled_status(&self) -> Result<FilesStatus> {
         let replica = &self.quorum.peers.replica;
         let wanted = replica.view().copies()?.last_index();
         let began = Instant::now();
@@ -186,7 +241,7 @@ pub fn shortfall(copy: &CopyStatus) -> String {
         None if copy.damaged_objects > 0 => {
             format!("it has {}", count(copy.damaged_objects, "damaged object"))
         }
-        None if copy.lacking_keys == 0 => "it is catching up with the log".to_owned(),
+        None if copy.lacking_keys == 0 => "it is checking its files, or catching up with the log".to_owned(),
         None => format!(
             "it has {} MiB, and is still fetching {} of {} MiB",
             copy.bytes >> 20,
@@ -224,6 +279,7 @@ fn status(voters: &Voters, wanted: u64, reports: &Reports) -> FilesStatus {
             note: lacks_checksums.then(|| {
                 "its file system has no extended attributes, so it cannot notice or repair damage".to_owned()
             }),
+            ..CopyStatus::default()
         }
     };
     let controllers: Vec<CopyStatus> = reports.iter().map(copy).collect();

@@ -1,28 +1,36 @@
 //! Opens the directory, notices when it is replaced, and keeps its marker, its claims and the log in step with each other.
 
 use crate::completer::Completer;
-use crate::disk::{Disk, unless_missing};
+use crate::disk::{Disk, replace_file, unless_missing};
 use crate::error::{CopyError, Result};
 use crate::marker::Marker;
+use crate::opening::{CONSENT, LastOpened, Opening, is_announced};
 use crate::own::OwnCopy;
 use crate::replica::Replica;
 use crate::search::MissingOn;
+use crate::wire::{Reply, Request};
+use bytes::Bytes;
+use futures::future::join_all;
 use holdfast_core::codec::FORMAT_LEVEL_COPIES;
 use holdfast_core::command::{Command, CopiesCommand};
-use holdfast_files::COPY_MARKER;
+use holdfast_files::{COPY_MARKER, Folder};
+use holdfast_types::backoff::Backoff;
 use holdfast_types::files::DirectoryId;
 use holdfast_types::planted::{Bug, planted};
 use std::convert::Infallible;
 use std::fs::File;
 use std::io;
-use std::time::{Duration, Instant};
-use tokio::time::sleep;
+use std::path::Path;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
 
 const TICK: Duration = Duration::from_millis(200);
 /// How often the marker is compared with the disk, and a directory that cannot be opened is tried again.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a marker is written whose progress has changed. It shows too when a failed disk works again.
 const WRITE_INTERVAL: Duration = Duration::from_secs(5);
+/// Between requests for earlier claims. The member that has them may be away.
+const CLAIM_PAUSES: Backoff = Backoff::from_ms(250, 30_000);
 
 /// Tells the log which directory this member has, whenever that differs from what is on record.
 pub(crate) async fn keep_registered(replica: &(dyn Replica + 'static), own: Option<&OwnCopy>) {
@@ -49,11 +57,12 @@ async fn register(replica: &(dyn Replica + 'static), directory: Option<Directory
 }
 
 /// Keeps the directory open for as long as that is possible, and runs `while_open` for that time.
-pub(crate) async fn keep_open(completer: &Completer, mut while_open: impl AsyncFnMut()) {
+pub(crate) async fn keep_open(completer: &Completer, last_opened: &Path, mut while_open: impl AsyncFnMut()) {
     let own = &completer.own;
     loop {
-        let error = match Upkeep::open(completer).await {
+        let error = match Upkeep::open(completer, last_opened).await {
             Ok(mut upkeep) => tokio::select! {
+                biased;
                 Err(error) = upkeep.run() => error,
                 () = while_open() => return,
             },
@@ -76,11 +85,17 @@ pub(crate) async fn keep_open(completer: &Completer, mut while_open: impl AsyncF
 struct Upkeep<'a> {
     completer: &'a Completer,
     cluster_id: String,
-    /// The marker that the disk has.
-    written: Marker,
+    directory: DirectoryId,
     /// The epoch whose claim it has, and the log index up to which it must be complete to have caught up in that epoch.
     owned: Option<(u64, u64)>,
-    _lock: File,
+    lock: File,
+}
+
+impl Drop for Upkeep<'_> {
+    fn drop(&mut self) {
+        // A child process that is being started shares the descriptor, so closing it may not release the lock.
+        let _ = rustix::fs::flock(&self.lock, rustix::fs::FlockOperation::Unlock);
+    }
 }
 
 fn read_marker(disk: &Disk) -> io::Result<Option<Marker>> {
@@ -97,10 +112,78 @@ fn settled_size(own: &OwnCopy, disk: &Disk) -> io::Result<u64> {
     Err(io::Error::other(format!("it has no {COPY_MARKER}, and opens once its files stop changing")))
 }
 
+/// Locks the directory and gives it its marker, unless it must stay untouched. `logged` has what the log says. It blocks.
+fn open_directory(
+    own: &OwnCopy,
+    disk: &Disk,
+    last_opened: &Path,
+    logged: Opening,
+    mut new: Marker,
+) -> io::Result<(File, Marker)> {
+    let named = |error| io::Error::other(format!("{}: {error}", last_opened.display()));
+    let last = unless_missing(std::fs::read(last_opened)).map_err(named)?;
+    let opening = Opening {
+        root: disk.root.clone(),
+        mount_point: disk.mount_point(),
+        marker: read_marker(disk)?,
+        has_keys: unless_missing(disk.key_folders())?.is_some_and(|folders| !folders.is_empty()),
+        has_consent: disk.root.join(CONSENT).exists(),
+        last: last.and_then(|json| serde_json::from_slice(&json).ok()),
+        ..logged
+    };
+    if let Some(why) = opening.refusal() {
+        return Err(io::Error::other(why));
+    }
+    let lock = disk.open()?;
+    if read_marker(disk)? != opening.marker || disk.mount_point() != opening.mount_point {
+        return Err(io::Error::other("it has changed while it was being opened"));
+    }
+    new.inode = disk.inode()?;
+    if opening.marker.is_none() {
+        new.bytes = settled_size(own, disk)?;
+    }
+    let mut measured_bytes = None;
+    if opening.needs_size(&new) {
+        // The markers of version 0.5 count these too.
+        let others = [disk.list(&Folder::Owners.path())?, disk.list(&Folder::Probes.path())?].concat();
+        measured_bytes = Some(disk.measure()? + others.iter().map(|(_, size)| size).sum::<u64>());
+    }
+    if let Some((measured, found)) = measured_bytes.zip(opening.marker.as_ref())
+        && measured < found.bytes
+    {
+        tracing::warn!(
+            measured,
+            expected = found.bytes,
+            "{}",
+            own.named("it seems to be a partial copy, so a take-over will not count it")
+        );
+    }
+    let earlier = own.state.lock().marker.clone();
+    let marker = match opening.marker {
+        None if planted(Bug::EmptyDiskIsComplete) && earlier.id != 0 => {
+            Marker { bytes: new.bytes, inode: new.inode, ..earlier }
+        }
+        _ => opening.next_marker(new, measured_bytes),
+    };
+    let marker = match opening.marker {
+        Some(found) if found == marker => found,
+        found => match own.write_file(COPY_MARKER, marker.text().as_bytes()) {
+            Ok(()) => marker,
+            // A read-only disk still serves reads, even if its marker has no inode yet.
+            Err(error) => found.filter(|found| *found == Marker { inode: 0, ..marker }).ok_or(error)?,
+        },
+    };
+    let opened = LastOpened { directory: marker.id, mount_point: opening.mount_point };
+    if opening.last.as_ref() != Some(&opened) {
+        replace_file(last_opened, &serde_json::to_vec(&opened)?).map_err(named)?;
+    }
+    Ok((lock, marker))
+}
+
 impl<'a> Upkeep<'a> {
-    async fn open(completer: &'a Completer) -> Result<Self> {
+    async fn open(completer: &'a Completer, last_opened: &Path) -> Result<Self> {
         let own = &completer.own;
-        let replica = &completer.fetching.peers.replica;
+        let replica = &completer.replica;
         let cluster = replica.view().cluster()?;
         let cluster_id =
             cluster.ok_or_else(|| CopyError::Busy("the cluster is not formed yet".into()))?.cluster_id;
@@ -111,18 +194,18 @@ impl<'a> Upkeep<'a> {
             scrubbed_ms: replica.wall_ms(),
             ..Marker::default()
         };
+        let record = replica.view().copies()?;
+        let has_saves = record.last_save_index > 0
+            && replica.epoch()?.is_some()
+            && !replica.view().has_left_built_in_store()?;
+        let logged = Opening {
+            in_use: if has_saves { record.voters.directories.get(&replica.id()).copied() } else { None },
+            is_only_voter: record.voters.sets == [[replica.id()]],
+            ..Opening::default()
+        };
+        let last_opened = last_opened.to_owned();
         let open = move |own: &OwnCopy, disk: &Disk| {
-            let lock = disk.open()?;
-            let found = read_marker(disk)?;
-            let earlier = own.state.lock().marker.clone();
-            let marker = match found.clone() {
-                Some(found) => found.for_member(&new.cluster_id, new.member, new.id),
-                None if planted(Bug::EmptyDiskIsComplete) && earlier.id != 0 => earlier,
-                None => Marker { bytes: settled_size(own, disk)?, ..new },
-            };
-            if found.as_ref() != Some(&marker) {
-                own.write_file(COPY_MARKER, marker.text().as_bytes())?;
-            }
+            let (lock, marker) = open_directory(own, disk, &last_opened, logged, new)?;
             let space = disk.space()?;
             let has_checksums = disk.has_checksums();
             let key_folders = disk.count_key_folders()?.unwrap_or(0);
@@ -132,18 +215,21 @@ impl<'a> Upkeep<'a> {
             state.marker = marker.clone();
             state.progress = Default::default();
             state.noted_index = 0;
+            state.written = marker.clone();
+            state.contents = Default::default();
+            state.stuck_because = None;
             state.damaged.clear();
             state.space = space;
             state.has_checksums = has_checksums;
             Ok((lock, marker))
         };
-        let (_lock, written) = own.on_disk(false, open).await?;
-        let mut upkeep = Self { completer, cluster_id, written, owned: None, _lock };
+        let (lock, written) = own.on_disk(false, open).await?;
+        let mut upkeep = Self { completer, cluster_id, directory: written.id, owned: None, lock };
         // A copy that lacks the claim would let the store pass for one that nobody owns.
         upkeep.check_claims().await?;
         upkeep.follow_epoch().await?;
         own.state.lock().closed_because = None;
-        own.opened.send_replace(Some(upkeep.written.id));
+        own.opened.send_replace(Some(upkeep.directory));
         Ok(upkeep)
     }
 
@@ -154,12 +240,12 @@ impl<'a> Upkeep<'a> {
         let mut written_at = Instant::now();
         loop {
             sleep(TICK).await;
-            let applied = self.completer.fetching.peers.replica.applied();
+            let applied = self.completer.replica.applied();
             self.follow_epoch().await?;
             self.record_voters()?;
-            let (marker, has_failed) = {
+            let (marker, written, has_failed) = {
                 let state = own.state.lock();
-                (state.marker.clone(), state.write_failure.is_some())
+                (state.marker.clone(), state.written.clone(), state.write_failure.is_some())
             };
             let voters = marker.voters.clone();
             let note = |written: &Marker| {
@@ -167,22 +253,26 @@ impl<'a> Upkeep<'a> {
                     own.state.lock().noted_index = applied;
                 }
             };
-            note(&self.written);
-            let is_urgent = marker.voters != self.written.voters && !has_failed;
+            note(&written);
+            let is_urgent = !has_failed
+                && (marker.voters != written.voters
+                    || marker.is_unannounced != written.is_unannounced
+                    || marker.is_verifying != written.is_verifying);
             if checked_at.elapsed() < CHECK_INTERVAL && !is_urgent {
                 continue;
             }
             checked_at = Instant::now();
-            let writes =
-                is_urgent || has_failed || (marker != self.written && written_at.elapsed() >= WRITE_INTERVAL);
+            // The size is what shows that a copy of the directory is partial.
+            let is_due = written_at.elapsed() >= WRITE_INTERVAL || marker.bytes != written.bytes;
+            let writes = is_urgent || has_failed || (marker != written && is_due);
             if writes {
                 written_at = checked_at;
             }
-            let written = self.written.clone();
-            self.written = own
+            let written = own
                 .on_disk(false, move |own, disk| check(own, disk, written, writes.then_some(marker)))
                 .await?;
-            note(&self.written);
+            note(&written);
+            own.state.lock().written = written;
             self.check_claims().await?;
             // A claim that has been deleted is written again.
             self.owned.take_if(|(epoch, _)| own.state.lock().epoch < *epoch);
@@ -199,7 +289,7 @@ impl<'a> Upkeep<'a> {
             state.epoch = claims.last().map_or(0, |(_, epoch)| *epoch);
             state.foreign_epoch = foreign.map_or(0, |(_, epoch)| *epoch);
         }
-        let Some(own_epoch) = self.completer.fetching.peers.replica.epoch()? else { return Ok(()) };
+        let Some(own_epoch) = self.completer.replica.epoch()? else { return Ok(()) };
         match foreign.filter(|(_, epoch)| *epoch >= own_epoch) {
             Some((id, epoch)) => Err(CopyError::Failed(format!(
                 "it has the files of cluster {id} in epoch {epoch}; move them away, or give this controller another directory"
@@ -209,7 +299,7 @@ impl<'a> Upkeep<'a> {
     }
 
     async fn follow_epoch(&mut self) -> Result<()> {
-        let replica = &self.completer.fetching.peers.replica;
+        let replica = &self.completer.replica;
         let Some(epoch) =
             replica.epoch()?.filter(|epoch| self.owned.is_none_or(|(known, _)| known != *epoch))
         else {
@@ -224,10 +314,10 @@ impl<'a> Upkeep<'a> {
     }
 
     fn record_voters(&mut self) -> Result<()> {
-        let replica = &self.completer.fetching.peers.replica;
+        let replica = &self.completer.replica;
         let Some((epoch, caught_up_at)) = &mut self.owned else { return Ok(()) };
         let record = replica.view().copies()?;
-        if record.voters.directories.get(&replica.id()) != Some(&self.written.id) {
+        if record.voters.directories.get(&replica.id()) != Some(&self.directory) {
             return Ok(());
         }
         if *caught_up_at == 0 {
@@ -259,18 +349,62 @@ fn check(own: &OwnCopy, disk: &Disk, written: Marker, new: Option<Marker>) -> io
     }
     let space = disk.space()?;
     own.state.lock().space = space;
+    let consent = disk.root.join(CONSENT);
+    if consent.exists() {
+        own.state.lock().marker.is_unannounced = false;
+        if !written.is_unannounced {
+            // It must not apply to a later loss. A failure shows in the other writes.
+            let _ = std::fs::remove_file(consent);
+        }
+    }
+    let Some(new) = new else { return Ok(written) };
     // A disk that cannot be written to still serves reads, and the failure is reported.
-    Ok(new.filter(|new| own.write_file(COPY_MARKER, new.text().as_bytes()).is_ok()).unwrap_or(written))
+    Ok(if own.write_file(COPY_MARKER, new.text().as_bytes()).is_ok() { new } else { written })
+}
+
+/// Lets a directory that replaces another confirm saves, once enough voters have noted it.
+pub(crate) async fn await_witnesses(completer: &Completer) {
+    let own = &completer.own;
+    while own.state.lock().marker.is_unannounced {
+        if has_witnesses(completer).await == Ok(true) {
+            own.state.lock().marker.is_unannounced = false;
+        }
+        sleep(TICK).await;
+    }
+}
+
+async fn has_witnesses(completer: &Completer) -> Result<bool> {
+    let peers = &completer.fetching.peers;
+    let directory = Some(completer.own.directory()?);
+    let witness = async |member| {
+        let reply = timeout(CHECK_INTERVAL, peers.ask(member, Request::Report, Bytes::new())).await;
+        let Ok(Ok((Reply::Report(report), _))) = reply else { return None };
+        report.voters?.sets.concat().contains(&directory).then_some(member)
+    };
+    let witnesses: Vec<u64> =
+        join_all(peers.sources()?.into_iter().map(witness)).await.into_iter().flatten().collect();
+    Ok(is_announced(&completer.replica.view().copies()?.voters.sets, completer.replica.id(), &witnesses))
 }
 
 /// Gets the claims of earlier epochs, by which a backup of the files is recognised as one of this store.
-pub(crate) async fn copy_earlier_claims(completer: &Completer) -> Result<()> {
-    let Some(own_epoch) = completer.fetching.peers.replica.epoch()?.filter(|epoch| *epoch > 1) else {
-        return Ok(());
-    };
+pub(crate) async fn keep_earlier_claims(completer: &Completer) {
+    let mut pauses = CLAIM_PAUSES;
+    loop {
+        let Ok(Some(epoch @ 2..)) = completer.replica.epoch() else {
+            sleep(CHECK_INTERVAL).await;
+            continue;
+        };
+        if let Err(error) = copy_claims_before(completer, epoch).await {
+            tracing::debug!(%error, "cannot copy the claims of earlier epochs yet");
+        }
+        sleep(pauses.next_pause()).await;
+    }
+}
+
+async fn copy_claims_before(completer: &Completer, epoch: u64) -> Result<()> {
     let present = completer.store.claims().await?;
-    for claim in completer.others(MissingOn::All, false, Default::default()).claims().await? {
-        if claim.1 < own_epoch && !present.contains(&claim) {
+    for claim in completer.others(MissingOn::All).even_when_full().into_store().claims().await? {
+        if claim.1 < epoch && !present.contains(&claim) {
             completer.store.claim(&claim.0, claim.1).await?;
         }
     }

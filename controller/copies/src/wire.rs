@@ -55,6 +55,15 @@ pub(crate) enum Request {
         to: Folder,
         names: Vec<(String, String)>,
     },
+    /// A client is reading this object at some copy, and may turn to this one. Needs format level 5, as do the requests below.
+    Reading {
+        folder: Folder,
+        name: String,
+        offset: u64,
+    },
+    /// Begins a scrub from the first key, at full speed.
+    Verify,
+    ScrubReport,
 }
 
 impl Request {
@@ -89,6 +98,11 @@ pub(crate) enum Reply {
     Keys {
         keys: Vec<(Folder, SaveId)>,
         next: Option<String>,
+    },
+    Done,
+    ScrubReport {
+        is_verifying: bool,
+        repaired_objects: u64,
     },
 }
 

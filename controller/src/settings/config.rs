@@ -440,6 +440,7 @@ impl Flags {
         let files = self.files_dir.map(|dir| {
             Ok::<_, FieldError>(CopySettings {
                 dir: files_dir(&dir, &self.data_dir)?,
+                last_opened: self.data_dir.join("files-dir.json"),
                 reserve_bytes_min: 2 * self.disk_reserve_bytes,
                 keep_ms: self.files_keep_ms,
                 scrub_every_ms: self.files_scrub_every_ms,

@@ -1,0 +1,154 @@
+//! How much each key takes in this copy, and where an object with a given content is. No IO.
+//!
+//! It is rebuilt from the disk whenever the directory is opened, while writes go on.
+
+use holdfast_files::ObjectName;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Bounds the index to about 25 MB. It keeps the largest objects, which are up to 800 GB of packs.
+const INDEXED_MAX: usize = 200_000;
+
+/// Objects with the same fingerprint are very likely equal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Fingerprint {
+    pub size: u64,
+    /// A part of the object's checksum, or 0 if it has none.
+    pub checksum: u64,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct FolderUsage {
+    pub bytes: u64,
+    /// What it has gained since its superseded saves were last deleted for lack of room.
+    pub new_bytes: u64,
+    pub new_objects: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct Contents {
+    /// By the folder's path.
+    folders: BTreeMap<Arc<str>, FolderUsage>,
+    index: BTreeMap<Fingerprint, (Arc<str>, ObjectName)>,
+    /// The folder that is being measured, with the sizes of the objects that have come or gone meanwhile.
+    measuring: Option<(String, BTreeMap<ObjectName, Option<u64>>)>,
+}
+
+impl Contents {
+    /// An object that forks share counts once for each key.
+    pub fn bytes(&self) -> u64 {
+        self.folders.values().map(|usage| usage.bytes).sum()
+    }
+
+    pub fn folders(&self) -> impl Iterator<Item = (&Arc<str>, &FolderUsage)> {
+        self.folders.iter()
+    }
+
+    /// The path of an object that had this content.
+    pub fn find(&self, content: Fingerprint) -> Option<String> {
+        self.index.get(&content).map(|(folder, object)| format!("{folder}/{object}"))
+    }
+
+    /// Records that an object was added, replaced or removed.
+    pub fn change(
+        &mut self,
+        folder: &str,
+        object: ObjectName,
+        before: Option<Fingerprint>,
+        after: Option<Fingerprint>,
+    ) {
+        let usage = self.folders.entry(folder.into()).or_default();
+        if let Some(before) = before {
+            usage.bytes = usage.bytes.saturating_sub(before.size);
+            usage.new_bytes = usage.new_bytes.min(usage.bytes);
+            if self.index.get(&before).is_some_and(|it| *it.0 == *folder && it.1 == object) {
+                self.index.remove(&before);
+            }
+        }
+        if let Some(after) = after {
+            usage.bytes += after.size;
+            usage.new_bytes += after.size;
+            usage.new_objects += 1;
+            self.add_to_index(folder, object, after);
+        }
+        if let Some((_, changes)) = self.measuring.as_mut().filter(|(measured, _)| measured == folder) {
+            changes.insert(object, after.map(|it| it.size));
+        }
+    }
+
+    /// The first object with a content keeps its entry, since a key usually outlives its forks.
+    pub fn add_to_index(&mut self, folder: &str, object: ObjectName, content: Fingerprint) {
+        if let Some((folder, _)) = self.folders.get_key_value(folder) {
+            self.index.entry(content).or_insert_with(|| (folder.clone(), object));
+        }
+        if self.index.len() > INDEXED_MAX {
+            self.index.pop_first();
+        }
+    }
+
+    pub fn remove_from_index(&mut self, content: Fingerprint) {
+        self.index.remove(&content);
+    }
+
+    /// `seen` is the folder's usage from before the collection.
+    pub fn note_collected(&mut self, folder: &str, seen: FolderUsage) {
+        if let Some(usage) = self.folders.get_mut(folder) {
+            usage.new_bytes = usage.new_bytes.saturating_sub(seen.new_bytes);
+            usage.new_objects = usage.new_objects.saturating_sub(seen.new_objects);
+        }
+    }
+
+    pub fn begin_measuring(&mut self, folder: &str) {
+        self.folders.entry(folder.into()).or_default();
+        self.measuring = Some((folder.to_owned(), BTreeMap::new()));
+    }
+
+    /// The listing may or may not show the changes since [`Self::begin_measuring`].
+    pub fn end_measuring(&mut self, listing: &[(ObjectName, u64)]) {
+        let Some((folder, changes)) = self.measuring.take() else { return };
+        let unchanged = listing.iter().filter(|(object, _)| !changes.contains_key(object));
+        let sizes = unchanged.map(|(_, size)| size).chain(changes.values().flatten());
+        let bytes = sizes.clone().sum();
+        self.folders.insert(
+            folder.into(),
+            FolderUsage { bytes, new_bytes: bytes, new_objects: sizes.count() as u64 },
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn object(part: u32) -> ObjectName {
+        ObjectName { save: "1-1-1".parse().unwrap(), part }
+    }
+
+    fn content(size: u64) -> Fingerprint {
+        Fingerprint { size, checksum: 7 }
+    }
+
+    #[test]
+    fn what_changes_while_a_folder_is_measured_counts_once() {
+        let mut contents = Contents::default();
+        contents.change("a", object(1), None, Some(content(1)));
+        contents.begin_measuring("a");
+        contents.change("a", object(2), None, Some(content(20)));
+        contents.change("a", object(3), None, Some(content(300)));
+        contents.change("a", object(4), Some(content(9)), None);
+        contents.change("b", object(1), None, Some(content(4_000)));
+        contents.end_measuring(&[(object(1), 1), (object(2), 20), (object(4), 9), (object(5), 50_000)]);
+        assert_eq!(contents.bytes(), 54_321);
+    }
+
+    #[test]
+    fn a_content_is_still_found_after_a_fork_is_deleted() {
+        let mut contents = Contents::default();
+        contents.change("base", object(1), None, Some(content(5)));
+        contents.change("fork", object(1), None, Some(content(5)));
+        contents.change("fork", object(1), Some(content(5)), None);
+        assert_eq!(contents.find(content(5)), Some(format!("base/{}", object(1))));
+        contents.change("base", object(1), Some(content(5)), None);
+        assert_eq!(contents.find(content(5)), None);
+    }
+}

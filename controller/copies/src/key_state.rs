@@ -1,0 +1,339 @@
+//! What a copy is doing with one key, and what it knows of the key's saves. No IO, no clock and no lock.
+//!
+//! ```text
+//!            request_collection            begin_collection, once no save is being completed
+//!   Open ───────────────────────▶ Draining ─────────────────────────────────────────────────▶ Collecting
+//!    ▲                               │                                                            │
+//!    └───────── end_collection ──────┴────────────────────────────────────────────────────────────┘
+//! ```
+//!
+//! Saves are completed in every phase but `Draining`. So each completion either ends before a collection lists the key's objects, or
+//! begins while that collection records what must be spared.
+
+use holdfast_files::{Completed, ObjectName};
+use holdfast_types::files::SaveId;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Proposers that may wait for one key. A key that is far behind must not fill the window that all keys share.
+const PROPOSERS_MAX: usize = 4;
+/// A proposer that has asked for a save for this long lacks a majority without this copy.
+const URGENT_AFTER: Duration = Duration::from_secs(1);
+/// Bounds the saves that are remembered to be whole, and those that are remembered to be read.
+const SAVES_MAX: usize = 1_024;
+/// The follower is usually this close to the proposers, and then need not read a busy key's head again.
+const RECENT_MAX: usize = 2;
+/// Readers of later saves prolong the hold on a save with which they share objects, but not beyond this time.
+const SHARED_HOLD_MAX: Duration = Duration::from_secs(3_600);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Open,
+    /// A collection waits for the completions in progress, and no other may begin.
+    Draining,
+    /// The collection may delete any save before `anchor` but the `spared` ones. Without an anchor it ignores readers.
+    Collecting { anchor: Option<SaveId>, spared: Vec<SaveId> },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SaveRole {
+    /// The key's newest save. Only one is completed at a time, so that nothing is fetched twice.
+    Head,
+    Earlier,
+}
+
+/// The permission to complete one save. It goes back to [`KeyState::end_completion`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Completion {
+    save: SaveId,
+    role: SaveRole,
+    resets: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Admission {
+    AlreadyWhole,
+    /// The proposer has a slot until [`KeyState::release_proposer`].
+    Admitted,
+    TooMany,
+}
+
+/// Keeps a save that is being read from collections.
+struct Hold {
+    since: Instant,
+    until: Instant,
+}
+
+#[derive(Default)]
+pub(crate) struct KeyState {
+    phase: Phase,
+    completions: usize,
+    is_completing_head: bool,
+    proposers: usize,
+    /// The last save that a proposer has had to wait for, and since when.
+    requested: Option<(SaveId, Instant)>,
+    is_urgent: bool,
+    whole: BTreeSet<SaveId>,
+    /// Counts the calls of [`Self::forget`].
+    resets: u64,
+    recent: VecDeque<Completed>,
+    holds: BTreeMap<SaveId, Hold>,
+    /// The history up to this save was dropped for lack of room, and is not fetched again.
+    dropped_up_to: Option<SaveId>,
+}
+
+impl KeyState {
+    pub fn is_whole(&self, save: SaveId) -> bool {
+        self.whole.contains(&save)
+    }
+
+    pub fn has_whole_save(&self) -> bool {
+        !self.whole.is_empty()
+    }
+
+    /// Whether a commit is waiting for this copy, so that fetches are not throttled.
+    pub fn is_urgent(&self) -> bool {
+        self.is_urgent
+    }
+
+    pub fn admit_proposer(&mut self, save: SaveId, now: Instant) -> Admission {
+        if self.is_whole(save) {
+            return Admission::AlreadyWhole;
+        }
+        let since = self.requested.filter(|(earlier, _)| *earlier == save).map_or(now, |(_, since)| since);
+        self.requested = Some((save, since));
+        self.is_urgent = now - since >= URGENT_AFTER;
+        if self.proposers == PROPOSERS_MAX {
+            return Admission::TooMany;
+        }
+        self.proposers += 1;
+        Admission::Admitted
+    }
+
+    pub fn release_proposer(&mut self) {
+        self.proposers -= 1;
+    }
+
+    /// Returns `None` while the caller has to wait.
+    pub fn begin_completion(&mut self, save: SaveId, role: SaveRole) -> Option<Completion> {
+        if self.phase == Phase::Draining || (role == SaveRole::Head && self.is_completing_head) {
+            return None;
+        }
+        self.completions += 1;
+        self.is_completing_head |= role == SaveRole::Head;
+        Some(Completion { save, role, resets: self.resets })
+    }
+
+    /// Records the success of a completion, unless what it has seen was put in doubt meanwhile.
+    pub fn note_whole(&mut self, completion: Completion) {
+        if completion.resets == self.resets {
+            self.whole.insert(completion.save);
+        }
+        if self.whole.len() > SAVES_MAX {
+            self.whole.pop_first();
+        }
+    }
+
+    pub fn end_completion(&mut self, completion: Completion) {
+        self.completions -= 1;
+        self.is_completing_head &= completion.role != SaveRole::Head;
+    }
+
+    pub fn note_summary(&mut self, completed: Completed) {
+        self.recent.push_front(completed);
+        self.recent.truncate(RECENT_MAX);
+    }
+
+    /// Returns `None` unless the save is whole, and among the last that were completed.
+    pub fn summary(&self, save: SaveId) -> Option<Completed> {
+        self.recent.iter().find(|it| it.save.id == save && self.is_whole(save)).cloned()
+    }
+
+    /// Makes every save be checked on the disk again.
+    pub fn forget(&mut self) {
+        self.whole.clear();
+        self.resets += 1;
+    }
+
+    pub fn forget_superseded(&mut self, head: SaveId, kept: &[SaveId]) {
+        self.whole.retain(|save| *save >= head || kept.contains(save));
+    }
+
+    pub fn drop_history_up_to(&mut self, save: SaveId) {
+        self.dropped_up_to = self.dropped_up_to.max(Some(save));
+    }
+
+    pub fn is_dropped(&self, save: SaveId) -> bool {
+        Some(save) <= self.dropped_up_to
+    }
+
+    /// Every reader of a save begins at the start of its manifest, which holds that save. Any read prolongs the holds of the saves
+    /// that may need the object. Returns whether the collection in progress must stop, because it does not spare this save.
+    pub fn note_read(&mut self, object: ObjectName, offset: u64, now: Instant, hold: Duration) -> bool {
+        let until = now + hold;
+        self.holds.retain(|_, hold| hold.until > now);
+        let newest = self.holds.last_key_value().map(|(save, _)| *save);
+        for (save, hold) in self.holds.range_mut(object.save..) {
+            if Some(*save) == newest || now - hold.since < SHARED_HOLD_MAX {
+                hold.until = hold.until.max(until);
+            }
+        }
+        if object.part != 0 || offset != 0 {
+            return false;
+        }
+        let until = self.holds.remove(&object.save).map_or(until, |hold| hold.until.max(until));
+        if self.holds.len() == SAVES_MAX {
+            let next_to_end = self.holds.iter().min_by_key(|(_, hold)| hold.until).map(|(save, _)| *save);
+            self.holds.retain(|save, _| Some(*save) != next_to_end);
+        }
+        self.holds.insert(object.save, Hold { since: now, until });
+        matches!(&self.phase, Phase::Collecting { anchor, spared }
+            if Some(object.save) < *anchor && !spared.contains(&object.save))
+    }
+
+    pub fn saves_being_read(&self, now: Instant) -> impl Iterator<Item = SaveId> {
+        self.holds.iter().filter(move |(_, hold)| hold.until > now).map(|(save, _)| *save)
+    }
+
+    /// Returns false while another collection has the key. Otherwise the caller must end with [`Self::end_collection`].
+    pub fn request_collection(&mut self) -> bool {
+        let is_free = self.phase == Phase::Open;
+        if is_free {
+            self.phase = Phase::Draining;
+        }
+        is_free
+    }
+
+    /// Returns the saves before `anchor` that are being read, or `None` while the caller has to wait.
+    pub fn begin_collection(&mut self, anchor: Option<SaveId>, now: Instant) -> Option<Vec<SaveId>> {
+        if self.completions > 0 {
+            return None;
+        }
+        let spared: Vec<SaveId> = self.saves_being_read(now).filter(|save| Some(*save) < anchor).collect();
+        self.phase = Phase::Collecting { anchor, spared: spared.clone() };
+        // A save that is confirmed from memory would not tell the collection what it relies on.
+        self.whole.clear();
+        Some(spared)
+    }
+
+    pub fn end_collection(&mut self) {
+        if std::mem::take(&mut self.phase) != Phase::Draining {
+            self.whole.clear();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOLD: Duration = Duration::from_secs(60);
+
+    fn save(sequence: u64) -> SaveId {
+        format!("1-1-{sequence}").parse().unwrap()
+    }
+
+    fn read(state: &mut KeyState, sequence: u64, part: u32, now: Instant) -> bool {
+        state.note_read(ObjectName { save: save(sequence), part }, 0, now, HOLD)
+    }
+
+    fn held(state: &KeyState, now: Instant) -> Vec<u64> {
+        state.saves_being_read(now).map(|save| save.sequence).collect()
+    }
+
+    #[test]
+    fn one_head_is_completed_at_a_time_and_history_does_not_hold_it_up() {
+        let mut state = KeyState::default();
+        let earlier = state.begin_completion(save(1), SaveRole::Earlier).unwrap();
+        let head = state.begin_completion(save(2), SaveRole::Head).unwrap();
+        state.end_completion(earlier);
+        assert_eq!(state.begin_completion(save(3), SaveRole::Head), None);
+        state.end_completion(head);
+        assert!(!state.has_whole_save(), "both have failed");
+        assert!(state.begin_completion(save(3), SaveRole::Head).is_some());
+    }
+
+    #[test]
+    fn no_completion_spans_the_start_of_a_collection_and_none_is_remembered_across_it() {
+        let now = Instant::now();
+        let mut state = KeyState::default();
+        let first = state.begin_completion(save(1), SaveRole::Head).unwrap();
+        assert!(state.request_collection() && !state.request_collection());
+        assert_eq!(state.begin_collection(None, now), None);
+        assert_eq!(state.begin_completion(save(0), SaveRole::Earlier), None);
+        state.note_whole(first);
+        state.end_completion(first);
+        assert_eq!(state.admit_proposer(save(1), now), Admission::AlreadyWhole);
+        assert_eq!(state.begin_collection(None, now), Some(vec![]));
+        assert_eq!(state.admit_proposer(save(1), now), Admission::Admitted);
+        assert!(state.begin_completion(save(1), SaveRole::Head).is_some());
+    }
+
+    #[test]
+    fn a_collection_that_gives_up_waiting_changes_nothing() {
+        let mut state = KeyState::default();
+        let slow = state.begin_completion(save(1), SaveRole::Earlier).unwrap();
+        state.note_whole(slow);
+        assert!(state.request_collection());
+        state.end_collection();
+        assert!(state.is_whole(save(1)) && state.begin_completion(save(2), SaveRole::Head).is_some());
+    }
+
+    #[test]
+    fn a_completion_from_before_a_doubt_is_not_remembered() {
+        let mut state = KeyState::default();
+        let completion = state.begin_completion(save(1), SaveRole::Head).unwrap();
+        state.forget();
+        state.note_whole(completion);
+        assert!(!state.is_whole(save(1)));
+    }
+
+    #[test]
+    fn proposers_are_bounded_and_one_that_keeps_asking_is_urgent() {
+        let now = Instant::now();
+        let mut state = KeyState::default();
+        for _ in 0..PROPOSERS_MAX {
+            assert_eq!(state.admit_proposer(save(1), now), Admission::Admitted);
+        }
+        assert!(!state.is_urgent());
+        assert_eq!(state.admit_proposer(save(1), now + URGENT_AFTER), Admission::TooMany);
+        assert!(state.is_urgent());
+        state.release_proposer();
+        assert_eq!(state.admit_proposer(save(2), now + URGENT_AFTER), Admission::Admitted);
+        assert!(!state.is_urgent());
+    }
+
+    #[test]
+    fn a_save_is_held_while_objects_that_it_may_need_are_read() {
+        let mut now = Instant::now();
+        let mut state = KeyState::default();
+        for sequence in [2, 5, 7] {
+            read(&mut state, sequence, 0, now);
+        }
+        for (duration, expected) in [(2 * HOLD, vec![5, 7]), (SHARED_HOLD_MAX, vec![7])] {
+            let end = now + duration;
+            while now < end {
+                now += HOLD / 2;
+                read(&mut state, 3, 1, now);
+            }
+            assert_eq!(held(&state, now), expected);
+        }
+        assert!(held(&state, now + HOLD).is_empty());
+    }
+
+    #[test]
+    fn a_collection_spares_its_readers_and_stops_for_a_new_one_unless_the_key_is_deleted() {
+        let now = Instant::now();
+        let mut state = KeyState::default();
+        read(&mut state, 2, 0, now);
+        assert!(state.request_collection());
+        assert_eq!(state.begin_collection(Some(save(5)), now), Some(vec![save(2)]));
+        assert_eq!([2, 5, 3].map(|sequence| read(&mut state, sequence, 0, now)), [false, false, true]);
+        state.end_collection();
+        assert!(state.request_collection());
+        assert_eq!(state.begin_collection(None, now), Some(vec![]));
+        assert!(!read(&mut state, 4, 0, now));
+    }
+}

@@ -1,0 +1,51 @@
+//! Lets tasks share a [`KeyState`]: they wait for its steps, and end them even if they are cancelled.
+
+use crate::key_state::{Completion, KeyState};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use tokio::sync::Notify;
+
+#[derive(Default)]
+pub(crate) struct KeyWork {
+    pub state: Mutex<KeyState>,
+    step_ended: Notify,
+}
+
+/// What a task has begun in a [`KeyState`].
+pub(crate) enum KeyStep {
+    Proposal,
+    Completion(Completion),
+    Collection,
+}
+
+/// Ends its step when it is dropped.
+pub(crate) struct KeyPermit(Arc<KeyWork>, KeyStep);
+
+impl KeyWork {
+    /// Repeats `attempt` whenever a step has ended, until it succeeds. Cancel-safe.
+    pub async fn wait_for<T>(&self, mut attempt: impl FnMut(&mut KeyState) -> Option<T>) -> T {
+        loop {
+            let ended = self.step_ended.notified();
+            if let Some(result) = attempt(&mut self.state.lock()) {
+                return result;
+            }
+            ended.await;
+        }
+    }
+
+    pub fn permit(self: &Arc<Self>, begun: KeyStep) -> KeyPermit {
+        KeyPermit(self.clone(), begun)
+    }
+}
+
+impl Drop for KeyPermit {
+    fn drop(&mut self) {
+        let Self(work, step) = self;
+        match step {
+            KeyStep::Proposal => work.state.lock().release_proposer(),
+            KeyStep::Completion(completion) => work.state.lock().end_completion(*completion),
+            KeyStep::Collection => work.state.lock().end_collection(),
+        }
+        work.step_ended.notify_waiters();
+    }
+}

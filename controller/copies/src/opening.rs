@@ -1,0 +1,196 @@
+//! Decides what the directory at `--files-dir` is: the one that this member had, a copy of it, its replacement, or the mount point of a
+//! disk that is not mounted. No IO.
+
+use crate::marker::Marker;
+use holdfast_types::files::DirectoryId;
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
+
+/// The operator creates this file in a directory to say that the earlier one will not come back.
+pub(crate) const CONSENT: &str = "NEW";
+
+/// What a member keeps of its directory outside of it, as JSON.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LastOpened {
+    pub directory: DirectoryId,
+    pub mount_point: PathBuf,
+}
+
+/// What is known before anything is written to the directory.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Opening {
+    pub root: PathBuf,
+    /// Of the file system that has the directory, or would have it.
+    pub mount_point: PathBuf,
+    pub marker: Option<Marker>,
+    pub has_keys: bool,
+    pub has_consent: bool,
+    pub last: Option<LastOpened>,
+    /// This member's directory by the log, if the cluster owns the store and has saves in it.
+    pub in_use: Option<DirectoryId>,
+    pub is_only_voter: bool,
+}
+
+impl Opening {
+    fn is_previous(&self) -> bool {
+        // The log can be behind this member's own record.
+        let previous = self.last.as_ref().map(|last| last.directory).or(self.in_use);
+        self.marker.as_ref().is_some_and(|marker| Some(marker.id) == previous)
+    }
+
+    /// Says why the directory must stay untouched.
+    pub fn refusal(&self) -> Option<String> {
+        if self.has_consent || self.is_previous() {
+            return None;
+        }
+        let consent = self.root.join(CONSENT);
+        if let Some(LastOpened { mount_point, .. }) = &self.last
+            && self.root.starts_with(mount_point)
+            && !self.mount_point.starts_with(mount_point)
+        {
+            return Some(format!(
+                "its disk is not mounted at {}; mount it, or create the file {} to begin a new copy without that disk",
+                mount_point.display(),
+                consent.display()
+            ));
+        }
+        (self.in_use.is_some() && self.is_only_voter && !self.has_keys).then(|| {
+            format!(
+                "it is empty, but had the only copy of all saves; mount its disk or put it back, or create the file {} if they are lost",
+                consent.display()
+            )
+        })
+    }
+
+    /// Whether [`Self::next_marker`] needs the directory's size. Before a take-over, no log says what a copied directory must have.
+    pub fn needs_size(&self, new: &Marker) -> bool {
+        self.marker.as_ref().is_some_and(|found| found.inode != new.inode && !self.has_log_of(found, new))
+    }
+
+    fn has_log_of(&self, found: &Marker, new: &Marker) -> bool {
+        self.in_use.is_some() && found.cluster_id == new.cluster_id
+    }
+
+    /// The marker with which the directory opens. `new` is the one that an empty directory would get.
+    pub fn next_marker(&self, new: Marker, measured_bytes: Option<u64>) -> Marker {
+        let mut replaces = self.in_use.is_some() && !self.is_previous();
+        let mut marker = new.clone();
+        if let Some(found) = &self.marker {
+            marker = found.clone().for_member(&new.cluster_id, new.member, new.id);
+            let is_copied = found.inode != 0 && found.inode != new.inode;
+            if self.has_log_of(found, &new) && (replaces || is_copied) {
+                // The original may still exist, and must not pass for the directory that confirms later saves.
+                marker.id = new.id;
+                replaces = true;
+                marker.start_over();
+            } else if measured_bytes.is_some_and(|bytes| bytes < found.bytes) {
+                marker.start_over();
+            }
+        }
+        marker.inode = new.inode;
+        marker.is_unannounced =
+            (marker.is_unannounced || replaces) && self.in_use.is_some() && !self.has_consent;
+        marker
+    }
+}
+
+/// Whether a new directory of `member` may confirm saves, now that the `witnesses` have noted it. Its predecessor and the voters that
+/// have not must be no majority, or a take-over could trust them and miss those saves. A single voter has nobody to tell.
+pub(crate) fn is_announced(sets: &[Vec<u64>], member: u64, witnesses: &[u64]) -> bool {
+    let unaware = |set: &[u64]| set.iter().filter(|it| **it == member || !witnesses.contains(it)).count();
+    sets.iter().all(|set| !set.contains(&member) || set.len() == 1 || 2 * unaware(set) <= set.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_types::files::Voters;
+
+    fn new() -> Marker {
+        Marker { id: 9, cluster_id: "a".into(), member: 1, inode: 5, ..Marker::default() }
+    }
+
+    fn old() -> Marker {
+        Marker { id: 7, complete: 50, bytes: 100, voters: Some(Voters::default().recorded(1, true)), ..new() }
+    }
+
+    /// A member that has had the directory 7 on a disk at `/disk`.
+    fn finds(marker: Option<Marker>) -> Opening {
+        Opening {
+            root: "/disk/files".into(),
+            mount_point: "/disk".into(),
+            has_keys: marker.is_some(),
+            marker,
+            last: Some(LastOpened { directory: 7, mount_point: "/disk".into() }),
+            in_use: Some(7),
+            ..Opening::default()
+        }
+    }
+
+    fn counts(marker: &Marker) -> bool {
+        marker.voters.as_ref().is_some_and(|voters| voters.was_complete)
+    }
+
+    #[test]
+    fn a_bare_mount_point_is_refused_and_a_new_disk_is_not() {
+        assert_eq!(finds(None).refusal(), None);
+        assert!(finds(None).next_marker(new(), None).is_unannounced);
+        for marker in [None, Some(Marker { id: 3, ..old() })] {
+            let unmounted = Opening { mount_point: "/".into(), ..finds(marker) };
+            assert!(unmounted.refusal().unwrap().contains("not mounted at /disk"));
+            assert_eq!(Opening { has_consent: true, ..unmounted.clone() }.refusal(), None);
+            assert_eq!(Opening { root: "/other".into(), ..unmounted }.refusal(), None);
+        }
+        assert_eq!(Opening { mount_point: "/".into(), ..finds(Some(old())) }.refusal(), None, "it was moved");
+    }
+
+    #[test]
+    fn the_only_copy_begins_anew_only_with_consent_or_after_a_restore() {
+        let empty = Opening { is_only_voter: true, last: None, ..finds(None) };
+        assert!(empty.refusal().unwrap().contains("/disk/files/NEW"));
+        assert_eq!(Opening { in_use: None, ..empty.clone() }.refusal(), None);
+        assert_eq!(Opening { has_consent: true, ..empty }.refusal(), None);
+    }
+
+    #[test]
+    fn the_same_directory_goes_on_even_if_its_marker_has_no_inode() {
+        assert_eq!(finds(Some(old())).next_marker(new(), None), old());
+        let released = Opening { last: None, ..finds(Some(Marker { inode: 0, ..old() })) };
+        assert_eq!(released.next_marker(new(), None), old());
+    }
+
+    #[test]
+    fn a_copied_directory_and_a_replaced_one_that_returns_are_new_copies() {
+        for found in [Marker { inode: 4, ..old() }, Marker { id: 3, ..old() }] {
+            let marker = finds(Some(found)).next_marker(new(), None);
+            assert_eq!(
+                (marker.id, marker.complete, counts(&marker), marker.is_unannounced),
+                (9, 0, false, true)
+            );
+        }
+    }
+
+    #[test]
+    fn a_take_over_counts_a_copied_directory_only_if_all_of_it_has_arrived() {
+        let restored = Marker { cluster_id: "b".into(), inode: 6, ..new() };
+        let opening = Opening { in_use: None, last: None, ..finds(Some(old())) };
+        assert!(
+            opening.needs_size(&restored) && !opening.needs_size(&Marker { inode: 5, ..restored.clone() })
+        );
+        let [half, whole] = [50, 100].map(|bytes| opening.next_marker(restored.clone(), Some(bytes)));
+        assert_eq!((counts(&half), counts(&whole), whole.id), (false, true, 7));
+    }
+
+    #[test]
+    fn a_replacement_waits_until_its_predecessor_can_be_in_no_unaware_majority() {
+        for (voters, needed) in [(2, 1), (3, 2), (4, 2), (5, 3)] {
+            let sets = [Vec::from_iter(1..=voters)];
+            let witnesses = Vec::from_iter(2..2 + needed);
+            assert!(
+                is_announced(&sets, 1, &witnesses) && !is_announced(&sets, 1, &witnesses[1..]),
+                "{voters}"
+            );
+        }
+        assert!(is_announced(&[vec![1]], 1, &[]) && is_announced(&[vec![2, 3]], 1, &[]));
+    }
+}

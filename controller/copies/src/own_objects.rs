@@ -1,0 +1,68 @@
+//! This controller's copy as a store of its own, in which a damaged object is missing.
+
+use crate::own::{ObjectSource, OwnCopy};
+use crate::wire::Integrity;
+use async_trait::async_trait;
+use bytes::Bytes;
+use holdfast_files::{FilesError, Folder, Objects, joined};
+use std::ops::Range;
+use std::sync::Arc;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// The manifest comes from a client, and whatever else is missing from the other copies.
+    Upload,
+    CatchUp,
+    /// Only manifests' summaries are read. They have checksums of their own, so the rest of those objects is not verified.
+    Summaries,
+}
+
+pub(crate) struct OwnObjects(pub Arc<OwnCopy>, pub Purpose);
+
+type FilesResult<T> = std::result::Result<T, FilesError>;
+
+#[async_trait]
+impl Objects for OwnObjects {
+    async fn put(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> FilesResult<()> {
+        Ok(self.0.write(folder, name, joined(pieces), ObjectSource::OtherCopy).await?)
+    }
+
+    async fn put_save(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> FilesResult<()> {
+        let source = if self.1 == Purpose::Upload { ObjectSource::Client } else { ObjectSource::OtherCopy };
+        Ok(self.0.write(folder, name, joined(pieces), source).await?)
+    }
+
+    async fn get(
+        &self,
+        folder: &Folder,
+        name: &str,
+        range: Option<Range<u64>>,
+    ) -> FilesResult<Option<Bytes>> {
+        if let (Purpose::Summaries, Some(range)) = (self.1, range.clone()) {
+            let path = format!("{}/{name}", folder.path());
+            return Ok(self
+                .0
+                .on_disk(false, move |_, disk| disk.read_unverified(&path, range))
+                .await?
+                .map(Bytes::from));
+        }
+        let found = self.0.read(folder, name, range).await?;
+        Ok(found.filter(|it| it.integrity != Integrity::Damaged).map(|it| it.bytes.into()))
+    }
+
+    async fn size(&self, folder: &Folder, name: &str) -> FilesResult<Option<u64>> {
+        Ok(self.0.sizes(folder, vec![name.to_owned()]).await?.pop().flatten())
+    }
+
+    async fn sizes(&self, folder: &Folder, names: Vec<String>) -> FilesResult<Vec<Option<u64>>> {
+        Ok(self.0.sizes(folder, names).await?)
+    }
+
+    async fn list(&self, folder: &Folder) -> FilesResult<Vec<(String, u64)>> {
+        Ok(self.0.list(folder.path()).await?)
+    }
+
+    async fn delete(&self, folder: &Folder, name: &str) -> FilesResult<()> {
+        Ok(self.0.delete(folder, name).await?)
+    }
+}

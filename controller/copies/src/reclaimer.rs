@@ -1,0 +1,247 @@
+//! Collects by need, ahead of the collector's schedule.
+//!
+//! While the disk is short, the keys that fill it lose their superseded saves at once. If a write is refused all the same, keys with a
+//! large history lose the older part of that. A key's last save, its protected saves and those that are being read always stay.
+
+use crate::completer::Completer;
+use crate::contents::FolderUsage;
+use crate::disk::Space;
+use crate::error::{CopyError, Result};
+use crate::identify::identify;
+use crate::replica::key_of;
+use holdfast_files::{Completed, ObjectName};
+use holdfast_types::KeyConfig;
+use holdfast_types::files::{SaveId, SaveKind};
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+const TICK: Duration = Duration::from_millis(200);
+/// How long a refused write waits for room.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a collection may hold up the saves of its key while it waits for one in progress.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause after dropping history has not made enough room.
+const HISTORY_COOLDOWN: Duration = Duration::from_secs(2);
+const KEYS_PER_PASS: usize = 64;
+/// A key is collected before any write is refused once it has gained this percentage of the remaining room.
+const GROWTH_PERCENT: u64 = 12;
+/// A history is large from this percentage of the copy on.
+const LARGE_HISTORY_PERCENT: u64 = 1;
+/// Freed beyond what the refused write needs, since other writes compete for it.
+const MARGIN_BYTES: u64 = 1 << 20;
+/// How many of its newest manifests a copy that is behind tries as the anchor.
+const ANCHORS_MAX: usize = 8;
+
+pub(crate) struct Reclaimer {
+    completer: Arc<Completer>,
+    /// When the last finished pass began.
+    passes: watch::Sender<Option<Instant>>,
+}
+
+/// A key, and the newest save up to its required one that this copy has whole.
+struct Anchored {
+    key: KeyConfig,
+    anchor: Completed,
+    /// Otherwise the anchor may be an upload that was never committed, and its parent must stay.
+    is_required: bool,
+}
+
+impl Reclaimer {
+    pub fn new(completer: Arc<Completer>) -> Self {
+        Self { completer, passes: watch::Sender::new(None) }
+    }
+
+    /// Waits for an attempt to make room for a write that has just been refused.
+    pub async fn wait_for_pass(&self) {
+        let now = Some(Instant::now());
+        let _ = timeout(WRITE_TIMEOUT, self.passes.subscribe().wait_for(|began| *began >= now)).await;
+    }
+
+    /// Runs for as long as the directory stays open.
+    pub async fn run(&self) {
+        let mut cooldown_ends = Instant::now();
+        loop {
+            sleep(TICK).await;
+            let began = Instant::now();
+            if let Err(error) = self.pass(&mut cooldown_ends).await {
+                tracing::debug!(%error, "cannot make room");
+            }
+            self.passes.send_replace(Some(began));
+        }
+    }
+
+    async fn pass(&self, cooldown_ends: &mut Instant) -> Result<()> {
+        let own = &self.completer.own;
+        let wanted = own.state.lock().wanted_room_bytes.take();
+        let space = own.state.lock().space;
+        // Until a take-over, the directory may have all that is left of another cluster.
+        if (wanted.is_none() && !space.is_short) || self.completer.replica.epoch()?.is_none() {
+            return Ok(());
+        }
+        let least_percent = if wanted.is_some() { 0 } else { GROWTH_PERCENT };
+        let mut grown = self.folders(|it| it.new_objects > 0 && growth_percent(it, space) >= least_percent);
+        grown.sort_by_key(|(_, usage)| Reverse(growth_percent(usage, space)));
+        let mut is_exhausted = grown.len() <= KEYS_PER_PASS;
+        for (path, usage) in grown.into_iter().take(KEYS_PER_PASS) {
+            match self.drop_superseded(&path).await {
+                Ok(being_read) if !being_read.is_empty() => {}
+                Err(CopyError::Busy(_)) => is_exhausted = false,
+                // The collector retries a key that fails.
+                _ => own.state.lock().contents.note_collected(&path, usage),
+            }
+            let room_bytes = own.refresh_space().await?.room_bytes;
+            if wanted.is_some_and(|wanted| room_bytes >= wanted + MARGIN_BYTES) {
+                return Ok(());
+            }
+        }
+        if let Some(wanted) = wanted
+            && is_exhausted
+            && Instant::now() >= *cooldown_ends
+        {
+            *cooldown_ends = Instant::now() + HISTORY_COOLDOWN;
+            self.drop_history(wanted).await?;
+            if own.state.lock().space.room_bytes >= wanted {
+                *cooldown_ends = Instant::now();
+            }
+        }
+        Ok(())
+    }
+
+    fn folders(&self, is_wanted: impl Fn(&FolderUsage) -> bool) -> Vec<(Arc<str>, FolderUsage)> {
+        let state = self.completer.own.state.lock();
+        let wanted = state.contents.folders().filter(|(_, usage)| is_wanted(usage));
+        wanted.map(|(path, usage)| (path.clone(), *usage)).collect()
+    }
+
+    async fn anchored(&self, path: &Arc<str>) -> Result<Option<Anchored>> {
+        let completer = &self.completer;
+        let path = path.clone();
+        let found = completer.own.on_disk(false, move |_, disk| identify(disk, &path)).await?;
+        let Some(key) = found.and_then(|(folder, _)| key_of(&folder)) else { return Ok(None) };
+        let required = completer.replica.view().required_save(&key)?.and_then(|it| Some(it.save?.id));
+        // A full copy cannot fetch the required save before it has made room.
+        let saves = completer.key_store(&key).save_ids().await?;
+        for save in saves.into_iter().filter(|save| Some(*save) <= required).take(ANCHORS_MAX) {
+            // A deletion may never have been committed. The collector carries out one that was.
+            if let Some(anchor) = completer.find_whole(&key, save).await?
+                && anchor.save.kind != SaveKind::Delete
+            {
+                return Ok(Some(Anchored { key, anchor, is_required: Some(save) == required }));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The newest first.
+    fn history(&self, Anchored { anchor, .. }: &Anchored) -> Vec<SaveId> {
+        anchor.history(self.completer.replica.wall_ms(), self.completer.keep_ms)
+    }
+
+    /// Keeps only this part of the history. Returns the other saves that it has spared for their readers.
+    async fn collect(
+        &self,
+        Anchored { key, anchor, .. }: &Anchored,
+        history: &[SaveId],
+    ) -> Result<Vec<SaveId>> {
+        let completer = &self.completer;
+        let collecting = completer.begin_collection(key, Some(anchor.save.id), BARRIER_TIMEOUT).await?;
+        let spared = [history, &completer.replica.protected_saves(key)?, &collecting.being_read].concat();
+        let collected = completer.key_store(key).collect_own(anchor.save.id, &spared, u64::MAX, 0).await;
+        if collecting.was_stopped() {
+            return Err(CopyError::Busy("one of its saves is being read".into()));
+        }
+        collected?;
+        Ok(collecting.being_read.iter().copied().filter(|save| !history.contains(save)).collect())
+    }
+
+    async fn drop_superseded(&self, path: &Arc<str>) -> Result<Vec<SaveId>> {
+        let Some(anchored) = self.anchored(path).await? else { return Ok(Vec::new()) };
+        self.collect(&anchored, &self.history(&anchored)).await
+    }
+
+    async fn drop_history(&self, wanted: u64) -> Result<()> {
+        let own = &self.completer.own;
+        let space = own.refresh_space().await?;
+        let missing_bytes = (wanted + space.overdrawn_bytes).saturating_sub(space.room_bytes);
+        if missing_bytes == 0 {
+            return Ok(());
+        }
+        let large_bytes = own.state.lock().marker.bytes / 100 * LARGE_HISTORY_PERCENT;
+        let mut keys = Vec::new();
+        for (path, _) in self.folders(|usage| usage.bytes > large_bytes) {
+            let Ok(Some(anchored)) = self.anchored(&path).await else { continue };
+            let last = anchored.anchor.save;
+            let mut objects = own.list(path.to_string()).await?;
+            objects.retain(|(name, _)| ObjectName::parse(name).is_some_and(|it| it.save <= last.id));
+            let bytes = objects.iter().map(|(_, size)| size).sum::<u64>().saturating_sub(last.bytes);
+            if bytes > large_bytes.max(last.bytes / 2) {
+                keys.push((bytes, anchored));
+            }
+        }
+        // Something else has filled the disk, and the history would go for nothing.
+        if keys.iter().map(|(bytes, _)| bytes).sum::<u64>() < missing_bytes {
+            return Ok(());
+        }
+        keys.sort_by_key(|(bytes, _)| Reverse(*bytes));
+        for (_, anchored) in &keys {
+            if self.shorten_history(anchored, wanted + MARGIN_BYTES).await? >= wanted {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops the older half of a key's history until the copy has this much room. Returns the room that it has.
+    async fn shorten_history(&self, anchored: &Anchored, wanted: u64) -> Result<u64> {
+        let own = &self.completer.own;
+        let key = &anchored.key;
+        let mut history = self.history(anchored);
+        let before = own.refresh_space().await?.room_bytes;
+        let mut room_bytes = before;
+        while room_bytes < wanted
+            && (anchored.is_required || history.len() > 1)
+            && let Some(dropped) = history.split_off(history.len() / 2).into_iter().max()
+        {
+            self.completer.work(key).state.lock().drop_history_up_to(dropped);
+            self.collect(anchored, &history).await?;
+            room_bytes = own.refresh_space().await?.room_bytes;
+        }
+        if room_bytes > before {
+            let kept = history.len();
+            tracing::warn!(
+                key.namespace,
+                key = key.name,
+                kept,
+                "this copy was full, and has dropped the key's older saves"
+            );
+        }
+        Ok(room_bytes)
+    }
+}
+
+/// What a key has gained, as a percentage of the remaining bytes or inodes, whichever is more.
+fn growth_percent(usage: &FolderUsage, space: Space) -> u64 {
+    let percent = |gained: u64, room: u64| gained.saturating_mul(100) / room.max(1);
+    let of_inodes = percent(usage.new_objects, space.room_inodes);
+    if space.room_inodes == 0 { of_inodes } else { of_inodes.max(percent(usage.new_bytes, space.room_bytes)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_key_that_takes_most_of_what_is_short_comes_first() {
+        let large = FolderUsage { new_bytes: 1 << 30, new_objects: 300, ..FolderUsage::default() };
+        let many = FolderUsage { new_bytes: 1 << 20, new_objects: 5_000, ..FolderUsage::default() };
+        let is_large_first = |room_bytes, room_inodes| {
+            let space = Space { room_bytes, room_inodes, ..Space::default() };
+            growth_percent(&large, space) > growth_percent(&many, space)
+        };
+        assert!(is_large_first(1 << 30, u64::MAX) && is_large_first(0, 1_000));
+        assert!(!is_large_first(1 << 40, 1_000) && !is_large_first(0, 0));
+    }
+}
