@@ -7,10 +7,9 @@ use nix::unistd::Pid;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 pub struct Engine {
     dir: tempfile::TempDir,
@@ -34,11 +33,14 @@ impl Engine {
             skip("it needs dockerd and root");
             return None;
         }
-        static COUNT: AtomicU32 = AtomicU32::new(0);
-        let (pid, count) = (std::process::id(), COUNT.fetch_add(1, Ordering::SeqCst));
-        let bridge = format!("hf{pid}x{count}");
-        let address = format!("10.89.{}.1/24", (pid + count) % 250);
-        assert!(ip(&["link", "add", &bridge, "type", "bridge"]), "no bridge");
+        // Only one test can create a bridge of a name, so that reserves the subnet. Without a MAC address of
+        // its own, a bridge would change it whenever a container comes or goes.
+        let reserve = |subnet: u8| {
+            let bridge = format!("hfengine{subnet}");
+            ip(&["link", "add", &bridge, "address", "02:00:00:00:00:01", "type", "bridge"])
+                .then(|| (bridge, format!("10.89.{subnet}.1/24")))
+        };
+        let (bridge, address) = (0..=u8::MAX).find_map(reserve).expect("no bridge");
         let mut engine = Self { dir: tempfile::tempdir().unwrap(), bridge, process: None };
         assert!(ip(&["addr", "add", &address, "dev", &engine.bridge]), "no address");
         assert!(ip(&["link", "set", &engine.bridge, "up"]));
@@ -57,6 +59,7 @@ impl Engine {
 
     /// Starts it, or starts it again.
     pub fn run(&mut self) {
+        self.unplug_containers();
         let log = std::fs::OpenOptions::new().create(true).append(true).open(self.at("log")).unwrap();
         let mut command = Command::new("dockerd");
         command
@@ -85,12 +88,23 @@ impl Engine {
         unsafe {
             command.pre_exec(|| Ok(nix::sys::prctl::set_pdeathsig(Signal::SIGTERM)?));
         }
-        let _ = std::fs::remove_file(self.at("pid"));
+        // Its containerd has died with it, but would count as running until the machine's init has reaped it.
+        for pid_file in ["pid", "exec/containerd/containerd.pid"] {
+            let _ = std::fs::remove_file(self.at(pid_file));
+        }
         self.process = Some(command.spawn().unwrap());
         let end = Instant::now() + PATIENCE;
         while !docker_can_at(&self.socket(), &["version"]) {
             assert!(Instant::now() < end, "{}", std::fs::read_to_string(self.at("log")).unwrap());
             std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    /// A restarted engine gives the IP and MAC addresses of its old containers to new ones. But the old network
+    /// namespaces still respond while another test's mount namespace has a copy of their mounts.
+    fn unplug_containers(&self) {
+        for port in std::fs::read_dir(format!("/sys/class/net/{}/brif", self.bridge)).unwrap().flatten() {
+            ip(&["link", "del", &port.file_name().to_string_lossy()]);
         }
     }
 
