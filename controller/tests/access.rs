@@ -115,9 +115,7 @@ async fn a_service_decides_about_every_request_to_ctrl() {
 
 #[tokio::test]
 async fn without_the_service_nothing_is_allowed() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}/", listener.local_addr().unwrap());
-    drop(listener);
+    let url = format!("http://{}/", crate::common::free_addr());
     let server = Server::start_with_forward_auth(&url).await;
     let (status, body) = server.get("/ctrl/status").await;
     assert_eq!((status, &body["kind"]), (StatusCode::BAD_GATEWAY, &json!("Other")));

@@ -169,8 +169,8 @@ mod tests {
 
     const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-    /// Ports that no real drone prefers, and that are not given to outgoing connections either.
-    const FEW: Range<u16> = 19_990..20_000;
+    /// Ports from 30000 to 31999 are used by no real drone, no other test and no outgoing connection.
+    const FEW: Range<u16> = 31_010..31_020;
 
     #[test]
     fn no_port_is_given_twice() {
@@ -184,12 +184,12 @@ mod tests {
     /// A proxy that is cut off from the controllers still leads to the first backend.
     #[test]
     fn a_released_port_is_not_given_while_a_proxy_may_lead_to_it() {
-        let mut ports = Ports { preferred: 18_900..19_900, ..Ports::new(HERE) };
+        let mut ports = Ports { preferred: 30_000..31_000, ..Ports::new(HERE) };
         let released: HashSet<SocketAddr> = (0..100).map(|_| ports.take().unwrap()).collect();
         released.iter().for_each(|address| ports.release(*address, None));
         assert!((0..100).all(|_| !released.contains(&ports.take().unwrap())));
         // Unless there is no other.
-        let mut one = Ports { preferred: 18_899..18_900, ..Ports::new(HERE) };
+        let mut one = Ports { preferred: 31_000..31_001, ..Ports::new(HERE) };
         let only = one.take().unwrap();
         one.release(only, None);
         assert_eq!(one.take().unwrap(), only);

@@ -28,8 +28,12 @@ fn program(env: &[(&'static str, String)]) -> Command {
     command
 }
 
+/// The port stays bound, so the kernel gives it to no one else. A drone can still listen on it.
 fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+    let socket = std::mem::ManuallyDrop::new(tokio::net::TcpSocket::new_v4().unwrap());
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    socket.local_addr().unwrap().port()
 }
 
 impl Unit {

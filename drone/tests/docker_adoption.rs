@@ -99,7 +99,7 @@ async fn whatever_container_a_damaged_journal_may_have_run_is_ended() {
     for (what, harm) in harms {
         let Some(ground) = Ground::new() else { return };
         let (mut fake, drone, mut conn) = ground.connected(long_lease()).await;
-        let backend = format!("ba-{what}");
+        let backend = format!("ba-{what}-container");
         ready(&mut conn, &backend, ground.executable(json!({"ON_TERM": "ignore"}), json!({}))).await;
         kill9(drone);
         assert!(alive(&backend) > 0);

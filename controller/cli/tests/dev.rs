@@ -7,7 +7,9 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 use std::net::TcpListener;
+use std::os::linux::net::SocketAddrExt;
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -158,21 +160,16 @@ impl Dev {
     }
 }
 
-/// A port such that it, the three after it, and the four that are 100 above are free.
+/// A port such that it, the three after it, and the four that are 100 above are free. No drone, outgoing
+/// connection or other test takes them while this process lives.
 fn free_base_port() -> u16 {
-    (0..200u16)
-        .map(|_| 20_000 + rand_u16() % 10_000)
-        .find(|base| {
-            (0..4).all(|n| {
-                [base + n, base + 100 + n].iter().all(|p| TcpListener::bind(("127.0.0.1", *p)).is_ok())
-            })
-        })
-        .unwrap()
-}
-
-fn rand_u16() -> u16 {
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    port.wrapping_mul(31)
+    let is_ours = |base: &u16| {
+        let name = SocketAddr::from_abstract_name(format!("holdfast-test-port-{base}")).unwrap();
+        let mut ports = (0..4).flat_map(|n| [base + n, base + 100 + n]);
+        UnixDatagram::bind_addr(&name).map(std::mem::forget).is_ok()
+            && ports.all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok())
+    };
+    (32_000..32_100).step_by(4).find(is_ours).unwrap()
 }
 
 fn alive(pid: i32) -> bool {

@@ -116,10 +116,11 @@ impl Fake {
     }
 }
 
-/// A URL at which no one listens.
+/// A URL at which no one listens. Its port stays bound, so that no other test gets it.
 pub async fn closed_url() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    format!("http://{}", listener.local_addr().unwrap())
+    let socket = std::mem::ManuallyDrop::new(tokio::net::TcpSocket::new_v4().unwrap());
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    format!("http://{}", socket.local_addr().unwrap())
 }
 
 /// An answer with a JSON body.
