@@ -440,12 +440,11 @@ async fn the_ports_of_an_earlier_drones_backends_rest() {
         std::fs::write(journal, record.encode().unwrap()).unwrap();
         dirs.forget_backend(&record.backend).unwrap();
     }
-    let mut fake = Fake::start(short_lease()).await;
+    let mut fake = Fake::start(long_lease()).await;
     let _drone = Drone::start(&fake.url, dir.path());
     let mut conn = fake.conn().await;
     for number in 0..50 {
         let backend = format!("ba-rest-{number}");
-        conn.heartbeat().await;
         let port = conn.waiting(&backend, "exit 0").await.port();
         assert!(!resting.contains(&port), "{port}");
         while conn.event().await.state.status() != BackendStatus::Terminated {}

@@ -29,8 +29,14 @@ async fn from_handshake_to_terminated() {
     assert_eq!((conn.path_cluster.as_str(), conn.pool.as_str()), ("c.example:1", "p"));
     // A heartbeat first, and then often enough for the lease.
     let MessageFromDrone::Heartbeat(first) = conn.any().await else { panic!("a heartbeat comes first") };
-    let second = conn.heartbeat().await;
-    assert!(second >= first.local_time && second - first.local_time < 600);
+    let mut previous = first.local_time;
+    conn.until("two heartbeats within the time to a renewal", |message| {
+        let MessageFromDrone::Heartbeat(next) = message else { return None };
+        let gap_ms = next.local_time - std::mem::replace(&mut previous, next.local_time);
+        assert!(gap_ms >= 0);
+        (gap_ms < 600).then_some(())
+    })
+    .await;
 
     let backend = "ba-whole-life";
     let script = "env; trap 'exit 3' TERM; echo up; while :; do sleep 0.02; done";

@@ -315,7 +315,7 @@ async fn only_the_drones_own_containers_are_ended_at_its_start() {
     let _drone = ground.drone(&fake);
     fake.conn().await;
     for container in [&created, &running] {
-        until("it is ended", || !ground.docker_can(&["inspect", container])).await;
+        until_within(START_PATIENCE, "it is ended", || !ground.docker_can(&["inspect", container])).await;
     }
     for container in [&others, &nobodys, &elsewhere] {
         let state = ground.docker(&["inspect", "-f", "{{.State.Status}}", container]);
@@ -324,6 +324,6 @@ async fn only_the_drones_own_containers_are_ended_at_its_start() {
     // And later on.
     let later = make("later", &[&cluster, "io.holdfast.drone=dr-test", backend]);
     ground.docker(&["start", &later]);
-    until("it is ended", || !ground.docker_can(&["inspect", &later])).await;
+    until_within(START_PATIENCE, "it is ended", || !ground.docker_can(&["inspect", &later])).await;
     assert!(ground.docker_can(&["inspect", &others]));
 }

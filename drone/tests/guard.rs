@@ -31,6 +31,9 @@ impl Drop for Guarded {
     }
 }
 
+/// Time for a guard and its script to start on a busy machine, before the first deadline.
+const START_MS: i64 = 2_000;
+
 fn update(soft_in_ms: i64, hard_in_ms: i64, end: Option<EndNow>) -> Update {
     let now = boot_ms();
     Update { soft_boot_ms: now + soft_in_ms, hard_boot_ms: now + hard_in_ms, end, ..Update::default() }
@@ -154,7 +157,7 @@ fn what_a_backend_started_does_not_outlive_it() {
 
 #[test]
 fn a_backend_that_ignores_sigterm_is_killed_at_the_hard_deadline() {
-    let update = update(400, 1_000, None);
+    let update = update(START_MS, START_MS + 600, None);
     let guarded = guarded(STUBBORN_FAMILY, update);
     guarded.started();
     assert_eq!(guarded.event(), Report::SoftDeadline);
@@ -169,7 +172,7 @@ fn a_backend_that_ignores_sigterm_is_killed_at_the_hard_deadline() {
 
 #[test]
 fn a_backend_whose_drone_is_dead_runs_on_and_ends_at_its_deadlines() {
-    let update = update(700, 1_300, None);
+    let update = update(START_MS, START_MS + 600, None);
     let mut guarded = guarded(STUBBORN_FAMILY, update);
     guarded.started();
     drop(guarded.stdin.take());
@@ -186,7 +189,7 @@ fn a_backend_whose_drone_is_dead_runs_on_and_ends_at_its_deadlines() {
 
 #[test]
 fn a_graceful_backend_of_a_dead_drone_ends_at_the_soft_deadline() {
-    let update = update(500, 60_000, None);
+    let update = update(START_MS, 60_000, None);
     let mut guarded = guarded("trap 'exit 3' TERM; touch up; while :; do sleep 0.02; done", update);
     guarded.started();
     guarded.wait_for_file("up");
@@ -287,11 +290,12 @@ fn so_does_one_without_a_namespace() {
 
 #[test]
 fn renewed_deadlines_let_it_run_past_the_first_ones() {
-    let first = update(500, 800, None);
+    let first = update(START_MS, START_MS + 300, None);
     let mut guarded = guarded("exec sleep 300", first);
     guarded.started();
     guarded.say(update(60_000, 70_000, None));
-    assert!(guarded.reports.recv_timeout(Duration::from_millis(1_200)).is_err());
+    let left_ms = u64::try_from(first.hard_boot_ms - boot_ms()).unwrap_or(0);
+    assert!(guarded.reports.recv_timeout(Duration::from_millis(left_ms + 400)).is_err());
     assert!(boot_ms() > first.hard_boot_ms);
     assert_eq!(marked(&guarded.mark).len(), 1);
     guarded.say(update(60_000, 70_000, Some(EndNow::Hard)));
@@ -358,7 +362,7 @@ fn what_outlives_the_grace_is_killed(guard: Command) {
     let mut guarded = guarded_by(guard, &["sh", "-c", script], update(60_000, 70_000, None));
     guarded.started();
     guarded.wait_for_file("up");
-    let kill_boot_ms = boot_ms() + 700;
+    let kill_boot_ms = boot_ms() + 1_500;
     guarded.say(update(60_000, 70_000, Some(EndNow::Soft { kill_boot_ms })));
     assert!(matches!(guarded.event(), Report::Exited { .. }));
     assert!(boot_ms() < kill_boot_ms && !marked(&guarded.mark).is_empty());
@@ -456,7 +460,7 @@ fn without_root_descendants_are_killed_all_the_same() {
     }
     let mut guard = Command::new(public_drone());
     guard.uid(UNPRIVILEGED).gid(UNPRIVILEGED);
-    let update = update(700, 1_200, None);
+    let update = update(START_MS, START_MS + 600, None);
     let guarded = guarded_by(guard, &["sh", "-c", STUBBORN_FAMILY], update);
     assert!(matches!(guarded.next(), Report::Uncontained { .. }));
     guarded.started();

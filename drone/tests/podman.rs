@@ -42,7 +42,7 @@ impl Podman {
             .spawn()
             .unwrap();
         let podman = Self { dir, service };
-        until("podman listens", || podman.socket().exists()).await;
+        until_within(START_PATIENCE, "podman listens", || podman.socket().exists()).await;
         Some(podman)
     }
 

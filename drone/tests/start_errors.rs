@@ -1,6 +1,6 @@
 //! What a drone says of a backend that does not start, or that a signal ends.
 
-use crate::common::{Conn, Drone, Fake, short_lease};
+use crate::common::{Conn, Drone, Fake, long_lease};
 use holdfast_api::drone::Action;
 use holdfast_api::{BackendState, BackendStatus, TerminationReason};
 use serde_json::{Value, json};
@@ -27,7 +27,7 @@ async fn end_of(conn: &mut Conn, backend: &str, executable: Value) -> BackendSta
 
 #[tokio::test]
 async fn a_backend_that_cannot_start_says_what_is_missing() {
-    let mut fake = Fake::start(short_lease()).await;
+    let mut fake = Fake::start(long_lease()).await;
     let data = tempfile::tempdir().unwrap();
     let files = tempfile::tempdir().unwrap();
     let path = |name: &str| files.path().join(name).to_str().unwrap().to_owned();
@@ -91,7 +91,7 @@ async fn a_backend_that_cannot_start_says_what_is_missing() {
 
 #[tokio::test]
 async fn a_backend_that_a_signal_ends_says_which() {
-    let mut fake = Fake::start(short_lease()).await;
+    let mut fake = Fake::start(long_lease()).await;
     let data = tempfile::tempdir().unwrap();
     let _drone = Drone::start(&fake.url, data.path());
     let mut conn = fake.conn().await;

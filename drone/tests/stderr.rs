@@ -36,7 +36,7 @@ fn useless_stderrs() -> Vec<(&'static str, Stdio, Option<OwnedFd>)> {
 
 #[tokio::test]
 async fn a_drone_that_cannot_log_keeps_its_backends() {
-    for (what, stderr, reader) in useless_stderrs() {
+    let cases = useless_stderrs().into_iter().map(async |(what, stderr, reader)| {
         let mut fake = Fake::start(short_lease()).await;
         let dir = tempfile::tempdir().unwrap();
         let mut command = Drone::command(&fake.url, dir.path());
@@ -58,7 +58,8 @@ async fn a_drone_that_cannot_log_keeps_its_backends() {
         conn.expect(&backend, BackendStatus::Terminated).await;
         assert_eq!(drone.ended().await.code(), Some(0), "{what}");
         drop(reader);
-    }
+    });
+    futures::future::join_all(cases).await;
 }
 
 /// A drone that can log nothing still says by its exit code that it was used wrongly.
@@ -109,6 +110,11 @@ fn a_guard_and_a_watchdog_that_cannot_log_keep_the_deadlines() {
         let pid = Pid::from_raw(i32::try_from(guard.id()).unwrap());
         kill(pid, Signal::SIGSTOP).unwrap();
         let end = std::time::Instant::now() + PATIENCE;
+        // A process has no environment until its `exec` is complete, which can be after the report.
+        while alive(&backend) == 0 && boot_ms() < update.soft_boot_ms {
+            std::thread::sleep(std::time::Duration::from_millis(10));
+        }
+        assert!(alive(&backend) > 0, "{what}");
         while alive(&backend) > 0 {
             assert!(std::time::Instant::now() < end, "{what}");
             std::thread::sleep(std::time::Duration::from_millis(10));

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::net::TcpListener;
@@ -28,7 +28,7 @@ use tokio::time::timeout;
 pub const PATIENCE: Duration = Duration::from_secs(20);
 /// Longest wait for a backend's start. The drone allows a container engine as much for one request, and an engine that shares two
 /// cores with clusters and browsers is several times slower than an idle one.
-const START_PATIENCE: Duration = Duration::from_secs(60);
+pub const START_PATIENCE: Duration = Duration::from_secs(60);
 pub const TOKEN: u64 = 42;
 /// How late a kill may be seen on a loaded machine, in milliseconds.
 pub const LATE_MS: i64 = 1_500;
@@ -41,13 +41,17 @@ pub async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
     within(PATIENCE, what, future).await
 }
 
-async fn within<T>(limit: Duration, what: &str, future: impl Future<Output = T>) -> T {
+pub async fn within<T>(limit: Duration, what: &str, future: impl Future<Output = T>) -> T {
     timeout(limit, future).await.unwrap_or_else(|_| panic!("{what}: not within {limit:?}"))
 }
 
 /// Polls until a condition holds, within [`PATIENCE`].
 pub async fn until(what: &str, holds: impl Fn() -> bool) {
-    soon(what, async {
+    until_within(PATIENCE, what, holds).await;
+}
+
+pub async fn until_within(limit: Duration, what: &str, holds: impl Fn() -> bool) {
+    within(limit, what, async {
         while !holds() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -122,6 +126,9 @@ pub struct Conn {
     from: UnboundedReceiver<MessageFromDrone>,
     to: UnboundedSender<Out>,
     pub latest_heartbeat: i64,
+    /// The latest heartbeat that has arrived, even if the test has not read that far.
+    arrived_heartbeat: Arc<AtomicI64>,
+    acknowledged_events: BTreeSet<i64>,
     /// The latest notice of activity that the test took.
     pub activity_id: i64,
     /// Answer every renewal.
@@ -182,6 +189,7 @@ async fn talk(
     let (sender, from) = unbounded_channel();
     let (to, mut outgoing) = unbounded_channel();
     let renews_unread = Arc::new(AtomicBool::new(false));
+    let arrived_heartbeat = Arc::new(AtomicI64::new(i64::MIN));
     let mut conn = Some(Conn {
         handshake,
         listed: Vec::new(),
@@ -191,6 +199,8 @@ async fn talk(
         from,
         to,
         latest_heartbeat: i64::MIN,
+        arrived_heartbeat: Arc::clone(&arrived_heartbeat),
+        acknowledged_events: BTreeSet::new(),
         activity_id: 0,
         renew: true,
         renews_unread: Arc::clone(&renews_unread),
@@ -221,6 +231,9 @@ async fn talk(
                         if sink.send(Message::text(granted)).await.is_err() {
                             return;
                         }
+                    }
+                    if let MessageFromDrone::Heartbeat(heartbeat) = &message {
+                        arrived_heartbeat.store(heartbeat.local_time, Ordering::SeqCst);
                     }
                     if sender.send(message).is_err() {
                         return;
@@ -306,30 +319,37 @@ impl Conn {
         let _ = self.to.send(Out::Drop);
     }
 
+    /// The drone repeats an event while the test is too busy to read it. Those copies are dropped.
+    async fn receive(&mut self) -> Option<MessageFromDrone> {
+        loop {
+            let message = self.from.recv().await?;
+            self.react(&message);
+            if let MessageFromDrone::BackendEvent(event) = &message
+                && self.acknowledge
+                && !self.acknowledged_events.insert(event.event_id)
+            {
+                continue;
+            }
+            return Some(message);
+        }
+    }
+
     /// The next message, heartbeats and what is answered by itself included.
     pub async fn any(&mut self) -> MessageFromDrone {
-        let message =
-            soon("the drone says something", self.from.recv()).await.expect("the drone is connected");
-        self.react(&message);
-        message
+        soon("the drone says something", self.receive()).await.expect("the drone is connected")
     }
 
     /// The next message; never, once the drone has hung up.
     pub async fn any_or_never(&mut self) -> MessageFromDrone {
-        match self.from.recv().await {
-            Some(message) => {
-                self.react(&message);
-                message
-            }
+        match self.receive().await {
+            Some(message) => message,
             None => std::future::pending().await,
         }
     }
 
     /// The next message; nothing once the drone has hung up.
     pub async fn any_until_gone(&mut self) -> Option<MessageFromDrone> {
-        let message = soon("the drone says something or hangs up", self.from.recv()).await?;
-        self.react(&message);
-        Some(message)
+        soon("the drone says something or hangs up", self.receive()).await
     }
 
     /// Waits until an action is acknowledged.
@@ -412,7 +432,8 @@ impl Conn {
 
     /// The next state of a backend, which must have this status.
     pub async fn expect(&mut self, backend: &str, status: BackendStatus) -> BackendState {
-        let is_start = matches!(status, BackendStatus::Starting | BackendStatus::Waiting);
+        let is_start =
+            matches!(status, BackendStatus::Starting | BackendStatus::Waiting | BackendStatus::Ready);
         let limit = if is_start { START_PATIENCE } else { PATIENCE };
         let event = within(limit, &format!("{backend} is {status}"), self.next_event()).await;
         assert_eq!(event.backend_id, backend);
@@ -439,12 +460,18 @@ impl Conn {
         }));
     }
 
-    /// Spawns a shell script with deadlines from the latest heartbeat.
-    pub async fn spawn(&mut self, backend: &str, script: &str) {
+    /// The drone's clock at its latest heartbeat, however long ago the test has last read one.
+    pub async fn local_time(&mut self) -> i64 {
         if self.latest_heartbeat == i64::MIN {
             self.heartbeat().await;
         }
-        self.act(&format!("spawn-{backend}"), backend, self.spawn_action(script, self.latest_heartbeat));
+        self.arrived_heartbeat.load(Ordering::SeqCst)
+    }
+
+    /// Spawns a shell script with deadlines from the latest heartbeat.
+    pub async fn spawn(&mut self, backend: &str, script: &str) {
+        let local_time = self.local_time().await;
+        self.act(&format!("spawn-{backend}"), backend, self.spawn_action(script, local_time));
     }
 
     pub fn spawn_action(&self, script: &str, local_time: i64) -> Action {

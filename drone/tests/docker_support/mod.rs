@@ -263,10 +263,8 @@ pub fn key(name: &str, namespace: &str) -> KeyConfig {
 
 /// Spawns a container with deadlines from the latest heartbeat.
 pub async fn spawn(conn: &mut Conn, backend: &str, executable: Value, key: KeyConfig) {
-    if conn.latest_heartbeat == i64::MIN {
-        conn.heartbeat().await;
-    }
-    let deadlines = conn.lease.deadlines(conn.latest_heartbeat);
+    let local_time = conn.local_time().await;
+    let deadlines = conn.lease.deadlines(local_time);
     let key = AcquiredKey { key, deadlines, token: TOKEN };
     conn.act(
         &format!("spawn-{backend}"),
