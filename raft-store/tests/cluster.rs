@@ -1,7 +1,7 @@
 //! Three replicas in one process, on real disks and sockets.
 
 use crate::common;
-use crate::common::replicas::{Cluster, DEADLINE, acquire, drone, hold, propose};
+use crate::common::replicas::{Cluster, DEADLINE, LONG_LEASE, acquire, drone, hold, propose};
 use holdfast_core::command::{Command, FromDrone, Proposal, Renew, RenewKey};
 use holdfast_core::outcome::{Holder, Outcome, RenewOutcome};
 use holdfast_raft_store::{Answer, MemberChange, ProposeError, Store, StoreConfig};
@@ -10,6 +10,7 @@ use std::time::Duration;
 async fn start(snapshot_every: u64) -> Cluster {
     let mut cluster = Cluster::plan(snapshot_every);
     cluster.election_timeout_ms = 500;
+    cluster.lease = LONG_LEASE.parse().unwrap();
     cluster.form().await;
     cluster
 }

@@ -2,7 +2,7 @@
 
 use crate::backups::{options, save};
 use crate::common;
-use crate::common::replicas::{Cluster, DEADLINE, acquire, drone, end, hold, propose, take};
+use crate::common::replicas::{Cluster, DEADLINE, LONG_LEASE, acquire, drone, end, hold, propose, take};
 use futures::StreamExt;
 use holdfast_core::command::{Command, FromDrone, Renew, RenewKey};
 use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
@@ -15,9 +15,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-
-/// For tests that hold keys for minutes without renewing them.
-const LONG_LEASE: &str = "renew=1200s,soft=1500s,hard=1800s,expiry=2400s";
 
 /// In front of one member: passes everything on, and cuts each connection that has carried more than `cut_after` bytes to
 /// the member.
@@ -263,7 +260,8 @@ async fn a_snapshot_that_does_not_fit_above_the_reserve_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn ended_backends_are_deleted_faster_than_they_can_come() {
     const COUNT: usize = 10_000;
-    let mut cluster = Cluster::plan(100_000);
+    let mut cluster = Cluster::plan_members(1, 100_000);
+    cluster.lease = LONG_LEASE.parse().unwrap();
     cluster.terminated_keep_ms = 1_000;
     cluster.form().await;
     let leader = cluster.leader().await;

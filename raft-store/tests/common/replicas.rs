@@ -17,6 +17,8 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 pub const DEADLINE: Duration = Duration::from_secs(30);
+/// For tests that neither renew their keys nor repeat their drone's heartbeat.
+pub const LONG_LEASE: &str = "renew=1200s,soft=1500s,hard=1800s,expiry=2400s";
 /// Acquisitions in flight.
 const CONCURRENCY: usize = 128;
 
