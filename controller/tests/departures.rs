@@ -24,17 +24,6 @@ async fn chosen(servers: &[Server], prefix: &str) -> BTreeSet<String> {
     drones
 }
 
-/// Keeps a drone alive for however long the work takes.
-async fn with_heartbeats<T>(drone: &mut Drone, work: impl Future<Output = T>) -> T {
-    let mut work = std::pin::pin!(work);
-    loop {
-        drone.send(&json!({"Heartbeat": {"local_time": 1}})).await;
-        if let Ok(done) = tokio::time::timeout(Duration::from_millis(500), &mut work).await {
-            return done;
-        }
-    }
-}
-
 /// Plane's test `backend_action_resent_if_not_acked` does this.
 #[tokio::test]
 async fn a_spawn_that_was_acknowledged_just_before_the_close_is_not_sent_again() {
@@ -78,18 +67,16 @@ async fn a_drone_that_is_gone_gets_no_key_while_another_can_take_it() {
     }
     let closing = drones.pop().unwrap();
     let mut falling_silent = drones.pop().unwrap();
-    let check = async {
-        drop(closing);
-        sleep(Duration::from_millis(200)).await;
-        let after_close = with_heartbeats(&mut falling_silent, chosen(&servers, "closed")).await;
-        assert!(!after_close.contains("dr-closes"));
-        // It answers pings, so its socket stays open.
-        let silent = falling_silent.in_background();
-        sleep(Duration::from_millis(4_500)).await;
-        assert_eq!(chosen(&servers, "silent").await, ["dr-stays".to_owned()].into());
-        silent
-    };
-    let _silent = with_heartbeats(&mut drones[0], check).await;
+
+    drop(closing);
+    sleep(Duration::from_millis(200)).await;
+    assert!(!chosen(&servers, "closed").await.contains("dr-closes"));
+    falling_silent.stop_heartbeats();
+    // It answers pings, so its socket stays open.
+    let _silent = falling_silent.in_background();
+    sleep(Duration::from_millis(4_500)).await;
+    assert_eq!(chosen(&servers, "silent").await, ["dr-stays".to_owned()].into());
+
     drop(drones);
     sleep(Duration::from_millis(200)).await;
     assert!(!chosen(&servers, "last").await.is_empty(), "one that may come back is better than none");
@@ -101,6 +88,7 @@ async fn a_controller_that_has_stalled_does_not_take_its_drones_for_silent() {
     let server = Server::start().await;
     let mut drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
     server.wait_for_drone("dr-a").await;
+    drone.stop_heartbeats();
     // The sessions run on this thread.
     std::thread::sleep(Duration::from_millis(5_500));
     sleep(Duration::from_millis(200)).await;

@@ -57,10 +57,6 @@ async fn backends_of_a_drone_that_never_comes_back_end_as_lost() {
     let state =
         json!({"status": "terminating", "last_status": "ready", "termination": "soft", "reason": "external"});
     drone.report(2, &ending, state, ending_token).await;
-    drone.send(&json!({"Heartbeat": {"local_time": 1_000_100}})).await;
-    // Answered in order: the heartbeat is on its way to an entry when this is.
-    drone.send(&json!({"RenewKeys": {"local_time": 1_000_100, "keys": []}})).await;
-    drone.next("RenewKeysResponse").await;
     // There is no drone for this one.
     let request = json!({"key": {"name": "undelivered"}, "spawn_config": process()});
     let (status, connected) = server.post("/ctrl/connect", &request).await;

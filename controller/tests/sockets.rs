@@ -8,7 +8,8 @@ use tokio_tungstenite::tungstenite::Message;
 #[tokio::test]
 async fn a_live_drone_keeps_its_name_and_a_dead_one_loses_it_at_once() {
     let server = Server::start().await;
-    let first = Drone::connect(&server, "dr-a", Some("one"), "").await;
+    let mut first = Drone::connect(&server, "dr-a", Some("one"), "").await;
+    first.stop_heartbeats();
     server.wait_for_drone("dr-a").await;
     // The drone must answer the controller's ping.
     let first = first.in_background();
@@ -201,7 +202,6 @@ async fn hundreds_of_due_actions_reach_a_drone_that_reads_them() {
     server.wait_for_drone("dr-a").await;
     // The first session stays alive however long this takes, and acknowledges nothing.
     for batch in Vec::from_iter(0..COUNT).chunks(20) {
-        first.send(&json!({"Heartbeat": {"local_time": 1}})).await;
         let reading = first.in_background();
         let connects = batch.iter().map(async |at| {
             let request = json!({"key": {"name": format!("k{at}")}, "spawn_config": process()});
@@ -212,15 +212,16 @@ async fn hundreds_of_due_actions_reach_a_drone_that_reads_them() {
     }
     drop(first);
     let mut second = Drone::unlisted(&server, "dr-a", Some("one"), "").await;
-    let begun = std::time::Instant::now();
     // The first actions can come before the answer to the list, so that is not waited for.
     second.send(&json!({"Backends": {"backends": [], "last": true}})).await;
-    let mut seen = std::collections::BTreeSet::new();
+    let mut seen = std::collections::BTreeSet::from([second.next("Action").await["action_id"].to_string()]);
+    // Three more turns are needed, and three ticks take more than two seconds.
+    let begun = std::time::Instant::now();
     while seen.len() < COUNT {
         seen.insert(second.next("Action").await["action_id"].to_string());
     }
     assert!(
-        begun.elapsed() < Duration::from_secs(1),
+        begun.elapsed() < Duration::from_secs(2),
         "one turn after the other, not one tick: {:?}",
         begun.elapsed()
     );

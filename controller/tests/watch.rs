@@ -322,9 +322,7 @@ async fn keys_that_expire_together_are_one_event_each() {
     const KEYS: usize = 20;
     let server = Server::start_with_lease("renew=1s,soft=2s,hard=3s,expiry=4s").await;
     let mut watch = Watch::open(&server, "", "").await;
-    for number in 0..KEYS {
-        acquire(&server, "", "", &format!("k{number}")).await;
-    }
+    join_all((0..KEYS).map(async |number| acquire(&server, "", "", &format!("k{number}")).await)).await;
     let acquired = watch.take(KEYS).await;
     let mut expired = Vec::new();
     let mut ids = Vec::new();

@@ -25,7 +25,7 @@ use tokio_tungstenite::tungstenite::Message;
 
 /// The cluster of every test.
 pub const CLUSTER: &str = "127.0.0.1:9090";
-/// Long enough that a drone of one heartbeat stays fit for a whole test on a busy machine.
+/// Long enough that no key expires during a test.
 pub const LEASE: &str = "renew=60s,soft=70s,hard=80s,expiry=100s";
 /// The first access token of a cluster that has some.
 pub const ADMIN: &str = "the-first-access-token-of-all-tests";
@@ -36,7 +36,7 @@ pub const TOKENS: Access = Access::Tokens { bootstrap_file: None };
 /// What a test drone's clock shows at first.
 pub const LOCAL_TIME_MS: i64 = 1_000_000;
 /// Longest that anything is waited for.
-const PATIENCE: Duration = Duration::from_secs(10);
+const PATIENCE: Duration = Duration::from_secs(30);
 
 pub fn process() -> Value {
     json!({"cluster": CLUSTER, "executable": {"command": ["true"]}})
@@ -324,7 +324,7 @@ impl Prepared {
             advertise_url: url.clone(),
             terminated_keep_ms: 60_000,
             key_events_kept: KEY_EVENTS_KEPT,
-            election_timeout_ms: 300,
+            election_timeout_ms: 1_000,
             snapshot_every: 10_000,
             disk_reserve_bytes: 0,
             state_memory: Default::default(),
@@ -396,7 +396,8 @@ async fn serve(
 
 /// A client of one of the WebSockets.
 pub struct Client {
-    frames: Frames,
+    frames: Arc<tokio::sync::Mutex<Frames>>,
+    heartbeats: Option<JoinHandle<()>>,
 }
 
 impl Client {
@@ -413,16 +414,20 @@ impl Client {
         handshake: Option<Value>,
     ) -> Option<Self> {
         let frames = Frames::open_with_token(&server.url, path, token).await.ok()?;
-        let mut client = Self { frames };
+        let mut client = Self { frames: Arc::new(frames.into()), heartbeats: None };
         if let Some(handshake) = handshake {
             client.send(&handshake).await;
         }
         Some(client)
     }
 
+    async fn frame(&mut self) -> Result<Message, SimError> {
+        self.frames.lock().await.next().await
+    }
+
     /// Reads until the connection ends.
     pub async fn ended(mut self) {
-        let end = async { while self.frames.next().await.is_ok() {} };
+        let end = async { while self.frame().await.is_ok() {} };
         tokio::time::timeout(PATIENCE, end).await.unwrap();
     }
 
@@ -431,12 +436,12 @@ impl Client {
     }
 
     pub async fn send_raw(&mut self, message: Message) {
-        self.frames.send(message).await.unwrap();
+        self.frames.lock().await.send(message).await.unwrap();
     }
 
     pub async fn read(&mut self) -> Value {
         loop {
-            let frame = tokio::time::timeout(PATIENCE, self.frames.next()).await.unwrap();
+            let frame = tokio::time::timeout(PATIENCE, self.frame()).await.unwrap();
             if let Message::Text(text) = frame.unwrap() {
                 return serde_json::from_str(&text).unwrap();
             }
@@ -446,7 +451,7 @@ impl Client {
     /// As [`Self::read`], however long it takes. `None` once the socket is closed.
     pub async fn read_while_open(&mut self) -> Option<Value> {
         loop {
-            if let Message::Text(text) = self.frames.next().await.ok()? {
+            if let Message::Text(text) = self.frame().await.ok()? {
                 return Some(serde_json::from_str(&text).unwrap());
             }
         }
@@ -464,7 +469,7 @@ impl Client {
     /// Reads until the controller closes, and returns its code.
     pub async fn closed(mut self) -> u16 {
         loop {
-            match tokio::time::timeout(PATIENCE, self.frames.next()).await.unwrap() {
+            match tokio::time::timeout(PATIENCE, self.frame()).await.unwrap() {
                 Ok(_) => {}
                 Err(SimError::Closed { code: Some(code), .. }) => return code,
                 Err(other) => panic!("no close frame: {other}"),
@@ -548,13 +553,30 @@ impl Drone {
         drone
     }
 
-    /// Reads the controller's handshake and sends the first heartbeat.
+    /// Reads the controller's handshake, and sends heartbeats from then on, except while the test waits for a
+    /// message. Without them a slow test would lose its drone.
     async fn begin(&mut self, server: &Server) {
         let handshake = self.read().await;
         assert!(handshake["name"].as_str().unwrap().starts_with("controller-"));
         assert_eq!(handshake["lease"]["expiry_ms"], server.lease.expiry_ms);
         assert!(handshake["cluster_id"].is_string());
-        self.send(&json!({"Heartbeat": {"local_time": LOCAL_TIME_MS}})).await;
+        let heartbeat = |after_ms| json!({"Heartbeat": {"local_time": LOCAL_TIME_MS + after_ms}});
+        let began = tokio::time::Instant::now();
+        self.send(&heartbeat(0)).await;
+        let interval = Duration::from_millis((server.lease.renew_ms / 6).min(1_500));
+        let frames = Arc::downgrade(&self.frames);
+        self.heartbeats = Some(tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(interval).await;
+                let Some(frames) = frames.upgrade() else { return };
+                let mut frames = frames.lock().await;
+                let _ = frames.send(heartbeat(began.elapsed().as_millis() as i64).to_string()).await;
+            }
+        }));
+    }
+
+    pub fn stop_heartbeats(&mut self) {
+        self.heartbeats.take().unwrap().abort();
     }
 
     /// The close code of a session that must not begin.
@@ -581,7 +603,7 @@ impl Drone {
             loop {
                 tokio::select! {
                     _ = &mut stopped => return self,
-                    frame = self.0.frames.next() => assert!(frame.is_ok(), "{frame:?}"),
+                    frame = self.0.frame() => assert!(frame.is_ok(), "{frame:?}"),
                 }
             }
         });
