@@ -237,7 +237,7 @@ async fn a_leader_told_to_stop_hands_over_and_finishes_its_requests() {
         assert!(cluster.key(&name).await.is_none(), "{name} was let in, and has got no answer");
     }
     for answer in acknowledged.values() {
-        cluster.wait_status(&answer.backend_id, BackendStatus::Waiting).await;
+        cluster.wait_status(&answer.backend_id, BackendStatus::Ready).await;
     }
     assert_undisturbed(&cluster, &acknowledged).await;
     let later: ConnectResponse =

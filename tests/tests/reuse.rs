@@ -2,7 +2,7 @@
 
 use futures::{StreamExt, stream};
 use holdfast_api::{BackendState, BackendStatus, TerminationKind};
-use holdfast_tests::harness::{Cluster, LONG, NO_EXPIRY, wait_until};
+use holdfast_tests::harness::{Cluster, LONG, wait_until};
 use holdfast_tests::load;
 use holdfast_tests::sim_drone::{Identity, LocalClock, SimDrone};
 use serde_json::json;
@@ -17,7 +17,9 @@ const NEW_BACKENDS: usize = 25;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drone_at_the_address_of_a_dead_one_avoids_the_ports_that_are_still_routed() {
-    let mut cluster = Cluster::builder().controllers(1).lease(NO_EXPIRY).start().await;
+    // No one renews the dead drone's keys, and they must outlast the test.
+    let lease = "renew=300s,soft=400s,hard=500s,expiry=600s";
+    let mut cluster = Cluster::builder().controllers(1).lease(lease).start().await;
     cluster.drones[0].terminate().await;
     let client = cluster.client();
     let identity = Identity { pool: "old".into(), ..Identity::new(&cluster.name, "dr-old", "one") };

@@ -33,7 +33,7 @@ async fn a_browser_gets_a_page_that_loads_itself_again() {
     assert_eq!((page.status, page.header("retry-after")), (503, Some("1")));
     assert!(page.body.contains("http-equiv=\"refresh\""), "{}", page.body);
     controller.set_route("t", route(backend.address));
-    assert_eq!(get(proxy.address(), "/t/", HTML).await.status, 200);
+    until("a reload gets through", async || get(proxy.address(), "/t/", HTML).await.status == 200).await;
 }
 
 #[tokio::test]

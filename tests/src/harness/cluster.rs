@@ -306,7 +306,7 @@ impl Cluster {
                     other => return Err(format!("{url}: {other:?}")),
                 }
             }
-            let drones: DronePage = http.get(&format!("{}/ctrl/drones", urls[0])).await.ok();
+            let drones: DronePage = http.get(&format!("{}/ctrl/drones", urls[0])).await.success()?;
             let count = drones.drones.iter().filter(|drone| drone.ready).count();
             if count == plan.drones { Ok(Ok(())) } else { Err(format!("drones: {drones:?}")) }
         })
@@ -549,7 +549,10 @@ impl Cluster {
     /// All held keys (of the first page of a thousand).
     pub async fn keys(&self) -> Vec<KeyInfo> {
         let url = format!("{}/ctrl/keys?limit=1000", self.url(self.leader().await));
-        self.http.get(&url).await.ok::<KeyPage>().keys
+        // If another member is elected meanwhile, this one forwards the request.
+        let page =
+            wait_until("the keys are listed", LONG, async || self.http.get(&url).await.success::<KeyPage>());
+        page.await.keys
     }
 
     /// One key; none if it is free.

@@ -169,12 +169,13 @@ async fn a_proposal_appended_in_a_later_term_makes_no_key_expire_early() {
         with_old.renew_many(&own, clock.now_ms(), SOON).await.unwrap();
         tokio::time::sleep(Duration::from_millis(700)).await;
         let passed_ms = cluster.info().await.cluster_time.saturating_sub(from_ms);
-        if passed_ms > EXPIRY_MS { Ok(()) } else { Err(passed_ms) }
+        // Too few looks would show nothing.
+        let looks = seen.lock().looks;
+        if passed_ms > EXPIRY_MS && looks > 50 { Ok(()) } else { Err((passed_ms, looks)) }
     })
     .await;
     done.store(true, Ordering::Relaxed);
     watcher.await.unwrap();
-    assert!(seen.lock().looks > 50, "too few looks to show anything");
 
     kept.insert("renewed".to_owned(), renewed);
     kept.extend(acknowledged);
