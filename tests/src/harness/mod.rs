@@ -2,6 +2,7 @@
 
 mod backend;
 mod certificates;
+mod chromium;
 mod cluster;
 mod disk;
 mod files;
@@ -20,6 +21,7 @@ mod wait;
 
 pub use backend::{Event, EventKind, Journal, OVERLAP, TestBackend};
 pub use certificates::Certificates;
+pub use chromium::chromium;
 pub use cluster::Cluster;
 pub use disk::Disk;
 pub(crate) use disk::{fill_disk, free_disk};

@@ -1,12 +1,11 @@
 //! A browser, used as a person with a keyboard uses it.
 
 use futures::{SinkExt, StreamExt};
-use holdfast_tests::harness::{Cluster, LONG, command, skip, target_tmp, wait_until};
+use holdfast_tests::harness::{Cluster, LONG, chromium, skip, target_tmp, wait_until};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
 use std::process::{Child, Stdio};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
@@ -49,7 +48,7 @@ impl Page {
     /// `None` without Chromium, which `make prerequisites-test` installs where Debian's packages are.
     pub async fn open(cluster: &Cluster, url: &str) -> Option<Self> {
         let profile = tempfile::Builder::new().prefix("chromium-").tempdir_in(target_tmp()).unwrap();
-        let browser = command(Path::new("chromium"), None)
+        let browser = chromium()
             .args(["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"])
             .args(["--remote-debugging-port=0", "--no-first-run", "--disable-background-networking"])
             .args(["--no-proxy-server", "--password-store=basic", "--disable-component-update"])

@@ -2,7 +2,7 @@
 //! cookies from frames, and resolve only names of this machine.
 
 use futures::{SinkExt, StreamExt};
-use holdfast_tests::harness::{LONG, command, skip, target_tmp, wait_slowly};
+use holdfast_tests::harness::{LONG, chromium, command, skip, target_tmp, wait_slowly};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
@@ -27,8 +27,8 @@ pub enum Brand {
 impl Brand {
     /// Also writes the browser's settings into its profile.
     fn prepare(self, profile: &Path) -> Command {
-        let program = if self == Self::Chromium { "chromium" } else { "firefox-esr" };
-        let mut browser = command(Path::new(program), None);
+        let mut browser =
+            if self == Self::Chromium { chromium() } else { command(Path::new("firefox-esr"), None) };
         if self == Self::Chromium {
             // This is the setting "Block third-party cookies".
             let preferences = json!({"profile": {"cookie_controls_mode": 1}});
