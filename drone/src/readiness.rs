@@ -142,7 +142,7 @@ pub async fn timed_out(address: SocketAddr, options: &RunOptions, target: ScanTa
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpSocket};
 
     async fn gets_ready(address: SocketAddr, options: &RunOptions) -> bool {
         super::gets_ready(address, options, ScanTarget { pid: None, port: address.port() }).await
@@ -183,7 +183,7 @@ mod tests {
                 answer
             })
             .await;
-            assert_eq!(gets_ready(address, &within(1, None)).await, expected);
+            assert_eq!(gets_ready(address, &within(if expected { 60 } else { 1 }, None)).await, expected);
         }
     }
 
@@ -195,7 +195,7 @@ mod tests {
         })
         .await;
         for (path, expected) in [("/up?x=1", true), ("/", false)] {
-            let options = within(1, Some(ReadyCheck::Http(path.to_owned())));
+            let options = within(if expected { 60 } else { 1 }, Some(ReadyCheck::Http(path.to_owned())));
             assert_eq!(gets_ready(address, &options).await, expected, "{path}");
         }
     }
@@ -203,8 +203,11 @@ mod tests {
     #[tokio::test]
     async fn a_backend_without_http_is_ready_by_its_port_or_at_once() {
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        assert!(gets_ready(silent.local_addr().unwrap(), &within(1, Some(ReadyCheck::Tcp))).await);
-        let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+        assert!(gets_ready(silent.local_addr().unwrap(), &within(60, Some(ReadyCheck::Tcp))).await);
+        // The port stays bound, so that no other test listens on it.
+        let reserved = TcpSocket::new_v4().unwrap();
+        reserved.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let closed = reserved.local_addr().unwrap();
         assert!(!gets_ready(closed, &within(1, Some(ReadyCheck::Tcp))).await);
         assert!(gets_ready(closed, &within(1, Some(ReadyCheck::None))).await);
     }

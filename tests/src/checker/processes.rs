@@ -178,9 +178,9 @@ impl ProcessWatch {
         let watch = Arc::new(Self { seen: Arc::default(), stop: Arc::default() });
         let seen = Arc::clone(&watch.seen);
         let stop = Arc::clone(&watch.stop);
+        let others = pids();
         spawn(move || {
             let mark = format!("{}={}", mark.0, mark.1).into_bytes();
-            let others = pids();
             let mut looks = 0_u64;
             while !stop.load(Ordering::Relaxed) {
                 let skip = if looks.is_multiple_of(ALL_AFTER_LOOKS) { None } else { Some(&others) };
