@@ -215,6 +215,8 @@ impl Collector {
 
     /// Returns whether nothing of this epoch is left beyond the key's required save.
     async fn drop_uploads(&self, key: &KeyConfig, epoch: u64) -> Result<bool> {
+        // A request that was cancelled has not reported its write.
+        self.note_late_upload(key);
         let replica = &self.completer.replica;
         let _collecting = self.completer.begin_collection(key, None, BARRIER_TIMEOUT).await?;
         let applied = replica.applied();
@@ -244,6 +246,7 @@ impl Collector {
                     objects.push((object, entry.metadata()?.modified()?.elapsed().unwrap_or_default()));
                 }
             }
+            objects.sort_unstable();
             Ok(objects)
         };
         self.completer.own.on_disk(true, |_, disk| list(disk)).await

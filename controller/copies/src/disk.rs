@@ -305,7 +305,9 @@ impl Disk {
     }
 
     pub fn list(&self, path: &str) -> io::Result<Vec<(String, u64)>> {
-        list_directory(&self.root.join(path))
+        let mut files = list_directory(&self.root.join(path))?;
+        files.sort_unstable();
+        Ok(files)
     }
 
     /// The paths of the keys' folders, sorted.

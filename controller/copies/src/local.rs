@@ -193,6 +193,7 @@ impl LocalCopy {
                 }
                 key_of(&to).inspect(|key| self.collector.note_upload(key));
                 own.link(&from, &to, names).await?;
+                key_of(&to).inspect(|key| self.collector.note_late_upload(key));
                 Reply::Stored(directory)
             }
             Request::Keys { after } => own.on_disk(true, move |_, disk| keys_after(disk, &after)).await?,

@@ -26,6 +26,7 @@ pub(crate) struct Opening {
     pub has_keys: bool,
     pub has_consent: bool,
     pub last: Option<LastOpened>,
+    pub owns_store: bool,
     /// This member's directory by the log, if the cluster owns the store and has saves in it.
     pub in_use: Option<DirectoryId>,
     pub is_only_voter: bool,
@@ -67,16 +68,22 @@ impl Opening {
         self.marker.as_ref().is_some_and(|found| found.inode != new.inode && !self.has_log_of(found, new))
     }
 
+    /// Whether an earlier directory may have confirmed saves. After a crash the replica may not have applied them yet.
+    fn has_had_copy(&self) -> bool {
+        self.owns_store && (self.in_use.is_some() || self.last.is_some())
+    }
+
     fn has_log_of(&self, found: &Marker, new: &Marker) -> bool {
-        self.in_use.is_some() && found.cluster_id == new.cluster_id
+        self.has_had_copy() && found.cluster_id == new.cluster_id
     }
 
     /// The marker with which the directory opens. `new` is the one that an empty directory would get.
     pub fn next_marker(&self, new: Marker, measured_bytes: Option<u64>) -> Marker {
-        let mut replaces = self.in_use.is_some() && !self.is_previous();
+        let mut replaces = self.has_had_copy() && !self.is_previous();
         let mut marker = new.clone();
         if let Some(found) = &self.marker {
             marker = found.clone().for_member(&new.cluster_id, new.member, new.id);
+            marker.is_unannounced &= found.cluster_id == new.cluster_id;
             let is_copied = found.inode != 0 && found.inode != new.inode;
             if self.has_log_of(found, &new) && (replaces || is_copied) {
                 // The original may still exist, and must not pass for the directory that confirms later saves.
@@ -88,8 +95,7 @@ impl Opening {
             }
         }
         marker.inode = new.inode;
-        marker.is_unannounced =
-            (marker.is_unannounced || replaces) && self.in_use.is_some() && !self.has_consent;
+        marker.is_unannounced = (marker.is_unannounced || replaces) && !self.has_consent;
         marker
     }
 }
@@ -122,6 +128,7 @@ mod tests {
             has_keys: marker.is_some(),
             marker,
             last: Some(LastOpened { directory: 7, mount_point: "/disk".into() }),
+            owns_store: true,
             in_use: Some(7),
             ..Opening::default()
         }
@@ -134,7 +141,9 @@ mod tests {
     #[test]
     fn a_bare_mount_point_is_refused_and_a_new_disk_is_not() {
         assert_eq!(finds(None).refusal(), None);
-        assert!(finds(None).next_marker(new(), None).is_unannounced);
+        for in_use in [Some(7), None] {
+            assert!(Opening { in_use, ..finds(None) }.next_marker(new(), None).is_unannounced);
+        }
         for marker in [None, Some(Marker { id: 3, ..old() })] {
             let unmounted = Opening { mount_point: "/".into(), ..finds(marker) };
             assert!(unmounted.refusal().unwrap().contains("not mounted at /disk"));

@@ -12,10 +12,11 @@ use crate::replica::key_of;
 use holdfast_files::{Completed, ObjectName};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{SaveId, SaveKind};
+use parking_lot::Mutex;
 use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 const TICK: Duration = Duration::from_millis(200);
@@ -38,7 +39,8 @@ const ANCHORS_MAX: usize = 8;
 pub(crate) struct Reclaimer {
     completer: Arc<Completer>,
     /// When the last finished pass began.
-    passes: watch::Sender<Option<Instant>>,
+    last_pass: Mutex<Option<Instant>>,
+    pass_ended: Notify,
 }
 
 /// A key, and the newest save up to its required one that this copy has whole.
@@ -51,13 +53,18 @@ struct Anchored {
 
 impl Reclaimer {
     pub fn new(completer: Arc<Completer>) -> Self {
-        Self { completer, passes: watch::Sender::new(None) }
+        Self { completer, last_pass: Mutex::default(), pass_ended: Notify::new() }
     }
 
     /// Waits for an attempt to make room for a write that has just been refused.
     pub async fn wait_for_pass(&self) {
         let now = Some(Instant::now());
-        let _ = timeout(WRITE_TIMEOUT, self.passes.subscribe().wait_for(|began| *began >= now)).await;
+        let passed = async {
+            while *self.last_pass.lock() < now {
+                self.pass_ended.notified().await;
+            }
+        };
+        let _ = timeout(WRITE_TIMEOUT, passed).await;
     }
 
     /// Runs for as long as the directory stays open.
@@ -69,7 +76,8 @@ impl Reclaimer {
             if let Err(error) = self.pass(&mut cooldown_ends).await {
                 tracing::debug!(%error, "cannot make room");
             }
-            self.passes.send_replace(Some(began));
+            *self.last_pass.lock() = Some(began);
+            self.pass_ended.notify_waiters();
         }
     }
 

@@ -195,10 +195,10 @@ impl<'a> Upkeep<'a> {
             ..Marker::default()
         };
         let record = replica.view().copies()?;
-        let has_saves = record.last_save_index > 0
-            && replica.epoch()?.is_some()
-            && !replica.view().has_left_built_in_store()?;
+        let owns_store = replica.epoch()?.is_some() && !replica.view().has_left_built_in_store()?;
+        let has_saves = owns_store && record.last_save_index > 0;
         let logged = Opening {
+            owns_store,
             in_use: if has_saves { record.voters.directories.get(&replica.id()).copied() } else { None },
             is_only_voter: record.voters.sets == [[replica.id()]],
             ..Opening::default()
