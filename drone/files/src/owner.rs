@@ -56,7 +56,7 @@ pub fn claim_object(cluster_id: &str, epoch: u64) -> (String, Bytes) {
 pub fn parse_claim(name: &str) -> Option<(String, u64)> {
     let (epoch, id) = name.split_once('-')?;
     let (id, epoch) = (percent_decode_str(id).decode_utf8().ok()?.into_owned(), epoch.parse().ok()?);
-    (claim_name(&id, epoch) == name && !name.starts_with(RETENTION_PREFIX)).then_some((id, epoch))
+    (claim_name(&id, epoch) == name).then_some((id, epoch))
 }
 
 fn parse_retention(name: &str) -> Option<u64> {
@@ -87,7 +87,8 @@ impl Store {
 
     /// All claims, each as the cluster's id and the epoch, the earliest first.
     pub async fn claims(&self) -> Result<Vec<(String, u64)>> {
-        let listing = self.list(&Folder::Owners).await?;
+        let mut listing = self.list(&Folder::Owners).await?;
+        listing.retain(|(name, _)| parse_retention(name).is_none());
         let mut claims: Vec<_> = listing.iter().filter_map(|(name, _)| parse_claim(name)).collect();
         claims.sort_by_key(|(_, epoch)| *epoch);
         Ok(claims)

@@ -258,6 +258,9 @@ async fn runs_alternate_with_those_of_version_0_5_until_a_retention_is_recorded(
     key.run(2, deletion).await;
     key.assert_has_only(&[deletion, second]).await;
     assert_eq!(key.files_in("owners").len(), 2);
+    let retention = key.files_in("owners").remove(0);
+    let as_claim = holdfast_files::parse_claim(retention.file_name().unwrap().to_str().unwrap());
+    assert_eq!(as_claim.unwrap().1, 0, "version 0.5 must take it for a claim, and be able to copy it");
     assert_eq!(key.target.store.claims().await.unwrap().len(), 1);
 
     key.keep_ms = Some(0);

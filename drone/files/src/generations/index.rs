@@ -79,8 +79,10 @@ impl GenerationIndex {
                 covered.extend(held.map(|merit| (period_ms, it.made_at_ms / period_ms, merit)));
                 covered.len() > before
             };
-            let [is_hourly, is_daily, is_last_good] = [HOUR_MS, DAY_MS, u64::MAX].map(&mut is_last_of);
+            let [is_hourly, is_daily] = [HOUR_MS, DAY_MS].map(&mut is_last_of);
             let Some(superseded_ms) = it.superseded_ms else { return true };
+            // The new generation does not count yet, because its run may still find damage.
+            let is_last_good = is_last_of(u64::MAX);
             let age_ms = self.clock_ms.saturating_sub(superseded_ms);
             let is_scheduled = age_ms < HOUR_MS || (is_hourly && age_ms < DAY_MS) || is_daily;
             (is_scheduled && age_ms < self.keep_ms) || (is_last_good && self.keep_ms > 0)
@@ -151,6 +153,10 @@ mod tests {
             run(&mut index, hour, hour * HOUR_MS, u64::from(hour > 5));
         }
         assert_eq!(hours(&index)[..2], [5, 551]);
+        for (hour, oldest) in [(720, 5), (721, 575)] {
+            run(&mut index, hour, hour * HOUR_MS, 0);
+            assert_eq!(hours(&index)[0], oldest);
+        }
     }
 
     #[test]
