@@ -97,6 +97,8 @@ async fn a_backup_is_listed_verified_and_repaired_and_one_key_is_erased_from_it(
     let url = target.url();
     let verify = format!("files verify {url}");
     assert_fails(&site.alone(&verify).await, 1, "has no backup");
+    target.claim("c", 1).await.unwrap();
+    assert_fails(&site.alone(&verify).await, 1, "is empty");
     save(&site, "other", "1-2-1", SaveKind::End, "").await;
     let cluster = controller(&site, IDLE).await;
     let first = site.run(&cluster, &format!("files backup {url} --keep 7d")).await;

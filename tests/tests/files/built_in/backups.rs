@@ -77,8 +77,11 @@ async fn a_backup_lists_only_saves_that_it_has_and_never_goes_into_a_controllers
 
 /// Flips a bit in the largest file below the directory.
 fn damage_a_pack(dir: &Path) {
-    let pack =
-        files_below(dir).into_iter().max_by_key(|path| path.metadata().map_or(0, |it| it.len())).unwrap();
+    let pack = files_below(dir)
+        .into_iter()
+        .map(|path| dir.join(path))
+        .max_by_key(|path| path.metadata().map_or(0, |it| it.len()))
+        .unwrap();
     let mut bytes = std::fs::read(&pack).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;

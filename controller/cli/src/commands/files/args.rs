@@ -183,6 +183,9 @@ pub(crate) struct MoveArgs {
     /// Only copy the saves, while the keys keep running
     #[arg(long)]
     pub(super) prepare: bool,
+    /// Do not ask before terminating the backends with files and switching the machines
+    #[arg(long)]
+    pub(super) yes: bool,
     #[command(flatten)]
     pub(super) place: crate::machine::args::DirArgs,
 }
@@ -197,7 +200,7 @@ pub(crate) struct RestoreArgs {
     /// The newest kept save that was made by this time, in RFC 3339 with an offset, such as 2027-01-31T12:00:00Z
     #[arg(long, value_name = "TIME", conflicts_with = "save", value_parser = |at: &str| AlarmTime::at(at).resolve(0).map(|_| at.to_owned()))]
     pub(super) at: Option<String>,
-    /// First terminate the key's backend and wait for its final save; without --from, starts wait until the restore is done
+    /// First terminate the key's backend and wait for its final save; starts wait until the restore is done, or with --from are suspended
     #[arg(long)]
     pub(super) restart: bool,
     /// Take the save from this backup, even if the key was deleted; `holdfast files generations` lists what it has

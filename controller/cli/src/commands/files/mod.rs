@@ -13,6 +13,7 @@ mod list;
 mod moving;
 mod source;
 mod status;
+mod stopping;
 pub(crate) mod store;
 pub(crate) mod take_over;
 pub(crate) mod text;
@@ -24,7 +25,8 @@ use args::{ChangeArgs, FilesCommand, RestoreArgs, SaveArg};
 use from_backup::BackupRestore;
 use futures::StreamExt;
 use holdfast_api::files::{FilesInfo, FilesRequest, FilesState, Save};
-use holdfast_api::{ApiErrorKind, BackendStatus, TerminationKind};
+use holdfast_api::key_settings::KnownKey;
+use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_client::{Client, ClientError, KeyFilter};
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -35,8 +37,6 @@ use store::Access;
 const POLL: Duration = Duration::from_millis(250);
 /// How long a command waits for a backend that is terminating: twice the default grace period.
 const END_WAIT: Duration = Duration::from_secs(60);
-/// How long `restore --from --restart` waits for the backend's final save.
-const FINAL_SAVE_WAIT: Duration = Duration::from_secs(300);
 
 pub(crate) async fn run(
     client: impl FnOnce() -> Result<Client, CliError>,
@@ -206,49 +206,14 @@ async fn restore_from(
 ) -> Result<(), CliError> {
     let of = &args.change.key;
     let restore = BackupRestore::find(client, access, url, args).await?;
-    if args.restart {
-        progress::until("terminating the backend", terminate_and_save(client, of)).await?;
-    }
-    let unsaved = unsaved_changes(client, of).await?;
-    let info = match Box::pin(restore.run(client, out)).await {
-        Err(CliError::Client(error)) if error.kind() == Some(ApiErrorKind::KeyHeld) => {
-            return Err(CliError::Failed(
-                "nothing was restored, because the key is held or kept. --restart terminates its backend. If the key is kept or \
-                 requests start it again, also run `holdfast keys prevent-renewal` before, and `holdfast keys allow-renewal` after"
-                    .to_owned(),
-            ));
-        }
-        info => info?,
+    let run = Box::pin(restore.run(client, out));
+    let (unsaved, info) = if args.restart {
+        (None, stopping::while_stopped(client, of, run, out).await?)
+    } else {
+        (unsaved_changes(client, of).await?, run.await?)
     };
     unsaved.iter().for_each(|unsaved| out.note(unsaved));
     report(&info, &format!("restored from the backup's save {}", text::described(&restore.save)), out)
-}
-
-/// Fails if the key is left with unsaved changes, which a restore would give up.
-async fn terminate_and_save(client: &Client, of: &KeyArgs) -> Result<(), CliError> {
-    let began = Instant::now();
-    let ended = async {
-        if client.files(&of.name, &of.namespace).await?.state == FilesState::Running {
-            let held = client.get_key(&of.name, &of.namespace).await?;
-            client.terminate(&held.backend, TerminationKind::Soft).await?;
-        }
-        loop {
-            let state = client.files(&of.name, &of.namespace).await?.state;
-            let is_pending = state == FilesState::Saving
-                || (state == FilesState::Running && is_ending(client, of).await?);
-            if !is_pending || began.elapsed() >= FINAL_SAVE_WAIT {
-                return Ok::<_, ClientError>(state);
-            }
-            tokio::time::sleep(POLL).await;
-        }
-    };
-    match ended.await {
-        Ok(FilesState::Saving | FilesState::Unsaved | FilesState::Lost) => Err(CliError::Failed(
-            "nothing was restored: the key's last changes are not saved; a restore without --restart gives them up".to_owned(),
-        )),
-        Err(error) if error.kind() != Some(ApiErrorKind::NotFound) => Err(error.into()),
-        _ => Ok(()),
-    }
 }
 
 async fn delete(client: &Client, args: &ChangeArgs, yes: bool, out: &Out) -> Result<(), CliError> {
@@ -272,6 +237,10 @@ async fn delete(client: &Client, args: &ChangeArgs, yes: bool, out: &Out) -> Res
 
 /// Is `false` also if that cannot be read, as with a token that is restricted to templates.
 async fn has_alarm(client: &Client, of: &KeyArgs) -> bool {
+    matches!(known_key(client, of).await, Ok(Some(known)) if known.alarm.is_some())
+}
+
+async fn known_key(client: &Client, of: &KeyArgs) -> Result<Option<KnownKey>, ClientError> {
     let filter = KeyFilter {
         namespace: Some(of.namespace.clone()),
         prefix: Some(of.name.clone()),
@@ -279,7 +248,7 @@ async fn has_alarm(client: &Client, of: &KeyArgs) -> bool {
     };
     // A name comes before all that begin with it.
     let first = pin!(client.list_all_keys(filter)).next().await;
-    matches!(first, Some(Ok(known)) if known.name == of.name && known.alarm.is_some())
+    Ok(first.transpose()?.filter(|known| known.name == of.name))
 }
 
 fn request(args: &ChangeArgs) -> Result<FilesRequest, CliError> {

@@ -40,6 +40,9 @@ pub(super) async fn backup(url: &str, out: &Out) -> Result<(), CliError> {
     if !problems.is_empty() {
         return Err(CliError::Failed(advice));
     }
+    if keys.is_empty() && backup.generations().is_empty() && store.controller_backups().await?.is_empty() {
+        return Err(CliError::Failed(format!("{url} is empty; run `holdfast files backup {url}`")));
+    }
     let bytes = store.stats().downloaded_bytes;
     let text = format!("{url} is whole: read {} of {}", HumanBytes(bytes), count(keys.len() as u64, "key"));
     out.result(&json!({ "target": url, "keys": keys.len(), "read_bytes": bytes }), &text)
