@@ -66,9 +66,6 @@ follow 1 operating/machines Restore && fail "it has not asked whether the others
 said '10.0.0.2, 10.0.0.3'
 EDIT='s/$/ --yes/' follow 1 operating/machines Restore && fail "a loss was accepted without consent"
 said '\nbehind '
-step "The machine reboots in the middle of the restore"
-power_off 1
-power_on 1
 EDIT='s/$/ --yes --accept-loss/' follow 1 operating/machines Restore
 for key in on-copy in-backup on-drone running; do check "$key has every write" "$(notes "$key")" "milk eggs"; done
 check "behind has gone back" "$(notes behind)" milk

@@ -58,7 +58,10 @@ async fn begin(
     let known = layout.read(MEMBERS)?.or(layout.read(CONTROLLERS)?).unwrap_or_default();
     let mut controllers = fence::others(known.split_whitespace(), machine.address);
     let mut off = fence::check(&controllers).await?;
-    confirm_off(here, args, &off)?;
+    let mut risks =
+        vec!["A restore makes a new cluster: all backends end, and all key URLs become invalid.".to_owned()];
+    risks.extend(risk_of(&off));
+    confirm_risk(here, args, &risks.join("\n"))?;
     let restore = async {
         here.stop_controller().await?;
         let state = match given {
@@ -68,8 +71,8 @@ async fn begin(
         // Saved settings may be older than some of the members.
         let members = fence::others(state.summary.members.values().map(String::as_str), machine.address);
         let also_off = fence::check(&(&members - &controllers)).await?;
-        if !also_off.is_empty() {
-            confirm_off(here, args, &also_off)?;
+        if let Some(risk) = risk_of(&also_off) {
+            confirm_risk(here, args, &risk)?;
         }
         off.extend(also_off);
         controllers.extend(members);
@@ -102,23 +105,23 @@ async fn begin(
     restore.await.map_err(unfinished)
 }
 
-fn confirm_off(here: &ThisMachine, args: &RestoreArgs, off: &BTreeSet<IpAddr>) -> Result<(), CliError> {
-    let mut risk =
-        "A restore makes a new cluster: all backends end, and all key URLs become invalid.".to_owned();
-    let mut question = "Restore?";
-    if !off.is_empty() {
-        risk += &format!(
-            "\nThese controllers' machines cannot be reached, and will be removed: {}. They must be off, and stay \
+/// What the operator must know of the machines that cannot be reached, if there are any.
+fn risk_of(off: &BTreeSet<IpAddr>) -> Option<String> {
+    (!off.is_empty()).then(|| {
+        format!(
+            "These controllers' machines cannot be reached, and will be removed: {}. They must be off, and stay \
              off. If they are only cut off from this one, a key can get two backends.",
             fence::listed(off)
-        );
-        question = "Are they off for good?";
-    }
+        )
+    })
+}
+
+fn confirm_risk(here: &ThisMachine, args: &RestoreArgs, risk: &str) -> Result<(), CliError> {
     if args.yes {
-        here.out.note(&risk);
+        here.out.note(risk);
         return Ok(());
     }
-    confirm(&risk, question, "to confirm this", &here.out)
+    confirm(risk, "Restore?", "to confirm this", &here.out)
 }
 
 async fn finish(

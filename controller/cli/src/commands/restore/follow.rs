@@ -6,6 +6,7 @@ use super::unfinished;
 use crate::commands::cluster::{wait_for_vote, when_free};
 use crate::common::CliError;
 use crate::machine::checks::failure;
+use crate::machine::install::POLL;
 use crate::machine::plain;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::SetMember;
@@ -13,7 +14,7 @@ use holdfast_api::machines::API_PORT;
 use serde_json::json;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 /// How long the controller may take to catch up.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
@@ -39,7 +40,18 @@ pub(super) async fn run(here: &ThisMachine, NewCluster { id, address }: &NewClus
             here.set_controller_aside()?;
         }
         here.start().await?;
-        let added = when_free(&client, || client.set_member(&change)).await?;
+        let until = Instant::now() + Duration::from_millis(client.options().deadline_ms);
+        let added = loop {
+            match when_free(&client, || client.set_member(&change)).await {
+                // A controller that has asked to be added by itself closes its peer port for a moment.
+                Err(error)
+                    if error.kind() == Some(ApiErrorKind::InvalidRequest) && Instant::now() < until =>
+                {
+                    sleep(POLL).await
+                }
+                added => break added?,
+            }
+        };
         wait_for_vote(&client, &change, added.id, Instant::now() + VOTE_TIMEOUT).await.map(|()| added.id)
     };
     let member = join.await.map_err(unfinished)?;

@@ -20,8 +20,6 @@ use holdfast_files::{ClusterAccess, Members, Store};
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
 
-const WITHOUT_BACKUP: &str = "To go on without that backup, add --from none.";
-
 /// The backup of the files. One that cannot be read is an error, since it may have the newest saves.
 pub(super) async fn open_backup(here: &ThisMachine, from: Option<&str>) -> Result<Option<Store>, CliError> {
     let store = match (from, here.backup_variables.get("FILES_BACKUP").filter(|url| !url.is_empty())) {
@@ -34,7 +32,10 @@ pub(super) async fn open_backup(here: &ThisMachine, from: Option<&str>) -> Resul
         Ok(_) => "is empty, or not mounted".to_owned(),
         Err(error) => format!("cannot be read: {}", clean(&error.to_string())),
     };
-    Err(CliError::Failed(format!("the backup {} {problem}\n{WITHOUT_BACKUP}", store.url())))
+    Err(CliError::Failed(format!(
+        "the backup {} {problem}\nTo go on without it, add --from none.",
+        store.url()
+    )))
 }
 
 /// Opens a store of the cluster, unless this machine lacks its credentials.
@@ -78,10 +79,11 @@ pub(super) async fn prepare(
         urls.insert(CLUSTER_STORE.to_owned());
     }
     let records = take_over::records(client).await?;
+    let mut damaged = Vec::new();
     let mut plan = TakeOverPlan::default();
     if urls.contains(CLUSTER_STORE) {
         if let Some((from, built_in)) = from.zip(open(here, CLUSTER_STORE)?) {
-            backup::fill(&records, from, &built_in, WITHOUT_BACKUP, &here.out).await?;
+            damaged = backup::fill(&records, from, &built_in, &here.out).await?;
         }
         plan = when_done(|| client.prepare_files_take_over()).await?;
     }
@@ -92,7 +94,8 @@ pub(super) async fn prepare(
     };
     let (mut stranded, others): (Vec<_>, Vec<_>) = records.into_iter().partition(is_stranded);
     stranded.retain(|record| urls.contains(&record.store));
-    let losses = losses::text(&plan, &others).into_iter().chain(stranded_text(&stranded)).collect();
+    let losses = losses::text(&plan, &others).into_iter().chain(stranded_text(&stranded));
+    let losses = losses.chain(damaged.into_iter().map(|key| key.text)).collect();
     Ok(PendingStores { urls, plan, losses })
 }
 

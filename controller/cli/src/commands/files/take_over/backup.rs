@@ -5,8 +5,8 @@ use crate::commands::files::copying::{copy_claims, each_key};
 use crate::commands::files::source::{SourceKey, verified};
 use crate::common::format::{clean, count, key};
 use crate::common::{CliError, Out, progress};
-use holdfast_api::files::{FilesInfo, SaveKind};
-use holdfast_files::{FilesError, Store};
+use holdfast_api::files::{FilesInfo, Save, SaveId, SaveKind};
+use holdfast_files::{Backup, FilesError, Store};
 use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -15,21 +15,25 @@ use tokio::time::{Instant, sleep};
 const OPENING_TIMEOUT: Duration = Duration::from_secs(30);
 const OPENING_POLL: Duration = Duration::from_millis(500);
 
+/// A key whose newest save is in the backup, and is damaged there.
+pub(crate) struct DamagedKey {
+    /// For people.
+    pub(crate) text: String,
+    pub(crate) has_earlier_save: bool,
+}
+
 /// Copies the claims, each key's last save, and the saves that have names in `records`. The cluster must not
-/// own the store yet. `advice` ends the error if some keys cannot be copied.
+/// own the store yet.
 pub(crate) async fn fill(
     records: &[FilesInfo],
     backup: &Store,
     built_in: &Store,
-    advice: &str,
     out: &Out,
-) -> Result<(), CliError> {
+) -> Result<Vec<DamagedKey>, CliError> {
     let url = backup.url();
     let claims = backup.claims().await?;
-    if claims.is_empty() {
-        return Err(CliError::Failed(format!("{url} has no backup of files; check the URL")));
-    }
-    let found = progress::until("listing the backup", backup.other_keys(std::iter::empty())).await?;
+    let index = Backup::open(backup).await?;
+    let found = progress::until("listing the backup", index.keys()).await?;
     let records: HashMap<_, _> = records.iter().map(|it| ((&*it.namespace, &*it.name), it)).collect();
     let keys = Vec::from_iter(found.iter().map(|files| {
         let named = records.get(&files.names()).into_iter().flat_map(|it| it.checkpoints.values());
@@ -42,29 +46,57 @@ pub(crate) async fn fill(
         }
         sleep(OPENING_POLL).await;
     }
-    let (copied, failures) = each_key(&keys, |key| copy_key(key, backup, built_in, out)).await;
-    failures.check(
-        "cannot copy",
-        &format!("The other keys are copied, and the store is not taken over. {advice}"),
-    )?;
-    let copied = copied.iter().filter(|(_, was_needed)| *was_needed).count();
+    let (filled, failures) = each_key(&keys, |key| copy_key(key, &index, backup, built_in)).await;
+    failures.check("cannot copy", "The store is not taken over. Run this command again.")?;
+    let copied = filled.iter().filter(|(_, it)| it.copied.is_some()).count();
     out.note(&format!("copied {} from {url}", count(copied as u64, "key")));
-    Ok(())
+    let damaged = filled.into_iter().filter_map(|(of, FilledKey { copied, damage })| {
+        let (id, why) = damage?;
+        let key = key(&of.namespace, &of.name);
+        let instead = copied.map(|id| format!(", so the earlier save {id} is copied")).unwrap_or_default();
+        let text = format!("{key}: the backup's save {id} is incomplete{instead}: {}", clean(&why));
+        Some(DamagedKey { text, has_earlier_save: copied.is_some() })
+    });
+    Ok(damaged.collect())
 }
 
-/// Returns false if the store's own save is at least as new as the backup's.
-async fn copy_key(of: &SourceKey, backup: &Store, built_in: &Store, out: &Out) -> Result<bool, CliError> {
+struct FilledKey {
+    copied: Option<SaveId>,
+    /// The newest save that was needed and could not be copied, with the cause.
+    damage: Option<(SaveId, String)>,
+}
+
+async fn copy_key(
+    of: &SourceKey,
+    index: &Backup,
+    backup: &Store,
+    built_in: &Store,
+) -> Result<FilledKey, CliError> {
     let target = of.files_in(built_in);
-    let backed_up = of.files_in(backup).largest_id().await?;
-    let is_needed = match target.largest_id().await? {
-        Some(own) if Some(own) >= backed_up => !is_complete(&target, own).await?,
-        _ => true,
+    let own = match target.largest_id().await? {
+        Some(id) if is_complete(&target, id).await? => Some(id),
+        _ => None,
     };
-    if is_needed {
-        copy_newest(of, backup, built_in, out).await?;
+    let kept = index.saves(&of.files_in(backup)).await?;
+    let mut filled =
+        FilledKey { copied: None, damage: kept.unreadable.clone().filter(|it| Some(it.0) > own) };
+    for save in kept.newest_first().into_iter().filter(|save| Some(save.id) > own) {
+        match target.complete(save.id, None, verified(backup)).await {
+            Ok(_) => filled.copied = Some(save.id),
+            Err(FilesError::Damaged(why)) => _ = filled.damage.get_or_insert((save.id, why)),
+            Err(error) => return Err(error.into()),
+        }
+        // A deletion must not be undone, even if it is damaged.
+        if save.kind == SaveKind::Delete {
+            return Ok(filled);
+        }
+        if filled.copied.is_some() {
+            break;
+        }
     }
-    if target.largest().await.is_ok_and(|save| save.is_some_and(|it| it.kind == SaveKind::Delete)) {
-        return Ok(is_needed);
+    if of.named.is_empty() || matches!(target.largest().await, Ok(Some(Save { kind: SaveKind::Delete, .. })))
+    {
+        return Ok(filled);
     }
     for &id in &of.named {
         match target.complete(id, None, verified(backup)).await {
@@ -73,33 +105,5 @@ async fn copy_key(of: &SourceKey, backup: &Store, built_in: &Store, out: &Out) -
             Err(error) => return Err(error.into()),
         }
     }
-    Ok(is_needed)
-}
-
-/// An interrupted backup can leave a manifest whose save is incomplete. The save before it is then still whole.
-async fn copy_newest(of: &SourceKey, backup: &Store, built_in: &Store, out: &Out) -> Result<(), CliError> {
-    let source = of.files_in(backup);
-    let target = of.files_in(built_in);
-    let mut damage = None;
-    for id in source.save_ids().await? {
-        let why = match target.complete(id, None, verified(backup)).await {
-            Ok(_) => {
-                if let Some(why) = &damage {
-                    let key = key(&of.namespace, &of.name);
-                    out.note(&format!(
-                        "{key} gets the earlier save {id}, because a later one is incomplete: {why}"
-                    ));
-                }
-                return Ok(());
-            }
-            Err(FilesError::Damaged(why)) => why,
-            Err(error) => return Err(error.into()),
-        };
-        damage = Some(clean(&why));
-        // An unreadable manifest may be that of a deletion, which must not be undone.
-        if !source.read_save(id).await.is_ok_and(|save| save.kind != SaveKind::Delete) {
-            break;
-        }
-    }
-    damage.map_or(Ok(()), |why| Err(CliError::Failed(why)))
+    Ok(filled)
 }

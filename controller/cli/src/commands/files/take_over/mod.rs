@@ -53,9 +53,16 @@ pub(super) async fn run(
     }
     if let Some(from) = &backup {
         refuse_if_owned(client, from).await?;
-        let advice = "Run this command again, or without --from to go on without those keys' files.";
-        backup::fill(&records(client).await?, from, &store::open(CLUSTER_STORE, access)?, advice, out)
-            .await?;
+        let built_in = store::open(CLUSTER_STORE, access)?;
+        let damaged = backup::fill(&records(client).await?, from, &built_in, out).await?;
+        damaged.iter().for_each(|key| out.note(&key.text));
+        if damaged.iter().any(|key| !key.has_earlier_save) {
+            return Err(CliError::Failed(
+                "cannot copy those keys, so the store is not taken over. The others are copied: run this command \
+                 without --from to go on"
+                    .to_owned(),
+            ));
+        }
     }
     let url = match named.as_deref() {
         None if backup.is_some() || has_only_built_in(client).await => Some(CLUSTER_STORE),
