@@ -154,6 +154,9 @@ async fn a_move_switches_a_running_key_and_all_machines_also_absent_and_later_on
     wait_status(&one, "machines list --json", "is_applied").await;
 
     let words = format!("files move {} --dir {}", s3.url(), one.dir.display());
+    let unasked = run(one.cli_command(&words).envs(s3.variables())).unwrap_err();
+    assert!(unasked.contains("k (running)") && unasked.contains("--yes"), "{unasked}");
+    let words = format!("{words} --yes");
     let said = run(one.cli_command(&words).envs(s3.variables())).unwrap();
     assert!(said.starts_with("moved 1 key") && said.contains("machine absent is not up"), "{said}");
     run(&mut absent.local("machines renew")).unwrap();
@@ -172,9 +175,10 @@ async fn a_move_switches_a_running_key_and_all_machines_also_absent_and_later_on
     one.start_only(&["drone"]);
     connect(&one).await;
     one.cli("files save k");
-    let archive = site.dir.path().join("k.tar");
+    let archive = site.dir.path().join("k.tar.gz");
     run(one.cli_command(&format!("files export k -o {}", archive.display())).envs(s3.variables())).unwrap();
-    assert!(String::from_utf8_lossy(&fs::read(archive).unwrap()).contains("started\nstarted\n"));
+    let log = run(std::process::Command::new("tar").arg("-xOf").arg(archive)).unwrap();
+    assert!(log.starts_with("started\nstarted\n"), "{log}");
 
     // It has no copy of the built-in store, and needs none to vote.
     later.start_only(&["controller"]);

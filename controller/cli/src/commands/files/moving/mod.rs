@@ -12,7 +12,7 @@ use super::source::{self, SourceKey, SourceStore, verified};
 use super::store::{self, Access};
 use crate::common::format::{clean, count, key, word};
 use crate::common::stores::refuse_copy;
-use crate::common::{CliError, Out, interrupt, progress};
+use crate::common::{CliError, Out, confirm, interrupt, progress};
 use futures::{StreamExt, TryStreamExt};
 use holdfast_api::TerminationKind;
 use holdfast_api::files::{FilesInfo, FilesState, FilesStoreInfo, Save, SaveId};
@@ -26,6 +26,7 @@ use holdfast_files::{FilesError, Owner, Store};
 use machines::MovingMachines;
 use serde_json::json;
 use std::collections::HashSet;
+use std::io::IsTerminal;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -81,7 +82,8 @@ pub(super) async fn run(
     let chosen = source::choose(&stores, named.as_deref(), target.url())?;
     let source = SourceStore::open(client, access, chosen).await?;
     let is_upgraded = is_upgraded(client).await?;
-    let machines = if is_upgraded {
+    // A script that has not consented gets neither its backends terminated nor its machines changed.
+    let machines = if is_upgraded && (args.yes || std::io::stdin().is_terminal()) {
         MovingMachines::find(client, &args.place, source.store.url(), target.url(), out).await?
     } else {
         None
@@ -112,6 +114,10 @@ pub(super) async fn run(
     let (keys, notes) = match machines {
         None => Box::pin(mover.finish_by_hand(&present)).await?,
         Some(mut machines) => {
+            if !args.yes {
+                let risk = "This terminates all backends with files, and gives every machine the new store.";
+                confirm(risk, "Switch now?", "to switch now", out)?;
+            }
             let interrupted = interrupt::catch()?;
             let finished = tokio::select! {
                 finished = Box::pin(mover.finish(&mut machines, &present)) => finished,
@@ -139,7 +145,7 @@ impl Mover<'_> {
             ));
         }
         let shortcut = if self.is_upgraded {
-            "After `holdfast init`, run it as root on a controller's machine instead, where it does all that by itself."
+            "After `holdfast init`, run it with --yes as root on a controller's machine instead, where it does all that by itself."
         } else {
             UPGRADE_ADVICE
         };
@@ -433,7 +439,7 @@ fn next_steps(from: &str, to: &str) -> String {
         "They start only on drones of that store, so now:\n\
          1. Set HOLDFAST_FILES_STORE={to} on each drone, with the AWS_* variables for S3, and reload it. It then saves what is unsaved.\n\
          2. Undo each drain with `holdfast drones undrain NAME`.\n\
-         3. If `holdfast init` has set the cluster up, run this again as root on a controller's machine, at format level \
+         3. If `holdfast init` has set the cluster up, run this again with --yes as root on a controller's machine, at format level \
          {UNSAVED_MOVES_LEVEL} or later, for the machines that join later.{last}"
     )
 }
