@@ -31,10 +31,13 @@ pub fn statuses(record: BackupsRecord, now: WallTime) -> Vec<BackupStatus> {
     all
 }
 
-pub fn judge(backups: &[BackupStatus]) -> Health {
+/// A single run by hand, or a mistyped target, yields only a note. So unless the machines' timers have the target, a failure is a
+/// problem only after an earlier success, and its age only if it keeps generations.
+pub fn judge(record: BackupsRecord, now: WallTime) -> Health {
+    let scheduled = record.scheduled.clone();
     let mut problems = Vec::new();
     let mut notes = Vec::new();
-    for backup in backups {
+    for backup in statuses(record, now) {
         let target = &backup.target;
         let age = match backup.age_ms / HOUR_MS {
             0..2 => format!("{} min", backup.age_ms / MINUTE_MS),
@@ -50,15 +53,15 @@ pub fn judge(backups: &[BackupStatus]) -> Health {
             "see `systemctl status holdfast-backup.timer holdfast-backup`; if that target gets no more backups, run \
              `holdfast files status --forget-backup {target}`"
         );
-        match &backup.failure {
-            Some(why) => {
-                let message = format!("{last}, and the last run has failed ({why})");
-                problems.push(Finding::of(Kind::BackupFailed, message).with_advice(advice));
-            }
-            None if backup.overdue => {
-                problems.push(Finding::of(Kind::BackupOverdue, last).with_advice(advice))
-            }
-            None => notes.push(Finding::of(Kind::BackupAge, last)),
+        let failure = backup.failure.as_ref().map(|why| format!(", and the last run has failed ({why})"));
+        let message = last + &failure.unwrap_or_default();
+        let is_scheduled = scheduled.as_ref() == Some(target);
+        if backup.failure.is_some() && (is_scheduled || backup.has_succeeded) {
+            problems.push(Finding::of(Kind::BackupFailed, message).with_advice(advice));
+        } else if backup.overdue && (is_scheduled || backup.keep_ms.is_some()) {
+            problems.push(Finding::of(Kind::BackupOverdue, message).with_advice(advice));
+        } else {
+            notes.push(Finding::of(Kind::BackupAge, message));
         }
     }
     Health::new(super::first_of_each_kind(problems), super::first_of_each_kind(notes))
@@ -70,7 +73,7 @@ mod tests {
     use holdfast_core::records::BackupChange;
 
     fn problems(record: &BackupsRecord, hours: u64) -> Vec<String> {
-        let health = judge(&statuses(record.clone(), WallTime::from_ms(hours * HOUR_MS)));
+        let health = judge(record.clone(), WallTime::from_ms(hours * HOUR_MS));
         health.problems.into_iter().map(|problem| problem.message).collect()
     }
 
@@ -78,7 +81,7 @@ mod tests {
     fn a_backup_that_never_runs_or_never_ends_becomes_overdue() {
         let mut record = BackupsRecord::default();
         record.change("hourly", 0, &BackupChange::Scheduled);
-        record.change("other", 0, &BackupChange::Started);
+        record.change("other", 0, &BackupChange::Succeeded { keep_ms: Some(1) });
         assert!(problems(&record, 3).is_empty());
         assert_eq!(problems(&record, 4), ["no backup to hourly has succeeded yet, after 4 hours"]);
         record.change("other", 26 * HOUR_MS, &BackupChange::Started);
@@ -99,5 +102,15 @@ mod tests {
         );
         record.change("a", HOUR_MS, &succeeded);
         assert!(problems(&record, 1).is_empty());
+    }
+
+    #[test]
+    fn a_single_backup_and_a_mistyped_target_are_never_a_problem() {
+        let mut record = BackupsRecord::default();
+        record.change("once", 0, &BackupChange::Succeeded { keep_ms: None });
+        record.change("typo", 0, &BackupChange::Failed("no such bucket".into()));
+        assert!(problems(&record, 1_000).is_empty());
+        record.change("typo", 0, &BackupChange::Scheduled);
+        assert_eq!(problems(&record, 0).len(), 1);
     }
 }

@@ -102,8 +102,8 @@ fn judge_members(app: &App, own: ClusterInfo, others: Vec<ClusterInfo>, is_servi
 async fn judge_fleet(app: &App, point: Option<ReadPoint>, wait: Duration) -> Option<Health> {
     let point = point?;
     // It is one row, and so is not cached.
-    let backups = point.view.backups().map(|record| backups::statuses(record, WallTime::now()));
-    let backups = backups.map_or_else(unreadable, |all| backups::judge(&all));
+    let backups =
+        point.view.backups().map_or_else(unreadable, |record| backups::judge(record, WallTime::now()));
     let members = app.store.status().members;
     let reports = app.machine_reports.clone();
     let judge = move || {
