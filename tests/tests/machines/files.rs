@@ -175,8 +175,11 @@ async fn a_move_switches_a_running_key_and_all_machines_also_absent_and_later_on
     one.start_only(&["drone"]);
     connect(&one).await;
     one.cli("files save k");
-    let archive = site.dir.path().join("k.tar.gz");
-    run(one.cli_command(&format!("files export k -o {}", archive.display())).envs(s3.variables())).unwrap();
+    let archive = site.dir.path().join("k.tar");
+    run(one
+        .cli_command(&format!("files export k --files-store {} -o {}", s3.url(), archive.display()))
+        .envs(s3.variables()))
+    .unwrap();
     let log = run(std::process::Command::new("tar").arg("-xOf").arg(archive)).unwrap();
     assert!(log.starts_with("started\nstarted\n"), "{log}");
 
