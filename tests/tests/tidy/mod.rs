@@ -84,6 +84,7 @@ const TEST_ARROWS: &[(&str, &str)] = &[
     ("drone", "test-s3"),
     ("files", "test-s3"),
     ("files", "test-support"),
+    ("copies", "test-support"),
 ];
 /// Libraries that only these crates may use.
 const RESERVED: &[(&str, &[&str])] =

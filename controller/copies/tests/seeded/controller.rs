@@ -203,7 +203,7 @@ impl Replica for SimulatedReplica {
         timeout(2 * SECOND, reached).await.map_err(|_| "timed out")?;
         self.check_running()?;
         let other = world.controller(member).ok_or("connection refused")?;
-        let (client, server) = network::connect(world, self.member, member);
+        let (client, server) = network::connect(world, self.member, member, self.stopping.clone());
         let served = other.copies.serve(Box::new(server));
         tokio::spawn(other.replica.stopping.clone().run_until_cancelled_owned(served));
         Ok(Box::new(client))

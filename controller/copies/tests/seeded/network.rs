@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf, duplex, split};
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
 const BUFFER_BYTES: usize = 1 << 20;
 
@@ -22,14 +23,25 @@ pub fn arrivals(world: &World) -> Vec<Duration> {
     }
 }
 
-/// Returns the ends of the client and of the server.
-pub fn connect(world: &Arc<World>, from: u64, to: u64) -> (DuplexStream, DuplexStream) {
+/// Returns the ends of the client and of the server. The client sends nothing once it is `killed`.
+pub fn connect(
+    world: &Arc<World>,
+    from: u64,
+    to: u64,
+    killed: CancellationToken,
+) -> (DuplexStream, DuplexStream) {
     let (client, near) = duplex(BUFFER_BYTES);
     let (server, far) = duplex(BUFFER_BYTES);
     let (from_client, to_client) = split(near);
     let (from_server, to_server) = split(far);
-    tokio::spawn(relay(world.clone(), Outage::Cut { from, to }, from_client, to_server));
-    tokio::spawn(relay(world.clone(), Outage::Cut { from: to, to: from }, from_server, to_client));
+    tokio::spawn(relay(world.clone(), Outage::Cut { from, to }, from_client, to_server, killed));
+    tokio::spawn(relay(
+        world.clone(),
+        Outage::Cut { from: to, to: from },
+        from_server,
+        to_client,
+        CancellationToken::new(),
+    ));
     (client, server)
 }
 
@@ -48,11 +60,12 @@ async fn relay(
     cut: Outage,
     from: ReadHalf<DuplexStream>,
     mut to: WriteHalf<DuplexStream>,
+    killed: CancellationToken,
 ) {
     let frames = futures::stream::unfold(from, |mut from| async move {
         read_frame(&mut from).await.ok().map(|frame| (frame, from))
     });
-    let mut frames = std::pin::pin!(frames.fuse());
+    let mut frames = std::pin::pin!(frames.take_until(killed.cancelled()).fuse());
     let mut under_way = FuturesUnordered::new();
     let travel = |delay, frame: Vec<u8>| async move {
         sleep(delay).await;

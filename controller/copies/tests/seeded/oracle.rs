@@ -169,11 +169,19 @@ pub async fn converged(world: &World) -> Result<(), String> {
             if !has(world, member, &key, id) {
                 return Err(format!("controller {member} lacks {id} of {}", key.name));
             }
-            // A restored state can have names from before the deletion.
-            if world.reference.get(id).save.kind == SaveKind::Delete
-                && last.named(&key).is_empty()
-                && let Some(object) = objects_of(world, member, &key).find(|object| object.save < id)
-            {
+        }
+    }
+    Ok(())
+}
+
+/// Fails with an object that a copy keeps of a deleted key.
+pub fn erased(world: &World) -> Result<(), String> {
+    let last = world.last();
+    // A restored state can have names from before the deletion.
+    for key in keys().iter().filter(|key| last.named(key).is_empty()) {
+        let Some(deletion) = last.head(key).filter(|head| head.kind == SaveKind::Delete) else { continue };
+        for &member in &last.members {
+            if let Some(object) = objects_of(world, member, key).find(|object| object.save < deletion.id) {
                 return Err(format!("controller {member} keeps {object} of the deleted key {}", key.name));
             }
         }

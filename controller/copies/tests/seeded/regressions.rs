@@ -3,12 +3,13 @@
 use crate::clients::{edit, rename, replace, save};
 use crate::controller::{kill, start};
 use crate::faults::{Harm, earlier_directory, harm};
-use crate::oracle::checked_status;
+use crate::oracle::{checked_status, has};
 use crate::reference::Origin;
 use crate::scenario::{converge, form};
 use crate::take_over::lose_cluster_and_take_over;
 use crate::world::{Outage, SECOND, keys};
 use crate::{directed, directories};
+use holdfast_copies::folder_of;
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
 use tokio::time::sleep;
@@ -72,5 +73,25 @@ fn a_named_save_is_not_given_up_while_the_one_copy_that_has_it_is_silent() {
         assert!(!checked_status(world).await.unwrap().controllers[2].complete);
         sleep(30 * SECOND).await;
         assert!(checked_status(world).await.unwrap().controllers[2].complete);
+    });
+}
+
+#[test]
+fn what_a_broken_off_request_writes_after_a_deletion_is_erased() {
+    directed(async |world| {
+        form(world, 3).await;
+        let [key, ..] = &keys();
+        let id = save(world, key, 1_000).await;
+        replace(world, key, Origin::Deletion).await.unwrap();
+        converge(world).await;
+        world.begin(Outage::HangingDisk(3), 3 * SECOND);
+        let (name, bytes) = world.reference.get(id).written.clone().pop_first().unwrap();
+        world.controller(1).unwrap().copies.put(folder_of(key), name, bytes).await.unwrap();
+        sleep(SECOND).await;
+        start(world, 1, kill(world, 1).unwrap());
+        sleep(3 * SECOND).await;
+        assert!(has(world, 3, key, id));
+        converge(world).await;
+        assert!(!has(world, 3, key, id));
     });
 }

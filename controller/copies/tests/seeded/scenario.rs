@@ -5,7 +5,7 @@ use crate::controller::{SCRUB_EVERY, start};
 use crate::faults::{self, Harm};
 use crate::oracle::{self, Check, Exemptions};
 use crate::take_over::lose_cluster_and_take_over;
-use crate::world::{DAY, SECOND, World, keys};
+use crate::world::{DAY, HOUR, SECOND, World, keys};
 use futures::future::{join, join_all, join3};
 use holdfast_core::command::{Command, FilesAction, FilesCommand};
 use holdfast_core::kv::MemState;
@@ -61,8 +61,9 @@ pub async fn eventually(world: &World, mut attempt: impl AsyncFnMut() -> Result<
 async fn round(world: &Arc<World>, is_fatal: bool) {
     let members = world.last().members.clone();
     let victim = world.pick(&members).unwrap();
-    // A take-over cannot know what a directory has lost unless its controller has had the time to notice.
-    let harms = if is_fatal { &[Harm::Replaced][..] } else { &Harm::ALL };
+    // A take-over cannot tell that a directory has lost data in place.
+    let harms =
+        if is_fatal { &[Harm::Replaced, Harm::ReplacedAndBack, Harm::HalfCopied][..] } else { &Harm::ALL };
     let harm = if members.len() == 1 || world.one_in(4) { None } else { world.pick(harms) };
     let harming = async {
         if let Some(harm) = harm {
@@ -125,6 +126,11 @@ pub async fn converge(world: &World) {
     sleep(8 * SECOND).await;
     eventually(world, async || oracle::converged(world).await).await;
     sleep(SECOND).await;
+    if oracle::erased(world).is_err() {
+        // What a broken-off request has written after a deletion stays for an hour.
+        world.skip(HOUR).await;
+        eventually(world, async || oracle::erased(world)).await;
+    }
     world.note("converged");
     let mut exemptions = world.exemptions.lock();
     *exemptions = Exemptions { gone: std::mem::take(&mut exemptions.gone), ..Exemptions::default() };
