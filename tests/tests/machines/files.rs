@@ -182,11 +182,11 @@ async fn a_move_switches_a_running_key_and_all_machines_also_absent_and_later_on
     .unwrap();
     let log = run(std::process::Command::new("tar").arg("-xOf").arg(archive)).unwrap();
     assert!(log.starts_with("started\nstarted\n"), "{log}");
+    assert!(run(one.cli_command(&words).envs(s3.variables())).unwrap().starts_with("moved 0 keys"));
 
     // It has no copy of the built-in store, and needs none to vote.
     later.start_only(&["controller"]);
     later.wait_for_voters(2).await;
-    assert!(run(one.cli_command(&words).envs(s3.variables())).unwrap().starts_with("moved 0 keys"));
 }
 
 #[tokio::test]
