@@ -26,6 +26,9 @@
 //!    with its predecessor, must be no majority. Otherwise a save commits on it and a second copy, and a take-over that is
 //!    given the *replaced* directory and the third misses the save.
 //!
+//! One case does not hold, and a long run shows it. Two of three directories are replaced at once, and one successor is the
+//! other's witness. A take-over that is given just the two *replaced* directories misses the later saves.
+//!
 //! # What is left out
 //!
 //! - *Raft.* The log is atomic. A member that lags catches up in one step, and the leader does not lag.

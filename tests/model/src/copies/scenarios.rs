@@ -93,7 +93,13 @@ fn long() -> Vec<Scenario<Copies>> {
             "copies, long: take-over, emptied",
             Limits { lagging: 0b1, ..THREE }.noting_early().failing(2, &[Emptied]),
         ),
-        holds("copies, long: take-over, replaced directories", THREE.restored().failing(2, &[Unmounted])),
+        // The protocol does not promise this.
+        violates(
+            "copies, long: take-over, replaced directories",
+            THREE.restored().failing(2, &[Unmounted]),
+            None,
+            Violation::MissedSave,
+        ),
         holds("copies, long: take-over, growth", GROWTH.noting_early()),
         holds("copies, long: take-over, growth, emptied", GROWTH.restored().failing(1, &[Emptied])),
         holds("copies, long: take-over, shrinking", SHRINKING.noting_early()),
