@@ -85,6 +85,8 @@ async fn every_key_moves_with_its_history_from_s3_to_the_controllers_and_back() 
 
     Box::pin(move_all(&mut site, &s3, &s3.url(), &mut keys, 0)).await;
     site.visit(1, &mut deleted).await;
+    let refusal = site.holdfast(&["files", "export", "small"], 1).await;
+    assert!(refusal.contains(&format!("add --files-store {}", s3.url())), "{refusal}");
 }
 
 #[tokio::test]

@@ -3,10 +3,11 @@
 use super::args::ExportArgs;
 use super::store::{self, Access};
 use super::text::described;
-use crate::common::format::{key, time};
-use crate::common::{CliError, Out, interrupt};
+use crate::common::format::{clean, key, time};
+use crate::common::{CliError, KeyArgs, Out, interrupt};
 use holdfast_api::files::{Save, SaveId, SaveKind};
 use holdfast_api::files_record::CLUSTER_STORE;
+use holdfast_client::Client;
 use holdfast_files::{KeyStore, Progress};
 use serde_json::json;
 use std::fs::File;
@@ -60,6 +61,19 @@ pub(super) async fn run(
     }
     out.note(&format!("exported the save {} of {named}", described(&save)));
     if out.json { out.json(&json!({ "file": output.to_string_lossy(), "save": save })) } else { Ok(()) }
+}
+
+/// The built-in store is the default, and keeps a key's outdated saves for a while after a move.
+pub(super) async fn refuse_moved(client: &Client, of: &KeyArgs) -> Result<(), CliError> {
+    match client.files(&of.name, &of.namespace).await {
+        Ok(info) if info.store != CLUSTER_STORE => Err(CliError::Failed(format!(
+            "the files of {} are not in the built-in store; add --files-store {}",
+            key(&of.namespace, &of.name),
+            clean(&info.store)
+        ))),
+        // An export must also work where the record is missing or cannot be read, as after a restore.
+        _ => Ok(()),
+    }
 }
 
 /// Writes a temporary file, which is removed unless it is complete and has been renamed to `target`.

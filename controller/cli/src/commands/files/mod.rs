@@ -25,6 +25,7 @@ use args::{ChangeArgs, FilesCommand, RestoreArgs, SaveArg};
 use from_backup::BackupRestore;
 use futures::StreamExt;
 use holdfast_api::files::{FilesInfo, FilesRequest, FilesState, Save};
+use holdfast_api::files_record::is_cluster_store;
 use holdfast_api::key_settings::KnownKey;
 use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_client::{Client, ClientError, KeyFilter};
@@ -39,7 +40,7 @@ const POLL: Duration = Duration::from_millis(250);
 const END_WAIT: Duration = Duration::from_secs(60);
 
 pub(crate) async fn run(
-    client: impl FnOnce() -> Result<Client, CliError>,
+    client: impl Fn() -> Result<Client, CliError>,
     access: Access<'_>,
     command: FilesCommand,
     out: &Out,
@@ -84,6 +85,9 @@ pub(crate) async fn run(
                 Some(SaveArg::Name(name)) => Some(checkpoints::id_of(&client()?, &args.key, name).await?),
                 None => None,
             };
+            if id.is_none() && is_cluster_store(&args.files_store) {
+                export::refuse_moved(&client()?, &args.key).await?;
+            }
             export::run(access, args, id, out).await
         }
         FilesCommand::Import(args) => {
