@@ -5,14 +5,20 @@ use crate::chunk::{BLOCK_BYTES, Chunk, PACK_BYTES, Slots, ZEROS};
 use crate::error::{FilesError, Result};
 use crate::fetch::{COPIED_SPAN_BYTES_MAX, REQUESTS_MAX};
 use crate::manifest::FIRST_READ_BYTES;
+use crate::objects::ObjectName;
 use crate::progress::Progress;
 use crate::store::KeyStore;
 use crate::tree::{FileExtent, Kind, Node, ROOT, Tree};
 use holdfast_types::files::SaveId;
+use std::convert::Infallible;
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
+use std::time::Duration;
 use tar::{EntryType, Header};
 use tokio::sync::mpsc;
+
+/// A third of the time for which the built-in store keeps a save after a read.
+const HOLD_INTERVAL: Duration = Duration::from_secs(20);
 
 impl KeyStore {
     /// Writes a save to `to` as a tar archive, and verifies every byte. After an error the archive lacks its end.
@@ -54,10 +60,22 @@ impl KeyStore {
             self.send_chunks(&manifest.slots, &batch, &sender, &turn).await
         };
         // If the store fails, the writer fails too for want of data, so the store's error comes first.
-        let (read, written) = futures::future::join(read, write).await;
+        let (read, written) = tokio::select! {
+            both = futures::future::join(read, write) => both,
+            never = self.hold(id) => match never {},
+        };
         match read {
             Err(FilesError::Disk(_)) | Ok(()) => written,
             failed => failed,
+        }
+    }
+
+    /// Shows the store that the save is still being read, however long the archive's reader pauses.
+    async fn hold(&self, save: SaveId) -> Infallible {
+        loop {
+            tokio::time::sleep(HOLD_INTERVAL).await;
+            // A lasting failure shows in the export's own reads.
+            let _ = self.get(ObjectName { save, part: 0 }, Some(0..1)).await;
         }
     }
 

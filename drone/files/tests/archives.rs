@@ -49,6 +49,28 @@ fn archive(members: &[Vec<u8>]) -> Vec<u8> {
 }
 
 #[tokio::test]
+async fn an_export_whose_reader_pauses_goes_on_reading_its_save() {
+    let bench = Bench::new().await;
+    bench.write("file", noise(1, 2 * MIB));
+    let save = bench.save(None).await;
+    let (mut reader, writer) = std::io::pipe().unwrap();
+    let pause = async {
+        // All of the save has been fetched once its first block arrives.
+        let begin = move || reader.read_exact(&mut vec![0; BLOCK]).map(|()| reader);
+        let _reader = tokio::task::spawn_blocking(begin).await.unwrap().unwrap();
+        let before = bench.store.stats().requests;
+        tokio::time::pause();
+        for _ in 0..50 {
+            tokio::time::advance(std::time::Duration::from_secs(1)).await;
+        }
+        bench.store.stats().requests - before
+    };
+    let progress = holdfast_files::Progress::default();
+    let (_, requests) = tokio::join!(bench.key.export(save.id, writer, &progress), pause);
+    assert!(requests > 0);
+}
+
+#[tokio::test]
 async fn gnu_tar_and_import_both_restore_an_export_exactly() {
     let bench = Bench::new().await;
     odd_tree(&bench);
