@@ -215,8 +215,7 @@ impl TemporaryController {
         command.arg("-c").arg(Service::Controller.shell_command(layout)?).kill_on_drop(true);
         command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log.try_clone().map_err(failed)?);
-        // SAFETY: between fork and exec the closure makes one system call, which is async-signal-safe.
-        unsafe { command.pre_exec(|| Ok(set_pdeathsig(Signal::SIGKILL)?)) };
+        end_with_parent(&mut command);
         Ok(Self { child: command.spawn().map_err(failed)?, log })
     }
 
@@ -243,5 +242,24 @@ impl TemporaryController {
             let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
         }
         self.child.wait().await.map(drop).map_err(|error| CliError::io("stopping the controller", error))
+    }
+}
+
+/// The child is killed when the thread that starts it ends, so that a repeated command never meets it in the data directory.
+pub(crate) fn end_with_parent(command: &mut Command) {
+    // SAFETY: between fork and exec the closure makes one system call, which is async-signal-safe.
+    unsafe { command.pre_exec(|| Ok(set_pdeathsig(Signal::SIGKILL)?)) };
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_child_does_not_outlive_its_parent() {
+        let mut command = Command::new("sleep");
+        end_with_parent(command.arg("60"));
+        let mut child = std::thread::spawn(move || command.as_std_mut().spawn()).join().unwrap().unwrap();
+        assert_eq!(child.wait().unwrap().code(), None);
     }
 }

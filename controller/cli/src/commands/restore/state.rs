@@ -6,6 +6,7 @@ use crate::commands::snapshot::{check, fetch};
 use crate::common::format::{clean, time};
 use crate::common::{CliError, beside_this};
 use crate::machine::layout::{BACKUPS, CONTROLLER_DATA, CONTROLLER_USER};
+use crate::machine::services::end_with_parent;
 use holdfast_backup::{BackupError, Reader, Summary};
 use holdfast_files::Store;
 use holdfast_joining::token_digest;
@@ -91,6 +92,7 @@ async fn export(here: &ThisMachine, dir: &Path) -> io::Result<()> {
     if let Some(user) = here.layout.user(CONTROLLER_USER)? {
         command.uid(user.uid.as_raw()).gid(user.gid.as_raw());
     }
+    end_with_parent(&mut command);
     let ended = command.spawn()?.wait_with_output().await?;
     if !ended.status.success() {
         return Err(io::Error::other(clean(String::from_utf8_lossy(&ended.stderr).trim())));

@@ -12,6 +12,7 @@ use crate::common::{CliError, Out, beside_this, fields, interrupt, progress};
 use crate::machine::agent::noted_max_ttl_ms;
 use crate::machine::args::DirArgs;
 use crate::machine::layout::Layout;
+use crate::machine::services::end_with_parent;
 use clap::{Args, Subcommand};
 use holdfast_api::address::check_host_port;
 use holdfast_api::alarms::AlarmTime;
@@ -366,6 +367,7 @@ pub(crate) async fn make_data_dir(args: RestoreArgs, flags: &[&str]) -> Result<V
         command.arg("--keep-admin-tokens");
     }
     command.args(flags);
+    end_with_parent(&mut command);
     command.stdin(input).stderr(Stdio::piped()).stdout(Stdio::piped());
     let bar = progress::spinner("restoring");
     let output = command
