@@ -13,6 +13,7 @@
 //! 4. The journal names the new cluster before that starts, so a repeated command makes no second one.
 
 mod args;
+mod disk;
 mod fence;
 mod first;
 mod follow;
@@ -32,6 +33,7 @@ use this_machine::ThisMachine;
 pub(crate) async fn run(args: RestoreArgs, options: RequestOptions, out: &Out) -> Result<(), CliError> {
     let layout = Layout::new(&args.place)?;
     let _lock = layout.lock_soon().await?;
+    disk::check_mounted(&layout)?;
     let here = ThisMachine::open(layout, args.settings.as_deref(), options, *out).await?;
     match &args.join {
         Some(cluster) => follow::run(&here, cluster).await,

@@ -1,0 +1,71 @@
+//! Refuses a restore while the disk with this machine's copy of the files is not mounted. The new controller could not tell,
+//! because the record of the mount point is set aside with the old one's data.
+
+use crate::common::CliError;
+use crate::machine::checks::failure;
+use crate::machine::layout::{CONTROLLER_DATA, CONTROLLER_ENV, Layout};
+use crate::machine::settings_files::variables;
+use holdfast_files::COPY_MARKER;
+use serde::Deserialize;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// The part of the controller's `files-dir.json` that matters here.
+#[derive(Deserialize)]
+struct RecordedMount {
+    mount_point: PathBuf,
+}
+
+pub(super) fn check_mounted(layout: &Layout) -> Result<(), CliError> {
+    let settings = variables(&layout.read(CONTROLLER_ENV)?.unwrap_or_default());
+    let Some(files_dir) = settings.get("HOLDFAST_FILES_DIR") else { return Ok(()) };
+    refusal(&layout.data.join(CONTROLLER_DATA), Path::new(files_dir))
+        .map_or(Ok(()), |why| Err(failure(&[why])))
+}
+
+fn refusal(data_dir: &Path, files_dir: &Path) -> Option<String> {
+    // The data directory may be lost or damaged, which must not stop a restore.
+    let json = std::fs::read(data_dir.join("files-dir.json")).ok()?;
+    let RecordedMount { mount_point } = serde_json::from_slice(&json).ok()?;
+    let device = |path: &Path| path.metadata().ok().map(|about| about.dev());
+    let above = device(mount_point.parent()?);
+    let is_mounted = device(&mount_point).is_some_and(|own| Some(own) != above);
+    let has_moved = !files_dir.starts_with(&mount_point) || files_dir.join(COPY_MARKER).exists();
+    let consent = files_dir.join("NEW");
+    (!is_mounted && !has_moved && !consent.exists()).then(|| {
+        format!(
+            "the disk with this machine's copy of the files is not mounted at {}; mount it, or create the file {} if it is lost",
+            mount_point.display(),
+            consent.display()
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+
+    #[test]
+    fn a_bare_mount_point_is_refused_until_the_copy_is_back_or_given_up() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = dir.path().join("files");
+        fs::create_dir_all(files.join("keys")).unwrap();
+        assert_eq!(refusal(dir.path(), &files), None);
+        let with_record = |mount_point: &Path, files_dir: &Path| {
+            let json = serde_json::json!({"directory": 7, "mount_point": mount_point});
+            fs::write(dir.path().join("files-dir.json"), json.to_string()).unwrap();
+            refusal(dir.path(), files_dir)
+        };
+        assert!(with_record(&files, &files).unwrap().contains("not mounted"));
+        assert_eq!(with_record(&files, dir.path()), None);
+        for mounted in ["/", "/proc"].map(Path::new) {
+            assert_eq!(with_record(mounted, &mounted.join("files")), None);
+        }
+        for name in [COPY_MARKER, "NEW"] {
+            fs::write(files.join(name), "").unwrap();
+            assert_eq!(with_record(&files, &files), None);
+            fs::remove_file(files.join(name)).unwrap();
+        }
+    }
+}
