@@ -170,7 +170,12 @@ async fn finish(
     ]);
     text += "\n\nCheck `holdfast tokens list` and `holdfast machines list` for what you have revoked or removed since that state.";
     if !lost.machines.is_empty() {
-        text += "\nTo replace a machine: `holdfast join-tokens create --roles controller,drone,proxy`";
+        text += "\nTo replace a machine: `holdfast join-tokens create --roles controller,drone,proxy";
+        let lost_controllers = (&journal.controllers - &joined).len();
+        if lost_controllers > 1 {
+            text += &format!(" --controllers {lost_controllers}");
+        }
+        text += "`";
     }
     let result = json!({
         "cluster_id": journal.cluster_id, "controllers": members.len(), "files_stores": owned,
