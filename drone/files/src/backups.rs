@@ -69,10 +69,11 @@ impl Store {
         Ok(number)
     }
 
-    /// Deletes all but the newest 48 and the `needed` ones.
-    pub(crate) async fn prune_controller_backups(&self, needed: &[u64]) -> Result<()> {
+    /// Deletes all but the `needed` ones, and the newest 48 that are not `damaged`.
+    pub(crate) async fn prune_controller_backups(&self, needed: &[u64], damaged: &[u64]) -> Result<()> {
         let mut objects = self.backup_objects().await?;
         let mut kept = indexed(&objects);
+        kept.retain(|number| !damaged.contains(number));
         kept.truncate(KEPT_MAX);
         kept.extend(needed);
         objects.retain(|(number, _)| !kept.contains(number));
@@ -187,9 +188,9 @@ mod tests {
         for round in 1..=KEPT_MAX {
             store.put_controller_backup(5, round.to_string().as_bytes()).await.unwrap();
         }
-        store.prune_controller_backups(&[100]).await.unwrap();
+        store.prune_controller_backups(&[100], &[]).await.unwrap();
         assert_eq!(fetched(&store, 100).await.unwrap(), b"first");
-        store.prune_controller_backups(&[]).await.unwrap();
+        store.prune_controller_backups(&[], &[]).await.unwrap();
         assert_eq!(store.controller_backups().await.unwrap(), Vec::from_iter((201..=248).rev()));
         assert_eq!(fetched(&store, 248).await.unwrap(), b"48");
         assert_eq!(fs::read_dir(folder).unwrap().count(), 2 * KEPT_MAX + 1);

@@ -15,6 +15,7 @@ struct BackedUpKey {
     target: Bench,
     /// Only the next run is given this.
     keep_ms: Option<u64>,
+    reads_all: bool,
     epoch: u64,
     checkpoints: BTreeMap<String, Save>,
 }
@@ -26,6 +27,7 @@ impl BackedUpKey {
             source: Bench::new().await,
             target: Bench::new().await,
             keep_ms,
+            reads_all: false,
             epoch: 1,
             checkpoints: BTreeMap::new(),
         }
@@ -60,7 +62,7 @@ impl BackedUpKey {
     async fn begin(&self, hour: u64, head: Option<Save>) -> BackupRun<'_> {
         let settings = BackupSettings {
             keep_ms: self.keep_ms,
-            reads_all: false,
+            reads_all: self.reads_all,
             cluster_id: self.epoch.to_string(),
             cluster_ms: hour * HOUR_MS,
             epoch: self.epoch,
@@ -303,4 +305,20 @@ async fn a_generation_keeps_its_backup_of_the_controllers_and_reports_its_loss_o
     fs::remove_file(&key.files_in("controllers")[1]).unwrap();
     assert_eq!(key.try_run(9_000, None).await.problems.len(), 1);
     assert_eq!(key.try_run(9_000, None).await.problems.len(), 0);
+}
+
+#[tokio::test]
+async fn reading_everything_removes_the_damaged_backups_of_the_controllers() {
+    let mut key = BackedUpKey::keeping(WEEK_HOURS).await;
+    let store = key.target.store.clone();
+    let put = async || store.put_controller_backup(1, b"state".as_slice()).await.unwrap();
+    // The first belongs to no generation.
+    put().await;
+    key.begin(1, None).await.finish(Some(put().await)).await.unwrap();
+    key.files_in("controllers").iter().for_each(|path| flip(path, |len| len / 2));
+    let whole = put().await;
+    key.reads_all = true;
+    assert_eq!(key.try_run(1, None).await.problems.len(), 2);
+    assert_eq!(key.backup().await.verify_rest(&[]).await.unwrap(), [""; 0]);
+    assert_eq!(store.controller_backups().await.unwrap(), [whole]);
 }

@@ -163,7 +163,7 @@ impl<'a> BackupRun<'a> {
     pub async fn finish(mut self, controllers: Option<u64>) -> Result<BackupReport> {
         let keys = self.backup.keys().await?;
         let checked = self.each_key(keys.iter().collect(), |key| self.check(key)).await;
-        self.check_controllers().await?;
+        let damaged = self.check_controllers().await?;
         let generations = self.add_generation(&keys, controllers);
         let numbers: Vec<u64> = generations.iter().map(|it| it.number).collect();
         let mut collectable = Vec::new();
@@ -181,7 +181,7 @@ impl<'a> BackupRun<'a> {
         }
         self.each_key(collectable, |key| self.collect(key)).await;
         let needed: Vec<u64> = generations.iter().filter_map(|it| it.controllers).collect();
-        self.backup.store.prune_controller_backups(&needed).await?;
+        self.backup.store.prune_controller_backups(&needed, &damaged).await?;
 
         self.read_share(checked).await;
         if let Some(last) = self.backup.index.get_mut().generations.last_mut() {
@@ -264,10 +264,25 @@ impl<'a> BackupRun<'a> {
     }
 
     /// A damaged backup of the controllers cannot be repaired, so its generation goes on without one.
-    async fn check_controllers(&mut self) -> Result<()> {
+    /// Returns the numbers of the damaged ones.
+    async fn check_controllers(&mut self) -> Result<Vec<u64>> {
         let store = &self.backup.store;
         let index = self.backup.index.get_mut();
         let checked_ms = std::mem::replace(&mut index.controllers_checked_ms, self.now.clock_ms);
+        let mut damaged = Vec::new();
+        if self.settings.reads_all {
+            let mut others = store.controller_backups().await?;
+            others.retain(|number| index.generations.iter().all(|it| it.controllers != Some(*number)));
+            for number in others {
+                if let Err(why) = finding(store.get_controller_backup(number, std::io::sink()).await)? {
+                    damaged.push(number);
+                    self.report
+                        .get_mut()
+                        .problems
+                        .push(format!("a backup of the controllers is lost: {why}"));
+                }
+            }
+        }
         for generation in &mut index.generations {
             let Some(number) = generation.controllers else { continue };
             let checked =
@@ -278,6 +293,7 @@ impl<'a> BackupRun<'a> {
                 };
             if let Err(why) = finding(checked)? {
                 generation.controllers = None;
+                damaged.push(number);
                 let number = generation.number;
                 self.report
                     .get_mut()
@@ -285,7 +301,7 @@ impl<'a> BackupRun<'a> {
                     .push(format!("generation {number} has lost its backup of the controllers: {why}"));
             }
         }
-        Ok(())
+        Ok(damaged)
     }
 
     /// Returns the generations that are kept.
