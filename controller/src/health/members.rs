@@ -70,7 +70,7 @@ impl Members {
             _ if !moved.is_empty() && responding - moved.len() < needed => changed.as_str(),
             _ if responding < needed => {
                 "start the others or, if they are running, check the network between their peer addresses. If their disks are \
-                 lost, restore a backup (`holdfast snapshot restore`)"
+                 lost, restore a backup (`holdfast restore`, or by hand `holdfast snapshot restore`)"
             }
             Some("no_majority") => {
                 "they are running, but cannot reach each other. Check the network between their peer addresses"

@@ -38,9 +38,12 @@ impl BackupRestore {
         let at_ms = at_ms.map_err(|error| CliError::Usage(error.to_string()))?;
         let save = choose(&kept, args.save.as_ref(), at_ms).map_err(|why| {
             let named = key(&of.namespace, &of.name);
-            CliError::Failed(format!(
-                "cannot restore {named}: {why}; `holdfast files generations {url} KEY` lists its saves"
-            ))
+            let advice = if kept.saves.is_empty() && kept.unreadable.is_none() {
+                "check the name and --namespace".to_owned()
+            } else {
+                format!("`holdfast files generations {url} KEY` lists its saves")
+            };
+            CliError::Failed(format!("cannot restore {named}: {why}; {advice}"))
         })?;
         let recorded = match client.files(&of.name, &of.namespace).await {
             Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => None,

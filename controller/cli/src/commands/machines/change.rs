@@ -30,7 +30,7 @@ pub(crate) const WILL_FOLLOW: &str =
     "The others have the change, and these take it by themselves once they can.";
 const RUN_AGAIN: &str = "The cluster can stay like this. Repair or remove them, and run this again.";
 pub(crate) const SAVE_ARCHIVE: &str =
-    "Save a new copy of this machine's settings; a restore cannot use an earlier one.";
+    "Run `holdfast machines save-settings FILE` again; a restore cannot use an earlier archive.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ChangeCommand {
