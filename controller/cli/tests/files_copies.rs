@@ -27,10 +27,11 @@ const IDLE: Facts = Facts { state: "saved", is_draining: true, is_locked: false 
 async fn controller(site: &Site, facts: Facts) -> Fake {
     let url = site.store.url().to_owned();
     let head = site.store.key("", "k").largest().await.unwrap();
+    let epoch = site.store.owner().await.unwrap().epoch();
     Fake::start(move |_, asked| {
         let body = match asked.line.split('?').next().unwrap() {
             "GET /ctrl/cluster" => return json(CLUSTER),
-            "GET /ctrl/files/stores" => value!({"stores": [{"url": url, "epoch": 1, "drones": 1, "keys": 1, "bytes": 1}]}),
+            "GET /ctrl/files/stores" => value!({"stores": [{"url": url, "epoch": epoch, "drones": 1, "keys": 1, "bytes": 1}]}),
             "GET /ctrl/files" => {
                 value!({"files": [{"name": "k", "namespace": "", "store": url, "state": facts.state, "head": head}]})
             }
@@ -120,6 +121,7 @@ async fn a_backup_is_listed_verified_and_repaired_and_one_key_is_erased_from_it(
     assert!(site.run(&cluster, &erase).await.status.success());
     assert_eq!(saves(&target, "k").await, [""; 0]);
     assert!(stdout(&site.alone(&verify).await).ends_with(" of 1 key\n"));
+    assert_fails(&site.run(&cluster, &format!("files restore k --from {url}")).await, 1, "--namespace");
 }
 
 #[tokio::test]
@@ -161,11 +163,28 @@ async fn a_move_copies_while_keys_run_and_switches_once_the_drones_are_drained()
     let moved = site.run(&cluster, &line).await;
     assert!(stdout(&moved).starts_with("moved 2 keys from "), "{moved:?}");
     assert_eq!(saves(&target, "k").await, ["1-7-1", "1-6-1", "1-5-1"]);
-    assert_eq!(target.claims().await.unwrap(), [("c".to_owned(), 2)]);
+    assert_eq!(target.claims().await.unwrap(), [("c".to_owned(), 1), ("c".to_owned(), 2)]);
     let mut request: MoveFiles = serde_json::from_str(&cluster.asked().pop().unwrap().body).unwrap();
     request.keys.sort_by_key(|key| key.name.clone());
     assert_eq!(request.epoch, 2);
     assert_eq!(Vec::from_iter(request.keys.iter().map(|key| key.head)), [Some(last), Some(unrecorded)]);
+}
+
+#[tokio::test]
+async fn a_backup_from_before_a_restore_continues_after_a_move() {
+    let mut site = Site::new().await;
+    let backup = Store::open(&format!("file://{}/backup", site.dir.path().display())).unwrap();
+    backup.claim("former", 2).await.unwrap();
+    site.store.claim("former", 2).await.unwrap();
+    site.store.claim("c", 3).await.unwrap();
+    let target = target_of(&site);
+    let moved = site.run(&controller(&site, IDLE).await, &format!("files move {}", target.url())).await;
+    assert!(moved.status.success(), "{moved:?}");
+
+    site.store = target;
+    let continued = site.run(&controller(&site, IDLE).await, &format!("files backup {}", backup.url())).await;
+    assert!(continued.status.success(), "{continued:?}");
+    assert_eq!(saves(&backup, "k").await, ["1-5-1"]);
 }
 
 #[tokio::test]

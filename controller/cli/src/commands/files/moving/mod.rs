@@ -7,7 +7,7 @@
 mod machines;
 
 use super::args::MoveArgs;
-use super::copying::{Failures, each_key};
+use super::copying::{Failures, copy_claims, each_key};
 use super::source::{self, SourceKey, SourceStore, verified};
 use super::store::{self, Access};
 use crate::common::format::{clean, count, key, word};
@@ -372,6 +372,12 @@ async fn claim(
         target.claim(&source.cluster_id, epoch).await?;
         target.check_owner(&source.cluster_id, epoch).await?;
     }
+    // By the earlier claims, a backup of the source is recognised as one of the target after a restore. They
+    // come second, so that an interruption cannot leave the target to a former cluster.
+    let mut earlier = source.store.claims().await?;
+    let refuses_foreign = url == CLUSTER_STORE && stores.iter().any(|it| it.url == url && it.epoch.is_some());
+    earlier.retain(|(id, claimed)| *claimed < epoch && (*id == source.cluster_id || !refuses_foreign));
+    copy_claims(&earlier, target).await?;
     Ok(epoch)
 }
 
