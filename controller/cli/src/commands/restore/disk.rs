@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 /// The part of the controller's `files-dir.json` that matters here.
 #[derive(Deserialize)]
 struct RecordedMount {
+    directory: u64,
     mount_point: PathBuf,
 }
 
@@ -26,11 +27,12 @@ pub(super) fn check_mounted(layout: &Layout) -> Result<(), CliError> {
 fn refusal(data_dir: &Path, files_dir: &Path) -> Option<String> {
     // The data directory may be lost or damaged, which must not stop a restore.
     let json = std::fs::read(data_dir.join("files-dir.json")).ok()?;
-    let RecordedMount { mount_point } = serde_json::from_slice(&json).ok()?;
+    let RecordedMount { directory, mount_point } = serde_json::from_slice(&json).ok()?;
     let device = |path: &Path| path.metadata().ok().map(|about| about.dev());
     let above = device(mount_point.parent()?);
     let is_mounted = device(&mount_point).is_some_and(|own| Some(own) != above);
-    let has_moved = !files_dir.starts_with(&mount_point) || files_dir.join(COPY_MARKER).exists();
+    // An earlier directory may lie below the mount point.
+    let has_moved = !files_dir.starts_with(&mount_point) || directory_id(files_dir) == Some(directory);
     let consent = files_dir.join("NEW");
     (!is_mounted && !has_moved && !consent.exists()).then(|| {
         format!(
@@ -39,6 +41,11 @@ fn refusal(data_dir: &Path, files_dir: &Path) -> Option<String> {
             consent.display()
         )
     })
+}
+
+fn directory_id(files_dir: &Path) -> Option<u64> {
+    let marker = std::fs::read_to_string(files_dir.join(COPY_MARKER)).ok()?;
+    serde_json::from_str::<serde_json::Value>(marker.lines().next()?).ok()?.get("id")?.as_u64()
 }
 
 #[cfg(test)]
@@ -62,8 +69,10 @@ mod tests {
         for mounted in ["/", "/proc"].map(Path::new) {
             assert_eq!(with_record(mounted, &mounted.join("files")), None);
         }
+        fs::write(files.join(COPY_MARKER), r#"{"id":6}"#).unwrap();
+        assert!(with_record(&files, &files).is_some());
         for name in [COPY_MARKER, "NEW"] {
-            fs::write(files.join(name), "").unwrap();
+            fs::write(files.join(name), r#"{"id":7}"#).unwrap();
             assert_eq!(with_record(&files, &files), None);
             fs::remove_file(files.join(name)).unwrap();
         }
