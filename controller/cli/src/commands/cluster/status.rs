@@ -364,7 +364,8 @@ fn drone_counts(drones: &[DroneInfo]) -> String {
     let backends: u64 = drones.iter().map(|drone| drone.backend_count).sum();
     // A longer listing is cut off.
     let more = if drones.len() >= LIST_LIMIT_MAX { "+" } else { "" };
-    format!("{ready} of {}{more} ready, {backends}{more} backends", drones.len())
+    let expected = drones.iter().filter(|drone| drone.ready || !drone.lost).count();
+    format!("{ready} of {expected}{more} ready, {backends}{more} backends")
 }
 
 fn member_table(view: &ClusterInfo, views: &Views) -> String {
@@ -456,5 +457,15 @@ mod tests {
         info.answered_by = Some(1);
         info.round_trips = vec![RoundTrip { member: 2, ms: 70.0 }];
         assert!(member_table(&info, &views(&info, &[true, false])).ends_with("no        70.0ms"));
+    }
+
+    #[test]
+    fn a_lost_drone_is_not_counted() {
+        let drones = [(true, false), (false, false), (false, true)].map(|(ready, lost)| {
+            let drone = serde_json::json!({"id": 1, "name": "dr-a", "cluster": "c", "pool": "", "ready": ready, "lost": lost,
+                "draining": false, "backend_count": 0, "version": "0.5.0"});
+            serde_json::from_value(drone).unwrap()
+        });
+        assert_eq!(drone_counts(&drones), "1 of 2 ready, 0 backends");
     }
 }
