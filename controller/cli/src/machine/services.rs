@@ -70,6 +70,10 @@ impl Service {
 
     /// The shell command that does what its unit does, without the sandbox.
     pub(crate) fn shell_command(self, layout: &Layout) -> Result<String, CliError> {
+        self.command(layout, self == Self::Backups)
+    }
+
+    fn command(self, layout: &Layout, backs_up_files: bool) -> Result<String, CliError> {
         let word = |path: &Path| shell_word(&path.display().to_string());
         let data = |name| word(&layout.data.join(name));
         let (settings, user, arguments) = match self {
@@ -104,7 +108,7 @@ impl Service {
         let settings = word(&layout.path(settings));
         let program = word(&beside_this(self.program())?);
         let program = as_user.unwrap_or_default() + &program;
-        let run = if self == Self::Backups {
+        let run = if backs_up_files {
             let files = format!(r#"exec {program} files backup "$FILES_BACKUP" --with-controllers"#);
             format!(r#"{program}{arguments} && if [ -n "$FILES_BACKUP" ]; then {files}; fi"#)
         } else {
@@ -177,14 +181,15 @@ pub(crate) async fn replace(service: Service) -> Result<(), CliError> {
     })
 }
 
-/// Runs the hourly backup now, and waits for it.
+/// Runs a new cluster's first backup, and waits for it.
 pub(crate) async fn back_up(layout: &Layout) -> Result<(), String> {
     if has_systemd(layout) {
         let unit = "holdfast-backup.service";
         let started = output("systemctl", &["start", unit]).await;
         return started.map(drop).map_err(|_| format!("`journalctl -u {unit}` shows why"));
     }
-    let command = Service::Backups.shell_command(layout).map_err(|error| error.to_string())?;
+    // No drone has run yet, so the cluster has no store to back up.
+    let command = Service::Backups.command(layout, false).map_err(|error| error.to_string())?;
     let path = format!("PATH={}", std::env::var("PATH").unwrap_or_default());
     output("env", &["-i", &path, "/bin/sh", "-c", &command]).await.map(drop)
 }
