@@ -19,9 +19,11 @@ struct Facts {
     state: &'static str,
     is_draining: bool,
     is_locked: bool,
+    /// Whether a checkpoint names a save that the store lacks.
+    has_lost_checkpoint: bool,
 }
 
-const IDLE: Facts = Facts { state: "saved", is_draining: true, is_locked: false };
+const IDLE: Facts = Facts { state: "saved", is_draining: true, is_locked: false, has_lost_checkpoint: false };
 
 /// The head of `k` is its largest save at this moment.
 async fn controller(site: &Site, facts: Facts) -> Fake {
@@ -31,12 +33,22 @@ async fn controller(site: &Site, facts: Facts) -> Fake {
     Fake::start(move |_, asked| {
         let body = match asked.line.split('?').next().unwrap() {
             "GET /ctrl/cluster" => return json(CLUSTER),
-            "GET /ctrl/files/stores" => value!({"stores": [{"url": url, "epoch": epoch, "drones": 1, "keys": 1, "bytes": 1}]}),
-            "GET /ctrl/files" => {
-                value!({"files": [{"name": "k", "namespace": "", "store": url, "state": facts.state, "head": head}]})
+            "GET /ctrl/files/stores" => {
+                value!({"stores": [{"url": url, "epoch": epoch, "drones": 1, "keys": 1, "bytes": 1}]})
             }
-            "GET /ctrl/drones" => value!({"drones": [{"id": 1, "name": "dr-a", "cluster": "c", "pool": "", "ready": true,
-                "draining": facts.is_draining, "backend_count": 0, "unsaved_files": 0, "version": "0.5.0"}]}),
+            "GET /ctrl/files" => {
+                let mut record =
+                    value!({"name": "k", "namespace": "", "store": url, "state": facts.state, "head": head});
+                if facts.has_lost_checkpoint {
+                    record["checkpoints"] =
+                        value!({"v1": Save { id: "1-1-1".parse().unwrap(), ..head.unwrap() }});
+                }
+                value!({"files": [record]})
+            }
+            "GET /ctrl/drones" => {
+                value!({"drones": [{"id": 1, "name": "dr-a", "cluster": "c", "pool": "", "ready": true,
+                "draining": facts.is_draining, "backend_count": 0, "unsaved_files": 0, "version": "0.5.0"}]})
+            }
             "POST /ctrl/key/acquire" if facts.is_locked => return refusal(KeyHeld),
             "POST /ctrl/key/acquire" => {
                 value!({"token": 9, "renew_in_ms": 600_000, "soft_in_ms": 700_000, "hard_in_ms": 800_000})
@@ -159,8 +171,10 @@ async fn a_move_copies_while_keys_run_and_switches_once_the_drones_are_drained()
 
     save(&site, "k", "1-6-1", SaveKind::End, "1-5-1").await;
     let last = save(&site, "k", "1-7-1", SaveKind::Import, "1-6-1").await;
-    let cluster = controller(&site, IDLE).await;
+    let cluster = controller(&site, Facts { has_lost_checkpoint: true, ..IDLE }).await;
     let moved = site.run(&cluster, &line).await;
+    let warnings = String::from_utf8_lossy(&moved.stderr);
+    assert_eq!(warnings.matches("the named save 1-1-1 of k is damaged").count(), 1, "{warnings}");
     assert!(stdout(&moved).starts_with("moved 2 keys from "), "{moved:?}");
     assert_eq!(saves(&target, "k").await, ["1-7-1", "1-6-1", "1-5-1"]);
     assert_eq!(target.claims().await.unwrap(), [("c".to_owned(), 1), ("c".to_owned(), 2)]);

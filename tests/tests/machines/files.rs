@@ -117,14 +117,17 @@ async fn the_status_has_a_backup_that_never_ran_and_one_that_failed_before_a_res
     one.init(&format!("--roles controller --files-backup {backup}"));
     start_controller(&mut one).await;
     wait_status(&one, "cluster status", &format!("no backup to {backup} has succeeded yet")).await;
+    assert!(!one.cli("files status").contains("failed: "));
 
-    run(&mut one.cli_command("files backup nonsense://target")).unwrap_err();
+    // No drone has run, so there is no store.
+    let other = directory_store(&site, "other");
+    run(&mut one.cli_command(&format!("files backup {other}"))).unwrap_err();
     one.kill();
     start_controller(&mut one).await;
     wait_status(&one, "cluster status", "the last run has failed (").await;
     assert!(one.cli("files status").contains("failed: "));
-    let rest = one.cli("files status --forget-backup nonsense://target");
-    assert!(rest.contains(&backup) && !rest.contains("nonsense"), "{rest}");
+    let rest = one.cli(&format!("files status --forget-backup {other}"));
+    assert!(rest.contains(&backup) && !rest.contains(&other), "{rest}");
 }
 
 #[tokio::test]
@@ -182,11 +185,13 @@ async fn a_move_switches_a_running_key_and_all_machines_also_absent_and_later_on
     .unwrap();
     let log = run(std::process::Command::new("tar").arg("-xOf").arg(archive)).unwrap();
     assert!(log.starts_with("started\nstarted\n"), "{log}");
-    assert!(run(one.cli_command(&words).envs(s3.variables())).unwrap().starts_with("moved 0 keys"));
+    wait_status(&one, "files status", &format!("its keys have moved to {}", s3.url())).await;
 
     // It has no copy of the built-in store, and needs none to vote.
     later.start_only(&["controller"]);
     later.wait_for_voters(2).await;
+    let repeat = async || run(one.cli_command(&words).envs(s3.variables()));
+    assert!(wait_slowly("the move is repeated", LONG, repeat).await.starts_with("moved 0 keys"));
 }
 
 #[tokio::test]

@@ -64,6 +64,17 @@ impl<'a> SourceStore<'a> {
         access: Access<'_>,
         info: &FilesStoreInfo,
     ) -> Result<Self, CliError> {
+        let source = Self::on_record(client, access, info).await?;
+        source.store.check_owner(&source.cluster_id, source.epoch).await?;
+        Ok(source)
+    }
+
+    /// As [`Self::open`], without reading the store's claims.
+    pub(super) async fn on_record(
+        client: &'a Client,
+        access: Access<'_>,
+        info: &FilesStoreInfo,
+    ) -> Result<Self, CliError> {
         let (Some(cluster_id), Some(epoch)) = (client.get_cluster().await?.cluster_id, info.epoch) else {
             let url = clean(&info.url);
             return Err(CliError::Failed(format!(
@@ -71,7 +82,6 @@ impl<'a> SourceStore<'a> {
             )));
         };
         let store = store::open(&info.url, access)?;
-        store.check_owner(&cluster_id, epoch).await?;
         Ok(Self { client, store, cluster_id, epoch })
     }
 

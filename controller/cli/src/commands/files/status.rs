@@ -4,15 +4,17 @@ use crate::common::format::{clean, count, duration, yes_no};
 use crate::common::{Cell, CliError, Out, table};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::backend::message;
+use holdfast_api::files::FilesStoreInfo;
 use holdfast_api::files_backups::{BackupEvent, BackupReport, BackupStatus};
 use holdfast_api::files_copies::{CopyStatus, FilesStatus};
+use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_client::{Client, ClientError};
 use indicatif::HumanBytes;
 use serde_json::json;
 
 const NOT_IN_USE: &str = "\
 the built-in store is not in use; it needs a --files-dir on the controllers and --files-store cluster:// on the drones";
-const NOT_OWNED: &str = "the copies have files, but this cluster does not own them or has moved them away; after a restore, run `holdfast files take-over`";
+const NOT_OWNED: &str = "the copies have files, but this cluster does not own them; after a restore, run `holdfast files take-over`";
 
 pub(super) enum BackupRun<'a> {
     Started,
@@ -68,7 +70,8 @@ pub(super) async fn run(client: &Client, forget_backup: Option<&str>, out: &Out)
         Err(error) if is_too_old(&error) => Vec::new(),
         backups => backups?,
     };
-    let mut text = shown(&status);
+    let stores = if status.in_use { Vec::new() } else { client.files_stores().await? };
+    let mut text = shown(&status, &stores);
     if !backups.is_empty() {
         text = format!("{}\n\n{}", text.trim_end(), table(backups.iter().map(backup_row)));
     }
@@ -94,12 +97,24 @@ fn backup_row(backup: &BackupStatus) -> Vec<Cell> {
     ]
 }
 
-pub(super) fn shown(status: &FilesStatus) -> String {
+pub(super) fn shown(status: &FilesStatus, stores: &[FilesStoreInfo]) -> String {
+    if let Some(url) = moved_to(stores) {
+        return format!("the built-in store is not in use; its keys have moved to {}", clean(url));
+    }
     if !status.in_use && status.controllers.iter().all(|copy| copy.bytes == 0) {
         return NOT_IN_USE.to_owned();
     }
     let lost: String = status.controllers.iter().filter_map(lost).collect();
     format!("{}{lost}\n\n{}", summary(status), table(status.controllers.iter().map(row)))
+}
+
+/// The store that the cluster has claimed last, if all keys have left the built-in one and no drone waits for it after a restore.
+fn moved_to(stores: &[FilesStoreInfo]) -> Option<&str> {
+    let left = stores
+        .iter()
+        .find(|it| it.url == CLUSTER_STORE && it.keys == 0 && (it.epoch.is_some() || it.drones == 0))?;
+    let last = stores.iter().max_by_key(|it| it.epoch)?;
+    (last.epoch > left.epoch).then_some(&last.url)
 }
 
 fn summary(status: &FilesStatus) -> String {
@@ -157,11 +172,11 @@ mod tests {
     fn the_first_line_counts_the_copies_and_the_table_says_what_each_lacks() {
         let whole = CopyStatus { member: 1, voter: true, complete: true, ..CopyStatus::default() };
         let mut status = FilesStatus { in_use: false, copies: 1, controllers: vec![whole.clone()] };
-        assert_eq!(shown(&status), NOT_IN_USE);
+        assert_eq!(shown(&status, &[]), NOT_IN_USE);
         status.controllers[0].bytes = 1;
-        assert!(shown(&status).starts_with(NOT_OWNED));
+        assert!(shown(&status, &[]).starts_with(NOT_OWNED));
         status.in_use = true;
-        assert!(shown(&status).starts_with("each save has 1 copy\n\nID  VOTER"));
+        assert!(shown(&status, &[]).starts_with("each save has 1 copy\n\nID  VOTER"));
 
         let lost = vec!["n/k".to_owned()];
         let behind = CopyStatus {
@@ -174,7 +189,7 @@ mod tests {
             ..whole
         };
         status.controllers.push(behind);
-        let text = shown(&status);
+        let text = shown(&status, &[]);
         assert!(
             text.starts_with("each save that is not lost has 1 copy, and should have 2\n- member 2 finds"),
             "{text}"

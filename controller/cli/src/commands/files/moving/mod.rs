@@ -28,6 +28,7 @@ use serde_json::json;
 use std::collections::HashSet;
 use std::io::IsTerminal;
 use std::time::Duration;
+use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
 /// Most keys, and most drones, that a message names.
@@ -56,6 +57,9 @@ struct Mover<'a> {
     epoch: u64,
     /// Whether the controllers and all drones can follow a key that moves with unsaved changes.
     is_upgraded: bool,
+    out: &'a Out,
+    /// Those that were printed, since each key is copied several times.
+    warnings: Mutex<HashSet<String>>,
 }
 
 pub(super) async fn run(
@@ -80,7 +84,16 @@ pub(super) async fn run(
     let named =
         if others().all(|store| store.keys == 0 && store.drones == 0) { named.or(last) } else { named };
     let chosen = source::choose(&stores, named.as_deref(), target.url())?;
-    let source = SourceStore::open(client, access, chosen).await?;
+    let source = SourceStore::on_record(client, access, chosen).await?;
+    // Voters need no copy of a built-in store that all keys have left, so it may be unreadable.
+    let is_left = chosen.url == CLUSTER_STORE
+        && chosen.keys == 0
+        && stores.iter().any(|store| store.url == target.url() && store.epoch > chosen.epoch);
+    let mut claims = Vec::new();
+    if !is_left {
+        source.store.check_owner(&source.cluster_id, source.epoch).await?;
+        claims = source.store.claims().await?;
+    }
     let is_upgraded = is_upgraded(client).await?;
     // A script that has not consented gets neither its backends terminated nor its machines changed.
     let machines = if is_upgraded && (args.yes || std::io::stdin().is_terminal()) {
@@ -89,8 +102,8 @@ pub(super) async fn run(
         None
     };
     let records = source.records().await?;
-    let epoch = claim(&source, &target, &stores, &records).await?;
-    let mover = Mover { client, source, target, epoch, is_upgraded };
+    let epoch = claim(&source, claims, &target, &stores, &records).await?;
+    let mover = Mover { client, source, target, epoch, is_upgraded, out, warnings: Mutex::default() };
     let from = mover.source.store.url();
     let to = mover.target.url();
     if stores.iter().any(|store| store.url == to && store.drones > 0) {
@@ -247,20 +260,34 @@ impl Mover<'_> {
         if !present.is_some_and(|present| present.contains(&(&*key.namespace, &*key.name, save))) {
             save = self.copy(key, save).await?;
         }
-        self.copy_earlier(key, &key.named).await?;
+        for (id, why) in self.copy_earlier(key, &key.named).await? {
+            let warning = format!(
+                "warning: the named save {id} of {} is damaged, so the move leaves it out",
+                self::key(&key.namespace, &key.name)
+            );
+            if self.warnings.lock().await.insert(warning.clone()) {
+                self.out.note(&format!("{warning}: {}", clean(&why.to_string())));
+            }
+        }
         Ok(save)
     }
 
-    /// Leaves out those that the source does not have.
-    async fn copy_earlier(&self, key: &SourceKey, ids: &[SaveId]) -> Result<(), CliError> {
+    /// Leaves out those that the source does not have whole, and returns them.
+    async fn copy_earlier(
+        &self,
+        key: &SourceKey,
+        ids: &[SaveId],
+    ) -> Result<Vec<(SaveId, FilesError)>, CliError> {
+        let mut damaged = Vec::new();
         let files = key.files_in(&self.target);
         for &id in ids {
             match files.complete(id, None, verified(&self.source.store)).await {
-                Ok(_) | Err(FilesError::Damaged(_)) => {}
+                Ok(_) => {}
+                Err(why @ FilesError::Damaged(_)) => damaged.push((id, why)),
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok(())
+        Ok(damaged)
     }
 
     /// Copies a save and its history. Returns that save, or the later one that has replaced it.
@@ -346,16 +373,17 @@ async fn is_upgraded(client: &Client) -> Result<bool, CliError> {
         && !drones_with_files(client).await?.iter().any(is_old))
 }
 
-/// Claims the target unless an earlier run has, and returns the epoch.
+/// Claims the target unless an earlier run has, and returns the epoch. `earlier` are the source's claims.
 async fn claim(
     source: &SourceStore<'_>,
+    mut earlier: Vec<(String, u64)>,
     target: &Store,
     stores: &[FilesStoreInfo],
     records: &[FilesInfo],
 ) -> Result<u64, CliError> {
     let url = target.url();
     let owner = target.owner().await?;
-    let Some(epoch) = target_epoch(&owner, &source.cluster_id, source.epoch, url, stores) else {
+    let Some(epoch) = target_epoch(&owner, &source.cluster_id, source.epoch, &earlier, url, stores) else {
         return Err(CliError::Failed(format!(
             "another cluster has claimed {url}, in epoch {}; name an unused store",
             owner.epoch()
@@ -374,7 +402,6 @@ async fn claim(
     }
     // By the earlier claims, a backup of the source is recognised as one of the target after a restore. They
     // come second, so that an interruption cannot leave the target to a former cluster.
-    let mut earlier = source.store.claims().await?;
     let refuses_foreign = url == CLUSTER_STORE && stores.iter().any(|it| it.url == url && it.epoch.is_some());
     earlier.retain(|(id, claimed)| *claimed < epoch && (*id == source.cluster_id || !refuses_foreign));
     copy_claims(&earlier, target).await?;
@@ -386,15 +413,24 @@ fn target_epoch(
     owner: &Owner,
     cluster_id: &str,
     source_epoch: u64,
+    source_claims: &[(String, u64)],
     url: &str,
     stores: &[FilesStoreInfo],
 ) -> Option<u64> {
+    let record = stores.iter().find(|store| store.url == url);
+    // The cluster from which this one was restored has moved all keys from the target to the source.
+    let has_left = |id: &str, epoch: u64| {
+        record.is_some_and(|store| store.keys == 0)
+            && source_claims
+                .iter()
+                .any(|(former, later)| former == id && epoch < *later && *later < source_epoch)
+    };
     let claimed = match owner {
         Owner::Nobody => 0,
-        Owner::Cluster { id, epoch } if id == cluster_id => *epoch,
+        Owner::Cluster { id, epoch } if id == cluster_id || has_left(id, *epoch) => *epoch,
         Owner::Cluster { .. } | Owner::Contested { .. } => return None,
     };
-    let recorded = stores.iter().find(|store| store.url == url).and_then(|store| store.epoch);
+    let recorded = record.and_then(|store| store.epoch);
     if claimed > source_epoch && Some(claimed) >= recorded {
         return Some(claimed);
     }
@@ -460,7 +496,7 @@ mod tests {
             let store = |url: &str, epoch: Option<u64>| json!({"url": url, "epoch": epoch, "drones": 0, "keys": 0, "bytes": 0});
             let stores = json!([store("source", Some(2)), store("old", Some(4)), store("target", recorded)]);
             let stores: Vec<FilesStoreInfo> = serde_json::from_value(stores).unwrap();
-            target_epoch(&owner, "c", 2, "target", &stores)
+            target_epoch(&owner, "c", 2, &[], "target", &stores)
         };
         let of = |id: &str, epoch: u64| Owner::Cluster { id: id.to_owned(), epoch };
         assert_eq!(epoch(Owner::Nobody, None), Some(5));
@@ -470,5 +506,20 @@ mod tests {
         assert_eq!(epoch(of("c", 3), Some(7)), Some(8));
         assert_eq!(epoch(of("other", 1), None), None);
         assert_eq!(epoch(Owner::Contested { epoch: 1 }, None), None);
+    }
+
+    #[test]
+    fn a_former_clusters_store_is_a_target_only_if_that_cluster_has_left_it() {
+        let claims = [("former".to_owned(), 2), ("c".to_owned(), 3)];
+        let epoch = |id: &str, epoch: u64, url: &str, keys: u64| {
+            let store = json!({"url": "target", "drones": 0, "keys": keys, "bytes": 0});
+            let owner = Owner::Cluster { id: id.to_owned(), epoch };
+            target_epoch(&owner, "c", 3, &claims, url, &[serde_json::from_value(store).unwrap()])
+        };
+        assert_eq!(epoch("former", 1, "target", 0), Some(4));
+        assert_eq!(epoch("other", 1, "target", 0), None);
+        assert_eq!(epoch("former", 3, "target", 0), None, "it has moved back");
+        assert_eq!(epoch("former", 1, "target", 1), None, "its keys need a take-over");
+        assert_eq!(epoch("former", 1, "backup", 0), None);
     }
 }
