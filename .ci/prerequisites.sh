@@ -8,10 +8,12 @@
 #   .ci/prerequisites.sh demo     also what the demo and the commands of the README need: Python, curl, jq and pgrep
 #   .ci/prerequisites.sh lint     also shellcheck, ESLint, tsc, and Python's virtual environments for ruff and mypy
 #   .ci/prerequisites.sh openapi  also Python's virtual environments, into which schemathesis is installed
-#   .ci/prerequisites.sh apps     also those, for the applications of the guides, a browser, curl, jq and pgrep
+#   .ci/prerequisites.sh apps     also those, for the applications of the guides, a browser, curl, jq and pgrep,
+#                                 PostgreSQL, and WordPress with MariaDB
 #   .ci/prerequisites.sh stores   also curl and Python, with which S3 servers are set up
 #   .ci/prerequisites.sh images   also a browser and fonts, for the images of the console
 #   .ci/prerequisites.sh bench    also etcd, ZooKeeper, PostgreSQL and nginx, to compare Holdfast with
+#   .ci/prerequisites.sh isolation also nftables, nginx and wrk, to measure isolated backends
 #   .ci/prerequisites.sh failover also networks, etcd, and pip to download another version of it
 #   .ci/prerequisites.sh deb      also what a Debian package is built with
 #   .ci/prerequisites.sh deploy   also what `make test-deploy` needs to boot machines and to check manifests
@@ -41,9 +43,9 @@ has_admin_program() {
 
 mode=${1:-build}
 case "$mode" in
-    build | test | demo | lint | deb | deploy | openapi | apps | stores | images | kubernetes | bench | failover) ;;
+    build | test | demo | lint | deb | deploy | openapi | apps | stores | images | kubernetes | bench | failover | isolation) ;;
     *)
-        echo "usage: .ci/prerequisites.sh [build|test|demo|lint|deb|deploy|openapi|apps|stores|images|kubernetes|bench|failover]" >&2
+        echo "usage: .ci/prerequisites.sh [build|test|demo|lint|deb|deploy|openapi|apps|stores|images|kubernetes|bench|failover|isolation]" >&2
         exit 2
         ;;
 esac
@@ -62,7 +64,6 @@ if [ "$mode" = test ]; then
     command -v runsc >/dev/null || missing+=(runsc)
     command -v podman >/dev/null \
         || { missing+=(podman) && services+=(podman.socket podman.service podman-auto-update.timer podman-restart.service); }
-    has_admin_program ip || missing+=(iproute2)
     has_admin_program iptables || missing+=(iptables)
     has_admin_program mkfs.ext4 || missing+=(e2fsprogs)
     has_admin_program mkfs.xfs || missing+=(xfsprogs)
@@ -81,9 +82,16 @@ if [ "$mode" = test ] || [ "$mode" = demo ]; then
     command -v jq >/dev/null || missing+=(jq)
     command -v pgrep >/dev/null || missing+=(procps)
 fi
-if [ "$mode" = test ] || [ "$mode" = bench ]; then
+if [[ $mode =~ ^(test|apps|isolation)$ ]]; then
+    has_admin_program ip || missing+=(iproute2)
+    has_admin_program nft || missing+=(nftables)
+fi
+if [[ $mode =~ ^(test|apps|bench)$ ]]; then
     compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null \
         || { missing+=(postgresql) && services+=(postgresql.service); }
+fi
+# Without a web server, WordPress's package would bring Apache.
+if [[ $mode =~ ^(test|apps|bench|isolation)$ ]]; then
     has_admin_program nginx || { missing+=(nginx-light) && services+=(nginx.service); }
 fi
 if [ "$mode" = lint ]; then
@@ -93,6 +101,9 @@ if [ "$mode" = lint ]; then
     python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
 fi
 if [ "$mode" = apps ]; then
+    has_admin_program mariadbd || { missing+=(mariadb-server) && services+=(mariadb.service); }
+    # Of the packages that provide PHP to WordPress, php-cgi is the one without a server.
+    [ -d /usr/share/wordpress ] || missing+=(wordpress wordpress-theme-twentytwentythree php php-cgi)
     command -v chromium >/dev/null || missing+=(chromium)
     command -v openssl >/dev/null || missing+=(openssl)
     command -v curl >/dev/null || missing+=(curl)
@@ -120,6 +131,8 @@ fi
 if [ "$mode" = bench ]; then
     # This package has no service: that is in zookeeperd.
     [ -e /usr/share/zookeeper/bin/zkServer.sh ] || missing+=(zookeeper)
+fi
+if [ "$mode" = bench ] || [ "$mode" = isolation ]; then
     command -v wrk >/dev/null || missing+=(wrk)
     command -v python3 >/dev/null || missing+=(python3)
 fi

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # `make test-apps`: installs the applications below target/, starts them with the commands of docs/guides/templates.md, and
 # uses them in Chromium. The test `customers` runs docs/guides/apps.md instead, and needs only Gitea, which is installed into
-# GITEA_PREFIX unless it is there. The arguments select tests; by default all run. Screenshots and logs go to target/apps.
+# GITEA_PREFIX unless it is there. The test `databases` runs databases.sh. Both need root.
+# The arguments select tests; by default all run. Screenshots and logs go to target/apps.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . tests/deploy/lib.sh
@@ -26,22 +27,36 @@ customers() (
     block guides/apps "Fork a workspace" 2 >"$work/fork.block"
     block guides/apps "Delete a customer" >"$work/delete.block"
     block guides/apps Stop >"$work/stop.block"
-    unset "${!HOLDFAST_@}" "${!GIT_@}" "${!XDG_@}" http_proxy all_proxy ALL_PROXY
-    # The namespaces are as at the end of this file. With a /run of their own, drones can create /run/holdfast-data for any user.
-    env HOME="$OUTPUT/home" PATH="$PWD/target/debug:$GITEA/bin:$PATH:/usr/sbin:/sbin" \
-        unshare --map-root-user --net --pid --mount-proc --kill-child \
-        sh -c 'ip link set lo up && mount -t tmpfs tmpfs /run && "$@"' sh tests/apps/customers.sh "$work"
+    PATH=$GITEA/bin:$PATH run_sealed customers
+)
+
+databases() { run_sealed databases; }
+
+# run_sealed NAME: runs tests/apps/NAME.sh in namespaces like those at the end of this file, but as the real root
+# and with a /run of its own.
+run_sealed() (
+    [ "$EUID" -eq 0 ] || fail "the test $1 isolates its backends, which needs root"
+    mkdir -p "$OUTPUT/$1"
+    unset "${!HOLDFAST_@}" "${!GIT_@}" "${!XDG_@}" "${!PG@}" "${!MYSQL_@}" http_proxy all_proxy ALL_PROXY
+    env HOME="$OUTPUT/home" PATH="$PWD/target/debug:$PATH:/usr/sbin:/sbin" \
+        unshare --net --pid --mount-proc --kill-child \
+        sh -c 'ip link set lo up && mount -t tmpfs tmpfs /run && "$@"' sh "tests/apps/$1.sh" "$OUTPUT/$1"
 )
 
 rm -rf "$OUTPUT"
 mkdir -p "$OUTPUT/home"
 in_browser=()
 for name in "$@"; do
-    [ "$name" = customers ] || in_browser+=("$name")
+    case $name in
+        customers | databases) "$name" ;;
+        *) in_browser+=("$name") ;;
+    esac
 done
-if [ $# -eq 0 ] || [ ${#in_browser[@]} -lt $# ]; then
+if [ $# -eq 0 ]; then
     customers
-    [ $# -eq 0 ] || [ ${#in_browser[@]} -gt 0 ] || exit 0
+    databases
+elif [ ${#in_browser[@]} -eq 0 ]; then
+    exit 0
 fi
 
 if ! cmp -s tests/apps/requirements.txt "$VENV/requirements.txt"; then
