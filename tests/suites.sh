@@ -76,7 +76,7 @@ task_deploy() { ## the commands of the manual, on the package, the image and the
     # It runs alone, since it measures an outage. Each of the others has its own machines and network, and mostly waits.
     tests/deploy/survival.sh
     # shellcheck disable=SC2016 # the inner shell expands it
-    printf 'tests/deploy/%s.sh\n' day-two join machines upgrade lost-machines acme |
+    printf 'tests/deploy/%s.sh\n' day-two join machines upgrade lost-machines acme isolation |
         xargs --max-procs=2 --max-args=1 sh -c 'output=$("$0" 2>&1); code=$?; printf "%s\n" "$0: exit code $code" "$output"; exit $code'
     tests/deploy/quickstart.sh
     python3 -m venv target/tools/python
@@ -92,7 +92,7 @@ task_kubernetes() { ## form, update, back up and restore deploy/kubernetes on th
     tests/deploy/kubernetes.sh
 }
 
-task_apps() { ## Gitea, JupyterLab, Streamlit and Datasette through the proxy; APPS="customers streamlit"; needs micromamba
+task_apps() { ## Gitea, PostgreSQL, WordPress, JupyterLab, Streamlit and Datasette; APPS="customers databases"; needs root and micromamba
     .ci/prerequisites.sh apps
     make dev
     tests/apps/run.sh ${APPS-}

@@ -14,12 +14,15 @@ declare -a init_of nspawn_of
 isolate() {
     root=$PWD/target/$1
     if [ $$ -ne 1 ]; then
-        if [ ! -d "$root" ]; then
-            rm -rf "$root.part"
+        # The machines cannot download anything, such as the nftables that the package depends on.
+        local packages=systemd,dbus,procps,curl,openssl,iproute2,nftables${2:+,$2}
+        if ! grep -qsxF "$packages" "$root/.packages"; then
+            rm -rf --one-file-system "$root" "$root.part"
             # shellcheck source=/dev/null
-            unshare --mount debootstrap --variant=minbase --include="systemd,dbus,procps,curl,openssl${2:+,$2}" \
+            unshare --mount debootstrap --variant=minbase --include="$packages" \
                 "$(. /etc/os-release && echo "$VERSION_CODENAME")" "$root.part" >/dev/null
             rm -rf "$root.part"/var/{cache/apt/archives/*.deb,lib/apt/lists/*}
+            echo "$packages" >"$root.part/.packages"
             mv "$root.part" "$root"
         fi
         work=$(mktemp -d "$PWD/target/machines.XXXXXXXX")
