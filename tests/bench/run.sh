@@ -75,6 +75,11 @@ task_proxy() { ## the proxy beside nginx: requests, and 10,000 WebSockets
     run_script proxy
 }
 
+task_isolation() { ## a wake, requests and memory, with and without --isolate-backends; needs root
+    .ci/prerequisites.sh isolation
+    run_script isolation
+}
+
 task_saves() { ## writes that wait for a save, beside Litestream; the stop; 1,000 idle keys; needs root and micromamba
     .ci/prerequisites.sh bench
     run_script saves
