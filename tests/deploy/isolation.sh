@@ -71,6 +71,17 @@ eventually 1 "the rules are back" 'nft list tables | grep hfnet'
 healthy 1
 quietly only_on dr-one cli keys restart bob
 check_isolation
+
+step "Isolation is turned off, and on again"
+show 1 'holdfast machines isolate-backends --off'
+healthy 1
+quietly only_on dr-two cli keys restart eve
+check "a stranger reaches eve's next backend" "$(bash -c "$(probe "$(field eve address)")")" open
+follow 1 operating/isolation "Turn it on"
+healthy 1
+check "that backend is still served" "$(key_served 1 eve)" eve
+quietly only_on dr-two cli keys restart eve
+check_isolation
 check "ann's backend has kept running" "$(field ann backend_id)" "$backend"
 
 step "A machine that leaves"
