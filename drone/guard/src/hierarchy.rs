@@ -136,7 +136,7 @@ impl Hierarchy {
         let is_freezer = self.controller == Controller::Freezer;
         let is_threaded = self.is_v2 && !has_limits && !is_freezer;
         // A threaded cgroup changes what others can create beside it, except below the machine's root, which has no type.
-        if is_threaded && !is_delegated(&self.own) {
+        if is_threaded && !self.is_delegated() {
             return Err(at(&self.own)(io::Error::other("it is not delegated (systemd: Delegate=cpu pids)")));
         }
         let parent = self.parent(has_limits);
@@ -190,17 +190,17 @@ impl Hierarchy {
         }
         write(&file, &format!("+{}", self.controller.name()))
     }
-}
 
-/// Whether systemd has marked this cgroup as handed over to its processes.
-fn is_delegated(dir: &Path) -> bool {
-    let Ok(path) = CString::new(dir.as_os_str().as_bytes()) else { return false };
-    [c"user.delegate", c"trusted.delegate"].into_iter().any(|name| {
-        let mut value = 0u8;
-        // SAFETY: valid C strings, and one byte to write.
-        let length = unsafe { libc::getxattr(path.as_ptr(), name.as_ptr(), (&raw mut value).cast(), 1) };
-        length == 1 && value == b'1'
-    })
+    /// Whether systemd has marked the cgroup of this process as handed over to it.
+    pub(crate) fn is_delegated(&self) -> bool {
+        let Ok(path) = CString::new(self.own.as_os_str().as_bytes()) else { return false };
+        [c"user.delegate", c"trusted.delegate"].into_iter().any(|name| {
+            let mut value = 0u8;
+            // SAFETY: valid C strings, and one byte to write.
+            let length = unsafe { libc::getxattr(path.as_ptr(), name.as_ptr(), (&raw mut value).cast(), 1) };
+            length == 1 && value == b'1'
+        })
+    }
 }
 
 /// Adds the path to an error.

@@ -17,6 +17,8 @@ use std::time::Duration;
 const CPU_PERCENT_US: u64 = 1_000;
 /// Backends together get this much of the processes and threads that the drone can have.
 const TASKS_PERCENT: u64 = 75;
+/// The processes and threads that an isolated backend can have, unless it names a limit.
+pub const ISOLATED_PROCESSES_DEFAULT: u64 = 4_096;
 /// An empty cgroup that is older than this is not waiting for its backend.
 const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 const CONTROLLERS: [Controller; 3] = [Controller::Memory, Controller::Pids, Controller::Cpu];
@@ -34,6 +36,9 @@ pub struct ResourceLimits {
     pub cpu_percent: Option<u64>,
     /// Each thread counts.
     pub processes: Option<u64>,
+    /// Applies if `processes` is absent. Unlike that limit, it does not fail the start without cgroups.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub processes_default: Option<u64>,
 }
 
 /// The way into a backend's cgroup of one controller.
@@ -82,6 +87,20 @@ impl ResourceLimits {
         CONTROLLERS.into_iter().any(|controller| self.of(controller).is_some())
     }
 
+    fn limit_or_default(&self, controller: Controller) -> Option<u64> {
+        match controller {
+            Controller::Pids => self.processes.or(self.processes_default),
+            _ => self.of(controller),
+        }
+    }
+
+    /// Whether the backend belongs in the parent of those with limits. A threaded cgroup can enforce the
+    /// default too, is faster to enter and stays in the drone's unit, but it needs delegation.
+    fn needs_limited_parent(&self, hierarchy: &Hierarchy) -> bool {
+        self.has_limits()
+            || (self.processes_default.is_some() && self.may_be_sibling && !hierarchy.is_delegated())
+    }
+
     fn may_use(&self, is_v2: bool) -> bool {
         self.may_be_sibling || !(is_v2 && self.has_limits())
     }
@@ -118,12 +137,13 @@ impl ResourceLimits {
         if !self.may_use(hierarchy.is_v2) {
             return Err(io::Error::other("with control groups of version 2 it needs --sibling-cgroups"));
         }
-        let entrance = hierarchy.create(&self.group, self.has_limits())?;
-        let parent = hierarchy.parent(self.has_limits());
+        let has_limits = self.needs_limited_parent(hierarchy);
+        let entrance = hierarchy.create(&self.group, has_limits)?;
+        let parent = hierarchy.parent(has_limits);
         if let (Controller::Pids, Some(tasks_max)) = (hierarchy.controller, tasks_max) {
             limit(hierarchy, &parent, tasks_max)?;
         }
-        if let Some(value) = self.of(hierarchy.controller) {
+        if let Some(value) = self.limit_or_default(hierarchy.controller) {
             limit(hierarchy, &parent.join(&self.group), value)?;
         }
         Ok(entrance)
@@ -263,12 +283,12 @@ fn remove_abandoned(hierarchy: &Hierarchy) {
     }
 }
 
-/// For a drone that starts: removes the cgroups that crashes have left, and tries to create those of a backend under the
-/// name `probe`. Returns why that failed, for each controller for which it did.
-pub fn prepare_groups(probe: &str) -> Vec<String> {
+/// For a drone that starts: removes the cgroups that crashes have left, and tries to create those of `probe`,
+/// a backend that names no limits. Returns why that failed, for each controller for which it did.
+pub fn prepare_groups(probe: &ResourceLimits) -> Vec<String> {
     all_hierarchies().for_each(|hierarchy| remove_abandoned(&hierarchy));
-    let groups = ResourceLimits { group: probe.to_owned(), ..ResourceLimits::default() }.make_groups(false);
-    remove_groups(probe);
+    let groups = probe.make_groups(false);
+    remove_groups(&probe.group);
     let entrances = groups.into_iter().flat_map(|groups| groups.entrances);
     entrances.filter_map(|it| it.file.err().map(|e| format!("{}: {e}", it.controller.name()))).collect()
 }
@@ -276,6 +296,15 @@ pub fn prepare_groups(probe: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_default_bounds_only_processes_and_yields_to_a_named_limit() {
+        let bounded = ResourceLimits { processes_default: Some(10), ..ResourceLimits::default() };
+        assert_eq!(CONTROLLERS.map(|it| bounded.limit_or_default(it)), [None, Some(10), None]);
+        assert!(!bounded.has_limits());
+        let raised = ResourceLimits { processes: Some(20), ..bounded };
+        assert_eq!(raised.limit_or_default(Controller::Pids), Some(20));
+    }
 
     #[test]
     fn no_backend_leaves_the_drones_group_unless_the_operator_allows_it() {
