@@ -77,7 +77,7 @@ if [ "$mode" = test ]; then
     command -v firefox-esr >/dev/null || grep -qs '^ID=ubuntu' /etc/os-release || missing+=(firefox-esr)
 fi
 if [ "$mode" = test ] || [ "$mode" = demo ]; then
-    command -v python3 >/dev/null || missing+=(python3)
+    [ -x /usr/bin/python3 ] || missing+=(python3)
     command -v curl >/dev/null || missing+=(curl)
     command -v jq >/dev/null || missing+=(jq)
     command -v pgrep >/dev/null || missing+=(procps)
