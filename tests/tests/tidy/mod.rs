@@ -51,11 +51,12 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("holdfast-copies", &["api", "core", "files", "types"]),
     ("holdfast-guard", &["logging", "types"]),
+    ("holdfast-network", &[]),
     ("holdfast-agent", &["api", "types"]),
     ("holdfast-files", &["members", "resolver", "tls", "types"]),
     (
         "holdfast-drone",
-        &["agent", "api", "files", "guard", "link", "logging", "metrics", "settings", "types"],
+        &["agent", "api", "files", "guard", "link", "logging", "metrics", "network", "settings", "types"],
     ),
     ("holdfast-model", &["agent", "api", "core", "types"]),
     ("holdfast-simulation", &["agent", "api", "controller", "core", "guard", "raft-store", "types"]),
@@ -85,6 +86,7 @@ const TEST_ARROWS: &[(&str, &str)] = &[
     ("files", "test-s3"),
     ("files", "test-support"),
     ("copies", "test-support"),
+    ("network", "test-support"),
 ];
 /// Libraries that only these crates may use.
 const RESERVED: &[(&str, &[&str])] =

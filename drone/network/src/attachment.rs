@@ -1,0 +1,24 @@
+//! One backend's place in the network.
+
+use crate::layout::in_family_of;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Attachment {
+    /// Proxies connect here.
+    pub address: SocketAddr,
+    pub inner_port: u16,
+    pub ipv4: Ipv4Addr,
+    pub ipv6: Option<Ipv6Addr>,
+    /// The index of its link in the router, which the kernel does not reuse.
+    pub(crate) link: u32,
+    /// The group of that link, which selects its outbound rules.
+    pub(crate) group: u32,
+}
+
+impl Attachment {
+    /// Returns where connections to `address` arrive in the backend's namespace.
+    pub fn inner(&self) -> SocketAddr {
+        SocketAddr::new(in_family_of(self.address.ip(), self.ipv4), self.inner_port)
+    }
+}

@@ -1,0 +1,80 @@
+//! Turns on the machine's forwarding, and tells whether anyone else wants it.
+//!
+//! The kernel takes any value but 0 as "on". Drones write 2, and their tables drop other traffic wherever they
+//! find that value. An operator or Docker writes 1, which lifts the restriction. So no file has to remember
+//! what the machine did before.
+
+use crate::kernel::links::Link;
+use crate::kernel::sysctl;
+use std::io;
+
+const OFF: &str = "0";
+const FOR_DRONES: &str = "2";
+/// IPv6 has one switch for all links. A link's own setting only says whether it behaves as a host or a router.
+const IPV6: &str = "ipv6/conf/all/forwarding";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Forwarding {
+    Off,
+    ForDrones,
+    ForAll,
+}
+
+fn ipv4_setting(link: &Link) -> String {
+    format!("ipv4/conf/{}/forwarding", link.name)
+}
+
+fn read(setting: &str) -> io::Result<Forwarding> {
+    Ok(match sysctl::get(setting)?.as_deref() {
+        None | Some(OFF) => Forwarding::Off,
+        Some(FOR_DRONES) => Forwarding::ForDrones,
+        Some(_) => Forwarding::ForAll,
+    })
+}
+
+pub fn ipv4(link: &Link) -> io::Result<Forwarding> {
+    read(&ipv4_setting(link))
+}
+
+pub fn ipv6() -> io::Result<Forwarding> {
+    read(IPV6)
+}
+
+pub fn enable_ipv4(link: &Link) -> io::Result<()> {
+    if ipv4(link)? == Forwarding::Off {
+        sysctl::set(&ipv4_setting(link), FOR_DRONES)?;
+    }
+    Ok(())
+}
+
+/// The switch makes every link a router's, and deletes its advertised routes unless `accept_ra` is 2. This
+/// prevents the second and reverts the first.
+pub fn enable_ipv6(links: &[Link]) -> io::Result<()> {
+    if ipv6()? != Forwarding::Off {
+        return Ok(());
+    }
+    let mut to_restore = Vec::new();
+    for name in links.iter().map(|link| link.name.as_str()).chain(["default"]) {
+        let forwarding = format!("ipv6/conf/{name}/forwarding");
+        let accept_ra = format!("ipv6/conf/{name}/accept_ra");
+        if sysctl::is(&forwarding, OFF)? {
+            to_restore.push((forwarding, OFF));
+            if sysctl::is(&accept_ra, "1")? {
+                sysctl::set(&accept_ra, "2")?;
+                to_restore.push((accept_ra, "1"));
+            }
+        }
+    }
+    sysctl::set(IPV6, FOR_DRONES)?;
+    to_restore.iter().try_for_each(|(setting, value)| sysctl::set(setting, value))
+}
+
+/// Turns off what drones have turned on.
+pub fn disable(links: &[Link]) -> io::Result<()> {
+    for setting in links.iter().map(ipv4_setting).chain([IPV6.to_owned()]) {
+        if read(&setting)? == Forwarding::ForDrones {
+            sysctl::set(&setting, OFF)?;
+        }
+    }
+    Ok(())
+}

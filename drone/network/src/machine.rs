@@ -1,0 +1,257 @@
+//! Keeps the machine's own namespace as the drone needs it, whatever other programs change there.
+
+use crate::attachment::Attachment;
+use crate::config::{NetworkConfig, RunCommand};
+use crate::dns::Resolvers;
+use crate::firewalls::{self, Accepts};
+use crate::forwarding::{self, Forwarding};
+use crate::kernel::conntrack::Conntrack;
+use crate::kernel::links::{LOOPBACK, Link, LinkAddress, Links};
+use crate::kernel::namespace;
+use crate::kernel::nftables::{self, Datum, NftTable};
+use crate::layout::{Layout, NAME_PREFIX, machine_name, trunk_name};
+use crate::rules::listing::{self, ListedTable};
+use crate::rules::machine::{self as rules, MachineFacts};
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use tracing::warn;
+
+#[derive(Debug)]
+pub struct Machine {
+    pub links: Links,
+    pub conntrack: Conntrack,
+    layout: Layout,
+    run: RunCommand,
+    ips: BTreeSet<IpAddr>,
+    table: NftTable,
+    state: Mutex<TableState>,
+    /// The failures to open other firewalls that have been logged, by the kind of firewall.
+    firewall_errors: Mutex<BTreeMap<&'static str, String>>,
+}
+
+#[derive(Debug, Default)]
+struct TableState {
+    facts: MachineFacts,
+    ports: BTreeMap<u16, SocketAddr>,
+    /// `None` while the kernel's table may differ from `facts` and `ports`.
+    loaded: Option<LoadedTable>,
+    /// Counts the loads, to recognise a listing that is older than the table.
+    loads: u64,
+    /// The ruleset's generation, provided that only our ports have changed since it was last verified.
+    generation: Option<u32>,
+}
+
+#[derive(Debug)]
+struct LoadedTable {
+    rule_count: usize,
+    /// Known from the first listing on. A saved ruleset that is restored has our rules, but outdated ports.
+    handle: Option<u64>,
+}
+
+impl TableState {
+    fn record_port_change(&mut self, result: io::Result<()>) {
+        match result {
+            Ok(()) => self.generation = self.generation.map(|generation| generation.wrapping_add(1)),
+            Err(_) => self.loaded = None,
+        }
+    }
+
+    fn verify(&mut self, listed: Option<&ListedTable>) -> bool {
+        let (Some(loaded), Some(listed)) = (&mut self.loaded, listed) else { return false };
+        loaded.handle = loaded.handle.or(listed.handle);
+        loaded.handle == listed.handle && loaded.rule_count == listed.rule_count()
+    }
+}
+
+impl Machine {
+    /// Changes nothing before the first [`Self::follow`].
+    pub fn new(config: &NetworkConfig, layout: Layout, attachments: &[Attachment]) -> io::Result<Self> {
+        let ports =
+            attachments.iter().map(|attachment| (attachment.address.port(), attachment.inner())).collect();
+        Ok(Self {
+            links: Links::open()?,
+            conntrack: Conntrack::open()?,
+            layout,
+            run: config.run,
+            ips: attachments.iter().map(|attachment| attachment.address.ip()).chain([config.ip]).collect(),
+            table: NftTable::open(&machine_name(layout.id))?,
+            state: Mutex::new(TableState { ports, ..TableState::default() }),
+            firewall_errors: Mutex::default(),
+        })
+    }
+
+    pub fn publish(&self, attachment: &Attachment) -> io::Result<()> {
+        let port = attachment.address.port();
+        let inner = attachment.inner();
+        let mut state = self.state.lock();
+        state.ports.insert(port, inner);
+        let map = rules::port_map(inner.ip());
+        state.record_port_change(self.table.insert(
+            &map,
+            Datum::Port(port),
+            Some(Datum::AddressAndPort(inner)),
+        ));
+        if state.loaded.is_none() { self.load(&mut state) } else { Ok(()) }
+    }
+
+    /// After a failure, the next [`Self::repair_ruleset`] loads the table without the port.
+    pub fn unpublish(&self, port: u16) {
+        let mut state = self.state.lock();
+        if let Some(inner) = state.ports.remove(&port) {
+            state.record_port_change(self.table.remove(&rules::port_map(inner.ip()), Datum::Port(port)));
+        }
+    }
+
+    fn load(&self, state: &mut TableState) -> io::Result<()> {
+        state.loaded = None;
+        state.loads += 1;
+        let script = rules::table(&self.layout, &state.facts, &state.ports);
+        nftables::apply(self.run, &script)?;
+        let rule_count = listing::parse(&script).iter().map(ListedTable::rule_count).sum();
+        state.loaded = Some(LoadedTable { rule_count, handle: None });
+        // A flow that began without the table would stay untranslated for as long as it retries.
+        self.conntrack.delete(|flow| {
+            !flow.is_translated && !flow.has_reply && self.layout.backend_of(flow.client).is_some()
+        })
+    }
+
+    /// Adapts the table and the forwarding settings to the machine's links, addresses and resolvers.
+    pub fn follow(&self, addresses: &[LinkAddress], resolvers: &Resolvers) -> io::Result<()> {
+        let links = self.links.list()?;
+        let facts = self.facts(&links, addresses, resolvers)?;
+        {
+            let mut state = self.state.lock();
+            if state.facts != facts || state.loaded.is_none() {
+                state.facts = facts.clone();
+                self.load(&mut state)?;
+            }
+        }
+        // Forwarding is turned on only after the table that restricts it.
+        if facts.restricts_ipv6 {
+            forwarding::enable_ipv6(&links)?;
+        }
+        links
+            .iter()
+            .filter(|link| facts.restricted_links.contains(&link.index))
+            .try_for_each(forwarding::enable_ipv4)
+    }
+
+    fn facts(
+        &self,
+        links: &[Link],
+        addresses: &[LinkAddress],
+        resolvers: &Resolvers,
+    ) -> io::Result<MachineFacts> {
+        let with_ipv4: BTreeSet<u32> = addresses
+            .iter()
+            .filter(|address| address.network.addr().is_ipv4())
+            .map(|address| address.link)
+            .collect();
+        let mut restricted_links = Vec::new();
+        for link in links.iter().filter(|link| link.index != LOOPBACK && !link.name.starts_with(NAME_PREFIX))
+        {
+            match forwarding::ipv4(link)? {
+                Forwarding::Off if with_ipv4.contains(&link.index) => restricted_links.push(link.index),
+                Forwarding::ForDrones => restricted_links.push(link.index),
+                Forwarding::Off | Forwarding::ForAll => {}
+            }
+        }
+        let is_local =
+            |ip: &IpAddr| ip.is_loopback() || addresses.iter().any(|own| own.network.addr() == *ip);
+        Ok(MachineFacts {
+            ips: self.ips.clone(),
+            foreign_ips: self.ips.iter().copied().filter(|ip| !is_local(ip)).collect(),
+            nameservers: resolvers.translations(&self.layout),
+            restricted_links,
+            restricts_ipv6: match forwarding::ipv6()? {
+                Forwarding::Off => self.layout.has_ipv6,
+                Forwarding::ForDrones => true,
+                Forwarding::ForAll => false,
+            },
+            bridges: links.iter().filter_map(|link| Some((link.index, link.bridge_mac?))).collect(),
+        })
+    }
+
+    /// Restores the table and the accepts in other tables. Costs one request unless the ruleset has changed.
+    pub fn repair_ruleset(&self) -> io::Result<()> {
+        let loads = {
+            let mut state = self.state.lock();
+            let generation = self.table.generation()?;
+            if state.generation == generation && state.loaded.is_some() {
+                return Ok(());
+            }
+            state.generation = generation;
+            state.loads
+        };
+        self.verify_ruleset(loads).inspect_err(|_| self.state.lock().generation = None)
+    }
+
+    fn verify_ruleset(&self, loads: u64) -> io::Result<()> {
+        // A large ruleset takes long to list, so starts continue meanwhile.
+        let text = nftables::list(self.run)?;
+        let tables = listing::parse(&text);
+        let name = machine_name(self.layout.id);
+        {
+            let mut state = self.state.lock();
+            if state.loads == loads && !state.verify(tables.iter().find(|table| table.name == name)) {
+                self.load(&mut state)?;
+                warn!(
+                    table = name,
+                    "restored the nftables table, which another program had changed or removed"
+                );
+            }
+        }
+        self.log_firewall("nftables", firewalls::update_nftables(self.run, &tables, Accepts::Present));
+        delete_orphaned_tables(self.run, &self.links, &tables)
+    }
+
+    pub fn repair_legacy_firewall(&self) {
+        self.log_firewall("iptables-legacy", firewalls::update_legacy(self.run, Accepts::Present));
+    }
+
+    /// A firewall that refuses our accepts may have the operator's own, so the drone continues.
+    fn log_firewall(&self, firewall: &'static str, result: io::Result<()>) {
+        if let Err(error) = result
+            && self.firewall_errors.lock().insert(firewall, error.to_string()) != Some(error.to_string())
+        {
+            warn!(firewall, %error, "cannot open the firewall for backends: allow the links {NAME_PREFIX}* in it");
+        }
+    }
+}
+
+/// Deletes the tables of drones whose router is gone. A drone creates its link before its table.
+fn delete_orphaned_tables(run: RunCommand, links: &Links, tables: &[ListedTable]) -> io::Result<()> {
+    for table in tables.iter().filter(|table| table.family == "inet") {
+        let id = table.name.strip_prefix(NAME_PREFIX).and_then(|id| u32::from_str_radix(id, 16).ok());
+        if id.is_some() && links.find(table.name)?.is_none() {
+            nftables::apply(run, &rules::delete(table.name))?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes what a drone with this id has left on the machine, if anything. It must have no isolated backend.
+pub fn remove_leftovers(id: u32, run: RunCommand) -> io::Result<()> {
+    let has_table = NftTable::open(&machine_name(id)).is_ok_and(|table| table.exists());
+    if has_table { remove(id, run) } else { Ok(()) }
+}
+
+/// Removes a drone's links and table. The machine's last drone also removes what all of them share.
+pub fn remove(id: u32, run: RunCommand) -> io::Result<()> {
+    let _lock = namespace::lock()?;
+    let links = Links::open()?;
+    links.delete(&machine_name(id))?;
+    links.delete(&trunk_name(id))?;
+    let text = nftables::list(run)?;
+    let tables = listing::parse(&text);
+    let remaining = links.list()?;
+    if remaining.iter().any(|link| link.name.starts_with(NAME_PREFIX)) {
+        return delete_orphaned_tables(run, &links, &tables);
+    }
+    forwarding::disable(&remaining)?;
+    delete_orphaned_tables(run, &links, &tables)?;
+    firewalls::update_nftables(run, &tables, Accepts::Absent)?;
+    firewalls::update_legacy(run, Accepts::Absent)
+}

@@ -1,0 +1,54 @@
+//! Parses the output of `nft list ruleset`. Some versions print invalid JSON for the rules of iptables, so this
+//! reads the text.
+
+#[derive(Debug)]
+pub struct ListedTable<'a> {
+    pub family: &'a str,
+    pub name: &'a str,
+    /// A table that is deleted and created again gets another handle.
+    pub handle: Option<u64>,
+    pub chains: Vec<ListedChain<'a>>,
+}
+
+#[derive(Debug, Default)]
+pub struct ListedChain<'a> {
+    pub name: &'a str,
+    /// The hook, if this is a base chain of the type `filter`.
+    pub filter_hook: Option<&'a str>,
+    pub has_drop_policy: bool,
+    /// The text and the handle of each rule.
+    pub rules: Vec<(&'a str, Option<u64>)>,
+}
+
+impl ListedTable<'_> {
+    pub fn rule_count(&self) -> usize {
+        self.chains.iter().map(|chain| chain.rules.len()).sum()
+    }
+}
+
+pub fn parse(text: &str) -> Vec<ListedTable<'_>> {
+    let mut tables: Vec<ListedTable> = Vec::new();
+    let mut open_chain: Option<ListedChain> = None;
+    for line in text.lines().map(str::trim) {
+        let (line, handle) = line.rsplit_once(" # handle ").unwrap_or((line, ""));
+        let handle = handle.parse().ok();
+        match (&line.split_whitespace().collect::<Vec<_>>()[..], &mut open_chain) {
+            (["table", family, name, "{", ..], None) => {
+                tables.push(ListedTable { family, name, handle, chains: Vec::new() });
+            }
+            (["chain", name, "{"], None) => open_chain = Some(ListedChain { name, ..ListedChain::default() }),
+            (["type", "filter", "hook", hook, ..], Some(chain)) => {
+                chain.filter_hook = Some(hook);
+                chain.has_drop_policy = line.contains("policy drop");
+            }
+            (["}"], Some(_)) => {
+                if let Some(table) = tables.last_mut() {
+                    table.chains.extend(open_chain.take());
+                }
+            }
+            ([] | ["type" | "#", ..], _) | (_, None) => {}
+            (_, Some(chain)) => chain.rules.push((line, handle)),
+        }
+    }
+    tables
+}

@@ -1,0 +1,162 @@
+//! The router's table, which decides what reaches a backend and what a backend reaches.
+//!
+//! A restarted drone replaces the fixed chains, and keeps the sets and the chains of egress lists. The next
+//! version must therefore keep their names and types.
+
+use super::syntax::{add_elements, each, family};
+use crate::config::{ClusterAddresses, Destination};
+use crate::layout::{Layout, in_family_of};
+use ipnet::IpNet;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+pub const TABLE: &str = "holdfast";
+/// The set of each backend's link and port.
+pub const OPEN_PORTS: &str = "open_ports";
+/// The router's end of its link to the machine.
+pub const UPLINK: &str = "uplink";
+
+/// The link group that may open no connection. Every new link is in it.
+pub const GROUP_CLOSED: u32 = 0;
+/// The link group that is about to be deleted.
+pub const GROUP_DELETED: u32 = 1;
+/// The link group with the default rules. Each higher one also has an egress list.
+pub const GROUP_INTERNET: u32 = 2;
+
+/// A backend's connections leave with its machine's address, which other drones admit if a proxy runs there, and
+/// a machine that has just joined is not yet refused by address. So a connection to a port that a backend could
+/// have starts with at most this hop limit, and drones admit only higher ones. Systems start with 64 or more.
+const BACKEND_HOP_LIMIT: u8 = 32;
+const BACKEND_PORT_MIN: u16 = 20_000;
+
+/// The single address is Azure's host agent.
+const NOT_INTERNET_V4: &str = "0.0.0.0/8, 10.0.0.0/8, 100.64.0.0/10, 127.0.0.0/8, 168.63.129.16, 169.254.0.0/16, \
+    172.16.0.0/12, 192.0.0.0/24, 192.168.0.0/16, 198.18.0.0/15, 224.0.0.0/3";
+/// NAT64, and global unicast.
+const INTERNET_V6: &str = "64:ff9b::/96, 2000::/3";
+
+/// Creates the table, or replaces its fixed chains.
+pub fn base(layout: &Layout, allow_inbound: &[IpNet], connections_max: u32) -> String {
+    let flush_chains = each(["prerouting", "input", "forward", "inbound", "outbound", "refuse"], |chain| {
+        format!("flush chain inet {TABLE} {chain}")
+    });
+    let accept_named_networks =
+        each(allow_inbound, |network| format!("{} saddr {} accept", family(network.addr()), network.trunc()));
+    let accept_dns = each(layout.subnets(), |subnet| {
+        let [first, .., last] = layout.nameservers().map(|ip| in_family_of(subnet.addr(), ip));
+        format!("{} daddr {first}-{last} meta l4proto {{ tcp, udp }} th dport 53 accept", family(first))
+    });
+    let refuse_subnet =
+        each(layout.subnets(), |subnet| format!("{} daddr {subnet} goto refuse", family(subnet.addr())));
+    format!(
+        r#"
+table inet {TABLE} {{
+    set {OPEN_PORTS} {{ type iface_index . inet_service; }}
+    set connections {{ type iface_index; size 65535; flags dynamic; }}
+    map egress {{ type devgroup : verdict; }}
+    set own_ip {{ type ipv4_addr; }}
+    set own_ip6 {{ type ipv6_addr; }}
+    set machines_ip {{ type ipv4_addr; }}
+    set machines_ip6 {{ type ipv6_addr; }}
+    set proxy_sources_ip {{ type ipv4_addr; }}
+    set proxy_sources_ip6 {{ type ipv6_addr; }}
+    set proxy_listeners_ip {{ type ipv4_addr . inet_service; }}
+    set proxy_listeners_ip6 {{ type ipv6_addr . inet_service; }}
+    chain prerouting {{ type filter hook prerouting priority raw; }}
+    chain input {{ type filter hook input priority filter; policy drop; }}
+    chain forward {{ type filter hook forward priority filter; policy drop; }}
+    chain inbound {{ }}
+    chain outbound {{ }}
+    chain refuse {{ }}
+}}
+{flush_chains}
+table inet {TABLE} {{
+    chain prerouting {{
+        iifname "{UPLINK}" accept
+        icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} fib daddr type != unicast accept
+        # A backend sends only from its own address.
+        fib saddr . iif oif missing drop
+    }}
+    chain input {{
+        icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} accept
+        goto refuse
+    }}
+    chain forward {{
+        ct state established,related accept
+        ct state != new drop
+        iifname "{UPLINK}" goto inbound
+        oifname "{UPLINK}" goto outbound
+        goto refuse
+    }}
+    chain inbound {{
+        meta l4proto != tcp goto refuse
+        oif . tcp dport != @{OPEN_PORTS} goto refuse
+        ip ttl <= {BACKEND_HOP_LIMIT} goto refuse
+        ip6 hoplimit <= {BACKEND_HOP_LIMIT} goto refuse
+        ip saddr @own_ip accept
+        ip6 saddr @own_ip6 accept
+        ip saddr @proxy_sources_ip accept
+        ip6 saddr @proxy_sources_ip6 accept
+        {accept_named_networks}
+        # A proxy that is about to be listed gets through when it retransmits.
+        drop
+    }}
+    chain outbound {{
+        iifgroup {{ {GROUP_CLOSED}, {GROUP_DELETED} }} goto refuse
+        add @connections {{ iif ct count over {connections_max} }} goto refuse
+        tcp dport >= {BACKEND_PORT_MIN} ip ttl > {BACKEND_HOP_LIMIT} ip ttl set {BACKEND_HOP_LIMIT}
+        tcp dport >= {BACKEND_PORT_MIN} ip6 hoplimit > {BACKEND_HOP_LIMIT} ip6 hoplimit set {BACKEND_HOP_LIMIT}
+        {accept_dns}
+        {refuse_subnet}
+        iifgroup vmap @egress
+        ip daddr . tcp dport @proxy_listeners_ip accept
+        ip6 daddr . tcp dport @proxy_listeners_ip6 accept
+        ip daddr != @own_ip ip daddr != @machines_ip ip daddr != {{ {NOT_INTERNET_V4} }} accept
+        ip6 daddr != @own_ip6 ip6 daddr != @machines_ip6 ip6 daddr {{ {INTERNET_V6} }} accept
+        goto refuse
+    }}
+    chain refuse {{
+        reject with tcp reset
+        reject with icmpx type admin-prohibited
+    }}
+}}
+"#
+    )
+}
+
+/// Replaces the egress list of a link group.
+pub fn egress(group: u32, destinations: &[Destination]) -> String {
+    let chain = format!("inet {TABLE} egress_{group}");
+    let rules = each(destinations, |Destination { network, ports }| {
+        let address = format!("{} daddr {}", family(network.addr()), network.trunc());
+        let ports = format!("th dport >= {} th dport <= {}", ports.start(), ports.end());
+        format!("add rule {chain} {address} meta l4proto {{ tcp, udp }} {ports} accept")
+    });
+    format!(
+        "add chain {chain}
+        flush chain {chain}
+        {rules}
+        add element inet {TABLE} egress {{ {group} : jump egress_{group} }}\n"
+    )
+}
+
+/// Replaces this machine's addresses, and the cluster's if they are known.
+pub fn addresses(own: &BTreeSet<IpAddr>, cluster: Option<&ClusterAddresses>) -> String {
+    let plain = |ip: &IpAddr| (ip.to_canonical(), ip.to_canonical().to_string());
+    let mut script = replace("own", own.iter().map(plain).collect());
+    let Some(cluster) = cluster else { return script };
+    let mut listeners = BTreeSet::new();
+    for listener in &cluster.proxy_listeners {
+        let ip = listener.ip().to_canonical();
+        listeners.insert((ip, format!("{ip} . {}", listener.port())));
+    }
+    script +=
+        &replace("machines", cluster.machines.iter().chain(&cluster.proxy_sources).map(plain).collect());
+    script += &replace("proxy_sources", cluster.proxy_sources.iter().map(plain).collect());
+    script + &replace("proxy_listeners", listeners)
+}
+
+fn replace(set: &str, elements: BTreeSet<(IpAddr, String)>) -> String {
+    let flush = each(["ip", "ip6"], |family| format!("flush set inet {TABLE} {set}_{family}"));
+    flush + &add_elements(TABLE, set, elements.into_iter())
+}

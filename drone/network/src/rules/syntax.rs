@@ -1,0 +1,23 @@
+//! Pieces of `nft`'s language that both rulesets use.
+
+use std::net::IpAddr;
+
+/// Returns the keyword for an address's protocol. The names of sets end with it too.
+pub fn family(ip: IpAddr) -> &'static str {
+    if ip.is_ipv4() { "ip" } else { "ip6" }
+}
+
+/// Renders a line for each item.
+pub fn each<T>(items: impl IntoIterator<Item = T>, line: impl Fn(T) -> String) -> String {
+    items.into_iter().map(|item| line(item) + "\n").collect()
+}
+
+/// Adds elements to the sets `SET_ip` and `SET_ip6`. Each element comes with an address of its family.
+pub fn add_elements(table: &str, set: &str, elements: impl Iterator<Item = (IpAddr, String)>) -> String {
+    let (ipv4, ipv6): (Vec<_>, Vec<_>) = elements.partition(|(ip, _)| ip.is_ipv4());
+    let families = [("ip", ipv4), ("ip6", ipv6)].into_iter().filter(|(_, elements)| !elements.is_empty());
+    each(families, |(family, elements)| {
+        let elements: Vec<String> = elements.into_iter().map(|(_, element)| element).collect();
+        format!("add element inet {table} {set}_{family} {{ {} }}", elements.join(", "))
+    })
+}

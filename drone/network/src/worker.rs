@@ -1,0 +1,82 @@
+//! A thread that repeats one job, and remembers whether it keeps failing.
+
+use crate::kernel::errors::IoResultExt;
+use parking_lot::Mutex;
+use std::io;
+use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+use tracing::warn;
+
+/// A single failure is often a race with another program's change.
+const FAILURES_BEFORE_PROBLEM: u32 = 3;
+/// A slow job pauses this many times as long as it ran, up to [`PAUSE_MAX`], which bounds its share of a CPU.
+const PAUSE_FACTOR: u32 = 4;
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub struct Worker {
+    running: Mutex<Option<(SyncSender<()>, JoinHandle<()>)>>,
+    problem: Arc<Mutex<Option<String>>>,
+}
+
+impl Worker {
+    pub fn start<T: Send + Sync + 'static>(
+        name: &'static str,
+        interval: Duration,
+        subject: &Arc<T>,
+        job: impl Fn(&T) -> io::Result<()> + Send + 'static,
+    ) -> io::Result<Self> {
+        let (waker, wakes) = mpsc::sync_channel(1);
+        let problem = Arc::new(Mutex::new(None));
+        let reported = Arc::clone(&problem);
+        let subject = Arc::clone(subject);
+        let repeat = move || {
+            let mut failures = 0_u32;
+            let mut pause = interval;
+            while wakes.recv_timeout(pause) != Err(RecvTimeoutError::Disconnected) {
+                let began = Instant::now();
+                if let Err(error) = job(&subject) {
+                    failures = failures.saturating_add(1);
+                    if failures == FAILURES_BEFORE_PROBLEM {
+                        warn!(job = name, %error, "cannot maintain the backends' network");
+                        *reported.lock() = Some(error.to_string());
+                    }
+                } else {
+                    failures = 0;
+                    *reported.lock() = None;
+                }
+                pause = (began.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX).max(interval);
+            }
+        };
+        let thread = thread::Builder::new().name(name.to_owned()).spawn(repeat).cannot("start a thread")?;
+        Ok(Self { running: Mutex::new(Some((waker, thread))), problem })
+    }
+
+    /// Ends the current or the next pause.
+    pub fn wake(&self) {
+        if let Some((waker, _)) = &*self.running.lock() {
+            let _ = waker.try_send(());
+        }
+    }
+
+    pub fn problem(&self) -> Option<String> {
+        self.problem.lock().clone()
+    }
+
+    /// Waits for a job that is running or has been woken.
+    pub fn stop(&self) {
+        let running = self.running.lock().take();
+        if let Some((waker, thread)) = running {
+            drop(waker);
+            let _ = thread.join();
+        }
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
