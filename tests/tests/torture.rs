@@ -12,6 +12,11 @@ fn a_minute_of_faults_leaves_every_answer_explained() {
     run_a_minute(&["--without", "engine_restart"]);
 }
 
+#[test]
+fn a_minute_of_faults_leaves_every_answer_explained_with_isolated_backends() {
+    run_a_minute(&["--without", "engine_restart", "--isolate-backends"]);
+}
+
 /// Each kind of fault of the controllers' copies is made at least once.
 #[test]
 fn the_built_in_store_keeps_every_write_through_a_minute_of_faults() {

@@ -10,6 +10,7 @@
 //!
 //! `--programs DIR` runs the programs of another build. `--lasting none` runs only random faults. With `--built-in-store` the
 //! controllers keep the files, and faults of their copies replace those of the S3 server.
+//! `--isolate-backends` gives that flag to the drones of the random faults; `--dir` must then be outside `/tmp`.
 //!
 //! Everything happens in network namespaces and a mount namespace of this command. They end with it; what a killed one leaves
 //! is removed by the process that watches it, or by the next run.
@@ -47,6 +48,7 @@ fn task() -> Result<Task, Box<dyn Error>> {
         seed: rand::random::<u32>().into(),
         focus: Focus::All,
         has_built_in_store: false,
+        isolates_backends: false,
         schedule: None,
         without: Vec::new(),
         dir: PathBuf::new(),
@@ -56,6 +58,10 @@ fn task() -> Result<Task, Box<dyn Error>> {
     while let Some(flag) = arguments.next() {
         if flag == "--built-in-store" {
             options.has_built_in_store = true;
+            continue;
+        }
+        if flag == "--isolate-backends" {
+            options.isolates_backends = true;
             continue;
         }
         let value = arguments.next().ok_or_else(|| format!("{flag} needs a value"))?;
@@ -79,7 +85,7 @@ fn task() -> Result<Task, Box<dyn Error>> {
             _ => {
                 return Err(format!(
                     "unknown flag {flag}; known: --minutes --seed --schedule --without --lasting --voters --seconds \
-                     --focus --built-in-store --programs --dir --judge"
+                     --focus --built-in-store --isolate-backends --programs --dir --judge"
                 )
                 .into());
             }

@@ -25,6 +25,8 @@ use std::time::Duration;
 const SBIN: [&str; 3] = ["/usr/local/sbin", "/usr/sbin", "/sbin"];
 /// The address at which [`Network::listener`] listens.
 const LISTENER: Ipv4Addr = Ipv4Addr::new(10, 231, 0, 1);
+/// The same for [`Network::public_listener`]. The switch delivers by the last byte alone.
+const PUBLIC_LISTENER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
 /// The last byte of the first host's address.
 const FIRST_HOST: u8 = 10;
 /// Looks at whether killed processes are gone, before their namespace is deleted.
@@ -176,6 +178,17 @@ impl Network {
     pub fn listener(&self) -> TcpListener {
         let namespace = self.namespaces.0.last().cloned().expect("a network that was made");
         listen_in(namespace, (LISTENER, 0))
+    }
+
+    /// As [`Self::listener`], at an address that isolated backends take for the internet.
+    pub fn public_listener(&self) -> TcpListener {
+        let (own, hosts) = self.namespaces.0.split_last().expect("a network that was made");
+        let address = PUBLIC_LISTENER.to_string();
+        ip(&["-n", &own.name, "addr", "replace", &address, "dev", DEVICE]).expect("a public address");
+        for host in hosts {
+            ip(&["-n", &host.name, "route", "replace", &address, "dev", DEVICE]).expect("a route");
+        }
+        listen_in(own.clone(), (PUBLIC_LISTENER, 0))
     }
 
     /// A listener on a host.

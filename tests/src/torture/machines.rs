@@ -66,6 +66,7 @@ impl Site {
         clone.process.set_flag("--name", &node.name);
         install_backend(&mut clone);
         self.offer_store(&mut clone);
+        self.set_isolation(&mut clone);
         clone.process.start();
         clone
     }

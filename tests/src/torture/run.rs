@@ -45,6 +45,8 @@ pub struct Options {
     pub focus: Focus,
     /// Whether the controllers keep the files, in place of an S3 server.
     pub has_built_in_store: bool,
+    /// Whether the drones run with `--isolate-backends`.
+    pub isolates_backends: bool,
     /// Another schedule than that of the seed.
     pub schedule: Option<Vec<Planned>>,
     /// Kinds of faults that are left out, which must include [`Fault::impossible`]. A run without restarts of the engine has no containers.
@@ -160,7 +162,7 @@ fn plan(options: &Options, minutes: f64, dir: &Path) -> io::Result<Vec<Planned>>
 /// As [`random_faults`], with no keys but those with files. It takes a fraction of the CPU time.
 async fn faults_around_files(options: &Options, minutes: f64, dir: &Path) -> io::Result<(String, bool)> {
     let planned = plan(options, minutes, dir)?;
-    let site = Site::make(dir, false, options.has_built_in_store).await?;
+    let site = Site::make(dir, false, options).await?;
     let mut file_keys = FileKeys::new(&site);
     let greedy = GreedyTenant::new(&site, minutes);
     let mut problems: Vec<String> = site.form().await.err().into_iter().collect();
@@ -204,7 +206,7 @@ async fn faults_around_files(options: &Options, minutes: f64, dir: &Path) -> io:
 async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Result<(String, bool)> {
     let planned = plan(options, minutes, dir)?;
     let has_engine = planned.iter().any(|planned| planned.fault == Fault::EngineRestart);
-    let site = Site::make(dir, has_engine, options.has_built_in_store).await?;
+    let site = Site::make(dir, has_engine, options).await?;
     let mut problems: Vec<String> = site.form().await.err().into_iter().collect();
     let mut template_keys = TemplateKeys::new(&site);
     let mut file_keys = FileKeys::new(&site);

@@ -2,12 +2,14 @@
 
 use super::engine::{Engine, IMAGE};
 use super::power_cuts::PowerCutCounts;
+use super::run::Options;
 use super::store::{FaultyStore, unpack};
 use crate::checker::durability::DurabilityCheck;
 use crate::checker::history::{History, boot_us};
 use crate::checker::{Checker, Resource};
 use crate::harness::{
-    Answer, FileSystem, Machine, PowerCut, Process, binary, command, fill_disk, free_disk, libfaketime,
+    Answer, BROKER_DIR, FileSystem, Machine, PowerCut, Process, binary, command, fill_disk, free_disk,
+    libfaketime, start_file_broker,
 };
 use crate::hosts::{CLUSTER, Host, HostClient, HostThreads, Line, Lines, Network};
 use crate::power::Shim;
@@ -47,11 +49,11 @@ const DRONES: usize = 3;
 pub(super) const ENGINE_DRONE: usize = DRONES - 1;
 /// The pool of that drone.
 const CONTAINER_POOL: &str = "containers";
-/// The port of the resource on that drone's host. Containers reach no other host.
+/// The port of the resource on that drone's host. Containers that are not isolated reach no other host.
 const RESOURCE_PORT: u16 = 7300;
 /// The directory of the backends' journal and locks, in that of the run.
 const SHARED: &str = "backends";
-/// How long a container lives that only shows that the engine works, in milliseconds.
+/// How long a backend lives that only shows that the checkers see it, in milliseconds.
 const PROBE_LIVES_MS: u64 = 2_000;
 /// Hosts of clients and simulated drones.
 const CLIENTS: usize = 3;
@@ -242,16 +244,14 @@ pub(super) struct Site {
     /// Until then no client writes to the keys whose files tear.
     pub(super) quiet_until: Mutex<Instant>,
     pub(super) power_cuts: PowerCutCounts,
+    isolates_backends: bool,
     pub(super) dir: PathBuf,
 }
 
 impl Site {
     /// Makes the hosts, with logs and history in `dir`. None of our programs runs on them yet.
-    pub(super) async fn make(
-        dir: &Path,
-        has_engine: bool,
-        has_built_in_store: bool,
-    ) -> std::io::Result<Self> {
+    pub(super) async fn make(dir: &Path, has_engine: bool, options: &Options) -> std::io::Result<Self> {
+        let Options { has_built_in_store, isolates_backends, .. } = *options;
         binary("test-backend");
         std::fs::copy(binary("holdfast-drone"), dir.join(UPGRADED_DRONE))?;
         let net = Network::make(MEMBERS + 1 + DRONES + CLIENTS + 1);
@@ -280,7 +280,12 @@ impl Site {
         };
         let mut drones: Vec<Node> = (0..DRONES).map(drone).collect();
         std::fs::create_dir_all(dir.join(SHARED))?;
-        let (mut resource, mut engine) = (Resource::on(net.listener()), None);
+        if isolates_backends {
+            start_file_broker(dir)?;
+        }
+        let mut resource =
+            Resource::on(if isolates_backends { net.public_listener() } else { net.listener() });
+        let mut engine = None;
         if has_engine {
             let host = drones[ENGINE_DRONE].host.get_mut();
             let started = Engine::start(&net.namespace(host.at), dir)?;
@@ -322,6 +327,7 @@ impl Site {
             aimed_at_home: tokio::sync::Mutex::default(),
             quiet_until: Mutex::new(Instant::now()),
             power_cuts: PowerCutCounts::default(),
+            isolates_backends,
             dir: dir.to_owned(),
         })
     }
@@ -345,6 +351,9 @@ impl Site {
         for node in self.store_drones() {
             self.offer_store(&mut *node.host.lock().await);
         }
+        for node in self.drones.iter().chain([&self.broken_drone]) {
+            self.set_isolation(&mut *node.host.lock().await);
+        }
         for node in &self.drones {
             node.host.lock().await.process.start();
         }
@@ -365,6 +374,13 @@ impl Site {
         match &self.s3 {
             Some(s3) => s3.offer_to(drone),
             None => drone.process.set_flag("--files-store", BUILT_IN_STORE),
+        }
+    }
+
+    /// Has a drone isolate its backends from its next start on, if this run does.
+    pub(super) fn set_isolation(&self, drone: &mut Host) {
+        if self.isolates_backends {
+            drone.process.set_flag("--isolate-backends", "true");
         }
     }
 
@@ -396,16 +412,24 @@ impl Site {
         for node in &self.drones {
             self.wait_drone(node).await?;
         }
+        if self.isolates_backends {
+            self.wait_probe(Self::process).await?;
+        }
         if self.engine.is_some() { self.wait_container().await } else { Ok(()) }
     }
 
     /// Waits until a new container is in the process table and has written to the resource: both checkers see containers.
     pub(super) async fn wait_container(&self) -> Result<(), String> {
+        self.wait_probe(Self::container).await
+    }
+
+    /// The same for a backend with the `spawn_config` that this function makes.
+    async fn wait_probe(&self, spawn_config: fn(&Self, Value) -> Value) -> Result<(), String> {
         let key = format!("probe-{}", boot_us());
-        let config = self.container(self.backend_env(&key, PROBE_LIVES_MS, false));
+        let config = spawn_config(self, self.backend_env(&key, PROBE_LIVES_MS, false));
         let body = json!({"key": {"name": key}, "spawn_config": config});
         let mut backends = BTreeSet::new();
-        patiently("a new container runs", async || {
+        patiently("a new backend writes to the resource", async || {
             let held: ConnectResponse =
                 self.command(Method::POST, "/ctrl/connect", Some(body.clone())).await?.read();
             backends.insert(held.backend_id.clone());
@@ -562,7 +586,11 @@ impl Site {
 
     /// The `spawn_config` of a `test-backend` in a container.
     pub(super) fn container(&self, mut env: Value) -> Value {
-        env["RESOURCE"] = json!(format!("{}:{RESOURCE_PORT}", self.net.addr(self.drones[ENGINE_DRONE].at)));
+        env["RESOURCE"] = if self.isolates_backends {
+            json!(self.checker.resource.addr())
+        } else {
+            json!(format!("{}:{RESOURCE_PORT}", self.net.addr(self.drones[ENGINE_DRONE].at)))
+        };
         let executable = json!({"image": IMAGE, "pull_policy": "Never", "mount": SHARED, "env": env});
         json!({"cluster": CLUSTER, "pool": CONTAINER_POOL, "executable": executable})
     }
@@ -570,6 +598,9 @@ impl Site {
     /// The `spawn_config` of a `test-backend` as a process.
     pub(super) fn process(&self, mut env: Value) -> Value {
         env["RESOURCE"] = json!(self.checker.resource.addr());
+        if self.isolates_backends {
+            env[BROKER_DIR] = json!(self.dir);
+        }
         json!({"cluster": CLUSTER, "executable": {"command": [binary("test-backend")], "env": env}})
     }
 }

@@ -2,8 +2,8 @@
 
 use holdfast_tests::checker::durability::LedgerStart;
 use holdfast_tests::checker::ledger::{Contents, Ledger, WriteStyle};
+use holdfast_tests::harness::open_shared;
 use parking_lot::Mutex;
-use std::fs::OpenOptions;
 use std::io::Write;
 use std::path::PathBuf;
 use std::sync::OnceLock;
@@ -23,7 +23,7 @@ pub fn open(starts_file: &str, round_every: Option<Duration>) {
         found: Contents::of(&dir).expect("the key's directory"),
     };
     let line = serde_json::to_string(&start).expect("JSON") + "\n";
-    let mut starts = OpenOptions::new().create(true).append(true).open(starts_file).expect("LEDGER");
+    let mut starts = open_shared(starts_file).expect("LEDGER");
     starts.write_all(line.as_bytes()).expect("reporting the start");
     let replaces = std::env::var_os("LEDGER_REPLACES").is_some();
     let style = if replaces { WriteStyle::Replace } else { WriteStyle::Append };

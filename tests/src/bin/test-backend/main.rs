@@ -8,6 +8,7 @@
 //! | `JOURNAL` | file of the journal |
 //! | `LOCKDIR`, `LOCK_NAME` | directory and name of the file that it locks while it runs; by default the key's name |
 //! | `REQUESTS` | file to which it appends each request's path. It then never responds to `/hang`, and exits on `/crash` |
+//! | `BROKER_DIR` | directory of the socket through which an isolated backend opens these files |
 //! | `OUTPUT` | a line that it writes to standard output at its start |
 //! | `START_DELAY_MS` | time before it listens |
 //! | `IGNORE_TERM=1` | SIGTERM does not end it |
@@ -29,10 +30,10 @@ mod ledger;
 mod rows;
 mod sockets;
 
-use holdfast_tests::harness::OVERLAP;
+use holdfast_tests::harness::{OVERLAP, open_shared};
 use nix::sys::signal::{SigSet, Signal};
 use nix::time::{ClockId, clock_gettime};
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::os::fd::AsRawFd;
@@ -140,7 +141,7 @@ fn answer(stream: &TcpStream, instance: &str) -> std::io::Result<()> {
         sleep(EVENT_DELAY);
     }
     if let (Ok(file), Some(path)) = (std::env::var("REQUESTS"), head.split(' ').nth(1)) {
-        OpenOptions::new().create(true).append(true).open(file)?.write_all(format!("{path}\n").as_bytes())?;
+        open_shared(file)?.write_all(format!("{path}\n").as_bytes())?;
         match path {
             "/hang" => sleep(Duration::MAX),
             "/crash" => exit(1),
@@ -243,14 +244,12 @@ fn main() {
         writeln!(std::io::stdout(), "{line}").expect("standard output");
     }
 
-    let journal = OpenOptions::new().create(true).append(true).open(env("JOURNAL")).expect("the journal");
+    let journal = open_shared(env("JOURNAL")).expect("the journal");
     let instance =
         std::fs::read_to_string("/proc/sys/kernel/random/uuid").expect("a random name").trim().to_owned();
     let life = Arc::new(Life { journal: Mutex::new(journal), instance });
 
-    let dir = env("LOCKDIR");
-    std::fs::create_dir_all(&dir).expect("the directory of locks");
-    let lock = File::create(Path::new(&dir).join(lock_name())).expect("the lock file");
+    let lock = open_shared(Path::new(&env("LOCKDIR")).join(lock_name())).expect("the lock file");
     if lock.try_lock().is_err() {
         life.write(OVERLAP);
         exit(EXIT_OVERLAP);
