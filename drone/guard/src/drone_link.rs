@@ -23,6 +23,7 @@ use nix::errno::Errno;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
+use std::net::Shutdown;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -77,6 +78,14 @@ pub(super) fn report(report: &Report) {
     {
         log_line(&format!("the outcome is not written: {e}"));
     }
+}
+
+/// Tells the drone that this process has written its last file, so that the drone need not wait for its exit.
+/// That takes as long as the kernel needs to free the files of a sandbox.
+pub(super) fn hang_up() {
+    holdfast_logging::flush();
+    let _ = told().drone.take().map(|drone| drone.shutdown(Shutdown::Write));
+    let _ = File::options().write(true).open("/dev/null").map(nix::unistd::dup2_stdout);
 }
 
 fn send(told: &mut Told, line: &str) {
@@ -224,6 +233,7 @@ impl Input {
             backend: backend.to_owned(),
             update: arm.update,
             container: arm.container.clone(),
+            isolated_port: arm.port.map(|address| address.port()),
         });
         let listen = || -> io::Result<UnixListener> {
             let listener = bind(dir, SOCKET)?;

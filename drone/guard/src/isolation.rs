@@ -12,8 +12,9 @@
 //!
 //! This is done in the backend's own mount namespace, between fork and exec, so every step is a system call alone. A backend
 //! that runs as root loses the rights with which it could undo its mounts, or go round them through its namespace's init,
-//! which has the machine's: see [`WITHHELD`]. The guard also listens to nothing in its backend's PID namespace.
+//! which has the machine's: see [`capabilities`]. The guard also listens to nothing in its backend's PID namespace.
 
+use crate::capabilities;
 use crate::start_error::SetupStage;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open, openat};
@@ -33,28 +34,6 @@ const HIDING_FLAGS: libc::c_ulong = libc::MS_NOSUID | libc::MS_NODEV | libc::MS_
 const OPEN_TREE_FLAGS: libc::c_uint = 1 | (libc::O_CLOEXEC | libc::AT_EMPTY_PATH) as libc::c_uint;
 /// `move_mount(2)`: the source is the descriptor itself.
 const MOVE_MOUNT_F_EMPTY_PATH: libc::c_uint = 4;
-
-/// Capabilities that no backend has: `CAP_DAC_READ_SEARCH`, which opens files by handles wherever they are mounted;
-/// `CAP_SYS_PTRACE`, which leads to the files and the memory of other processes; `CAP_SYS_ADMIN`, which undoes mounts.
-const WITHHELD: [u32; 3] = [2, 19, 21];
-/// Version of the layout of [`CapabilityHeader`] and [`Capabilities`] (`_LINUX_CAPABILITY_VERSION_3`).
-const CAPABILITY_VERSION: u32 = 0x2008_0522;
-
-/// As capget(2) has it.
-#[repr(C)]
-struct CapabilityHeader {
-    version: u32,
-    pid: libc::c_int,
-}
-
-/// 32 capabilities, a bit for each.
-#[repr(C)]
-#[derive(Clone, Copy, Default)]
-struct Capabilities {
-    effective: u32,
-    permitted: u32,
-    inheritable: u32,
-}
 
 /// The mounts to make for one backend.
 #[derive(Debug)]
@@ -192,56 +171,19 @@ impl Isolation {
         }
         // The drone's working directory may be a hidden one, and a `cwd` of `/proc/self/cwd` would keep it.
         change_dir(c"/")?;
-        give_up_capabilities()
+        capabilities::withhold_for_mounts()
     }
-}
-
-/// Gives up all capabilities, and the rights that setuid programs and file capabilities give. A change of user alone keeps the
-/// ambient capabilities of a drone that is not root. Async-signal-safe.
-pub(super) fn give_up_privileges() -> io::Result<()> {
-    nix::sys::prctl::set_no_new_privs()?;
-    let mut header = CapabilityHeader { version: CAPABILITY_VERSION, pid: 0 };
-    let none = [Capabilities::default(); 2];
-    // SAFETY: a header, and as many sets as its version has.
-    check(unsafe { libc::syscall(libc::SYS_capset, &raw mut header, none.as_ptr()) }).map(drop)
-}
-
-/// Gives up what is [`WITHHELD`], for this process and all that it executes.
-fn give_up_capabilities() -> io::Result<()> {
-    let (yes, none): (libc::c_ulong, libc::c_ulong) = (1, 0);
-    for capability in WITHHELD {
-        // SAFETY: integers alone.
-        let given_up =
-            unsafe { libc::prctl(libc::PR_CAPBSET_DROP, libc::c_ulong::from(capability), none, none, none) };
-        if given_up != 0 {
-            // It takes `CAP_SETPCAP`. Without it, no program is to give back what is taken below.
-            // SAFETY: integers alone.
-            check(unsafe { libc::prctl(libc::PR_SET_NO_NEW_PRIVS, yes, none, none, none) }.into())?;
-        }
-    }
-    let mut header = CapabilityHeader { version: CAPABILITY_VERSION, pid: 0 };
-    let mut all = [Capabilities::default(); 2];
-    // SAFETY: a header, and as many sets as its version has.
-    check(unsafe { libc::syscall(libc::SYS_capget, &raw mut header, all.as_mut_ptr()) })?;
-    let [low, _] = &mut all;
-    for capability in WITHHELD {
-        for set in [&mut low.effective, &mut low.permitted, &mut low.inheritable] {
-            *set &= !(1 << capability);
-        }
-    }
-    // SAFETY: as above.
-    check(unsafe { libc::syscall(libc::SYS_capset, &raw mut header, all.as_ptr()) }).map(drop)
 }
 
 /// Gives this process a mount namespace whose changes stay in it.
-fn own_mounts() -> io::Result<()> {
+pub(super) fn own_mounts() -> io::Result<()> {
     // SAFETY: a flag alone.
     check(unsafe { libc::unshare(libc::CLONE_NEWNS) }.into())?;
     mount(None, c"/", None, libc::MS_REC | libc::MS_SLAVE, None)
 }
 
 /// Shows the processes of this process's own PID namespace in `/proc`.
-fn mount_proc() -> io::Result<()> {
+pub(super) fn mount_proc() -> io::Result<()> {
     let flags = libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC;
     mount(Some(c"proc"), c"/proc", Some(c"proc"), flags, None)
 }
@@ -274,7 +216,7 @@ pub(super) fn change_dir(path: &CStr) -> io::Result<()> {
     check(unsafe { libc::chdir(path.as_ptr()) }.into()).map(drop)
 }
 
-fn mount(
+pub(super) fn mount(
     source: Option<&CStr>,
     target: &CStr,
     kind: Option<&CStr>,
@@ -314,7 +256,9 @@ pub fn probe_host_name() -> io::Result<()> {
 }
 
 /// `step` must be async-signal-safe.
-fn try_in_child(step: impl FnMut() -> io::Result<()> + Send + Sync + 'static) -> io::Result<ExitStatus> {
+pub(super) fn try_in_child(
+    step: impl FnMut() -> io::Result<()> + Send + Sync + 'static,
+) -> io::Result<ExitStatus> {
     let mut command = Command::new("/proc/self/exe");
     // A guard without anything to do.
     command.arg(crate::GUARD_ARGUMENT).stdin(Stdio::piped()).stdout(Stdio::null());

@@ -1,14 +1,15 @@
 //! What a process goes through between fork and exec to become a part of the backend. The backend's main process and each
 //! [command](crate::commands) take the same steps.
 
-use crate::Arm;
 use crate::clock::boot_ms;
-use crate::isolation::{Isolation, change_dir, give_up_privileges, set_host_name, show_own_processes};
+use crate::isolation::{Isolation, change_dir, set_host_name, show_own_processes};
 use crate::open_files::OpenFiles;
-use crate::pid_namespace::Container;
+use crate::pid_namespace::{Container, join_namespace, leave_namespace};
 use crate::resource_limits::BackendGroups;
+use crate::sandbox::SandboxEntrance;
 use crate::start_error::SetupStage;
 use crate::user::Credentials;
+use crate::{Arm, capabilities};
 use nix::errno::Errno;
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, SigmaskHow, Signal, sigprocmask};
@@ -22,6 +23,8 @@ pub(crate) struct Launch {
     groups: Option<BackendGroups>,
     /// Absent in a namespace, where a process cannot see its parent, and need not: init is bound to the guard.
     parent: Option<Pid>,
+    /// Takes the place of `isolation` and `host_name`.
+    sandbox: Option<SandboxEntrance>,
     isolation: Option<Isolation>,
     host_name: Option<String>,
     /// The backend's own directory is entered before the user changes, and the rest of the way after.
@@ -45,8 +48,20 @@ fn isolation(arm: &Arm) -> io::Result<Option<Isolation>> {
     }
 }
 
+fn sandbox(
+    arm: &Arm,
+    container: &Container,
+    user: Option<&Credentials>,
+) -> io::Result<Option<SandboxEntrance>> {
+    let Some(sandbox) = &arm.sandbox else { return Ok(None) };
+    leave_namespace(container);
+    let built = SandboxEntrance::build(arm, sandbox, user);
+    join_namespace(container)?;
+    built.map(Some).map_err(|e| io::Error::other(format!("it cannot be isolated: {e}")))
+}
+
 impl Launch {
-    /// Creates the backend's cgroups, and gives its directory to its user.
+    /// Creates the backend's cgroups and its sandbox, and gives its directory to its user.
     pub fn prepare(arm: &Arm, container: &Container) -> io::Result<Self> {
         let groups = arm.limits.as_ref().map(|limits| limits.make_groups(arm.files.is_some())).transpose()?;
         let isolation = isolation(arm)?;
@@ -66,6 +81,7 @@ impl Launch {
         Ok(Self {
             groups,
             parent: (!matches!(container, Container::Namespace(_))).then(Pid::this),
+            sandbox: sandbox(arm, container, user.as_ref())?,
             isolation,
             host_name: arm.host_name.clone(),
             own_dir: text(own.map(|(own, _)| own))?,
@@ -76,6 +92,26 @@ impl Launch {
         })
     }
 
+    /// The variables that the backend has unless [`Arm::env`] sets them.
+    pub fn default_env(&self) -> impl Iterator<Item = (String, String)> {
+        self.sandbox.iter().flat_map(|sandbox| sandbox.account.env())
+    }
+
+    fn enter_namespaces(&self) -> io::Result<()> {
+        if let Some(sandbox) = &self.sandbox {
+            return sandbox.enter();
+        }
+        if let Some(name) = &self.host_name {
+            set_host_name(name)?;
+        }
+        match &self.isolation {
+            Some(isolation) => isolation.enter()?,
+            None if self.parent.is_none() => show_own_processes(),
+            None => {}
+        }
+        capabilities::withhold_for_network()
+    }
+
     /// Fails with `ETIME` if `start_before` has passed by its end. Async-signal-safe.
     pub fn enter(&self, start_before: i64) -> io::Result<()> {
         if let Some(groups) = &self.groups {
@@ -83,14 +119,7 @@ impl Launch {
         }
         setsid()?;
         die_with(self.parent)?;
-        if let Some(name) = &self.host_name {
-            SetupStage::Isolation.mark(set_host_name(name))?;
-        }
-        match &self.isolation {
-            Some(isolation) => SetupStage::Isolation.mark(isolation.enter())?,
-            None if self.parent.is_none() => show_own_processes(),
-            None => {}
-        }
+        SetupStage::Isolation.mark(self.enter_namespaces())?;
         // Where the data directory is not hidden, another user cannot pass through it.
         if let Some(own) = &self.own_dir {
             SetupStage::WorkingDirectory.mark(change_dir(own))?;
@@ -101,7 +130,7 @@ impl Launch {
             die_with(self.parent)?;
         }
         if self.is_user_forced {
-            SetupStage::User.mark(give_up_privileges())?;
+            SetupStage::User.mark(capabilities::keep_only(capabilities::NONE))?;
         }
         if let Some(rest) = &self.rest_of_cwd {
             SetupStage::WorkingDirectory.mark(change_dir(rest))?;

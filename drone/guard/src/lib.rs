@@ -32,12 +32,14 @@
 //! 9. A command that a drone runs in the backend counts as started by the backend: see the module `commands`.
 //!
 //! A container is held the same way, but is no child of its guard: see the module `container`.
+//! For what `--isolate-backends` adds, see the modules `sandbox` and `network`.
 //!
 //! Without the right to make a PID namespace (not root) the guard is a child subreaper and kills all its descendants
 //! instead, and a watchdog beside it does so at the deadline in init's place. Then 3 holds for the
 //! backend's main process only; the drone finds the others by their environment. [`Containment`] says who may run so.
 
 mod alarm;
+mod capabilities;
 mod clock;
 mod command_cgroup;
 mod commands;
@@ -56,12 +58,14 @@ mod job;
 mod launch;
 mod log;
 mod main_loop;
+mod network;
 pub mod open_files;
 pub mod output;
 mod pid_namespace;
 pub mod precedence;
 pub mod processes;
 mod resource_limits;
+mod sandbox;
 mod start_error;
 mod stop;
 mod timeline;
@@ -78,11 +82,13 @@ pub use holdfast_types::guard::{EndNow, OUTCOME_VERSION, OutcomeHead, Report, Up
 pub use isolation::{probe, probe_host_name};
 pub use job::{Job, Method};
 pub use main_loop::main;
+pub use network::{HeldNamespace, NamespacePath};
 pub use pid_namespace::{INIT_NAME, LAST_PID_FILE};
 pub use resource_limits::{
-    ResourceLimits, lift_cpu_limit, machine_tasks_max, memory_cgroup_of, own_memory_cgroups, prepare_groups,
-    remove_groups,
+    ISOLATED_PROCESSES_DEFAULT, ResourceLimits, lift_cpu_limit, machine_tasks_max, memory_cgroup_of,
+    own_memory_cgroups, prepare_groups, remove_groups,
 };
+pub use sandbox::{ACCOUNT_NAME, Account, Sandbox, TERMINALS, ipc_limits, probe_sandbox, scratch_bytes};
 pub use stop::{STOP_MAX, Stopper};
 pub use timeline::{Timeline, TimelineStep};
 pub use user::Credentials;
@@ -92,6 +98,7 @@ use open_files::OpenFiles;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 /// Name of a backend's own directory, beside the control files.
@@ -165,6 +172,19 @@ pub struct Arm {
     /// Its host name, if not the machine's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_name: Option<String>,
+    /// The network namespace through which the drone routes isolated backends. The guard only keeps it alive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub router: Option<NamespacePath>,
+    /// The network namespace of its `sandbox`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<NamespacePath>,
+    /// The machine's address that is forwarded to an isolated backend. The guard reserves it, since no
+    /// socket of the backend does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<SocketAddr>,
+    /// Gives a process backend a machine of its own. Requires `network`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sandbox: Option<Sandbox>,
     /// Whether drones can run further commands in the backend.
     #[serde(default)]
     pub takes_commands: bool,
@@ -220,6 +240,9 @@ pub struct Hello {
     /// The container, if it is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<ContainerTarget>,
+    /// The number of [`Arm::port`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub isolated_port: Option<u16>,
 }
 
 impl Arm {

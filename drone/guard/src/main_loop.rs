@@ -5,7 +5,7 @@ use crate::clock::{BootTimer, boot_ms};
 use crate::commands::{Commands, Surroundings};
 use crate::container;
 use crate::deadline::SharedDeadline;
-use crate::drone_link::{Input, report};
+use crate::drone_link::{Input, hang_up, report};
 use crate::freezer::Freezer;
 use crate::launch::Launch;
 use crate::log::log_line;
@@ -17,7 +17,7 @@ use crate::resource_limits::{ResourceLimits, lift_cpu_limit, remove_groups};
 use crate::start_error;
 use crate::stop::StopSocket;
 use crate::timeline::{Timeline, TimelineStep};
-use crate::{Arm, Containment, Job, Method, Report, Streams, tracer};
+use crate::{Arm, Containment, Job, Method, Report, Streams, network, tracer};
 use holdfast_types::lease::KILL_MS_MAX;
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, SigmaskHow, Signal, sigprocmask};
@@ -77,6 +77,11 @@ fn run(streams: Streams) -> io::Result<()> {
     }
     arm.update = input.armed(arm.update);
     let backend = std::env::args().nth(2).unwrap_or_default();
+    // First, so that a later drone that finds this guard finds the namespaces too.
+    let _port = network::hold(&arm).inspect_err(|e| {
+        report(&Report::NotStarted { late: false, problem: format!("its network: {e}") });
+        report(&Report::Gone);
+    })?;
     input.listen(&backend, &arm);
     let stops = StopSocket::bind(&arm);
     if let Some(target) = arm.container.take() {
@@ -235,6 +240,9 @@ impl Guard {
                     remove_groups(&limits.group);
                 }
                 report(&Report::Gone);
+                if self.arm.sandbox.is_some() {
+                    hang_up();
+                }
                 return Ok(());
             }
             if self.killing {
@@ -281,6 +289,9 @@ impl Guard {
         }
         let start_before = self.timeline.start_before();
         let launch = Arc::new(Launch::prepare(&self.arm, &self.container).map_err(NotStarted::from_io)?);
+        for (name, value) in launch.default_env() {
+            self.arm.env.entry(name).or_insert(value);
+        }
         let mut command = self.command(output).map_err(NotStarted::from_io)?;
         self.launch = Some(Arc::clone(&launch));
         // SAFETY: only async-signal-safe calls between fork and exec.

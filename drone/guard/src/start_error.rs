@@ -93,6 +93,9 @@ fn missing_part(arm: &Arm) -> Option<String> {
     if !is_own && arm.hide.as_ref().is_some_and(|hidden| program.starts_with(hidden)) {
         return Some("No such file or directory (backends do not see the drone's --data-dir)".to_owned());
     }
+    if arm.sandbox.is_some() && !is_own && program.starts_with("/run") {
+        return Some("No such file or directory (an isolated backend has its own /run)".to_owned());
+    }
     let mut start = Vec::new();
     File::open(program).ok()?.take(FIRST_LINE_BYTES_MAX).read_to_end(&mut start).ok()?;
     let interpreter = start.strip_prefix(b"#!").map(|line| {

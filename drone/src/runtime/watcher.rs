@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::io::AsyncBufReadExt;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 /// A guard that was told to kill and has not finished within half of the time allowed for a kill, or this, is killed
@@ -60,7 +60,7 @@ impl Watcher<'_> {
         mut told: Desired,
         held: &mut impl Held,
     ) -> Ended {
-        let Guard { mut process, known, mut input, output, arm_line, acknowledges } = guard;
+        let Guard { mut process, known, mut input, output, arm_line, acknowledges, .. } = guard;
         let mut lines = output.lines();
         let mut said = Ended { gone: false, exited: false };
         let mut unsent = arm_line;
@@ -129,9 +129,14 @@ impl Watcher<'_> {
             warn!(backend = self.backend, "the guard has died: ending what is left of the backend");
             // It may be stopped, or have closed its output: it must not start anything any more.
             self.kill(&mut process);
-        } else if timeout(GUARD_PATIENCE_MAX, process.wait()).await.is_err() {
-            // It has only its files left to write, and may not even die while the disk hangs. The key need not wait for that.
-            self.kill(&mut process);
+        } else {
+            // It has only its files left to write, and closes its output then. The key need not wait for a
+            // disk that hangs, nor for the guard's exit, in which the kernel frees the backend's sandbox.
+            tokio::select! {
+                _ = process.wait() => {}
+                _ = lines.next_line() => {}
+                () = sleep(GUARD_PATIENCE_MAX) => self.kill(&mut process),
+            }
             tokio::spawn(async move { drop((process.wait().await, known)) });
             return said;
         }

@@ -3,7 +3,7 @@
 use crate::data_dir::BackendsDir;
 use crate::runtime::command::{CommandStreams, OutputPiece, PIECE_BYTES_MAX, RunningCommand};
 use holdfast_api::exec::{ExecRequest, TerminalSize};
-use holdfast_guard::{COMMAND_SOCKET, CommandReport, CommandRequest, line, path_in};
+use holdfast_guard::{COMMAND_SOCKET, CommandReport, CommandRequest, TERMINALS, line, path_in};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use std::convert::Infallible;
 use std::fs::File;
@@ -39,10 +39,15 @@ impl Ends {
         Ok(Self { theirs, input: input.into(), stdout: stdout.into(), stderr: Some(stderr.into()) })
     }
 
-    fn of_terminal(size: TerminalSize) -> io::Result<Self> {
-        let mut options = File::options();
-        let master =
-            OwnedFd::from(options.read(true).write(true).custom_flags(libc::O_NOCTTY).open("/dev/ptmx")?);
+    /// `dir` is the backend's directory, so this may wait for the disk.
+    fn of_terminal(dir: &File, size: TerminalSize) -> io::Result<Self> {
+        let of_sandbox = path_in(dir, TERMINALS);
+        let ptmx = if of_sandbox.is_symlink() { of_sandbox } else { "/dev/ptmx".into() };
+        let opened = File::options().read(true).write(true).custom_flags(libc::O_NOCTTY).open(ptmx);
+        let master = OwnedFd::from(opened.map_err(|e| match e.kind() {
+            ErrorKind::StorageFull => io::Error::other("the backend or its machine has too many terminals"),
+            _ => e,
+        })?);
         let flags = libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC;
         // SAFETY: an open descriptor. The second call returns a new one, which no one else owns, or -1.
         let slave = unsafe {
@@ -128,8 +133,10 @@ pub(super) async fn start(
             "the backend has not started yet, has ended, or was started by a drone before version 0.5 or with --no-exec ({e})"
         ))
     })?);
-    let Ends { theirs, input, stdout, stderr } =
-        request.terminal.map_or_else(Ends::of_pipes, Ends::of_terminal)?;
+    let Ends { theirs, input, stdout, stderr } = match request.terminal {
+        Some(size) => spawn_blocking(move || Ends::of_terminal(&dir, size)).await??,
+        None => Ends::of_pipes()?,
+    };
     let terminal = request.terminal.map(|_| stdout.try_clone()).transpose()?;
     let streams = theirs.each_ref().map(AsRawFd::as_raw_fd);
     let request = CommandRequest { command: request.command, streams, is_terminal: terminal.is_some() };

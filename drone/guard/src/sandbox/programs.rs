@@ -1,0 +1,56 @@
+//! What a backend needs of the machine's `/tmp`, `/var/tmp` and `/run` because its program lies there.
+
+use crate::Arm;
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Component, Path, PathBuf};
+
+/// The entry of `/tmp` or `/var/tmp` that contains `path`. Showing all of it keeps a program's libraries
+/// beside it, and the permissions of the directories on the way.
+fn top_entry(path: &Path) -> Option<PathBuf> {
+    ["/tmp", "/var/tmp"].into_iter().find_map(|dir| {
+        match path.strip_prefix(dir).ok()?.components().next()? {
+            Component::Normal(name) => Some(Path::new(dir).join(name)),
+            _ => None,
+        }
+    })
+}
+
+/// The paths to show read-only to a backend of this user, outer ones first.
+pub(super) fn needed(arm: &Arm, uid: u32) -> BTreeSet<PathBuf> {
+    // The drone's own, which only the operator can set: `/run` has the machine's sockets.
+    let search_path: Vec<PathBuf> = std::env::var_os("PATH").iter().flat_map(std::env::split_paths).collect();
+    let in_run = search_path.iter().filter(|dir| dir.parent().is_some_and(|above| above.starts_with("/run")));
+
+    let program_and_script = arm.command.iter().filter(|word| !word.starts_with('-')).take(2);
+    let files = program_and_script.map(PathBuf::from).filter(|path| path.is_absolute() && path.is_file());
+    let is_hidden = |path: &PathBuf| {
+        let mut hidden = [&arm.hide, &arm.mount_base, &arm.mount, &arm.files_at].into_iter().flatten();
+        hidden.any(|dir| path.starts_with(dir))
+    };
+    let named: Vec<PathBuf> =
+        files.chain(std::path::absolute(&arm.cwd)).filter(|it| !is_hidden(it)).collect();
+    let resolved: Vec<PathBuf> = named.iter().flat_map(|path| path.canonicalize()).collect();
+    // What the backends' user owns there was left by a backend that was not isolated.
+    let is_operators = |entry: &PathBuf| {
+        let is_leftover = |owner| uid != 0 && owner == uid && arm.is_user_forced;
+        entry
+            .symlink_metadata()
+            .is_ok_and(|found| (found.is_dir() || found.is_file()) && !is_leftover(found.uid()))
+    };
+    let in_tmp = named.iter().chain(&resolved).chain(&search_path).filter_map(|path| top_entry(path));
+    in_tmp.filter(is_operators).chain(in_run.filter(|dir| dir.is_dir()).cloned()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn neither_all_of_tmp_nor_anything_outside_is_an_entry() {
+        assert_eq!(top_entry("/tmp/app/bin/server".as_ref()), Some("/tmp/app".into()));
+        for path in ["/tmp", "/tmp/.", "/tmp/../run", "/tmpx/a", "/run/postgresql"] {
+            assert_eq!(top_entry(path.as_ref()), None, "{path}");
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Closes two interfaces of the kernel that a sandbox's namespaces do not divide: keyrings, which belong to
+//! a user, and vsock, which leads past the network's filter. Both fail as on a kernel without them.
+
+use libc::{BPF_ABS, BPF_ALU, BPF_AND, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET, sock_filter};
+use nix::errno::Errno;
+use std::io;
+
+/// The numbers of system calls in one ABI. A process can also use the 32-bit ABI of its machine.
+struct Abi {
+    /// `AUDIT_ARCH_…`.
+    arch: u32,
+    /// `request_key` and `keyctl` are the next two.
+    add_key: u32,
+    socket: u32,
+}
+
+const X86_64: Abi = Abi { arch: 0xC000_003E, add_key: 248, socket: 41 };
+const I386: Abi = Abi { arch: 0x4000_0003, add_key: 286, socket: 359 };
+const AARCH64: Abi = Abi { arch: 0xC000_00B7, add_key: 217, socket: 198 };
+const ARM: Abi = Abi { arch: 0x4000_0028, add_key: 309, socket: 281 };
+/// The x32 ABI has the numbers of x86-64 with this bit.
+const X32_BIT: u32 = 0x4000_0000;
+
+/// Offsets in `struct seccomp_data`.
+const NUMBER: u32 = 0;
+const ARCH: u32 = 4;
+const FIRST_ARGUMENT: u32 = 16;
+
+fn statement(code: u32, k: u32) -> sock_filter {
+    sock_filter { code: code as u16, jt: 0, jf: 0, k }
+}
+
+fn skip_if(value: u32, count: u8) -> sock_filter {
+    sock_filter { jt: count, ..statement(BPF_JMP | BPF_JEQ, value) }
+}
+
+fn skip_unless(value: u32, count: u8) -> sock_filter {
+    sock_filter { jf: count, ..statement(BPF_JMP | BPF_JEQ, value) }
+}
+
+pub(super) struct SyscallFilter(Vec<sock_filter>);
+
+impl SyscallFilter {
+    pub fn new() -> Self {
+        let load = |offset| statement(BPF_LD | BPF_ABS, offset);
+        let fail = |errno: Errno| statement(BPF_RET, libc::SECCOMP_RET_ERRNO | errno as u32);
+        let allow = statement(BPF_RET, libc::SECCOMP_RET_ALLOW);
+        let mut program = vec![load(ARCH)];
+        for abi in if cfg!(target_arch = "aarch64") { [AARCH64, ARM] } else { [X86_64, I386] } {
+            let rules = [
+                load(NUMBER),
+                statement(BPF_ALU | BPF_AND, !X32_BIT),
+                skip_if(abi.add_key, 2),
+                skip_if(abi.add_key + 1, 1),
+                skip_unless(abi.add_key + 2, 1),
+                fail(Errno::ENOSYS),
+                skip_unless(abi.socket, 3),
+                load(FIRST_ARGUMENT),
+                skip_unless(libc::AF_VSOCK as u32, 1),
+                fail(Errno::EAFNOSUPPORT),
+                allow,
+            ];
+            program.push(skip_unless(abi.arch, rules.len() as u8));
+            program.extend(rules);
+        }
+        // On any other architecture the probe fails.
+        program.push(statement(BPF_RET, libc::SECCOMP_RET_KILL_PROCESS));
+        Self(program)
+    }
+
+    /// Async-signal-safe.
+    pub fn apply(&self) -> io::Result<()> {
+        let program = libc::sock_fprog { len: self.0.len() as u16, filter: self.0.as_ptr().cast_mut() };
+        // Otherwise kernels before 5.16 turn on mitigations that slow the backend down.
+        let flags = libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
+        // SAFETY: a valid program with its length, which the kernel only reads.
+        Errno::result(unsafe {
+            libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &raw const program)
+        })?;
+        Ok(())
+    }
+}

@@ -1,0 +1,86 @@
+//! The kernel's calls for trees of mounts.
+
+use super::Context;
+use nix::NixPath;
+use nix::errno::Errno;
+use nix::fcntl::{AT_FDCWD, OFlag, openat};
+use nix::sys::stat::{Mode, fstat};
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::path::Path;
+
+/// `MOUNT_ATTR_…`.
+pub(super) const READ_ONLY: u64 = 1;
+pub(super) const NO_SETUID: u64 = 2;
+pub(super) const NO_DEVICES: u64 = 4;
+const OPEN_TREE_CLONE: libc::c_int = 1;
+const MOVE_MOUNT_F_EMPTY_PATH: libc::c_uint = 4;
+
+/// Sets attributes on a mount and all below it.
+pub(super) fn restrict(mount: impl AsFd, attributes: u64) -> io::Result<()> {
+    // `struct mount_attr`, whose first field is what to set.
+    let change = [attributes, 0, 0, 0];
+    let flags = libc::AT_EMPTY_PATH | libc::AT_RECURSIVE;
+    let fd = mount.as_fd().as_raw_fd();
+    // SAFETY: an open descriptor, a valid C string, and a struct with its size.
+    Errno::result(unsafe {
+        libc::syscall(libc::SYS_mount_setattr, fd, c"".as_ptr(), flags, change.as_ptr(), size_of_val(&change))
+    })
+    .context("mount_setattr (Linux 5.12)")
+    .map(drop)
+}
+
+/// A copy of a file or directory with the mounts below it, which is mounted nowhere yet.
+pub(super) struct MountTree(OwnedFd);
+
+impl MountTree {
+    pub fn of(path: impl AsRef<Path>) -> io::Result<Self> {
+        Self::at(AT_FDCWD, path.as_ref()).context(path.as_ref().display())
+    }
+
+    /// For a directory in whose path another backend could have put a link since the drone checked it.
+    pub fn without_links(path: &Path) -> io::Result<Self> {
+        // Not `openat2`, which systemd's `RestrictSUIDSGID=` forbids.
+        let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+        let step = |dir: OwnedFd, name| openat(dir, name, flags, Mode::empty());
+        let dir = path.iter().try_fold(File::open("/")?.into(), step).context(path.display())?;
+        Self::at(dir, "".as_ref())
+    }
+
+    pub fn at(dir: impl AsFd, path: &Path) -> io::Result<Self> {
+        let flags = OPEN_TREE_CLONE | libc::O_CLOEXEC | libc::AT_EMPTY_PATH | libc::AT_RECURSIVE;
+        // SAFETY: an open descriptor and a valid C string.
+        let fd = Errno::result(path.with_nix_path(|path| unsafe {
+            libc::syscall(libc::SYS_open_tree, dir.as_fd().as_raw_fd(), path.as_ptr(), flags)
+        })?)?;
+        // SAFETY: the descriptor is new, and no one else owns it.
+        Ok(Self(unsafe { OwnedFd::from_raw_fd(fd as RawFd) }))
+    }
+
+    pub fn restricted(self, attributes: u64) -> io::Result<Self> {
+        restrict(&self.0, attributes).map(|()| self)
+    }
+
+    /// Mounts it on `target`. If that is a link, the link itself is covered.
+    pub fn cover(self, target: impl AsRef<Path>) -> io::Result<()> {
+        let target = target.as_ref();
+        let fd = self.0.as_raw_fd();
+        let flags = MOVE_MOUNT_F_EMPTY_PATH;
+        // SAFETY: an open descriptor and valid C strings.
+        let moved = target.with_nix_path(|to| unsafe {
+            libc::syscall(libc::SYS_move_mount, fd, c"".as_ptr(), libc::AT_FDCWD, to.as_ptr(), flags)
+        })?;
+        Errno::result(moved).context(target.display()).map(drop)
+    }
+
+    /// Like [`Self::cover`], but creates `target` and the directories above it if they are missing.
+    pub fn show(self, target: &Path) -> io::Result<()> {
+        if fstat(&self.0)?.st_mode & libc::S_IFMT == libc::S_IFDIR {
+            fs::create_dir_all(target).context(target.display())?;
+        } else {
+            File::create_new(target).context(target.display())?;
+        }
+        self.cover(target)
+    }
+}
