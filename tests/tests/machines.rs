@@ -4,6 +4,8 @@ mod certificates;
 mod checks;
 mod day_two;
 mod files;
+mod isolation;
+mod isolation_settings;
 mod members;
 mod restore;
 mod site;

@@ -29,7 +29,7 @@ impl Namespace {
     }
 
     /// Gives this file as `/etc/resolv.conf` to all processes that are started in this namespace from now on.
-    pub(crate) fn set_resolv_conf(&self, path: &Path) {
+    pub fn set_resolv_conf(&self, path: &Path) {
         let path = CString::new(path.as_os_str().as_bytes()).expect("a path without NUL");
         self.resolv_conf.set(path).expect("one resolv.conf for a namespace");
     }

@@ -3,14 +3,14 @@
 use holdfast_api::ControllerUrl;
 use holdfast_client::{Client, ClientTls, RequestOptions};
 use holdfast_tests::harness::{
-    LONG, PortBlock, binary, command, files_below, kill_writers_below, wait_slowly,
+    LONG, Namespace, PortBlock, binary, command, files_below, kill_writers_below, wait_slowly,
 };
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -43,10 +43,11 @@ impl Site {
     pub fn machine(&self, name: &str, host: u8) -> Machine {
         let dir = tempfile::Builder::new().prefix(name).tempdir_in(&self.dir).unwrap().keep();
         fs::set_permissions(&dir, Permissions::from_mode(0o755)).unwrap();
-        let address = Ipv4Addr::new(127, self.network[0], self.network[1], host);
+        let address = IpAddr::from([127, self.network[0], self.network[1], host]);
         Machine {
             name: name.to_owned(),
             address,
+            namespace: None,
             dir,
             printed: Value::Null,
             variables: self.variables,
@@ -57,7 +58,9 @@ impl Site {
 
 pub struct Machine {
     pub name: String,
-    pub address: Ipv4Addr,
+    pub address: IpAddr,
+    /// Where its programs run, unless that is the test's own network.
+    pub namespace: Option<Namespace>,
     pub dir: PathBuf,
     /// The output of `init` or `join`.
     pub printed: Value,
@@ -98,7 +101,7 @@ impl Machine {
 
     /// A command that takes `--dir`. The words are separated by spaces.
     pub fn local(&self, words: &str) -> Command {
-        let mut holdfast = command(&binary("holdfast"), None);
+        let mut holdfast = command(&binary("holdfast"), self.namespace.as_ref());
         holdfast.args(words.split_whitespace()).arg("--dir").arg(&self.dir);
         holdfast
     }
@@ -150,7 +153,7 @@ impl Machine {
 
     /// The command line with the settings that the machine was given.
     pub fn cli_command(&self, words: &str) -> Command {
-        let mut holdfast = command(&binary("holdfast"), None);
+        let mut holdfast = command(&binary("holdfast"), self.namespace.as_ref());
         holdfast.env("HOLDFAST_CLI_CONFIG", self.file("cli.toml")).args(words.split_whitespace());
         holdfast
     }
@@ -184,7 +187,7 @@ impl Machine {
     pub fn unit(&self, unit: &str) -> Option<Command> {
         let (units, prefix) = (self.printed["start"].as_array().unwrap(), format!("holdfast-{unit}"));
         let found = units.iter().find(|one| one["unit"].as_str().unwrap().starts_with(&prefix))?;
-        let mut shell = command(Path::new("/bin/sh"), None);
+        let mut shell = command(Path::new("/bin/sh"), self.namespace.as_ref());
         let line = found["command"].as_str().unwrap();
         // The process must be the program itself, so that killing it leaves nothing behind.
         shell.arg("-c").arg(if line.contains("exec ") { line.to_owned() } else { format!("exec {line}") });
@@ -217,6 +220,10 @@ impl Machine {
         let (_, mut child) = self.running.remove(index);
         kill(Pid::from_raw(i32::try_from(child.id()).unwrap()), signal).unwrap();
         child.wait().unwrap();
+    }
+
+    pub fn pid(&self, unit: &str) -> u32 {
+        self.running.iter().find(|(name, _)| name == unit).unwrap().1.id()
     }
 
     pub fn log(&self, unit: &str) -> PathBuf {

@@ -1,0 +1,8 @@
+//! `--isolate-backends` on machines with public addresses, in a network that has no way out.
+
+mod churn;
+mod internet;
+mod lifecycle;
+mod probe;
+mod reach;
+mod setups;
