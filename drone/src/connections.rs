@@ -7,6 +7,7 @@
 //! by the kernel's address translation and are in no table of this machine. So for a container the tables of its own
 //! network namespace are read (`/proc/{pid of its first process}/net`), by its inner port. With a network of the machine
 //! itself (`host`) that is the same table. What another proxy inside the container's namespace keeps open counts.
+//! A process under `--isolate-backends` has a namespace of its own too, and is polled like a container.
 //!
 //! To list one namespace's connections, the kernel walks a hash table that all namespaces share, which takes milliseconds even
 //! if it is empty. So a container's tables are scanned only when its TCP counters, which take microseconds, show a change.
@@ -27,6 +28,8 @@ use tracing::debug;
 
 /// How often connections are polled.
 pub const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Once the scans of a poll have taken this long, it skips the backends that were in use a moment ago.
+const SCANS_BUDGET: Duration = Duration::from_millis(50);
 /// Most rows of one table that are looked at. A machine with more has given nothing to be judged by.
 const ROWS_MAX: usize = 4_000_000;
 /// How long the kernel remembers a closed connection, in milliseconds (`TCP_TIMEWAIT_LEN`).
@@ -197,10 +200,15 @@ impl Polled {
         Self { token, target, probes: ProbeLog::default(), last: Mutex::default() }
     }
 
-    /// The result of the last scan, if it still holds.
-    fn unchanged(&self, counters: Counters) -> Option<PortActivity> {
+    /// What can be said without a scan, in a poll whose scans have taken this long so far.
+    fn without_scan(&self, counters: Counters, scans_took: Duration) -> Option<PortActivity> {
         let (last, usage) = &*self.last.lock();
-        usage.unchanged(Instant::now()).filter(|_| *last == Some(counters))
+        let now = Instant::now();
+        match usage.unchanged(now) {
+            Some(seen) if *last == Some(counters) => Some(seen),
+            _ if scans_took >= SCANS_BUDGET => usage.still_in_use(now),
+            _ => None,
+        }
     }
 }
 
@@ -212,6 +220,7 @@ pub fn poll(backends: &BTreeMap<String, Arc<Polled>>) -> Vec<(String, u64, Optio
         namespaces.entry(polled.target.pid).or_default().push((id, polled));
     }
     let mut found = Vec::with_capacity(backends.len());
+    let mut scans_took = Duration::ZERO;
     for (pid, backends) in namespaces {
         let net = net_of(pid);
         let mut counters = None;
@@ -220,7 +229,7 @@ pub fn poll(backends: &BTreeMap<String, Arc<Polled>>) -> Vec<(String, u64, Optio
             let read = std::fs::read_to_string(net.join("snmp")).ok().and_then(|snmp| Counters::parse(&snmp));
             counters = read
                 .map(|all| Counters { accepted: all.accepted.wrapping_sub(polled.probes.count()), ..all });
-            if let Some(seen) = counters.and_then(|counters| polled.unchanged(counters)) {
+            if let Some(seen) = counters.and_then(|counters| polled.without_scan(counters, scans_took)) {
                 found.push(((*id).clone(), polled.token, Some(seen)));
                 continue;
             }
@@ -230,6 +239,7 @@ pub fn poll(backends: &BTreeMap<String, Arc<Polled>>) -> Vec<(String, u64, Optio
             .inspect_err(|error| debug!("cannot scan the connections in {}: {error}", net.display()))
             .ok();
         let during = begun..Instant::now();
+        scans_took += begun.elapsed();
         for (id, polled) in backends {
             let sockets = scanned.as_ref().and_then(|scanned| scanned.get(&polled.target.port));
             let (last, usage) = &mut *polled.last.lock();

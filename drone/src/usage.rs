@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 const STALLED_MAX: Duration = Duration::from_secs(60);
 /// How long the result of a scan that found connections is reused. The counters do not show every change of a connection.
 const REUSE_MAX: Duration = Duration::from_secs(30);
+/// A connection that was closed this shortly before a scan shows that the backend is in use, in milliseconds.
+const JUST_CLOSED_MS: u64 = 2_000;
 /// How much later than the drone the backend may see a probe's connection close.
 const PROBE_LAG: Duration = Duration::from_millis(500);
 /// Precision of the ages in the kernel's tables.
@@ -95,8 +97,8 @@ pub struct Usage {
     pub scanned_at: Option<Instant>,
     /// When each socket of that scan was first seen. `None` for a stalled one that a probe has left.
     first_seen: HashMap<u64, Option<Instant>>,
-    /// The connections that counted.
-    open: u64,
+    /// What counted.
+    seen: PortActivity,
     /// When to scan again even if the counters show no change.
     rescan_at: Option<Instant>,
 }
@@ -106,7 +108,15 @@ impl Usage {
     pub fn unchanged(&self, now: Instant) -> Option<PortActivity> {
         self.rescan_at
             .is_none_or(|at| now < at)
-            .then_some(PortActivity { open: self.open, closed_ago_ms: None })
+            .then_some(PortActivity { open: self.seen.open, closed_ago_ms: None })
+    }
+
+    /// What to assume in place of a scan, although the counters show a change: a backend that a recent scan
+    /// found in use still is. `None` for any other, since its own connections change the counters too.
+    pub fn still_in_use(&self, now: Instant) -> Option<PortActivity> {
+        let was_in_use = self.seen.open > 0 || self.seen.closed_ago_ms.is_some_and(|ms| ms < JUST_CLOSED_MS);
+        let is_recent = self.scanned_at.is_some_and(|at| now < at + REUSE_MAX);
+        (was_in_use && is_recent).then_some(PortActivity { closed_ago_ms: Some(0), ..self.seen })
     }
 
     /// Takes the result of a scan that ran `during` that time.
@@ -150,10 +160,10 @@ impl Usage {
                 probe.begun + ago <= now + AGE_PRECISION && earliest.is_none_or(|at| probe.lasted_until(at))
             })
         });
-        self.open = open;
+        self.seen = PortActivity { open, closed_ago_ms };
         self.rescan_at =
             if is_certain { (!self.first_seen.is_empty()).then(|| now + REUSE_MAX) } else { Some(now) };
-        PortActivity { open, closed_ago_ms }
+        self.seen
     }
 }
 
@@ -244,5 +254,21 @@ mod tests {
         assert_eq!([1_029_000, 1_031_000].map(|ms| backend.reuses(ms)), [Some(1), None]);
         backend.scan(2_000_000, &[Socket::Changing]);
         assert_eq!(backend.reuses(2_001_000), None);
+    }
+
+    #[test]
+    fn only_a_backend_that_was_lately_in_use_can_do_without_a_scan() {
+        let at = Instant::now();
+        let assumed = |sockets: &[Socket], later: Duration| {
+            let mut usage = Usage::default();
+            usage.scanned(sockets, &(at..at), &[]);
+            usage.still_in_use(at + later).map(|seen| (seen.open, seen.closed_ago_ms))
+        };
+        let soon = Duration::from_secs(1);
+        assert_eq!(assumed(&[Open(1)], soon), Some((1, Some(0))));
+        assert_eq!(assumed(&[Closed { ago_ms: 500 }], soon), Some((0, Some(0))));
+        assert_eq!(assumed(&[Closed { ago_ms: 20_000 }], soon), None);
+        assert_eq!(assumed(&[], soon), None);
+        assert_eq!(assumed(&[Open(1)], REUSE_MAX), None);
     }
 }
