@@ -37,7 +37,7 @@ pub struct AdoptedProcess {
 }
 
 impl AdoptedProcess {
-    fn new(pid: i32) -> io::Result<Self> {
+    pub(crate) fn new(pid: i32) -> io::Result<Self> {
         // SAFETY: an OwnedFd is the same open descriptor until it is dropped.
         let handle = unsafe { AsyncFd::register_with_interest(pidfd(pid)?, Interest::READABLE) }?;
         Ok(Self { pid, handle })

@@ -1,6 +1,7 @@
 //! `holdfast-drone check`: what a drone can and can't guarantee on this machine, as JSON. `holdfast doctor` shows it.
 
 use crate::data_id::{Machine, boot_id};
+use crate::isolation::check_isolation_defaults;
 use crate::run::{ENGINE_KILLS_LOSS, SHARED_USER_LOSS};
 use holdfast_guard::open_files::{BACKENDS_MAX, OpenFiles};
 use holdfast_guard::{probe, processes};
@@ -21,7 +22,7 @@ struct Finding {
 
 /// Prints the findings.
 pub fn check() -> ExitCode {
-    let findings = [isolation(), containers(), reboots(), open_files()];
+    let findings = [hidden_files(), containers(), isolation(), reboots(), open_files()];
     let printed = serde_json::to_string(&findings)
         .map_err(std::io::Error::other)
         .and_then(|json| writeln!(std::io::stdout(), "{json}"));
@@ -43,6 +44,11 @@ pub(crate) fn probe_isolation() -> std::io::Result<()> {
 }
 
 fn isolation() -> Finding {
+    let problem = check_isolation_defaults().err().map(|refusal| refusal.to_string());
+    finding("isolation", problem, "--isolate-backends works on this machine")
+}
+
+fn hidden_files() -> Finding {
     let problem = probe_isolation().err().map(|error| {
         format!("({error}) run the drone as root with CAP_SYS_ADMIN; with --shared-user instead, {SHARED_USER_LOSS}")
     });

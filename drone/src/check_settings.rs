@@ -8,12 +8,13 @@ use crate::config::{Config, RuntimeKind};
 use crate::data_dir::{ASIDE, read_cluster_id};
 use crate::data_id::{self, Machine};
 use crate::files::{FilesSettings, StoreVariables};
+use crate::isolation::{check_isolation, network_config};
 use crate::last_settings::{LastSettings, command_line};
 use crate::run::{
     EXIT_USAGE, MOUNT_BASE_WAIT, check_container_kills, drone_name, examine_mount_base, find_backend_user,
     isolation_refusal,
 };
-use crate::runtime::docker::check_engine;
+use crate::runtime::docker::{check_engine, check_engine_isolates};
 use crate::runtime::mount_base;
 use crate::small_files;
 use clap::CommandFactory;
@@ -86,6 +87,7 @@ async fn problems(config: &Config, store_variables: StoreVariables, pid: Option<
     let checks = [
         check_data_dir(&data_dir, last.as_ref()),
         check_runtime(config, &data_dir).await,
+        check_isolate_backends(config, data_id.as_deref().unwrap_or_default()).await,
         find_backend_user(config).map(drop),
         FilesSettings::read(config, &Members::new(&config.controllers), store_variables, &data_dir).map(drop),
         check_mount_base(config, &data_dir, last.as_ref()),
@@ -180,6 +182,17 @@ async fn check_runtime(config: &Config, data_dir: &Path) -> Result<(), String> {
     let backends = data_dir.join("backends");
     let probed = if backends.is_dir() { probe(data_dir, &backends) } else { probe_isolation() };
     probed.map_err(|e| isolation_refusal(&e))
+}
+
+async fn check_isolate_backends(config: &Config, data_id: &str) -> Result<(), String> {
+    if !config.isolate_backends {
+        return Ok(());
+    }
+    check_isolation(&network_config(config, data_id)).map_err(|refusal| refusal.to_string())?;
+    match config.runtime {
+        RuntimeKind::Docker => check_engine_isolates(&config.docker_socket).await,
+        RuntimeKind::Process => Ok(()),
+    }
 }
 
 fn check_mount_base(config: &Config, data_dir: &Path, last: Option<&LastSettings>) -> Result<(), String> {

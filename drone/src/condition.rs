@@ -3,11 +3,13 @@
 //! Each check runs in a task of its own, one attempt at a time, so one that hangs delays no other and holds one thread at most.
 //! Every change of the result is an entry in the controllers' log, so the texts contain nothing that varies by itself.
 
+use crate::isolation::Isolation;
 use crate::memory::MemoryPool;
 use crate::runtime::{Runtime, own_ip};
 use crate::session::random_id;
 use holdfast_api::DroneCondition;
 use holdfast_api::backend::message;
+use holdfast_link::interfaces::public_addresses;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -69,6 +71,7 @@ impl Checks {
         mount_base: Option<PathBuf>,
         local_ip: Option<IpAddr>,
         runtime: Arc<dyn Runtime>,
+        isolation: Option<Isolation>,
     ) -> Self {
         let (condition, asked) = (watch::Sender::new(condition), watch::Sender::new(()));
         let checks = Self { condition, results: Arc::default(), asked };
@@ -92,6 +95,11 @@ impl Checks {
             }));
         }
         tokio::spawn(checks.clone().repeat("cannot reach the container engine", move || runtime.ping()));
+        if let Some(isolation) = isolation {
+            let failure = "cannot maintain the network of isolated backends";
+            tokio::spawn(checks.clone().repeat(failure, move || isolation.clone().check()));
+        }
+        tokio::spawn(checks.clone().watch_addresses());
         tokio::spawn(checks.clone().watch_memory(memory));
         checks
     }
@@ -145,6 +153,17 @@ impl Checks {
             None => info!("this drone's checks pass again"),
         }
         self.condition.send_modify(|condition| condition.problem = problem);
+    }
+
+    /// Other drones keep their isolated backends from these addresses.
+    async fn watch_addresses(self) {
+        loop {
+            sleep(INTERVAL).await;
+            let Ok(addresses) = spawn_blocking(public_addresses).await else { continue };
+            if addresses != self.condition.borrow().public_addresses {
+                self.condition.send_modify(|condition| condition.public_addresses = addresses);
+            }
+        }
     }
 
     async fn watch_memory(self, memory: MemoryPool) {

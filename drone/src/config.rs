@@ -6,6 +6,7 @@ use holdfast_api::names::{check_cluster, check_drone_name, check_pool};
 use holdfast_api::{ControllerUrl, FieldError};
 use holdfast_link::discovery::CONTROLLERS_MAX;
 use holdfast_logging::{Filter, Format};
+use holdfast_network::{IpNet, Ipv4Net};
 use holdfast_settings::{ControllerAccess, checked, duration_ms, listen_addr, number, size_bytes, size_text};
 use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr};
@@ -110,6 +111,16 @@ pub struct Config {
     /// Run every backend as this user of this machine, by name or number; a request cannot choose another
     #[arg(long, value_name = "USER[:GROUP]")]
     pub backend_user: Option<String>,
+    /// Give each backend its own network, /tmp, terminals and IPC. It then reaches only DNS, the internet and the
+    /// proxies, and only proxies reach it
+    #[arg(long, value_name = "BOOL")]
+    pub isolate_backends: bool,
+    /// With --isolate-backends: addresses or networks that reach backends' ports without a proxy
+    #[arg(long, value_name = "CIDR,...", value_delimiter = ',', value_parser = inbound_network)]
+    pub allow_inbound: Vec<IpNet>,
+    /// With --isolate-backends: IPv4 subnet for backends' own addresses, /16 to /24. By default a free one is chosen
+    #[arg(long, value_name = "CIDR", value_parser = backend_subnet)]
+    pub backend_subnet: Option<Ipv4Net>,
     /// With --runtime docker: keep containers from reaching each other
     #[arg(long, value_name = "BOOL")]
     pub isolate_containers: bool,
@@ -132,7 +143,7 @@ pub struct Config {
     #[arg(long, value_name = "BOOL")]
     pub no_exec: bool,
     /// Allow resource_limits for processes with cgroup v2; such backends leave the drone's cgroup, and with it the restrictions
-    /// of its systemd unit
+    /// of its systemd unit. --isolate-backends implies it
     #[arg(long, value_name = "BOOL")]
     pub sibling_cgroups: bool,
     /// With --runtime docker: start even if only the engine can kill containers, which is the case without root or CAP_KILL
@@ -199,6 +210,24 @@ fn backend_ip(text: &str) -> Result<IpAddr, FieldError> {
         _ => Err(FieldError::new(
             "ip",
             format!("must be an IP address at which backends can be reached, got {text:?}"),
+        )),
+    }
+}
+
+fn inbound_network(text: &str) -> Result<IpNet, FieldError> {
+    let network = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
+    network.map(|network| network.trunc()).map_err(|_| {
+        let problem = format!("must be an IP address or a network such as 10.0.0.0/24, got {text:?}");
+        FieldError::new("allow-inbound", problem)
+    })
+}
+
+fn backend_subnet(text: &str) -> Result<Ipv4Net, FieldError> {
+    match text.parse::<Ipv4Net>() {
+        Ok(subnet) if (16..=24).contains(&subnet.prefix_len()) => Ok(subnet.trunc()),
+        _ => Err(FieldError::new(
+            "backend-subnet",
+            format!("must be an IPv4 network of /16 to /24, such as 10.99.0.0/17, got {text:?}"),
         )),
     }
 }
@@ -330,6 +359,8 @@ mod tests {
             (&["--mount-base=../data"], "mount-base must be an absolute path"),
             (&["--pool=a\n"], "pool must not contain control characters"),
             (&["--ip=0.0.0.0"], "ip must be an IP address at which backends can be reached, got \"0.0.0.0\""),
+            (&["--allow-inbound=10.0.0.1,office"], "a network such as 10.0.0.0/24, got \"office\""),
+            (&["--backend-subnet=10.0.0.0/8"], "backend-subnet must be an IPv4 network of /16 to /24"),
             (&["--config=/nonexistent"], "/nonexistent: No such file"),
         ] {
             let error = complete(args).unwrap_err();

@@ -35,6 +35,11 @@ impl EarlierGuards {
         self.pids.keys()
     }
 
+    /// Each backend's id, with its guard and what that has forked.
+    pub(crate) fn processes(&self) -> &HashMap<String, Vec<i32>> {
+        &self.pids
+    }
+
     /// Whether one of them still guards a backend with this id. If that cannot be told, it does.
     pub(crate) fn guard(&self, backend: &str) -> bool {
         let is_guard = |pid: &i32| guarded_by(*pid).map_or(true, |its| its.as_deref() == Some(backend));

@@ -638,18 +638,17 @@ impl EventLoop {
         self.running.insert(backend.clone(), running);
         let socket = self.add_socket(&backend, spawn.key.clone(), spawn.token, spawn.options.clone());
         self.show_deadline(&backend, desired);
-        let files_config = spawn.options.files.clone();
-        let proxy_secret = spawn.options.proxy_secret.clone();
-        let watched = (address, spawn.options);
+        let watched = (address, spawn.options.clone());
         let spec = BackendSpec {
             id: spawn.backend,
             executable: spawn.executable,
             key: spawn.key,
             token: spawn.token,
             static_token: spawn.static_token,
-            proxy_secret,
+            proxy_secret: spawn.options.proxy_secret,
             address,
-            files_config,
+            egress: spawn.options.egress,
+            files_config: spawn.options.files,
             files: None,
             socket: Some(socket),
         };
@@ -730,7 +729,7 @@ async fn pass_on(
 ) {
     let ready = Fuse::terminated();
     tokio::pin!(ready);
-    // A container's scan target is observed before its start.
+    // The scan target of a backend with a network of its own is observed before its start.
     let mut target = ScanTarget { pid: None, port: address.port() };
     loop {
         let observation = tokio::select! {

@@ -13,7 +13,7 @@
 //! `holdfast-agent` decides everything and does no IO; `event_loop` carries its effects out. `holdfast-guard` is the process
 //! above each backend that outlives the drone: the next drone finds the backend by its journal and adopts it through its
 //! guard. `files` wraps the runtime: it brings a key's files before a start, and saves them after an end.
-//! `backend_socket` serves the requests of the backends themselves.
+//! `backend_socket` serves the requests of the backends themselves. `isolation` gives each a network of its own.
 //!
 //! Invariants (numbers in brackets are those of the design):
 //!
@@ -49,6 +49,7 @@ mod event;
 mod event_loop;
 mod exec;
 mod files;
+mod isolation;
 mod last_settings;
 mod liveness;
 mod log_readers;

@@ -1,7 +1,7 @@
 //! Reaps the processes that the drone inherits: as a child subreaper those of killed guards, and as PID 1 of a container every
 //! orphan in it, such as those of `docker exec`.
 //!
-//! Guards are the only children whose exit status the drone waits for.
+//! The drone waits only for the exit status of guards, and of the firewall's programs, which count as guards.
 
 use holdfast_guard::processes;
 use parking_lot::{Mutex, MutexGuard};

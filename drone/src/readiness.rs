@@ -115,7 +115,7 @@ pub async fn timed_out(address: SocketAddr, options: &RunOptions, target: ScanTa
     let seconds = options.ready_timeout().as_secs();
     let mut problem = format!("nothing {what} at {address} within {seconds} s");
     let is_elsewhere = |ip: &IpAddr| match target.pid {
-        // In a namespace of its own the engine leads to all but this.
+        // In a namespace of its own, the forwarded port leads to all but this.
         Some(_) => ip.is_loopback(),
         None => !ip.is_unspecified() && *ip != address.ip(),
     };

@@ -8,6 +8,7 @@ use crate::earlier_guards::EarlierGuards;
 use crate::event::Event;
 use crate::event_loop::{EVENTS_MAX, EventLoop};
 use crate::files::{FilesSettings, StoreVariables, WithFiles, start_keeper};
+use crate::isolation::{CannotIsolate, Isolation};
 use crate::last_settings::LastSettings;
 use crate::memory::MemoryPool;
 use crate::metrics;
@@ -23,8 +24,12 @@ use holdfast_api::limits::LABELS_MAX;
 use holdfast_api::offer::{BackendKind, RUNTIME_LABEL};
 use holdfast_api::{DroneCondition, Labels, Offer};
 use holdfast_guard::open_files::{self, OpenFiles};
-use holdfast_guard::{Credentials, own_memory_cgroups, precedence, prepare_groups, probe, processes};
+use holdfast_guard::{
+    Credentials, ISOLATED_PROCESSES_DEFAULT, ResourceLimits, own_memory_cgroups, precedence, prepare_groups,
+    probe, processes,
+};
 use holdfast_link::discovery::{Discovery, Members};
+use holdfast_link::interfaces::public_addresses;
 use std::io;
 use std::path::Path;
 use std::process::ExitCode;
@@ -73,7 +78,7 @@ fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> 
         RuntimeKind::Docker => (false, false),
         RuntimeKind::Process => match probe(data_dir.path(), data_dir.backends().path()) {
             Ok(()) => (true, true),
-            Err(e) if config.shared_user => {
+            Err(e) if config.shared_user && !config.isolate_backends => {
                 warn!(
                     "--shared-user, since backends cannot have mounts of their own ({e}): {SHARED_USER_LOSS}"
                 );
@@ -86,6 +91,10 @@ fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> 
                 );
                 (true, false)
             }
+            Err(e) if config.isolate_backends => {
+                let cause = format!("it needs root with CAP_SYS_ADMIN and CAP_NET_ADMIN ({e})");
+                return Err(CannotIsolate(io::Error::other(cause)).to_string());
+            }
             Err(e) => return Err(isolation_refusal(&e)),
         },
     };
@@ -94,7 +103,8 @@ fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> 
         warn!("--engine-kills, since this drone cannot end containers itself: {ENGINE_KILLS_LOSS}");
     }
     config.ip_is_local |= !own_ip(config.ip).is_unspecified();
-    if !config.ip_is_local {
+    config.isolate_containers &= !config.isolate_backends;
+    if !config.ip_is_local && !config.isolate_backends {
         warn!(
             "--ip {} is not an address of this machine: assuming NAT, backends listen on all addresses, so restrict ports \
              20000-29999 with a firewall",
@@ -103,8 +113,7 @@ fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> 
     }
     if config.runtime == RuntimeKind::Docker && config.isolate_containers && !config.ip.is_loopback() {
         warn!(
-            "--isolate-containers: containers still reach ports published on --ip, unless the firewall rules of \
-             docs/operating/containers.md are in place"
+            "--isolate-containers: containers still reach ports published on --ip, which --isolate-backends prevents"
         );
     }
     let backend_user = find_backend_user(&config)?;
@@ -128,11 +137,12 @@ fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> 
         log: config.log_driver.clone().map(|driver| (driver, config.log_opt.clone())),
         prune_after: config.prune_after_ms.map(Duration::from_millis),
         isolate: config.isolate_containers,
+        isolation: None,
         // The engine would look a name up in the image, which the request chooses.
         backend_user: backend_user.map(|user| user.numbers()),
     });
     GuardProgram::find();
-    take_precedence(config.runtime);
+    take_precedence(&config);
     // What a killed guard leaves comes to us, and can be reaped: it is gone only then.
     if let Err(e) = nix::sys::prctl::set_child_subreaper(true) {
         warn!("cannot become a child subreaper: {e}");
@@ -186,6 +196,7 @@ fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> 
     std::mem::forget(data_dir);
     match ran {
         Ok(()) => Ok(ExitCode::SUCCESS),
+        Err(e) if e.is::<CannotIsolate>() => Err(e.to_string()),
         Err(e) => {
             error!("{e}");
             Ok(ExitCode::from(EXIT_FAILED))
@@ -232,18 +243,23 @@ pub fn drone_name(given: Option<&str>, data_id: &str) -> String {
 }
 
 /// Prepares what keeps backends from starving the drone and the guards, and logs what is missing.
-fn take_precedence(runtime: RuntimeKind) {
+fn take_precedence(config: &Config) {
     if !precedence::stay_in_memory() {
         info!(
             "cannot lock the program in memory (CAP_IPC_LOCK): if backends use up the memory, renewals may wait for the disk"
         );
     }
-    if runtime == RuntimeKind::Process {
-        let problems = prepare_groups(&format!("holdfast-probe-{}", random_id()));
+    if config.runtime == RuntimeKind::Process {
+        let problems = prepare_groups(&ResourceLimits {
+            group: format!("holdfast-probe-{}", random_id()),
+            may_be_sibling: config.sibling_cgroups || config.isolate_backends,
+            processes_default: config.isolate_backends.then_some(ISOLATED_PROCESSES_DEFAULT),
+            ..ResourceLimits::default()
+        });
         if !problems.is_empty() {
             warn!(
                 "backends cannot have their own cgroups ({}): they run at nice 19 instead of in one for cpu, and under \
-                 RLIMIT_NPROC, which does not bind root, instead of in one for pids",
+                 RLIMIT_NPROC, which they share and which does not bind root, instead of in one for pids",
                 problems.join("; ")
             );
         }
@@ -303,6 +319,10 @@ async fn run_on(
             warn!("cannot scan for guards whose directories are gone: {e}");
         }
     }
+    let exiting = CancellationToken::new();
+    let _cancelled_on_return = exiting.clone().drop_guard();
+    let isolation = Isolation::start(&config, &data_id, data_dir.backends(), exiting).await?;
+    let for_new_backends = if config.isolate_backends { isolation.clone() } else { None };
     let boot = Boot { id: boot_id, data_id: data_id.clone() };
     let mut labels: Labels = config.labels.into_iter().collect();
     // With one label too many the controllers would refuse this drone.
@@ -328,7 +348,8 @@ async fn run_on(
     let backends: Arc<dyn Runtime> = match docker {
         None => {
             let mut backends = ProcessRuntime::new(clock, data_dir.backends())?;
-            backends.sibling_cgroups = config.sibling_cgroups;
+            backends.sibling_cgroups = config.sibling_cgroups || config.isolate_backends;
+            backends.isolation = for_new_backends;
             backends.mount_base.clone_from(&config.mount_base);
             backends.backend_user = config.backend_user;
             backends.open_files = backends_open_files;
@@ -343,6 +364,7 @@ async fn run_on(
             Arc::new(backends)
         }
         Some(docker) => {
+            let docker = DockerConfig { isolation: for_new_backends, ..docker };
             let owner = Owner { cluster: identity.cluster.clone(), drone: identity.name.clone() };
             holdfast_logging::notify_started("waiting for the container engine");
             // No controller is connected to before it is done, so no backend is taken on.
@@ -355,6 +377,8 @@ async fn run_on(
         memory_bytes: config.max_memory.or_else(|| memory.bytes()),
         limits_memory: config.max_memory.is_some(),
         ip: Some(config.ip),
+        isolates_backends: config.isolate_backends,
+        public_addresses: public_addresses(),
         ..DroneCondition::default()
     };
     let checks = Checks::start(
@@ -364,6 +388,7 @@ async fn run_on(
         config.mount_base,
         config.ip_is_local.then_some(config.ip),
         Arc::clone(&backends),
+        isolation.clone(),
     );
     let discovery = Discovery::new(members, config.access.tls()?)?;
     let files = files.map(|settings| start_keeper(settings, &data_dir, boot.clone(), checks.publisher()));
@@ -378,9 +403,11 @@ async fn run_on(
     }
     let session =
         Session::new(identity, Some(config.ip), clock, discovery, inputs.clone(), event_loop.holdings())
-            .with_condition(checks.condition());
+            .with_condition(checks.condition())
+            .with_addresses(isolation.as_ref().map(Isolation::addresses));
     let stop = CancellationToken::new();
-    let signals = tokio::spawn(pass_on_signals(inputs)?);
+    let leaving = CancellationToken::new();
+    let signals = tokio::spawn(pass_on_signals(inputs, leaving.clone())?);
     let mut session = tokio::spawn(session.run(stop.clone()));
     // Without waiting for a controller: systemd would stop a drone that starts too slowly, and that ends its backends.
     holdfast_logging::notify_started("running");
@@ -397,22 +424,32 @@ async fn run_on(
     if let Ok(ended) = tokio::time::timeout(CLOSE_MAX, session).await {
         ended?;
     }
+    let has_ended_backends = result.is_ok() && !leaving.is_cancelled();
+    if has_ended_backends && let Some(isolation) = isolation {
+        isolation.close().await;
+    }
     info!("drone ends");
     Ok(result?)
 }
 
-/// Passes on SIGTERM, SIGINT and SIGHUP.
-fn pass_on_signals(inputs: mpsc::Sender<Event>) -> io::Result<impl Future<Output = ()>> {
+/// Passes on SIGTERM, SIGINT and SIGHUP. The last also cancels `leaving`.
+fn pass_on_signals(
+    inputs: mpsc::Sender<Event>,
+    leaving: CancellationToken,
+) -> io::Result<impl Future<Output = ()>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut hang_up = signal(SignalKind::hangup())?;
     Ok(async move {
         loop {
             let event = tokio::select! {
-                _ = terminate.recv() => Event::Stop,
-                _ = interrupt.recv() => Event::Stop,
-                _ = hang_up.recv() => Event::Leave,
-            };
+                           _ = terminate.recv() => Event::Stop,
+                           _ = interrupt.recv() => Event::Stop,
+                           _ = hang_up.recv() => {
+            leaving.cancel();
+            Event::Leave
+            }
+                       };
             if inputs.send(event).await.is_err() {
                 return;
             }

@@ -13,6 +13,7 @@
 mod writer;
 
 use crate::event::{Event, SessionEvent};
+use crate::isolation::AddressList;
 use futures::{FutureExt, StreamExt};
 use holdfast_agent::{DroneClock, RenewalWait};
 use holdfast_api::backoff::{Backoff, jittered};
@@ -124,6 +125,8 @@ pub struct Session {
     condition: watch::Receiver<DroneCondition>,
     /// The backends' address, until a controller has named its routed ports. No session is resumed before that.
     asks_ports_at: Mutex<Option<IpAddr>>,
+    /// Set if the drone needs the cluster's addresses, for isolated backends.
+    addresses: Option<watch::Sender<AddressList>>,
 }
 
 impl Session {
@@ -147,12 +150,24 @@ impl Session {
             holdings,
             condition: watch::channel(DroneCondition::default()).1,
             asks_ports_at: Mutex::new(ip),
+            addresses: None,
         }
     }
 
     /// Also reports the results of the drone's own checks.
     pub(crate) fn with_condition(self, condition: watch::Receiver<DroneCondition>) -> Self {
         Self { condition, ..self }
+    }
+
+    /// Also asks for the cluster's addresses, and publishes them there.
+    pub(crate) fn with_addresses(self, addresses: Option<watch::Sender<AddressList>>) -> Self {
+        Self { addresses, ..self }
+    }
+
+    fn publish_addresses(&self, list: AddressList) {
+        if let Some(addresses) = &self.addresses {
+            addresses.send_replace(list);
+        }
     }
 
     fn room_ms(&self) -> Option<u64> {
@@ -241,6 +256,9 @@ impl Session {
             let session = self.session;
             let backlog = Backlog::new(handshake.parts);
             let sends_condition = handshake.conditions;
+            if !handshake.addresses {
+                self.publish_addresses(AddressList::Unsupported);
+            }
             // Weak, because the event loop ends a session by dropping its sender.
             let replies = sender.downgrade();
             let connected = SessionEvent::Connected { session, handshake, sender, output: output_sender };
@@ -347,6 +365,7 @@ impl Session {
             condition: Some(condition.borrow_and_update().clone()),
             exec: true,
             reach: true,
+            addresses: self.addresses.is_some(),
         };
         let by_lease = Duration::from_millis(self.renewal_wait.lock().timeout_ms(self.room_ms()));
         let limit = OPEN_TIMEOUT_MIN.max(2 * by_lease.max(*self.timed_out_after.lock()));
@@ -394,6 +413,9 @@ impl Session {
                     }
                     // The queue keeps its order, so the loop has the ports before any spawn of a later session.
                     *self.asks_ports_at.lock() = None;
+                }
+                Ok(MessageToDrone::ClusterAddresses(list)) => {
+                    self.publish_addresses(AddressList::Known(list))
                 }
                 Ok(MessageToDrone::ProbeControllers { id }) => {
                     latest_probe.send_replace(id);

@@ -92,6 +92,7 @@ fn spec(backend: &str) -> BackendSpec {
         }),
         key: KeyConfig::default(),
         token: 1,
+        egress: None,
         files_config: None,
         files: None,
         socket: None,

@@ -72,6 +72,8 @@ pub(super) struct Guard {
     pub(super) arm_line: Vec<u8>,
     /// It answers updates. Guards of the first protocol don't.
     pub(super) acknowledges: bool,
+    /// The port of its backend, if that is isolated.
+    pub(super) isolated_port: Option<u16>,
 }
 
 impl Guard {
@@ -106,6 +108,7 @@ impl Guard {
             output: Box::new(BufReader::new(output)),
             arm_line,
             acknowledges: true,
+            isolated_port: arm.port.map(|address| address.port()),
         })
     }
 
@@ -119,6 +122,7 @@ impl Guard {
             output: Box::new(reader),
             arm_line: Vec::new(),
             acknowledges: hello.version >= PROTOCOL_VERSION_ACKNOWLEDGES,
+            isolated_port: hello.isolated_port,
         }
     }
 }

@@ -21,10 +21,11 @@ use crate::output_reader::Output;
 use command::{CommandStreams, RunningCommand};
 use futures::future::BoxFuture;
 use holdfast_agent::{Desired, Left, Observation};
-use holdfast_api::KeyConfig;
 use holdfast_api::exec::ExecRequest;
 use holdfast_api::files::{FilesConfig, SaveKind};
 use holdfast_api::http::Executable;
+use holdfast_api::network::Egress;
+use holdfast_api::{FieldError, KeyConfig};
 use holdfast_guard::Credentials;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
@@ -46,6 +47,8 @@ pub struct BackendSpec {
     pub proxy_secret: Option<String>,
     /// Where it has to listen.
     pub address: SocketAddr,
+    /// What it may connect to, if its template says so.
+    pub egress: Option<Egress>,
     /// Set if it must not start without its key's files.
     pub files_config: Option<FilesConfig>,
     /// Those files, once they are prepared.
@@ -116,6 +119,14 @@ impl BackendSpec {
         env
     }
 
+    /// For a drone that does not isolate. The spawn may have been scheduled before the flag was turned off.
+    fn refuse_egress(&self) -> Result<(), FieldError> {
+        match self.egress {
+            Some(_) => Err(FieldError::new("egress", "needs a drone with --isolate-backends")),
+            None => Ok(()),
+        }
+    }
+
     /// `HOME`, if that is to be the key's directory, which the backend sees at `seen_at`. The user's variables override it.
     fn home(&self, seen_at: &str) -> Option<(String, String)> {
         let is_home = self.files.is_some() && self.files_config.as_ref().is_some_and(|config| config.home);
@@ -137,11 +148,15 @@ impl BackendSpec {
 /// The address to listen on so as to be reached at `ip`: any, if it is one that this machine does not have (NAT).
 pub(crate) fn own_ip(ip: IpAddr) -> IpAddr {
     match TcpListener::bind((ip, 0)) {
-        Err(e) if e.kind() == io::ErrorKind::AddrNotAvailable => match ip {
-            IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-            IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-        },
+        Err(e) if e.kind() == io::ErrorKind::AddrNotAvailable => wildcard_like(ip),
         _ => ip,
+    }
+}
+
+fn wildcard_like(ip: IpAddr) -> IpAddr {
+    match ip {
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     }
 }
 

@@ -88,6 +88,7 @@ pub struct Setting {
     /// Time before the handshake is answered.
     pub handshake_takes: Duration,
     pub knows_alarms: bool,
+    pub names_addresses: bool,
 }
 
 struct ControllerState {
@@ -182,6 +183,7 @@ async fn talk(
         files: false,
         alarms: setting.knows_alarms,
         closes: false,
+        addresses: setting.names_addresses,
     };
     if socket.send(Message::text(serde_json::to_string(&answer).unwrap())).await.is_err() {
         return;
@@ -275,6 +277,7 @@ impl Fake {
             refuse_with: None,
             handshake_takes: Duration::ZERO,
             knows_alarms: true,
+            names_addresses: true,
         };
         let shared = Arc::new(ControllerState {
             refused: tokio::sync::watch::Sender::new(0),

@@ -28,7 +28,8 @@ const OF_ALL_BACKENDS: [(&str, &str); 11] = [
     (
         "HOST",
         "The address to listen on. For a process it is the drone's `--ip`, or the wildcard address if the machine does not have \
-         that address. For a container it is `0.0.0.0`.",
+         that address. For a container it is `0.0.0.0`. With `--isolate-backends` it is always the wildcard \
+         address, which is `::` if `--ip` is IPv6.",
     ),
     (
         "PORT",
@@ -86,7 +87,7 @@ const OF_PROCESSES: [(&str, &str); 5] = [
     ("PATH", "The drone's `PATH`, or the standard directories if it has none."),
     (
         "HOME",
-        "The drone's `HOME`. It is `HOLDFAST_BACKEND_DIR` if the drone has none, or if a \
+        "The drone's `HOME`. It is `HOLDFAST_BACKEND_DIR` if the drone has none or isolates backends, or if a \
          [user](../operating/drones.md#the-user-of-backends) is named for the backend. With `files.home` it is \
          `HOLDFAST_FILES_DIR`, in a container too.",
     ),

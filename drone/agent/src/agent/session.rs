@@ -187,6 +187,7 @@ impl Agent {
             | MessageToDrone::FilesReply(_)
             | MessageToDrone::FilesJob(_)
             | MessageToDrone::AlarmReply(_)
+            | MessageToDrone::ClusterAddresses(_)
             | MessageToDrone::ProbeControllers { .. }
             | MessageToDrone::Exec(_) => {}
         }

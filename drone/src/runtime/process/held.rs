@@ -6,7 +6,7 @@ use crate::runtime::evidence::note_init;
 use crate::runtime::guard_process::GuardProcess;
 use crate::runtime::leftovers::{Family, HUNT_INTERVAL, hunt_down, reap};
 use crate::runtime::watcher::Held;
-use holdfast_agent::{Left, Observation};
+use holdfast_agent::{Left, Observation, ScanTarget};
 use holdfast_guard::Report;
 use nix::errno::Errno;
 use nix::sys::signal::kill;
@@ -56,6 +56,8 @@ pub(super) struct HeldProcesses<'a> {
     main_pid: Option<i32>,
     /// When their guard was started, as `KnownGuard::started`.
     since: u64,
+    /// Their port, if they have a network namespace of their own.
+    pub(super) isolated_port: Option<u16>,
 }
 
 impl Held for HeldProcesses<'_> {
@@ -89,6 +91,9 @@ impl Held for HeldProcesses<'_> {
                 });
                 // Without it a guard that is stopped keeps its key, and nothing worse.
                 self.main = main.inspect_err(|e| debug!(backend, "its end is not seen: {e}")).ok();
+                return self
+                    .isolated_port
+                    .map(|port| Observation::ConnectionsAt(ScanTarget { pid: Some(*pid), port }));
             }
             _ => {}
         }
@@ -103,7 +108,16 @@ impl Held for HeldProcesses<'_> {
 impl<'a> HeldProcesses<'a> {
     /// Nothing was started yet, or it is not known yet.
     pub(super) fn new(dirs: &'a BackendsDir, family: &'a Family, backend: &'a str, since: u64) -> Self {
-        Self { dirs, family, backend, contained: Contained::Unknown, main: None, main_pid: None, since }
+        Self {
+            dirs,
+            family,
+            backend,
+            contained: Contained::Unknown,
+            main: None,
+            main_pid: None,
+            since,
+            isolated_port: None,
+        }
     }
 
     /// After the guard's death: waits until the kernel or this drone has ended what the guard held. `is_adopted`: an earlier

@@ -14,18 +14,21 @@ use super::leftovers::{Family, end_left};
 use super::mount::{self, MountField};
 use super::proof::prove_end;
 use super::watcher::{GUARD_DIED, Watcher, acknowledge_renewals, end_desired, tell};
-use super::{BackendSpec, Runtime};
+use super::{BackendSpec, Runtime, wildcard_like};
 use crate::adopt::Link;
 use crate::backend_socket::{Bound, ENV_SOCKET, Members, Reach, SOCKET_NAME};
 use crate::data_dir::{BackendPaths, BackendsDir, ENV_BACKEND_DIR};
+use crate::isolation::{Attached, Isolation};
 use crate::output_reader::{self, Output};
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, try_join};
 use held::HeldProcesses;
 use holdfast_agent::{Desired, DroneClock, Left, Observation};
 use holdfast_api::exec::ExecRequest;
 use holdfast_api::http::{Executable, ProcessExecutable};
 use holdfast_guard::open_files::OpenFiles;
-use holdfast_guard::{Arm, Containment, ResourceLimits, lift_cpu_limit, remove_groups};
+use holdfast_guard::{
+    Arm, Containment, ISOLATED_PROCESSES_DEFAULT, ResourceLimits, lift_cpu_limit, remove_groups,
+};
 use nix::unistd::geteuid;
 use stats::Meter;
 use std::collections::BTreeMap;
@@ -51,6 +54,14 @@ struct Mounts {
     own: Option<PathBuf>,
 }
 
+/// What is ready before a backend's guard is started.
+struct Prepared {
+    mounts: Mounts,
+    socket: Option<Bound>,
+    paths: BackendPaths,
+    guard_log: File,
+}
+
 /// See the module.
 #[derive(Debug, Clone)]
 pub struct ProcessRuntime {
@@ -69,7 +80,7 @@ pub struct ProcessRuntime {
     pub contains: bool,
     /// Whether a backend with limits may get a control group beside the drone's.
     pub(crate) sibling_cgroups: bool,
-    /// Backends get their `mount` below this directory. With a backend user, the rest is hidden as the data directory is.
+    /// Backends get their `mount` below this directory. A backend user or isolation hides the rest of it.
     pub(crate) mount_base: Option<PathBuf>,
     /// Every backend runs as this `USER[:GROUP]`.
     pub(crate) backend_user: Option<String>,
@@ -77,6 +88,8 @@ pub struct ProcessRuntime {
     pub(crate) same_machine: SameMachine,
     /// Whether guards listen for commands.
     pub(crate) takes_commands: bool,
+    /// Set with `--isolate-backends`.
+    pub(crate) isolation: Option<Isolation>,
 }
 
 impl ProcessRuntime {
@@ -96,6 +109,7 @@ impl ProcessRuntime {
             backend_user: None,
             same_machine: SameMachine::default(),
             takes_commands: false,
+            isolation: None,
         })
     }
 
@@ -125,7 +139,7 @@ impl ProcessRuntime {
             }
             return Ok(Mounts::default());
         };
-        let hides_base = self.backend_user.is_some() && self.hidden.is_some();
+        let hides_base = (self.backend_user.is_some() || self.isolation.is_some()) && self.hidden.is_some();
         if wanted == MountField::None && !hides_base {
             return Ok(Mounts::default());
         }
@@ -140,22 +154,39 @@ impl ProcessRuntime {
         Ok(Mounts { hidden_base: (hides_base || is_in_data_dir).then_some(base), own })
     }
 
+    /// Gives the backend its network, if this drone isolates, and keeps its key renewed meanwhile.
+    async fn attach(
+        &self,
+        spec: &BackendSpec,
+        desired: watch::Receiver<Desired>,
+        observations: &mpsc::Sender<Observation>,
+    ) -> Result<Option<Attached>, String> {
+        let Some(isolation) = &self.isolation else {
+            return spec.refuse_egress().map(|()| None).map_err(|e| e.to_string());
+        };
+        tokio::select! {
+            attached = isolation.attach_process(spec.address, spec.egress.as_ref()) => {
+                attached.map(Some).map_err(|e| e.to_string())
+            }
+            never = acknowledge_renewals(desired, self.clock, observations) => match never {},
+        }
+    }
+
     fn start_guard(
         &self,
         spec: &BackendSpec,
         process: &ProcessExecutable,
-        mounts: Mounts,
-        socket: Option<Bound>,
+        Prepared { mounts, socket, paths, guard_log }: Prepared,
+        attached: Option<&Attached>,
         desired: Desired,
-        (paths, guard_log): (BackendPaths, File),
     ) -> io::Result<Guard> {
         let mut env: BTreeMap<String, String> = ["PATH", "HOME", "LANG"]
             .iter()
             .filter_map(|name| Some(((*name).to_owned(), std::env::var(name).ok()?)))
             .collect();
         env.entry("PATH".to_owned()).or_insert_with(|| PATH_DEFAULT.to_owned());
-        if process.user.is_some() {
-            // The drone's is another user's.
+        if process.user.is_some() || attached.is_some() {
+            // The drone's is another user's, or read-only.
             env.remove("HOME");
         }
         env.entry("HOME".to_owned()).or_insert_with(|| paths.work.to_string_lossy().into_owned());
@@ -167,6 +198,9 @@ impl ProcessRuntime {
         env.extend(spec.home(&files_text));
         env.extend(process.env.clone());
         env.extend(spec.session_env());
+        if attached.is_some() {
+            env.insert("HOST".to_owned(), wildcard_like(spec.address.ip()).to_string());
+        }
         env.insert(ENV_BACKEND_DIR.to_owned(), paths.work.to_string_lossy().into_owned());
         let socket_dir = socket.as_ref().map(|socket| socket.dir.clone());
         if let Some(dir) = &socket_dir {
@@ -204,10 +238,10 @@ impl ProcessRuntime {
                 memory_bytes: process.resource_limits.and_then(|limits| limits.memory_limit_bytes),
                 cpu_percent: process.resource_limits.and_then(|limits| limits.cpu_percent),
                 processes: process.resource_limits.and_then(|limits| limits.processes_max),
+                processes_default: attached.is_some().then_some(ISOLATED_PROCESSES_DEFAULT),
             }),
-            container: None,
-            job: None,
             update: desired.update(self.clock),
+            ..attached.map(Attached::for_guard).transpose()?.unwrap_or_default()
         };
         let guard = Guard::start(&self.family, &self.guard_program, &spec.id, guard_log, &arm)?;
         if let Some(pid) = guard.process.pid() {
@@ -250,25 +284,28 @@ impl ProcessRuntime {
                     }
                 }
             }
-            let opened = open_guard_log(&self.dirs, &spec.id).await.map_err(no_guard)?;
+            let (paths, guard_log) = open_guard_log(&self.dirs, &spec.id).await.map_err(no_guard)?;
             let reach = match (&process.user, &self.hidden) {
                 (None, _) => Reach::OwnUser,
                 (Some(_), Some(_)) => Reach::IsolatedUser,
                 (Some(_), None) => Reach::OtherUser,
             };
-            Ok((mounts, spec.create_socket(reach).await.map_err(|e| e.to_string())?, opened))
+            let socket = spec.create_socket(reach).await.map_err(|e| e.to_string())?;
+            Ok(Prepared { mounts, socket, paths, guard_log })
         };
+        let attached = self.attach(&spec, desired.clone(), &observations);
         let prepared = tokio::select! {
-            prepared = prepared => prepared,
+            prepared = try_join(attached, prepared) => prepared,
             // The disk may hang.
             () = end_desired(desired.clone()) => return tell(&observations, Observation::Gone).await,
         };
         let first = *desired.borrow();
-        let start = |(mounts, socket, opened)| {
-            self.start_guard(&spec, &process, mounts, socket, first, opened).map_err(no_guard)
+        let start = |(attached, prepared): (Option<Attached>, Prepared)| {
+            let guard = self.start_guard(&spec, &process, prepared, attached.as_ref(), first);
+            guard.map(|guard| (guard, attached)).map_err(no_guard)
         };
         let left = match prepared.and_then(start) {
-            Ok(guard) => self.watch(&spec.id, guard, desired, first, &observations).await,
+            Ok((guard, _attached)) => self.watch(&spec.id, guard, desired, first, &observations).await,
             Err(problem) => {
                 warn!(backend = %spec.id, "not started: {problem}");
                 tell(&observations, Observation::Failed(problem)).await;
@@ -303,6 +340,7 @@ impl ProcessRuntime {
         let is_adopted = guard.known.is_none();
         let since = guard.known.as_ref().map_or(0, |known| known.started);
         let mut held = HeldProcesses::new(&self.dirs, &self.family, backend, since);
+        held.isolated_port = guard.isolated_port;
         let watcher = Watcher { clock: self.clock, backend, observations };
         let group = self.group(backend);
         let tell_use = self.meter.tell_use((backend, &group), guard.process.pid(), observations);

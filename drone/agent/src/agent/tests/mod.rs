@@ -41,6 +41,7 @@ pub(super) fn handshake(cluster: &str) -> ControllerHandshake {
         files: false,
         alarms: false,
         closes: false,
+        addresses: false,
     }
 }
 

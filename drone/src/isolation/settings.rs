@@ -1,0 +1,50 @@
+//! The network's settings, and the check whether this machine can isolate backends with them.
+
+use super::subprocess;
+use crate::config::{Config, RuntimeKind};
+use holdfast_network::{BackendKind, NetworkConfig};
+use sha2::{Digest, Sha256};
+use std::io;
+use std::net::Ipv4Addr;
+
+/// Why a drone with the flag does not start.
+#[derive(Debug, thiserror::Error)]
+#[error("--isolate-backends does not work on this machine: {0}")]
+pub struct CannotIsolate(#[from] pub io::Error);
+
+/// The network's id follows from `data_id`, so it stays the same for as long as backends can be adopted.
+pub fn network_config(config: &Config, data_id: &str) -> NetworkConfig {
+    let [a, b, c, d, ..]: [u8; 32] = Sha256::digest(data_id).into();
+    NetworkConfig {
+        id: u32::from_be_bytes([a, b, c, d]),
+        ip: config.ip,
+        allow_inbound: config.allow_inbound.clone(),
+        subnet: config.backend_subnet,
+        backends: match config.runtime {
+            RuntimeKind::Process => BackendKind::Processes,
+            RuntimeKind::Docker => BackendKind::Containers,
+        },
+        run: subprocess::run,
+    }
+}
+
+/// Checks that a drone with these settings could isolate backends. It changes nothing on the machine.
+pub fn check_isolation(config: &NetworkConfig) -> Result<(), CannotIsolate> {
+    holdfast_network::check(config)?;
+    if config.backends == BackendKind::Processes {
+        holdfast_guard::probe_sandbox()?;
+    }
+    Ok(())
+}
+
+/// The same for a drone of processes with the default settings.
+pub fn check_isolation_defaults() -> Result<(), CannotIsolate> {
+    check_isolation(&NetworkConfig {
+        id: rand::random(),
+        ip: Ipv4Addr::LOCALHOST.into(),
+        allow_inbound: Vec::new(),
+        subnet: None,
+        backends: BackendKind::Processes,
+        run: subprocess::run,
+    })
+}

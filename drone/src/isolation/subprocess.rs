@@ -1,0 +1,36 @@
+//! Runs the firewall's programs from a drone, which reaps and kills the children that it does not know.
+
+use crate::orphans::guards;
+use crate::ports::between_trials;
+use nix::sys::prctl;
+use nix::sys::signal::Signal;
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Output};
+
+/// The kernel ends a program that runs for longer.
+const RUN_SECONDS_MAX: u32 = 30;
+
+/// Like [`Command::output`], but a program that cannot be executed looks like one that has aborted.
+pub(super) fn run(command: &mut Command) -> io::Result<Output> {
+    // SAFETY: only system calls between fork and exec.
+    unsafe {
+        command.pre_exec(|| {
+            // It must not overwrite the rules of the next drone.
+            prctl::set_pdeathsig(Signal::SIGKILL)?;
+            libc::alarm(RUN_SECONDS_MAX);
+            // This closes the pipe on which `spawn` waits for the exec. A hanging disk can delay that
+            // forever, and renewals need the locks that are held meanwhile.
+            libc::syscall(libc::SYS_close_range, libc::STDERR_FILENO + 1, u32::MAX, 0u32);
+            Ok(())
+        });
+    }
+    let mut known = guards();
+    let child = between_trials(|| command.spawn())?;
+    let pid = child.id().cast_signed();
+    known.insert(pid);
+    drop(known);
+    let output = child.wait_with_output();
+    guards().remove(&pid);
+    output
+}
