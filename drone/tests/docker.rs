@@ -2,6 +2,7 @@
 
 mod hogs;
 mod isolation;
+mod own_machine;
 mod socket;
 
 use crate::common::*;

@@ -63,7 +63,7 @@ impl MountField {
         match self {
             Self::Path(path) if path.trim_end_matches('/').contains('/') => Err(FieldError::new(
                 FIELD,
-                "must be a single name without '/' on a drone with --isolate-containers",
+                "must be a single name without '/' on a drone with --isolate-backends or --isolate-containers",
             )),
             _ => Ok(()),
         }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 const NETWORK: &str = "holdfast-isolated";
 const CAP_NET_BIND_SERVICE: u64 = 1 << 10;
-const CAP_NET_RAW: u64 = 1 << 13;
+pub(super) const CAP_NET_RAW: u64 = 1 << 13;
 
 /// Removes the network, unless a real drone of this machine had created it before.
 struct Network {
@@ -34,12 +34,12 @@ fn status(ground: &Ground, backend: &str, name: &str) -> String {
 }
 
 /// The capabilities that a container could ever have.
-fn capabilities(ground: &Ground, backend: &str) -> u64 {
+pub(super) fn capabilities(ground: &Ground, backend: &str) -> u64 {
     u64::from_str_radix(&status(ground, backend, "CapBnd"), 16).unwrap()
 }
 
 /// Whether a connection from a container's network namespace succeeds within this time.
-fn reaches(ground: &Ground, backend: &str, address: SocketAddr, within: Duration) -> bool {
+pub(super) fn reaches(ground: &Ground, backend: &str, address: SocketAddr, within: Duration) -> bool {
     let pid = &ground.inspect(backend)["State"]["Pid"];
     let namespace = std::fs::File::open(format!("/proc/{pid}/ns/net")).unwrap();
     let connect = move || {

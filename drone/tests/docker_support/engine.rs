@@ -27,7 +27,7 @@ impl Engine {
         Self::with_config("{}")
     }
 
-    /// The same with this `daemon.json`.
+    /// The same with this `daemon.json`. It may turn `iptables` on only in a network namespace of the test's own.
     pub fn with_config(config: &str) -> Option<Self> {
         if Command::new("dockerd").arg("--version").output().is_err() || !nix::unistd::geteuid().is_root() {
             skip("it needs dockerd and root");
@@ -44,7 +44,9 @@ impl Engine {
         let mut engine = Self { dir: tempfile::tempdir().unwrap(), bridge, process: None };
         assert!(ip(&["addr", "add", &address, "dev", &engine.bridge]), "no address");
         assert!(ip(&["link", "set", &engine.bridge, "up"]));
-        std::fs::write(engine.at("config.json"), config).unwrap();
+        let mut config: serde_json::Map<_, _> = serde_json::from_str(config).unwrap();
+        config.entry("iptables").or_insert(false.into());
+        std::fs::write(engine.at("config.json"), serde_json::to_vec(&config).unwrap()).unwrap();
         engine.run();
         Some(engine)
     }
@@ -73,14 +75,7 @@ impl Engine {
             .arg(self.at("pid"))
             .arg("--host")
             .arg(format!("unix://{}", self.socket().display()))
-            .args([
-                "--bridge",
-                &self.bridge,
-                "--iptables=false",
-                "--ip-masq=false",
-                "--storage-driver",
-                "vfs",
-            ])
+            .args(["--bridge", &self.bridge, "--ip-masq=false", "--storage-driver", "vfs"])
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())
             .stderr(log);
@@ -103,8 +98,10 @@ impl Engine {
     /// A restarted engine gives the IP and MAC addresses of its old containers to new ones. But the old network
     /// namespaces still respond while another test's mount namespace has a copy of their mounts.
     fn unplug_containers(&self) {
-        for port in std::fs::read_dir(format!("/sys/class/net/{}/brif", self.bridge)).unwrap().flatten() {
-            ip(&["link", "del", &port.file_name().to_string_lossy()]);
+        let ports =
+            Command::new("ip").args(["-brief", "link", "show", "master", &self.bridge]).output().unwrap();
+        for port in String::from_utf8_lossy(&ports.stdout).lines().filter_map(|line| line.split('@').next()) {
+            ip(&["link", "del", port]);
         }
     }
 

@@ -3,8 +3,9 @@
 use super::engine::{ENGINE_MAX, Engine, is_not_found};
 use super::fields::{ContainerFields, Limits, PullPolicy};
 use super::labels::Owner;
-use super::{DockerConfig, network};
+use super::{DockerConfig, isolated, network};
 use crate::backend_socket::{ENV_SOCKET, SOCKET_NAME};
+use crate::isolation::Attached;
 use crate::runtime::{BackendSpec, own_ip, permit};
 use bollard::Docker;
 use bollard::errors::Error as EngineError;
@@ -25,8 +26,6 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-/// The address on which a backend listens in its container. The engine forwards to any.
-const CONTAINER_HOST: &str = "0.0.0.0";
 /// Where its directory is mounted, as Plane has it.
 const MOUNT_TARGET: &str = "/plane-data";
 /// Where its key's files are mounted.
@@ -70,7 +69,7 @@ pub(super) enum CreateError {
 }
 
 /// Waits for the engine for a limited time.
-async fn ask<T>(
+pub(super) async fn ask<T>(
     what: &str,
     within: Duration,
     answer: impl Future<Output = Result<T, EngineError>>,
@@ -178,8 +177,8 @@ pub(super) fn common(config: &DockerConfig, output_bytes_max: u64) -> ContainerC
         host.cap_drop = list("ALL");
         // Web servers often have this one as a file capability, and could not be executed without it.
         host.cap_add = list("NET_BIND_SERVICE");
-    } else if config.isolate {
-        // The engine does not filter ARP, so with raw sockets a container could receive another's traffic.
+    } else if config.isolate || config.isolation.is_some() {
+        // With raw sockets a container could send frames in another's name, and receive that one's traffic.
         host.cap_drop = list("NET_RAW");
     }
     ContainerCreateBody {
@@ -189,10 +188,13 @@ pub(super) fn common(config: &DockerConfig, output_bytes_max: u64) -> ContainerC
     }
 }
 
-/// Directories of this machine that a container sees.
+/// What a container sees of this machine.
+#[derive(Default)]
 pub(super) struct Shown<'a> {
     pub(super) mount: Option<&'a Path>,
     pub(super) socket_dir: Option<&'a Path>,
+    /// Its link to the drone's router, with `--isolate-backends`.
+    pub(super) attached: Option<&'a Attached>,
 }
 
 /// Makes the container and returns its id. Nothing of it runs. The permit must exist.
@@ -220,10 +222,10 @@ pub(super) async fn container(
         host_ip: Some(own_ip(spec.address.ip()).to_string()),
         host_port: Some(spec.address.port().to_string()),
     };
-    let body = ContainerCreateBody {
+    let mut body = ContainerCreateBody {
         image: Some(fields.image.clone()),
         hostname: spec.files.as_ref().map(|_| FILES_HOST_NAME.to_owned()),
-        env: Some(environment(spec, fields, shown.socket_dir.is_some())),
+        env: Some(environment(spec, fields, &shown)),
         labels: Some(owner.labels(spec, dir)),
         exposed_ports: Some(vec![port.clone()]),
         host_config: Some(HostConfig {
@@ -240,6 +242,9 @@ pub(super) async fn container(
         }),
         ..common
     };
+    if let Some(attached) = shown.attached {
+        isolated::apply(&mut body, attached, dir).await?;
+    }
     let options = CreateContainerOptionsBuilder::new().name(&owner.container_name(&spec.id)).build();
     let created = ask("create the container", ENGINE_MAX, docker.create_container(Some(options), body)).await;
     match created {
@@ -280,7 +285,7 @@ fn log_config(
     }
 }
 
-fn bind(source: &Path, target: &str, read_only: bool) -> Result<Mount, CreateError> {
+pub(super) fn bind(source: &Path, target: &str, read_only: bool) -> Result<Mount, CreateError> {
     let source =
         source.to_str().ok_or_else(|| io::Error::other("a path that is not UTF-8 cannot be mounted"))?;
     Ok(Mount {
@@ -293,15 +298,17 @@ fn bind(source: &Path, target: &str, read_only: bool) -> Result<Mount, CreateErr
 }
 
 /// The image's variables are below the user's, and those below ours.
-fn environment(spec: &BackendSpec, fields: &ContainerFields, has_socket: bool) -> Vec<String> {
+fn environment(spec: &BackendSpec, fields: &ContainerFields, shown: &Shown<'_>) -> Vec<String> {
     let mut env = fields.env.clone();
     if let Some((name, home)) = spec.home(FILES_TARGET) {
         env.entry(name).or_insert(home);
     }
     env.extend(spec.session_env());
     env.extend(spec.files.iter().flat_map(|files| files.env(FILES_TARGET)));
-    env.extend(has_socket.then(|| (ENV_SOCKET.to_owned(), format!("{SOCKET_TARGET}/{SOCKET_NAME}"))));
-    env.insert("HOST".to_owned(), CONTAINER_HOST.to_owned());
+    env.extend(shown.socket_dir.map(|_| (ENV_SOCKET.to_owned(), format!("{SOCKET_TARGET}/{SOCKET_NAME}"))));
+    // The engine's proxy turns IPv6 into IPv4. The router does not.
+    let host = if shown.attached.is_some() && spec.address.is_ipv6() { "::" } else { "0.0.0.0" };
+    env.insert("HOST".to_owned(), host.to_owned());
     env.insert("PORT".to_owned(), CONTAINER_PORT.to_string());
     env.into_iter().map(|(name, value)| format!("{name}={value}")).collect()
 }
@@ -351,6 +358,7 @@ mod tests {
             files_config: None,
             files: None,
             socket: None,
+            egress: None,
         };
         let key_id = format!("HOLDFAST_KEY_ID={}", holdfast_api::key_url::label(&spec.key));
         let expected = [
@@ -362,7 +370,7 @@ mod tests {
             "SESSION_BACKEND_ID=ba-1",
             "SESSION_BACKEND_KEY=room",
         ];
-        assert_eq!(environment(&spec, &fields, false), expected);
+        assert_eq!(environment(&spec, &fields, &Shown::default()), expected);
         let host = limited(&fields.limits, HostConfig::default());
         assert_eq!((host.cpu_quota, host.cpu_period, host.memory), (Some(50_000), None, Some(10_000_000)));
         assert_eq!(host.ulimits.unwrap()[0].soft, Some(7));
@@ -379,7 +387,8 @@ mod tests {
         let proxy_secret = Some("hunter2".to_owned());
         let spec =
             BackendSpec { static_token: Some("st".to_owned()), proxy_secret, files: Some(files), ..spec };
-        let mut ours = environment(&spec, &fields, true);
+        let shown = Shown { socket_dir: Some(Path::new("/socket")), ..Shown::default() };
+        let mut ours = environment(&spec, &fields, &shown);
         assert!(ours.contains(&"HOLDFAST_FILES_DIR=/data".to_owned()), "{ours:?}");
         assert!(ours.contains(&"HOLDFAST_PROXY_SECRET=hunter2".to_owned()), "{ours:?}");
         assert!(!format!("{spec:?}").contains("hunter2"));

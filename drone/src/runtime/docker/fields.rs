@@ -75,6 +75,16 @@ impl ContainerFields {
         }
         self.mount.check_is_flat()
     }
+
+    /// Refuses what would undo `--isolate-backends`.
+    pub(super) fn check_stays_isolated(&self) -> Result<(), FieldError> {
+        if self.network.is_some() {
+            let problem = "must be omitted, because this drone runs with --isolate-backends: name what the \
+                           backend needs to reach in its template's egress";
+            return Err(FieldError::new("executable.network_name", problem));
+        }
+        self.mount.check_is_flat()
+    }
 }
 
 fn image(image: &str) -> Result<String, FieldError> {

@@ -19,15 +19,19 @@
 //!    seen here, counts as running until the engine has removed it.
 //! 5. Only what is to be started, or was left without a guard, waits for the engine; each backend for itself.
 
+mod account;
 mod create;
 mod end;
 mod engine;
 mod exec;
 mod fields;
 mod held;
+mod image_files;
 mod image_user;
 mod images;
+mod isolated;
 mod labels;
+mod macvlan;
 mod network;
 mod output;
 mod preflight;
@@ -47,7 +51,9 @@ use super::{BackendSpec, Runtime, mount, permit};
 use crate::adopt::Link;
 use crate::backend_socket::{Members, Reach};
 use crate::data_dir::BackendsDir;
+use crate::isolation::{Attached, Isolation};
 use crate::output_reader::Output;
+use account::AccountCache;
 use bollard::Docker;
 use create::CreateError;
 use engine::{ENGINE_MAX, Engine, REACH_INTERVAL};
@@ -56,6 +62,7 @@ use futures::future::BoxFuture;
 use held::HeldContainer;
 use holdfast_agent::{Desired, DroneClock, Left, Observation};
 use holdfast_api::FieldError;
+use holdfast_api::drone::CONTAINER_PORT;
 use holdfast_api::exec::ExecRequest;
 use holdfast_api::http::{DockerExecutable, Executable};
 use holdfast_guard::{Arm, ContainerTarget};
@@ -85,8 +92,10 @@ pub struct DockerConfig {
     pub log: Option<(String, Vec<(String, String)>)>,
     /// Age at which ended containers and unused images are removed.
     pub prune_after: Option<Duration>,
-    /// Whether containers are kept from reaching each other.
+    /// Whether containers join the bridge of `--isolate-containers`.
     pub isolate: bool,
+    /// Set with `--isolate-backends`, which takes the place of that bridge.
+    pub isolation: Option<Isolation>,
     /// The user that all containers run as, as the numbers `UID:GID`: the image decides what a name means.
     pub backend_user: Option<String>,
 }
@@ -106,11 +115,27 @@ pub struct DockerRuntime {
     watched: Arc<Mutex<HashSet<String>>>,
     /// With `--prune-after`: the images of the containers that sweeps have seen since images were last pruned.
     used_images: Arc<Mutex<HashSet<String>>>,
+    accounts: AccountCache,
+}
+
+/// A container that has not started.
+struct MadeContainer {
+    id: String,
+    /// With `--isolate-backends`, its link to the router, which is released when this is dropped.
+    attached: Option<Attached>,
 }
 
 /// Checks that the engine listens at `socket`, and that its processes are visible from here.
 pub async fn check_engine(socket: &Path) -> Result<(), String> {
     preflight::check(socket).await.map_err(|e| e.to_string())
+}
+
+/// Checks that the engine at `socket` is one whose containers `--isolate-backends` can isolate.
+pub async fn check_engine_isolates(socket: &Path) -> Result<(), String> {
+    let engine = Engine::new(socket.to_owned());
+    let silent = |_| format!("--docker-socket {}: the engine does not respond", socket.display());
+    tokio::time::timeout(preflight::CONNECT_MAX, engine.reach()).await.map_err(silent)?;
+    isolated::require_docker(&engine).await.map_err(|e| e.to_string())
 }
 
 /// A backend counts as watched until this is dropped.
@@ -144,10 +169,14 @@ impl DockerRuntime {
             stats_turns: Arc::new(Semaphore::new(stats::REQUESTS_MAX)),
             watched: Arc::default(),
             used_images: Arc::default(),
+            accounts: AccountCache::default(),
         };
         tokio::spawn(runtime.clone().look_after_engine());
         if !runtime.dirs.has_unfinished()? {
             runtime.engine.usable().await?;
+            if let Some(isolation) = &runtime.config.isolation {
+                isolated::prepare_engine(&runtime.engine, isolation).await.map_err(io::Error::other)?;
+            }
         }
         Ok(runtime)
     }
@@ -212,8 +241,8 @@ impl DockerRuntime {
             () = end_desired(desired.clone()) => Ok(None),
             () = self.stand_in_for_guard(desired.clone(), observations) => Ok(None),
         };
-        let container = match made {
-            Ok(Some(container)) => container,
+        let MadeContainer { id: container, attached } = match made {
+            Ok(Some(made)) => made,
             not_made => {
                 permit::remove(&permit).await?;
                 return not_made.map(|_| ());
@@ -225,7 +254,7 @@ impl DockerRuntime {
             id: container.clone(),
             permit: permit.clone(),
         };
-        let guard = match self.start_guard(&spec, target, first).await {
+        let guard = match self.start_guard(&spec, target, attached.as_ref(), first).await {
             Ok(started) => started,
             Err(e) => {
                 end::end(&self.engine, &container, &permit, false).await;
@@ -337,10 +366,15 @@ impl DockerRuntime {
         executable: &DockerExecutable,
         dir: &Path,
         observations: &mpsc::Sender<Observation>,
-    ) -> Result<Option<String>, CreateError> {
+    ) -> Result<Option<MadeContainer>, CreateError> {
         let mut fields = ContainerFields::check(executable)?;
-        if self.config.isolate {
-            fields.isolate()?;
+        if self.config.isolation.is_some() {
+            fields.check_stays_isolated()?;
+        } else {
+            spec.refuse_egress()?;
+            if self.config.isolate {
+                fields.isolate()?;
+            }
         }
         let base = self.config.mount_base.as_deref();
         let user = self.config.backend_user.as_deref();
@@ -355,10 +389,18 @@ impl DockerRuntime {
         tell(observations, Observation::Starting).await;
         let common = create::common(&self.config, self.dirs.output_bytes_max());
         let socket = spec.create_socket(Reach::Container).await?;
-        let shown =
-            create::Shown { mount: mount.as_deref(), socket_dir: socket.as_ref().map(|it| it.dir.as_path()) };
+        let attached = self.attach(spec).await?;
+        let shown = create::Shown {
+            mount: mount.as_deref(),
+            socket_dir: socket.as_ref().map(|it| it.dir.as_path()),
+            attached: attached.as_ref(),
+        };
         let container = create::container(&docker, &self.owner, spec, &fields, shown, dir, common).await?;
         spec.serve_socket(socket, Members::InContainer(container.clone()));
+        if attached.is_some() {
+            let completed = self.accounts.complete(&docker, &container).await;
+            completed.map_err(|e| io::Error::other(format!("cannot give its user an account: {e}")))?;
+        }
         // The backend may only want to read there, so it starts in any case.
         if mount.is_some()
             && user.is_none()
@@ -376,7 +418,15 @@ impl DockerRuntime {
                 files.hand_over(&user).await?;
             }
         }
-        Ok(Some(container))
+        Ok(Some(MadeContainer { id: container, attached }))
+    }
+
+    /// With `--isolate-backends`, prepares the engine and the router for a backend's container.
+    async fn attach(&self, spec: &BackendSpec) -> Result<Option<Attached>, CreateError> {
+        let Some(isolation) = &self.config.isolation else { return Ok(None) };
+        // At every start, because `docker network prune` removes a network without running containers.
+        isolated::prepare_engine(&self.engine, isolation).await?;
+        Ok(Some(isolation.attach_container(spec.address, CONTAINER_PORT, spec.egress.as_ref()).await?))
     }
 
     async fn give_mount_to_image_user(
@@ -398,6 +448,7 @@ impl DockerRuntime {
         &self,
         spec: &BackendSpec,
         target: ContainerTarget,
+        attached: Option<&Attached>,
         desired: Desired,
     ) -> io::Result<Guard> {
         let (paths, guard_log) = open_guard_log(&self.dirs, &spec.id).await?;
@@ -408,7 +459,7 @@ impl DockerRuntime {
             container: Some(target),
             files: spec.files.as_ref().map(|files| files.path.clone()),
             update: desired.update(self.clock),
-            ..Arm::default()
+            ..attached.map(Attached::for_guard).transpose()?.unwrap_or_default()
         };
         Guard::start(&self.family, Path::new(OWN_PROGRAM), &spec.id, guard_log, &arm)
     }

@@ -1,0 +1,68 @@
+//! What `--isolate-backends` adds to the creation of a container. The engine gives it its namespaces anyway.
+
+use super::create::{CreateError, ask, bind, usable};
+use super::engine::{ENGINE_MAX, Engine};
+use super::macvlan;
+use crate::isolation::{Attached, Isolation};
+use bollard::models::{ContainerCreateBody, NetworkingConfig};
+use holdfast_guard::{ISOLATED_PROCESSES_DEFAULT, ipc_limits, scratch_bytes};
+use std::collections::HashMap;
+use std::fs::Permissions;
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+/// The file in a backend's directory that is mounted at `/etc/resolv.conf`. The engine's own would name a
+/// resolver inside the engine, which is away during its restart and cannot be reached from gVisor.
+const RESOLV_CONF: &str = "resolv.conf";
+/// Bounds the number of temporary files, since even an empty one takes memory.
+const BYTES_PER_INODE: u64 = 4096;
+
+/// Fails unless the engine is Docker. It waits until the engine is reached.
+pub(super) async fn require_docker(engine: &Engine) -> io::Result<()> {
+    if engine.is_docker().await {
+        return Ok(());
+    }
+    Err(io::Error::other("--isolate-backends needs Docker, but --docker-socket leads to another engine"))
+}
+
+/// Makes sure that the engine can connect containers to the drone's router.
+pub(super) async fn prepare_engine(engine: &Engine, isolation: &Isolation) -> Result<(), CreateError> {
+    let docker = usable(engine).await?;
+    require_docker(engine).await?;
+    let trunk = isolation.network().await?.trunk();
+    let what = format!("create the macvlan network {} for --isolate-backends", trunk.parent);
+    ask(&what, ENGINE_MAX, macvlan::ensure(&docker, &trunk)).await
+}
+
+/// Changes the request for a container so that it is isolated. `dir` is the backend's directory.
+pub(super) async fn apply(
+    body: &mut ContainerCreateBody,
+    attached: &Attached,
+    dir: &Path,
+) -> Result<(), CreateError> {
+    let resolv_conf = dir.join(RESOLV_CONF);
+    tokio::fs::write(&resolv_conf, attached.network.resolv_conf()).await?;
+    tokio::fs::set_permissions(&resolv_conf, Permissions::from_mode(0o644)).await?;
+
+    let network = attached.network.trunk().parent;
+    let endpoints = HashMap::from([(network.clone(), macvlan::endpoint(&attached.attachment))]);
+    body.networking_config = Some(NetworkingConfig { endpoints_config: Some(endpoints) });
+    let host = body.host_config.get_or_insert_default();
+    host.network_mode = Some(network);
+    // The router forwards the port, and only for those who may reach it.
+    host.port_bindings = None;
+    host.mounts.get_or_insert_default().push(bind(&resolv_conf, "/etc/resolv.conf", true)?);
+    // Otherwise the engine's resolver would forward queries from the machine's network, around the filter.
+    host.dns = Some(attached.network.nameservers().iter().map(ToString::to_string).collect());
+
+    let bytes = scratch_bytes(host.memory.map(i64::unsigned_abs));
+    // The engine's default is noexec, which breaks installers and programs that unpack native libraries.
+    let tmpfs = format!("exec,mode=1777,size={bytes},nr_inodes={}", bytes / BYTES_PER_INODE);
+    host.tmpfs = Some(["/tmp", "/var/tmp"].map(|path| (path.to_owned(), tmpfs.clone())).into());
+    host.ipc_mode = Some("private".to_owned());
+    host.shm_size = Some(bytes.cast_signed());
+    host.sysctls = Some(ipc_limits(bytes).map(|(name, value)| (name.to_owned(), value)).into());
+    host.pids_limit = host.pids_limit.into_iter().chain([ISOLATED_PROCESSES_DEFAULT.cast_signed()]).min();
+    Ok(())
+}
