@@ -1,5 +1,6 @@
 //! What every request and session shares.
 
+use crate::addresses::{AddressFeed, keep_recording};
 use crate::connected_proxies::ConnectedProxies;
 use crate::cut_off::CutOff;
 use crate::drones::backend_usage::BackendUsage;
@@ -85,6 +86,7 @@ pub struct AppState {
     pub metrics: Metrics,
     pub probers: Probers,
     pub proxies: ConnectedProxies,
+    pub addresses: AddressFeed,
     pub usage: BackendUsage,
     pub leaders: SeenLeaders,
     pub fleet_health: HealthCache,
@@ -202,6 +204,13 @@ impl App {
         let proposals = Proposals::start(store.clone(), metrics.clone(), (&tasks, &stopping));
         let proxies = ConnectedProxies::default();
         spawn_until(&tasks, &stopping, proxies.clone().record(store.id(), proposals.proposer.clone()));
+        spawn_until(
+            &tasks,
+            &stopping,
+            keep_recording(store.clone(), proposals.proposer.clone(), proxies.clone()),
+        );
+        let addresses = AddressFeed::default();
+        spawn_until(&tasks, &stopping, addresses.clone().run(store.clone(), wakeups.clone()));
         let per_client = settings.connects_per_client;
         let leaders = SeenLeaders::new();
         spawn_until(&tasks, &stopping, leaders.clone().watch(store.clone()));
@@ -258,6 +267,7 @@ impl App {
             clocks: DroneClocks::default(),
             metrics,
             proxies,
+            addresses,
             usage: BackendUsage::default(),
             leaders,
             fleet_health: HealthCache::default(),

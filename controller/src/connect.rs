@@ -125,6 +125,10 @@ impl Plan {
             let problem = "can have `alarm` only in a template, from which the alarm starts the key";
             return Err(Failure::invalid("spawn_config.allow", problem));
         }
+        if request.spawn_config.as_ref().is_some_and(|config| config.egress.is_some()) {
+            let problem = "can be set only in a template, which an administrator stores";
+            return Err(Failure::invalid("spawn_config.egress", problem));
+        }
         let spawn = request.spawn_config.map(|config| PlannedSpawn::new(config, default_cluster, request_id));
         let key_is_generated = request.key.is_none();
         Ok(Self {

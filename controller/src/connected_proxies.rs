@@ -1,11 +1,13 @@
 //! The proxies that this controller serves. Their list is replicated, so that every controller can show all of them.
 
+use crate::addresses::ProxySighting;
 use crate::proposals::Proposer;
 use holdfast_core::command::Command;
 use holdfast_core::limits::PROXIES_KEEP_MS;
 use holdfast_core::records::ConnectedProxy;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -21,28 +23,40 @@ pub struct ConnectedProxies(Arc<ProxyRegistry>);
 struct ProxyRegistry {
     list: Mutex<List>,
     changed: Notify,
+    sighted: Notify,
 }
 
 #[derive(Debug, Default)]
 struct List {
     /// By the number of the session: a proxy can have two for a moment.
-    sessions: BTreeMap<u64, ConnectedProxy>,
+    sessions: BTreeMap<u64, (ConnectedProxy, ProxySighting)>,
     last_session: u64,
 }
 
 impl ConnectedProxies {
     /// Adds a proxy, until the result is dropped.
-    pub fn enter(&self, proxy: ConnectedProxy) -> Entry {
+    pub fn enter(&self, proxy: ConnectedProxy, sighting: ProxySighting) -> Entry {
         let mut list = self.0.list.lock();
         list.last_session += 1;
         let session = list.last_session;
-        list.sessions.insert(session, proxy);
+        list.sessions.insert(session, (proxy, sighting));
+        self.0.sighted.notify_one();
         self.0.changed.notify_one();
         Entry { all: self.clone(), session }
     }
 
+    pub fn sightings(&self) -> Vec<ProxySighting> {
+        self.0.list.lock().sessions.values().map(|(_, sighting)| sighting.clone()).collect()
+    }
+
+    /// Waits until a proxy has connected or has reported other addresses. Only one task may wait.
+    pub async fn sighted(&self) {
+        self.0.sighted.notified().await;
+    }
+
     fn proxies(&self) -> Vec<ConnectedProxy> {
-        let mut proxies: Vec<_> = self.0.list.lock().sessions.values().cloned().collect();
+        let mut proxies: Vec<_> =
+            self.0.list.lock().sessions.values().map(|(proxy, _)| proxy.clone()).collect();
         proxies.sort();
         proxies.dedup();
         proxies
@@ -78,6 +92,15 @@ pub struct Entry {
     session: u64,
 }
 
+impl Entry {
+    pub fn set_interfaces(&self, interfaces: BTreeSet<IpAddr>) {
+        if let Some((_, sighting)) = self.all.0.list.lock().sessions.get_mut(&self.session) {
+            sighting.interfaces = interfaces;
+        }
+        self.all.0.sighted.notify_one();
+    }
+}
+
 impl Drop for Entry {
     fn drop(&mut self) {
         self.all.0.list.lock().sessions.remove(&self.session);
@@ -98,9 +121,10 @@ mod tests {
             version: "1".into(),
             git_hash: String::new(),
         };
-        let first = all.enter(proxy("px-b"));
-        let _other = all.enter(proxy("px-a"));
-        let second = all.enter(proxy("px-b"));
+        let enter = |name| all.enter(proxy(name), ProxySighting::default());
+        let first = enter("px-b");
+        let _other = enter("px-a");
+        let second = enter("px-b");
         assert_eq!(all.proxies(), [proxy("px-a"), proxy("px-b")]);
         drop(first);
         assert_eq!(all.proxies().len(), 2);

@@ -30,6 +30,7 @@
 //!    reports, acknowledgements). A registration is never retried: a late copy could revive a replaced session and give a
 //!    key two backends.
 
+mod addresses;
 mod alarms;
 mod app;
 mod connect;

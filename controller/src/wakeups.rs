@@ -32,6 +32,8 @@ pub enum Topic {
     AccessTokens,
     /// Which keys are held, and by whom.
     KeyEvents,
+    /// The addresses of controllers and proxies.
+    Addresses,
 }
 
 impl Topic {
@@ -43,6 +45,7 @@ impl Topic {
                 Some(Self::Key { namespace: namespace.clone(), name: name.clone() })
             }
             Wakeup::AccessTokens => Some(Self::AccessTokens),
+            Wakeup::Addresses => Some(Self::Addresses),
             Wakeup::KeyEvents => Some(Self::KeyEvents),
             Wakeup::SessionClosed { .. } | Wakeup::Renewed(_) | Wakeup::Formed | Wakeup::Everything => None,
         }

@@ -2,6 +2,7 @@
 
 use crate::access_tokens::create;
 use crate::common::{ADMIN, Client, Server, TOKENS, free_addr, wait_until};
+use crate::isolation::{open_drone, open_proxy, until_listed};
 use crate::templates::{question, template};
 use futures::future::join_all;
 use holdfast_api::machine::ProgramToken;
@@ -519,4 +520,21 @@ async fn a_cluster_that_was_set_up_by_hand_says_why_it_makes_no_join_token() {
     assert!(message.contains("holdfast init") && message.contains("--authority-dir"), "{message}");
     assert_eq!(server.ask(ADMIN, "GET", "/ctrl/join-tokens", None).await.1, json!({"join_tokens": []}));
     server.stop().await;
+}
+
+#[tokio::test]
+async fn drones_admit_a_machine_with_a_proxy_from_its_join_until_its_removal() {
+    let site = Site::start().await;
+    site.admit("worker", &["drone"]).await;
+    let (edge, _) = site.admit("edge", &["proxy"]).await;
+    let address: std::net::IpAddr =
+        edge.body("POST /machine/join")["address"].as_str().unwrap().parse().unwrap();
+    let (mut drone, _) = open_drone(&site.server, CLUSTER).await;
+    until_listed(&mut drone, "proxy_sources", json!([address])).await;
+    let token = program_token(&edge.seed, ProgramToken::Proxy);
+    let _proxy = open_proxy(&site.server, CLUSTER, &token, &["10.9.0.2"]).await;
+    until_listed(&mut drone, "proxy_sources", json!(["10.9.0.2", address])).await;
+    site.ok(&edge.token(), "DELETE /machine/self", Value::Null).await;
+    until_listed(&mut drone, "proxy_sources", json!([])).await;
+    site.server.stop().await;
 }

@@ -17,6 +17,7 @@ mod connects;
 mod departures;
 mod ends;
 mod files;
+mod isolation;
 mod key_settings;
 mod key_urls;
 mod lists;

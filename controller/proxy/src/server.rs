@@ -83,7 +83,7 @@ impl Server {
         tracing::info!(name, cluster = config.cluster, %address, tls = tls.is_some(), "proxy starts");
         let mut tasks = JoinSet::new();
         tasks.spawn(listener::serve(proxy.clone(), listener, tls.clone()));
-        tasks.spawn(Session { name, discovery, proxy: proxy.clone() }.run());
+        tasks.spawn(Session { name, listen: address, discovery, proxy: proxy.clone() }.run());
         tasks.spawn(close_idle(proxy.clone()));
         if let Some((listener, _)) = metrics {
             let proxy = proxy.clone();

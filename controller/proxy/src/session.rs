@@ -23,8 +23,12 @@ use holdfast_api::proxy::{
     HOLDERS_MAX, MessageFromProxy, MessageToProxy, NoRoute, ProxyHandshake, RouteInfoRequest, TokenHolder,
 };
 use holdfast_link::discovery::{Discovery, Message, Purpose, Socket, SocketError, frame, receive, send};
+use holdfast_link::interfaces;
 use holdfast_types::names::is_same_cluster;
+use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::future::ready;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -37,6 +41,8 @@ const TICK: Duration = Duration::from_secs(1);
 const IN_USE_INTERVAL: Duration = Duration::from_secs(3);
 /// How often the controller is asked whether it can serve requests.
 const READY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Time between two checks whether this machine's addresses have changed.
+const INTERFACES_INTERVAL: Duration = Duration::from_secs(2);
 /// A controller that says no so many times in a row is left.
 const NOT_READY_MAX: u32 = 2;
 /// Pauses between attempts to open a session.
@@ -58,6 +64,7 @@ enum End {
 /// The session task.
 pub(crate) struct Session {
     pub(crate) name: String,
+    pub(crate) listen: SocketAddr,
     pub(crate) discovery: Discovery,
     pub(crate) proxy: Arc<Proxy>,
 }
@@ -105,7 +112,10 @@ impl Session {
             saves: true,
             saves_always: true,
             reach: true,
+            listen: Some(self.listen),
+            interfaces: read_interfaces().await,
         };
+        let (latest_interfaces, interfaces) = watch::channel(handshake.interfaces.clone());
         let (socket, handshake) = self.discovery.open_socket(url, purpose, &handshake).await?;
         info!(controller = url, name = handshake.name, "connected");
         let lease_ms = handshake.lease.map(|lease| lease.expiry_ms);
@@ -115,7 +125,8 @@ impl Session {
         let (latest_reach, reach) = watch::channel(None);
         let reply = |found| drop(latest_reach.send_replace(frame(&MessageFromProxy::Reach(found))));
         Ok(tokio::select! {
-            end = self.write(sink, reach, handshake.closes) => end.into(),
+            end = self.write(sink, reach, interfaces, handshake.closes) => end.into(),
+            never = follow_interfaces(latest_interfaces) => match never {},
             end = self.read(stream, latest_probe) => end.into(),
             never = self.discovery.serve_probes(url, probes, reply) => match never {},
             end = self.watch(url) => end,
@@ -127,6 +138,7 @@ impl Session {
         &self,
         mut sink: SplitSink<Socket, Message>,
         mut reach: watch::Receiver<Option<Message>>,
+        mut interfaces: watch::Receiver<BTreeSet<IpAddr>>,
         closes: bool,
     ) -> SocketError {
         let mut ticks = interval(TICK);
@@ -142,6 +154,10 @@ impl Session {
                 () = self.proxy.questions.notified() => {}
                 () = saves.is_due.notified() => {}
                 Ok(()) = reach.changed() => frames.extend(reach.borrow_and_update().clone()),
+                Ok(()) = interfaces.changed() => {
+                    let addresses = interfaces.borrow_and_update().clone();
+                    frames.extend(frame(&MessageFromProxy::Interfaces(addresses)));
+                }
                 _ = reports.tick(), if closes && unreported.is_empty() => {
                     unreported = self.proxy.routes().holders_in_use(self.proxy.now_ms());
                 }
@@ -236,5 +252,21 @@ impl Session {
             not_ready = if self.discovery.is_ready(url).await { 0 } else { not_ready + 1 };
         }
         End::NotReady
+    }
+}
+
+/// The kernel can hold this request while it changes a link.
+async fn read_interfaces() -> BTreeSet<IpAddr> {
+    tokio::task::spawn_blocking(interfaces::addresses).await.unwrap_or_default()
+}
+
+async fn follow_interfaces(latest: watch::Sender<BTreeSet<IpAddr>>) -> Infallible {
+    loop {
+        sleep(INTERFACES_INTERVAL).await;
+        let addresses = read_interfaces().await;
+        // The list is empty if it cannot be read, for example while the proxy has no file descriptor left.
+        if !addresses.is_empty() && *latest.borrow() != addresses {
+            latest.send_replace(addresses);
+        }
     }
 }

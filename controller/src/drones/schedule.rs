@@ -208,6 +208,8 @@ impl DroneList {
             let drones = pool.drones.iter().filter(|drone| drone.record.offer.has(&template.labels));
             let kind = template.launch.kind();
             let drones = drones.filter(|drone| drone.record.offer.may_run(kind));
+            let drones =
+                drones.filter(|drone| !template.launch.needs_isolation() || drone.record.isolates_backends());
             // The keys would not go to a drone that has a problem.
             let drones = drones.filter(|drone| drone.record.scheduling().condition.problem.is_none());
             let drones =
@@ -257,6 +259,9 @@ impl<'a> SuitableDrones<'a> {
         }
         if let Some(kind) = self.kind.filter(|_| !record.offer.may_run(self.kind)) {
             return Some(Shortage::Runtime(kind));
+        }
+        if self.need?.needs_isolation && !record.isolates_backends() {
+            return Some(Shortage::Isolation);
         }
         let needed = self.need?.files.as_ref()?;
         let Some(offered) = &record.scheduling().condition.files else { return Some(Shortage::NoStore) };

@@ -14,6 +14,8 @@ pub enum Shortage {
     Labels,
     #[error("it needs a drone with --runtime {}, and its pool has none", .0.as_str())]
     Runtime(BackendKind),
+    #[error("its template has `egress`, and no suitable drone runs with --isolate-backends")]
+    Isolation,
     #[error("the drones of its pool are too old for a ttl_ms")]
     OwnLeases,
     #[error("the key has `files`, and no suitable drone has a --files-store")]

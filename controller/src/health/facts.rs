@@ -69,6 +69,7 @@ pub struct TemplateNeeds {
     pub pool: String,
     pub labels: Labels,
     pub has_mount: bool,
+    pub needs_isolation: bool,
     pub kind: Option<BackendKind>,
 }
 
@@ -114,9 +115,18 @@ impl Fleet {
         while let Some(after) = page.last().map(|(name, _)| name.clone()) {
             for (name, record) in page {
                 let has_mount = record.template.launch.has_mount();
+                let needs_isolation = record.template.launch.needs_isolation();
                 let kind = record.template.launch.kind();
                 let Template { cluster, pool, labels, .. } = record.template;
-                fleet.templates.push(TemplateNeeds { name, cluster, pool, labels, has_mount, kind });
+                fleet.templates.push(TemplateNeeds {
+                    name,
+                    cluster,
+                    pool,
+                    labels,
+                    has_mount,
+                    needs_isolation,
+                    kind,
+                });
             }
             page = view.templates(&after, SCAN_ROWS)?;
         }

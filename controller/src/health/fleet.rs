@@ -52,6 +52,18 @@ pub fn judge(fleet: &Fleet) -> Health {
             );
             problems.push(Finding::of(Kind::NoDroneReady, message));
         }
+        let mut suitable =
+            in_use(pool).filter(|drone| runs(drone) && drone.offer.has(&template.labels)).peekable();
+        if template.needs_isolation
+            && suitable.peek().is_some()
+            && !suitable.any(DroneRecord::isolates_backends)
+        {
+            let message = format!(
+                "template {} has `egress`, and no suitable drone runs with --isolate-backends",
+                template.name
+            );
+            problems.push(Finding::of(Kind::NoDroneReady, message));
+        }
         let drops = |drone: &&DroneRecord| {
             template.has_mount && drone.offer.has(&template.labels) && mount_base(drone).is_none()
         };

@@ -13,6 +13,7 @@ mod key_urls;
 mod routes;
 mod session;
 
+use crate::addresses::{ProxyOrigin, ProxySighting};
 use crate::app::App;
 use crate::reach::ProbingProgram;
 use crate::server::client_stream::EarlyBytes;
@@ -37,14 +38,14 @@ const VERSION_UP_TO_0_3: &str = "0.1.0";
 
 /// Whom a socket is for.
 pub enum Client {
-    Proxy { cluster: String },
+    Proxy(ProxyOrigin),
     DnsServer,
 }
 
 /// Serves the socket of a proxy or a DNS server. The limit on `early_bytes` ends with its handshake.
 pub async fn serve(app: App, client: Client, early_bytes: Arc<EarlyBytes>, socket: WebSocket) {
     let span = match &client {
-        Client::Proxy { cluster } => tracing::error_span!("proxy", cluster, name = Empty),
+        Client::Proxy(origin) => tracing::error_span!("proxy", cluster = origin.cluster, name = Empty),
         Client::DnsServer => tracing::error_span!("dns_server", name = Empty),
     };
     let tasks = app.tasks.clone();
@@ -61,12 +62,12 @@ async fn converse(app: &App, client: Client, early_bytes: &EarlyBytes, connectio
     let check = |handshake: &ProxyHandshake| {
         handshake::check_version(&handshake.version)?;
         match &client {
-            Client::Proxy { .. } => check_proxy_name("name", &handshake.name),
+            Client::Proxy(_) => check_proxy_name("name", &handshake.name),
             Client::DnsServer => check_dns_server_name("name", &handshake.name),
         }
     };
     let greeted = handshake::receive(app, &mut connection.stream, check).await;
-    let (ProxyHandshake { version, name, saves, saves_always, reach }, answer) =
+    let (ProxyHandshake { version, name, saves, saves_always, reach, listen, interfaces }, answer) =
         match greeted.and_then(|greeting| Ok((greeting, handshake::answer(app, false)?))) {
             Ok(greeted) => greeted,
             Err(end) => return end,
@@ -79,7 +80,8 @@ async fn converse(app: &App, client: Client, early_bytes: &EarlyBytes, connectio
     tracing::info!(version = version.version, "session started");
     let (stream, out) = (&mut connection.stream, connection.out.clone());
     match client {
-        Client::Proxy { cluster } => {
+        Client::Proxy(origin) => {
+            let cluster = origin.cluster.clone();
             let (version, git_hash) = (version.version, version.git_hash);
             let is_old = version == VERSION_UP_TO_0_3;
             let proxy = AskingProxy {
@@ -94,9 +96,10 @@ async fn converse(app: &App, client: Client, early_bytes: &EarlyBytes, connectio
                 name: name.clone(),
                 out: reach.then(|| out.downgrade()),
             });
-            let session = ProxySession::new(app.clone(), name.clone(), proxy, prober);
             let aliases = send_aliases(app.names.clone(), cluster.clone(), out.clone());
-            let _connected = app.proxies.enter(ConnectedProxy { cluster, name, version, git_hash });
+            let connected = ConnectedProxy { cluster, name: name.clone(), version, git_hash };
+            let entry = app.proxies.enter(connected, ProxySighting { origin, listen, interfaces });
+            let session = ProxySession::new(app.clone(), name, proxy, prober, entry);
             tokio::select! {
                 end = service::run(app, session, stream, out) => end,
                 never = aliases => match never {},

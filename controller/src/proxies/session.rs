@@ -19,6 +19,7 @@ use super::host_shares::{HostShares, Share};
 use super::key_urls::{self, Found, Search};
 use super::routes;
 use crate::app::App;
+use crate::connected_proxies::Entry;
 use crate::files::writes;
 use crate::reach::Prober;
 use crate::websocket::End;
@@ -66,6 +67,7 @@ pub struct ProxySession {
     name: String,
     proxy: Arc<AskingProxy>,
     prober: Prober,
+    entry: Entry,
     saves_in_flight: usize,
     in_use_in_flight: usize,
     /// Lets one `InUse` at a time take a thread.
@@ -137,11 +139,12 @@ fn take_warning(warned_at: &mut Option<Instant>) -> bool {
 }
 
 impl ProxySession {
-    pub fn new(app: App, name: String, proxy: AskingProxy, prober: Prober) -> Self {
+    pub fn new(app: App, name: String, proxy: AskingProxy, prober: Prober, entry: Entry) -> Self {
         Self {
             name,
             proxy: Arc::new(proxy),
             prober,
+            entry,
             saves_in_flight: 0,
             in_use_in_flight: 0,
             in_use_turn: Arc::default(),
@@ -477,6 +480,7 @@ impl Service for ProxySession {
             MessageFromProxy::KeepAlive(backend) => self.keep_alive(backend)?,
             MessageFromProxy::SaveRequest(request) => self.begin_save(request),
             MessageFromProxy::InUse(holders) => self.begin_in_use(holders),
+            MessageFromProxy::Interfaces(interfaces) => self.entry.set_interfaces(interfaces),
             MessageFromProxy::Reach(reply) => self.prober.take_reply(&reply),
             MessageFromProxy::CertManagerRequest(request) => {
                 if self.certificate_requests.len() < CERTIFICATE_REQUESTS_MAX {

@@ -8,6 +8,7 @@ use crate::websocket::End;
 use holdfast_api::backend::MESSAGE_BYTES_MAX;
 use holdfast_api::files::check_store;
 use holdfast_api::names::check_text;
+use holdfast_api::network::MACHINE_ADDRESSES_MAX;
 use holdfast_api::{DroneCondition, FieldError};
 use holdfast_core::codec::FORMAT_LEVEL_PLACEMENT;
 use holdfast_core::command::Command;
@@ -23,6 +24,10 @@ pub type Proposed = Result<Outcome, ProposeError>;
 
 pub fn check(condition: &DroneCondition) -> Result<(), FieldError> {
     check_text("condition.problem", condition.problem.as_deref().unwrap_or_default(), MESSAGE_BYTES_MAX)?;
+    if condition.public_addresses.len() > MACHINE_ADDRESSES_MAX {
+        let problem = format!("must have at most {MACHINE_ADDRESSES_MAX} items");
+        return Err(FieldError::new("condition.public_addresses", problem));
+    }
     let Some(files) = &condition.files else { return Ok(()) };
     if files.store.is_empty() {
         return Err(FieldError::new("condition.files.store", "must not be empty"));

@@ -21,7 +21,7 @@ use holdfast_api::drone::DroneHandshake;
 use holdfast_api::names::{check_drone_name, check_text};
 use holdfast_api::offer::check_labels;
 use holdfast_api::reach::ProgramKind;
-use holdfast_core::codec::FORMAT_LEVEL_OWN_LEASES;
+use holdfast_core::codec::{FORMAT_LEVEL_ISOLATION, FORMAT_LEVEL_OWN_LEASES};
 use holdfast_core::command::{Command, RegisterDrone};
 use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_core::records::{DroneRecord, condition_for_level};
@@ -136,6 +136,7 @@ pub async fn register(
     let mut handshake: DroneHandshake = handshake::receive(app, stream, allowed).await?;
     let (own_leases, parts) = (handshake.own_leases, handshake.parts);
     let takes_exec = handshake.exec;
+    let addresses_of = handshake.addresses.then(|| origin.cluster.clone());
     let program = ProbingProgram {
         kind: ProgramKind::Drone,
         cluster: origin.cluster.clone(),
@@ -190,7 +191,7 @@ pub async fn register(
     out.try_send(handshake::answer(app, resumed)?).map_err(|_| End::Gone)?;
     tracing::info!(session, resumed, "drone session started");
     let clock = app.clocks.enter(&session, &name);
-    let drone = Drone {
+    let mut drone = Drone {
         app: app.clone(),
         id,
         session,
@@ -205,7 +206,15 @@ pub async fn register(
         prober: app.probers.enter(program),
         outbox: DroneOutbox::new(out.clone(), parts),
     };
-    Ok((Session::new(drone, live, subscription, clock, list, condition), early))
+    let mut addresses = addresses_of.map(|cluster| app.addresses.subscribe(cluster));
+    // No backend may start before the drone has them.
+    if let Some(addresses) = &mut addresses
+        && app.store.local().view.format_level()? >= FORMAT_LEVEL_ISOLATION
+    {
+        let first = tokio::time::timeout(BEHIND_MAX, addresses.next()).await;
+        drone.send(&first.map_err(|_| End::go_elsewhere("the cluster's addresses cannot be read here"))?)?;
+    }
+    Ok((Session::new(drone, live, subscription, clock, list, condition, addresses), early))
 }
 
 /// Registers the session before `end`. Returns the drone's number and the entry's log index.

@@ -14,6 +14,7 @@ use super::frames::{self, Frame};
 use super::logs::Logs;
 use super::renewals::{self, Renewals};
 use super::reports::{self, Reports};
+use crate::addresses::AddressSubscription;
 use crate::drones::backend_usage::SessionUsage;
 use crate::drones::drone_clocks::DroneClock;
 use crate::drones::live_sessions::{Asked, LiveSession};
@@ -22,7 +23,7 @@ use crate::wakeups::Subscription;
 use crate::websocket::End;
 use crate::websocket::{BUSY_MESSAGES, WAITING_MAX};
 use axum::extract::ws::{Message, WebSocket};
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::{FuturesUnordered, SplitStream};
 use futures::{FutureExt, StreamExt};
 use holdfast_api::BackendStatus;
@@ -93,6 +94,7 @@ pub struct Session {
     deferral: Deferral,
     notices: Notices,
     condition: Condition,
+    addresses: Option<AddressSubscription>,
     list: BackendList,
     actions: Actions,
     logs: Logs,
@@ -130,6 +132,7 @@ impl Session {
         clock: DroneClock,
         list: BackendList,
         condition: Condition,
+        addresses: Option<AddressSubscription>,
     ) -> Self {
         Self {
             usage: drone.app.usage.enter(&drone.session),
@@ -148,6 +151,7 @@ impl Session {
             deferral: Deferral::Idle,
             notices: Notices::default(),
             condition,
+            addresses,
             list,
             actions: Actions::default(),
             logs: Logs::default(),
@@ -213,11 +217,13 @@ impl Session {
         let stopping = self.drone.app.stopping.clone();
         loop {
             let deferral = self.deferral;
+            let addresses = OptionFuture::from(self.addresses.as_mut().map(AddressSubscription::next));
             tokio::select! {
                 () = stopping.cancelled() => Err(End::go_elsewhere("this controller is stopping")),
                 frame = stream.next() => self.frames(frame, stream),
                 Some(done) = self.in_flight.next(), if !self.in_flight.is_empty() => self.finish(done),
                 () = self.subscription.changed() => self.actions.send_new(&mut self.drone),
+                Some(message) = addresses, if !self.drone.outbox.is_busy() => self.drone.send(&message),
                 asked = self.live.asked() => match asked {
                     Asked::Logs(wanted) => self.logs.begin(wanted, &mut self.drone),
                     Asked::Files(job, to) => self.files.send_job(job, to, &mut self.drone),

@@ -8,6 +8,7 @@ use futures::stream::SplitStream;
 use holdfast_api::FieldError;
 use holdfast_api::drone::{ControllerHandshake, VersionInfo};
 use holdfast_api::names::check_text;
+use holdfast_core::codec::FORMAT_LEVEL_ISOLATION;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
 
@@ -77,6 +78,7 @@ pub fn answer(app: &App, resumed: bool) -> Result<Message, End> {
         files: true,
         alarms: true,
         closes: true,
+        addresses: app.store.local().view.format_level()? >= FORMAT_LEVEL_ISOLATION,
     };
     let text = serde_json::to_string(&answer).map_err(End::go_elsewhere)?;
     Ok(Message::Text(text.into()))

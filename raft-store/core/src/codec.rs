@@ -103,6 +103,8 @@ pub const FORMAT_LEVEL_BACKUP_STATUS: u32 = 5;
 pub const FORMAT_LEVEL_UNSAVED_MOVES: u32 = 5;
 /// From this level on, controllers tell each other which saves are being read, and to verify their copies.
 pub const FORMAT_LEVEL_COPY_REQUESTS: u32 = 5;
+/// From this level on, templates can have `egress`, and the state has the addresses of machines and proxies.
+pub const FORMAT_LEVEL_ISOLATION: u32 = 5;
 /// The newest format level that this program knows.
 pub const FORMAT_LEVEL_MAX: u32 = 5;
 

@@ -21,13 +21,15 @@ pub use renewals::{LockClient, Renew, RenewKey, RenewRound, RenewStep};
 use crate::codec::{
     FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_BACKUP_STATUS, FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_CLAIMS,
     FORMAT_LEVEL_COPIES, FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FILES, FORMAT_LEVEL_FIRST,
-    FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_LASTING_ALARMS, FORMAT_LEVEL_LOCK_ROUNDS,
+    FORMAT_LEVEL_ISOLATION, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_LASTING_ALARMS, FORMAT_LEVEL_LOCK_ROUNDS,
     FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_RAISED_CEILING, FORMAT_LEVEL_ROUNDS,
     FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_TYPED_OPTIONS, FORMAT_LEVEL_VERSIONS,
     FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer, read_body, write_version,
 };
 use crate::extensible::Extensible;
-use crate::records::{BackupChange, ConnectedProxy, Launch, Template, needs_paged_saves};
+use crate::records::{
+    BackupChange, ConnectedProxy, Launch, ProxyAddresses, Template, has_isolation_fields, needs_paged_saves,
+};
 use crate::state_error::StateError;
 use bincode::{Decode, Encode};
 use holdfast_types::files::FilesChange;
@@ -35,6 +37,8 @@ use holdfast_types::{
     AccessGrant, BackendState, BackendsDigest, DroneCondition, KeyConfig, Labels, LeaseConfig, Offer,
     TerminationKind, TerminationReason,
 };
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 /// When an entry was appended. The leader stamps each entry at that moment ([`crate::clock::ClusterClock`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
@@ -331,6 +335,13 @@ pub enum Command {
         wall_ms: u64,
         change: BackupChange,
     },
+    /// Records the public addresses of a controller's machine, and that these proxies are connected to it.
+    Addresses {
+        controller: u64,
+        own: BTreeSet<IpAddr>,
+        /// At most [`crate::limits::PROXIES_PER_CONTROLLER_MAX`].
+        proxies: BTreeSet<ProxyAddresses>,
+    },
 }
 
 impl Command {
@@ -342,6 +353,11 @@ impl Command {
                 acquire.level().max(acquire.spawn.as_ref().map_or(FORMAT_LEVEL_FIRST, Spawn::level))
             }
             Self::Start(start) => start.level().max(FORMAT_LEVEL_TEMPLATES),
+            Self::RegisterDrone(RegisterDrone { condition, .. }) | Self::DroneCondition { condition, .. }
+                if has_isolation_fields(condition) =>
+            {
+                FORMAT_LEVEL_ISOLATION
+            }
             Self::RegisterDrone(RegisterDrone { condition, .. }) | Self::DroneCondition { condition, .. }
                 if needs_paged_saves(condition) =>
             {
@@ -402,6 +418,7 @@ impl Command {
             Self::RaiseMaxTtl { .. } => FORMAT_LEVEL_RAISED_CEILING,
             Self::RenewLocks { .. } => FORMAT_LEVEL_LOCK_ROUNDS,
             Self::Backup { .. } => FORMAT_LEVEL_BACKUP_STATUS,
+            Self::Addresses { .. } => FORMAT_LEVEL_ISOLATION,
             Self::WallClock { .. } => FORMAT_LEVEL_WALL_CLOCK,
             Self::DroneCondition { .. } => FORMAT_LEVEL_PLACEMENT,
         };

@@ -299,6 +299,7 @@ pub mod keys {
     pub const MEMBER_IDS: &[u8] = b"member_ids";
     pub const COPIES: &[u8] = b"copies";
     pub const BACKUPS: &[u8] = b"backups";
+    pub const ADDRESSES: &[u8] = b"addresses";
     pub const CHECKSUMS: &[u8] = b"checksums";
     pub const TEMPLATE_COUNTS: &[u8] = b"template_counts";
     pub const ALARM_COUNTS: &[u8] = b"alarm_counts";

@@ -64,6 +64,11 @@ pub const KEEP_ALIVE_COVERS_MS: u64 = 15_000;
 pub const PROXIES_PER_CONTROLLER_MAX: usize = 1000;
 /// How long a controller's list of proxies counts. It is renewed several times within that time.
 pub const PROXIES_KEEP_MS: u64 = 30_000;
+/// Most proxies whose addresses are recorded. Beyond it, those that were reported longest ago are forgotten.
+pub const PROXY_ADDRESSES_MAX: usize = 2000;
+/// A proxy without a controller uses its routes for up to the longest ttl. Its addresses count for this much
+/// longer, and a connected proxy is reported several times within this time.
+pub const PROXY_ADDRESSES_MARGIN_MS: u64 = 120_000;
 /// How long no other proxy gets the lease of a certificate.
 pub const CERTIFICATE_LEASE_MS: u64 = 60_000;
 /// Most clusters whose certificates are leased. Past it a new one displaces those whose lease is a day old.

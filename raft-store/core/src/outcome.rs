@@ -348,6 +348,8 @@ pub enum Wakeup {
     },
     /// An access token was revoked or has expired.
     AccessTokens,
+    /// A controller has reported its addresses and those of its proxies.
+    Addresses,
     /// The cluster was formed.
     Formed,
     /// A snapshot replaced the whole state. No entry causes this one.

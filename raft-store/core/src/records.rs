@@ -3,6 +3,7 @@
 //! The order of variants and fields is the format of the records: [`crate::codec`] says how to change it. Times (`…_at_ms`)
 //! are cluster time.
 
+mod addresses;
 mod alarm;
 mod backups;
 mod condition;
@@ -20,10 +21,11 @@ mod rounds;
 mod template;
 mod version;
 
+pub use addresses::{AddressesRecord, ProxyAddresses};
 pub use alarm::{AlarmCounts, AlarmRecord, LaterAlarm, UnsavedAlarm};
 pub use backups::{BackupChange, BackupTarget, BackupsRecord};
 pub use condition::condition_for_level;
-pub(crate) use condition::needs_paged_saves;
+pub(crate) use condition::{has_isolation_fields, needs_paged_saves};
 pub use copies::{CopiesRecord, RequiredSave};
 pub use files::FilesStoreRecord;
 pub use key::{Claim, KeyHolder, KeyRecord};

@@ -267,6 +267,7 @@ fn condition() -> DroneCondition {
         is_short_of_memory: true,
         ip: Some([10, 0, 0, 1].into()),
         files: files::condition("s3://b/p", Some("denied")).files,
+        ..DroneCondition::default()
     }
 }
 
@@ -866,6 +867,35 @@ fn backups(out: &mut String) {
     line(out, "record", "backups", &record);
 }
 
+fn isolation(out: &mut String) {
+    use holdfast_core::records::{AddressesRecord, ProxyAddresses};
+    let own = std::collections::BTreeSet::from([std::net::IpAddr::from([192, 0, 2, 1])]);
+    let proxy = ProxyAddresses {
+        cluster: "c".to_owned(),
+        token: Some("t".to_owned()),
+        machine: own.clone(),
+        translated: "fd00::1".parse().ok(),
+        listeners: ["192.0.2.1:443".parse().unwrap()].into(),
+    };
+    let record =
+        AddressesRecord { controllers: [(3, own.clone())].into(), proxies: [(proxy.clone(), 9)].into() };
+    line(out, "record", "addresses", &record);
+    let condition = DroneCondition { isolates_backends: true, public_addresses: own.clone(), ..condition() };
+    let put = |egress| {
+        use crate::common::templates::{put, template, with_egress};
+        put("t", Template { launch: with_egress(&Launch::default(), egress), ..template() })
+    };
+    for (name, command) in [
+        ("report_addresses", Command::Addresses { controller: 3, own, proxies: [proxy].into() }),
+        ("isolating_drone", Command::DroneCondition { drone_id: 3, session: "s1".to_owned(), condition }),
+        ("no_egress", put("none")),
+        ("further_egress", put("10.1.0.0/16:80-90")),
+    ] {
+        assert_eq!(command.level(), 5, "{name}");
+        line_at(out, "proposal", name, &plain(command), 5);
+    }
+}
+
 fn all_proposals() -> Vec<(&'static str, Proposal)> {
     [proposals(), proposals_of_level_3()].concat()
 }
@@ -1360,6 +1390,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     }
     lock_rounds(&mut out, locked);
     backups(&mut out);
+    isolation(&mut out);
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/bytes-v1.txt");
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {

@@ -23,6 +23,8 @@
 //! `tick` · `raise LEVEL MEMBER…` · `raise_max_ttl TIME` · `blank` · `members ID…` (a membership entry). DRONE is an id.
 //! [`files_commands`] has those for keys' files. For them `drone` takes `store=` and `reads_v2=`, and `acquire` and `put` take
 //! `files=resume|wait|exclude`.
+//! For isolation, `drone` takes `isolates=`, `put` takes `egress=`, and there is
+//! `addresses CONTROLLER PROXY_IP… [own=IP token=HASH]`, whose effect `known_addresses` shows.
 //! [`machine_commands`] has those for join tokens and machines, and [`alarm_commands`] those for alarms.
 //!
 //! The rest: `advance TIME` (the leader's clock), `clock TIME`, `leader TERM [own_term_only=]`, `skip ENTRIES`,
@@ -45,7 +47,7 @@ use holdfast_core::command::{
 };
 use holdfast_core::kv::keys;
 use holdfast_core::records::Launch;
-use holdfast_core::records::{StartQueue, Template};
+use holdfast_core::records::{ProxyAddresses, StartQueue, Template};
 use holdfast_types::{
     AccessGrant, AccessRole, BackendState, BackendStatus, KeyConfig, Labels, LeaseConfig, Offer,
     TerminationKind, TerminationReason,
@@ -107,10 +109,11 @@ fn labels_arg(args: &mut ArgumentConsumer<'_>) -> Labels {
 }
 
 fn executable_arg(args: &mut ArgumentConsumer<'_>) -> Launch {
-    args.lookup("files").map_or_else(Launch::default, |arg| match arg.value.as_str() {
+    let launch = args.lookup("files").map_or_else(Launch::default, |arg| match arg.value.as_str() {
         "exclude" => common::files::excluding(),
         on_loss => common::files::executable(on_loss),
-    })
+    });
+    args.lookup("egress").map(|arg| templates::with_egress(&launch, &arg.value)).unwrap_or(launch)
 }
 
 fn data_arg(args: &mut ArgumentConsumer<'_>) -> Option<String> {
@@ -160,6 +163,21 @@ fn starter_arg(args: &mut ArgumentConsumer<'_>) -> Result<Starter> {
         None if args.lookup_parse("leader")?.unwrap_or(false) => Starter::Leader,
         None => templates::CONNECT,
     })
+}
+
+fn addresses_command(args: &mut ArgumentConsumer<'_>) -> Result<Command> {
+    let own: Option<std::net::IpAddr> = args.lookup_parse("own")?;
+    let token: Option<String> = args.lookup_parse("token")?;
+    let controller = next(args, "the controller")?.parse()?;
+    let proxy = |ip: &String| -> Result<_> {
+        Ok(ProxyAddresses {
+            token: token.clone(),
+            machine: [ip.parse()?].into(),
+            ..ProxyAddresses::default()
+        })
+    };
+    let proxies = rest(args).iter().map(proxy).collect::<Result<_>>()?;
+    Ok(Command::Addresses { controller, own: own.into_iter().collect(), proxies })
 }
 
 fn template_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command> {
@@ -256,6 +274,7 @@ impl World {
                     register.data_id = data;
                     register.address = from;
                     register.condition = condition.unwrap_or_default();
+                    register.condition.isolates_backends = args.lookup_parse("isolates")?.unwrap_or(false);
                 }
                 command
             }
@@ -413,6 +432,7 @@ impl World {
                 controller: next(args, "the controller")?.parse()?,
                 proxies: rest(args).iter().map(|name| common::proxy(name)).collect(),
             },
+            "addresses" => addresses_command(args)?,
             "certificate" => Command::Certificate {
                 cluster: next(args, "the cluster")?,
                 proxy: next(args, "the proxy")?,
@@ -578,6 +598,11 @@ impl goldenscript::Runner for World {
             "leader" => {
                 self.own_term_only = args.lookup_parse("own_term_only")?.unwrap_or(false);
                 self.term = next(&mut args, "the term")?.parse()?;
+            }
+            "known_addresses" => {
+                let known = self.replica.view().addresses(self.clock_ms)?;
+                let proxies: Vec<_> = known.proxies.keys().flat_map(|proxy| &proxy.machine).collect();
+                return Ok(format!("controllers={:?} proxies={proxies:?}", known.controllers));
             }
             "disown_stores" => files_commands::disown_stores(&mut self.replica)?,
             "skip" => {

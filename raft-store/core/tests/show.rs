@@ -250,6 +250,7 @@ pub fn show_wakeup(wakeup: &Wakeup) -> String {
         Wakeup::SessionClosed { drone_id } => format!("session of {drone_id} closed"),
         Wakeup::Session { drone_id, session } => format!("session {session} of {drone_id}"),
         Wakeup::AccessTokens => "access tokens".to_owned(),
+        Wakeup::Addresses => "addresses".to_owned(),
         Wakeup::Formed => "formed".to_owned(),
         Wakeup::Everything => "everything".to_owned(),
     }

@@ -53,9 +53,10 @@ impl Lane {
             | Command::KeySettings(_)
             | Command::Backup { .. }
             | Command::Terminate { .. } => Self::Requests,
-            Command::Files(_) | Command::Copies(_) | Command::Alarm(AlarmCommand::Settle { .. }) => {
-                Self::Reports
-            }
+            Command::Files(_)
+            | Command::Copies(_)
+            | Command::Addresses { .. }
+            | Command::Alarm(AlarmCommand::Settle { .. }) => Self::Reports,
             Command::RenewLock(_) | Command::RenewLocks { .. } => Self::LockRenewals,
             Command::Batch(commands) => commands.iter().map(Self::of_drone).min().unwrap_or(Self::Reports),
             _ => Self::Renewals,

@@ -36,6 +36,7 @@ pub fn run(input: &[u8]) -> bool {
         | binary::<IdempotencyRecord>(input).is_some()
         | binary::<RestoredRecord>(input).is_some()
         | binary::<ProxiesRecord>(input).is_some()
+        | binary::<AddressesRecord>(input).is_some()
         | binary::<CertificateRecord>(input).is_some()
         | binary::<LostDroneRecord>(input).is_some()
         | binary::<AccessTokenRecord>(input).is_some()

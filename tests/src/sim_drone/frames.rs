@@ -82,6 +82,7 @@ impl Frames {
         within: Duration,
     ) -> Result<(Self, ControllerHandshake), SimError> {
         let handshake = DroneHandshake {
+            addresses: false,
             version: VersionInfo::current(),
             name: identity.name.clone(),
             incarnation: identity.incarnation.clone(),

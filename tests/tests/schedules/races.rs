@@ -284,6 +284,7 @@ async fn restless(mut sim: SimDrone, clock: LocalClock, holders: Arc<Mutex<Holde
             | MessageToDrone::FilesReply(_)
             | MessageToDrone::ReadLogs(_)
             | MessageToDrone::RoutedPorts(_)
+            | MessageToDrone::ClusterAddresses(_)
             | MessageToDrone::AckBackends {} => {}
         }
     }

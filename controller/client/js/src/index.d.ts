@@ -418,6 +418,11 @@ export type TemplateConfig = SpawnConfig & {
   hosts?: boolean;
   /** Whether `connect` tokens may save, name, restore and copy the files of its keys. Needs `files`, and format level 4. */
   checkpoints?: boolean;
+  /**
+   * What its backends may connect to: nothing, or also destinations such as `10.0.0.5:5432`. Needs drones with
+   * `--isolate-backends`, and format level 5.
+   */
+  egress?: "none" | string[];
 };
 
 export interface KeyUrlInfo {

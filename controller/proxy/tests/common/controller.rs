@@ -253,6 +253,7 @@ async fn serve(app: &App, mut socket: WebSocket) {
         conditions: false,
         files: false,
         alarms: false,
+        addresses: false,
         closes: app.shared.closes.load(Ordering::Relaxed),
     };
     let mut to_proxies = app.shared.to_proxies.subscribe();

@@ -78,6 +78,7 @@ pub fn info(id: i32, drone: DroneRecord, lost: bool, now_ms: u64, demand: &Deman
         memory_bytes: scheduling.condition.memory_bytes,
         declared_memory_bytes: scheduling.declared_bytes,
         short_of_memory: scheduling.condition.is_short_of_memory,
+        isolates_backends: drone.isolates_backends(),
         unsaved_files: None,
         offer: drone.offer,
         draining: drone.draining || drone.stopping,

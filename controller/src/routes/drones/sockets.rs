@@ -1,6 +1,7 @@
 //! The WebSockets of drones, proxies and DNS servers. What happens on them is in [`crate::session`] and
 //! [`crate::proxies`].
 
+use crate::addresses::ProxyOrigin;
 use crate::app::App;
 use crate::error::Failure;
 use crate::http::args::{PathArgs, QueryArgs};
@@ -151,12 +152,15 @@ async fn proxy(
     State(app): State<App>,
     caller: Caller,
     PathArgs(cluster): PathArgs<String>,
+    connection: Option<Extension<ConnectInfo<SocketAddr>>>,
     upgrade: Upgrade,
 ) -> Result<Response, Failure> {
     check_cluster("cluster", &cluster)?;
+    let from = connection.map(|Extension(ConnectInfo(from))| from.ip().to_canonical());
+    let origin = ProxyOrigin { cluster, token: caller.token().map(|token| token.digest.clone()), from };
     let served = app.clone();
     upgrade.serve(&app, caller, &app.open.proxy_sockets, |early, socket| {
-        proxies::serve(served, Client::Proxy { cluster }, early, socket)
+        proxies::serve(served, Client::Proxy(origin), early, socket)
     })
 }
 

@@ -96,7 +96,10 @@ pub fn add_to_types(components: &mut Components) {
     let padded = format!("^{WHITESPACE}|{WHITESPACE}$");
     let trimmed_user = json!({"properties": {"user": {"not": {"type": "string", "pattern": padded}}}});
     let by_type = json!({
-        "SpawnConfig": {"not": files_or_mount["not"], "properties": {"allow": {"items": {"not": {"const": "alarm"}}}}},
+        "SpawnConfig": {
+            "not": {"anyOf": [files_or_mount["not"], other_than("egress", &json!([null]))]},
+            "properties": {"allow": {"items": {"not": {"const": "alarm"}}}}
+        },
         "TemplateConfig": files_or_mount,
         "DockerExecutable": {"not": {"required": ["command"]}},
         "ProcessLimits": {"not": {"anyOf": limits_of_containers}},

@@ -42,7 +42,14 @@ pub fn never_fits(template: &Template, drones: &[DroneRecord]) -> Option<&'stati
     }
     let too_small =
         drones.iter().all(is_too_small).then_some("its memory limit exceeds the --max-memory of every drone");
-    too_small.or_else(|| lacks_store(template, drones))
+    too_small.or_else(|| lacks_store(template, drones)).or_else(|| lacks_isolation(template, drones))
+}
+
+/// Says so if the template has `egress`, and none of the drones can enforce it.
+pub fn lacks_isolation(template: &Template, drones: &[DroneRecord]) -> Option<&'static str> {
+    (template.launch.needs_isolation() && !drones.iter().any(DroneRecord::isolates_backends)).then_some(
+        "it has `egress`, and no drone with its cluster, pool and labels runs with --isolate-backends",
+    )
 }
 
 /// Says so if the template has `files`, and there are drones, but none with a store, or none that honours its settings.

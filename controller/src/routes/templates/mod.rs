@@ -24,8 +24,8 @@ use holdfast_api::names::check_name;
 use holdfast_api::template_versions::StoredTemplate;
 use holdfast_api::templates::{TEMPLATE_BYTES_MAX, TemplateConfig, TemplateInfo, TemplatePage};
 use holdfast_core::codec::{
-    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_SITES,
-    FORMAT_LEVEL_TEMPLATES,
+    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_ISOLATION, FORMAT_LEVEL_KEY_SETTINGS,
+    FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES,
 };
 use holdfast_core::command::Command;
 use holdfast_core::kv::ReadState;
@@ -203,6 +203,9 @@ impl Draft {
         if !template.allowed_origins.is_empty() || template.namespaces.is_some() {
             app.require_level(FORMAT_LEVEL_SITES).await?;
         }
+        if template.launch.needs_isolation() {
+            app.require_level(FORMAT_LEVEL_ISOLATION).await?;
+        }
         if template.allows_checkpoints {
             app.require_level(FORMAT_LEVEL_CHECKPOINTS).await?;
         }
@@ -230,6 +233,7 @@ impl Draft {
         let mut warnings = fields::ignored(&self.spawn_config);
         warnings.extend(drones::mount_warning(&self.template, &self.drones));
         warnings.extend(drones::lacks_store(&self.template, &self.drones).map(str::to_owned));
+        warnings.extend(drones::lacks_isolation(&self.template, &self.drones).map(str::to_owned));
         warnings
     }
 }
@@ -280,7 +284,7 @@ pub fn routes() -> Vec<Route> {
             .refuses(
                 409,
                 "`ChangeUnsafe`: the cluster is at format level 1, or below 3 for `files`, `allow`, `allowed_origins` and \
-                 `namespaces`.",
+                 `namespaces`, or below 5 for `egress`.",
             )
             .serve(Users::Admins, put),
         Operation::delete(ONE, "deleteTemplate", "Delete a template")

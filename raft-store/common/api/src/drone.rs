@@ -12,6 +12,8 @@ use holdfast_types::{
 pub use holdfast_types::{BackendsDigest, ListedBackend};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 
 /// Close code for a drone whose name another live drone holds.
 pub const CLOSE_NAME_TAKEN: u16 = 4409;
@@ -80,6 +82,9 @@ pub struct DroneHandshake {
     /// Ours: the drone knows [`MessageToDrone::ProbeControllers`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reach: bool,
+    /// Ours: the drone asks for [`MessageToDrone::ClusterAddresses`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub addresses: bool,
 }
 
 /// First frame from the controller.
@@ -116,6 +121,10 @@ pub struct ControllerHandshake {
     /// Ours: the controller knows [`crate::proxy::MessageFromProxy::InUse`] and [`crate::key_url::Verb::Find`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub closes: bool,
+    /// Ours: a drone that has asked gets [`MessageToDrone::ClusterAddresses`] before any action. Below format
+    /// level 5 this is false, and the message comes once the level is raised.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub addresses: bool,
 }
 
 /// From the drone.
@@ -336,6 +345,20 @@ pub enum MessageToDrone {
         /// Grows within a session.
         id: u64,
     },
+    /// Ours: replaces the last such message. It is not acknowledged.
+    ClusterAddresses(ClusterAddresses),
+}
+
+/// What a drone must know of the cluster to filter the traffic of isolated backends.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClusterAddresses {
+    /// The public addresses of the cluster's machines, which backends must not reach.
+    pub machines: BTreeSet<IpAddr>,
+    /// The addresses from which proxies may connect to backends.
+    pub proxy_sources: BTreeSet<IpAddr>,
+    /// Where proxies serve visitors. Backends may connect there, even to a private address or a machine's.
+    pub proxy_listeners: BTreeSet<SocketAddr>,
 }
 
 /// See [`MessageToDrone::RoutedPorts`].

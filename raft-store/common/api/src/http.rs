@@ -435,6 +435,9 @@ pub struct DroneInfo {
     /// Whether it measures memory pressure.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub short_of_memory: bool,
+    /// Whether it runs with `--isolate-backends`. Known from format level 5 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub isolates_backends: bool,
     /// Number of keys whose backends have ended on it, and whose files it has still to save; absent if it has no store for files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unsaved_files: Option<u64>,

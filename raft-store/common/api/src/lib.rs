@@ -52,6 +52,6 @@ pub use holdfast_types::files as files_record;
 pub use holdfast_types::{
     AccessGrant, AccessRole, AccessToken, BackendState, BackendStatus, Build, ControllerUrl, Deadlines,
     DroneCondition, FieldError, FilesCondition, KeyConfig, Labels, LeaseConfig, Offer, StartCause,
-    TerminationKind, TerminationReason, address, backend, backoff, boot_clock, lease, machine, names, offer,
-    time, written,
+    TerminationKind, TerminationReason, address, backend, backoff, boot_clock, lease, machine, names,
+    network, offer, time, written,
 };

@@ -8,7 +8,8 @@ use crate::files_socket::Numbered;
 use crate::reach::UrlProbe;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use std::net::SocketAddr;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 
 /// Most tokens whose routes one of our proxies awaits at once. A controller looks up as many for it.
 pub const ROUTES_AWAITED_MAX: usize = 20_000;
@@ -33,6 +34,12 @@ pub struct ProxyHandshake {
     /// Ours: the proxy knows [`MessageToProxy::ProbeControllers`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reach: bool,
+    /// Ours: where the proxy serves visitors.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub listen: Option<SocketAddr>,
+    /// Ours: the addresses of its machine, from which drones must admit it to isolated backends.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub interfaces: BTreeSet<IpAddr>,
 }
 
 /// From the proxy.
@@ -51,6 +58,8 @@ pub enum MessageFromProxy {
     InUse(Vec<TokenHolder>),
     /// Ours: the response to [`MessageToProxy::ProbeControllers`], and to any earlier one.
     Reach(Numbered<Vec<UrlProbe>>),
+    /// Ours: replaces [`ProxyHandshake::interfaces`].
+    Interfaces(BTreeSet<IpAddr>),
 }
 
 /// Who has got a token, and when. A revocation is judged by this, without the token itself.

@@ -4,3 +4,4 @@
 
 pub mod discovery;
 pub mod flow_control;
+pub mod interfaces;

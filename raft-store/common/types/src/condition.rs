@@ -7,11 +7,12 @@ use bincode::enc::Encoder;
 use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use utoipa::ToSchema;
 
 /// The results of a drone's own checks. It changes seldom, because each change is a log entry.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct DroneCondition {
     /// Why it cannot start backends, such as a full disk. It then gets one only if no other drone can take it.
@@ -33,6 +34,13 @@ pub struct DroneCondition {
     /// Set if it has a `--files-store`. Only then does it get keys with files.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub files: Option<Box<FilesCondition>>,
+    /// Whether it runs with `--isolate-backends`. Recorded from format level 5 on.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub isolates_backends: bool,
+    /// Its machine's public addresses, which isolated backends must not reach. Recorded from level 5 on.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub public_addresses: BTreeSet<IpAddr>,
 }
 
 impl DroneCondition {
@@ -46,6 +54,42 @@ impl DroneCondition {
         self.files.as_ref().map_or(SaveFormat::V1, |files| files.format)
     }
 }
+
+impl Encode for DroneCondition {
+    fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
+        let Self {
+            problem,
+            memory_bytes,
+            limits_memory,
+            is_short_of_memory,
+            ip,
+            files,
+            isolates_backends,
+            public_addresses,
+        } = self;
+        encode_added(&(*isolates_backends, public_addresses.clone()), encoder)?;
+        (problem, memory_bytes, limits_memory, is_short_of_memory, ip, files).encode(encoder)
+    }
+}
+
+impl<C> Decode<C> for DroneCondition {
+    fn decode<D: Decoder<Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
+        let ((isolates_backends, public_addresses), problem) = decode_added_and_option(decoder)?;
+        let (memory_bytes, limits_memory, is_short_of_memory, ip, files) = Decode::decode(decoder)?;
+        Ok(Self {
+            problem,
+            memory_bytes,
+            limits_memory,
+            is_short_of_memory,
+            ip,
+            files,
+            isolates_backends,
+            public_addresses,
+        })
+    }
+}
+
+bincode::impl_borrow_decode!(DroneCondition);
 
 /// What a drone knows of its store for files.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -23,6 +23,7 @@ pub mod lease;
 pub mod limits;
 pub mod machine;
 pub mod names;
+pub mod network;
 pub mod offer;
 #[doc(hidden)]
 pub mod planted;

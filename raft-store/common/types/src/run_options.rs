@@ -7,6 +7,7 @@ use crate::limits::{
     READY_TIMEOUT_SECONDS_MAX,
 };
 use crate::names::check_text;
+use crate::network::Egress;
 use crate::schemas;
 use crate::{FieldError, LeaseConfig, StartCause};
 use bincode::{Decode, Encode};
@@ -66,6 +67,9 @@ pub struct RunOptions {
     /// The key's own variables. A drone gets them in the executable's `env`, so drones of any version pass them on, and none stores them.
     #[serde(skip)]
     pub key_env: BTreeMap<String, String>,
+    /// Only drones that isolate their backends get a start that has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub egress: Option<Egress>,
 }
 
 /// A request on a backend's socket that overrides the operator's limits, and therefore must be allowed.

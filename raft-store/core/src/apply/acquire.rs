@@ -66,6 +66,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             };
             let mut need = self.view().need(key, workload, version, spawn.memory_bytes)?;
             let Spawn { cluster, pool, labels, launch, .. } = spawn;
+            need.needs_isolation = launch.needs_isolation();
             let wanted =
                 Wanted { cluster, pool, labels, files: launch.options().files.as_ref(), demand: &demand };
             if let Some(refusal) = self.view().need_files(key, &mut need, wanted, self.now_ms)? {

@@ -94,7 +94,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         Ok(())
     }
 
-    /// Redirects a spawn that was not delivered to the drone's present incarnation. Returns `false` if it is too late.
+    /// Redirects a spawn that was not delivered to the drone's present incarnation. Returns whether it could.
     fn spawn_again(
         &mut self,
         drone_id: i32,
@@ -107,9 +107,13 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             return Ok(false);
         };
         let mut record: ActionRecord = decode(&bytes)?;
-        let PendingAction::Spawn { target, heartbeat_at_ms, lease, .. } = &mut record.action else {
+        let PendingAction::Spawn { target, heartbeat_at_ms, lease, launch, .. } = &mut record.action else {
             return Ok(false);
         };
+        // The drone may have been downgraded, or restarted without the flag.
+        if launch.needs_isolation() && !drone.isolates_backends() {
+            return Ok(false);
+        }
         // The same limit as in `due_actions`: a connect must not find a backend whose spawn is never sent.
         let is_late = self.now_ms.saturating_sub(*heartbeat_at_ms) >= lease.soft_terminate_ms;
         if backend.termination_asked.is_some() || is_late || !self.view().is_to_start(id, backend)? {

@@ -213,6 +213,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             Command::Machine(command) => self.machine(command),
             Command::RaiseMaxTtl { max_ttl_ms } => self.raise_max_ttl(*max_ttl_ms),
             Command::Backup { target, wall_ms, change } => self.backup(target, *wall_ms, change),
+            Command::Addresses { controller, own, proxies } => self.addresses(*controller, own, proxies),
             Command::Tick => Ok(Outcome::Done),
             Command::WallClock { wall_ms } => self.wall_clock(*wall_ms),
             Command::Batch(commands) => self.batch(commands),

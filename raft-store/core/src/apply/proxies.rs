@@ -5,10 +5,13 @@ use crate::command::CertificateRequest;
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::{
     CERTIFICATE_KEEP_MS, CERTIFICATE_LEASE_MS, CERTIFICATES_MAX, KEEP_ALIVES_PER_ENTRY_MAX, PROXIES_KEEP_MS,
-    PROXIES_PER_CONTROLLER_MAX,
+    PROXIES_PER_CONTROLLER_MAX, PROXY_ADDRESSES_MAX,
 };
-use crate::outcome::{Outcome, Refusal};
-use crate::records::{CertificateRecord, ConnectedProxy, ProxiesRecord};
+use crate::outcome::{Outcome, Refusal, Wakeup};
+use crate::records::{CertificateRecord, ConnectedProxy, ProxiesRecord, ProxyAddresses};
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     /// Records that backends with an idle limit are in use.
@@ -44,6 +47,27 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             let record = ProxiesRecord { at_ms: self.now_ms, proxies: proxies.to_vec() };
             self.txn.put(Table::Proxies, keys::member(controller), self.encode(&record));
         }
+        Ok(Outcome::Done)
+    }
+
+    /// A proxy that is not named stays on record: it may have another controller, or none for a while.
+    pub(super) fn addresses(
+        &mut self,
+        controller: u64,
+        own: &BTreeSet<IpAddr>,
+        proxies: &BTreeSet<ProxyAddresses>,
+    ) -> Result<Outcome, StateError> {
+        if proxies.len() > PROXIES_PER_CONTROLLER_MAX {
+            return Ok(Outcome::Refused(Refusal::Full("the number of proxies of a controller".to_owned())));
+        }
+        let mut record = self.view().addresses(self.now_ms)?;
+        record.controllers.insert(controller, own.clone());
+        record.proxies.extend(proxies.iter().map(|proxy| (proxy.clone(), self.now_ms)));
+        let mut latest_first = Vec::from_iter(record.proxies);
+        latest_first.sort_by_key(|(_, at_ms)| Reverse(*at_ms));
+        record.proxies = latest_first.into_iter().take(PROXY_ADDRESSES_MAX).collect();
+        self.txn.put(Table::Meta, keys::ADDRESSES.to_vec(), self.encode(&record));
+        self.wake(Wakeup::Addresses);
         Ok(Outcome::Done)
     }
 

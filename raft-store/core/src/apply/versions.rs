@@ -191,6 +191,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
                 start: start.clone(),
                 files: None,
                 is_trial: true,
+                needs_isolation: false,
             };
             let is_suspect =
                 need.rank(backend.drone.id, drone, self.now_ms).is_some_and(|rank| rank.is_suspect());

@@ -1,6 +1,6 @@
 //! The format levels of the fields of a drone's condition.
 
-use crate::codec::{FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT};
+use crate::codec::{FORMAT_LEVEL_ISOLATION, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT};
 use holdfast_types::DroneCondition;
 
 /// The condition without what this format level lacks. A proposer passes a drone's condition through it.
@@ -11,7 +11,16 @@ pub fn condition_for_level(mut condition: DroneCondition, level: u32) -> DroneCo
     if let Some(files) = condition.files.as_mut().filter(|_| level < FORMAT_LEVEL_PAGED_SAVES) {
         **files = files.as_released();
     }
+    if level < FORMAT_LEVEL_ISOLATION {
+        condition.isolates_backends = false;
+        condition.public_addresses.clear();
+    }
     condition
+}
+
+/// Whether it sets a field of [`FORMAT_LEVEL_ISOLATION`].
+pub(crate) fn has_isolation_fields(condition: &DroneCondition) -> bool {
+    condition.isolates_backends || !condition.public_addresses.is_empty()
 }
 
 /// Whether it sets a field of [`FORMAT_LEVEL_PAGED_SAVES`].

@@ -4,7 +4,8 @@
 //! knows that layout. A value keeps the layout in which it was proposed, so its bytes do not depend on the replica that writes them.
 
 use crate::codec::{
-    FORMAT_LEVEL_FIRST, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_TYPED_OPTIONS,
+    FORMAT_LEVEL_FIRST, FORMAT_LEVEL_ISOLATION, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_PAGED_SAVES,
+    FORMAT_LEVEL_TYPED_OPTIONS,
 };
 use crate::extensible::{Extensible, extensible};
 use bincode::de::Decoder;
@@ -34,6 +35,7 @@ extensible!(RunOptions {
     proxy_secret: FORMAT_LEVEL_TYPED_OPTIONS,
     no_idle_limit: FORMAT_LEVEL_TYPED_OPTIONS,
     key_env: FORMAT_LEVEL_KEY_SETTINGS,
+    egress: FORMAT_LEVEL_ISOLATION,
 });
 
 /// The typed layout begins with this string, in the place of the earlier layout's JSON, which is never empty.
@@ -122,6 +124,11 @@ impl Launch {
     /// The format of saves that a drone must read to honour its `files`.
     pub fn files_format(&self) -> SaveFormat {
         self.options.files.as_ref().map_or(SaveFormat::V1, FilesConfig::needed_format)
+    }
+
+    /// Whether only a drone with `--isolate-backends` may get it. Any other would ignore its `egress`.
+    pub fn needs_isolation(&self) -> bool {
+        self.options.egress.is_some()
     }
 
     pub fn options(&self) -> &RunOptions {

@@ -6,6 +6,7 @@ use bincode::{Decode, Encode};
 use holdfast_types::backoff::Backoff;
 use holdfast_types::files::FilesConfig;
 use holdfast_types::{BackendState, BackendStatus, DroneCondition, StartCause, TerminationReason};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 
@@ -135,11 +136,17 @@ impl DroneRecord {
                 is_short_of_memory: false,
                 ip: None,
                 files: None,
+                isolates_backends: false,
+                public_addresses: BTreeSet::new(),
             },
             declared_bytes: 0,
             demotions: Vec::new(),
         };
         self.scheduling.as_ref().unwrap_or(&UNKNOWN)
+    }
+
+    pub fn isolates_backends(&self) -> bool {
+        self.scheduling().condition.isolates_backends
     }
 
     /// Changes its scheduling state. The default is not stored, so that nothing is written that format level 2 lacks.

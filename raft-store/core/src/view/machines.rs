@@ -2,10 +2,12 @@
 
 use super::{View, read};
 use crate::command::Join;
-use crate::kv::{ReadState, StateError, Table};
-use crate::limits::{ACCESS_TOKENS_MAX, JOIN_TOKENS_MAX, MACHINES_MAX, MACHINES_RESERVED};
+use crate::kv::{ReadState, StateError, Table, keys};
+use crate::limits::{
+    ACCESS_TOKENS_MAX, JOIN_TOKENS_MAX, MACHINES_MAX, MACHINES_RESERVED, PROXY_ADDRESSES_MARGIN_MS,
+};
 use crate::outcome::Refusal;
-use crate::records::{JoinTokenRecord, MachineRecord};
+use crate::records::{AddressesRecord, JoinTokenRecord, MachineRecord};
 use holdfast_types::machine::{MachineRole, ProgramToken, roles_text};
 use holdfast_types::planted::{Bug, planted};
 
@@ -39,6 +41,25 @@ impl<R: ReadState> View<R> {
     /// All machines, with the digests of their tokens.
     pub fn machines(&self) -> Result<Vec<(String, MachineRecord)>, StateError> {
         self.named_rows(Table::Machines, MACHINES_MAX)
+    }
+
+    /// The addresses of the members, and of the proxies that may still have routes.
+    pub fn addresses(&self, now_ms: u64) -> Result<AddressesRecord, StateError> {
+        let mut record: AddressesRecord = read(&self.0, Table::Meta, keys::ADDRESSES)?.unwrap_or_default();
+        let ids = self.member_ids()?;
+        record.controllers.retain(|id, _| ids.members().contains(id));
+        let ceiling_ms = self.cluster()?.map_or(0, |cluster| cluster.ceiling_ms());
+        let since_ms = now_ms.saturating_sub(ceiling_ms).saturating_sub(PROXY_ADDRESSES_MARGIN_MS);
+        for (proxy, at_ms) in std::mem::take(&mut record.proxies) {
+            let is_revoked = match &proxy.token {
+                Some(digest) => self.access_token(digest)?.is_none(),
+                None => false,
+            };
+            if at_ms >= since_ms && !is_revoked {
+                record.proxies.insert(proxy, at_ms);
+            }
+        }
+        Ok(record)
     }
 
     /// Whether the access token with this digest was revoked by the removal of its machine, and its key URLs were not.

@@ -20,6 +20,8 @@ pub struct Need {
     pub files: Option<FilesNeed>,
     /// It is to run a version that is on trial.
     pub is_trial: bool,
+    /// See [`crate::records::Launch::needs_isolation`].
+    pub needs_isolation: bool,
 }
 
 /// What a key with files needs of its drone.
@@ -103,11 +105,14 @@ impl Need {
                 }
             }
         }
-        Self { namespace: key.namespace.clone(), start, files: None, is_trial: false }
+        Self { namespace: key.namespace.clone(), start, files: None, is_trial: false, needs_isolation: false }
     }
 
-    /// `None` if the drone's memory limit or the key's files forbid the start.
+    /// `None` if the drone's memory limit, its lack of isolation or the key's files forbid the start.
     pub fn rank(&self, drone_id: i32, drone: &DroneRecord, now_ms: u64) -> Option<Rank> {
+        if self.needs_isolation && !drone.isolates_backends() {
+            return None;
+        }
         let scheduling = drone.scheduling();
         let start = &self.start;
         let is_away = self.files.as_ref().is_some_and(|files| files.home != Some(drone_id));

@@ -5,8 +5,10 @@ use holdfast_core::codec::{FORMAT_LEVEL_VERSIONS, decode};
 use holdfast_core::command::{Command, Start, Starter};
 use holdfast_core::kv::{MemState, ReadState, Table, keys};
 use holdfast_core::limits::TEMPLATE_VERSIONS_MAX;
-use holdfast_core::records::{KeyRevocation, KeyRules, Template, TemplateCounts, VersionState};
+use holdfast_core::records::{KeyRevocation, KeyRules, Launch, Template, TemplateCounts, VersionState};
 use holdfast_core::view::View;
+use holdfast_types::network::Egress;
+use holdfast_types::run_options::RunOptions;
 use holdfast_types::{BackendStatus, KeyConfig};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -180,4 +182,10 @@ fn versions_agree(state: &MemState) {
             assert!(templates.contains_key(std::str::from_utf8(name).unwrap()), "{row:?}");
         }
     }
+}
+
+/// `egress` is `none`, or one destination.
+pub fn with_egress(launch: &Launch, egress: &str) -> Launch {
+    let egress = if egress == "none" { Egress::None } else { Egress::Also(vec![egress.parse().unwrap()]) };
+    Launch::new(serde_json::json!({}), RunOptions { egress: Some(egress), ..launch.options().clone() })
 }

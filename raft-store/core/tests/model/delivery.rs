@@ -48,7 +48,10 @@ impl Sim {
                     &format!("10.0.0.{address}"),
                 );
                 let outcome = self.propose(match register {
-                    Command::RegisterDrone(register) if own_leases && self.has_own_leases() => {
+                    Command::RegisterDrone(mut register) if own_leases && self.has_own_leases() => {
+                        // Each restart turns the flag on or off.
+                        register.condition.isolates_backends =
+                            incarnation.ends_with(['1', '3', '5', '7', '9']);
                         Command::RegisterDrone(RegisterDrone { own_leases, digest: Some(digest), ..register })
                     }
                     register => register,

@@ -3,7 +3,7 @@
 use super::sim::{ModelKey, Sim, key_name};
 use super::templates::invariant_13_free_kept_keys_are_due;
 use crate::common::tables_agree;
-use holdfast_core::records::{KeyHolder, KeyRecord};
+use holdfast_core::records::{KeyHolder, KeyRecord, PendingAction};
 use std::collections::BTreeMap;
 
 /// All of them.
@@ -14,7 +14,25 @@ pub fn all(sim: &mut Sim) -> Result<(), String> {
     invariant_4_no_resurrection(sim)?;
     invariant_13_free_kept_keys_are_due(sim)?;
     lost_drones_stay_away(sim)?;
+    egress_is_enforced(sim)?;
     tables_agree(&sim.replica.state);
+    Ok(())
+}
+
+/// A spawn with `egress` is due only at a drone that isolates its backends.
+fn egress_is_enforced(sim: &mut Sim) -> Result<(), String> {
+    let view = sim.replica.view();
+    for (id, drone) in view.drones(0, usize::MAX).unwrap() {
+        for due in view.due_actions(id, &drone.session.id, None, sim.now_ms(), usize::MAX).unwrap() {
+            if matches!(&due.record.action, PendingAction::Spawn { launch, .. } if launch.options().egress.is_some())
+            {
+                if !drone.isolates_backends() {
+                    return Err(format!("drone {id} cannot enforce the egress of {due:?}"));
+                }
+                sim.stats.due_with_egress += 1;
+            }
+        }
+    }
     Ok(())
 }
 

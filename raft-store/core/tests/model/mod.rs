@@ -176,6 +176,7 @@ fn the_runs_with_templates_reach_what_matters() {
         ("kept keys taken over before a sweep", stats.kept_taken_over),
         ("connects without a template refused for a kept key", stats.refused_as_kept),
         ("refused for a backend of another template", stats.other_template),
+        ("spawns with egress that were due", stats.due_with_egress),
         ("refused as suspended", stats.suspended),
         ("refused for a void key URL", stats.void_urls),
     ] {

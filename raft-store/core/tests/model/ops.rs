@@ -223,4 +223,5 @@ stats!(
     started_on_trial,
     withdrawn,
     rolled_back,
+    due_with_egress,
 );

@@ -3,7 +3,7 @@
 use super::sim::{Sim, key_name};
 use super::{DRONES, KEYS, ttl_ms};
 use crate::common::key;
-use crate::common::templates::{CONNECT, keep, placed, put, revoke_key_tokens, start, template};
+use crate::common::templates::{CONNECT, keep, placed, put, revoke_key_tokens, start, template, with_egress};
 use holdfast_core::command::{Command, Starter};
 use holdfast_core::limits::BACK_OFF_MS_MAX;
 use holdfast_core::outcome::{Outcome, Refusal};
@@ -65,7 +65,10 @@ impl Sim {
             TemplateOp::Start { key, template, by, drones } => return self.start(key, template, by, drones),
             TemplateOp::Put(name, ttl_ms) => {
                 rules.templates.entry(name).or_insert((index, None)).1 = ttl_ms;
-                let template = Template { ttl_ms, key_domain: Some("keys".to_owned()), ..template() };
+                let mut template = Template { ttl_ms, key_domain: Some("keys".to_owned()), ..template() };
+                if index.is_multiple_of(3) {
+                    template.launch = with_egress(&template.launch, "none");
+                }
                 (put(name, template), Outcome::Stored { version: index, kept_keys: kept_by(name) })
             }
             TemplateOp::Delete(name) => {

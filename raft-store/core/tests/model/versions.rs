@@ -64,6 +64,10 @@ impl Sim {
                     problem,
                     memory_bytes: Some(250),
                     limits_memory,
+                    isolates_backends: view
+                        .drone(self.drones[drone].id)
+                        .unwrap()
+                        .is_some_and(|it| it.isolates_backends()),
                     ..DroneCondition::default()
                 };
                 let (drone_id, session) = (self.drones[drone].id, self.drones[drone].session_name());

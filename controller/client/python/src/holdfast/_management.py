@@ -35,7 +35,8 @@ class Management:
     def put_template(self, name: str, spawn_config: Mapping[str, Any]) -> Template:
         """Stores a template, or its next version. Running backends keep theirs.
 
-        `spawn_config` may also have `key_domain`, `allowed_origins`, `namespaces`, `key_env`, `hosts` and `checkpoints`.
+        `spawn_config` may also have `key_domain`, `allowed_origins`, `namespaces`, `key_env`, `hosts`, `checkpoints`
+        and `egress`.
         """
         return self._change_once("PUT", _template_path(name), spawn_config).read(Template.of)
 

@@ -7,6 +7,7 @@ use crate::schemas;
 use holdfast_types::builders;
 use holdfast_types::lease::BACKEND_TTL_MS_MIN;
 use holdfast_types::names::{check_cluster, check_name, check_pool, check_subdomain, check_text};
+use holdfast_types::network::Egress;
 use holdfast_types::offer::check_labels;
 use holdfast_types::run_options::{LiveCheck, Permission, ReadyCheck, RunOptions};
 use holdfast_types::{BackendStatus, FieldError, KeyConfig, Labels};
@@ -191,6 +192,10 @@ pub struct SpawnConfig {
     /// Ours: what the backend may ask for on its socket. `alarm` is only for templates. Needs format level 3.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allow: Vec<Permission>,
+    /// Ours, only for templates: what the backend may connect to. It then starts only on a drone with
+    /// `--isolate-backends`. Needs format level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub egress: Option<Egress>,
 }
 
 impl SpawnConfig {
@@ -230,6 +235,7 @@ impl SpawnConfig {
             live: self.live.clone(),
             files: self.files.clone(),
             allow: self.allow.clone(),
+            egress: self.egress.clone(),
             ..RunOptions::default()
         }
     }

@@ -1,0 +1,75 @@
+//! Collects the addresses of all machines and proxies from the state.
+
+use holdfast_api::drone::ClusterAddresses;
+use holdfast_api::machine::MachineRole;
+use holdfast_api::names::is_same_cluster;
+use holdfast_api::network::is_public;
+use holdfast_core::kv::{ReadState, StateError};
+use holdfast_core::records::ProxyAddresses;
+use holdfast_core::view::View;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+/// A drone's machine counts for this long after its last heartbeat, or for as long as it is a joined machine.
+const SILENT_MS_MAX: u64 = 60 * 60 * 1000;
+/// These keep the message below a drone's limit of 2 MiB, even if all addresses are IPv6.
+const MACHINES_MAX: usize = 30_000;
+const OF_PROXIES_MAX: usize = 8_000;
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct AddressDirectory {
+    /// Only public addresses. Drones block the others anyway, so a private network causes no updates.
+    machines: BTreeSet<IpAddr>,
+    proxies: BTreeSet<ProxyAddresses>,
+}
+
+impl AddressDirectory {
+    pub fn read<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<Self, StateError> {
+        let record = view.addresses(now_ms)?;
+        let mut proxies: BTreeSet<_> = record.proxies.into_keys().collect();
+        let mut machines: BTreeSet<_> = record.controllers.into_values().flatten().collect();
+        machines.extend(proxies.iter().flat_map(|proxy| &proxy.machine));
+        for (_, joined) in view.machines()? {
+            let address = joined.address.parse().ok().filter(|address: &IpAddr| !address.is_loopback());
+            machines.extend(address);
+            if joined.roles.contains(&MachineRole::Proxy) {
+                let machine = BTreeSet::from_iter(address);
+                proxies.insert(ProxyAddresses {
+                    cluster: joined.cluster,
+                    machine,
+                    ..ProxyAddresses::default()
+                });
+            }
+        }
+        view.each_drone_heard(now_ms.saturating_sub(SILENT_MS_MAX), |_, drone| {
+            let condition = &drone.scheduling().condition;
+            machines.extend(&condition.public_addresses);
+            // The source of its connection is the last resort, since it may be a load balancer's.
+            machines.extend(condition.ip.or_else(|| drone.session.address.parse().ok()));
+        })?;
+        machines.retain(|address| is_public(*address));
+        Ok(Self { machines, proxies })
+    }
+
+    /// The proxies of other clusters are not admitted, and can be visited only at their public addresses.
+    pub fn for_cluster(&self, cluster: &str) -> ClusterAddresses {
+        let (own, others): (Vec<_>, Vec<_>) =
+            self.proxies.iter().partition(|proxy| is_same_cluster(&proxy.cluster, cluster));
+        let sources = own.iter().flat_map(|proxy| proxy.machine.iter().chain(&proxy.translated));
+        let foreign = others.iter().flat_map(|proxy| &proxy.listeners).filter(|at| is_public(at.ip()));
+        let listeners = own.iter().flat_map(|proxy| &proxy.listeners).chain(foreign);
+        ClusterAddresses {
+            machines: bounded(self.machines.iter(), MACHINES_MAX),
+            proxy_sources: bounded(sources, OF_PROXIES_MAX),
+            proxy_listeners: bounded(listeners, OF_PROXIES_MAX),
+        }
+    }
+}
+
+fn bounded<'a, T: Copy + Ord + 'a>(addresses: impl Iterator<Item = &'a T>, max: usize) -> BTreeSet<T> {
+    let all: BTreeSet<T> = addresses.copied().collect();
+    if all.len() > max {
+        tracing::error!("a drone is told only {max} of {} addresses of machines or proxies", all.len());
+    }
+    all.into_iter().take(max).collect()
+}

@@ -1,0 +1,80 @@
+//! Reads the directory once for all of this controller's drones, and only while one of them asks for it.
+
+use super::directory::AddressDirectory;
+use crate::wakeups::{Topic, Wakeups};
+use holdfast_api::drone::{ClusterAddresses, MessageToDrone};
+use holdfast_core::codec::FORMAT_LEVEL_ISOLATION;
+use holdfast_core::kv::StateError;
+use holdfast_raft_store::{ReadPoint, Store};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+
+/// New drones and joined machines are found by polling. A new proxy is announced at once.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// `None` below the format level, and while no drone asks.
+type Latest = Option<AddressDirectory>;
+
+/// Clones share the directory.
+#[derive(Clone, Default)]
+pub struct AddressFeed {
+    latest: watch::Sender<Latest>,
+    subscribed: Arc<Notify>,
+}
+
+/// One drone's subscription.
+pub struct AddressSubscription {
+    latest: watch::Receiver<Latest>,
+    cluster: String,
+    sent: Option<ClusterAddresses>,
+}
+
+impl AddressFeed {
+    pub fn subscribe(&self, cluster: String) -> AddressSubscription {
+        let mut latest = self.latest.subscribe();
+        latest.mark_changed();
+        self.subscribed.notify_one();
+        AddressSubscription { latest, cluster, sent: None }
+    }
+
+    pub async fn run(self, store: Store, wakeups: Wakeups) {
+        let mut recorded = wakeups.subscribe(Topic::Addresses);
+        loop {
+            while self.latest.is_closed() {
+                self.latest.send_replace(None);
+                self.subscribed.notified().await;
+            }
+            match read(store.local()).await {
+                Ok(read) if *self.latest.borrow() == read => {}
+                Ok(read) => drop(self.latest.send_replace(read)),
+                Err(error) => tracing::warn!(%error, "the addresses of the cluster cannot be read"),
+            }
+            let _ = tokio::time::timeout(INTERVAL, recorded.changed()).await;
+        }
+    }
+}
+
+async fn read(ReadPoint { view, now_ms, .. }: ReadPoint) -> Result<Latest, StateError> {
+    if view.format_level()? < FORMAT_LEVEL_ISOLATION {
+        return Ok(None);
+    }
+    let read = tokio::task::spawn_blocking(move || AddressDirectory::read(&view, now_ms)).await;
+    read.map_err(|error| StateError::Read(error.to_string()))?.map(Some)
+}
+
+impl AddressSubscription {
+    /// Waits for the first list, or for one that differs from the last. Cancel-safe.
+    pub async fn next(&mut self) -> MessageToDrone {
+        loop {
+            if self.latest.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+            let list = self.latest.borrow_and_update().as_ref().map(|all| all.for_cluster(&self.cluster));
+            if let Some(list) = list.filter(|list| self.sent.as_ref() != Some(list)) {
+                self.sent = Some(list.clone());
+                return MessageToDrone::ClusterAddresses(list);
+            }
+        }
+    }
+}

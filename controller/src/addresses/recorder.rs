@@ -1,0 +1,73 @@
+//! Keeps the addresses of this controller and of its proxies in the replicated state.
+
+use super::locate::{OwnMachine, ProxySighting};
+use crate::connected_proxies::ConnectedProxies;
+use crate::proposals::Proposer;
+use holdfast_api::network::is_public;
+use holdfast_core::codec::FORMAT_LEVEL_ISOLATION;
+use holdfast_core::command::Command;
+use holdfast_core::kv::StateError;
+use holdfast_core::limits::PROXY_ADDRESSES_MARGIN_MS;
+use holdfast_link::interfaces;
+use holdfast_raft_store::{ReadPoint, Store};
+use std::collections::BTreeSet;
+use std::error::Error;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+/// Time between two comparisons with the state, unless a proxy connects.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// Time between two checks whether there is anything to record yet.
+const UNUSED_INTERVAL: Duration = Duration::from_millis(500);
+/// A connected proxy is reported again once its record is this old.
+const REFRESH_MS: u64 = PROXY_ADDRESSES_MARGIN_MS / 4;
+
+pub async fn keep_recording(store: Store, proposer: Proposer, proxies: ConnectedProxies) {
+    while !is_needed(&store, &proxies).unwrap_or(false) {
+        let _ = tokio::time::timeout(UNUSED_INTERVAL, proxies.sighted()).await;
+    }
+    loop {
+        if let Err(error) = record(store.clone(), &proposer, proxies.sightings()).await {
+            tracing::warn!(%error, "the addresses of this controller and its proxies were not recorded");
+        }
+        let _ = tokio::time::timeout(INTERVAL, proxies.sighted()).await;
+    }
+}
+
+/// A cluster that serves only locks has no use for addresses.
+fn is_needed(store: &Store, proxies: &ConnectedProxies) -> Result<bool, StateError> {
+    let view = store.local().view;
+    Ok(view.format_level()? >= FORMAT_LEVEL_ISOLATION
+        && (view.progress()?.last_drone_id > 0 || !proxies.sightings().is_empty()))
+}
+
+async fn record(
+    store: Store,
+    proposer: &Proposer,
+    sightings: Vec<ProxySighting>,
+) -> Result<(), Box<dyn Error + Send + Sync>> {
+    let due = tokio::task::spawn_blocking(move || due_command(&store, &sightings)).await??;
+    if let Some(command) = due {
+        proposer.propose_until_known(&command).await?;
+    }
+    Ok(())
+}
+
+/// `None` if the state is up to date, or this controller is no member.
+fn due_command(store: &Store, sightings: &[ProxySighting]) -> Result<Option<Command>, StateError> {
+    let controller = store.id();
+    let Some(member) = store.status().members.into_iter().find(|member| member.id == controller) else {
+        return Ok(None);
+    };
+    let advertised = member.peer_addr.parse().ok().map(|address: SocketAddr| address.ip());
+    let machine = OwnMachine { interfaces: interfaces::addresses(), advertised };
+    let own: BTreeSet<IpAddr> =
+        machine.interfaces.iter().copied().filter(|address| is_public(*address)).collect();
+    let proxies: BTreeSet<_> = sightings.iter().map(|sighting| sighting.locate(&machine)).collect();
+    let ReadPoint { view, now_ms, .. } = store.local();
+    let mut recorded = view.addresses(now_ms)?;
+    recorded.proxies.retain(|_, at_ms| now_ms.saturating_sub(*at_ms) < REFRESH_MS);
+    let is_current = recorded.controllers.remove(&controller).unwrap_or_default() == own
+        && proxies.iter().all(|proxy| recorded.proxies.contains_key(proxy));
+    Ok((!is_current).then_some(Command::Addresses { controller, own, proxies }))
+}

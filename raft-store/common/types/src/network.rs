@@ -1,0 +1,197 @@
+//! What an isolated backend may connect to.
+
+use crate::schemas::{matching, words};
+use bincode::{Decode, Encode};
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::Value;
+use std::fmt;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+use std::str::FromStr;
+use utoipa::openapi::{ArrayBuilder, OneOfBuilder, RefOr, Schema};
+
+/// Most addresses that a program reports of its machine.
+pub const MACHINE_ADDRESSES_MAX: usize = 64;
+const RULES_MAX: usize = 64;
+const RULE_BYTES_MAX: usize = 300;
+const EXAMPLES: &str = r#""10.0.0.5:5432", "10.1.0.0/16:8000-8100" or "[fd00::5]:5432""#;
+
+/// A template's `egress`.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub enum Egress {
+    /// No outgoing connections, not even to DNS or the proxies.
+    None,
+    /// These destinations, besides DNS, the internet and the proxies.
+    Also(Vec<EgressRule>),
+}
+
+/// TCP and UDP ports in a network, written as `ADDRESS[/PREFIX]:PORT[-PORT]`.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct EgressRule {
+    /// The network's first address.
+    pub address: IpAddr,
+    pub prefix_len: u8,
+    pub ports: RangeInclusive<u16>,
+}
+
+/// Whether an address lies outside the private, loopback and link-local ranges.
+pub fn is_public(address: IpAddr) -> bool {
+    let is_local = match address.to_canonical() {
+        IpAddr::V4(v4) => v4.is_private() || v4.is_link_local() || v4.is_loopback(),
+        IpAddr::V6(v6) => v6.is_unique_local() || v6.is_unicast_link_local() || v6.is_loopback(),
+    };
+    !is_local && !address.is_unspecified()
+}
+
+fn bit_count(address: IpAddr) -> u8 {
+    if address.is_ipv4() { 32 } else { 128 }
+}
+
+fn first_address(address: IpAddr, prefix_len: u8) -> IpAddr {
+    let len = u32::from(prefix_len);
+    match address {
+        IpAddr::V4(v4) => IpAddr::V4((v4.to_bits() & !u32::MAX.unbounded_shr(len)).into()),
+        IpAddr::V6(v6) => IpAddr::V6((v6.to_bits() & !u128::MAX.unbounded_shr(len)).into()),
+    }
+}
+
+fn parse_ports(text: &str) -> Option<RangeInclusive<u16>> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let ports: RangeInclusive<u16> = first.parse().ok()?..=last.parse().ok()?;
+    (*ports.start() > 0 && !ports.is_empty()).then_some(ports)
+}
+
+impl FromStr for EgressRule {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        // The URL of a database may hold a password, so this error does not quote the text.
+        if text.len() > RULE_BYTES_MAX || text.contains("://") || text.contains('@') {
+            return Err(format!("each item must be an address with ports, such as {EXAMPLES}"));
+        }
+        let malformed = |problem: &str| format!("{text:?} {problem}; write it as {EXAMPLES}");
+        let split = text.rsplit_once(':').filter(|(_, ports)| !ports.ends_with(']'));
+        let (network, ports) = split.ok_or_else(|| malformed("has no port"))?;
+        let network = match network.strip_prefix('[').and_then(|inner| inner.strip_suffix(']')) {
+            Some(inner) => inner,
+            None if network.contains(':') => {
+                return Err(malformed("needs brackets around an IPv6 address and its prefix length"));
+            }
+            None => network,
+        };
+        let (address, prefix) = network.split_once('/').map_or((network, None), |(ip, len)| (ip, Some(len)));
+        let address = IpAddr::from_str(address)
+            .map_err(|_| malformed("has no IP address, and host names are not allowed"))?
+            .to_canonical();
+        let bits = bit_count(address);
+        let prefix_len = prefix.map_or(Some(bits), |len| len.parse().ok()).filter(|len| *len <= bits);
+        let prefix_len = prefix_len.ok_or_else(|| format!("{text:?} needs a prefix length of 0..={bits}"))?;
+        let ports =
+            parse_ports(ports).ok_or_else(|| malformed("needs a port or a rising range in 1..=65535"))?;
+        if address.is_loopback() {
+            return Err(format!(
+                "{text:?} is the backend's own loopback; name another address of that machine"
+            ));
+        }
+        let first = first_address(address, prefix_len);
+        if first != address {
+            return Err(format!("{text:?} is ambiguous; name either {address} or {first}/{prefix_len}"));
+        }
+        Ok(Self { address, prefix_len, ports })
+    }
+}
+
+impl fmt::Display for EgressRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { address, prefix_len, ports } = self;
+        let prefix =
+            if *prefix_len == bit_count(*address) { String::new() } else { format!("/{prefix_len}") };
+        match address {
+            IpAddr::V4(_) => write!(f, "{address}{prefix}:{}", ports.start())?,
+            IpAddr::V6(_) => write!(f, "[{address}{prefix}]:{}", ports.start())?,
+        }
+        if ports.start() == ports.end() { Ok(()) } else { write!(f, "-{}", ports.end()) }
+    }
+}
+
+impl Serialize for Egress {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::None => serializer.serialize_str("none"),
+            Self::Also(rules) => serializer.collect_seq(rules.iter().map(EgressRule::to_string)),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Egress {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let value = Value::deserialize(deserializer)?;
+        if value == "none" {
+            return Ok(Self::None);
+        }
+        let items = Vec::<String>::deserialize(value).map_err(|_| {
+            D::Error::custom(format!("must be \"none\", or a list of items such as {EXAMPLES}"))
+        })?;
+        if items.len() > RULES_MAX {
+            return Err(D::Error::custom(format!(
+                "has {} items, at most {RULES_MAX} are allowed",
+                items.len()
+            )));
+        }
+        let rules: Result<_, String> = items.iter().map(|item| item.parse()).collect();
+        rules.map(Self::Also).map_err(D::Error::custom)
+    }
+}
+
+impl utoipa::PartialSchema for Egress {
+    fn schema() -> RefOr<Schema> {
+        let rule = matching(r"^([0-9./]+|\[[0-9A-Fa-f:./]+\]):[0-9]+(-[0-9]+)?$", RULE_BYTES_MAX);
+        let further = format!("Destinations besides DNS, the internet and the proxies, such as {EXAMPLES}.");
+        OneOfBuilder::new()
+            .item(words(&["none"]).description(Some("No outgoing connections.")))
+            .item(ArrayBuilder::new().items(rule).max_items(Some(RULES_MAX)).description(Some(further)))
+            .description(Some("What an isolated backend may connect to."))
+            .into()
+    }
+}
+
+impl utoipa::ToSchema for Egress {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn egress_reaches_the_drone_as_it_was_written() {
+        let rules = json!(["10.0.0.5:5432", "0.0.0.0/0:1-65535", "[fd00::5]:53", "[fd00::/64]:80-81"]);
+        for written in [json!("none"), json!([]), rules] {
+            assert_eq!(json!(Egress::deserialize(&written).unwrap()), written);
+        }
+        let rule = EgressRule { address: [10, 1, 0, 0].into(), prefix_len: 16, ports: 80..=90 };
+        assert_eq!("10.1.0.0/16:80-90".parse(), Ok(rule));
+    }
+
+    #[test]
+    fn an_error_says_what_to_write_instead() {
+        for (written, expected) in [
+            (json!(false), "must be \"none\", or a list"),
+            (json!("10.0.0.5:80"), "must be \"none\", or a list"),
+            (json!(vec!["10.0.0.5:80"; 65]), "at most 64"),
+            (json!(["10.0.0.0/8"]), "has no port"),
+            (json!(["[fd00::5]"]), "has no port"),
+            (json!(["fd00::5:80"]), "needs brackets"),
+            (json!(["db.internal:5432"]), "host names are not allowed"),
+            (json!(["postgres://app:hunter2@db:5432"]), "an address with ports"),
+            (json!(["10.0.0.0/33:80"]), "0..=32"),
+            (json!(["10.0.0.5:0"]), "1..=65535"),
+            (json!(["10.0.0.5:90-80"]), "rising range"),
+            (json!(["127.0.0.1:5432"]), "own loopback"),
+            (json!(["10.0.0.5/8:80"]), "either 10.0.0.5 or 10.0.0.0/8"),
+        ] {
+            let error = Egress::deserialize(&written).unwrap_err().to_string();
+            assert!(error.contains(expected) && !error.contains("hunter2"), "{written}: {error}");
+        }
+    }
+}
