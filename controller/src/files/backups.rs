@@ -14,8 +14,9 @@ fn normal(target: &str) -> &str {
     target.trim_end_matches('/')
 }
 
-pub fn command(target: &str, change: BackupChange) -> Command {
-    Command::Backup { target: normal(target).to_owned(), wall_ms: WallTime::now().wall_ms(), change }
+pub fn command(target: &str, change: BackupChange, age_ms: u64) -> Command {
+    let wall_ms = WallTime::now().wall_ms().saturating_sub(age_ms);
+    Command::Backup { target: normal(target).to_owned(), wall_ms, change }
 }
 
 /// The leader's loop that records the target of the machines' timers, so that it becomes overdue even if no timer ever runs.
@@ -34,7 +35,7 @@ async fn schedule(app: &App) -> Result<(), Failure> {
     if view.format_level()? >= FORMAT_LEVEL_BACKUP_STATUS
         && view.backups()?.scheduled.as_deref() != Some(normal(&target))
     {
-        app.propose(command(&target, BackupChange::Scheduled), None).await?;
+        app.propose(command(&target, BackupChange::Scheduled, 0), None).await?;
     }
     Ok(())
 }

@@ -53,5 +53,5 @@ async fn report(State(app): State<App>, write: Write) -> Updated {
         }
         BackupEvent::Forgotten => BackupChange::Forgotten,
     };
-    update(&app, command(&report.target, change), write).await
+    update(&app, command(&report.target, change, report.age_ms.unwrap_or(0)), write).await
 }

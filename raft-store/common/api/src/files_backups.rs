@@ -14,6 +14,9 @@ pub struct BackupReport {
     /// With `succeeded`: for how long the target keeps generations, in milliseconds. Absent if it keeps none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_ms: Option<u64>,
+    /// With `succeeded`: how many milliseconds ago, if not just now. A restore reports the last run that it finds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub age_ms: Option<u64>,
     /// With `failed`: the cause, in human-readable form. The first 512 bytes are kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
@@ -22,7 +25,7 @@ pub struct BackupReport {
 impl BackupReport {
     /// A report without details.
     pub fn new(target: impl Into<String>, event: BackupEvent) -> Self {
-        Self { target: target.into(), event, keep_ms: None, failure: None }
+        Self { target: target.into(), event, keep_ms: None, age_ms: None, failure: None }
     }
 }
 

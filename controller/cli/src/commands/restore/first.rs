@@ -160,6 +160,12 @@ async fn finish(
     for name in &lost.machines {
         when_free(&client, || client.remove_machine(name)).await?;
     }
+    if let Some(target) = backup
+        && let Err(error) = stores::report_last_backup(&client, target).await
+    {
+        here.out
+            .note(&format!("warning: the status may not show the last backup until the next one: {error}"));
+    }
 
     let mut text = fields(&[
         ("restored", format!("cluster {}, from {}", journal.cluster_id, journal.origin)),

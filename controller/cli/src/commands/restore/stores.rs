@@ -11,12 +11,14 @@ use crate::common::{Cell, CliError, confirm, progress, table};
 use crate::machine::layout::{CA, DRONE_ENV};
 use crate::machine::settings_files::variables;
 use holdfast_api::files::{FilesInfo, FilesState};
+use holdfast_api::files_backups::{BackupEvent, BackupReport};
 use holdfast_api::files_copies::TakeOverPlan;
 use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_api::http::LostRequest;
+use holdfast_api::time::WallTime;
 use holdfast_api::{AccessToken, ControllerUrl};
 use holdfast_client::{Client, ClientTls};
-use holdfast_files::{ClusterAccess, Members, Store};
+use holdfast_files::{Backup, ClusterAccess, Members, Store};
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
 
@@ -36,6 +38,22 @@ pub(super) async fn open_backup(here: &ThisMachine, from: Option<&str>) -> Resul
         "the backup {} {problem}\nTo go on without it, add --from none.",
         store.url()
     )))
+}
+
+/// Tells the cluster of the last good run to `target`. A state from that target was saved before its run ended.
+pub(super) async fn report_last_backup(client: &Client, target: &Store) -> Result<(), CliError> {
+    let backup = Backup::open(target).await?;
+    let good = backup.generations().into_iter().filter(|generation| generation.failed_keys == 0);
+    let Some(made_at_ms) = good.map(|generation| generation.made_at_ms).max() else { return Ok(()) };
+    let age_ms = WallTime::now().wall_ms().saturating_sub(made_at_ms);
+    let known = client.backups().await?;
+    if known.iter().any(|it| it.target == target.url() && (!it.has_succeeded || it.age_ms > age_ms)) {
+        let mut report = BackupReport::new(target.url(), BackupEvent::Succeeded);
+        report.keep_ms = Some(backup.keep_ms());
+        report.age_ms = Some(age_ms);
+        client.report_backup(&report).await?;
+    }
+    Ok(())
 }
 
 /// Opens a store of the cluster, unless this machine lacks its credentials.
