@@ -197,6 +197,7 @@ async fn assert_doctor_is_served(machines: &[&Machine]) {
         let passed = findings.iter().filter(|finding| finding["what"] == what && finding["grade"] == "ok");
         assert_eq!(passed.count(), count, "{what}: {findings:#?}");
     }
+    assert!(findings.iter().any(|it| it["what"] == "isolation" && it["grade"] == "warn"), "{findings:#?}");
 }
 
 #[tokio::test]

@@ -119,9 +119,8 @@ async fn the_status_has_a_backup_that_never_ran_and_one_that_failed_before_a_res
     wait_status(&one, "cluster status", &format!("no backup to {backup} has succeeded yet")).await;
     assert!(!one.cli("files status").contains("failed: "));
 
-    // No drone has run, so there is no store.
     let other = directory_store(&site, "other");
-    run(&mut one.cli_command(&format!("files backup {other}"))).unwrap_err();
+    run(&mut one.cli_command(&format!("files backup {other} --files-store {backup}"))).unwrap_err();
     one.kill();
     start_controller(&mut one).await;
     wait_status(&one, "cluster status", "the last run has failed (").await;
@@ -218,7 +217,7 @@ async fn only_controllers_get_the_credentials_of_the_backup() {
     let request = JoinRequest {
         seed: "5".repeat(64),
         name: "three".to_owned(),
-        address: site.machine("three", 3).address.into(),
+        address: site.machine("three", 3).address,
         roles: [MachineRole::Drone, MachineRole::Proxy].into(),
     };
     let joined = Client::with_tls(&[controller], &tls).unwrap().join(&request).await.unwrap();

@@ -150,3 +150,21 @@ async fn with_no_machine_left_the_saved_settings_restore_a_cluster_whose_store_i
         wait_slowly("the history", LONG, async || one.client().files_history("k", "").await).await[0].id;
     assert_eq!(read(&one, &format!("k --save {last} --files-store {}", s3.url()), &variables).await, "new");
 }
+
+#[tokio::test]
+async fn a_cluster_without_drones_is_restored_from_its_first_backup_and_knows_of_that_backup() {
+    let site = Site::new();
+    let mut one = site.machine("one", 1);
+    let backup = site.dir.path().join("backup");
+    fs::create_dir(&backup).unwrap();
+    one.init(&format!("--roles controller --files-backup file://{}", backup.display()));
+    one.start_only(&["controller"]);
+    back_up(&one).await;
+    one.kill();
+    fs::remove_dir_all(one.dir.join("lib")).unwrap();
+
+    begin(&mut one, "restore --yes --accept-loss", &["controller"]).await;
+    printed(&one, "restore", "holdfast tokens list").await;
+    let backups = one.client().backups().await.unwrap();
+    assert!(backups[0].has_succeeded && backups[0].keep_ms.is_some(), "{backups:?}");
+}

@@ -2,6 +2,7 @@
 
 use crate::common::format::{clean, count, duration};
 use crate::common::listing::{self, Limit};
+use crate::common::sharing::SILENT_MS;
 use crate::common::{ANY_MS, Cell, CliError, Out, confirm, progress};
 use clap::{Args, Subcommand};
 use futures::TryStreamExt;
@@ -18,9 +19,6 @@ const POLL: Duration = Duration::from_millis(500);
 
 /// How long `drain --wait` waits before it says that files are not saved yet.
 const QUIET: Duration = Duration::from_secs(3);
-
-/// A drone that was heard of within this time is alive, in milliseconds. Drones send a heartbeat every 1.5 s.
-const SILENT_MS: u64 = 5_000;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DronesCommand {
@@ -301,6 +299,7 @@ fn row(drone: &DroneInfo) -> Vec<Cell> {
         Cell::Right("HEARD", heard.unwrap_or_else(|| "never".to_owned())),
         Cell::Maybe("CLOCK", clock(drone)),
         Cell::Left("VERSION", drone.version.clone()),
+        Cell::Maybe("ISOLATES", if drone.isolates_backends { "yes".to_owned() } else { String::new() }),
         Cell::Maybe("REMARKS", remarks(drone)),
     ]
 }
@@ -314,12 +313,14 @@ mod tests {
     fn a_row_says_why_a_drone_is_avoided() {
         let drone = json!({"id": 1, "name": "dr-a", "cluster": "c", "pool": "", "ready": false, "draining": false,
             "backend_count": 1, "version": "1", "state": "failing", "problem": "its disk is full", "short_of_memory": true,
+            "isolates_backends": true,
             "unsaved_files": 2, "demotions": ["template db"], "memory_bytes": 1 << 30, "declared_memory_bytes": 1 << 28});
         let row = row(&serde_json::from_value(drone).unwrap());
         let row = Vec::from_iter(row.iter().map(Cell::text));
         assert_eq!(row[3..6], ["failing", "1", "256 of 1024 MiB"]);
+        assert_eq!(row[9], "yes");
         assert_eq!(
-            row[9],
+            row[10],
             "its disk is full; short of memory; demoted for template db; 2 keys with unsaved files"
         );
     }

@@ -2,7 +2,7 @@
 
 use crate::common::format::{clean, key, yes_no};
 use crate::common::listing::{self, Limit};
-use crate::common::{Cell, CliError, Out};
+use crate::common::{Cell, CliError, Out, sharing};
 use clap::Subcommand;
 use holdfast_api::key_settings::KeyHost;
 use holdfast_client::Client;
@@ -60,6 +60,9 @@ pub(crate) async fn run(client: &Client, command: HostsCommand, out: &Out) -> Re
                 .with_tag(tag)
                 .with_public(public);
             client.add_host(&request).await?;
+            if let Some(warning) = sharing::warning(&sharing::drones(client).await) {
+                out.note(&format!("warning: {warning}"));
+            }
             out.result(&request, &text)
         }
         HostsCommand::List { namespace, limit } => {

@@ -1,10 +1,12 @@
 //! `holdfast init`: makes the CAs, forms a cluster of one, and then admits this machine as it would any other.
 
+use crate::commands::cluster::when_done;
 use crate::common::{CliError, Out};
 use crate::machine;
 use crate::machine::args::{MachineArgs, PLACEHOLDER_DOMAIN, domain};
 use crate::machine::checks::{self, verdict};
 use crate::machine::install::{self, POLL};
+use crate::machine::isolation;
 use crate::machine::layout::{AUTHORITY, BOOTSTRAP_TOKEN, CA, Layout, delete};
 use crate::machine::record::Machine;
 use crate::machine::renew;
@@ -16,7 +18,7 @@ use clap::Args;
 use holdfast_api::files_record::{CLUSTER_STORE, is_cluster_store};
 use holdfast_api::http::InitCluster;
 use holdfast_api::machine::{MachineRole, ProgramToken};
-use holdfast_api::machines::{BackupStore, CreateJoinToken, JoinRequest, SharedSettings};
+use holdfast_api::machines::{BackupStore, CreateJoinToken, IsolationSettings, JoinRequest, SharedSettings};
 use holdfast_api::{ApiErrorKind, LeaseConfig};
 use holdfast_client::{Client, ClientError, RequestOptions};
 use holdfast_joining::{AuthorityDir, JoinToken, SETTINGS_FILE, program_token, random_hex};
@@ -38,14 +40,19 @@ const OWN_TOKEN: &str = "init";
 const BOOTSTRAP_NAME: &str = "bootstrap";
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  holdfast init --domain example.net\n  holdfast init --domain example.net --files-backup s3://BUCKET/holdfast\n  \
-                  holdfast init --roles controller    # only the key store, for locks and watches"
-)]
+#[command(after_help = "Examples:\n  holdfast init --domain example.net --isolate-backends\n  \
+                  holdfast init --domain example.net --isolate-backends --files-backup s3://BUCKET/holdfast\n  \
+                  holdfast init --roles controller    # only the key store, for locks and watches")]
 pub(crate) struct InitArgs {
     /// Domain of the cluster's URLs; point *.DOMAIN at the proxies. Required, except with --roles controller
     #[arg(long, value_parser = domain)]
     domain: Option<String>,
+    /// Give each backend its own /tmp, terminals and network, also on the machines that join
+    #[arg(long)]
+    isolate_backends: bool,
+    /// Networks that reach the ports of isolated backends without a proxy
+    #[arg(long, value_name = "CIDR,...", value_delimiter = ',', value_parser = isolation::network)]
+    allow_inbound: Vec<String>,
     /// Store for keys' files: cluster:// for the controllers' own disks, s3://BUCKET/PREFIX with the AWS_* variables, or file:///PATH
     /// on storage that all drones share. Drones that join get the URL and the variables
     #[arg(long, value_name = "URL", default_value = CLUSTER_STORE)]
@@ -101,6 +108,10 @@ pub(crate) async fn run(args: InitArgs, options: RequestOptions, out: &Out) -> R
                 let store = earlier.settings.files_store.as_deref().unwrap_or("URL");
                 problems.push(repeat(&format!("--files-store {store}")));
             }
+            // So may its drone.
+            if earlier.settings.isolation != shared.isolation {
+                problems.push(repeat(&isolation_flags(earlier.settings.isolation.as_ref())));
+            }
             AuthorityDir { settings: shared, ..earlier }
         }
         None => AuthorityDir::create(shared).map_err(CliError::Failed)?,
@@ -125,6 +136,14 @@ fn repeat(flags: &str) -> String {
     format!("an interrupted init had {flags}; repeat that, or give it up with `holdfast leave --force`")
 }
 
+fn isolation_flags(isolation: Option<&IsolationSettings>) -> String {
+    match isolation.map(|isolation| isolation.allow_inbound.as_slice()) {
+        None => "no --isolate-backends".to_owned(),
+        Some([]) => "--isolate-backends".to_owned(),
+        Some(networks) => format!("--isolate-backends --allow-inbound {}", networks.join(",")),
+    }
+}
+
 /// Who this machine will be, and whether an earlier run has decided that.
 fn decide(layout: &Layout, args: &InitArgs) -> Result<(JoinRequest, bool), CliError> {
     if let Some(ms) = args.max_ttl_ms {
@@ -134,6 +153,9 @@ fn decide(layout: &Layout, args: &InitArgs) -> Result<(JoinRequest, bool), CliEr
         return Err(CliError::Usage(format!(
             "files-backup is for the files of {CLUSTER_STORE}, and cannot be combined with another --files-store"
         )));
+    }
+    if !args.allow_inbound.is_empty() && !args.isolate_backends {
+        return Err(CliError::Usage("allow-inbound needs --isolate-backends".to_owned()));
     }
     let given = &args.machine;
     let roles = (!given.roles.is_empty()).then(|| given.roles.iter().copied().collect());
@@ -189,6 +211,13 @@ async fn shared_settings(
         problems.extend(checks::backup_problem(layout, url));
         let StoreAccess { variables, ca } = check_store("--files-backup", url, problems).await;
         shared.files_backup = Some(BackupStore { url: url.clone(), variables, ca, rotated_in: 0 });
+    }
+    if args.isolate_backends {
+        let allow_inbound = args.allow_inbound.clone();
+        shared.isolation = Some(IsolationSettings { is_on: true, allow_inbound, set_in: 0 });
+        if machine.has(MachineRole::Drone) {
+            problems.extend(isolation::problem().await);
+        }
     }
     shared
 }
@@ -248,6 +277,10 @@ async fn set_up(
         install::write_settings(plan, Entry::Added, api_ca, proxy_ca)?;
         delete(&layout.path(BOOTSTRAP_TOKEN))?;
         install::start(layout, machine, &own, out).await?;
+        if args.files_backup.is_some() && !machine.has(MachineRole::Drone) {
+            // A backup needs a store that the cluster owns, and there may never be a drone that claims it.
+            when_done(|| admin.take_over_files_with(Some(CLUSTER_STORE), false)).await?;
+        }
         install::first_backup(layout, out).await;
         let mut token = CreateJoinToken::new(FIRST_TOKEN, MachineRole::ALL.into(), FIRST_TOKEN_MS);
         token.controllers = Some(FIRST_TOKEN_CONTROLLERS);

@@ -7,6 +7,7 @@ use crate::machine;
 use crate::machine::args::MachineArgs;
 use crate::machine::checks::{self, verdict};
 use crate::machine::install;
+use crate::machine::isolation;
 use crate::machine::layout::{CA, Layout, RECORD, delete};
 use crate::machine::record::Machine;
 use crate::machine::renew;
@@ -100,6 +101,9 @@ pub(crate) async fn run(args: JoinArgs, options: RequestOptions, out: &Out) -> R
     let mut problems = checks::local_problems(&layout, given, &machine, is_resumed).await;
     if machine.has(MachineRole::Drone) {
         problems.extend(terms.files_store.as_deref().and_then(|url| checks::store_problem(&layout, url)));
+        if terms.isolates_backends {
+            problems.extend(isolation::problem().await);
+        }
     }
     let mut own_store = StoreAccess::default();
     if terms.files_store.as_deref().is_some_and(is_remote) && machine.has(MachineRole::Drone) {

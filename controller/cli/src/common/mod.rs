@@ -11,6 +11,7 @@ pub(crate) mod listing;
 mod output;
 mod programs;
 pub(crate) mod progress;
+pub(crate) mod sharing;
 pub(crate) mod stores;
 
 pub(crate) use args::{ANY_MS, KeyArgs, json_object};

@@ -9,7 +9,7 @@ use super::{members, plain, renew, self_checks};
 use crate::common::{CliError, Out};
 use futures::future::join_all;
 use holdfast_api::machine::MachineRole;
-use holdfast_api::machines::{MachineReport, ReportReceipt, SettingsVersion};
+use holdfast_api::machines::{MachineReport, ReportReceipt, SETTINGS_LEVEL, SettingsVersion};
 use holdfast_client::{Client, RequestOptions};
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -179,7 +179,8 @@ impl<'a> Reporter<'a> {
         else {
             return failures.into_iter().find_map(Result::err).map_or(Ok(Vec::new()), Err);
         };
-        let is_behind = applied.is_none_or(|applied| applied.version < receipt.settings);
+        let is_behind = applied
+            .is_none_or(|applied| (applied.version, applied.level) < (receipt.settings, SETTINGS_LEVEL));
         let is_recent = !report.is_applied || self.applied_for().is_some_and(|time| time < NEXT_STEP);
         let is_settling = is_behind || (is_recent && report.problems.is_empty());
         self.next_in = Duration::from_millis(receipt.next_in_ms).max(REPORT_SOON);
@@ -214,7 +215,7 @@ impl<'a> Reporter<'a> {
         let is_stale = is_drone_stale(layout).unwrap_or(true);
         if is_stale {
             report.problems.push(
-                "its drone still has the store's old credentials or URL, and must be reloaded (SIGHUP)"
+                "its drone still has its old settings, and must be reloaded (SIGHUP); if that fails, its log says why"
                     .to_owned(),
             );
         }
@@ -227,6 +228,7 @@ impl<'a> Reporter<'a> {
         let since = self.complete_since.filter(|(version, _)| *version == applied.version);
         self.complete_since = is_complete.then(|| since.unwrap_or((applied.version, Instant::now())));
         report.settings = applied.version;
+        report.settings_level = SETTINGS_LEVEL;
         report.is_applied = self.applied_for().is_some();
         report
     }
@@ -254,6 +256,7 @@ impl<'a> Reporter<'a> {
             if let Some(new) = new.filter(|new| new.settings.version >= receipt.settings) {
                 done.push(format!("the shared settings are now of version {}", new.settings.version.number));
                 shared::apply(layout, new)?;
+                self.reloaded_at = None;
             }
         }
         if has_systemd(layout)
@@ -262,7 +265,7 @@ impl<'a> Reporter<'a> {
             && services::is_active(Service::Drone).await
         {
             self.reloaded_at = Some(Instant::now());
-            services::replace(Service::Drone).await?;
+            shared::reload_drone(layout).await?;
             done.push("the drone is reloaded".to_owned());
         }
         Ok(done)

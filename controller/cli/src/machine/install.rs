@@ -11,7 +11,7 @@ use super::services::{self, Service, has_systemd};
 use super::settings_files::{Entry, Plan};
 use super::shared::Applied;
 use crate::common::format::{clean, count, shell_word};
-use crate::common::{CliError, Out, fields, progress};
+use crate::common::{CliError, Out, fields, progress, sharing};
 use holdfast_api::machine::{MachineRole, roles_text};
 use holdfast_client::Client;
 use serde_json::json;
@@ -111,13 +111,22 @@ pub(crate) fn unfinished(error: CliError) -> CliError {
 /// Prints the result, and only then deletes the seed, so that a run whose output was lost can be repeated.
 pub(crate) fn finish(plan: &Plan<'_>, join_token: Option<&str>, out: &Out) -> Result<(), CliError> {
     let Plan { layout, machine, shared, controllers, .. } = *plan;
-    if machine.has(MachineRole::Drone) && is_public(machine.address) {
+    let has_domain = shared.domain != PLACEHOLDER_DOMAIN;
+    if !shared.isolates_backends() && (has_domain || machine.has(MachineRole::Drone)) {
         out.note(&format!(
-            "warning: {} is a public address, and backends listen on it without authentication. Let only the proxies reach them",
-            machine.address
+            "warning: backends are not isolated: {}. To isolate them, run `holdfast machines isolate-backends` \
+             on a controller's machine",
+            sharing::WHAT_IS_SHARED
         ));
     }
-    let has_domain = shared.domain != PLACEHOLDER_DOMAIN;
+    if machine.has(MachineRole::Drone) && is_public(machine.address) {
+        let risk = if shared.isolates_backends() {
+            "traffic from proxies to backends is not encrypted. Use a private network or a VPN"
+        } else {
+            "backends listen on it without authentication. Let only the proxies reach them"
+        };
+        out.note(&format!("warning: {} is a public address, and {risk}", machine.address));
+    }
     if !has_domain && machine.roles != [MachineRole::Controller].into() {
         out.note(&format!(
             "warning: the cluster has no domain, so its URLs are under {PLACEHOLDER_DOMAIN}. To give it one, \
@@ -128,6 +137,7 @@ pub(crate) fn finish(plan: &Plan<'_>, join_token: Option<&str>, out: &Out) -> Re
         ("machine", format!("{} at {}: {}", machine.name, machine.address, roles_text(&machine.roles))),
         ("cluster", tolerance(controllers.len())),
         ("URLs", if has_domain { urls_text(plan) } else { String::new() }),
+        ("backends", if shared.isolates_backends() { "isolated".to_owned() } else { String::new() }),
         ("files", files_text(plan)),
         ("backups", if machine.has(MachineRole::Controller) { backups_text(plan) } else { String::new() }),
     ]);

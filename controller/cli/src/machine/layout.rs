@@ -34,7 +34,7 @@ pub(crate) const STORE_CA: &str = "store-ca.pem";
 pub(crate) const BACKUP_CA: &str = "backup-ca.pem";
 /// Which version of the shared settings the other files have.
 pub(crate) const APPLIED: &str = "applied.json";
-/// Present while the running drone has credentials that were replaced.
+/// Present while the running drone has settings that were replaced.
 pub(crate) const STALE_DRONE: &str = "stale-drone";
 /// The longest ttl that the cluster has had, for a restore.
 pub(crate) const MAX_TTL: &str = "max-ttl";

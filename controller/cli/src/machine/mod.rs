@@ -13,6 +13,7 @@ pub(crate) mod archive;
 pub(crate) mod args;
 pub(crate) mod checks;
 pub(crate) mod install;
+pub(crate) mod isolation;
 pub(crate) mod layout;
 pub(crate) mod members;
 pub(crate) mod record;

@@ -1,6 +1,7 @@
 //! The text of a machine's settings files. It does no IO.
 
 use super::args::MachineArgs;
+use super::isolation::with_isolation;
 use super::layout::{
     AUTHORITY, BACKEND_USER, BACKUP_CA, BACKUP_ENV, BOOTSTRAP_TOKEN, CA, CLI, CONTROLLER_ENV,
     CONTROLLER_FILES, DRONE_ENV, Layout, PROXY_ENV, STORE_CA, certificate,
@@ -147,6 +148,12 @@ impl Plan<'_> {
                 (user.0, user.1.to_owned()),
                 ("ISOLATE_CONTAINERS", "true".to_owned()),
             ]);
+        if self.layout.trial_dir.is_none() {
+            text += &lines([("SIBLING_CGROUPS", "true".to_owned())]);
+        }
+        if let Some(isolation) = &self.shared.isolation {
+            text = with_isolation(&text, isolation);
+        }
         text += &lines(self.args.pool.clone().map(|pool| ("POOL", pool)));
         text += &lines((!self.args.labels.is_empty()).then(|| ("LABELS", self.args.labels.join(","))));
         text += &lines(self.shared.files_store.clone().map(|url| ("FILES_STORE", url)));

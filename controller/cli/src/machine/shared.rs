@@ -1,13 +1,15 @@
 //! Brings a machine's files to a newer version of the settings that all machines share.
 
+use super::isolation::with_isolation;
 use super::layout::{
     APPLIED, AUTHORITY, BACKUP_CA, BACKUP_ENV, CA, DRONE_DATA, DRONE_ENV, Layout, PROXY_CA, STALE_DRONE,
     STORE_CA, delete,
 };
+use super::services::{self, Service, has_systemd};
 use super::settings_files::{variables, with_variables};
 use super::store::{CREDENTIALS, merged};
 use crate::common::CliError;
-use holdfast_api::machines::{Joined, SettingsVersion, SharedSettings};
+use holdfast_api::machines::{IsolationSettings, Joined, SETTINGS_LEVEL, SettingsVersion, SharedSettings};
 use holdfast_files::CA_VARIABLE;
 use holdfast_joining::{AuthorityDir, PENDING_FILE};
 use serde::{Deserialize, Serialize};
@@ -16,6 +18,10 @@ use std::os::unix::fs::MetadataExt;
 
 /// The file in its data directory that a drone writes each time it starts.
 const DRONE_START_NOTE: &str = "settings";
+
+/// The content of [`STALE_DRONE`] until [`reload_drone`] is called. A drone that notes its start after a change
+/// may have been given its settings before it, as when both happen during a boot.
+const EVERY_START: &str = "every start\n";
 
 /// Names the store in a drone's settings.
 const STORE_VARIABLE: &str = "HOLDFAST_FILES_STORE";
@@ -26,6 +32,11 @@ pub(crate) struct Applied {
     pub(crate) version: SettingsVersion,
     /// The current one first.
     pub(crate) domains: Vec<String>,
+    /// The [`SETTINGS_LEVEL`] of the program that has applied them.
+    #[serde(default)]
+    pub(crate) level: u32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    isolation: Option<IsolationSettings>,
 }
 
 impl Applied {
@@ -35,7 +46,12 @@ impl Applied {
     }
 
     pub(crate) fn write(layout: &Layout, settings: &SharedSettings) -> Result<(), CliError> {
-        let applied = Self { version: settings.version, domains: settings.domains() };
+        let applied = Self {
+            version: settings.version,
+            domains: settings.domains(),
+            level: SETTINGS_LEVEL,
+            isolation: settings.isolation.clone(),
+        };
         layout.write(APPLIED, &format!("{:#}\n", serde_json::json!(applied)))
     }
 }
@@ -55,7 +71,22 @@ pub(crate) fn write_authority(layout: &Layout, authority: &AuthorityDir) -> Resu
 /// the lock.
 pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
     let Joined { settings, proxy_ca, api_ca, cas } = new;
-    let before = Applied::read(layout)?.unwrap_or_default().version;
+    let applied = Applied::read(layout)?;
+    let is_same_version = applied.as_ref().is_some_and(|applied| applied.version == settings.version);
+    let applied = applied.unwrap_or_default();
+    let before = applied.version;
+    if settings.isolation != applied.isolation
+        && let Some((text, isolation)) = layout.read(DRONE_ENV)?.zip(settings.isolation.as_ref())
+    {
+        let updated = with_isolation(&text, isolation);
+        if variables(&updated) != variables(&text) {
+            write_drone_settings(layout, &updated)?;
+        }
+    }
+    // The program of an earlier level has applied the rest.
+    if is_same_version {
+        return Applied::write(layout, &settings);
+    }
     if settings.version > SettingsVersion::default() {
         api_ca.iter().try_for_each(|api_ca| layout.update(CA, api_ca))?;
         layout.update(PROXY_CA, &proxy_ca)?;
@@ -95,8 +126,16 @@ pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
 
 fn write_drone_settings(layout: &Layout, text: &str) -> Result<(), CliError> {
     // First, since a repetition would find nothing to change.
-    drone_start(layout).iter().try_for_each(|start| layout.write(STALE_DRONE, start))?;
+    if let Some(start) = drone_start(layout) {
+        layout.write(STALE_DRONE, if has_systemd(layout) { EVERY_START } else { &start })?;
+    }
     layout.write(DRONE_ENV, text)
+}
+
+/// Reloads the running drone, which stays stale until its next start.
+pub(super) async fn reload_drone(layout: &Layout) -> Result<(), CliError> {
+    layout.update(STALE_DRONE, &drone_start(layout).unwrap_or_default())?;
+    services::replace(Service::Drone).await
 }
 
 /// If the drone's settings name a store that the cluster has left: writes the present store's CAs, and returns their new text.
@@ -146,10 +185,10 @@ pub(crate) fn drone_start(layout: &Layout) -> Option<String> {
     Some(format!("{}.{}\n", note.mtime(), note.mtime_nsec()))
 }
 
-/// Whether the drone has not been started since its store or its credentials were replaced.
+/// Whether the drone has not been started since its settings were replaced.
 pub(crate) fn is_drone_stale(layout: &Layout) -> Result<bool, CliError> {
     let Some(stale) = layout.read(STALE_DRONE)? else { return Ok(false) };
-    if drone_start(layout) == Some(stale) {
+    if stale == EVERY_START || drone_start(layout) == Some(stale) {
         return Ok(true);
     }
     delete(&layout.path(STALE_DRONE)).map(|()| false)

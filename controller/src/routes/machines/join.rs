@@ -61,7 +61,7 @@ pub fn routes() -> Vec<Route> {
 
 async fn terms(State(app): State<App>, caller: Caller) -> Result<Json<JoinTerms>, Failure> {
     let token = digest_of(&caller)?;
-    let files_store = authority(&app).await?.settings.files_store;
+    let settings = authority(&app).await?.settings;
     let point = app.read(Consistency::Linearizable).await?;
     let members = app.store.status().members;
     let terms = scan(move || {
@@ -70,7 +70,12 @@ async fn terms(State(app): State<App>, caller: Caller) -> Result<Json<JoinTerms>
         proxies.retain(|(_, machine)| machine.roles.contains(&MachineRole::Proxy));
         let of_member = |member| addresses(member, proxies.iter().any(|(_, machine)| runs(machine, member)));
         let controllers = members.iter().map(of_member).collect();
-        Ok(JoinTerms { token: token_info(token, point.now_ms), controllers, files_store })
+        Ok(JoinTerms {
+            token: token_info(token, point.now_ms),
+            controllers,
+            isolates_backends: settings.isolates_backends(),
+            files_store: settings.files_store,
+        })
     });
     Ok(Json(terms.await?))
 }

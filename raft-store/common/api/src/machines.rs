@@ -22,6 +22,9 @@ pub const JOIN_TOKEN_CONTROLLERS: RangeInclusive<u32> = 1..=8;
 pub const SEED_LENGTH: usize = 64;
 /// Most ports that one check probes.
 pub const PROBED_PORTS_MAX: usize = 4;
+/// Raised by each release that adds a field to [`SharedSettings`]. A program of a lower level drops that field,
+/// so a machine fetches the settings again after its upgrade.
+pub const SETTINGS_LEVEL: u32 = 1;
 
 /// POST `/ctrl/join-tokens`. An unknown field is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -144,6 +147,8 @@ pub struct MachineInfo {
 pub struct MachineReport {
     /// The version of the shared settings that it has written.
     pub settings: SettingsVersion,
+    /// Says which of the shared settings its version knows: 0 up to version 0.5, and 1 with `isolation`.
+    pub settings_level: u32,
     /// Whether its programs use those settings.
     pub is_applied: bool,
     /// The results of its own checks.
@@ -203,6 +208,9 @@ pub struct JoinTerms {
     /// URL of the store for keys' files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files_store: Option<String>,
+    /// Whether its drone must be able to isolate backends.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub isolates_backends: bool,
 }
 
 /// POST `/machine/join`.
@@ -294,6 +302,21 @@ pub struct SharedSettings {
     /// Where the hourly backup of keys' files goes. Only a controller's machine gets it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files_backup: Option<BackupStore>,
+    /// Whether drones isolate backends; absent if that was never chosen for the whole cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub isolation: Option<IsolationSettings>,
+}
+
+/// The drones' `--isolate-backends` and `--allow-inbound`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct IsolationSettings {
+    /// Whether new backends are isolated.
+    pub is_on: bool,
+    /// Networks in CIDR notation that reach backends' ports without a proxy.
+    pub allow_inbound: Vec<String>,
+    /// The number of the version in which this was last set.
+    pub set_in: u32,
 }
 
 /// The store that `holdfast init --files-backup` names.
@@ -327,6 +350,11 @@ impl SharedSettings {
     /// Whether the controllers keep the files.
     pub fn has_built_in_store(&self) -> bool {
         self.files_store.as_deref().is_some_and(is_cluster_store)
+    }
+
+    /// Whether drones get `--isolate-backends`.
+    pub fn isolates_backends(&self) -> bool {
+        self.isolation.as_ref().is_some_and(|isolation| isolation.is_on)
     }
 
     /// Removes the credentials that a machine with these roles does not need.

@@ -3,7 +3,7 @@
 //! The verdict is the controllers'. This program only adds what it alone can see from here.
 
 use crate::common::format::{clean, count, or_dash, time, yes_no};
-use crate::common::{Cell, CliError, Out, fields, table};
+use crate::common::{Cell, CliError, Out, fields, sharing, table};
 use futures::future::join_all;
 use holdfast_api::health::Finding;
 use holdfast_api::health::FindingKind::{
@@ -341,6 +341,7 @@ fn shown(status: &Status) -> String {
         ("checksum", format!("{} at index {}", view.checksum.value, view.checksum.index)),
         ("replicas", agreement(&view.checksum_agreement)),
         ("drones", drones.as_deref().map(drone_counts).unwrap_or_default()),
+        ("isolation", drones.as_deref().map(isolation).unwrap_or_default()),
         ("round trips", measured_by.map(|id| format!("from member {id}")).unwrap_or_default()),
     ]);
     format!("{verdict}{problems}{notes}\n\n{head}\n\n{}", member_table(view, views))
@@ -366,6 +367,17 @@ fn drone_counts(drones: &[DroneInfo]) -> String {
     let more = if drones.len() >= LIST_LIMIT_MAX { "+" } else { "" };
     let expected = drones.iter().filter(|drone| drone.ready || !drone.lost).count();
     format!("{ready} of {expected}{more} ready, {backends}{more} backends")
+}
+
+/// How many of the running drones isolate their backends; empty if none is running.
+fn isolation(drones: &[DroneInfo]) -> String {
+    let running = drones.iter().filter(|drone| sharing::is_running(drone));
+    match (running.clone().filter(|drone| drone.isolates_backends).count(), running.count()) {
+        (_, 0) => String::new(),
+        (0, _) => "off".to_owned(),
+        (isolating, running) if isolating == running => "on".to_owned(),
+        (isolating, running) => format!("only on {isolating} of {running} running drones"),
+    }
 }
 
 fn member_table(view: &ClusterInfo, views: &Views) -> String {

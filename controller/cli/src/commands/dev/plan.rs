@@ -102,6 +102,8 @@ impl Plan {
         let mount_base = dir.join("mounts");
         let store_url =
             if has_directory_store { file_url(&dir.join(DIRECTORY_STORE)) } else { CLUSTER_STORE.to_owned() };
+        // With --shared-user a drone starts without root too.
+        let sandbox = if args.isolate_backends { "--isolate-backends" } else { "--shared-user" };
         let mut drones = Vec::new();
         for (number, letter) in (1..=args.drones).zip('a'..='z') {
             let name = format!("dr-{letter}");
@@ -115,8 +117,7 @@ impl Plan {
                 ("--files-store", store_url.clone()),
                 ("--runtime", "process".to_owned()),
                 ("--ip", Ipv4Addr::LOCALHOST.to_string()),
-                // It starts without root too.
-                ("--shared-user", "true".to_owned()),
+                (sandbox, "true".to_owned()),
             ];
             let log = dir.join(format!("{directory}.log"));
             let process = Process { label: format!("drone {name}"), args: words(flags), log };
@@ -165,7 +166,15 @@ mod tests {
     use super::*;
 
     fn args(base_port: u16) -> DevArgs {
-        DevArgs { controllers: 3, drones: 2, base_port, data_dir: None, lease: None, max_ttl_ms: None }
+        DevArgs {
+            controllers: 3,
+            drones: 2,
+            base_port,
+            data_dir: None,
+            lease: None,
+            max_ttl_ms: None,
+            isolate_backends: false,
+        }
     }
 
     #[test]
@@ -199,6 +208,14 @@ mod tests {
         assert_eq!(plan.store_url, "file:///a%20b%231/files-store");
         holdfast_files::Store::open(&plan.store_url).unwrap();
         assert!(!plan.controllers[0].process.args.contains(&"--files-dir".to_owned()));
+    }
+
+    #[test]
+    fn drones_that_isolate_get_no_permission_to_share_their_user() {
+        let plan =
+            Plan::new(&DevArgs { isolate_backends: true, ..args(7100) }, Path::new("/d"), false).unwrap();
+        let flags = plan.drones[1].process.args.join(" ");
+        assert!(flags.ends_with("--ip 127.0.0.1 --isolate-backends true"), "{flags}");
     }
 
     #[test]

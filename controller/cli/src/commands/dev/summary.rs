@@ -87,10 +87,10 @@ impl Summary<'_> {
 /// A command that answers HTTP on $PORT and works on this machine.
 fn sample_backend() -> &'static str {
     if on_path("python3") {
-        r#"sh -c 'exec python3 -m http.server --bind 127.0.0.1 "$PORT"'"#
+        r#"sh -c 'exec python3 -m http.server --bind "$HOST" "$PORT"'"#
     } else if on_path("perl") {
         concat!(
-            r#"perl -MIO::Socket -e '$s=IO::Socket::INET->new(LocalAddr=>"127.0.0.1",LocalPort=>$ENV{PORT},"#,
+            r#"perl -MIO::Socket -e '$s=IO::Socket::INET->new(LocalAddr=>$ENV{HOST},LocalPort=>$ENV{PORT},"#,
             r#"Listen=>9,ReuseAddr=>1) or die; while($c=$s->accept){while(<$c>){last if /^\s*$/} "#,
             r#"print $c "HTTP/1.0 200 OK\r\n\r\nhello\n"; close $c}'"#
         )

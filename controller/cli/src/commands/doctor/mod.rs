@@ -6,7 +6,7 @@ mod visit;
 pub(crate) use backend::{BACKEND_ARGUMENT, serve};
 
 use crate::common::format::count;
-use crate::common::{Cell, CliError, Out, table};
+use crate::common::{Cell, CliError, Out, sharing, table};
 use crate::machine::checks::{FREE_BYTES_MIN, Guarantee, drone_guarantees, free_bytes};
 use clap::Args;
 use futures::future::join_all;
@@ -77,6 +77,8 @@ pub(crate) async fn run(
     let mut findings = cluster(client, urls).await;
     if findings.iter().any(|finding| finding.grade == Grade::Ok) {
         findings.extend(visit::run(client, ca).await);
+        let shared = sharing::warning(&sharing::drones(client).await);
+        findings.extend(shared.map(|warning| Grade::Warn.of("isolation", warning)));
     }
     findings.extend(disk(&args.data_dir));
     findings.extend(drone().await);

@@ -21,7 +21,7 @@ use serde_json::json;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-const POLL: Duration = Duration::from_millis(500);
+pub(super) const POLL: Duration = Duration::from_millis(500);
 /// How long the machines may take for one version. Those of the largest cluster report once a minute.
 const SPREAD_DEADLINE: Duration = Duration::from_secs(5 * 60);
 /// How long a machine that has a problem, or does not report, is waited for.
@@ -249,15 +249,22 @@ impl<'a> Change<'a> {
             StoreAccess { variables: shared.clone(), ca: ca.clone() }.at(&own).try_store(&url, true).await;
         tried.map_err(|why| failure(&[format!("{url} cannot be used with these credentials: {why}")]))?;
         self.publish(next).await?;
-        if !backup && !has_systemd(&self.layout) {
-            self.out.note(
-                "without systemd, send each drone SIGHUP once its drone.env has changed, and start it again",
-            );
+        if !backup {
+            self.ask_for_reloads();
         }
         self.spread(WILL_FOLLOW).await?;
         Ok(format!(
             "all machines use the new credentials for {url}; revoke the old ones now.\n{SAVE_ARCHIVE}"
         ))
+    }
+
+    /// Tells the operator to reload the drones, unless systemd lets the machines do that themselves.
+    pub(super) fn ask_for_reloads(&self) {
+        if !has_systemd(&self.layout) {
+            self.out.note(
+                "without systemd, send each drone SIGHUP once its drone.env has changed, and start it again",
+            );
+        }
     }
 
     /// Programs before version 0.5 read their CAs only when they start, and know only one domain.
@@ -311,7 +318,7 @@ impl<'a> Change<'a> {
     }
 
     /// Waits until every machine uses this machine's version, and returns them. `advice` ends the error if some do not.
-    async fn spread(&self, advice: &str) -> Result<Vec<MachineInfo>, CliError> {
+    pub(super) async fn spread(&self, advice: &str) -> Result<Vec<MachineInfo>, CliError> {
         let version = self.authority.settings.version;
         self.wait_for(advice, |machine| {
             machine.report.as_ref().is_some_and(|it| it.settings == version && it.is_applied)

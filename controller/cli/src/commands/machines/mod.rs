@@ -1,6 +1,7 @@
 //! `holdfast machines`.
 
 pub(super) mod change;
+mod isolate;
 
 use crate::commands::cluster::when_free;
 use crate::common::{Cell, CliError, Out, confirm, listing};
@@ -54,6 +55,8 @@ pub(crate) enum MachinesCommand {
     SaveSettings(machine::archive::SaveArgs),
     #[command(flatten)]
     Change(ChangeCommand),
+    /// Give each new backend its own /tmp, terminals and network, on all machines
+    IsolateBackends(isolate::IsolateArgs),
     /// Renew this machine's certificates if they are due, update its settings, and report the results of its checks
     Renew {
         /// Keep doing so, as holdfast-renew.service does
@@ -88,6 +91,7 @@ pub(crate) async fn run(
             out.result(&json!({"updated": updated}), &text)
         }
         MachinesCommand::Change(command) => change::run(&client()?, command, out).await,
+        MachinesCommand::IsolateBackends(args) => isolate::run(&client()?, args, out).await,
         MachinesCommand::Renew { watch, place } => {
             agent::run(&Layout::new(&place)?, watch, options, out).await.map_err(machine::plain)
         }

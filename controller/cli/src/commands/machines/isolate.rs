@@ -1,0 +1,125 @@
+//! `holdfast machines isolate-backends`.
+
+use super::change::{Change, POLL, SAVE_ARCHIVE, WILL_FOLLOW};
+use crate::common::{CliError, Out, sharing};
+use crate::machine::args::DirArgs;
+use crate::machine::checks::verdict;
+use crate::machine::isolation;
+use crate::machine::record::Machine;
+use clap::Args;
+use holdfast_api::machine::{MachineRole, drone_name};
+use holdfast_api::machines::{MachineInfo, SETTINGS_LEVEL};
+use holdfast_client::Client;
+use serde_json::json;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// From this format level on, no controller is of a version that drops the setting when it passes it on.
+const FORMAT_LEVEL_ISOLATION: u32 = 5;
+/// How long a reloaded drone may take to register.
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Args)]
+#[command(after_help = "Run it once, on a controller's machine. Running backends stay as they are.")]
+pub(crate) struct IsolateArgs {
+    /// Networks that reach backends' ports without a proxy, or none; by default those that were named last
+    #[arg(long, value_name = "CIDR,...", value_delimiter = ',')]
+    allow_inbound: Vec<String>,
+    /// Let new backends share their machine again
+    #[arg(long)]
+    off: bool,
+    #[command(flatten)]
+    place: DirArgs,
+}
+
+/// Does not wait for the earlier version of the settings, so a machine that is down holds up no other.
+pub(super) async fn run(client: &Client, args: IsolateArgs, out: &Out) -> Result<(), CliError> {
+    let networks = match args.allow_inbound.as_slice() {
+        [] => None,
+        [only] if only == "none" => Some(Vec::new()),
+        named => Some(named.iter().map(|text| isolation::network(text)).collect::<Result<_, _>>()?),
+    };
+    let mut change = Change::begin(client, &args.place, out).await?;
+    let mut problems = upgrade_problems(client).await?;
+    if !args.off && Machine::read_existing(&change.layout)?.has(MachineRole::Drone) {
+        problems.extend(isolation::problem().await);
+    }
+    verdict(&problems)?;
+
+    let mut next = change.authority.clone();
+    let chosen = next.settings.isolation.get_or_insert_default();
+    chosen.is_on = !args.off;
+    chosen.set_in = next.settings.version.number + 1;
+    if let Some(networks) = networks {
+        chosen.allow_inbound = networks;
+    }
+    let networks: String = chosen.allow_inbound.iter().map(|network| format!(" and {network}")).collect();
+    change.publish(next).await?;
+    change.ask_for_reloads();
+    let machines = change.spread(&format!("{WILL_FOLLOW}\n{SAVE_ARCHIVE}")).await?;
+    let text = if args.off {
+        format!(
+            "new backends are not isolated: {}.\nTemplates with `egress` cannot start.",
+            sharing::WHAT_IS_SHARED
+        )
+    } else {
+        check_drones(client, &machines, out).await?;
+        format!(
+            "new backends are isolated, and reached only from the proxies{networks}.\nRunning ones stay as they \
+             are until their next start; `holdfast keys restart KEY` restarts one."
+        )
+    };
+    out.result(&json!({"updated": true}), &format!("{text}\n{SAVE_ARCHIVE}"))
+}
+
+/// Why the controllers could not pass the setting on.
+async fn upgrade_problems(client: &Client) -> Result<Vec<String>, CliError> {
+    let outdated = outdated(&client.list_machines().await?, MachineRole::Controller);
+    let mut problems =
+        Vec::from_iter(outdated.map(|names| format!("run `holdfast upgrade` on {names} first")));
+    if client.get_cluster().await?.format_level < FORMAT_LEVEL_ISOLATION {
+        problems.push(format!(
+            "finish the upgrade with `holdfast cluster format-level {FORMAT_LEVEL_ISOLATION}` first"
+        ));
+    }
+    Ok(problems)
+}
+
+/// Reports the drones that the setting has not reached, although every machine has its version.
+async fn check_drones(client: &Client, machines: &[MachineInfo], out: &Out) -> Result<(), CliError> {
+    if let Some(names) = outdated(machines, MachineRole::Drone) {
+        return Err(CliError::Failed(format!(
+            "these machines cannot isolate backends until you run `holdfast upgrade` there: {names}\n\
+             {WILL_FOLLOW}\n{SAVE_ARCHIVE}"
+        )));
+    }
+    let until = Instant::now() + REGISTER_TIMEOUT;
+    let mut drones = sharing::drones(client).await;
+    while let Some(machine) = machines.iter().find(|machine| {
+        let name = drone_name(&machine.name);
+        machine.roles.contains(&MachineRole::Drone) && drones.iter().any(|drone| drone.name == name)
+    }) {
+        if Instant::now() >= until {
+            return Err(CliError::Failed(format!(
+                "the drone of {} does not isolate backends; check that it reads its drone.env, and reload it",
+                machine.name
+            )));
+        }
+        sleep(POLL).await;
+        drones = sharing::drones(client).await;
+    }
+    if let Some(warning) = sharing::warning(&drones) {
+        out.note(&format!("warning: {warning}"));
+    }
+    Ok(())
+}
+
+/// Names the machines with this role whose version does not know all shared settings, if there are any.
+fn outdated(machines: &[MachineInfo], role: MachineRole) -> Option<String> {
+    let is_outdated = |machine: &&MachineInfo| {
+        machine.roles.contains(&role)
+            && machine.report.as_ref().is_some_and(|it| it.settings_level < SETTINGS_LEVEL)
+    };
+    let names = Vec::from_iter(machines.iter().filter(is_outdated).map(|machine| machine.name.as_str()));
+    (!names.is_empty()).then(|| names.join(", "))
+}
