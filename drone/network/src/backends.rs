@@ -193,7 +193,8 @@ impl Backends {
         self.retired.lock().insert(ip, Instant::now());
     }
 
-    /// Frees an address only after its link and its tracked connections, which its next backend would inherit.
+    /// Frees an address only after its link and its tracked connections, which its next backend would
+    /// inherit.
     pub fn remove_retired(&self) -> io::Result<()> {
         let due: BTreeSet<Ipv4Addr> = self
             .retired

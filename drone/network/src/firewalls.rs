@@ -1,9 +1,9 @@
 //! Lets backends' traffic through the machine's other firewalls, such as Docker's and ufw's.
 //!
-//! A packet must pass every base chain, so an accept in our table does not override another table's drop. Each
-//! chain that denies by default therefore gets an accept for the drones' links, whose traffic the routers have
-//! filtered. Other chains are left alone, so an operator can restrict backends further. All drones of a machine
-//! share these rules.
+//! A packet must pass every base chain, so an accept in our table does not override another table's drop.
+//! Each chain that denies by default therefore gets an accept for the drones' links, whose traffic the
+//! routers have filtered. Other chains are left alone, so an operator can restrict backends further. All
+//! drones of a machine share these rules.
 
 use crate::config::RunCommand;
 use crate::kernel::{nftables, programs};

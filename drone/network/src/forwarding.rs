@@ -1,6 +1,6 @@
 //! Turns on the machine's forwarding, and tells whether anyone else wants it.
 //!
-//! The kernel takes any value but 0 as "on". Drones write 2, and their tables drop other traffic wherever they
+//! The kernel takes any value but 0 as "on". Drones write 2, and drop other traffic wherever they
 //! find that value. An operator or Docker writes 1, which lifts the restriction. So no file has to remember
 //! what the machine did before.
 
@@ -10,7 +10,8 @@ use std::io;
 
 const OFF: &str = "0";
 const FOR_DRONES: &str = "2";
-/// IPv6 has one switch for all links. A link's own setting only says whether it behaves as a host or a router.
+/// IPv6 has one switch for all links. A link's own setting only says whether it behaves as a host or a
+/// router.
 const IPV6: &str = "ipv6/conf/all/forwarding";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

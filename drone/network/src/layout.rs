@@ -1,8 +1,8 @@
 //! The names and addresses of one drone's network.
 //!
-//! The lower half of the subnet has the machine's address and the name servers. The upper half has the router's
-//! and the backends', and is all that a container engine knows, so containers reach the lower half through the
-//! router. Each IPv4 address has an IPv6 address that ends with it.
+//! The lower half of the subnet has the machine's address and the name servers. The upper half has the
+//! router's and the backends', and is all that a container engine knows, so containers reach the lower half
+//! through the router. Each IPv4 address has an IPv6 address that ends with it.
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -10,8 +10,8 @@
 //! it. The machine only translates addresses, so the loss of its rules opens no way out of a backend.
 //!
 //! Only descriptors and processes hold the namespaces. Each guard holds the router, so traffic continues
-//! without the drone, and the kernel removes every link after the last of them. Nothing is stored on disk: the
-//! next drone reads the state from the router.
+//! without the drone, and the kernel removes every link after the last of them. Nothing is stored on disk:
+//! the next drone reads the state from the router.
 //!
 //! Start with `rules/`, which has both rulesets, and continue with `network.rs`.
 

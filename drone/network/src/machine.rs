@@ -5,6 +5,7 @@ use crate::config::{NetworkConfig, RunCommand};
 use crate::dns::Resolvers;
 use crate::firewalls::{self, Accepts};
 use crate::forwarding::{self, Forwarding};
+use crate::kernel::blackholes::{self, Blackhole};
 use crate::kernel::conntrack::Conntrack;
 use crate::kernel::links::{LOOPBACK, Link, LinkAddress, Links};
 use crate::kernel::namespace;
@@ -128,7 +129,8 @@ impl Machine {
                 self.load(&mut state)?;
             }
         }
-        // Forwarding is turned on only after the table that restricts it.
+        blackholes::replace(&wanted_blackholes(&facts, &links, addresses))?;
+        // Forwarding is turned on only after it is restricted.
         if facts.restricts_ipv6 {
             forwarding::enable_ipv6(&links)?;
         }
@@ -150,8 +152,7 @@ impl Machine {
             .map(|address| address.link)
             .collect();
         let mut restricted_links = Vec::new();
-        for link in links.iter().filter(|link| link.index != LOOPBACK && !link.name.starts_with(NAME_PREFIX))
-        {
+        for link in links.iter().filter(|link| leads_to_others(link)) {
             match forwarding::ipv4(link)? {
                 Forwarding::Off if with_ipv4.contains(&link.index) => restricted_links.push(link.index),
                 Forwarding::ForDrones => restricted_links.push(link.index),
@@ -221,6 +222,28 @@ impl Machine {
     }
 }
 
+/// Repeats the table's restriction of forwarding as routing rules. A flush removes the table, and
+/// systemd-networkd removes foreign routing rules, so neither is enough by itself.
+fn wanted_blackholes(facts: &MachineFacts, links: &[Link], addresses: &[LinkAddress]) -> BTreeSet<Blackhole> {
+    let is_routable_ipv6 = |ip| matches!(ip, IpAddr::V6(ip) if !ip.is_unicast_link_local());
+    let with_ipv6: BTreeSet<u32> =
+        addresses.iter().filter(|own| is_routable_ipv6(own.network.addr())).map(|own| own.link).collect();
+    let mut wanted = BTreeSet::new();
+    for link in links.iter().filter(|link| leads_to_others(link)) {
+        if facts.restricted_links.contains(&link.index) {
+            wanted.insert(Blackhole { family: libc::AF_INET, link: link.name.clone() });
+        }
+        if facts.restricts_ipv6 && with_ipv6.contains(&link.index) {
+            wanted.insert(Blackhole { family: libc::AF_INET6, link: link.name.clone() });
+        }
+    }
+    wanted
+}
+
+fn leads_to_others(link: &Link) -> bool {
+    link.index != LOOPBACK && !link.name.starts_with(NAME_PREFIX)
+}
+
 /// Deletes the tables of drones whose router is gone. A drone creates its link before its table.
 fn delete_orphaned_tables(run: RunCommand, links: &Links, tables: &[ListedTable]) -> io::Result<()> {
     for table in tables.iter().filter(|table| table.family == "inet") {
@@ -235,7 +258,12 @@ fn delete_orphaned_tables(run: RunCommand, links: &Links, tables: &[ListedTable]
 /// Removes what a drone with this id has left on the machine, if anything. It must have no isolated backend.
 pub fn remove_leftovers(id: u32, run: RunCommand) -> io::Result<()> {
     let has_table = NftTable::open(&machine_name(id)).is_ok_and(|table| table.exists());
-    if has_table { remove(id, run) } else { Ok(()) }
+    // After a flush, only the routing rules are left.
+    if has_table || blackholes::list().is_ok_and(|rules| !rules.is_empty()) {
+        remove(id, run)
+    } else {
+        Ok(())
+    }
 }
 
 /// Removes a drone's links and table. The machine's last drone also removes what all of them share.
@@ -251,6 +279,7 @@ pub fn remove(id: u32, run: RunCommand) -> io::Result<()> {
         return delete_orphaned_tables(run, &links, &tables);
     }
     forwarding::disable(&remaining)?;
+    blackholes::replace(&BTreeSet::new())?;
     delete_orphaned_tables(run, &links, &tables)?;
     firewalls::update_nftables(run, &tables, Accepts::Absent)?;
     firewalls::update_legacy(run, Accepts::Absent)

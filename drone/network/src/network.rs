@@ -85,7 +85,8 @@ impl Network {
         self.router.namespace.as_fd()
     }
 
-    /// Returns a namespace that no backend has used, in which connections to `address` arrive at `inner_port`.
+    /// Returns a namespace that no backend has used, in which connections to `address` arrive at
+    /// `inner_port`.
     pub fn attach(
         &self,
         address: SocketAddr,
@@ -101,8 +102,8 @@ impl Network {
         Ok((attachment, namespace))
     }
 
-    /// Admits a container on the [trunk](Self::trunk). It must have the attachment's addresses, and a hardware
-    /// address of `02:42` followed by the IPv4 address.
+    /// Admits a container on the [trunk](Self::trunk). It must have the attachment's addresses, and a
+    /// hardware address of `02:42` followed by the IPv4 address.
     pub fn attach_container(
         &self,
         address: SocketAddr,

@@ -1,8 +1,8 @@
 //! The router namespace, and its links to the machine and to backends.
 //!
-//! The links also hold what the next drone needs, so their labels are a format. The alias of `lo` is the subnet.
-//! A backend's link is named `b` and its IPv4 address in hexadecimal. While the backend is attached, the alias is
-//! its public address and its inner port, and readers ignore further words.
+//! The links also hold what the next drone needs, so their labels are a format. The alias of `lo` is the
+//! subnet. A backend's link is named `b` and its IPv4 address in hexadecimal. While the backend is attached,
+//! the alias is its public address and its inner port, and readers ignore further words.
 
 use crate::attachment::Attachment;
 use crate::config::{NetworkConfig, RunCommand};
@@ -117,7 +117,14 @@ impl Router {
         sysctl::set(&format!("ipv4/conf/{name}/route_localnet"), "1")?;
         let outside = self.layout.machine();
         let gateway = self.layout.gateway();
-        self.configure(machine, &name, Some(outside), gateway, Routed::Subnet)?;
+        let link = self.configure(machine, &name, Some(outside), gateway, Routed::Subnet)?;
+        // Other programs look for used subnets in `main`, but only `local` comes before all routing rules:
+        // ours that restrict forwarding, and those of a VPN.
+        for subnet in self.layout.subnets() {
+            let gateway = in_family_of(subnet.addr(), gateway);
+            machine.add_route(libc::RT_TABLE_LOCAL, link, gateway.into(), None)?;
+            machine.add_route(libc::RT_TABLE_LOCAL, link, subnet, Some(gateway))?;
+        }
         self.configure(&self.links, UPLINK, Some(gateway), outside, Routed::Everything).map(drop)
     }
 
@@ -163,7 +170,7 @@ impl Router {
                 Routed::Subnet => subnet,
                 Routed::Everything => IpNet::new_assert(neighbour, 0).trunc(),
             };
-            links.add_route(link, destination, Some(neighbour))?;
+            links.add_route(libc::RT_TABLE_MAIN, link, destination, Some(neighbour))?;
         }
         Ok(link)
     }
@@ -229,8 +236,8 @@ impl Router {
         links.delete_group(GROUP_DELETED)
     }
 
-    /// Returns the address of each backend's link that an earlier drone has left, with its attachment if it has
-    /// one. Closes the ports of links that have gone meanwhile.
+    /// Returns the address of each backend's link that an earlier drone has left, with its attachment if it
+    /// has one. Closes the ports of links that have gone meanwhile.
     pub fn recover(&self) -> io::Result<BTreeMap<Ipv4Addr, Option<Attachment>>> {
         let links = self.links.list()?;
         let indexes: BTreeSet<u32> = links.iter().map(|link| link.index).collect();

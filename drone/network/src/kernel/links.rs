@@ -196,11 +196,17 @@ impl Links {
         added.tolerate(libc::EEXIST).cannot(format_args!("add the address {ip}")).map(drop)
     }
 
-    pub fn add_route(&self, link: u32, destination: IpNet, gateway: Option<IpAddr>) -> io::Result<()> {
+    pub fn add_route(
+        &self,
+        table: u8,
+        link: u32,
+        destination: IpNet,
+        gateway: Option<IpAddr>,
+    ) -> io::Result<()> {
         let scope = if gateway.is_some() { libc::RT_SCOPE_UNIVERSE } else { libc::RT_SCOPE_LINK };
         let header = [
             [family(destination.addr()), destination.prefix_len(), 0, 0],
-            [libc::RT_TABLE_MAIN, libc::RTPROT_STATIC, scope, libc::RTN_UNICAST],
+            [table, libc::RTPROT_STATIC, scope, libc::RTN_UNICAST],
             [0; 4],
         ];
         let mut body =
@@ -221,6 +227,6 @@ impl Links {
         self.0
             .change(&request(libc::RTM_NEWNEIGH, REPLACE, body))
             .cannot(format_args!("add the neighbour {ip}"))?;
-        self.add_route(link, ip.into(), None)
+        self.add_route(libc::RT_TABLE_MAIN, link, ip.into(), None)
     }
 }

@@ -1,5 +1,6 @@
 //! Thin interfaces to the kernel. Each acts on the network namespace of the thread that opened or calls it.
 
+pub mod blackholes;
 pub mod conntrack;
 pub mod errors;
 pub mod links;

@@ -37,8 +37,8 @@ fn on_new_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Re
     })
 }
 
-/// Makes the drones of the current namespace set up and remove their networks one at a time. Any user can take
-/// this lock, so the caller continues without it after a timeout.
+/// Makes the drones of the current namespace set up and remove their networks one at a time. Any user can
+/// take this lock, so the caller continues without it after a timeout.
 pub fn lock() -> io::Result<Option<Flock<OwnedFd>>> {
     let began = Instant::now();
     while began.elapsed() < LOCK_TIMEOUT {

@@ -1,5 +1,5 @@
-//! nftables. Rules go through the program `nft`. The elements that change with each backend go through netlink,
-//! because starting `nft` would take longer than the rest of a wake.
+//! nftables. Rules go through the program `nft`. The elements that change with each backend go through
+//! netlink, because starting `nft` would take longer than the rest of a wake.
 
 use super::errors::IoResultExt;
 use super::netlink::{ACK, Body, CREATE, DUMP, Netlink, Value, octets, request};

@@ -1,5 +1,5 @@
-//! Parses the output of `nft list ruleset`. Some versions print invalid JSON for the rules of iptables, so this
-//! reads the text.
+//! Parses the output of `nft list ruleset`. Some versions print invalid JSON for the rules of iptables, so
+//! this reads the text.
 
 #[derive(Debug)]
 pub struct ListedTable<'a> {

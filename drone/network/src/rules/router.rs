@@ -6,9 +6,9 @@
 use super::syntax::{add_elements, each, family};
 use crate::config::{ClusterAddresses, Destination};
 use crate::layout::{Layout, in_family_of};
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 pub const TABLE: &str = "holdfast";
 /// The set of each backend's link and port.
@@ -23,17 +23,31 @@ pub const GROUP_DELETED: u32 = 1;
 /// The link group with the default rules. Each higher one also has an egress list.
 pub const GROUP_INTERNET: u32 = 2;
 
-/// A backend's connections leave with its machine's address, which other drones admit if a proxy runs there, and
-/// a machine that has just joined is not yet refused by address. So a connection to a port that a backend could
-/// have starts with at most this hop limit, and drones admit only higher ones. Systems start with 64 or more.
+/// A backend's connections leave with its machine's address, which other drones admit if a proxy runs there,
+/// and a machine that has just joined is not yet refused by address. So a connection to a port that a backend
+/// could have starts with at most this hop limit, and drones admit only higher ones. Systems start with 64 or
+/// more.
 const BACKEND_HOP_LIMIT: u8 = 32;
 const BACKEND_PORT_MIN: u16 = 20_000;
 
 /// The single address is Azure's host agent.
-const NOT_INTERNET_V4: &str = "0.0.0.0/8, 10.0.0.0/8, 100.64.0.0/10, 127.0.0.0/8, 168.63.129.16, 169.254.0.0/16, \
+const NOT_INTERNET_V4: &str = "0.0.0.0/8, 10.0.0.0/8, 100.64.0.0/10, 127.0.0.0/8, 168.63.129.16/32, 169.254.0.0/16, \
     172.16.0.0/12, 192.0.0.0/24, 192.168.0.0/16, 198.18.0.0/15, 224.0.0.0/3";
-/// NAT64, and global unicast.
-const INTERNET_V6: &str = "64:ff9b::/96, 2000::/3";
+const INTERNET_V6: &str = "2000::/3";
+/// A NAT64 gateway forwards an address of this /96 to the IPv4 address in its last bits, even a private one.
+const NAT64: Ipv6Addr = Ipv6Addr::new(0x64, 0xff9b, 0, 0, 0, 0, 0, 0);
+
+fn through_nat64(ip: Ipv4Addr) -> Ipv6Addr {
+    Ipv6Addr::from_bits(NAT64.to_bits() | u128::from(ip.to_bits()))
+}
+
+/// Returns the addresses at which a backend could reach `ip`.
+fn aliases(ip: IpAddr) -> Vec<IpAddr> {
+    match ip.to_canonical() {
+        IpAddr::V4(ip) => vec![ip.into(), through_nat64(ip).into()],
+        ip => vec![ip],
+    }
+}
 
 /// Creates the table, or replaces its fixed chains.
 pub fn base(layout: &Layout, allow_inbound: &[IpNet], connections_max: u32) -> String {
@@ -48,6 +62,9 @@ pub fn base(layout: &Layout, allow_inbound: &[IpNet], connections_max: u32) -> S
     });
     let refuse_subnet =
         each(layout.subnets(), |subnet| format!("{} daddr {subnet} goto refuse", family(subnet.addr())));
+    let refuse_private_nat64 = each(NOT_INTERNET_V4.split(", ").flat_map(str::parse), |range: Ipv4Net| {
+        format!("ip6 daddr {}/{} goto refuse", through_nat64(range.addr()), 96 + range.prefix_len())
+    });
     format!(
         r#"
 table inet {TABLE} {{
@@ -112,7 +129,8 @@ table inet {TABLE} {{
         ip daddr . tcp dport @proxy_listeners_ip accept
         ip6 daddr . tcp dport @proxy_listeners_ip6 accept
         ip daddr != @own_ip ip daddr != @machines_ip ip daddr != {{ {NOT_INTERNET_V4} }} accept
-        ip6 daddr != @own_ip6 ip6 daddr != @machines_ip6 ip6 daddr {{ {INTERNET_V6} }} accept
+        {refuse_private_nat64}
+        ip6 daddr != @own_ip6 ip6 daddr != @machines_ip6 ip6 daddr {{ {INTERNET_V6}, {NAT64}/96 }} accept
         goto refuse
     }}
     chain refuse {{
@@ -142,18 +160,21 @@ pub fn egress(group: u32, destinations: &[Destination]) -> String {
 
 /// Replaces this machine's addresses, and the cluster's if they are known.
 pub fn addresses(own: &BTreeSet<IpAddr>, cluster: Option<&ClusterAddresses>) -> String {
-    let plain = |ip: &IpAddr| (ip.to_canonical(), ip.to_canonical().to_string());
-    let mut script = replace("own", own.iter().map(plain).collect());
-    let Some(cluster) = cluster else { return script };
-    let mut listeners = BTreeSet::new();
-    for listener in &cluster.proxy_listeners {
-        let ip = listener.ip().to_canonical();
-        listeners.insert((ip, format!("{ip} . {}", listener.port())));
-    }
-    script +=
-        &replace("machines", cluster.machines.iter().chain(&cluster.proxy_sources).map(plain).collect());
-    script += &replace("proxy_sources", cluster.proxy_sources.iter().map(plain).collect());
-    script + &replace("proxy_listeners", listeners)
+    let plain = |ip: IpAddr| (ip, ip.to_string());
+    let own = replace("own", own.iter().copied().map(plain).collect());
+    let Some(cluster) = cluster else { return own };
+    let machines = cluster.machines.iter().chain(&cluster.proxy_sources).copied().flat_map(aliases);
+    let sources = cluster.proxy_sources.iter().map(IpAddr::to_canonical);
+    let listeners = cluster.proxy_listeners.iter().flat_map(|listener| {
+        aliases(listener.ip()).into_iter().map(|ip| (ip, format!("{ip} . {}", listener.port())))
+    });
+    [
+        own,
+        replace("machines", machines.map(plain).collect()),
+        replace("proxy_sources", sources.map(plain).collect()),
+        replace("proxy_listeners", listeners.collect()),
+    ]
+    .concat()
 }
 
 fn replace(set: &str, elements: BTreeSet<(IpAddr, String)>) -> String {

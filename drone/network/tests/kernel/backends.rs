@@ -171,3 +171,17 @@ fn containers_on_the_trunk_have_rules_of_their_own() {
         }
     });
 }
+
+#[test]
+fn nat64_leads_only_to_the_internet() {
+    on_machine(|outside| {
+        inside(outside, || sh("ip route add local 64:ff9b::/96 dev lo"));
+        let network = Network::open(config(1, MACHINE_V6), None).unwrap();
+        let machines = vec!["198.51.100.2".parse().unwrap()];
+        network.set_cluster(ClusterAddresses { machines, ..ClusterAddresses::default() }).unwrap();
+        let (_, in_a) = start(&network, "[2001:db8::2]:20001", "a", &INTERNET);
+        let reached = ["198.51.100.1", "198.51.100.2", "172.16.0.1"]
+            .map(|ip| visit_from(&in_a, format!("[64:ff9b::{ip}]:80")));
+        assert_eq!(reached, ["outside", "refused", "refused"]);
+    });
+}

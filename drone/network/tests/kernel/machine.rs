@@ -7,6 +7,7 @@ use std::net::UdpSocket;
 
 fn settings_and_rules() -> String {
     sh("ip -brief link | cut -d' ' -f1; nft --stateless list ruleset; iptables-legacy -S
+        ip -4 rule; ip -6 rule
         cd /proc/sys/net; grep . ipv?/conf/*/forwarding ipv6/conf/*/accept_ra")
 }
 
@@ -55,13 +56,19 @@ fn the_table_and_the_link_come_back_by_themselves() {
 }
 
 #[test]
-fn forwarding_that_the_operator_turns_on_later_is_not_restricted() {
+fn the_machine_routes_for_others_only_once_the_operator_turns_that_on() {
     on_machine(|_| {
         let network = Network::open(config(1, MACHINE), None).unwrap();
         let drops = || sh("nft list chain inet hfnet-00000001 others").matches("drop").count();
-        assert_eq!(drops(), 2);
+        let routes = || {
+            sh("ip route get 10.0.0.1 from 203.0.113.1 iif eth0 || true
+                ip route get fd00::1 from 2001:db8::1 iif eth0 || true")
+            .matches("via")
+            .count()
+        };
+        assert_eq!((drops(), routes()), (2, 0));
         sh("echo 1 | tee /proc/sys/net/ipv?/conf/all/forwarding");
-        wait_until(|| drops() == 0);
+        wait_until(|| (drops(), routes()) == (0, 2));
         network.close().unwrap();
         assert_eq!(sh("cat /proc/sys/net/ipv?/conf/eth0/forwarding"), "1\n1\n");
     });
@@ -82,7 +89,7 @@ fn backends_reach_a_resolver_on_the_machines_loopback() {
     on_machine(|_| {
         unshare(CloneFlags::CLONE_NEWNS).unwrap();
         sh("mount --make-rprivate /; file=$(mktemp); echo nameserver 127.0.1.1 >$file
-            mount --bind $file /etc/resolv.conf; rm $file; echo 1 >/proc/sys/net/ipv4/conf/all/rp_filter");
+            mount --bind $file /etc/resolv.conf; rm $file");
         let resolver = UdpSocket::bind("127.0.1.1:53").unwrap();
         let network = Network::open(config(1, MACHINE), None).unwrap();
         let (_, in_a) = start(&network, "203.0.113.2:20001", "a", &INTERNET);

@@ -25,9 +25,8 @@ pub fn sh(script: &str) -> String {
 pub fn new_namespace() -> OwnedFd {
     let create = || {
         unshare(CloneFlags::CLONE_NEWNET).unwrap();
-        sh(
-            "ip link set lo up; echo 0 >/proc/sys/net/ipv4/ip_forward; echo 0 >/proc/sys/net/ipv6/conf/default/accept_dad",
-        );
+        sh("ip link set lo up; echo 0 >/proc/sys/net/ipv4/ip_forward
+            echo 0 >/proc/sys/net/ipv6/conf/default/accept_dad");
         File::open("/proc/thread-self/ns/net").unwrap().into()
     };
     thread::spawn(create).join().unwrap()
@@ -63,6 +62,7 @@ pub fn on_machine(test: impl FnOnce(&OwnedFd) + Send) {
             "for ip in {MACHINE}/24 {MACHINE_V6}/64; do ip address add $ip dev eth0; done
             for ip in 203.0.113.1 2001:db8::1; do ip route add default via $ip; done"
         ));
+        sh("echo 1 >/proc/sys/net/ipv4/conf/all/rp_filter");
         test(&outside);
     });
 }
