@@ -23,12 +23,14 @@ fn on_machine(script: &str) {
     assert!(Command::new("sh").args(["-ec", script]).status().unwrap().success(), "{script}");
 }
 
-/// Gives this thread an `/etc`, a `/run` and a [`SHARED`] that it may change. Mounts propagate, as with systemd.
+/// Gives this thread an `/etc`, a `/run` and a [`SHARED`] that it may change. Mounts propagate, as with
+/// systemd, and `/proc/sys` is read-only, as in a container.
 fn own_machine() {
     unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWIPC).unwrap();
     on_machine(&format!(
         "mount --make-rprivate /; mount -t tmpfs none /run; mount -t tmpfs none {SHARED}; cd {SHARED}
          mkdir upper work; mount -t overlay -o lowerdir=/etc,upperdir=upper,workdir=work none /etc
+         mount --bind -o ro /proc/sys /proc/sys
          ln -sf /run/resolver/stub.conf /etc/resolv.conf; mount --make-rshared /"
     ));
 }

@@ -119,11 +119,6 @@ impl Plan {
     fn build(self) -> io::Result<(SandboxEntrance, Upkeep)> {
         unshare(CloneFlags::CLONE_NEWIPC).context("an IPC namespace")?;
         set_host_name(HOST_NAME).context("a host name (systemd: ProtectHostname=)")?;
-        for (name, value) in ipc_limits(self.scratch_bytes) {
-            let path = format!("/proc/sys/{}", name.replace('.', "/"));
-            // The kernel may lack System V IPC.
-            if_there(fs::write(&path, value)).context(path)?;
-        }
         let upkeep = mounts::build(&self)?;
         let open = |kind| File::open(format!("/proc/thread-self/ns/{kind}"));
         let entrance = SandboxEntrance {

@@ -10,7 +10,7 @@
 
 use super::tree::{MountTree, NO_DEVICES, NO_SETUID, READ_ONLY, restrict};
 use super::upkeep::{ETC_FILES, MountTable, Upkeep};
-use super::{Context, Plan, programs};
+use super::{Context, Plan, ipc_limits, programs};
 use crate::Arm;
 use crate::isolation::{mount, own_mounts};
 use crate::processes::if_there;
@@ -49,6 +49,7 @@ pub(super) fn build(plan: &Plan) -> io::Result<Upkeep> {
     mount(None, c"/", None, libc::MS_REC | libc::MS_PRIVATE, None)?;
     umask(Mode::S_IWGRP | Mode::S_IWOTH);
 
+    limit_ipc(plan.scratch_bytes)?;
     let own_dirs = own_dirs(arm)?;
     let copy = |path| Ok((MountTree::of(&path)?, path));
     restrict(File::open("/")?, READ_ONLY | NO_SETUID)?;
@@ -88,6 +89,17 @@ pub(super) fn build(plan: &Plan) -> io::Result<Upkeep> {
     let upkeep = Upkeep { of_machine, own, inherited, etc };
     upkeep.cover_etc()?;
     Ok(upkeep)
+}
+
+/// Bounds this thread's IPC namespace, through a new `/proc`: in a container, `/proc/sys` is read-only.
+fn limit_ipc(shared_memory_bytes: u64) -> io::Result<()> {
+    mount_new("proc", "/proc", MS_NODEV | MS_NOEXEC, "")?;
+    for (name, value) in ipc_limits(shared_memory_bytes) {
+        let path = format!("/proc/sys/{}", name.replace('.', "/"));
+        // The kernel may lack System V IPC.
+        if_there(fs::write(&path, value)).context(path)?;
+    }
+    Ok(())
 }
 
 /// The backend's own directories, each with the path at which it sees it.
