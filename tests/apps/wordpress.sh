@@ -18,7 +18,6 @@ $table_prefix = 'wp_';
 require_once ABSPATH . 'wp-settings.php';
 END
 fi
-mkdir -p /run/mysqld
 mariadbd --datadir="$PWD/database" --innodb-log-file-size=8M &
 until mariadb --user=root --execute='create database if not exists wordpress' 2>/dev/null; do
     kill -0 $!

@@ -82,6 +82,8 @@ power_on() {
     : >"$work/boot-$1.log"
     (
         echo 0 >"$cgroup/cgroup.procs"
+        # An isolating drone writes to /proc/sys/net, which belongs to the machine's own network namespace.
+        export SYSTEMD_NSPAWN_API_VFS_WRITABLE=network
         exec systemd-nspawn --boot --directory "$work/$1" --machine "${HOST_NAMES[$1]}" --register=no --keep-unit \
             --link-journal=no --console=read-only --network-namespace-path "/run/netns/m$1" --bind "$work/shared:/mnt/shared"
     ) >>"$work/boot-$1.log" 2>&1 &
