@@ -47,6 +47,7 @@ BEYOND_SCHEMAS = [
     # The patterns leave out the grammar of hosts and the range of the numbers in a text.
     r"(cluster|peer_addr) must be HOST",
     r"^key_domain must be a DNS name",
+    r'^egress: ".*" (has no IP address|needs a (port|prefix length)|is ambiguous|is the backend)',
     r'^allowed_origins has "(?i:https?)://',
     r"^from must be INDEX or INDEX.SUB, got .*\d{10}",
     r'^host must be a DNS name.*got "[^"]{60}',

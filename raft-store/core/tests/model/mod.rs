@@ -168,7 +168,7 @@ fn the_runs_reach_what_matters() {
 
 #[test]
 fn the_runs_with_templates_reach_what_matters() {
-    let (stats, broken) = fixed_runs(400, op_with_templates(), Faults::none());
+    let (stats, broken) = fixed_runs(650, op_with_templates(), Faults::none());
     assert!(broken.is_empty(), "{broken:?}");
     for (what, count) in [
         ("started by the leader", stats.started_by_leader),
