@@ -26,7 +26,7 @@ pub const PRIVATE: [&str; 5] = [DATABASE, "10.9.0.5", "192.168.7.5", "100.64.7.5
 pub const SERVICE: u16 = 8000;
 pub const OTHER_SERVICE: u16 = 8001;
 /// It outlasts every test's absence of a drone.
-const LEASE: &str = "renew=10s,soft=280s,hard=290s,expiry=300s";
+const LEASE: &str = "renew=10s,soft=280s,hard=290s,expiry=330s";
 
 /// While this exists, the test's thread is in the network of the first machine.
 pub struct Internet {

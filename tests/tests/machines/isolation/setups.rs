@@ -37,6 +37,8 @@ async fn backends_work_with_a_firewall_local_resolvers_a_taken_subnet_and_a_smal
     // Larger packets are lost without an ICMP error.
     two.sh("ip link set wan mtu 1400");
     internet.gateway.sh("ip link set to-two gso_max_segs 1");
+    // `join` checks that these ports are open.
+    two.sh("iptables -A INPUT -i wan -p tcp --dport 20000:29999 -j ACCEPT");
     two.join(&token, "--pool two --roles drone");
     start_drone_beside_systemd_resolved(&mut two);
     let second = ProbeBackend::start(&one, "two", "second", json!({})).await;
@@ -76,9 +78,14 @@ async fn a_flushed_ruleset_opens_nothing_and_the_machine_never_routes_for_others
     let stranger = &internet.gateway;
     one.serve("0.0.0.0");
     inside.serve("0.0.0.0");
-    let behind = [tcp(internet.net.addr(1), SERVICE)];
-    stranger.sh(&format!("ip route add {} via {}", internet.net.addr(1), one.address));
-    inside.sh(&format!("ip link del wan; ip route add default via {}", internet.net.addr(0)));
+    one.sh(&format!(
+        "ip link add lan up type veth peer name lan netns {}; ip addr add 192.168.1.1/24 dev lan",
+        internet.net.namespace(1).name
+    ));
+    inside.sh("ip link set lan up; ip addr add 192.168.1.2/24 dev lan
+        ip link del wan; ip route add default via 192.168.1.1");
+    stranger.sh(&format!("ip route add 192.168.1.0/24 via {}", one.address));
+    let behind = [tcp("192.168.1.2", SERVICE)];
     one.sh("echo 1 >/proc/sys/net/ipv4/ip_forward");
     stranger.assert_reaches(&behind).await;
     one.sh("echo 0 >/proc/sys/net/ipv4/ip_forward");
