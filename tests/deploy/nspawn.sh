@@ -82,9 +82,10 @@ power_on() {
     : >"$work/boot-$1.log"
     (
         echo 0 >"$cgroup/cgroup.procs"
-        # An isolating drone writes to /proc/sys/net, which belongs to the machine's own network namespace.
+        # An isolating drone configures the machine's own network namespace, also through /proc/sys/net.
         export SYSTEMD_NSPAWN_API_VFS_WRITABLE=network
         exec systemd-nspawn --boot --directory "$work/$1" --machine "${HOST_NAMES[$1]}" --register=no --keep-unit \
+            --capability=CAP_NET_ADMIN \
             --link-journal=no --console=read-only --network-namespace-path "/run/netns/m$1" --bind "$work/shared:/mnt/shared"
     ) >>"$work/boot-$1.log" 2>&1 &
     nspawn_of[$1]=$!
