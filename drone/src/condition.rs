@@ -5,7 +5,8 @@
 
 use crate::isolation::Isolation;
 use crate::memory::MemoryPool;
-use crate::runtime::{Runtime, own_ip};
+use crate::ports::own_ip;
+use crate::runtime::Runtime;
 use crate::session::random_id;
 use holdfast_api::DroneCondition;
 use holdfast_api::backend::message;

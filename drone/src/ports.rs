@@ -5,7 +5,7 @@ use holdfast_api::drone::RoutedPorts;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::ops::Range;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::UnixDatagram;
@@ -38,6 +38,21 @@ pub(crate) fn between_trials<T>(start: impl FnOnce() -> T) -> T {
 fn claim(port: u16) -> io::Result<UnixDatagram> {
     let name = std::os::unix::net::SocketAddr::from_abstract_name(format!("holdfast-drone/port/{port}"))?;
     UnixDatagram::bind_addr(&name)
+}
+
+/// The address to listen on so as to be reached at `ip`: any, if it is one that this machine does not have (NAT).
+pub(crate) fn own_ip(ip: IpAddr) -> IpAddr {
+    match TcpListener::bind((ip, 0)) {
+        Err(e) if e.kind() == io::ErrorKind::AddrNotAvailable => wildcard_like(ip),
+        _ => ip,
+    }
+}
+
+pub(crate) fn wildcard_like(ip: IpAddr) -> IpAddr {
+    match ip {
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    }
 }
 
 /// Whose a port is.
@@ -171,6 +186,13 @@ mod tests {
 
     /// Ports from 30000 to 31999 are used by no real drone, no other test and no outgoing connection.
     const FEW: Range<u16> = 31_010..31_020;
+
+    #[test]
+    fn an_address_that_the_machine_does_not_have_is_reached_by_any() {
+        for (ip, own) in [("127.0.0.1", "127.0.0.1"), ("192.0.2.1", "0.0.0.0"), ("2001:db8::1", "::")] {
+            assert_eq!(own_ip(ip.parse().unwrap()).to_string(), own);
+        }
+    }
 
     #[test]
     fn no_port_is_given_twice() {

@@ -16,7 +16,7 @@ pub use settings::{CannotIsolate, check_isolation, check_isolation_defaults, net
 
 use crate::config::Config;
 use crate::data_dir::BackendsDir;
-use crate::runtime::own_ip;
+use crate::ports::own_ip;
 use holdfast_api::drone::ClusterAddresses;
 use holdfast_api::network::Egress;
 use holdfast_guard::{Arm, NamespacePath, Sandbox};

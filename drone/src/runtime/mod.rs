@@ -18,6 +18,7 @@ pub(crate) mod watcher;
 use crate::adopt::Link;
 use crate::backend_socket::{BackendSocket, Bound, Members, Reach};
 use crate::output_reader::Output;
+use crate::ports::own_ip;
 use command::{CommandStreams, RunningCommand};
 use futures::future::BoxFuture;
 use holdfast_agent::{Desired, Left, Observation};
@@ -28,7 +29,7 @@ use holdfast_api::network::Egress;
 use holdfast_api::{FieldError, KeyConfig};
 use holdfast_guard::Credentials;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::{OwnedMutexGuard, mpsc, watch};
@@ -145,21 +146,6 @@ impl BackendSpec {
     }
 }
 
-/// The address to listen on so as to be reached at `ip`: any, if it is one that this machine does not have (NAT).
-pub(crate) fn own_ip(ip: IpAddr) -> IpAddr {
-    match TcpListener::bind((ip, 0)) {
-        Err(e) if e.kind() == io::ErrorKind::AddrNotAvailable => wildcard_like(ip),
-        _ => ip,
-    }
-}
-
-fn wildcard_like(ip: IpAddr) -> IpAddr {
-    match ip {
-        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    }
-}
-
 /// A way to run backends.
 ///
 /// Whatever the implementation, its backends end at the hard deadline of the latest [`Desired`] even if the drone dies.
@@ -206,16 +192,4 @@ pub trait Runtime: Send + Sync + 'static {
     /// Ends whatever earlier drones may have left of a backend, its guard first; done when nothing of it is found any more.
     /// The result is [`Left::Nothing`] only with a [`holdfast_agent::Proof`].
     fn end_left(&self, id: String) -> BoxFuture<'static, Left>;
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_address_that_the_machine_does_not_have_is_reached_by_any() {
-        for (ip, own) in [("127.0.0.1", "127.0.0.1"), ("192.0.2.1", "0.0.0.0"), ("2001:db8::1", "::")] {
-            assert_eq!(own_ip(ip.parse().unwrap()).to_string(), own);
-        }
-    }
 }
