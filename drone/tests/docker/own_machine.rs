@@ -5,8 +5,8 @@ use crate::common::*;
 use crate::docker_support::engine::Engine;
 use crate::docker_support::*;
 use crate::own_network::{is_in_own_namespace, sh};
-use holdfast_api::TerminationKind;
-use holdfast_api::drone::{ClusterAddresses, MessageToDrone};
+use holdfast_api::drone::{ClusterAddresses, MessageFromDrone, MessageToDrone};
+use holdfast_api::{BackendStatus, TerminationKind};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::Signal;
 use nix::sys::statvfs::statvfs;
@@ -100,6 +100,15 @@ fn assert_apart(ground: &Ground, from: &str, to: &str, published: SocketAddr) {
     assert!(!reaches(ground, from, published, BRIEFLY));
 }
 
+/// Skips the states that a restarted drone reports again.
+async fn until_ready(conn: &mut Conn, backend: &str) {
+    let is_ready = |message| {
+        matches!(message, MessageFromDrone::BackendEvent(event)
+            if event.backend_id == backend && event.state.status() == BackendStatus::Ready)
+    };
+    within(START_PATIENCE, "it is ready", async { while !is_ready(conn.any().await) {} }).await;
+}
+
 #[tokio::test]
 async fn each_container_has_a_machine_of_its_own_across_restarts_of_drone_and_engine() {
     if !is_in_own_namespace() {
@@ -156,6 +165,7 @@ async fn each_container_has_a_machine_of_its_own_across_restarts_of_drone_and_en
     assert!(outside.reaches(first_at, PATIENCE));
     engine.run();
     let (mut drone, mut conn) = start_drone("--backend-user=4321").await;
+    until_ready(&mut conn, first).await;
     let second = "ba-own-second";
     let with_egress = json!({"run_options": {"egress": [PRIVATE]}});
     let second_at = ready(&mut conn, second, executable(with_egress)).await;
@@ -181,7 +191,8 @@ async fn each_container_has_a_machine_of_its_own_across_restarts_of_drone_and_en
     engine.run();
     let (_drone, mut conn) = start_drone("--backend-user=4321").await;
     let third = "ba-own-third";
-    ready(&mut conn, third, executable(json!({"run_options": {"egress": "none"}}))).await;
+    spawn(&mut conn, third, executable(json!({"run_options": {"egress": "none"}})), key("room", "")).await;
+    until_ready(&mut conn, third).await;
     for closed in [at(PUBLIC_V4), at(PUBLIC_V6), resolver_of(&ground, third)] {
         assert!(!reaches(&ground, third, closed, BRIEFLY), "{closed}");
     }

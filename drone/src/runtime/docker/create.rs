@@ -3,9 +3,9 @@
 use super::engine::{ENGINE_MAX, Engine, is_not_found};
 use super::fields::{ContainerFields, Limits, PullPolicy};
 use super::labels::Owner;
-use super::{DockerConfig, isolated, network};
+use super::{DockerConfig, isolated, macvlan, network};
 use crate::backend_socket::{ENV_SOCKET, SOCKET_NAME};
-use crate::isolation::Attached;
+use crate::isolation::{Attached, Isolation};
 use crate::runtime::{BackendSpec, own_ip, permit};
 use bollard::Docker;
 use bollard::errors::Error as EngineError;
@@ -69,7 +69,7 @@ pub(super) enum CreateError {
 }
 
 /// Waits for the engine for a limited time.
-pub(super) async fn ask<T>(
+async fn ask<T>(
     what: &str,
     within: Duration,
     answer: impl Future<Output = Result<T, EngineError>>,
@@ -117,6 +117,15 @@ pub(super) async fn check_engine(
         return Err(FieldError::new("executable.network_name", problem).into());
     }
     Ok(())
+}
+
+/// Makes sure that the engine can connect containers to the drone's router.
+pub(super) async fn isolated_network(engine: &Engine, isolation: &Isolation) -> Result<(), CreateError> {
+    let docker = usable(engine).await?;
+    isolated::require_docker(engine).await?;
+    let trunk = isolation.network().await?.trunk();
+    let what = format!("create the macvlan network {} for --isolate-backends", trunk.parent);
+    ask(&what, ENGINE_MAX, macvlan::ensure(&docker, &trunk)).await
 }
 
 /// This store is the default of new installations since Docker 29.
@@ -217,6 +226,9 @@ pub(super) async fn container(
     if let Some(files) = &spec.files {
         mounts.push(bind(&files.path, FILES_TARGET, false)?);
     }
+    if let Some(attached) = shown.attached {
+        mounts.push(bind(&isolated::write_resolv_conf(attached, dir).await?, "/etc/resolv.conf", true)?);
+    }
     let port = format!("{CONTAINER_PORT}/tcp");
     let binding = PortBinding {
         host_ip: Some(own_ip(spec.address.ip()).to_string()),
@@ -243,7 +255,7 @@ pub(super) async fn container(
         ..common
     };
     if let Some(attached) = shown.attached {
-        isolated::apply(&mut body, attached, dir).await?;
+        isolated::apply(&mut body, attached);
     }
     let options = CreateContainerOptionsBuilder::new().name(&owner.container_name(&spec.id)).build();
     let created = ask("create the container", ENGINE_MAX, docker.create_container(Some(options), body)).await;
@@ -285,7 +297,7 @@ fn log_config(
     }
 }
 
-pub(super) fn bind(source: &Path, target: &str, read_only: bool) -> Result<Mount, CreateError> {
+fn bind(source: &Path, target: &str, read_only: bool) -> Result<Mount, CreateError> {
     let source =
         source.to_str().ok_or_else(|| io::Error::other("a path that is not UTF-8 cannot be mounted"))?;
     Ok(Mount {

@@ -1,16 +1,15 @@
 //! What `--isolate-backends` adds to the creation of a container. The engine gives it its namespaces anyway.
 
-use super::create::{CreateError, ask, bind, usable};
-use super::engine::{ENGINE_MAX, Engine};
+use super::engine::Engine;
 use super::macvlan;
-use crate::isolation::{Attached, Isolation};
+use crate::isolation::Attached;
 use bollard::models::{ContainerCreateBody, NetworkingConfig};
 use holdfast_guard::{ISOLATED_PROCESSES_DEFAULT, ipc_limits, scratch_bytes};
 use std::collections::HashMap;
 use std::fs::Permissions;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The file in a backend's directory that is mounted at `/etc/resolv.conf`. The engine's own would name a
 /// resolver inside the engine, which is away during its restart and cannot be reached from gVisor.
@@ -26,25 +25,16 @@ pub(super) async fn require_docker(engine: &Engine) -> io::Result<()> {
     Err(io::Error::other("--isolate-backends needs Docker, but --docker-socket leads to another engine"))
 }
 
-/// Makes sure that the engine can connect containers to the drone's router.
-pub(super) async fn prepare_engine(engine: &Engine, isolation: &Isolation) -> Result<(), CreateError> {
-    let docker = usable(engine).await?;
-    require_docker(engine).await?;
-    let trunk = isolation.network().await?.trunk();
-    let what = format!("create the macvlan network {} for --isolate-backends", trunk.parent);
-    ask(&what, ENGINE_MAX, macvlan::ensure(&docker, &trunk)).await
+/// Writes [`RESOLV_CONF`] into the backend's directory, and returns its path.
+pub(super) async fn write_resolv_conf(attached: &Attached, dir: &Path) -> io::Result<PathBuf> {
+    let path = dir.join(RESOLV_CONF);
+    tokio::fs::write(&path, attached.network.resolv_conf()).await?;
+    tokio::fs::set_permissions(&path, Permissions::from_mode(0o644)).await?;
+    Ok(path)
 }
 
-/// Changes the request for a container so that it is isolated. `dir` is the backend's directory.
-pub(super) async fn apply(
-    body: &mut ContainerCreateBody,
-    attached: &Attached,
-    dir: &Path,
-) -> Result<(), CreateError> {
-    let resolv_conf = dir.join(RESOLV_CONF);
-    tokio::fs::write(&resolv_conf, attached.network.resolv_conf()).await?;
-    tokio::fs::set_permissions(&resolv_conf, Permissions::from_mode(0o644)).await?;
-
+/// Changes the request for a container so that it is isolated.
+pub(super) fn apply(body: &mut ContainerCreateBody, attached: &Attached) {
     let network = attached.network.trunk().parent;
     let endpoints = HashMap::from([(network.clone(), macvlan::endpoint(&attached.attachment))]);
     body.networking_config = Some(NetworkingConfig { endpoints_config: Some(endpoints) });
@@ -52,7 +42,6 @@ pub(super) async fn apply(
     host.network_mode = Some(network);
     // The router forwards the port, and only for those who may reach it.
     host.port_bindings = None;
-    host.mounts.get_or_insert_default().push(bind(&resolv_conf, "/etc/resolv.conf", true)?);
     // Otherwise the engine's resolver would forward queries from the machine's network, around the filter.
     host.dns = Some(attached.network.nameservers().iter().map(ToString::to_string).collect());
 
@@ -64,5 +53,4 @@ pub(super) async fn apply(
     host.shm_size = Some(bytes.cast_signed());
     host.sysctls = Some(ipc_limits(bytes).map(|(name, value)| (name.to_owned(), value)).into());
     host.pids_limit = host.pids_limit.into_iter().chain([ISOLATED_PROCESSES_DEFAULT.cast_signed()]).min();
-    Ok(())
 }

@@ -175,7 +175,7 @@ impl DockerRuntime {
         if !runtime.dirs.has_unfinished()? {
             runtime.engine.usable().await?;
             if let Some(isolation) = &runtime.config.isolation {
-                isolated::prepare_engine(&runtime.engine, isolation).await.map_err(io::Error::other)?;
+                create::isolated_network(&runtime.engine, isolation).await.map_err(io::Error::other)?;
             }
         }
         Ok(runtime)
@@ -425,7 +425,7 @@ impl DockerRuntime {
     async fn attach(&self, spec: &BackendSpec) -> Result<Option<Attached>, CreateError> {
         let Some(isolation) = &self.config.isolation else { return Ok(None) };
         // At every start, because `docker network prune` removes a network without running containers.
-        isolated::prepare_engine(&self.engine, isolation).await?;
+        create::isolated_network(&self.engine, isolation).await?;
         Ok(Some(isolation.attach_container(spec.address, CONTAINER_PORT, spec.egress.as_ref()).await?))
     }
 
