@@ -36,12 +36,17 @@ while True:
     with server.accept()[0] as client:
         client.send(os.environ['SESSION_BACKEND_KEY'].encode())
 ";
+const EGRESS_LISTS: &str = "egress lists";
 /// Commands that print a line for each object of a network namespace.
-const LISTINGS: [(&str, &str); 4] = [
+const LISTINGS: [(&str, &str); 5] = [
     ("links", "ip -o link | cut -d: -f2"),
     ("routes", "ip -4 route show table all; ip rule"),
     ("neighbours", "ip neigh show nud permanent"),
-    ("rules and elements", r"nft list ruleset | tr , '\n' | awk NF"),
+    (
+        "rules and elements",
+        r"nft list ruleset | sed -E '/^\t(chain|map) egress/,/^\t}/d' | tr , '\n' | awk NF",
+    ),
+    (EGRESS_LISTS, "nft list chains | sed -n /egress/p"),
 ];
 
 /// The number of objects of each kind.
@@ -66,7 +71,9 @@ async fn ten_thousand_starts_with_killed_drones_and_guards_leave_nothing_behind(
         "egress": [format!("{DATABASE}:{SERVICE}")],
     });
     client.put_template("short", &template).await.unwrap();
-    let before = settled_census(&one).await;
+    let mut before = settled_census(&one).await;
+    // They are cached, and a restarted drone loads a list again beside those that its adopted backends use.
+    before.insert(EGRESS_LISTS, CONCURRENT_STARTS + 1);
 
     let lives = (0..starts).map(|number| live(&client, format!("key-{number}")));
     let mut lives = stream::iter(lives).buffer_unordered(CONCURRENT_STARTS);
