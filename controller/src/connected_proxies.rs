@@ -1,7 +1,7 @@
 //! The proxies that this controller serves. Their list is replicated, so that every controller can show all of them.
 
-use crate::addresses::ProxySighting;
 use crate::proposals::Proposer;
+use crate::proxy_sighting::ProxySighting;
 use holdfast_core::command::Command;
 use holdfast_core::limits::PROXIES_KEEP_MS;
 use holdfast_core::records::ConnectedProxy;

@@ -51,6 +51,7 @@ mod machine_reports;
 mod namespace_turns;
 mod proposals;
 mod proxies;
+mod proxy_sighting;
 mod reach;
 mod reporting;
 mod routes;

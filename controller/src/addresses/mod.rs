@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   proxy ──handshake──▶ its controller ──entry──▶ the state ──▶ every controller ──▶ its drones
-//!                        (locate, recorder)                      (directory, feed)
+//!                        (recorder)                              (directory, feed)
 //! ```
 //!
 //! The list follows from the replicated state alone, so it is the same at every controller and under every
@@ -11,9 +11,7 @@
 
 mod directory;
 mod feed;
-mod locate;
 mod recorder;
 
 pub use feed::{AddressFeed, AddressSubscription};
-pub use locate::{ProxyOrigin, ProxySighting};
 pub use recorder::keep_recording;

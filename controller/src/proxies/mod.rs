@@ -13,8 +13,8 @@ mod key_urls;
 mod routes;
 mod session;
 
-use crate::addresses::{ProxyOrigin, ProxySighting};
 use crate::app::App;
+use crate::proxy_sighting::{ProxyOrigin, ProxySighting};
 use crate::reach::ProbingProgram;
 use crate::server::client_stream::EarlyBytes;
 use crate::shared_settings::ClusterNames;

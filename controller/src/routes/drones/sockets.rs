@@ -1,7 +1,6 @@
 //! The WebSockets of drones, proxies and DNS servers. What happens on them is in [`crate::session`] and
 //! [`crate::proxies`].
 
-use crate::addresses::ProxyOrigin;
 use crate::app::App;
 use crate::error::Failure;
 use crate::http::args::{PathArgs, QueryArgs};
@@ -10,6 +9,7 @@ use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
 use crate::limits::open_requests::Slots;
 use crate::proxies::{self, Client};
+use crate::proxy_sighting::ProxyOrigin;
 use crate::server::client_stream::EarlyBytes;
 use crate::session::{self, Origin};
 use crate::websocket::handshake;

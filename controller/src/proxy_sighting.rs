@@ -37,7 +37,7 @@ fn is_routable(address: &IpAddr) -> bool {
 }
 
 impl ProxySighting {
-    pub(super) fn locate(&self, own: &OwnMachine) -> ProxyAddresses {
+    pub fn locate(&self, own: &OwnMachine) -> ProxyAddresses {
         let ProxyOrigin { cluster, token, from } = self.origin.clone();
         let is_here = from.is_some_and(|from| from.is_loopback() || own.interfaces.contains(&from));
         let machine = if !self.interfaces.is_empty() {
