@@ -279,7 +279,9 @@ async fn set_up(
         install::start(layout, machine, &own, out).await?;
         if args.files_backup.is_some() && !machine.has(MachineRole::Drone) {
             // A backup needs a store that the cluster owns, and there may never be a drone that claims it.
-            when_done(|| admin.take_over_files_with(Some(CLUSTER_STORE), false)).await?;
+            // The store is new, so there is nothing to lose.
+            let accept_loss = true;
+            when_done(|| admin.take_over_files_with(Some(CLUSTER_STORE), accept_loss)).await?;
         }
         install::first_backup(layout, out).await;
         let mut token = CreateJoinToken::new(FIRST_TOKEN, MachineRole::ALL.into(), FIRST_TOKEN_MS);
