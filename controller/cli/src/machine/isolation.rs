@@ -1,14 +1,8 @@
-//! The cluster's choice to isolate backends, as a machine's drone gets it.
+//! The checks before backends are isolated.
 
 use super::checks::drone_guarantees;
-use super::settings_files::{variables, with_variables};
 use holdfast_api::FieldError;
-use holdfast_api::machines::IsolationSettings;
-use std::collections::BTreeMap;
 use std::net::IpAddr;
-
-const ISOLATE_VARIABLE: &str = "HOLDFAST_ISOLATE_BACKENDS";
-const INBOUND_VARIABLE: &str = "HOLDFAST_ALLOW_INBOUND";
 
 /// Reads one value of `--allow-inbound`.
 pub(crate) fn network(text: &str) -> Result<String, FieldError> {
@@ -35,20 +29,4 @@ pub(crate) async fn problem() -> Option<String> {
         Err(why) => why,
     };
     Some(format!("this machine's drone cannot run with --isolate-backends: {why}"))
-}
-
-/// Returns the text of a drone's settings with `isolation` in place of what they say about it.
-pub(super) fn with_isolation(text: &str, isolation: &IsolationSettings) -> String {
-    let mut new = BTreeMap::new();
-    if isolation.is_on {
-        new.insert(ISOLATE_VARIABLE.to_owned(), "true".to_owned());
-    }
-    // Backends that are still isolated need it after isolation is turned off.
-    if !isolation.allow_inbound.is_empty() {
-        new.insert(INBOUND_VARIABLE.to_owned(), isolation.allow_inbound.join(","));
-    }
-    let is_replaced = |name: &String| name == ISOLATE_VARIABLE || name == INBOUND_VARIABLE;
-    let kept: String =
-        text.split_inclusive('\n').filter(|line| !variables(line).keys().any(is_replaced)).collect();
-    with_variables(&kept, &new)
 }

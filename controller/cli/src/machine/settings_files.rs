@@ -1,7 +1,6 @@
 //! The text of a machine's settings files. It does no IO.
 
 use super::args::MachineArgs;
-use super::isolation::with_isolation;
 use super::layout::{
     AUTHORITY, BACKEND_USER, BACKUP_CA, BACKUP_ENV, BOOTSTRAP_TOKEN, CA, CLI, CONTROLLER_ENV,
     CONTROLLER_FILES, DRONE_ENV, Layout, PROXY_ENV, STORE_CA, certificate,
@@ -10,7 +9,7 @@ use super::record::Machine;
 use crate::common::format::shell_word;
 use holdfast_api::ControllerUrl;
 use holdfast_api::machine::{MachineRole, ProgramToken, drone_name};
-use holdfast_api::machines::{API_PORT, SharedSettings};
+use holdfast_api::machines::{API_PORT, IsolationSettings, SharedSettings};
 use holdfast_files::CA_VARIABLE;
 use holdfast_joining::{Purpose, program_token};
 use serde_json::json;
@@ -18,6 +17,8 @@ use std::collections::BTreeMap;
 
 pub(crate) const DRONE_METRICS_PORT: u16 = 7180;
 pub(crate) const PROXY_METRICS_PORT: u16 = 7190;
+const ISOLATE_VARIABLE: &str = "HOLDFAST_ISOLATE_BACKENDS";
+const INBOUND_VARIABLE: &str = "HOLDFAST_ALLOW_INBOUND";
 /// Stands above each list of the controllers' URLs.
 pub(super) const KEPT_CURRENT: &str =
     "# `holdfast machines renew` keeps the next line current for as long as this comment is above it.";
@@ -211,6 +212,22 @@ pub(crate) fn variables(text: &str) -> BTreeMap<String, String> {
 pub(crate) fn with_variables(text: &str, new: &BTreeMap<String, String>) -> String {
     let kept = text.lines().filter(|line| assignment(line).is_none_or(|(name, _)| !new.contains_key(name)));
     kept.flat_map(|line| [line, "\n"]).collect::<String>() + &variable_lines(new)
+}
+
+/// Returns the text of a drone's settings with `isolation` in place of what they say about it.
+pub(super) fn with_isolation(text: &str, isolation: &IsolationSettings) -> String {
+    let mut new = BTreeMap::new();
+    if isolation.is_on {
+        new.insert(ISOLATE_VARIABLE.to_owned(), "true".to_owned());
+    }
+    // Backends that are still isolated need it after isolation is turned off.
+    if !isolation.allow_inbound.is_empty() {
+        new.insert(INBOUND_VARIABLE.to_owned(), isolation.allow_inbound.join(","));
+    }
+    let is_replaced = |name: &String| name == ISOLATE_VARIABLE || name == INBOUND_VARIABLE;
+    let kept: String =
+        text.split_inclusive('\n').filter(|line| !variables(line).keys().any(is_replaced)).collect();
+    with_variables(&kept, &new)
 }
 
 /// An update of a machine's lists of controllers.

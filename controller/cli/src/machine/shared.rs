@@ -1,12 +1,11 @@
 //! Brings a machine's files to a newer version of the settings that all machines share.
 
-use super::isolation::with_isolation;
 use super::layout::{
     APPLIED, AUTHORITY, BACKUP_CA, BACKUP_ENV, CA, DRONE_DATA, DRONE_ENV, Layout, PROXY_CA, STALE_DRONE,
     STORE_CA, delete,
 };
 use super::services::{self, Service, has_systemd};
-use super::settings_files::{variables, with_variables};
+use super::settings_files::{variables, with_isolation, with_variables};
 use super::store::{CREDENTIALS, merged};
 use crate::common::CliError;
 use holdfast_api::machines::{IsolationSettings, Joined, SETTINGS_LEVEL, SettingsVersion, SharedSettings};
