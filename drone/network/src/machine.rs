@@ -136,7 +136,7 @@ impl Machine {
         }
         links
             .iter()
-            .filter(|link| facts.restricted_links.contains(&link.index))
+            .filter(|link| facts.restricted_links.contains(&link.name))
             .try_for_each(forwarding::enable_ipv4)
     }
 
@@ -154,8 +154,10 @@ impl Machine {
         let mut restricted_links = Vec::new();
         for link in links.iter().filter(|link| leads_to_others(link)) {
             match forwarding::ipv4(link)? {
-                Forwarding::Off if with_ipv4.contains(&link.index) => restricted_links.push(link.index),
-                Forwarding::ForDrones => restricted_links.push(link.index),
+                Forwarding::Off if with_ipv4.contains(&link.index) => {
+                    restricted_links.push(link.name.clone())
+                }
+                Forwarding::ForDrones => restricted_links.push(link.name.clone()),
                 Forwarding::Off | Forwarding::ForAll => {}
             }
         }
@@ -171,7 +173,7 @@ impl Machine {
                 Forwarding::ForDrones => true,
                 Forwarding::ForAll => false,
             },
-            bridges: links.iter().filter_map(|link| Some((link.index, link.bridge_mac?))).collect(),
+            bridges: links.iter().filter_map(|link| Some((link.name.clone(), link.bridge_mac?))).collect(),
         })
     }
 
@@ -230,7 +232,7 @@ fn wanted_blackholes(facts: &MachineFacts, links: &[Link], addresses: &[LinkAddr
         addresses.iter().filter(|own| is_routable_ipv6(own.network.addr())).map(|own| own.link).collect();
     let mut wanted = BTreeSet::new();
     for link in links.iter().filter(|link| leads_to_others(link)) {
-        if facts.restricted_links.contains(&link.index) {
+        if facts.restricted_links.contains(&link.name) {
             wanted.insert(Blackhole { family: libc::AF_INET, link: link.name.clone() });
         }
         if facts.restricts_ipv6 && with_ipv6.contains(&link.index) {

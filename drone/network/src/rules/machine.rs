@@ -1,4 +1,7 @@
 //! A drone's table on the machine, which translates addresses and keeps the machine from routing for others.
+//!
+//! Operators save the whole ruleset, and load it at boot, before links such as `docker0` exist. One `iif` of
+//! a missing link would fail their whole firewall, so rules match links by name.
 
 use super::syntax::{add_elements, each, family};
 use crate::layout::{Layout, NAME_PREFIX, machine_name};
@@ -15,11 +18,11 @@ pub struct MachineFacts {
     /// The addresses that backends query, each with its resolver.
     pub nameservers: Vec<(IpAddr, IpAddr)>,
     /// The links that forward IPv4 only because of drones.
-    pub restricted_links: Vec<u32>,
+    pub restricted_links: Vec<String>,
     /// Whether the machine forwards IPv6 only because of drones.
     pub restricts_ipv6: bool,
-    /// The index and hardware address of each bridge.
-    pub bridges: Vec<(u32, [u8; 6])>,
+    /// The name and hardware address of each bridge.
+    pub bridges: Vec<(String, [u8; 6])>,
 }
 
 /// Returns the name of the map from ports to backends in this address's family.
@@ -53,9 +56,11 @@ pub fn table(layout: &Layout, facts: &MachineFacts, ports: &BTreeMap<u16, Socket
         format!(r#"{} saddr {subnet} oifname != {{ "lo", "{name}" }} masquerade"#, family(subnet.addr()))
     });
     let accept_bridged = each(&facts.bridges, |(link, mac)| {
-        format!("iif {link} ether daddr != {} accept", mac.map(|byte| format!("{byte:02x}")).join(":"))
+        let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
+        format!(r#"iifname "{link}" ether daddr != {mac} accept"#)
     });
-    let drop_ipv4 = each(&facts.restricted_links, |link| format!("meta nfproto ipv4 iif {link} drop"));
+    let drop_ipv4 =
+        each(&facts.restricted_links, |link| format!(r#"meta nfproto ipv4 iifname "{link}" drop"#));
     let drop_ipv6 = if facts.restricts_ipv6 { "meta nfproto ipv6 drop" } else { "" };
     let ports = ports.iter().map(|(port, to)| (to.ip(), format!("{port} : {} . {}", to.ip(), to.port())));
     let add_ports = add_elements(&name, "ports", ports);

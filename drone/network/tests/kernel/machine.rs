@@ -56,6 +56,16 @@ fn the_table_and_the_link_come_back_by_themselves() {
 }
 
 #[test]
+fn a_saved_ruleset_loads_at_boot_before_the_links_exist() {
+    on_machine(|_| {
+        sh("ip link add docker0 type bridge");
+        let _network = Network::open(config(1, MACHINE), None).unwrap();
+        let load = format!("nft -f - <<'END'\n{}END\nnft list tables", sh("nft list ruleset"));
+        assert_eq!(inside(&new_namespace(), || sh(&load)), "table inet hfnet-00000001\n");
+    });
+}
+
+#[test]
 fn the_machine_routes_for_others_only_once_the_operator_turns_that_on() {
     on_machine(|_| {
         let network = Network::open(config(1, MACHINE), None).unwrap();
