@@ -11,9 +11,15 @@ use tracing::warn;
 
 /// A single failure is often a race with another program's change.
 const FAILURES_BEFORE_PROBLEM: u32 = 3;
+/// A job that fails after this long has hung, and waiting for more failures would take minutes.
+const HANG_MIN: Duration = Duration::from_secs(10);
 /// A slow job pauses this many times as long as it ran, up to [`PAUSE_MAX`], which bounds its share of a CPU.
 const PAUSE_FACTOR: u32 = 4;
 const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+fn is_problem(failures: u32, last_run: Duration) -> bool {
+    failures >= FAILURES_BEFORE_PROBLEM || last_run >= HANG_MIN
+}
 
 #[derive(Debug)]
 pub struct Worker {
@@ -39,7 +45,7 @@ impl Worker {
                 let began = Instant::now();
                 if let Err(error) = job(&subject) {
                     failures = failures.saturating_add(1);
-                    if failures == FAILURES_BEFORE_PROBLEM {
+                    if is_problem(failures, began.elapsed()) && reported.lock().is_none() {
                         warn!(job = name, %error, "cannot maintain the backends' network");
                         *reported.lock() = Some(error.to_string());
                     }
@@ -78,5 +84,17 @@ impl Worker {
 impl Drop for Worker {
     fn drop(&mut self) {
         self.stop();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hang_is_a_problem_at_once_and_a_quick_failure_only_if_it_repeats() {
+        assert!(is_problem(1, Duration::from_secs(30)));
+        assert!(!is_problem(2, Duration::from_millis(50)));
+        assert!(is_problem(3, Duration::from_millis(50)));
     }
 }
