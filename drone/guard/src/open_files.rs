@@ -8,7 +8,8 @@ use std::io;
 pub const BACKENDS_MAX: u64 = 20_000;
 /// Descriptors of the drone for one backend: its guard's pipes and handles on three processes, and one that comes and goes
 /// while its first answer is asked for; also its `HOLDFAST_SOCKET`, with its own connections.
-const FILES_PER_BACKEND: u64 = 8 + 1 + SOCKET_CONNECTIONS_OWN as u64;
+/// The last is the network namespace of an isolated process.
+const FILES_PER_BACKEND: u64 = 8 + 1 + SOCKET_CONNECTIONS_OWN as u64 + 1;
 /// Connections to its socket that every backend can have.
 pub const SOCKET_CONNECTIONS_OWN: usize = 3;
 /// Further ones, of all backends together. They are part of the reserve.
