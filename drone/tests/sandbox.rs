@@ -90,11 +90,11 @@ impl Backend {
         let request = CommandRequest {
             command: ["sh", "-ec", script].map(str::to_owned).into(),
             streams: [input.0.as_raw_fd(), theirs.as_raw_fd(), theirs.as_raw_fd()],
-            is_terminal: false,
+            ..CommandRequest::default()
         };
         let mut guard = UnixStream::connect(self.dir.join(COMMAND_SOCKET)).unwrap();
         guard.write_all(&line(&request).unwrap()).unwrap();
-        let last = BufReader::new(guard).lines().map(Result::unwrap).last().unwrap();
+        let last = BufReader::new(guard).lines().map(Result::unwrap).take(2).last().unwrap();
         drop(theirs);
         let output = io::read_to_string(output).unwrap();
         let report: CommandReport = serde_json::from_str(&last).unwrap();
@@ -178,6 +178,7 @@ async fn a_backend_keeps_its_user_and_its_resolver_when_the_machine_replaces_the
 #[test]
 fn root_gets_neither_the_drones_capabilities_nor_the_guards_descriptors() {
     const CAP_NET_ADMIN: u64 = 1 << 12;
+    const CAP_SETPCAP: libc::c_ulong = 8;
     if lacks_root() {
         return;
     }
@@ -185,9 +186,14 @@ fn root_gets_neither_the_drones_capabilities_nor_the_guards_descriptors() {
     let isolated = Backend::start("ann", |arm| arm.user = None);
     assert_eq!(isolated.capabilities() & !0x404fb, 0);
     assert_eq!(isolated.sh("ls /proc/$$/fd; ! readlink /proc/1/fd/* /proc/1/root"), "0\n1\n2");
-    let shared = Backend::start("bob", |arm| {
+    let as_shared = |arm: &mut Arm| {
         *arm = Arm { user: None, sandbox: None, router: None, network: None, ..arm.clone() };
-    });
+    };
+    // Released drones that run as an unrestricted root pass it on.
+    assert_ne!(Backend::start("eve", as_shared).capabilities() & CAP_NET_ADMIN, 0);
+    // SAFETY: integers alone. It restricts this thread's children, as the drone's unit does.
+    assert_eq!(unsafe { libc::prctl(libc::PR_CAPBSET_DROP, CAP_SETPCAP) }, 0);
+    let shared = Backend::start("bob", as_shared);
     assert_eq!(shared.capabilities() & CAP_NET_ADMIN, 0);
     let router = |backend: &Backend| HeldNamespace::Router.open(backend.guard.id().cast_signed()).unwrap();
     assert!(router(&isolated).is_some() && router(&shared).is_none());

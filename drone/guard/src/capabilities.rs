@@ -94,13 +94,13 @@ pub(crate) fn withhold_for_mounts() -> io::Result<()> {
     withhold(DAC_READ_SEARCH | SYS_PTRACE | SYS_ADMIN)
 }
 
-/// Gives up those that the drone has for the networks of isolated backends. `CAP_NET_RAW` is one of them
-/// only if the drone has a selection, as in its unit: the backends of an unrestricted root may rely on it.
+/// Gives up those that the drone has for the networks of isolated backends, if it has a selection of
+/// capabilities, as in its unit. The backends of an unrestricted root may rely on them, and keep them.
 pub(crate) fn withhold_for_network() -> io::Result<()> {
     let [low, _] = current()?;
     let permitted = u64::from(low.permitted);
-    if permitted & NET_ADMIN == 0 {
+    if permitted & NET_ADMIN == 0 || permitted & SETPCAP != 0 {
         return Ok(());
     }
-    withhold(if permitted & SETPCAP == 0 { NET_ADMIN | NET_RAW } else { NET_ADMIN })
+    withhold(NET_ADMIN | NET_RAW)
 }
