@@ -26,11 +26,15 @@ use crate::drones::shortage::Shortage;
 use crate::error::{Failure, Outage};
 use crate::files::settings::{check_patterns, require_level};
 use crate::secrets::ids;
+use crate::shared_settings::connect_origin;
 use crate::wakeups::{Subscription, Topic};
 use holdfast_api::http::{ConnectRequest, ConnectResponse, Permission, RunOptions, SpawnConfig};
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;
 use holdfast_api::{ApiErrorKind, BackendState, BackendStatus, KeyConfig};
-use holdfast_core::codec::{FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_TENANTS};
+use holdfast_core::codec::{
+    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_DRAIN_TIMEOUT, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_TENANTS,
+    FORMAT_LEVEL_VISITOR_PROBES,
+};
 use holdfast_core::command::{Idempotency, Starter};
 use holdfast_core::limits::CONNECTION_TOKEN_VALID_MS;
 use holdfast_core::outcome::{Holder, Outcome, Refusal};
@@ -71,6 +75,7 @@ struct Plan {
     own_ttl_ms: Option<u64>,
     visitor: Visitor,
     wait: Duration,
+    received_at: Instant,
 }
 
 /// A checked `spawn_config`, with its cluster, and its executable as a drone gets it.
@@ -141,6 +146,7 @@ impl Plan {
             own_ttl_ms: None,
             visitor,
             wait,
+            received_at: Instant::now(),
         })
     }
 
@@ -310,8 +316,14 @@ pub async fn connect(
     if let Some(config) = plan.spawn.as_ref().and_then(|spawn| spawn.config.files.as_ref()) {
         require_level(app, config).await?;
     }
+    if plan.spawn.as_ref().is_some_and(|spawn| spawn.config.probe_as_visitor) {
+        app.require_level(FORMAT_LEVEL_VISITOR_PROBES).await?;
+    }
     if plan.spawn.as_ref().is_some_and(|spawn| !spawn.config.allow.is_empty()) {
         app.require_level(FORMAT_LEVEL_ALARMS).await?;
+    }
+    if plan.spawn.as_ref().is_some_and(|spawn| spawn.config.drain_seconds.is_some()) {
+        app.require_level(FORMAT_LEVEL_DRAIN_TIMEOUT).await?;
     }
     let deadline = Instant::now() + plan.wait;
     let mut may_restart_idle = !plan.key_is_generated;
@@ -580,14 +592,9 @@ fn respond(
     }
 }
 
-/// The URL at which a proxy serves a backend: `https` if the cluster has no port or port 443.
+/// The URL at which a proxy serves a backend.
 fn url(cluster: &str, subdomain: Option<&str>, token: &str) -> String {
-    let port = cluster.rsplit_once(':').map(|(_, port)| port).filter(|port| !port.ends_with(']'));
-    let scheme = if port.is_none_or(|port| port == "443") { "https" } else { "http" };
-    match subdomain {
-        Some(subdomain) => format!("{scheme}://{subdomain}.{cluster}/{token}/"),
-        None => format!("{scheme}://{cluster}/{token}/"),
-    }
+    format!("{}/{token}/", connect_origin(cluster, subdomain))
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use crate::usage::{ProbeLog, Socket, Usage};
 use holdfast_agent::{PortActivity, ScanTarget};
 use parking_lot::Mutex;
 use std::cell::LazyCell;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::{self, BufRead, BufReader, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
@@ -30,6 +30,8 @@ use tracing::debug;
 pub const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Once the scans of a poll have taken this long, it skips the backends that were in use a moment ago.
 const SCANS_BUDGET: Duration = Duration::from_millis(50);
+/// A connection that was closed this recently may have fallen between two polls of a draining backend.
+const BETWEEN_POLLS_MS: u64 = 100;
 /// Most rows of one table that are looked at. A machine with more has given nothing to be judged by.
 const ROWS_MAX: usize = 4_000_000;
 /// How long the kernel remembers a closed connection, in milliseconds (`TCP_TIMEWAIT_LEN`).
@@ -249,6 +251,26 @@ pub fn poll(backends: &BTreeMap<String, Arc<Polled>>) -> Vec<(String, u64, Optio
         }
     }
     found
+}
+
+/// Returns those of these backends that certainly have no connection. One that only the backend has closed
+/// counts, since its client may still be reading the response. Blocks: see [`scan`].
+pub fn quiet_backends(mut backends: Vec<(String, ScanTarget)>) -> BTreeSet<String> {
+    let is_over = |socket: &Socket| matches!(socket, Socket::Closed { ago_ms: BETWEEN_POLLS_MS.. });
+    let mut quiet = BTreeSet::new();
+    backends.sort_by_key(|(_, target)| target.pid);
+    for neighbours in backends.chunk_by(|(_, a), (_, b)| a.pid == b.pid) {
+        let pid = neighbours.first().and_then(|(_, target)| target.pid);
+        let scanned = scan(pid, neighbours.iter().map(|(_, target)| target.port))
+            .inspect_err(|error| debug!("cannot scan the connections in {}: {error}", net_of(pid).display()))
+            .unwrap_or_default();
+        for (id, target) in neighbours {
+            if scanned.get(&target.port).is_some_and(|sockets| sockets.iter().all(is_over)) {
+                quiet.insert(id.clone());
+            }
+        }
+    }
+    quiet
 }
 
 #[cfg(test)]
@@ -471,6 +493,32 @@ mod tests {
         client.read_to_end(&mut Vec::new()).unwrap();
         drop(client);
         until("remembered", &|seen| seen.open == 0 && seen.closed_ago_ms.is_some_and(|ms| ms < 15_000));
+    }
+
+    #[test]
+    fn a_backend_is_quiet_only_once_its_client_has_closed_too() {
+        let in_namespace = std::thread::spawn(|| {
+            if !enter_new_namespace() {
+                return;
+            }
+            let is_quiet = |pid| {
+                quiet_backends(vec![("ba".into(), ScanTarget { pid: Some(pid), port: 8080 })]).contains("ba")
+            };
+            let here = nix::unistd::gettid().as_raw();
+            let listener = TcpListener::bind("127.0.0.1:8080").unwrap();
+            assert!(is_quiet(here));
+            assert!(!is_quiet(i32::MAX), "a failed scan");
+            let client = TcpStream::connect("127.0.0.1:8080").unwrap();
+            assert!(!is_quiet(here), "not accepted yet");
+            drop(listener.accept().unwrap());
+            assert!(!is_quiet(here), "closed by the backend");
+            drop(client);
+            let begun = Instant::now();
+            while !is_quiet(here) {
+                assert!(begun.elapsed() < Duration::from_secs(20));
+            }
+        });
+        in_namespace.join().unwrap();
     }
 
     #[test]

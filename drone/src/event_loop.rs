@@ -7,13 +7,16 @@ use crate::backend_socket::{AlarmLink, BackendSocket, Members, SavesFiles, Socke
 use crate::backend_store::CreateError;
 use crate::boot_timer::AsyncBootTimer;
 use crate::condition::Checks;
-use crate::connections::{LOOK_EVERY, Polled, poll};
+use crate::connections::{LOOK_EVERY, Polled, poll, quiet_backends};
 use crate::data_dir::{BackendsDir, DataDir};
 use crate::event::{Event, SessionEvent};
 use crate::exec::Commands;
 use crate::files::{BackendWatch, FilesKeeper, take_job};
 use crate::log_readers::LogReaders;
+use crate::output_archive::{OutputArchive, start_archiver};
+use crate::output_reader::read_whole;
 use crate::ports::Ports;
+use crate::prober::Prober;
 use crate::runtime::{BackendSpec, Runtime};
 use crate::session::Holdings;
 use crate::{disk_tasks, liveness, orphans, readiness};
@@ -26,6 +29,7 @@ use holdfast_agent::{
 use holdfast_api::drone::{MessageFromDrone, MessageToDrone, ReadLogs};
 use holdfast_api::http::{Executable, LiveCheck, RunOptions};
 use holdfast_api::names::check_name;
+use holdfast_api::output::TextSource;
 use holdfast_api::{KeyConfig, LeaseConfig};
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -59,18 +63,17 @@ pub enum EventLoopError {
 
 /// A backend that may be running, until it is released.
 struct Running {
-    address: SocketAddr,
     /// Its key's own timeline, which says how long its port rests.
     lease: Option<LeaseConfig>,
     live: Option<LiveCheck>,
     /// The task that probes it, from when it is ready until it begins to end.
-    prober: Option<AbortHandle>,
+    probing: Option<AbortHandle>,
 }
 
 impl Running {
     fn stop_probing(&mut self) {
-        if let Some(prober) = self.prober.take() {
-            prober.abort();
+        if let Some(task) = self.probing.take() {
+            task.abort();
         }
     }
 }
@@ -105,6 +108,10 @@ pub struct EventLoop {
     /// Connections are being looked at.
     looking: bool,
     log_readers: LogReaders,
+    /// Takes the backends whose ends are acknowledged.
+    archiver: mpsc::Sender<String>,
+    /// Of the backends that are watched.
+    probers: HashMap<String, Arc<Prober>>,
     commands: Commands,
     /// The session's lane for what must wait for everything else.
     output: Option<mpsc::Sender<MessageFromDrone>>,
@@ -143,10 +150,14 @@ impl EventLoop {
             seed: rand::random(),
         };
         let (agent, first) = Agent::new(start, clock.now_ms());
+        let archiver =
+            start_archiver(OutputArchive::new(data_dir.path()), dirs.clone(), Arc::clone(&runtime));
         Ok(Self {
             clock,
             data_dir,
             log_readers: LogReaders::default(),
+            archiver,
+            probers: HashMap::new(),
             commands: Commands::new(None),
             output: None,
             dirs,
@@ -414,7 +425,25 @@ impl EventLoop {
         } else {
             String::new()
         };
-        let output = || self.runtime.output(&backend, request.tail, request.follow);
+        let archive = OutputArchive::new(self.data_dir.path());
+        let tail = request.tail;
+        let output = || match request.source.as_deref().cloned() {
+            None => self.runtime.output(&backend, tail, request.follow),
+            Some(TextSource::ArchiveIndex(scope)) => read_whole(move || archive.index(&scope)),
+            Some(TextSource::Archived { scope, token }) => {
+                read_whole(move || archive.read(&scope, token, tail))
+            }
+            Some(TextSource::LastProbe(backend)) => {
+                let prober = self.probers.get(&backend).cloned();
+                read_whole(move || {
+                    Ok(prober
+                        .as_deref()
+                        .and_then(readiness::describe_last_probe)
+                        .unwrap_or_default()
+                        .into_bytes())
+                })
+            }
+        };
         self.log_readers.read(&request, output);
     }
 
@@ -434,10 +463,13 @@ impl EventLoop {
             }
             Effect::NoteEnd { backend, note } => self.note_end(backend, note),
             Effect::Forget { backend } => {
+                let archiver = self.archiver.clone();
                 let work = move |dirs: BackendsDir| {
                     if let Err(e) = dirs.forget_backend(&backend) {
                         warn!(backend, "its journal is not removed, so its end will be reported again: {e}");
                     }
+                    // If the queue is full, the archiver's next pass finds the backend.
+                    let _ = archiver.try_send(backend);
                     Event::Learned(Input::Tick)
                 };
                 self.ask_disk(work, Event::Learned(Input::Tick));
@@ -445,7 +477,7 @@ impl EventLoop {
             Effect::Look { backend } => self.look(backend),
             Effect::Connect { backend, address, lease, live } => {
                 self.ports.keep(address);
-                self.running.insert(backend.clone(), Running { address, lease, live, prober: None });
+                self.running.insert(backend.clone(), Running { lease, live, probing: None });
                 self.connect(backend);
             }
             Effect::Adopt { backend, desired, address, options } => {
@@ -459,6 +491,7 @@ impl EventLoop {
                 });
                 self.desired.remove(&backend);
                 self.polled.remove(&backend);
+                self.probers.remove(&backend);
                 if let Some(socket) = self.sockets.remove(&backend) {
                     socket.closed.cancel();
                 }
@@ -469,6 +502,7 @@ impl EventLoop {
             Effect::WatchConnections { backend, token, scan_target } => {
                 self.watch_ready(backend, token, scan_target)
             }
+            Effect::PollDraining(backends) => self.poll_draining(backends),
             Effect::KeepClusterId(id) => self.keep_cluster_id(id),
         }
     }
@@ -481,16 +515,15 @@ impl EventLoop {
         }
         let Some(running) = self.running.get_mut(&backend) else { return };
         running.stop_probing();
-        let (address, Some(live)) = (running.address, running.live.clone()) else { return };
+        let Some(live) = running.live.clone() else { return };
+        let Some(prober) = self.probers.get(&backend).cloned() else { return };
         let events = self.events.clone();
-        let secret = self.agent.proxy_secret(&backend).map(str::to_owned);
-        let prober = tokio::spawn(async move {
-            let problem =
-                liveness::until_failed(&backend, address, secret.as_deref(), &live, &polled.probes).await;
+        let task = tokio::spawn(async move {
+            let problem = liveness::until_failed(&prober, &live, &polled.probes).await;
             warn!(backend, "{problem}");
             let _ = events.send(Event::Learned(Input::NotLive { backend, problem })).await;
         });
-        running.prober = Some(prober.abort_handle());
+        running.probing = Some(task.abort_handle());
     }
 
     fn send(&mut self, message: MessageFromDrone) {
@@ -633,8 +666,7 @@ impl EventLoop {
 
     fn start(&mut self, spawn: Spawn, address: SocketAddr, desired: Desired) {
         let backend = spawn.backend.clone();
-        let running =
-            Running { address, lease: spawn.options.lease, live: spawn.options.live.clone(), prober: None };
+        let running = Running { lease: spawn.options.lease, live: spawn.options.live.clone(), probing: None };
         self.running.insert(backend.clone(), running);
         let socket = self.add_socket(&backend, spawn.key.clone(), spawn.token, spawn.options.clone());
         self.show_deadline(&backend, desired);
@@ -681,13 +713,15 @@ impl EventLoop {
 
     /// Runs the watch over a backend, and passes on what it finds out.
     fn watch_over(
-        &self,
+        &mut self,
         backend: String,
         (address, options): (SocketAddr, RunOptions),
         run: BoxFuture<'static, ()>,
         observations: mpsc::Receiver<Observation>,
     ) {
-        let passed_on = pass_on(backend, (address, options), observations, self.events.clone());
+        let prober = Arc::new(Prober::new(backend.clone(), address, options));
+        self.probers.insert(backend, Arc::clone(&prober));
+        let passed_on = pass_on(prober, observations, self.events.clone());
         tokio::spawn(async move { tokio::join!(run, passed_on) });
     }
 
@@ -701,6 +735,15 @@ impl EventLoop {
             if let Err(e) = dirs.tidy(&in_use) {
                 warn!("cannot tidy the backends' directories: {e}");
             }
+        });
+    }
+
+    fn poll_draining(&self, backends: Vec<(String, ScanTarget)>) {
+        let events = self.events.clone();
+        tokio::spawn(async move {
+            let quiet =
+                tokio::task::spawn_blocking(move || quiet_backends(backends)).await.unwrap_or_default();
+            let _ = events.send(Event::Learned(Input::DrainingPolled { quiet })).await;
         });
     }
 
@@ -722,15 +765,14 @@ impl EventLoop {
 
 /// Passes on what is found out of a backend, and looks whether it is ready from the moment when it runs.
 async fn pass_on(
-    backend: String,
-    (address, options): (SocketAddr, RunOptions),
+    prober: Arc<Prober>,
     mut observations: mpsc::Receiver<Observation>,
     events: mpsc::Sender<Event>,
 ) {
     let ready = Fuse::terminated();
     tokio::pin!(ready);
     // The scan target of a backend with a network of its own is observed before its start.
-    let mut target = ScanTarget { pid: None, port: address.port() };
+    let mut target = ScanTarget { pid: None, port: prober.address.port() };
     loop {
         let observation = tokio::select! {
             observation = observations.recv() => match observation {
@@ -738,11 +780,11 @@ async fn pass_on(
                 None => return,
             },
             answered = &mut ready => {
-                if answered { Observation::Ready } else { readiness::timed_out(address, &options, target).await }
+                if answered { Observation::Ready } else { readiness::timed_out(&prober, target).await }
             }
         };
         match observation {
-            Observation::Started => ready.set(readiness::gets_ready(address, &options, target).fuse()),
+            Observation::Started => ready.set(readiness::gets_ready(&prober, target).fuse()),
             Observation::ConnectionsAt(at) => target = at,
             Observation::Ready | Observation::Exited { .. } | Observation::Killing => {
                 // With its connection, which would keep the backend busy.
@@ -750,7 +792,7 @@ async fn pass_on(
             }
             _ => {}
         }
-        let input = Input::Observed { backend: backend.clone(), observation };
+        let input = Input::Observed { backend: prober.backend.clone(), observation };
         if events.send(Event::Learned(input)).await.is_err() {
             return;
         }
@@ -769,8 +811,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (observe, observations) = mpsc::channel(1);
         let (events, _learned) = mpsc::channel(2);
-        let watched = (listener.local_addr().unwrap(), RunOptions::default());
-        tokio::spawn(pass_on("ba".into(), watched, observations, events));
+        let prober = Prober::new("ba".into(), listener.local_addr().unwrap(), RunOptions::default());
+        tokio::spawn(pass_on(Arc::new(prober), observations, events));
         observe.send(Observation::Started).await.unwrap();
         let (mut question, _) = listener.accept().await.unwrap();
         observe.send(Observation::Ready).await.unwrap();

@@ -6,7 +6,9 @@
 mod admin;
 mod cold_start;
 mod deploy;
+mod failed_visits;
 mod machines;
+mod open_requests;
 mod power_off;
 mod roll;
 mod stale_replica;

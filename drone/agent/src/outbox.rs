@@ -80,7 +80,6 @@ impl Outbox {
     }
 
     /// Whether a report of this backend waits.
-    #[cfg(test)]
     pub fn holds(&self, backend_id: &str) -> bool {
         self.by_backend.contains(backend_id)
     }

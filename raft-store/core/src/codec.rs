@@ -105,6 +105,14 @@ pub const FORMAT_LEVEL_UNSAVED_MOVES: u32 = 5;
 pub const FORMAT_LEVEL_COPY_REQUESTS: u32 = 5;
 /// From this level on, templates can have `egress`, and the state has the addresses of machines and proxies.
 pub const FORMAT_LEVEL_ISOLATION: u32 = 5;
+/// From this level on, a start can have `drain_seconds`.
+pub const FORMAT_LEVEL_DRAIN_TIMEOUT: u32 = 5;
+/// From this level on, controllers relay a command's directory, variables and timeout, and its data in bulk.
+pub const FORMAT_LEVEL_EXEC_OPTIONS: u32 = 5;
+/// From this level on, a start can have `probe_as_visitor`.
+pub const FORMAT_LEVEL_VISITOR_PROBES: u32 = 5;
+/// From this level on, the deletion of a key is remembered, so that drones can archive output by key.
+pub const FORMAT_LEVEL_KEY_OUTPUT: u32 = 5;
 /// The newest format level that this program knows.
 pub const FORMAT_LEVEL_MAX: u32 = 5;
 

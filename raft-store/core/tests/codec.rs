@@ -497,6 +497,9 @@ fn typed_options(out: &mut String) {
     let template = Template { launch: launch(), ..template() };
     let record = TemplateRecord { template, version: 77, first_version: 70, kept_keys: 1 };
     line_at(out, "record", "template-typed", &record, 4);
+    let options = RunOptions { probe_as_visitor: true, ..RunOptions::default() };
+    let [probing, ..] = launching(&Launch::new(json!({"image": "i"}), options));
+    line_at(out, "proposal", "acquire_probing_as_visitor", &plain(probing), 5);
 }
 
 /// The commands that set a field or a variant which came with format 2 of saves.
@@ -737,10 +740,12 @@ fn site_records(out: &mut String) {
     }
     let counts = TemplateCounts { issuer_revocations: 6, ..TemplateCounts::default() };
     line(out, "record", "template-counts-with-issuers", &counts);
-    let closing = KeyRevocation { index: 77, forget_at_ms: 1000, closes_below: 70, issuer: None };
+    let closing =
+        KeyRevocation { index: 77, forget_at_ms: 1000, closes_below: 70, ..KeyRevocation::default() };
     line(out, "record", "key-revocation-closing", &closing);
     let of_issuer = KeyRevocation { issuer: Some("ab12".to_owned()), ..closing };
     line(out, "record", "key-revocation-of-issuer", &of_issuer);
+    line(out, "record", "key-revocation-of-deletion", &KeyRevocation { deleted_at_index: 70, ..closing });
 }
 
 fn machine_commands() -> [(&'static str, Command); 4] {
@@ -881,6 +886,8 @@ fn isolation(out: &mut String) {
         AddressesRecord { controllers: [(3, own.clone())].into(), proxies: [(proxy.clone(), 9)].into() };
     line(out, "record", "addresses", &record);
     let condition = DroneCondition { isolates_backends: true, public_addresses: own.clone(), ..condition() };
+    let draining = Launch::new(json!({}), RunOptions { drain_seconds: Some(0), ..RunOptions::default() });
+    let [drain_timeout, ..] = launching(&draining);
     let put = |egress| {
         use crate::common::templates::{put, template, with_egress};
         put("t", Template { launch: with_egress(&Launch::default(), egress), ..template() })
@@ -890,6 +897,7 @@ fn isolation(out: &mut String) {
         ("isolating_drone", Command::DroneCondition { drone_id: 3, session: "s1".to_owned(), condition }),
         ("no_egress", put("none")),
         ("further_egress", put("10.1.0.0/16:80-90")),
+        ("drain_timeout", drain_timeout),
     ] {
         assert_eq!(command.level(), 5, "{name}");
         line_at(out, "proposal", name, &plain(command), 5);

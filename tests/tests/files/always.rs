@@ -150,7 +150,9 @@ async fn nor_do_they_show_an_unsaved_row_of_a_container() {
 
 #[tokio::test]
 async fn the_last_broadcast_of_a_backend_that_has_ended_arrives_when_it_is_saved() {
-    let service = setup(plan(), None).await.start().await;
+    let mut setup = setup(plan(), None).await;
+    setup.key.config["drain_seconds"] = json!(0);
+    let service = setup.start().await;
     let backend = service.backend().await;
     let mut socket = open_socket(&service).await;
     service.s3.set_fault(Some(Fault::HoldPuts));

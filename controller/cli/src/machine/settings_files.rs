@@ -175,6 +175,8 @@ impl Plan<'_> {
                 ("LISTEN", self.args.proxy_listen.to_string()),
                 ("TLS_CERT", certificate.clone()),
                 ("TLS_KEY", certificate),
+                // A request outwaits the default lease of a dead machine, and the key's next start.
+                ("HOLD_TIMEOUT", "90s".to_owned()),
                 ("METRICS_LISTEN", self.machine.at(PROXY_METRICS_PORT).to_string()),
             ])
     }

@@ -183,7 +183,7 @@ export class Client {
   exec(
     name: string,
     command: readonly string[],
-    options?: InNamespace & { input?: string | Uint8Array; template?: string; tag?: string },
+    options?: InNamespace & ExecOptions & { input?: string | Uint8Array; template?: string; tag?: string },
   ): Promise<ExecOutput>;
   /**
    * Starts a command in a key's running backend, with its user, variables, files and limits. It is never started twice. Without
@@ -192,7 +192,7 @@ export class Client {
   startExec(
     name: string,
     command: readonly string[],
-    options?: InNamespace & { stdin?: boolean; terminal?: { columns: number; rows: number } },
+    options?: InNamespace & ExecOptions & { stdin?: boolean; terminal?: { columns: number; rows: number } },
   ): Promise<Execution>;
 
   /** Returns a key URL that is valid for `ttlMs`, at most 30 days, without starting the key. */
@@ -281,20 +281,29 @@ export interface Lease {
   readonly leftMs: number;
 }
 
+export interface ExecOptions {
+  /** The command's working directory. A relative one starts at the backend's. */
+  cwd?: string;
+  /** Variables that are added to the backend's, or replace them. */
+  env?: Record<string, string>;
+  /** After this long the drone ends the command with its children. */
+  timeoutMs?: number;
+}
+
 /**
  * A command that `startExec` has started. A write and a read may be in flight together, but not two of either. Close it at the end.
- * The command gets SIGHUP if no method is called for 60 s.
+ * The drone closes it if no method is called for 60 s. If it is cut off, reads and writes throw `OutcomeUnknown`.
  */
 export interface Execution {
   /** Waits until the command has got this input. Returns false if it takes no more. If it throws, close the command. */
   write(data: string | Uint8Array, options?: Cancellable): Promise<boolean>;
-  /** Ends the command's input. */
+  /** Ends the command's input. Throws after a write that has failed or was aborted. */
   endInput(options?: Cancellable): Promise<void>;
   /** Changes the size of the command's terminal. */
   resize(columns: number, rows: number, options?: Cancellable): Promise<void>;
   /** Waits for output. The last has `exited`, and comes once the key's files are saved. An aborted read loses nothing. */
   read(options?: Cancellable): Promise<ExecOutput>;
-  /** Sends the command SIGHUP if it still runs. It throws nothing: a drone that is not reached does the same after 60 s. */
+  /** Ends the command and its children if it still runs. It throws nothing: a drone that is not reached does the same after 60 s. */
   close(): Promise<void>;
 }
 
@@ -307,6 +316,8 @@ export interface ExecOutput {
   exitCode?: number;
   /** Set if the exit code is unknown, or the key's files could not be saved afterwards. */
   problem?: string;
+  /** True if it was ended for its `timeoutMs`. The exit code is then 124. */
+  timedOut?: boolean;
 }
 
 /** In the order in which a backend goes through them. */
@@ -589,7 +600,9 @@ export interface SpawnConfig {
   subdomain?: string;
   labels?: Record<string, string>;
   grace_seconds?: number;
+  drain_seconds?: number;
   ready_timeout_seconds?: number;
+  probe_as_visitor?: boolean;
   ready?: "tcp" | "none" | { http: string };
   /** A ready backend is ended when `GET` of the path `http` fails `failures` times in a row. */
   live?: { http: string; every_seconds?: number; failures?: number };
@@ -626,6 +639,8 @@ export interface DockerExecutable {
   resource_limits?: Record<string, unknown>;
   mount?: boolean | string;
   network_name?: string;
+  /** Whether the engine's init runs as process 1, to reap orphans and pass signals on. */
+  init?: boolean;
 }
 
 /** The base of all errors of this package. */

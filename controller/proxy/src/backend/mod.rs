@@ -127,6 +127,11 @@ impl Backend {
 
     pub(crate) fn set_ended(&self) {
         self.ended.cancel();
+        self.set_ending();
+    }
+
+    /// From now on it has no idle connections, which its drone would take for open requests.
+    pub(crate) fn set_ending(&self) {
         self.ending().cancel();
         self.idle.lock().clear();
     }
@@ -164,11 +169,12 @@ impl Backend {
 
     /// Keeps a connection for the next request, if there is a permit for it.
     pub(crate) fn return_connection(&self, connection: Connection, permits: &Arc<Semaphore>) {
-        if connection.sender.is_closed() || self.ended.is_cancelled() {
+        let mut idle = self.idle.lock();
+        if connection.sender.is_closed() || self.ending.lock().is_cancelled() {
             return;
         }
         if let Ok(permit) = permits.clone().try_acquire_owned() {
-            self.idle.lock().push(Idle { connection, since: Instant::now(), _permit: permit });
+            idle.push(Idle { connection, since: Instant::now(), _permit: permit });
         }
     }
 

@@ -297,7 +297,7 @@ impl Routes {
     /// A backend is about to end. Key URLs wait for the next one; its connection tokens have no other.
     pub(crate) fn drain_backend(&mut self, id: &str) {
         if let Some(backend) = self.backends.get(id) {
-            backend.ending().cancel();
+            backend.set_ending();
             self.retain(|token, known| known.route.backend.id != id || Question::parse(token).is_none());
         }
     }

@@ -24,8 +24,8 @@ use holdfast_api::names::check_name;
 use holdfast_api::template_versions::StoredTemplate;
 use holdfast_api::templates::{TEMPLATE_BYTES_MAX, TemplateConfig, TemplateInfo, TemplatePage};
 use holdfast_core::codec::{
-    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_ISOLATION, FORMAT_LEVEL_KEY_SETTINGS,
-    FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES,
+    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_DRAIN_TIMEOUT, FORMAT_LEVEL_ISOLATION,
+    FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_VISITOR_PROBES,
 };
 use holdfast_core::command::Command;
 use holdfast_core::kv::ReadState;
@@ -203,8 +203,14 @@ impl Draft {
         if !template.allowed_origins.is_empty() || template.namespaces.is_some() {
             app.require_level(FORMAT_LEVEL_SITES).await?;
         }
+        if template.launch.options().probe_as_visitor {
+            app.require_level(FORMAT_LEVEL_VISITOR_PROBES).await?;
+        }
         if template.launch.needs_isolation() {
             app.require_level(FORMAT_LEVEL_ISOLATION).await?;
+        }
+        if template.launch.options().drain_seconds.is_some() {
+            app.require_level(FORMAT_LEVEL_DRAIN_TIMEOUT).await?;
         }
         if template.allows_checkpoints {
             app.require_level(FORMAT_LEVEL_CHECKPOINTS).await?;

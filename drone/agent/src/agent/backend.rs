@@ -88,6 +88,11 @@ impl Backend {
         Self { phase, on_disk, guarded_until: i64::MIN, ..Self::default() }
     }
 
+    /// Where its connections are seen: at its port on this machine, unless its runtime has said otherwise.
+    pub(super) fn connections_at(&self) -> Option<ScanTarget> {
+        self.scan_target.or(self.address.map(|address| ScanTarget { pid: None, port: address.port() }))
+    }
+
     /// Whether something of it may be left that this drone has to end or to wait for.
     pub(super) fn is_alive(&self) -> bool {
         !matches!(self.phase, Phase::Over | Phase::Unreported)

@@ -1,5 +1,5 @@
 //! Ends: asked for by controllers, by the lease, by a liveness check, by the drone's own stop. An end that a controller asked for is made
-//! durable before it is acknowledged, and delivered to the guard at once, each time that it is asked for.
+//! durable before it is acknowledged, and after its drain delivered to the guard each time that it is asked for.
 
 use super::{ACTIONS_PER_BACKEND_MAX, Agent, Effect, End, Phase};
 use crate::backend_state::Lifecycle;
@@ -25,6 +25,9 @@ impl Agent {
                 self.acknowledge(action_id);
             }
             return;
+        }
+        if kind == TerminationKind::Soft {
+            self.begin_drain(id, i64::MAX, now);
         }
         let end = End { kind, reason, kill_at: self.grace_until(id, now) };
         if !self.end(id, end, now) {
@@ -74,11 +77,15 @@ impl Agent {
     }
 
     /// A note is durable, or could not be made so. Then it is tried again when the controllers repeat the action.
-    pub(super) fn end_noted(&mut self, id: &str, kind: Option<TerminationKind>) {
+    pub(super) fn end_noted(&mut self, id: &str, kind: Option<TerminationKind>, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         backend.noted.writing = false;
         let Some(kind) = kind else {
             warn!(backend = id, "its end is not durable, so it is not acknowledged before it is carried out");
+            if self.stopping.is_some() {
+                // No controller would repeat this end to the next drone, so the guard must know of it.
+                self.finish_drain(id, now);
+            }
             return;
         };
         backend.noted.durable = backend.noted.durable.max(Some(kind));
@@ -146,6 +153,23 @@ impl Agent {
             desired.deliveries += 1;
             let desired = *desired;
             self.set_desired(id, desired);
+        }
+    }
+
+    /// Begins the drains of a drone that stops. Their ends are noted: after a crash, the next drone would
+    /// otherwise keep backends running that are reported as terminating.
+    pub(super) fn drain_all(&mut self, now: i64) {
+        let ids: Vec<String> = self.in_use().cloned().collect();
+        for id in ids {
+            self.begin_drain(&id, i64::MAX, now);
+            if self.drains.until(&id).is_some() {
+                self.note_end(
+                    &id,
+                    TerminationKind::Soft,
+                    TerminationReason::Swept,
+                    self.grace_until(&id, now),
+                );
+            }
         }
     }
 

@@ -157,6 +157,7 @@ impl Agent {
         self.effects.push(Effect::Release { backend: id.to_owned(), address: backend.address });
         self.keeper.ended(id);
         self.activity.forget(id);
+        self.drains.remove(id);
         self.confirmed(id);
         self.admission.adopted(id, i64::MAX);
         self.timers.set(&id.to_owned(), Some(now.saturating_add_unsigned(EXPIRY_MS_MAX)));
@@ -259,6 +260,7 @@ impl Agent {
         backend.phase = Phase::Watched;
         backend.desired = Some(desired);
         let noted_kill_at = backend.end.map(|end| end.kill_at);
+        let noted_signal_at = noted_kill_at.map(|at| at.saturating_sub(backend.options.grace_ms()));
         let options = backend.options.clone();
         let own_lease = backend.lease;
         info!(backend = id, token, "adopted");
@@ -273,10 +275,13 @@ impl Agent {
         self.guarded(id, deadlines.hard_terminate_at, now);
         // What was noted or asked for, and the guard was not told.
         let news = end.filter(|kind| desired.end.is_none_or(|told| told < *kind));
+        if let (Some(TerminationKind::Soft), Some(latest)) = (news, noted_signal_at) {
+            self.begin_drain(id, latest, now);
+        }
         // The guard may have greeted after the grace that was noted. It has not asked the backend to end yet.
         let kill_at = noted_kill_at.unwrap_or(i64::MIN).max(self.grace_until(id, now));
         self.carry_out(id, Changes { states, end: news }, kill_at, now);
-        if let Some(kind) = end {
+        if let Some(kind) = desired.end {
             self.keeper.ending(id, kind);
         }
     }

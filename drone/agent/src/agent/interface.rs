@@ -7,6 +7,7 @@ use holdfast_api::drone::{ControllerHandshake, MessageFromDrone, MessageToDrone}
 use holdfast_api::http::{Executable, LiveCheck, RunOptions};
 use holdfast_api::{Deadlines, KeyConfig, LeaseConfig, TerminationKind};
 use holdfast_types::guard::Update;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 /// What the agent learns.
@@ -62,6 +63,11 @@ pub enum Input {
     },
     /// Connections were looked at: of which backends with which tokens, and what was seen; nothing if the look failed.
     Connections(Vec<(String, u64, Option<PortActivity>)>),
+    /// [`Effect::PollDraining`] is done.
+    DrainingPolled {
+        /// The backends that were seen to have no connection.
+        quiet: BTreeSet<String>,
+    },
     /// [`Effect::KeepClusterId`] is done.
     ClusterIdKept { durable: bool },
     /// The drone is to stop; the second time, at once.
@@ -155,6 +161,8 @@ pub enum Effect {
         /// Where its connections are seen.
         scan_target: ScanTarget,
     },
+    /// Find out, once, which of these backends have no connection left.
+    PollDraining(Vec<(String, ScanTarget)>),
     /// Make the cluster's id durable.
     KeepClusterId(String),
 }

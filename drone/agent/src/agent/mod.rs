@@ -29,12 +29,16 @@
 //! 4. **`terminated` only when nothing is left**, as its guard or its outcome says, or a [`crate::Proof`] shows.
 //! 5. **The list is complete.** It names every backend of which anything is on the disk and the end is not acknowledged.
 //! 6. **Only the newest session counts.** Nothing is sent to another one and nothing is done that another one asks for.
-//! 7. **An end is never taken back**, only made harder, and is delivered to the guard each time that it is asked for.
+//! 7. **An end is never taken back**, only made harder. Once its drain is over, it is delivered to the guard
+//!    each time that it is asked for.
 //! 8. **Everything is bounded**: see `check`.
 //! 9. **No renewal without a guard.** A key is not renewed after the hard deadline that its guard has acknowledged last: see
 //!    [`Observation::Holds`].
+//! 10. **A planned end waits for open requests**, but not beyond `drain_seconds`, the soft deadline or an
+//!     order to kill: see the module `drains`.
 
 mod backend;
+mod drains;
 mod ends;
 mod found;
 mod guards;
@@ -48,7 +52,7 @@ mod tests;
 pub use interface::{CreateFailure, Effect, Input, Spawn};
 pub use load::Load;
 
-use crate::activity::{PortActivity, ScanTarget, Tracker};
+use crate::activity::{PortActivity, Tracker};
 use crate::admission::Admission;
 use crate::backend_state::{Changes, Desired, Observation};
 use crate::clock::DroneClock;
@@ -56,6 +60,7 @@ use crate::lease::{Duty, LeaseKeeper};
 use crate::outbox::Outbox;
 use crate::tables::{Schedule, Table};
 use backend::{Backend, End, Phase};
+use drains::Drains;
 use holdfast_api::drone::{BackendsDigest, MessageFromDrone, RenewItem, RenewKeysRequest};
 use holdfast_api::http::RunOptions;
 use holdfast_api::lease::{EXPIRY_MS_MAX, KILL_MS_MAX};
@@ -135,6 +140,7 @@ pub struct Agent {
     admission: Admission,
     outbox: Outbox,
     activity: Tracker,
+    drains: Drains,
     backends: Table<String, Backend>,
     /// Of `backends`, which only `add_backend` and `remove_backend` may grow and shrink.
     digest: BackendsDigest,
@@ -181,6 +187,7 @@ impl Agent {
             admission: Admission::new(now),
             outbox: Outbox::default(),
             activity: Tracker::default(),
+            drains: Drains::default(),
             backends: Table::default(),
             digest: BackendsDigest::default(),
             delaying: Table::default(),
@@ -211,6 +218,7 @@ impl Agent {
         // Deadlines first: an answer that waited in the queue past its deadline is too late.
         self.due(now);
         self.take(input, now);
+        self.poll_drains(now);
         self.say(now);
         std::mem::take(&mut self.effects)
     }
@@ -226,7 +234,7 @@ impl Agent {
             // A session that was replaced.
             Input::Message { .. } | Input::Lost { .. } => {}
             Input::Created { backend, result } => self.created(&backend, result, now),
-            Input::EndNoted { backend, kind } => self.end_noted(&backend, kind),
+            Input::EndNoted { backend, kind } => self.end_noted(&backend, kind, now),
             Input::Looked { backend, judged } => self.looked(&backend, judged.map(|judged| *judged), now),
             Input::Greeted { backend, told } => self.greeted(&backend, told, now),
             Input::GuardEnded { backend } => self.guard_ended(backend),
@@ -234,6 +242,7 @@ impl Agent {
             Input::Observed { backend, observation } => self.observed(&backend, observation, now),
             Input::NotLive { backend, problem } => self.not_live(&backend, problem, now),
             Input::Connections(found) => self.connections(found, now),
+            Input::DrainingPolled { quiet } => self.drains_polled(&quiet, now),
             Input::ClusterIdKept { durable } => self.cluster_id_kept(durable, now),
             Input::Stop => self.stop(now),
             Input::Leave => {
@@ -253,6 +262,7 @@ impl Agent {
                 Duty::RenewNow { backend, token } => renewals.push(RenewItem { backend, token }),
                 Duty::SoftTerminate { backend, reason } => {
                     warn!(backend, "its key was not renewed in time: ending it");
+                    self.finish_drain(&backend, now);
                     self.end(&backend, End { kind: TerminationKind::Soft, reason, kill_at: i64::MAX }, now);
                 }
                 Duty::HardTerminate { backend, reason } => {
@@ -264,6 +274,7 @@ impl Agent {
         for keys in renewals.chunks(RENEW_KEYS_MAX) {
             self.send(MessageFromDrone::RenewKeys(RenewKeysRequest { local_time: now, keys: keys.to_vec() }));
         }
+        self.time_out_drains(now);
         while let Some(backend) = self.timers.pop_due(now) {
             self.timer_fired(&backend, now);
         }
@@ -311,7 +322,7 @@ impl Agent {
         let connected =
             [self.outbox.next_wake(), self.activity.next_wake(), self.say_draining_at, self.listing_wake()];
         let connected = connected.into_iter().flatten().filter(|_| self.session.is_some());
-        always.into_iter().flatten().chain(connected).min()
+        always.into_iter().flatten().chain(connected).chain(self.drains.next_wake()).min()
     }
 
     /// Whether the drone was told to stop and everything is ended and reported or has taken too long, or it is to leave.
@@ -410,6 +421,7 @@ impl Agent {
         let kill_at = now.saturating_add(STOP_MS_MAX);
         let leave_at = kill_at.saturating_add(STOP_KILL_MS);
         self.stopping = Some(Stopping { kill_at, leave_at, over_at: None });
+        self.drain_all(now);
         self.end_all(TerminationKind::Soft, TerminationReason::Swept, kill_at, now);
     }
 
@@ -421,7 +433,10 @@ impl Agent {
             backend.latest = Some(state.without_message());
             self.outbox.push(id, state, now, backend.token);
         }
-        if let Some(kind) = changes.end {
+        if let Some(kind) = changes.end
+            && (kind == TerminationKind::Hard || self.drains.until(id).is_none())
+        {
+            self.drains.remove(id);
             self.keeper.ending(id, kind);
             if let Some(desired) = &mut backend.desired {
                 desired.end = Some(kind);
@@ -434,20 +449,16 @@ impl Agent {
         }
     }
 
-    /// The secret that probes of this backend send. That of an adopted backend comes from its record.
-    pub fn proxy_secret(&self, id: &str) -> Option<&str> {
-        self.backends.get(id)?.options.proxy_secret.as_deref()
-    }
-
     /// Whether controllers may have a use for this backend's connections. No backend gets an idle limit after its spawn.
     pub fn may_have_idle_limit(&self, id: &str) -> bool {
         self.backends.get(id).is_none_or(|backend| !backend.options.no_idle_limit)
     }
 
-    /// When the grace of a soft end that begins now is over, in drone time.
+    /// When the grace of a soft end that begins now, or after the backend's drain, is over, in drone time.
     fn grace_until(&self, id: &str, now: i64) -> i64 {
         let options = self.backends.get(id).map(|backend| &backend.options);
-        now.saturating_add(options.map_or_else(|| RunOptions::default().grace_ms(), RunOptions::grace_ms))
+        let from = self.drains.until(id).unwrap_or(now);
+        from.saturating_add(options.map_or_else(|| RunOptions::default().grace_ms(), RunOptions::grace_ms))
     }
 
     fn set_desired(&mut self, id: &str, desired: Desired) {
@@ -514,9 +525,8 @@ impl Agent {
     /// Connections are looked at from the first answer on.
     fn watch_connections(&mut self, id: &str) {
         let Some(backend) = self.backends.get_mut(id) else { return };
-        let (Some(token), Some(address)) = (backend.token, backend.address) else { return };
+        let (Some(token), Some(scan_target)) = (backend.token, backend.connections_at()) else { return };
         backend.connections_watched = true;
-        let scan_target = backend.scan_target.unwrap_or(ScanTarget { pid: None, port: address.port() });
         self.effects.push(Effect::WatchConnections { backend: id.to_owned(), token, scan_target });
     }
 
@@ -546,6 +556,7 @@ impl Agent {
         }
         self.keeper.ended(id);
         self.activity.forget(id);
+        self.drains.remove(id);
         self.timers.set(&id.to_owned(), None);
         self.confirmed(id);
         self.alive -= 1;

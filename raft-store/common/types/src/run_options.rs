@@ -21,6 +21,8 @@ use utoipa::ToSchema;
 const KEY: &str = "run_options";
 /// [`RunOptions::grace_seconds`] if there are none.
 const GRACE_SECONDS_DEFAULT: u32 = 30;
+/// [`RunOptions::drain_seconds`] of a template's backend if there are none.
+const DRAIN_SECONDS_DEFAULT: u32 = 10;
 /// [`RunOptions::ready_timeout_seconds`] if there are none.
 const READY_TIMEOUT_SECONDS_DEFAULT: u32 = 300;
 /// The default of [`LiveCheck::every_seconds`].
@@ -34,6 +36,9 @@ pub struct RunOptions {
     /// Time between SIGTERM and SIGKILL of an end that was asked for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grace_seconds: Option<u32>,
+    /// Longest wait for open requests before that SIGTERM. Older drones ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drain_seconds: Option<u32>,
     /// A backend that is not ready within this time after its start is ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready_timeout_seconds: Option<u32>,
@@ -70,6 +75,26 @@ pub struct RunOptions {
     /// Only drones that isolate their backends get a start that has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress: Option<Egress>,
+    /// Every HTTP probe looks like a visitor's request, and the default readiness check fails on a status
+    /// from 500.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub probe_as_visitor: bool,
+    /// Where visitors reach the backend, as `SCHEME://HOST`, for its probes. Older drones ignore both fields.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub visitor_origins: Vec<String>,
+    /// With it, the drone archives the backend's output. Older drones ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub provenance: Option<Box<Provenance>>,
+}
+
+/// What decides, besides its key, who may read a backend's output once the controllers have forgotten it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
+pub struct Provenance {
+    /// The id of the cluster that has started it.
+    pub cluster_id: String,
+    /// The template that it was started from.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub template: Option<String>,
 }
 
 /// A request on a backend's socket that overrides the operator's limits, and therefore must be allowed.
@@ -165,6 +190,7 @@ impl RunOptions {
     pub fn check(&self) -> Result<(), FieldError> {
         for (field, seconds, max) in [
             ("spawn_config.grace_seconds", self.grace_seconds, GRACE_SECONDS_MAX),
+            ("spawn_config.drain_seconds", self.drain_seconds, GRACE_SECONDS_MAX),
             ("spawn_config.ready_timeout_seconds", self.ready_timeout_seconds, READY_TIMEOUT_SECONDS_MAX),
         ] {
             if let Some(seconds) = seconds.filter(|seconds| *seconds > max) {
@@ -219,6 +245,13 @@ impl RunOptions {
     /// Time between SIGTERM and SIGKILL, in milliseconds.
     pub fn grace_ms(&self) -> i64 {
         i64::from(self.grace_seconds.unwrap_or(GRACE_SECONDS_DEFAULT)) * 1000
+    }
+
+    /// Longest wait for open requests before SIGTERM, in milliseconds. By default only a template's backend
+    /// gets one, since proxies hold the new requests of no other.
+    pub fn drain_ms(&self) -> i64 {
+        let default = if self.started_by.is_some() { DRAIN_SECONDS_DEFAULT } else { 0 };
+        i64::from(self.drain_seconds.unwrap_or(default)) * 1000
     }
 
     /// How long the backend may take to get ready.

@@ -4,8 +4,9 @@
 //! knows that layout. A value keeps the layout in which it was proposed, so its bytes do not depend on the replica that writes them.
 
 use crate::codec::{
-    FORMAT_LEVEL_FIRST, FORMAT_LEVEL_ISOLATION, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_PAGED_SAVES,
-    FORMAT_LEVEL_TYPED_OPTIONS,
+    FORMAT_LEVEL_DRAIN_TIMEOUT, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_ISOLATION, FORMAT_LEVEL_KEY_OUTPUT,
+    FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_TYPED_OPTIONS,
+    FORMAT_LEVEL_VISITOR_PROBES,
 };
 use crate::extensible::{Extensible, extensible};
 use bincode::de::Decoder;
@@ -36,6 +37,10 @@ extensible!(RunOptions {
     no_idle_limit: FORMAT_LEVEL_TYPED_OPTIONS,
     key_env: FORMAT_LEVEL_KEY_SETTINGS,
     egress: FORMAT_LEVEL_ISOLATION,
+    drain_seconds: FORMAT_LEVEL_DRAIN_TIMEOUT,
+    probe_as_visitor: FORMAT_LEVEL_VISITOR_PROBES,
+    visitor_origins: FORMAT_LEVEL_VISITOR_PROBES,
+    provenance: FORMAT_LEVEL_KEY_OUTPUT,
 });
 
 /// The typed layout begins with this string, in the place of the earlier layout's JSON, which is never empty.

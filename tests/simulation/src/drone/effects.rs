@@ -97,6 +97,13 @@ impl World {
                 }
             }
             Effect::WatchConnections { .. } => {}
+            Effect::PollDraining(backends) => {
+                // Simulated backends have no connections.
+                let quiet = backends.into_iter().map(|(id, _)| id).collect();
+                self.after(MS, move |world| {
+                    world.drone_learns(machine, start, Input::DrainingPolled { quiet })
+                });
+            }
             Effect::KeepClusterId(id) => self.after(disk_ns, move |world| {
                 let it = &mut world.machines[machine];
                 let durable = !it.is_full;

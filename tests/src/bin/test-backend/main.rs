@@ -7,7 +7,7 @@
 //! | `HOST`, `PORT`, `SESSION_BACKEND_…` | set by the drone |
 //! | `JOURNAL` | file of the journal |
 //! | `LOCKDIR`, `LOCK_NAME` | directory and name of the file that it locks while it runs; by default the key's name |
-//! | `REQUESTS` | file to which it appends each request's path. It then never responds to `/hang`, and exits on `/crash` |
+//! | `REQUESTS` | file to which it appends each request's path. It then never responds to `/hang`, responds to `/held` once the file is removed, and exits on `/crash` |
 //! | `BROKER_DIR` | directory of the socket through which an isolated backend opens these files |
 //! | `OUTPUT` | a line that it writes to standard output at its start |
 //! | `START_DELAY_MS` | time before it listens |
@@ -141,9 +141,14 @@ fn answer(stream: &TcpStream, instance: &str) -> std::io::Result<()> {
         sleep(EVENT_DELAY);
     }
     if let (Ok(file), Some(path)) = (std::env::var("REQUESTS"), head.split(' ').nth(1)) {
-        open_shared(file)?.write_all(format!("{path}\n").as_bytes())?;
+        open_shared(&file)?.write_all(format!("{path}\n").as_bytes())?;
         match path {
             "/hang" => sleep(Duration::MAX),
+            "/held" => {
+                while Path::new(&file).exists() {
+                    sleep(Duration::from_millis(100));
+                }
+            }
             "/crash" => exit(1),
             _ => {}
         }

@@ -185,6 +185,7 @@ class DockerExecutable(TypedDict, total=False):
     resource_limits: dict[str, Any]
     mount: Any
     network_name: str
+    init: bool
 
 
 class LiveCheck(TypedDict, total=False):
@@ -208,7 +209,9 @@ class SpawnConfig(TypedDict, total=False):
     subdomain: str
     labels: dict[str, str]
     grace_seconds: int
+    drain_seconds: int
     ready_timeout_seconds: int
+    probe_as_visitor: bool
     #: The longest time for which a dead machine blocks the key: at least 6,000, by default the expiry of the cluster.
     ttl_ms: int
     ready: Literal["tcp", "none"] | dict[Literal["http"], str]

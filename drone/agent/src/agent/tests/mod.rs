@@ -2,6 +2,7 @@
 //! restarts it, and a measurement of the work per input.
 
 mod awake;
+mod drains;
 mod guards;
 mod liveness;
 mod property;
@@ -41,6 +42,7 @@ pub(super) fn handshake(cluster: &str) -> ControllerHandshake {
         files: false,
         alarms: false,
         closes: false,
+        undelivered: false,
         addresses: false,
     }
 }
@@ -93,6 +95,7 @@ impl Agent {
         for (id, backend) in self.backends.iter() {
             let watched = matches!(backend.phase, Phase::Watched);
             assert_eq!(backend.desired.is_some(), watched, "{id}: a desire exactly while it is watched");
+            assert!(watched || self.drains.until(id).is_none(), "{id} drains and is not watched");
             let known = !matches!(backend.phase, Phase::Connecting | Phase::Watched);
             assert!(known || backend.lifecycle.is_some() && backend.token.is_some(), "{id}");
             if let Some(key) = &backend.delays {
@@ -110,7 +113,8 @@ impl Agent {
             assert!(backend.spawn_acks.len() <= ACTIONS_PER_BACKEND_MAX, "{id}");
             // A desired end is at least as hard as what is known to be asked for.
             if let (Some(desired), Some(lifecycle)) = (&backend.desired, &backend.lifecycle) {
-                assert_eq!(desired.end, lifecycle.end_kind(), "{id}: the guard gets every end");
+                let delayed = self.drains.until(id).map(|_| TerminationKind::Soft);
+                assert_eq!(desired.end.xor(delayed), lifecycle.end_kind(), "{id}: the guard gets every end");
             }
         }
         for (key, ids) in self.delaying.iter() {

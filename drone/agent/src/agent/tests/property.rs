@@ -14,6 +14,8 @@ enum Op {
     HappenAll,
     Deliver { n: u8 },
     Exit { n: u8 },
+    Request { n: u8 },
+    Response { n: u8 },
     NotLive { n: u8 },
     GuardKilled { n: u8 },
     Stuck { n: u8, stuck: bool },
@@ -40,6 +42,8 @@ fn op() -> impl Strategy<Value = Op> {
         3 => Just(Op::HappenAll),
         5 => n.clone().prop_map(|n| Op::Deliver { n }),
         2 => n.clone().prop_map(|n| Op::Exit { n }),
+        4 => n.clone().prop_map(|n| Op::Request { n }),
+        2 => n.clone().prop_map(|n| Op::Response { n }),
         2 => n.clone().prop_map(|n| Op::NotLive { n }),
         1 => n.clone().prop_map(|n| Op::GuardKilled { n }),
         2 => (n.clone(), any::<bool>()).prop_map(|(n, stuck)| Op::Stuck { n, stuck }),
@@ -74,6 +78,8 @@ fn apply(world: &mut World, op: Op) {
             }
         }
         Op::Deliver { n } => world.deliver(&name(n)),
+        Op::Request { n } => world.gets_request(&name(n)),
+        Op::Response { n } => world.finishes_request(&name(n)),
         Op::Exit { n } => world.exits(&name(n)),
         Op::NotLive { n } => world.not_live(&name(n)),
         Op::GuardKilled { n } => world.dies(&name(n), Vec::new(), false),
@@ -99,7 +105,7 @@ fn apply(world: &mut World, op: Op) {
                 dir.damaged = true;
             }
         }
-        Op::Stop => world.step(Input::Stop),
+        Op::Stop => world.stop(),
     }
 }
 
@@ -107,8 +113,11 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1_500, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_invariants_hold_over_crashes_and_acknowledged_ends_happen(ops in prop::collection::vec(op(), 1..120)) {
-        let mut world = World::new();
+    fn the_invariants_hold_over_crashes_and_acknowledged_ends_happen(
+        ops in prop::collection::vec(op(), 1..120),
+        is_serving in any::<bool>(),
+    ) {
+        let mut world = if is_serving { World::serving() } else { World::new() };
         world.connect("c-1");
         for op in ops {
             apply(&mut world, op);

@@ -5,8 +5,14 @@
 
 use super::*;
 use holdfast_api::drone::{RenewKeysResponse, RenewRefusal, RenewedKey};
+use holdfast_types::StartCause;
 use holdfast_types::guard::{EndNow, Report};
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+
+/// The default `drain_seconds` of a template, in milliseconds.
+pub(super) const DRAIN_MS: i64 = 10_000;
+/// The key whose backends are from a template.
+const TEMPLATE_KEY: &str = "key-0";
 
 /// What is durable of a backend.
 #[derive(Debug, Default, Clone)]
@@ -86,6 +92,12 @@ pub(super) struct World {
     pub(super) acknowledged: BTreeSet<String>,
     events_of: HashMap<i64, (String, bool)>,
     pub(super) harder: HashMap<String, TerminationKind>,
+    /// Backends that have an open request.
+    pub(super) busy: BTreeSet<String>,
+    /// When the drains must be over that this process was asked for.
+    drain_timeouts: BTreeMap<String, i64>,
+    /// Of those backends, the ones whose request has been open since before their drain.
+    protected: BTreeSet<String>,
 }
 
 impl World {
@@ -122,6 +134,9 @@ impl World {
             acknowledged: BTreeSet::new(),
             events_of: HashMap::new(),
             harder: HashMap::new(),
+            busy: BTreeSet::new(),
+            drain_timeouts: BTreeMap::new(),
+            protected: BTreeSet::new(),
         }
     }
 
@@ -140,9 +155,41 @@ impl World {
 
     /// A step of the agent, after which everything is checked.
     pub(super) fn step(&mut self, input: Input) {
+        if let Input::EndNoted { backend, kind: None } = &input
+            && self.agent.stopping.is_some()
+        {
+            self.protected.remove(backend);
+        }
         let effects = self.agent.step(input, self.now);
         self.take(effects);
         self.agent.check();
+        self.check_drains();
+    }
+
+    /// Invariant 10.
+    fn check_drains(&self) {
+        for (id, timeout) in self.drain_timeouts.iter().filter(|(id, _)| self.runs(id)) {
+            let Some(desired) = self.agent.backends.get(id).and_then(|backend| backend.desired) else {
+                continue;
+            };
+            if self.now >= desired.deadlines.soft_terminate_at.min(*timeout) {
+                assert!(desired.end.is_some(), "{id} drains for too long");
+            } else if self.protected.contains(id) {
+                assert_ne!(desired.end, Some(TerminationKind::Soft), "{id} is signalled under a request");
+            }
+        }
+    }
+
+    /// A backend is about to be asked for a soft end.
+    fn expect_drain(&mut self, id: &str) {
+        let Some(backend) = self.agent.backends.get(id) else { return };
+        if backend.options.started_by.is_some() && backend.desired.is_some_and(|desired| desired.ready) {
+            self.drain_timeouts.entry(id.to_owned()).or_insert(self.now + DRAIN_MS);
+            let is_first = backend.lifecycle.as_ref().is_some_and(|life| life.end_kind().is_none());
+            if is_first && self.busy.contains(id) {
+                self.protected.insert(id.to_owned());
+            }
+        }
     }
 
     fn take(&mut self, effects: Vec<Effect>) {
@@ -266,6 +313,26 @@ impl World {
 
     // What happens in this world.
 
+    /// A running backend becomes ready, and begins to work on a request.
+    pub(super) fn gets_request(&mut self, backend: &str) {
+        if let Some(guard) = self.guards.get_mut(backend).filter(|guard| guard.connected) {
+            guard.reports.push(Report::Ready);
+            self.busy.insert(backend.to_owned());
+            self.will_be_observed(backend, vec![Observation::Ready]);
+        }
+    }
+
+    pub(super) fn finishes_request(&mut self, backend: &str) {
+        self.busy.remove(backend);
+        self.protected.remove(backend);
+    }
+
+    pub(super) fn stop(&mut self) {
+        let running: Vec<String> = self.guards.keys().cloned().collect();
+        running.iter().for_each(|backend| self.expect_drain(backend));
+        self.step(Input::Stop);
+    }
+
     pub(super) fn connect(&mut self, cluster: &str) {
         self.sessions += 1;
         self.session = Some(self.sessions);
@@ -304,7 +371,11 @@ impl World {
             1 => Some(stale.as_str()),
             _ => Some(self.incarnation.as_str()),
         };
-        let made = (spawn_action(key, 7, self.now - age_ms, incarnation), format!("spawn-{backend}"));
+        let mut made = (spawn_action(key, 7, self.now - age_ms, incarnation), format!("spawn-{backend}"));
+        if let (Action::Spawn { executable, .. }, TEMPLATE_KEY) = (&mut made.0, key) {
+            let options = RunOptions { started_by: Some(StartCause::Unknown), ..RunOptions::default() };
+            *executable = options.with(executable.take());
+        }
         let is_lost = self.listed
             && !self.named.contains(backend)
             && !self.delivered.contains(backend)
@@ -335,11 +406,18 @@ impl World {
             guard.wanted = None;
         }
         let moving = !self.agent.takes_actions();
+        if kind == TerminationKind::Soft && !moving {
+            self.expect_drain(backend);
+        }
         self.step(action(session, &action_id, backend, terminate_action(kind)));
         // Invariant 7: delivered each time.
         if let Some(guard) = self.guards.get(backend).filter(|_| watched && !moving) {
             let told = guard.wanted.and_then(|desired| desired.end);
-            assert!(told >= Some(kind), "{backend}: a terminate is not delivered: {told:?}");
+            let drains = kind == TerminationKind::Soft
+                && self.drain_timeouts.contains_key(backend)
+                && !self.harder.contains_key(backend)
+                && guard.end.is_none();
+            assert!(drains || told >= Some(kind), "{backend}: a terminate is not delivered: {told:?}");
         }
     }
 
@@ -506,6 +584,8 @@ impl World {
         self.events.clear();
         self.events_of.clear();
         self.harder.clear();
+        self.drain_timeouts.clear();
+        self.protected.clear();
         self.starts += 1;
         self.incarnation = format!("in-{}", self.starts);
         let found = self.disk.keys().cloned().collect();

@@ -39,6 +39,7 @@ impl World {
                     boot_id: self.boot_id(),
                     key: spawn.key.clone(),
                     token: spawn.token,
+                    options: spawn.options.clone(),
                     address: address(n),
                     soft_boot_ms: spawn.deadlines.soft_terminate_at,
                     hard_boot_ms: spawn.deadlines.hard_terminate_at,
@@ -106,6 +107,7 @@ impl World {
                         soft_boot_ms: guard.soft_at,
                         hard_boot_ms: guard.hard_at,
                         end: guard.end,
+                        ready: guard.reports.contains(&Report::Ready),
                         ..Update::default()
                     };
                     Some(Input::Greeted { backend: backend.clone(), told })
@@ -125,6 +127,12 @@ impl World {
                     |io| !matches!(io, Io::Effect(Effect::Connect { backend: id, .. }) if *id == backend),
                 );
                 Some(Input::LeftEnded { backend, left })
+            }
+            Effect::PollDraining(backends) => {
+                let ids = backends.into_iter().map(|(id, _)| id);
+                Some(Input::DrainingPolled {
+                    quiet: ids.filter(|id| ok && !self.busy.contains(id)).collect(),
+                })
             }
             Effect::KeepClusterId(_) => Some(Input::ClusterIdKept { durable: ok }),
             _ => None,

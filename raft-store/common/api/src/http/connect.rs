@@ -166,6 +166,11 @@ pub struct SpawnConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::GraceSeconds>)]
     pub grace_seconds: Option<u32>,
+    /// Ours: how long a requested termination waits for open connections before SIGTERM; by default 10 in
+    /// a template, and otherwise 0. Drones of version 0.5 do not wait. Needs format level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<schemas::GraceSeconds>)]
+    pub drain_seconds: Option<u32>,
     /// Ours: a backend that is not ready within this time after starting is terminated; by default 300.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::ReadySeconds>)]
@@ -181,6 +186,11 @@ pub struct SpawnConfig {
     /// Ours: a ready backend that fails this check is terminated. Drones of version 0.2 ignore it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub live: Option<LiveCheck>,
+    /// Ours: HTTP probes have a host name of the key and the proxy's headers, and without `ready` the backend
+    /// is ready once `GET /` returns a status below 500. Drones of version 0.5 ignore it. Needs format level
+    /// 5.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub probe_as_visitor: bool,
     /// Ours: gives the key a directory that follows it from drone to drone. Not together with `executable.mount`. Needs format level 3.
     #[serde(
         default,
@@ -214,10 +224,12 @@ impl SpawnConfig {
         with_subdomain(subdomain: impl Into<String>) = Some(subdomain.into());
         with_labels(labels: Labels) = labels;
         with_grace_seconds(grace_seconds: u32) = Some(grace_seconds);
+        with_drain_seconds(drain_seconds: u32) = Some(drain_seconds);
         with_ready_timeout_seconds(ready_timeout_seconds: u32) = Some(ready_timeout_seconds);
         with_ready(ready: ReadyCheck) = Some(ready);
         with_ttl_ms(ttl_ms: u64) = Some(ttl_ms);
         with_live(live: LiveCheck) = Some(live);
+        with_probe_as_visitor(probe_as_visitor: bool) = probe_as_visitor;
         with_files(files: FilesConfig) = Some(files);
         with_allow(allow: impl IntoIterator<Item = Permission>) = allow.into_iter().collect();
     }
@@ -230,9 +242,11 @@ impl SpawnConfig {
     pub fn run_options(&self) -> RunOptions {
         RunOptions {
             grace_seconds: self.grace_seconds,
+            drain_seconds: self.drain_seconds,
             ready_timeout_seconds: self.ready_timeout_seconds,
             ready: self.ready.clone(),
             live: self.live.clone(),
+            probe_as_visitor: self.probe_as_visitor,
             files: self.files.clone(),
             allow: self.allow.clone(),
             egress: self.egress.clone(),

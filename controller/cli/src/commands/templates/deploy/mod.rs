@@ -72,9 +72,10 @@ pub(crate) async fn run(client: &Client, args: DeployArgs, out: &Out) -> Result<
         }
         history => history?,
     };
-    // The default timeout covers only the default grace period and ready timeout.
+    // The default timeout covers only the default drain, grace period and ready timeout.
     let spawn = TemplateConfig::of_shown(&config).spawn;
-    let restart_seconds = spawn.grace_seconds.unwrap_or(0) + spawn.ready_timeout_seconds.unwrap_or(0);
+    let restart_seconds: u32 =
+        [spawn.drain_seconds, spawn.grace_seconds, spawn.ready_timeout_seconds].into_iter().flatten().sum();
     let restarter =
         Restarter::new(client, &name, timeout.timeout_ms.max(u64::from(restart_seconds) * 1000), out);
     let pending = history.trial.clone().filter(|trial| *history.spawn_config(trial.version) == config);
