@@ -23,7 +23,8 @@ TIMEOUT_S = 30
 PAUSE_S = 0.05
 
 
-def post(connection: ssl.SSLSocket, url: SplitResult, note: str) -> None:
+def post(connection: ssl.SSLSocket, url: SplitResult, note: str) -> bool:
+    """Returns whether the connection can take another request."""
     head = f"POST {url.path}?{url.query} HTTP/1.1\r\nHost: {url.netloc}\r\nContent-Length: {len(note)}\r\n\r\n"
     connection.sendall((head + note).encode())
     with HTTPResponse(connection) as response:
@@ -31,6 +32,7 @@ def post(connection: ssl.SSLSocket, url: SplitResult, note: str) -> None:
         body = response.read()
         if response.status != 200:
             raise HTTPException(f"{response.status} {body[:200]!r}")
+        return not response.will_close
 
 
 def write(writer: int, url: SplitResult, tls: ssl.SSLContext, proxies: Path) -> None:
@@ -43,9 +45,10 @@ def write(writer: int, url: SplitResult, tls: ssl.SSLContext, proxies: Path) -> 
         proxy = choose_proxy()
         try:
             with tls.wrap_socket(socket.create_connection((proxy, 443), TIMEOUT_S), server_hostname=url.hostname) as connection:
-                while proxy == choose_proxy():
+                is_open = True
+                while is_open and proxy == choose_proxy():
                     note = f"{writer}-{next(numbers)}"
-                    post(connection, url, note)
+                    is_open = post(connection, url, note)
                     # One system call, so that the lines of the threads do not mix.
                     os.write(1, f"{note}\n".encode())
                     time.sleep(PAUSE_S)
