@@ -18,6 +18,8 @@ mod database;
 mod deploys;
 mod exclude;
 mod exec;
+mod exec_callers;
+mod exec_runtimes;
 mod image;
 pub(crate) mod key;
 mod large;

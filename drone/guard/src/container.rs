@@ -24,6 +24,7 @@
 //!    engine has said that it runs and nothing of it was ever seen here, that the engine has removed it.
 
 use crate::clock::{BootTimer, boot_ms};
+use crate::commands::Commands;
 use crate::container_processes::{self, Init};
 use crate::deadline::SharedDeadline;
 use crate::drone_link::{Input, report};
@@ -32,6 +33,7 @@ use crate::freezer::Freezer;
 use crate::hunt::{Hunt, Remains};
 use crate::log::log_line;
 use crate::precedence;
+use crate::processes;
 use crate::stop::StopSocket;
 use crate::timeline::{Timeline, TimelineStep};
 use crate::watchdog::{self, WATCHDOG_NAME};
@@ -70,6 +72,7 @@ pub(super) fn guard(
     let watchdog = watchdog::start(WATCHDOG_NAME, &deadline, || watchdog::end_container(&target));
     // Everything is forked.
     holdfast_logging::allow_thread();
+    let mut commands = Commands::bind(&arm);
     let mut guard = ContainerGuard {
         remains: Remains::new(&target.id, Some(target.permit.clone()), false),
         target,
@@ -110,8 +113,11 @@ pub(super) fn guard(
             report(&Report::Gone);
             return Ok(());
         }
+        if let Some(commands) = &mut commands {
+            commands.serve(None);
+        }
         timer.arm(Some(guard.next_wake(boot_ms())))?;
-        guard.wait(input, &timer)?;
+        guard.wait(input, &timer, commands.as_ref())?;
     }
 }
 
@@ -318,7 +324,10 @@ impl ContainerGuard {
                 if let Err(e) = container_processes::term_all_but(init, &self.target.id) {
                     log_line(&format!("cannot look for all processes that are to end: {e}"));
                 }
-                if let Err(e) = init.signal(libc::SIGTERM) {
+                // The engine's init would pass on a second SIGTERM, which makes many programs skip their
+                // clean-up. Signal 0 only checks that this process was allowed to send the first.
+                let passes_on = processes::has_name(init.pid, c"docker-init").unwrap_or(false);
+                if let Err(e) = init.signal(if passes_on { 0 } else { libc::SIGTERM }) {
                     log_line(&format!("SIGTERM is left to the engine: {e}"));
                     self.term_by_engine = true;
                     self.ask_at = i64::MIN;
@@ -519,12 +528,13 @@ impl ContainerGuard {
     }
 
     /// Waits for the drone, the engine, the end of the container or the timer.
-    fn wait(&mut self, input: &mut Input, timer: &BootTimer) -> io::Result<()> {
+    fn wait(&mut self, input: &mut Input, timer: &BootTimer, commands: Option<&Commands>) -> io::Result<()> {
         let nothing = (-1, 0);
         let starting = if let Phase::Starting { call, .. } = &self.phase { call.interest() } else { nothing };
         let asked = self.asked.as_ref().map_or(nothing, |asked| asked.call.interest());
         let init = if let Phase::Running(init) = &self.phase { init.handle.as_raw_fd() } else { -1 };
-        timer.wait([(input.poll_fd(), libc::POLLIN), (init, libc::POLLIN), starting, asked], -1)?;
+        let commands = commands.map_or(nothing, |commands| (commands.poll_fd(), libc::POLLIN));
+        timer.wait([(input.poll_fd(), libc::POLLIN), (init, libc::POLLIN), starting, asked, commands], -1)?;
         // The clock first: an answer that came too late does not count.
         self.hold_deadline(input);
         self.hear();

@@ -147,7 +147,7 @@ impl Lines {
     }
 
     /// Adds what was read; an error if that is no line.
-    fn add(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn add(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.bytes.extend_from_slice(bytes);
         if self.bytes.len() > LINE_BYTES_MAX {
             return Err(io::Error::other("a line from the drone is too long"));
@@ -394,7 +394,7 @@ pub(crate) fn peer_credentials(stream: &UnixStream) -> io::Result<(i32, u32)> {
 }
 
 /// Reads what is there; whether more may come.
-pub(crate) fn read_all(stream: &mut UnixStream, lines: &mut Lines) -> bool {
+fn read_all(stream: &mut UnixStream, lines: &mut Lines) -> bool {
     let mut chunk = [0u8; CHUNK_BYTES];
     loop {
         match stream.read(&mut chunk) {

@@ -75,7 +75,10 @@ mod watchdog;
 
 pub use clock::{BootTimer, boot_ms};
 pub use command_cgroup::ControlGroup;
-pub use commands::{COMMAND_SOCKET, CommandReport, CommandRequest, TERM};
+pub use commands::{
+    COMMAND_SOCKET, CommandOrder, CommandReport, CommandRequest, EngineExec, Supervision, TERM,
+    send_with_descriptors, supervise_without_guard,
+};
 pub use drone_link::{OUTCOME, SOCKET, path_in, socket_path};
 pub use engine::parse as parse_engine_answer;
 pub use holdfast_types::guard::{EndNow, OUTCOME_VERSION, OutcomeHead, Report, Update};

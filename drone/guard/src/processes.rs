@@ -111,7 +111,7 @@ fn parse_stat(pid: i32, stat: &[u8]) -> Option<Process> {
 }
 
 /// A field of `/proc/PID/stat` behind the name, numbered as in proc(5), where the state is the third.
-pub(crate) fn stat_field(stat: &[u8], field: usize) -> Option<&str> {
+pub fn stat_field(stat: &[u8], field: usize) -> Option<&str> {
     let name_end = stat.iter().rposition(|byte| *byte == b')')?;
     std::str::from_utf8(stat.get(name_end + 1..)?).ok()?.split_ascii_whitespace().nth(field - 3)
 }

@@ -22,7 +22,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::sync::OnceLock;
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The longest stop, from the moment at which the guard begins it.
@@ -62,9 +62,16 @@ impl StopSocket {
     }
 }
 
+/// Held by whichever thread is stopping processes, so that no other thread continues them.
+pub(crate) fn exclude_stops() -> MutexGuard<'static, ()> {
+    static STOPPING: Mutex<()> = Mutex::new(());
+    STOPPING.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 fn stop_for(mut drone: UnixStream, freezer: &Freezer) -> io::Result<()> {
     check_peer(&drone)?;
     let wants_mapped = drone.peer_addr()?.is_unnamed();
+    let _stopping = exclude_stops();
     // It never blocks while the backend is stopped, but for the one read with a timeout.
     drone.set_nonblocking(true)?;
     drone.write_all(&line(freezer)?)?;

@@ -8,7 +8,7 @@ use tokio::io::AsyncWrite;
 use tokio::sync::{mpsc, watch};
 
 /// Most bytes in one [`OutputPiece`].
-pub(crate) const PIECE_BYTES_MAX: usize = 16 * 1024;
+pub(crate) const PIECE_BYTES_MAX: usize = 64 * 1024;
 
 #[derive(Debug)]
 pub enum OutputPiece {
@@ -24,8 +24,16 @@ pub struct CommandStreams {
 }
 
 pub struct RunningCommand {
-    /// Shutting it down and dropping it ends the input.
+    /// Only a shutdown ends the input. The command does not notice if this is dropped.
     pub input: Pin<Box<dyn AsyncWrite + Send>>,
-    /// Serves the streams until the command has exited, and returns its code. If it is dropped before, the command gets SIGHUP.
+    /// Serves the streams until the command has exited, and returns its code. If it is dropped before, the
+    /// command and its children are ended, except for those under `nohup`.
     pub exit: BoxFuture<'static, io::Result<i32>>,
+    /// Ends the command and all its children. `exit` completes once they are gone.
+    pub kill: Box<dyn FnOnce() + Send + Sync>,
+}
+
+/// Marks an error after which the command has certainly not run.
+pub(super) fn not_started(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
+    io::Error::new(io::ErrorKind::NotFound, cause)
 }

@@ -1,6 +1,7 @@
 //! What can run a backend. One trait, two implementations: processes of this machine, and containers of its engine.
 
 pub mod command;
+mod command_link;
 pub mod docker;
 mod evidence;
 mod guard_process;
@@ -13,6 +14,7 @@ pub mod process;
 mod proof;
 pub(crate) mod start_turn;
 pub mod supervised;
+mod terminal;
 pub(crate) mod watcher;
 
 use crate::adopt::Link;

@@ -17,11 +17,15 @@ fn shell(script: &str, arguments: &[&str]) -> Output {
 
 impl Image {
     pub fn import() -> Option<Self> {
-        Self::with_programs("")
+        Self::build("", r#"ENTRYPOINT ["/backend"]"#, "/")
     }
 
-    /// It also has these programs of the machine, whose names are separated by spaces.
-    pub fn with_programs(programs: &str) -> Option<Self> {
+    /// An image that only sleeps. It has these programs of the machine, whose names are separated by spaces.
+    pub fn workspace(programs: &str) -> Option<Self> {
+        Self::build(programs, r#"CMD ["sleep", "infinity"]"#, "/data")
+    }
+
+    fn build(programs: &str, start: &str, working_dir: &str) -> Option<Self> {
         if lacks_root() {
             return None;
         }
@@ -41,13 +45,15 @@ impl Image {
                 cp --parents --dereference $(ldd "$file" | grep -o '/[^ ]*') .
             done
             chmod -R a+rX .
-            tar -c . | docker import --change 'ENTRYPOINT ["/backend"]' --change "USER $3:$3" - "$4:test""#;
+            tar -c . | docker import --change "$6" --change "WORKDIR $7" --change "USER $3:$3" - "$4:test""#;
         let arguments = [
             root.path().to_str().unwrap(),
             program.to_str().unwrap(),
             &IMAGE_UID.to_string(),
             &image.0,
             programs,
+            start,
+            working_dir,
         ];
         let imported = shell(script, &arguments);
         assert!(imported.status.success(), "{imported:?}");

@@ -3,7 +3,7 @@
 use super::engine::{ENGINE_MAX, Engine, is_not_found};
 use super::fields::{ContainerFields, Limits, PullPolicy};
 use super::labels::Owner;
-use super::{DockerConfig, isolated, macvlan, network};
+use super::{DockerConfig, init, isolated, macvlan, network};
 use crate::backend_socket::{ENV_SOCKET, SOCKET_NAME};
 use crate::isolation::{Attached, Isolation};
 use crate::runtime::{BackendSpec, own_ip, permit};
@@ -234,6 +234,12 @@ pub(super) async fn container(
         host_ip: Some(own_ip(spec.address.ip()).to_string()),
         host_port: Some(spec.address.port().to_string()),
     };
+    let init = match fields.init {
+        None => ask("inspect the image", ENGINE_MAX, init::is_needed(docker, &fields.image))
+            .await?
+            .then_some(true),
+        chosen => chosen,
+    };
     let mut body = ContainerCreateBody {
         image: Some(fields.image.clone()),
         hostname: spec.files.as_ref().map(|_| FILES_HOST_NAME.to_owned()),
@@ -243,6 +249,7 @@ pub(super) async fn container(
         host_config: Some(HostConfig {
             port_bindings: Some(HashMap::from([(port, Some(vec![binding]))])),
             mounts: Some(mounts),
+            init,
             devices: Some(vec![permit::device(dir)]),
             network_mode: fields.network.clone(),
             // Only its guard starts it, and only once.

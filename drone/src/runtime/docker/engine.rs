@@ -6,7 +6,7 @@ use bollard::errors::Error as EngineError;
 use bollard::models::SystemVersion;
 use bollard::{API_DEFAULT_VERSION, BollardRequest, Docker};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -40,6 +40,10 @@ impl Engine {
     /// An engine that was not reached yet.
     pub(super) fn new(socket: PathBuf) -> Self {
         Self { socket, access: Arc::default() }
+    }
+
+    pub(super) fn socket(&self) -> &Path {
+        &self.socket
     }
 
     /// The client, if the engine was reached.

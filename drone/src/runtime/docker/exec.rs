@@ -1,34 +1,35 @@
-//! A command in a container. The engine puts it into the container's namespaces and cgroup, where the guard stops and kills it with
-//! the rest.
+//! A command in a container. The engine puts it into the container's namespaces and cgroup, and the guard
+//! supervises it there.
 
 use super::engine::Engine;
-use crate::runtime::command::{CommandStreams, OutputPiece, PIECE_BYTES_MAX, RunningCommand};
+use super::exec_stream::ExecStream;
+use crate::adopt::AdoptedProcess;
+use crate::data_dir::BackendsDir;
+use crate::runtime::command::{CommandStreams, RunningCommand, not_started};
+use crate::runtime::command_link::{CommandLink, not_killed};
+use crate::runtime::terminal;
 use bollard::Docker;
-use bollard::container::LogOutput;
-use bollard::exec::{CreateExecOptions, ResizeExecOptions, StartExecOptions, StartExecResults};
+use bollard::exec::{CreateExecOptions, ResizeExecOptions};
 use bollard::models::ExecInspectResponse;
-use futures::StreamExt;
 use holdfast_api::exec::{ExecRequest, TerminalSize};
-use holdfast_guard::TERM;
-use holdfast_guard::container_processes::Init;
+use holdfast_guard::{CommandReport, EngineExec, Supervision, TERM, supervise_without_guard};
 use std::convert::Infallible;
 use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::path::Path;
 use std::time::Duration;
+use tokio::net::UnixStream;
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 use tokio::time::sleep;
+use tracing::debug;
 
 /// The engine announces neither the start of the process nor its exit, so both are polled.
 const START_POLL: Duration = Duration::from_millis(10);
 const EXIT_POLL_MAX: Duration = Duration::from_secs(1);
-
-/// Sends SIGHUP when it is dropped. The engine has no request for that.
-struct HangUp(Option<Init>);
-
-impl Drop for HangUp {
-    fn drop(&mut self) {
-        let _ = self.0.as_ref().map(|process| process.signal(libc::SIGHUP));
-    }
-}
+/// The engine always watches a terminal's input for keys that detach it, and holds the first of them back
+/// until the next arrives. These replace Ctrl-P, Ctrl-Q where the drone cannot write to the terminal itself.
+const DETACH_KEYS: &str = "ctrl-^,ctrl-@,ctrl-],ctrl-_,h,o,l,d,f,a,s,t";
 
 async fn inspect_until(
     docker: &Docker,
@@ -64,59 +65,111 @@ async fn follow_size(docker: &Docker, id: &str, mut sizes: watch::Receiver<Termi
     std::future::pending().await
 }
 
-pub(super) async fn start(
-    engine: Engine,
-    container: String,
-    request: ExecRequest,
-    CommandStreams { output: to, sizes }: CommandStreams,
-) -> io::Result<RunningCommand> {
-    let docker = engine.usable().await?;
-    let tty = request.terminal.is_some();
+/// Creates the command at the engine, and returns its id.
+async fn create(
+    docker: &Docker,
+    container: &str,
+    request: &ExecRequest,
+) -> Result<String, bollard::errors::Error> {
+    let mut working_dir = request.cwd.clone();
+    if let Some(relative) = working_dir.as_mut().filter(|dir| !dir.starts_with('/')) {
+        let default = docker.inspect_container(container, None).await?.config.and_then(|it| it.working_dir);
+        *relative = Path::new("/").join(default.unwrap_or_default()).join(&*relative).display().to_string();
+    }
+    let mut env = request.env.clone();
+    if request.terminal.is_some() {
+        env.entry("TERM".to_owned()).or_insert_with(|| TERM.to_owned());
+    }
     let options = CreateExecOptions {
-        cmd: Some(request.command),
-        env: tty.then(|| vec![format!("TERM={TERM}")]),
+        cmd: Some(request.command.clone()),
+        env: Some(env.iter().map(|(name, value)| format!("{name}={value}")).collect()),
+        working_dir,
         attach_stdin: Some(request.stdin),
         attach_stdout: Some(true),
         attach_stderr: Some(true),
-        tty: Some(tty),
+        tty: Some(request.terminal.is_some()),
+        detach_keys: Some(DETACH_KEYS.to_owned()),
         ..CreateExecOptions::default()
     };
-    let id = docker.create_exec(&container, options).await.map_err(io::Error::other)?.id;
-    let started = docker.start_exec(&id, Some(StartExecOptions { tty, ..StartExecOptions::default() })).await;
-    let StartExecResults::Attached { mut output, input } = started.map_err(io::Error::other)? else {
-        return Err(io::Error::other("the engine has not attached its streams"));
+    Ok(docker.create_exec(container, options).await?.id)
+}
+
+/// `socket` is the connection on which the engine will start the command.
+async fn supervise(
+    dirs: BackendsDir,
+    backend: String,
+    supervision: Supervision,
+    socket: BorrowedFd<'_>,
+) -> io::Result<CommandLink> {
+    let dir = spawn_blocking(move || dirs.open_dir(&backend)).await??;
+    let streams = vec![socket; 1 + usize::from(supervision.has_input)];
+    let mut guard = match CommandLink::connect(&dir).await {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {
+            let copies = streams.iter().map(BorrowedFd::try_clone_to_owned).collect::<io::Result<_>>()?;
+            return CommandLink::new(supervise_without_guard(supervision, copies)?);
+        }
+        connected => connected?,
     };
+    match guard.supervise(&supervision, &streams).await? {
+        CommandReport::Refused(why) => Err(io::Error::other(why)),
+        _ => Ok(guard),
+    }
+}
+
+/// Returns when the process has exited, or at once if it cannot be watched.
+async fn exit_of(pid: i32) {
+    if let Ok(process) = AdoptedProcess::new(pid) {
+        let _ = process.ended().await;
+    }
+}
+
+pub(super) async fn start(
+    engine: Engine,
+    dirs: BackendsDir,
+    backend: String,
+    container: String,
+    request: ExecRequest,
+    CommandStreams { output, sizes }: CommandStreams,
+) -> io::Result<RunningCommand> {
+    let docker = engine.usable().await.map_err(not_started)?;
+    let id = create(&docker, &container, &request).await.map_err(not_started)?;
+    let socket = UnixStream::connect(engine.socket()).await.map_err(not_started)?;
+    let mut input = socket.as_fd().try_clone_to_owned().map_err(not_started)?;
+    let supervision = Supervision {
+        has_input: request.stdin,
+        is_terminal: request.terminal.is_some(),
+        in_container: Some(EngineExec { engine: std::path::absolute(engine.socket())?, id: id.clone() }),
+    };
+    let mut guard = supervise(dirs, backend, supervision, socket.as_fd()).await.map_err(not_started)?;
+    let mut stream = ExecStream::start(socket, &id, request.terminal).await?;
     if let Some(size) = request.terminal {
         resize(&docker, &id, size).await;
     }
     let exists = |exec: &ExecInspectResponse| exec.pid > Some(0) || has_exited(exec);
-    let ExecInspectResponse { container_id, pid, .. } =
-        inspect_until(&docker, &id, START_POLL, exists).await?;
-    let pid = pid.and_then(|pid| i32::try_from(pid).ok()).filter(|pid| *pid > 0);
-    let hang_up =
-        HangUp(container_id.zip(pid).and_then(|(container, pid)| Init::open(&container, pid).ok()?));
+    let started = inspect_until(&docker, &id, START_POLL, exists).await?;
+    let pid = started.pid.and_then(|pid| i32::try_from(pid).ok()).unwrap_or(0);
+    stream.has_failed = pid == 0 && matches!(started.exit_code, Some(126 | 127));
+    if request.terminal.is_some() && !has_exited(&started) {
+        match spawn_blocking(move || terminal::master_of(pid)).await? {
+            Ok(master) => input = master,
+            Err(e) => debug!(container, "the keys for a terminal go through the engine: {e}"),
+        }
+    }
+    let input = guard.input(request.stdin.then_some(input))?;
+    let kill = guard.killer();
     let exit = async move {
-        let _hang_up = hang_up;
         let pass_on = async {
-            while let Some(frame) = output.next().await {
-                let frame = frame.map_err(io::Error::other)?;
-                let piece = if let LogOutput::StdErr { .. } = frame {
-                    OutputPiece::Stderr
-                } else {
-                    OutputPiece::Stdout
-                };
-                for bytes in frame.into_bytes().chunks(PIECE_BYTES_MAX) {
-                    let _ = to.send(piece(bytes.to_vec())).await;
-                }
-            }
+            stream.pass_on(output, exit_of(pid)).await?;
             inspect_until(&docker, &id, EXIT_POLL_MAX, has_exited).await
         };
         let exited = tokio::select! {
             exited = pass_on => exited?,
+            Ok(CommandReport::Refused(why)) = guard.next_report() => return Err(not_killed(&why)),
             never = follow_size(&docker, &id, sizes) => match never {},
         };
+        guard.finish().await?;
         let code = exited.exit_code.and_then(|code| i32::try_from(code).ok());
         code.ok_or_else(|| io::Error::other("the engine has no exit code for it"))
     };
-    Ok(RunningCommand { input, exit: Box::pin(exit) })
+    Ok(RunningCommand { input, exit: Box::pin(exit), kill })
 }

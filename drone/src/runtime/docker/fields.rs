@@ -52,6 +52,7 @@ pub(super) struct ContainerFields {
     pub(super) limits: Limits,
     pub(super) mount: MountField,
     pub(super) network: Option<String>,
+    pub(super) init: Option<bool>,
 }
 
 impl ContainerFields {
@@ -64,6 +65,7 @@ impl ContainerFields {
             limits: limits(&executable.resource_limits)?,
             mount: mount::field(executable.mount.as_ref())?,
             network: network(executable.network_name.as_deref())?,
+            init: executable.init,
         })
     }
 

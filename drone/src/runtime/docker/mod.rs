@@ -24,11 +24,13 @@ mod create;
 mod end;
 mod engine;
 mod exec;
+mod exec_stream;
 mod fields;
 mod held;
 mod image_files;
 mod image_user;
 mod images;
+mod init;
 mod isolated;
 mod labels;
 mod macvlan;
@@ -457,6 +459,7 @@ impl DockerRuntime {
             cwd: paths.dir,
             log: Some(paths.output_log),
             container: Some(target),
+            takes_commands: true,
             files: spec.files.as_ref().map(|files| files.path.clone()),
             update: desired.update(self.clock),
             ..attached.map(Attached::for_guard).transpose()?.unwrap_or_default()
@@ -495,7 +498,15 @@ impl Runtime for DockerRuntime {
         request: ExecRequest,
         streams: CommandStreams,
     ) -> BoxFuture<'static, io::Result<RunningCommand>> {
-        Box::pin(exec::start(self.engine.clone(), self.owner.container_name(backend), request, streams))
+        let container = self.owner.container_name(backend);
+        Box::pin(exec::start(
+            self.engine.clone(),
+            self.dirs.clone(),
+            backend.to_owned(),
+            container,
+            request,
+            streams,
+        ))
     }
 
     fn end_left(&self, id: String) -> BoxFuture<'static, Left> {

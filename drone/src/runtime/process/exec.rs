@@ -1,17 +1,17 @@
 //! A command in a backend of processes. The drone has the other ends of its pipes or its terminal, and the guard starts it.
 
 use crate::data_dir::BackendsDir;
-use crate::runtime::command::{CommandStreams, OutputPiece, PIECE_BYTES_MAX, RunningCommand};
+use crate::runtime::command::{CommandStreams, OutputPiece, PIECE_BYTES_MAX, RunningCommand, not_started};
+use crate::runtime::command_link::{CommandLink, not_killed};
+use crate::runtime::terminal::{erase_whole_characters, resize};
 use holdfast_api::exec::{ExecRequest, TerminalSize};
-use holdfast_guard::{COMMAND_SOCKET, CommandReport, CommandRequest, TERMINALS, line, path_in};
+use holdfast_guard::{CommandReport, CommandRequest, Supervision, TERMINALS, line, path_in};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::net::UnixStream;
 use tokio::net::unix::pipe;
 use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
@@ -58,15 +58,10 @@ impl Ends {
             }
         };
         resize(&master, size);
+        erase_whole_characters(&master);
         let theirs = [slave.try_clone()?, slave.try_clone()?, slave];
         Ok(Self { theirs, input: master.try_clone()?, stdout: master, stderr: None })
     }
-}
-
-fn resize(terminal: &OwnedFd, TerminalSize { columns, rows }: TerminalSize) {
-    let size = libc::winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
-    // SAFETY: an open descriptor, and the struct that this request reads.
-    unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TIOCSWINSZ, &raw const size) };
 }
 
 async fn follow_size(terminal: Option<OwnedFd>, mut sizes: watch::Receiver<TerminalSize>) -> Infallible {
@@ -76,11 +71,6 @@ async fn follow_size(terminal: Option<OwnedFd>, mut sizes: watch::Receiver<Termi
         resize(terminal, *sizes.borrow_and_update());
     }
     std::future::pending().await
-}
-
-fn nonblocking(fd: OwnedFd) -> io::Result<OwnedFd> {
-    fcntl(&fd, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
-    Ok(fd)
 }
 
 /// Passes a stream on until its end, or until it is empty after the command has exited.
@@ -113,11 +103,46 @@ async fn pass_on(
     }
 }
 
-async fn next_report(guard: &mut BufReader<UnixStream>) -> io::Result<CommandReport> {
-    let mut text = String::new();
-    match guard.read_line(&mut text).await? {
-        0 => Err(io::Error::other("the backend has ended")),
-        _ => Ok(serde_json::from_str(&text)?),
+/// Opens the command's streams, and gives the guard its copies of them.
+async fn prepare(
+    dirs: BackendsDir,
+    backend: String,
+    request: &ExecRequest,
+) -> io::Result<(CommandLink, Ends)> {
+    let dir = spawn_blocking(move || dirs.open_dir(&backend)).await??;
+    let mut guard = CommandLink::connect(&dir).await.map_err(|e| {
+        io::Error::other(format!(
+            "the backend has not started yet, has ended, or was started by a drone before version 0.5 or with --no-exec ({e})"
+        ))
+    })?;
+    let ends = match request.terminal {
+        Some(size) => {
+            let dir = dir.try_clone()?;
+            spawn_blocking(move || Ends::of_terminal(&dir, size)).await??
+        }
+        None => Ends::of_pipes()?,
+    };
+    let ours = [request.stdin.then_some(&ends.input), Some(&ends.stdout), ends.stderr.as_ref()];
+    let ours: Vec<_> = ours.into_iter().flatten().map(AsFd::as_fd).collect();
+    for end in &ours {
+        fcntl(end, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
+    }
+    let supervision =
+        Supervision { has_input: request.stdin, is_terminal: request.terminal.is_some(), in_container: None };
+    if guard.supervise(&supervision, &ours).await? != CommandReport::Supervising {
+        guard = CommandLink::connect(&dir).await?;
+        guard.takes_orders = false;
+    }
+    Ok((guard, ends))
+}
+
+async fn exit_code(guard: &mut CommandLink) -> io::Result<i32> {
+    loop {
+        match guard.next_report().await? {
+            CommandReport::Exited(code) => return Ok(code),
+            CommandReport::Refused(why) => return Err(not_killed(&why)),
+            _ => {}
+        }
     }
 }
 
@@ -127,44 +152,40 @@ pub(super) async fn start(
     request: ExecRequest,
     CommandStreams { output, sizes }: CommandStreams,
 ) -> io::Result<RunningCommand> {
-    let dir = spawn_blocking(move || dirs.open_dir(&backend)).await??;
-    let mut guard = BufReader::new(UnixStream::connect(path_in(&dir, COMMAND_SOCKET)).await.map_err(|e| {
-        io::Error::other(format!(
-            "the backend has not started yet, has ended, or was started by a drone before version 0.5 or with --no-exec ({e})"
-        ))
-    })?);
-    let Ends { theirs, input, stdout, stderr } = match request.terminal {
-        Some(size) => spawn_blocking(move || Ends::of_terminal(&dir, size)).await??,
-        None => Ends::of_pipes()?,
-    };
-    let terminal = request.terminal.map(|_| stdout.try_clone()).transpose()?;
+    let (mut guard, ends) = prepare(dirs, backend, &request).await.map_err(not_started)?;
+    let ExecRequest { command, stdin, terminal, cwd, env, timeout_ms, .. } = request;
+    if !guard.takes_orders && (cwd.is_some() || !env.is_empty() || timeout_ms.is_some()) {
+        let problem = "the backend was started by version 0.5: restart it to give a command a directory, \
+                       variables or a timeout";
+        return Err(io::Error::new(ErrorKind::Unsupported, problem));
+    }
+    let Ends { theirs, input, stdout, stderr } = ends;
+    let terminal = terminal.map(|_| stdout.try_clone()).transpose()?;
     let streams = theirs.each_ref().map(AsRawFd::as_raw_fd);
-    let request = CommandRequest { command: request.command, streams, is_terminal: terminal.is_some() };
-    guard.write_all(&line(&request)?).await?;
-    if let CommandReport::Refused(why) = next_report(&mut guard).await? {
-        return Err(io::Error::other(why));
+    let request = CommandRequest { command, streams, is_terminal: terminal.is_some(), cwd, env };
+    guard.send(&line(&request)?).await.map_err(not_started)?;
+    if let CommandReport::Refused(why) = guard.next_report().await? {
+        return Err(not_started(why));
     }
     drop(theirs);
-    let receiver = |fd| pipe::Receiver::from_owned_fd_unchecked(nonblocking(fd)?);
-    let stdout = receiver(stdout)?;
-    let stderr = stderr.map(receiver).transpose()?;
+    let stdout = pipe::Receiver::from_owned_fd_unchecked(stdout)?;
+    let stderr = stderr.map(pipe::Receiver::from_owned_fd_unchecked).transpose()?;
+    let input = guard.input(stdin.then_some(input))?;
+    let kill = guard.killer();
     let exit = async move {
         let exited = CancellationToken::new();
         let wait = async {
-            let report = tokio::select! {
-                report = next_report(&mut guard) => report,
+            let code = tokio::select! {
+                code = exit_code(&mut guard) => code,
                 never = follow_size(terminal, sizes) => match never {},
             };
             exited.cancel();
-            report
+            code
         };
         let stdout = pass_on(Some(stdout), OutputPiece::Stdout, &output, &exited);
         let stderr = pass_on(stderr, OutputPiece::Stderr, &output, &exited);
-        match tokio::join!(wait, stdout, stderr).0? {
-            CommandReport::Exited(code) => Ok(code),
-            other => Err(io::Error::other(format!("its guard has reported {other:?}"))),
-        }
+        let code = tokio::join!(wait, stdout, stderr).0?;
+        guard.finish().await.map(|()| code)
     };
-    let input = pipe::Sender::from_owned_fd_unchecked(nonblocking(input)?)?;
-    Ok(RunningCommand { input: Box::pin(input), exit: Box::pin(exit) })
+    Ok(RunningCommand { input, exit: Box::pin(exit), kill })
 }

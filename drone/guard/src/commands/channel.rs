@@ -1,0 +1,111 @@
+//! A command's connection, which carries lines and file descriptors.
+
+use super::protocol::CommandReport;
+use crate::drone_link::Lines;
+use crate::line;
+use std::io::{self, ErrorKind, Write};
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::os::unix::net::UnixStream;
+
+/// Standard input, output and error.
+const DESCRIPTORS_MAX: usize = 3;
+const CHUNK_BYTES: usize = 2 * 1024;
+
+/// A control message of the type `SCM_RIGHTS`; see unix(7).
+#[repr(C)]
+struct Rights {
+    header: libc::cmsghdr,
+    descriptors: [RawFd; DESCRIPTORS_MAX],
+}
+
+impl Rights {
+    fn empty() -> Self {
+        // SAFETY: the struct consists of integers.
+        unsafe { std::mem::zeroed() }
+    }
+
+    /// The result points to `self` and `data`.
+    fn message(&mut self, data: &mut libc::iovec) -> libc::msghdr {
+        // SAFETY: the struct consists of integers and raw pointers.
+        let mut message: libc::msghdr = unsafe { std::mem::zeroed() };
+        message.msg_iov = data;
+        message.msg_iovlen = 1;
+        message.msg_control = std::ptr::from_mut(self).cast();
+        message.msg_controllen = rights_bytes(DESCRIPTORS_MAX) as _;
+        message
+    }
+}
+
+fn rights_bytes(descriptors: usize) -> usize {
+    size_of::<libc::cmsghdr>() + descriptors * size_of::<RawFd>()
+}
+
+/// Sends a line that fits into the socket's buffer, with up to three descriptors.
+pub fn send_with_descriptors(to: &UnixStream, line: &[u8], descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
+    let mut rights = Rights::empty();
+    rights.header.cmsg_level = libc::SOL_SOCKET;
+    rights.header.cmsg_type = libc::SCM_RIGHTS;
+    rights.header.cmsg_len = rights_bytes(descriptors.len()) as _;
+    for (slot, descriptor) in rights.descriptors.iter_mut().zip(descriptors) {
+        *slot = descriptor.as_raw_fd();
+    }
+    let mut data = libc::iovec { iov_base: line.as_ptr().cast_mut().cast(), iov_len: line.len() };
+    let message = rights.message(&mut data);
+    // SAFETY: the message points to live buffers of the lengths that it names, which the call only reads.
+    match usize::try_from(unsafe { libc::sendmsg(to.as_raw_fd(), &raw const message, libc::MSG_NOSIGNAL) }) {
+        Ok(sent) if sent == line.len() => Ok(()),
+        Ok(_) => Err(ErrorKind::WriteZero.into()),
+        Err(_) => Err(io::Error::last_os_error()),
+    }
+}
+
+/// Each report is one short line, for which the socket has room.
+pub(super) fn report(mut drone: &UnixStream, report: &CommandReport) {
+    let _ = line(report).and_then(|line| drone.write_all(&line));
+}
+
+/// The guard's end, with what it has received.
+pub(super) struct CommandChannel {
+    pub stream: UnixStream,
+    pub lines: Lines,
+    pub descriptors: Vec<OwnedFd>,
+}
+
+impl CommandChannel {
+    pub fn new(stream: UnixStream) -> Self {
+        Self { stream, lines: Lines::default(), descriptors: Vec::new() }
+    }
+
+    /// Reads what has arrived, without waiting. Returns whether more may come.
+    pub fn receive(&mut self) -> bool {
+        loop {
+            match self.receive_chunk() {
+                Ok(0) => return false,
+                Ok(_) => {}
+                Err(e) => return e.kind() == ErrorKind::WouldBlock,
+            }
+        }
+    }
+
+    fn receive_chunk(&mut self) -> io::Result<usize> {
+        let mut chunk = [0_u8; CHUNK_BYTES];
+        let mut data = libc::iovec { iov_base: chunk.as_mut_ptr().cast(), iov_len: chunk.len() };
+        let mut rights = Rights::empty();
+        let mut message = rights.message(&mut data);
+        let flags = libc::MSG_DONTWAIT | libc::MSG_CMSG_CLOEXEC;
+        // SAFETY: the message points to live buffers of the lengths that it names.
+        let read = unsafe { libc::recvmsg(self.stream.as_raw_fd(), &raw mut message, flags) };
+        let read = usize::try_from(read).map_err(|_| io::Error::last_os_error())?;
+        for (index, descriptor) in rights.descriptors.into_iter().enumerate() {
+            let filled: usize = rights.header.cmsg_len as _;
+            if rights.header.cmsg_type == libc::SCM_RIGHTS && rights_bytes(index) < filled {
+                // SAFETY: the kernel has just created the descriptor for this process.
+                self.descriptors.push(unsafe { OwnedFd::from_raw_fd(descriptor) });
+            }
+        }
+        if message.msg_flags & libc::MSG_CTRUNC != 0 {
+            return Err(io::Error::other("the guard has no room for the command's descriptors"));
+        }
+        self.lines.add(&chunk[..read]).map(|()| read)
+    }
+}

@@ -1,0 +1,170 @@
+//! The thread that outlasts the drone's interest in a command, and the drone itself.
+//!
+//! It has copies of the drone's ends of the command's streams. So the command sees the end of its input only
+//! when the drone orders that, and what it leaves in the background can keep writing.
+
+use super::channel::{CommandChannel, report};
+use super::interrupt::{Interruption, interrupt};
+use super::protocol::{CommandOrder, CommandReport, EngineExec, Supervision};
+use super::streams::{CLOSED, discard, discard_to_end, poll};
+use crate::log::log_line;
+use crate::{container_processes, processes};
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+const STACK_BYTES: usize = 256 * 1024;
+/// Docker ends a command's stream at its exit, or 2 s later if other processes still have its output open.
+const PROMPT_END: Duration = Duration::from_secs(1);
+
+/// The process that was started for a command.
+pub(super) struct Leader {
+    process: processes::Process,
+    /// Readable once the process has exited.
+    handle: OwnedFd,
+}
+
+impl Leader {
+    /// Returns `None` if the process has been reaped.
+    pub fn open(pid: i32) -> io::Result<Option<Self>> {
+        let found = processes::handle(pid)?.zip(processes::one(pid)?);
+        Ok(found.map(|(handle, process)| Self { process, handle }))
+    }
+}
+
+pub(super) struct Supervisor {
+    channel: CommandChannel,
+    /// Absent once the input is complete.
+    input: Option<OwnedFd>,
+    outputs: Vec<File>,
+    is_terminal: bool,
+}
+
+fn thread_builder() -> thread::Builder {
+    thread::Builder::new().name("command".to_owned()).stack_size(STACK_BYTES)
+}
+
+/// Supervises a container's command on a thread of the calling drone, for a guard of version 0.5 or older.
+/// Returns the drone's end of the connection.
+pub fn supervise_without_guard(
+    supervision: Supervision,
+    descriptors: Vec<OwnedFd>,
+) -> io::Result<UnixStream> {
+    let (drone, stream) = UnixStream::pair()?;
+    let channel = CommandChannel { descriptors, ..CommandChannel::new(stream) };
+    Supervisor::spawn(channel, supervision, None, Arc::default()).map(|()| drone)
+}
+
+impl Supervisor {
+    /// `leader` is that of a command that the guard has started. The thread holds `slot` until it ends.
+    pub fn spawn(
+        mut channel: CommandChannel,
+        Supervision { has_input, is_terminal, in_container }: Supervision,
+        leader: Option<Leader>,
+        slot: Arc<()>,
+    ) -> io::Result<()> {
+        let mut descriptors = std::mem::take(&mut channel.descriptors).into_iter();
+        let input = if has_input { descriptors.next() } else { None };
+        let supervisor = Self { channel, input, outputs: descriptors.map(File::from).collect(), is_terminal };
+        let run = move || {
+            match in_container {
+                Some(exec) => supervisor.run_in_container(&exec),
+                None => supervisor.run(Ok(leader.as_ref())),
+            }
+            drop(slot);
+        };
+        thread_builder().spawn(run).map(drop)
+    }
+
+    fn run_in_container(self, exec: &EngineExec) {
+        let began = Instant::now();
+        let started = match exec.wait_for_start() {
+            Ok(started) => started,
+            Err(e) => return log_line(&format!("a command is not supervised: {e}")),
+        };
+        let leader = match if started.running { Leader::open(started.pid) } else { Ok(None) } {
+            Ok(leader) => leader,
+            Err(e) => return self.run(Err(&e.to_string())),
+        };
+        let is_member = container_processes::belongs(&started.container, started.pid).unwrap_or(false);
+        if !is_member && leader.as_ref().is_some_and(|it| !processes::is_readable(it.handle.as_raw_fd())) {
+            return self.run(Err("the container's runtime hides its processes"));
+        }
+        if self.is_terminal {
+            return self.run(Ok(leader.as_ref()));
+        }
+        let stream = self.outputs.first().and_then(|stream| stream.try_clone().ok());
+        let keep_output_open = || {
+            let running_at = leader.as_ref().map_or(began, |leader| {
+                poll([leader.handle.as_raw_fd()], libc::POLLIN, None);
+                Instant::now()
+            });
+            let wait = PROMPT_END.saturating_sub(running_at.elapsed());
+            let has_ended = stream.is_some_and(|it| poll([it.as_raw_fd()], libc::POLLRDHUP, Some(wait)));
+            if (wait.is_zero() || !has_ended)
+                && let Err(e) = exec.take_over_output(&started.container)
+            {
+                log_line(&format!("the background processes of a command lose their output: {e}"));
+            }
+        };
+        thread::scope(|scope| {
+            if let Err(e) = thread_builder().spawn_scoped(scope, keep_output_open) {
+                log_line(&format!("no thread for the output of a command's background processes: {e}"));
+            }
+            self.run(Ok(leader.as_ref()));
+        });
+    }
+
+    /// `leader` is `None` if the command has exited, and an error if it cannot be signalled.
+    fn run(mut self, leader: Result<Option<&Leader>, &str>) {
+        let end = |interruption, pause: &mut dyn FnMut(Duration)| match leader {
+            Ok(Some(leader)) if !processes::is_readable(leader.handle.as_raw_fd()) => {
+                interrupt(leader.process, interruption, pause).map_err(|e| e.to_string())
+            }
+            Ok(_) => Ok(()),
+            Err(problem) => Err(problem.to_owned()),
+        };
+        while let Some(order) = self.next_order() {
+            match order {
+                CommandOrder::EndInput => self.input = None,
+                CommandOrder::Kill => {
+                    let killed = end(Interruption::Kill, &mut thread::sleep);
+                    report(
+                        &self.channel.stream,
+                        &killed.map_or_else(CommandReport::Refused, |()| CommandReport::Killed),
+                    );
+                }
+            }
+        }
+        let Self { channel, input, mut outputs, is_terminal } = self;
+        drop(channel);
+        let hang_up = Interruption::HangUp { is_terminal, is_input_cut: input.is_some() };
+        if let Err(e) = end(hang_up, &mut |pause| discard(&mut outputs, Some(pause))) {
+            log_line(&format!("an interrupted command keeps running: {e}"));
+        }
+        // A terminal is closed now, which ends nested shells. `nohup` never leaves its program attached to one.
+        if !is_terminal {
+            discard_to_end(outputs);
+            if let Some(input) = input {
+                poll([input.as_raw_fd()], CLOSED, None);
+            }
+        }
+    }
+
+    /// Waits for an order, and skips those of later versions. Returns `None` once the connection has ended.
+    fn next_order(&mut self) -> Option<CommandOrder> {
+        loop {
+            let is_open = self.channel.receive();
+            let mut lines = std::iter::from_fn(|| self.channel.lines.take());
+            let order = lines.find_map(|line| serde_json::from_slice(&line).ok());
+            if order.is_some() || !is_open {
+                return order;
+            }
+            poll([self.channel.stream.as_raw_fd()], libc::POLLIN, None);
+        }
+    }
+}

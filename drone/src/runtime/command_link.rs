@@ -1,0 +1,149 @@
+//! The drone's connection to the guard that supervises a command, and the command's input.
+
+use super::terminal;
+use holdfast_guard::{
+    COMMAND_SOCKET, CommandOrder, CommandReport, Supervision, line, path_in, send_with_descriptors,
+};
+use std::fs::File;
+use std::io::{self, IsTerminal, Write};
+use std::net::Shutdown;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
+use tokio::io::{AsyncBufReadExt, AsyncWrite, AsyncWriteExt, BufReader, Lines};
+use tokio::net::unix::pipe;
+
+struct Orders {
+    stream: UnixStream,
+    /// The guard owes the response to [`CommandOrder::Kill`].
+    is_killing: AtomicBool,
+}
+
+impl Orders {
+    /// The socket has room for all orders, so this fails only if the guard is gone.
+    fn send(&self, order: &CommandOrder) {
+        let _ = line(order).and_then(|line| (&self.stream).write_all(&line));
+    }
+}
+
+/// Dropping it interrupts the command, unless that has exited.
+pub(super) struct CommandLink {
+    reports: Lines<BufReader<tokio::net::UnixStream>>,
+    orders: Arc<Orders>,
+    /// False for a process's guard of version 0.5, which only sends SIGHUP when the connection ends.
+    pub takes_orders: bool,
+}
+
+impl Drop for CommandLink {
+    fn drop(&mut self) {
+        let _ = self.orders.stream.shutdown(Shutdown::Both);
+    }
+}
+
+impl CommandLink {
+    /// `dir` is the backend's directory.
+    pub async fn connect(dir: &File) -> io::Result<Self> {
+        Self::new(tokio::net::UnixStream::connect(path_in(dir, COMMAND_SOCKET)).await?.into_std()?)
+    }
+
+    pub fn new(stream: UnixStream) -> io::Result<Self> {
+        stream.set_nonblocking(true)?;
+        let reports = BufReader::new(tokio::net::UnixStream::from_std(stream.try_clone()?)?).lines();
+        let orders = Arc::new(Orders { stream, is_killing: AtomicBool::default() });
+        Ok(Self { reports, orders, takes_orders: true })
+    }
+
+    /// Gives the guard copies of the non-blocking `streams`, and returns its response.
+    pub async fn supervise(
+        &mut self,
+        supervision: &Supervision,
+        streams: &[BorrowedFd<'_>],
+    ) -> io::Result<CommandReport> {
+        send_with_descriptors(&self.orders.stream, &line(supervision)?, streams)?;
+        self.next_report().await
+    }
+
+    pub async fn send(&mut self, line: &[u8]) -> io::Result<()> {
+        self.reports.get_mut().write_all(line).await
+    }
+
+    /// Cancel-safe.
+    pub async fn next_report(&mut self) -> io::Result<CommandReport> {
+        let text =
+            self.reports.next_line().await?.ok_or_else(|| io::Error::other("the backend has ended"))?;
+        let report = serde_json::from_str(&text)?;
+        if report == CommandReport::Killed {
+            self.orders.is_killing.store(false, Ordering::Relaxed);
+        }
+        Ok(report)
+    }
+
+    /// Call after the command's exit. If it was killed, this waits until its children have ended too.
+    pub async fn finish(mut self) -> io::Result<()> {
+        if self.orders.is_killing.load(Ordering::Relaxed)
+            && let Ok(CommandReport::Refused(why)) = self.next_report().await
+        {
+            return Err(not_killed(&why));
+        }
+        Ok(())
+    }
+
+    pub fn killer(&self) -> Box<dyn FnOnce() + Send + Sync> {
+        let orders = Arc::clone(&self.orders);
+        if !self.takes_orders {
+            return Box::new(move || drop(orders.stream.shutdown(Shutdown::Both)));
+        }
+        Box::new(move || {
+            orders.is_killing.store(true, Ordering::Relaxed);
+            orders.send(&CommandOrder::Kill);
+        })
+    }
+
+    /// `to` is a non-blocking pipe, terminal or socket. It is absent if the command has no input.
+    pub fn input(&self, to: Option<OwnedFd>) -> io::Result<Pin<Box<dyn AsyncWrite + Send>>> {
+        let is_terminal = to.as_ref().is_some_and(IsTerminal::is_terminal);
+        let to = to.map(pipe::Sender::from_owned_fd_unchecked).transpose()?;
+        Ok(Box::pin(CommandInput { to, is_terminal, orders: Arc::clone(&self.orders) }))
+    }
+}
+
+/// The error for a guard's refusal of [`CommandOrder::Kill`].
+pub(super) fn not_killed(why: &str) -> io::Error {
+    io::Error::other(format!("it could not be killed, and may still be running: {why}"))
+}
+
+struct CommandInput {
+    to: Option<pipe::Sender>,
+    is_terminal: bool,
+    orders: Arc<Orders>,
+}
+
+impl AsyncWrite for CommandInput {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let Self { to: Some(to), is_terminal, .. } = self.get_mut() else {
+            return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
+        };
+        // An engine creates its terminals without this mode. Setting it once would come too late for a shell,
+        // which restores the modes that it found at its start.
+        if *is_terminal && bytes.iter().any(|byte| terminal::ERASE_KEYS.contains(byte)) {
+            terminal::erase_whole_characters(&*to);
+        }
+        Pin::new(to).poll_write(context, bytes)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if let Some(to) = self.to.take() {
+            // This fails for a pipe, which ends when the guard has closed its copy too.
+            let _ = socket2::SockRef::from(&to).shutdown(Shutdown::Write);
+            self.orders.send(&CommandOrder::EndInput);
+        }
+        Poll::Ready(Ok(()))
+    }
+}
