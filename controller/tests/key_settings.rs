@@ -97,6 +97,33 @@ async fn a_connect_token_changes_and_sees_only_host_names_that_its_templates_all
 }
 
 #[tokio::test]
+async fn a_first_label_of_26_letters_is_refused_only_where_a_key_url_could_have_it() {
+    let mut site = start().await;
+    let label = holdfast_api::key_url::label(&holdfast_api::KeyConfig {
+        name: "victim".into(),
+        namespace: String::new(),
+        tag: String::new(),
+    });
+    for (host, status, hint) in [
+        (format!("{label}.customer.test"), 200, ""),
+        (format!("{label}.keys.example"), 400, "hyphen"),
+        ("internationalbookshopgroup.keys.example".to_owned(), 200, ""),
+        ("bücher.example".to_owned(), 400, "xn--bcher-kva.example"),
+    ] {
+        let (got, response) =
+            site.ask(ADMIN, ADD_HOST, json!({"host": host, "name": "k", "template": "app"})).await;
+        assert!(got == status && response.to_string().contains(hint), "{host}: {response}");
+    }
+    let question = format!("start/{label}.customer.test/");
+    assert_eq!(site.reason(&question).await, "needs_token");
+    let mut later = template();
+    later["key_domain"] = json!("customer.test");
+    site.ok(ADMIN, "PUT /ctrl/templates/later", later).await;
+    assert_eq!(site.reason(&question).await, "unknown");
+    site.server.stop().await;
+}
+
+#[tokio::test]
 async fn commands_are_audited_and_the_values_of_variables_are_not() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("audit");
@@ -105,7 +132,10 @@ async fn commands_are_audited_and_the_values_of_variables_are_not() {
     for (path, body, status) in [
         ("/ctrl/key/env", json!({"name": "k", "env": {"PASSWORD": "hunter2"}}), 200),
         ("/ctrl/key/env", json!({"name": "k", "env": {"PASSWORD=hunter2": ""}}), 400),
+        ("/ctrl/key/exec", json!({"name": "k", "command": ["true"], "env": {"A": "hunter2"}}), 404),
+        ("/ctrl/key/exec", json!({"name": "k", "command": ["true"], "env": {"A=hunter2": ""}}), 400),
         ("/ctrl/key/exec", json!({"name": "k", "command": ["migrate-everything"]}), 404),
+        ("/ctrl/key/exec", json!({"name": "k", "command": ["true"], "timeout_ms": 0}), 400),
     ] {
         let (got, response) = server.ask(&token, "POST", path, Some(&body)).await;
         assert_eq!(got.as_u16(), status, "{response}");

@@ -3,16 +3,20 @@
 //! A caller polls. Input has offsets and output has sequence numbers, so any query can be repeated, through any controller and session.
 //! Responses take the session's lane for output, in which they wait for renewals and heartbeats.
 
+mod output;
+mod pace;
+
 use crate::backend_socket::BackendSocket;
 use crate::runtime::Runtime;
-use crate::runtime::command::{CommandStreams, OutputPiece, PIECE_BYTES_MAX, RunningCommand};
+use crate::runtime::command::{CommandStreams, RunningCommand};
 use futures::future::BoxFuture;
 use holdfast_api::drone::MessageFromDrone;
 use holdfast_api::exec::{
-    ABANDONED_AFTER, CHUNK_BYTES_MAX, ExecAction, ExecExit, ExecInput, ExecInputTaken, ExecOutput, ExecQuery,
-    ExecReply, ExecRequest, ExecResult, POLL_TIMEOUT, TerminalSize,
+    ABANDONED_AFTER, CHUNK_BYTES_MAX, ExecAction, ExecExit, ExecFailure, ExecInput, ExecInputTaken,
+    ExecQuery, ExecReply, ExecRequest, ExecResult, POLL_TIMEOUT, TIMED_OUT_CODE, TerminalSize,
 };
-use holdfast_api::files_socket::{FilesFailure, Numbered};
+use holdfast_api::files_socket::Numbered;
+use output::{OutputReader, output_buffer};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::io;
@@ -20,13 +24,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 /// Most commands of one backend that are not closed.
 const COMMANDS_MAX: usize = 64;
-/// Pieces of output that wait for the caller.
+/// Pieces of output that wait for room in the buffer.
 const PIECES_MAX: usize = 4;
 /// Longest wait for a command's process. Saves of its backend wait as long.
 const START_MAX: Duration = Duration::from_secs(6);
@@ -52,10 +56,12 @@ type ById = HashMap<String, Option<Arc<Command>>>;
 
 struct Command {
     input: tokio::sync::Mutex<Input>,
-    output: tokio::sync::Mutex<Output>,
+    output: tokio::sync::Mutex<OutputReader>,
     sizes: watch::Sender<TerminalSize>,
     asked_at: Mutex<Instant>,
     closed: CancellationToken,
+    /// See [`RunningCommand::kill`].
+    kill: Mutex<Option<Box<dyn FnOnce() + Send + Sync>>>,
 }
 
 struct Input {
@@ -64,18 +70,25 @@ struct Input {
     offset: u64,
     is_terminal: bool,
     is_in_line: bool,
+    /// When the last request with data got its response.
+    taken_at: Instant,
 }
 
-struct Output {
-    /// Ends when the command has exited.
-    pieces: mpsc::Receiver<OutputPiece>,
-    exit: Option<oneshot::Receiver<ExecExit>>,
-    /// The last response, which may be asked for again.
-    last: ExecOutput,
+/// Where the response to a query goes.
+struct Responder {
+    id: u64,
+    session: mpsc::Sender<MessageFromDrone>,
+}
+
+impl Responder {
+    async fn send(&self, body: ExecResult) {
+        // If the session has ended, the caller repeats its query.
+        let _ = self.session.send(MessageFromDrone::ExecReply(Numbered { id: self.id, body })).await;
+    }
 }
 
 impl Input {
-    /// It may be dropped at any time.
+    /// Cancel-safe.
     async fn write(&mut self, ExecInput { offset, data, end, .. }: &ExecInput) -> io::Result<()> {
         let Some(to) = &mut self.to else { return Ok(()) };
         let end_offset = offset.saturating_add(data.len() as u64);
@@ -100,69 +113,81 @@ impl Input {
     }
 }
 
-impl Output {
-    /// It may be dropped at any time, until it has got anything.
-    async fn next(&mut self) -> ExecOutput {
-        let mut next = ExecOutput { sequence: self.last.sequence + 1, ..ExecOutput::default() };
-        let mut piece = self.pieces.recv().await;
-        if let (None, Some(exit)) = (&piece, &mut self.exit) {
-            next.exit = exit.await.ok();
-            self.exit = None;
-        }
-        while let Some(got) = piece {
-            match got {
-                OutputPiece::Stdout(bytes) => next.stdout.extend(bytes),
-                OutputPiece::Stderr(bytes) => next.stderr.extend(bytes),
-            }
-            let has_room = next.stdout.len() + next.stderr.len() + PIECE_BYTES_MAX <= CHUNK_BYTES_MAX;
-            piece = if has_room { self.pieces.try_recv().ok() } else { None };
-        }
-        next
-    }
-}
-
 impl Command {
-    async fn take_input(&self, given: &ExecInput) -> ExecResult {
+    /// `share_bytes` is present if the caller may send in bulk.
+    async fn take_input(&self, given: &ExecInput, share_bytes: Option<usize>) -> ExecResult {
         if let Some(size) = given.terminal {
             self.sizes.send_replace(size);
         }
         let until = Instant::now() + POLL_TIMEOUT;
-        let mut input = timeout_at(until, self.input.lock()).await.map_err(|_| busy())?;
+        // Bulk does not queue, so that a command holds only one payload.
+        let locked_by = if given.data.len() > CHUNK_BYTES_MAX { Instant::now() } else { until };
+        let mut input = timeout_at(locked_by, self.input.lock()).await.map_err(|_| busy())?;
+        let offset_before = input.offset;
         if given.offset > input.offset && !given.data.is_empty() && input.to.is_some() {
-            return Err(FilesFailure::Refused(format!(
-                "the input has a gap: it goes on at {}",
-                input.offset
-            )));
+            return Err(ExecFailure::Refused(format!("the input has a gap: it goes on at {}", input.offset)));
         }
         if given.offset <= input.offset && matches!(timeout_at(until, input.write(given)).await, Ok(Err(_))) {
             input.to = None;
         }
-        Ok(ExecReply::Input(ExecInputTaken { offset: input.offset, closed: input.to.is_none() }))
+        let taken_bytes = (input.offset - offset_before) as usize;
+        let took = input.taken_at.elapsed();
+        if !given.data.is_empty() {
+            input.taken_at = Instant::now();
+        }
+        let bulk_bytes = share_bytes.map(|share| pace::next_bytes(taken_bytes, took, share));
+        Ok(ExecReply::Input(ExecInputTaken { offset: input.offset, closed: input.to.is_none(), bulk_bytes }))
     }
 
-    async fn give_output(&self, after: u64) -> ExecResult {
+    async fn give_output(&self, after: u64, share_bytes: usize, to: &Responder) -> Result<(), ExecFailure> {
         let until = Instant::now() + POLL_TIMEOUT;
         let mut output = timeout_at(until, self.output.lock()).await.map_err(|_| busy())?;
-        let sequence = output.last.sequence;
-        if after == sequence && output.last.exit.is_none() {
-            match timeout_at(until, output.next()).await {
-                Ok(next) => output.last = next,
-                // The number stays, so that a repetition that has waited for the lock finds no gap.
-                Err(_) => return Ok(ExecReply::Output(ExecOutput { sequence, ..ExecOutput::default() })),
-            }
-        } else if after != sequence && Some(after) != sequence.checked_sub(1) {
-            return Err(FilesFailure::Refused(format!("the last output has the sequence number {sequence}")));
-        }
-        Ok(ExecReply::Output(output.last.clone()))
+        let next = output.read(after, share_bytes, until).await?;
+        // Under the lock, so that repeated queries do not each hold a copy.
+        to.send(Ok(ExecReply::Output(next))).await;
+        Ok(())
     }
 
-    /// Ends when it is closed or abandoned.
-    async fn attend(
+    async fn unless_closed<T>(
+        &self,
+        work: impl Future<Output = Result<T, ExecFailure>>,
+    ) -> Result<T, ExecFailure> {
+        tokio::select! {
+            biased;
+            () = self.closed.cancelled() => Err(cut_off()),
+            done = work => done,
+        }
+    }
+
+    fn kill(&self) {
+        let kill = self.kill.lock().take();
+        if let Some(kill) = kill {
+            kill();
+        }
+    }
+
+    /// Waits for its exit, and kills it once `limit` has passed.
+    async fn exit_within(&self, limit: Duration, mut exit: BoxFuture<'static, io::Result<i32>>) -> ExecExit {
+        let in_time = timeout(limit, &mut exit).await;
+        let timed_out = in_time.is_err();
+        let code = match in_time {
+            Ok(code) => code,
+            Err(_) => {
+                self.kill();
+                exit.await.map(|_| TIMED_OUT_CODE)
+            }
+        };
+        let problem = code.as_ref().err().map(|e| format!("its outcome is unknown: {e}"));
+        ExecExit { code: code.ok(), problem, timed_out }
+    }
+
+    /// Keeps the backend awake until the command has exited and its writes are saved.
+    async fn run(
         &self,
         backend: &BackendSocket,
-        exit: BoxFuture<'_, io::Result<i32>>,
-        to: oneshot::Sender<ExecExit>,
-    ) {
+        limit: Duration,
+        exit: BoxFuture<'static, io::Result<i32>>,
+    ) -> ExecExit {
         let keep_awake = async {
             loop {
                 backend.note_use(AWAKE_MS).await;
@@ -170,11 +195,26 @@ impl Command {
             }
         };
         let run = async {
-            tokio::select! {
-                exit = exit_after_save(backend, exit) => drop(to.send(exit)),
-                never = keep_awake => never,
+            let mut ended = self.exit_within(limit, exit).await;
+            if ended.code.is_some() {
+                ended.problem = save(backend)
+                    .await
+                    .err()
+                    .map(|why| format!("what it has written may not be saved: {why}"));
             }
-            std::future::pending().await
+            ended
+        };
+        tokio::select! {
+            ended = run => ended,
+            never = keep_awake => never,
+        }
+    }
+
+    /// Ends when it is closed or abandoned, and then drops `work`.
+    async fn attend(&self, work: impl Future<Output = ()>) {
+        let run = async {
+            work.await;
+            std::future::pending::<()>().await
         };
         let abandoned = async {
             while self.asked_at.lock().elapsed() < ABANDONED_AFTER {
@@ -189,23 +229,20 @@ impl Command {
     }
 }
 
-async fn exit_after_save(backend: &BackendSocket, exit: BoxFuture<'_, io::Result<i32>>) -> ExecExit {
-    let code = match exit.await {
-        Ok(code) => code,
-        Err(e) => return ExecExit { code: None, problem: Some(format!("its exit code is unknown: {e}")) },
-    };
-    let problem = match timeout(SAVE_MAX, backend.save_any_files()).await {
-        Ok(saved) => saved.err().map(|failure| failure.to_string()),
-        Err(_) => Some(format!("the save takes longer than {SAVE_MAX:?}")),
-    };
-    ExecExit {
-        code: Some(code),
-        problem: problem.map(|why| format!("what it has written may not be saved: {why}")),
+async fn save(backend: &BackendSocket) -> Result<(), String> {
+    match timeout(SAVE_MAX, backend.save_any_files()).await {
+        Ok(saved) => saved.map_err(|failure| failure.to_string()),
+        Err(_) => Err(format!("the save takes longer than {SAVE_MAX:?}")),
     }
 }
 
-fn busy() -> FilesFailure {
-    FilesFailure::Failed("another request about this command is in progress".to_owned())
+fn cut_off() -> ExecFailure {
+    let why = "the command was closed or abandoned, its access token was revoked, or the drone has restarted";
+    ExecFailure::NotFound(why.to_owned())
+}
+
+fn busy() -> ExecFailure {
+    ExecFailure::Failed("another request about this command is in progress".to_owned())
 }
 
 impl Commands {
@@ -223,31 +260,55 @@ impl Commands {
     ) {
         let commands = self.clone();
         tokio::spawn(async move {
-            let body = commands.serve(query, backend).await;
-            let _ = session.send(MessageFromDrone::ExecReply(Numbered { id, body })).await;
+            let to = Responder { id, session };
+            if let Err(failure) = commands.serve(query, backend, &to).await {
+                to.send(Err(failure)).await;
+            }
         });
     }
 
+    /// Responds unless it fails.
     async fn serve(
         self,
-        ExecQuery { backend, id, action }: ExecQuery,
+        ExecQuery { backend, id, action, bulk, .. }: ExecQuery,
         running: Option<Arc<BackendSocket>>,
-    ) -> ExecResult {
+        to: &Responder,
+    ) -> Result<(), ExecFailure> {
         let find = || {
             let command = self.known.lock().get(&backend).and_then(|all| all.get(&id).cloned().flatten());
-            let unknown =
-                "the command was closed or abandoned, or the drone has been restarted since its start";
-            let command = command.ok_or_else(|| FilesFailure::NotFound(unknown.to_owned()))?;
+            let command = command.ok_or_else(cut_off)?;
             *command.asked_at.lock() = Instant::now();
-            Ok::<_, FilesFailure>(command)
+            Ok::<_, ExecFailure>(command)
         };
-        match action {
-            ExecAction::Input(input) => return find()?.take_input(&input).await,
-            ExecAction::Output(after) => return find()?.give_output(after).await,
-            ExecAction::Close => find()?.closed.cancel(),
-            ExecAction::Start(request) => self.start(backend, id, request, running).await?,
-        }
-        Ok(ExecReply::Done)
+        let commands = self.known.lock().get(&backend).map_or(0, HashMap::len);
+        let share_bytes = bulk.then(|| pace::share_bytes(commands));
+        let reply = match action {
+            ExecAction::Input(input) => {
+                let command = find()?;
+                command.unless_closed(command.take_input(&input, share_bytes)).await?
+            }
+            ExecAction::Output(after) => {
+                let command = find()?;
+                let giving = command.give_output(after, share_bytes.unwrap_or(CHUNK_BYTES_MAX), to);
+                return command.unless_closed(giving).await;
+            }
+            ExecAction::Close => {
+                find()?.closed.cancel();
+                ExecReply::Done
+            }
+            ExecAction::Kill => {
+                let command = find()?;
+                command.kill();
+                command.closed.cancel();
+                ExecReply::Done
+            }
+            ExecAction::Start(request) => {
+                self.start(backend, id, request, running).await?;
+                ExecReply::Done
+            }
+        };
+        to.send(Ok(reply)).await;
+        Ok(())
     }
 
     async fn start(
@@ -256,17 +317,18 @@ impl Commands {
         id: String,
         request: ExecRequest,
         running: Option<Arc<BackendSocket>>,
-    ) -> Result<(), FilesFailure> {
-        let refused = |why: &str| FilesFailure::Refused(why.to_owned());
+    ) -> Result<(), ExecFailure> {
+        let refused = |why: &str| ExecFailure::Refused(why.to_owned());
         let runtime = self.runtime.as_ref().ok_or_else(|| refused("it runs with --no-exec"))?;
         let is_keys = |it: &Arc<BackendSocket>| {
             it.key().name == request.name && it.key().namespace == request.namespace
         };
         let running = running.filter(is_keys);
         let running =
-            running.ok_or_else(|| FilesFailure::NotFound("the key's backend is not running".to_owned()))?;
+            running.ok_or_else(|| ExecFailure::NotFound("the key's backend is not running".to_owned()))?;
         let entry = Entry::new(self, backend, id)
             .ok_or_else(|| refused(&format!("the backend has {COMMANDS_MAX} commands already")))?;
+        let limit = request.timeout_ms.map_or(Duration::MAX, Duration::from_millis);
         let has_input = request.stdin;
         let is_terminal = request.terminal.is_some();
         let (output, pieces) = mpsc::channel(PIECES_MAX);
@@ -278,20 +340,29 @@ impl Commands {
         };
         let started = timeout(START_MAX, start).await;
         let started =
-            started.map_err(|_| FilesFailure::Failed(format!("it has not started within {START_MAX:?}")))?;
-        let RunningCommand { input, exit } = started.map_err(|e| FilesFailure::NotFound(e.to_string()))?;
-        let (exited, awaited_exit) = oneshot::channel();
+            started.map_err(|_| ExecFailure::Failed(format!("it has not started within {START_MAX:?}")))?;
+        let RunningCommand { input, exit, kill } = started.map_err(|e| match e.kind() {
+            io::ErrorKind::NotFound => ExecFailure::NotFound(e.to_string()),
+            io::ErrorKind::Unsupported => ExecFailure::Refused(e.to_string()),
+            _ => ExecFailure::Failed(e.to_string()),
+        })?;
+        let (writer, reader) = output_buffer();
+        let to = has_input.then_some(input);
         let command = Arc::new(Command {
-            input: Input { to: Some(input).filter(|_| has_input), offset: 0, is_terminal, is_in_line: false }
-                .into(),
-            output: Output { pieces, exit: Some(awaited_exit), last: ExecOutput::default() }.into(),
+            input: Input { to, offset: 0, is_terminal, is_in_line: false, taken_at: Instant::now() }.into(),
+            output: reader.into(),
+            kill: Mutex::new(Some(kill)),
             sizes,
             asked_at: Mutex::new(Instant::now()),
             closed: CancellationToken::new(),
         });
         entry.set(Arc::clone(&command));
         tokio::spawn(async move {
-            command.attend(&running, exit, exited).await;
+            let work = async {
+                let (ended, ()) = tokio::join!(command.run(&running, limit, exit), writer.fill(pieces));
+                writer.end(ended);
+            };
+            command.attend(work).await;
             drop(entry);
         });
         Ok(())

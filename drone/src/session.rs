@@ -14,16 +14,17 @@ mod writer;
 
 use crate::event::{Event, SessionEvent};
 use crate::isolation::AddressList;
+use crate::test_port::TestPortRequest;
 use futures::{FutureExt, StreamExt};
 use holdfast_agent::{DroneClock, RenewalWait};
 use holdfast_api::backoff::{Backoff, jittered};
+use holdfast_api::bulk;
 use holdfast_api::drone::{
     BackendsDigest, CLOSE_BAD_MESSAGE, CLOSE_DECLARED_LOST, CLOSE_GO_ELSEWHERE, CLOSE_NAME_TAKEN,
     ControllerHandshake, DroneHandshake, HEARTBEAT_MS_MAX, Heartbeat, MessageFromDrone, MessageToDrone,
     VersionInfo, heartbeat_ms,
 };
 use holdfast_api::limits::BODY_BYTES_MAX;
-use holdfast_api::message;
 use holdfast_api::{DroneCondition, Offer};
 use holdfast_link::discovery::{
     Discovery, Message, Purpose, Socket, SocketError, frame, percent_encoded, receive_frame, send,
@@ -127,6 +128,7 @@ pub struct Session {
     asks_ports_at: Mutex<Option<IpAddr>>,
     /// Set if the drone needs the cluster's addresses, for isolated backends.
     addresses: Option<watch::Sender<AddressList>>,
+    test_port: Option<mpsc::Sender<TestPortRequest>>,
 }
 
 impl Session {
@@ -151,6 +153,7 @@ impl Session {
             condition: watch::channel(DroneCondition::default()).1,
             asks_ports_at: Mutex::new(ip),
             addresses: None,
+            test_port: None,
         }
     }
 
@@ -162,6 +165,11 @@ impl Session {
     /// Also asks for the cluster's addresses, and publishes them there.
     pub(crate) fn with_addresses(self, addresses: Option<watch::Sender<AddressList>>) -> Self {
         Self { addresses, ..self }
+    }
+
+    /// Also passes on the controllers' requests for a test port.
+    pub(crate) fn with_test_port(self, test_port: mpsc::Sender<TestPortRequest>) -> Self {
+        Self { test_port: Some(test_port), ..self }
     }
 
     fn publish_addresses(&self, list: AddressList) {
@@ -288,7 +296,7 @@ impl Session {
             let talk = async {
                 tokio::select! {
                     end = writer.run(sink, stop) => end,
-                    end = self.read(stream, latest_pong, latest_probe) => end,
+                    end = self.read(stream, latest_pong, latest_probe, &replies) => end,
                     never = probing => match never {},
                 }
             };
@@ -364,6 +372,7 @@ impl Session {
             parts: true,
             condition: Some(condition.borrow_and_update().clone()),
             exec: true,
+            exec_options: true,
             reach: true,
             addresses: self.addresses.is_some(),
         };
@@ -389,13 +398,14 @@ impl Session {
         mut stream: futures::stream::SplitStream<Socket>,
         latest_pong: watch::Sender<Vec<u8>>,
         latest_probe: watch::Sender<u64>,
+        replies: &mpsc::WeakSender<MessageFromDrone>,
     ) -> End {
         let mut parts = Parts::new(MESSAGE_BYTES_MAX);
         loop {
-            let text = match receive_frame(&mut stream).await {
-                Ok(Message::Text(text)) => text,
+            let decoded = match receive_frame(&mut stream).await {
+                Ok(Message::Text(text)) => bulk::decode::<MessageToDrone>(text.as_str().as_bytes()),
                 Ok(Message::Binary(part)) => match parts.join(&part) {
-                    Ok(Some(text)) => text.into(),
+                    Ok(Some(bytes)) => bulk::decode(&bytes),
                     Ok(None) => continue,
                     Err(error) => return error.into(),
                 },
@@ -406,7 +416,7 @@ impl Session {
                 Ok(_) => continue,
                 Err(error) => return error.into(),
             };
-            match message::read::<MessageToDrone>(text.as_str()) {
+            match decoded {
                 Ok(MessageToDrone::RoutedPorts(routed)) => {
                     if self.inputs.send(Event::RoutedPorts(routed)).await.is_err() {
                         return End::Stopping;
@@ -416,6 +426,12 @@ impl Session {
                 }
                 Ok(MessageToDrone::ClusterAddresses(list)) => {
                     self.publish_addresses(AddressList::Known(list))
+                }
+                Ok(MessageToDrone::OpenTestPort { id }) => {
+                    if let Some(test_port) = &self.test_port {
+                        // The controller reports a missing reply.
+                        let _ = test_port.try_send(TestPortRequest { id, replies: replies.clone() });
+                    }
                 }
                 Ok(MessageToDrone::ProbeControllers { id }) => {
                     latest_probe.send_replace(id);
@@ -431,8 +447,13 @@ impl Session {
                         return End::Stopping;
                     }
                 }
-                // A newer controller may say what this drone does not know yet.
-                Err(e) => warn!("a message that is not understood: {e}"),
+                // A newer controller may say what this drone does not know yet. The error's own text may
+                // quote a secret.
+                Err(e) => warn!(
+                    "a message that is not understood: {:?} error at column {}",
+                    e.classify(),
+                    e.column()
+                ),
             }
         }
     }

@@ -1,26 +1,30 @@
 //! Commands that run in a key's backend.
 
-use crate::client::Client;
+use crate::client::{Client, not_json};
 use crate::error::ClientError;
-use crate::transport::Call;
-use holdfast_api::ApiErrorKind;
+use crate::transport::{Call, Reply};
 use holdfast_api::exec::{
     CHUNK_BYTES_MAX, ExecInput, ExecInputTaken, ExecOutput, ExecRequest, ExecStarted, TerminalSize,
 };
-use serde::de::DeserializeOwned;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use holdfast_api::{ApiErrorKind, bulk};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 
 /// A controller waits up to 9 s for the drone.
 const ATTEMPT_MS: u64 = 12_000;
 
 /// A command that was started by [`Client::exec`]. One task may write while another reads.
 ///
-/// Call [`Self::close`] at the end. The command gets SIGHUP if no method is called for 60 s.
+/// Call [`Self::close`] at the end. The drone does the same if no method is called for 60 s. If the command
+/// is cut off, reads and writes fail with [`ClientError::OutcomeUnknown`].
 #[derive(Debug)]
 pub struct Execution {
     client: Client,
     started: ExecStarted,
     written: AtomicU64,
+    /// How much input the next request takes.
+    chunk_bytes: AtomicUsize,
+    /// The last write has failed or was cancelled.
+    is_input_cut: AtomicBool,
     sequence: AtomicU64,
 }
 
@@ -34,7 +38,14 @@ impl Client {
             ..self.post(["ctrl", "key", "exec"], request)?
         };
         let started = self.run(&call).await?.json()?;
-        Ok(Execution { client: self.clone(), started, written: 0.into(), sequence: 0.into() })
+        Ok(Execution {
+            client: self.clone(),
+            started,
+            written: 0.into(),
+            chunk_bytes: CHUNK_BYTES_MAX.into(),
+            is_input_cut: false.into(),
+            sequence: 0.into(),
+        })
     }
 }
 
@@ -49,45 +60,54 @@ impl Execution {
     }
 
     /// Also repeats a request while the drone is not connected, as after a change of leader.
-    async fn ask_drone<T: DeserializeOwned>(&self, call: Call) -> Result<T, ClientError> {
+    async fn ask_drone(&self, call: Call) -> Result<Reply, ClientError> {
         let call = Call { attempt_ms: ATTEMPT_MS, retries_overloaded: true, ..call };
-        match self.client.run(&call).await {
+        self.client.run(&call).await.map_err(|error| match error {
+            _ if error.kind() == Some(ApiErrorKind::InvalidRequest) => error,
             // These errors would say that nothing was done.
-            Err(error)
-                if matches!(error, ClientError::Unreachable { .. })
-                    || matches!(error.kind(), Some(ApiErrorKind::Overloaded | ApiErrorKind::NoLeader)) =>
-            {
-                let detail = format!("the command has started, and can no longer be reached: {error}");
-                Err(ClientError::OutcomeUnknown { detail })
-            }
-            reply => reply?.json(),
-        }
+            ClientError::Unreachable { .. } | ClientError::Refused(..) => ClientError::OutcomeUnknown {
+                detail: format!("the command has started, and can no longer be reached: {error}"),
+            },
+            _ => error,
+        })
     }
 
     async fn send(&self, fill: impl FnOnce(&mut ExecInput)) -> Result<ExecInputTaken, ClientError> {
         let mut input = ExecInput::default();
         fill(&mut input);
         input.offset = self.written.load(Relaxed);
-        let call = self.client.post(self.path(Some("input")), &input)?;
-        self.ask_drone(call).await
+        let content_type = (input.data.len() > CHUNK_BYTES_MAX).then_some(bulk::MEDIA_TYPE);
+        let body = Some(bulk::encode(input).map_err(not_json)?.into());
+        let call = Call { body, content_type, ..self.client.post_without_body(self.path(Some("input"))) };
+        self.ask_drone(call).await?.json()
     }
 
     /// Waits until the command has got these bytes. Returns false if it takes no more input.
+    ///
+    /// Each call takes a round trip, so write a large input in pieces of a megabyte or more.
     pub async fn write(&self, mut bytes: &[u8]) -> Result<bool, ClientError> {
+        self.is_input_cut.store(true, Relaxed);
         while !bytes.is_empty() {
-            let chunk = &bytes[..bytes.len().min(CHUNK_BYTES_MAX)];
+            let chunk = &bytes[..bytes.len().min(self.chunk_bytes.load(Relaxed))];
             let taken = self.send(|input| input.data = chunk.to_vec()).await?;
             if taken.closed {
-                return Ok(false);
+                break;
             }
+            self.chunk_bytes.store(taken.bulk_bytes.unwrap_or(CHUNK_BYTES_MAX), Relaxed);
             let count = taken.offset.saturating_sub(self.written.swap(taken.offset, Relaxed));
             bytes = bytes.get(count as usize..).unwrap_or_default();
         }
-        Ok(true)
+        self.is_input_cut.store(false, Relaxed);
+        Ok(bytes.is_empty())
     }
 
-    /// Ends its input.
+    /// Ends its input. Fails after a write that has failed or was cancelled, since the command would take a
+    /// part of its input for the whole.
     pub async fn end_input(&self) -> Result<(), ClientError> {
+        if self.is_input_cut.load(Relaxed) {
+            let detail = "the last write did not complete, so the input is not ended; close the command";
+            return Err(ClientError::OutcomeUnknown { detail: detail.to_owned() });
+        }
         while !self.send(|input| input.end = true).await?.closed {}
         Ok(())
     }
@@ -106,8 +126,9 @@ impl Execution {
     pub async fn read(&self) -> Result<ExecOutput, ClientError> {
         loop {
             let query = vec![("after", self.sequence.load(Relaxed).to_string())];
-            let call = Call { query, ..self.client.get(self.path(Some("output"))) };
-            let output: ExecOutput = self.ask_drone(call).await?;
+            let call =
+                Call { query, accept: Some(bulk::MEDIA_TYPE), ..self.client.get(self.path(Some("output"))) };
+            let output = self.ask_drone(call).await?.decode(bulk::decode::<ExecOutput>)?;
             self.sequence.store(output.sequence, Relaxed);
             if !output.stdout.is_empty() || !output.stderr.is_empty() || output.exit.is_some() {
                 return Ok(output);
@@ -115,7 +136,7 @@ impl Execution {
         }
     }
 
-    /// Has its drone forget it. If it is still running, it gets SIGHUP.
+    /// Has its drone forget it. If it is still running, it is ended with its children.
     pub async fn close(self) -> Result<(), ClientError> {
         self.client.run(&self.client.delete(self.path(None))).await.map(drop)
     }

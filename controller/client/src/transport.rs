@@ -92,8 +92,9 @@ pub(crate) struct Call {
     /// Segments of the path, not escaped.
     pub(crate) path: Vec<String>,
     pub(crate) query: Vec<(&'static str, String)>,
-    /// JSON.
     pub(crate) body: Option<Bytes>,
+    /// By default JSON.
+    pub(crate) content_type: Option<&'static str>,
     pub(crate) last_event_id: Option<String>,
     pub(crate) accept: Option<&'static str>,
     /// Whether the request changes anything.
@@ -129,11 +130,15 @@ pub(crate) enum Body {
 impl Reply {
     /// Reads the body as JSON; an empty one as `null`.
     pub(crate) fn json<T: DeserializeOwned>(&self) -> Result<T, ClientError> {
+        self.decode(|body| serde_json::from_slice(body))
+    }
+
+    pub(crate) fn decode<T>(&self, decode: fn(&[u8]) -> serde_json::Result<T>) -> Result<T, ClientError> {
         let Body::Whole(body) = &self.body else {
             return Err(ClientError::BadResponse { url: self.url.clone(), detail: "is a stream".to_owned() });
         };
         let body: &[u8] = if body.is_empty() { b"null" } else { body };
-        serde_json::from_slice(body).map_err(|error| ClientError::BadResponse {
+        decode(body).map_err(|error| ClientError::BadResponse {
             url: self.url.clone(),
             detail: format!("{error} in {:?}", excerpt(body)),
         })
@@ -418,7 +423,9 @@ impl Transport {
         }
         let mut request = self.members.prepare(self.http.request(call.method.clone(), full), url);
         if let Some(body) = &call.body {
-            request = request.header(CONTENT_TYPE, "application/json").body(body.clone());
+            request = request
+                .header(CONTENT_TYPE, call.content_type.unwrap_or("application/json"))
+                .body(body.clone());
         }
         let waited_ms = call.wait.map(|wait| wait.waited_ms().to_string());
         for (name, value) in [

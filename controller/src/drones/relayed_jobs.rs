@@ -3,8 +3,10 @@
 //! Jobs travel on the members' own connections. Those are authenticated in every access mode, so no caller's credentials are needed.
 
 use super::live_sessions::{Asked, LiveSessions};
+use crate::failed_visits::{self, SharedFailedVisits};
 use crate::reach::Probers;
-use holdfast_api::exec::{ExecQuery, ExecReply};
+use holdfast_api::bulk::{self, Bulk};
+use holdfast_api::exec::{ExecFailure, ExecQuery, ExecReply};
 use holdfast_api::files::Save;
 use holdfast_api::files_socket::{FilesFailure, FilesJob};
 use holdfast_api::proxy::SAVE_TIMEOUT_MS_MAX;
@@ -20,36 +22,49 @@ use tokio::time::timeout;
 const RELAY_MARGIN: Duration = Duration::from_millis(500);
 
 /// What a drone can be asked to do.
-pub trait DroneJob: Clone + Serialize + DeserializeOwned {
-    type Done: Serialize + DeserializeOwned;
+pub trait DroneJob: Bulk + Clone + Serialize + DeserializeOwned {
+    type Done: Bulk + Serialize + DeserializeOwned;
+    type Failure: Serialize + DeserializeOwned;
+    /// Makes the failure of a job whose outcome is unknown.
+    const FAILED: fn(String) -> Self::Failure;
 
-    fn asked(self, to: oneshot::Sender<Result<Self::Done, FilesFailure>>) -> Asked;
+    fn asked(self, to: oneshot::Sender<Result<Self::Done, Self::Failure>>) -> Asked;
 }
 
 impl DroneJob for FilesJob {
     type Done = Vec<Save>;
+    type Failure = FilesFailure;
+    const FAILED: fn(String) -> FilesFailure = FilesFailure::Failed;
 
-    fn asked(self, to: oneshot::Sender<Result<Self::Done, FilesFailure>>) -> Asked {
+    fn asked(self, to: oneshot::Sender<Result<Self::Done, Self::Failure>>) -> Asked {
         Asked::Files(self, to)
     }
 }
 
 impl DroneJob for ExecQuery {
     type Done = ExecReply;
+    type Failure = ExecFailure;
+    const FAILED: fn(String) -> ExecFailure = ExecFailure::Failed;
 
-    fn asked(self, to: oneshot::Sender<Result<Self::Done, FilesFailure>>) -> Asked {
+    fn asked(self, to: oneshot::Sender<Result<Self::Done, Self::Failure>>) -> Asked {
         Asked::Exec(self, to)
     }
 }
 
-/// A job with its destination. Controllers exchange it, and its result, as JSON.
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
+/// A job with its destination. Controllers exchange it, and its result, as JSON or in [`bulk`].
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RelayedJob<J = FilesJob> {
     /// The member that has the drone's session.
     controller: u64,
     session: String,
     job: J,
     timeout_ms: u64,
+}
+
+impl<J: DroneJob> Bulk for RelayedJob<J> {
+    fn payload(&mut self) -> Option<&mut Vec<u8>> {
+        self.job.payload()
+    }
 }
 
 impl<J: DroneJob> RelayedJob<J> {
@@ -60,23 +75,23 @@ impl<J: DroneJob> RelayedJob<J> {
 
     /// `None` if the drone has certainly not got the job, because its session has ended. A controller of version 0.4 reports that
     /// as a failure.
-    pub async fn run(&self, store: &Store, sessions: &LiveSessions) -> Option<Result<J::Done, FilesFailure>> {
+    pub async fn run(&self, store: &Store, sessions: &LiveSessions) -> Option<Result<J::Done, J::Failure>> {
         if self.controller == store.id() {
             return self.run_here(sessions).await;
         }
-        let message = serde_json::to_vec(self).unwrap_or_default();
+        let message = bulk::encode(self.clone()).unwrap_or_default();
         let response = store.relay(self.controller, message, self.timeout() + RELAY_MARGIN).await;
-        let result = response.and_then(|response| serde_json::from_slice(&response).ok());
-        result.unwrap_or_else(|| failed("the controller that has its session does not respond"))
+        let result = response.and_then(|response| bulk::decode(&response).ok());
+        result.unwrap_or_else(|| failed::<J>("the controller that has its session does not respond"))
     }
 
-    async fn run_here(&self, sessions: &LiveSessions) -> Option<Result<J::Done, FilesFailure>> {
+    async fn run_here(&self, sessions: &LiveSessions) -> Option<Result<J::Done, J::Failure>> {
         let result = async {
             let (to, result) = oneshot::channel();
             sessions.begin_job(&self.session, self.job.clone().asked(to)).await?;
-            result.await.map_or_else(|_| failed("its session has ended"), Some)
+            result.await.map_or_else(|_| failed::<J>("its session has ended"), Some)
         };
-        timeout(self.timeout(), result).await.unwrap_or_else(|_| failed("it has not responded in time"))
+        timeout(self.timeout(), result).await.unwrap_or_else(|_| failed::<J>("it has not responded in time"))
     }
 
     fn timeout(&self) -> Duration {
@@ -85,19 +100,24 @@ impl<J: DroneJob> RelayedJob<J> {
 }
 
 /// Passes the jobs and surveys of other controllers to these sessions.
-pub fn serve(store: &Store, sessions: LiveSessions, probers: Probers) {
+pub fn serve(store: &Store, sessions: LiveSessions, probers: Probers, visits: SharedFailedVisits) {
     store.serve_relayed(move |message| {
         let sessions = sessions.clone();
         let probers = probers.clone();
+        let visits = visits.clone();
         Box::pin(async move {
             let response = if let Ok(job) = serde_json::from_slice::<RelayedJob<FilesJob>>(&message) {
                 serde_json::to_vec(&job.run_here(&sessions).await)
-            } else if let Ok(job) = serde_json::from_slice::<RelayedJob<ExecQuery>>(&message) {
-                serde_json::to_vec(&job.run_here(&sessions).await)
+            } else if let Ok(job) = bulk::decode::<RelayedJob<ExecQuery>>(&message) {
+                bulk::encode(job.run_here(&sessions).await)
             } else if let Ok(survey) = serde_json::from_slice(&message) {
                 serde_json::to_vec(&probers.survey(&survey).await)
+            } else if let Ok(step) = serde_json::from_slice(&message) {
+                serde_json::to_vec(&probers.run_path_step(&step).await)
+            } else if message == failed_visits::REQUEST {
+                serde_json::to_vec(&*visits.lock())
             } else {
-                serde_json::to_vec(&failed::<()>(
+                serde_json::to_vec(&failed::<FilesJob>(
                     "the controller that has its session does not know this job",
                 ))
             };
@@ -106,6 +126,6 @@ pub fn serve(store: &Store, sessions: LiveSessions, probers: Probers) {
     });
 }
 
-fn failed<T>(why: &str) -> Option<Result<T, FilesFailure>> {
-    Some(Err(FilesFailure::Failed(why.to_owned())))
+fn failed<J: DroneJob>(why: &str) -> Option<Result<J::Done, J::Failure>> {
+    Some(Err(J::FAILED(why.to_owned())))
 }

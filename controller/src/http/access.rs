@@ -19,15 +19,15 @@ use axum::body::HttpBody;
 use axum::extract::{ConnectInfo, Request};
 use axum::http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, CONTENT_LENGTH,
-    EXPECT, HeaderName, WWW_AUTHENTICATE,
+    CONTENT_TYPE, EXPECT, HeaderName, WWW_AUTHENTICATE,
 };
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
-use holdfast_api::ApiErrorKind;
 use holdfast_api::headers::remove_connection_headers;
+use holdfast_api::{ApiErrorKind, bulk, exec};
 use holdfast_client::ClientTls;
 use holdfast_files::cluster::OBJECT_PATH;
 use serde_json::json;
@@ -315,7 +315,11 @@ async fn authorise<'a>(
         endpoint.check_query(request)?;
     }
     // No page can send a PUT without asking first, whatever its content type.
-    if has_body && !(request.method == Method::PUT && path == OBJECT_PATH) {
+    let is_object = request.method == Method::PUT && path == OBJECT_PATH;
+    // Nor can it send this content type.
+    let is_bulk = endpoint.is_some_and(|endpoint| endpoint.path == exec::INPUT_PATH)
+        && request.headers.get(CONTENT_TYPE).is_some_and(|declared| declared == bulk::MEDIA_TYPE);
+    if has_body && !is_object && !is_bulk {
         check_body(&request.headers)?;
     }
     Ok((caller, endpoint))

@@ -41,12 +41,18 @@ pub struct Act<'a> {
     pub body: Value,
 }
 
-/// The body of a request, for its line.
+/// The body of a request, for its line. The values of a command's variables may be secrets.
 pub fn shown_body(body: &[u8]) -> Value {
     if body.len() > BODY_BYTES_MAX {
         return Value::String(format!("{} bytes", body.len()));
     }
-    serde_json::from_slice(body).unwrap_or(Value::Null)
+    let mut shown = serde_json::from_slice::<Value>(body).unwrap_or(Value::Null);
+    if let Some(env) = shown.get_mut("env") {
+        let names = env.as_object().into_iter().flat_map(|variables| variables.keys());
+        let names: Value = names.filter_map(|name| name.split('=').next()).collect();
+        *env = names;
+    }
+    shown
 }
 
 /// Where lines go. Clones share it, and the last one waits for the lines that are not written yet.

@@ -33,6 +33,8 @@ pub struct Drone {
     pub takes_parts: bool,
     /// It knows the messages about commands in its backends.
     pub takes_exec: bool,
+    /// It knows their directory, variables and timeout, and takes their input in bulk.
+    pub takes_exec_options: bool,
     pub prober: Prober,
     pub outbox: DroneOutbox,
 }
@@ -63,7 +65,7 @@ impl Drone {
                     MessageToDrone::Action(action) => Some(action.backend_id.clone()),
                     _ => None,
                 };
-                self.outbox.push(Outgoing { text, lane, backend, deadline });
+                self.outbox.push(Outgoing { bytes: text.into_bytes(), lane, backend, deadline });
                 Ok(())
             }
             Err(error) => {

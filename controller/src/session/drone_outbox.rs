@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     fn spawn(bytes: usize) -> Outgoing {
-        Outgoing { text: " ".repeat(bytes), lane: Lane::of_size(bytes), ..Outgoing::default() }
+        Outgoing { bytes: vec![b' '; bytes], lane: Lane::of_size(bytes), ..Outgoing::default() }
     }
 
     #[test]

@@ -1,12 +1,16 @@
-//! Queries about commands that run in the drone's backends, until the drone has responded.
+//! Queries about commands that run in the drone's backends, and the end of commands whose token is revoked.
 
 use super::drone::Drone;
 use crate::websocket::End;
+use holdfast_api::bulk;
 use holdfast_api::drone::MessageToDrone;
-use holdfast_api::exec::{ExecAction, ExecQuery, ExecResult};
-use holdfast_api::files_socket::{FilesFailure, Numbered};
-use holdfast_link::flow_control::Lane;
+use holdfast_api::exec::{
+    ABANDONED_AFTER, CHUNK_BYTES_MAX, ExecAction, ExecCaller, ExecFailure, ExecQuery, ExecResult,
+};
+use holdfast_api::files_socket::Numbered;
+use holdfast_link::flow_control::{Lane, Outgoing};
 use std::collections::BTreeMap;
+use std::time::Instant;
 use tokio::sync::oneshot;
 
 /// Most queries of one session that wait for a response. A command has two at a time.
@@ -14,46 +18,109 @@ const QUERIES_MAX: usize = 4_096;
 /// The same for one backend.
 const BACKEND_QUERIES_MAX: usize = 256;
 
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct CommandName {
+    backend: String,
+    id: String,
+}
+
+#[derive(Debug)]
+struct PendingQuery {
+    command: CommandName,
+    caller: Option<ExecCaller>,
+    to: oneshot::Sender<ExecResult>,
+}
+
 #[derive(Debug, Default)]
 pub struct ExecQueries {
     last_id: u64,
-    /// With their backends.
-    waiting: BTreeMap<u64, (String, oneshot::Sender<ExecResult>)>,
+    waiting: BTreeMap<u64, PendingQuery>,
+    /// The first caller of each command that the drone has responded about, and the time of the last
+    /// response. A new session learns them from the next polls; a command without polls is abandoned.
+    callers: BTreeMap<CommandName, (ExecCaller, Instant)>,
 }
 
 impl ExecQueries {
     pub fn send(
         &mut self,
-        query: ExecQuery,
+        mut query: ExecQuery,
         to: oneshot::Sender<ExecResult>,
         drone: &mut Drone,
     ) -> Result<(), End> {
-        self.waiting.retain(|_, (_, to)| !to.is_closed());
-        let bytes = match &query.action {
-            ExecAction::Start(request) => request.command.iter().map(String::len).sum(),
-            ExecAction::Input(input) => input.data.len(),
-            ExecAction::Output(_) | ExecAction::Close => 0,
+        self.waiting.retain(|_, pending| !pending.to.is_closed());
+        let (bytes, needs_options) = match &query.action {
+            ExecAction::Start(request) => (request.size_bytes(), request.has_options()),
+            ExecAction::Input(input) => (input.data.len(), input.data.len() > CHUNK_BYTES_MAX),
+            ExecAction::Output(_) | ExecAction::Close | ExecAction::Kill => (0, false),
         };
-        let of_backend = self.waiting.values().filter(|(backend, _)| *backend == query.backend).count();
+        let lane = Lane::of_size(bytes);
+        let of_backend = self.waiting.values().filter(|it| it.command.backend == query.backend).count();
         let is_full = self.waiting.len() >= QUERIES_MAX || of_backend >= BACKEND_QUERIES_MAX;
         let failure = if !drone.takes_exec {
-            FilesFailure::Refused("it is older than version 0.5, and cannot run commands".to_owned())
-        } else if is_full || (bytes > 0 && drone.outbox.is_busy()) {
-            FilesFailure::Failed("it has too much to do; try again".to_owned())
+            ExecFailure::Refused("it is older than version 0.5, and cannot run commands".to_owned())
+        } else if needs_options && !drone.takes_exec_options {
+            let why =
+                "it is older than version 0.6, and takes no directory, variables, timeout or bulk input";
+            ExecFailure::Refused(why.to_owned())
+        } else if is_full || (bytes > 0 && (drone.outbox.is_busy() || drone.outbox.is_full(lane))) {
+            ExecFailure::Failed("it has too much to do; try again".to_owned())
         } else {
-            self.last_id += 1;
-            self.waiting.insert(self.last_id, (query.backend.clone(), to));
-            let message = MessageToDrone::Exec(Numbered { id: self.last_id, body: query });
-            return drone.send_in(Lane::of_size(bytes), None, &message);
+            let command = CommandName { backend: query.backend.clone(), id: query.id.clone() };
+            let mut caller = query.caller.take();
+            if matches!(query.action, ExecAction::Close) {
+                self.callers.remove(&command);
+                caller = None;
+            }
+            let id = self.push(query, lane, drone)?;
+            self.waiting.insert(id, PendingQuery { command, caller, to });
+            return Ok(());
         };
         // Here and below, the request may have given up.
         let _ = to.send(Err(failure));
         Ok(())
     }
 
+    /// Returns the number that the response will have.
+    fn push(&mut self, query: ExecQuery, lane: Lane, drone: &mut Drone) -> Result<u64, End> {
+        self.last_id += 1;
+        let message = MessageToDrone::Exec(Numbered { id: self.last_id, body: query });
+        let bytes = bulk::encode(message).map_err(End::go_elsewhere)?;
+        drone.outbox.push(Outgoing { bytes, lane, ..Outgoing::default() });
+        Ok(self.last_id)
+    }
+
     pub fn take_reply(&mut self, reply: Numbered<ExecResult>) {
-        if let Some((_, to)) = self.waiting.remove(&reply.id) {
-            let _ = to.send(reply.body);
+        let Some(PendingQuery { command, caller, to }) = self.waiting.remove(&reply.id) else { return };
+        if let Some(caller) = caller
+            && reply.body.is_ok()
+        {
+            let now = Instant::now();
+            self.callers.entry(command).or_insert((caller, now)).1 = now;
         }
+        let _ = to.send(reply.body);
+    }
+
+    /// Closes the commands whose access token was revoked or has expired.
+    pub fn close_revoked(&mut self, drone: &mut Drone) -> Result<(), End> {
+        self.callers.retain(|_, (_, responded_at)| responded_at.elapsed() < ABANDONED_AFTER);
+        if self.callers.is_empty() {
+            return Ok(());
+        }
+        let local = drone.app.store.local();
+        let mut revoked = Vec::new();
+        for (command, (caller, _)) in &self.callers {
+            if local.applied >= caller.known_at_index && local.view.access_token(&caller.digest)?.is_none() {
+                revoked.push(command.clone());
+            }
+        }
+        for command in revoked {
+            self.callers.remove(&command);
+            let CommandName { backend, id } = command;
+            tracing::info!(%backend, "closing a command, since its access token was revoked or has expired");
+            let action = if drone.takes_exec_options { ExecAction::Kill } else { ExecAction::Close };
+            let query = ExecQuery { backend, id, action, bulk: false, caller: None };
+            self.push(query, Lane::FIRST, drone)?;
+        }
+        Ok(())
     }
 }

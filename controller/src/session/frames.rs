@@ -1,4 +1,4 @@
-//! Reads and checks the text frames of a drone.
+//! Reads and checks the messages of a drone.
 
 use crate::websocket::truncated;
 use holdfast_api::drone::{BackendActivity, BackendsPage, LogLines, MessageFromDrone};
@@ -40,12 +40,13 @@ pub enum Frame {
     Bad(String),
 }
 
-pub fn read(text: &str) -> Frame {
+pub fn read(text: &(impl AsRef<[u8]> + ?Sized)) -> Frame {
+    let text: &[u8] = text.as_ref();
     if text.len() > BODY_BYTES_MAX {
         let bytes = text.len();
         return Frame::Bad(format!("the message is {bytes} bytes, at most {BODY_BYTES_MAX} are allowed"));
     }
-    match serde_json::from_str::<MessageFromDrone>(text) {
+    match holdfast_api::bulk::decode::<MessageFromDrone>(text) {
         Ok(message) => match check(&message) {
             Ok(()) => Frame::Message(message),
             Err(problem) => Frame::Bad(problem),
@@ -55,8 +56,8 @@ pub fn read(text: &str) -> Frame {
 }
 
 /// Tells a newer drone's message from one that is wrong.
-fn explain(text: &str, error: &serde_json::Error) -> Frame {
-    let tag = match serde_json::from_str::<Value>(text) {
+fn explain(text: &[u8], error: &serde_json::Error) -> Frame {
+    let tag = match serde_json::from_slice::<Value>(text) {
         Ok(Value::Object(object)) if object.len() == 1 => object.into_iter().next().map(|(tag, _)| tag),
         // A kind without content.
         Ok(Value::String(tag)) => Some(tag),
@@ -76,6 +77,7 @@ fn check(message: &MessageFromDrone) -> Result<(), String> {
         | MessageFromDrone::FilesJobDone(_)
         | MessageFromDrone::ExecReply(_)
         | MessageFromDrone::Reach(_)
+        | MessageFromDrone::TestPort(_)
         | MessageFromDrone::Draining {} => Ok(()),
         MessageFromDrone::FilesQuery(query) => match &query.body {
             FilesQuery::Read { key } | FilesQuery::Change { key, .. } => {

@@ -136,6 +136,7 @@ pub async fn register(
     let mut handshake: DroneHandshake = handshake::receive(app, stream, allowed).await?;
     let (own_leases, parts) = (handshake.own_leases, handshake.parts);
     let takes_exec = handshake.exec;
+    let takes_exec_options = handshake.exec_options && parts;
     let addresses_of = handshake.addresses.then(|| origin.cluster.clone());
     let program = ProbingProgram {
         kind: ProgramKind::Drone,
@@ -203,6 +204,7 @@ pub async fn register(
         awaits_level,
         takes_parts: own_leases,
         takes_exec,
+        takes_exec_options,
         prober: app.probers.enter(program),
         outbox: DroneOutbox::new(out.clone(), parts),
     };

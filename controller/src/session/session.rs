@@ -18,6 +18,7 @@ use crate::addresses::AddressSubscription;
 use crate::drones::backend_usage::SessionUsage;
 use crate::drones::drone_clocks::DroneClock;
 use crate::drones::live_sessions::{Asked, LiveSession};
+use crate::reach::PathReply;
 use crate::server::client_stream::EarlyBytes;
 use crate::wakeups::Subscription;
 use crate::websocket::End;
@@ -267,9 +268,9 @@ impl Session {
         let Some(Ok(frame)) = frame else { return Err(End::Gone) };
         self.hear();
         match frame {
-            Message::Text(text) => self.text(&text),
+            Message::Text(text) => self.decode(text.as_str().as_bytes()),
             Message::Binary(part) if self.drone.outbox.has_parts => {
-                self.parts.join(&part).map_err(End::bad_message)?.map_or(Ok(()), |text| self.text(&text))
+                self.parts.join(&part).map_err(End::bad_message)?.map_or(Ok(()), |bytes| self.decode(&bytes))
             }
             Message::Binary(_) => Err(End::bad_message("binary frames are not supported")),
             Message::Ping(_) => {
@@ -289,8 +290,8 @@ impl Session {
         self.silent_ticks = 0;
     }
 
-    fn text(&mut self, text: &str) -> Result<(), End> {
-        match frames::read(text) {
+    fn decode(&mut self, bytes: &[u8]) -> Result<(), End> {
+        match frames::read(bytes) {
             Frame::Message(message) => self.message(message),
             Frame::Unknown(kind) => {
                 tracing::warn!(kind, "a message of an unknown kind is ignored");
@@ -330,6 +331,9 @@ impl Session {
             MessageFromDrone::Condition(condition) => self.condition.set(condition),
             MessageFromDrone::ExecReply(reply) => self.exec.take_reply(reply),
             MessageFromDrone::Reach(reply) => self.drone.prober.take_reply(&reply),
+            MessageFromDrone::TestPort(reply) => {
+                self.drone.prober.take_path_reply(reply.id, PathReply::Drone(reply.body))
+            }
             MessageFromDrone::FilesQuery(query) => self.files.push(query),
             MessageFromDrone::FilesJobDone(done) => self.files.job_done(done),
             MessageFromDrone::AlarmQuery(query) => return self.alarms.push(query, &mut self.drone),
@@ -466,6 +470,7 @@ impl Session {
             self.ping();
         }
         self.logs.tidy(&mut self.drone)?;
+        self.exec.close_revoked(&mut self.drone)?;
         let reads = self.ticks.is_multiple_of(TICKS_PER_READ);
         self.condition.tick(reads);
         if reads {

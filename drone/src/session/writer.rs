@@ -7,7 +7,9 @@ use super::{End, QUEUE_MAX};
 use futures::SinkExt;
 use futures::stream::SplitSink;
 use holdfast_agent::{DroneClock, RenewalWait};
+use holdfast_api::bulk::{self, Bulk};
 use holdfast_api::drone::{Heartbeat, MessageFromDrone};
+use holdfast_api::exec::CHUNK_BYTES_MAX;
 use holdfast_api::{BackendStatus, DroneCondition};
 use holdfast_link::discovery::{Message, Socket, frame, send};
 use holdfast_link::flow_control::{Frame, Lane, Outgoing, SendQueue};
@@ -119,15 +121,18 @@ impl Backlog {
             {
                 // The controller would keep figures that arrive after this report.
                 self.usage.remove(&event.backend_id);
-                self.enqueue(&message);
+                self.enqueue(message);
             }
-            _ => self.enqueue(&message),
+            _ => self.enqueue(message),
         }
     }
 
-    fn enqueue(&mut self, message: &MessageFromDrone) {
-        match serde_json::to_string(message) {
-            Ok(text) => self.queue.push(Outgoing { text, ..Outgoing::default() }),
+    fn enqueue(&mut self, mut message: MessageFromDrone) {
+        // Reports overtake bulk output.
+        let bulk_bytes = message.payload().map(|it| it.len()).filter(|bytes| *bytes > CHUNK_BYTES_MAX);
+        let lane = bulk_bytes.map_or(Lane::FIRST, Lane::of_size);
+        match bulk::encode(message) {
+            Ok(bytes) => self.queue.push(Outgoing { bytes, lane, ..Outgoing::default() }),
             Err(error) => warn!("a message that is no JSON: {error}"),
         }
     }
@@ -138,7 +143,7 @@ impl Backlog {
         let next = later.or(self.usage.first_key_value()).map(|(id, _)| id.clone());
         if let Some((id, figures)) = next.and_then(|id| self.usage.remove_entry(&id)) {
             self.last_usage = id;
-            self.enqueue(&MessageFromDrone::BackendMetrics(figures));
+            self.enqueue(MessageFromDrone::BackendMetrics(figures));
         }
     }
 

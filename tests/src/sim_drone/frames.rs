@@ -93,6 +93,7 @@ impl Frames {
             parts: false,
             condition: None,
             exec: false,
+            exec_options: false,
             reach: false,
         };
         let open = async {

@@ -37,7 +37,7 @@ impl Site {
             printed.extend(output.stdout);
             after = output.sequence;
             match output.exit {
-                Some(ExecExit { code: Some(0), problem: None }) => return Ok(printed),
+                Some(ExecExit { code: Some(0), problem: None, .. }) => return Ok(printed),
                 Some(failure) => return Err(format!("{failure:?}")),
                 None => {}
             }

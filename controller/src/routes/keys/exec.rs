@@ -11,16 +11,19 @@ use crate::http::operation::{Operation, Route};
 use crate::secrets::ids;
 use axum::Json;
 use axum::extract::State;
+use axum::http::HeaderMap;
+use axum::http::header::{ACCEPT, CONTENT_TYPE};
+use axum::response::{IntoResponse, Response};
 use holdfast_api::backend::message;
+use holdfast_api::bulk::{self, PAYLOAD_BYTES_MAX};
 use holdfast_api::exec::{
-    CHUNK_BYTES_MAX, ExecAction, ExecInput, ExecInputTaken, ExecOutput, ExecQuery, ExecReply, ExecRequest,
-    ExecStarted, POLL_TIMEOUT,
+    CHUNK_BYTES_MAX, ExecAction, ExecCaller, ExecClosed, ExecFailure, ExecInput, ExecInputTaken, ExecOutput,
+    ExecQuery, ExecReply, ExecRequest, ExecStarted, INPUT_PATH, POLL_TIMEOUT,
 };
-use holdfast_api::files_socket::FilesFailure;
-use holdfast_api::http::DrainResult;
 use holdfast_api::names::check_text;
 use holdfast_api::schemas::{integer, text};
 use holdfast_api::{ApiErrorKind, BackendStatus};
+use holdfast_core::codec::FORMAT_LEVEL_EXEC_OPTIONS;
 use holdfast_core::records::BackendRecord;
 use holdfast_core::view::Demand;
 use holdfast_raft_store::ReadPoint;
@@ -39,7 +42,8 @@ pub fn routes() -> Vec<Route> {
             .in_path("id", text(ID_BYTES_MAX), "The `id` of the command.")
             .refuses(
                 404,
-                "`NotFound`: the command was closed or abandoned, or its drone is lost or was restarted.",
+                "`NotFound`: the command was closed or abandoned, or its drone is lost or was restarted. \
+                 Its outcome is unknown, so starting it again may run it twice.",
             )
             .refuses(409, "`ChangeUnsafe`: the drone has `--no-exec` or is too old.")
             .refuses(503, "`NoLeader`, `Overloaded`: also if the drone does not respond. Repeat the request.")
@@ -47,32 +51,52 @@ pub fn routes() -> Vec<Route> {
     vec![
         Operation::post("/ctrl/key/exec", "execInKey", "Start a command in a key's backend")
             .about(
-                "It has the backend's user, variables, files and limits, and ends with the backend. It gets SIGHUP if no \
-                 request about it comes for 60 s. Unknown fields are rejected.",
+                "It has the backend's user, variables, files and limits, and ends with the backend. It is closed if no \
+                 request about it comes for 60 s, or its access token is revoked. Unknown fields are rejected.",
             )
             .body::<ExecRequest>()
             .answers::<ExecStarted>("It runs. Read its output to the end, and then close it.")
             .refuses(404, "`NotFound`: no backend of the key is running. A connect starts one.")
-            .refuses(409, "`ChangeUnsafe`: the drone has `--no-exec` or is too old, or the backend has 64 commands.")
+            .refuses(409, "`ChangeUnsafe`: the drone has `--no-exec` or is too old, an option needs format level 5, or the backend has 64 commands.")
             .serve(Users::AuditedConnectors, start),
-        of_command(Operation::post("/ctrl/b/{backend}/exec/{id}/input", "sendExecInput", "Send input to a command"))
+        of_command(Operation::post(INPUT_PATH, "sendExecInput", "Send input to a command"))
+            .about(
+                "After a response with `bulk_bytes`, the body may be `application/vnd.holdfast.bulk`: the JSON \
+                 without `data`, a zero byte, the data's length in four big-endian bytes, and the data.",
+            )
             .body::<ExecInput>()
             .answers::<ExecInputTaken>("It waits up to 5 s for the command to read.")
             .serve(Users::Connectors, input),
         of_command(Operation::get("/ctrl/b/{backend}/exec/{id}/output", "getExecOutput", "Read a command's output"))
+            .about(
+                "With `Accept: application/vnd.holdfast.bulk`, a large `stdout` follows the JSON in the same way \
+                 as bulk input.",
+            )
             .query("after", integer(0, u64::MAX), "The `sequence` of the last response, which is dropped now.")
             .answers::<ExecOutput>("It waits up to 5 s for output. `exit` comes once the key's files are saved.")
             .serve(Users::Connectors, output),
         of_command(Operation::delete("/ctrl/b/{backend}/exec/{id}", "closeExec", "Close a command"))
-            .answers::<DrainResult>("It is forgotten. If it was still running, it gets SIGHUP.")
+            .answers::<ExecClosed>("It is forgotten. If it was still running, it is ended with its children.")
             .serve(Users::Connectors, close),
     ]
 }
 
-async fn ask_drone(app: &App, backend: &BackendRecord, query: ExecQuery) -> Result<ExecReply, Failure> {
+fn query_about((backend, id): (String, String), action: ExecAction) -> ExecQuery {
+    ExecQuery { backend, id, action, bulk: false, caller: None }
+}
+
+async fn ask_drone(
+    app: &App,
+    caller: &Caller,
+    backend: &BackendRecord,
+    mut query: ExecQuery,
+) -> Result<ExecReply, Failure> {
     let name = &backend.drone.name;
     let is_start = matches!(query.action, ExecAction::Start(_));
-    let ReadPoint { view, now_ms, .. } = app.store.local();
+    let ReadPoint { view, now_ms, applied, .. } = app.store.local();
+    query.caller =
+        caller.digest().map(|digest| ExecCaller { digest: digest.to_owned(), known_at_index: applied });
+    query.bulk &= view.format_level()? >= FORMAT_LEVEL_EXEC_OPTIONS;
     let drone = view.drone(backend.drone.id)?;
     // A drone that is only between two sessions still has the command's output and its exit code.
     let is_silent =
@@ -85,11 +109,11 @@ async fn ask_drone(app: &App, backend: &BackendRecord, query: ExecQuery) -> Resu
     };
     let (kind, why) = match result {
         Some(Ok(reply)) => return Ok(reply),
-        Some(Err(FilesFailure::NotFound(why))) => (ApiErrorKind::NotFound, why),
-        Some(Err(FilesFailure::Refused(why))) => (ApiErrorKind::ChangeUnsafe, why),
+        Some(Err(ExecFailure::NotFound(why))) => (ApiErrorKind::NotFound, why),
+        Some(Err(ExecFailure::Refused(why))) => (ApiErrorKind::ChangeUnsafe, why),
+        Some(Err(ExecFailure::Failed(why))) if is_start => (ApiErrorKind::OutcomeUnknown, why),
         _ if is_lost => (ApiErrorKind::NotFound, "it is not connected, and the backend has ended".to_owned()),
-        Some(Err(FilesFailure::Failed(why))) if is_start => (ApiErrorKind::OutcomeUnknown, why),
-        Some(Err(FilesFailure::Failed(why))) => (ApiErrorKind::Overloaded, why),
+        Some(Err(ExecFailure::Failed(why))) => (ApiErrorKind::Overloaded, why),
         None => (ApiErrorKind::Overloaded, "it is not connected".to_owned()),
     };
     Err(Failure::new(kind, format!("drone {name}: {}", message(&why))))
@@ -104,6 +128,9 @@ async fn start(State(app): State<App>, caller: Caller, write: Write) -> Result<J
     check_key(&request.name, &request.namespace)?;
     request.check_command()?;
     caller.check_namespace(&request.namespace)?;
+    if request.has_options() {
+        app.require_level(FORMAT_LEVEL_EXEC_OPTIONS).await?;
+    }
     let _slot = app.open.waiting_connects.take()?;
     let view = app.read(Consistency::Linearizable).await?.view;
     let held = view.key(&request.namespace, &request.name)?;
@@ -112,41 +139,45 @@ async fn start(State(app): State<App>, caller: Caller, write: Write) -> Result<J
     };
     let backend = view.backend(id)?.ok_or_else(|| Failure::unknown_backend(id))?;
     let started = ExecStarted { backend: id.to_owned(), id: ids::secret() };
-    let action = ExecAction::Start(request);
-    ask_drone(&app, &backend, ExecQuery { backend: id.to_owned(), id: started.id.clone(), action }).await?;
+    let query = query_about((id.to_owned(), started.id.clone()), ExecAction::Start(request));
+    ask_drone(&app, &caller, &backend, query).await?;
     Ok(Json(started))
 }
 
-async fn pass_on(
-    app: &App,
-    caller: &Caller,
-    (backend_id, id): (String, String),
-    action: ExecAction,
-) -> Result<ExecReply, Failure> {
-    backend_in_path(&backend_id)?;
-    check_text("id", &id, ID_BYTES_MAX)?;
+async fn pass_on(app: &App, caller: &Caller, query: ExecQuery) -> Result<ExecReply, Failure> {
+    backend_in_path(&query.backend)?;
+    check_text("id", &query.id, ID_BYTES_MAX)?;
     let _slot = app.open.waiting_connects.take()?;
-    let mut backend = app.store.local().view.backend(&backend_id)?;
+    let mut backend = app.store.local().view.backend(&query.backend)?;
     if backend.is_none() {
-        backend = app.read(Consistency::Linearizable).await?.view.backend(&backend_id)?;
+        backend = app.read(Consistency::Linearizable).await?.view.backend(&query.backend)?;
     }
-    let backend = backend.ok_or_else(|| Failure::unknown_backend(&backend_id))?;
+    let backend = backend.ok_or_else(|| Failure::unknown_backend(&query.backend))?;
     caller.check_namespace(&backend.key.namespace)?;
-    ask_drone(app, &backend, ExecQuery { backend: backend_id, id, action }).await
+    ask_drone(app, caller, &backend, query).await
 }
 
 async fn input(
     State(app): State<App>,
     caller: Caller,
     PathArgs(path): PathArgs<(String, String)>,
+    headers: HeaderMap,
     write: Write,
 ) -> Result<Json<ExecInputTaken>, Failure> {
-    let input: ExecInput = write.json()?;
-    if input.data.len() > CHUNK_BYTES_MAX {
-        let problem = format!("has {} bytes, at most {CHUNK_BYTES_MAX} are allowed", input.data.len());
+    let (input, bytes_max) = if headers.get(CONTENT_TYPE).is_some_and(|it| it == bulk::MEDIA_TYPE) {
+        app.require_level(FORMAT_LEVEL_EXEC_OPTIONS).await?;
+        let invalid =
+            |error: serde_json::Error| Failure::invalid("body", format!("is not bulk input: {error}"));
+        (bulk::decode::<ExecInput>(&write.body).map_err(invalid)?, PAYLOAD_BYTES_MAX)
+    } else {
+        (write.json::<ExecInput>()?, CHUNK_BYTES_MAX)
+    };
+    if input.data.len() > bytes_max {
+        let problem = format!("has {} bytes, at most {bytes_max} are allowed", input.data.len());
         return Err(Failure::invalid("data", problem));
     }
-    match pass_on(&app, &caller, path, ExecAction::Input(input)).await? {
+    let query = ExecQuery { bulk: true, ..query_about(path, ExecAction::Input(input)) };
+    match pass_on(&app, &caller, query).await? {
         ExecReply::Input(taken) => Ok(Json(taken)),
         _ => Err(unexpected_reply()),
     }
@@ -157,11 +188,20 @@ async fn output(
     caller: Caller,
     PathArgs(path): PathArgs<(String, String)>,
     query: QueryArgs,
-) -> Result<Json<ExecOutput>, Failure> {
+    headers: HeaderMap,
+) -> Result<Response, Failure> {
     let after = query.text("after")?.map_or(Ok(0), str::parse);
     let after = after.map_err(|_| Failure::invalid("after", "must be the `sequence` of a response"))?;
-    match pass_on(&app, &caller, path, ExecAction::Output(after)).await? {
-        ExecReply::Output(output) => Ok(Json(output)),
+    let accepted = headers.get(ACCEPT).and_then(|it| it.to_str().ok());
+    let accepts_bulk = accepted.is_some_and(|it| it.contains(bulk::MEDIA_TYPE));
+    let query = ExecQuery { bulk: accepts_bulk, ..query_about(path, ExecAction::Output(after)) };
+    match pass_on(&app, &caller, query).await? {
+        ExecReply::Output(output) if accepts_bulk => {
+            let body =
+                bulk::encode(output).map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?;
+            Ok(([(CONTENT_TYPE, bulk::MEDIA_TYPE)], body).into_response())
+        }
+        ExecReply::Output(output) => Ok(Json(output).into_response()),
         _ => Err(unexpected_reply()),
     }
 }
@@ -171,8 +211,8 @@ async fn close(
     caller: Caller,
     PathArgs(path): PathArgs<(String, String)>,
     write: Write,
-) -> Result<Json<DrainResult>, Failure> {
+) -> Result<Json<ExecClosed>, Failure> {
     write.ignored_body()?;
-    pass_on(&app, &caller, path, ExecAction::Close).await?;
-    Ok(Json(DrainResult { updated: true, remaining: None }))
+    pass_on(&app, &caller, query_about(path, ExecAction::Close)).await?;
+    Ok(Json(ExecClosed { updated: true }))
 }

@@ -3,6 +3,7 @@
 use crate::alarms::{AlarmQuery, AlarmReply};
 use crate::exec::{ExecQuery, ExecResult};
 use crate::files_socket::{FilesFailure, FilesJob, FilesQuery, FilesReply, JobResult, Numbered};
+use crate::output::TextSource;
 use crate::reach::UrlProbe;
 pub use holdfast_types::lease::{HEARTBEAT_MS_MAX, heartbeat_ms};
 use holdfast_types::{
@@ -79,7 +80,10 @@ pub struct DroneHandshake {
     /// Ours: the drone knows [`MessageToDrone::Exec`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exec: bool,
-    /// Ours: the drone knows [`MessageToDrone::ProbeControllers`].
+    /// Ours: the drone knows a command's `cwd`, `env` and `timeout_ms`, and [`crate::bulk`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub exec_options: bool,
+    /// Ours: the drone knows [`MessageToDrone::ProbeControllers`] and [`MessageToDrone::OpenTestPort`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reach: bool,
     /// Ours: the drone asks for [`MessageToDrone::ClusterAddresses`].
@@ -121,6 +125,9 @@ pub struct ControllerHandshake {
     /// Ours: the controller knows [`crate::proxy::MessageFromProxy::InUse`] and [`crate::key_url::Verb::Find`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub closes: bool,
+    /// Ours: the controller knows [`crate::proxy::MessageFromProxy::Undelivered`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub undelivered: bool,
     /// Ours: a drone that has asked gets [`MessageToDrone::ClusterAddresses`] before any action. Below format
     /// level 5 this is false, and the message comes once the level is raised.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -167,6 +174,8 @@ pub enum MessageFromDrone {
     ExecReply(Numbered<ExecResult>),
     /// Ours: the response to [`MessageToDrone::ProbeControllers`], and to any earlier one.
     Reach(Numbered<Vec<UrlProbe>>),
+    /// Ours: the response to [`MessageToDrone::OpenTestPort`].
+    TestPort(Numbered<Result<SocketAddr, String>>),
 }
 
 /// See [`MessageFromDrone::Heartbeat`].
@@ -271,17 +280,20 @@ pub struct ReadLogs {
     pub tail: usize,
     /// Send what comes later too, until the backend has ended.
     pub follow: bool,
+    /// What to read instead. `backend` is then empty, so a drone of version 0.5 responds with a problem.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<Box<TextSource>>,
 }
 
 impl ReadLogs {
     /// Ends a request: there is nothing to send.
     pub fn end(id: u64) -> Self {
-        Self { id, backend: String::new(), tail: 0, follow: false }
+        Self { id, backend: String::new(), tail: 0, follow: false, source: None }
     }
 
     /// Whether it only ends an earlier request.
     pub fn is_end(&self) -> bool {
-        self.tail == 0 && !self.follow
+        self.tail == 0 && !self.follow && self.source.is_none()
     }
 }
 
@@ -347,6 +359,11 @@ pub enum MessageToDrone {
     },
     /// Ours: replaces the last such message. It is not acknowledged.
     ClusterAddresses(ClusterAddresses),
+    /// Ours: asks to listen like a backend for a minute, so that proxies can test their path to the drone.
+    OpenTestPort {
+        /// Repeated in [`MessageFromDrone::TestPort`].
+        id: u64,
+    },
 }
 
 /// What a drone must know of the cluster to filter the traffic of isolated backends.

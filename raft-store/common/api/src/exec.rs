@@ -8,14 +8,19 @@ use crate::schemas;
 use data_encoding::BASE64;
 use holdfast_types::{FieldError, builders};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use utoipa::ToSchema;
 
-/// Most bytes of a command with its arguments.
+/// The route that takes a command's input.
+pub const INPUT_PATH: &str = "/ctrl/b/{backend}/exec/{id}/input";
+/// The exit code of a command that has timed out, as with `timeout` of coreutils.
+pub const TIMED_OUT_CODE: i32 = 124;
+/// Most bytes of a command with its arguments, directory and variables.
 pub const COMMAND_BYTES_MAX: usize = 32 * 1024;
 /// How long a request for output waits for some, and one with input for room.
 pub const POLL_TIMEOUT: Duration = Duration::from_secs(5);
-/// A command about which no request comes for so long gets SIGHUP, and is forgotten.
+/// A command about which no request comes for so long is closed.
 pub const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 
 mod base64 {
@@ -56,7 +61,7 @@ pub struct ExecRequest {
     #[serde(default)]
     #[schema(value_type = schemas::Namespace)]
     pub namespace: String,
-    /// The program and its arguments, at most 32768 bytes together. No shell reads them.
+    /// The program and its arguments, at most 32768 bytes together with `cwd` and `env`. No shell reads them.
     #[schema(value_type = Vec<schemas::Argument>, min_items = 1)]
     pub command: Vec<String>,
     /// Whether input will follow. Otherwise its standard input is empty.
@@ -65,6 +70,18 @@ pub struct ExecRequest {
     /// Gives it a terminal of this size, and `TERM=xterm-256color`. All output is then `stdout`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub terminal: Option<TerminalSize>,
+    /// Its working directory. A relative path starts at the backend's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<schemas::Argument>)]
+    pub cwd: Option<String>,
+    /// Variables that are added to the backend's, or replace them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(value_type = schemas::Environment)]
+    pub env: BTreeMap<String, String>,
+    /// After so many milliseconds the drone ends it with its children, and its exit code is 124.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<schemas::ExecTimeoutMs>)]
+    pub timeout_ms: Option<u64>,
 }
 
 impl ExecRequest {
@@ -77,18 +94,44 @@ impl ExecRequest {
         with_namespace(namespace: impl Into<String>) = namespace.into();
         with_stdin(stdin: bool) = stdin;
         with_terminal(terminal: TerminalSize) = Some(terminal);
+        with_cwd(cwd: impl Into<String>) = Some(cwd.into());
+        with_env(env: BTreeMap<String, String>) = env;
+        with_timeout_ms(timeout_ms: u64) = Some(timeout_ms);
     }
 
-    /// Checks the command.
+    /// Whether it has a field that version 0.5 does not know.
+    pub fn has_options(&self) -> bool {
+        self.cwd.is_some() || !self.env.is_empty() || self.timeout_ms.is_some()
+    }
+
+    /// The size of the command, its directory and its variables together.
+    pub fn size_bytes(&self) -> usize {
+        let texts = self.command.iter().chain(&self.cwd).chain(self.env.keys()).chain(self.env.values());
+        texts.map(|text| text.len() + 1).sum()
+    }
+
+    /// Checks the command and its options.
     pub fn check_command(&self) -> Result<(), FieldError> {
-        let bytes: usize = self.command.iter().map(|argument| argument.len() + 1).sum();
+        if self.cwd.as_ref().is_some_and(|cwd| cwd.contains('\0')) {
+            return Err(FieldError::new("cwd", "must not contain NUL"));
+        }
+        if self.env.keys().any(|name| name.is_empty() || name.contains(['=', '\0'])) {
+            return Err(FieldError::new("env", "has a name that is empty, or contains '=' or NUL"));
+        }
+        if self.env.values().any(|value| value.contains('\0')) {
+            return Err(FieldError::new("env", "has a value that contains NUL"));
+        }
+        if self.timeout_ms == Some(0) {
+            return Err(FieldError::new("timeout_ms", "must be at least 1; omit it for no timeout"));
+        }
+        let bytes = self.size_bytes();
         let problem = if self.command.is_empty() {
             "must not be empty".to_owned()
         } else if self.command.iter().any(|argument| argument.contains('\0')) {
             "must not contain NUL".to_owned()
         } else if bytes > COMMAND_BYTES_MAX {
             format!(
-                "has {bytes} bytes, at most {COMMAND_BYTES_MAX} are allowed; pass a script on standard input"
+                "has {bytes} bytes, at most {COMMAND_BYTES_MAX} are allowed with cwd and env; pass a script on standard input"
             )
         } else {
             return Ok(());
@@ -133,6 +176,9 @@ pub struct ExecInputTaken {
     pub offset: u64,
     /// The command takes no more input.
     pub closed: bool,
+    /// Present if the next input may be sent in bulk: how many bytes of `data` suit the link.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bulk_bytes: Option<usize>,
 }
 
 /// The response of GET `/ctrl/b/{backend}/exec/{id}/output`.
@@ -164,6 +210,16 @@ pub struct ExecExit {
     /// Present if the code is unknown, or the key's files could not be saved afterwards.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
+    /// Whether it was ended for its `timeout_ms`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub timed_out: bool,
+}
+
+/// The response of DELETE `/ctrl/b/{backend}/exec/{id}`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ExecClosed {
+    /// Always true.
+    pub updated: bool,
 }
 
 /// What a controller asks of a drone about one command.
@@ -175,6 +231,21 @@ pub struct ExecQuery {
     pub id: String,
     /// What to do.
     pub action: ExecAction,
+    /// Whether the drone may respond in [`crate::bulk`], or offer that for input. Older drones ignore it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub bulk: bool,
+    /// For the controller that has the drone's session, which does not pass it on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub caller: Option<ExecCaller>,
+}
+
+/// The access token of a request about a command.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ExecCaller {
+    /// Under which the state has the token.
+    pub digest: String,
+    /// A replica that has applied this log index and lacks the token has seen its revocation.
+    pub known_at_index: u64,
 }
 
 /// See [`ExecQuery`].
@@ -186,14 +257,16 @@ pub enum ExecAction {
     Input(ExecInput),
     /// Asks for the output that follows this sequence number.
     Output(u64),
-    /// Sends it SIGHUP if it still runs, and forgets it.
+    /// Ends it with its children if it still runs, and forgets it.
     Close,
+    /// As `Close`, but spares no process that ignores SIGHUP. Only for a drone with `exec_options`.
+    Kill,
 }
 
 /// The drone's response to an [`ExecQuery`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ExecReply {
-    /// To `Start` and `Close`.
+    /// To `Start`, `Close` and `Kill`.
     Done,
     /// To `Input`.
     Input(ExecInputTaken),
@@ -201,5 +274,16 @@ pub enum ExecReply {
     Output(ExecOutput),
 }
 
-/// It fails in the same ways as a job on files.
-pub type ExecResult = Result<ExecReply, crate::files_socket::FilesFailure>;
+/// Why an [`ExecQuery`] has no reply.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ExecFailure {
+    /// For `Start`, the backend is not running. Otherwise the command was cut off.
+    NotFound(String),
+    /// The query may or may not have taken effect. All but `Start` can be repeated.
+    Failed(String),
+    /// Nothing was done, and a repetition would fail too.
+    Refused(String),
+}
+
+/// The outcome of an [`ExecQuery`].
+pub type ExecResult = Result<ExecReply, ExecFailure>;

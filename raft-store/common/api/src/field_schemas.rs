@@ -54,6 +54,8 @@ named_schemas! {
     Position = of_type(Type::String).pattern(Some(r"^[0-9]+(\.[0-9]+)?$"));
     /// Milliseconds. One request waits at most 120000.
     WaitMs = integer(0, u64::MAX);
+    /// Milliseconds.
+    ExecTimeoutMs = integer(1, u64::MAX);
     /// Milliseconds of cluster time.
     BackendTtlMs = integer(holdfast_types::lease::BACKEND_TTL_MS_MIN, u64::MAX);
     /// Milliseconds of cluster time.

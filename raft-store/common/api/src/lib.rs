@@ -17,7 +17,9 @@
 
 pub mod access_tokens;
 pub mod alarms;
+pub mod bulk;
 pub mod credentials;
+pub mod delivery;
 pub mod drone;
 pub mod error;
 pub mod exec;
@@ -36,6 +38,7 @@ pub mod limits;
 pub mod lock;
 pub mod machines;
 pub mod message;
+pub mod output;
 pub mod proxy;
 pub mod reach;
 pub mod request_id;

@@ -14,6 +14,7 @@ use holdfast_api::written::read_text;
 use holdfast_settings::{checked, duration_ms, size_bytes};
 use serde_json::{Map, Value, json};
 use std::fs::File;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 
 /// What a new backend runs.
@@ -47,7 +48,7 @@ struct How {
     /// Environment variable of the backend; may be repeated, and overrides --env-file
     #[arg(long, value_name = "NAME=VALUE", value_parser = name_and_value)]
     env: Vec<(String, String)>,
-    /// File of NAME=VALUE lines for the backend's environment; nothing in it is expanded. May be repeated
+    /// A .env file for the backend's environment; $NAME in it is not expanded. May be repeated
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
     /// Give the backend a directory that outlives it: the key's own, or PATH below the drone's --mount-base. Any value is a
@@ -107,6 +108,9 @@ struct How {
     /// Consecutive failures of --live that terminate the backend; by default 3
     #[arg(long, value_name = "NUMBER", requires = "live")]
     live_failures: Option<u32>,
+    /// Probe with a visitor's host name and headers; without --ready, wait for a status below 500
+    #[arg(long)]
+    probe_as_visitor: bool,
     /// Use one token for all connections, valid until the backend terminates; it has no user and cannot be revoked
     #[arg(long)]
     static_token: bool,
@@ -195,6 +199,7 @@ impl SpawnArgs {
         config.grace_seconds = how.grace_seconds.map(i32::unsigned_abs);
         config.ready_timeout_seconds = how.ready_timeout_seconds.map(i32::unsigned_abs);
         config.ttl_ms = how.ttl_ms;
+        config.probe_as_visitor = how.probe_as_visitor;
         config.files = how.files.then(|| how.files_config());
         config.live = how.live.as_deref().map(|path| {
             let mut live = LiveCheck::new(path);
@@ -222,7 +227,7 @@ impl How {
     fn environment(&self) -> Result<Map<String, Value>, CliError> {
         let mut variables = Vec::new();
         for path in &self.env_file {
-            variables.extend(from_file("--env-file", path, env_file::parse)?);
+            variables.extend(read_env_file(path, |_| true)?);
         }
         variables.extend(self.env.iter().cloned());
         Ok(variables.into_iter().map(|(name, value)| (name, value.into())).collect())
@@ -234,6 +239,18 @@ fn given(mut object: Value) -> Value {
     let Value::Object(fields) = &mut object else { return object };
     fields.retain(|_, value| !value.is_null());
     if fields.is_empty() { Value::Null } else { object }
+}
+
+/// Reads an `--env-file`, and prints its warnings.
+pub(crate) fn read_env_file(
+    path: &Path,
+    is_name: fn(&str) -> bool,
+) -> Result<Vec<(String, String)>, CliError> {
+    let file = from_file("--env-file", path, |text| env_file::parse(text, is_name))?;
+    for warning in file.warnings {
+        let _ = writeln!(std::io::stderr(), "warning: --env-file {}: {warning}", path.display());
+    }
+    Ok(file.variables)
 }
 
 fn credentials(path: &Path) -> Result<Value, CliError> {
@@ -279,7 +296,7 @@ fn permission(text: &str) -> Result<Permission, &'static str> {
     (text == "awake").then_some(Permission::Awake).ok_or("must be awake; only a template can allow alarm")
 }
 
-fn name_and_value(text: &str) -> Result<(String, String), String> {
+pub(crate) fn name_and_value(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
         _ => Err("must be NAME=VALUE".to_owned()),

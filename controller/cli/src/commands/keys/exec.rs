@@ -1,16 +1,19 @@
 //! `holdfast keys exec`.
 
 use super::terminal::{self, RawMode};
+use crate::commands::connect::spawn_args::name_and_value;
 use crate::common::format::{cause, clean, key};
 use crate::common::interrupt::Signals;
 use crate::common::{CliError, KeyArgs, Out};
 use crate::rollout::POLL;
-use holdfast_api::exec::{ABANDONED_AFTER, CHUNK_BYTES_MAX, ExecExit, ExecRequest};
+use holdfast_api::exec::{ABANDONED_AFTER, ExecExit, ExecOutput, ExecRequest};
 use holdfast_api::http::ConnectRequest;
 use holdfast_api::{ApiErrorKind, BackendStatus, KeyConfig};
 use holdfast_client::{Client, Execution};
+use holdfast_settings::duration_ms;
 use std::convert::Infallible;
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, IsTerminal, Read, Write};
+use std::ops::ControlFlow;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use tokio::signal::unix::SignalKind;
@@ -23,6 +26,12 @@ const CLOSE_MAX: Duration = Duration::from_secs(3);
 /// A key of the default ttl expires within this.
 const LOST_DRONE_WAIT: Duration = Duration::from_secs(75);
 const ENDING_BACKEND_WAIT: Duration = Duration::from_secs(2);
+/// Standard input is read ahead in so many pieces of this size, which fill four of the largest requests.
+const PIECES_MAX: usize = 60;
+const PIECE_BYTES: usize = 64 * 1024;
+/// Ctrl-C also kills the program that writes to standard input. The end of the input waits so long for the
+/// signal, which may be noticed later.
+const SIGNAL_WAIT: Duration = Duration::from_millis(20);
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -46,6 +55,15 @@ pub(crate) struct ExecArgs {
     /// Give the command a terminal
     #[arg(long, short)]
     tty: bool,
+    /// Working directory of the command; a relative one starts at the backend's
+    #[arg(long, value_name = "DIR")]
+    cwd: Option<String>,
+    /// Environment variable of the command; may be repeated
+    #[arg(long, value_name = "NAME=VALUE", value_parser = name_and_value)]
+    env: Vec<(String, String)>,
+    /// End the command after this long, with exit code 124; --timeout limits only requests to controllers
+    #[arg(long = "time-limit", value_name = "DURATION", value_parser = duration_ms("time-limit", 1..=u64::MAX))]
+    time_limit_ms: Option<u64>,
     /// The program and its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<String>,
@@ -68,26 +86,41 @@ async fn wake(client: &Client, config: KeyConfig, template: &str) -> Result<(), 
     Ok(())
 }
 
-/// Waits out a drone that has died with the key, and a backend that ends just then.
-async fn wake_and_start(
+/// Returns the signal if one comes first. A command that was being started then is closed.
+///
+/// With a template, it waits out a drone that has died with the key, and a backend that ends just then.
+async fn start(
     client: &Client,
     config: KeyConfig,
-    template: &str,
+    template: Option<&str>,
     request: &ExecRequest,
-) -> Result<Execution, CliError> {
+    ends: &mut Signals,
+) -> Result<ControlFlow<i32, Execution>, CliError> {
     let began = Instant::now();
     loop {
-        wake(client, config.clone(), template).await?;
-        let error = match client.exec(request).await {
-            Ok(execution) => return Ok(execution),
-            Err(error) => error,
+        if let Some(template) = template {
+            tokio::select! {
+                woken = wake(client, config.clone(), template) => woken?,
+                signal = ends.next() => return Ok(ControlFlow::Break(signal)),
+            }
+        }
+        let mut starting = Box::pin(client.exec(request));
+        let error = tokio::select! {
+            started = &mut starting => match started {
+                Ok(execution) => return Ok(ControlFlow::Continue(execution)),
+                Err(error) => error,
+            },
+            signal = ends.next() => {
+                let _ = timeout(CLOSE_MAX, async { starting.await?.close().await }).await;
+                return Ok(ControlFlow::Break(signal));
+            }
         };
         let patience = match error.kind() {
             Some(ApiErrorKind::Overloaded) => LOST_DRONE_WAIT,
             Some(ApiErrorKind::NotFound) => ENDING_BACKEND_WAIT,
             _ => Duration::ZERO,
         };
-        if began.elapsed() >= patience {
+        if template.is_none() || began.elapsed() >= patience {
             return Err(error.into());
         }
         sleep(2 * POLL).await;
@@ -96,9 +129,9 @@ async fn wake_and_start(
 
 /// Returns only a failure: the command must not take a part of its input for the whole.
 async fn pass_input(execution: &Execution, is_interactive: bool) -> CliError {
-    let (sender, mut pieces) = mpsc::channel(1);
+    let (sender, mut pieces) = mpsc::channel::<io::Result<Vec<u8>>>(PIECES_MAX);
     let read = move || {
-        let mut buffer = vec![0; CHUNK_BYTES_MAX];
+        let mut buffer = vec![0; PIECE_BYTES];
         loop {
             match io::stdin().read(&mut buffer) {
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
@@ -112,13 +145,21 @@ async fn pass_input(execution: &Execution, is_interactive: bool) -> CliError {
         }
     };
     if is_interactive {
+        let was_terminal = io::stdin().is_terminal();
         spawn_blocking(read);
         let pass = async {
-            while let Some(piece) = pieces.recv().await {
-                let piece = piece.map_err(|error| CliError::io("reading standard input", error))?;
-                if !execution.write(&piece).await? {
+            let mut batch = Vec::new();
+            while pieces.recv_many(&mut batch, PIECES_MAX).await > 0 {
+                let arrived: io::Result<Vec<Vec<u8>>> = batch.drain(..).collect();
+                let arrived = arrived.map_err(|error| CliError::io("reading standard input", error))?;
+                if !execution.write(&arrived.concat()).await? {
                     return Ok(());
                 }
+            }
+            sleep(SIGNAL_WAIT).await;
+            // A terminal that has hung up reads as ended, and no longer responds as a terminal.
+            if was_terminal && !io::stdin().is_terminal() {
+                return Err(CliError::Failed("the terminal has hung up".to_owned()));
             }
             Ok(execution.end_input().await?)
         };
@@ -139,44 +180,74 @@ async fn attend(execution: &Execution, mut resizes: Signals) -> Infallible {
     }
 }
 
+async fn print(output: ExecOutput) -> Result<(), CliError> {
+    let write = move || {
+        io::stdout().write_all(&output.stdout)?;
+        io::stdout().flush()?;
+        io::stderr().write_all(&output.stderr)
+    };
+    let written = spawn_blocking(write).await.map_err(io::Error::other).flatten();
+    written.map_err(|error| CliError::io("writing the command's output", error))
+}
+
 async fn pass_output(execution: &Execution) -> Result<ExecExit, CliError> {
+    let mut output = execution.read().await?;
     loop {
-        let output = execution.read().await?;
-        let write = move || {
-            io::stdout().write_all(&output.stdout)?;
-            io::stdout().flush()?;
-            io::stderr().write_all(&output.stderr).map(|()| output.exit)
-        };
-        let written = spawn_blocking(write).await.map_err(io::Error::other).flatten();
-        if let Some(exit) = written.map_err(|error| CliError::io("writing the command's output", error))? {
-            return Ok(exit);
+        if let Some(exit) = output.exit.take() {
+            return print(output).await.map(|()| exit);
         }
+        // A failed read waits until the output before it is printed.
+        let next = async { Ok::<_, CliError>(execution.read().await) };
+        let ((), next) = tokio::try_join!(print(output), next)?;
+        output = next?;
     }
 }
 
 pub(crate) async fn run(client: &Client, args: ExecArgs, out: &Out) -> Result<ExitCode, CliError> {
-    let ExecArgs { key: KeyArgs { name, namespace }, template, tag, interactive, tty, command } = args;
+    let ExecArgs {
+        key: KeyArgs { name, namespace },
+        template,
+        tag,
+        interactive,
+        tty,
+        cwd,
+        env,
+        time_limit_ms,
+        command,
+    } = args;
     let mut request = ExecRequest::new(&name, command).with_namespace(&namespace).with_stdin(interactive);
     request.terminal = tty.then(terminal::size);
-    let execution = match template {
-        Some(template) => {
-            wake_and_start(client, KeyConfig { name, namespace, tag }, &template, &request).await?
-        }
-        None => client.exec(&request).await?,
-    };
+    request.cwd = cwd;
+    request.env = env.into_iter().collect();
+    request.timeout_ms = time_limit_ms;
     let resizes = Signals::catch([SignalKind::window_change()])?;
-    let mut ends = Signals::catch([SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()])?;
+    let mut ends = Signals::catch([
+        SignalKind::interrupt(),
+        SignalKind::quit(),
+        SignalKind::terminate(),
+        SignalKind::hangup(),
+    ])?;
+    let config = KeyConfig { name, namespace, tag };
+    let execution = match start(client, config, template.as_deref(), &request, &mut ends).await? {
+        ControlFlow::Continue(execution) => execution,
+        ControlFlow::Break(signal) => return Ok(ExitCode::from(128 + signal as u8)),
+    };
     let raw_mode = (interactive && tty).then(RawMode::enter);
     let ended = tokio::select! {
+        // A signal comes before the end of the input that it has caused.
+        biased;
+        signal = ends.next() => Ok(ExecExit { code: Some(128 + signal), problem: None, timed_out: false }),
         exit = pass_output(&execution) => exit,
         error = pass_input(&execution, interactive) => Err(error),
-        signal = ends.next() => Ok(ExecExit { code: Some(128 + signal), problem: None }),
         never = attend(&execution, resizes) => match never {},
     };
     drop(raw_mode);
     let _ = timeout(CLOSE_MAX, execution.close()).await;
     match ended? {
-        ExecExit { code: Some(code), problem } if code != 0 || problem.is_none() => {
+        ExecExit { code: Some(code), problem, timed_out } if code != 0 || problem.is_none() => {
+            if timed_out {
+                out.note("the command has reached its --time-limit, and was ended");
+            }
             problem.inspect(|problem| out.note(&clean(problem)));
             Ok(ExitCode::from(code as u8))
         }

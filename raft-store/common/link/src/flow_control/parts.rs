@@ -1,4 +1,4 @@
-//! Messages in parts. A part is a binary frame: a byte for its lane, a byte of flags, and a piece of the message's text.
+//! Messages in parts. A part is a binary frame: a byte for its lane, a byte of flags, and a piece of the message.
 //!
 //! Each lane carries one message at a time. The sender may abandon it, and begins the next one with [`FIRST`].
 
@@ -8,11 +8,11 @@ pub(super) const LANES: usize = 5;
 const FIRST: u8 = 1;
 const LAST: u8 = 2;
 
-/// The part of `text` that has at most `bytes_max` bytes from `start` on, and where it ends.
-pub(super) fn part(lane: u8, text: &str, start: usize, bytes_max: usize) -> (Vec<u8>, usize) {
-    let end = text.len().min(start + bytes_max);
-    let flags = if start == 0 { FIRST } else { 0 } | if end == text.len() { LAST } else { 0 };
-    ([&[lane, flags], &text.as_bytes()[start..end]].concat(), end)
+/// The part of `message` that has at most `bytes_max` bytes from `start` on, and where it ends.
+pub(super) fn part(lane: u8, message: &[u8], start: usize, bytes_max: usize) -> (Vec<u8>, usize) {
+    let end = message.len().min(start + bytes_max);
+    let flags = if start == 0 { FIRST } else { 0 } | if end == message.len() { LAST } else { 0 };
+    ([&[lane, flags], &message[start..end]].concat(), end)
 }
 
 /// Why a binary frame is refused.
@@ -27,9 +27,6 @@ pub enum BadPart {
     /// Its message exceeds that many bytes.
     #[error("a message in parts is longer than the {0} bytes that are allowed")]
     TooLong(usize),
-    /// Its message is not UTF-8.
-    #[error("a message in parts is not UTF-8")]
-    NotText,
 }
 
 /// Joins the parts that arrive on one socket.
@@ -46,20 +43,21 @@ impl Parts {
     }
 
     /// Takes a binary frame, and returns the message that it completes.
-    pub fn join(&mut self, frame: &[u8]) -> Result<Option<String>, BadPart> {
+    pub fn join(&mut self, frame: &[u8]) -> Result<Option<Vec<u8>>, BadPart> {
         let [lane, flags, piece @ ..] = frame else { return Err(BadPart::Header) };
         let begun = self.begun.get_mut(usize::from(*lane)).ok_or(BadPart::Header)?;
-        let mut text = if flags & FIRST == 0 { begun.take().ok_or(BadPart::NotBegun)? } else { Vec::new() };
-        if text.len() + piece.len() > self.message_bytes_max {
+        let mut message =
+            if flags & FIRST == 0 { begun.take().ok_or(BadPart::NotBegun)? } else { Vec::new() };
+        if message.len() + piece.len() > self.message_bytes_max {
             return Err(BadPart::TooLong(self.message_bytes_max));
         }
-        text.extend_from_slice(piece);
+        message.extend_from_slice(piece);
         if flags & LAST == 0 {
-            *begun = Some(text);
+            *begun = Some(message);
             return Ok(None);
         }
         *begun = None;
-        String::from_utf8(text).map(Some).map_err(|_| BadPart::NotText)
+        Ok(Some(message))
     }
 }
 
@@ -70,8 +68,8 @@ mod tests {
     #[test]
     fn a_message_may_be_cut_inside_a_character() {
         let mut parts = Parts::new(3);
-        assert_eq!(parts.join(&part(1, "aä", 0, 2).0), Ok(None));
-        assert_eq!(parts.join(&part(1, "aä", 2, 2).0), Ok(Some("aä".into())));
+        assert_eq!(parts.join(&part(1, "aä".as_bytes(), 0, 2).0), Ok(None));
+        assert_eq!(parts.join(&part(1, "aä".as_bytes(), 2, 2).0), Ok(Some("aä".into())));
     }
 
     #[test]
@@ -80,7 +78,6 @@ mod tests {
         assert_eq!(parts.join(&[0]), Err(BadPart::Header));
         assert_eq!(parts.join(&[LANES as u8, FIRST]), Err(BadPart::Header));
         assert_eq!(parts.join(&[0, LAST, b'a']), Err(BadPart::NotBegun));
-        assert_eq!(parts.join(&[0, FIRST | LAST, 0xff]), Err(BadPart::NotText));
         assert_eq!(parts.join(&[0, FIRST, b'a', b'b']), Ok(None));
         assert_eq!(parts.join(&[0, 0, b'c', b'd']), Err(BadPart::TooLong(3)));
     }

@@ -33,8 +33,8 @@ impl Lane {
 /// A message to send.
 #[derive(Debug, Default)]
 pub struct Outgoing {
-    /// Its JSON.
-    pub text: String,
+    /// Its JSON, which a payload may follow if the other side joins parts ([`holdfast_api::bulk`]).
+    pub bytes: Vec<u8>,
     /// Its lane, unless an earlier message about its backend waits in a later one.
     pub lane: Lane,
     /// The backend that it is about, if it is an action.
@@ -65,7 +65,7 @@ struct Waiting {
 impl Waiting {
     fn pop(&mut self) -> Option<Outgoing> {
         self.sent_bytes = 0;
-        self.messages.pop_front().inspect(|message| self.bytes -= message.text.len())
+        self.messages.pop_front().inspect(|message| self.bytes -= message.bytes.len())
     }
 
     fn backends(&self) -> impl Iterator<Item = &str> {
@@ -101,7 +101,7 @@ impl SendQueue {
             message.backend.as_deref().is_some_and(|id| self.lanes[*lane].backends().any(|other| other == id))
         };
         let lane = (own + 1..LANES).rfind(holds_backend).unwrap_or(own);
-        self.lanes[lane].bytes += message.text.len();
+        self.lanes[lane].bytes += message.bytes.len();
         self.lanes[lane].messages.push_back(message);
     }
 
@@ -155,17 +155,19 @@ impl SendQueue {
         }
         let open = if self.is_first_lane_only { 1 } else { LANES };
         let (lane, waiting) = (0..).zip(&mut self.lanes[..open]).find(|(_, it)| !it.messages.is_empty())?;
-        let text = &waiting.messages.front()?.text;
+        let bytes = &waiting.messages.front()?.bytes;
         let step = self.window.step(now);
-        let (frame, backend) = if waiting.sent_bytes > 0 || (self.sends_parts && text.len() > step) {
-            let (part, end) = part(lane, text, waiting.sent_bytes, step);
+        let is_in_parts = waiting.sent_bytes > 0
+            || (self.sends_parts && (bytes.len() > step || str::from_utf8(bytes).is_err()));
+        let (frame, backend) = if is_in_parts {
+            let (part, end) = part(lane, bytes, waiting.sent_bytes, step);
             self.window.count(part.len());
             waiting.sent_bytes = end;
-            (Frame::Part(part), if end == text.len() { waiting.pop()?.backend } else { None })
+            (Frame::Part(part), if end == bytes.len() { waiting.pop()?.backend } else { None })
         } else {
-            let Outgoing { text, backend, .. } = waiting.pop()?;
-            self.window.count(text.len());
-            (Frame::Text(text), backend)
+            let Outgoing { bytes, backend, .. } = waiting.pop()?;
+            self.window.count(bytes.len());
+            (Frame::Text(String::from_utf8(bytes).ok()?), backend)
         };
         if let Some(backend) = backend.filter(|_| lane > 0) {
             self.unread.push_back((self.window.sent(), backend));
@@ -211,7 +213,12 @@ mod tests {
     /// A message that begins with `name`, about the backend that is its first letter.
     fn action(name: &str, bytes: usize) -> Outgoing {
         let text = name.to_owned() + &" ".repeat(bytes);
-        Outgoing { text, lane: Lane::of_size(bytes), backend: Some(name[..1].to_owned()), deadline: None }
+        Outgoing {
+            bytes: text.into_bytes(),
+            lane: Lane::of_size(bytes),
+            backend: Some(name[..1].to_owned()),
+            deadline: None,
+        }
     }
 
     /// A link with an endless buffer.
@@ -259,7 +266,9 @@ mod tests {
                 self.longest_wait = self.longest_wait.max(self.free_at - self.now);
                 match frame {
                     Frame::Text(text) => self.arrived.push(text),
-                    Frame::Part(part) => self.arrived.extend(self.parts.join(&part).unwrap()),
+                    Frame::Part(part) => self
+                        .arrived
+                        .extend(self.parts.join(&part).unwrap().map(|it| String::from_utf8(it).unwrap())),
                     Frame::Ping(payload) => self.pongs.push_back((self.free_at + self.round_trip, payload)),
                 }
             }
