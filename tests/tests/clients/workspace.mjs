@@ -53,6 +53,10 @@ async function useWorkspace() {
   const echoed = await shell(name, 'test "$HOME" -ef . && echo good > note && cat && echo "$SECRET" >&2; exit 3', input);
   assert.deepEqual([echoed.exitCode, `${echoed.stderr}`, echoed.problem, input.equals(echoed.stdout)], [3, "s3\n", undefined, true]);
   await useTerminal();
+  const placed = await client.exec(name, ["sh", "-c", "echo $(pwd) $A"], { namespace, cwd: "/usr", env: { A: "b" } });
+  assert.deepEqual([String(placed.stdout), placed.timedOut], ["/usr b\n", undefined]);
+  const late = await client.exec(name, ["sleep", "600"], { namespace, timeoutMs: 100 });
+  assert.deepEqual([late.exitCode, late.timedOut], [124, true]);
 
   assert.ok((await client.saveFiles(name, { namespace, checkpoint: "good" })).checkpoints.good);
   await shell(name, "echo bad > note");

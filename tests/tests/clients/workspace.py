@@ -44,6 +44,10 @@ check.assertEqual(list(client.all_keys(namespace=NAMESPACE)), [holdfast.KnownKey
 echoed = shell(KEY, 'test "$HOME" -ef . && echo good > note && cat && echo "$SECRET" >&2; exit 3', INPUT)
 check.assertEqual((echoed.exit_code, echoed.stderr, echoed.problem, echoed.stdout == INPUT), (3, b"s3\n", None, True))
 asyncio.run(use_terminal())
+placed = asyncio.run(aio.exec(KEY, ["sh", "-c", "echo $(pwd) $A"], namespace=NAMESPACE, cwd="/usr", env={"A": "b"}))
+check.assertEqual((placed.stdout, placed.timed_out), (b"/usr b\n", False))
+late = client.exec(KEY, ["sleep", "600"], namespace=NAMESPACE, timeout_s=0.1)
+check.assertEqual((late.exit_code, late.timed_out), (124, True))
 
 check.assertIn("good", client.save_files(KEY, namespace=NAMESPACE, checkpoint="good").checkpoints)
 shell(KEY, "echo bad > note")

@@ -195,14 +195,16 @@ export class Client extends Management {
   }
 
   /** @type {import("./index.js").Client["exec"]} */
-  async exec(name, command, { input, namespace, template, tag, signal } = {}) {
+  async exec(name, command, { input, namespace, template, tag, cwd, env, timeoutMs, signal } = {}) {
     if (template != null) await this.connectReady(name, undefined, { template, namespace, tag, signal });
-    return communicate(await this.startExec(name, command, { namespace, stdin: input != null, signal }), input, signal);
+    const options = { namespace, stdin: input != null, cwd, env, timeoutMs, signal };
+    return communicate(await this.startExec(name, command, options), input, signal);
   }
 
   /** @type {import("./index.js").Client["startExec"]} */
-  startExec(name, command, { namespace, stdin, terminal, signal } = {}) {
-    return Execution.start(this.#transport, this.#deadlineMs, { name, namespace, command, stdin, terminal }, signal);
+  startExec(name, command, { namespace, stdin, terminal, cwd, env, timeoutMs, signal } = {}) {
+    const body = { name, namespace, command, stdin, terminal, cwd, env, timeout_ms: timeoutMs && Math.ceil(timeoutMs) };
+    return Execution.start(this.#transport, this.#deadlineMs, body, signal);
   }
 
   #run(call, signal, waitMs = 0) {

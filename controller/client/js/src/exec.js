@@ -9,10 +9,12 @@ const ATTEMPT_MS = 12_000;
 const PAUSE_MS = 200;
 /** How long closing may take. */
 const CLOSE_MS_MAX = 3_000;
-/** Most input in one request. */
+/** JSON, a zero byte, the length of a payload in four bytes, and the payload. */
+const BULK = "application/vnd.holdfast.bulk";
+/** Most input in a request of JSON. */
 const CHUNK_BYTES_MAX = 32 * 1024;
 /** Most output that `Client.exec` collects. */
-const OUTPUT_BYTES_MAX = 64 * 1024 * 1024;
+const OUTPUT_BYTES_MAX = 256 * 1024 * 1024;
 
 /** @typedef {import("./index.js").Execution} Declared */
 /** @typedef {import("./transport.js").Transport} Transport */
@@ -23,6 +25,8 @@ export class Execution {
   #deadlineMs;
   #path;
   #written = 0;
+  #chunkBytes = CHUNK_BYTES_MAX;
+  #isInputCut = false;
   #sequence = 0;
 
   /** @param {Transport} transport @param {number} deadlineMs @param {string[]} path */
@@ -41,17 +45,24 @@ export class Execution {
 
   /** @type {Declared["write"]} */
   async write(data, options = {}) {
-    for (let rest = Buffer.from(data); rest.length > 0; ) {
-      const { offset, closed } = await this.#send({ data: rest.toString("base64", 0, CHUNK_BYTES_MAX) }, options.signal);
-      if (closed) return false;
-      rest = rest.subarray(offset - this.#written);
-      this.#written = offset;
+    this.#isInputCut = true;
+    let rest = Buffer.from(data);
+    while (rest.length > 0) {
+      const taken = await this.#sendData(rest.subarray(0, this.#chunkBytes), options.signal);
+      if (taken.closed) break;
+      rest = rest.subarray(taken.offset - this.#written);
+      this.#written = taken.offset;
+      this.#chunkBytes = taken.bulk_bytes ?? CHUNK_BYTES_MAX;
     }
-    return true;
+    this.#isInputCut = false;
+    return rest.length === 0;
   }
 
   /** @type {Declared["endInput"]} */
   async endInput(options = {}) {
+    if (this.#isInputCut) {
+      throw new OutcomeUnknown("the last write did not complete, so the input is not ended; close the command");
+    }
     while (!(await this.#send({ end: true }, options.signal)).closed);
   }
 
@@ -64,11 +75,19 @@ export class Execution {
   async read(options = {}) {
     for (;;) {
       const call = { method: "GET", path: [...this.#path, "output"], query: { after: this.#sequence } };
-      const json = await this.#json(call, { sequence: "number", stdout: "string", stderr: "string" }, options.signal);
+      const body = await this.#run({ ...call, headers: { accept: BULK }, isBinary: true }, options.signal);
+      const { text, payload } = splitBulk(body);
+      const json = parse(text, { sequence: "number", stdout: "string", stderr: "string" }, "a controller");
       this.#sequence = json.sequence;
-      if (!json.stdout && !json.stderr && !json.exit) continue;
-      const [stdout, stderr] = [json.stdout, json.stderr].map((text) => Buffer.from(text, "base64"));
-      return { stdout, stderr, exited: Boolean(json.exit), exitCode: json.exit?.code, problem: json.exit?.problem };
+      if (!payload && !json.stdout && !json.stderr && !json.exit) continue;
+      return {
+        stdout: payload ?? Buffer.from(json.stdout, "base64"),
+        stderr: Buffer.from(json.stderr, "base64"),
+        exited: Boolean(json.exit),
+        exitCode: json.exit?.code,
+        problem: json.exit?.problem,
+        ...(json.exit?.timed_out && { timedOut: true }),
+      };
     }
   }
 
@@ -82,29 +101,58 @@ export class Execution {
 
   /** @param {object} fields @param {Signal} signal */
   #send(fields, signal) {
-    const call = { method: "POST", path: [...this.#path, "input"], body: { offset: this.#written, ...fields } };
-    return this.#json(call, { offset: "number", closed: "boolean" }, signal);
+    return this.#postInput({ body: { offset: this.#written, ...fields } }, signal);
+  }
+
+  /** @param {any} data A `Buffer`. @param {Signal} signal */
+  #sendData(data, signal) {
+    if (data.length <= CHUNK_BYTES_MAX) return this.#send({ data: data.toString("base64") }, signal);
+    const length = Buffer.alloc(4);
+    length.writeUInt32BE(data.length);
+    const body = Buffer.concat([Buffer.from(`{"offset":${this.#written}}\0`), length, data]);
+    return this.#postInput({ body, headers: { "content-type": BULK } }, signal);
+  }
+
+  /** @param {object} content @param {Signal} signal */
+  async #postInput(content, signal) {
+    const text = await this.#run({ method: "POST", path: [...this.#path, "input"], ...content }, signal);
+    return parse(text, { offset: "number", closed: "boolean" }, "a controller");
   }
 
   /**
    * Also repeats a request while the drone is not connected, as after a change of leader.
    *
-   * @param {object} call @param {Record<string, string>} fields @param {Signal} signal
+   * @param {object} call @param {Signal} signal
    */
-  async #json(call, fields, signal) {
+  async #run(call, signal) {
     for (const giveUpAtMs = performance.now() + this.#deadlineMs; ; await pause(PAUSE_MS, signal)) {
       try {
-        const text = await this.#transport.run({ ...call, attemptMs: ATTEMPT_MS }, giveUpAtMs - performance.now(), signal);
-        return parse(text, fields, "a controller");
+        return await this.#transport.run({ ...call, attemptMs: ATTEMPT_MS }, giveUpAtMs - performance.now(), signal);
       } catch (error) {
         const isAway = error instanceof Refused && ["Overloaded", "NoLeader"].includes(error.code ?? "");
-        if (!isAway && !(error instanceof Unreachable)) throw error;
+        if (!(error instanceof Refused || error instanceof Unreachable)) throw error;
+        if (error instanceof Refused && error.code === "InvalidRequest") throw error;
         if (!isAway || performance.now() >= giveUpAtMs) {
           throw new OutcomeUnknown(`the command has started, and can no longer be reached: ${error.message}`, { cause: error });
         }
       }
     }
   }
+}
+
+/**
+ * Returns the JSON, and the payload if one follows.
+ *
+ * @param {any} body A `Buffer`.
+ */
+function splitBulk(body) {
+  const end = body.indexOf(0);
+  if (end < 0) return { text: body.toString() };
+  const payload = body.subarray(end + 5);
+  if (payload.length === 0 || body.readUInt32BE(end + 1) !== payload.length) {
+    throw new BadAnswer("the command's output does not have its stated length");
+  }
+  return { text: body.toString("utf8", 0, end), payload };
 }
 
 /**

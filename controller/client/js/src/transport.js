@@ -73,6 +73,8 @@ class Failure {
  * escaped. Each attempt is recorded in `wait`.
  *
  * A call with `isQueued` waits for a slot, and one with `isBackground` does not keep the process alive.
+ *
+ * A `body` that is a `Buffer` is sent as it is. With `isBinary`, the response is returned as one.
  */
 export class Transport {
   #controllers;
@@ -219,9 +221,13 @@ export class Transport {
       return { url, response };
     }
     try {
-      const text = await readAll(response);
+      const bytes = await readBytes(response);
+      // Bulk output has a zero byte after its JSON, and states its own length.
+      if (isSuccess && call.isBinary && bytes.includes(0)) return bytes;
+      const text = bytes.toString();
       if (isCutShort(response, text)) throw new Unreachable("the response was cut short");
-      return isSuccess ? text : refusal(response, text, url);
+      if (!isSuccess) return refusal(response, text, url);
+      return call.isBinary ? bytes : text;
     } catch (error) {
       error.status = response.statusCode;
       return new Failure(error instanceof BadAnswer ? Outcome.GARBLED : Outcome.UNKNOWN, error);
@@ -266,12 +272,12 @@ export class Transport {
     const target = new URL(url + call.path.map((segment) => `/${encodeURIComponent(segment)}`).join(""));
     target.search = new URLSearchParams(call.query).toString();
     const isEncrypted = target.protocol === "https:";
-    const body = call.body && JSON.stringify(call.body);
+    const body = Buffer.isBuffer(call.body) ? call.body : call.body && JSON.stringify(call.body);
     const token = this.#controllers.token(url);
     const headers = {
-      ...call.headers,
       ...(call.wait && { "x-holdfast-waited-ms": call.wait.waitedMs }),
       ...(body && { "content-type": "application/json", "content-length": Buffer.byteLength(body) }),
+      ...call.headers,
       ...(token && { authorization: `Bearer ${token}` }),
     };
     const attemptMs = call.wait ? Math.min(call.wait.leftMs, WAIT_MS_MAX) + AFTER_WAIT_MS : (call.attemptMs ?? ATTEMPT_MS);
@@ -325,6 +331,10 @@ export class Transport {
 }
 
 async function readAll(response) {
+  return (await readBytes(response)).toString();
+}
+
+async function readBytes(response) {
   const chunks = [];
   let bytes = 0;
   for await (const chunk of response) {
@@ -332,7 +342,7 @@ async function readAll(response) {
     if (bytes > ANSWER_BYTES_MAX) throw new BadAnswer(`the answer is longer than ${ANSWER_BYTES_MAX} bytes`);
     chunks.push(chunk);
   }
-  return Buffer.concat(chunks).toString();
+  return Buffer.concat(chunks);
 }
 
 /** Without a length, as from an HTTP/1.0 proxy, only the JSON shows that a body was cut short. */

@@ -53,9 +53,24 @@ test("a failed write closes the command without ending its input", async (t) => 
     if (path.endsWith("/input")) return refused(409, "ChangeUnsafe");
     return method === "GET" ? undefined : STARTED;
   });
-  await assert.rejects(new Client(url).exec("k", ["cat"], { input: "x" }), { code: "ChangeUnsafe" });
+  await assert.rejects(new Client(url).exec("k", ["cat"], { input: "x" }), { name: "OutcomeUnknown" });
   assert.deepEqual(requests.filter(({ path }) => path.endsWith("/input")).map(({ body }) => body), [{ offset: 0, data: "eA==" }]);
   assert.ok(requests.some(({ method }) => method === "DELETE"));
+});
+
+test("a command that was cut off has an unknown outcome", async (t) => {
+  for (const reply of [refused(404, "NotFound"), refused(401, "Unauthorized")]) {
+    const { url } = await fakeController(t, ({ method }) => (method === "GET" ? reply : STARTED));
+    await assert.rejects(new Client(url).exec("k", ["true"]), { name: "OutcomeUnknown" });
+  }
+});
+
+test("the input is not ended after an aborted write", async (t) => {
+  const { url, requests } = await fakeController(t, () => STARTED);
+  const execution = await new Client(url).startExec("k", ["cat"], { stdin: true });
+  await assert.rejects(execution.write("x", { signal: AbortSignal.abort() }));
+  await assert.rejects(execution.endInput(), { name: "OutcomeUnknown" });
+  assert.equal(requests.length, 1);
 });
 
 test("an aborted call closes its command", async (t) => {

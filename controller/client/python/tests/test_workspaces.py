@@ -59,6 +59,25 @@ class WorkspacesTest(unittest.TestCase):
         ):
             holdfast.Client(fake.url, deadline_s=0.2).exec("k", ["true"])
 
+    def test_a_command_that_was_cut_off_has_an_unknown_outcome(self) -> None:
+        for reply in (refused(404, "NotFound"), refused(401, "Unauthorized")):
+            with FakeController(lambda request, reply=reply: reply if request.method == "GET" else STARTED) as fake:
+                self.assertRaises(holdfast.OutcomeUnknown, holdfast.Client(fake.url).exec, "k", ["true"])
+
+    def test_the_input_is_not_ended_after_a_failed_write(self) -> None:
+        async def stream(url: str) -> None:
+            execution = await holdfast.aio.Client(url).start_exec("k", ["cat"], stdin=True)
+            for step in (lambda: execution.write("x"), execution.end_input):
+                with self.assertRaises(holdfast.HoldfastError):
+                    await step()
+
+        with FakeController(lambda request: refused(500, "Other") if "input" in request.path else STARTED) as fake:
+            execution = holdfast.Client(fake.url).start_exec("k", ["cat"], stdin=True)
+            self.assertRaises(holdfast.HoldfastError, execution.write, "x")
+            self.assertRaises(holdfast.HoldfastError, execution.end_input)
+            asyncio.run(stream(fake.url))
+        self.assertEqual([request.body for request in fake.requests if "end" in request.body], [])
+
     def test_the_asyncio_handle_keeps_its_positions(self) -> None:
         async def stream(url: str) -> None:
             async with await holdfast.aio.Client(url).start_exec("k", ["cat"], stdin=True) as execution:
@@ -76,7 +95,7 @@ class WorkspacesTest(unittest.TestCase):
     def test_a_failed_write_closes_the_command_without_ending_its_input(self) -> None:
         replies = {"input": refused(409, "ChangeUnsafe"), "output": SILENCE}
         with FakeController(lambda request: replies.get(request.path.split("/")[-1], STARTED)) as fake:
-            self.assertRaisesRegex(holdfast.Refused, "ChangeUnsafe", holdfast.Client(fake.url).exec, "k", ["cat"], input="x")
+            self.assertRaisesRegex(holdfast.OutcomeUnknown, "ChangeUnsafe", holdfast.Client(fake.url).exec, "k", ["cat"], input="x")
         self.assertEqual([request.body for request in fake.requests if "input" in request.path], [{"offset": 0, "data": "eA=="}])
         self.assertEqual(fake.requests[-1].method, "DELETE")
 

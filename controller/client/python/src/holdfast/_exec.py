@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, Self
 
-from ._transport import Answer, Call, Cancellation, Transport
+from ._transport import Answer, Call, Cancellation, Transport, converted
 from .errors import BadAnswer, HoldfastError, OutcomeUnknown, Refused, Unreachable
 
 #: How long an attempt may be silent, in seconds. A controller waits up to 9 s for the drone.
@@ -20,10 +20,12 @@ ATTEMPT_S = 12.0
 PAUSE_S = 0.2
 #: How long closing may take, in seconds.
 CLOSE_S_MAX = 3.0
-#: Most input in one request.
+#: JSON, a zero byte, the length of a payload in four bytes, and the payload.
+BULK = "application/vnd.holdfast.bulk"
+#: Most input in a request of JSON.
 CHUNK_BYTES_MAX = 32 * 1024
 #: Most output that `Client.exec` collects.
-OUTPUT_BYTES_MAX = 64 * 1024 * 1024
+OUTPUT_BYTES_MAX = 256 * 1024 * 1024
 
 
 @dataclass(frozen=True)
@@ -37,12 +39,22 @@ class ExecOutput:
     exit_code: int | None = None
     #: Set if the exit code is unknown, or the key's files could not be saved afterwards.
     problem: str | None = None
+    #: Whether it was ended for its `timeout_s`. The exit code is then 124.
+    timed_out: bool = False
+
+
+class _InputTaken:
+    def __init__(self, json: Mapping[str, Any]) -> None:
+        self.offset = int(json["offset"])
+        self.is_closed = bool(json["closed"])
+        self.chunk_bytes = int(json.get("bulk_bytes") or CHUNK_BYTES_MAX)
 
 
 class Execution:
     """A command that `Client.start_exec` has started. One thread may write while another reads.
 
-    Close it, or use it in a `with` block. The command gets SIGHUP if no method is called for 60 s.
+    Close it, or use it in a `with` block. The drone closes it if no method is called for 60 s. If the command is cut
+    off, reads and writes raise `OutcomeUnknown`.
     """
 
     def __init__(self, transport: Transport, cancel: Cancellation, deadline_s: float, request: Mapping[str, Any]) -> None:
@@ -53,6 +65,8 @@ class Execution:
         self._cancel = cancel
         self._deadline_s = deadline_s
         self._written = 0
+        self._chunk_bytes = CHUNK_BYTES_MAX
+        self._is_input_cut = False
         self._sequence = 0
 
     def __enter__(self) -> Self:
@@ -64,20 +78,26 @@ class Execution:
     def write(self, data: bytes | str) -> bool:
         """Waits until the command has got this input. Returns False if it takes no more.
 
-        After an error it is unknown how much has arrived, so close the command.
+        After an error it is unknown how much has arrived, so close the command. Each call takes a round trip, so
+        write a large input in pieces of a megabyte or more.
         """
+        self._is_input_cut = True
         rest = memoryview(data.encode() if isinstance(data, str) else data)
         while rest:
-            offset, is_closed = self._send(data=b64encode(rest[:CHUNK_BYTES_MAX]).decode())
-            if is_closed:
-                return False
-            rest = rest[offset - self._written :]
-            self._written = offset
-        return True
+            taken = self._send_data(rest[: self._chunk_bytes])
+            if taken.is_closed:
+                break
+            rest = rest[taken.offset - self._written :]
+            self._written = taken.offset
+            self._chunk_bytes = taken.chunk_bytes
+        self._is_input_cut = False
+        return not rest
 
     def end_input(self) -> None:
-        """Ends the command's input."""
-        while not self._send(end=True)[1]:
+        """Ends the command's input. Raises after an interrupted write: the command would take a part for the whole."""
+        if self._is_input_cut:
+            raise OutcomeUnknown("the last write did not complete, so the input is not ended; close the command")
+        while not self._send(end=True).is_closed:
             pass
 
     def resize(self, columns: int, rows: int) -> None:
@@ -92,7 +112,7 @@ class Execution:
                 return output
 
     def close(self) -> None:
-        """Sends the command SIGHUP if it still runs. It raises nothing: a drone that is not reached does the same after 60 s."""
+        """Ends the command and its children if it still runs. It raises nothing: a drone that is not reached does the same after 60 s."""
         with suppress(HoldfastError):
             self._transport.run_within(Call("DELETE", self._path), CLOSE_S_MAX)
 
@@ -101,32 +121,52 @@ class Execution:
         clone._cancel = cancel
         return clone
 
-    def _send(self, **fields: object) -> tuple[int, bool]:
-        call = Call("POST", (*self._path, "input"), body={"offset": self._written, **fields}, attempt_s=ATTEMPT_S)
-        return self._run(call).read(lambda taken: (int(taken["offset"]), bool(taken["closed"])))
+    def _send(self, **fields: object) -> _InputTaken:
+        return self._run(Call("POST", (*self._path, "input"), body={"offset": self._written, **fields})).read(_InputTaken)
+
+    def _send_data(self, data: memoryview) -> _InputTaken:
+        if len(data) <= CHUNK_BYTES_MAX:
+            return self._send(data=b64encode(data).decode())
+        body = b'{"offset":%d}\0' % self._written + data.nbytes.to_bytes(4, "big") + data
+        return self._run(Call("POST", (*self._path, "input"), body=body, headers={"content-type": BULK})).read(_InputTaken)
 
     def _poll(self) -> ExecOutput:
-        call = Call("GET", (*self._path, "output"), {"after": str(self._sequence)}, attempt_s=ATTEMPT_S)
-        self._sequence, output = self._run(call).read(lambda json: (int(json["sequence"]), _output_of(json)))
+        call = Call("GET", (*self._path, "output"), {"after": str(self._sequence)}, headers={"accept": BULK})
+        text, payload = _split_bulk(self._run(call).body)
+        self._sequence, output = converted(text, lambda it: (int(it["sequence"]), _output_of(it, payload)), "a controller")
         return output
 
     def _run(self, call: Call) -> Answer:
         """Also repeats a request while the drone is not connected, as after a change of leader."""
+        call = replace(call, attempt_s=ATTEMPT_S)
         give_up_at_s = time.monotonic() + self._deadline_s
         while True:
             try:
                 return self._transport.run(call, self._cancel, give_up_at_s - time.monotonic())
             except (Refused, Unreachable) as error:
-                if isinstance(error, Refused) and error.code not in ("Overloaded", "NoLeader"):
+                code = error.code if isinstance(error, Refused) else None
+                if code == "InvalidRequest":
                     raise
-                if isinstance(error, Unreachable) or time.monotonic() >= give_up_at_s:
+                if code not in ("Overloaded", "NoLeader") or time.monotonic() >= give_up_at_s:
                     raise OutcomeUnknown(f"the command has started, and can no longer be reached: {error}") from error
             self._cancel.sleep(PAUSE_S)
 
 
-def _output_of(json: Mapping[str, Any]) -> ExecOutput:
+def _split_bulk(body: bytes) -> tuple[bytes, bytes]:
+    """Returns the JSON, and the payload if one follows."""
+    end = body.find(0)
+    if end < 0:
+        return body, b""
+    payload = body[end + 5 :]
+    if body[end + 1 : end + 5] != len(payload).to_bytes(4, "big"):
+        raise BadAnswer("the command's output does not have its stated length")
+    return body[:end], payload
+
+
+def _output_of(json: Mapping[str, Any], payload: bytes) -> ExecOutput:
     end = json.get("exit") or {}
-    return ExecOutput(b64decode(json["stdout"]), b64decode(json["stderr"]), "exit" in json, end.get("code"), end.get("problem"))
+    streams = payload or b64decode(json["stdout"]), b64decode(json["stderr"])
+    return ExecOutput(*streams, "exit" in json, end.get("code"), end.get("problem"), bool(end.get("timed_out")))
 
 
 def communicate(execution: Execution, data: bytes | str | None) -> ExecOutput:

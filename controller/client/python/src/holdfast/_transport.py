@@ -132,7 +132,8 @@ class Call:
     #: Segments, not escaped.
     path: tuple[str, ...]
     query: Mapping[str, str] = field(default_factory=dict)
-    body: Mapping[str, Any] | None = None
+    #: Bytes are sent as they are, and need a content type in `headers`.
+    body: Mapping[str, Any] | bytes | None = None
     headers: Mapping[str, str] = field(default_factory=dict)
     #: How long one attempt may be silent, in seconds. A controller answers within 5 s, if only that it knows no leader.
     attempt_s: float = 6.0
@@ -178,11 +179,11 @@ class Answer:
         self._url = url
         self._response = response
         self._line = line
-        self._body = body
+        self.body = body
 
     def read(self, convert: Callable[[Any], T]) -> T:
         """What `convert` makes of the JSON in the body, which is not a stream."""
-        return converted(self._body or b"null", convert, self._url)
+        return converted(self.body or b"null", convert, self._url)
 
     def chunks(self) -> Iterator[bytes]:
         """The body of a stream as it arrives, until the connection breaks or is silent for too long."""
@@ -574,8 +575,8 @@ class Transport:
             token = self._controllers.token(url)
         if token:
             headers["authorization"] = f"Bearer {token}"
-        if call.body is None:
-            return None, headers
+        if call.body is None or isinstance(call.body, bytes):
+            return call.body, headers
         return json.dumps(call.body).encode(), {**headers, "content-type": "application/json"}
 
 
@@ -595,7 +596,8 @@ def _is_cut_json(body: bytes) -> bool:
     try:
         json.loads(body)
     except ValueError:
-        return body[:1] in (b"", b"{", b"[")
+        # Bulk output has a zero byte after its JSON, and states its own length.
+        return body[:1] in (b"", b"{", b"[") and b"\0" not in body
     return False
 
 

@@ -122,8 +122,11 @@ class Execution:
 
     async def write(self, data: bytes | str) -> bool:
         """Waits until the command has got this input. Returns False if it takes no more. If it fails or is cancelled, close."""
+        self._execution._is_input_cut = True
         is_open, clone = await self._call(lambda clone: clone.write(data))
         self._execution._written = clone._written
+        self._execution._chunk_bytes = clone._chunk_bytes
+        self._execution._is_input_cut = False
         return is_open
 
     async def end_input(self) -> None:
@@ -141,7 +144,7 @@ class Execution:
         return output
 
     async def close(self) -> None:
-        """Sends the command SIGHUP if it still runs."""
+        """Ends the command and its children if it still runs."""
         await _in_thread(self._execution.close, Cancellation())
 
     async def _call(self, work: Callable[[ThreadedExecution], T]) -> tuple[T, ThreadedExecution]:
@@ -275,18 +278,26 @@ class Client(AsyncManagement):
     async def exec(
         self, name: str, command: Sequence[str], *, input: bytes | str | None = None, namespace: str = "",
         template: str | None = None, tag: str = "",
+        cwd: str | os.PathLike[str] | None = None, env: Mapping[str, str] | None = None, timeout_s: float | None = None,
     ) -> ExecOutput:
-        """Runs a command in a key's backend: see `holdfast.Client.exec`. If the task is cancelled, the command gets SIGHUP."""
-        return await self._call(lambda client: client.exec(name, command, input=input, namespace=namespace, template=template, tag=tag))
+        """Runs a command in a key's backend: see `holdfast.Client.exec`. If the task is cancelled, the command is ended."""
+        return await self._call(
+            lambda client: client.exec(
+                name, command, input=input, namespace=namespace, template=template, tag=tag, cwd=cwd, env=env, timeout_s=timeout_s
+            )
+        )
 
     async def start_exec(
-        self, name: str, command: Sequence[str], *, namespace: str = "", stdin: bool = False, terminal: tuple[int, int] | None = None
+        self, name: str, command: Sequence[str], *, namespace: str = "", stdin: bool = False, terminal: tuple[int, int] | None = None,
+        cwd: str | os.PathLike[str] | None = None, env: Mapping[str, str] | None = None, timeout_s: float | None = None,
     ) -> Execution:
         """Starts a command in a key's running backend: see `holdfast.Client.start_exec`."""
         cancel = Cancellation()
         client = self._client.cancelled_by(cancel)
         started = await _in_thread(
-            lambda: client.start_exec(name, command, namespace=namespace, stdin=stdin, terminal=terminal), cancel, ThreadedExecution.close
+            lambda: client.start_exec(name, command, namespace=namespace, stdin=stdin, terminal=terminal, cwd=cwd, env=env, timeout_s=timeout_s),
+            cancel,
+            ThreadedExecution.close,
         )
         return Execution(started)
 

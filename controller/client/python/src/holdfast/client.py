@@ -260,25 +260,35 @@ class Client(Management):
     def exec(
         self, name: str, command: Sequence[str], *, input: bytes | str | None = None, namespace: str = "",
         template: str | None = None, tag: str = "",
+        cwd: str | os.PathLike[str] | None = None, env: Mapping[str, str] | None = None, timeout_s: float | None = None,
     ) -> ExecOutput:
         """Runs a command in a key's backend, and returns its exit code and all its output once the key's files are saved.
 
         With `template`, a sleeping key is first started with `tag`. An exit code other than 0 raises nothing; check `problem` too.
+        `start_exec` describes the other options. After `OutcomeUnknown`, the command may have run in part or in full.
         """
         if template is not None:
             self.connect_ready(name, template=template, namespace=namespace, tag=tag)
-        with self.start_exec(name, command, namespace=namespace, stdin=input is not None) as execution:
+        with self.start_exec(
+            name, command, namespace=namespace, stdin=input is not None, cwd=cwd, env=env, timeout_s=timeout_s
+        ) as execution:
             return communicate(execution, input)
 
     def start_exec(
-        self, name: str, command: Sequence[str], *, namespace: str = "", stdin: bool = False, terminal: tuple[int, int] | None = None
+        self, name: str, command: Sequence[str], *, namespace: str = "", stdin: bool = False, terminal: tuple[int, int] | None = None,
+        cwd: str | os.PathLike[str] | None = None, env: Mapping[str, str] | None = None, timeout_s: float | None = None,
     ) -> Execution:
         """Starts a command in a key's running backend, with its user, variables, files and limits. It is never started twice.
 
         Without `stdin` its input is empty. `terminal` gives it one of that many columns and rows; all output is then `stdout`.
+        A relative `cwd` starts at the backend's directory, and `env` adds to its variables. After `timeout_s` the
+        drone ends the command with its children.
         """
         body: dict[str, Any] = {"name": name, "namespace": namespace, "command": command, "stdin": stdin}
         body |= {} if terminal is None else {"terminal": {"columns": terminal[0], "rows": terminal[1]}}
+        body |= {} if cwd is None else {"cwd": os.fspath(cwd)}
+        body |= {"env": dict(env)} if env else {}
+        body |= {} if timeout_s is None else {"timeout_ms": round(timeout_s * 1000)}
         return Execution(self._transport, self._cancel, self._deadline_s, body)
 
     def cancelled_by(self, cancel: Cancellation) -> Self:
