@@ -75,6 +75,8 @@ task_proxy() { ## the proxy beside nginx: requests, and 10,000 WebSockets
     run_script proxy
 }
 
+task_exec() { run_script exec_rate; } ## 100 MB into and out of a command, beside the proxy; needs root and Node
+
 task_isolation() { ## a wake, requests and memory, with and without --isolate-backends; needs root
     .ci/prerequisites.sh isolation
     run_script isolation
