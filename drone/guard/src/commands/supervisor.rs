@@ -144,7 +144,7 @@ impl Supervisor {
         drop(channel);
         let hang_up = Interruption::HangUp { is_terminal, is_input_cut: input.is_some() };
         if let Err(e) = end(hang_up, &mut |pause| discard(&mut outputs, Some(pause))) {
-            log_line(&format!("an interrupted command keeps running: {e}"));
+            log_line(&format!("a command may outlast its caller: {e}"));
         }
         // A terminal is closed now, which ends nested shells. `nohup` never leaves its program attached to one.
         if !is_terminal {
