@@ -1,58 +1,175 @@
-//! `--env-file`: `NAME=VALUE` lines, as in a `.env` file. Nothing is expanded.
+//! `--env-file`: the syntax that dotenv libraries share. No IO in here.
+//!
+//! The crate `dotenvy` does not fit, because it expands `$NAME` and refuses unquoted values with spaces.
+//! Errors and warnings give a line's number and nothing of its text, since even what looks like a name may be
+//! a part of a secret.
 
-/// The variables in `text`. An error names the line but does not quote it, since it may hold a secret.
-pub(crate) fn parse(text: &str) -> Result<Vec<(String, String)>, String> {
-    let lines = text.lines().map(str::trim).zip(1..);
-    lines
-        .filter(|(line, _)| !line.is_empty() && !line.starts_with('#'))
-        .map(|(line, number)| variable(line).map_err(|problem| format!("line {number} {problem}")))
-        .collect()
+const NOT_A_VARIABLE: &str = "is not NAME=VALUE; a value of several lines needs quotes around it";
+/// Tools wrap base64 at more characters than this.
+const WRAPPED_BYTES_MIN: usize = 60;
+
+#[derive(Debug, Default)]
+pub(crate) struct EnvFile {
+    pub(crate) variables: Vec<(String, String)>,
+    pub(crate) warnings: Vec<String>,
 }
 
-fn variable(line: &str) -> Result<(String, String), &'static str> {
-    let (name, value) = line.strip_prefix("export ").unwrap_or(line).split_once('=').unwrap_or_default();
-    let name = name.trim();
-    if name.is_empty() || name.contains(char::is_whitespace) {
-        return Err("is not NAME=VALUE");
-    }
-    let value = match value.trim_start().split_at_checked(1) {
-        Some((quote @ ("\"" | "'"), rest)) => {
-            let (quoted, after) =
-                rest.split_once(quote).ok_or("has a quote that is not closed on that line")?;
-            if !after.is_empty() && !after.trim_start().starts_with('#') {
-                return Err("has text after the closing quote; use the other kind of quote around the value");
+pub(crate) fn parse(text: &str, is_name: fn(&str) -> bool) -> Result<EnvFile, String> {
+    let text = text.replace("\r\n", "\n").replace('\r', "\n");
+    let mut file = EnvFile::default();
+    let mut rest = text.as_str();
+    let mut number = 1;
+    let mut previous = "";
+    while !rest.is_empty() {
+        let (line, mut next) = split_line(rest);
+        if !is_blank(line) {
+            let failed = |problem: &str| format!("line {number} {problem}");
+            let (before, on_line) = line.split_once('=').unwrap_or_default();
+            let name = match before.split_whitespace().collect::<Vec<_>>()[..] {
+                [name] | ["export", name] if !continues_base64(previous, line.trim()) => name,
+                _ => return Err(failed(NOT_A_VARIABLE)),
+            };
+            if !is_name(name) {
+                return Err(failed("has no valid name, which consists of letters, digits and '_'"));
             }
-            quoted
+            let (value, after) = read_value(&rest[before.len() + 1..]).map_err(failed)?;
+            if value_in_0_5(on_line).is_some_and(|earlier| earlier != value) {
+                file.warnings.push(format!(
+                    "line {number} has a backslash escape or a comment that version 0.5 kept in the value; \
+                     to keep it, put the value in single quotes"
+                ));
+            }
+            file.variables.push((name.to_owned(), value));
+            next = after;
         }
-        _ => value.split(" #").next().unwrap_or_default().trim(),
+        number += rest[..rest.len() - next.len()].matches('\n').count();
+        previous = line;
+        rest = next;
+    }
+    Ok(file)
+}
+
+fn split_line(text: &str) -> (&str, &str) {
+    text.split_once('\n').unwrap_or((text, ""))
+}
+
+/// Whether it has only white space and a comment.
+fn is_blank(line: &str) -> bool {
+    line.trim_start().chars().next().is_none_or(|first| first == '#')
+}
+
+/// Whether the `=` in `line` is the padding of an unquoted value that `base64` has wrapped.
+fn continues_base64(previous: &str, line: &str) -> bool {
+    let is_base64 = |text: &str| {
+        text.len().is_multiple_of(4)
+            && text.contains(char::is_lowercase)
+            && text.contains(char::is_uppercase)
+            && text.trim_end_matches('=').chars().all(|it| it.is_ascii_alphanumeric() || "+/".contains(it))
     };
-    Ok((name.to_owned(), value.to_owned()))
+    let (_, value) = previous.rsplit_once('=').unwrap_or_default();
+    value.len() >= WRAPPED_BYTES_MIN && is_base64(value) && is_base64(line)
+}
+
+/// Reads what follows a `=`. Returns the value, and the text after its last line.
+fn read_value(text: &str) -> Result<(String, &str), &'static str> {
+    let (line, next) = split_line(text);
+    let Some(quote @ ('"' | '\'')) = line.trim_start().chars().next() else {
+        let comment = line.match_indices('#').find(|(at, _)| line[..*at].ends_with([' ', '\t']));
+        return Ok((comment.map_or(line, |(at, _)| &line[..at]).trim().to_owned(), next));
+    };
+    // A backslash before the line's only closing quote is text, as in "C:\data\".
+    let on_line = read_quoted(&line.trim_start()[1..], quote).ok().map(|(value, _)| value);
+    match on_line.or_else(|| value_in_0_5(line).map(str::to_owned)) {
+        Some(value) => Ok((value, next)),
+        None => read_quoted(&text.trim_start()[1..], quote),
+    }
+}
+
+/// Like [`read_value`], for the text after an opening quote.
+fn read_quoted(text: &str, quote: char) -> Result<(String, &str), &'static str> {
+    let mut value = String::new();
+    let mut characters = text.chars();
+    while let Some(character) = characters.next() {
+        if character == quote {
+            let (after, next) = split_line(characters.as_str());
+            if !is_blank(after) {
+                return Err(
+                    "has a value with text after its closing quote; put \\ before a quote within a value",
+                );
+            }
+            return Ok((value, next));
+        }
+        if character != '\\' {
+            value.push(character);
+            continue;
+        }
+        match (quote, characters.next()) {
+            ('"', Some('n')) => value.push('\n'),
+            ('"', Some('r')) => value.push('\r'),
+            ('"', Some('t')) => value.push('\t'),
+            ('"', Some(escaped @ ('"' | '\\'))) | ('\'', Some(escaped @ '\'')) => value.push(escaped),
+            (_, other) => value.extend(['\\'].into_iter().chain(other)),
+        }
+    }
+    Err("has a quote that is never closed")
+}
+
+/// How version 0.5 read the rest of a line after its `=`, unless it refused that.
+fn value_in_0_5(line: &str) -> Option<&str> {
+    match line.trim_start().split_at_checked(1) {
+        Some((quote @ ("\"" | "'"), rest)) => {
+            rest.split_once(quote).filter(|(_, after)| is_blank(after)).map(|(value, _)| value)
+        }
+        _ => line.split(" #").next().map(str::trim),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// Checks the value of `A`, and that the next variable is unharmed. Returns the warnings.
+    fn read(text: &str, value: &str) -> Vec<String> {
+        let file = parse(&format!("# app\r\n\r\n{text}\r\nB=\"#\""), |_| true).unwrap();
+        let expected = [("A", value), ("B", "#")].map(|(name, value)| (name.to_owned(), value.to_owned()));
+        assert_eq!(file.variables, expected, "{text}");
+        file.warnings
+    }
+
     #[test]
     fn values_are_read_as_people_write_them() {
-        let text = "# app\r\n\r\nA=1\r\nexport B = two words # why\nC=\" #x \" # y\nD='{\"a\": \"$B\"}'\nE=\nF=é#=\nG= # none";
-        let expected = [
-            ("A", "1"),
-            ("B", "two words"),
-            ("C", " #x "),
-            ("D", r#"{"a": "$B"}"#),
-            ("E", ""),
-            ("F", "é#="),
-            ("G", ""),
-        ];
-        assert_eq!(parse(text).unwrap(), expected.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        for (text, value) in [
+            ("export\tA = two words # why", "two words"),
+            ("A=\" #x \" # y", " #x "),
+            (r#"A='{"a": "$B\n\\"}'"#, r#"{"a": "$B\n\\"}"#),
+            ("A=", ""),
+            ("A=é#=", "é#="),
+            ("A= # none", ""),
+            ("A=\"--BEGIN--\r\nYQ==\r\n\r\n# x \r\n--END--\" # key", "--BEGIN--\nYQ==\n\n# x \n--END--"),
+            ("A='one\ntwo'", "one\ntwo"),
+            (r#"A="{\"a\": 1}""#, r#"{"a": 1}"#),
+            (r"A='it\'s'", "it's"),
+            (r#"A="C:\data\""#, r"C:\data\"),
+        ] {
+            assert!(read(text, value).is_empty(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_value_that_version_0_5_read_differently_gets_a_warning() {
+        for (text, value) in [(r#"A="secret\n\t\\n""#, "secret\n\t\\n"), ("A=secret\t# March", "secret")] {
+            let warning = read(text, value).concat();
+            assert!(warning.starts_with("line 3 ") && !warning.contains("secret"), "{text}: {warning}");
+        }
     }
 
     #[test]
     fn a_wrong_line_is_named_and_not_shown() {
-        for line in ["secret", "=secret", "A B=secret", "A=\"secret", r#"A="a\"secret""#] {
-            let error = parse(&format!("OK=1\n{line}\n")).unwrap_err();
-            assert!(error.starts_with("line 2 ") && !error.contains("secret"), "{line}: {error}");
+        let before = format!("LINES='1\n2'\nWRAPPED={}", "YWJj".repeat(19));
+        for line in ["secret", "=secret", "A B=secret", "A=\"secret", "A='a'secret'", "secret/=1", "secretQ="]
+        {
+            let error = parse(&format!("{before}\n{line}\n"), |name| !name.contains('/')).unwrap_err();
+            assert!(error.starts_with("line 4 ") && !error.contains("secret"), "{line}: {error}");
         }
     }
 }

@@ -1,11 +1,10 @@
 //! `holdfast keys env`.
 
-use crate::commands::connect::env_file;
-use crate::commands::connect::spawn_args::from_file;
+use crate::commands::connect::spawn_args::read_env_file;
 use crate::common::format::{clean, count, key};
 use crate::common::{CliError, KeyArgs, Out};
 use futures::TryStreamExt;
-use holdfast_api::key_settings::ChangeKeyEnv;
+use holdfast_api::key_settings::{ChangeKeyEnv, check_variable};
 use holdfast_api::templates::TemplateConfig;
 use holdfast_client::Client;
 use serde_json::json;
@@ -24,7 +23,7 @@ pub(crate) struct EnvArgs {
     /// Variables to set
     #[arg(value_name = "NAME=VALUE")]
     variables: Vec<String>,
-    /// File of NAME=VALUE lines to set; nothing in it is expanded. May be repeated
+    /// A .env file of variables to set; $NAME in it is not expanded. May be repeated
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
     /// Variable to remove. May be repeated
@@ -39,7 +38,7 @@ pub(crate) async fn run(client: &Client, args: EnvArgs, out: &Out) -> Result<(),
     }
     let mut request = ChangeKeyEnv::new(name).with_namespace(namespace);
     for path in &args.env_file {
-        let variables = from_file("--env-file", path, env_file::parse)?;
+        let variables = read_env_file(path, |name| check_variable("env", name).is_ok())?;
         request.env.extend(variables.into_iter().map(|(name, value)| (name, Some(value))));
     }
     for (given, number) in args.variables.iter().zip(1..) {
@@ -82,9 +81,12 @@ async fn warn_of_unlisted(client: &Client, request: &ChangeKeyEnv, out: &Out) {
         .flat_map(|config| config.key_env)
         .flatten()
         .collect();
-    for (variable, _) in
+    for (variable, value) in
         request.env.iter().filter(|(variable, value)| value.is_some() && !listed.contains(variable))
     {
+        // The last line of a secret in base64 reads as a name without a value.
+        let may_be_secret = matches!(value.as_deref(), Some("" | "=")) && !variable.contains('_');
+        let variable = if may_be_secret { "one of the empty variables" } else { variable.as_str() };
         out.note(&format!("warning: no template has {variable} in its key_env, so no backend gets it yet"));
     }
 }
