@@ -300,3 +300,12 @@ async fn a_request_asks_for_only_a_few_backends_that_exit_at_once() {
     assert!(answer.status == 503 && answer.body.contains("exit before"), "{answer:?}");
     assert_eq!(controller.questions(&question()), 4);
 }
+
+#[tokio::test]
+async fn a_public_host_name_may_look_like_a_keys_origin() {
+    let backend = echo().await;
+    let (controller, proxy) = start_for(&backend, limits()).await;
+    let question = asks(holdfast_api::key_url::Verb::Start, "");
+    controller.set_route(&question, route(backend.address));
+    assert!(send(&proxy, "GET /t/page", &[]).await.body.starts_with("GET /t/page "));
+}

@@ -7,6 +7,7 @@ use crate::app::App;
 use crate::drones::schedule::DronePresence;
 use crate::drones::shortage::Shortage;
 use crate::files::writes::{save_mode, save_token};
+use crate::key_hosts;
 use crate::secrets::key_url::{self, KeyToken};
 use crate::secrets::proxy_secret;
 use crate::shared_settings::ClusterNames;
@@ -115,7 +116,8 @@ async fn follow(
     proxy: &AskingProxy,
 ) -> Result<Found, End> {
     let token = if question.token.is_empty() {
-        token_of_host(&app.read_when_possible().await.map_err(End::go_elsewhere)?, question.host)?
+        let names = app.names.borrow().clone();
+        token_of_host(&app.read_when_possible().await.map_err(End::go_elsewhere)?, &names, question.host)?
     } else {
         KeyToken::read(super::routes::token_secret(app).await?, question.token).ok_or(NoRoute::Unknown)
     };
@@ -184,8 +186,12 @@ async fn follow(
 }
 
 /// The token that stands for every visitor of a public host. It is issued now, so only a later deletion of the key voids it.
-fn token_of_host(point: &ReadPoint, host: &str) -> Result<Result<KeyToken, NoRoute>, StateError> {
-    let Some(HostRecord { key, template, is_public }) = point.view.host(host)? else {
+fn token_of_host(
+    point: &ReadPoint,
+    names: &ClusterNames,
+    host: &str,
+) -> Result<Result<KeyToken, NoRoute>, StateError> {
+    let Some(HostRecord { key, template, is_public }) = key_hosts::find(&point.view, names, host)? else {
         return Ok(Err(NoRoute::Unknown));
     };
     if !is_public {
@@ -208,7 +214,8 @@ async fn place(app: &App, token: &KeyToken, current: &TemplateRecord) -> Result<
     let drones = app.drone_list().await?;
     let local = app.store.local();
     let presence = DronePresence { now_ms: local.now_ms, has_closed: |id| app.closed_sessions.contains(id) };
-    let placer = Placer { view: &local.view, drones: &drones, presence: &presence, own_term: None };
+    let placer =
+        Placer { view: &local.view, drones: &drones, presence: &presence, own_term: None, may_wait: true };
     placer.place(&token.key, &token.template, current, &mut rand::rng())
 }
 
@@ -245,7 +252,7 @@ fn decide<R: ReadState>(
         |host: HostRecord| host.key.namespace == token.key.namespace && host.key.name == token.key.name;
     let mut domains = key_domain.into_iter().flat_map(|domain| names.key_domains(domain));
     let is_own_host = domains.any(|domain| host_name(&key_url::host(&token.key, &domain)) == question.host)
-        || view.host(question.host)?.is_some_and(is_keys);
+        || key_hosts::find(view, names, question.host)?.is_some_and(is_keys);
     // A backend stays in its cluster when its template moves to another.
     if !is_own_host || !(proxy.serves(&cluster) || runs_at(view, &token.key, proxy)?) {
         return nowhere(NoRoute::WrongHost);

@@ -8,12 +8,13 @@ use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{LEVEL_4, NO_TEMPLATE, Operation, Route, UPDATED};
 use crate::http::responses::{Replayable, Updated, scan, update};
+use crate::key_hosts;
 use crate::secrets::connection_token::{seal_position, unseal_position};
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::http::DrainResult;
 use holdfast_api::key_settings::{HostPage, KeyHost, belongs_to_cluster, is_host_name};
-use holdfast_api::key_url::{host_name, is_key_host};
+use holdfast_api::key_url::host_name;
 use holdfast_api::limits::{KEY_NAMESPACE_BYTES_MAX, KEY_TAG_BYTES_MAX, LIST_LIMIT_MAX};
 use holdfast_api::names::{check_name, check_text};
 use holdfast_api::schemas::{HostName, Namespace};
@@ -21,6 +22,7 @@ use holdfast_api::{AccessRole, ApiErrorKind, KeyConfig};
 use holdfast_core::command::{Command, KeySettingsCommand};
 use holdfast_core::outcome::Refusal;
 use holdfast_core::records::{HostRecord, Template};
+use reqwest::Url;
 use std::collections::BTreeSet;
 use utoipa::PartialSchema;
 
@@ -65,6 +67,12 @@ fn normalised(given: &str) -> Result<String, Failure> {
     if is_host_name(&host) {
         return Ok(host);
     }
+    if !host.is_ascii()
+        && let Ok(url) = Url::parse(&format!("https://{host}"))
+        && let Some(encoded) = url.domain().filter(|encoded| is_host_name(encoded))
+    {
+        return Err(Failure::invalid("host", format!("must be in ASCII, as browsers send it: {encoded}")));
+    }
     let problem = format!(
         "must be a DNS name in ASCII, without scheme, port or wildcard, such as acme.example.net; got {:?}",
         shortened(given)
@@ -80,9 +88,6 @@ fn check_unreserved<'a>(host: &str, clusters: impl IntoIterator<Item = &'a Strin
                 if host.ends_with(".localhost") { "; use one such as acme.keys.localhost" } else { "" };
             let problem = format!("must not be or lie under the name of the cluster {cluster}{hint}");
             return Err(Failure::invalid("host", problem));
-        }
-        if is_key_host(host, cluster) {
-            return Err(Failure::invalid("host", "begins with a label of the kind that key URLs have"));
         }
     }
     Ok(())
@@ -166,7 +171,14 @@ async fn add(State(app): State<App>, caller: Caller, write: Write) -> Updated {
     clusters.extend(
         app.settings.default_cluster.iter().flat_map(|cluster| app.names.borrow().hosts(cluster.clone())),
     );
+    let names = app.names.borrow().clone();
+    let wanted = host.clone();
     let clusters = scan(move || {
+        if key_hosts::is_reserved(&view, &names, &wanted)? {
+            let problem = "could be that of a key URL, which has 26 characters before the key domain; \
+                           add a hyphen to its first label, or change its length";
+            return Err(Failure::invalid("host", problem));
+        }
         view.each_drone_heard(0, |_, drone| clusters.extend([drone.cluster]))?;
         Ok(clusters)
     });

@@ -18,6 +18,7 @@ Example:
   holdfast hosts add acme.example.net --key acme --template app --public")]
     Add {
         /// The DNS name, without a port
+        #[arg(value_parser = in_ascii)]
         host: String,
         /// Name of the key
         #[arg(long, value_name = "NAME")]
@@ -46,6 +47,7 @@ Example:
     /// Remove a host name; proxies stop serving it within 10 s
     Remove {
         /// The DNS name
+        #[arg(value_parser = in_ascii)]
         host: String,
     },
 }
@@ -78,6 +80,14 @@ pub(crate) async fn run(client: &Client, command: HostsCommand, out: &Out) -> Re
     }
 }
 
+/// An international name as browsers send it. The controller judges all other names.
+pub(crate) fn in_ascii(host: &str) -> Result<String, &'static str> {
+    if host.is_ascii() {
+        return Ok(host.to_owned());
+    }
+    idna::domain_to_ascii(host).map_err(|_| "it has characters that an international DNS name cannot have")
+}
+
 fn row(host: &KeyHost) -> Vec<Cell> {
     vec![
         Cell::Left("HOST", host.host.clone()),
@@ -87,4 +97,19 @@ fn row(host: &KeyHost) -> Vec<Cell> {
         Cell::Left("TEMPLATE", host.template.clone()),
         Cell::Left("PUBLIC", yes_no(host.public)),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_international_name_is_encoded_as_by_browsers() {
+        for host in ["bücher.example", "BÜCHER.example", "bu\u{308}cher。example", "xn--bcher-kva.example"]
+        {
+            assert_eq!(in_ascii(host).unwrap(), "xn--bcher-kva.example");
+        }
+        assert_eq!(in_ascii("straße.example").unwrap(), "xn--strae-oqa.example");
+        assert!(in_ascii("b\u{fffd}cher.example").is_err());
+    }
 }

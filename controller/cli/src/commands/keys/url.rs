@@ -1,5 +1,6 @@
 //! `holdfast keys url`.
 
+use crate::commands::hosts::in_ascii;
 use crate::common::format::clean;
 use crate::common::{CliError, KeyArgs, Out, json_object};
 use holdfast_api::http::KEY_URL_TTL_MS;
@@ -25,7 +26,7 @@ pub(crate) struct UrlArgs {
     #[arg(long, default_value = "", hide_default_value = true)]
     tag: String,
     /// Print the URL with this host name, which `holdfast hosts add` has given to the key
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", value_parser = in_ascii)]
     host: Option<String>,
     /// User to issue the URL to
     #[arg(long)]

@@ -33,6 +33,7 @@ use crate::routing::slots::InUse;
 use access::Action;
 use exchange::Exchange;
 use holdfast_api::backoff::{Backoff, jittered};
+use holdfast_api::delivery::DeliveryStep;
 use hyper::Response;
 use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
@@ -55,7 +56,12 @@ pub(crate) async fn answer(
     record: &mut Record,
 ) -> Result<Response<Content>, Own> {
     let host = request::host(&parts).map_err(Own::BadRequest)?;
-    let access = Access::read(&parts, host.to_str().unwrap_or_default(), from.is_tls)?;
+    let access = match Access::read(&parts, host.to_str().unwrap_or_default(), from.is_tls) {
+        Err(Own::NoToken) => {
+            return Box::pin(named_host::answer_without_token(proxy, parts, body, from, hold, record)).await;
+        }
+        access => access?,
+    };
     let until = Instant::now() + hold;
     let exchange = Exchange { proxy, parts: &parts, access: &access, until };
     // Boxed, or the future of every other request would be as large.
@@ -109,7 +115,7 @@ async fn deliver(
         record.set_backend(&backend.id);
         let in_use = InUse::new(&route, &proxy.slots).ok_or(Own::Busy)?;
         let delivery = Delivery::Once { connect_within: left() };
-        request = match forward(backend, request, delivery, &proxy.limits).await {
+        request = match forward(backend, request, delivery, &proxy.limits, &proxy.undelivered).await {
             Ok(responded) => {
                 let mut response = relay.finish(proxy, &route, responded, None, in_use, record).await?;
                 keep_on_proxy(response.headers_mut(), &host, backend.address);
@@ -144,10 +150,12 @@ async fn next_route(
     last: Option<&str>,
     tried: &mut usize,
 ) -> Result<Arc<Route>, Own> {
+    let pending = proxy.undelivered.begin(DeliveryStep::Route, question, Own::Starting);
     loop {
         let routed = proxy.route(question, until.saturating_duration_since(Instant::now())).await;
         *tried += usize::from(!routed.as_ref().is_ok_and(|route| Some(route.backend.id.as_str()) == last));
         if !matches!(routed, Err(Own::Exited)) || *tried >= BACKENDS_MAX {
+            pending.end(routed.as_ref().err().copied());
             return routed;
         }
     }

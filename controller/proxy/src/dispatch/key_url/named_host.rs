@@ -10,7 +10,7 @@ use crate::proxy::Proxy;
 use crate::routing::route::Route;
 use crate::routing::route_table::Found;
 use holdfast_api::key_settings::{belongs_to_cluster, is_host_name};
-use holdfast_api::key_url::{Question, Verb, host_name};
+use holdfast_api::key_url::{Question, Verb, host_name, is_key_host};
 use hyper::Response;
 use hyper::http::request::Parts;
 use std::sync::Arc;
@@ -69,6 +69,22 @@ pub(crate) async fn find(proxy: &Proxy, parts: &Parts, host: &str, hold: Duratio
     };
     proxy.private_hosts.set(host, matches!(found, NamedHost::Private));
     Ok(found)
+}
+
+/// Refuses the request, unless its host only looks like a key's own origin and is a public host name.
+pub(super) async fn answer_without_token(
+    proxy: &Arc<Proxy>,
+    parts: Parts,
+    body: RequestBody,
+    from: Origin,
+    hold: Duration,
+    record: &mut Record,
+) -> Result<Response<Content>, Own> {
+    let host = candidate(&parts, &proxy.cluster).filter(|host| is_key_host(host, &proxy.cluster));
+    let host = host.ok_or(Own::NoToken)?;
+    let found = find(proxy, &parts, &host, hold).await?;
+    let NamedHost::Public(route) = found else { return Err(Own::NoToken) };
+    answer_public(proxy, parts, body, from, route, record).await
 }
 
 /// The application has its own login, so its requests and responses pass as they are, except for what the proxy vouches for.

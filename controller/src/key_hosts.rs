@@ -1,0 +1,43 @@
+//! Keeps the host names that keys are given apart from the origins of key URLs.
+
+use crate::shared_settings::ClusterNames;
+use holdfast_api::key_url::{host_name, is_key_host};
+use holdfast_core::kv::{ReadState, StateError};
+use holdfast_core::records::HostRecord;
+use holdfast_core::view::View;
+
+/// The last base32 character of a key's label holds three bits of the hash and two zeros.
+const LABEL_ENDINGS: [char; 8] = ['a', 'e', 'i', 'm', 'q', 'u', 'y', '4'];
+const TEMPLATES_PER_READ: usize = 32;
+
+/// Whether the key URLs of some key could have this host.
+pub fn is_reserved<R: ReadState>(
+    view: &View<R>,
+    names: &ClusterNames,
+    host: &str,
+) -> Result<bool, StateError> {
+    let (label, parent) = host.split_once('.').unwrap_or_default();
+    if !is_key_host(host, "") || !label.ends_with(LABEL_ENDINGS) {
+        return Ok(false);
+    }
+    let mut after = String::new();
+    loop {
+        let templates = view.templates(&after, TEMPLATES_PER_READ)?;
+        let Some((last, _)) = templates.last() else { return Ok(false) };
+        after.clone_from(last);
+        let domains = templates.into_iter().filter_map(|(_, record)| record.template.key_domain);
+        if domains.flat_map(|domain| names.key_domains(domain)).any(|domain| host_name(&domain) == parent) {
+            return Ok(true);
+        }
+    }
+}
+
+/// The record of a host name. It does not count if a later key domain has made the name a reserved one.
+pub fn find<R: ReadState>(
+    view: &View<R>,
+    names: &ClusterNames,
+    host: &str,
+) -> Result<Option<HostRecord>, StateError> {
+    let record = view.host(host)?;
+    Ok(if record.is_some() && is_reserved(view, names, host)? { None } else { record })
+}
