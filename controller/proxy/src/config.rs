@@ -2,7 +2,7 @@
 
 use crate::http::trusted::parse_network;
 use crate::limits::Limits;
-use clap::Parser;
+use clap::{Parser, ValueEnum};
 use holdfast_api::names::{check_cluster, check_name};
 use holdfast_api::proxy::SAVE_TIMEOUT_MS_MAX;
 use holdfast_api::{ControllerUrl, FieldError};
@@ -21,6 +21,13 @@ use std::time::Duration;
 const CONFIG_VARIABLE: &str = "HOLDFAST_PROXY_CONFIG";
 /// The name of a proxy begins with this.
 const NAME_PREFIX: &str = "px";
+
+/// The signals that stop a proxy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum StopSignal {
+    Term,
+    Int,
+}
 
 /// Routes the URLs that connect returns to their backends.
 #[derive(Debug, Clone, Parser)]
@@ -74,6 +81,10 @@ pub struct Config {
         value_parser = duration_ms("save-timeout", 100..=SAVE_TIMEOUT_MS_MAX)
     )]
     pub(crate) save_timeout_ms: u64,
+    /// Signal that announces a restart: the proxy keeps accepting while it finishes its requests, and leaves
+    /// its port open with systemd
+    #[arg(long, value_name = "term|int", value_enum, hide_possible_values = true)]
+    pub(crate) restart_signal: Option<StopSignal>,
     /// Address to serve /metrics and /ready on; disabled by default
     #[arg(long, value_name = "HOST:PORT", value_parser = listen_addr("metrics-listen"))]
     pub metrics_listen: Option<SocketAddr>,

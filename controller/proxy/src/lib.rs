@@ -38,6 +38,7 @@ mod http;
 mod limits;
 mod listener;
 mod metrics;
+mod port;
 mod program;
 mod proxy;
 mod routing;
@@ -45,6 +46,9 @@ mod saves;
 mod server;
 mod session;
 mod socket;
+mod test_ports;
+mod undelivered;
+mod wind_down;
 mod workers;
 
 pub use config::Config;

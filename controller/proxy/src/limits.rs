@@ -24,6 +24,8 @@ pub struct Limits {
     pub response: Duration,
     /// How long requests and upgraded connections may continue when the proxy is stopped.
     pub stop: Duration,
+    /// How long a stopping proxy leaves an idle connection open, since a request may be on its way.
+    pub linger: Duration,
 }
 
 /// Open files that are not for connections.
@@ -52,6 +54,7 @@ impl Limits {
             connect: Duration::from_secs(5),
             response: Duration::from_secs(300),
             stop: Duration::from_secs(10),
+            linger: Duration::from_secs(1),
         }
     }
 }

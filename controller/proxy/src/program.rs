@@ -2,12 +2,15 @@
 //!
 //! An async function is compiled in the crate that polls it, so in `main.rs` this would compile much generic code a second time.
 
-use crate::config::Config;
+use crate::config::{Config, StopSignal};
 use crate::limits::Limits;
 use crate::server::Server;
 use holdfast_api::Build;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::unistd::Pid;
 use std::io;
+use std::net::TcpListener;
+use std::path::Path;
 use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -18,6 +21,12 @@ const OPEN_FILES_DEFAULT: u64 = 1024;
 
 /// Runs `holdfast-proxy` in this process, and returns its exit code.
 pub fn run_program() -> ExitCode {
+    // This comes first, so that wrong settings leave no port open that nobody serves.
+    // SAFETY: this is the only call, and a process runs the program once.
+    let inherited = unsafe { holdfast_logging::take_stored_listener() }.unwrap_or_else(|error| {
+        holdfast_logging::line(&format!("holdfast-proxy: cannot take the port over from systemd: {error}"));
+        None
+    });
     let config = match Config::read(std::env::args_os(), |name| std::env::var_os(name)) {
         Ok(config) => config,
         Err(error) => return holdfast_settings::report(&error),
@@ -31,7 +40,7 @@ pub fn run_program() -> ExitCode {
         .enable_all()
         .build()
         .map_err(|error| format!("cannot start: {error}"))
-        .and_then(|runtime| runtime.block_on(run(config, limits)));
+        .and_then(|runtime| runtime.block_on(run(config, limits, inherited)));
     match ran {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -51,17 +60,18 @@ fn raise_open_files() -> u64 {
     })
 }
 
-async fn run(config: Config, limits: Limits) -> Result<(), String> {
+async fn run(config: Config, limits: Limits, inherited: Option<TcpListener>) -> Result<(), String> {
     let listen = |kind| signal(kind).map_err(|error: io::Error| format!("cannot receive signals: {error}"));
     let mut terminate = listen(SignalKind::terminate())?;
     let mut interrupt = listen(SignalKind::interrupt())?;
-    let server = Server::start(config, limits).await.map_err(|error| error.to_string())?;
+    let restart_signal = config.restart_signal;
+    let server = Server::resume(config, limits, inherited).await.map_err(|error| error.to_string())?;
     holdfast_logging::notify_started("listening");
-    tokio::select! {
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
-        () = holdfast_tls::keep_fresh(server.certificates()) => {}
-    }
+    let is_restart = tokio::select! {
+        _ = terminate.recv() => restart_signal == Some(StopSignal::Term),
+        _ = interrupt.recv() => restart_signal == Some(StopSignal::Int),
+        () = holdfast_tls::keep_fresh(server.certificates()) => false,
+    };
     tracing::info!("stopping; a second signal ends open connections at once");
     let hurry = async {
         tokio::select! {
@@ -69,6 +79,19 @@ async fn run(config: Config, limits: Limits) -> Result<(), String> {
             _ = interrupt.recv() => {}
         }
     };
-    server.stop(hurry).await;
+    if is_restart {
+        keep_port_open(&server);
+        server.stop_for_restart(hurry).await;
+    } else {
+        server.stop(hurry).await;
+    }
     Ok(())
+}
+
+fn keep_port_open(server: &Server) {
+    if let Some((systemd, socket)) = std::env::var_os("NOTIFY_SOCKET").zip(server.socket())
+        && let Err(error) = holdfast_logging::store_listener(Path::new(&systemd), Pid::this(), socket)
+    {
+        tracing::warn!(%error, "systemd cannot keep the port open until the next start");
+    }
 }

@@ -12,6 +12,8 @@ use crate::routing::slots::{InUse, RequestSlots};
 use crate::saves::Saves;
 use crate::saves::gate::Gate;
 use crate::saves::held_stream::HeldStream;
+use crate::undelivered::Undelivered;
+use crate::wind_down::WindDown;
 use crate::workers::Workers;
 use bytes::Bytes;
 use futures::future::OptionFuture;
@@ -41,10 +43,12 @@ pub(crate) struct Proxy {
     pub(crate) trusted_proxies: Vec<IpNet>,
     routes: Mutex<Routes>,
     pub(crate) private_hosts: PrivateHosts,
+    pub(crate) undelivered: Undelivered,
     pub(crate) slots: Arc<RequestSlots>,
     /// Notified when a controller must be asked about a token.
     pub(crate) questions: Notify,
     pub(crate) saves: Arc<Saves>,
+    pub(crate) wind_down: WindDown,
     /// Cancelled when the proxy takes no more connections.
     pub(crate) stopping: CancellationToken,
     /// Cancelled when upgraded connections must end.
@@ -70,7 +74,9 @@ impl Proxy {
             trusted_proxies: config.trusted_proxies.clone(),
             routes: Mutex::default(),
             private_hosts: PrivateHosts::default(),
+            undelivered: Undelivered::default(),
             questions: Notify::new(),
+            wind_down: WindDown::default(),
             stopping: CancellationToken::new(),
             ending: CancellationToken::new(),
             connections,

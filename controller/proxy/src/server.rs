@@ -3,6 +3,7 @@
 use crate::config::Config;
 use crate::limits::Limits;
 use crate::listener;
+use crate::port;
 use crate::proxy::Proxy;
 use crate::session::Session;
 use crate::workers::Workers;
@@ -12,17 +13,15 @@ use holdfast_tls::{Reload, ServerFiles, ServerTls, TlsError};
 use std::future::ready;
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::{TcpListener, TcpSocket};
+use tokio::net::TcpListener;
 use tokio::task::JoinSet;
-use tokio::time::{interval, timeout};
+use tokio::time::{interval, sleep, timeout};
 
 /// Time between two checks for idle connections to close.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Connections that may wait to be accepted, as when all clients of another proxy arrive at once. The kernel lowers it to
-/// `net.core.somaxconn`.
-const BACKLOG: u32 = 65_535;
 /// What clients and the proxy can agree on, the preferred one first.
 const PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
 /// How long connections may take to end after they were told to.
@@ -52,6 +51,8 @@ pub enum StartError {
 
 /// A running proxy. When this is dropped it accepts no more connections.
 pub struct Server {
+    /// A second handle of the socket for clients, until the proxy stops.
+    socket: Option<std::net::TcpListener>,
     address: SocketAddr,
     metrics_address: Option<SocketAddr>,
     proxy: Arc<Proxy>,
@@ -62,6 +63,15 @@ pub struct Server {
 impl Server {
     /// Starts one.
     pub async fn start(config: Config, limits: Limits) -> Result<Self, StartError> {
+        Self::resume(config, limits, None).await
+    }
+
+    /// Starts one that takes over the [socket](Self::socket) of its predecessor, if there was one.
+    pub async fn resume(
+        config: Config,
+        limits: Limits,
+        inherited: Option<std::net::TcpListener>,
+    ) -> Result<Self, StartError> {
         let tls = match (config.tls_cert.clone(), config.tls_key.clone()) {
             (Some(certificate), Some(key)) => {
                 Some(ServerTls::load(ServerFiles { certificate, key, client_ca: None }, PROTOCOLS)?)
@@ -72,8 +82,13 @@ impl Server {
         let controllers = config.access.authorise(config.controllers.clone())?;
         let discovery = Discovery::new(Members::new(&controllers), config.access.tls()?)
             .map_err(|error| StartError::Discovery(error.to_string()))?;
-        let (listener, address) = listen(config.listen)?;
-        let metrics = config.metrics_listen.map(listen).transpose()?;
+        let (listener, address) = listen(config.listen, inherited).await?;
+        let socket = listener.as_fd().try_clone_to_owned();
+        let socket = Some(socket.map_err(|error| StartError::Listen { address, error })?.into());
+        let metrics = match config.metrics_listen {
+            Some(address) => Some(listen(address, None).await?),
+            None => None,
+        };
         let metrics_address = metrics.as_ref().map(|(_, address)| *address);
         let workers = Workers::start().await.map_err(|error| StartError::Listen {
             address,
@@ -89,12 +104,17 @@ impl Server {
             let proxy = proxy.clone();
             tasks.spawn(holdfast_metrics::serve(listener, move || ready(proxy.report())));
         }
-        Ok(Self { address, metrics_address, proxy, tls, tasks })
+        Ok(Self { socket, address, metrics_address, proxy, tls, tasks })
     }
 
     /// Where it serves clients.
     pub fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// The socket on which it accepts clients. The port stays open for as long as a duplicate exists.
+    pub fn socket(&self) -> Option<&std::net::TcpListener> {
+        self.socket.as_ref()
     }
 
     /// Where it serves metrics.
@@ -110,6 +130,8 @@ impl Server {
     /// Takes no more connections, and waits for those that are open: as long as [`Limits::stop`] for requests in flight and
     /// upgraded connections, then for responses that still wait for a save, or until `hurry` completes.
     pub async fn stop(mut self, hurry: impl Future<Output = ()>) {
+        self.socket = None;
+        self.proxy.wind_down.begin();
         self.proxy.stopping.cancel();
         self.proxy.connections.close();
         let drained = async {
@@ -120,6 +142,36 @@ impl Server {
             () = drained => {}
             () = hurry => {}
         }
+        self.end().await;
+    }
+
+    /// Stops for a successor that starts only afterwards, and so serves new connections for as long as it
+    /// can. Each request gets at least [`Limits::stop`]. Upgraded connections are not waited for.
+    pub async fn stop_for_restart(mut self, hurry: impl Future<Output = ()>) {
+        self.socket = None;
+        let proxy = &self.proxy;
+        proxy.wind_down.begin();
+        proxy.connections.close();
+        let drained = async {
+            let _ = timeout(proxy.limits.stop, proxy.wind_down.earlier.wait()).await;
+            sleep(proxy.limits.linger).await;
+            proxy.stopping.cancel();
+            if timeout(proxy.limits.stop, proxy.wind_down.later.wait()).await.is_err()
+                || !proxy.wind_down.earlier.is_empty()
+            {
+                // Busy WebSockets could keep asking for saves.
+                proxy.ending.cancel();
+                proxy.saves.drain().await;
+            }
+        };
+        tokio::select! {
+            () = drained => {}
+            () = hurry => proxy.stopping.cancel(),
+        }
+        self.end().await;
+    }
+
+    async fn end(mut self) {
         self.proxy.ending.cancel();
         let _ = timeout(END_MAX, self.proxy.connections.wait()).await;
         self.tasks.shutdown().await;
@@ -128,16 +180,14 @@ impl Server {
     }
 }
 
-fn listen(address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartError> {
-    let listening = || {
-        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-        socket.set_reuseaddr(true)?;
-        socket.bind(address)?;
-        let listener = socket.listen(BACKLOG)?;
-        let address = listener.local_addr()?;
-        Ok((listener, address))
-    };
-    listening().map_err(|error| StartError::Listen { address, error })
+async fn listen(
+    address: SocketAddr,
+    inherited: Option<std::net::TcpListener>,
+) -> Result<(TcpListener, SocketAddr), StartError> {
+    let failed = |error| StartError::Listen { address, error };
+    let listener = port::open(address, inherited).await.and_then(TcpListener::from_std).map_err(failed)?;
+    let bound = listener.local_addr().map_err(failed)?;
+    Ok((listener, bound))
 }
 
 async fn close_idle(proxy: Arc<Proxy>) {

@@ -14,6 +14,7 @@ mod origins;
 mod peers;
 mod prefix;
 mod requests;
+mod restart;
 mod saved_streams;
 mod saves;
 mod shares;

@@ -42,8 +42,8 @@ pub(crate) struct MachineArgs {
     /// Labels of the drone; a request can require a drone with certain labels
     #[arg(long, value_name = "NAME=VALUE,...", value_delimiter = ',', value_parser = checked("labels", check_label))]
     pub(crate) labels: Vec<String>,
-    /// Address on which the proxy serves HTTPS
-    #[arg(long, value_name = "HOST:PORT", default_value = "0.0.0.0:443", value_parser = listen_addr("proxy-listen"))]
+    /// Address on which the proxy serves HTTPS; the default includes IPv4, and works without IPv6
+    #[arg(long, value_name = "HOST:PORT", default_value = "[::]:443", value_parser = listen_addr("proxy-listen"))]
     pub(crate) proxy_listen: SocketAddr,
     #[command(flatten)]
     pub(crate) place: DirArgs,

@@ -181,7 +181,7 @@ fn port_problems(args: &MachineArgs, machine: &Machine, is_resumed: bool) -> Vec
     let bound: Vec<_> = wanted
         .into_iter()
         .filter(|(role, _)| machine.has(*role))
-        .map(|(role, at)| (role, at, TcpListener::bind(at)))
+        .map(|(role, at)| (role, at, bind(at)))
         .collect();
     let problem = |(role, at, bound): &(MachineRole, SocketAddr, std::io::Result<TcpListener>)| {
         let error =
@@ -193,6 +193,18 @@ fn port_problems(args: &MachineArgs, machine: &Machine, is_resumed: bool) -> Vec
         ))
     };
     bound.iter().filter_map(problem).collect()
+}
+
+/// Like the proxy, this takes `[::]` for `0.0.0.0` if the kernel has no IPv6.
+fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
+    match TcpListener::bind(address) {
+        Err(error)
+            if address.ip().is_unspecified() && error.raw_os_error() == Some(nix::libc::EAFNOSUPPORT) =>
+        {
+            TcpListener::bind((Ipv4Addr::UNSPECIFIED, address.port()))
+        }
+        bound => bound,
+    }
 }
 
 pub(crate) fn free_bytes(dir: &Path) -> nix::Result<u64> {

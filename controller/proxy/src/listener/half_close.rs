@@ -34,6 +34,11 @@ pub(crate) struct Requests {
 }
 
 impl Requests {
+    /// Whether a response is still owed, or being sent.
+    pub(crate) fn is_busy(&self) -> bool {
+        Self::any(&self.unfinished)
+    }
+
     /// Whether a request holds a clone, beside those of the connection and of its service.
     fn any(count: &Arc<()>) -> bool {
         Arc::strong_count(count) > 2

@@ -8,6 +8,7 @@ use crate::proxy::Proxy;
 use crate::saves::held_body::Aborted;
 use crate::saves::held_stream::HeldUpgrade;
 use crate::socket::Socket;
+use crate::wind_down::Opening;
 use half_close::{HalfClose, Requests};
 use holdfast_tls::{ServerTls, Stream};
 use hyper::body::Incoming;
@@ -15,7 +16,7 @@ use hyper::header::{self, HeaderValue};
 use hyper::rt::Executor;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
-use hyper::{Request, Version};
+use hyper::{Request, StatusCode, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use std::convert::Infallible;
 use std::error::Error as _;
@@ -48,11 +49,17 @@ const RESETS_MAX: usize = 8_192;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Shortest time between two log lines about refused connections.
 const COMPLAIN_EVERY: Duration = Duration::from_secs(10);
+/// How long a TLS handshake may take during the wind-down. It allows for a lost packet.
+const LAST_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time between two checks, during the wind-down, whether a connection's response is complete.
+const BUSY_POLL: Duration = Duration::from_millis(200);
 /// How a client of HTTP/2 begins that has not agreed on it by TLS.
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0";
 
 /// Serves clients until the proxy is stopping.
 pub(crate) async fn serve(proxy: Arc<Proxy>, listener: TcpListener, tls: Option<ServerTls>) {
+    // A restart must not miss the connection that is accepted last.
+    let _accepting = proxy.wind_down.later.token();
     let mut complained: Option<Instant> = None;
     let mut complain = |problem: &dyn std::fmt::Display| {
         proxy.metrics.refused.inc();
@@ -90,8 +97,9 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, listener: TcpListener, tls: Option<
         let origin = Origin { peer: from.ip().to_canonical(), is_tls: tls.is_some() };
         let shared = proxy.clone();
         let tls = tls.clone();
+        let opening = proxy.wind_down.track_connection();
         proxy.connections.spawn(closable(async move {
-            if let Err(error) = serve_connection(shared, stream, tls, origin).await {
+            if let Err(error) = serve_connection(shared, stream, tls, origin, opening).await {
                 tracing::debug!(peer = %origin.peer, %error, "a connection has ended");
             }
         }));
@@ -143,37 +151,47 @@ async fn serve_connection(
     socket: Socket,
     tls: Option<ServerTls>,
     origin: Origin,
+    opening: Opening,
 ) -> Result<(), ConnectionError> {
     let (is_http2, stream) = if let Some(tls) = tls {
-        let stream = timeout(proxy.limits.head, tls.accept(socket)).await??;
+        let stream = tokio::select! {
+            accepted = timeout(proxy.limits.head, tls.accept(socket)) => accepted??,
+            () = proxy.wind_down.after(LAST_HANDSHAKE_TIMEOUT) => return Ok(()),
+        };
         (stream.is_http2(), stream)
     } else {
         let mut begun = [0; HTTP2_PREFACE.len()];
         let peeked = tokio::select! {
             peeked = timeout(proxy.limits.head, socket.stream.peek(&mut begun)) => peeked??,
-            () = proxy.stopping.cancelled() => return Ok(()),
+            () = proxy.wind_down.after(proxy.limits.linger) => return Ok(()),
         };
         (peeked == begun.len() && begun == HTTP2_PREFACE, Stream::Plain(socket))
     };
-    if is_http2 { serve_http2(proxy, stream, origin).await } else { serve_http1(proxy, stream, origin).await }
+    if is_http2 {
+        serve_http2(proxy, stream, origin, opening).await
+    } else {
+        serve_http1(proxy, stream, origin, opening).await
+    }
 }
 
 async fn serve_http1(
     proxy: Arc<Proxy>,
     stream: Stream<Socket>,
     origin: Origin,
+    opening: Opening,
 ) -> Result<(), ConnectionError> {
     let (stream, requests) = HalfClose::new(stream);
     let service = service_fn(|request: Request<Incoming>| {
         let proxy = proxy.clone();
         let Requests { unanswered, unfinished, must_reset } = requests.clone();
+        let tracked = proxy.wind_down.track_request(&request, &opening);
         async move {
             let lacks_chunks = request.version() == Version::HTTP_10;
-            let mut response = proxy.clone().answer(request, origin, unfinished).await;
+            let mut response = proxy.clone().answer(request, origin, (unfinished, tracked)).await;
             let fin_confirms = response.extensions().get::<HeldUpgrade>().is_some()
                 || (lacks_chunks && response.body().is_held_stream());
             must_reset.store(fin_confirms, Ordering::Relaxed);
-            if proxy.slots.closes_after(response.status()) {
+            if closes_after(&proxy, response.status()) {
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
             drop(unanswered);
@@ -183,9 +201,18 @@ async fn serve_http1(
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(proxy.limits.head).max_buf_size(BUFFER_BYTES_MAX);
     let mut serving = pin!(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
+    // A response whose head was sent before the wind-down has promised to keep the connection open.
+    let lingered = async {
+        proxy.wind_down.begun.cancelled().await;
+        while requests.is_busy() {
+            sleep(BUSY_POLL).await;
+        }
+        sleep(proxy.limits.linger).await;
+    };
     let served = tokio::select! {
+        biased;
         served = &mut serving => served,
-        () = proxy.stopping.cancelled() => {
+        () = lingered => {
             serving.as_mut().graceful_shutdown();
             serving.as_mut().await
         }
@@ -196,6 +223,12 @@ async fn serve_http1(
         requests.must_reset.store(true, Ordering::Relaxed);
     }
     Ok(served?)
+}
+
+/// Whether a response with this status is the last on its connection.
+fn closes_after(proxy: &Proxy, status: StatusCode) -> bool {
+    proxy.slots.closes_after(status)
+        || (status != StatusCode::SWITCHING_PROTOCOLS && proxy.wind_down.begun.is_cancelled())
 }
 
 /// Runs each HTTP/2 stream in a task that a revocation can abort.
@@ -214,9 +247,10 @@ async fn serve_http2(
     proxy: Arc<Proxy>,
     stream: Stream<Socket>,
     origin: Origin,
+    opening: Opening,
 ) -> Result<(), ConnectionError> {
     let turn_bytes = stream.socket().read_in_turns();
-    let mut serving = Box::pin(serve_streams(proxy, stream, origin));
+    let mut serving = Box::pin(serve_streams(proxy, stream, origin, opening));
     poll_fn(|cx| {
         turn_bytes.store(0, Ordering::Relaxed);
         serving.as_mut().poll(cx)
@@ -228,16 +262,18 @@ async fn serve_streams(
     proxy: Arc<Proxy>,
     stream: Stream<Socket>,
     origin: Origin,
+    opening: Opening,
 ) -> Result<(), ConnectionError> {
     let requests = Arc::new(watch::Sender::new(0));
     let must_close = Arc::new(Notify::new());
-    let service = service_fn(|request| {
+    let service = service_fn(|request: Request<Incoming>| {
         let proxy = proxy.clone();
         let in_flight = InFlight::new(&requests);
+        let tracked = proxy.wind_down.track_request(&request, &opening);
         let must_close = must_close.clone();
         async move {
-            let response = proxy.clone().answer(request, origin, in_flight).await;
-            if proxy.slots.closes_after(response.status()) {
+            let response = proxy.clone().answer(request, origin, (in_flight, tracked)).await;
+            if closes_after(&proxy, response.status()) {
                 must_close.notify_one();
             }
             Ok::<_, Infallible>(response)
@@ -255,11 +291,12 @@ async fn serve_streams(
     let mut serving = pin!(http.serve_connection(TokioIo::new(stream), service));
     tokio::select! {
         served = &mut serving => return Ok(served?),
-        () = proxy.stopping.cancelled() => {}
+        () = proxy.wind_down.after(proxy.limits.linger) => {}
         () = must_close.notified() => {}
         _ = unused(&requests, proxy.limits.head) => {}
     }
     serving.as_mut().graceful_shutdown();
+    *opening.lock() = None;
     // A client that has not even begun to speak HTTP/2 is not told, and another one may ignore it.
     tokio::select! {
         served = &mut serving => Ok(served?),

@@ -18,7 +18,7 @@ mod systemd;
 mod text;
 
 pub use format::Format;
-pub use systemd::notify_started;
+pub use systemd::{notify_started, store_listener, take_stored_listener};
 pub use text::{clean, clean_json};
 
 use std::backtrace::{Backtrace, BacktraceStatus};

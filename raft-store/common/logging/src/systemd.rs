@@ -1,6 +1,16 @@
-//! Notifications for a unit of `Type=notify`.
+//! Notifications for a unit of `Type=notify`, and the unit's file descriptor store.
 
+use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, UnixCredentials, sendmsg};
+use nix::unistd::Pid;
 use sd_notify::NotifyState;
+use std::io::{self, IoSlice};
+use std::net::TcpListener;
+use std::os::fd::{AsRawFd, FromRawFd};
+use std::os::unix::net::UnixDatagram;
+use std::path::Path;
+
+/// The name of the socket in the store.
+const LISTENER: &str = "holdfast-listener";
 
 /// Ends the wait of `systemctl start`, and sets the line that `systemctl status` shows. It can be called again with another
 /// status. Without systemd it does nothing.
@@ -8,4 +18,34 @@ pub fn notify_started(status: &str) {
     if let Err(error) = sd_notify::notify(&[NotifyState::Ready, NotifyState::Status(status)]) {
         crate::line(&format!("systemd can't be notified at $NOTIFY_SOCKET: {error}"));
     }
+}
+
+/// Has systemd keep `listener` open for the next process of the unit whose main process is `main`. Only root
+/// can name another process than its own.
+pub fn store_listener(notify_socket: &Path, main: Pid, listener: &TcpListener) -> io::Result<()> {
+    let socket = UnixDatagram::unbound()?;
+    let text = format!("FDSTORE=1\nFDNAME={LISTENER}\n");
+    let own = UnixCredentials::new();
+    let sender = UnixCredentials::from(libc::ucred { pid: main.as_raw(), uid: own.uid(), gid: own.gid() });
+    let descriptors = [listener.as_raw_fd()];
+    let control = [ControlMessage::ScmRights(&descriptors), ControlMessage::ScmCredentials(&sender)];
+    let to = UnixAddr::new(notify_socket)?;
+    sendmsg(socket.as_raw_fd(), &[IoSlice::new(text.as_bytes())], &control, MsgFlags::empty(), Some(&to))?;
+    Ok(())
+}
+
+/// Takes over what [`store_listener`] has stored. systemd closes its own copy, so that the port refuses
+/// connections if this process fails.
+///
+/// # Safety
+///
+/// A process may call this only once.
+pub unsafe fn take_stored_listener() -> io::Result<Option<TcpListener>> {
+    let Some((descriptor, _)) = sd_notify::listen_fds_with_names()?.find(|(_, name)| name == LISTENER) else {
+        return Ok(None);
+    };
+    // SAFETY: systemd has passed the descriptor to this process, and nothing else owns it.
+    let listener = unsafe { TcpListener::from_raw_fd(descriptor) };
+    sd_notify::notify(&[NotifyState::Custom(&format!("FDSTOREREMOVE=1\nFDNAME={LISTENER}"))])?;
+    Ok(Some(listener))
 }

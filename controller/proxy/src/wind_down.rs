@@ -1,0 +1,59 @@
+//! Tracks the requests that a proxy finishes before it exits.
+//!
+//! Once the wind-down has begun, each response tells its client to open a new connection. In a restart the
+//! proxy keeps accepting until the *earlier* requests are over, so they delay nobody. Then it stops
+//! accepting, and new connections wait in the kernel's queue for as long as the *later* requests take.
+
+use hyper::{Method, Request, header};
+use parking_lot::Mutex;
+use std::time::Duration;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+
+#[derive(Default)]
+pub(crate) struct WindDown {
+    pub(crate) begun: CancellationToken,
+    pub(crate) earlier: TaskTracker,
+    pub(crate) later: TaskTracker,
+}
+
+/// Counts a new connection until its first request arrives.
+pub(crate) type Opening = Mutex<Option<TaskTrackerToken>>;
+
+impl WindDown {
+    pub(crate) fn begin(&self) {
+        self.begun.cancel();
+        self.earlier.close();
+        self.later.close();
+    }
+
+    /// Completes `delay` after the wind-down has begun, or after the first poll if that is later.
+    pub(crate) async fn after(&self, delay: Duration) {
+        self.begun.cancelled().await;
+        sleep(delay).await;
+    }
+
+    pub(crate) fn track_connection(&self) -> Opening {
+        Mutex::new(Some(self.token()))
+    }
+
+    /// A restart waits until the result is dropped. It does not wait for an `EventSource`, which never ends
+    /// and reconnects by itself.
+    pub(crate) fn track_request<B>(
+        &self,
+        request: &Request<B>,
+        opening: &Opening,
+    ) -> Option<TaskTrackerToken> {
+        let is_event_source = request.method() == Method::GET
+            && request.headers().get(header::ACCEPT).is_some_and(|accept| accept == "text/event-stream");
+        let token = (!is_event_source).then(|| self.token());
+        *opening.lock() = None;
+        token
+    }
+
+    fn token(&self) -> TaskTrackerToken {
+        if self.earlier.is_closed() { self.later.token() } else { self.earlier.token() }
+    }
+}
