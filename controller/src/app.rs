@@ -10,6 +10,7 @@ use crate::drones::live_sessions::LiveSessions;
 use crate::drones::relayed_jobs;
 use crate::drones::schedule::{DroneCache, DroneList, TimedView};
 use crate::error::Failure;
+use crate::failed_visits::SharedFailedVisits;
 use crate::key_feed::KeyFeed;
 use crate::limits::client_limits::ClientLimit;
 use crate::limits::open_requests::OpenRequests;
@@ -90,6 +91,7 @@ pub struct AppState {
     pub usage: BackendUsage,
     pub leaders: SeenLeaders,
     pub fleet_health: HealthCache,
+    pub failed_visits: SharedFailedVisits,
     pub machine_reports: MachineReports,
     pub names: watch::Receiver<ClusterNames>,
     /// Asks other controllers.
@@ -231,7 +233,8 @@ impl App {
         }
         let sessions = LiveSessions::default();
         let probers = Probers::default();
-        relayed_jobs::serve(&store, sessions.clone(), probers.clone());
+        let failed_visits = SharedFailedVisits::default();
+        relayed_jobs::serve(&store, sessions.clone(), probers.clone(), failed_visits.clone());
         let copies = crate::copies::start(
             &store,
             proposals.proposer.clone(),
@@ -271,6 +274,7 @@ impl App {
             usage: BackendUsage::default(),
             leaders,
             fleet_health: HealthCache::default(),
+            failed_visits,
             machine_reports,
             names,
             stopping,

@@ -2,6 +2,8 @@
 
 use crate::proposals::Proposer;
 use crate::proxy_sighting::ProxySighting;
+use crate::reach::printable;
+use holdfast_api::delivery::{DeliveryFailure, FAILURES_PER_STEP_MAX};
 use holdfast_core::command::Command;
 use holdfast_core::limits::PROXIES_KEEP_MS;
 use holdfast_core::records::ConnectedProxy;
@@ -30,6 +32,8 @@ struct ProxyRegistry {
 struct List {
     /// By the number of the session: a proxy can have two for a moment.
     sessions: BTreeMap<u64, (ConnectedProxy, ProxySighting)>,
+    /// The last report of each session.
+    undelivered: BTreeMap<u64, Vec<DeliveryFailure>>,
     last_session: u64,
 }
 
@@ -47,6 +51,15 @@ impl ConnectedProxies {
 
     pub fn sightings(&self) -> Vec<ProxySighting> {
         self.0.list.lock().sessions.values().map(|(_, sighting)| sighting.clone()).collect()
+    }
+
+    /// What the proxies have failed to deliver, each with its proxy.
+    pub fn undelivered(&self) -> Vec<(ConnectedProxy, Vec<DeliveryFailure>)> {
+        let list = self.0.list.lock();
+        let reports = list.undelivered.iter().filter(|(_, failures)| !failures.is_empty());
+        reports
+            .filter_map(|(session, failures)| Some((list.sessions.get(session)?.0.clone(), failures.clone())))
+            .collect()
     }
 
     /// Waits until a proxy has connected or has reported other addresses. Only one task may wait.
@@ -93,6 +106,12 @@ pub struct Entry {
 }
 
 impl Entry {
+    pub fn set_undelivered(&self, mut failures: Vec<DeliveryFailure>) {
+        failures.truncate(3 * FAILURES_PER_STEP_MAX);
+        failures.iter_mut().for_each(|failure| failure.cause = printable(&failure.cause));
+        self.all.0.list.lock().undelivered.insert(self.session, failures);
+    }
+
     pub fn set_interfaces(&self, interfaces: BTreeSet<IpAddr>) {
         if let Some((_, sighting)) = self.all.0.list.lock().sessions.get_mut(&self.session) {
             sighting.interfaces = interfaces;
@@ -103,7 +122,9 @@ impl Entry {
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        self.all.0.list.lock().sessions.remove(&self.session);
+        let mut list = self.all.0.list.lock();
+        list.sessions.remove(&self.session);
+        list.undelivered.remove(&self.session);
         self.all.0.changed.notify_one();
     }
 }

@@ -56,8 +56,10 @@ mod log_readers;
 mod memory;
 mod metrics;
 mod orphans;
+mod output_archive;
 mod output_reader;
 mod ports;
+mod prober;
 mod query_link;
 mod readiness;
 mod run;
@@ -65,6 +67,7 @@ mod runtime;
 mod session;
 mod small_files;
 mod socket_diag;
+mod test_port;
 mod usage;
 
 pub use check::{CHECK_ARGUMENT, check};

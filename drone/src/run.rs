@@ -19,6 +19,7 @@ use crate::runtime::process::{ProcessRuntime, SameMachine};
 use crate::runtime::supervised::Supervised;
 use crate::runtime::{Runtime, mount_base};
 use crate::session::{Identity, Session, random_id};
+use crate::test_port;
 use holdfast_agent::{Boot, DroneClock};
 use holdfast_api::drone::MOUNT_BASE_LABEL;
 use holdfast_api::limits::LABELS_MAX;
@@ -324,6 +325,7 @@ async fn run_on(
     let _cancelled_on_return = exiting.clone().drop_guard();
     let isolation = Isolation::start(&config, &data_id, data_dir.backends(), exiting).await?;
     let for_new_backends = if config.isolate_backends { isolation.clone() } else { None };
+    let test_port = test_port::start(config.ip, for_new_backends.clone());
     let boot = Boot { id: boot_id, data_id: data_id.clone() };
     let mut labels: Labels = config.labels.into_iter().collect();
     // With one label too many the controllers would refuse this drone.
@@ -405,6 +407,7 @@ async fn run_on(
     let session =
         Session::new(identity, Some(config.ip), clock, discovery, inputs.clone(), event_loop.holdings())
             .with_condition(checks.condition())
+            .with_test_port(test_port)
             .with_addresses(isolation.as_ref().map(Isolation::addresses));
     let stop = CancellationToken::new();
     let leaving = CancellationToken::new();

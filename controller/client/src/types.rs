@@ -6,6 +6,7 @@
 pub use crate::released::connect_0_4::{ConnectRequest, ConnectResponse, FilesConfig, SpawnConfig};
 pub use holdfast_api::access_tokens::{AccessTokenInfo, CreateAccessToken, CreatedAccessToken};
 pub use holdfast_api::alarms::{AlarmInfo, AlarmTime, WakeKey};
+pub use holdfast_api::delivery::{BlockedPath, ProxyPaths};
 pub use holdfast_api::exec::{ExecExit, ExecOutput, ExecRequest, TerminalSize};
 pub use holdfast_api::files::{
     CopyFiles, FilesCommit, FilesImport, FilesInfo, FilesLoss, FilesRequest, FilesState, FilesStoreInfo,
@@ -28,6 +29,7 @@ pub use holdfast_api::lock::{
 };
 pub use holdfast_api::machine::MachineRole;
 pub use holdfast_api::machines::{CreateJoinToken, CreatedJoinToken, JoinTokenInfo, MachineInfo};
+pub use holdfast_api::output::{KeyOutput, KeyOutputs};
 pub use holdfast_api::reach::{ProgramKind, ProgramReach, Reach, ReachVerdict, UrlProbe};
 pub use holdfast_api::template_versions::{
     CheckedTemplate, RollbackRequest, StoredTemplate, TemplateHistory, TemplateVersionInfo,

@@ -13,6 +13,7 @@
 use crate::http::response::Own;
 use crate::proxy::Proxy;
 use crate::routing::route_table::Valid;
+use crate::test_ports;
 use futures::StreamExt;
 use futures::stream::{SplitSink, SplitStream};
 use holdfast_api::backoff::{Backoff, jittered};
@@ -31,7 +32,7 @@ use std::future::ready;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tracing::{info, warn};
 
@@ -43,6 +44,10 @@ const IN_USE_INTERVAL: Duration = Duration::from_secs(3);
 const READY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Time between two checks whether this machine's addresses have changed.
 const INTERFACES_INTERVAL: Duration = Duration::from_secs(2);
+/// Time between two reports of failed requests.
+const UNDELIVERED_INTERVAL: Duration = Duration::from_secs(2);
+/// Most such reports and tests of drones' ports that are in progress or wait for the writer.
+const DIAGNOSTICS_MAX: usize = 8;
 /// A controller that says no so many times in a row is left.
 const NOT_READY_MAX: u32 = 2;
 /// Pauses between attempts to open a session.
@@ -124,10 +129,12 @@ impl Session {
         let (latest_probe, probes) = watch::channel(0);
         let (latest_reach, reach) = watch::channel(None);
         let reply = |found| drop(latest_reach.send_replace(frame(&MessageFromProxy::Reach(found))));
+        let (diagnostics, queued) = mpsc::channel(DIAGNOSTICS_MAX);
         Ok(tokio::select! {
-            end = self.write(sink, reach, interfaces, handshake.closes) => end.into(),
+            end = self.write(sink, reach, interfaces, queued, handshake.closes) => end.into(),
+            never = self.report_undelivered(&diagnostics), if handshake.undelivered => match never {},
             never = follow_interfaces(latest_interfaces) => match never {},
-            end = self.read(stream, latest_probe) => end.into(),
+            end = self.read(stream, latest_probe, &diagnostics) => end.into(),
             never = self.discovery.serve_probes(url, probes, reply) => match never {},
             end = self.watch(url) => end,
         })
@@ -139,6 +146,7 @@ impl Session {
         mut sink: SplitSink<Socket, Message>,
         mut reach: watch::Receiver<Option<Message>>,
         mut interfaces: watch::Receiver<BTreeSet<IpAddr>>,
+        mut diagnostics: mpsc::Receiver<MessageFromProxy>,
         closes: bool,
     ) -> SocketError {
         let mut ticks = interval(TICK);
@@ -154,6 +162,7 @@ impl Session {
                 () = self.proxy.questions.notified() => {}
                 () = saves.is_due.notified() => {}
                 Ok(()) = reach.changed() => frames.extend(reach.borrow_and_update().clone()),
+                Some(message) = diagnostics.recv() => frames.extend(frame(&message)),
                 Ok(()) = interfaces.changed() => {
                     let addresses = interfaces.borrow_and_update().clone();
                     frames.extend(frame(&MessageFromProxy::Interfaces(addresses)));
@@ -194,7 +203,12 @@ impl Session {
         }
     }
 
-    async fn read(&self, mut stream: SplitStream<Socket>, latest_probe: watch::Sender<u64>) -> SocketError {
+    async fn read(
+        &self,
+        mut stream: SplitStream<Socket>,
+        latest_probe: watch::Sender<u64>,
+        diagnostics: &mpsc::Sender<MessageFromProxy>,
+    ) -> SocketError {
         loop {
             let text = match receive(&mut stream).await {
                 Ok(text) => text,
@@ -228,6 +242,12 @@ impl Session {
                 Ok(MessageToProxy::ProbeControllers { id }) => {
                     latest_probe.send_replace(id);
                 }
+                Ok(MessageToProxy::TryTestPorts(request)) => {
+                    // The controller reports a missing reply.
+                    if let Ok(reply) = diagnostics.clone().try_reserve_owned() {
+                        tokio::spawn(test_ports::try_all(request, reply));
+                    }
+                }
                 // This proxy asks for no certificates.
                 Ok(MessageToProxy::CertManagerResponse(_)) => {}
                 // A newer controller may say what this proxy does not know yet. The message is not logged: it may hold a
@@ -239,6 +259,19 @@ impl Session {
                     }
                 }
             }
+        }
+    }
+
+    async fn report_undelivered(&self, diagnostics: &mpsc::Sender<MessageFromProxy>) -> Infallible {
+        let mut was_empty = true;
+        loop {
+            let report = self.proxy.undelivered.report(std::time::Instant::now());
+            if !(was_empty && report.is_empty()) {
+                was_empty = report.is_empty();
+                // The writer ends only with the session.
+                let _ = diagnostics.send(MessageFromProxy::Undelivered(report)).await;
+            }
+            sleep(UNDELIVERED_INTERVAL).await;
         }
     }
 

@@ -5,6 +5,7 @@
 //!   the copies of files ────────────────▶ copies::judge ──┤
 //!   reports of backups ─────────────────▶ backups::judge ─┤
 //!   machines' reports ──────────────────▶ Survey::judge ──┤
+//!   proxies' reports ───────────────────▶ visits::judge ──┤
 //!   replicated state ──▶ Fleet::read ──▶ fleet::judge ────┴─▶ verdict
 //! ```
 //!
@@ -17,6 +18,7 @@ pub mod facts;
 pub mod fleet;
 pub mod machines;
 pub mod members;
+pub mod visits;
 
 use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 
@@ -24,7 +26,7 @@ use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 const NAMED_MAX: usize = 5;
 
 /// All kinds of problems, the worst first.
-pub const PROBLEM_KINDS: [Kind; 25] = [
+pub const PROBLEM_KINDS: [Kind; 27] = [
     Kind::NoLeader,
     Kind::StatesDiffer,
     Kind::MemberProblem,
@@ -36,6 +38,8 @@ pub const PROBLEM_KINDS: [Kind; 25] = [
     Kind::MachineProblem,
     Kind::DroneSilent,
     Kind::DroneFailing,
+    Kind::DroneUnreachable,
+    Kind::VisitsFailing,
     Kind::DroneShortOfDisk,
     Kind::FilesSavesLost,
     Kind::FilesCopyFailing,

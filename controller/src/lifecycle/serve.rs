@@ -151,6 +151,7 @@ pub async fn serve_on(
     let app = App::start(store.clone(), settings, stopping.clone())
         .map_err(|error| ServeError::Failed(format!("cannot start a thread: {error}")))?;
     spawn_until(&app.tasks, &stopping, crate::starts::keep_keys(app.clone()));
+    spawn_until(&app.tasks, &stopping, crate::health::visits::follow_reports(app.clone()));
     spawn_until(&app.tasks, &stopping, crate::files::backups::record_schedule(app.clone()));
     spawn_until(&app.tasks, &stopping, crate::wall_clock::record_offsets(app.clone()));
     spawn_until(&app.tasks, &stopping, crate::files::undo::undo_trials(app.clone()));

@@ -21,7 +21,7 @@ use super::routes;
 use crate::app::App;
 use crate::connected_proxies::Entry;
 use crate::files::writes;
-use crate::reach::Prober;
+use crate::reach::{PathReply, Prober};
 use crate::websocket::End;
 use crate::websocket::service::Service;
 use futures::StreamExt;
@@ -482,6 +482,10 @@ impl Service for ProxySession {
             MessageFromProxy::InUse(holders) => self.begin_in_use(holders),
             MessageFromProxy::Interfaces(interfaces) => self.entry.set_interfaces(interfaces),
             MessageFromProxy::Reach(reply) => self.prober.take_reply(&reply),
+            MessageFromProxy::TestPortsTried(reply) => {
+                self.prober.take_path_reply(reply.id, PathReply::Proxy(reply.body))
+            }
+            MessageFromProxy::Undelivered(failures) => self.entry.set_undelivered(failures),
             MessageFromProxy::CertManagerRequest(request) => {
                 if self.certificate_requests.len() < CERTIFICATE_REQUESTS_MAX {
                     self.certificate_requests.push_back(request);

@@ -1,8 +1,10 @@
-//! Asks the drones and proxies of this controller which controllers they reach. Nothing is stored, and
-//! nothing is sent until an administrator asks.
+//! Asks the drones and proxies of this controller which controllers they reach, and whether the proxies reach
+//! the drones. Nothing is stored.
 
+mod paths;
 mod verdict;
 
+pub use paths::{PathReply, PathTest};
 pub use verdict::Voter;
 
 use axum::extract::ws::Message;
@@ -16,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{broadcast, mpsc, watch};
 use tokio::time::{sleep, timeout};
 
 /// Pause between the requests to two programs, so that their TLS handshakes do not all arrive at once.
@@ -29,6 +31,13 @@ pub const SURVEY_TIMEOUT: Duration = Duration::from_secs(16);
 /// Bounds on what is kept of one reply.
 const PROBES_MAX: usize = 128;
 const TEXT_CHARS_MAX: usize = 256;
+/// Replies of one program to concurrent tests of paths that can wait for their readers.
+const PATH_REPLIES_MAX: usize = 8;
+
+/// Bounds a text from a drone or a proxy, and makes it safe for a terminal.
+pub fn printable(text: &str) -> String {
+    text.chars().filter(|c| !c.is_control()).take(TEXT_CHARS_MAX).collect()
+}
 
 /// What a member is asked. Controllers exchange it, and the result, as JSON.
 #[derive(Debug, Serialize, Deserialize)]
@@ -49,6 +58,7 @@ pub struct ProbingProgram {
 }
 
 type ProbeReply = Numbered<Vec<UrlProbe>>;
+type PathReplies = broadcast::Sender<Numbered<PathReply>>;
 
 /// The programs that have a session here. Clones share them.
 #[derive(Debug, Clone, Default)]
@@ -56,7 +66,7 @@ pub struct Probers(Arc<Mutex<ProberRegistry>>);
 
 #[derive(Debug, Default)]
 struct ProberRegistry {
-    sessions: BTreeMap<u64, (ProbingProgram, watch::Receiver<ProbeReply>)>,
+    sessions: BTreeMap<u64, (ProbingProgram, watch::Receiver<ProbeReply>, PathReplies)>,
     last_session: u64,
     last_request: u64,
 }
@@ -68,14 +78,15 @@ impl Probers {
         let mut registry = self.0.lock();
         registry.last_session += 1;
         let session = registry.last_session;
-        registry.sessions.insert(session, (program, replies));
-        Prober { all: self.clone(), session, latest }
+        let paths = PathReplies::new(PATH_REPLIES_MAX);
+        registry.sessions.insert(session, (program, replies, paths.clone()));
+        Prober { all: self.clone(), session, latest, paths }
     }
 
     pub async fn survey(&self, survey: &ReachSurvey) -> Vec<ProgramReach> {
         let sessions: Vec<_> = self.0.lock().sessions.values().cloned().collect();
         let stagger = STAGGER.min(STAGGER_TOTAL_MAX.div_f64(sessions.len().max(1) as f64));
-        let each = sessions.into_iter().zip(0_u32..).map(|((program, replies), position)| async move {
+        let each = sessions.into_iter().zip(0_u32..).map(|((program, replies, _), position)| async move {
             sleep(stagger * position).await;
             let probes = match timeout(REPLY_TIMEOUT, self.request(&program, replies)).await {
                 Ok(Some(probes)) => Ok(probes),
@@ -116,11 +127,16 @@ pub struct Prober {
     all: Probers,
     session: u64,
     latest: watch::Sender<ProbeReply>,
+    paths: PathReplies,
 }
 
 impl Prober {
+    pub fn take_path_reply(&self, id: u64, body: PathReply) {
+        // No one waits for a late reply.
+        let _ = self.paths.send(Numbered { id, body });
+    }
+
     pub fn take_reply(&self, reply: &ProbeReply) {
-        let printable = |text: &str| text.chars().filter(|c| !c.is_control()).take(TEXT_CHARS_MAX).collect();
         let bounded = reply.body.iter().take(PROBES_MAX).map(|probe| UrlProbe {
             url: printable(&probe.url),
             members: probe.members.iter().copied().take(PROBES_MAX).collect(),

@@ -21,14 +21,15 @@ use holdfast_api::drone::ClusterAddresses;
 use holdfast_api::network::Egress;
 use holdfast_guard::{Arm, NamespacePath, Sandbox};
 use holdfast_network::{Attachment, Network, NetworkConfig, remove_leftovers};
+use nix::sched::{CloneFlags, setns};
 use parking_lot::Mutex;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 use survivors::Survivors;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -89,6 +90,18 @@ impl Drop for Attached {
 }
 
 impl Attached {
+    /// Listens in the namespace of [`Isolation::attach_process`], in place of a backend.
+    pub async fn listen(&self, address: SocketAddr) -> io::Result<TcpListener> {
+        let namespace = self.namespace.as_ref().ok_or(io::ErrorKind::Unsupported)?.try_clone()?;
+        let (sender, listener) = oneshot::channel();
+        // A thread of the pool would stay in that namespace.
+        std::thread::Builder::new().spawn(move || {
+            let entered = setns(namespace, CloneFlags::CLONE_NEWNET).map_err(io::Error::from);
+            let _ = sender.send(entered.and_then(|()| TcpListener::bind(address)));
+        })?;
+        listener.await.map_err(io::Error::other)?
+    }
+
     /// The fields of the guard's first line that isolate this backend. All others have their defaults.
     pub fn for_guard(&self) -> io::Result<Arm> {
         let address = self.attachment.address;

@@ -183,6 +183,7 @@ async fn talk(
         files: false,
         alarms: setting.knows_alarms,
         closes: false,
+        undelivered: false,
         addresses: setting.names_addresses,
     };
     if socket.send(Message::text(serde_json::to_string(&answer).unwrap())).await.is_err() {

@@ -279,6 +279,7 @@ async fn restless(mut sim: SimDrone, clock: LocalClock, holders: Arc<Mutex<Holde
             | MessageToDrone::AckActivity { .. }
             | MessageToDrone::AlarmReply(_)
             | MessageToDrone::ProbeControllers { .. }
+            | MessageToDrone::OpenTestPort { .. }
             | MessageToDrone::Exec(_)
             | MessageToDrone::FilesJob(_)
             | MessageToDrone::FilesReply(_)

@@ -9,7 +9,9 @@ use crate::http::request_body::{BodyError, RequestBody};
 use crate::http::response::Own;
 use crate::limits::Limits;
 use crate::socket::Socket;
+use crate::undelivered::Undelivered;
 use futures::future::OptionFuture;
+use holdfast_api::delivery::DeliveryStep;
 use hyper::body::{Body, Incoming};
 use hyper::client::conn::http1;
 use hyper::header::{self, HeaderValue};
@@ -83,6 +85,7 @@ pub(crate) async fn forward(
     mut request: Request<RequestBody>,
     delivery: Delivery,
     limits: &Limits,
+    undelivered: &Undelivered,
 ) -> Result<(Response<Incoming>, Option<Connection>), ForwardError> {
     let has_body = !request.body().is_end_stream();
     if has_body {
@@ -108,7 +111,11 @@ pub(crate) async fn forward(
         }
     }
     let progress = request.body_mut().watch_progress();
-    let mut socket = match connect(backend, delivery, limits).await {
+    let pending = undelivered.begin(DeliveryStep::Connection, &backend.id, Own::Unreachable);
+    let connected = connect(backend, delivery, limits).await;
+    let has_failed = connected.is_err() && !backend.ending().is_cancelled();
+    pending.end(has_failed.then_some(Own::Unreachable));
+    let mut socket = match connected {
         Ok(stream) => Socket::new(stream, limits).until(backend.ended.clone()),
         Err(error) if error.kind() == io::ErrorKind::TimedOut && !is_once => {
             return Err(ForwardError::ConnectTimedOut(limits.connect));

@@ -48,7 +48,7 @@ pub(crate) struct Record {
     method: Method,
     uri: Uri,
     status: Option<StatusCode>,
-    backend: Option<String>,
+    pub(crate) backend: Option<String>,
     bytes: u64,
 }
 

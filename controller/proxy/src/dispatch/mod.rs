@@ -67,6 +67,9 @@ impl Proxy {
             }
             Err(own) => Err(own),
         };
+        if let Some(backend) = &record.backend {
+            self.undelivered.responded(backend, answered.as_ref().err().copied());
+        }
         let mut response = answered.unwrap_or_else(|own| {
             // A refused form gets a page too: for a text, the browser would fetch the key's icon, and so start the key. But a page
             // that reloads itself would silently drop the form.
@@ -139,14 +142,16 @@ impl Proxy {
         until: Instant,
         request: Request<RequestBody>,
     ) -> Result<(Response<Incoming>, Option<Connection>), Own> {
-        let mut sent = forward(&route.backend, request, Delivery::Repeatable, &self.limits).await;
+        let mut sent =
+            forward(&route.backend, request, Delivery::Repeatable, &self.limits, &self.undelivered).await;
         if let Err(ForwardError::NotConnected { request, .. }) = sent {
             self.routes().forget(token);
             let again = self.route(token, until.saturating_duration_since(Instant::now())).await?;
             if again.backend.id != route.backend.id {
                 return Err(Own::Ended);
             }
-            sent = forward(&again.backend, *request, Delivery::Repeatable, &self.limits).await;
+            sent = forward(&again.backend, *request, Delivery::Repeatable, &self.limits, &self.undelivered)
+                .await;
         }
         sent.map_err(|error| error.report(&route.backend, Delivery::Repeatable))
     }

@@ -254,6 +254,7 @@ async fn serve(app: &App, mut socket: WebSocket) {
         files: false,
         alarms: false,
         addresses: false,
+        undelivered: true,
         closes: app.shared.closes.load(Ordering::Relaxed),
     };
     let mut to_proxies = app.shared.to_proxies.subscribe();

@@ -6,7 +6,7 @@ use crate::error::Failure;
 use crate::health::facts::Fleet;
 use crate::health::machines::Survey;
 use crate::health::members::Members;
-use crate::health::{backups, copies, fleet, unreadable, verdict};
+use crate::health::{backups, copies, fleet, unreadable, verdict, visits};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::forwarding::forward;
@@ -45,9 +45,7 @@ pub fn routes() -> Vec<Route> {
 
 async fn health(State(app): State<App>, caller: Caller, headers: HeaderMap) -> Result<Json<Health>, Failure> {
     let own = own_view(&app, Consistency::Local).await?;
-    // A member that does not respond to this one would only delay the response.
-    let reached: Vec<u64> =
-        own.round_trips.iter().map(|trip| trip.member).filter(|id| *id != app.store.id()).collect();
+    let reached = reached_members(&app, &own);
     let others = join_all(reached.iter().map(|id| view_of(&app, *id, &headers)));
     let confirmed = async {
         if own.leader.is_some() { app.store.linearizable(CONFIRM_DEADLINE).await.ok() } else { None }
@@ -64,7 +62,7 @@ async fn health(State(app): State<App>, caller: Caller, headers: HeaderMap) -> R
     let sees_all = may_list && caller.namespace().is_none() && caller.templates().is_none();
     let files = files.filter(|_| point.is_some()).map(|status| copies::judge(&status, sees_all));
     let fleet = if sees_all {
-        judge_fleet(&app, point, FLEET_DEADLINE).await
+        judge_fleet(&app, point, &reached, FLEET_DEADLINE).await
     } else {
         let note = Finding::of(
             FindingKind::ControllersOnly,
@@ -75,14 +73,22 @@ async fn health(State(app): State<App>, caller: Caller, headers: HeaderMap) -> R
     Ok(Json(verdict([members].into_iter().chain(files).chain(fleet))))
 }
 
-/// The verdict from this controller's view alone. Prometheus scrapes the others itself, so it gets all views too.
+/// The verdict without the other controllers' views of the members, since Prometheus scrapes those itself.
 pub async fn for_scrape(app: &App) -> Option<Health> {
     let own = own_view(app, Consistency::Local).await.ok()?;
+    let reached = reached_members(app, &own);
     let point = own.leader.map(|_| app.store.local());
     let members = judge_members(app, own, Vec::new(), point.is_some());
     let files =
         app.copies.polled_status().filter(|_| point.is_some()).map(|status| copies::judge(&status, false));
-    Some(verdict([members].into_iter().chain(files).chain(judge_fleet(app, point, SCRAPE_DEADLINE).await)))
+    Some(verdict(
+        [members].into_iter().chain(files).chain(judge_fleet(app, point, &reached, SCRAPE_DEADLINE).await),
+    ))
+}
+
+/// A member that does not respond to this one would only delay the response.
+fn reached_members(app: &App, own: &ClusterInfo) -> Vec<u64> {
+    own.round_trips.iter().map(|trip| trip.member).filter(|id| *id != app.store.id()).collect()
 }
 
 async fn view_of(app: &App, member: u64, headers: &HeaderMap) -> Option<ClusterInfo> {
@@ -99,7 +105,7 @@ fn judge_members(app: &App, own: ClusterInfo, others: Vec<ClusterInfo>, is_servi
 }
 
 /// Without a leader there is no `point` and no verdict: the state here may be out of date, and all drones would look silent.
-async fn judge_fleet(app: &App, point: Option<ReadPoint>, wait: Duration) -> Option<Health> {
+async fn judge_fleet(app: &App, point: Option<ReadPoint>, others: &[u64], wait: Duration) -> Option<Health> {
     let point = point?;
     // It is one row, and so is not cached.
     let backups =
@@ -113,6 +119,8 @@ async fn judge_fleet(app: &App, point: Option<ReadPoint>, wait: Duration) -> Opt
         let parts = facts.and_then(|facts| Ok([fleet::judge(&facts), machines?]));
         parts.map_or_else(unreadable, verdict)
     };
-    let fleet = app.fleet_health.get(wait, judge).await.unwrap_or_else(|| unreadable("it takes too long"));
-    Some(verdict([fleet, backups]))
+    let failed = visits::gather(app, others, wait.min(VIEW_DEADLINE));
+    let (fleet, failed) = tokio::join!(app.fleet_health.get(wait, judge), failed);
+    let fleet = fleet.unwrap_or_else(|| unreadable("it takes too long"));
+    Some(verdict([fleet, backups, visits::judge(&failed)]))
 }

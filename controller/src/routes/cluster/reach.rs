@@ -1,13 +1,17 @@
-//! GET `/ctrl/cluster/reach`: joins the [surveys](crate::reach) of all members.
+//! GET `/ctrl/cluster/reach` and `/ctrl/cluster/paths`, which join the [surveys](crate::reach) of all members.
 
 use crate::app::App;
+use crate::error::Failure;
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
-use crate::reach::{ReachSurvey, SURVEY_TIMEOUT, Voter};
+use crate::reach::{PathTest, ReachSurvey, SURVEY_TIMEOUT, Voter};
 use axum::Json;
 use axum::extract::State;
 use futures::future::join_all;
+use holdfast_api::delivery::ProxyPaths;
+use holdfast_api::offer::BackendKind;
 use holdfast_api::reach::{ProgramReach, Reach, ReachVerdict};
+use std::collections::BTreeSet;
 
 pub fn routes() -> Vec<Route> {
     vec![
@@ -15,7 +19,30 @@ pub fn routes() -> Vec<Route> {
             .about("Each connected drone and proxy connects to every controller it knows. Takes up to 16 s.")
             .answers::<Reach>("What each of them has found.")
             .serve(Users::Admins, reach),
+        Operation::get("/ctrl/cluster/paths", "getProxyPaths", "Check that each proxy reaches each drone")
+            .about("Each connected drone opens a port, and its cluster's proxies connect. Takes up to 40 s.")
+            .answers::<ProxyPaths>("What the proxies have found.")
+            .serve(Users::Admins, paths),
     ]
+}
+
+async fn paths(State(app): State<App>) -> Result<Json<ProxyPaths>, Failure> {
+    let members: BTreeSet<u64> = app.store.status().members.iter().map(|member| member.id).collect();
+    let test = PathTest { drones_at: members.clone(), drones: None, proxies_at: members };
+    let mut paths = app.probers.test_paths(&app.store, test).await;
+    let view = app.store.local().view;
+    for path in std::mem::take(&mut paths.blocked) {
+        let engine_publishes_ports =
+            view.drone_by_name(&path.cluster, &path.drone)?.is_some_and(|(_, drone)| {
+                !drone.offer.may_run(Some(BackendKind::Process)) && !drone.isolates_backends()
+            });
+        if engine_publishes_ports {
+            paths.unchecked.push(format!("{path}, but Docker may bypass a firewall on that machine"));
+        } else {
+            paths.blocked.push(path);
+        }
+    }
+    Ok(Json(paths))
 }
 
 async fn reach(State(app): State<App>) -> Json<Reach> {

@@ -189,6 +189,7 @@ impl Agent {
             | MessageToDrone::AlarmReply(_)
             | MessageToDrone::ClusterAddresses(_)
             | MessageToDrone::ProbeControllers { .. }
+            | MessageToDrone::OpenTestPort { .. }
             | MessageToDrone::Exec(_) => {}
         }
     }

@@ -81,6 +81,10 @@ pub enum FindingKind {
     BackupFailed,
     BackupOverdue,
     BackupAge,
+    // Of what proxies fail to deliver. The last one is a note.
+    VisitsFailing,
+    DroneUnreachable,
+    KeyVisitsFailing,
 }
 
 impl fmt::Display for FindingKind {

@@ -3,6 +3,7 @@
 //!
 //! The controller answers the handshake with a [`crate::drone::ControllerHandshake`], as it does for drones.
 
+use crate::delivery::DeliveryFailure;
 use crate::drone::VersionInfo;
 use crate::files_socket::Numbered;
 use crate::reach::UrlProbe;
@@ -31,7 +32,7 @@ pub struct ProxyHandshake {
     /// Ours: the proxy also holds all that [`RouteInfo::saves_always`] asks for. Other proxies get no route that has it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub saves_always: bool,
-    /// Ours: the proxy knows [`MessageToProxy::ProbeControllers`].
+    /// Ours: the proxy knows [`MessageToProxy::ProbeControllers`] and [`MessageToProxy::TryTestPorts`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reach: bool,
     /// Ours: where the proxy serves visitors.
@@ -60,6 +61,10 @@ pub enum MessageFromProxy {
     Reach(Numbered<Vec<UrlProbe>>),
     /// Ours: replaces [`ProxyHandshake::interfaces`].
     Interfaces(BTreeSet<IpAddr>),
+    /// Ours: replaces the last such report. Sent only to a controller that has announced `undelivered`.
+    Undelivered(Vec<DeliveryFailure>),
+    /// Ours: for each address of [`MessageToProxy::TryTestPorts`], the error if there was one.
+    TestPortsTried(Numbered<Vec<Option<String>>>),
 }
 
 /// Who has got a token, and when. A revocation is judged by this, without the token itself.
@@ -168,6 +173,8 @@ pub enum MessageToProxy {
     Close(Vec<TokenHolder>),
     /// Ours: further hosts under which the URLs of connects are served, after a change of the cluster's domain.
     ClusterAliases(Vec<String>),
+    /// Ours: asks to connect to drones' test ports, and to respond with [`MessageFromProxy::TestPortsTried`].
+    TryTestPorts(Numbered<Vec<SocketAddr>>),
     /// Ours: asks to try every known controller, and to respond with [`MessageFromProxy::Reach`].
     ProbeControllers {
         /// Grows within a session.

@@ -130,6 +130,7 @@ impl Decisions {
             files: false,
             alarms: false,
             closes: false,
+            undelivered: false,
             addresses: false,
             version: VersionInfo::current(),
             name: "controller".to_owned(),

@@ -179,6 +179,7 @@ impl World {
             files: false,
             alarms: false,
             closes: false,
+            undelivered: false,
             addresses: false,
         };
         self.note(|| format!("drone {machine} has session {name} at host {}", owner.host));

@@ -233,6 +233,7 @@ impl World {
             | MessageFromDrone::AlarmQuery(_)
             | MessageFromDrone::ExecReply(_)
             | MessageFromDrone::Reach(_)
+            | MessageFromDrone::TestPort(_)
             | MessageFromDrone::Condition(_) => {}
             MessageFromDrone::Draining {} => {
                 let command = FromDrone::Stopping { drone_id, session: name };

@@ -11,6 +11,7 @@ use crate::machine::checks::{FREE_BYTES_MIN, Guarantee, drone_guarantees, free_b
 use clap::Args;
 use futures::future::join_all;
 use holdfast_api::boot_clock::since_boot;
+use holdfast_api::delivery::OPEN_BACKEND_PORTS;
 use holdfast_api::health::FindingKind;
 use holdfast_api::http::ClusterInfo;
 use holdfast_api::lease::CLOCK_RATE_TOLERANCE_PERCENT;
@@ -39,7 +40,8 @@ const SYNC_WORST_US_MAX: u128 = 200_000;
 Run it on each machine, as the user that will run the program there. FAIL means that something will not work, WARN that it
 will work, but not as well as it could, or could not be checked.
 
-With an admin token it starts a backend for the key doctor-HOST in the namespace holdfast, writes to it, and deletes the key.")]
+With an admin token it has each proxy connect to each drone. It also starts a backend for the key doctor-HOST in the
+namespace holdfast, writes to it, and deletes the key.")]
 pub(crate) struct DoctorArgs {
     /// Directory on the disk that a controller or drone will use
     #[arg(long, value_name = "DIR", default_value = ".")]
@@ -76,6 +78,7 @@ pub(crate) async fn run(
 ) -> Result<(), CliError> {
     let mut findings = cluster(client, urls).await;
     if findings.iter().any(|finding| finding.grade == Grade::Ok) {
+        findings.extend(paths(client).await);
         findings.extend(visit::run(client, ca).await);
         let shared = sharing::warning(&sharing::drones(client).await);
         findings.extend(shared.map(|warning| Grade::Warn.of("isolation", warning)));
@@ -125,13 +128,31 @@ async fn cluster(client: &Client, urls: &[ControllerUrl]) -> Vec<Diagnosis> {
     findings.extend(peers(info).await);
     findings.extend(clock(client).await);
     let problems = client.verdict_at(url.as_str()).await.map(|health| health.problems).unwrap_or_default();
-    let unshared =
-        problems.iter().filter(|problem| problem.known_kind() == Some(FindingKind::SeparateMountBases));
-    let of_machines =
-        problems.iter().filter(|problem| problem.known_kind() == Some(FindingKind::MachineProblem));
-    findings.extend(of_machines.map(|problem| Grade::Fail.of("machine", problem.to_string())));
-    findings.extend(unshared.map(|problem| Grade::Warn.of("mount base", problem.to_string())));
+    for problem in problems {
+        let (grade, what) = match problem.known_kind() {
+            Some(FindingKind::MachineProblem) => (Grade::Fail, "machine"),
+            Some(FindingKind::VisitsFailing | FindingKind::DroneUnreachable) => (Grade::Fail, "visitors"),
+            Some(FindingKind::SeparateMountBases) => (Grade::Warn, "mount base"),
+            _ => continue,
+        };
+        findings.push(grade.of(what, problem.to_string()));
+    }
     findings
+}
+
+/// Whether each proxy reaches the backends' ports of each drone.
+async fn paths(client: &Client) -> Vec<Diagnosis> {
+    const WHAT: &str = "proxy to drone";
+    let paths = match client.proxy_paths().await {
+        Ok(paths) => paths,
+        Err(error) => return vec![Grade::Warn.of(WHAT, format!("not checked: {error}"))],
+    };
+    let working = (paths.working > 0)
+        .then(|| Grade::Ok.of(WHAT, format!("{} connected", count(paths.working, "pair"))));
+    let blocked =
+        paths.blocked.iter().map(|path| Grade::Fail.of(WHAT, format!("{path}: {OPEN_BACKEND_PORTS}")));
+    let unchecked = paths.unchecked.iter().map(|why| Grade::Warn.of(WHAT, format!("not checked: {why}")));
+    working.into_iter().chain(blocked).chain(unchecked).collect()
 }
 
 fn controller(url: &str, answer: &Result<ClusterInfo, ClientError>, took: Duration) -> Diagnosis {

@@ -1,0 +1,317 @@
+//! Finds the key, template and drone of each failure that a proxy reports, and whether its cause persists.
+
+use crate::failed_visits::{FailingKey, KeyFault, TemplateSize};
+use crate::reach::printable;
+use crate::secrets::key_url::KeyToken;
+use holdfast_api::delivery::{BlockedPath, DeliveryFailure, DeliveryStep};
+use holdfast_api::key_url::Question;
+use holdfast_api::names::is_same_cluster;
+use holdfast_api::{BackendState, BackendStatus, KeyConfig};
+use holdfast_core::kv::{ReadState, StateError};
+use holdfast_core::records::{BackendRecord, ConnectedProxy};
+use holdfast_core::view::View;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A failure counts once no request has succeeded for this long, in milliseconds.
+const LASTING_MS: u64 = 10_000;
+/// A failure that the state cannot confirm counts for this long after it last happened, in milliseconds.
+const RECENT_MS: u64 = 30_000;
+/// A backend that stays in one step of its start for longer is stuck, in milliseconds.
+const STARTING_MS_MAX: u64 = 5 * 60 * 1000;
+/// A program is stuck if a request fails after it has run for this long without becoming ready, in
+/// milliseconds. That is a little less than proxies hold a request by default.
+const WAITING_MS_MAX: u64 = 45_000;
+const KEYS_MAX: usize = 512;
+/// The sizes of templates come from at most this many pages of hosts, and as many of backends.
+const PAGES_MAX: usize = 100;
+const PAGE_ROWS: usize = 256;
+
+/// A proxy that cannot connect to a ready backend of a drone.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SuspectPath {
+    cluster: String,
+    proxy: String,
+    pub drone: String,
+    pub drones_controller: u64,
+}
+
+impl SuspectPath {
+    pub fn is(&self, path: &BlockedPath) -> bool {
+        self.drone == path.drone && self.proxy == path.proxy && is_same_cluster(&self.cluster, &path.cluster)
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct VisitEvidence {
+    pub keys: Vec<FailingKey>,
+    pub templates: BTreeMap<String, TemplateSize>,
+    pub suspects: BTreeSet<SuspectPath>,
+}
+
+impl VisitEvidence {
+    pub fn read<R: ReadState>(
+        view: &View<R>,
+        now_ms: u64,
+        reports: &[(ConnectedProxy, Vec<DeliveryFailure>)],
+    ) -> Result<Self, StateError> {
+        let mut evidence = Self::default();
+        for (proxy, failures) in reports {
+            for failure in failures.iter().filter(|failure| failure.first_age_ms >= LASTING_MS) {
+                match failure.step {
+                    DeliveryStep::Route => evidence.add_route(view, now_ms, proxy, failure)?,
+                    DeliveryStep::Connection | DeliveryStep::Response => {
+                        evidence.add_backend(view, proxy, failure)?
+                    }
+                }
+            }
+        }
+        evidence.keys.sort();
+        evidence.keys.dedup();
+        evidence.keys.sort_by_key(|key| key.fault);
+        evidence.keys.truncate(KEYS_MAX);
+        if evidence.keys.iter().any(|key| key.fault != KeyFault::NotServing) {
+            evidence.templates = template_sizes(view)?;
+        }
+        Ok(evidence)
+    }
+
+    fn add_route<R: ReadState>(
+        &mut self,
+        view: &View<R>,
+        now_ms: u64,
+        proxy: &ConnectedProxy,
+        failure: &DeliveryFailure,
+    ) -> Result<(), StateError> {
+        let Some((key, template)) = key_and_template(view, now_ms, &failure.target)? else { return Ok(()) };
+        let Some(current) = view.template(&template)? else { return Ok(()) };
+        if !is_same_cluster(&current.template.cluster, &proxy.cluster)
+            || view.key_rules(&key.namespace, &key.name)?.is_suspended
+        {
+            return Ok(());
+        }
+        let backends = Vec::from_iter(view.backends_of_key(&key, 2)?.into_iter().map(|(_, backend)| backend));
+        if let Some((fault, cause)) = why_no_route(failure, &backends, current.version, now_ms) {
+            let KeyConfig { namespace, name, .. } = key;
+            self.keys.push(FailingKey { namespace, name, fault, template: Some(template), cause });
+        }
+        Ok(())
+    }
+
+    fn add_backend<R: ReadState>(
+        &mut self,
+        view: &View<R>,
+        proxy: &ConnectedProxy,
+        failure: &DeliveryFailure,
+    ) -> Result<(), StateError> {
+        let Some(backend) = view.backend(&failure.target)? else { return Ok(()) };
+        if backend.is_waited_for() || !is_same_cluster(&backend.cluster, &proxy.cluster) {
+            return Ok(());
+        }
+        if failure.step == DeliveryStep::Connection
+            && let Some(drone) = view.drone(backend.drone.id)?
+        {
+            self.suspects.insert(SuspectPath {
+                cluster: drone.cluster,
+                proxy: proxy.name.clone(),
+                drone: drone.name,
+                drones_controller: drone.session.controller,
+            });
+        }
+        if keeps_recurring(failure) {
+            self.keys.push(FailingKey {
+                template: backend.template_name().map(str::to_owned),
+                cause: on_drone(&backend, &failure.cause),
+                namespace: backend.key.namespace,
+                name: backend.key.name,
+                fault: KeyFault::NotServing,
+            });
+        }
+        Ok(())
+    }
+}
+
+/// `None` unless the question has a valid token, or is about a public host.
+fn key_and_template<R: ReadState>(
+    view: &View<R>,
+    now_ms: u64,
+    question: &str,
+) -> Result<Option<(KeyConfig, String)>, StateError> {
+    let Some(question) = Question::parse(question) else { return Ok(None) };
+    if question.token.is_empty() {
+        return Ok(view
+            .host(question.host)?
+            .filter(|host| host.is_public)
+            .map(|host| (host.key, host.template)));
+    }
+    let token = view.cluster()?.and_then(|cluster| KeyToken::read(&cluster.token_secret, question.token));
+    let Some(token) = token else { return Ok(None) };
+    let is_valid = view.template_for(&token.key, &token.template, &token.starter(), now_ms)?.is_ok();
+    Ok(is_valid.then_some((token.key, token.template)))
+}
+
+fn keeps_recurring(failure: &DeliveryFailure) -> bool {
+    failure.last_age_ms < RECENT_MS && failure.first_age_ms.saturating_sub(failure.last_age_ms) >= LASTING_MS
+}
+
+fn on_drone(backend: &BackendRecord, cause: &str) -> String {
+    format!("on {}: {}", backend.drone.name, printable(cause))
+}
+
+/// `None` if the key has recovered, or is in an ordinary start, deploy or failover. `backends` are its last
+/// two, the newest first, and `version` is that of its template.
+fn why_no_route(
+    failure: &DeliveryFailure,
+    backends: &[BackendRecord],
+    version: u64,
+    now_ms: u64,
+) -> Option<(KeyFault, String)> {
+    let failed_at_ms = now_ms.saturating_sub(failure.last_age_ms);
+    let until_failure_ms = |(at_ms, _): &(u64, BackendState)| failed_at_ms.saturating_sub(*at_ms);
+    let ended = match backends.first() {
+        Some(holder) if holder.state().status() != BackendStatus::Terminated => {
+            if holder.was_ready() {
+                return None;
+            }
+            let waiting = holder.history.iter().find(|(_, state)| state.status() == BackendStatus::Waiting);
+            if waiting.map_or(0, until_failure_ms) > WAITING_MS_MAX
+                || now_ms.saturating_sub(holder.history.last()?.0) > STARTING_MS_MAX
+            {
+                return Some((KeyFault::NotReady, on_drone(holder, &failure.cause)));
+            }
+            backends.get(1)?
+        }
+        _ if failure.is_unplaced => {
+            return keeps_recurring(failure).then(|| (KeyFault::NotPlaced, failure.cause.clone()));
+        }
+        Some(last) if last.ended_unasked() || until_failure_ms(last.history.last()?) < LASTING_MS => last,
+        // The key stays free, and its visitors give up before the proxy learns why.
+        _ => {
+            return keeps_recurring(failure)
+                .then(|| (KeyFault::NotPlaced, "no backend is started".to_owned()));
+        }
+    };
+    if !ended.ended_unasked() || ended.template_version() != Some(version) {
+        return None;
+    }
+    let has_exited = matches!(ended.state(), BackendState::Terminated { exit_code: Some(_), .. });
+    let fault = if ended.has_worked() {
+        keeps_recurring(failure).then_some(KeyFault::NotServing)?
+    } else if has_exited || ended.last_address().is_some() {
+        KeyFault::NotReady
+    } else {
+        KeyFault::NotRun
+    };
+    Some((fault, on_drone(ended, &ended.cause_of_end())))
+}
+
+fn template_sizes<R: ReadState>(view: &View<R>) -> Result<BTreeMap<String, TemplateSize>, StateError> {
+    let mut sizes = BTreeMap::<String, TemplateSize>::new();
+    let mut known = BTreeSet::new();
+    let mut after = String::new();
+    for _ in 0..PAGES_MAX {
+        let page = view.hosts(&after, PAGE_ROWS)?;
+        let Some((last, _)) = page.last() else { break };
+        after.clone_from(last);
+        known.extend(page.into_iter().map(|(_, host)| (host.template, host.key.namespace, host.key.name)));
+    }
+    let mut cursor = None::<String>;
+    for _ in 0..PAGES_MAX {
+        let (page, next) = view.backends("", cursor.as_deref(), PAGE_ROWS)?;
+        for (_, backend) in page {
+            let is_ready = backend.state().status() == BackendStatus::Ready;
+            let Some(template) = backend.template else { continue };
+            sizes.entry(template.name.clone()).or_default().ready += usize::from(is_ready);
+            known.insert((template.name, backend.key.namespace, backend.key.name));
+        }
+        cursor = next;
+        if cursor.is_none() {
+            break;
+        }
+    }
+    for (template, ..) in known {
+        sizes.entry(template).or_default().known += 1;
+    }
+    Ok(sizes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_records;
+    use KeyFault::{NotReady, NotRun, NotServing};
+    use holdfast_core::records::BackendTemplate;
+
+    const VERSION: u64 = 7;
+
+    fn failure() -> DeliveryFailure {
+        DeliveryFailure {
+            step: DeliveryStep::Route,
+            target: String::new(),
+            cause: String::new(),
+            is_unplaced: false,
+            first_age_ms: 60_000,
+            last_age_ms: 0,
+        }
+    }
+
+    fn backend(state: BackendState) -> BackendRecord {
+        let template =
+            BackendTemplate { name: "app".into(), version: VERSION, has_urls: true, drains_until_ms: None };
+        BackendRecord { history: vec![(0, state)], template: Some(template), ..test_records::backend() }
+    }
+
+    fn ended(last_status: BackendStatus, exit_code: Option<i32>) -> BackendRecord {
+        backend(BackendState::Terminated {
+            last_status,
+            termination: None,
+            reason: None,
+            exit_code,
+            signal: None,
+            message: None,
+        })
+    }
+
+    #[test]
+    fn a_failover_a_slow_start_and_a_recovery_are_no_faults() {
+        let failed = || ended(BackendStatus::Waiting, Some(1));
+        let starting = || backend(BackendState::Scheduled);
+        let lost = || backend(BackendState::lost(BackendStatus::Ready));
+        let ready = backend(BackendState::Ready { address: ([127, 0, 0, 1], 1).into() });
+        for (backends, fault) in [
+            (vec![starting()], None),
+            (vec![lost()], None),
+            (vec![starting(), lost()], None),
+            (vec![ready, failed()], None),
+            (vec![failed()], Some(NotReady)),
+            (vec![starting(), failed()], Some(NotReady)),
+            (vec![ended(BackendStatus::Loading, None)], Some(NotRun)),
+            (vec![ended(BackendStatus::Ready, Some(1))], Some(NotServing)),
+        ] {
+            let found = why_no_route(&failure(), &backends, VERSION, 1_000);
+            assert_eq!(found.map(|(fault, _)| fault), fault, "{backends:?}");
+        }
+        assert_eq!(why_no_route(&failure(), &[failed()], VERSION + 1, 0), None, "a deploy may have fixed it");
+        assert!(why_no_route(&failure(), &[starting()], VERSION, STARTING_MS_MAX + 1).is_some());
+    }
+
+    #[test]
+    fn a_program_that_stays_unready_and_a_key_that_stays_free_are_faults() {
+        let waiting = backend(BackendState::Waiting { address: ([127, 0, 0, 1], 1).into() });
+        let lost = backend(BackendState::lost(BackendStatus::Ready));
+        for (last, fault) in [(waiting, NotReady), (lost, KeyFault::NotPlaced)] {
+            let backends = [last];
+            let at =
+                |now_ms: u64| why_no_route(&failure(), &backends, VERSION, now_ms).map(|(fault, _)| fault);
+            assert_eq!([5_000, 50_000].map(at), [None, Some(fault)]);
+        }
+    }
+
+    #[test]
+    fn the_lack_of_a_drone_counts_only_while_it_recurs() {
+        let counts = |(first_age_ms, last_age_ms)| {
+            let failure = DeliveryFailure { is_unplaced: true, first_age_ms, last_age_ms, ..failure() };
+            why_no_route(&failure, &[], VERSION, 0).is_some()
+        };
+        assert_eq!([(12_000, 0), (12_000, 9_000), (90_000, RECENT_MS)].map(counts), [true, false, false]);
+    }
+}

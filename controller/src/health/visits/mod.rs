@@ -1,0 +1,93 @@
+//! The part of the verdict that follows from what proxies fail to deliver.
+//!
+//! Each controller compares its own proxies' reports with the state (`evidence`), and has a proxy that cannot
+//! connect to a backend try that drone's test port. A verdict (`rules`) uses the results of all members.
+
+mod evidence;
+mod rules;
+
+pub use rules::judge;
+
+use crate::app::App;
+use crate::failed_visits::{self, FailedVisits};
+use crate::reach::PathTest;
+use evidence::{SuspectPath, VisitEvidence};
+use futures::future::join_all;
+use holdfast_api::delivery::BlockedPath;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Reading the state pauses for this many times as long as it took, up to [`PAUSE_MAX`].
+const PAUSE_FACTOR: u32 = 20;
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// Longer than any caller waits, because a relay that times out may close the connection that saves use.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The results of this controller, and of those `others` that respond in time.
+pub async fn gather(app: &App, others: &[u64], deadline: Duration) -> Vec<FailedVisits> {
+    let fetched = join_all(others.iter().map(|member| fetch(app, *member, deadline))).await;
+    let own = app.failed_visits.lock().clone();
+    fetched.into_iter().flatten().chain([own]).collect()
+}
+
+async fn fetch(app: &App, member: u64, deadline: Duration) -> Option<FailedVisits> {
+    let response = timeout(deadline, app.store.relay(member, failed_visits::REQUEST.to_vec(), RELAY_TIMEOUT));
+    serde_json::from_slice(&response.await.ok()??).ok()
+}
+
+/// Keeps `app.failed_visits` current.
+pub async fn follow_reports(app: App) {
+    let (latest, suspects) = watch::channel(BTreeSet::new());
+    tokio::join!(follow_keys(&app, latest), follow_paths(&app, suspects));
+}
+
+async fn follow_keys(app: &App, suspects: watch::Sender<BTreeSet<SuspectPath>>) {
+    loop {
+        let began = Instant::now();
+        // The verdict on the fleet reports a state that cannot be read.
+        let evidence = read_evidence(app).await.unwrap_or_default();
+        suspects.send_replace(evidence.suspects);
+        {
+            let mut visits = app.failed_visits.lock();
+            visits.keys = evidence.keys;
+            visits.templates = evidence.templates;
+        }
+        sleep((began.elapsed() * PAUSE_FACTOR).clamp(INTERVAL, PAUSE_MAX)).await;
+    }
+}
+
+async fn read_evidence(app: &App) -> Option<VisitEvidence> {
+    let reports = app.proxies.undelivered();
+    if reports.is_empty() {
+        return None;
+    }
+    let point = app.store.local();
+    spawn_blocking(move || VisitEvidence::read(&point.view, point.now_ms, &reports)).await.ok()?.ok()
+}
+
+/// A path must fail twice in a row, because a drone that restarts closes its test port.
+async fn follow_paths(app: &App, latest: watch::Receiver<BTreeSet<SuspectPath>>) {
+    let mut failed_before = BTreeSet::<SuspectPath>::new();
+    loop {
+        let mut suspects = latest.borrow().clone();
+        let mut blocked = if suspects.is_empty() { Vec::new() } else { blocked_paths(app, &suspects).await };
+        suspects.retain(|suspect| blocked.iter().any(|path| suspect.is(path)));
+        blocked.retain(|path| failed_before.iter().any(|suspect| suspect.is(path)));
+        failed_before = suspects;
+        app.failed_visits.lock().blocked = blocked;
+        sleep(INTERVAL).await;
+    }
+}
+
+async fn blocked_paths(app: &App, suspects: &BTreeSet<SuspectPath>) -> Vec<BlockedPath> {
+    let test = PathTest {
+        drones_at: suspects.iter().map(|suspect| suspect.drones_controller).collect(),
+        drones: Some(suspects.iter().map(|suspect| suspect.drone.clone()).collect()),
+        proxies_at: [app.store.id()].into(),
+    };
+    app.probers.test_paths(&app.store, test).await.blocked
+}
