@@ -82,7 +82,7 @@ fn why_free<R: ReadState>(
         Some(name) => match view.prospect(&key, &name, &Starter::Connect { is_generated: false }, now_ms)? {
             Prospect::Free(record) => {
                 let presence = DronePresence { now_ms, has_closed: |_: i32| false };
-                let placer = Placer { view, drones, presence: &presence, own_term: None };
+                let placer = Placer { view, drones, presence: &presence, own_term: None, may_wait: false };
                 match placer.place(&key, &name, &record, &mut rand::rng())?.shortage {
                     Some(Shortage::Files { cause, is_brief }) => {
                         Some(Refusal::FilesUnavailable { cause, is_brief })

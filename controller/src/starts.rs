@@ -92,6 +92,8 @@ pub struct Placer<'a, R: ReadState, F> {
     pub presence: &'a DronePresence<F>,
     /// If given, only drones whose last heartbeat was recorded in this term are chosen.
     pub own_term: Option<u64>,
+    /// Whether a start may wait briefly for a save, so that its key can leave a crowded drone.
+    pub may_wait: bool,
 }
 
 impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
@@ -121,7 +123,7 @@ impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
         template: &Template,
         rng: &mut impl Rng,
     ) -> Result<PlacedStart, StateError> {
-        let Self { view, drones, presence, own_term } = self;
+        let Self { view, drones, presence, own_term, may_wait } = self;
         let Template { cluster, pool, labels, launch, ttl_ms, .. } = template;
         let knows_memory = view.format_level()? >= FORMAT_LEVEL_PLACEMENT;
         let memory_bytes = if knows_memory { launch.memory_bytes() } else { 0 };
@@ -138,6 +140,7 @@ impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
             files: launch.options().files.as_ref(),
             own_ttl_ms,
             is_kept,
+            may_wait: *may_wait,
         };
         let (candidates, shortage) = match drones.candidates(view, wanted, need, *own_term, presence, rng)? {
             Ok(candidates) => (candidates, None),
@@ -226,7 +229,7 @@ pub fn due_starts<R: ReadState>(
             awaited.extend(templates.into_iter().map(|template| (queue, template)));
         }
     }
-    let placer = Placer { view, drones, presence, own_term: None };
+    let placer = Placer { view, drones, presence, own_term: None, may_wait: true };
     let mut last_cursors = std::mem::take(cursors);
     for (queue, template) in awaited {
         let Some(record) = view.template(&template)? else { continue };

@@ -12,6 +12,10 @@ use holdfast_core::kv::StateError;
 use holdfast_core::limits::PROGRAM_BYTES_MAX;
 use holdfast_core::records::Workload;
 use serde_json::Value;
+use std::time::Duration;
+
+/// A connect with less of its wait left starts a key at its crowded home, rather than risk a refusal.
+const WAIT_LEFT_MIN: Duration = Duration::from_secs(2);
 
 /// The fields of a command that say where its backend may run. The default names no drone.
 #[derive(Debug, Clone, Default)]
@@ -43,8 +47,9 @@ impl Plan {
         let presence =
             &DronePresence { now_ms: local.now_ms, has_closed: |id| app.closed_sessions.contains(id) };
         let mut placement = Placement::default();
+        let may_wait = self.received_at.elapsed() + WAIT_LEFT_MIN < self.wait;
         if let Some(template) = &self.template {
-            let placer = Placer { view: &local.view, drones, presence, own_term };
+            let placer = Placer { view: &local.view, drones, presence, own_term, may_wait };
             let PlacedStart { candidates, memory_bytes, trial_version, shortage, .. } =
                 placer.place(&self.key, &template.name, &template.record, rng)?;
             return Ok(
@@ -69,6 +74,7 @@ impl Plan {
             files: config.files.as_ref(),
             own_ttl_ms: self.own_ttl_ms,
             is_kept: false,
+            may_wait,
         };
         let candidates = drones.candidates(&local.view, wanted, need, own_term, presence, rng)?;
         Ok(candidates.map(|candidates| Placement { candidates, ..placement }))

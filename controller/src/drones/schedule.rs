@@ -2,6 +2,7 @@
 //! checks the candidates again at its own cluster time and takes the one with the fewest backends.
 
 mod cache;
+mod spread;
 
 pub use cache::{DroneCache, TimedView};
 
@@ -18,6 +19,7 @@ use holdfast_core::records::{DroneRecord, StartQueue};
 use holdfast_core::view::{Demand, Need, Rank, View, Wanted, is_eligible};
 use rand::Rng;
 use rand::seq::IndexedRandom;
+use spread::Mobility;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -117,6 +119,8 @@ pub struct WantedStart<'a> {
     pub files: Option<&'a FilesConfig>,
     pub own_ttl_ms: Option<u64>,
     pub is_kept: bool,
+    /// Whether it may wait briefly for a save, so that its key can leave a crowded drone.
+    pub may_wait: bool,
 }
 
 impl DroneList {
@@ -124,7 +128,9 @@ impl DroneList {
     pub fn candidates<R: ReadState>(
         &self,
         view: &View<R>,
-        WantedStart { key, cluster, pool, labels, kind, files, own_ttl_ms, is_kept }: WantedStart<'_>,
+        WantedStart { key, cluster, pool, labels, kind, files, own_ttl_ms, is_kept, may_wait }: WantedStart<
+            '_,
+        >,
         mut need: Need,
         own_term: Option<u64>,
         presence: &DronePresence<impl Fn(i32) -> bool>,
@@ -148,6 +154,20 @@ impl DroneList {
         let suitable =
             SuitableDrones { home, kind, ..self.having(labels, own_ttl_ms).needing(&need, is_kept) };
         let picked = suitable.pick_present(cluster, pool, own_term, presence, rng);
+        if let Some(home) = suitable.home.as_ref().filter(|home| picked == [home.id])
+            && let emptier = suitable.emptier_than(home, own_term, presence, rng)
+            && !emptier.is_empty()
+        {
+            match Mobility::read(view, key, presence.now_ms)? {
+                Mobility::Leaves => return Ok(Ok(emptier)),
+                Mobility::AwaitsSave if may_wait => {
+                    let cause =
+                        format!("drone {} is saving them, so that the key can move", home.record.name);
+                    return Ok(Err(Shortage::Files { cause, is_brief: true }));
+                }
+                Mobility::AwaitsSave | Mobility::Stays => {}
+            }
+        }
         Ok(if picked.is_empty() { Err(suitable.shortage(cluster, pool)) } else { Ok(picked) })
     }
 
@@ -294,6 +314,22 @@ impl<'a> SuitableDrones<'a> {
         }
     }
 
+    /// Whether a drone of `pool` is away, and its rank. `None` if it cannot be picked.
+    fn order(
+        &self,
+        pool: Option<&Pool>,
+        drone: &ListedDrone,
+        own_term: Option<u64>,
+        presence: &DronePresence<impl Fn(i32) -> bool>,
+    ) -> Option<(bool, Rank)> {
+        let demand = self.list.demand.map(|demand| demand.with_own_ttl(self.own_ttl_ms));
+        let age_ms_max = demand.map_or(u64::MAX, |demand| demand.any_heartbeat_age_ms_max());
+        let is_of_term = |fit: &Fit| own_term.is_none_or(|term| fit.heartbeat_term >= term);
+        let fit = drone.fit.filter(|fit| fit.heartbeat_age_ms <= age_ms_max && is_of_term(fit))?;
+        let rank = self.rank(pool, drone).ok()?;
+        Some((presence.now_ms > fit.silent_at_ms || (presence.has_closed)(drone.id), rank))
+    }
+
     /// Picks up to [`CANDIDATES_MAX`] different drones of a cluster and pool, of the best rank that any has. With `own_term` it
     /// picks only those whose last heartbeat was recorded since that term began: after a long time without a leader `apply`
     /// accepts no others.
@@ -313,16 +349,7 @@ impl<'a> SuitableDrones<'a> {
     ) -> Vec<i32> {
         let all = self.among(cluster, pool);
         let pool = self.pool(cluster, pool);
-        let demand = self.list.demand.map(|demand| demand.with_own_ttl(self.own_ttl_ms));
-        let age_ms_max = demand.map_or(u64::MAX, |demand| demand.any_heartbeat_age_ms_max());
-        // Whether it is away, and its rank.
-        let ordered = |drone: &ListedDrone| {
-            let is_of_term = |fit: &Fit| own_term.is_none_or(|term| fit.heartbeat_term >= term);
-            let fit = drone.fit.filter(|fit| fit.heartbeat_age_ms <= age_ms_max && is_of_term(fit))?;
-            let rank = self.rank(pool, drone).ok()?;
-            let is_away = presence.now_ms > fit.silent_at_ms || (presence.has_closed)(drone.id);
-            Some(((is_away, rank), drone.id))
-        };
+        let ordered = |drone: &ListedDrone| Some((self.order(pool, drone, own_term, presence)?, drone.id));
         let at_home = self.home.as_ref().and_then(ordered);
         if let Some((_, id)) = at_home.filter(|(order, _)| *order == (false, Rank::default())) {
             return vec![id];

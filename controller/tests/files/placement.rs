@@ -42,6 +42,35 @@ async fn a_key_starts_only_on_drones_of_its_store_and_at_home_if_it_can() {
 }
 
 #[tokio::test]
+async fn a_key_leaves_a_crowded_home_only_with_saved_files_and_is_never_refused_for_that() {
+    let server = Server::start_with_tokens().await;
+    let mut home = FilesDrone::owner(&server, "dr-a", STORE).await;
+    for number in 0..4 {
+        start(&server, &format!("load-{number}"), json!(true)).await;
+    }
+    let token = home.leave_unsaved("saved", json!(true)).await;
+    home.close("saved", token).await;
+    home.leave_unsaved("unsaved", json!(true)).await;
+    let _neighbour = FilesDrone::connect(&server, "dr-b", Some(STORE)).await;
+    // The controller's cached list of drones may not have the neighbour yet.
+    holdfast_tests::harness::wait_until("the saved key moves", PATIENCE, async || {
+        let drone = start(&server, "saved", json!(true)).await;
+        if drone == "dr-b" {
+            return Ok(());
+        }
+        home.end("saved").await;
+        Err(drone)
+    })
+    .await;
+    for wait_ms in [0, 2_500, 60_000] {
+        let (_, connected) = connect(&server, "unsaved", json!(true), wait_ms).await;
+        assert_eq!(connected["drone"], "dr-a", "{connected}");
+        home.end("unsaved").await;
+    }
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn a_connect_and_a_drain_wait_for_the_save() {
     let server = Server::start_with_tokens().await;
     let mut home = FilesDrone::owner(&server, "dr-a", STORE).await;

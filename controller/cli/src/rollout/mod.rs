@@ -27,6 +27,8 @@ pub(crate) const POLL: Duration = Duration::from_millis(100);
 pub(crate) const RETRY: Duration = Duration::from_millis(500);
 /// A key has failed after this many starts. One failure may be its drone's, and the next start goes to another.
 pub(crate) const STARTS_MAX: usize = 2;
+/// A key leaves a crowded drone only if its connect can wait for the final save.
+const RESTART_WAIT_MS: u64 = 5_000;
 /// How long a key may find no drone. It is down meanwhile.
 const NO_DRONE_MAX: Duration = Duration::from_secs(30);
 /// How much of a failed backend's output is shown, and how long its drone has to send it.
@@ -144,8 +146,16 @@ impl<'a> Restarter<'a> {
 
     /// Starts a key if it is free. Returns the id of its backend, or else why it has none yet.
     pub(crate) async fn connect(&self, key: &KeyConfig) -> Result<Result<String, NotStarted>, ClientError> {
+        self.connect_within(key, 0).await
+    }
+
+    async fn connect_within(
+        &self,
+        key: &KeyConfig,
+        wait_ms: u64,
+    ) -> Result<Result<String, NotStarted>, ClientError> {
         let request =
-            ConnectRequest::default().with_key(key.clone()).with_template(self.name).with_wait_ms(0);
+            ConnectRequest::default().with_key(key.clone()).with_template(self.name).with_wait_ms(wait_ms);
         match self.client.connect_key(&request).await {
             Err(ClientError::Refused(error, _))
                 if [KeyHeld, NoDroneAvailable, BackendFailing].contains(&error.kind) =>
@@ -206,7 +216,7 @@ impl<'a> Restarter<'a> {
         let mut had_drone_at = Instant::now();
         loop {
             // The leader starts a kept key by itself. The connect then finds that backend, or says why there is none.
-            match self.connect(&key.key).await? {
+            match self.connect_within(&key.key, RESTART_WAIT_MS).await? {
                 Ok(id) => {
                     if let Some(new) = self.follow(&id, watch_ms, state).await?.filter(works) {
                         return Ok(Restarted::Works(new));

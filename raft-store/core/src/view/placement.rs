@@ -61,6 +61,12 @@ pub struct Rank {
 }
 
 impl Rank {
+    /// Whether the drone has no known problem, and suits as well as the key's home but for the download.
+    pub fn is_worth_a_move_from(self, home: Self) -> bool {
+        let with_files = Self { is_away_from_files: false, ..self };
+        !self.is_suspect() && with_files <= home
+    }
+
     /// Whether a failure on that drone says little about the program.
     pub(crate) fn is_suspect(self) -> bool {
         self.is_unwell || self.lacks_store || self.lacks_room || self.is_demoted || self.is_short_of_memory

@@ -81,7 +81,7 @@ pub async fn start_if_free(
         };
         let drones = DroneList::read(view, now_ms)?;
         let presence = DronePresence { now_ms, has_closed: |_: i32| false };
-        let placer = Placer { view, drones: &drones, presence: &presence, own_term: None };
+        let placer = Placer { view, drones: &drones, presence: &presence, own_term: None, may_wait: true };
         placer.place(&key, template, &record, &mut Dice::new(random())).map(Some)
     });
     if let Some(placed) = placed.expect("the state can be read").filter(|it| !it.candidates.is_empty()) {

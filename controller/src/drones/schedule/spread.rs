@@ -1,0 +1,136 @@
+//! Lets a key with files leave a home that has far more than its share of the backends.
+//!
+//! This only changes which drones are proposed. `apply` refuses any other drone than the home while the key
+//! has unsaved files there, so a decision from a stale replica loses nothing.
+
+use super::{DronePresence, ListedDrone, SAMPLE_DRONES, SuitableDrones};
+use holdfast_api::KeyConfig;
+use holdfast_api::files_record::FilesRecord;
+use holdfast_core::kv::{ReadState, StateError};
+use holdfast_core::limits::CANDIDATES_MAX;
+use holdfast_core::view::{Need, View};
+use rand::Rng;
+use rand::seq::IndexedRandom;
+
+/// A home is crowded if it has one and a half times the average backends of the other drones, and so many
+/// more.
+const CROWDED_MARGIN: u64 = 4;
+/// A key with more stays, because its visitor would wait too long for the download.
+const MOVED_BYTES_MAX: u64 = 1 << 30;
+/// How long after a backend's end the next start waits for its final save. A key that is always restarted at
+/// once could otherwise never leave.
+const SAVE_WAIT_MS: u64 = 3_000;
+
+/// Whether a key can leave a crowded home.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mobility {
+    Leaves,
+    AwaitsSave,
+    Stays,
+}
+
+impl Mobility {
+    pub(super) fn read<R: ReadState>(
+        view: &View<R>,
+        key: &KeyConfig,
+        now_ms: u64,
+    ) -> Result<Self, StateError> {
+        let ended_at_ms = view.last_backend(key)?.and_then(|(_, last)| last.history.last().map(|it| it.0));
+        let ended_ago_ms = ended_at_ms.map_or(u64::MAX, |at_ms| now_ms.saturating_sub(at_ms));
+        Ok(view.files(key)?.map_or(Self::Stays, |files| Self::of(&files, ended_ago_ms)))
+    }
+
+    fn of(files: &FilesRecord, ended_ago_ms: u64) -> Self {
+        let needs_home = files.is_damaged || files.needs_marker || files.save_problem.is_some();
+        if needs_home || files.head.is_some_and(|head| head.bytes > MOVED_BYTES_MAX) {
+            Self::Stays
+        } else if files.is_open {
+            if ended_ago_ms < SAVE_WAIT_MS { Self::AwaitsSave } else { Self::Stays }
+        } else {
+            files.head.map_or(Self::Stays, |_| Self::Leaves)
+        }
+    }
+}
+
+/// What the start would need with its files saved. `None` if it should not risk a move.
+fn need_once_saved(need: &Need) -> Option<Need> {
+    let mut need = need.clone();
+    let files = need.files.as_mut()?;
+    files.is_only_at_home = false;
+    let is_routine = !files.may_have_newer_saves && !need.is_trial && need.start.failed_on.is_empty();
+    is_routine.then_some(need)
+}
+
+/// Takes the ids and backends of other drones. Returns some with at most their average if the home is
+/// crowded.
+fn far_emptier(home_backends: u64, others: &[(i32, u64)]) -> Vec<i32> {
+    let drones = others.len() as u64;
+    let total: u64 = others.iter().map(|(_, backends)| backends).sum();
+    if 2 * drones * home_backends < 3 * total + 2 * drones * CROWDED_MARGIN {
+        return Vec::new();
+    }
+    let emptier = others.iter().filter(|(_, backends)| backends * drones <= total);
+    emptier.map(|(id, _)| *id).take(CANDIDATES_MAX).collect()
+}
+
+impl SuitableDrones<'_> {
+    /// Drones that suit the start as well as its home but for the download, and have far fewer backends.
+    pub(super) fn emptier_than(
+        &self,
+        home: &ListedDrone,
+        own_term: Option<u64>,
+        presence: &DronePresence<impl Fn(i32) -> bool>,
+        rng: &mut impl Rng,
+    ) -> Vec<i32> {
+        let record = &home.record;
+        if record.backend_count < CROWDED_MARGIN {
+            return Vec::new();
+        }
+        let Some(need) = self.need.and_then(need_once_saved) else { return Vec::new() };
+        let suitable = SuitableDrones { need: Some(&need), home: None, ..*self };
+        let pool = self.pool(&record.cluster, &record.pool);
+        let Ok(home_rank) = suitable.rank(pool, home) else { return Vec::new() };
+        let is_as_good = |drone: &ListedDrone| {
+            let order = suitable.order(pool, drone, own_term, presence);
+            order.is_some_and(|(is_away, rank)| !is_away && rank.is_worth_a_move_from(home_rank))
+        };
+        let sample = self.among(&record.cluster, &record.pool).choose_multiple(rng, SAMPLE_DRONES);
+        let others = sample.filter(|drone| drone.id != home.id && is_as_good(drone));
+        let others: Vec<_> = others.map(|drone| (drone.id, drone.record.backend_count)).collect();
+        far_emptier(record.backend_count, &others)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_api::files::{Save, SaveKind};
+
+    #[test]
+    fn only_a_home_with_far_more_than_its_share_is_left() {
+        assert_eq!(far_emptier(11, &[(2, 0), (3, 0)]), [2, 3]);
+        assert_eq!(far_emptier(154, &[(2, 150), (3, 50)]), [3]);
+        assert!(far_emptier(153, &[(2, 150), (3, 50)]).is_empty());
+        assert!(far_emptier(3, &[(2, 0)]).is_empty());
+        assert!(far_emptier(100, &[]).is_empty());
+    }
+
+    #[test]
+    fn a_key_leaves_only_with_a_sound_final_save_and_waits_briefly_for_one() {
+        let head =
+            Save { id: "1-5-1".parse().unwrap(), kind: SaveKind::End, as_of_ms: 1, bytes: 9, files: 1 };
+        let saved = FilesRecord { head: Some(head), ..FilesRecord::default() };
+        assert_eq!(Mobility::of(&saved, 0), Mobility::Leaves);
+        let open = FilesRecord { is_open: true, ..saved.clone() };
+        assert_eq!(Mobility::of(&open, SAVE_WAIT_MS - 1), Mobility::AwaitsSave);
+        for files in [
+            open,
+            FilesRecord { is_damaged: true, ..saved.clone() },
+            FilesRecord { needs_marker: true, ..saved.clone() },
+            FilesRecord { head: None, ..saved.clone() },
+            FilesRecord { head: Some(Save { bytes: MOVED_BYTES_MAX + 1, ..head }), ..saved },
+        ] {
+            assert_eq!(Mobility::of(&files, SAVE_WAIT_MS), Mobility::Stays, "{files:?}");
+        }
+    }
+}
