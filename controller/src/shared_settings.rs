@@ -57,6 +57,16 @@ impl ClusterNames {
     }
 }
 
+/// The origin of a connect's URL: `https` if the cluster has no port or port 443.
+pub fn connect_origin(cluster: &str, subdomain: Option<&str>) -> String {
+    let port = cluster.rsplit_once(':').map(|(_, port)| port).filter(|port| !port.ends_with(']'));
+    let scheme = if port.is_none_or(|port| port == "443") { "https" } else { "http" };
+    match subdomain {
+        Some(subdomain) => format!("{scheme}://{subdomain}.{cluster}"),
+        None => format!("{scheme}://{cluster}"),
+    }
+}
+
 /// Reads the directory once, and returns the task that keeps the result current. An unusable directory changes nothing; the machine's
 /// own checks report it.
 pub fn follow(dir: Option<PathBuf>) -> (watch::Receiver<ClusterNames>, impl Future<Output = ()>) {

@@ -87,6 +87,7 @@ impl Site {
                 let mut options = spawn["executable"]["run_options"].clone();
                 options.as_object_mut().unwrap().remove("proxy_secret");
                 options.as_object_mut().unwrap().remove("no_idle_limit");
+                options.as_object_mut().unwrap().remove("provenance");
                 return Spawned { id: id.to_owned(), token: held.token, options };
             }
         }

@@ -160,3 +160,29 @@ async fn output_and_use_come_through_the_session_of_the_drone() {
         server.stop().await;
     }
 }
+
+#[tokio::test]
+async fn a_drone_is_told_which_archived_output_the_caller_may_read() {
+    let server = Server::start_with_tokens().await;
+    let token = json!({"name": "web", "role": "connect", "templates": ["app"]});
+    let web = crate::access_tokens::create(&server, token).await;
+    let mut drone = server.drone_with_token(crate::common::ADMIN, "dr-a").await;
+    server.wait_for_drone("dr-a").await;
+    let mut ask = async |path: &str| {
+        let respond = async {
+            let mut asked = drone.next("ReadLogs").await;
+            // So does a drone of version 0.5, which finds no backend without a name.
+            drone
+                .send(&json!({"Logs": {"id": asked["id"], "lines": [], "last": true, "problem": "none"}}))
+                .await;
+            asked["source"].take()
+        };
+        tokio::join!(server.ask(&web, "GET", path, None), respond)
+    };
+    let ((_, listed), source) = ask("/ctrl/key/outputs?name=k").await;
+    assert_eq!(listed, json!({"outputs": [], "unsearched_drones": 1}));
+    assert_eq!(source["ArchiveIndex"]["templates"], json!(["app"]));
+    let (_, read) = ask("/ctrl/key/output?name=k&archive=1&fencing_token=9").await;
+    assert_eq!(read["Archived"], json!({"scope": source["ArchiveIndex"], "token": 9}));
+    server.stop().await;
+}

@@ -37,7 +37,8 @@ async fn a_key_is_acquired_found_and_freed_by_its_backends_end() {
     assert_eq!(action["action"]["Spawn"]["key"]["token"], fencing);
     let executable = &action["action"]["Spawn"]["executable"];
     let secret = executable["run_options"]["proxy_secret"].as_str().unwrap();
-    let options = json!({"proxy_secret": secret, "no_idle_limit": true});
+    let provenance = json!({"cluster_id": server.store.local().view.cluster().unwrap().unwrap().cluster_id});
+    let options = json!({"proxy_secret": secret, "no_idle_limit": true, "provenance": provenance});
     assert_eq!(*executable, json!({"command": ["true"], "run_options": options}));
     let deadlines = &action["action"]["Spawn"]["key"]["deadlines"];
     let local_time = deadlines["renew_at"].as_i64().unwrap() - 60_000;

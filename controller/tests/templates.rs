@@ -238,6 +238,8 @@ async fn a_restricted_token_starts_and_sees_nothing_but_its_templates_on_every_r
                 // They treat another's key as free, which `key_urls.rs` checks.
                 "/ctrl/key" if method == Method::GET => continue,
                 "/ctrl/key/status" | "/ctrl/key/revoke" => continue,
+                // Drones hide what other templates have written, which `backends.rs` checks.
+                "/ctrl/key/outputs" | "/ctrl/key/output" => continue,
                 "/ctrl/key" => (format!("?name={name}"), Value::Null),
                 "/ctrl/connect" => (String::new(), connect.clone()),
                 "/ctrl/key/url" => {

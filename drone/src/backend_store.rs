@@ -6,7 +6,7 @@
 //! never started again.
 
 use crate::backend_socket;
-use crate::data_dir::{ASIDE, BackendsDir, GUARD_LOG, file_id, has_guard, is_over};
+use crate::data_dir::{ASIDE, BackendsDir, GUARD_LOG, UNARCHIVED, file_id, has_guard, is_over};
 use crate::small_files::{read, replace, write_synced};
 use holdfast_agent::{Content, END, EndNote, Found, JOURNAL, JOURNAL_BYTES_MAX, OUTCOME_BYTES_MAX, Record};
 use holdfast_guard::{OUTCOME, SOCKET, processes};
@@ -151,6 +151,9 @@ fn make_aside(aside: &Path, record: &Record) -> io::Result<()> {
     let guard_log = Some(file_id(&File::create(aside.join(GUARD_LOG))?.metadata()?));
     let journal = Record { guard_log, ..record.clone() }.encode().map_err(io::Error::other)?;
     write_synced(&aside.join(JOURNAL), &journal)?;
+    if record.options.provenance.is_some() {
+        File::create(aside.join(UNARCHIVED))?;
+    }
     File::open(aside)?.sync_all()
 }
 

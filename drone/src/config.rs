@@ -149,7 +149,8 @@ pub struct Config {
     /// With --runtime docker: start even if only the engine can kill containers, which is the case without root or CAP_KILL
     #[arg(long, value_name = "BOOL")]
     pub engine_kills: bool,
-    /// Total backend output to keep, in bytes or with KiB, MiB or GiB
+    /// Total backend output to keep, in bytes or with KiB, MiB or GiB; the archive of the last week takes up
+    /// to a quarter as much again
     #[arg(
         long,
         value_name = "SIZE",

@@ -6,6 +6,8 @@
 //!   DIR/settings                       what a reload compares the next drone's settings with, see `last_settings.rs`
 //!   DIR/files/                         with `--files-store`: the copies of keys' files, see `files/copies.rs`
 //!   DIR/images/<id>                    with `--prune-after`: modified when a container last had that image
+//!   DIR/output/                        the last week's output by key, see `output_archive`
+//!   DIR/backends/<id>/unarchived       empty; there until its output is in that archive
 //!   DIR/backends/<id>/output.log       what the backend wrote last
 //!   DIR/backends/<id>/output.log.1     what it wrote before that
 //!   DIR/backends/<id>/guard.log        what its guard noted
@@ -55,6 +57,8 @@ pub const ENV_BACKEND_DIR: &str = "HOLDFAST_BACKEND_DIR";
 /// What a directory that is being made begins with; backend ids are of letters, digits and `-`.
 pub(crate) const ASIDE: &str = ".new-";
 
+/// Marks the directory of a backend whose output is still to be archived.
+pub(crate) const UNARCHIVED: &str = "unarchived";
 /// Name of a guard's log.
 pub(crate) const GUARD_LOG: &str = "guard.log";
 /// Permissions of the data directory.
@@ -231,6 +235,11 @@ impl BackendsDir {
         &self.path
     }
 
+    /// The size of the archive of output, which comes on top of [`Self::output_bytes_max`].
+    pub(crate) fn archive_bytes_max(&self) -> u64 {
+        self.output_bytes_max / 4
+    }
+
     /// The backend's directory, for its guard's socket.
     pub fn open_dir(&self, backend: &str) -> io::Result<File> {
         File::open(self.paths(backend).dir)
@@ -270,6 +279,8 @@ impl BackendsDir {
             } else {
                 finished.push((changed, paths.dir.clone()));
             }
+            // Otherwise a noisy neighbour could have it deleted just before it is archived.
+            let is_running = is_running || paths.dir.join(UNARCHIVED).exists();
             for (path, is_current) in [(older(&paths.output_log), false), (paths.output_log, true)] {
                 match fs::metadata(&path) {
                     Ok(meta) => {

@@ -17,6 +17,7 @@ use crate::output_archive::{OutputArchive, start_archiver};
 use crate::output_reader::read_whole;
 use crate::ports::Ports;
 use crate::prober::Prober;
+use crate::readiness::NeverReady;
 use crate::runtime::{BackendSpec, Runtime};
 use crate::session::Holdings;
 use crate::{disk_tasks, liveness, orphans, readiness};
@@ -779,9 +780,11 @@ async fn pass_on(
                 Some(observation) => observation,
                 None => return,
             },
-            answered = &mut ready => {
-                if answered { Observation::Ready } else { readiness::timed_out(&prober, target).await }
-            }
+            result = &mut ready => match result {
+                Ok(()) => Observation::Ready,
+                Err(NeverReady::TimedOut) => readiness::timed_out(&prober, target).await,
+                Err(NeverReady::OnlyErrors) => readiness::only_errors(&prober),
+            },
         };
         match observation {
             Observation::Started => ready.set(readiness::gets_ready(&prober, target).fuse()),

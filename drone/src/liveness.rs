@@ -3,11 +3,11 @@
 //! A failure must be the backend's. Time in which the drone did not run does not count towards a probe's timeout, and a probe
 //! that the drone could not send neither fails nor passes.
 
-use crate::readiness::{ask, status};
+use crate::prober::{ProbeStyle, Prober, failure_text};
 use crate::usage::ProbeLog;
 use holdfast_api::http::LiveCheck;
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
@@ -28,15 +28,12 @@ enum Verdict {
 }
 
 /// Returns once the backend has failed its check, with the message for its status.
-pub async fn until_failed(
-    backend: &str,
-    address: SocketAddr,
-    secret: Option<&str>,
-    live: &LiveCheck,
-    log: &ProbeLog,
-) -> String {
-    let (every, failures) = (live.interval(), live.failures_max());
-    let last = repeat(backend, every, failures, || probe(address, secret, &live.http, every, log)).await;
+pub async fn until_failed(prober: &Prober, live: &LiveCheck, log: &ProbeLog) -> String {
+    let every = live.interval();
+    let failures = live.failures_max();
+    let refusals = AtomicUsize::new(0);
+    let last =
+        repeat(&prober.backend, every, failures, || probe(prober, &refusals, &live.http, every, log)).await;
     // The path comes last: a long one is cut off.
     format!("it failed its liveness check {failures} times in a row ({last}): GET {}", live.http)
 }
@@ -67,13 +64,17 @@ async fn repeat<F: Future<Output = Verdict>>(
     }
 }
 
+/// Each of the backend's `refusals` of a host name makes the next probe use another. The [`ProbeLog`] has no
+/// room for trying them all at once.
 async fn probe(
-    address: SocketAddr,
-    secret: Option<&str>,
+    prober: &Prober,
+    refusals: &AtomicUsize,
     path: &str,
     limit: Duration,
     log: &ProbeLog,
 ) -> Verdict {
+    let styles = if prober.options.probe_as_visitor { prober.styles() } else { vec![ProbeStyle::Direct] };
+    let style = styles[refusals.load(Ordering::Relaxed) % styles.len()];
     let out_of_time = async {
         for _ in 0..limit.as_millis().div_ceil(TIMEOUT_STEP.as_millis()) {
             sleep(TIMEOUT_STEP).await;
@@ -82,16 +83,20 @@ async fn probe(
     log.begin();
     let response = tokio::select! {
         biased;
-        response = ask(address, secret, "GET", path) => Some(response),
+        response = prober.send(style, "GET", path) => Some(response),
         () = out_of_time => None,
     };
+    let has_response = matches!(response, Some(Ok(_)));
     let (verdict, is_closed) = match response {
         None => (Verdict::Failed(format!("no response within {limit:?}")), false),
         Some(Err(error)) => (of_error(&error), true),
-        Some(Ok((start, stream))) => {
-            let (mut rest, mut sink) = (stream.take(REST_BYTES_MAX), tokio::io::sink());
+        Some(Ok(response)) => {
+            refusals.fetch_add(usize::from(response.may_refuse_host()), Ordering::Relaxed);
+            let status = response.status();
+            let mut rest = response.rest.take(REST_BYTES_MAX);
+            let mut sink = tokio::io::sink();
             let is_closed = timeout(REST_WAIT_MAX, tokio::io::copy(&mut rest, &mut sink)).await.is_ok();
-            let verdict = match status(&start) {
+            let verdict = match status {
                 Some(..500) => Verdict::Passed,
                 Some(status) => Verdict::Failed(format!("status {status}")),
                 None => Verdict::Failed("the response is not HTTP/1".to_owned()),
@@ -100,17 +105,20 @@ async fn probe(
         }
     };
     log.end(is_closed);
+    if !has_response && let Verdict::Failed(problem) = &verdict {
+        prober.record(format!("{problem} for GET {path}"), None);
+    }
     verdict
 }
 
 fn of_error(error: &io::Error) -> Verdict {
     match error.kind() {
-        ErrorKind::UnexpectedEof => Verdict::Failed("connection closed without a response".to_owned()),
-        ErrorKind::ConnectionRefused
+        ErrorKind::UnexpectedEof
+        | ErrorKind::ConnectionRefused
         | ErrorKind::ConnectionReset
         | ErrorKind::BrokenPipe
         | ErrorKind::HostUnreachable
-        | ErrorKind::TimedOut => Verdict::Failed(error.kind().to_string()),
+        | ErrorKind::TimedOut => Verdict::Failed(failure_text(error)),
         _ => Verdict::NotSent(error.to_string()),
     }
 }
@@ -118,8 +126,15 @@ fn of_error(error: &io::Error) -> Verdict {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_api::http::RunOptions;
+    use std::net::SocketAddr;
     use tokio::io::AsyncWriteExt;
     use tokio::net::TcpListener;
+
+    async fn probe_at(address: SocketAddr, limit: Duration) -> Verdict {
+        let prober = Prober::new("ba".into(), address, RunOptions::default());
+        probe(&prober, &AtomicUsize::new(0), "/", limit, &ProbeLog::default()).await
+    }
 
     fn failed(problem: &str) -> Verdict {
         Verdict::Failed(problem.to_owned())
@@ -154,10 +169,7 @@ mod tests {
                 assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
                 stream.write_all(response.as_bytes()).await.unwrap();
             });
-            assert_eq!(
-                probe(address, None, "/", Duration::from_secs(20), &ProbeLog::default()).await,
-                expected
-            );
+            assert_eq!(probe_at(address, Duration::from_secs(20)).await, expected);
         }
     }
 
@@ -173,6 +185,6 @@ mod tests {
             stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
             std::future::pending::<()>().await;
         });
-        assert_eq!(probe(address, None, "/", limit, &ProbeLog::default()).await, Verdict::Passed);
+        assert_eq!(probe_at(address, limit).await, Verdict::Passed);
     }
 }

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     fn request(id: u64, follow: bool) -> ReadLogs {
-        ReadLogs { id, backend: "ba".into(), tail: 1, follow }
+        ReadLogs { id, backend: "ba".into(), tail: 1, follow, source: None }
     }
 
     fn output(pieces: &[&[u8]]) -> Output {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 /// Longest part of the output in which the last lines are looked for, in bytes.
-const TAIL_BYTES_MAX: u64 = 1024 * 1024;
+pub const TAIL_BYTES_MAX: u64 = 1024 * 1024;
 /// Bytes that are read at once.
 const CHUNK_BYTES: u64 = 32 * 1024;
 /// Time between two looks for new output.
@@ -31,6 +31,13 @@ pub fn read(dirs: BackendsDir, backend: String, lines: usize, follow: bool) -> O
             let _ = sender.blocking_send(Err(error));
         }
     });
+    output
+}
+
+/// Gives what `read` returns, in one piece. It may block.
+pub fn read_whole(read: impl FnOnce() -> io::Result<Vec<u8>> + Send + 'static) -> Output {
+    let (sender, output) = mpsc::channel(1);
+    tokio::task::spawn_blocking(move || sender.blocking_send(read()).is_ok());
     output
 }
 
@@ -106,8 +113,13 @@ fn last_lines(file: &mut File, older: &Path, lines: usize) -> io::Result<Vec<u8>
             _ => {}
         }
     }
-    let begin = if lines == 0 { last.len() } else { line_starts(&last).nth(lines - 1).unwrap_or(0) };
-    Ok(last.split_off(begin))
+    Ok(tail(last, lines))
+}
+
+/// The last lines of a text.
+pub fn tail(mut text: Vec<u8>, lines: usize) -> Vec<u8> {
+    let begin = if lines == 0 { text.len() } else { line_starts(&text).nth(lines - 1).unwrap_or(0) };
+    text.split_off(begin)
 }
 
 /// At most so many bytes from the end of a file.

@@ -1,14 +1,16 @@
 //! Whether a backend is ready, and a hint if it never gets so.
 
 use crate::connections::listeners;
+use crate::prober::{ProbeStyle, Prober, failure_text};
 use holdfast_agent::{Observation, ScanTarget};
+use holdfast_api::StartCause;
 use holdfast_api::backoff::Backoff;
-use holdfast_api::http::{ReadyCheck, RunOptions};
+use holdfast_api::http::ReadyCheck;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -18,27 +20,65 @@ static STARTING: LazyLock<Arc<()>> = LazyLock::new(Arc::default);
 const BACKOFF: Backoff = Backoff::from_ms(10, 250);
 /// Longest wait for one answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How every HTTP/1 answer begins.
-const HTTP: &[u8; 5] = b"HTTP/";
-/// Length of the first line of such an answer up to its status: `HTTP/1.1 200`.
-pub const STATUS_BYTES: usize = 12;
+/// How long the default check keeps a waking request from a 503, which may be a "starting" page. It is short,
+/// because a program may respond so for good, and that check promises to accept any status.
+const STARTING_PAGE_WAIT: Duration = Duration::from_secs(5);
+/// How long a backend may respond to visitors' probes only with errors, unless it has a ready timeout.
+/// Its key is down meanwhile, and a deploy goes back to the previous version only once the start has failed.
+const ERRORS_WAIT: Duration = Duration::from_secs(20);
 
-/// Waits until the backend is ready; false if it does not get so in time.
-pub async fn gets_ready(address: SocketAddr, options: &RunOptions, target: ScanTarget) -> bool {
-    let limit = options.ready_timeout();
+/// Why a backend did not get ready.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NeverReady {
+    TimedOut,
+    OnlyErrors,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Readiness {
+    Ready,
+    StartingPage,
+    NotReady,
+    /// The program runs, and fails or refuses every host name. A 403 may only ask for a login.
+    Broken,
+}
+
+/// Waits until the backend is ready.
+pub async fn gets_ready(prober: &Prober, target: ScanTarget) -> Result<(), NeverReady> {
+    let limit = prober.options.ready_timeout();
     let began = Instant::now();
     let starting = Arc::clone(&STARTING);
-    let patience = ANSWER_TIMEOUT.min(limit);
+    let probe_timeout = ANSWER_TIMEOUT.min(limit);
     let mut backoff = BACKOFF;
+    let mut starting_page_since = None;
+    let mut broken_since: Option<Instant> = None;
     loop {
-        let is_ready = is_ready(address, options, target, patience);
-        let pause = match timeout(patience, is_ready).await {
-            Ok(Ok(true)) => return true,
-            _ if began.elapsed() >= limit => return false,
-            Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                pause_while_closed(began.elapsed(), Arc::strong_count(&starting) - 1)
+        let probed = timeout(probe_timeout, probe(prober, target, probe_timeout)).await;
+        let probed = probed.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        match &probed {
+            Ok(Readiness::Ready) => return Ok(()),
+            Ok(Readiness::StartingPage) => _ = starting_page_since.get_or_insert_with(Instant::now),
+            Ok(Readiness::NotReady | Readiness::Broken) => {}
+            Err(error) => {
+                prober.record(format!("{} at {}", failure_text(error), prober.address), Some(target))
             }
-            _ => backoff.next_pause(),
+        }
+        if began.elapsed() >= limit
+            || starting_page_since.is_some_and(|at: Instant| at.elapsed() >= STARTING_PAGE_WAIT)
+        {
+            return if starting_page_since.is_some() { Ok(()) } else { Err(NeverReady::TimedOut) };
+        }
+        let is_broken = matches!(probed, Ok(Readiness::Broken));
+        broken_since = is_broken.then(|| broken_since.unwrap_or_else(Instant::now));
+        if prober.options.ready_timeout_seconds.is_none()
+            && broken_since.is_some_and(|at| at.elapsed() >= ERRORS_WAIT)
+        {
+            return Err(NeverReady::OnlyErrors);
+        }
+        let pause = if probed.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
+            pause_while_closed(began.elapsed(), Arc::strong_count(&starting) - 1)
+        } else {
+            backoff.next_pause()
         };
         sleep(pause).await;
     }
@@ -50,22 +90,58 @@ fn pause_while_closed(waited: Duration, starting: usize) -> Duration {
     (waited / 1000).max(Duration::from_millis(starting as u64)).min(BACKOFF.pause(u32::MAX))
 }
 
-async fn is_ready(
-    address: SocketAddr,
-    options: &RunOptions,
-    target: ScanTarget,
-    patience: Duration,
-) -> io::Result<bool> {
-    let secret = options.proxy_secret.as_deref();
-    match &options.ready {
-        Some(ReadyCheck::None) => Ok(true),
-        Some(ReadyCheck::Tcp) => accepts(address, target, patience / 2).await,
-        Some(ReadyCheck::Http(path)) => {
-            let (start, _) = ask(address, secret, "GET", path).await?;
-            Ok(matches!(status(&start), Some(200..400)))
+async fn probe(prober: &Prober, target: ScanTarget, probe_timeout: Duration) -> io::Result<Readiness> {
+    let options = &prober.options;
+    let is_ready = match &options.ready {
+        Some(ReadyCheck::None) => true,
+        Some(ReadyCheck::Tcp) => {
+            if !accepts(prober.address, target, probe_timeout / 2).await? {
+                return Err(io::ErrorKind::ConnectionReset.into());
+            }
+            prober.record(format!("connection accepted at {}", prober.address), None);
+            true
         }
-        None => Ok(ask(address, secret, "HEAD", "/").await?.0 == *HTTP),
+        Some(ReadyCheck::Http(path)) => match get(prober, path).await? {
+            Some(400 | 421 | 500) if options.probe_as_visitor => return Ok(Readiness::Broken),
+            status => matches!(status, Some(200..400)),
+        },
+        None if options.probe_as_visitor => match get(prober, "/").await? {
+            Some(400 | 421 | 500) => return Ok(Readiness::Broken),
+            status => matches!(status, Some(..500)),
+        },
+        None => {
+            let response = prober.send(ProbeStyle::Direct, "HEAD", "/").await?;
+            if response.status() == Some(503) && options.started_by == Some(StartCause::KeyUrl) {
+                return Ok(Readiness::StartingPage);
+            }
+            response.is_http()
+        }
+    };
+    Ok(if is_ready { Readiness::Ready } else { Readiness::NotReady })
+}
+
+/// The status of a path under the first host name that the backend accepts, or else that of a refusal.
+async fn get(prober: &Prober, path: &str) -> io::Result<Option<u16>> {
+    let mut status = None;
+    let mut first_refusal = None;
+    let mut is_forbidden = false;
+    for style in prober.styles() {
+        let response = prober.send(style, "GET", path).await?;
+        status = response.status();
+        if !response.may_refuse_host() {
+            return Ok(status);
+        }
+        if first_refusal.is_none() && style != ProbeStyle::Direct {
+            first_refusal = prober.last().map(|last| last.text);
+        }
+        // A 403 may be a login under a name that it accepts.
+        is_forbidden |= status == Some(403);
     }
+    // The operator knows the key by its first name.
+    if let Some(text) = first_refusal {
+        prober.record(text, None);
+    }
+    Ok(if is_forbidden { Some(403) } else { status })
 }
 
 /// Whether the backend itself accepts connections. `docker-proxy` accepts on behalf of a container, and hangs up within
@@ -81,71 +157,80 @@ async fn accepts(address: SocketAddr, target: ScanTarget, hang_up_max: Duration)
         || !matches!(timeout(hang_up_max, stream.read(&mut [0])).await, Ok(Ok(0) | Err(_))))
 }
 
-/// Sends a request, with the proxy secret that a backend may demand. Returns the first bytes of the response, and the connection
-/// with the rest.
-pub async fn ask<const N: usize>(
-    address: SocketAddr,
-    secret: Option<&str>,
-    method: &str,
-    path: &str,
-) -> io::Result<([u8; N], TcpStream)> {
-    let mut stream = TcpStream::connect(address).await?;
-    let secret = secret.map(|secret| format!("x-verified-proxy-secret: {secret}\r\n")).unwrap_or_default();
-    let request = format!(
-        "{method} {path} HTTP/1.1\r\nHost: {address}\r\nUser-Agent: holdfast-drone\r\n{secret}Connection: close\r\n\r\n"
-    );
-    stream.write_all(request.as_bytes()).await?;
-    let mut start = [0u8; N];
-    stream.read_exact(&mut start).await?;
-    Ok((start, stream))
+/// What is reported after [`NeverReady::OnlyErrors`].
+pub fn only_errors(prober: &Prober) -> Observation {
+    let seconds = ERRORS_WAIT.as_secs();
+    let last = prober.last().map(|last| last.text).unwrap_or_default();
+    Observation::StartupTimeout(format!(
+        "its probes got only errors for {seconds} s (set ready_timeout_seconds to wait longer): {last}"
+    ))
 }
 
-/// The status of a response that begins with these bytes, if it is HTTP/1.
-pub fn status(start: &[u8; STATUS_BYTES]) -> Option<u16> {
-    std::str::from_utf8(start.strip_prefix(HTTP)?.last_chunk::<3>()?).ok()?.parse().ok()
-}
-
-/// What is reported of a backend that did not get ready: where it was looked for, and where it listens instead.
-pub async fn timed_out(address: SocketAddr, options: &RunOptions, target: ScanTarget) -> Observation {
+/// What is reported of a backend that did not get ready: what it responded, or where it listens instead.
+pub async fn timed_out(prober: &Prober, target: ScanTarget) -> Observation {
+    let address = prober.address;
+    let options = &prober.options;
+    let seconds = options.ready_timeout().as_secs();
+    let response = prober.last().filter(|last| last.unreached.is_none());
     let what = match &options.ready {
         Some(ReadyCheck::Http(path)) => format!("answered GET {path} with a status below 400"),
         Some(ReadyCheck::Tcp | ReadyCheck::None) => "accepted a connection".to_owned(),
+        None if options.probe_as_visitor => "served GET / to a visitor".to_owned(),
         None => "answered HTTP".to_owned(),
     };
-    let seconds = options.ready_timeout().as_secs();
-    let mut problem = format!("nothing {what} at {address} within {seconds} s");
-    let is_elsewhere = |ip: &IpAddr| match target.pid {
-        // In a namespace of its own, the forwarded port leads to all but this.
-        Some(_) => ip.is_loopback(),
-        None => !ip.is_unspecified() && *ip != address.ip(),
+    let hint = match response {
+        Some(response) => format!("; the last probe got {}", response.text),
+        None => tokio::task::spawn_blocking(move || listener_hint(address, target)).await.unwrap_or_default(),
     };
-    match tokio::task::spawn_blocking(move || listeners(target)).await {
-        Ok(Ok(found)) if found.is_empty() => {
-            problem.push_str(&format!(
-                "; nothing listens on port {}: use the variables HOST and PORT",
-                target.port
-            ));
-        }
-        Ok(Ok(found)) if found.iter().all(is_elsewhere) => {
-            let found: Vec<String> = found.iter().map(ToString::to_string).collect();
-            problem.push_str(&format!("; it listens on {} only: use the variable HOST", found.join(" and ")));
-        }
-        // It listens where it should, or that cannot be seen.
-        _ => {}
-    }
-    if options.ready.is_none() {
+    let mut problem = format!("nothing {what} at {address} within {seconds} s{hint}");
+    if options.ready.is_none() && !options.probe_as_visitor {
         problem.push_str(r#"; if the program serves no HTTP, set "ready": "none""#);
     }
     Observation::StartupTimeout(problem)
 }
 
+/// One line about the backend's last probe of either kind, if it has had one. It blocks.
+pub fn describe_last_probe(prober: &Prober) -> Option<String> {
+    let last = prober.last()?;
+    let hint = last.unreached.map(|target| listener_hint(prober.address, target)).unwrap_or_default();
+    Some(format!("{}, {} s ago{hint}", last.text, last.at.elapsed().as_secs()))
+}
+
+/// A clause to append if the backend does not listen where it should. It blocks.
+fn listener_hint(address: SocketAddr, target: ScanTarget) -> String {
+    let is_elsewhere = |ip: &IpAddr| match target.pid {
+        // In a namespace of its own, the forwarded port leads to all but this.
+        Some(_) => ip.is_loopback(),
+        None => !ip.is_unspecified() && *ip != address.ip(),
+    };
+    match listeners(target) {
+        Ok(found) if found.is_empty() => {
+            format!("; nothing listens on port {}: use the variables HOST and PORT", target.port)
+        }
+        Ok(found) if found.iter().all(is_elsewhere) => {
+            let found: Vec<String> = found.iter().map(ToString::to_string).collect();
+            format!("; it listens on {} only: use the variable HOST", found.join(" and "))
+        }
+        // It listens where it should, or that cannot be seen.
+        _ => String::new(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_api::http::RunOptions;
+    use std::sync::atomic::{AtomicU32, Ordering};
+    use tokio::io::AsyncWriteExt;
     use tokio::net::{TcpListener, TcpSocket};
 
     async fn gets_ready(address: SocketAddr, options: &RunOptions) -> bool {
-        super::gets_ready(address, options, ScanTarget { pid: None, port: address.port() }).await
+        let prober = Prober::new("ba".into(), address, options.clone());
+        super::gets_ready(&prober, ScanTarget { pid: None, port: address.port() }).await.is_ok()
+    }
+
+    async fn timed_out(address: SocketAddr, options: &RunOptions, target: ScanTarget) -> Observation {
+        super::timed_out(&Prober::new("ba".into(), address, options.clone()), target).await
     }
 
     fn within(seconds: u32, ready: Option<ReadyCheck>) -> RunOptions {
@@ -158,7 +243,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
-                let mut request = [0u8; 64];
+                let mut request = [0u8; 1024];
                 let read = stream.read(&mut request).await.unwrap_or(0);
                 let request = String::from_utf8_lossy(&request[..read]).into_owned();
                 let _ = stream.write_all(answer(request.lines().next().unwrap_or_default()).as_bytes()).await;
@@ -185,6 +270,33 @@ mod tests {
             .await;
             assert_eq!(gets_ready(address, &within(if expected { 60 } else { 1 }, None)).await, expected);
         }
+    }
+
+    #[tokio::test]
+    async fn a_waking_request_waits_out_a_starting_page_but_not_for_good() {
+        const STARTING_PAGE: &str = "HTTP/1.1 503 Starting\r\n\r\n";
+        static PROBES: AtomicU32 = AtomicU32::new(0);
+        let woken = RunOptions { started_by: Some(StartCause::KeyUrl), ..within(600, None) };
+        let starts = server(|_| match PROBES.fetch_add(1, Ordering::Relaxed) {
+            0 => STARTING_PAGE,
+            _ => "HTTP/1.1 200 OK\r\n\r\n",
+        });
+        assert!(gets_ready(starts.await, &woken).await);
+        assert!(PROBES.load(Ordering::Relaxed) > 1);
+        let never_starts = server(|_| STARTING_PAGE).await;
+        assert!(gets_ready(never_starts, &woken).await);
+        let as_visitor = RunOptions { probe_as_visitor: true, ..within(1, None) };
+        assert!(!gets_ready(never_starts, &as_visitor).await);
+        assert!(!gets_ready(server(|_| "HTTP/1.1 400 Bad Host\r\n\r\n").await, &as_visitor).await);
+    }
+
+    #[tokio::test]
+    async fn a_start_that_gives_visitors_only_errors_fails_before_the_default_timeout() {
+        let address = server(|_| "HTTP/1.1 500 Broken\r\n\r\n").await;
+        let options = RunOptions { probe_as_visitor: true, ..RunOptions::default() };
+        let prober = Prober::new("ba".into(), address, options);
+        let target = ScanTarget { pid: None, port: address.port() };
+        assert_eq!(super::gets_ready(&prober, target).await, Err(NeverReady::OnlyErrors));
     }
 
     #[tokio::test]

@@ -84,6 +84,30 @@ async fn a_container_from_spawn_to_terminated() {
 }
 
 #[tokio::test]
+async fn the_archive_has_a_containers_output_after_its_removal() {
+    let Some(ground) = Ground::new() else { return };
+    let (_fake, drone, mut conn) = ground.connected(container_lease()).await;
+    let backend = "ba-archived-container";
+    let options = json!({"run_options": {"provenance": {"cluster_id": "c"}}});
+    ready(&mut conn, backend, ground.executable(json!({}), options)).await;
+    conn.act("end", backend, terminate(TerminationKind::Hard));
+    terminated(&mut conn, backend).await;
+    until("it is archived", || !dir_of(&drone.data_dir, backend).join("unarchived").exists()).await;
+    ground.docker(&["rm", "--force", &ground.container(backend)]);
+    let scope = json!({"key": key("room", ""), "cluster_id": "c", "token_min": 0});
+    let source = json!({"Archived": {"scope": scope, "token": TOKEN}});
+    let request = json!({"id": 1, "backend": "", "tail": 9, "follow": false, "source": source});
+    conn.send_raw(&json!({"ReadLogs": request}).to_string());
+    let logs = conn
+        .until("output", |message| match message {
+            MessageFromDrone::Logs(logs) if logs.last || !logs.lines.is_empty() => Some(logs),
+            _ => None,
+        })
+        .await;
+    assert_eq!(logs.lines, ["listens"], "{logs:?}");
+}
+
+#[tokio::test]
 async fn files_can_be_copied_from_a_container_that_still_cannot_be_restarted() {
     let Some(ground) = Ground::new() else { return };
     let (_fake, drone, mut conn) = ground.connected(container_lease()).await;

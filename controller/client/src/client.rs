@@ -325,6 +325,10 @@ impl Client {
     pub async fn logs(&self, backend: &str, tail: usize, follow: bool) -> Result<OutputStream, ClientError> {
         let mut call = self.get(["ctrl", "b", backend, "logs"]);
         call.query = vec![("tail", tail.to_string()), ("follow", follow.to_string())];
+        self.open_output(call).await
+    }
+
+    pub(crate) async fn open_output(&self, mut call: Call) -> Result<OutputStream, ClientError> {
         call.accept = Some(OUTPUT_WITH_KEEP_ALIVES);
         let (url, response) = self.open_stream(call).await?;
         Ok(OutputStream { url, response })

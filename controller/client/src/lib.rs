@@ -72,6 +72,7 @@ mod lease_state;
 mod listing;
 mod lock;
 mod machines;
+mod output;
 mod policy;
 mod reach;
 mod released;

@@ -7,6 +7,7 @@
 use holdfast_api::drone::LogLines;
 use holdfast_api::exec::{ExecQuery, ExecResult};
 use holdfast_api::files_socket::{FilesJob, JobResult};
+use holdfast_api::output::TextSource;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,14 +25,22 @@ const QUESTIONS_MAX: usize = 16;
 /// Answered when the drone is heard of.
 type Probe = oneshot::Sender<()>;
 
-/// A request for a backend's output.
+#[derive(Debug)]
+pub enum WantedText {
+    /// A backend's output and, with `follow`, what comes until it has ended.
+    Output {
+        backend: String,
+        follow: bool,
+    },
+    Other(Box<TextSource>),
+}
+
+/// A request for lines of text from a drone.
 #[derive(Debug)]
 pub struct LogsWanted {
-    pub backend: String,
+    pub text: WantedText,
     /// How many of the last lines.
     pub tail: usize,
-    /// Also what comes later, until the backend has ended.
-    pub follow: bool,
     /// Gets the answers of the drone.
     pub to: mpsc::Sender<LogLines>,
 }
@@ -174,7 +183,11 @@ mod tests {
     async fn a_session_that_is_asked_for_much_output_does_not_count_as_dead() {
         let sessions = LiveSessions::default();
         let _session = sessions.enter("s");
-        let wanted = || LogsWanted { backend: "ba".into(), tail: 1, follow: false, to: mpsc::channel(1).0 };
+        let wanted = || LogsWanted {
+            text: WantedText::Output { backend: "ba".into(), follow: false },
+            tail: 1,
+            to: mpsc::channel(1).0,
+        };
         while sessions.read_logs("s", wanted()) {}
         assert!(sessions.answers("s").await);
     }

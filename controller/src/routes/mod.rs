@@ -50,9 +50,10 @@ fn sections() -> [(&'static str, Vec<Route>); 13] {
                 backends::routes,
                 backends::status_stream::routes,
                 backends::logs::routes,
+                backends::probe::routes,
             ]),
         ),
-        ("Keys", of(&[keys::routes, known_keys::routes, keys::watch::routes])),
+        ("Keys", of(&[keys::routes, known_keys::routes, keys::output::routes, keys::watch::routes])),
         ("Variables and host names", of(&[keys::env::routes, hosts::routes])),
         ("Commands in a backend", keys::exec::routes()),
         (

@@ -41,7 +41,7 @@ impl KeyToken {
         Starter::Url { user: self.user.clone(), issuer: self.issuer.clone(), issued_index, expires_at_ms }
     }
 
-    /// The URL under a key domain. Browsers accept its `Secure` cookie without TLS only below `localhost`.
+    /// The URL under a key domain.
     pub fn url(&self, secret: &[u8; 32], domain: &str) -> Result<String, NotIssued> {
         let text = serde_json::to_vec(self).map_err(|error| NotIssued(error.to_string()))?;
         let token = seal(secret, KEY_URL, &text)?;
@@ -51,11 +51,14 @@ impl KeyToken {
                 "it would have {bytes} bytes, and a cookie holds {TOKEN_BYTES_MAX}; shorten key, user or auth"
             )));
         }
-        let host = host(&self.key, domain);
-        let is_plain =
-            host_name(&host).ends_with(".localhost") && host.contains(':') && !host.ends_with(":443");
-        Ok(format!("{}://{host}/?{PARAMETER}={token}", if is_plain { "http" } else { "https" }))
+        Ok(format!("{}/?{PARAMETER}={token}", origin(&host(&self.key, domain))))
     }
+}
+
+/// The origin of a key's host. Browsers accept its `Secure` cookie without TLS only below `localhost`.
+pub fn origin(host: &str) -> String {
+    let is_plain = host_name(host).ends_with(".localhost") && host.contains(':') && !host.ends_with(":443");
+    format!("{}://{host}", if is_plain { "http" } else { "https" })
 }
 
 /// `LABEL.DOMAIN`.

@@ -5,8 +5,8 @@
 //! there are, new ones do not wait for them.
 
 use super::drone::Drone;
+use super::spawn_context::SpawnContext;
 use crate::limits::log_budget;
-use crate::secrets::proxy_secret;
 use crate::websocket::End;
 use holdfast_api::drone::{AcquiredKey, Action, ActionMessage, MessageToDrone};
 use holdfast_api::http::RunOptions;
@@ -139,9 +139,13 @@ fn send(due: Vec<DueAction>, now_ms: u64, drone: &mut Drone) -> Result<(), End> 
         if lane != Lane::FIRST && drone.outbox.is_full(lane) && is_repeated(&action) {
             continue;
         }
-        let mut proxy_secret = None;
-        if let PendingAction::Spawn { launch, token, .. } = &action.record.action {
-            proxy_secret = proxy_secret::of(&drone.app.store.local().view, *token)?;
+        let mut context = None;
+        if let PendingAction::Spawn { launch, target, .. } = &action.record.action {
+            if matches!(target, SpawnTarget::Incarnation(_)) {
+                let view = drone.app.store.local().view;
+                let names = drone.app.names.borrow();
+                context = Some(SpawnContext::read(&view, &names, &action.backend, launch.options())?);
+            }
             if let Some(request_id) = launch.options().request_id.as_deref()
                 && log_budget::take_line()
             {
@@ -149,7 +153,7 @@ fn send(due: Vec<DueAction>, now_ms: u64, drone: &mut Drone) -> Result<(), End> 
                 tracing::info!(target: "holdfast::request", request_id, backend, "sending the spawn");
             }
         }
-        match message(drone.id, action, proxy_secret) {
+        match message(drone.id, action, context) {
             Ok(message) => drone.send_in(lane, deadline, &MessageToDrone::Action(message))?,
             Err(error) => tracing::error!(%error, "an executable in the state is not JSON"),
         }
@@ -270,7 +274,7 @@ fn is_repeated(action: &DueAction) -> bool {
 pub fn message(
     drone_id: i32,
     due: DueAction,
-    proxy_secret: Option<String>,
+    context: Option<SpawnContext>,
 ) -> Result<ActionMessage, serde_json::Error> {
     let idle_as_of =
         due.backend.activity.filter(|_| due.backend.ends_as_idle).map(|notice| notice.activity_id);
@@ -282,10 +286,13 @@ pub fn message(
                 SpawnTarget::Session { .. } => None,
             };
             let cause = due.backend.start.as_ref().map_or(StartCause::Unknown, |start| start.cause);
+            let SpawnContext { proxy_secret, visitor_origins, provenance } = context.unwrap_or_default();
             let options = RunOptions {
                 lease: due.backend.ttl_ms.map(|_| lease),
                 started_by: due.backend.template.as_ref().map(|_| cause),
-                proxy_secret: proxy_secret.filter(|_| incarnation.is_some()),
+                proxy_secret,
+                visitor_origins,
+                provenance,
                 // No backend gets an idle limit later.
                 no_idle_limit: incarnation.is_some() && due.backend.limits.max_idle_seconds.is_none(),
                 ..launch.options().clone()

@@ -4,7 +4,7 @@
 //! problem.
 
 use super::drone::Drone;
-use crate::drones::live_sessions::LogsWanted;
+use crate::drones::live_sessions::{LogsWanted, WantedText};
 use crate::websocket::End;
 use holdfast_api::drone::{LogLines, MessageToDrone, ReadLogs};
 use std::collections::BTreeMap;
@@ -32,11 +32,16 @@ struct Reader {
 impl Logs {
     /// Asks the drone for a backend's output.
     pub fn begin(&mut self, wanted: LogsWanted, drone: &mut Drone) -> Result<(), End> {
-        let LogsWanted { backend, tail, follow, to } = wanted;
+        let LogsWanted { text, tail, to } = wanted;
         self.last_id += 1;
         let id = self.last_id;
         self.readers.insert(id, Reader { to, has_skipped: false, has_gap: false });
-        drone.send(&MessageToDrone::ReadLogs(ReadLogs { id, backend, tail, follow }))
+        drone.send(&MessageToDrone::ReadLogs(match text {
+            WantedText::Output { backend, follow } => ReadLogs { id, backend, tail, follow, source: None },
+            WantedText::Other(source) => {
+                ReadLogs { id, backend: String::new(), tail, follow: false, source: Some(source) }
+            }
+        }))
     }
 
     /// Passes lines on.

@@ -46,6 +46,7 @@ mod reports;
 mod serve;
 #[expect(clippy::module_inception, reason = "the folder holds the parts of a session")]
 mod session;
+mod spawn_context;
 
 /// What a session decides, for the simulation.
 #[doc(hidden)]

@@ -79,6 +79,17 @@ impl Site {
         HostClient::local(self.cluster.http.clone()).open(url, self.proxy.1, method, path).await
     }
 
+    /// Repeats a `holdfast` command until its standard output is as expected.
+    pub async fn wait_printed(&self, line: &str, is_expected: impl Fn(&str) -> bool) {
+        wait_until(line, LONG, async || {
+            let mut command = tokio::process::Command::new(holdfast_tests::harness::binary("holdfast"));
+            command.arg("--controller").arg(self.cluster.url(0)).args(line.split_whitespace());
+            let output = command.output().await.unwrap();
+            if is_expected(&String::from_utf8_lossy(&output.stdout)) { Ok(()) } else { Err(output) }
+        })
+        .await;
+    }
+
     /// How many backends were ever started that have this value at this JSON pointer.
     pub async fn starts(&self, pointer: &str, value: &str) -> usize {
         let page = self.send(Method::GET, "/ctrl/backends?limit=1000", None).await.json();

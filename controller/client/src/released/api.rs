@@ -17,13 +17,13 @@ pub mod access_tokens {
 
 pub mod drone {
     pub use crate::released::sockets::{
-        ControllerHandshake, DroneHandshake, MessageFromDrone, MessageToDrone,
+        ControllerHandshake, DroneHandshake, MessageFromDrone, MessageToDrone, ReadLogs,
     };
     pub use holdfast_api::drone::{
         AcquiredKey, Action, ActionMessage, ActivityItem, AskAgain, BackendActivity, BackendEvent,
         BackendsDigest, BackendsPage, CLOSE_BAD_MESSAGE, CLOSE_DECLARED_LOST, CLOSE_GO_ELSEWHERE,
         CLOSE_NAME_TAKEN, HEARTBEAT_MS_MAX, Heartbeat, ListedBackend, LogLines, MOUNT_BASE_LABEL,
-        MOUNT_BASE_UNKNOWN, ReadLogs, RenewItem, RenewKeyRequest, RenewKeyResponse, RenewKeysRequest,
+        MOUNT_BASE_UNKNOWN, RenewItem, RenewKeyRequest, RenewKeyResponse, RenewKeysRequest,
         RenewKeysResponse, RenewRefusal, RenewedKey, VersionInfo, heartbeat_ms,
     };
 }

@@ -1,7 +1,7 @@
 //! Messages on the sockets of drones and proxies in version 0.3.
 
 use holdfast_api::drone::{
-    ActionMessage, AskAgain, BackendActivity, BackendEvent, BackendsPage, Heartbeat, LogLines, ReadLogs,
+    ActionMessage, AskAgain, BackendActivity, BackendEvent, BackendsPage, Heartbeat, LogLines,
     RenewKeyRequest, RenewKeyResponse, RenewKeysRequest, RenewKeysResponse, VersionInfo,
 };
 use holdfast_api::proxy::{CertManagerRequest, CertManagerResponse, RouteInfoRequest};
@@ -62,6 +62,24 @@ pub enum MessageToDrone {
     },
     AckBackends {},
     ReadLogs(ReadLogs),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadLogs {
+    pub id: u64,
+    pub backend: String,
+    pub tail: usize,
+    pub follow: bool,
+}
+
+impl ReadLogs {
+    pub fn end(id: u64) -> Self {
+        Self { id, backend: String::new(), tail: 0, follow: false }
+    }
+
+    pub fn is_end(&self) -> bool {
+        self.tail == 0 && !self.follow
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! `/ctrl/b/{backend}/logs`: a backend's output, from its drone.
+//! `/ctrl/b/{backend}/logs`: a backend's output, and the reading of any text from a drone.
 //!
 //! Drones have their sessions with the leader, and clients ask it, so this is nearly always the right controller. Another one
 //! forwards the request.
@@ -6,7 +6,7 @@
 //! Output that is incomplete ends with a line that says why, and the response is then aborted, so no client takes it for whole.
 
 use crate::app::{App, Consistency};
-use crate::drones::live_sessions::LogsWanted;
+use crate::drones::live_sessions::{LogsWanted, WantedText};
 use crate::error::Failure;
 use crate::http::args::{Clients, PathArgs, QueryArgs, backend_in_path};
 use crate::http::caller::Caller;
@@ -14,17 +14,20 @@ use crate::http::endpoints::Users;
 use crate::http::forwarding::{forward, was_forwarded};
 use crate::http::operation::{Operation, Route};
 use crate::http::responses::{KEEP_ALIVE, UNBUFFERED};
-use crate::limits::client_limits::Client;
+use crate::limits::client_limits::{Client, ClientSlot};
 use axum::body::Body;
-use axum::extract::State;
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use futures::{StreamExt, stream};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::drone::LogLines;
 use holdfast_api::headers::{OUTPUT_KEEP_ALIVE, OUTPUT_WITH_KEEP_ALIVES};
+use holdfast_api::output::{TAIL_MAX, TextSource};
 use holdfast_api::schemas::{integer, of_type};
 use holdfast_core::records::DroneRecord;
+use serde::de::DeserializeOwned;
 use std::io;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -33,8 +36,8 @@ use utoipa::openapi::Type;
 
 /// Lines if the request names no number.
 pub const TAIL_DEFAULT: usize = 100;
-/// Most lines that can be asked for. A drone looks for them in the last MiB.
-pub const TAIL_MAX: usize = 10_000;
+/// Largest response of a drone or of another controller that is not streamed.
+const COLLECTED_BYTES_MAX: usize = 1024 * 1024;
 /// How long the drone, or the controller with its session, may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for the last line to be sent before a response is aborted, which discards what is not sent.
@@ -43,72 +46,176 @@ const ABORT_DELAY: Duration = Duration::from_millis(100);
 const WAITING_MAX: usize = 64;
 
 pub fn routes() -> Vec<Route> {
+    let operation =
+        Operation::get("/ctrl/b/{backend}/logs", "getBackendLogs", "Read the output of a backend");
     vec![
-        Operation::get("/ctrl/b/{backend}/logs", "getBackendLogs", "Read the output of a backend")
-            .of_backend()
-            .query(
-                "tail",
-                integer(0, TAIL_MAX as u64).default(Some(TAIL_DEFAULT.into())),
-                "Number of trailing lines.",
-            )
+        responds_with_output(operation.of_backend())
             .query("follow", of_type(Type::Boolean), "Stream until the backend terminates.")
-            .answers_with("text/plain", of_type(Type::String), "Lines of text.")
-            .refuses(404, "`NotFound`: there is no such backend, or its output is gone.")
-            .refuses(
-                503,
-                "`NoLeader`: also returned if the drone does not respond or is a Plane drone. `Overloaded`.",
-            )
             .checks_templates()
             .serve(Users::Connectors, logs),
     ]
 }
 
+/// Describes a route that calls [`DroneReader::stream`].
+pub fn responds_with_output(operation: Operation) -> Operation {
+    operation
+        .query(
+            "tail",
+            integer(0, TAIL_MAX as u64).default(Some(TAIL_DEFAULT.into())),
+            "Number of trailing lines.",
+        )
+        .answers_with("text/plain", of_type(Type::String), "Lines of text.")
+        .refuses(404, "`NotFound`: there is no such backend, or its output is gone.")
+        .refuses(
+            503,
+            "`NoLeader`: also returned if the drone does not respond or is a Plane drone. `Overloaded`.",
+        )
+}
+
+pub fn tail_in_query(query: &QueryArgs) -> Result<usize, Failure> {
+    match query.text("tail")?.map(str::parse::<usize>) {
+        None => Ok(TAIL_DEFAULT),
+        Some(Ok(tail)) if tail <= TAIL_MAX => Ok(tail),
+        Some(_) => Err(Failure::invalid("tail", format!("must be a number from 0 to {TAIL_MAX}"))),
+    }
+}
+
 /// GET `/ctrl/b/{backend}/logs`: lines of text.
 async fn logs(
-    State(app): State<App>,
-    caller: Caller,
-    Clients(client): Clients,
+    reader: DroneReader,
     PathArgs(id): PathArgs<String>,
     query: QueryArgs,
-    uri: Uri,
-    headers: HeaderMap,
 ) -> Result<Response, Failure> {
     let id = backend_in_path(&id)?;
-    let tail = match query.text("tail")?.map(str::parse::<usize>) {
-        None => TAIL_DEFAULT,
-        Some(Ok(tail)) if tail <= TAIL_MAX => tail,
-        Some(_) => return Err(Failure::invalid("tail", format!("must be a number from 0 to {TAIL_MAX}"))),
-    };
+    let tail = tail_in_query(&query)?;
     let follow = query.flag("follow")?;
-    let point = app.read(Consistency::Linearizable).await?;
+    let point = reader.app.read(Consistency::Linearizable).await?;
     let backend = point.view.backend(id)?.ok_or_else(|| Failure::unknown_backend(id))?;
-    caller.check_namespace(&backend.key.namespace)?;
-    caller.check_template(backend.template_name())?;
+    reader.caller.check_namespace(&backend.key.namespace)?;
+    reader.caller.check_template(backend.template_name())?;
     if !backend.owns_output() {
         return Err(Failure::not_found(format!("{id} has no output: it has not started")));
+    }
+    if backend.token < point.view.deleted_at_index(&backend.key)? {
+        return Err(Failure::not_found(format!("{id} has no output: its key was deleted")));
     }
     let drone = point
         .view
         .drone(backend.drone.id)?
         .ok_or_else(|| Failure::not_found(format!("{id} ran on {}, which is gone", backend.drone.name)))?;
-    if drone.session.controller != app.store.id() && !was_forwarded(&headers) {
-        let answer = forward(&app, drone.session.controller, &uri, &headers, 2 * ANSWER_TIMEOUT).await?;
-        return answer.map(|answer| (UNBUFFERED, answer).into_response()).ok_or_else(|| no_answer(&drone));
+    reader.stream(&drone, WantedText::Output { backend: id.to_owned(), follow }, tail).await
+}
+
+/// A request that reads text from drones, within its client's share of their readers.
+pub struct DroneReader {
+    pub app: App,
+    pub caller: Caller,
+    client: Option<Client>,
+    uri: Uri,
+    headers: HeaderMap,
+}
+
+impl FromRequestParts<App> for DroneReader {
+    type Rejection = <Caller as FromRequestParts<App>>::Rejection;
+
+    async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Self, Self::Rejection> {
+        let caller = Caller::from_request_parts(parts, app).await?;
+        let Ok(Clients(mut client)) = Clients::from_request_parts(parts, app).await;
+        if caller.token().is_none() && was_forwarded(&parts.headers) {
+            // Its address is that of a controller.
+            client = None;
+        }
+        Ok(Self { app: app.clone(), caller, client, uri: parts.uri.clone(), headers: parts.headers.clone() })
     }
-    // The address of a request that was forwarded is that of a controller.
-    let client = client.filter(|_| caller.token().is_some() || !was_forwarded(&headers));
-    let slot =
-        app.log_readers.begin(client.map(|client| Client::On(drone.name.clone(), Box::new(client))))?;
-    let (to, mut lines) = mpsc::channel(WAITING_MAX);
-    let wanted = LogsWanted { backend: id.to_owned(), tail, follow, to };
-    if !app.sessions.read_logs(&drone.session.id, wanted) {
-        return Err(no_answer(&drone));
+}
+
+impl DroneReader {
+    /// The other controller that has the drone's session, unless this request was forwarded already.
+    pub fn member_to_ask(&self, drone: &DroneRecord) -> Option<u64> {
+        let member = drone.session.controller;
+        (member != self.app.store.id() && !was_forwarded(&self.headers)).then_some(member)
     }
-    let first = timeout(ANSWER_TIMEOUT, lines.recv()).await.ok().flatten();
-    let first = first.ok_or_else(|| no_answer(&drone))?;
-    if let Some(problem) = first.problem.as_ref().filter(|_| first.lines.is_empty()) {
-        return Err(Failure::not_found(format!("{} has no output of {id}: {problem}", drone.name)));
+
+    async fn forward_to(&self, member: u64) -> Result<Option<Response>, Failure> {
+        forward(&self.app, member, &self.uri, &self.headers, 2 * ANSWER_TIMEOUT).await
     }
+
+    /// Another controller's response to this request. `None` after any failure.
+    pub async fn json_from<T: DeserializeOwned>(&self, member: u64) -> Option<T> {
+        let response = self.forward_to(member).await.ok()?.filter(|it| it.status().is_success())?;
+        let body = axum::body::to_bytes(response.into_body(), COLLECTED_BYTES_MAX);
+        let bytes = timeout(ANSWER_TIMEOUT, body).await.ok()?.ok()?;
+        serde_json::from_slice(&bytes).ok()
+    }
+
+    fn begin(
+        &self,
+        drone: &DroneRecord,
+        text: WantedText,
+        tail: usize,
+    ) -> Result<(mpsc::Receiver<LogLines>, Vec<ClientSlot>), Failure> {
+        let client = self.client.clone().map(|client| Client::On(drone.name.clone(), Box::new(client)));
+        let slot = self.app.log_readers.begin(client)?;
+        let (to, lines) = mpsc::channel(WAITING_MAX);
+        if !self.app.sessions.read_logs(&drone.session.id, LogsWanted { text, tail, to }) {
+            return Err(no_answer(drone));
+        }
+        Ok((lines, slot))
+    }
+
+    /// All lines of a short text, from a drone with a session here. `None` after any failure.
+    pub async fn lines(&self, drone: &DroneRecord, source: TextSource) -> Option<Vec<String>> {
+        let (mut messages, _slot) = self.begin(drone, WantedText::Other(Box::new(source)), TAIL_MAX).ok()?;
+        let collect = async {
+            let mut lines = Vec::new();
+            let mut bytes = 0;
+            while bytes <= COLLECTED_BYTES_MAX {
+                let message = messages.recv().await.filter(|message| message.problem.is_none())?;
+                bytes += message.lines.iter().map(|line| line.len() + 1).sum::<usize>();
+                lines.extend(message.lines);
+                if message.last {
+                    return Some(lines);
+                }
+            }
+            None
+        };
+        timeout(ANSWER_TIMEOUT, collect).await.ok()?
+    }
+
+    /// Responds with a backend's output, through the controller that has the drone's session.
+    pub async fn stream(
+        self,
+        drone: &DroneRecord,
+        wanted: WantedText,
+        tail: usize,
+    ) -> Result<Response, Failure> {
+        if let Some(member) = self.member_to_ask(drone) {
+            let response = self.forward_to(member).await?.ok_or_else(|| no_answer(drone))?;
+            return Ok((UNBUFFERED, response).into_response());
+        }
+        let subject = match &wanted {
+            WantedText::Output { backend, .. } => backend.clone(),
+            WantedText::Other(_) => "that backend".to_owned(),
+        };
+        let (mut lines, slot) = self.begin(drone, wanted, tail)?;
+        let first = timeout(ANSWER_TIMEOUT, lines.recv()).await.ok().flatten();
+        let first = first.ok_or_else(|| no_answer(drone))?;
+        if first.lines.is_empty()
+            && let Some(problem) = &first.problem
+        {
+            return Err(Failure::not_found(format!("{} has no output of {subject}: {problem}", drone.name)));
+        }
+        Ok(respond(self, first, lines, slot))
+    }
+}
+
+fn respond(
+    reader: DroneReader,
+    first: LogLines,
+    lines: mpsc::Receiver<LogLines>,
+    slot: Vec<ClientSlot>,
+) -> Response {
+    let DroneReader { app, caller, headers, .. } = reader;
     let keeps_alive = headers.get(header::ACCEPT).is_some_and(|accept| accept == OUTPUT_WITH_KEEP_ALIVES);
     let messages = stream::unfold(Some((Some(first), lines, slot)), move |open| {
         let app = app.clone();
@@ -139,7 +246,7 @@ async fn logs(
         stream::iter([Ok(bytes)]).chain(abort)
     });
     let content_type = if keeps_alive { OUTPUT_WITH_KEEP_ALIVES } else { "text/plain; charset=utf-8" };
-    Ok((UNBUFFERED, [(header::CONTENT_TYPE, content_type)], Body::from_stream(stream)).into_response())
+    (UNBUFFERED, [(header::CONTENT_TYPE, content_type)], Body::from_stream(stream)).into_response()
 }
 
 /// The last message of output that is incomplete.

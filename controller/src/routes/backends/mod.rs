@@ -2,6 +2,7 @@
 
 pub mod connect;
 pub mod logs;
+pub mod probe;
 pub mod status_stream;
 
 use crate::app::{App, Consistency};

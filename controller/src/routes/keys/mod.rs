@@ -3,6 +3,7 @@
 pub mod alarms;
 pub mod env;
 pub mod exec;
+pub mod output;
 pub mod rules;
 pub mod watch;
 

@@ -2,6 +2,7 @@
 
 use super::engine::Engine;
 use crate::output_reader::Output;
+use bollard::errors::Error as EngineError;
 use bollard::query_parameters::LogsOptionsBuilder;
 use futures::StreamExt;
 use std::io;
@@ -30,11 +31,22 @@ pub(super) fn read(engine: Engine, container: String, lines: usize, follow: bool
                 () = sender.closed() => return,
             };
             let Some(piece) = piece else { return };
-            let piece = piece.map(|piece| piece.into_bytes().to_vec()).map_err(io::Error::other);
+            let piece = piece.map(|piece| piece.into_bytes().to_vec()).map_err(io_error);
             if sender.send(piece).await.is_err() {
                 return;
             }
         }
     });
     output
+}
+
+fn io_error(error: EngineError) -> io::Error {
+    let kind = match error {
+        // The container is gone, or is being removed.
+        EngineError::DockerResponseServerError { status_code: 404 | 409, .. } => io::ErrorKind::NotFound,
+        // Its log driver cannot read.
+        EngineError::DockerResponseServerError { status_code: 501, .. } => io::ErrorKind::Unsupported,
+        _ => io::ErrorKind::Other,
+    };
+    io::Error::new(kind, error)
 }

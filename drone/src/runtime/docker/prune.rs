@@ -4,7 +4,7 @@
 use super::DockerRuntime;
 use super::end::{self, EndError};
 use super::labels::{self, BACKEND, Owner};
-use crate::data_dir::{GUARD_LOG, has_guard};
+use crate::data_dir::{GUARD_LOG, UNARCHIVED, has_guard};
 use crate::runtime::permit;
 use bollard::models::{ContainerSummary, ContainerSummaryStateEnum as State};
 use bollard::query_parameters::ListContainersOptionsBuilder;
@@ -17,6 +17,8 @@ use tracing::{info, warn};
 
 /// Ended containers that are kept, for their output.
 pub const ENDED_MAX: usize = 100;
+/// How long an ended container is kept for the archive of output, which may be failing on a full disk.
+const ARCHIVE_WAIT_MAX: Duration = Duration::from_secs(600);
 /// How often it is done.
 pub(super) const INTERVAL: Duration = Duration::from_secs(10);
 /// Longest time for the engine's list.
@@ -39,6 +41,7 @@ struct OwnContainer {
     watched: bool,
     /// A guard holds it, perhaps an earlier drone's.
     guarded: bool,
+    awaits_archive: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,6 +61,7 @@ fn plan(
     let ours = seen.iter().filter(|container| !container.watched && !container.guarded);
     let (mut ended, alive): (Vec<&OwnContainer>, Vec<&OwnContainer>) =
         ours.partition(|container| matches!(container.state, State::EXITED | State::DEAD));
+    ended.retain(|container| !container.awaits_archive);
     // The oldest first.
     ended.sort_by_key(|container| container.created);
     let surplus = ended.len().saturating_sub(ended_max);
@@ -170,11 +174,14 @@ fn see(owner: &Owner, summary: ContainerSummary) -> Option<OwnContainer> {
         return None;
     }
     let dir = labels::dir(&labels);
+    let settled = dir.as_deref().and_then(|dir| dir.metadata().ok()?.modified().ok());
+    let is_recent = settled.is_some_and(|at| at.elapsed().is_ok_and(|age| age < ARCHIVE_WAIT_MAX));
     Some(OwnContainer {
         id: summary.id?,
         backend: labels.get(BACKEND)?.clone(),
         guarded: dir.as_deref().is_some_and(|dir| has_guard(&dir.join(GUARD_LOG))),
-        settled: dir.as_deref().and_then(|dir| dir.metadata().ok()?.modified().ok()),
+        awaits_archive: is_recent && dir.as_deref().is_some_and(|dir| dir.join(UNARCHIVED).exists()),
+        settled,
         dir,
         created: summary.created.unwrap_or_default(),
         // What is not known to have ended has not.
@@ -199,6 +206,7 @@ mod tests {
             state,
             watched: false,
             guarded: false,
+            awaits_archive: false,
         }
     }
 
@@ -214,6 +222,7 @@ mod tests {
             seen("odd", 3, State::EMPTY),
             OwnContainer { watched: true, ..seen("watched", 0, State::RUNNING) },
             OwnContainer { watched: true, ..seen("just-ended", 0, State::EXITED) },
+            OwnContainer { awaits_archive: true, ..seen("unarchived", 0, State::EXITED) },
             OwnContainer { guarded: true, ..seen("of-an-earlier-drone", 0, State::RUNNING) },
         ];
         let planned: Vec<(&str, PruneAction)> =

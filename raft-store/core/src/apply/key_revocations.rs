@@ -1,6 +1,7 @@
 //! Revoking the key URLs and connection tokens of a key.
 
 use super::applier::{Applier, count_down};
+use crate::codec::FORMAT_LEVEL_KEY_OUTPUT;
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::limits::{
     ISSUER_REVOCATIONS_MAX, KEY_REVOCATION_KEEP_MS, KEY_REVOCATIONS_MAX, REVOCATIONS_PER_ISSUER_MAX,
@@ -33,6 +34,19 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         let closes_below = if closes { index } else { earlier.closes_below };
         self.put_key_revocation(row, KeyRevocation { index, closes_below, ..earlier });
         Ok(Outcome::Updated(true))
+    }
+
+    /// Marks the revocation that this entry has written as that of a deletion, which hides the key's output.
+    pub(super) fn remember_deletion(&mut self, namespace: &str, name: &str) -> Result<(), StateError> {
+        let row = keys::key_revocation(namespace, name, None, None);
+        let revocation = self.view().key_revocation(&row)?;
+        if self.format_level >= FORMAT_LEVEL_KEY_OUTPUT
+            && let Some(revocation) = revocation
+        {
+            let deleted_at_index = self.at.index;
+            self.put_key_revocation(row, KeyRevocation { deleted_at_index, ..revocation });
+        }
+        Ok(())
     }
 
     /// Counts a new revocation, or returns why there is no room for it.

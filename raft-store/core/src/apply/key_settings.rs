@@ -135,6 +135,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         if let refused @ Outcome::Refused(_) = self.revoke_key_tokens(namespace, name, None, None, true)? {
             return Ok(refused);
         }
+        self.remember_deletion(namespace, name)?;
         self.change_settings(namespace, name, |settings| *settings = KeySettings::default())?;
         self.cancel_unsaved_alarm(namespace, name, |_| true)?;
         if self.view().stored_alarm(namespace, name)?.is_some() {

@@ -8,7 +8,7 @@ use holdfast_types::Labels;
 
 appended_field!(TemplateCounts, issuer_revocations: u64);
 appended_field!(KeyRules, is_by_alarm: bool);
-appended_field!(KeyRevocation, closes_below: u64, issuer: Option<String>);
+appended_field!(KeyRevocation, closes_below: u64, issuer: Option<String>, deleted_at_index: u64);
 
 /// A stored `spawn_config`. Most fields are those of [`crate::command::Spawn`]. `command/extensible.rs` encodes it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -166,6 +166,8 @@ pub struct KeyRevocation {
     pub closes_below: u64,
     /// The [`issuer_id`] against whose quota it counts. `None` for an administrator's.
     pub issuer: Option<String>,
+    /// The log index of the key's last deletion, or 0. Only the row without a user and an issuer has it.
+    pub deleted_at_index: u64,
 }
 
 /// Identifies an access token as the issuer of key URLs and connection tokens: the first 16 hexadecimal digits of its digest.

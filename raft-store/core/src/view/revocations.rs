@@ -10,6 +10,13 @@ impl<R: ReadState> View<R> {
         read(&self.0, Table::KeyRevocations, row)
     }
 
+    /// The log index of the key's last deletion while its revocation is remembered, and otherwise 0. Backends
+    /// with a lower fencing token were the deleted key's.
+    pub fn deleted_at_index(&self, key: &KeyConfig) -> Result<u64, StateError> {
+        let row = keys::key_revocation(&key.namespace, &key.name, None, None);
+        Ok(self.key_revocation(&row)?.map_or(0, |revocation| revocation.deleted_at_index))
+    }
+
     /// How many revocations count against an issuer's quota.
     pub fn issuer_revocations(&self, issuer: &str) -> Result<u64, StateError> {
         let what = "an issuer's number of revocations";

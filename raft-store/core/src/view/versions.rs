@@ -34,11 +34,7 @@ impl<R: ReadState> View<R> {
         Ok(versions)
     }
 
-    pub(crate) fn template_version(
-        &self,
-        name: &str,
-        version: u64,
-    ) -> Result<Option<TemplateVersion>, StateError> {
+    pub fn template_version(&self, name: &str, version: u64) -> Result<Option<TemplateVersion>, StateError> {
         read(&self.0, Table::TemplateVersions, &keys::template_version(name, version))
     }
 

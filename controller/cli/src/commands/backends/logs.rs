@@ -1,11 +1,12 @@
 //! `holdfast backends logs` and `holdfast keys logs`.
 
 use super::escapes::EscapeFilter;
-use crate::common::format::{clean, key, outcome};
+use crate::common::format::{clean, duration, key, outcome};
 use crate::common::listing::newest_backends;
 use crate::common::{CliError, KeyArgs, Out};
 use clap::Args;
 use holdfast_api::http::BackendInfo;
+use holdfast_api::output::{KeyOutput, TAIL_MAX};
 use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_client::{BackendQuery, Client, ClientError, OutputStream, RequestOptions};
 use std::io::IsTerminal;
@@ -14,8 +15,6 @@ use std::time::Duration;
 
 /// Lines that `backends logs` prints unless `--tail` says otherwise.
 pub(crate) const LOG_LINES_DEFAULT: usize = 100;
-/// The most lines that a controller gives.
-const TAIL_MAX: usize = 10_000;
 /// Time between two polls for a key's next backend, or for a backend's start.
 const POLL: Duration = Duration::from_millis(500);
 /// How long a drone is waited for before the key is polled again, in milliseconds. The key may have moved to another.
@@ -75,13 +74,85 @@ pub(crate) async fn of_key(
         Some(last) if follow => follow_key(client, of, last.fencing_token, tail, out).await,
         Some(last) => {
             announce(last, out);
-            print(client.logs(&last.id, tail, false).await, out).await
+            let printed = print(client.logs(&last.id, tail, false).await, out).await;
+            // On a busy drone, only the archive may still have it.
+            if printed.as_ref().is_err_and(|error| !matches!(error, CliError::Io { .. }))
+                && last.status == BackendStatus::Terminated
+                && let Some(listed) = list_outputs(client, of, out).await.unwrap_or_default().pop()
+                && listed.archive.is_some()
+                && listed.fencing_token == last.fencing_token
+            {
+                return print_listed(client, of, &listed, tail, out).await;
+            }
+            printed
         }
         None if follow => {
             out.note(&format!("[holdfast: {none}]"));
             follow_key(client, of, 0, TAIL_MAX, out).await
         }
-        None => Err(CliError::Failed(none)),
+        None => match list_outputs(client, of, out).await.map(|mut outputs| outputs.pop()) {
+            Ok(Some(last)) => print_listed(client, of, &last, tail, out).await,
+            // Controllers of version 0.5 lack the route.
+            Err(error) if error.kind() != Some(ApiErrorKind::NotFound) => Err(error.into()),
+            _ => Err(CliError::Failed(none)),
+        },
+    }
+}
+
+/// Prints each backend of a key that has run within the last `since_ms`. One that cannot be read hides no
+/// other.
+pub(crate) async fn since(
+    client: &Client,
+    of: &KeyArgs,
+    since_ms: u64,
+    tail: usize,
+    out: &Out,
+) -> Result<(), CliError> {
+    let mut outputs = list_outputs(client, of, out).await?;
+    outputs.retain(|listed| listed.ended_ago_ms.is_none_or(|ms| ms <= since_ms));
+    if outputs.is_empty() {
+        let named = key(&of.namespace, &of.name);
+        return Err(CliError::Failed(format!("found no output of {named} within {}", duration(since_ms))));
+    }
+    let mut result = Ok(());
+    for listed in &outputs {
+        match print_listed(client, of, listed, tail, out).await {
+            Ok(()) => {}
+            Err(error @ CliError::Io { .. }) => return Err(error),
+            Err(error) => {
+                out.note(&clean(&format!("[holdfast: {error}]")));
+                result = Err(CliError::Failed("the output is incomplete".to_owned()));
+            }
+        }
+    }
+    result
+}
+
+async fn list_outputs(client: &Client, of: &KeyArgs, out: &Out) -> Result<Vec<KeyOutput>, ClientError> {
+    let listed = client.key_outputs(&of.name, &of.namespace).await?;
+    if listed.unsearched_drones > 0 {
+        let count = listed.unsearched_drones;
+        out.note(&format!(
+            "[holdfast: {count} of the drones could not be searched, so output may be missing]"
+        ));
+    }
+    Ok(listed.outputs)
+}
+
+async fn print_listed(
+    client: &Client,
+    of: &KeyArgs,
+    listed: &KeyOutput,
+    tail: usize,
+    out: &Out,
+) -> Result<(), CliError> {
+    let state =
+        listed.ended_ago_ms.map_or_else(|| "running".to_owned(), |ms| format!("ended {} ago", duration(ms)));
+    out.note(&clean(&format!("[holdfast: {} on {}, {state}]", listed.backend, listed.drone)));
+    match client.key_output(&of.name, &of.namespace, listed, tail).await {
+        // A backend that is on record may have written nothing.
+        Err(error) if listed.archive.is_none() && error.kind() == Some(ApiErrorKind::NotFound) => Ok(()),
+        output => print(output, out).await,
     }
 }
 

@@ -9,7 +9,9 @@ use crate::commands::backends::logs::LOG_LINES_DEFAULT;
 use crate::common::KeyArgs;
 use crate::common::listing::Limit;
 use clap::Subcommand;
+use clap::builder::ArgPredicate;
 use holdfast_api::watch::KeyPosition;
+use holdfast_settings::duration_ms;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeysCommand {
@@ -51,13 +53,19 @@ Example:
     /// Show a key: its holder or why it is not running, its alarm, and how its last backends ended
     #[command(after_help = "The exit code is 1 if the key is free. With --json only a held key is printed.")]
     Show(KeyArgs),
-    /// Print the output of a key's last backend
+    /// Print the output of a key's last backend, or of all its backends of up to a week
     Logs {
         #[command(flatten)]
         key: KeyArgs,
         /// Number of lines to print from the end of the existing output
         #[arg(long, value_name = "LINES", default_value_t = LOG_LINES_DEFAULT)]
+        #[arg(default_value_if("since_ms", ArgPredicate::IsPresent, "10000"))]
         tail: usize,
+        /// Print every backend that has run within this time, oldest first; --tail then applies to each, and
+        /// is 10000 by default
+        #[arg(long = "since", value_name = "DURATION", value_parser = duration_ms("since", 0..=u64::MAX))]
+        #[arg(conflicts_with = "follow")]
+        since_ms: Option<u64>,
         /// Keep printing new output, also that of the key's later backends, until Ctrl-C
         #[arg(long, short)]
         follow: bool,

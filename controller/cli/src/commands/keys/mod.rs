@@ -27,6 +27,8 @@ use std::time::{Duration, Instant};
 
 /// How long a watch uses the clock's offsets. An outage during the watch adds one.
 const CLOCK_VALID: Duration = Duration::from_secs(1);
+/// How long `keys show` waits for the last probe, which a silent drone never sends.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Result<(), CliError> {
     match command {
@@ -43,7 +45,10 @@ pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Res
             watch(client, KeyWatch { namespace, prefix, from, renewals }, out).await
         }
         KeysCommand::Show(key) => show(client, &key, out).await,
-        KeysCommand::Logs { key, tail, follow } => logs::of_key(client, &key, tail, follow, out).await,
+        KeysCommand::Logs { key, tail, since_ms: Some(ms), .. } => {
+            logs::since(client, &key, ms, tail, out).await
+        }
+        KeysCommand::Logs { key, tail, follow, .. } => logs::of_key(client, &key, tail, follow, out).await,
         KeysCommand::Exec(args) => exec::run(client, args, out).await.map(drop),
         KeysCommand::Env(args) => env::run(client, args, out).await,
         KeysCommand::Delete { key, yes } => known::delete(client, &key, yes, out).await,
@@ -135,6 +140,13 @@ async fn show(client: &Client, KeyArgs { name, namespace }: &KeyArgs, out: &Out)
         Err(_) => vec![("name", name.clone()), ("namespace", namespace.clone())],
     };
     lines.extend(status.iter().flat_map(status_fields));
+    if let Ok(info) = &held
+        && info.holder.is_none()
+        && let Ok(Ok(Some(probe))) =
+            tokio::time::timeout(PROBE_TIMEOUT, client.last_probe(&info.backend)).await
+    {
+        lines.push(("last probe", probe));
+    }
     if let Ok(info) = client.files(name, namespace).await {
         lines.extend(files::text::state_fields("files", &info, &clock));
     }

@@ -1,0 +1,43 @@
+//! A key's output of the last week, and a backend's last probe. Controllers of version 0.5 refuse these
+//! requests as `NotFound`.
+
+use crate::client::{Client, OutputStream, key_query};
+use crate::error::ClientError;
+use crate::transport::Call;
+use holdfast_api::output::{KeyOutput, KeyOutputs, LastProbe};
+
+/// The controller waits up to 10 s for the drones.
+const ATTEMPT_MS: u64 = 15_000;
+
+impl Client {
+    /// Lists the backends of a key whose output can be read, also those that are no longer on record.
+    pub async fn key_outputs(&self, name: &str, namespace: &str) -> Result<KeyOutputs, ClientError> {
+        let query = key_query(name, namespace);
+        let call = Call { attempt_ms: ATTEMPT_MS, query, ..self.get(["ctrl", "key", "outputs"]) };
+        self.transport.run(&call, self.options()).await?.json()
+    }
+
+    /// Gets the last `tail` lines of a backend that [`Self::key_outputs`] has listed for this key.
+    pub async fn key_output(
+        &self,
+        name: &str,
+        namespace: &str,
+        listed: &KeyOutput,
+        tail: usize,
+    ) -> Result<OutputStream, ClientError> {
+        let Some(archive) = listed.archive else { return self.logs(&listed.backend, tail, false).await };
+        let mut query = key_query(name, namespace);
+        query.extend([
+            ("archive", archive.to_string()),
+            ("fencing_token", listed.fencing_token.to_string()),
+            ("tail", tail.to_string()),
+        ]);
+        self.open_output(Call { query, ..self.get(["ctrl", "key", "output"]) }).await
+    }
+
+    /// Gets the result of a running backend's last readiness or liveness probe, in human-readable form.
+    pub async fn last_probe(&self, backend: &str) -> Result<Option<String>, ClientError> {
+        let response: LastProbe = self.fetch(["ctrl", "b", backend, "probe"], Vec::new()).await?;
+        Ok(response.last_probe)
+    }
+}

@@ -1,0 +1,65 @@
+//! The options that a controller adds to a spawn when it sends it. The log stores none of them.
+
+use crate::secrets::{key_url, proxy_secret};
+use crate::shared_settings::{ClusterNames, connect_origin};
+use holdfast_api::http::{ReadyCheck, RunOptions};
+use holdfast_api::output::Provenance;
+use holdfast_core::codec::FORMAT_LEVEL_KEY_OUTPUT;
+use holdfast_core::kv::{ReadState, StateError};
+use holdfast_core::records::BackendRecord;
+use holdfast_core::view::View;
+
+/// [`RunOptions`] describes the fields.
+#[derive(Debug, Default)]
+pub struct SpawnContext {
+    pub(super) proxy_secret: Option<String>,
+    pub(super) visitor_origins: Vec<String>,
+    pub(super) provenance: Option<Box<Provenance>>,
+}
+
+impl SpawnContext {
+    pub(super) fn read<R: ReadState>(
+        view: &View<R>,
+        names: &ClusterNames,
+        backend: &BackendRecord,
+        options: &RunOptions,
+    ) -> Result<Self, StateError> {
+        let mut context = Self { proxy_secret: proxy_secret::of(view, backend.token)?, ..Self::default() };
+        if options.probe_as_visitor || matches!(options.ready, Some(ReadyCheck::Http(_))) {
+            context.visitor_origins = visitor_origins(view, names, backend)?;
+        }
+        // Below this level, nothing would hide the archived output of a deleted key.
+        if view.format_level()? >= FORMAT_LEVEL_KEY_OUTPUT
+            && let Some(cluster) = view.cluster()?
+        {
+            let template = backend.template_name().map(str::to_owned);
+            context.provenance = Some(Box::new(Provenance { cluster_id: cluster.cluster_id, template }));
+        }
+        Ok(context)
+    }
+}
+
+/// Those of the key's own host names and of its key URLs, or else that of a connect's URL.
+fn visitor_origins<R: ReadState>(
+    view: &View<R>,
+    names: &ClusterNames,
+    backend: &BackendRecord,
+) -> Result<Vec<String>, StateError> {
+    let key = &backend.key;
+    let mut hosts = Vec::new();
+    if let Some(from) = &backend.template {
+        hosts.extend(view.key_settings(&key.namespace, &key.name)?.hosts);
+        let template = match view.template_version(&from.name, from.version)? {
+            Some(stored) => Some(stored.template),
+            None => view.template(&from.name)?.map(|current| current.template),
+        };
+        if let Some(domain) = template.and_then(|template| template.key_domain) {
+            hosts.extend(names.key_domains(domain).iter().map(|domain| key_url::host(key, domain)));
+        }
+    }
+    if hosts.is_empty() {
+        let cluster = names.public_host(backend.cluster.clone());
+        return Ok(vec![connect_origin(&cluster, backend.access.subdomain.as_deref())]);
+    }
+    Ok(hosts.iter().map(|host| key_url::origin(host)).collect())
+}
