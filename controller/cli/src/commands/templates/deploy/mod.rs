@@ -138,6 +138,11 @@ pub(crate) async fn roll_back(client: &Client, args: RollbackArgs, out: &Out) ->
             target.version
         )));
     }
+    if args.to.is_none() && history.trial.is_some() && client.withdraw_trial(&args.name).await? {
+        out.note("the version on trial is withdrawn; run this again to leave the current version too");
+        let restarter = Restarter::new(client, &args.name, args.timeout.timeout_ms, out);
+        return spread(&restarter, Change::Unchanged).await;
+    }
     // With a cause, a second rollback does not return to the version that this one leaves.
     let mut request =
         RollbackRequest::default().with_from(history.current).with_cause("an operator rolled it back");
