@@ -16,8 +16,9 @@ use std::io::{self, ErrorKind, IsTerminal, Read, Write};
 use std::ops::ControlFlow;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+use tokio::runtime::Handle;
 use tokio::signal::unix::SignalKind;
-use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
@@ -26,8 +27,8 @@ const CLOSE_MAX: Duration = Duration::from_secs(3);
 /// A key of the default ttl expires within this.
 const LOST_DRONE_WAIT: Duration = Duration::from_secs(75);
 const ENDING_BACKEND_WAIT: Duration = Duration::from_secs(2);
-/// Standard input is read ahead in so many pieces of this size, which fill four of the largest requests.
-const PIECES_MAX: usize = 60;
+/// Standard input is read ahead by so much, so that small writes to it still fill large requests.
+const READ_AHEAD_BYTES: usize = 2 * holdfast_api::bulk::PAYLOAD_BYTES_MAX;
 const PIECE_BYTES: usize = 64 * 1024;
 /// Ctrl-C also kills the program that writes to standard input. The end of the input waits so long for the
 /// signal, which may be noticed later.
@@ -127,35 +128,33 @@ async fn start(
     }
 }
 
+/// Blocks until standard input ends.
+fn read_input(mut to: DuplexStream) -> io::Result<()> {
+    let mut buffer = vec![0; PIECE_BYTES];
+    loop {
+        match io::stdin().read(&mut buffer) {
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            Ok(0) => return Ok(()),
+            read => Handle::current().block_on(to.write_all(&buffer[..read?]))?,
+        }
+    }
+}
+
 /// Returns only a failure: the command must not take a part of its input for the whole.
 async fn pass_input(execution: &Execution, is_interactive: bool) -> CliError {
-    let (sender, mut pieces) = mpsc::channel::<io::Result<Vec<u8>>>(PIECES_MAX);
-    let read = move || {
-        let mut buffer = vec![0; PIECE_BYTES];
-        loop {
-            match io::stdin().read(&mut buffer) {
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Ok(0) => break,
-                read => {
-                    if sender.blocking_send(read.map(|len| buffer[..len].to_vec())).is_err() {
-                        break;
-                    }
-                }
-            }
-        }
-    };
     if is_interactive {
         let was_terminal = io::stdin().is_terminal();
-        spawn_blocking(read);
+        let (to, mut ahead) = duplex(READ_AHEAD_BYTES);
+        let reading = spawn_blocking(move || read_input(to));
+        let unreadable = |error: io::Error| CliError::io("reading standard input", error);
         let pass = async {
-            let mut batch = Vec::new();
-            while pieces.recv_many(&mut batch, PIECES_MAX).await > 0 {
-                let arrived: io::Result<Vec<Vec<u8>>> = batch.drain(..).collect();
-                let arrived = arrived.map_err(|error| CliError::io("reading standard input", error))?;
-                if !execution.write(&arrived.concat()).await? {
+            let mut buffer = vec![0; READ_AHEAD_BYTES];
+            while let len @ 1.. = ahead.read(&mut buffer).await.map_err(unreadable)? {
+                if !execution.write(&buffer[..len]).await? {
                     return Ok(());
                 }
             }
+            reading.await.map_err(io::Error::other).flatten().map_err(unreadable)?;
             sleep(SIGNAL_WAIT).await;
             // A terminal that has hung up reads as ended, and no longer responds as a terminal.
             if was_terminal && !io::stdin().is_terminal() {
