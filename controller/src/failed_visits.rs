@@ -35,7 +35,7 @@ pub struct FailingKey {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum KeyFault {
     /// No drone gets it, which is not its program's fault.
-    NotPlaced,
+    Unplaced,
     /// Its drone cannot run its program, for example because that is missing.
     NotRun,
     /// Its program does not become ready. No visitor has reached that backend.

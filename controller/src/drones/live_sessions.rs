@@ -59,7 +59,7 @@ pub enum Asked {
 #[derive(Debug)]
 enum Question {
     Probe(Probe),
-    Other(Asked),
+    Other(Box<Asked>),
 }
 
 /// The sessions by their names. Clones share them.
@@ -96,19 +96,19 @@ impl LiveSessions {
     /// Asks that session for a backend's output. False if it is none of this controller, or too busy.
     pub fn read_logs(&self, session: &str, wanted: LogsWanted) -> bool {
         let sender = self.0.lock().get(session).cloned();
-        sender.is_some_and(|sender| sender.try_send(Question::Other(Asked::Logs(wanted))).is_ok())
+        sender.is_some_and(|sender| sender.try_send(Question::Other(Box::new(Asked::Logs(wanted)))).is_ok())
     }
 
     /// Has that session's drone do a job. `None` if the job was not sent, since the session is none of this controller.
     pub async fn begin_job(&self, session: &str, job: Asked) -> Option<()> {
         let sender = self.0.lock().get(session).cloned()?;
-        sender.send(Question::Other(job)).await.ok()
+        sender.send(Question::Other(Box::new(job))).await.ok()
     }
 
     /// Ends that session if it is one of this controller, and waits a moment until what its drone has sent is recorded.
     pub async fn end(&self, session: &str) {
         let Some(sender) = self.0.lock().get(session).cloned() else { return };
-        let _ = sender.try_send(Question::Other(Asked::End));
+        let _ = sender.try_send(Question::Other(Box::new(Asked::End)));
         let _ = tokio::time::timeout(END_TIMEOUT, sender.closed()).await;
     }
 }
@@ -141,7 +141,7 @@ impl LiveSession {
     /// Waits for a question from outside.
     pub async fn asked(&mut self) -> Asked {
         match self.questions.recv().await {
-            Some(Question::Other(asked)) => asked,
+            Some(Question::Other(asked)) => *asked,
             Some(Question::Probe(probe)) => {
                 self.unanswered.retain(|probe| !probe.is_closed());
                 self.unanswered.push(probe);

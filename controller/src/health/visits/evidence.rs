@@ -181,13 +181,13 @@ fn why_no_route(
             backends.get(1)?
         }
         _ if failure.is_unplaced => {
-            return keeps_recurring(failure).then(|| (KeyFault::NotPlaced, failure.cause.clone()));
+            return keeps_recurring(failure).then(|| (KeyFault::Unplaced, failure.cause.clone()));
         }
         Some(last) if last.ended_unasked() || until_failure_ms(last.history.last()?) < LASTING_MS => last,
         // The key stays free, and its visitors give up before the proxy learns why.
         _ => {
             return keeps_recurring(failure)
-                .then(|| (KeyFault::NotPlaced, "no backend is started".to_owned()));
+                .then(|| (KeyFault::Unplaced, "no backend is started".to_owned()));
         }
     };
     if !ended.ended_unasked() || ended.template_version() != Some(version) {
@@ -298,7 +298,7 @@ mod tests {
     fn a_program_that_stays_unready_and_a_key_that_stays_free_are_faults() {
         let waiting = backend(BackendState::Waiting { address: ([127, 0, 0, 1], 1).into() });
         let lost = backend(BackendState::lost(BackendStatus::Ready));
-        for (last, fault) in [(waiting, NotReady), (lost, KeyFault::NotPlaced)] {
+        for (last, fault) in [(waiting, NotReady), (lost, KeyFault::Unplaced)] {
             let backends = [last];
             let at =
                 |now_ms: u64| why_no_route(&failure(), &backends, VERSION, now_ms).map(|(fault, _)| fault);

@@ -56,7 +56,7 @@ fn is_majority(failing: usize, known: usize) -> bool {
 
 fn is_widespread(keys: &[&FailingKey], size: TemplateSize) -> bool {
     let count = |fault: KeyFault| keys.iter().filter(|key| key.fault == fault).count();
-    count(KeyFault::NotPlaced) >= KEYS_MIN
+    count(KeyFault::Unplaced) >= KEYS_MIN
         || (count(KeyFault::NotRun) >= KEYS_MIN && size.ready == 0)
         || is_majority(unstarted(keys), size.known)
         || unstarted(keys) >= (size.known / KNOWN_PER_FAILING).clamp(MINORITY_MIN, MINORITY_MAX)
@@ -88,7 +88,7 @@ fn unreachable_drones(members: &[FailedVisits]) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use KeyFault::{NotPlaced, NotReady, NotRun, NotServing};
+    use KeyFault::{NotReady, NotRun, NotServing, Unplaced};
     use std::ops::Range;
 
     fn failing(template: &str, names: Range<usize>, fault: KeyFault, size: TemplateSize) -> FailedVisits {
@@ -116,7 +116,7 @@ mod tests {
             (5, NotReady, 100, 0, false),
             (20, NotReady, 1_000, 1, true),
             (50, NotReady, 20_000, 10_000, false),
-            (2, NotPlaced, 1_000, 500, false),
+            (2, Unplaced, 1_000, 500, false),
             (2, NotRun, 1_000, 500, true),
             (2, NotRun, 1_000, 0, false),
             (60, NotServing, 60, 60, true),
