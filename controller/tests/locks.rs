@@ -3,21 +3,34 @@
 use crate::common::{Drone, Server, process};
 use reqwest::StatusCode;
 use serde_json::{Value, json};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 async fn post(server: &Server, verb: &str, body: Value) -> (StatusCode, Value) {
     server.request("POST", &format!("/ctrl/key/{verb}"), &[], Some(&body)).await
+}
+
+/// An acquisition's deadlines are lengthened by nine tenths of its time at the controller, also if it has
+/// waited only for a core. This checks that addition, and returns the response without it.
+fn without_wait(held: &Value, hard_ms: u64, sent: Instant) -> Value {
+    let added = held["hard_in_ms"].as_u64().unwrap() - hard_ms;
+    assert!(u128::from(added) <= sent.elapsed().as_millis() / 10 * 9, "{held}");
+    let mut held = held.clone();
+    for deadline in ["renew_in_ms", "soft_in_ms", "hard_in_ms"] {
+        held[deadline] = json!(held[deadline].as_u64().unwrap() - added);
+    }
+    held
 }
 
 #[tokio::test]
 async fn a_program_acquires_renews_and_releases_a_key() {
     let server = Server::start().await;
     let lock = json!({"name": "job", "holder": "cron"});
+    let sent = Instant::now();
     let (status, held) = post(&server, "acquire", lock.clone()).await;
     assert_eq!(status, StatusCode::OK, "{held}");
     let deadlines =
         json!({"token": held["token"], "renew_in_ms": 60_000, "soft_in_ms": 70_000, "hard_in_ms": 80_000});
-    assert_eq!(held, deadlines);
+    assert_eq!(without_wait(&held, 80_000, sent), deadlines);
 
     let (status, refused) = post(&server, "acquire", lock.clone()).await;
     assert_eq!((status, &refused["code"]), (StatusCode::CONFLICT, &json!("KeyHeld")), "{refused}");
@@ -47,10 +60,16 @@ async fn a_repeated_acquisition_gets_its_own_lock_for_as_long_as_it_promises() {
         let (body, headers) = (json!({"name": header, "holder": "cron"}), [(header, "a")]);
         let send = || server.request("POST", "/ctrl/key/acquire", &headers, Some(&body));
         let expiry = || server.store.local().view.key("", header).unwrap().unwrap().expires_at_ms;
-        let (first, expired_at_ms) = (send().await, expiry());
-        assert_eq!(first.0, StatusCode::OK);
+        let acquire = async || {
+            let sent = Instant::now();
+            let (status, held) = send().await;
+            assert_eq!(status, StatusCode::OK, "{held}");
+            without_wait(&held, 80_000, sent)
+        };
+        let first = acquire().await;
+        let expired_at_ms = expiry();
         tokio::time::sleep(Duration::from_millis(100)).await;
-        assert_eq!(send().await, first);
+        assert_eq!(acquire().await, first);
         assert!(expiry() >= expired_at_ms + 90, "the same deadlines, counted from later, need a renewal");
     }
     server.stop().await;
@@ -159,11 +178,11 @@ async fn repeat_while_another_waits(wait_ms: u64) {
     {
         tokio::task::yield_now().await;
     }
+    let sent = Instant::now();
     let (status, again) = send().await;
-    assert_eq!(
-        (status, &again["token"], &again["hard_in_ms"]),
-        (StatusCode::OK, &first.1["token"], &json!(80_000))
-    );
+    assert_eq!((status, &again["token"]), (StatusCode::OK, &first.1["token"]));
+    assert_eq!(without_wait(&again, 80_000, sent)["renew_in_ms"], 60_000);
+    assert!(!other.is_finished(), "it has waited until the other gave up");
     let (status, refused) = post(&server, "acquire", json!({"name": "job", "holder": "cron"})).await;
     assert_eq!((status, &refused["code"]), (StatusCode::CONFLICT, &json!("KeyHeld")), "{refused}");
 
@@ -213,10 +232,11 @@ async fn waiting_programs_are_served_in_order_and_propose_one_at_a_time() {
 #[tokio::test]
 async fn a_wait_lengthens_the_deadlines_and_an_expired_key_is_taken_over() {
     let server = Server::start_with_lease("renew=1s,soft=2s,hard=3s,expiry=4s").await;
+    let sent = Instant::now();
     let (_, first) = post(&server, "acquire", json!({"name": "job", "holder": "a", "ttl_ms": 2000})).await;
-    assert_eq!((&first["renew_in_ms"], &first["hard_in_ms"]), (&json!(333), &json!(1492)));
+    assert_eq!(without_wait(&first, 1492, sent)["renew_in_ms"], 333);
     let second = json!({"name": "job", "holder": "b", "wait_ms": 60_000});
-    let began = std::time::Instant::now();
+    let began = Instant::now();
     let (status, second) = post(&server, "acquire", second).await;
     assert_eq!(status, StatusCode::OK, "{second}");
     let added = second["hard_in_ms"].as_u64().unwrap() - 3000;
