@@ -184,7 +184,7 @@ async fn a_host_name_wakes_its_key_with_its_variables_and_needs_a_token_unless_i
         (PUBLIC, "belongs to another key"),
         ("test.local", "name of the cluster"),
         ("acme.test.local", "name of the cluster"),
-        (key_host.split(':').next().unwrap(), "key URLs"),
+        (key_host.split(':').next().unwrap(), "that of a key URL"),
     ] {
         let said = hosted.add_host(host, "rival", &["--public"], 1).await;
         assert!(said.contains(why), "{host}: {said}");
