@@ -53,7 +53,7 @@ const LISTINGS: [(&str, &str); 5] = [
 type Census = BTreeMap<&'static str, usize>;
 
 #[tokio::test]
-#[ignore = "takes a quarter of an hour"]
+#[ignore = "takes about 25 minutes; `make test-soak` runs it"]
 async fn ten_thousand_starts_with_killed_drones_and_guards_leave_nothing_behind() {
     if lacks_root() {
         return;
