@@ -24,6 +24,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("holdfast-core", &["types"]),
     ("holdfast-backup", &["core", "types"]),
     ("holdfast-raft-store", &["backup", "core", "resolver", "tls", "types"]),
+    ("holdfast-acme", &["resolver", "tls", "types"]),
     ("holdfast-joining", &["api", "tls", "types"]),
     ("holdfast-proxy", &["api", "link", "logging", "metrics", "settings", "tls", "types"]),
     ("holdfast-client", &["api", "members", "resolver", "tls"]),
@@ -34,6 +35,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     (
         "holdfast-controller",
         &[
+            "acme",
             "api",
             "client",
             "copies",
