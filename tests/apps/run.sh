@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# `make test-apps`: installs the applications below target/, starts them with the commands of docs/guides/templates.md, and
+# `make test-apps`: installs the applications below target/, starts them with the commands of the manual, and
 # uses them in Chromium. The test `customers` runs docs/guides/apps.md instead, and needs only Gitea, which is installed into
 # GITEA_PREFIX unless it is there. The test `databases` runs databases.sh. Both need root.
 # The arguments select tests; by default all run. Screenshots and logs go to target/apps.
@@ -65,10 +65,10 @@ if ! cmp -s tests/apps/requirements.txt "$VENV/requirements.txt"; then
     cp tests/apps/requirements.txt "$VENV/"
 fi
 
-block guides/templates JupyterLab 1 >"$OUTPUT/jupyterlab-password.sh"
-block guides/templates JupyterLab 2 >"$OUTPUT/jupyterlab.sh"
-block guides/templates Streamlit >"$OUTPUT/streamlit.sh"
-block guides/templates Datasette >"$OUTPUT/datasette.sh"
+block guides/templates "Run JupyterLab and Datasette" 2 >"$OUTPUT/jupyterlab-password.sh"
+block reference/applications JupyterLab >"$OUTPUT/jupyterlab.sh"
+block reference/applications Streamlit >"$OUTPUT/streamlit.sh"
+block reference/applications Datasette >"$OUTPUT/datasette.sh"
 block guides/templates "At a key URL" 1 >"$OUTPUT/lab-template.sh"
 block guides/templates "At a key URL" 2 >"$OUTPUT/data-template.sh"
 

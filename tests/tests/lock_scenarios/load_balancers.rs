@@ -1,4 +1,4 @@
-//! All clients behind real nginx and HAProxy, configured as `docs/operating/proxy.md` shows.
+//! All clients behind real nginx and HAProxy, configured as `docs/reference/load-balancers.md` shows.
 
 use super::locker::{KINDS, Route, Wait};
 use super::{LEASE, PROMPT, assert_acquire, occupy, plan, release, wait_for_waiters};
@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout_at};
 
-const PAGE: &str = include_str!("../../../docs/operating/proxy.md");
+const PAGE: &str = include_str!("../../../docs/reference/load-balancers.md");
 /// The load balancer's name on the page.
 const NAME: &str = "holdfast.example.com:7100";
 /// Longer than nginx's default timeout of 60 s, and the 50 s in Debian's configuration of HAProxy.
