@@ -1,4 +1,5 @@
 //! The built-in store, as drones and the command line reach it: over the API of any one controller.
+//! The routes for uploads of code have the same protocol, whatever the store is.
 //!
 //! Requests stay with one controller for as long as it works. A slow request is no reason to change, since the link may be what is
 //! slow. The controller is then asked whether it is ready, and is given up only if it does not say so while another one does.
@@ -22,6 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
+pub(crate) const FILES_PATH: &str = "/ctrl/files";
 pub const OBJECT_PATH: &str = "/ctrl/files/object";
 pub const LISTING_PATH: &str = "/ctrl/files/objects";
 pub const OCTETS: &str = "application/octet-stream";
@@ -57,6 +59,8 @@ pub struct ClusterAccess {
 pub(crate) struct Controllers {
     http: reqwest::Client,
     access: ClusterAccess,
+    /// The path above the routes `object` and `objects`.
+    prefix: Arc<str>,
     choice: Arc<Mutex<Choice>>,
     /// Held while the chosen controller is asked whether it is ready.
     asking: Arc<tokio::sync::Mutex<()>>,
@@ -125,7 +129,7 @@ impl Reply {
 }
 
 impl Controllers {
-    pub fn new(access: ClusterAccess) -> Result<Self> {
+    pub fn new(access: ClusterAccess, prefix: &str) -> Result<Self> {
         let http = holdfast_resolver::http::client(CONNECT_TIMEOUT)
             .use_preconfigured_tls(access.tls.config())
             .redirect(reqwest::redirect::Policy::none())
@@ -133,7 +137,13 @@ impl Controllers {
             .build()
             .map_err(|error| FilesError::Invalid(format!("cannot set up the HTTP client: {error}")))?;
         let choice = Choice { url: None, heard_at: Instant::now(), preferred_checked_at: Instant::now() };
-        Ok(Self { http, access, choice: Arc::new(Mutex::new(choice)), asking: Arc::default() })
+        Ok(Self {
+            http,
+            access,
+            prefix: prefix.into(),
+            choice: Arc::new(Mutex::new(choice)),
+            asking: Arc::default(),
+        })
     }
 
     fn chosen(&self) -> Option<String> {
@@ -196,7 +206,8 @@ impl Controllers {
             format!("cannot reach {controller}: {why}")
         };
         let silent = |_| format!("{controller} does not respond");
-        let builder = self.http.request(request.method.clone(), format!("{controller}{}", request.path));
+        let url = format!("{controller}{}/{}", self.prefix, request.path);
+        let builder = self.http.request(request.method.clone(), url);
         let mut builder = self.access.members.prepare(builder, controller).query(&request.query);
         let mut patience = COPIES_TIMEOUT + STALL_TIMEOUT;
         if let Some(body) = request.body.clone() {
@@ -265,7 +276,7 @@ impl Controllers {
     }
 
     async fn upload(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>, is_save: bool) -> Result<()> {
-        let mut request = Request::new(Method::PUT, OBJECT_PATH, folder, Some(name));
+        let mut request = Request::new(Method::PUT, "object", folder, Some(name));
         request.query.extend(is_save.then(|| ("save", "true".to_owned())));
         request.body = Some(joined(pieces));
         match self.request(request).await? {
@@ -286,7 +297,7 @@ impl Controllers {
         name: &str,
         range: Option<Range<u64>>,
     ) -> Result<Option<(Bytes, u64)>> {
-        let mut request = Request::new(Method::GET, OBJECT_PATH, folder, Some(name));
+        let mut request = Request::new(Method::GET, "object", folder, Some(name));
         request.query.extend(
             range.iter().flat_map(|it| [("start", it.start.to_string()), ("end", it.end.to_string())]),
         );
@@ -316,7 +327,7 @@ impl Objects for Controllers {
     }
 
     async fn list(&self, folder: &Folder) -> Result<Vec<(String, u64)>> {
-        let reply = self.request(Request::new(Method::GET, LISTING_PATH, folder, None)).await?;
+        let reply = self.request(Request::new(Method::GET, "objects", folder, None)).await?;
         let listing: std::collections::BTreeMap<String, u64> = serde_json::from_slice(&reply.body)
             .map_err(|error| FilesError::Store(format!("the response is no listing: {error}")))?;
         Ok(listing.into_iter().collect())

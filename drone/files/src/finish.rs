@@ -47,6 +47,11 @@ pub(crate) fn finish(
         catalog.inventory.sweep();
         return finish_tree(tree, &catalog.inventory, packer);
     }
+    finish_pages(catalog, packer)
+}
+
+/// Writes format 2, and moves no chunk.
+pub(crate) fn finish_pages(catalog: &mut Catalog, packer: &mut Packer) -> Result<Content> {
     let index = catalog.write_pages(|inventory, page| packer.store(inventory, hash(page), page))?;
     catalog.inventory.sweep();
     let mut slots = catalog.inventory.objects();

@@ -1,7 +1,7 @@
 //! A store of any kind: its URL, its single requests, and their counts.
 
 use crate::bucket::Bucket;
-use crate::cluster::{ClusterAccess, Controllers};
+use crate::cluster::{ClusterAccess, Controllers, FILES_PATH};
 use crate::error::{FilesError, Result};
 use crate::objects::{Folder, ObjectName, Objects};
 use crate::patience::{Patience, RequestKind};
@@ -71,7 +71,12 @@ impl Store {
 
     /// Opens `cluster://`. It does not contact the controllers.
     pub fn of_cluster(access: ClusterAccess) -> Result<Self> {
-        Ok(Self::of(CLUSTER_STORE, Arc::new(Controllers::new(access)?)))
+        Ok(Self::of(CLUSTER_STORE, Arc::new(Controllers::new(access, FILES_PATH)?)))
+    }
+
+    /// The code of one template, through the controllers. `template` must be a valid name.
+    pub fn of_code(access: ClusterAccess, template: &str) -> Result<Self> {
+        Ok(Self::of("", Arc::new(Controllers::new(access, &format!("/ctrl/templates/{template}/code"))?)))
     }
 
     /// A store with these objects. Its errors name the URL, unless that is empty.
@@ -213,7 +218,8 @@ impl KeyStore {
         }
     }
 
-    pub(crate) async fn put(&self, object: ObjectName, pieces: Vec<Bytes>) -> Result<()> {
+    /// Succeeds once the object is durable.
+    pub async fn put(&self, object: ObjectName, pieces: Vec<Bytes>) -> Result<()> {
         self.store.write(&self.folder, &object.to_string(), pieces).await
     }
 
@@ -229,12 +235,12 @@ impl KeyStore {
     }
 
     /// Reads an object, or as much of the range as it has. A missing object is [`FilesError::Damaged`].
-    pub(crate) async fn get(&self, object: ObjectName, range: Option<Range<u64>>) -> Result<Bytes> {
+    pub async fn get(&self, object: ObjectName, range: Option<Range<u64>>) -> Result<Bytes> {
         self.store.read(&self.folder, &object.to_string(), range).await
     }
 
     /// The key's objects and their sizes, in ascending order. Names that Holdfast does not write are ignored.
-    pub(crate) async fn list(&self) -> Result<Vec<(ObjectName, u64)>> {
+    pub async fn list(&self) -> Result<Vec<(ObjectName, u64)>> {
         let names = self.store.list(&self.folder).await?;
         let mut objects: Vec<_> =
             names.iter().filter_map(|(name, size)| Some((ObjectName::parse(name)?, *size))).collect();
@@ -243,7 +249,7 @@ impl KeyStore {
     }
 
     /// Returns `None` if the object is missing.
-    pub(crate) async fn size(&self, object: ObjectName) -> Result<Option<u64>> {
+    pub async fn size(&self, object: ObjectName) -> Result<Option<u64>> {
         let name = object.to_string();
         self.store.repeated(RequestKind::Read, || self.store.objects.size(&self.folder, &name)).await
     }

@@ -11,7 +11,9 @@
 
 mod acls;
 mod archives;
+mod checkouts;
 mod checkpoints;
+mod code;
 mod common;
 mod damage;
 mod directories;

@@ -7,6 +7,9 @@ use std::collections::BTreeMap;
 
 /// A save refers to at most this many objects, plus two for each pack that its chunks would fill.
 const OBJECTS_BASE_MAX: u64 = 32;
+/// An upload of code with at most this many new bytes may refer to [`DEFERRED_OBJECTS_MAX`] more.
+const SMALL_UPLOAD_BYTES: u64 = 512 << 10;
+const DEFERRED_OBJECTS_MAX: u64 = 256;
 
 #[derive(Clone, Copy)]
 struct Slot {
@@ -141,6 +144,20 @@ impl Inventory {
             }
         }
         slots.iter().any(|slot| slot.is_leaving)
+    }
+
+    /// Whether the upload of code `own` may skip [`Self::choose_leaving`], so that a small edit stays a small
+    /// upload. The next large one catches up.
+    pub fn may_defer_compaction(&self, own: SaveId) -> bool {
+        let slots = || self.slots.iter().flatten().filter(|slot| slot.references > 0);
+        let new: u64 = slots().filter(|slot| slot.object.save == own).map(|slot| slot.used).sum();
+        let used: u64 = slots().map(|slot| slot.used).sum();
+        let stored: u64 = slots().map(|slot| slot.object.size()).sum();
+        let objects_max = OBJECTS_BASE_MAX + DEFERRED_OBJECTS_MAX + 2 * used / PACK_BYTES as u64;
+        new <= SMALL_UPLOAD_BYTES
+            && (slots().count() as u64) < objects_max
+            && stored <= 3 * used + PACK_BYTES as u64
+            && !slots().any(|slot| slot.is_leaving)
     }
 
     pub fn objects(&self) -> Vec<Option<Object>> {

@@ -10,7 +10,7 @@ use crate::history::{DELETION_TEXT, deletion_marker, marked_deletion};
 use crate::objects::ObjectName;
 use crate::store::{KeyStore, Store};
 use futures::StreamExt;
-use holdfast_types::files::{Save, SaveId, SaveKind};
+use holdfast_types::files::{CODE_NAMESPACE, Save, SaveId, SaveKind};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -154,9 +154,11 @@ impl<'a> BackupRun<'a> {
     }
 
     fn notify(&self, key: &KeyStore, text: &str) {
-        let (namespace, name) = key.names();
-        let separator = if namespace.is_empty() { "" } else { "/" };
-        self.report.lock().notices.push(format!("{namespace}{separator}{name}: {text}"));
+        self.report.lock().notices.push(match key.names() {
+            ("", name) => format!("{name}: {text}"),
+            (CODE_NAMESPACE, name) => format!("the code of template {name}: {text}"),
+            (namespace, name) => format!("{namespace}/{name}: {text}"),
+        });
     }
 
     /// Makes the generation, with the backup of the controllers that has this number. Keys that were not copied stay as they were.

@@ -1,0 +1,82 @@
+//! Which paths of a directory belong to its code. This module does no IO.
+
+use ignore::Match;
+use ignore::gitignore::{Gitignore, GitignoreBuilder};
+use std::path::{Component, Path, PathBuf};
+
+pub(super) const IGNORE_FILE: &str = ".holdfastignore";
+const LEFT_OUT_BY_DEFAULT: [&str; 2] = [".git", ".env"];
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Inclusion {
+    Included,
+    Ignored,
+    LeftOutByDefault,
+}
+
+/// The patterns of one `.holdfastignore`.
+pub(super) struct IgnoreFile {
+    /// Relative to the code's root, like all paths here.
+    dir: PathBuf,
+    patterns: Gitignore,
+}
+
+impl IgnoreFile {
+    pub fn parse(dir: &Path, text: &str) -> Result<Self, String> {
+        let mut builder = GitignoreBuilder::new(".");
+        for (number, line) in (1..).zip(text.replace("\r\n", "\n").split(['\n', '\r'])) {
+            // The library would read `[[:digit:]]` as a set of those letters.
+            if line.contains("[:") && line.contains(":]") && !line.starts_with('#') {
+                return Err(format!("line {number}: write a range such as [0-9] in place of a named class"));
+            }
+            builder
+                .add_line(None, &escape_braces(line))
+                .map_err(|error| format!("line {number}: {error}"))?;
+        }
+        Ok(Self { dir: dir.to_owned(), patterns: builder.build().map_err(|error| error.to_string())? })
+    }
+}
+
+/// To git braces are ordinary characters, while the library expands `{a,b}`.
+fn escape_braces(line: &str) -> String {
+    let mut escaped = String::new();
+    let mut follows_backslash = false;
+    for character in line.chars() {
+        if matches!(character, '{' | '}') && !follows_backslash {
+            escaped.push('\\');
+        }
+        follows_backslash = character == '\\' && !follows_backslash;
+        escaped.push(character);
+    }
+    escaped
+}
+
+/// `files` are those of the directories above `path`, the outermost first.
+pub(super) fn inclusion(files: &[IgnoreFile], path: &Path, is_directory: bool) -> Inclusion {
+    let decisive = files
+        .iter()
+        .rev()
+        .map(|file| file.patterns.matched(path.strip_prefix(&file.dir).unwrap_or(path), is_directory))
+        .find(|matched| !matched.is_none());
+    match (decisive, LEFT_OUT_BY_DEFAULT.into_iter().find(|name| path.ends_with(name))) {
+        (Some(Match::Ignore(_)), _) => Inclusion::Ignored,
+        (_, None) => Inclusion::Included,
+        // A broad exception such as `!app/**` must not upload a secret.
+        (Some(Match::Whitelist(pattern)), Some(name)) if Path::new(pattern.actual()).ends_with(name) => {
+            Inclusion::Included
+        }
+        (_, Some(_)) => Inclusion::LeftOutByDefault,
+    }
+}
+
+/// Whether a symbolic link at `path` points outside the code, going by its text alone.
+pub(super) fn points_outside(path: &Path, target: &Path) -> bool {
+    let depth = path.components().count().saturating_sub(1);
+    let step = |depth: usize, component: Component<'_>| match component {
+        Component::Normal(_) => Some(depth + 1),
+        Component::CurDir => Some(depth),
+        Component::ParentDir => depth.checked_sub(1),
+        Component::RootDir | Component::Prefix(_) => None,
+    };
+    target.components().try_fold(depth, step).is_none()
+}
