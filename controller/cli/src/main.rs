@@ -107,7 +107,7 @@ async fn run(cli: Cli) -> Result<ExitCode, CliError> {
         Command::Hosts(command) => hosts::run(&client()?, command, &out).await,
         Command::Keys(KeysCommand::Exec(args)) => return keys::exec::run(&client()?, args, &out).await,
         Command::Keys(command) => keys::run(&client()?, command, &out).await,
-        Command::Templates(command) => templates::run(&client()?, command, &out).await,
+        Command::Templates(command) => templates::run(&client()?, &access, command, &out).await,
         Command::Files(command) => files::run(client, &access, command, &out).await.map_err(files::plain),
         Command::Run(args) => return run::run(&client()?, args, &out).await,
         Command::Lock(command) => return lock::run(&client()?, command, &out).await,

@@ -156,7 +156,7 @@ impl Client {
         Err(ClientError::Refused(ApiError { id: String::new(), kind, message }, kind.http_status()))
     }
 
-    async fn ask_store<T: DeserializeOwned>(&self, call: Call) -> Result<T, ClientError> {
+    pub(crate) async fn ask_store<T: DeserializeOwned>(&self, call: Call) -> Result<T, ClientError> {
         self.run(&Call { attempt_ms: call.attempt_ms.max(STORE_ATTEMPT_MS_MIN), ..call }).await?.json()
     }
 

@@ -61,7 +61,9 @@
 
 mod background;
 mod backups;
+mod certificates;
 mod client;
+mod code;
 mod error;
 mod exec;
 mod files;

@@ -1,6 +1,7 @@
 //! Times and texts for people.
 
 use holdfast_api::KeyConfig;
+use holdfast_api::code::CODE_NAMESPACE;
 use holdfast_api::http::BackendInfo;
 use nix::sys::signal::Signal;
 use serde::Serialize;
@@ -44,10 +45,11 @@ pub(crate) fn clean(text: &str) -> String {
     holdfast_logging::clean(text).into_owned()
 }
 
-/// A key in one word: `name`, or `namespace/name`.
+/// A key in one word: `name`, or `namespace/name`. The reserved key of a template's code is described.
 pub(crate) fn key(namespace: &str, name: &str) -> String {
     match namespace {
         "" => clean(name),
+        CODE_NAMESPACE => format!("the code of template {}", clean(name)),
         _ => format!("{}/{}", clean(namespace), clean(name)),
     }
 }
@@ -73,6 +75,16 @@ pub(crate) fn yes_no(truth: bool) -> String {
 /// `1 key`, `2 keys`.
 pub(crate) fn count(number: u64, one: &str) -> String {
     format!("{number} {one}{}", if number == 1 { "" } else { "s" })
+}
+
+/// `a, b, c, d, e and 2 more`.
+pub(crate) fn first_few(names: &[String]) -> String {
+    const NAMED_MAX: usize = 5;
+    let first = names[..names.len().min(NAMED_MAX)].join(", ");
+    match names.len().saturating_sub(NAMED_MAX) {
+        0 => first,
+        more => format!("{first} and {more} more"),
+    }
 }
 
 /// A word, quoted for a POSIX shell if it needs it.

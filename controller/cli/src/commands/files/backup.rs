@@ -14,6 +14,7 @@ use crate::commands::snapshot;
 use crate::common::format::{clean, count, duration};
 use crate::common::stores::open_external;
 use crate::common::{CliError, Out, progress};
+use holdfast_api::code::is_code_key;
 use holdfast_api::files::{FilesInfo, Save};
 use holdfast_api::time::WallTime;
 use holdfast_client::Client;
@@ -115,7 +116,7 @@ async fn back_up(
     let also = if args.with_controllers { " and the controllers" } else { "" };
     let mut text = format!(
         "backed up {}{also} to {url}; copied {} of {}",
-        count(keys.len() as u64, "key"),
+        source::counted(&keys),
         HumanBytes(bytes),
         count(changed.len() as u64, "changed key")
     );
@@ -166,9 +167,8 @@ async fn copy_keys(
     let records: HashMap<_, _> = records.iter().map(|it| ((&it.namespace, &it.name), it)).collect();
     let copy = async |key: &SourceKey| {
         let Some(save) = source.last_save(key).await? else { return Ok(None) };
-        let named =
-            records.get(&(&key.namespace, &key.name)).into_iter().flat_map(|it| named_saves(&it.checkpoints));
-        let checkpoints: BTreeMap<String, Save> = named.map(|(name, save)| (name.clone(), *save)).collect();
+        let record = records.get(&(&key.namespace, &key.name));
+        let checkpoints = record.map(|record| checkpoints_to_copy(record)).unwrap_or_default();
         let files = key.files_in(target);
         source.with_latest(key, save, |save| run.copy(&files, save, &checkpoints)).await
     };
@@ -178,6 +178,14 @@ async fn copy_keys(
     })
     .await;
     copied.into_iter().filter_map(|(_, bytes)| bytes).collect()
+}
+
+fn checkpoints_to_copy(record: &FilesInfo) -> BTreeMap<String, Save> {
+    // The code of a template's earlier versions is pinned without names, and a rollback needs it.
+    if is_code_key(&record.namespace, &record.name) {
+        return record.checkpoints.clone();
+    }
+    named_saves(&record.checkpoints).map(|(name, save)| (name.clone(), *save)).collect()
 }
 
 fn check_report(report: &BackupReport, target: &Store) -> Result<(), CliError> {

@@ -2,13 +2,14 @@
 
 use super::store::{self, Access};
 use crate::common::CliError;
-use crate::common::format::clean;
+use crate::common::format::{clean, count};
 use futures::TryStreamExt;
+use holdfast_api::code::is_code_key;
 use holdfast_api::files::{FilesInfo, FilesStoreInfo, Save, SaveId};
 use holdfast_api::files_copies::KeyHead;
 use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_api::limits::LIST_LIMIT_MAX;
-use holdfast_client::{Client, KeyFilter};
+use holdfast_client::Client;
 use holdfast_files::{Completed, FilesError, KeyStore, Source, Store};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,6 +51,13 @@ impl SourceKey {
     }
 }
 
+/// `2 keys`, or `2 keys and the code of 1 template`.
+pub(super) fn counted(keys: &[SourceKey]) -> String {
+    let templates = keys.iter().filter(|key| is_code_key(&key.namespace, &key.name)).count() as u64;
+    let others = count(keys.len() as u64 - templates, "key");
+    if templates == 0 { others } else { format!("{others} and the code of {}", count(templates, "template")) }
+}
+
 /// A store that this cluster owns.
 pub(super) struct SourceStore<'a> {
     client: &'a Client,
@@ -87,8 +95,7 @@ impl<'a> SourceStore<'a> {
 
     /// The records of the keys in all stores.
     pub(super) async fn records(&self) -> Result<Vec<FilesInfo>, CliError> {
-        let filter = KeyFilter { page_rows: Some(LIST_LIMIT_MAX), ..KeyFilter::default() };
-        Ok(self.client.list_files(filter).try_collect::<Vec<_>>().await?)
+        Ok(self.client.list_files_and_code().await?)
     }
 
     /// Its keys, also those without a record. What it still has of a key whose record is in another store does not count.

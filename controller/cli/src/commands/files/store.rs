@@ -91,7 +91,7 @@ pub(super) async fn history(store: &Store, of: &KeyArgs, out: &Out) -> Result<Ve
 }
 
 /// Shows `done_bytes` in a bar until `work` is done.
-pub(super) async fn with_bar<T>(
+pub(crate) async fn with_bar<T>(
     doing: &str,
     total: Option<u64>,
     done_bytes: impl Fn() -> u64,

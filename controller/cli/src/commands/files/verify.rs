@@ -1,7 +1,7 @@
 //! `holdfast files verify`: reads all of a backup, or has each controller read all of its copy.
 
 use super::copying::each_key_doing;
-use super::source::SourceKey;
+use super::source::{SourceKey, counted};
 use crate::common::format::{clean, count};
 use crate::common::stores::open_external;
 use crate::common::{CliError, Out, progress};
@@ -44,7 +44,7 @@ pub(super) async fn backup(url: &str, out: &Out) -> Result<(), CliError> {
         return Err(CliError::Failed(format!("{url} is empty; run `holdfast files backup {url}`")));
     }
     let bytes = store.stats().downloaded_bytes;
-    let text = format!("{url} is whole: read {} of {}", HumanBytes(bytes), count(keys.len() as u64, "key"));
+    let text = format!("{url} is whole: read {} of {}", HumanBytes(bytes), counted(&keys));
     out.result(&json!({ "target": url, "keys": keys.len(), "read_bytes": bytes }), &text)
 }
 

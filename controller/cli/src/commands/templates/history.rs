@@ -3,6 +3,7 @@
 use crate::common::format::{clean, word};
 use crate::common::{Cell, CliError, Clock, Out, table};
 use holdfast_api::template_versions::{TemplateVersionInfo, TemplateVersionState};
+use holdfast_api::templates::TemplateConfig;
 use holdfast_client::Client;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -14,10 +15,12 @@ pub(crate) async fn list(client: &Client, name: &str, out: &Out) -> Result<(), C
         let trial = history.trial.as_ref().filter(|trial| trial.version == stored.version);
         let state =
             if stored.version == history.current { "current".to_owned() } else { word(&stored.state) };
+        let code = TemplateConfig::of_shown(&stored.spawn_config).code;
         vec![
             Cell::Right("VERSION", stored.version.to_string()),
             Cell::Left("STATE", state),
             Cell::Maybe("STORED", stored.stored_at_ms.map(|at_ms| clock.time(at_ms)).unwrap_or_default()),
+            Cell::Maybe("CODE", code.map(|id| id.to_string()).unwrap_or_default()),
             Cell::Maybe(
                 "BACKEND",
                 trial.map_or(&stored.backend, |trial| &trial.backend).clone().unwrap_or_default(),

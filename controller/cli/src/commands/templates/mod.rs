@@ -1,14 +1,18 @@
 //! `holdfast templates`.
 
+mod code;
 mod deploy;
 mod file;
 mod history;
+mod prefetch;
 mod roll;
 
+use crate::commands::files::store::Access;
 use crate::common::format::{count, or_dash};
 use crate::common::listing::{self, Limit};
 use crate::common::{Cell, CliError, Out};
 use clap::Subcommand;
+use code::CodeArgs;
 use deploy::{DeployArgs, RollbackArgs};
 use file::{read, warn};
 use holdfast_api::templates::{TemplateConfig, TemplateInfo};
@@ -27,6 +31,8 @@ pub(crate) enum TemplatesCommand {
         name: String,
         /// JSON file with a spawn_config, which may also have key_domain, allowed_origins and namespaces; - for standard input
         file: PathBuf,
+        #[command(flatten)]
+        code: CodeArgs,
     },
     /// Try a new version on one key, then restart every running backend with it; goes back if it fails
     Deploy(DeployArgs),
@@ -66,10 +72,17 @@ pub(crate) enum TemplatesCommand {
     Roll(RollArgs),
 }
 
-pub(crate) async fn run(client: &Client, command: TemplatesCommand, out: &Out) -> Result<(), CliError> {
+pub(crate) async fn run(
+    client: &Client,
+    access: Access<'_>,
+    command: TemplatesCommand,
+    out: &Out,
+) -> Result<(), CliError> {
     match command {
-        TemplatesCommand::Put { name, file } => {
-            let stored = client.store_template(&name, &read(&file)?).await?;
+        TemplatesCommand::Put { name, file, code } => {
+            let mut config = read(&file)?;
+            code.upload_into(&mut config, client, access, &name, out).await?;
+            let stored = client.store_template(&name, &config).await?;
             warn(&stored.warnings, out);
             let mut text = format!("{name} is stored as version {}", stored.template.version);
             if let Some(kept @ 1..) = stored.template.kept_keys {
@@ -78,7 +91,7 @@ pub(crate) async fn run(client: &Client, command: TemplatesCommand, out: &Out) -
             }
             out.result(&stored, &text)
         }
-        TemplatesCommand::Deploy(args) => deploy::run(client, args, out).await,
+        TemplatesCommand::Deploy(args) => deploy::run(client, access, args, out).await,
         TemplatesCommand::History { name } => history::list(client, &name, out).await,
         TemplatesCommand::Diff { name, from, to } => history::diff(client, &name, from, to, out).await,
         TemplatesCommand::Rollback(args) => deploy::roll_back(client, args, out).await,

@@ -3,6 +3,7 @@
 //!
 //! What is left to restart follows from the cluster's state alone, so the command can be interrupted and run again.
 
+use super::prefetch;
 use crate::commands::keys::kept::state;
 use crate::common::format::{cause, count, named};
 use crate::common::{CliError, Out, cluster_now};
@@ -60,6 +61,9 @@ pub(crate) async fn run(client: &Client, args: RollArgs, out: &Out) -> Result<()
         }
         history => Some(history?),
     };
+    if let Some(history) = &history {
+        prefetch::run(client, &name, history.spawn_config(history.current), timeout_ms, out).await?;
+    }
     let live =
         history.as_ref().and_then(|it| TemplateConfig::of_shown(it.spawn_config(it.current)).spawn.live);
     let settle_ms = settle_ms.unwrap_or(watch_ms(live.as_ref()));

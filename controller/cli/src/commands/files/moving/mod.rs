@@ -10,7 +10,7 @@ use super::args::MoveArgs;
 use super::copying::{Failures, copy_claims, each_key};
 use super::source::{self, SourceKey, SourceStore, verified};
 use super::store::{self, Access};
-use crate::common::format::{clean, count, key, word};
+use crate::common::format::{clean, count, first_few, key, word};
 use crate::common::stores::refuse_copy;
 use crate::common::{CliError, Out, confirm, interrupt, progress};
 use futures::{StreamExt, TryStreamExt};
@@ -31,8 +31,6 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
-/// Most keys, and most drones, that a message names.
-const NAMED_MAX: usize = 5;
 /// The format level at which a key can move with unsaved changes, and all controllers know of former stores.
 const UNSAVED_MOVES_LEVEL: u32 = 5;
 /// How long the keys may take to stop, after the last one that did.
@@ -462,14 +460,6 @@ fn obstacles(busy: &[&FilesInfo], drones: &[DroneInfo]) -> String {
         .iter()
         .filter(|(_, names)| !names.is_empty())
         .fold(String::new(), |text, (what, names)| format!("{text}\n- {what}: {}", first_few(names)))
-}
-
-fn first_few(names: &[String]) -> String {
-    let first = names[..names.len().min(NAMED_MAX)].join(", ");
-    match names.len().saturating_sub(NAMED_MAX) {
-        0 => first,
-        more => format!("{first} and {more} more"),
-    }
 }
 
 fn next_steps(from: &str, to: &str) -> String {

@@ -3,9 +3,10 @@
 use super::{is_complete, records};
 use crate::common::format::{clean, key};
 use crate::common::{CliError, Out};
-use holdfast_api::files::FilesRequest;
+use holdfast_api::code::is_code_key;
+use holdfast_api::files::{FilesInfo, FilesRequest};
 use holdfast_client::Client;
-use holdfast_files::Store;
+use holdfast_files::{KeyStore, Store};
 
 /// Removes those names, so that no history offers them and no backup looks for them.
 pub(crate) async fn forget_lost(client: &Client, store: &Store, out: &Out) -> Result<(), CliError> {
@@ -13,6 +14,10 @@ pub(crate) async fn forget_lost(client: &Client, store: &Store, out: &Out) -> Re
     records.retain(|record| record.store == store.url() && !record.checkpoints.is_empty());
     for record in records {
         let files = store.key(&record.namespace, &record.name);
+        if is_code_key(&record.namespace, &record.name) {
+            report_lost_code(&record, &files, out).await?;
+            continue;
+        }
         // The store may only look empty, as one that is not mounted does.
         if record.head.is_some() && files.largest_id().await?.is_none() {
             continue;
@@ -27,6 +32,21 @@ pub(crate) async fn forget_lost(client: &Client, store: &Store, out: &Out) -> Re
                 let key = key(&record.namespace, &record.name);
                 out.note(&format!("{key} has lost its checkpoint {}", clean(name)));
             }
+        }
+    }
+    Ok(())
+}
+
+/// Its pins stay, since versions of the template still name those saves.
+async fn report_lost_code(record: &FilesInfo, files: &KeyStore, out: &Out) -> Result<(), CliError> {
+    let name = clean(&record.name);
+    for save in record.checkpoints.values() {
+        if !is_complete(files, save.id).await? {
+            out.note(&format!(
+                "warning: the store lacks the code {} of template {name}. If `holdfast templates history \
+                 {name}` shows it for the current version, deploy that again with --code",
+                save.id
+            ));
         }
     }
     Ok(())

@@ -10,12 +10,10 @@ use crate::commands::cluster::when_done;
 use crate::common::format::clean;
 use crate::common::stores::open_external;
 use crate::common::{CliError, Out, confirm};
-use futures::TryStreamExt;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::files::{FilesInfo, FilesStoreInfo, SaveId};
 use holdfast_api::files_record::CLUSTER_STORE;
-use holdfast_api::limits::LIST_LIMIT_MAX;
-use holdfast_client::{Client, KeyFilter};
+use holdfast_client::Client;
 use holdfast_files::{FilesError, KeyStore, Store};
 use std::io::IsTerminal;
 
@@ -154,8 +152,7 @@ async fn list_losses(client: &Client, has_backup: bool, out: &Out) -> Result<(),
 
 /// The records of the keys in all stores.
 pub(crate) async fn records(client: &Client) -> Result<Vec<FilesInfo>, CliError> {
-    let filter = KeyFilter { page_rows: Some(LIST_LIMIT_MAX), ..KeyFilter::default() };
-    Ok(client.list_files(filter).try_collect().await?)
+    Ok(client.list_files_and_code().await?)
 }
 
 /// Whether the store has every object of a save.

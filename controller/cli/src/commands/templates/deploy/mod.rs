@@ -6,17 +6,20 @@
 mod files;
 mod trial;
 
+use super::code::{CODE_FIELD, CodeArgs};
 use super::file::{read, warn};
+use super::prefetch;
+use crate::commands::files::store::Access;
 use crate::common::format::named;
 use crate::common::{CliError, Out};
 use crate::rollout::decisions::TemplateKey;
 use crate::rollout::{Restarter, StartTimeout};
 use files::TrialFiles;
-use holdfast_api::template_versions::{RollbackRequest, TemplateVersionState, watch_ms};
+use holdfast_api::template_versions::{RollbackRequest, TemplateHistory, TemplateVersionState, watch_ms};
 use holdfast_api::templates::TemplateConfig;
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_client::Client;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::path::PathBuf;
 
 const LEFT_RUNNING: &str = "running backends keep their version until they end";
@@ -27,6 +30,8 @@ pub(crate) struct DeployArgs {
     name: String,
     /// JSON file with a spawn_config, which may also have key_domain, allowed_origins and namespaces; - for standard input
     file: PathBuf,
+    #[command(flatten)]
+    code: CodeArgs,
     /// Try and restart even if the file is unchanged, as after a new image under the same tag
     #[arg(long)]
     force: bool,
@@ -57,11 +62,19 @@ pub(crate) struct RollbackArgs {
     timeout: StartTimeout,
 }
 
-pub(crate) async fn run(client: &Client, args: DeployArgs, out: &Out) -> Result<(), CliError> {
-    let DeployArgs { name, file, force, when_idle, try_key, namespace, timeout } = args;
-    let checked = client.check_template(&name, &read(&file)?).await?;
+pub(crate) async fn run(
+    client: &Client,
+    access: Access<'_>,
+    args: DeployArgs,
+    out: &Out,
+) -> Result<(), CliError> {
+    let DeployArgs { name, file, code, force, when_idle, try_key, namespace, timeout } = args;
+    let mut written = read(&file)?;
+    code.upload_into(&mut written, client, access, &name, out).await?;
+    let checked = client.check_template(&name, &written).await?;
     warn(&checked.warnings, out);
     let config = checked.spawn_config;
+    prefetch::run(client, &name, &config, timeout.timeout_ms, out).await?;
     let report = |version: u64, state: &str, text: &str| {
         let result = json!({ "name": name, "version": version, "state": state });
         out.result(&result, &format!("version {version} of {name} is {text}"))
@@ -89,6 +102,7 @@ pub(crate) async fn run(client: &Client, args: DeployArgs, out: &Out) -> Result<
         return spread(&restarter, Change::Unchanged).await;
     }
     let try_key = try_key.map(|name| KeyConfig { name, namespace, tag: String::new() });
+    let config = with_explicit_code(config, &history);
     let mut files = None;
     let deployed = match trial::run(&restarter, &history, config, pending, try_key, when_idle, &mut files)
         .await
@@ -117,6 +131,23 @@ pub(crate) async fn run(client: &Client, args: DeployArgs, out: &Out) -> Result<
     }
 }
 
+/// A checked template without code lacks the field, which in a request would mean to keep the current code.
+fn with_explicit_code(mut checked: Value, history: &TemplateHistory) -> Value {
+    if history.spawn_config(history.current).get(CODE_FIELD).is_some()
+        && let Some(fields) = checked.as_object_mut()
+    {
+        fields.entry(CODE_FIELD).or_insert(Value::Null);
+    }
+    checked
+}
+
+/// The version that the cluster chooses for a rollback that names none.
+fn previous_version(history: &TemplateHistory) -> Option<u64> {
+    let current = history.spawn_config(history.current);
+    let mut released = history.versions.iter().filter(|it| it.state == TemplateVersionState::Released);
+    released.find(|it| it.spawn_config != *current).map(|it| it.version)
+}
+
 /// Adds to a failure what has become of a key's files.
 async fn with_advice(restarter: &Restarter<'_>, error: CliError, files: Option<TrialFiles>) -> CliError {
     if let (CliError::Failed(text), Some(mut files)) = (&error, files)
@@ -142,6 +173,9 @@ pub(crate) async fn roll_back(client: &Client, args: RollbackArgs, out: &Out) ->
         out.note("the version on trial is withdrawn; run this again to leave the current version too");
         let restarter = Restarter::new(client, &args.name, args.timeout.timeout_ms, out);
         return spread(&restarter, Change::Unchanged).await;
+    }
+    if let Some(target) = args.to.or_else(|| previous_version(&history)) {
+        prefetch::run(client, &args.name, history.spawn_config(target), args.timeout.timeout_ms, out).await?;
     }
     // With a cause, a second rollback does not return to the version that this one leaves.
     let mut request =

@@ -1,0 +1,60 @@
+//! The code of templates. It needs format level 5.
+
+use crate::client::Client;
+use crate::error::ClientError;
+use futures::TryStreamExt;
+use holdfast_api::ApiErrorKind;
+use holdfast_api::code::{CodeCommit, CodeFetch, CodeUpload};
+use holdfast_api::files::{FilesInfo, Save};
+use holdfast_api::limits::LIST_LIMIT_MAX;
+use holdfast_api::names::check_name;
+use serde::Serialize;
+
+impl Client {
+    /// Begins an upload of code for a template with this content, which need not exist yet. An earlier upload
+    /// can then no longer be committed. `holdfast templates put --code` takes all steps of an upload.
+    pub async fn begin_code_upload(
+        &self,
+        template: &str,
+        spawn_config: &impl Serialize,
+    ) -> Result<CodeUpload, ClientError> {
+        self.ask_store(self.post(path(template, "upload")?, spawn_config)?).await
+    }
+
+    /// Commits the save that an upload has written. The template's field `code` may then have its id.
+    pub async fn commit_code(&self, template: &str, save: Save) -> Result<Save, ClientError> {
+        self.ask_store(self.post(path(template, "commit")?, &CodeCommit { save })?).await
+    }
+
+    /// Has the drones that could start this version download its code. Repeat it until none is pending.
+    pub async fn fetch_code(
+        &self,
+        template: &str,
+        spawn_config: &impl Serialize,
+    ) -> Result<CodeFetch, ClientError> {
+        self.ask_store(self.post(path(template, "fetch")?, spawn_config)?).await
+    }
+
+    /// Gets all that [`Self::list_files`] has, and the reserved keys that hold code. It works at any level.
+    pub async fn list_files_and_code(&self) -> Result<Vec<FilesInfo>, ClientError> {
+        let list = |code: Option<String>| {
+            let rows = self.listing::<FilesInfo>(
+                &["ctrl", "files"],
+                "files",
+                vec![("code", code)],
+                Some(LIST_LIMIT_MAX),
+            );
+            rows.try_collect::<Vec<FilesInfo>>()
+        };
+        match list(Some("true".to_owned())).await {
+            // A controller of version 0.5 refuses the parameter, and its cluster cannot have code.
+            Err(error) if error.kind() == Some(ApiErrorKind::InvalidRequest) => list(None).await,
+            listed => listed,
+        }
+    }
+}
+
+fn path<'a>(template: &'a str, step: &'a str) -> Result<[&'a str; 5], ClientError> {
+    check_name("template", template)?;
+    Ok(["ctrl", "templates", template, "code", step])
+}
