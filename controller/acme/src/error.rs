@@ -1,0 +1,68 @@
+//! Why an attempt failed, classified by what the caller must do next.
+
+use instant_acme::{Error, Problem};
+use std::time::Duration;
+
+const PROBLEM_PREFIX: &str = "urn:ietf:params:acme:error:";
+
+/// The texts are shown to operators. They may quote the CA, so bound them before storing them.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum AcmeError {
+    /// The name does not lead to the proxies. The CA has not been contacted.
+    #[error("{0}")]
+    Precheck(String),
+    /// This machine cannot reach the CA or its own name server. Another machine may.
+    #[error("{0}")]
+    Unreachable(String),
+    /// The CA is busy, slow or enforces a rate limit. An order that has begun can be resumed.
+    #[error("{reason}")]
+    Deferred { reason: String, retry_after: Option<Duration> },
+    /// The CA no longer accepts the account, so a new one is needed.
+    #[error("{0}")]
+    AccountGone(String),
+    /// The order has failed permanently.
+    #[error("{0}")]
+    Refused(String),
+}
+
+fn kind_of(problem: &Problem) -> &str {
+    problem.r#type.as_deref().unwrap_or("error").trim_start_matches(PROBLEM_PREFIX)
+}
+
+/// The CA's own words.
+pub(crate) fn describe(problem: &Problem) -> String {
+    let nested = problem.subproblems.iter().filter_map(|nested| nested.detail.as_deref());
+    let details: Vec<_> = problem.detail.as_deref().into_iter().chain(nested).collect();
+    format!("the CA reports {}: {}", kind_of(problem), details.join("; "))
+}
+
+impl From<Error> for AcmeError {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Api(problem) => {
+                let reason = describe(&problem);
+                match kind_of(&problem) {
+                    "accountDoesNotExist" => Self::AccountGone(reason),
+                    // The last two mean that a request of the lease's previous holder arrived first.
+                    "badNonce" | "rateLimited" | "orderNotReady" | "conflict" => {
+                        Self::Deferred { reason, retry_after: None }
+                    }
+                    _ => Self::Refused(reason),
+                }
+            }
+            Error::Timeout(next) => Self::Deferred {
+                reason: "the CA is still processing the order".to_owned(),
+                retry_after: next.map(|next| next.saturating_duration_since(std::time::Instant::now())),
+            },
+            Error::Other(other) => match other.downcast::<Self>() {
+                Ok(from_transport) => *from_transport,
+                Err(other) => Self::Refused(format!("the CA's response is invalid: {other}")),
+            },
+            // A firewall's error page looks like this.
+            Error::Json(error) => Self::Unreachable(format!(
+                "the CA's response is not ACME ({error}); check the URL of --acme-directory"
+            )),
+            other => Self::Refused(format!("the exchange with the CA failed: {other}")),
+        }
+    }
+}

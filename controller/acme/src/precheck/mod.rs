@@ -1,0 +1,173 @@
+//! Checks that a name leads to the proxies, because a failed validation counts against the CA's limits.
+//!
+//! Lookups do not go through `holdfast-resolver`, which keeps a name's last addresses after its records
+//! are gone, and takes a thread for each lookup.
+
+mod verdict;
+
+use crate::error::AcmeError;
+use crate::order::ChallengeResponse;
+use crate::transport::{read_body, root_cause};
+use futures::future::join_all;
+use hickory_resolver::TokioResolver;
+use hickory_resolver::config::{NameServerConfig, ResolverConfig};
+use hickory_resolver::net::NetError;
+use hickory_resolver::net::runtime::TokioRuntimeProvider;
+use hickory_resolver::proto::rr::{RData, RecordType};
+use holdfast_types::network::is_public;
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+use verdict::{OwnAddresses, PortProbe};
+
+/// Proxies respond to this token with the name of their cluster.
+const PROBE_TOKEN: &str = "holdfast-probe";
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+const PROBE_BYTES_MAX: usize = 1024;
+const PROBES_MAX: usize = 16;
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(4);
+/// The pause before each poll for a challenge's response. The first also gives time to those proxies that
+/// this machine cannot reach.
+const PROPAGATION_PAUSE: Duration = Duration::from_secs(1);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Where a name must lead.
+#[derive(Debug)]
+pub struct Precheck {
+    /// The host of the cluster's name, at which DNS records should point.
+    pub host: String,
+    /// The clusters that the proxies serve.
+    pub clusters: BTreeSet<String>,
+    /// The addresses of the proxies' machines.
+    pub proxies: BTreeSet<IpAddr>,
+}
+
+impl Precheck {
+    /// For a wildcard it checks the delegation of `_acme-challenge`, and otherwise port 80.
+    pub async fn run(&self, name: &str) -> Result<(), AcmeError> {
+        let resolver = fresh_resolver()
+            .map_err(|error| AcmeError::Unreachable(format!("cannot use /etc/resolv.conf: {error}")))?;
+        let checked = match name.strip_prefix("*.") {
+            Some(domain) => self.check_delegation(&resolver, domain).await,
+            None => self.check_port(&resolver, name).await,
+        };
+        checked.map_err(AcmeError::Precheck)
+    }
+
+    /// Waits while a proxy at the cluster's name is seen to lack `response`. After a timeout the order goes
+    /// on, so that one stale proxy cannot stop it.
+    pub async fn await_response(&self, name: &str, response: &ChallengeResponse) {
+        let Ok(resolver) = fresh_resolver() else { return };
+        let proxies = addresses(&resolver, &self.host).await.unwrap_or_default();
+        let deadline = Instant::now() + PROPAGATION_TIMEOUT;
+        while Instant::now() < deadline {
+            tokio::time::sleep(PROPAGATION_PAUSE).await;
+            let polls =
+                proxies.clone().into_iter().take(PROBES_MAX).map(|proxy| lacks(proxy, name, response));
+            if !join_all(polls).await.contains(&true) {
+                return;
+            }
+        }
+    }
+
+    async fn check_delegation(&self, resolver: &TokioResolver, domain: &str) -> Result<(), String> {
+        let zone = format!("_acme-challenge.{domain}.");
+        let mailbox = format!("holdfast.{domain}.");
+        let is_ours = |data: &RData| match data {
+            RData::SOA(soa) => soa.rname.to_ascii().eq_ignore_ascii_case(&mailbox),
+            _ => false,
+        };
+        let record = format!("{zone} NS {}.", self.host);
+        match resolver.lookup(zone.clone(), RecordType::SOA).await {
+            Ok(found) if found.answers().iter().any(|answer| is_ours(&answer.data)) => Ok(()),
+            Err(error) if !error.is_no_records_found() => Err(format!(
+                "cannot look up {zone} ({error}); open port 53 of the proxies for UDP and TCP, \
+                 and check the DNS record `{record}`"
+            )),
+            _ => Err(format!("the challenge is not delegated to the proxies; add the DNS record `{record}`")),
+        }
+    }
+
+    async fn check_port(&self, resolver: &TokioResolver, name: &str) -> Result<(), String> {
+        let host = self.host.as_str();
+        let found = addresses(resolver, name).await?;
+        if found.is_empty() {
+            let target = if name == host { "the proxies" } else { host };
+            return Err(format!("{name} has no address in DNS; point it at {target}"));
+        }
+        let of_host = addresses(resolver, host).await.unwrap_or_default();
+        let own = &OwnAddresses { host, of_host, of_proxies: &self.proxies };
+        let probes = found.into_iter().take(PROBES_MAX).map(|address| async move {
+            // A tenant's DNS record must not direct requests into the private network.
+            let may_probe = is_public(address) || own.contains(&address);
+            (address, if may_probe { self.probe(address, name).await } else { PortProbe::Silent })
+        });
+        own.judge(name, &join_all(probes).await.into_iter().collect())
+    }
+
+    async fn probe(&self, address: IpAddr, name: &str) -> PortProbe {
+        match fetch_challenge(address, name, PROBE_TOKEN).await {
+            Ok(body) if self.clusters.contains(&body) => PortProbe::OurProxy,
+            Ok(_) => PortProbe::OtherServer,
+            Err(error) => match root_cause(&error).downcast_ref::<io::Error>().map(io::Error::kind) {
+                Some(io::ErrorKind::ConnectionRefused) => PortProbe::Refused,
+                _ => PortProbe::Silent,
+            },
+        }
+    }
+}
+
+/// Whether a proxy responds, but not as the CA will expect.
+async fn lacks(proxy: IpAddr, name: &str, response: &ChallengeResponse) -> bool {
+    match response {
+        ChallengeResponse::Http { token, body } => {
+            fetch_challenge(proxy, name, token).await.is_ok_and(|served| served != *body)
+        }
+        ChallengeResponse::Dns { txt_value } => match fetch_txt(proxy, name.trim_start_matches("*.")).await {
+            Ok(values) => !values.contains(txt_value),
+            Err(error) => error.is_no_records_found(),
+        },
+    }
+}
+
+/// The body is empty if it is too long or cut off. It may be a stranger's, so never show it.
+async fn fetch_challenge(address: IpAddr, name: &str, token: &str) -> reqwest::Result<String> {
+    let client = reqwest::Client::builder()
+        .redirect(reqwest::redirect::Policy::none())
+        .no_proxy()
+        .user_agent("holdfast")
+        .timeout(PROBE_TIMEOUT)
+        .build()?;
+    let url = format!("http://{}/.well-known/acme-challenge/{token}", SocketAddr::new(address, 80));
+    let response = client.get(url).header(http::header::HOST, name).send().await?;
+    let body = read_body(response.into(), PROBE_BYTES_MAX).await.unwrap_or_default();
+    Ok(String::from_utf8_lossy(&body).trim().to_owned())
+}
+
+/// Queries a proxy directly, because a recursive resolver would cache a response that comes too early.
+async fn fetch_txt(proxy: IpAddr, domain: &str) -> Result<Vec<String>, NetError> {
+    let config = ResolverConfig::from_name_servers(vec![NameServerConfig::udp_and_tcp(proxy)]);
+    let mut builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
+    builder.options_mut().timeout = PROBE_TIMEOUT;
+    builder.options_mut().attempts = 0;
+    let found = builder.build()?.lookup(format!("_acme-challenge.{domain}."), RecordType::TXT).await?;
+    Ok(found.answers().iter().map(|answer| answer.data.to_string()).collect())
+}
+
+/// A new resolver has no cached responses, and sees changes of `/etc/resolv.conf`.
+fn fresh_resolver() -> Result<TokioResolver, NetError> {
+    let mut builder = TokioResolver::builder_tokio()?;
+    builder.options_mut().timeout = LOOKUP_TIMEOUT;
+    builder.options_mut().attempts = 1;
+    builder.build()
+}
+
+async fn addresses(resolver: &TokioResolver, name: &str) -> Result<BTreeSet<IpAddr>, String> {
+    // The final dot turns the search domains off.
+    match resolver.lookup_ip(format!("{name}.")).await {
+        Ok(found) => Ok(found.iter().collect()),
+        Err(error) if error.is_no_records_found() => Ok(BTreeSet::new()),
+        Err(error) => Err(format!("cannot look up {name}: {error}")),
+    }
+}
