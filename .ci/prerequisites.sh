@@ -4,7 +4,7 @@
 #
 #   .ci/prerequisites.sh          what the build needs: RocksDB is C++ and its bindings are made with libclang
 #   .ci/prerequisites.sh test     also what the tests need: wrong clocks, networks, Python, Node, Prometheus, two browsers,
-#                                 nginx, HAProxy, PostgreSQL, Redis, Podman, and the tools of ext4, XFS and Btrfs
+#                                 nginx, HAProxy, PostgreSQL, Redis, Podman, Pebble, and the tools of ext4, XFS and Btrfs
 #   .ci/prerequisites.sh demo     also what the demo and the commands of the README need: Python, curl, jq and pgrep
 #   .ci/prerequisites.sh lint     also shellcheck, ESLint, tsc, and Python's virtual environments for ruff and mypy
 #   .ci/prerequisites.sh openapi  also Python's virtual environments, into which schemathesis is installed
@@ -61,6 +61,8 @@ if [ "$mode" = test ]; then
     command -v faketime >/dev/null || missing+=(faketime)
     command -v xz >/dev/null || missing+=(xz-utils)
     command -v strace >/dev/null || missing+=(strace)
+    command -v openssl >/dev/null || missing+=(openssl)
+    command -v pebble >/dev/null || missing+=(pebble)
     command -v runsc >/dev/null || missing+=(runsc)
     command -v podman >/dev/null \
         || { missing+=(podman) && services+=(podman.socket podman.service podman-auto-update.timer podman-restart.service); }
@@ -145,6 +147,9 @@ if [ "$mode" = deploy ]; then
     command -v curl >/dev/null || missing+=(curl)
     command -v jq >/dev/null || missing+=(jq)
     command -v npm >/dev/null || missing+=(npm)
+    command -v chromium >/dev/null || missing+=(chromium)
+    command -v certutil >/dev/null || missing+=(libnss3-tools)
+    python3 -m pip --version >/dev/null 2>&1 || missing+=(python3-pip)
     command -v pgrep >/dev/null || missing+=(procps)
     command -v docker-compose >/dev/null || docker compose version >/dev/null 2>&1 || missing+=(docker-compose)
     python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)

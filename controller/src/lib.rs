@@ -30,9 +30,12 @@
 //!    reports, acknowledgements). A registration is never retried: a late copy could revive a replaced session and give a
 //!    key two backends.
 
+mod acme;
 mod addresses;
 mod alarms;
 mod app;
+mod certificates;
+mod code;
 mod connect;
 mod connected_proxies;
 mod console;

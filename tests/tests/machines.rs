@@ -1,5 +1,6 @@
 //! `holdfast init`, `join` and `leave` with `--dir`, and the programs started by the commands that they print.
 
+mod acme;
 mod certificates;
 mod checks;
 mod day_two;

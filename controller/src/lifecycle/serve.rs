@@ -151,10 +151,13 @@ pub async fn serve_on(
     let app = App::start(store.clone(), settings, stopping.clone())
         .map_err(|error| ServeError::Failed(format!("cannot start a thread: {error}")))?;
     spawn_until(&app.tasks, &stopping, crate::starts::keep_keys(app.clone()));
+    spawn_until(&app.tasks, &stopping, crate::acme::order_certificates(app.clone()));
     spawn_until(&app.tasks, &stopping, crate::health::visits::follow_reports(app.clone()));
     spawn_until(&app.tasks, &stopping, crate::files::backups::record_schedule(app.clone()));
     spawn_until(&app.tasks, &stopping, crate::wall_clock::record_offsets(app.clone()));
+    spawn_until(&app.tasks, &stopping, crate::certificates::cluster_names::follow(app.clone()));
     spawn_until(&app.tasks, &stopping, crate::files::undo::undo_trials(app.clone()));
+    spawn_until(&app.tasks, &stopping, crate::code::release::release_code(app.clone()));
     let pace = || from_fn_with_state(paces(), keep_pace);
     let router = routes::router(app.clone()).layer(from_fn(take_turns)).layer(pace());
     let public = public.map(|listener| {

@@ -1,0 +1,85 @@
+//! The cluster's one account at the CA. Proxies respond to HTTP challenges for that account alone.
+
+use super::lease::{AttemptError, propose};
+use crate::app::{App, Consistency};
+use holdfast_acme::{AcmeError, CaAccount, CaTransport};
+use holdfast_core::command::TlsCommand;
+use holdfast_core::records::{AcmeAccount, AcmeConfig};
+use std::sync::OnceLock;
+use std::time::Instant;
+use tokio::sync::Mutex;
+
+#[derive(Default)]
+pub struct Accounts {
+    transport: OnceLock<Result<CaTransport, AcmeError>>,
+    /// Held during a registration, since CAs allow an address few of them. It has the last one's failure,
+    /// so that the names in the queue do not time out one after the other.
+    registration: Mutex<Option<(Instant, AcmeError)>>,
+}
+
+impl Accounts {
+    fn transport(&self) -> Result<CaTransport, AcmeError> {
+        self.transport.get_or_init(CaTransport::new).clone()
+    }
+
+    /// Opens the stored account. Registers one first if there is none, or if its thumbprint is `gone`.
+    pub async fn open(
+        &self,
+        app: &App,
+        config: &AcmeConfig,
+        gone: Option<&str>,
+    ) -> Result<CaAccount, AttemptError> {
+        let record = self.stored_or_new(app, config, gone).await?;
+        let account = CaAccount::open(&self.transport()?, &record.credentials).await?;
+        if record.email != config.email {
+            match account.set_contact(&config.email).await {
+                Ok(()) => {
+                    let previous = Some(record.thumbprint.clone());
+                    let account = AcmeAccount { email: config.email.clone(), ..record };
+                    propose(app, TlsCommand::SetAccount { previous, account }).await?;
+                }
+                Err(error) => tracing::warn!(%error, "the CA keeps the previous contact address"),
+            }
+        }
+        Ok(account)
+    }
+
+    async fn stored_or_new(
+        &self,
+        app: &App,
+        config: &AcmeConfig,
+        gone: Option<&str>,
+    ) -> Result<AcmeAccount, AttemptError> {
+        let queued_at = Instant::now();
+        let mut last_failure = self.registration.lock().await;
+        let previous = match stored(app, config).await? {
+            Some(record) if gone != Some(record.thumbprint.as_str()) => return Ok(record),
+            record => record.map(|record| record.thumbprint),
+        };
+        if let Some((failed_at, error)) = &*last_failure
+            && *failed_at > queued_at
+        {
+            return Err(error.clone().into());
+        }
+        let (new, credentials) = CaAccount::create(&self.transport()?, &config.directory, &config.email)
+            .await
+            .inspect_err(|error| *last_failure = Some((Instant::now(), error.clone())))?;
+        let account = AcmeAccount {
+            directory: config.directory.clone(),
+            email: config.email.clone(),
+            thumbprint: new.thumbprint().to_owned(),
+            credentials,
+        };
+        // If another controller was faster, its account is the one to use.
+        propose(app, TlsCommand::SetAccount { previous, account }).await?;
+        stored(app, config).await?.ok_or(AttemptError::Superseded)
+    }
+}
+
+async fn stored(app: &App, config: &AcmeConfig) -> Result<Option<AcmeAccount>, AttemptError> {
+    let settings = app.read(Consistency::Linearizable).await?.view.tls_settings()?;
+    if settings.acme.is_none_or(|current| current.directory != config.directory) {
+        return Err(AttemptError::Superseded);
+    }
+    Ok(settings.account)
+}

@@ -1,0 +1,169 @@
+//! The work under one lease: a poll of the renewal window, a new order, or the rest of a stored one.
+
+use super::accounts::Accounts;
+use super::lease::{AttemptError, NameLease};
+use crate::app::{App, Consistency};
+use holdfast_acme::{
+    AcmeError, CaAccount, CaOrder, ChallengeResponse, Precheck, RenewalAdvice, RenewalPlan, new_key,
+};
+use holdfast_core::command::OrderStep;
+use holdfast_core::records::{
+    AcmeConfig, AddressesRecord, FailureKind, IssuedCertificate, PendingOrder, Validity,
+};
+use holdfast_types::SecretText;
+use holdfast_types::backend::message;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+/// Returns the step that ends the lease.
+pub async fn run(lease: &NameLease, accounts: &Accounts) -> Result<OrderStep, AttemptError> {
+    let attempt = OrderAttempt::read(lease, accounts).await?;
+    if let Some(plan) = attempt.later_renewal().await {
+        return Ok(OrderStep::Checked { renew_at_ms: plan.renew_at_ms, next_check_ms: plan.check_at_ms });
+    }
+    match attempt.obtain().await {
+        Err(AttemptError::Acme(error)) => Ok(attempt.failed(&error)),
+        other => other,
+    }
+}
+
+struct OrderAttempt<'a> {
+    lease: &'a NameLease,
+    accounts: &'a Accounts,
+    config: AcmeConfig,
+    /// The certificate in use with its PEM, unless it is from another CA.
+    current: Option<(IssuedCertificate, SecretText)>,
+    pending: Option<PendingOrder>,
+    last_reason: Option<String>,
+    precheck: Precheck,
+    began: Instant,
+    /// The leader's wall clock at `began`. This machine's may be wrong.
+    began_ms: u64,
+}
+
+impl<'a> OrderAttempt<'a> {
+    async fn read(lease: &'a NameLease, accounts: &'a Accounts) -> Result<Self, AttemptError> {
+        let point = lease.app.read(Consistency::Linearizable).await?;
+        let config = point.view.tls_settings()?.acme.ok_or(AttemptError::Superseded)?;
+        let record = point.view.tls_name(&lease.name)?.ok_or(AttemptError::Superseded)?;
+        let pem = point.view.tls_pems(&record)?.issued;
+        Ok(Self {
+            lease,
+            accounts,
+            current: record.issued.filter(|issued| issued.directory == config.directory).zip(pem),
+            pending: record.progress.order,
+            last_reason: record.progress.failure.map(|failure| failure.reason),
+            precheck: precheck(&lease.app, &point.view.addresses(point.now_ms)?),
+            config,
+            began: Instant::now(),
+            began_ms: point.view.tls_time_ms(point.now_ms)?,
+        })
+    }
+
+    fn ms_after(&self, delay: Duration) -> u64 {
+        let since_ms = u64::try_from((self.began.elapsed() + delay).as_millis()).unwrap_or(u64::MAX);
+        self.began_ms.saturating_add(since_ms)
+    }
+
+    /// Polls the renewal window. Returns `None` if a certificate is needed now.
+    async fn later_renewal(&self) -> Option<RenewalPlan> {
+        let (issued, pem) = self.current.as_ref()?;
+        if self.pending.is_some() || issued.renew_at_ms <= self.began_ms {
+            return None;
+        }
+        let advice = match self.accounts.open(&self.lease.app, &self.config, None).await {
+            Ok(account) => account.renewal_advice(pem.expose()).await,
+            Err(_) => RenewalAdvice::Unavailable,
+        };
+        let validity_ms = issued.validity.not_before_ms..issued.validity.not_after_ms;
+        // A window that has begun is stored like any other, so that it is remembered if the order fails.
+        Some(RenewalPlan::revised(validity_ms, issued.renew_at_ms, &advice, self.ms_after(Duration::ZERO)))
+    }
+
+    async fn obtain(&self) -> Result<OrderStep, AttemptError> {
+        let app = &self.lease.app;
+        self.precheck.run(&self.lease.name).await?;
+        let account = self.accounts.open(app, &self.config, None).await?;
+        match self.order(&account).await {
+            Err(AttemptError::Acme(AcmeError::AccountGone(reason))) => {
+                tracing::warn!(reason, "registering a new account at the CA");
+                self.order(&self.accounts.open(app, &self.config, Some(account.thumbprint())).await?).await
+            }
+            other => other,
+        }
+    }
+
+    async fn order(&self, account: &CaAccount) -> Result<OrderStep, AttemptError> {
+        let name = self.lease.name.as_str();
+        let (mut order, key) = self.resume_or_place(account).await?;
+        let challenge = order.challenge().await?;
+        let txt_value = match &challenge {
+            Some(ChallengeResponse::Dns { txt_value }) => Some(txt_value.clone()),
+            Some(ChallengeResponse::Http { .. }) | None => None,
+        };
+        // The key must be committed before the CA can issue a certificate for it.
+        let pending = PendingOrder { url: order.url().to_owned(), key: key.clone(), txt_value };
+        self.lease.step(OrderStep::Store(pending)).await?;
+        if let Some(response) = &challenge {
+            self.precheck.await_response(name, response).await;
+        }
+        let bundle = order.complete(&key).await?;
+        tracing::info!(name, issuer = bundle.issuer.as_str(), "obtained a certificate");
+        let now_ms = self.ms_after(Duration::ZERO);
+        let chain = bundle.chain_pem();
+        let advice = account.renewal_advice(&chain).await;
+        let plan = RenewalPlan::first(bundle.not_before_ms..bundle.not_after_ms, &advice, now_ms);
+        Ok(OrderStep::Issued {
+            chain,
+            validity: Validity { not_before_ms: bundle.not_before_ms, not_after_ms: bundle.not_after_ms },
+            renew_at_ms: plan.renew_at_ms,
+            next_check_ms: plan.check_at_ms,
+        })
+    }
+
+    async fn resume_or_place(&self, account: &CaAccount) -> Result<(CaOrder, SecretText), AttemptError> {
+        let name = self.lease.name.as_str();
+        if let Some(pending) = &self.pending
+            && let Some(order) = account.resume(name, &pending.url).await?
+        {
+            tracing::info!(name, "resuming the order of a certificate");
+            return Ok((order, pending.key.clone()));
+        }
+        self.lease.step(OrderStep::Begin).await?;
+        tracing::info!(name, "ordering a certificate");
+        let replaced = self.current.as_ref().map(|(_, pem)| pem.expose());
+        Ok((account.place(name, replaced).await?, new_key()?))
+    }
+
+    fn failed(&self, error: &AcmeError) -> OrderStep {
+        let (kind, retry_after) = match error {
+            AcmeError::Precheck(_) => (FailureKind::Precheck, None),
+            AcmeError::Unreachable(_) => (FailureKind::Unreachable, None),
+            AcmeError::Deferred { retry_after, .. } => (FailureKind::Unreachable, *retry_after),
+            AcmeError::AccountGone(_) | AcmeError::Refused(_) => (FailureKind::Refused, None),
+        };
+        let reason = message(&error.to_string());
+        if self.last_reason.as_ref() != Some(&reason) {
+            tracing::warn!(
+                name = self.lease.name.as_str(),
+                reason = reason.as_str(),
+                "cannot obtain a certificate"
+            );
+        }
+        OrderStep::Failed { kind, reason, not_before_ms: retry_after.map(|delay| self.ms_after(delay)) }
+    }
+}
+
+fn precheck(app: &App, addresses: &AddressesRecord) -> Precheck {
+    let proxies = addresses.proxies.keys();
+    let default = app.settings.default_cluster.clone();
+    let clusters: BTreeSet<_> =
+        proxies.clone().map(|proxy| proxy.cluster.clone()).chain(default.clone()).collect();
+    let cluster = default.or_else(|| clusters.first().cloned()).unwrap_or_default();
+    let public = app.names.borrow().public_host(cluster);
+    Precheck {
+        host: public.split(':').next().unwrap_or_default().to_owned(),
+        clusters,
+        proxies: proxies.flat_map(|proxy| proxy.machine.iter().copied()).collect(),
+    }
+}

@@ -1,0 +1,65 @@
+//! The lease of one certificate's name. The state machine refuses the steps of an earlier holder.
+
+use crate::app::App;
+use crate::error::Failure;
+use holdfast_acme::AcmeError;
+use holdfast_core::command::{Command, OrderStep, TlsCommand};
+use holdfast_core::kv::StateError;
+use holdfast_core::limits::ORDER_LEASE_MS;
+use holdfast_core::outcome::Outcome;
+use std::time::Duration;
+
+const EXTEND_INTERVAL: Duration = Duration::from_millis(ORDER_LEASE_MS / 3);
+
+#[derive(Debug, thiserror::Error)]
+pub enum AttemptError {
+    /// Only this is recorded as the name's failure.
+    #[error(transparent)]
+    Acme(#[from] AcmeError),
+    #[error("another controller has the lease, a limit is reached, or the settings have changed")]
+    Superseded,
+    #[error(transparent)]
+    Cluster(#[from] Failure),
+    #[error(transparent)]
+    State(#[from] StateError),
+}
+
+/// Returns whether the command was accepted.
+pub async fn propose(app: &App, command: TlsCommand) -> Result<bool, Failure> {
+    match app.proposals.proposer.propose_until_known(&Command::Tls(Box::new(command))).await?.outcome {
+        Outcome::Refused(refusal) => Err(refusal.into()),
+        outcome => Ok(matches!(outcome, Outcome::Updated(true))),
+    }
+}
+
+pub struct NameLease {
+    pub app: App,
+    pub name: String,
+    id: u64,
+}
+
+impl NameLease {
+    pub async fn acquire(app: &App, name: &str) -> Result<Self, AttemptError> {
+        let id = rand::random();
+        if !propose(app, TlsCommand::Lease { name: name.to_owned(), controller: app.store.id(), id }).await? {
+            return Err(AttemptError::Superseded);
+        }
+        Ok(Self { app: app.clone(), name: name.to_owned(), id })
+    }
+
+    /// Returns once the step is committed.
+    pub async fn step(&self, step: OrderStep) -> Result<(), AttemptError> {
+        let command = TlsCommand::Step { name: self.name.clone(), lease: self.id, step };
+        if propose(&self.app, command).await? { Ok(()) } else { Err(AttemptError::Superseded) }
+    }
+
+    /// Extends the lease until it is lost.
+    pub async fn keep(&self) -> AttemptError {
+        loop {
+            tokio::time::sleep(EXTEND_INTERVAL).await;
+            if let Err(lost) = self.step(OrderStep::Extend).await {
+                return lost;
+            }
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! Orders the certificates that are due. Every controller runs this task, and a name's lease decides which
+//! of them acts. Back-off and limits are rules of the state machine, so nothing here outlives an attempt.
+
+mod accounts;
+mod attempt;
+mod lease;
+
+use crate::app::App;
+use accounts::Accounts;
+use holdfast_types::backoff::jittered;
+use lease::NameLease;
+use std::collections::HashMap;
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::JoinSet;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Names that one controller works on at once. Most of that time is spent waiting for DNS or for the CA.
+const ATTEMPTS_MAX: usize = 32;
+
+pub async fn order_certificates(app: App) {
+    let accounts = Arc::new(Accounts::default());
+    let mut attempts = JoinSet::new();
+    let mut running = HashMap::<String, tokio::task::AbortHandle>::new();
+    loop {
+        // With fixed phases, two controllers that cannot reach the CA could always come before the third.
+        tokio::time::sleep(jittered(POLL_INTERVAL, rand::random())).await;
+        while attempts.try_join_next().is_some() {}
+        running.retain(|_, attempt| !attempt.is_finished());
+        let due = due_names(app.clone(), ATTEMPTS_MAX - running.len()).await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot read which certificates are due");
+            Vec::new()
+        });
+        for name in due {
+            let start = |name: &String| attempts.spawn(work_on(app.clone(), accounts.clone(), name.clone()));
+            running.entry(name).or_insert_with_key(start);
+        }
+    }
+}
+
+async fn due_names(app: App, limit: usize) -> Result<Vec<String>, Box<dyn Error + Send + Sync>> {
+    let mut point = app.store.local();
+    if point.view.tls_settings()?.acme.is_some() {
+        // A follower's own cluster time stands still in an idle cluster, so it would never take over from a
+        // leader that cannot reach the CA. This also keeps a replica that is behind from taking leases.
+        point = app.read_when_possible().await?;
+    }
+    // When ordering is turned on, all hosts are due at once.
+    let scan =
+        tokio::task::spawn_blocking(move || point.view.due_tls_names(point.now_ms, app.store.id(), limit));
+    Ok(scan.await??)
+}
+
+async fn work_on(app: App, accounts: Arc<Accounts>, name: String) {
+    let worked = async {
+        let lease = NameLease::acquire(&app, &name).await?;
+        let result = tokio::select! {
+            result = attempt::run(&lease, &accounts) => result?,
+            lost = lease.keep() => return Err(lost),
+        };
+        lease.step(result).await
+    };
+    if let Err(error) = worked.await {
+        tracing::debug!(name, %error, "left a certificate to the next holder of its lease");
+    }
+}
