@@ -175,6 +175,12 @@ export class Client {
   hosts(options?: ListOptions & { namespace?: string }): AsyncGenerator<KeyHost, void>;
   /** Removes a host name. Returns whether it existed. */
   removeHost(host: string, options?: Cancellable): Promise<boolean>;
+  /** Yields the certificates that the cluster has or is ordering. */
+  certificates(options?: ListOptions): AsyncGenerator<Certificate, void>;
+  /** Installs a private key and its chain on all proxies. Returns one entry for each of its names. */
+  installCertificate(pem: string, options?: Cancellable): Promise<Certificate[]>;
+  /** Stops serving an installed certificate for one of its names. Returns whether there was one. */
+  removeCertificate(name: string, options?: Cancellable): Promise<boolean>;
 
   /**
    * Runs a command in a key's backend, and returns its exit code and all its output once the key's files are saved. With `template`,
@@ -425,6 +431,8 @@ export type TemplateConfig = SpawnConfig & {
   namespaces?: string[];
   /** The variables that a backend gets from its key's own, in place of those in `env`. Needs format level 4. */
   key_env?: string[];
+  /** The id of code from `holdfast templates put --code`. Absent keeps the current code; `null` removes it. */
+  code?: string | null;
   /** Whether `connect` tokens may add and remove host names for its keys. Needs format level 4. */
   hosts?: boolean;
   /** Whether `connect` tokens may save, name, restore and copy the files of its keys. Needs `files`, and format level 4. */
@@ -496,6 +504,21 @@ export interface KeyHost extends Key {
   host: string;
   template: string;
   public: boolean;
+  /** Absent if the cluster neither has nor orders one that covers it. */
+  certificate?: Certificate;
+}
+
+/** The certificate of a host name or a wildcard. Times are milliseconds since 1970. */
+export interface Certificate {
+  name: string;
+  source: "acme" | "own";
+  /** While it is `failing` and has `expires_at`, an earlier certificate is still served. */
+  state: "pending" | "valid" | "failing" | "expired";
+  valid_from?: number;
+  expires_at?: number;
+  next_attempt_at?: number;
+  /** Why the last order has failed. */
+  reason?: string;
 }
 
 /** The alarm of a key. `at` is its time in RFC 3339 and UTC. Once it is `due`, the key counts as kept with `template`. */

@@ -158,6 +158,27 @@ export class Management {
     return this.#updated(once("DELETE", ["ctrl", "hosts", host]), options.signal);
   }
 
+  /** @type {Client["certificates"]} */
+  certificates(options = {}) {
+    return this.#rows(["ctrl", "certificates"], "certificates", { limit: options.pageRows }, options.signal);
+  }
+
+  /** @type {Client["installCertificate"]} */
+  async installCertificate(pem, options = {}) {
+    const call = once("POST", ["ctrl", "certificates"], { pem });
+    return (await this.#json(call, { certificates: "object" }, options.signal)).certificates;
+  }
+
+  /** @type {Client["removeCertificate"]} */
+  async removeCertificate(name, options = {}) {
+    // An empty name, or `..`, would select another route.
+    if (!/^[*a-z0-9][a-z0-9.-]*$/i.test(name)) {
+      const message = `name must be a DNS name or a wildcard, got ${JSON.stringify(name)}`;
+      throw new Refused(400, "InvalidRequest", message);
+    }
+    return this.#updated(once("DELETE", ["ctrl", "certificates", name]), options.signal);
+  }
+
   /** @type {Client["keyUrl"]} */
   async keyUrl(name, template, { ttlMs, namespace, tag, user, auth, signal }) {
     const body = given({ name, namespace, tag, template, ttl_ms: ttlMs, user, auth });

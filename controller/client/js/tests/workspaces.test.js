@@ -115,3 +115,14 @@ test("a host name cannot select another route", async (t) => {
   const { url } = await fakeController(t, () => [200, { updated: true }]);
   for (const host of ["", "..", "a/b"]) await assert.rejects(new Client(url).removeHost(host), { code: "InvalidRequest" });
 });
+
+test("a certificate is installed, listed and removed", async (t) => {
+  const row = { name: "*.a.test", source: "own", state: "valid", expires_at: 7 };
+  const { url, requests } = await fakeController(t, () => [200, { certificates: [row], updated: true }]);
+  const client = new Client(url);
+  assert.deepEqual(await client.installCertificate("PEM"), [row]);
+  assert.deepEqual((await client.certificates().next()).value, row);
+  assert.equal(await client.removeCertificate(row.name), true);
+  await assert.rejects(client.removeCertificate(".."), { code: "InvalidRequest" });
+  assert.deepEqual([requests[0].path, requests[0].body], ["/ctrl/certificates", { pem: "PEM" }]);
+});

@@ -144,3 +144,16 @@ class WorkspacesTest(unittest.TestCase):
         with FakeController(lambda _: (200, {"updated": True})) as fake:
             for host in ("", "..", "a/b"):
                 self.assertRaises(holdfast.Refused, holdfast.Client(fake.url).remove_host, host)
+                self.assertRaises(holdfast.Refused, holdfast.Client(fake.url).remove_certificate, host)
+
+    def test_a_certificate_is_installed_listed_with_its_hosts_and_removed(self) -> None:
+        row = {"name": "*.a.test", "source": "own", "state": "valid", "expires_at": 7}
+        host = {"host": "b.a.test", "name": "k", "template": "t", "certificate": row}
+        expected = [holdfast.Certificate("*.a.test", "own", "valid", expires_at=7)]
+        with FakeController(lambda _: (200, {"certificates": [row], "hosts": [host], "updated": True})) as fake:
+            client = holdfast.Client(fake.url)
+            self.assertEqual(client.install_certificate("PEM"), expected)
+            self.assertEqual(list(client.certificates()), expected)
+            self.assertEqual([host.certificate for host in client.hosts()], expected)
+            self.assertTrue(client.remove_certificate("*.a.test"))
+        self.assertEqual((fake.requests[0].path, fake.requests[0].body), ("/ctrl/certificates", {"pem": "PEM"}))

@@ -22,6 +22,7 @@ from .errors import (
 from .records import (
     Alarm,
     Backend,
+    Certificate,
     Files,
     FilesLoss,
     FilesStore,
@@ -43,6 +44,7 @@ __all__ = [
     "BackendEnded",
     "BadAnswer",
     "Cancelled",
+    "Certificate",
     "Client",
     "Connection",
     "ExecOutput",

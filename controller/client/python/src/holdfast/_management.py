@@ -11,7 +11,21 @@ from typing import Any, TypeVar
 
 from ._transport import ANSWER_BYTES_MAX, Answer, Call, Cancellation
 from .errors import BadAnswer, Refused
-from .records import Alarm, Backend, Files, FilesStore, KeptKey, KeyHost, KeyStatus, KeyUrlInfo, KnownKey, Save, Template, TemplateHistory
+from .records import (
+    Alarm,
+    Backend,
+    Certificate,
+    Files,
+    FilesStore,
+    KeptKey,
+    KeyHost,
+    KeyStatus,
+    KeyUrlInfo,
+    KnownKey,
+    Save,
+    Template,
+    TemplateHistory,
+)
 
 T = TypeVar("T")
 
@@ -150,6 +164,22 @@ class Management:
         if not re.fullmatch("[A-Za-z0-9][A-Za-z0-9.-]*", host):
             raise Refused(400, "InvalidRequest", f"host must be a DNS name such as acme.example.net, got {host!r}")
         return self._change_once("DELETE", ("ctrl", "hosts", host), None).read(_updated)
+
+    def certificates(self, *, page_rows: int | None = None) -> Iterator[Certificate]:
+        """Yields the certificates that the cluster has or is ordering."""
+        return self._rows(("ctrl", "certificates"), "certificates", Certificate.of, limit=page_rows)
+
+    def install_certificate(self, pem: str) -> list[Certificate]:
+        """Installs a private key and its chain on all proxies. Returns one entry for each of its names."""
+        response = self._change_once("POST", ("ctrl", "certificates"), {"pem": pem})
+        return response.read(lambda page: [Certificate.of(row) for row in page["certificates"]])
+
+    def remove_certificate(self, name: str) -> bool:
+        """Stops serving an installed certificate for one of its names. Returns whether there was one."""
+        # An empty name, or `..`, would select another route.
+        if not re.fullmatch("[*A-Za-z0-9][A-Za-z0-9.-]*", name):
+            raise Refused(400, "InvalidRequest", f"name must be a DNS name or a wildcard, got {name!r}")
+        return self._change_once("DELETE", ("ctrl", "certificates", name), None).read(_updated)
 
     def key_url(
         self, name: str, template: str, *, ttl_s: float, namespace: str = "", tag: str = "", user: str | None = None,

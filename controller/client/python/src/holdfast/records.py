@@ -98,6 +98,21 @@ class KnownKey(_Json):
 
 
 @dataclass(frozen=True)
+class Certificate(_Json):
+    """The certificate of a host name or a wildcard. Times are milliseconds since 1970."""
+
+    name: str
+    source: Literal["acme", "own"]
+    #: While it is `failing` and has `expires_at`, an earlier certificate is still served.
+    state: Literal["pending", "valid", "failing", "expired"]
+    valid_from: int | None = None
+    expires_at: int | None = None
+    next_attempt_at: int | None = None
+    #: Why the last order has failed.
+    reason: str | None = None
+
+
+@dataclass(frozen=True)
 class KeyHost(_Json):
     """A host name whose requests go to the key `name`, and start `template`. Unless it is `public`, they need a key URL's token."""
 
@@ -107,6 +122,13 @@ class KeyHost(_Json):
     namespace: str = ""
     tag: str = ""
     public: bool = False
+    #: None if the cluster neither has nor orders one that covers it.
+    certificate: Certificate | None = None
+
+    @classmethod
+    def of(cls, json: Mapping[str, Any]) -> Self:
+        certificate = json.get("certificate")
+        return super().of({**json, "certificate": certificate and Certificate.of(certificate)})
 
 
 @dataclass(frozen=True)
