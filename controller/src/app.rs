@@ -18,6 +18,7 @@ use crate::limits::turns::Turns;
 use crate::machine_reports::MachineReports;
 use crate::proposals::Proposals;
 use crate::reach::Probers;
+use crate::reporting::certificates::CertificateVerdict;
 use crate::reporting::health_cache::HealthCache;
 use crate::reporting::leader_changes::SeenLeaders;
 use crate::reporting::metrics::Metrics;
@@ -91,6 +92,7 @@ pub struct AppState {
     pub usage: BackendUsage,
     pub leaders: SeenLeaders,
     pub fleet_health: HealthCache,
+    pub certificate_health: HealthCache<CertificateVerdict>,
     pub failed_visits: SharedFailedVisits,
     pub machine_reports: MachineReports,
     pub names: watch::Receiver<ClusterNames>,
@@ -274,6 +276,7 @@ impl App {
             usage: BackendUsage::default(),
             leaders,
             fleet_health: HealthCache::default(),
+            certificate_health: HealthCache::default(),
             failed_visits,
             machine_reports,
             names,

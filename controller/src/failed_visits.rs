@@ -1,6 +1,7 @@
 //! What the visitors of one controller's proxies do not get. It stays in memory, and the other members fetch
 //! it as JSON for their verdicts.
 
+use holdfast_api::certificates_socket::CertificateReport;
 use holdfast_api::delivery::BlockedPath;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,20 @@ pub struct FailedVisits {
     pub templates: BTreeMap<String, TemplateSize>,
     /// Paths on which both visitors' requests and the proxy's own test fail.
     pub blocked: Vec<BlockedPath>,
+    #[serde(default)]
+    pub proxies: Vec<ProxyTls>,
+}
+
+/// Which certificates the visitors of one proxy get.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ProxyTls {
+    pub cluster: String,
+    pub name: String,
+    /// Whether it takes the cluster's certificates. An older proxy does not, nor does one without TLS.
+    pub is_fed: bool,
+    /// Whether it has left an update of them unconfirmed for long.
+    pub is_behind: bool,
+    pub report: Option<CertificateReport>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

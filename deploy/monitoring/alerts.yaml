@@ -224,3 +224,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Proxy {{ $labels.instance }} is refusing connections because it has reached its connection limit.
+      - alert: HoldfastCertificateFailing
+        # Without the reason, which can change while the problem remains.
+        expr: max by (name) (holdfast_certificate_problem) == 1
+        # A new DNS record takes a while to be seen.
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The certificate of {{ $labels.name }}
+            {{ with printf "holdfast_certificate_problem{name=%q}" $labels.name | query }}{{ first . | label "reason" }}{{ end }}

@@ -239,3 +239,16 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations: {summary: "Backups keep failing, or do not run."}
+
+  - name: A failing certificate is alerted with its latest reason.
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_certificate_problem{name="*.a.test", reason="cannot be ordered: timeout"}', values: '1x9 stale'}
+      - {series: 'holdfast_certificate_problem{name="*.a.test", reason="cannot be ordered: CAA"}', values: '_x10 1x10'}
+    alert_rule_test:
+      - {eval_time: 14m, alertname: HoldfastCertificateFailing}
+      - eval_time: 16m
+        alertname: HoldfastCertificateFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, name: "*.a.test"}
+            exp_annotations: {summary: "The certificate of *.a.test cannot be ordered: CAA"}

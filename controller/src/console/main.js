@@ -17,6 +17,7 @@ const VIEWS = [
   ["templates", "Templates"],
   ["kept", "Kept keys"],
   ["files", "Files"],
+  ["certificates", "Certificates"],
 ];
 
 /** What the cluster has said last. It stays on the page while the cluster says nothing. */
@@ -266,6 +267,7 @@ async function start() {
     templates: templateView(),
     kept: keptView(),
     files: new FilesView(),
+    certificates: certificateView(),
   };
   showWho();
   showRoute();

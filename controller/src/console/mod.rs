@@ -28,6 +28,7 @@ const SCRIPT: &str = concat!(
     include_str!("views.js"),
     include_str!("sleeping.js"),
     include_str!("files.js"),
+    include_str!("certificates.js"),
     include_str!("main.js"),
 );
 

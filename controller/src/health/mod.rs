@@ -6,12 +6,14 @@
 //!   reports of backups ─────────────────▶ backups::judge ─┤
 //!   machines' reports ──────────────────▶ Survey::judge ──┤
 //!   proxies' reports ───────────────────▶ visits::judge ──┤
+//!   certificates ──────────────────▶ certificates::judge ─┤
 //!   replicated state ──▶ Fleet::read ──▶ fleet::judge ────┴─▶ verdict
 //! ```
 //!
 //! All judging is pure. `routes/cluster/health.rs` gathers the views, and caches the verdict on the fleet.
 
 pub mod backups;
+pub mod certificates;
 pub mod copies;
 pub mod drone_state;
 pub mod facts;
@@ -26,7 +28,7 @@ use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 const NAMED_MAX: usize = 5;
 
 /// All kinds of problems, the worst first.
-pub const PROBLEM_KINDS: [Kind; 27] = [
+pub const PROBLEM_KINDS: [Kind; 30] = [
     Kind::NoLeader,
     Kind::StatesDiffer,
     Kind::MemberProblem,
@@ -40,6 +42,9 @@ pub const PROBLEM_KINDS: [Kind; 27] = [
     Kind::DroneFailing,
     Kind::DroneUnreachable,
     Kind::VisitsFailing,
+    Kind::ProxyProblem,
+    Kind::CertificateFailing,
+    Kind::ProxiesDiffer,
     Kind::DroneShortOfDisk,
     Kind::FilesSavesLost,
     Kind::FilesCopyFailing,

@@ -10,22 +10,24 @@ const REUSE_FACTOR: u32 = 20;
 const REUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Clones share the verdict.
-#[derive(Debug, Clone, Default)]
-pub struct HealthCache {
+#[derive(Debug, Clone)]
+pub struct HealthCache<T = Health> {
     /// With the time at which it expires.
-    known: Arc<parking_lot::Mutex<Option<(Instant, Health)>>>,
+    known: Arc<parking_lot::Mutex<Option<(Instant, T)>>>,
     /// Held while a verdict is computed, so that only one thread waits for a stuck disk.
     judging: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl HealthCache {
+impl<T> Default for HealthCache<T> {
+    fn default() -> Self {
+        Self { known: Arc::default(), judging: Arc::default() }
+    }
+}
+
+impl<T: Clone + Send + 'static> HealthCache<T> {
     /// Runs `judge` on a blocking thread if the verdict has expired. If that takes longer than `wait`, it continues for the next
     /// caller, and this one gets the previous verdict, if that is recent.
-    pub async fn get(
-        &self,
-        wait: Duration,
-        judge: impl FnOnce() -> Health + Send + 'static,
-    ) -> Option<Health> {
+    pub async fn get(&self, wait: Duration, judge: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let refresh = async {
             let (judging, known) = (self.judging.clone().lock_owned().await, self.known.clone());
             if self.unexpired(Duration::ZERO).is_none() {
@@ -42,7 +44,7 @@ impl HealthCache {
         self.unexpired(REUSE_MAX)
     }
 
-    fn unexpired(&self, grace: Duration) -> Option<Health> {
+    fn unexpired(&self, grace: Duration) -> Option<T> {
         self.known
             .lock()
             .clone()
@@ -57,7 +59,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_slow_verdict_delays_no_caller_and_is_reused() {
-        let (cache, healthy) = (HealthCache::default(), Health::new(Vec::new(), Vec::new()));
+        let (cache, healthy) = (HealthCache::<Health>::default(), Health::new(Vec::new(), Vec::new()));
         let (release, released) = std::sync::mpsc::channel();
         let slow = move || {
             std::thread::sleep(Duration::from_secs(1));

@@ -6,11 +6,12 @@ use holdfast_api::files::{FilesConfig, FilesState, SaveKind};
 use holdfast_api::http::SpawnConfig;
 use holdfast_api::key_settings::KeyHost;
 use holdfast_api::{AccessRole, BackendStatus};
-use holdfast_tests::harness::{Cluster, LONG, wait_until};
+use holdfast_tests::harness::{Cluster, LONG, binary, command, wait_until};
 use serde_json::json;
 
 /// HTML, which must be shown as text.
 const KEY: &str = "<img src=x onerror=alert(1)> and a name wider than a phone";
+const HOST: &str = "a-host-name-that-is-wider-than-the-screen-of-a-phone.customers.example.net";
 
 /// Runs a backend that adds four bytes to the key's files, and waits until they are saved.
 async fn add_row(cluster: &Cluster) {
@@ -28,7 +29,6 @@ async fn add_row(cluster: &Cluster) {
 }
 
 async fn shows_the_sleeping_key(cluster: &Cluster, page: &mut Page) {
-    const HOST: &str = "a-host-name-that-is-wider-than-the-screen-of-a-phone.customers.example.net";
     let client = cluster.client();
     let config = json!({"executable": {"command": ["true"]}, "files": true, "allow": ["alarm"]});
     client.put_template("app", &config).await.unwrap();
@@ -42,6 +42,18 @@ async fn shows_the_sleeping_key(cluster: &Cluster, page: &mut Page) {
     page.wait(&format!("{texts}.every((text) => {row}.includes(text))")).await;
     page.wait(&format!("document.documentElement.scrollWidth === {PHONE_WIDTH}")).await;
     page.assert_controls_are_named().await;
+}
+
+async fn shows_the_hosts_certificate(cluster: &Cluster, page: &mut Page) {
+    let dir = tempfile::tempdir().unwrap();
+    let made = command(&binary("holdfast"), None).args(["certs", HOST, "--dir"]).arg(dir.path()).output();
+    assert!(made.as_ref().unwrap().status.success(), "{made:?}");
+    let read =
+        |suffix: &str| std::fs::read_to_string(dir.path().join(format!("{HOST}{suffix}.pem"))).unwrap();
+    cluster.client().install_certificate(&(read("-key") + &read(""))).await.unwrap();
+    page.visit("certificates", "valid").await;
+    page.wait_text(HOST).await;
+    page.wait(&format!("document.documentElement.scrollWidth === {PHONE_WIDTH}")).await;
 }
 
 #[tokio::test]
@@ -63,6 +75,7 @@ async fn an_operator_restores_and_deletes_files_by_keyboard_on_a_phone() {
 
     page.wait_text("8 B").await;
     shows_the_sleeping_key(&cluster, &mut page).await;
+    shows_the_hosts_certificate(&cluster, &mut page).await;
 
     // The dialog of a free key leads to its files too.
     page.run(&format!("location.hash = '#/keys//' + encodeURIComponent({})", json!(KEY))).await;

@@ -10,6 +10,7 @@ pub use rules::judge;
 
 use crate::app::App;
 use crate::failed_visits::{self, FailedVisits};
+use crate::health::certificates::own_proxies;
 use crate::reach::PathTest;
 use evidence::{SuspectPath, VisitEvidence};
 use futures::future::join_all;
@@ -51,10 +52,12 @@ async fn follow_keys(app: &App, suspects: watch::Sender<BTreeSet<SuspectPath>>) 
         // The verdict on the fleet reports a state that cannot be read.
         let evidence = read_evidence(app).await.unwrap_or_default();
         suspects.send_replace(evidence.suspects);
+        let proxies = own_proxies(app);
         {
             let mut visits = app.failed_visits.lock();
             visits.keys = evidence.keys;
             visits.templates = evidence.templates;
+            visits.proxies = proxies;
         }
         sleep((began.elapsed() * PAUSE_FACTOR).clamp(INTERVAL, PAUSE_MAX)).await;
     }

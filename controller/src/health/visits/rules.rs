@@ -102,7 +102,7 @@ mod tests {
         FailedVisits {
             keys: names.map(key).collect(),
             templates: [(template.to_owned(), size)].into(),
-            blocked: Vec::new(),
+            ..FailedVisits::default()
         }
     }
 

@@ -6,11 +6,12 @@ use crate::error::Failure;
 use crate::health::facts::Fleet;
 use crate::health::machines::Survey;
 use crate::health::members::Members;
-use crate::health::{backups, copies, fleet, unreadable, verdict, visits};
+use crate::health::{backups, certificates, copies, fleet, unreadable, verdict, visits};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::forwarding::forward;
 use crate::http::operation::{Operation, Route};
+use crate::reporting::certificates::CertificateVerdict;
 use axum::Json;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
@@ -62,7 +63,7 @@ async fn health(State(app): State<App>, caller: Caller, headers: HeaderMap) -> R
     let sees_all = may_list && caller.namespace().is_none() && caller.templates().is_none();
     let files = files.filter(|_| point.is_some()).map(|status| copies::judge(&status, sees_all));
     let fleet = if sees_all {
-        judge_fleet(&app, point, &reached, FLEET_DEADLINE).await
+        judge_fleet(&app, point, &reached, FLEET_DEADLINE).await.map(|(health, _)| health)
     } else {
         let note = Finding::of(
             FindingKind::ControllersOnly,
@@ -74,16 +75,15 @@ async fn health(State(app): State<App>, caller: Caller, headers: HeaderMap) -> R
 }
 
 /// The verdict without the other controllers' views of the members, since Prometheus scrapes those itself.
-pub async fn for_scrape(app: &App) -> Option<Health> {
+pub async fn for_scrape(app: &App) -> Option<(Health, Option<CertificateVerdict>)> {
     let own = own_view(app, Consistency::Local).await.ok()?;
     let reached = reached_members(app, &own);
     let point = own.leader.map(|_| app.store.local());
     let members = judge_members(app, own, Vec::new(), point.is_some());
     let files =
         app.copies.polled_status().filter(|_| point.is_some()).map(|status| copies::judge(&status, false));
-    Some(verdict(
-        [members].into_iter().chain(files).chain(judge_fleet(app, point, &reached, SCRAPE_DEADLINE).await),
-    ))
+    let (fleet, certificates) = judge_fleet(app, point, &reached, SCRAPE_DEADLINE).await.unzip();
+    Some((verdict([members].into_iter().chain(files).chain(fleet)), certificates.flatten()))
 }
 
 /// A member that does not respond to this one would only delay the response.
@@ -105,7 +105,12 @@ fn judge_members(app: &App, own: ClusterInfo, others: Vec<ClusterInfo>, is_servi
 }
 
 /// Without a leader there is no `point` and no verdict: the state here may be out of date, and all drones would look silent.
-async fn judge_fleet(app: &App, point: Option<ReadPoint>, others: &[u64], wait: Duration) -> Option<Health> {
+async fn judge_fleet(
+    app: &App,
+    point: Option<ReadPoint>,
+    others: &[u64],
+    wait: Duration,
+) -> Option<(Health, Option<CertificateVerdict>)> {
     let point = point?;
     // It is one row, and so is not cached.
     let backups =
@@ -119,8 +124,12 @@ async fn judge_fleet(app: &App, point: Option<ReadPoint>, others: &[u64], wait: 
         let parts = facts.and_then(|facts| Ok([fleet::judge(&facts), machines?]));
         parts.map_or_else(unreadable, verdict)
     };
-    let failed = visits::gather(app, others, wait.min(VIEW_DEADLINE));
-    let (fleet, failed) = tokio::join!(app.fleet_health.get(wait, judge), failed);
+    let of_proxies = async {
+        let failed = visits::gather(app, others, wait.min(VIEW_DEADLINE)).await;
+        (visits::judge(&failed), certificates::judge(app, &failed, wait / 2).await)
+    };
+    let (fleet, (visits, certificates)) = tokio::join!(app.fleet_health.get(wait, judge), of_proxies);
     let fleet = fleet.unwrap_or_else(|| unreadable("it takes too long"));
-    Some(verdict([fleet, backups, visits::judge(&failed)]))
+    let of_certificates = certificates.as_ref().map(|it| it.health.clone());
+    Some((verdict([fleet, backups, visits].into_iter().chain(of_certificates)), certificates))
 }

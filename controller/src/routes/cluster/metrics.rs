@@ -12,6 +12,7 @@ use crate::health::drone_state::{DRONE_STATES, drone_state, shown_drones};
 use crate::health::{PROBLEM_KINDS, backups};
 use crate::http::operation::{Operation, Route};
 use crate::limits::open_requests::Slots;
+use crate::reporting::certificates::CertificateVerdict;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use holdfast_api::ApiErrorKind;
@@ -198,6 +199,19 @@ fn verdict(scrape: &mut Scrape, health: &Health) {
     let is_found = |kind| health.problems.iter().any(|problem| problem.known_kind() == Some(kind));
     let help = "Whether this controller finds a problem of this kind";
     scrape.gauges_by("kind", "health_problem", help, PROBLEM_KINDS.map(|kind| (kind, is_found(kind))));
+}
+
+fn certificates(scrape: &mut Scrape, mut of: CertificateVerdict) {
+    let help = "Names for which the cluster orders a certificate, or an operator has installed one";
+    scrape.gauges_by("state", "certificates", help, of.counts);
+    let value = i64::from(!of.faults.is_empty());
+    if of.faults.is_empty() {
+        // So that a query sees a zero.
+        of.faults.push(Default::default());
+    }
+    let faults = of.faults.into_iter().map(|(name, why)| (vec![("name", name), ("reason", why)], value));
+    let help = "Whether a name's certificate is failing or about to expire, and why; the fifty most urgent";
+    scrape.gauges("certificate_problem", help, faults);
 }
 
 /// Counts the backends of a drone whose keys were due for renewal while it was silent, each by its own timeline.
@@ -436,8 +450,11 @@ async fn metrics(State(app): State<App>) -> Scrape {
     if let Some(counts) = counts {
         counts.show(&mut scrape);
     }
-    if let Some(health) = health {
+    if let Some((health, of_certificates)) = health {
         verdict(&mut scrape, &health);
+        if let Some(of_certificates) = of_certificates {
+            certificates(&mut scrape, of_certificates);
+        }
     }
     app.metrics.register(&mut scrape.0);
     store(&mut scrape, of_store);

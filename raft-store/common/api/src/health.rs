@@ -85,6 +85,12 @@ pub enum FindingKind {
     VisitsFailing,
     DroneUnreachable,
     KeyVisitsFailing,
+    // Of the certificates that proxies serve. The last two are notes.
+    CertificateFailing,
+    ProxiesDiffer,
+    ProxyProblem,
+    CertificateWarning,
+    Certificates,
 }
 
 impl fmt::Display for FindingKind {

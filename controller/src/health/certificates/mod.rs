@@ -1,0 +1,77 @@
+//! The part of the verdict that says whether visitors get a certificate that they accept.
+//!
+//! This file gathers the facts from the state and from the proxies' reports, and `rules` judges them.
+
+mod rules;
+
+use crate::app::App;
+use crate::certificates::CertificateReader;
+use crate::failed_visits::{FailedVisits, ProxyTls};
+use crate::health::unreadable;
+use crate::reporting::certificates::CertificateVerdict;
+use holdfast_api::key_url::host_name;
+use holdfast_api::time::WallTime;
+use holdfast_core::kv::{ReadState, StateError};
+use holdfast_core::view::View;
+use rules::CertificateFacts;
+use std::time::Duration;
+
+/// Rows that one scan reads.
+const SCAN_ROWS: usize = 512;
+/// How long a proxy may take to confirm an update of its certificates.
+const BEHIND_MAX: Duration = Duration::from_secs(30);
+
+/// What the proxies of this controller serve, for the verdicts of all members.
+pub fn own_proxies(app: &App) -> Vec<ProxyTls> {
+    let proxies = app.proxies.certificates().into_iter().map(|(proxy, certificates)| ProxyTls {
+        cluster: proxy.cluster,
+        name: proxy.name,
+        is_fed: certificates.is_fed,
+        is_behind: certificates.behind_since.is_some_and(|since| since.elapsed() > BEHIND_MAX),
+        report: certificates.report,
+    });
+    proxies.collect()
+}
+
+/// Reads every certificate and host name, so the result is cached. It is `None` if none is ready in time.
+pub async fn judge(app: &App, members: &[FailedVisits], wait: Duration) -> Option<CertificateVerdict> {
+    let proxies = members.iter().flat_map(|member| member.proxies.clone()).collect();
+    let mut facts = CertificateFacts { proxies, own_names: own_names(app), ..CertificateFacts::default() };
+    let point = app.store.local();
+    let judge = move || match read(&point.view, point.now_ms, &mut facts) {
+        Ok(()) => rules::judge(facts),
+        Err(error) => unreadable(error).into(),
+    };
+    app.certificate_health.get(wait, judge).await
+}
+
+/// The names in new URLs. Those under earlier domains may have lost their DNS records on purpose.
+fn own_names(app: &App) -> Vec<String> {
+    let names = app.names.borrow();
+    let connects = app.settings.default_cluster.clone().map(|it| host_name(&names.public_host(it)));
+    let key_domain = app.settings.default_key_domain.clone();
+    let key_domain = key_domain.and_then(|it| names.key_domains(it).into_iter().next());
+    connects.into_iter().chain(key_domain.map(|it| format!("*.{}", host_name(&it)))).collect()
+}
+
+fn read<R: ReadState>(view: &View<R>, now_ms: u64, facts: &mut CertificateFacts) -> Result<(), StateError> {
+    let mut reader = CertificateReader::new(view, now_ms)?;
+    // On an idle follower, the local cluster time stands still.
+    reader.now_ms = reader.now_ms.max(WallTime::now().wall_ms());
+    facts.now_ms = reader.now_ms;
+    let mut page = view.tls_names("", SCAN_ROWS)?;
+    while let Some(after) = page.last().map(|(name, _)| name.clone()) {
+        for (name, record) in page {
+            if let Some(info) = reader.info(&name, &record)? {
+                facts.stored.insert(name, info);
+            }
+        }
+        page = view.tls_names(&after, SCAN_ROWS)?;
+    }
+    let mut page = view.hosts("", SCAN_ROWS)?;
+    while let Some(after) = page.last().map(|(host, _)| host.clone()) {
+        facts.hosts.extend(page.into_iter().map(|(host, _)| host));
+        page = view.hosts(&after, SCAN_ROWS)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,34 @@
+//! What the status and the metrics say about certificates. `health::certificates` computes it.
+
+use holdfast_api::certificates::CertificateState;
+use holdfast_api::health::Health;
+use std::collections::BTreeMap;
+
+/// Most certificates that the metrics name.
+pub const FAULTS_SHOWN_MAX: usize = 50;
+
+#[derive(Debug, Clone)]
+pub struct CertificateVerdict {
+    pub health: Health,
+    /// By [`state_word`]. Each state is there, so that a query sees zeros.
+    pub counts: BTreeMap<&'static str, usize>,
+    /// Names and what is wrong with their certificates, the most urgent first.
+    pub faults: Vec<(String, String)>,
+}
+
+impl From<Health> for CertificateVerdict {
+    fn from(health: Health) -> Self {
+        use CertificateState::{Expired, Failing, Pending, Valid};
+        let counts = [Pending, Valid, Failing, Expired].map(|state| (state_word(state), 0)).into();
+        Self { health, counts, faults: Vec::new() }
+    }
+}
+
+pub fn state_word(state: CertificateState) -> &'static str {
+    match state {
+        CertificateState::Pending => "pending",
+        CertificateState::Valid => "valid",
+        CertificateState::Failing => "failing",
+        CertificateState::Expired => "expired",
+    }
+}
