@@ -116,7 +116,7 @@ pub(crate) enum Command {
     /// List, watch and delete keys, keep them running, set their variables, or run a command in one
     #[command(subcommand)]
     Keys(KeysCommand),
-    /// Give keys host names that people can type
+    /// Give keys host names, and get certificates for them
     #[command(subcommand)]
     Hosts(HostsCommand),
     /// Store the templates from which keys start, and roll out new versions

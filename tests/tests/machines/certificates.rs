@@ -1,11 +1,12 @@
-//! `holdfast machines renew`.
+//! `holdfast machines renew`, and certificates that the operator provides.
 
-use super::site::{CLUSTER, Machine, PROXY_PORT, Site, run};
+use super::site::{CLUSTER, DOMAIN, Machine, PROXY_PORT, Site, run};
+use super::{backend_template, curl};
 use holdfast_client::ClientTls;
 use holdfast_tests::harness::{LONG, SHORT, binary, command, wait_slowly, wait_until};
 use serde_json::{Value, json};
 use std::fs::{self, File};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 const FILES: [&str; 3] = ["controller/api.pem", "controller/peer.pem", "proxy/proxy.pem"];
@@ -136,4 +137,63 @@ async fn a_machine_whose_certificates_have_all_expired_replaces_them_without_a_c
     one.start_only(&["controller", "proxy"]);
     one.wait_for_voters(1).await;
     Endpoint::proxy(&one).wait_for_certificate().await;
+}
+
+/// Returns the files of a new certificate and of its key. Without an issuer it is that of a CA.
+fn public_certificate(site: &Site, name: &str, issuer: Option<&[String; 2]>) -> [String; 2] {
+    let files = ["crt", "key"].map(|suffix| format!("{}/{name}.{suffix}", site.dir.path().display()));
+    let mut openssl = command(Path::new("openssl"), None);
+    openssl.args("req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes".split(' '));
+    if let Some([certificate, key]) = issuer {
+        openssl.args(["-CA", certificate, "-CAkey", key, "-addext", "basicConstraints=CA:FALSE"]);
+        openssl.args(["-addext", &format!("subjectAltName=DNS:{name}")]);
+    }
+    run(openssl.args(["-subj", &format!("/CN={name}"), "-out", &files[0], "-keyout", &files[1]])).unwrap();
+    files
+}
+
+#[tokio::test]
+async fn the_status_names_what_browsers_would_refuse_until_certificates_are_installed() {
+    const CUSTOMER: &str = "shop.customer.test";
+    let site = Site::new();
+    let mut one = site.machine("one", 1);
+    let mut new = site.machine("new", 2);
+    let token = one.init("");
+    let ca = public_certificate(&site, "public", None);
+    let wildcard = public_certificate(&site, &format!("*.{DOMAIN}"), Some(&ca));
+    let customers = public_certificate(&site, CUSTOMER, Some(&ca));
+    let pem = wildcard.each_ref().map(|file| fs::read_to_string(file).unwrap()).concat();
+    fs::write(one.file("proxy/proxy.pem"), pem).unwrap();
+    one.start();
+    one.wait_for_voters(1).await;
+    new.join(&token, "--roles proxy");
+    new.start();
+    one.client().put_template("app", &backend_template(&site)).await.unwrap();
+    let ours = format!("acme.{DOMAIN}");
+    for host in [ours.as_str(), CUSTOMER] {
+        one.cli(&format!("hosts add {host} --key acme --template app --public"));
+    }
+    let wait_for_status = async |texts: &[&str]| {
+        wait_slowly("the status", LONG, async || {
+            let status = run(&mut one.cli_command("cluster status"))?;
+            if texts.iter().all(|text| status.contains(text)) { Ok(()) } else { Err(status) }
+        })
+        .await;
+    };
+    wait_for_status(&["new lacks the certificate", &format!("no proxy has a certificate for {CUSTOMER}:")])
+        .await;
+
+    for (host, [chain, key]) in [(ours.as_str(), wildcard), (CUSTOMER, customers)] {
+        run(one.cli_command("hosts certificate").args([&chain, &key])).unwrap();
+        let url = format!("https://{host}/");
+        for proxy in [&one, &new] {
+            let visit = async || run(&mut curl(proxy.at(PROXY_PORT), Path::new(&ca[0]), &url, &[]));
+            wait_slowly(&url, LONG, visit).await;
+        }
+    }
+    assert_eq!(one.cli("hosts list").matches(" valid ").count(), 2);
+    wait_slowly("a healthy cluster", LONG, async || run(&mut one.cli_command("cluster status --check")))
+        .await;
+    one.cli(&format!("hosts certificate --remove {CUSTOMER}"));
+    wait_for_status(&["1 of 1 certificates", "no proxy has a certificate"]).await;
 }

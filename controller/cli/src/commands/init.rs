@@ -1,6 +1,7 @@
 //! `holdfast init`: makes the CAs, forms a cluster of one, and then admits this machine as it would any other.
 
 use crate::commands::cluster::when_done;
+use crate::common::certificates::acme_request;
 use crate::common::{CliError, Out};
 use crate::machine;
 use crate::machine::args::{MachineArgs, PLACEHOLDER_DOMAIN, domain};
@@ -15,6 +16,7 @@ use crate::machine::settings_files::{Entry, Plan, can_hold};
 use crate::machine::shared::write_authority;
 use crate::machine::store::StoreAccess;
 use clap::Args;
+use holdfast_api::certificates::{AcmeStatus, EnableAcme};
 use holdfast_api::files_record::{CLUSTER_STORE, is_cluster_store};
 use holdfast_api::http::InitCluster;
 use holdfast_api::machine::{MachineRole, ProgramToken};
@@ -40,13 +42,21 @@ const OWN_TOKEN: &str = "init";
 const BOOTSTRAP_NAME: &str = "bootstrap";
 
 #[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  holdfast init --domain example.net --isolate-backends\n  \
+#[command(
+    after_help = "Examples:\n  holdfast init --domain example.net --isolate-backends --acme you@example.net\n  \
                   holdfast init --domain example.net --isolate-backends --files-backup s3://BUCKET/holdfast\n  \
-                  holdfast init --roles controller    # only the key store, for locks and watches")]
+                  holdfast init --roles controller    # only the key store, for locks and watches"
+)]
 pub(crate) struct InitArgs {
     /// Domain of the cluster's URLs; point *.DOMAIN at the proxies. Required, except with --roles controller
     #[arg(long, value_parser = domain)]
     domain: Option<String>,
+    /// Order and renew public certificates, with this contact address. This accepts the CA's terms of service
+    #[arg(long, value_name = "EMAIL")]
+    acme: Option<String>,
+    /// Directory of the CA for --acme; by default that of Let's Encrypt
+    #[arg(long, value_name = "URL")]
+    acme_directory: Option<String>,
     /// Give each backend its own /tmp, terminals and network, also on the machines that join
     #[arg(long)]
     isolate_backends: bool,
@@ -88,6 +98,10 @@ pub(crate) async fn run(args: InitArgs, options: RequestOptions, out: &Out) -> R
                 .to_owned(),
         ));
     }
+    let acme = acme_request(args.acme.as_deref(), args.acme_directory.as_deref())?;
+    if acme.is_some() && args.domain.is_none() {
+        return Err(CliError::Usage("acme needs --domain".to_owned()));
+    }
     let layout = Layout::new(&args.machine.place)?;
     let _lock = layout.lock()?;
     let (request, is_resumed) = decide(&layout, &args)?;
@@ -127,9 +141,9 @@ pub(crate) async fn run(args: InitArgs, options: RequestOptions, out: &Out) -> R
         controllers: &[machine.url()],
         is_root: Uid::effective().is_root(),
     };
-    let token =
-        set_up(&plan, &args, &request, &authority, &options, out).await.map_err(install::unfinished)?;
-    install::finish(&plan, Some(&token), out)
+    let formed = set_up(&plan, &args, acme.as_ref(), &request, &authority, &options, out).await;
+    let (token, acme) = formed.map_err(install::unfinished)?;
+    install::finish(&plan, Some(&token), acme.enabled.then_some(&acme), out)
 }
 
 fn repeat(flags: &str) -> String {
@@ -240,15 +254,16 @@ async fn check_store(flag: &str, url: &str, problems: &mut Vec<String>) -> Store
     access
 }
 
-/// Returns the join token for the next machines.
+/// Returns the join token for the next machines, and the ACME settings in force.
 async fn set_up(
     plan: &Plan<'_>,
     args: &InitArgs,
+    acme: Option<&EnableAcme>,
     request: &JoinRequest,
     authority: &AuthorityDir,
     options: &RequestOptions,
     out: &Out,
-) -> Result<String, CliError> {
+) -> Result<(String, AcmeStatus), CliError> {
     let Plan { layout, machine, .. } = *plan;
     let api_ca = &authority.cas.api.certificate;
     let proxy_ca = &authority.cas.proxy.certificate;
@@ -283,22 +298,27 @@ async fn set_up(
             let accept_loss = true;
             when_done(|| admin.take_over_files_with(Some(CLUSTER_STORE), accept_loss)).await?;
         }
+        let acme = match acme {
+            Some(acme) => admin.enable_acme(acme).await?,
+            // An interrupted run may have turned it on.
+            None => admin.acme().await.unwrap_or_default(),
+        };
         install::first_backup(layout, out).await;
         let mut token = CreateJoinToken::new(FIRST_TOKEN, MachineRole::ALL.into(), FIRST_TOKEN_MS);
         token.controllers = Some(FIRST_TOKEN_CONTROLLERS);
-        replace_token(&admin, token).await
+        replace_token(&admin, token).await.map(|token| (token, acme))
     };
     if has_systemd(layout) {
         services::enable(Service::Controller).await?;
         return form.await;
     }
     let mut controller = TemporaryController::start(layout)?;
-    let token = tokio::select! {
-        token = form => token?,
+    let formed = tokio::select! {
+        formed = form => formed?,
         failure = controller.failure() => return Err(failure),
     };
     controller.stop().await?;
-    Ok(token)
+    Ok(formed)
 }
 
 /// Returns false if an earlier run has got as far as revoking the bootstrap token.

@@ -138,7 +138,7 @@ pub(crate) async fn run(args: JoinArgs, options: RequestOptions, out: &Out) -> R
         is_root: Uid::effective().is_root(),
     };
     set_up(&plan, &joined, &ca, &others, &options, out).await.map_err(install::unfinished)?;
-    install::finish(&plan, None, out)
+    install::finish(&plan, None, None, out)
 }
 
 fn is_remote(store: &str) -> bool {
@@ -189,7 +189,7 @@ async fn find_cluster(token: &JoinToken) -> Result<(String, IpAddr), CliError> {
     let ask = async |address: &str| {
         let stream = holdfast_resolver::connect(address).await.map_err(|error| error.to_string())?;
         let source = stream.local_addr().map_err(|error| error.to_string())?.ip().to_canonical();
-        let chain = holdfast_tls::presented_chain(stream)
+        let chain = holdfast_tls::presented_chain(stream, None)
             .await
             .map_err(|error| format!("it does not speak TLS: {error}"))?;
         let other = "it is not the cluster that made this token, so the token was not sent to it";

@@ -1,6 +1,7 @@
 //! What several commands use. Nothing in here uses a command.
 
 mod args;
+pub(crate) mod certificates;
 mod clock;
 mod confirm;
 mod error;

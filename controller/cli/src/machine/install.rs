@@ -10,8 +10,10 @@ use super::record::Machine;
 use super::services::{self, Service, has_systemd};
 use super::settings_files::{Entry, Plan};
 use super::shared::Applied;
+use crate::common::certificates::acme_requirements;
 use crate::common::format::{clean, count, shell_word};
 use crate::common::{CliError, Out, fields, progress, sharing};
+use holdfast_api::certificates::AcmeStatus;
 use holdfast_api::machine::{MachineRole, roles_text};
 use holdfast_client::Client;
 use serde_json::json;
@@ -109,7 +111,12 @@ pub(crate) fn unfinished(error: CliError) -> CliError {
 }
 
 /// Prints the result, and only then deletes the seed, so that a run whose output was lost can be repeated.
-pub(crate) fn finish(plan: &Plan<'_>, join_token: Option<&str>, out: &Out) -> Result<(), CliError> {
+pub(crate) fn finish(
+    plan: &Plan<'_>,
+    join_token: Option<&str>,
+    acme: Option<&AcmeStatus>,
+    out: &Out,
+) -> Result<(), CliError> {
     let Plan { layout, machine, shared, controllers, .. } = *plan;
     let has_domain = shared.domain != PLACEHOLDER_DOMAIN;
     if !shared.isolates_backends() && (has_domain || machine.has(MachineRole::Drone)) {
@@ -136,7 +143,7 @@ pub(crate) fn finish(plan: &Plan<'_>, join_token: Option<&str>, out: &Out) -> Re
     let mut text = fields(&[
         ("machine", format!("{} at {}: {}", machine.name, machine.address, roles_text(&machine.roles))),
         ("cluster", tolerance(controllers.len())),
-        ("URLs", if has_domain { urls_text(plan) } else { String::new() }),
+        ("URLs", if has_domain { urls_text(plan, acme) } else { String::new() }),
         ("backends", if shared.isolates_backends() { "isolated".to_owned() } else { String::new() }),
         ("files", files_text(plan)),
         ("backups", if machine.has(MachineRole::Controller) { backups_text(plan) } else { String::new() }),
@@ -162,6 +169,10 @@ pub(crate) fn finish(plan: &Plan<'_>, join_token: Option<&str>, out: &Out) -> Re
     let roles = &machine.roles;
     let mut value = json!({"name": name, "address": address, "roles": roles, "controllers": controllers, "start": commands});
     let mut text = text.trim_end().to_owned();
+    if let Some(acme) = acme {
+        value["acme"] = json!(acme);
+        text += &format!("\n\n{}", acme_requirements(&acme.names));
+    }
     if let Some(token) = join_token {
         value["join_token"] = token.into();
         text += "\n\nBackups lack the CAs, which a restore needs if no machine is left. Keep this file elsewhere:\n";
@@ -178,7 +189,10 @@ pub(crate) fn finish(plan: &Plan<'_>, join_token: Option<&str>, out: &Out) -> Re
     machine.write_finished(layout)
 }
 
-fn urls_text(plan: &Plan<'_>) -> String {
+fn urls_text(plan: &Plan<'_>, acme: Option<&AcmeStatus>) -> String {
+    if let Some(acme) = acme {
+        return format!("https://*.{}, with certificates from {}", plan.shared.domain, acme.directory);
+    }
     let ca = plan.layout.path(PROXY_CA);
     format!("https://*.{}; until they have a public certificate, trust {}", plan.shared.domain, ca.display())
 }

@@ -74,7 +74,7 @@ async fn check_proxy(
     // The operator may have put a front before the proxy that terminates TLS, or named another file.
     if let Some(file) = variables(&layout.read(PROXY_ENV)?.unwrap_or_default()).get("HOLDFAST_TLS_CERT") {
         report.proxy_address = Some(listen.to_string());
-        let Ok(Ok(chain)) = timeout(RESPONSE_DEADLINE, presented_chain(stream)).await else {
+        let Ok(Ok(chain)) = timeout(RESPONSE_DEADLINE, presented_chain(stream, None)).await else {
             return Ok(Err(format!("its proxy does not respond at {listen}")));
         };
         let chain: Vec<CertificateDer> = chain.into_iter().map(Into::into).collect();
@@ -86,9 +86,18 @@ async fn check_proxy(
         let is_own =
             layout.path(certificate(Purpose::Proxy)) == *file && !is_operators(layout, Purpose::Proxy)?;
         let cas = certificates_in(&layout.read(PROXY_CA)?.filter(|_| is_own).unwrap_or_default());
-        let check = |domain: &String| check_chain(&chain, &cas, &[connect_host(domain)]);
-        report.missing_domains = domains.iter().filter(|domain| check(domain).is_err()).cloned().collect();
-        if let Some(Err(why)) = domains.first().map(check) {
+        let mut refusal = None;
+        for domain in domains {
+            if let Err(why) = check_chain(&chain, &cas, &[connect_host(domain)])
+                && !is_superseded(listen, &chain, domain).await
+            {
+                report.missing_domains.push(domain.clone());
+                if domains.first() == Some(domain) {
+                    refusal = Some(why);
+                }
+            }
+        }
+        if let Some(why) = refusal {
             return Ok(Err(format!("clients refuse its proxy: {why}")));
         }
     }
@@ -98,6 +107,15 @@ async fn check_proxy(
         }
         _ => Ok(()),
     })
+}
+
+/// Whether visitors of the domain get a valid certificate from the cluster in place of the chain in the file.
+async fn is_superseded(listen: SocketAddr, in_file: &[CertificateDer<'_>], domain: &str) -> bool {
+    let host = connect_host(domain);
+    let served = async { presented_chain(TcpStream::connect(listen).await?, Some(&host)).await };
+    let Ok(Ok(chain)) = timeout(RESPONSE_DEADLINE, served).await else { return false };
+    let chain: Vec<CertificateDer> = chain.into_iter().map(Into::into).collect();
+    chain != in_file && check_chain(&chain, &[], &[host]).is_ok()
 }
 
 /// Whether a proxy that serves `chain` has had the time to read this file, and has kept an earlier certificate.

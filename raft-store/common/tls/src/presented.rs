@@ -17,7 +17,11 @@ struct Recorder(Mutex<Vec<Vec<u8>>>);
 const REFUSED: Error = Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure);
 
 /// The certificates, in DER, that the server at the other end presents. Nothing about them is verified.
-pub async fn presented_chain(stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<Vec<Vec<u8>>> {
+/// `sni` is the name to ask for.
+pub async fn presented_chain(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    sni: Option<&str>,
+) -> io::Result<Vec<Vec<u8>>> {
     let recorder = Arc::new(Recorder::default());
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
@@ -25,8 +29,8 @@ pub async fn presented_chain(stream: impl AsyncRead + AsyncWrite + Unpin) -> io:
         .dangerous()
         .with_custom_certificate_verifier(recorder.clone())
         .with_no_client_auth();
-    config.enable_sni = false;
-    let name = ServerName::try_from("holdfast").map_err(io::Error::other)?;
+    config.enable_sni = sni.is_some();
+    let name = ServerName::try_from(sni.unwrap_or("holdfast").to_owned()).map_err(io::Error::other)?;
     let handshake = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
     let chain = std::mem::take(&mut *recorder.0.lock());
     match handshake {

@@ -127,11 +127,16 @@ async fn cluster(client: &Client, urls: &[ControllerUrl]) -> Vec<Diagnosis> {
     findings.push(versions(info, Build::current().version));
     findings.extend(peers(info).await);
     findings.extend(clock(client).await);
-    let problems = client.verdict_at(url.as_str()).await.map(|health| health.problems).unwrap_or_default();
-    for problem in problems {
+    let health = client.verdict_at(url.as_str()).await;
+    for problem in health.map(|health| [health.problems, health.notes].concat()).unwrap_or_default() {
         let (grade, what) = match problem.known_kind() {
             Some(FindingKind::MachineProblem) => (Grade::Fail, "machine"),
             Some(FindingKind::VisitsFailing | FindingKind::DroneUnreachable) => (Grade::Fail, "visitors"),
+            Some(
+                FindingKind::CertificateFailing | FindingKind::ProxiesDiffer | FindingKind::ProxyProblem,
+            ) => (Grade::Fail, "certificates"),
+            Some(FindingKind::CertificateWarning) => (Grade::Warn, "certificates"),
+            Some(FindingKind::Certificates) => (Grade::Ok, "certificates"),
             Some(FindingKind::SeparateMountBases) => (Grade::Warn, "mount base"),
             _ => continue,
         };

@@ -1,6 +1,7 @@
 //! The commands that change the shared settings. Each writes a new version into this controller's directory, from where it spreads,
 //! and waits until every machine reports that it uses it.
 
+use super::new_domain::wait_for_certificates;
 use crate::common::format::clean;
 use crate::common::{CliError, Out, confirm, progress};
 use crate::machine::args::{DirArgs, domain};
@@ -141,6 +142,9 @@ impl<'a> Change<'a> {
                 return Ok(format!(
                     "{proxy_ca} has the CA for {domain} too. Give it to clients, and run this again without --prepare."
                 ));
+            }
+            if step == RotationStep::Announce {
+                wait_for_certificates(self.client, &self.authority.settings.domain, domain, self.out).await?;
             }
             let lacks = |machine: &&MachineInfo| {
                 machine.report.iter().any(|it| it.missing_domains.iter().any(|it| it == domain))

@@ -2,6 +2,7 @@
 
 pub(super) mod change;
 mod isolate;
+mod new_domain;
 
 use crate::commands::cluster::when_free;
 use crate::common::{Cell, CliError, Out, confirm, listing};

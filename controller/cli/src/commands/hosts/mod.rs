@@ -1,8 +1,11 @@
 //! `holdfast hosts`.
 
+mod acme;
+mod certificate;
+
 use crate::common::format::{clean, key, yes_no};
 use crate::common::listing::{self, Limit};
-use crate::common::{Cell, CliError, Out, sharing};
+use crate::common::{Cell, CliError, Out, certificates, sharing};
 use clap::Subcommand;
 use holdfast_api::key_settings::KeyHost;
 use holdfast_client::Client;
@@ -13,6 +16,7 @@ pub(crate) enum HostsCommand {
     /// Send the requests for a host name to a key, which they start if it sleeps
     #[command(after_help = "\
 The name's DNS record must lead to the proxies, or to a front that ends TLS and keeps the Host header.
+If its certificate has failed, add the name again to retry at once.
 
 Example:
   holdfast hosts add acme.example.net --key acme --template app --public")]
@@ -36,7 +40,7 @@ Example:
         #[arg(long)]
         public: bool,
     },
-    /// List the host names of keys
+    /// List the host names of keys, and the state of their certificates
     List {
         /// Only this namespace
         #[arg(long)]
@@ -50,6 +54,10 @@ Example:
         #[arg(value_parser = in_ascii)]
         host: String,
     },
+    /// Order and renew certificates for the cluster and all host names, from Let's Encrypt or another CA
+    Acme(acme::AcmeArgs),
+    /// Install your own certificate on all proxies, present and future, or list the certificates
+    Certificate(certificate::CertificateArgs),
 }
 
 pub(crate) async fn run(client: &Client, command: HostsCommand, out: &Out) -> Result<(), CliError> {
@@ -65,8 +73,14 @@ pub(crate) async fn run(client: &Client, command: HostsCommand, out: &Out) -> Re
             if let Some(warning) = sharing::warning(&sharing::drones(client).await) {
                 out.note(&format!("warning: {warning}"));
             }
-            out.result(&request, &text)
+            out.result(&request, &text)?;
+            if let Some(note) = acme::note_for(client, &request.host).await {
+                out.note(note);
+            }
+            Ok(())
         }
+        HostsCommand::Acme(args) => acme::run(client, args, out).await,
+        HostsCommand::Certificate(args) => certificate::run(client, args, out).await,
         HostsCommand::List { namespace, limit } => {
             let hosts = client.list_hosts(namespace, listing::page_rows(limit.rows));
             listing::print(&listing::collect(hosts, limit.rows, out).await?, out, "no host names", row)
@@ -89,14 +103,16 @@ pub(crate) fn in_ascii(host: &str) -> Result<String, &'static str> {
 }
 
 fn row(host: &KeyHost) -> Vec<Cell> {
-    vec![
+    let mut cells = vec![
         Cell::Left("HOST", host.host.clone()),
         Cell::Maybe("NAMESPACE", host.namespace.clone()),
         Cell::Left("KEY", host.name.clone()),
         Cell::Maybe("TAG", host.tag.clone()),
         Cell::Left("TEMPLATE", host.template.clone()),
         Cell::Left("PUBLIC", yes_no(host.public)),
-    ]
+    ];
+    cells.extend(certificates::cells(host.certificate.as_ref()));
+    cells
 }
 
 #[cfg(test)]
