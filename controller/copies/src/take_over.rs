@@ -118,12 +118,14 @@ impl TakeOver<'_> {
         let mut reports = BTreeMap::new();
         let mut problems = Vec::new();
         let mut asked = self.survey.ask_all().await?;
-        // A controller that has just been added opens its directory a moment later.
+        // A controller that has just been added opens its directory a moment later, and then tells the log.
         for poll in 0.. {
-            let mut closed = asked.values().flatten().filter(|report| report.directory.is_none());
+            let recorded = self.quorum.peers.replica.view().copies().map_err(failed)?.voters.directories;
+            let is_recorded = |report: &Report| recorded.values().any(|it| Some(*it) == report.directory);
+            let mut pending = asked.values().flatten().filter(|report| !is_recorded(report));
             let is_measured = |it: &Report| it.problem.as_ref().is_some_and(|why| why.ends_with(OPENING));
             let polls_max = |it| if is_measured(it) { MEASURING_POLLS_MAX } else { OPENING_POLLS_MAX };
-            if closed.all(|report| poll >= polls_max(report)) {
+            if pending.all(|report| poll >= polls_max(report)) {
                 break;
             }
             *self.progress.lock() = "a controller is opening its directory".to_owned();

@@ -10,8 +10,11 @@ use crate::take_over::lose_cluster_and_take_over;
 use crate::world::{Outage, SECOND, keys};
 use crate::{directed, directories};
 use holdfast_copies::folder_of;
+use holdfast_core::kv::MemState;
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::sleep;
 
 #[test]
@@ -29,6 +32,22 @@ fn forks_take_no_more_space_on_a_rebuilt_copy() {
         let sizes: HashMap<u64, u64> = files.map(|file| (file.ino(), file.len())).collect();
         assert!(sizes.values().sum::<u64>() < 700_000, "{sizes:?}");
     });
+}
+
+#[test]
+fn a_take_over_waits_until_a_new_directory_is_on_record() {
+    for delay_ms in (0..600).step_by(50) {
+        directed(async |world| {
+            let member = world.new_member();
+            world.log.lock().form(&MemState::default(), &[member], world.now_ms());
+            start(world, member, world.last().index);
+            sleep(Duration::from_millis(delay_ms)).await;
+            let accepts_loss = true;
+            let controller = world.any_controller().await;
+            let epoch = controller.copies.take_over(accepts_loss, Arc::default()).await;
+            assert_eq!(epoch, Ok(1), "{delay_ms} ms after the start");
+        });
+    }
 }
 
 #[test]
