@@ -5,15 +5,15 @@
 
 mod output;
 mod pace;
+mod time_limit;
 
 use crate::backend_socket::BackendSocket;
 use crate::runtime::Runtime;
 use crate::runtime::command::{CommandStreams, RunningCommand};
-use futures::future::BoxFuture;
 use holdfast_api::drone::MessageFromDrone;
 use holdfast_api::exec::{
     ABANDONED_AFTER, CHUNK_BYTES_MAX, ExecAction, ExecExit, ExecFailure, ExecInput, ExecInputTaken,
-    ExecQuery, ExecReply, ExecRequest, ExecResult, POLL_TIMEOUT, TIMED_OUT_CODE, TerminalSize,
+    ExecQuery, ExecReply, ExecRequest, ExecResult, POLL_TIMEOUT, TerminalSize,
 };
 use holdfast_api::files_socket::Numbered;
 use output::{OutputReader, output_buffer};
@@ -166,28 +166,8 @@ impl Command {
         }
     }
 
-    /// Waits for its exit, and kills it once `limit` has passed.
-    async fn exit_within(&self, limit: Duration, mut exit: BoxFuture<'static, io::Result<i32>>) -> ExecExit {
-        let in_time = timeout(limit, &mut exit).await;
-        let timed_out = in_time.is_err();
-        let code = match in_time {
-            Ok(code) => code,
-            Err(_) => {
-                self.kill();
-                exit.await.map(|_| TIMED_OUT_CODE)
-            }
-        };
-        let problem = code.as_ref().err().map(|e| format!("its outcome is unknown: {e}"));
-        ExecExit { code: code.ok(), problem, timed_out }
-    }
-
     /// Keeps the backend awake until the command has exited and its writes are saved.
-    async fn run(
-        &self,
-        backend: &BackendSocket,
-        limit: Duration,
-        exit: BoxFuture<'static, io::Result<i32>>,
-    ) -> ExecExit {
+    async fn run(backend: &BackendSocket, exit: impl Future<Output = ExecExit>) -> ExecExit {
         let keep_awake = async {
             loop {
                 backend.note_use(AWAKE_MS).await;
@@ -195,7 +175,7 @@ impl Command {
             }
         };
         let run = async {
-            let mut ended = self.exit_within(limit, exit).await;
+            let mut ended = exit.await;
             if ended.code.is_some() {
                 ended.problem = save(backend)
                     .await
@@ -341,7 +321,7 @@ impl Commands {
         let started = timeout(START_MAX, start).await;
         let started =
             started.map_err(|_| ExecFailure::Failed(format!("it has not started within {START_MAX:?}")))?;
-        let RunningCommand { input, exit, kill } = started.map_err(|e| match e.kind() {
+        let RunningCommand { input, exit, has_exited, kill } = started.map_err(|e| match e.kind() {
             io::ErrorKind::NotFound => ExecFailure::NotFound(e.to_string()),
             io::ErrorKind::Unsupported => ExecFailure::Refused(e.to_string()),
             _ => ExecFailure::Failed(e.to_string()),
@@ -359,7 +339,8 @@ impl Commands {
         entry.set(Arc::clone(&command));
         tokio::spawn(async move {
             let work = async {
-                let (ended, ()) = tokio::join!(command.run(&running, limit, exit), writer.fill(pieces));
+                let exit = time_limit::exit_within(limit, exit, has_exited, || command.kill());
+                let (ended, ()) = tokio::join!(Command::run(&running, exit), writer.fill(pieces));
                 writer.end(ended);
             };
             command.attend(work).await;

@@ -157,6 +157,11 @@ pub(super) async fn start(
     }
     let input = guard.input(request.stdin.then_some(input))?;
     let kill = guard.killer();
+    let check = {
+        let docker = docker.clone();
+        let id = id.clone();
+        async move { docker.inspect_exec(&id).await.is_ok_and(|exec| has_exited(&exec)) }
+    };
     let exit = async move {
         let pass_on = async {
             stream.pass_on(output, exit_of(pid)).await?;
@@ -171,5 +176,5 @@ pub(super) async fn start(
         let code = exited.exit_code.and_then(|code| i32::try_from(code).ok());
         code.ok_or_else(|| io::Error::other("the engine has no exit code for it"))
     };
-    Ok(RunningCommand { input, exit: Box::pin(exit), kill })
+    Ok(RunningCommand { input, exit: Box::pin(exit), has_exited: Box::pin(check), kill })
 }

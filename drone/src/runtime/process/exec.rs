@@ -172,8 +172,12 @@ pub(super) async fn start(
     let stderr = stderr.map(pipe::Receiver::from_owned_fd_unchecked).transpose()?;
     let input = guard.input(stdin.then_some(input))?;
     let kill = guard.killer();
+    let exited = CancellationToken::new();
+    let has_exited = Box::pin({
+        let exited = exited.clone();
+        async move { exited.is_cancelled() }
+    });
     let exit = async move {
-        let exited = CancellationToken::new();
         let wait = async {
             let code = tokio::select! {
                 code = exit_code(&mut guard) => code,
@@ -187,5 +191,5 @@ pub(super) async fn start(
         let code = tokio::join!(wait, stdout, stderr).0?;
         guard.finish().await.map(|()| code)
     };
-    Ok(RunningCommand { input, exit: Box::pin(exit), kill })
+    Ok(RunningCommand { input, exit: Box::pin(exit), has_exited, kill })
 }
