@@ -20,6 +20,8 @@ type Hook = fn(&mut Model);
 struct Model {
     /// The template's current version.
     version: u64,
+    /// Whether the next version is on trial.
+    has_trial: bool,
     /// The records of all backends, the oldest first.
     backends: Vec<Value>,
     /// Whether it is a controller of version 0.3, which has no versions of templates, status of keys or filters of backends.
@@ -41,6 +43,7 @@ impl Model {
     fn new(keys: &[&str]) -> Self {
         let mut model = Self {
             version: 1,
+            has_trial: false,
             backends: Vec::new(),
             is_old: false,
             has_elections: false,
@@ -111,7 +114,9 @@ impl Model {
     fn history(&self) -> Value {
         let version =
             |number| value!({"version": number, "state": "released", "spawn_config": {"pool": number}});
-        value!({"current": self.version, "versions": Vec::from_iter((1..=self.version).rev().map(version))})
+        let versions = Vec::from_iter((1..=self.version).rev().map(version));
+        let trial = self.has_trial.then(|| value!({"version": self.version + 1, "watch_ms": 1}));
+        value!({"current": self.version, "versions": versions, "trial": trial})
     }
 
     fn connect(&mut self, key: &str) -> Response {
@@ -157,6 +162,9 @@ impl Model {
             ["templates", "t", "versions"] if self.is_old => return refusal(ChangeUnsafe),
             ["templates", "t", "versions"] => self.history(),
             ["templates", "t", "check"] => value!({"spawn_config": {"pool": self.version}}),
+            ["templates", "t", "trial"] if asked.line.starts_with("DELETE") => {
+                value!({"updated": std::mem::take(&mut self.has_trial)})
+            }
             ["templates", "t", "rollback"] => {
                 self.version += 1;
                 value!({"name": "t", "version": self.version, "spawn_config": {}})
@@ -253,6 +261,17 @@ async fn a_restart_lists_only_the_backends_of_its_key_or_template() {
         listings.retain(|asked| asked.starts_with("GET /ctrl/backends") && !asked.contains("prefix="));
         assert!(output.status.success() && !listings.is_empty(), "{line}: {output:?}");
         assert!(listings.iter().all(|listing| listing.contains(filter)), "{line}: {listings:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_rollback_during_a_trial_withdraws_it_and_keeps_the_current_version() {
+    let site = Site::start(Model { has_trial: true, ..Model::new(&[]) }).await;
+    for version in [2, 3] {
+        let output = site.holdfast("templates rollback t").await;
+        assert!(output.status.success(), "{output:?}");
+        let model = site.model.lock().unwrap();
+        assert_eq!((model.version, model.has_trial), (version, false));
     }
 }
 
