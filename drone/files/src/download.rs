@@ -4,16 +4,17 @@
 //! created under it.
 
 use crate::budget::{DOWNLOADS, Turn, blocking, yielding};
+use crate::checkout::{CHECKOUT_TREE, EarlierCheckout, write_listing};
 use crate::chunk::{BULK_BYTES, PACK_BYTES, Span, spans};
 use crate::courtesy::Load;
 use crate::disk::{Cursor, disk_error, open_in, open_root};
 use crate::error::Result;
-use crate::fetch::Prefix;
-use crate::manifest::FIRST_READ_BYTES;
+use crate::fetch::{Fetched, Prefix};
+use crate::manifest::{FIRST_READ_BYTES, Manifest};
 use crate::objects::ObjectName;
 use crate::progress::Progress;
 use crate::store::KeyStore;
-use crate::tree::{Kind, ROOT, Tree};
+use crate::tree::{FileExtent, Kind, ROOT, Tree};
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use holdfast_types::files::SaveId;
 use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid};
@@ -34,18 +35,59 @@ impl KeyStore {
     /// After an error or a cancellation `dir` may exist with a part of the files, and the caller must remove it.
     pub async fn download(&self, id: SaveId, dir: &Path, progress: &Progress) -> Result<()> {
         let (turn, _cancel) = DOWNLOADS.enter(self, progress).await;
-        let (manifest, mut tree, prefix) = self.tree(id, FIRST_READ_BYTES + PACK_BYTES, &turn).await?;
+        let listed = self.tree(id, FIRST_READ_BYTES + PACK_BYTES, &turn).await?;
+        self.write_tree(listed, dir, None, turn).await
+    }
+
+    /// Like [`Self::download`], into [`CHECKOUT_TREE`] of the empty directory `dir`. It reads from the store
+    /// only what the `earlier` checkout lacks. The two then share files, so neither may be written to.
+    pub async fn check_out(
+        &self,
+        id: SaveId,
+        dir: &Path,
+        earlier: Option<&Path>,
+        progress: &Progress,
+    ) -> Result<()> {
+        let (turn, _cancel) = DOWNLOADS.enter(self, progress).await;
+        let earlier = earlier.map(Path::to_owned);
+        let opened = blocking(move || Ok(earlier.as_deref().and_then(EarlierCheckout::open))).await?;
+        let (earlier, pages) = opened.unzip();
+        let (manifest, fetched, prefix) =
+            self.listing_with(pages.unwrap_or_default(), id, FIRST_READ_BYTES, &turn).await?;
+        let key = self.clone();
+        let path = dir.to_owned();
+        let listed = blocking(move || {
+            if let Fetched::Paged(pages) = &fetched {
+                write_listing(&path, &manifest.slots, pages)?;
+            }
+            key.valid_tree(&manifest, fetched).map(|tree| (manifest, tree, prefix))
+        })
+        .await?;
+        self.write_tree(listed, &dir.join(CHECKOUT_TREE), earlier, turn).await
+    }
+
+    async fn write_tree(
+        &self,
+        (manifest, tree, prefix): (Manifest, Tree, Prefix),
+        dir: &Path,
+        earlier: Option<EarlierCheckout>,
+        turn: Arc<Turn>,
+    ) -> Result<()> {
         let key = self.clone();
         let path = dir.to_owned();
         let (target, spans) = blocking(move || {
             turn.progress.begin(tree.data_bytes());
-            tree.extents.sort_unstable_by_key(|it| (it.extent.chunk.location(), it.node));
-            let mut spans = spans(tree.extents.iter().map(|it| it.extent.chunk), &manifest.slots, PACK_BYTES);
             let root = fs::mkdir(&path, Mode::RWXU).and_then(|()| open_root(&path));
             let root = root.map_err(|error| disk_error("create", &path, b".", error))?;
-            let target = Target { first_entries: tree.first_entries(), key, path, root, tree, turn };
-            target.each_entry(1..target.tree.entries.len() as u32, Target::create)?;
-            target.write_tail(id, &mut spans, prefix)?;
+            let mut target = Target { first_entries: tree.first_entries(), key, path, root, tree, turn };
+            match earlier {
+                Some(earlier) => target.tree.extents = target.create_from(&earlier)?,
+                None => target.each_entry(1..target.tree.entries.len() as u32, Target::create)?,
+            }
+            let extents = &mut target.tree.extents;
+            extents.sort_unstable_by_key(|it| (it.extent.chunk.location(), it.node));
+            let mut spans = spans(extents.iter().map(|it| it.extent.chunk), &manifest.slots, PACK_BYTES);
+            target.write_tail(manifest.save.id, &mut spans, prefix)?;
             Ok((Arc::new(target), spans))
         })
         .await?;
@@ -74,7 +116,7 @@ struct Target {
     key: KeyStore,
     path: PathBuf,
     root: OwnedFd,
-    /// Its extents are sorted by location.
+    /// Once the entries exist, its extents are those to be downloaded, sorted by location.
     tree: Tree,
     first_entries: Vec<Option<u32>>,
     turn: Arc<Turn>,
@@ -84,7 +126,7 @@ impl Target {
     fn each_entry(
         &self,
         mut entries: impl Iterator<Item = u32>,
-        action: fn(&Self, &mut Cursor<'_>, u32) -> rustix::io::Result<()>,
+        mut action: impl FnMut(&Self, &mut Cursor<'_>, u32) -> rustix::io::Result<()>,
     ) -> Result<()> {
         let mut cursor = Cursor::new(&self.root);
         entries.try_for_each(|entry| {
@@ -123,6 +165,42 @@ impl Target {
         }
     }
 
+    /// Creates all entries with the content that `earlier` has, and returns the extents that are missing.
+    fn create_from(&self, earlier: &EarlierCheckout) -> Result<Vec<FileExtent>> {
+        let tree = &self.tree;
+        let mut earlier = earlier.reader();
+        let mut is_linked = vec![false; tree.nodes.len()];
+        self.each_entry(1..tree.entries.len() as u32, |target, cursor, entry| {
+            let node = tree.entries[entry as usize].node as usize;
+            let dir = cursor.directory(tree, tree.parent(entry))?;
+            if target.first_entries[node] == Some(entry) && earlier.link(tree, entry, dir).is_some() {
+                is_linked[node] = true;
+                target.turn.progress.advance(tree.node(entry).size);
+                return Ok(());
+            }
+            target.create(cursor, entry)
+        })?;
+        let mut cursor = Cursor::new(&self.root);
+        let mut missing = Vec::new();
+        for wanted in tree.extents.iter().filter(|it| !is_linked[it.node as usize]) {
+            let entry = self.first_entries[wanted.node as usize];
+            let Some((entry, data)) = entry.zip(earlier.read(&wanted.extent.chunk)) else {
+                missing.push(*wanted);
+                continue;
+            };
+            self.open(&mut cursor, entry)
+                .and_then(|file| file.write_all_at(&data, wanted.extent.position))
+                .map_err(|error| disk_error("write", &self.path, &tree.path(entry), error))?;
+            self.turn.step(data.len())?;
+        }
+        Ok(missing)
+    }
+
+    fn open(&self, cursor: &mut Cursor<'_>, entry: u32) -> io::Result<File> {
+        let dir = cursor.directory(&self.tree, self.tree.parent(entry))?;
+        Ok(open_in(dir, self.tree.name(entry), OFlags::WRONLY)?.into())
+    }
+
     /// Writes the manifest's own blocks if the first request has brought them, and frees that request's buffer.
     fn write_tail(&self, id: SaveId, spans: &mut Vec<Span>, prefix: Prefix) -> Result<()> {
         let Some((prefix, _permit)) = prefix else { return Ok(()) };
@@ -138,9 +216,7 @@ impl Target {
         for extents in tree.extents[span.chunks.clone()].chunk_by(|a, b| a.node == b.node) {
             let Some(entry) = self.first_entries[extents[0].node as usize] else { continue };
             let failed = |error: io::Error| disk_error("write", &self.path, &tree.path(entry), error);
-            let dir = cursor.directory(tree, tree.parent(entry));
-            let file = dir.and_then(|dir| open_in(dir, tree.name(entry), OFlags::WRONLY));
-            let file = File::from(file.map_err(|error| failed(error.into()))?);
+            let file = self.open(&mut cursor, entry).map_err(failed)?;
             for extent in extents.iter().map(|it| it.extent) {
                 let data = self.key.verified(&extent.chunk, span, bytes)?;
                 file.write_all_at(&data, extent.position).map_err(failed)?;

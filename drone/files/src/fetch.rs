@@ -2,7 +2,7 @@
 
 use crate::budget::{Permit, SMALL_TREE_BYTES, Turn, blocking};
 use crate::catalog::{Catalog, PAGE_BYTES_MAX, PAGES_BYTES_MAX, Pages, decode_page};
-use crate::chunk::{Chunk, Slots, Span, spans};
+use crate::chunk::{Chunk, Hash, Slots, Span, spans};
 use crate::error::Result;
 use crate::format1;
 use crate::manifest::{FIRST_READ_BYTES, Listing, Manifest};
@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use holdfast_types::files::SaveId;
 use std::borrow::Cow;
+use std::collections::HashMap;
 
 /// The longest read whose chunks are copied into another buffer. The budget covers only that buffer.
 pub(crate) const COPIED_SPAN_BYTES_MAX: usize = 512 << 10;
@@ -23,6 +24,9 @@ const PAGES_MAX: usize = 100_000;
 
 /// The first bytes of a manifest object, with their share of the budget.
 pub(crate) type Prefix = Option<(Bytes, Permit)>;
+
+/// Pages that need not be read from the store, by their verified hashes.
+pub(crate) type KnownPages = HashMap<Hash, Vec<u8>>;
 
 /// A listing whose hashes match.
 pub(crate) enum Fetched {
@@ -35,6 +39,17 @@ impl KeyStore {
     /// prefix is not waited for, since most manifests are short.
     pub(crate) async fn listing(
         &self,
+        id: SaveId,
+        prefix_bytes: usize,
+        turn: &Turn,
+    ) -> Result<(Manifest, Fetched, Prefix)> {
+        self.listing_with(KnownPages::new(), id, prefix_bytes, turn).await
+    }
+
+    /// As [`Self::listing`], but reads only the pages that are not `local`.
+    pub(crate) async fn listing_with(
+        &self,
+        mut local: KnownPages,
         id: SaveId,
         prefix_bytes: usize,
         turn: &Turn,
@@ -63,14 +78,14 @@ impl KeyStore {
                 let mut pages = Pages { index: Vec::new(), leaves: Vec::new() };
                 let mut leaves = Vec::new();
                 for (chunk, page) in
-                    index.iter().zip(self.read_pages(&manifest, index, &mut prefix, turn).await?)
+                    index.iter().zip(self.read_pages(&manifest, index, &mut local, &mut prefix, turn).await?)
                 {
                     let listed: Option<Vec<Chunk>> = decode_page(&page).filter(|_| leaves.len() <= PAGES_MAX);
                     let listed = listed.ok_or_else(|| self.damaged(name, "an index page is malformed"))?;
                     pages.index.push((*chunk, listed.len()));
                     leaves.extend(listed);
                 }
-                let contents = self.read_pages(&manifest, &leaves, &mut prefix, turn).await?;
+                let contents = self.read_pages(&manifest, &leaves, &mut local, &mut prefix, turn).await?;
                 pages.leaves = leaves.into_iter().zip(contents).collect();
                 Fetched::Paged(pages)
             }
@@ -82,6 +97,7 @@ impl KeyStore {
         &self,
         manifest: &Manifest,
         pages: &[Chunk],
+        local: &mut KnownPages,
         prefix: &mut Prefix,
         turn: &Turn,
     ) -> Result<Vec<Vec<u8>>> {
@@ -93,7 +109,12 @@ impl KeyStore {
             return Err(self.damaged(manifest.name(), "its listing exceeds the limits"));
         }
         let known = admit(bytes, prefix, turn).await;
-        self.read_chunks(pages, &manifest.slots, Some((manifest.name(), known)), turn).await
+        let found: Vec<_> = pages.iter().map(|page| local.remove(&page.hash)).collect();
+        let missing: Vec<Chunk> =
+            pages.iter().zip(&found).filter(|(_, found)| found.is_none()).map(|(page, _)| *page).collect();
+        let read = self.read_chunks(&missing, &manifest.slots, Some((manifest.name(), known)), turn).await?;
+        let mut read = read.into_iter();
+        Ok(found.into_iter().filter_map(|found| found.or_else(|| read.next())).collect())
     }
 
     pub(crate) async fn tree(
@@ -122,7 +143,7 @@ impl KeyStore {
         .await
     }
 
-    fn valid_tree(&self, manifest: &Manifest, fetched: Fetched) -> Result<Tree> {
+    pub(crate) fn valid_tree(&self, manifest: &Manifest, fetched: Fetched) -> Result<Tree> {
         let tree = match fetched {
             Fetched::Whole(bytes) => format1::decode_tree(&bytes).ok_or("its tree is malformed"),
             Fetched::Paged(pages) => pages.into_tree(&manifest.slots),

@@ -1,0 +1,128 @@
+//! A *checkout* is a download that nobody changes, and from which the next one takes all that it can: pages
+//! of the listing, whole files as hard links, and the chunks of files that were edited or renamed.
+//!
+//! ```text
+//!   DIR/tree/     the save's files
+//!   DIR/listing   the save's slots and pages
+//! ```
+//!
+//! The earlier checkout only spares requests. Whatever is missing or damaged there is read from the store.
+
+use crate::catalog::{PAGES_BYTES_MAX, Pages};
+use crate::chunk::{Chunk, Hash, Object, Slots, hash};
+use crate::disk::{Cursor, disk_error, file_type, open_file, open_root};
+use crate::error::Result;
+use crate::fetch::KnownPages;
+use crate::manifest::{decode, encode};
+use crate::tree::{FileExtent, Kind, Tree};
+use rustix::fs::{self, AtFlags};
+use std::collections::HashMap;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+/// The directory of a checkout that holds the save's files.
+pub const CHECKOUT_TREE: &str = "tree";
+const LISTING: &str = "listing";
+const LISTING_VERSION: u8 = 1;
+const LISTING_BYTES_MAX: usize = 2 * PAGES_BYTES_MAX;
+
+/// The version, the slots, and the fields of [`Pages`].
+type StoredListing = (u8, Vec<Option<Object>>, Vec<(Chunk, usize)>, Vec<(Chunk, Vec<u8>)>);
+
+pub(crate) fn write_listing(dir: &Path, slots: &Slots, pages: &Pages) -> Result<()> {
+    let bytes = encode(&(LISTING_VERSION, slots, &pages.index, &pages.leaves))?;
+    std::fs::write(dir.join(LISTING), bytes).map_err(|e| disk_error("write", dir, LISTING.as_bytes(), e))
+}
+
+/// A checkout of another save of the same key.
+pub(crate) struct EarlierCheckout {
+    root: OwnedFd,
+    tree: Tree,
+    /// The entry of each regular file, by the hash of its path.
+    files: HashMap<Hash, u32>,
+    /// For each chunk, an entry that contains it, and its position there.
+    chunks: HashMap<Hash, (u32, u64)>,
+}
+
+impl EarlierCheckout {
+    /// Returns `None` if its listing cannot be used.
+    pub fn open(dir: &Path) -> Option<(Self, KnownPages)> {
+        let (version, slots, index, leaves) =
+            decode::<StoredListing, LISTING_BYTES_MAX>(&std::fs::read(dir.join(LISTING)).ok()?)?;
+        if version != LISTING_VERSION || leaves.iter().any(|(chunk, page)| hash(page) != chunk.hash) {
+            return None;
+        }
+        let pages = Pages { index, leaves };
+        let known = contents_of(&pages)?;
+        let tree = pages.into_tree(&slots).ok()?;
+        tree.validate(&slots).ok()?;
+        let mut files = HashMap::new();
+        let mut chunks = HashMap::new();
+        for entry in (0..tree.entries.len() as u32).filter(|&entry| tree.node(entry).kind == Kind::File) {
+            files.insert(hash(&tree.path(entry)), entry);
+            chunks.extend(content(&tree, entry).map(|(position, hash)| (hash, (entry, position))));
+        }
+        Some((Self { root: open_root(&dir.join(CHECKOUT_TREE)).ok()?, tree, files, chunks }, known))
+    }
+
+    pub fn reader(&self) -> CheckoutReader<'_> {
+        CheckoutReader { earlier: self, cursor: Cursor::new(&self.root) }
+    }
+}
+
+fn contents_of(pages: &Pages) -> Option<KnownPages> {
+    let mut known: KnownPages = pages.leaves.iter().map(|(chunk, page)| (chunk.hash, page.clone())).collect();
+    let mut leaves = pages.leaves.iter();
+    for (_, count) in &pages.index {
+        let mut page = Vec::new();
+        for (chunk, _) in leaves.by_ref().take(*count) {
+            page.extend_from_slice(&encode(chunk).ok()?);
+        }
+        known.insert(hash(&page), page);
+    }
+    Some(known)
+}
+
+/// The positions and hashes of a file's chunks. The tree's extents must be sorted by node.
+fn content(tree: &Tree, entry: u32) -> impl Iterator<Item = (u64, Hash)> {
+    let extents = tree.extents_of(tree.entries[entry as usize].node);
+    extents.iter().map(|FileExtent { extent, .. }| (extent.position, extent.chunk.hash))
+}
+
+/// Takes files and chunks from an [`EarlierCheckout`]. Its methods return `None` for what that lacks.
+pub(crate) struct CheckoutReader<'a> {
+    earlier: &'a EarlierCheckout,
+    cursor: Cursor<'a>,
+}
+
+impl CheckoutReader<'_> {
+    /// Creates an entry of `new` in `dir` as a hard link to an equal file with the same path.
+    pub fn link(&mut self, new: &Tree, entry: u32, dir: BorrowedFd<'_>) -> Option<()> {
+        let EarlierCheckout { tree, files, .. } = self.earlier;
+        let old = *files.get(&hash(&new.path(entry)))?;
+        let node = new.node(entry);
+        if tree.node(old) != node || !content(tree, old).eq(content(new, entry)) {
+            return None;
+        }
+        let name = new.name(entry);
+        let old_dir = self.cursor.directory(tree, tree.parent(old)).ok()?;
+        let found = fs::statat(old_dir, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
+        let is_untouched = file_type(&found).is_file()
+            && u64::try_from(found.st_size) == Ok(node.size)
+            && found.st_mtime == node.mtime_seconds
+            && u32::try_from(found.st_mtime_nsec) == Ok(node.mtime_nanos);
+        if is_untouched { fs::linkat(old_dir, name, dir, name, AtFlags::empty()).ok() } else { None }
+    }
+
+    /// Returns the verified content of a chunk.
+    pub fn read(&mut self, chunk: &Chunk) -> Option<Vec<u8>> {
+        let EarlierCheckout { tree, chunks, .. } = self.earlier;
+        let (entry, position) = *chunks.get(&chunk.hash)?;
+        let dir = self.cursor.directory(tree, tree.parent(entry)).ok()?;
+        let (file, _) = open_file(dir, tree.name(entry)).ok()??;
+        let mut data = vec![0; chunk.len as usize];
+        file.read_exact_at(&mut data, position).ok()?;
+        (hash(&data) == chunk.hash).then_some(data)
+    }
+}
