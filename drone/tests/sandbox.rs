@@ -211,3 +211,28 @@ fn a_program_in_the_machines_tmp_starts_and_sees_nothing_else_of_it() {
     let backend = Backend::start("ann", |arm| arm.command = vec!["sh".into(), format!("{app}/main.sh")]);
     assert_eq!(backend.sh(&format!("test ! -e {other}; test ! -w {app}; cat {app}/library")), "beside");
 }
+
+#[test]
+fn a_backend_runs_its_own_code_and_cannot_change_it_even_as_root() {
+    if lacks_root() {
+        return;
+    }
+    own_machine();
+    on_machine(
+        r"mkdir -p /run/drone/code/own /run/drone/code/other /run/holdfast-code; cd /run/drone/code/own
+          printf '#!/bin/sh\nexec sleep 300' >main; chmod 755 main",
+    );
+    for name in ["isolated", "shared"] {
+        let backend = Backend::start(name, |arm| {
+            arm.user = None;
+            arm.command = vec!["./main".into()];
+            arm.cwd = "/run/holdfast-code".into();
+            arm.code = Some("/run/drone/code/own".into());
+            arm.code_at = Some(arm.cwd.clone());
+            if name == "shared" {
+                *arm = Arm { sandbox: None, router: None, network: None, ..arm.clone() };
+            }
+        });
+        assert_eq!(backend.sh("test ! -w .; test ! -w main; test ! -e /run/drone/code; ls"), "main");
+    }
+}

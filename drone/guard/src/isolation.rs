@@ -7,6 +7,7 @@
 //!                              /backends/<id>/api  ──▶ the real one, read-only
 //!                              /files/…/data       ──▶ the real one, writable
 //!   Arm::files_at                                   ──▶ the same again
+//!   Arm::code_at                                    ──▶ its template's code, read-only
 //!   MOUNT_BASE (tmpfs, read-only)/<its mount>      ──▶ the real one, writable
 //! ```
 //!
@@ -46,6 +47,7 @@ pub(super) struct Isolation {
     socket_dir: Option<Shown>,
     /// The key's files once more, at the path that is the same on every drone.
     files_again: Option<Shown>,
+    code: Option<Shown>,
 }
 
 /// A directory that stays visible below a hidden one.
@@ -62,12 +64,16 @@ fn text(path: impl AsRef<Path>) -> io::Result<CString> {
     CString::new(path.as_ref().as_os_str().as_bytes()).map_err(io::Error::other)
 }
 
+fn paths_to(path: &Path) -> io::Result<Vec<CString>> {
+    let mut paths = path.ancestors().map(text).collect::<io::Result<Vec<_>>>()?;
+    paths.reverse();
+    Ok(paths)
+}
+
 impl Shown {
     fn new(hidden: &Path, path: &Path) -> io::Result<Self> {
         let names = path.strip_prefix(hidden).map_err(io::Error::other)?.iter().map(text);
-        let mut paths = path.ancestors().map(text).collect::<io::Result<Vec<_>>>()?;
-        paths.reverse();
-        Ok(Self { hidden: text(hidden)?, names: names.collect::<io::Result<_>>()?, paths })
+        Ok(Self { hidden: text(hidden)?, names: names.collect::<io::Result<_>>()?, paths: paths_to(path)? })
     }
 
     /// Takes a copy of the directory's mount. No link is followed: since the drone checked the path, a backend that has one of
@@ -124,6 +130,7 @@ impl Isolation {
             mount: own.map(|(hidden, own)| Shown::new(hidden, own)).transpose()?,
             socket_dir: socket_dir.map(|dir| Shown::new(data_dir, dir)).transpose()?,
             files_again: None,
+            code: None,
         })
     }
 
@@ -133,6 +140,12 @@ impl Isolation {
         Ok(Self { files_again: Some(shown), ..self })
     }
 
+    /// Also shows `code`, which is below `data_dir`, read-only at `at`.
+    pub(super) fn with_code(self, data_dir: &Path, code: &Path, at: &Path) -> io::Result<Self> {
+        let shown = Shown { paths: paths_to(at)?, ..Shown::new(data_dir, code)? };
+        Ok(Self { code: Some(shown), ..self })
+    }
+
     /// Makes the mounts, in a mount namespace of this process's own, and gives up the right to undo them. Async-signal-safe.
     pub(super) fn enter(&self) -> io::Result<()> {
         own_mounts()?;
@@ -140,6 +153,7 @@ impl Isolation {
         let work = self.work.detach()?;
         let socket_dir = self.socket_dir.as_ref().map(Shown::detach).transpose()?;
         let files_again = self.files_again.as_ref().map(Shown::detach).transpose()?;
+        let code = self.code.as_ref().map(Shown::detach).transpose()?;
         let own_mount = self.mount.as_ref().map(Shown::detach);
         let own_mount = SetupStage::MountBase.mark(own_mount.transpose())?;
         let hide = |path| mount(Some(c"holdfast"), path, Some(c"tmpfs"), HIDING_FLAGS, Some(HIDING_OPTIONS));
@@ -153,11 +167,16 @@ impl Isolation {
             self.mount.as_ref().zip(own_mount),
             self.socket_dir.as_ref().zip(socket_dir),
             self.files_again.as_ref().zip(files_again),
+            self.code.as_ref().zip(code),
         ];
         for (shown, tree) in others.into_iter().flatten() {
             shown.attach(tree)?;
         }
         umask(mask);
+        if let Some(code) = self.code.as_ref().and_then(|shown| shown.paths.last()) {
+            let flags = libc::MS_RDONLY | libc::MS_NOSUID | libc::MS_NODEV;
+            mount(None, code, None, libc::MS_REMOUNT | libc::MS_BIND | flags, None)?;
+        }
         let socket_path =
             self.socket_dir.as_ref().and_then(|shown| shown.paths.last()).map(CString::as_c_str);
         for read_only in base.into_iter().chain(socket_path).chain([self.data_dir.as_c_str()]) {

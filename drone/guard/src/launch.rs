@@ -41,7 +41,10 @@ fn isolation(arm: &Arm) -> io::Result<Option<Isolation>> {
         arm.work().ok_or_else(|| io::Error::other("a directory is to be hidden, and there is no log"))?;
     let [base, mount, files, socket_dir] =
         [&arm.mount_base, &arm.mount, &arm.files, &arm.socket_dir].map(Option::as_deref);
-    let isolation = Isolation::new(hidden, &work, base, mount, files, socket_dir)?;
+    let mut isolation = Isolation::new(hidden, &work, base, mount, files, socket_dir)?;
+    if let Some((code, at)) = arm.code_mount() {
+        isolation = isolation.with_code(hidden, code, at)?;
+    }
     match files.zip(arm.files_at.as_deref()) {
         Some((files, at)) => isolation.also_showing(hidden, files, at).map(Some),
         None => Ok(Some(isolation)),
@@ -68,7 +71,7 @@ impl Launch {
         let work = arm.work();
         // Isolation leaves the guard's working directory, at which a relative path starts.
         let cwd = std::path::absolute(&arm.cwd).unwrap_or_default();
-        let mut own_dirs = work.iter().chain(&arm.files).chain(&arm.files_at);
+        let mut own_dirs = work.iter().chain(&arm.files).chain(&arm.files_at).chain(&arm.code);
         let own = own_dirs.find_map(|own| Some((own.as_path(), cwd.strip_prefix(own).ok()?)));
         let rest =
             own.map_or(Some(cwd.as_path()), |(_, rest)| Some(rest).filter(|it| !it.as_os_str().is_empty()));

@@ -102,7 +102,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Name of a backend's own directory, beside the control files.
 pub const WORK: &str = "work";
@@ -172,6 +172,12 @@ pub struct Arm {
     /// With `hide`, an existing directory at which the backend sees `files` too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files_at: Option<PathBuf>,
+    /// The directory of its template's code, below `hide`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<PathBuf>,
+    /// With `hide`, the directory at which the backend sees `code`, read-only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code_at: Option<PathBuf>,
     /// Its host name, if not the machine's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_name: Option<String>,
@@ -249,6 +255,11 @@ pub struct Hello {
 }
 
 impl Arm {
+    /// The directory of its code, and the path at which it sees that.
+    fn code_mount(&self) -> Option<(&Path, &Path)> {
+        self.code.as_deref().zip(self.code_at.as_deref())
+    }
+
     /// The backend's own directory, which is its working directory by default.
     pub fn work(&self) -> Option<PathBuf> {
         self.log.as_ref().map(|log| log.with_file_name(WORK))

@@ -89,7 +89,7 @@ fn shown(name: &str) -> String {
 /// What keeps a program from being found that is there. The kernel gives the same error for it as for a missing program.
 fn missing_part(arm: &Arm) -> Option<String> {
     let program = find(arm)?;
-    let is_own = arm.work().is_some_and(|work| program.starts_with(work));
+    let is_own = arm.work().iter().chain(&arm.code).any(|own| program.starts_with(own));
     if !is_own && arm.hide.as_ref().is_some_and(|hidden| program.starts_with(hidden)) {
         return Some("No such file or directory (backends do not see the drone's --data-dir)".to_owned());
     }
@@ -111,9 +111,13 @@ fn missing_part(arm: &Arm) -> Option<String> {
 /// The program's file, as the exec looks for it.
 fn find(arm: &Arm) -> Option<PathBuf> {
     let program = Path::new(arm.command.first()?);
-    let is_file = |path: &PathBuf| path.is_file();
+    // Unlike the backend, the guard has nothing mounted at `code_at`.
+    let file_at = |path: PathBuf| {
+        let in_code = arm.code_mount().and_then(|(code, at)| Some(code.join(path.strip_prefix(at).ok()?)));
+        in_code.into_iter().chain([path]).find(|path| path.is_file())
+    };
     if program.components().count() > 1 {
-        return Some(arm.cwd.join(program)).filter(is_file);
+        return file_at(arm.cwd.join(program));
     }
-    std::env::split_paths(arm.env.get("PATH")?).map(|dir| arm.cwd.join(dir).join(program)).find(is_file)
+    std::env::split_paths(arm.env.get("PATH")?).find_map(|dir| file_at(arm.cwd.join(dir).join(program)))
 }

@@ -112,6 +112,9 @@ fn own_dirs(arm: &Arm) -> io::Result<Vec<(MountTree, PathBuf)>> {
     if let Some((files, at)) = arm.files.as_ref().zip(arm.files_at.clone()) {
         dirs.push((writable(files)?, at));
     }
+    if let Some((code, at)) = arm.code_mount() {
+        dirs.push((writable(code)?.restricted(READ_ONLY)?, at.to_owned()));
+    }
     if let Some(dir) = &arm.socket_dir {
         dirs.push((MountTree::of(dir)?.restricted(READ_ONLY)?, dir.clone()));
     }
