@@ -11,7 +11,7 @@ use crate::connections::{LOOK_EVERY, Polled, poll, quiet_backends};
 use crate::data_dir::{BackendsDir, DataDir};
 use crate::event::{Event, SessionEvent};
 use crate::exec::Commands;
-use crate::files::{BackendWatch, FilesKeeper, take_job};
+use crate::files::{BackendWatch, FilesKeeper, take_code_job, take_job};
 use crate::log_readers::LogReaders;
 use crate::output_archive::{OutputArchive, start_archiver};
 use crate::output_reader::read_whole;
@@ -294,6 +294,10 @@ impl EventLoop {
             }
             Event::Session(SessionEvent::Message { message: MessageToDrone::FilesJob(job), .. }) => {
                 return self.files.as_ref().map_or((), |files| take_job(files, job));
+            }
+            Event::Session(SessionEvent::Message { message: MessageToDrone::CodeJob(job), .. }) => {
+                let session = self.files.clone().zip(self.output.clone());
+                return session.map_or((), |(files, output)| take_code_job(files, job, output));
             }
             Event::Session(SessionEvent::Message { message: MessageToDrone::AlarmReply(reply), .. }) => {
                 return self.alarms.take_reply(reply);
@@ -683,6 +687,8 @@ impl EventLoop {
             egress: spawn.options.egress,
             files_config: spawn.options.files,
             files: None,
+            code: spawn.options.code,
+            code_dir: None,
             socket: Some(socket),
         };
         let (desired_sender, desired) = watch::channel(desired);

@@ -15,7 +15,7 @@ use crate::metrics;
 use crate::ports::own_ip;
 use crate::runtime::docker::{DockerConfig, DockerRuntime, Owner};
 use crate::runtime::guard_program::GuardProgram;
-use crate::runtime::process::{ProcessRuntime, SameMachine};
+use crate::runtime::process::{ProcessRuntime, SameMachine, code_mount_point};
 use crate::runtime::supervised::Supervised;
 use crate::runtime::{Runtime, mount_base};
 use crate::session::{Identity, Session, random_id};
@@ -363,6 +363,7 @@ async fn run_on(
             backends.takes_commands = !config.no_exec;
             if files.is_some() {
                 backends.same_machine = SameMachine::probe(hides_data_dir && can_hide);
+                backends.code_at = backends.contains.then(code_mount_point).flatten();
             }
             Arc::new(backends)
         }
@@ -381,6 +382,7 @@ async fn run_on(
         limits_memory: config.max_memory.is_some(),
         ip: Some(config.ip),
         isolates_backends: config.isolate_backends,
+        mounts_code: files.is_some(),
         public_addresses: public_addresses(),
         ..DroneCondition::default()
     };

@@ -95,6 +95,8 @@ fn spec(backend: &str) -> BackendSpec {
         egress: None,
         files_config: None,
         files: None,
+        code: None,
+        code_dir: None,
         socket: None,
         static_token: None,
         proxy_secret: None,

@@ -5,6 +5,7 @@
 //!   DIR/files/copies/<hash>/note      what it is good for; one sector that is overwritten, which works on a full disk
 //!   DIR/files/copies/<hash>/exclude   the patterns that its saves leave out, if the note says so
 //!   DIR/files/copies/<hash>/data/     the files, and all that a backend sees
+//!   DIR/files/code/                   templates' code, see `checkouts.rs`
 //!   DIR/files/incoming/<random>/      a copy that is being downloaded or deleted
 //!   DIR/files/unsaved/<hash>-<time>/  a copy that was set aside for the operator
 //! ```
@@ -33,6 +34,7 @@ use tokio::sync::Notify;
 use tracing::warn;
 
 const COPIES: &str = "copies";
+pub(super) const CODE: &str = "code";
 const INCOMING: &str = "incoming";
 const UNSAVED: &str = "unsaved";
 const KEY: &str = "key";
@@ -71,6 +73,8 @@ pub(super) struct Copies {
     /// The directories in `incoming` that are not to be deleted.
     downloads: Mutex<HashSet<PathBuf>>,
     purging: Mutex<()>,
+    /// Whether all syncs have succeeded. The kernel reports an error only once, to whoever syncs first.
+    pub(super) syncs: Mutex<nix::Result<()>>,
     /// There is something to purge or to count.
     pub(super) changed: Notify,
 }
@@ -110,6 +114,7 @@ impl Copies {
             store: store.to_owned(),
             downloads: Mutex::default(),
             purging: Mutex::default(),
+            syncs: Mutex::new(Ok(())),
             changed: Notify::new(),
         }
     }
@@ -120,8 +125,8 @@ impl Copies {
         self.root.join(COPIES).join(hex::encode(&hash[..16]))
     }
 
-    /// One of the three directories, which the operator may have deleted.
-    fn place(&self, name: &str) -> io::Result<PathBuf> {
+    /// One of the directories in the root, which the operator may have deleted.
+    pub(super) fn place(&self, name: &str) -> io::Result<PathBuf> {
         let place = self.root.join(name);
         if !place.is_dir() {
             fs::create_dir_all(&place)?;
@@ -192,12 +197,24 @@ impl Copies {
     /// Both files are synced, so that a power loss does not leave a cached copy that has to be set aside.
     pub(super) fn begin(self: &Arc<Self>, key: &KeyConfig, note: &CopyNote) -> io::Result<Incoming> {
         self.place(COPIES)?;
-        let incoming = Incoming { copies: Arc::clone(self), dir: self.place(INCOMING)?.join(random_id()) };
-        self.downloads.lock().insert(incoming.dir.clone());
-        fs::create_dir(&incoming.dir)?;
+        let incoming = self.incoming()?;
         self.write_key(&incoming.dir.join(KEY), key)?;
         write_synced(&incoming.dir.join(NOTE), &encode(note)?)?;
         Ok(incoming)
+    }
+
+    /// Creates an empty directory for a download.
+    pub(super) fn incoming(self: &Arc<Self>) -> io::Result<Incoming> {
+        let incoming = Incoming { copies: Arc::clone(self), dir: self.place(INCOMING)?.join(random_id()) };
+        self.downloads.lock().insert(incoming.dir.clone());
+        fs::create_dir(&incoming.dir)?;
+        Ok(incoming)
+    }
+
+    /// Syncs the file system of `root`, and records a failure in [`Self::syncs`].
+    pub(super) fn sync_file_system(&self, root: &File) -> nix::Result<()> {
+        let mut syncs = self.syncs.lock();
+        nix::unistd::syncfs(root).inspect_err(|e| *syncs = Err(*e))
     }
 
     /// Leaves a copy to [`Self::purge`].
@@ -246,6 +263,10 @@ impl Copies {
         if !dirs.is_empty() {
             // Otherwise a power loss could bring a copy back without some of its files.
             sync_dir(&self.place(COPIES)?)?;
+            // Creating it could fail on a full disk.
+            if self.root.join(CODE).exists() {
+                sync_dir(&self.root.join(CODE))?;
+            }
         }
         let results: Vec<_> = dirs.iter().map(|dir| holdfast_files::remove_tree(dir)).collect();
         results.into_iter().collect()
@@ -265,7 +286,7 @@ pub(super) fn wall_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
-fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
+pub(super) fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
     fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect()
 }
 

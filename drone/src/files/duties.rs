@@ -1,7 +1,8 @@
 //! What the drone does for files without being asked. Each duty has a task, so that one that hangs delays no other.
 
 use super::closer::close;
-use super::copies::wall_ms;
+use super::code::keep_evicting_code;
+use super::copies::{Copies, wall_ms};
 use super::deletions::drop_deleted;
 use super::keeper::FilesKeeper;
 use super::room::keep_room;
@@ -57,6 +58,7 @@ pub fn start_keeper(
         }
         tokio::spawn(keep_syncing(Arc::clone(&this)));
         tokio::spawn(keep_tidying(Arc::clone(&this)));
+        tokio::spawn(keep_evicting_code(Arc::clone(&this)));
         tokio::spawn(keep_room(Arc::clone(&this)));
         tokio::spawn(keep_following_deletions(Arc::clone(&this)));
         keep_records_closed(this, loaded.is_ok()).await;
@@ -251,8 +253,8 @@ async fn keep_syncing(keeper: Arc<FilesKeeper>) {
             continue;
         }
         sleep(SYNC_DELAY).await;
-        let root = keeper.copies.root.clone();
-        match blocking(move || Ok(sync(&File::open(root)?, &slots))).await {
+        let copies = Arc::clone(&keeper.copies);
+        match blocking(move || Ok(sync(&copies, &File::open(&copies.root)?, &slots))).await {
             Ok(Ok(())) => {}
             // The kernel may have dropped what it could not write, and a second sync would succeed.
             Ok(Err(e)) => {
@@ -267,9 +269,9 @@ async fn keep_syncing(keeper: Arc<FilesKeeper>) {
 }
 
 /// It blocks.
-fn sync(root: &File, slots: &[Arc<KeySlot>]) -> nix::Result<()> {
+fn sync(copies: &Copies, root: &File, slots: &[Arc<KeySlot>]) -> nix::Result<()> {
     let began = Instant::now();
-    nix::unistd::syncfs(root)?;
+    copies.sync_file_system(root).and_then(|()| *copies.syncs.lock())?;
     for slot in slots {
         // A note that cannot be written stays unsynced, and a copy that is gone needs none.
         let _ = slot.change_note(|note| note.cover_by_sync(began));

@@ -1,6 +1,7 @@
 //! The jobs that a controller gives to the drone, since only drones have the store's credentials.
 
 use super::closer::close_now;
+use super::code::evict_code;
 use super::copies::wall_ms;
 use super::deletions::drop_deleted;
 use super::keeper::FilesKeeper;
@@ -8,8 +9,9 @@ use super::rescue::rescue;
 use super::slot::KeySlot;
 use crate::backend_socket::SavesFiles;
 use futures::future::BoxFuture;
-use holdfast_agent::files::{Failure, Logged, Result, Retry, Tenant};
+use holdfast_agent::files::{CodeRetention, Failure, Logged, Result, Retry, Tenant};
 use holdfast_api::KeyConfig;
+use holdfast_api::code::is_code_key;
 use holdfast_api::drone::MessageFromDrone;
 use holdfast_api::files_record::{FilesChange, Generation, Save, SaveId, SaveKind, Verdict};
 use holdfast_api::files_socket::{FilesFailure, FilesJob, FilesQuery, Numbered};
@@ -85,6 +87,10 @@ pub fn take_job(keeper: &Arc<FilesKeeper>, Numbered { id, body: job }: Numbered<
 
 async fn do_job(keeper: &Arc<FilesKeeper>, job: FilesJob) -> Result<Vec<Save>> {
     let (key, token, kind, source) = match job {
+        FilesJob::Look { key } if is_code_key(&key.namespace, &key.name) => {
+            evict_code(keeper, CodeRetention::Deleted(key.name)).await?;
+            return Ok(Vec::new());
+        }
         FilesJob::Look { key } => {
             // If this fails, the next session repeats it.
             let (closed, _) = tokio::join!(close_now(keeper, &key), drop_deleted(keeper, Some(&key)));

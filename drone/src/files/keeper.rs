@@ -1,5 +1,7 @@
 //! What the tasks of all keys share: the slots, the links to the controller and the store, permits and metrics.
 
+use super::checkouts::Checkouts;
+use super::code_pieces::PartialObjects;
 use super::copies::{Copies, wall_ms};
 use super::health::StoreHealth;
 use super::link::ControllerLink;
@@ -7,20 +9,22 @@ use super::settings::FilesSettings;
 use super::slot::KeySlot;
 use super::usage_watch::Room;
 use crate::data_dir::{BackendsDir, DataDir};
+use futures::future::{BoxFuture, Shared};
 use holdfast_agent::Boot;
 use holdfast_agent::files::{Failure, KeyCopy, Logged, Result, Tenant};
 use holdfast_api::drone::MessageFromDrone;
 use holdfast_api::files_record::{FilesChange, Generation, SaveId, SaveKind, Verdict};
 use holdfast_api::files_socket::{FilesFailure, FilesQuery, FilesReply, Numbered};
 use holdfast_api::{DroneCondition, KeyConfig};
-use holdfast_files::{KeyStore, NewSave, Shares, WatchPool};
-use holdfast_types::files::SaveFormat;
+use holdfast_files::{KeyStore, NewSave, Progress, Shares, WatchPool};
+use holdfast_types::files::{Code, SaveFormat};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use std::collections::HashMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use tokio::runtime::Handle;
@@ -64,6 +68,16 @@ pub struct FilesKeeper {
     /// Destructors start tasks too, which must not panic while the drone exits.
     pub(super) tasks: Handle,
     pub(super) backends: BackendsDir,
+    pub(super) checkouts: Arc<Checkouts>,
+    pub(super) code_downloads: Mutex<HashMap<Code, CodeDownload>>,
+    pub(super) relayed_objects: Mutex<PartialObjects>,
+}
+
+/// A download of a template's code that is in progress.
+pub(super) struct CodeDownload {
+    pub(super) progress: Progress,
+    /// The code's directory, or why the download has failed.
+    pub(super) result: Shared<BoxFuture<'static, std::result::Result<PathBuf, String>>>,
 }
 
 #[derive(Default)]
@@ -82,9 +96,13 @@ impl FilesKeeper {
         boot: Boot,
         condition: watch::Sender<DroneCondition>,
     ) -> Self {
+        let copies = Arc::new(Copies::new(data_dir.path(), settings.store.url()));
         Self {
             health: StoreHealth::new(settings.store.clone(), boot.data_id.clone(), condition),
-            copies: Arc::new(Copies::new(data_dir.path(), settings.store.url())),
+            checkouts: Arc::new(Checkouts::new(Arc::clone(&copies), data_dir.backends())),
+            code_downloads: Mutex::default(),
+            relayed_objects: Mutex::default(),
+            copies,
             settings,
             boot,
             link: ControllerLink::default(),

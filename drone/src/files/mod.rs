@@ -7,10 +7,16 @@
 //!   jobs ────┴────────────┘                      └─▶ slot ────▶ copies (this drone's disk)
 //! ```
 //!
+//! Templates' code uses the same store and disk: `code` fetches it into `checkouts`.
+//!
 //! To the agent, a backend is `loading` for a little longer, and obsolete if its files can never be saved.
 
 mod auditor;
+mod checkouts;
 mod closer;
+mod code;
+mod code_jobs;
+mod code_pieces;
 mod copies;
 mod deletions;
 mod duties;
@@ -29,6 +35,7 @@ mod slot;
 mod usage_watch;
 mod worker;
 
+pub use code_jobs::take_code_job;
 pub use duties::start_keeper;
 pub use jobs::take_job;
 pub use keeper::FilesKeeper;

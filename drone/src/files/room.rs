@@ -35,7 +35,7 @@ impl Drop for Promise<'_> {
 }
 
 impl FilesKeeper {
-    async fn space(&self) -> io::Result<DiskSpace> {
+    pub(super) async fn space(&self) -> io::Result<DiskSpace> {
         let copies = Arc::clone(&self.copies);
         blocking(move || copies.space()).await
     }

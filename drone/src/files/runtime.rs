@@ -1,6 +1,8 @@
-//! A runtime that gives backends their key's files, and has them saved while they run and after each end.
+//! A runtime that gives backends their template's code and their key's files, and has the files saved while
+//! they run and after each end.
 
 use super::closer::{close, let_save_catch_up};
+use super::code::fetch_code;
 use super::copies::DATA;
 use super::exclusions;
 use super::keeper::FilesKeeper;
@@ -19,7 +21,8 @@ use futures::future::BoxFuture;
 use holdfast_agent::files::{Borrower, CopyStart, Failure, KeyLimits, Prepared, Result};
 use holdfast_agent::{Desired, DroneClock, Left, Observation};
 use holdfast_api::alarms::rfc3339;
-use holdfast_api::backend::FILES_NOT_PREPARED;
+use holdfast_api::backend::{CODE_NOT_PREPARED, FILES_NOT_PREPARED};
+use holdfast_api::code::Code;
 use holdfast_api::exec::ExecRequest;
 use holdfast_files::{Awaited, Exclude, LiveFiles};
 use std::sync::Arc;
@@ -30,6 +33,7 @@ use tracing::warn;
 
 /// Longest time for which a key is renewed while its files are prepared. A store that stalls fails much sooner; a disk may not.
 const PREPARE_MAX: Duration = Duration::from_secs(3_600);
+const NO_STORE: &str = "this drone has no --files-store";
 
 /// Keeps a copy from being saved or used while a backend of an earlier drone may be running on it, until it is dropped.
 pub struct BackendWatch {
@@ -146,6 +150,25 @@ pub struct WithFiles {
 }
 
 impl WithFiles {
+    /// The code comes before the files, so that a start that cannot get it leaves those untouched.
+    async fn run_with_code(
+        self,
+        code: Box<Code>,
+        mut spec: BackendSpec,
+        desired: watch::Receiver<Desired>,
+        observations: mpsc::Sender<Observation>,
+    ) {
+        let Some(keeper) = &self.keeper else {
+            return fail(&spec.id, CODE_NOT_PREPARED, NO_STORE, &observations).await;
+        };
+        match while_loading(fetch_code(keeper, &code), self.clock, &desired, &observations).await {
+            Some(Ok(dir)) => spec.code_dir = Some(dir),
+            Some(Err(cause)) => return fail(&spec.id, CODE_NOT_PREPARED, &cause, &observations).await,
+            None => return tell(&observations, Observation::Gone).await,
+        }
+        self.run(spec, desired, observations).await;
+    }
+
     async fn run_with_files(
         self,
         mut spec: BackendSpec,
@@ -153,7 +176,7 @@ impl WithFiles {
         observations: mpsc::Sender<Observation>,
     ) {
         let Some(keeper) = self.keeper else {
-            return fail(&spec.id, "this drone has no --files-store", &observations).await;
+            return fail(&spec.id, FILES_NOT_PREPARED, NO_STORE, &observations).await;
         };
         let ttl = Duration::from_millis(desired.borrow().expiry_ms);
         let slot = keeper.slot(&spec.key);
@@ -165,16 +188,10 @@ impl WithFiles {
             slot_use = Some(SlotUse::begin(Arc::clone(&keeper), Arc::clone(&slot)));
             prepare(&keeper, &slot, &spec, ttl).await
         };
-        let prepared = tokio::select! {
-            biased;
-            () = end_desired(desired.clone()) => None,
-            never = acknowledge_renewals(desired.clone(), self.clock, &observations) => match never {},
-            prepared = Box::pin(preparation) => Some(prepared),
-            () = sleep(PREPARE_MAX) => Some(Err(Failure::Other(format!("it took more than {PREPARE_MAX:?}")))),
-        };
+        let prepared = while_loading(Box::pin(preparation), self.clock, &desired, &observations).await;
         let (files, care) = match prepared {
             Some(Ok(prepared)) => prepared,
-            Some(Err(failure)) => return fail(&spec.id, &failure.to_string(), &observations).await,
+            Some(Err(cause)) => return fail(&spec.id, FILES_NOT_PREPARED, &cause, &observations).await,
             None => return tell(&observations, Observation::Gone).await,
         };
         slot.copy.lock().lend();
@@ -185,6 +202,22 @@ impl WithFiles {
         slot.copy.lock().take_back(is_gone);
         drop(files);
         drop(slot_use);
+    }
+}
+
+/// Keeps the backend's key renewed during `work`. Returns `None` if the backend is terminated first.
+async fn while_loading<T>(
+    work: impl Future<Output = Result<T>>,
+    clock: DroneClock,
+    desired: &watch::Receiver<Desired>,
+    observations: &mpsc::Sender<Observation>,
+) -> Option<std::result::Result<T, String>> {
+    tokio::select! {
+        biased;
+        () = end_desired(desired.clone()) => None,
+        never = acknowledge_renewals(desired.clone(), clock, observations) => match never {},
+        done = work => Some(done.map_err(|failure| failure.to_string())),
+        () = sleep(PREPARE_MAX) => Some(Err(format!("it took more than {PREPARE_MAX:?}"))),
     }
 }
 
@@ -234,8 +267,8 @@ fn whole_second(unix_ms: u64) -> String {
     rfc3339(unix_ms - unix_ms % 1_000)
 }
 
-async fn fail(backend: &str, cause: &str, observations: &mpsc::Sender<Observation>) {
-    let problem = format!("{FILES_NOT_PREPARED}: {cause}");
+async fn fail(backend: &str, what: &str, cause: &str, observations: &mpsc::Sender<Observation>) {
+    let problem = format!("{what}: {cause}");
     warn!(backend, "not started: {problem}");
     tell(observations, Observation::Failed(problem)).await;
     tell(observations, Observation::Gone).await;
@@ -284,11 +317,13 @@ async fn ends_gone(
 impl Runtime for WithFiles {
     fn run(
         &self,
-        spec: BackendSpec,
+        mut spec: BackendSpec,
         desired: watch::Receiver<Desired>,
         observations: mpsc::Sender<Observation>,
     ) -> BoxFuture<'static, ()> {
-        if spec.files_config.is_some() {
+        if let Some(code) = spec.code.take() {
+            Box::pin(self.clone().run_with_code(code, spec, desired, observations))
+        } else if spec.files_config.is_some() {
             Box::pin(self.clone().run_with_files(spec, desired, observations))
         } else {
             Box::pin(run_in_turn(Arc::clone(&self.inner), self.clock, spec, desired, observations))

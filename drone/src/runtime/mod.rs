@@ -24,6 +24,7 @@ use crate::ports::own_ip;
 use command::{CommandStreams, RunningCommand};
 use futures::future::BoxFuture;
 use holdfast_agent::{Desired, Left, Observation};
+use holdfast_api::code::Code;
 use holdfast_api::exec::ExecRequest;
 use holdfast_api::files::{FilesConfig, SaveKind};
 use holdfast_api::http::Executable;
@@ -35,6 +36,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::{OwnedMutexGuard, mpsc, watch};
+
+/// Names the directory of its template's code in a backend's environment.
+const ENV_CODE_DIR: &str = "HOLDFAST_CODE_DIR";
 
 /// A backend to run.
 #[derive(Clone)]
@@ -56,6 +60,10 @@ pub struct BackendSpec {
     pub files_config: Option<FilesConfig>,
     /// Those files, once they are prepared.
     pub files: Option<FilesDir>,
+    /// Its template's code, while that has yet to be fetched.
+    pub code: Option<Box<Code>>,
+    /// The directory of that code afterwards. The backend's journal keeps it from being evicted.
+    pub code_dir: Option<PathBuf>,
     /// What serves its `HOLDFAST_SOCKET`. Without it the backend gets none.
     pub socket: Option<Arc<BackendSocket>>,
 }

@@ -22,9 +22,11 @@ inherits nothing else from its drone, and a container also has the variables of 
 
 /// No backend of this test gets it. The tests in `files/losses.rs` cause such a loss.
 const AFTER_A_LOSS: &str = "HOLDFAST_FILES_AS_OF";
+/// Only a template has code. The tests in `files/code_runtimes.rs` read this variable.
+const WITH_CODE: &str = "HOLDFAST_CODE_DIR";
 
 /// The variables that containers get as well as processes, with their meanings.
-const OF_ALL_BACKENDS: [(&str, &str); 11] = [
+const OF_ALL_BACKENDS: [(&str, &str); 12] = [
     (
         "HOST",
         "The address to listen on. For a process it is the drone's `--ip`, or the wildcard address if the machine does not have \
@@ -65,6 +67,11 @@ const OF_ALL_BACKENDS: [(&str, &str); 11] = [
         "HOLDFAST_FILES_DIR",
         "The [directory that follows the key](../guides/files.md#what-a-backend-sees): `/run/holdfast-data` for a process of a root \
          drone, and `/data` in a container. Set only with `files`.",
+    ),
+    (
+        WITH_CODE,
+        "The read-only directory with [its template's code](drones.md#the-code-of-templates): \
+         `/run/holdfast-code`, in a container too. Set only if the template has code.",
     ),
     (
         AFTER_A_LOSS,
@@ -132,7 +139,7 @@ async fn the_page_is_generated_from_the_environments_of_real_backends() {
         .await;
     let mut in_process =
         &names_in_a_process(&cluster, "mount").await | &names_in_a_process(&cluster, "files").await;
-    in_process.insert(AFTER_A_LOSS.to_owned());
+    in_process.extend([AFTER_A_LOSS, WITH_CODE].map(str::to_owned));
     let under_run = names_under_run(&cluster).await;
     let described = OF_ALL_BACKENDS.iter().chain(&OF_PROCESSES);
     assert_eq!(

@@ -186,6 +186,7 @@ impl Agent {
             | MessageToDrone::RoutedPorts(_)
             | MessageToDrone::FilesReply(_)
             | MessageToDrone::FilesJob(_)
+            | MessageToDrone::CodeJob(_)
             | MessageToDrone::AlarmReply(_)
             | MessageToDrone::ClusterAddresses(_)
             | MessageToDrone::ProbeControllers { .. }

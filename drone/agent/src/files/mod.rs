@@ -30,6 +30,7 @@
 
 mod backlog;
 mod close;
+mod code;
 mod copy;
 mod effect;
 mod failure;
@@ -43,6 +44,7 @@ mod tests;
 
 pub use backlog::Backlog;
 pub use close::CopyClose;
+pub use code::{CodeRetention, CodeVersion};
 pub use copy::KeyCopy;
 pub use effect::{FilesEffect, FilesEvent, Logged, NextEffects, SavePlan, Tenant};
 pub use failure::{Failure, Result, Retry};

@@ -6,7 +6,7 @@ use super::labels::Owner;
 use super::{DockerConfig, init, isolated, macvlan, network};
 use crate::backend_socket::{ENV_SOCKET, SOCKET_NAME};
 use crate::isolation::{Attached, Isolation};
-use crate::runtime::{BackendSpec, own_ip, permit};
+use crate::runtime::{BackendSpec, ENV_CODE_DIR, own_ip, permit};
 use bollard::Docker;
 use bollard::errors::Error as EngineError;
 use bollard::models::{
@@ -16,6 +16,7 @@ use bollard::models::{
 use bollard::query_parameters::{CreateContainerOptionsBuilder, CreateImageOptionsBuilder};
 use futures::StreamExt;
 use holdfast_api::FieldError;
+use holdfast_api::code::CODE_DIR;
 use holdfast_api::drone::CONTAINER_PORT;
 use holdfast_guard::machine_tasks_max;
 use holdfast_guard::precedence::BACKEND_OOM_SCORE_ADJ;
@@ -223,6 +224,9 @@ pub(super) async fn container(
     if let Some(mount) = shown.mount {
         mounts.push(bind(mount, MOUNT_TARGET, false)?);
     }
+    if let Some(code) = &spec.code_dir {
+        mounts.push(bind(code, CODE_DIR, true)?);
+    }
     if let Some(files) = &spec.files {
         mounts.push(bind(&files.path, FILES_TARGET, false)?);
     }
@@ -324,6 +328,7 @@ fn environment(spec: &BackendSpec, fields: &ContainerFields, shown: &Shown<'_>) 
     }
     env.extend(spec.session_env());
     env.extend(spec.files.iter().flat_map(|files| files.env(FILES_TARGET)));
+    env.extend(spec.code_dir.iter().map(|_| (ENV_CODE_DIR.to_owned(), CODE_DIR.to_owned())));
     env.extend(shown.socket_dir.map(|_| (ENV_SOCKET.to_owned(), format!("{SOCKET_TARGET}/{SOCKET_NAME}"))));
     // The engine's proxy turns IPv6 into IPv4. The router does not.
     let host = if shown.attached.is_some() && spec.address.is_ipv6() { "::" } else { "0.0.0.0" };
@@ -376,6 +381,8 @@ mod tests {
             address: "127.0.0.1:23456".parse().unwrap(),
             files_config: None,
             files: None,
+            code: None,
+            code_dir: None,
             socket: None,
             egress: None,
         };
@@ -404,8 +411,13 @@ mod tests {
             _turn: turn.into(),
         };
         let proxy_secret = Some("hunter2".to_owned());
-        let spec =
-            BackendSpec { static_token: Some("st".to_owned()), proxy_secret, files: Some(files), ..spec };
+        let spec = BackendSpec {
+            static_token: Some("st".to_owned()),
+            proxy_secret,
+            files: Some(files),
+            code_dir: Some("/code".into()),
+            ..spec
+        };
         let shown = Shown { socket_dir: Some(Path::new("/socket")), ..Shown::default() };
         let mut ours = environment(&spec, &fields, &shown);
         assert!(ours.contains(&"HOLDFAST_FILES_DIR=/data".to_owned()), "{ours:?}");

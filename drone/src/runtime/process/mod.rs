@@ -1,10 +1,12 @@
 //! Backends as processes of this machine, each under a guard process.
 
+mod code_path;
 mod exec;
 mod held;
 mod same_machine;
 mod stats;
 
+pub(crate) use code_path::code_mount_point;
 pub(crate) use same_machine::SameMachine;
 
 use super::command::{CommandStreams, RunningCommand};
@@ -14,7 +16,7 @@ use super::leftovers::{Family, end_left};
 use super::mount::{self, MountField};
 use super::proof::prove_end;
 use super::watcher::{GUARD_DIED, Watcher, acknowledge_renewals, end_desired, tell};
-use super::{BackendSpec, Runtime};
+use super::{BackendSpec, ENV_CODE_DIR, Runtime};
 use crate::adopt::Link;
 use crate::backend_socket::{Bound, ENV_SOCKET, Members, Reach, SOCKET_NAME};
 use crate::data_dir::{BackendPaths, BackendsDir, ENV_BACKEND_DIR};
@@ -87,6 +89,8 @@ pub struct ProcessRuntime {
     pub(crate) backend_user: Option<String>,
     /// For backends with files.
     pub(crate) same_machine: SameMachine,
+    /// Where backends see their code, if not at its own path.
+    pub(crate) code_at: Option<PathBuf>,
     /// Whether guards listen for commands.
     pub(crate) takes_commands: bool,
     /// Set with `--isolate-backends`.
@@ -109,6 +113,7 @@ impl ProcessRuntime {
             mount_base: None,
             backend_user: None,
             same_machine: SameMachine::default(),
+            code_at: None,
             takes_commands: false,
             isolation: None,
         })
@@ -210,7 +215,9 @@ impl ProcessRuntime {
         let mount = &mounts.own;
         env.extend(mount.iter().map(|dir| (ENV_MOUNT_DIR.to_owned(), dir.to_string_lossy().into_owned())));
         env.extend(spec.files.iter().flat_map(|files| files.env(&files_text)));
-        let cwd = match (files_seen.or(mount.as_ref()), &process.cwd) {
+        let code_at = spec.code_dir.as_ref().map(|dir| self.code_at.as_ref().unwrap_or(dir));
+        env.extend(code_at.map(|dir| (ENV_CODE_DIR.to_owned(), dir.to_string_lossy().into_owned())));
+        let cwd = match (files_seen.or(mount.as_ref()).or(code_at), &process.cwd) {
             (Some(own), Some(cwd)) => own.join(cwd),
             (Some(own), None) => own.clone(),
             (None, Some(cwd)) => cwd.into(),
@@ -229,6 +236,8 @@ impl ProcessRuntime {
             mount: mounts.own,
             files,
             files_at,
+            code: spec.code_dir.clone(),
+            code_at: code_at.cloned(),
             host_name,
             takes_commands: self.takes_commands,
             socket_dir,
@@ -271,6 +280,9 @@ impl ProcessRuntime {
         }
         tell(&observations, Observation::Starting).await;
         let mut process = process.clone();
+        if let (Some(dir), None) = (&spec.code_dir, &self.code_at) {
+            code_path::redirect(&mut process, dir);
+        }
         let no_guard = |e: io::Error| format!("the drone cannot start a guard: {e}");
         let prepared = async {
             let mounts = self.prepare(&mut process, &spec).await?;

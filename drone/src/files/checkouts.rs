@@ -1,0 +1,145 @@
+//! The versions of templates' code on this drone's disk. Everything here blocks.
+//!
+//! ```text
+//!   DIR/files/code/<template>@<save>/   a checkout, of which backends see the tree
+//! ```
+//!
+//! A checkout is synced in `incoming`, and enters and leaves by one rename. So one that exists is complete.
+
+use super::copies::{CODE, Copies, Incoming, entries};
+use crate::data_dir::{ASIDE, BackendsDir, is_over};
+use holdfast_agent::files::{CodeRetention, CodeVersion};
+use holdfast_files::CHECKOUT_TREE;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::fs;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Instant;
+
+pub(super) struct Checkouts {
+    copies: Arc<Copies>,
+    backends: BackendsDir,
+    /// When each version was last known to be needed. It is locked while versions are evicted.
+    used_at: Mutex<HashMap<CodeVersion, Instant>>,
+}
+
+impl Checkouts {
+    pub(super) fn new(copies: Arc<Copies>, backends: BackendsDir) -> Self {
+        Self { copies, backends, used_at: Mutex::default() }
+    }
+
+    fn dir_of(&self, CodeVersion { template, save }: &CodeVersion) -> PathBuf {
+        self.copies.root.join(CODE).join(format!("{template}@{save}"))
+    }
+
+    fn list(&self) -> io::Result<Vec<CodeVersion>> {
+        let parse = |dir: PathBuf| {
+            let (template, save) = dir.file_name()?.to_str()?.rsplit_once('@')?;
+            Some(CodeVersion { template: template.to_owned(), save: save.parse().ok()? })
+        };
+        Ok(entries(&self.copies.place(CODE)?)?.into_iter().filter_map(parse).collect())
+    }
+
+    /// Marks a version as used, and returns its tree if it is here.
+    pub(super) fn find(&self, version: &CodeVersion) -> io::Result<Option<PathBuf>> {
+        self.used_at.lock().insert(version.clone(), Instant::now());
+        let tree = self.dir_of(version).join(CHECKOUT_TREE);
+        Ok(tree.try_exists()?.then_some(tree))
+    }
+
+    /// The checkout of the same template that was uploaded closest in time, and so probably differs least.
+    pub(super) fn nearest(&self, wanted: &CodeVersion) -> io::Result<Option<PathBuf>> {
+        let others = self.list()?.into_iter().filter(|it| it.template == wanted.template);
+        let nearest = others.min_by_key(|it| it.save.sequence.abs_diff(wanted.save.sequence));
+        Ok(nearest.map(|version| self.dir_of(&version)))
+    }
+
+    /// Moves a synced checkout into place, and returns its tree.
+    pub(super) fn install(&self, incoming: &Incoming, version: &CodeVersion) -> io::Result<PathBuf> {
+        if let Some(tree) = self.find(version)? {
+            return Ok(tree);
+        }
+        let dir = self.dir_of(version);
+        // An operator may have deleted only its tree.
+        if dir.try_exists()? {
+            self.copies.discard(&dir)?;
+        }
+        fs::rename(&incoming.dir, &dir)?;
+        Ok(dir.join(CHECKOUT_TREE))
+    }
+
+    /// Discards the versions that have expired, and that no backend needs.
+    pub(super) fn evict(&self, retention: &CodeRetention) -> io::Result<()> {
+        let began = Instant::now();
+        let present = self.list()?;
+        let expired = |used_at: &mut HashMap<CodeVersion, Instant>| {
+            let last_use = |it: &CodeVersion| (it.clone(), *used_at.entry(it.clone()).or_insert(began));
+            retention.expired(present.iter().map(last_use).collect(), began)
+        };
+        if expired(&mut self.used_at.lock()).is_empty() {
+            return Ok(());
+        }
+        // A backend whose journal this misses calls `find` after `began`.
+        let needed = self.needed_by_backends()?;
+        let mut used_at = self.used_at.lock();
+        used_at.extend(needed.iter().map(|version| (version.clone(), Instant::now())));
+        for version in expired(&mut used_at).into_iter().filter(|it| !needed.contains(it)) {
+            self.copies.discard(&self.dir_of(&version))?;
+            used_at.remove(&version);
+        }
+        Ok(())
+    }
+
+    /// Reads the journals, which also cover the backends of earlier drones, whether adopted or not.
+    fn needed_by_backends(&self) -> io::Result<Vec<CodeVersion>> {
+        let mut needed = Vec::new();
+        for dir in entries(self.backends.path())? {
+            let backend = dir.file_name().unwrap_or_default().to_string_lossy();
+            if backend.starts_with(ASIDE) || dir.is_file() || is_over(&dir)? {
+                continue;
+            }
+            let unreadable = || io::Error::other(format!("the journal of {backend} cannot be read"));
+            let record = self.backends.last_record(&backend).ok_or_else(unreadable)?;
+            needed.extend(record.options.code.as_deref().map(CodeVersion::of));
+        }
+        Ok(needed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::data_dir::DataDir;
+    use holdfast_agent::JOURNAL;
+    use serde_json::json;
+
+    #[test]
+    fn a_version_stays_while_the_journal_of_an_earlier_drone_may_name_it() {
+        let root = tempfile::tempdir().unwrap();
+        let backends = DataDir::open(root.path()).unwrap().backends();
+        let checkouts = Checkouts::new(Arc::new(Copies::new(root.path(), "store")), backends.clone());
+        let [running, unused] =
+            ["1-1-1", "1-2-2"].map(|id| CodeVersion { template: "app".into(), save: id.parse().unwrap() });
+        for version in [&running, &unused] {
+            fs::create_dir_all(checkouts.dir_of(version).join(CHECKOUT_TREE)).unwrap();
+        }
+        let save = json!({"id": "1-1-1", "kind": "import", "as_of_ms": 0, "bytes": 0, "files": 0});
+        let record = json!({"boot_id": "b", "backend": "ba-1", "key": {"name": "k"}, "token": 1,
+            "address": "127.0.0.1:1", "soft_boot_ms": 0, "hard_boot_ms": 0,
+            "options": {"code": {"template": "app", "save": save}}});
+        backends.create_backend(&serde_json::from_value(record).unwrap()).unwrap();
+        let deleted = CodeRetention::Deleted("app".into());
+        checkouts.evict(&deleted).unwrap();
+        assert_eq!(checkouts.list().unwrap(), [running]);
+
+        fs::write(backends.path().join("ba-1").join(JOURNAL), "damaged").unwrap();
+        checkouts.evict(&deleted).unwrap_err();
+        assert_eq!(checkouts.list().unwrap().len(), 1);
+
+        backends.forget_backend("ba-1").unwrap();
+        checkouts.evict(&deleted).unwrap();
+        assert!(checkouts.list().unwrap().is_empty());
+    }
+}

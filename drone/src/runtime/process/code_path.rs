@@ -1,0 +1,21 @@
+//! Where a process backend sees its template's code.
+
+use holdfast_api::code::CODE_DIR;
+use holdfast_api::http::ProcessExecutable;
+use std::path::{Path, PathBuf};
+use tracing::warn;
+
+/// Creates the mount point, for a drone whose backends have mount namespaces.
+pub(crate) fn code_mount_point() -> Option<PathBuf> {
+    let created = std::fs::create_dir_all(CODE_DIR).inspect_err(|e| {
+        warn!("cannot create {CODE_DIR} ({e}): backends see their code at a path in the data directory");
+    });
+    created.ok().map(|()| CODE_DIR.into())
+}
+
+/// Replaces the usual path by `actual`, so that the same template runs where nothing can be mounted there.
+pub(super) fn redirect(process: &mut ProcessExecutable, actual: &Path) {
+    for text in process.command.iter_mut().chain(&mut process.cwd).chain(process.env.values_mut()) {
+        *text = text.replace(CODE_DIR, &actual.to_string_lossy());
+    }
+}
