@@ -281,6 +281,7 @@ async fn restless(mut sim: SimDrone, clock: LocalClock, holders: Arc<Mutex<Holde
             | MessageToDrone::ProbeControllers { .. }
             | MessageToDrone::OpenTestPort { .. }
             | MessageToDrone::Exec(_)
+            | MessageToDrone::CodeJob(_)
             | MessageToDrone::FilesJob(_)
             | MessageToDrone::FilesReply(_)
             | MessageToDrone::ReadLogs(_)

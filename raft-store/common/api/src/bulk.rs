@@ -1,10 +1,11 @@
-//! The encoding of messages that carry much of a command's input or output, the same over HTTP, between
-//! controllers, and on the drone's socket.
+//! The encoding of messages that carry much of a command's input or output, or of a template's code. It is
+//! the same over HTTP, between controllers, and on the drone's socket.
 //!
 //! A message is plain JSON if its payload fits in [`CHUNK_BYTES_MAX`]. Otherwise the JSON has an empty
 //! payload, and is followed by a zero byte, the payload's length in four big-endian bytes, and the payload.
 //! Version 0.5 reads only plain JSON, so larger payloads need format level 5.
 
+use crate::code::{CodeJob, CodeReply};
 use crate::drone::{MessageFromDrone, MessageToDrone};
 use crate::exec::{CHUNK_BYTES_MAX, ExecAction, ExecInput, ExecOutput, ExecQuery, ExecReply};
 use crate::files::Save;
@@ -21,7 +22,7 @@ pub const PAYLOAD_BYTES_MAX: usize = BODY_BYTES_MAX - 2 * CHUNK_BYTES_MAX;
 
 /// A message that may have a payload.
 pub trait Bulk {
-    /// The `data` of an input, or the `stdout` of an output.
+    /// The `data` of an input or an object, or the `stdout` of an output.
     fn payload(&mut self) -> Option<&mut Vec<u8>> {
         None
     }
@@ -78,15 +79,35 @@ impl Bulk for ExecReply {
     }
 }
 
+impl Bulk for CodeJob {
+    fn payload(&mut self) -> Option<&mut Vec<u8>> {
+        if let Self::Put(piece) = self { Some(&mut piece.data) } else { None }
+    }
+}
+
+impl Bulk for CodeReply {
+    fn payload(&mut self) -> Option<&mut Vec<u8>> {
+        if let Self::Object { data, .. } = self { Some(data) } else { None }
+    }
+}
+
 impl Bulk for MessageToDrone {
     fn payload(&mut self) -> Option<&mut Vec<u8>> {
-        if let Self::Exec(query) = self { query.body.payload() } else { None }
+        match self {
+            Self::Exec(query) => query.body.payload(),
+            Self::CodeJob(job) => job.body.payload(),
+            _ => None,
+        }
     }
 }
 
 impl Bulk for MessageFromDrone {
     fn payload(&mut self) -> Option<&mut Vec<u8>> {
-        if let Self::ExecReply(reply) = self { reply.body.as_mut().ok()?.payload() } else { None }
+        match self {
+            Self::ExecReply(reply) => reply.body.as_mut().ok()?.payload(),
+            Self::CodeJobDone(reply) => reply.body.as_mut().ok()?.payload(),
+            _ => None,
+        }
     }
 }
 

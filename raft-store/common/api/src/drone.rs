@@ -1,6 +1,7 @@
 //! Messages on the drone socket: text frames of JSON, the handshake first, then externally tagged messages.
 
 use crate::alarms::{AlarmQuery, AlarmReply};
+use crate::code::{CodeJob, CodeResult};
 use crate::exec::{ExecQuery, ExecResult};
 use crate::files_socket::{FilesFailure, FilesJob, FilesQuery, FilesReply, JobResult, Numbered};
 use crate::output::TextSource;
@@ -128,6 +129,9 @@ pub struct ControllerHandshake {
     /// Ours: the controller knows [`crate::proxy::MessageFromProxy::Undelivered`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub undelivered: bool,
+    /// Ours: a proxy that has asked gets [`crate::proxy::MessageToProxy::Certificates`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub certificates: bool,
     /// Ours: a drone that has asked gets [`MessageToDrone::ClusterAddresses`] before any action. Below format
     /// level 5 this is false, and the message comes once the level is raised.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -176,6 +180,8 @@ pub enum MessageFromDrone {
     Reach(Numbered<Vec<UrlProbe>>),
     /// Ours: the response to [`MessageToDrone::OpenTestPort`].
     TestPort(Numbered<Result<SocketAddr, String>>),
+    /// Ours: the response to [`MessageToDrone::CodeJob`].
+    CodeJobDone(Numbered<CodeResult>),
 }
 
 /// See [`MessageFromDrone::Heartbeat`].
@@ -364,6 +370,8 @@ pub enum MessageToDrone {
         /// Repeated in [`MessageFromDrone::TestPort`].
         id: u64,
     },
+    /// Ours: the drone responds with [`MessageFromDrone::CodeJobDone`].
+    CodeJob(Numbered<CodeJob>),
 }
 
 /// What a drone must know of the cluster to filter the traffic of isolated backends.

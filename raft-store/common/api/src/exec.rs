@@ -23,7 +23,7 @@ pub const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A command about which no request comes for so long is closed.
 pub const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 
-mod base64 {
+pub(crate) mod base64 {
     use super::*;
 
     pub fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {

@@ -38,7 +38,7 @@ pub struct ProcessExecutable {
     #[serde(default)]
     #[schema(value_type = schemas::Environment)]
     pub env: BTreeMap<String, String>,
-    /// Working directory; if absent, its `mount` or else the backend's own directory.
+    /// Working directory; if absent, the first that it has of its files, `mount`, code and own directory.
     #[serde(default)]
     #[schema(value_type = Option<schemas::Argument>)]
     pub cwd: Option<String>,

@@ -18,6 +18,9 @@
 pub mod access_tokens;
 pub mod alarms;
 pub mod bulk;
+pub mod certificates;
+pub mod certificates_socket;
+pub mod code;
 pub mod credentials;
 pub mod delivery;
 pub mod drone;
@@ -54,7 +57,7 @@ pub use holdfast_types::builders;
 pub use holdfast_types::files as files_record;
 pub use holdfast_types::{
     AccessGrant, AccessRole, AccessToken, BackendState, BackendStatus, Build, ControllerUrl, Deadlines,
-    DroneCondition, FieldError, FilesCondition, KeyConfig, Labels, LeaseConfig, Offer, StartCause,
-    TerminationKind, TerminationReason, address, backend, backoff, boot_clock, lease, machine, names,
-    network, offer, time, written,
+    DroneCondition, FieldError, FilesCondition, KeyConfig, Labels, LeaseConfig, Offer, SecretText,
+    StartCause, TerminationKind, TerminationReason, address, backend, backoff, boot_clock, lease, machine,
+    names, network, offer, time, written,
 };

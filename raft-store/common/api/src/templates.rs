@@ -5,6 +5,7 @@ use crate::key_settings::check_variable;
 use crate::limits::KEY_NAMESPACE_BYTES_MAX;
 use crate::schemas;
 use holdfast_types::builders;
+use holdfast_types::files::SaveId;
 use holdfast_types::names::check_text;
 use holdfast_types::{BackendStatus, FieldError, KeyConfig};
 use serde::{Deserialize, Serialize};
@@ -44,6 +45,11 @@ pub struct TemplateConfig {
     pub key_env: Option<Vec<String>>,
     /// Whether `connect` tokens may add and remove host names for its keys. Needs format level 4.
     pub hosts: Option<bool>,
+    /// The id of code that was uploaded for this template. If the field is absent the current code is kept,
+    /// and `null` removes it. Needs format level 5.
+    #[serde(default, deserialize_with = "crate::code::read_id")]
+    #[schema(value_type = Option<String>)]
+    pub code: Option<SaveId>,
 }
 
 const _: () = assert!(TEMPLATE_BYTES_MAX == 65_536 && ALLOWED_ORIGINS_MAX == 32, "TemplateConfig names them");

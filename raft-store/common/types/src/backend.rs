@@ -110,13 +110,15 @@ pub fn message(text: &str) -> String {
 
 /// Begins the [`message`] of a start whose files could not be downloaded or set up. What follows is about the store or the disk.
 pub const FILES_NOT_PREPARED: &str = "cannot prepare the key's files";
+/// The same for the code of its template.
+pub const CODE_NOT_PREPARED: &str = "cannot fetch the code of the template";
 
 /// A [`message`] for those who have no access token. Paths and all about a store are left out, and so is everything from the first
 /// URL on, since what follows is usually the response of that server.
 pub fn public_message(message: &str) -> String {
     const HIDDEN: &str = "…";
-    if message.contains(FILES_NOT_PREPARED) {
-        return format!("{FILES_NOT_PREPARED}: {HIDDEN}");
+    if let Some(what) = [FILES_NOT_PREPARED, CODE_NOT_PREPARED].into_iter().find(|it| message.contains(it)) {
+        return format!("{what}: {HIDDEN}");
     }
     let mut words = Vec::new();
     for word in message.split(' ') {

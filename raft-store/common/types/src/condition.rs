@@ -41,12 +41,20 @@ pub struct DroneCondition {
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub public_addresses: BTreeSet<IpAddr>,
+    /// Whether it can give a backend the code of its template. Recorded from format level 5 on.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub mounts_code: bool,
 }
 
 impl DroneCondition {
     /// The URL of its store for files.
     pub fn files_store(&self) -> Option<&str> {
         self.files.as_ref().map(|files| files.store.as_str())
+    }
+
+    /// The URL of the store from which it can fetch the code of templates.
+    pub fn code_store(&self) -> Option<&str> {
+        if self.mounts_code { self.files_store() } else { None }
     }
 
     /// The newest format of saves that it reads.
@@ -66,16 +74,20 @@ impl Encode for DroneCondition {
             files,
             isolates_backends,
             public_addresses,
+            mounts_code,
         } = self;
         encode_added(&(*isolates_backends, public_addresses.clone()), encoder)?;
-        (problem, memory_bytes, limits_memory, is_short_of_memory, ip, files).encode(encoder)
+        problem.encode(encoder)?;
+        encode_added(mounts_code, encoder)?;
+        (memory_bytes, limits_memory, is_short_of_memory, ip, files).encode(encoder)
     }
 }
 
 impl<C> Decode<C> for DroneCondition {
     fn decode<D: Decoder<Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
         let ((isolates_backends, public_addresses), problem) = decode_added_and_option(decoder)?;
-        let (memory_bytes, limits_memory, is_short_of_memory, ip, files) = Decode::decode(decoder)?;
+        let (mounts_code, memory_bytes) = decode_added_and_option(decoder)?;
+        let (limits_memory, is_short_of_memory, ip, files) = Decode::decode(decoder)?;
         Ok(Self {
             problem,
             memory_bytes,
@@ -85,6 +97,7 @@ impl<C> Decode<C> for DroneCondition {
             files,
             isolates_backends,
             public_addresses,
+            mounts_code,
         })
     }
 }

@@ -1,7 +1,7 @@
 //! The options of a start: how a drone watches and terminates a backend.
 
 use crate::builders;
-use crate::files::FilesConfig;
+use crate::files::{Code, FilesConfig};
 use crate::limits::{
     GRACE_SECONDS_MAX, LIVE_EVERY_SECONDS_MAX, LIVE_FAILURES_MAX, READY_PATH_BYTES_MAX,
     READY_TIMEOUT_SECONDS_MAX,
@@ -75,8 +75,8 @@ pub struct RunOptions {
     /// Only drones that isolate their backends get a start that has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress: Option<Egress>,
-    /// Every HTTP probe looks like a visitor's request, and the default readiness check fails on a status
-    /// from 500.
+    /// Every HTTP probe looks like a visitor's request, and the default readiness check fails on 400, 421
+    /// and any status from 500.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub probe_as_visitor: bool,
     /// Where visitors reach the backend, as `SCHEME://HOST`, for its probes. Older drones ignore both fields.
@@ -85,6 +85,9 @@ pub struct RunOptions {
     /// With it, the drone archives the backend's output. Older drones ignore it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub provenance: Option<Box<Provenance>>,
+    /// The code of its template. Only drones whose condition has `mounts_code` get such a start.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<Box<Code>>,
 }
 
 /// What decides, besides its key, who may read a backend's output once the controllers have forgotten it.

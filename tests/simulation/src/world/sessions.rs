@@ -232,6 +232,7 @@ impl World {
             | MessageFromDrone::FilesJobDone(_)
             | MessageFromDrone::AlarmQuery(_)
             | MessageFromDrone::ExecReply(_)
+            | MessageFromDrone::CodeJobDone(_)
             | MessageFromDrone::Reach(_)
             | MessageFromDrone::TestPort(_)
             | MessageFromDrone::Condition(_) => {}

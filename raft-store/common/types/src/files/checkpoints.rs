@@ -22,7 +22,8 @@ pub struct Checkpoints {
     pub pause: Option<Pause>,
 }
 
-/// Starts with files wait, because the key's backend is being terminated for a restore.
+/// Starts with files wait, because the key's backend is being terminated for a restore. In the record of a
+/// template's code, it stands for the last upload or for a deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub struct Pause {
     /// Once the key is free and its files are saved, this token may replace them as that of a lock may.

@@ -6,6 +6,7 @@
 mod authority;
 mod change;
 mod checkpoints;
+mod code;
 mod config;
 mod copies;
 mod error;
@@ -20,6 +21,7 @@ pub use change::{COLLECTION_DELAY_MS, ChangeContext, FilesChange, Handover, Hold
 pub use checkpoints::{
     CHECKPOINT_NAME_BYTES_MAX, CHECKPOINTS_MAX, Checkpoints, Pause, check_checkpoint_name,
 };
+pub use code::{CODE_NAMESPACE, Code, code_key, is_code_key};
 pub use config::{EVERY_SECONDS_MAX, EXCLUDE_FIELD, FilesConfig, LIMIT_MAX, OnLoss, SaveMode};
 pub use copies::{
     CLUSTER_STORE, CopyId, DirectoryId, RecordedVoters, Voters, have_all_saves, is_cluster_store,

@@ -171,6 +171,11 @@ impl FilesRecord {
         !self.is_open && self.head.is_some_and(|head| head.kind == SaveKind::Delete)
     }
 
+    /// Whether it has a head that is not a deletion.
+    pub fn has_content(&self) -> bool {
+        self.head.is_some_and(|head| head.kind != SaveKind::Delete)
+    }
+
     /// The head, if a home whose copy equals it may close the record without a save. Any other kind than a final save means
     /// something to the next start, or to a take-over.
     pub fn reusable_head(&self) -> Option<SaveId> {

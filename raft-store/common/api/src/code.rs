@@ -1,0 +1,138 @@
+//! A template's code: the bodies of `/ctrl/templates/{name}/code`, and the jobs of drones. All need format
+//! level 5.
+
+use crate::exec::base64;
+use crate::files_socket::FilesFailure;
+pub use holdfast_types::files::{CODE_NAMESPACE, Code, code_key, is_code_key};
+use holdfast_types::files::{Save, SaveId};
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use utoipa::ToSchema;
+
+/// Where a backend sees its template's code.
+pub const CODE_DIR: &str = "/run/holdfast-code";
+/// The route of the objects of a template's code.
+pub const CODE_OBJECT_PATH: &str = "/ctrl/templates/{name}/code/object";
+/// The most of an object in one [`CodeJob`] or [`CodeReply`], in bytes.
+pub const PIECE_BYTES_MAX: usize = 512 << 10;
+/// Largest object of an upload, in bytes. A pack has 4 MiB, and a manifest at most twice that.
+pub const CODE_OBJECT_BYTES_MAX: usize = 9 << 20;
+/// Most objects in one [`CodeReply::Listing`].
+pub const LISTED_OBJECTS_MAX: usize = 4096;
+/// How long a drone waits for a download before it responds with [`CodeReply::Fetching`].
+pub const FETCH_WAIT: Duration = Duration::from_secs(2);
+
+/// Reads a template's `code`: the id of a save, `null` or `false`.
+pub(crate) fn read_id<'de, D: Deserializer<'de>>(from: D) -> Result<Option<SaveId>, D::Error> {
+    let expected = "code must be null, or an id from `holdfast templates show`; `--code DIR` uploads code";
+    match Value::deserialize(from)? {
+        Value::Null | Value::Bool(false) => Ok(None),
+        id => SaveId::deserialize(id).map(Some).map_err(|_| D::Error::custom(expected)),
+    }
+}
+
+/// The response to POST `/ctrl/templates/{name}/code/upload`. Nothing has to be renewed or released.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CodeUpload {
+    /// The id for the new save. Its last number is the controller's time, in milliseconds since 1970.
+    #[schema(value_type = String)]
+    pub id: SaveId,
+    /// The last save, which is the parent of the new one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub head: Option<Save>,
+    /// Whether the new save may refer to the objects of `head`, and a template may name `head` if nothing has
+    /// changed. Otherwise everything must be uploaded.
+    pub reuses: bool,
+}
+
+/// POST `/ctrl/templates/{name}/code/commit`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CodeCommit {
+    /// The save that was written, of the kind `import`.
+    pub save: Save,
+}
+
+/// The response to POST `/ctrl/templates/{name}/code/fetch`: the drones that could start the template.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CodeFetch {
+    /// Those that have the code.
+    pub ready: Vec<String>,
+    /// Those that are still downloading it, with the bytes that each has so far.
+    pub pending: BTreeMap<String, u64>,
+    /// Why the others do not have it. The next request tries them again.
+    pub failed: BTreeMap<String, String>,
+}
+
+/// What a controller asks of a drone whose condition has `mounts_code`. It travels in [`crate::bulk`].
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum CodeJob {
+    /// Download this version, unless that is done or in progress. The download outlasts the job.
+    Fetch(Code),
+    /// Read a part of an object of a template's code.
+    Get {
+        /// The template's name.
+        template: String,
+        /// The object's name.
+        object: String,
+        /// The first byte. It may be beyond the object's end.
+        start: u64,
+        /// At most [`PIECE_BYTES_MAX`]. With 0, only the size is read.
+        len: u64,
+    },
+    /// Take a piece of an object, and write the object to the store once it is complete.
+    Put(ObjectPiece),
+    /// List the first [`LISTED_OBJECTS_MAX`] objects of a template's code whose names follow `after`.
+    List {
+        /// The template's name.
+        template: String,
+        /// Empty for the first page.
+        after: String,
+    },
+}
+
+/// The pieces of a transfer come in order, each after the reply to the previous one. A transfer may be
+/// abandoned at any point.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ObjectPiece {
+    /// Random, and the same for all pieces of one attempt to write an object.
+    pub transfer: u64,
+    /// The template's name.
+    pub template: String,
+    /// The object's name.
+    pub object: String,
+    /// The size of the whole object, at most [`CODE_OBJECT_BYTES_MAX`].
+    pub size: u64,
+    /// The position of `data` in the object.
+    pub offset: u64,
+    /// At most [`PIECE_BYTES_MAX`].
+    #[serde(with = "base64")]
+    pub data: Vec<u8>,
+}
+
+/// The result of a [`CodeJob`].
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum CodeReply {
+    /// The drone has the version, or has taken the piece. After the last piece the object is durable.
+    Done {},
+    /// The download is still in progress after [`FETCH_WAIT`].
+    Fetching {
+        /// It grows while the download makes progress.
+        bytes: u64,
+    },
+    /// As much of the requested part as the object has. A missing object is [`FilesFailure::NotFound`].
+    Object {
+        /// The size of the whole object.
+        size: u64,
+        /// The part.
+        #[serde(with = "base64")]
+        data: Vec<u8>,
+    },
+    /// The sizes of objects by their names.
+    Listing(BTreeMap<String, u64>),
+}
+
+/// The response to a [`CodeJob`].
+pub type CodeResult = Result<CodeReply, FilesFailure>;
