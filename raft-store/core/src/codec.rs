@@ -113,6 +113,10 @@ pub const FORMAT_LEVEL_EXEC_OPTIONS: u32 = 5;
 pub const FORMAT_LEVEL_VISITOR_PROBES: u32 = 5;
 /// From this level on, the deletion of a key is remembered, so that drones can archive output by key.
 pub const FORMAT_LEVEL_KEY_OUTPUT: u32 = 5;
+/// From this level on, the state has the certificates that proxies serve.
+pub const FORMAT_LEVEL_TLS: u32 = 5;
+/// From this level on, a template can have code.
+pub const FORMAT_LEVEL_CODE: u32 = 5;
 /// The newest format level that this program knows.
 pub const FORMAT_LEVEL_MAX: u32 = 5;
 

@@ -10,21 +10,23 @@ mod key_settings;
 mod machines;
 mod released;
 mod renewals;
+mod tls;
 
 pub use alarms::AlarmCommand;
 pub use copies::CopiesCommand;
-pub use files::{CheckpointAction, FilesAction, FilesCommand};
+pub use files::{CheckpointAction, CodeAction, FilesAction, FilesCommand};
 pub use key_settings::KeySettingsCommand;
 pub use machines::{Join, MachineCommand};
 pub use renewals::{LockClient, Renew, RenewKey, RenewRound, RenewStep};
+pub use tls::{OrderStep, TlsCommand};
 
 use crate::codec::{
     FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_BACKUP_STATUS, FORMAT_LEVEL_CHECKPOINTS, FORMAT_LEVEL_CLAIMS,
-    FORMAT_LEVEL_COPIES, FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FILES, FORMAT_LEVEL_FIRST,
+    FORMAT_LEVEL_CODE, FORMAT_LEVEL_COPIES, FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FILES, FORMAT_LEVEL_FIRST,
     FORMAT_LEVEL_ISOLATION, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_LASTING_ALARMS, FORMAT_LEVEL_LOCK_ROUNDS,
     FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_RAISED_CEILING, FORMAT_LEVEL_ROUNDS,
-    FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_TYPED_OPTIONS, FORMAT_LEVEL_VERSIONS,
-    FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer, read_body, write_version,
+    FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_TLS, FORMAT_LEVEL_TYPED_OPTIONS,
+    FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer, read_body, write_version,
 };
 use crate::extensible::Extensible;
 use crate::records::{
@@ -306,7 +308,7 @@ pub enum Command {
         session: String,
         condition: DroneCondition,
     },
-    /// What the leader's wall clock shows, in milliseconds since 1970. No rule depends on it ([`crate::wall_clock`]).
+    /// What the leader's wall clock shows, in milliseconds since 1970. No key depends on it ([`crate::wall_clock`]).
     WallClock {
         wall_ms: u64,
     },
@@ -342,6 +344,8 @@ pub enum Command {
         /// At most [`crate::limits::PROXIES_PER_CONTROLLER_MAX`].
         proxies: BTreeSet<ProxyAddresses>,
     },
+    /// Concerns the certificates that our proxies serve.
+    Tls(Box<TlsCommand>),
 }
 
 impl Command {
@@ -353,6 +357,11 @@ impl Command {
                 acquire.level().max(acquire.spawn.as_ref().map_or(FORMAT_LEVEL_FIRST, Spawn::level))
             }
             Self::Start(start) => start.level().max(FORMAT_LEVEL_TEMPLATES),
+            Self::RegisterDrone(RegisterDrone { condition, .. }) | Self::DroneCondition { condition, .. }
+                if condition.mounts_code =>
+            {
+                FORMAT_LEVEL_CODE
+            }
             Self::RegisterDrone(RegisterDrone { condition, .. }) | Self::DroneCondition { condition, .. }
                 if has_isolation_fields(condition) =>
             {
@@ -406,6 +415,7 @@ impl Command {
                 FilesAction::Move { .. } | FilesAction::Adopt { .. } => FORMAT_LEVEL_COPIES,
                 FilesAction::Change { change: FilesChange::Unchanged { .. }, .. } => FORMAT_LEVEL_PAGED_SAVES,
                 FilesAction::Checkpoint { .. } => FORMAT_LEVEL_CHECKPOINTS,
+                FilesAction::Code { .. } => FORMAT_LEVEL_CODE,
                 _ => FORMAT_LEVEL_FILES,
             },
             Self::Copies(_) => FORMAT_LEVEL_COPIES,
@@ -419,6 +429,7 @@ impl Command {
             Self::RenewLocks { .. } => FORMAT_LEVEL_LOCK_ROUNDS,
             Self::Backup { .. } => FORMAT_LEVEL_BACKUP_STATUS,
             Self::Addresses { .. } => FORMAT_LEVEL_ISOLATION,
+            Self::Tls(_) => FORMAT_LEVEL_TLS,
             Self::WallClock { .. } => FORMAT_LEVEL_WALL_CLOCK,
             Self::DroneCondition { .. } => FORMAT_LEVEL_PLACEMENT,
         };

@@ -61,6 +61,11 @@
 //! | `hosts` | `{host name}` | `HostRecord` |
 //! | `settings_bytes` | `{namespace}\0`, or `all` | what its rows of `key_settings` count as, u64 BE |
 //! | `retired_issuers` | `{SHA-256 of a removed machine's access token, hexadecimal}` | the name of that machine, in UTF-8 |
+//! | `tls_names` | `{host name or wildcard}` | `TlsName` |
+//! | `tls_pems` | `{revision: u64 BE}` | `TlsPems`; one for each name that has had a certificate |
+//! | `tls_due` | `{filed_at_ms: u64 BE}{key in tls_names}` | `TlsDue`; one for each name |
+//! | `tls_orders` | `{end of an hour, in ms: u64 BE}{namespace}` | its orders in that hour, u64 BE |
+//! | `code_backends` | `{template}\0{save id}` | the number of its backends that have not terminated, u64 BE |
 //!
 //! `meta` also has `format` (the format level, u32 BE, forever), and `applied` and `membership` of `raft-store` alone.
 //! Names hold no control characters, so `\0` separates them and keeps the order of (namespace, name). Records are encoded by
@@ -153,6 +158,11 @@ tables! {
     Hosts = 53 => "hosts",
     SettingsBytes = 54 => "settings_bytes",
     RetiredIssuers = 55 => "retired_issuers",
+    TlsNames = 56 => "tls_names",
+    TlsPems = 57 => "tls_pems",
+    TlsDue = 58 => "tls_due",
+    TlsOrders = 59 => "tls_orders",
+    CodeBackends = 60 => "code_backends",
 }
 
 /// The format level in force, by the row `meta/format`.
@@ -300,6 +310,7 @@ pub mod keys {
     pub const COPIES: &[u8] = b"copies";
     pub const BACKUPS: &[u8] = b"backups";
     pub const ADDRESSES: &[u8] = b"addresses";
+    pub const TLS: &[u8] = b"tls";
     pub const CHECKSUMS: &[u8] = b"checksums";
     pub const TEMPLATE_COUNTS: &[u8] = b"template_counts";
     pub const ALARM_COUNTS: &[u8] = b"alarm_counts";

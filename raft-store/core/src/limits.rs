@@ -1,7 +1,8 @@
 //! Bounds of the replicated state. They are constants, not configuration of a node, because `apply` depends on them
 //! (invariant 6). Times are cluster time.
 
-const HOUR_MS: u64 = 60 * 60 * 1000;
+pub const HOUR_MS: u64 = 60 * 60 * 1000;
+pub const WEEK_MS: u64 = 7 * 24 * HOUR_MS;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// How long the answer to a request with an `Idempotency-Key` is kept.
@@ -95,6 +96,14 @@ pub const UNDO_WAIT_MS: u64 = 2 * TRIAL_SAVE_WAIT_MS;
 pub const UNDOS_MAX: usize = 1_000;
 /// How long starts wait for a restore after its controller has last renewed the pause.
 pub const RESTORE_PAUSE_MS: u64 = 15_000;
+/// How long an upload of code may take, and how long its save then waits for a version to name it.
+pub const CODE_UPLOAD_MS: u64 = 6 * 60 * 60 * 1000;
+/// How many of a template's last uploads wait in that way.
+pub const CODE_UPLOADS_KEPT: usize = 4;
+/// How long a drone may take to delete a template's code, before the leader tries again.
+pub const CODE_DELETION_MS: u64 = 60_000;
+/// Most pinned saves of one template's code. Beyond its ten versions, only running backends keep any.
+pub const CODE_SAVES_MAX: usize = 1_024;
 /// Most keys that operators keep or suspend.
 pub const KEY_RULES_MAX: u64 = 100_000;
 /// A save that someone has asked for without a name is kept until it is so old, whatever the history drops.
@@ -219,6 +228,27 @@ pub const CHECKSUMS_KEPT: usize = CHECKSUM_LEVELS as usize * CHECKSUMS_PER_LEVEL
 pub const CHECKSUM_SPLIT_VALUES_MAX: usize = 32;
 /// Most runs of successive member ids that were ever used. Past it a leader takes only an id next to a used one.
 pub const MEMBER_ID_RANGES_MAX: usize = 1000;
+
+/// How long the lease of a certificate's order lasts after its holder's last step.
+pub const ORDER_LEASE_MS: u64 = 15_000;
+/// The head start that other controllers get over the one whose attempt has failed.
+pub const ORDER_STAND_BACK_MS: u64 = 3_000;
+/// Let's Encrypt's limit for one name.
+pub const FAILED_ORDERS_PER_HOUR_MAX: usize = 5;
+/// Let's Encrypt's limit for one name.
+pub const CERTIFICATES_PER_WEEK_MAX: usize = 5;
+/// Most orders of one namespace in an hour of the clock, so that it cannot use up the account's limit.
+pub const NAMESPACE_ORDERS_PER_HOUR_MAX: u64 = 50;
+/// Longest time until the record of a certificate is looked at again.
+pub const TLS_WAIT_MS_MAX: u64 = WEEK_MS;
+/// Most host names that one entry reschedules after the settings for certificates have changed.
+pub const TLS_REVIEW_HOSTS_MAX: usize = 256;
+/// Most names of an operator's certificate, and of the cluster itself.
+pub const CERTIFICATE_NAMES_MAX: usize = 100;
+/// Most names that have an operator's certificate.
+pub const OWN_CERTIFICATE_NAMES_MAX: u64 = 20_000;
+/// Largest chain, pending order or ACME account, in bytes.
+pub const PEM_BYTES_MAX: usize = 32 * 1024;
 
 /// Most targets of backups that are on record.
 pub const BACKUP_TARGETS_MAX: usize = 16;

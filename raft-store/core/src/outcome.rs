@@ -1,7 +1,7 @@
 //! What applying an entry answers, and whom it wakes.
 
 use bincode::{Decode, Encode};
-use holdfast_types::files::{FilesRecord, Verdict};
+use holdfast_types::files::{FilesRecord, SaveId, Verdict};
 use holdfast_types::{BackendState, KeyConfig, LeaseConfig, TerminationKind};
 
 /// The answer to one command. Idempotency records keep it, so its bytes are a format too.
@@ -239,6 +239,8 @@ pub enum Refusal {
     /// Unlike [`Self::Full`], it is the request that is at fault.
     #[error("a key can have at most {0}")]
     TooMuchForKey(String),
+    #[error("the code {0} is not stored for this template; upload it with `--code DIR`")]
+    NoSuchCode(SaveId),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
@@ -350,6 +352,8 @@ pub enum Wakeup {
     AccessTokens,
     /// A controller has reported its addresses and those of its proxies.
     Addresses,
+    /// A certificate, its schedule, a challenge or the ACME settings have changed.
+    Tls,
     /// The cluster was formed.
     Formed,
     /// A snapshot replaced the whole state. No entry causes this one.

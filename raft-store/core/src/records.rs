@@ -19,6 +19,7 @@ mod placement;
 mod renewer;
 mod rounds;
 mod template;
+mod tls;
 mod version;
 
 pub use addresses::{AddressesRecord, ProxyAddresses};
@@ -41,6 +42,10 @@ pub use template::{
     BackendTemplate, Due, Keep, KeyRevocation, KeyRules, StartQueue, Template, TemplateCounts,
     TemplateRecord, issuer_id,
 };
+pub use tls::{
+    AcmeAccount, AcmeConfig, FailureKind, IssuedCertificate, OrderFailure, OrderLease, OrderProgress,
+    PendingOrder, TlsDue, TlsName, TlsPems, TlsSettings, Validity, covering_wildcard,
+};
 pub use version::{TemplateVersion, Trial, Undo, VersionState};
 
 use crate::codec::{FORMAT_LEVEL_OWN_LEASES, OneVersion, appended_field};
@@ -48,6 +53,7 @@ use crate::limits::{BACK_OFF_MS_MAX, BACK_OFF_MS_MIN, KEEP_ALIVE_COVERS_MS, STAR
 use crate::outcome::{Outcome, Refusal};
 use bincode::{Decode, Encode};
 use holdfast_types::backoff::Backoff;
+use holdfast_types::files::SaveId;
 use holdfast_types::{
     AccessGrant, BackendState, BackendStatus, BackendsDigest, FieldError, KeyConfig, LeaseConfig, Offer,
     TerminationKind, TerminationReason,
@@ -61,7 +67,8 @@ appended_field!(
     template: Option<BackendTemplate>,
     start: Option<StartRecord>,
     alarm_sequence: Option<u64>,
-    ended_alarm_ms: Option<u64>
+    ended_alarm_ms: Option<u64>,
+    code: Option<SaveId>
 );
 appended_field!(AccessTokenRecord, templates: Option<Vec<String>>);
 appended_field!(DroneRecord, own_leases: bool, backends_digest: Option<BackendsDigest>, scheduling: Option<SchedulingState>);
@@ -279,6 +286,8 @@ pub struct BackendRecord {
     pub alarm_sequence: Option<u64>,
     /// The time of the alarm that started it, once it has moved or deleted that. Recorded only for a backend with files.
     pub ended_alarm_ms: Option<u64>,
+    /// The save of its template's code, which stays pinned until the backend has terminated.
+    pub code: Option<SaveId>,
 }
 
 /// The drone that a backend was given to.

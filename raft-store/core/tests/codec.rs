@@ -904,6 +904,90 @@ fn isolation(out: &mut String) {
     }
 }
 
+fn certificates(out: &mut String) {
+    use crate::common::tls;
+    use holdfast_core::command::{OrderStep, TlsCommand};
+    use holdfast_core::records::{
+        FailureKind, IssuedCertificate, OrderFailure, OrderLease, OrderProgress, TlsDue, TlsName, TlsPems,
+        TlsSettings, Validity,
+    };
+    let text = str::to_owned;
+    let account = || tls::account("ca", "new");
+    let step = |step| tls::step("a.test", 7, step);
+    for (name, command) in [
+        ("configure", tls::enable("ca", &["*.a.test"])),
+        ("rename", tls::command(TlsCommand::Rename([text("a.test")].into()))),
+        ("review", tls::command(TlsCommand::Review)),
+        ("account", tls::command(TlsCommand::SetAccount { previous: Some(text("old")), account: account() })),
+        ("install", tls::install("a.test", 9)),
+        ("uninstall", tls::command(TlsCommand::Uninstall { name: text("a.test") })),
+        ("lease", tls::lease("a.test", 7)),
+        ("extend", step(OrderStep::Extend)),
+        ("begin", step(OrderStep::Begin)),
+        ("store", step(OrderStep::Store(tls::order("key")))),
+        ("issued", step(tls::issued(1, 2, 3))),
+        ("checked", step(OrderStep::Checked { renew_at_ms: 1, next_check_ms: 2 })),
+        ("precheck", step(tls::failed(FailureKind::Precheck, None))),
+        ("refused", step(tls::failed(FailureKind::Refused, Some(9)))),
+    ] {
+        line_at(out, "proposal", &format!("tls_{name}"), &plain(command), 5);
+    }
+    let settings = TlsSettings {
+        acme: Some(tls::config("ca", &["*.a.test"])),
+        account: Some(account()),
+        review_after: Some(text("a.test")),
+        revision: 3,
+        forgotten_revision: 2,
+        own_names: 1,
+    };
+    line(out, "record", "tls-settings", &settings);
+    let validity = Validity { not_before_ms: 1, not_after_ms: 2 };
+    let record = TlsName {
+        namespace: Some(text("games")),
+        own: Some(validity),
+        issued: Some(IssuedCertificate { directory: text("ca"), validity, renew_at_ms: 3 }),
+        progress: OrderProgress {
+            directory: text("ca"),
+            next_at_ms: 4,
+            not_before_ms: 5,
+            lease: Some(OrderLease { id: 6, controller: 7, has_begun: true }),
+            order: Some(tls::order("key")),
+            failure: Some(OrderFailure { kind: FailureKind::Limited, reason: text("cause"), controller: 8 }),
+            refusals: 9,
+            setbacks: 10,
+            attempts: vec![11],
+        },
+        issuances: vec![(text("ca"), 12)],
+        retired_at_ms: Some(13),
+        revision: 14,
+        filed_at_ms: 15,
+    };
+    line(out, "record", "tls-name", &record);
+    let [own, issued] = ["own", "issued"].map(|pem| Some(holdfast_types::SecretText::new(pem)));
+    line(out, "record", "tls-pems", &TlsPems { name: text("a.test"), own, issued, is_retired: true });
+    line(out, "record", "tls-due", &TlsDue { namespace: Some(text("games")), failed_on: Some(2) });
+}
+
+fn template_code(out: &mut String) {
+    use crate::common::code;
+    use crate::common::templates::{put, template};
+    use holdfast_core::command::CodeAction;
+    let id = "1-77-5".parse().unwrap();
+    line(out, "record", "backend_with_code", &BackendRecord { code: Some(id), ..backend() });
+    part(out, "outcome", "no_such_code", &Outcome::Refused(Refusal::NoSuchCode(id)));
+    let condition = DroneCondition { mounts_code: true, ..condition() };
+    for (name, command) in [
+        ("drone_that_mounts_code", Command::DroneCondition { drone_id: 3, session: "s1".into(), condition }),
+        ("begin_code", code::command(CodeAction::Begin)),
+        ("commit_code", code::command(CodeAction::Commit(code::save(id)))),
+        ("release_code", code::command(CodeAction::Release)),
+        ("template_with_code", put("t", Template { launch: code::launch(id), ..template() })),
+    ] {
+        assert_eq!(command.level(), 5, "{name}");
+        line_at(out, "proposal", name, &plain(command), 5);
+    }
+}
+
 fn all_proposals() -> Vec<(&'static str, Proposal)> {
     [proposals(), proposals_of_level_3()].concat()
 }
@@ -1042,6 +1126,7 @@ fn backend() -> BackendRecord {
         start: None,
         alarm_sequence: None,
         ended_alarm_ms: None,
+        code: None,
     }
 }
 
@@ -1399,6 +1484,8 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     lock_rounds(&mut out, locked);
     backups(&mut out);
     isolation(&mut out);
+    template_code(&mut out);
+    certificates(&mut out);
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/bytes-v1.txt");
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {

@@ -247,7 +247,11 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
             Table::Hosts => {
                 format!("{} {:?}", key.escape_ascii(), decode::<holdfast_core::records::HostRecord>(&value)?)
             }
+            Table::TlsNames | Table::TlsPems | Table::TlsDue | Table::TlsOrders => {
+                crate::tls_commands::show_row(table, &key, &value)?
+            }
             Table::RetiredIssuers => format!("{} of {}", key.escape_ascii(), value.escape_ascii()),
+            Table::CodeBackends => format!("{} {:?}", show_pair(&key), keys::split_token(&value)),
             Table::SettingsBytes => format!("{} {:?}", key.escape_ascii(), keys::split_token(&value)),
             Table::RequiredSaveLog => {
                 let (index, pair) = keys::split_timed(&key).ok_or("an entry")?;

@@ -3,14 +3,14 @@
 //! `own [DATA_ID…]` (those are awaited) · `notes_listed DATA_ID` · `reserve KEY` · `replace KEY SAVE [parent=]` ·
 //! `open KEY DRONE TOKEN [head= continues=]` · `commit KEY DRONE SAVE [parent=]` · `reopen KEY DRONE [head=]` ·
 //! `trouble KEY DRONE TOKEN failing|too_large|missing` · `damaged KEY DRONE SAVE` · `collected KEY DRONE SAVE [again=SECONDS]` ·
-//! `rebooted KEY DRONE TOKEN [head=]`.
+//! `rebooted KEY DRONE TOKEN [head=]` · `code TEMPLATE begin|commit SAVE|release`.
 //!
 //! SAVE is `EPOCH-TOKEN-SEQUENCE`, followed by `@running`, `@resume`, `@restore` or `@delete` unless it was made at an end.
 
-use crate::common::{Replica, files, key};
+use crate::common::{Replica, code, files, key};
 use goldenscript::ArgumentConsumer;
 use holdfast_core::codec::encode_at;
-use holdfast_core::command::{Command, FilesAction};
+use holdfast_core::command::{CodeAction, Command, FilesAction};
 use holdfast_core::kv::Table;
 use holdfast_core::records::FilesStoreRecord;
 use holdfast_core::txn::Txn;
@@ -19,7 +19,7 @@ use std::error::Error;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-pub const NAMES: [&str; 11] = [
+pub const NAMES: [&str; 12] = [
     "own",
     "notes_listed",
     "reserve",
@@ -31,6 +31,7 @@ pub const NAMES: [&str; 11] = [
     "damaged",
     "collected",
     "rebooted",
+    "code",
 ];
 
 fn next(args: &mut ArgumentConsumer<'_>) -> Result<String> {
@@ -95,6 +96,16 @@ pub fn command(replica: &Replica, name: &str, args: &mut ArgumentConsumer<'_>) -
     let action = match name {
         "own" => FilesAction::Own { awaited: args.rest_pos().iter().map(|arg| arg.value.clone()).collect() },
         "notes_listed" => FilesAction::Listed { data_id: next(args)? },
+        "code" => {
+            let template = next(args)?;
+            let action = match next(args)?.as_str() {
+                "begin" => CodeAction::Begin,
+                "commit" => CodeAction::Commit(code::save(next(args)?.parse()?)),
+                "release" => CodeAction::Release,
+                other => return Err(format!("{other} is no action on code").into()),
+            };
+            FilesAction::Code { template, action }
+        }
         "reserve" => FilesAction::Reserve { key: key(&next(args)?, "") },
         _ => {
             let key = key(&next(args)?, "");

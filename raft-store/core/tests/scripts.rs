@@ -22,10 +22,11 @@
 //! `revoke_key_tokens KEY [user=]` · `create_restricted_token NAME HASH TEMPLATE…` ·
 //! `tick` · `raise LEVEL MEMBER…` · `raise_max_ttl TIME` · `blank` · `members ID…` (a membership entry). DRONE is an id.
 //! [`files_commands`] has those for keys' files. For them `drone` takes `store=` and `reads_v2=`, and `acquire` and `put` take
-//! `files=resume|wait|exclude`.
+//! `files=resume|wait|exclude`. For code, `drone` takes `mounts_code=`, and `put` takes `code=SAVE` of `t`.
 //! For isolation, `drone` takes `isolates=`, `put` takes `egress=`, and there is
 //! `addresses CONTROLLER PROXY_IP… [own=IP token=HASH]`, whose effect `known_addresses` shows.
 //! [`machine_commands`] has those for join tokens and machines, and [`alarm_commands`] those for alarms.
+//! [`crate::tls_commands`] has those for certificates.
 //!
 //! The rest: `advance TIME` (the leader's clock), `clock TIME`, `leader TERM [own_term_only=]`, `skip ENTRIES`,
 //! `due DRONE [after=ACTION session=]`, `due_keys` (what the leader would start), `published`, `dump TABLE`,
@@ -109,6 +110,9 @@ fn labels_arg(args: &mut ArgumentConsumer<'_>) -> Labels {
 }
 
 fn executable_arg(args: &mut ArgumentConsumer<'_>) -> Launch {
+    if let Some(id) = args.lookup("code") {
+        return common::code::launch(id.value.parse().unwrap());
+    }
     let launch = args.lookup("files").map_or_else(Launch::default, |arg| match arg.value.as_str() {
         "exclude" => common::files::excluding(),
         on_loss => common::files::executable(on_loss),
@@ -275,6 +279,7 @@ impl World {
                     register.address = from;
                     register.condition = condition.unwrap_or_default();
                     register.condition.isolates_backends = args.lookup_parse("isolates")?.unwrap_or(false);
+                    register.condition.mounts_code = args.lookup_parse("mounts_code")?.unwrap_or(false);
                 }
                 command
             }
@@ -509,6 +514,7 @@ impl World {
                 },
             }),
             "sweep_records" => Command::Sweep(Sweep { keys: Vec::new(), records: true }),
+            "tls" => crate::tls_commands::command(&rest(args))?,
             "tick" => Command::Tick,
             "raise_max_ttl" => Command::RaiseMaxTtl { max_ttl_ms: ms(&next(args, "the ttl")?)? },
             "raise" => {

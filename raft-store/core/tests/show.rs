@@ -22,7 +22,7 @@ pub fn seconds(ms: u64) -> String {
 pub fn show_pair(key: &[u8]) -> String {
     match keys::split_pair(key) {
         Some(("", name)) => name.to_owned(),
-        Some((namespace, name)) => format!("{namespace}/{name}"),
+        Some((namespace, name)) => format!("{}/{name}", namespace.trim_start_matches(char::is_control)),
         None => format!("{key:?}"),
     }
 }
@@ -203,6 +203,12 @@ pub fn show_files(record: &FilesRecord) -> String {
     if record.format == SaveFormat::V2 {
         out.push_str(" format 2");
     }
+    for name in record.checkpoints.saves.keys() {
+        write!(out, " pins {name}").unwrap();
+    }
+    if let Some(pause) = record.checkpoints.pause {
+        write!(out, " paused by {} until {}", pause.token, seconds(pause.until_ms)).unwrap();
+    }
     if record.is_damaged {
         out.push_str(" damaged");
     }
@@ -250,6 +256,7 @@ pub fn show_wakeup(wakeup: &Wakeup) -> String {
         Wakeup::SessionClosed { drone_id } => format!("session of {drone_id} closed"),
         Wakeup::Session { drone_id, session } => format!("session {session} of {drone_id}"),
         Wakeup::AccessTokens => "access tokens".to_owned(),
+        Wakeup::Tls => "certificates".to_owned(),
         Wakeup::Addresses => "addresses".to_owned(),
         Wakeup::Formed => "formed".to_owned(),
         Wakeup::Everything => "everything".to_owned(),

@@ -363,7 +363,7 @@ impl<'a> Carry<'a> {
     fn row(&mut self, row: Row, kept: &mut Vec<TableRow>) -> Result<(), StateError> {
         let Row { table, key, value } = row;
         match table {
-            Table::Meta if key == keys::WALL_CLOCK || key == keys::ALARM_COUNTS => {
+            Table::Meta if key == keys::WALL_CLOCK || key == keys::ALARM_COUNTS || key == keys::TLS => {
                 kept.push((table, key, value))
             }
             Table::Meta if key == keys::CLUSTER => self.cluster = Some(decode(&value)?),
@@ -381,6 +381,7 @@ impl<'a> Carry<'a> {
             | Table::BackendEnds
             | Table::DrainEnds
             | Table::DroneBackends
+            | Table::CodeBackends
             | Table::DronesHeard
             | Table::AccessTokenEnds
             | Table::AccessTokenNames
@@ -482,6 +483,10 @@ impl<'a> Carry<'a> {
             | Table::UnsavedAlarms
             | Table::KeySettings
             | Table::Hosts
+            | Table::TlsNames
+            | Table::TlsPems
+            | Table::TlsDue
+            | Table::TlsOrders
             | Table::SettingsBytes
             | Table::DroneNames
             | Table::Machines

@@ -67,6 +67,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             let mut need = self.view().need(key, workload, version, spawn.memory_bytes)?;
             let Spawn { cluster, pool, labels, launch, .. } = spawn;
             need.needs_isolation = launch.needs_isolation();
+            need.code_store = self.view().code_store(launch)?;
             let wanted =
                 Wanted { cluster, pool, labels, files: launch.options().files.as_ref(), demand: &demand };
             if let Some(refusal) = self.view().need_files(key, &mut need, wanted, self.now_ms)? {
@@ -222,8 +223,10 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
                 subdomain: spawn.subdomain.clone(),
                 revocations: Vec::new(),
             },
+            code: spawn.launch.code().map(|code| code.save.id),
             ..base
         };
+        self.count_code_backend(&backend)?;
         self.put_backend(&spawn.backend_id, &mut backend);
         let of_drone = keys::drone_backend(drone_id, &spawn.backend_id);
         self.txn.put(Table::DroneBackends, of_drone, token.to_be_bytes().to_vec());

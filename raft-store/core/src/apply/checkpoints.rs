@@ -15,7 +15,7 @@ use crate::limits::{ASKED_SAVE_KEPT_MS, ASKED_SAVES_MAX, RESTORE_PAUSE_MS};
 use crate::outcome::{Outcome, Refusal, Wakeup};
 use crate::records::{FilesStoreRecord, KeyHolder};
 use holdfast_types::KeyConfig;
-use holdfast_types::files::{
+use holdfast_types::files::{CODE_NAMESPACE, 
     CHECKPOINTS_MAX, COLLECTION_DELAY_MS, Collection, CopyId, FilesChange, FilesRecord, Pause, Save,
     SaveFormat, SaveKind, Verdict,
 };
@@ -121,12 +121,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             }
             CheckpointAction::KeepHead => keep_head(&mut record, store.epoch, self.time_of_day_ms()?),
             CheckpointAction::Forget(name) => {
-                if record.checkpoints.saves.remove(name).is_some()
-                    && !self.is_built_in(url)
-                    && let Some(anchor) = record.head_id()
-                {
-                    let at_ms = self.now_ms.saturating_add(COLLECTION_DELAY_MS);
-                    record.collection.get_or_insert(Collection { at_ms, anchor });
+                if record.checkpoints.saves.remove(name).is_some() {
+                    self.schedule_collection(&mut record);
                 }
             }
             CheckpointAction::Pause => {
@@ -149,17 +145,33 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
                 record.checkpoints.template.clone_from(template);
             }
         }
-        if record.checkpoints.saves != before.checkpoints.saves
-            && self.is_built_in(url)
-            && let Some(required) = self.view().required_save(key)?
-        {
-            // Each copy then fetches what has got a name, and collects what has lost one.
-            self.require(key, required)?;
+        if record.checkpoints.saves != before.checkpoints.saves {
+            self.announce_checkpoints(key, url)?;
         }
         if record != before {
             self.put_files(key, Some(&before), &record);
         }
         Ok(Outcome::Files(Verdict::Done, Box::new(record)))
+    }
+
+    /// Has a drone collect the saves that have lost their names, unless they are in the built-in store.
+    pub(super) fn schedule_collection(&self, record: &mut FilesRecord) {
+        if !self.is_built_in(&record.store)
+            && let Some(anchor) = record.head_id()
+        {
+            let at_ms = self.now_ms.saturating_add(COLLECTION_DELAY_MS);
+            record.collection.get_or_insert(Collection { at_ms, anchor });
+        }
+    }
+
+    /// Has each copy of the built-in store fetch what has got a name, and collect what has lost one.
+    pub(super) fn announce_checkpoints(&mut self, key: &KeyConfig, url: &str) -> Result<(), StateError> {
+        if self.is_built_in(url)
+            && let Some(required) = self.view().required_save(key)?
+        {
+            self.require(key, required)?;
+        }
+        Ok(())
     }
 
     /// Cluster time is behind the time of day, by which saves are dated.
@@ -189,8 +201,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         if record.head.is_some_and(|head| head.kind == SaveKind::Delete) {
             record.checkpoints.saves.clear();
         }
-        let has_any = !record.checkpoints.saves.is_empty();
-        if has_any && record.checkpoints.paused_by(self.now_ms).is_none() && !self.is_reserved(key)? {
+        let may_expire = !record.checkpoints.saves.is_empty() && key.namespace != CODE_NAMESPACE;
+        if may_expire && record.checkpoints.paused_by(self.now_ms).is_none() && !self.is_reserved(key)? {
             let oldest_ms = self.time_of_day_ms()?.saturating_sub(ASKED_SAVE_KEPT_MS);
             let head = record.head_id();
             let is_kept = |save: &Save| save.as_of_ms >= oldest_ms || Some(save.id) == head;

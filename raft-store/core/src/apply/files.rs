@@ -60,6 +60,10 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             (FilesAction::Checkpoint { key, action }, Some(store)) => {
                 self.checkpoint(url, store, key, action, copies)
             }
+            (FilesAction::Code { template, action }, Some(store)) => {
+                self.code(url, store, template, action, copies)
+            }
+            (FilesAction::Code { .. }, None) => Ok(Outcome::Files(Verdict::Changed, Box::default())),
             (FilesAction::Move { key, from, head }, Some(store)) => {
                 self.move_files(key, from, *head, (url, store), copies)
             }

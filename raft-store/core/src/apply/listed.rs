@@ -114,6 +114,9 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         if launch.needs_isolation() && !drone.isolates_backends() {
             return Ok(false);
         }
+        if !drone.can_fetch_code(self.view().code_store(launch)?.as_deref()) {
+            return Ok(false);
+        }
         // The same limit as in `due_actions`: a connect must not find a backend whose spawn is never sent.
         let is_late = self.now_ms.saturating_sub(*heartbeat_at_ms) >= lease.soft_terminate_ms;
         if backend.termination_asked.is_some() || is_late || !self.view().is_to_start(id, backend)? {

@@ -20,6 +20,7 @@ mod applier;
 mod checkpoints;
 mod checksum_split;
 mod claims;
+mod code;
 mod copies;
 mod drones;
 mod files;
@@ -45,6 +46,8 @@ mod running_checksum;
 mod sweep;
 mod templates;
 mod time_limits;
+mod tls_names;
+mod tls_orders;
 mod unsaved_alarms;
 mod versions;
 
@@ -214,6 +217,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             Command::RaiseMaxTtl { max_ttl_ms } => self.raise_max_ttl(*max_ttl_ms),
             Command::Backup { target, wall_ms, change } => self.backup(target, *wall_ms, change),
             Command::Addresses { controller, own, proxies } => self.addresses(*controller, own, proxies),
+            Command::Tls(command) => self.tls(command),
             Command::Tick => Ok(Outcome::Done),
             Command::WallClock { wall_ms } => self.wall_clock(*wall_ms),
             Command::Batch(commands) => self.batch(commands),

@@ -113,6 +113,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         backend.ends_as_idle &= status < BackendStatus::Terminating;
         if status == BackendStatus::Terminated {
             self.txn.delete(Table::DroneBackends, keys::drone_backend(backend.drone.id, id));
+            self.count_code_backend(backend)?;
             if backend.id_supplied {
                 let forget_at_ms = self.now_ms.saturating_add(SUPPLIED_ID_KEEP_MS);
                 self.txn.put(Table::SuppliedEnds, keys::timed(forget_at_ms, id.as_bytes()), Vec::new());

@@ -19,6 +19,9 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     }
 
     pub(super) fn put_template(&mut self, name: &str, template: &Template) -> Result<Outcome, StateError> {
+        if let Some(refusal) = self.check_code(name, template)? {
+            return Ok(Outcome::Refused(refusal));
+        }
         let known = self.view().template(name)?;
         let version = self.at.index;
         if known.is_none() {
@@ -50,6 +53,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         count_down(&mut counts.templates, "templates")?;
         self.put_counts(&counts);
         self.delete_versions(name)?;
+        self.end_code_upload(name)?;
         self.void_alarms(name, known.first_version)?;
         self.txn.delete(Table::Templates, name.into());
         Ok(Outcome::Updated(true))

@@ -118,6 +118,9 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         let Some(current) = self.view().template(name)? else {
             return Ok(Outcome::Refused(Refusal::NoSuchTemplate(name.to_owned())));
         };
+        if let Some(refusal) = self.check_code(name, template)? {
+            return Ok(Outcome::Refused(refusal));
+        }
         self.add_version(name, template, VersionState::OnTrial)?;
         if let Some(key) = &key {
             self.end_back_off(key, name)?;
@@ -192,6 +195,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
                 files: None,
                 is_trial: true,
                 needs_isolation: false,
+                code_store: backend.code.and(drone.scheduling().condition.code_store()).map(str::to_owned),
             };
             let is_suspect =
                 need.rank(backend.drone.id, drone, self.now_ms).is_some_and(|rank| rank.is_suspect());

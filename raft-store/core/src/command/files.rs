@@ -52,6 +52,23 @@ pub enum FilesAction {
         key: KeyConfig,
         action: CheckpointAction,
     },
+    /// Changes the record of a template's [`holdfast_types::files::code_key`].
+    Code {
+        template: String,
+        action: CodeAction,
+    },
+}
+
+/// The outcome is that of a [`FilesAction::Change`], or a refusal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub enum CodeAction {
+    /// Begins an upload, whose token is the index of this entry. It fences any earlier upload or deletion.
+    Begin,
+    /// Makes the save of that upload the head, and pins it.
+    Commit(Save),
+    /// Unpins what is no longer needed. If that is everything, the index of this entry is the token under
+    /// which a drone may delete the code.
+    Release,
 }
 
 /// The outcome is that of a [`FilesAction::Change`], or a refusal.

@@ -1,6 +1,6 @@
 //! The format levels of the fields of a drone's condition.
 
-use crate::codec::{FORMAT_LEVEL_ISOLATION, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT};
+use crate::codec::{FORMAT_LEVEL_CODE, FORMAT_LEVEL_ISOLATION, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT};
 use holdfast_types::DroneCondition;
 
 /// The condition without what this format level lacks. A proposer passes a drone's condition through it.
@@ -15,6 +15,7 @@ pub fn condition_for_level(mut condition: DroneCondition, level: u32) -> DroneCo
         condition.isolates_backends = false;
         condition.public_addresses.clear();
     }
+    condition.mounts_code &= level >= FORMAT_LEVEL_CODE;
     condition
 }
 

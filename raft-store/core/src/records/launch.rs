@@ -3,7 +3,7 @@
 //! Below [`FORMAT_LEVEL_TYPED_OPTIONS`] this is stored as one JSON string, with the options inside the executable. Only this module
 //! knows that layout. A value keeps the layout in which it was proposed, so its bytes do not depend on the replica that writes them.
 
-use crate::codec::{
+use crate::codec::{FORMAT_LEVEL_CODE, 
     FORMAT_LEVEL_DRAIN_TIMEOUT, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_ISOLATION, FORMAT_LEVEL_KEY_OUTPUT,
     FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_TYPED_OPTIONS,
     FORMAT_LEVEL_VISITOR_PROBES,
@@ -13,7 +13,7 @@ use bincode::de::Decoder;
 use bincode::enc::Encoder;
 use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
-use holdfast_types::files::{FilesConfig, SaveFormat};
+use holdfast_types::files::{Code, FilesConfig, SaveFormat};
 use holdfast_types::offer::BackendKind;
 use holdfast_types::run_options::RunOptions;
 use serde::Deserialize;
@@ -41,6 +41,7 @@ extensible!(RunOptions {
     probe_as_visitor: FORMAT_LEVEL_VISITOR_PROBES,
     visitor_origins: FORMAT_LEVEL_VISITOR_PROBES,
     provenance: FORMAT_LEVEL_KEY_OUTPUT,
+    code: FORMAT_LEVEL_CODE,
 });
 
 /// The typed layout begins with this string, in the place of the earlier layout's JSON, which is never empty.
@@ -111,6 +112,17 @@ impl Launch {
     pub fn with_key_env(mut self, key_env: BTreeMap<String, String>) -> Self {
         self.options.key_env = key_env;
         self
+    }
+
+    /// Only the typed layout stores it.
+    #[must_use]
+    pub fn with_code(mut self, code: Code) -> Self {
+        self.options.code = Some(Box::new(code));
+        self
+    }
+
+    pub fn code(&self) -> Option<&Code> {
+        self.options.code.as_deref()
     }
 
     /// The lowest format level that has its layout and its options.

@@ -138,6 +138,7 @@ impl DroneRecord {
                 files: None,
                 isolates_backends: false,
                 public_addresses: BTreeSet::new(),
+                mounts_code: false,
             },
             declared_bytes: 0,
             demotions: Vec::new(),
@@ -147,6 +148,11 @@ impl DroneRecord {
 
     pub fn isolates_backends(&self) -> bool {
         self.scheduling().condition.isolates_backends
+    }
+
+    /// Whether it can start a backend whose code is in this store. Any drone can start one without code.
+    pub fn can_fetch_code(&self, store: Option<&str>) -> bool {
+        store.is_none() || store == self.scheduling().condition.code_store()
     }
 
     /// Changes its scheduling state. The default is not stored, so that nothing is written that format level 2 lacks.

@@ -1,6 +1,7 @@
 //! Typed reads of the state, for the HTTP API, the scheduler and the drone sessions.
 
 mod alarms;
+mod code;
 mod copies;
 mod due_actions;
 mod eligible;
@@ -13,6 +14,7 @@ mod namespaces;
 mod placement;
 mod revocations;
 mod templates;
+mod tls;
 mod undo;
 mod versions;
 

@@ -22,6 +22,8 @@ pub struct Need {
     pub is_trial: bool,
     /// See [`crate::records::Launch::needs_isolation`].
     pub needs_isolation: bool,
+    /// See [`View::code_store`].
+    pub code_store: Option<String>,
 }
 
 /// What a key with files needs of its drone.
@@ -45,7 +47,7 @@ pub struct FilesNeed {
 pub struct Rank {
     /// Its own checks have failed, or no other machine can reach its backends.
     is_unwell: bool,
-    /// It would have to download the key's files, and cannot use their store.
+    /// It would have to download the key's files, or perhaps its code, and cannot use their store.
     lacks_store: bool,
     /// It reads only format 1, and the format of the key's saves is not known. If that is newer, the start fails without harm.
     may_not_read_saves: bool,
@@ -111,12 +113,15 @@ impl Need {
                 }
             }
         }
-        Self { namespace: key.namespace.clone(), start, files: None, is_trial: false, needs_isolation: false }
+        Self { namespace: key.namespace.clone(), start, files: None, is_trial: false, needs_isolation: false, code_store: None }
     }
 
-    /// `None` if the drone's memory limit, its lack of isolation or the key's files forbid the start.
+    /// `None` if the drone's memory limit, its lack of isolation, the code or the key's files forbid it.
     pub fn rank(&self, drone_id: i32, drone: &DroneRecord, now_ms: u64) -> Option<Rank> {
         if self.needs_isolation && !drone.isolates_backends() {
+            return None;
+        }
+        if !drone.can_fetch_code(self.code_store.as_deref()) {
             return None;
         }
         let scheduling = drone.scheduling();
@@ -138,7 +143,7 @@ impl Need {
         (has_memory || !scheduling.condition.limits_memory).then(|| Rank {
             is_unwell: drone.offers_only_loopback()
                 || (scheduling.condition.problem.is_some() && start.never_ready < FAILURES_BEFORE_UNWELL),
-            lacks_store: is_away
+            lacks_store: (is_away || (self.files.is_none() && self.code_store.is_some()))
                 && scheduling.condition.files.as_ref().is_some_and(|it| it.problem.is_some()),
             lacks_room: self.files.as_ref().zip(scheduling.condition.files.as_ref()).is_some_and(
                 |(files, offered)| !offered.has_room_for(if is_away { files.size } else { Usage::default() }),

@@ -5,7 +5,7 @@ use holdfast_core::command::{Command, FilesAction, FilesCommand};
 use holdfast_core::kv::{MemState, ReadState, Table, keys};
 use holdfast_core::records::Launch;
 use holdfast_core::view::View;
-use holdfast_types::files::{CLUSTER_STORE, SaveFormat};
+use holdfast_types::files::{CLUSTER_STORE, CODE_NAMESPACE, SaveFormat};
 use holdfast_types::{DroneCondition, FilesCondition};
 use std::collections::BTreeSet;
 
@@ -44,7 +44,9 @@ pub fn excluding() -> Launch {
 /// The indexes have exactly the entries of the records, and each store's counts are those of its records.
 pub(super) fn tables_agree(state: &MemState) {
     let view = View(state);
-    let records = view.files_from(&[], None, usize::MAX).unwrap();
+    let mut records = view.files_from(&[], None, usize::MAX).unwrap();
+    // Until its first commit, the record of a template's code has only the upload's token.
+    records.retain(|(key, record)| key.namespace != CODE_NAMESPACE || record.generation.epoch > 0);
     let stores = view.files_stores().unwrap();
     assert!(stores.is_empty() || view.format_level().unwrap() >= FORMAT_LEVEL_FILES);
     let mut homes = BTreeSet::new();

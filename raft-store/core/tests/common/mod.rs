@@ -2,10 +2,12 @@
 
 pub mod access_tokens;
 pub mod alarms;
+pub mod code;
 pub mod files;
 pub mod fleet;
 pub mod rounds;
 pub mod templates;
+pub mod tls;
 
 use holdfast_core::apply::{Applied, Position, apply_blank, apply_encoded, apply_membership};
 use holdfast_core::codec::{FORMAT_LEVEL_PLACEMENT, decode, encode_at};
@@ -298,7 +300,9 @@ pub fn tables_agree(state: &MemState) {
     templates::tables_agree(state);
     alarms::tables_agree(state);
     files::tables_agree(state);
+    code::tables_agree(state);
     rounds::tables_agree(state);
+    tls::tables_agree(state);
     access_tokens::tables_agree(state);
     let mut tables: BTreeMap<Table, BTreeMap<&[u8], &[u8]>> = BTreeMap::new();
     for ((table, key), value) in state.rows() {
