@@ -145,7 +145,7 @@ impl From<Refusal> for Failure {
                 ApiErrorKind::KeyHeld
             }
             Refusal::HostTaken(_) => ApiErrorKind::KeyHeld,
-            Refusal::TooMuchForKey(_) => ApiErrorKind::InvalidRequest,
+            Refusal::TooMuchForKey(_) | Refusal::NoSuchCode(_) => ApiErrorKind::InvalidRequest,
             Refusal::NotHolder => ApiErrorKind::NotHolder,
             Refusal::RenewalPrevented | Refusal::Suspended => ApiErrorKind::RenewalPrevented,
             Refusal::NoSpawnConfig => ApiErrorKind::KeyUnheldNoSpawnConfig,

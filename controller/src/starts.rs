@@ -129,6 +129,7 @@ impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
         let memory_bytes = if knows_memory { launch.memory_bytes() } else { 0 };
         let mut need = view.need(key, Workload::Template(name.to_owned()), Some(version), memory_bytes)?;
         need.needs_isolation = launch.needs_isolation();
+        need.code_store = view.code_store(launch)?;
         let own_ttl_ms = view.cluster()?.and_then(|cluster| cluster.own_ttl_ms(*ttl_ms));
         let is_kept = view.key_rules(&key.namespace, &key.name)?.operators_keep().is_some();
         let wanted = WantedStart {

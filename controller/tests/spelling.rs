@@ -6,8 +6,8 @@ use reqwest::StatusCode;
 use serde_json::{Value, json};
 
 /// They neither delete nor replace anything, and so look for no misspelt name.
-const DESTROY_NOTHING: [&str; 5] =
-    ["/ctrl/connect", "/ctrl/files/object", "/ctrl/key/acquire", "/ctrl/key/renew", "/ctrl/key/renew-round"];
+const DESTROY_NOTHING: [&str; 6] =
+    ["/ctrl/connect", "/ctrl/files/object", "/ctrl/key/acquire", "/ctrl/key/renew", "/ctrl/key/renew-round", "/ctrl/templates/{name}/code/object"];
 
 fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
     object.as_object().into_iter().flatten()

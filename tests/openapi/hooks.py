@@ -32,6 +32,7 @@ BEYOND_SCHEMAS = [
     r"is not the leader, so|which is not a voter|^peer_addr is (that of member|not usable)",
     r"^the events after \S+ are not known",
     r"^the template cannot be tried",
+    r"is not stored for this template|code must be null, or an id",
     r"^template .* does not allow alarms",
     r"max_ttl_ms is \d+, and only a restore can lower it",
     r"^store must be (one of|.*, which has the key's files)|^epoch must be later than",
@@ -52,6 +53,8 @@ BEYOND_SCHEMAS = [
     r"^from must be INDEX or INDEX.SUB, got .*\d{10}",
     r'^host must be a DNS name.*got "[^"]{60}',
     r'^at must be an RFC 3339 time.*got "(9999-|.*:60)',
+    # Nor is there a pattern for an email address, a URL or a certificate.
+    r"^(email must|directory must|pem cannot be used)",
     # They also leave out the grammar of `.gitignore`.
     r"files.exclude pattern .* (is empty|is a comment|is invalid|ends with a space|as a name)",
     # The program and its user share their schemas with arguments and with the users of tokens, which may be empty.
@@ -114,7 +117,7 @@ def is_accepted(failure, case, response):
         # These routes refuse the run's access token before they look at the method or the body.
         return True
     if isinstance(failure, RejectedPositiveData):
-        rules = [*BEYOND_SCHEMAS, BEYOND_PARAMETERS] if case.path.startswith("/ctrl/files/object") else BEYOND_SCHEMAS
+        rules = [*BEYOND_SCHEMAS, BEYOND_PARAMETERS] if "/object" in case.path else BEYOND_SCHEMAS
         return any(re.search(rule, response.json()["message"]) for rule in rules)
     if isinstance(failure, EnsureResourceAvailability):
         # `before_call` has replaced the id.
@@ -138,14 +141,14 @@ def is_tolerated(case):
         return True
     if not isinstance(case.body, dict):
         # Plane ignores the body of a drain. A flag without a value is true, and an empty Last-Event-ID is none.
-        flags = [case.query.get(name) for name in ("follow", "renewals", "accept_loss", "stolen", "save")]
+        flags = [case.query.get(name) for name in ("follow", "renewals", "accept_loss", "stolen", "save", "code")]
         may_be_empty = [*flags, case.headers.get("Last-Event-ID")]
         return case.path.endswith("/drain") or "" in may_be_empty
     # OpenAPI has no format for unsigned integers, so the document says int64.
     if any(type(value) is int and 2**63 <= value < 2**64 for value in case.body.values()):
         return True
     # A template may have fields that are not set, whatever their names.
-    is_template = case.method.upper() == "PUT" or case.path.endswith("/check")
+    is_template = case.method.upper() == "PUT" or case.path.endswith(("/check", "/code/upload", "/code/fetch"))
     if is_template and any(case.body[name] is None or case.body[name] is False for name in case.body.keys() - template_fields(case)):
         return True
     # As in Plane, the drone checks these fields of a container. The controller passes them on.

@@ -221,10 +221,11 @@ impl Collector {
         let _collecting = self.completer.begin_collection(key, None, BARRIER_TIMEOUT).await?;
         let applied = replica.applied();
         let is_held = replica.view().key(&key.namespace, &key.name)?.is_some();
-        let is_open = replica.view().files(key)?.is_some_and(|record| record.is_open);
+        let record = replica.view().files(key)?.unwrap_or_default();
+        let has_writer = record.is_open || record.checkpoints.paused_by(replica.cluster_time_ms()).is_some();
         let mut objects = self.objects_after(key, self.required(key)?.save.map(|save| save.id)).await?;
         objects.retain(|(object, _)| object.save.generation.epoch == epoch);
-        let fenced_up_to = if is_held || is_open { 0 } else { applied };
+        let fenced_up_to = if is_held || has_writer { 0 } else { applied };
         let abandoned = abandoned(&objects, fenced_up_to, self.delay());
         let is_all = abandoned.len() == objects.len();
         self.delete(key, abandoned).await.map(|()| is_all)

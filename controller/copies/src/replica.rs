@@ -7,7 +7,7 @@ use holdfast_core::outcome::Outcome;
 use holdfast_core::view::View;
 use holdfast_files::Folder;
 use holdfast_types::KeyConfig;
-use holdfast_types::files::{CLUSTER_STORE, SaveId};
+use holdfast_types::files::{CLUSTER_STORE, CODE_NAMESPACE, SaveId};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// An authenticated connection to another member.
@@ -78,5 +78,9 @@ pub(crate) fn key_of(folder: &Folder) -> Option<KeyConfig> {
 
 /// For people.
 pub(crate) fn key_text(key: &KeyConfig) -> String {
-    if key.namespace.is_empty() { key.name.clone() } else { format!("{}/{}", key.namespace, key.name) }
+    match key.namespace.as_str() {
+        "" => key.name.clone(),
+        CODE_NAMESPACE => format!("the code of template {}", key.name),
+        namespace => format!("{namespace}/{}", key.name),
+    }
 }

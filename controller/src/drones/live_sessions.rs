@@ -4,6 +4,7 @@
 //! A drone whose name another one holds may take it over if the other one is dead. The connection that wants the name
 //! asks the other one's session, which pings its drone and answers when it hears from it.
 
+use holdfast_api::code::{CodeJob, CodeResult};
 use holdfast_api::drone::LogLines;
 use holdfast_api::exec::{ExecQuery, ExecResult};
 use holdfast_api::files_socket::{FilesJob, JobResult};
@@ -52,6 +53,7 @@ pub enum Asked {
     Logs(LogsWanted),
     Files(FilesJob, oneshot::Sender<JobResult>),
     Exec(ExecQuery, oneshot::Sender<ExecResult>),
+    Code(CodeJob, oneshot::Sender<CodeResult>),
     /// Its drone has connected again.
     End,
 }

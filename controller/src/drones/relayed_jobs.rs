@@ -6,6 +6,7 @@ use super::live_sessions::{Asked, LiveSessions};
 use crate::failed_visits::{self, SharedFailedVisits};
 use crate::reach::Probers;
 use holdfast_api::bulk::{self, Bulk};
+use holdfast_api::code::{CodeJob, CodeReply};
 use holdfast_api::exec::{ExecFailure, ExecQuery, ExecReply};
 use holdfast_api::files::Save;
 use holdfast_api::files_socket::{FilesFailure, FilesJob};
@@ -48,6 +49,16 @@ impl DroneJob for ExecQuery {
 
     fn asked(self, to: oneshot::Sender<Result<Self::Done, Self::Failure>>) -> Asked {
         Asked::Exec(self, to)
+    }
+}
+
+impl DroneJob for CodeJob {
+    type Done = CodeReply;
+    type Failure = FilesFailure;
+    const FAILED: fn(String) -> FilesFailure = FilesFailure::Failed;
+
+    fn asked(self, to: oneshot::Sender<Result<Self::Done, Self::Failure>>) -> Asked {
+        Asked::Code(self, to)
     }
 }
 
@@ -109,6 +120,8 @@ pub fn serve(store: &Store, sessions: LiveSessions, probers: Probers, visits: Sh
             let response = if let Ok(job) = serde_json::from_slice::<RelayedJob<FilesJob>>(&message) {
                 serde_json::to_vec(&job.run_here(&sessions).await)
             } else if let Ok(job) = bulk::decode::<RelayedJob<ExecQuery>>(&message) {
+                bulk::encode(job.run_here(&sessions).await)
+            } else if let Ok(job) = bulk::decode::<RelayedJob<CodeJob>>(&message) {
                 bulk::encode(job.run_here(&sessions).await)
             } else if let Ok(survey) = serde_json::from_slice(&message) {
                 serde_json::to_vec(&probers.survey(&survey).await)

@@ -230,6 +230,8 @@ impl DroneList {
             let drones = drones.filter(|drone| drone.record.offer.may_run(kind));
             let drones =
                 drones.filter(|drone| !template.launch.needs_isolation() || drone.record.isolates_backends());
+            let code_store = view.code_store(&template.launch)?;
+            let drones = drones.filter(|drone| drone.record.can_fetch_code(code_store.as_deref()));
             // The keys would not go to a drone that has a problem.
             let drones = drones.filter(|drone| drone.record.scheduling().condition.problem.is_none());
             let drones =
@@ -282,6 +284,9 @@ impl<'a> SuitableDrones<'a> {
         }
         if self.need?.needs_isolation && !record.isolates_backends() {
             return Some(Shortage::Isolation);
+        }
+        if !record.can_fetch_code(self.need?.code_store.as_deref()) {
+            return Some(Shortage::Code);
         }
         let needed = self.need?.files.as_ref()?;
         let Some(offered) = &record.scheduling().condition.files else { return Some(Shortage::NoStore) };

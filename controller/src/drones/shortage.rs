@@ -16,6 +16,8 @@ pub enum Shortage {
     Runtime(BackendKind),
     #[error("its template has `egress`, and no suitable drone runs with --isolate-backends")]
     Isolation,
+    #[error("its template has code, and no suitable drone of version 0.6 or later has that --files-store")]
+    Code,
     #[error("the drones of its pool are too old for a ttl_ms")]
     OwnLeases,
     #[error("the key has `files`, and no suitable drone has a --files-store")]

@@ -3,9 +3,9 @@
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use holdfast_api::KeyConfig;
-use holdfast_api::files_record::{CLUSTER_STORE, SaveId, Verdict};
+use holdfast_api::files_record::{CLUSTER_STORE, SaveId, Verdict, code_key};
 use holdfast_core::codec::FORMAT_LEVEL_COPIES;
-use holdfast_core::command::{CheckpointAction, Command, CopiesCommand, FilesAction, FilesCommand};
+use holdfast_core::command::{CheckpointAction, CodeAction, Command, CopiesCommand, FilesAction, FilesCommand};
 use holdfast_core::outcome::Outcome;
 use holdfast_raft_store::Answer;
 use std::time::Duration;
@@ -25,7 +25,7 @@ pub async fn propose(app: &App, command: FilesCommand) -> Result<Answer, Failure
     };
     let mut attempts = 0;
     loop {
-        let copies = app.copies.confirm(key, save).await?;
+        let copies = app.copies.confirm(&key, save).await?;
         let confirmed = CopiesCommand::Confirmed { copies: copies.clone(), command: command.clone() };
         let answer = app.propose(Command::Copies(Box::new(confirmed)), None).await?;
         attempts += 1;
@@ -39,7 +39,7 @@ pub async fn propose(app: &App, command: FilesCommand) -> Result<Answer, Failure
     }
 }
 
-fn unconfirmed<'a>(app: &App, command: &'a FilesCommand) -> Result<Option<(&'a KeyConfig, SaveId)>, Failure> {
+fn unconfirmed(app: &App, command: &FilesCommand) -> Result<Option<(KeyConfig, SaveId)>, Failure> {
     Ok(match &command.action {
         _ if command.store != CLUSTER_STORE => None,
         FilesAction::Change { key, change, .. } => {
@@ -47,10 +47,11 @@ fn unconfirmed<'a>(app: &App, command: &'a FilesCommand) -> Result<Option<(&'a K
             change
                 .new_head()
                 .filter(|head| Some(head.id) > required.map(|save| save.id))
-                .map(|head| (key, head.id))
+                .map(|head| (key.clone(), head.id))
         }
-        FilesAction::Move { key, head, .. } => head.map(|head| (key, head.id)),
-        FilesAction::Checkpoint { key, action: CheckpointAction::Fork { save, .. } } => Some((key, save.id)),
+        FilesAction::Move { key, head, .. } => head.map(|head| (key.clone(), head.id)),
+        FilesAction::Checkpoint { key, action: CheckpointAction::Fork { save, .. } } => Some((key.clone(), save.id)),
+        FilesAction::Code { template, action: CodeAction::Commit(save) } => Some((code_key(template), save.id)),
         _ => None,
     })
 }

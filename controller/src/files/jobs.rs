@@ -69,6 +69,11 @@ impl StoreDrones {
         Ok(self)
     }
 
+    /// Those that one request tries, in order.
+    pub fn best(&self) -> &[DroneRecord] {
+        &self.0[..self.0.len().min(DRONES_MAX)]
+    }
+
     pub fn data_ids(&self) -> Vec<String> {
         self.0.iter().filter_map(|drone| drone.data_id.clone()).collect()
     }
@@ -86,7 +91,7 @@ impl StoreDrones {
         };
         let deadline = Instant::now() + for_all;
         let writes = !matches!(job, FilesJob::History { .. });
-        let mut drones = self.0.iter().take(DRONES_MAX).peekable();
+        let mut drones = self.best().iter().peekable();
         let mut causes = Vec::new();
         while let Some(drone) = drones.next().filter(|_| Instant::now() < deadline) {
             let left = deadline.saturating_duration_since(Instant::now());

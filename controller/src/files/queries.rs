@@ -6,7 +6,7 @@ use super::status::{awaited_drones, held_by};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use holdfast_api::backend::message;
-use holdfast_api::files_record::{FilesChange, FilesRecord, SaveKind, Sender, Verdict};
+use holdfast_api::files_record::{CODE_NAMESPACE, FilesChange, FilesRecord, SaveKind, Sender, Verdict};
 use holdfast_api::files_socket::{
     FilesFailure, FilesJob, FilesQuery, FilesReply, KEYS_PER_REPLY_MAX, KeyFiles,
 };
@@ -127,6 +127,12 @@ impl Asker {
             let why =
                 "the cluster has moved away from this drone's --files-store; see `holdfast machines list`";
             return Err(FilesFailure::Refused(why.to_owned()));
+        }
+        // After a take-over, any drone could otherwise make itself the home of a template's code.
+        if key.namespace == CODE_NAMESPACE
+            && !matches!(change, FilesChange::Collected { .. } | FilesChange::Replace { .. })
+        {
+            return Err(FilesFailure::Refused("a drone cannot change a template's code".to_owned()));
         }
         if change.is_always_permitted() {
             return Ok(None);

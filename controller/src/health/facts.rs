@@ -70,6 +70,7 @@ pub struct TemplateNeeds {
     pub labels: Labels,
     pub has_mount: bool,
     pub needs_isolation: bool,
+    pub code_store: Option<String>,
     pub kind: Option<BackendKind>,
 }
 
@@ -116,6 +117,7 @@ impl Fleet {
             for (name, record) in page {
                 let has_mount = record.template.launch.has_mount();
                 let needs_isolation = record.template.launch.needs_isolation();
+                let code_store = view.code_store(&record.template.launch)?;
                 let kind = record.template.launch.kind();
                 let Template { cluster, pool, labels, .. } = record.template;
                 fleet.templates.push(TemplateNeeds {
@@ -125,6 +127,7 @@ impl Fleet {
                     labels,
                     has_mount,
                     needs_isolation,
+                    code_store,
                     kind,
                 });
             }

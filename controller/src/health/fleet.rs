@@ -64,6 +64,17 @@ pub fn judge(fleet: &Fleet) -> Health {
             );
             problems.push(Finding::of(Kind::NoDroneReady, message));
         }
+        if let Some(store) = &template.code_store
+            && in_use(pool).next().is_some()
+            && !in_use(pool).any(|drone| drone.can_fetch_code(Some(store)))
+        {
+            let message = format!(
+                "the code of template {} is in {store}, and no drone of its pool has both that --files-store \
+                 and version 0.6 or later",
+                template.name
+            );
+            problems.push(Finding::of(Kind::NoDroneReady, message));
+        }
         let drops = |drone: &&DroneRecord| {
             template.has_mount && drone.offer.has(&template.labels) && mount_base(drone).is_none()
         };

@@ -11,6 +11,7 @@ use super::endpoints::{self, Endpoint, Users};
 use super::request_log::NamedRequest;
 use crate::app::{App, http_client};
 use crate::error::{Failure, shortened};
+use crate::limits::transfers::is_object_path;
 use crate::reporting::audit::{Act, AuditLog, shown_body};
 use crate::reporting::metrics::Metrics;
 use crate::secrets::ids;
@@ -29,7 +30,6 @@ use axum::{Json, Router};
 use holdfast_api::headers::remove_connection_headers;
 use holdfast_api::{ApiErrorKind, bulk, exec};
 use holdfast_client::ClientTls;
-use holdfast_files::cluster::OBJECT_PATH;
 use serde_json::json;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -174,7 +174,7 @@ impl Audited {
 impl Drop for Audited {
     fn drop(&mut self) {
         // A template and a key's variables hold secrets, and a request that was refused may hold them anywhere.
-        let has_secrets = ["/ctrl/templates/", "/ctrl/key/env"]
+        let has_secrets = ["/ctrl/templates/", "/ctrl/key/env", "/ctrl/certificates"]
             .iter()
             .chain(&JOIN_PATHS)
             .any(|path| self.what.contains(path));
@@ -315,7 +315,7 @@ async fn authorise<'a>(
         endpoint.check_query(request)?;
     }
     // No page can send a PUT without asking first, whatever its content type.
-    let is_object = request.method == Method::PUT && path == OBJECT_PATH;
+    let is_object = request.method == Method::PUT && is_object_path(path);
     // Nor can it send this content type.
     let is_bulk = endpoint.is_some_and(|endpoint| endpoint.path == exec::INPUT_PATH)
         && request.headers.get(CONTENT_TYPE).is_some_and(|declared| declared == bulk::MEDIA_TYPE);

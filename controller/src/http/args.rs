@@ -110,6 +110,11 @@ impl QueryArgs {
         Ok(Some(value))
     }
 
+    /// Whether a parameter has this value, which may be one that [`Self::text`] refuses.
+    pub fn has(&self, name: &str, value: &str) -> bool {
+        self.0.get(name).is_some_and(|given| given == value)
+    }
+
     /// A parameter that is `true`, `false` or empty, which counts as true.
     pub fn flag(&self, name: &'static str) -> Result<bool, Failure> {
         match self.text(name)? {

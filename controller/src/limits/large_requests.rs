@@ -8,7 +8,7 @@ use axum::extract::Request;
 use axum::middleware::Next;
 use axum::response::Response;
 use futures::{FutureExt, StreamExt};
-use holdfast_files::cluster::OBJECT_PATH;
+use super::transfers::is_object_path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
@@ -31,7 +31,7 @@ pub async fn take_turns(request: Request, next: Next) -> Response {
     let turn = if request.uri().path() == "/ctrl/key/renew-round" { &ROUNDS_TURN } else { &TURN };
     match request.body().size_hint().exact() {
         // It is not parsed, and has permits of its own.
-        _ if request.uri().path() == OBJECT_PATH => next.run(request).await,
+        _ if is_object_path(request.uri().path()) => next.run(request).await,
         Some(bytes) if bytes <= SMALL_BYTES_MAX as u64 => next.run(request).await,
         Some(_) => in_turns(turn, &AtomicUsize::new(usize::MAX), next.run(request)).await,
         None => {

@@ -2,11 +2,19 @@
 //!
 //! A client gets only a share, so that one behind a slow link, or one that has stopped, holds up no other.
 
+use holdfast_api::code::CODE_OBJECT_PATH;
+use holdfast_files::cluster::OBJECT_PATH;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// Whether the bodies at this path are objects of a store.
+pub fn is_object_path(path: &str) -> bool {
+    let is_around = |(before, after): (&str, &str)| path.starts_with(before) && path.ends_with(after);
+    path == OBJECT_PATH || CODE_OBJECT_PATH.split_once("{name}").is_some_and(is_around)
+}
 
 pub struct Transfers {
     all: Arc<Semaphore>,

@@ -14,6 +14,7 @@ use crate::routes::files::jobs::delete_files;
 use crate::routes::keys::{check_key, filter_in_query};
 use axum::Json;
 use axum::extract::State;
+use holdfast_api::code::CODE_NAMESPACE;
 use holdfast_api::http::{DrainResult, KeyName};
 use holdfast_api::key_settings::{KnownKey, KnownKeyPage};
 use holdfast_api::{ApiErrorKind, KeyConfig};
@@ -96,7 +97,7 @@ async fn list(
         let next = if found.len() > limit { found.pop() } else { None };
         let next_cursor = next.map(|key| encode_cursor(&format!("{}\0{}", key.namespace, key.name)));
         let mut keys = Vec::new();
-        for key in found.iter().filter(|key| key.name.starts_with(&prefix)) {
+        for key in found.iter().filter(|key| key.name.starts_with(&prefix) && key.namespace != CODE_NAMESPACE) {
             keys.extend(describe(&point, key)?);
         }
         Ok(KnownKeyPage { keys, next_cursor })

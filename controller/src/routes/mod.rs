@@ -5,6 +5,7 @@
 
 mod access;
 mod backends;
+mod certificates;
 pub mod cluster;
 mod drones;
 mod files;
@@ -40,7 +41,7 @@ pub fn public_router(app: App) -> Router {
 }
 
 /// All routes, under the titles of their sections in the reference.
-fn sections() -> [(&'static str, Vec<Route>); 13] {
+fn sections() -> [(&'static str, Vec<Route>); 14] {
     let of = |files: &[fn() -> Vec<Route>]| files.iter().flat_map(|routes| routes()).collect();
     [
         (
@@ -55,10 +56,18 @@ fn sections() -> [(&'static str, Vec<Route>); 13] {
         ),
         ("Keys", of(&[keys::routes, known_keys::routes, keys::output::routes, keys::watch::routes])),
         ("Variables and host names", of(&[keys::env::routes, hosts::routes])),
+        ("Certificates", certificates::routes()),
         ("Commands in a backend", keys::exec::routes()),
         (
             "Templates and kept keys",
-            of(&[templates::routes, templates::versions::routes, keys::rules::routes, keys::alarms::routes]),
+            of(&[
+                templates::routes,
+                templates::versions::routes,
+                templates::code::routes,
+                templates::code_objects::routes,
+                keys::rules::routes,
+                keys::alarms::routes,
+            ]),
         ),
         (
             "Files",

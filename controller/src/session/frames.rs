@@ -1,6 +1,7 @@
 //! Reads and checks the messages of a drone.
 
 use crate::websocket::truncated;
+use holdfast_api::code::is_code_key;
 use holdfast_api::drone::{BackendActivity, BackendsPage, LogLines, MessageFromDrone};
 use holdfast_api::files_socket::FilesQuery;
 use holdfast_api::limits::{
@@ -10,7 +11,7 @@ use holdfast_api::names::check_name;
 use serde_json::Value;
 
 /// Tags of the messages that this controller knows.
-const KINDS: [&str; 16] = [
+const KINDS: [&str; 17] = [
     "Heartbeat",
     "RenewKey",
     "RenewKeys",
@@ -27,6 +28,7 @@ const KINDS: [&str; 16] = [
     "AlarmQuery",
     "ExecReply",
     "Reach",
+    "CodeJobDone",
 ];
 /// Longest action id that can be acknowledged, in bytes. Ours are shorter.
 const ACTION_ID_BYTES_MAX: usize = 64;
@@ -76,11 +78,12 @@ fn check(message: &MessageFromDrone) -> Result<(), String> {
         | MessageFromDrone::BackendMetrics(_)
         | MessageFromDrone::FilesJobDone(_)
         | MessageFromDrone::ExecReply(_)
+        | MessageFromDrone::CodeJobDone(_)
         | MessageFromDrone::Reach(_)
         | MessageFromDrone::TestPort(_)
         | MessageFromDrone::Draining {} => Ok(()),
         MessageFromDrone::FilesQuery(query) => match &query.body {
-            FilesQuery::Read { key } | FilesQuery::Change { key, .. } => {
+            FilesQuery::Read { key } | FilesQuery::Change { key, .. } if !is_code_key(&key.namespace, &key.name) => {
                 key.check().map_err(|error| format!("FilesQuery.{error}"))
             }
             _ => Ok(()),

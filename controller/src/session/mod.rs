@@ -31,6 +31,7 @@ mod acknowledgements;
 mod actions;
 mod alarms;
 mod backend_list;
+mod code;
 mod condition;
 mod deferral;
 mod drone;

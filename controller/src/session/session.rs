@@ -4,6 +4,7 @@ use super::acknowledgements::{self, Acknowledgements};
 use super::actions::{self, Actions};
 use super::alarms::{self, Alarms};
 use super::backend_list::{BackendList, Compared};
+use super::code::CodeJobs;
 use super::condition::{self, Condition};
 use super::deferral::Deferral;
 use super::drone::Drone;
@@ -100,6 +101,7 @@ pub struct Session {
     actions: Actions,
     logs: Logs,
     exec: ExecQueries,
+    code: CodeJobs,
     files: Files,
     alarms: Alarms,
     usage: SessionUsage,
@@ -157,6 +159,7 @@ impl Session {
             actions: Actions::default(),
             logs: Logs::default(),
             exec: ExecQueries::default(),
+            code: CodeJobs::default(),
             files: Files::default(),
             alarms: Alarms::default(),
             in_flight: FuturesUnordered::new(),
@@ -229,6 +232,7 @@ impl Session {
                     Asked::Logs(wanted) => self.logs.begin(wanted, &mut self.drone),
                     Asked::Files(job, to) => self.files.send_job(job, to, &mut self.drone),
                     Asked::Exec(query, to) => self.exec.send(query, to, &mut self.drone),
+                    Asked::Code(job, to) => self.code.send(job, to, &mut self.drone),
                     Asked::Ping => {
                         self.ping();
                         Ok(())
@@ -330,6 +334,7 @@ impl Session {
             MessageFromDrone::Logs(logs) => self.logs.take(logs),
             MessageFromDrone::Condition(condition) => self.condition.set(condition),
             MessageFromDrone::ExecReply(reply) => self.exec.take_reply(reply),
+            MessageFromDrone::CodeJobDone(reply) => self.code.take_reply(reply),
             MessageFromDrone::Reach(reply) => self.drone.prober.take_reply(&reply),
             MessageFromDrone::TestPort(reply) => {
                 self.drone.prober.take_path_reply(reply.id, PathReply::Drone(reply.body))

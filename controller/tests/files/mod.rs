@@ -1,5 +1,6 @@
 //! Keys with files, with scripted drones that have no store but say what one would.
 
+mod code;
 mod formats;
 mod placement;
 mod routes;

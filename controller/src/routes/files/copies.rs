@@ -11,6 +11,7 @@ use crate::routes::keys::check_key;
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::KeyConfig;
+use holdfast_api::code::is_code_key;
 use holdfast_api::files::check_store;
 use holdfast_api::files_copies::{FilesStatus, KeyHead, KeyHeads, MOVED_KEYS_MAX, MoveFiles, MovedFiles};
 use holdfast_core::codec::{FORMAT_LEVEL_COPIES, FORMAT_LEVEL_COPY_REQUESTS};
@@ -90,7 +91,8 @@ async fn move_files(State(app): State<App>, write: Write) -> Result<Json<MovedFi
     if request.keys.len() > MOVED_KEYS_MAX {
         return Err(Failure::invalid("keys", format!("must have at most {MOVED_KEYS_MAX} keys")));
     }
-    request.keys.iter().try_for_each(|key| check_key(&key.name, &key.namespace))?;
+    let mut ordinary = request.keys.iter().filter(|key| !is_code_key(&key.namespace, &key.name));
+    ordinary.try_for_each(|key| check_key(&key.name, &key.namespace))?;
     app.require_level(FORMAT_LEVEL_COPIES).await?;
     Ok(Json(MovedFiles { problems: moves::move_files(&app, &request).await? }))
 }

@@ -14,8 +14,8 @@ use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
 use crate::http::responses::scan;
-use crate::routes::files::{NO_FILES, info};
-use crate::routes::keys::{check_key, named_key};
+use crate::routes::files::{NO_FILES, info, stored_key};
+use crate::routes::keys::check_key;
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::backend::message;
@@ -160,7 +160,7 @@ async fn history(
     Clients(client): Clients,
     query: QueryArgs,
 ) -> Result<Json<FilesHistory>, Failure> {
-    let key = named_key(&caller, &query)?;
+    let key = stored_key(&caller, &query)?;
     let _slot = app.history_readers.begin(client)?;
     let (store, drones) = find_store(&app, Some(&key), query.text("store")?).await?;
     let store_drones = StoreDrones::of(&app, &store.url, drones)?.reading(&app, &key)?;

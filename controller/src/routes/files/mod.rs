@@ -18,12 +18,15 @@ use crate::http::responses::scan;
 use crate::routes::keys::named_key;
 use axum::Json;
 use axum::extract::State;
-use holdfast_api::KeyConfig;
+use holdfast_api::code::{CODE_NAMESPACE, code_key, is_code_key};
 use holdfast_api::files::{FilesInfo, FilesPage, FilesStores};
 use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX};
 use holdfast_api::names::check_text;
+use holdfast_api::schemas::of_type;
+use holdfast_api::{AccessRole, KeyConfig};
 use holdfast_core::kv::keys;
 use holdfast_raft_store::ReadPoint;
+use utoipa::openapi::Type;
 
 pub const NO_FILES: &str = "`NotFound`: the key has no files.";
 
@@ -31,6 +34,7 @@ pub fn routes() -> Vec<Route> {
     vec![
         Operation::get("/ctrl/files", "listFiles", "List the keys that have files")
             .of_some_keys()
+            .query("code", of_type(Type::Boolean), "Also list the reserved keys that hold templates' code.")
             .paged()
             .answers::<FilesPage>("A page may be empty even if more follow.")
             .serve(Users::Readers, list),
@@ -47,13 +51,26 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
+/// As [`named_key`], but backups and moves may also name the key of a template's code.
+fn stored_key(caller: &Caller, query: &QueryArgs) -> Result<KeyConfig, Failure> {
+    let is_for_code = query.has("namespace", CODE_NAMESPACE) && sees_code(caller);
+    match query.text("name")? {
+        Some(name) if is_for_code && is_code_key(CODE_NAMESPACE, name) => Ok(code_key(name)),
+        _ => named_key(caller, query),
+    }
+}
+
+fn sees_code(caller: &Caller) -> bool {
+    caller.namespace().is_none() && caller.token().is_none_or(|token| token.grant.role != AccessRole::Connect)
+}
+
 pub fn info(point: &ReadPoint, key: KeyConfig) -> Result<FilesInfo, Failure> {
     let record = point.view.files(&key)?.ok_or_else(|| Failure::not_found("the key has no files"))?;
     Ok(status::info(&point.view, key, record, point.now_ms)?)
 }
 
 async fn show(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Json<FilesInfo>, Failure> {
-    let key = named_key(&caller, &query)?;
+    let key = stored_key(&caller, &query)?;
     info(&app.read(query.consistency()?).await?, key).map(Json)
 }
 
@@ -61,6 +78,7 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
     let prefix = query.text("prefix")?.unwrap_or_default().to_owned();
     check_text("prefix", &prefix, KEY_NAME_BYTES_MAX)?;
     let limit = query.limit()?;
+    let lists_code = query.flag("code")? && sees_code(&caller);
     let mut start = query.cursor()?.unwrap_or_default().into_bytes();
     let mut end = None;
     if let Some(namespace) = query.text("namespace")?.or(caller.namespace()) {
@@ -76,7 +94,8 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
         let (rows, next) = files_page(&view, start, end.as_deref(), &prefix, limit)?;
         let next_cursor = next.map(|(namespace, name)| encode_cursor(&format!("{namespace}\0{name}")));
         let mut page = FilesPage { files: Vec::new(), next_cursor };
-        for (key, record) in rows {
+        for (key, record) in rows.into_iter().filter(|(key, _)| lists_code || key.namespace != CODE_NAMESPACE)
+        {
             page.files.push(status::info(&view, key, record, now_ms)?);
         }
         Ok(page)

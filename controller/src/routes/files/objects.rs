@@ -8,7 +8,7 @@ use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{JSON, Operation, Route};
 use crate::limits::transfers::{TransferPermit, Transfers};
-use crate::routes::keys::key_in_query;
+use crate::routes::files::stored_key;
 use axum::body::{Body, HttpBody};
 use axum::extract::{ConnectInfo, State};
 use axum::http::header::CONTENT_TYPE;
@@ -16,10 +16,11 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::OptionFuture;
-use holdfast_api::files_record::CLUSTER_STORE;
+use holdfast_api::files_record::{CLUSTER_STORE, CODE_NAMESPACE, SaveId, code_key};
+use std::ops::Range;
 use holdfast_api::schemas::{Name, Namespace, integer, of_type, text, words};
 use holdfast_api::{AccessRole, ApiErrorKind};
-use holdfast_copies::{CopyError, OBJECT_BYTES_MAX, SMALL_BYTES_MAX, is_bulk_read, is_valid_name};
+use holdfast_copies::{CopyError, OBJECT_BYTES_MAX, SMALL_BYTES_MAX, folder_of, is_bulk_read, is_valid_name};
 use holdfast_files::cluster::{LISTING_PATH, MISSING, OBJECT_PATH, OCTETS, SIZE_HEADER};
 use holdfast_files::{Folder, ObjectName, parse_claim};
 use std::net::SocketAddr;
@@ -48,62 +49,67 @@ pub fn routes() -> Vec<Route> {
             .query("folder", words(&["owners", "probes"]), "In place of a key.")
             .refuses(503, UNAVAILABLE)
     };
-    let of_object =
-        |operation| in_folder(operation).required_query("object", text(255).into(), "The object's name.");
-    let size = "The size of the whole object; in a 404 of this route, `missing`.";
+    let read = Operation::get(OBJECT_PATH, "getFilesObject", "Read an object of the built-in store");
+    let write = Operation::put(OBJECT_PATH, "putFilesObject", "Write an object of the built-in store");
+    let listing = Operation::get(LISTING_PATH, "listFilesObjects", "List objects of the built-in store");
     vec![
-        of_object(Operation::get(OBJECT_PATH, "getFilesObject", "Read an object of the built-in store"))
-            .query("start", integer(0, u64::MAX), "The first byte to read.")
-            .query(
-                "end",
-                integer(0, u64::MAX),
-                "The byte at which to stop. If it equals `start`, only the size is read.",
-            )
-            .answers_with(OCTETS, of_type(Type::String), "As much of the range as it has.")
-            .answer_header(SIZE_HEADER, Type::String, size)
-            .refuses(404, "`NotFound`: no controller has it.")
-            .serve(Users::Drones, get),
-        of_object(Operation::put(OBJECT_PATH, "putFilesObject", "Write an object of the built-in store"))
-            .about("An object never changes, and it is safe to repeat. No route deletes one.")
-            .query(
-                "save",
-                of_type(Type::Boolean),
-                "It is the manifest of a save, which a copy takes only with all that it needs.",
-            )
-            .octets(OCTETS)
-            .destroys_nothing()
+        reads_object(in_folder(read)).serve(Users::Drones, get),
+        writes_object(in_folder(write))
             .answers_empty(200, "A majority of the voters has synced it.")
-            .refuses(404, "`NotFound`: no controller has an object that the save needs.")
-            .refuses(507, "`Overloaded`: the store is full.")
             .serve(Users::Drones, put),
-        in_folder(Operation::get(LISTING_PATH, "listFilesObjects", "List objects of the built-in store"))
-            .answers_with(
-                JSON,
-                of_type(Type::Object).additional_properties(Some(integer(0, u64::MAX))),
-                "The sizes by name, of what a majority of the voters has together.",
-            )
+        lists_objects(in_folder(listing), "The sizes by name, of what a majority of the voters has together.")
             .serve(Users::Drones, list),
     ]
 }
 
-fn folder(query: &QueryArgs) -> Result<Folder, Failure> {
+fn of_object(operation: Operation) -> Operation {
+    operation.required_query("object", text(255).into(), "The object's name.")
+}
+
+pub fn reads_object(operation: Operation) -> Operation {
+    let end = "The byte at which to stop. If it equals `start`, only the size is read.";
+    let size = "The size of the whole object; in a 404 of this route, `missing`.";
+    of_object(operation)
+        .query("start", integer(0, u64::MAX), "The first byte to read.")
+        .query("end", integer(0, u64::MAX), end)
+        .answers_with(OCTETS, of_type(Type::String), "As much of the range as it has.")
+        .answer_header(SIZE_HEADER, Type::String, size)
+        .refuses(404, "`NotFound`: the store does not have it.")
+}
+
+pub fn writes_object(operation: Operation) -> Operation {
+    let save = "It is the manifest of a save, which a copy takes only with all that it needs.";
+    of_object(operation)
+        .about("An object never changes, and it is safe to repeat. No route deletes one.")
+        .query("save", of_type(Type::Boolean), save)
+        .octets(OCTETS)
+        .destroys_nothing()
+        .refuses(404, "`NotFound`: no controller has an object that the save needs.")
+        .refuses(507, "`Overloaded`: the store is full.")
+}
+
+pub fn lists_objects(operation: Operation, about: &str) -> Operation {
+    operation.answers_with(JSON, of_type(Type::Object).additional_properties(Some(integer(0, u64::MAX))), about)
+}
+
+fn folder(caller: &Caller, query: &QueryArgs) -> Result<Folder, Failure> {
     match query.text("folder")? {
-        None => key_in_query(query).map(|(namespace, name)| Folder::Key { namespace, name }),
+        None => stored_key(caller, query).map(|key| folder_of(&key)),
         Some("owners") => Ok(Folder::Owners),
         Some("probes") => Ok(Folder::Probes),
         Some(_) => Err(Failure::invalid("folder", "must be owners or probes")),
     }
 }
 
-fn object(query: &QueryArgs) -> Result<(Folder, String), Failure> {
-    let folder = folder(query)?;
+fn object(caller: &Caller, query: &QueryArgs) -> Result<(Folder, String), Failure> {
+    let folder = folder(caller, query)?;
     let name = query.text("object")?.filter(|name| is_valid_name(&folder, name));
     let name =
         name.ok_or_else(|| Failure::invalid("object", "must be a name that Holdfast writes in that folder"))?;
     Ok((folder, name.to_owned()))
 }
 
-fn missing(why: String) -> Response {
+pub fn missing(why: String) -> Response {
     ([(SIZE_HEADER, MISSING)], Failure::not_found(why)).into_response()
 }
 
@@ -116,20 +122,31 @@ impl AsRef<[u8]> for Download {
     }
 }
 
-async fn get(
-    State(app): State<App>,
-    ConnectInfo(from): ConnectInfo<SocketAddr>,
-    query: QueryArgs,
-) -> Result<Response, Failure> {
-    let (folder, name) = object(&query)?;
+/// The response with a part of an object that has `size` bytes.
+pub fn download(bytes: Bytes, size: u64, permit: Option<TransferPermit>) -> Response {
+    let headers = [(CONTENT_TYPE.as_str(), OCTETS.to_owned()), (SIZE_HEADER, size.to_string())];
+    (headers, Bytes::from_owner(Download(bytes, permit))).into_response()
+}
+
+pub fn range(query: &QueryArgs) -> Result<Option<Range<u64>>, Failure> {
     let number = |field| {
         let number = query.text(field)?.map(str::parse::<u64>).transpose();
         number.map_err(|_| Failure::invalid(field, "must be a number of bytes"))
     };
-    let mut range = match (number("start")?, number("end")?) {
+    Ok(match (number("start")?, number("end")?) {
         (None, None) => None,
         (start, end) => Some(start.unwrap_or(0)..end.unwrap_or(u64::MAX)),
-    };
+    })
+}
+
+async fn get(
+    State(app): State<App>,
+    ConnectInfo(from): ConnectInfo<SocketAddr>,
+    caller: Caller,
+    query: QueryArgs,
+) -> Result<Response, Failure> {
+    let (folder, name) = object(&caller, &query)?;
+    let mut range = range(&query)?;
     // A download asks for megabytes of a manifest that usually has kilobytes, and must not queue behind bulk for that.
     if is_bulk_read(range.as_ref())
         && let Some(found) = app.copies.get(folder.clone(), name.clone(), Some(0..0)).await?
@@ -143,12 +160,30 @@ async fn get(
     let Some(found) = app.copies.get(folder, name, range).await? else {
         return Ok(missing("no controller has the object".to_owned()));
     };
-    let headers = [(CONTENT_TYPE.as_str(), OCTETS.to_owned()), (SIZE_HEADER, found.size.to_string())];
-    Ok((headers, Bytes::from_owner(Download(found.bytes, permit))).into_response())
+    Ok(download(found.bytes, found.size, permit))
 }
 
-async fn list(State(app): State<App>, query: QueryArgs) -> Result<Response, Failure> {
-    Ok(([(CONTENT_TYPE, JSON)], app.copies.list(folder(&query)?).await?).into_response())
+async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Response, Failure> {
+    list_folder(&app, folder(&caller, &query)?).await
+}
+
+pub async fn list_folder(app: &App, folder: Folder) -> Result<Response, Failure> {
+    Ok(([(CONTENT_TYPE, JSON)], app.copies.list(folder).await?).into_response())
+}
+
+/// The save that this object completes, if the query says that it does.
+pub fn completed_save(query: &QueryArgs, object: Option<ObjectName>) -> Result<Option<SaveId>, Failure> {
+    if !query.flag("save")? {
+        return Ok(None);
+    }
+    let manifest = object.filter(|object| object.part == 0);
+    Ok(Some(manifest.ok_or_else(|| Failure::invalid("save", "is only for manifests"))?.save))
+}
+
+pub fn declared_len(body: &Body, len_max: usize) -> Result<usize, Failure> {
+    let len = body.size_hint().exact().ok_or_else(|| Failure::invalid("Content-Length", "is missing"))?;
+    let len = usize::try_from(len).ok().filter(|len| *len <= len_max);
+    len.ok_or_else(|| Failure::too_large(format!("that object may have at most {len_max} bytes")))
 }
 
 async fn put(
@@ -158,23 +193,28 @@ async fn put(
     query: QueryArgs,
     body: Body,
 ) -> Result<Response, Failure> {
-    let (folder, name) = object(&query)?;
+    let (folder, name) = object(&caller, &query)?;
     let is_key = matches!(folder, Folder::Key { .. });
-    let save = ObjectName::parse(&name).filter(|object| is_key && object.part == 0).map(|object| object.save);
-    if query.flag("save")? && save.is_none() {
-        return Err(Failure::invalid("save", "is only for manifests"));
-    }
-    let len_max = if is_key { OBJECT_BYTES_MAX } else { NOTE_BYTES_MAX };
-    let len = body.size_hint().exact().ok_or_else(|| Failure::invalid("Content-Length", "is missing"))?;
-    let len = usize::try_from(len).ok().filter(|len| *len <= len_max);
-    let len =
-        len.ok_or_else(|| Failure::too_large(format!("that object may have at most {len_max} bytes")))?;
+    let save = completed_save(&query, if is_key { ObjectName::parse(&name) } else { None })?;
+    let len = declared_len(&body, if is_key { OBJECT_BYTES_MAX } else { NOTE_BYTES_MAX })?;
     let uploads = if len > SMALL_BYTES_MAX { &BULK_UPLOADS } else { &SMALL_UPLOADS };
     let _permit = uploads.begin(from.ip()).await;
     // The client reads a refusal only after it has sent its body.
     let bytes = read(body, len).await?;
     check_write(&app, &caller, &folder, &name).await?;
-    let written = match save.filter(|_| query.flag("save") == Ok(true)) {
+    write(&app, folder, name, save, bytes).await
+}
+
+/// Writes an object, which may be the manifest that completes `save`.
+pub async fn write(
+    app: &App,
+    folder: Folder,
+    name: String,
+    save: Option<SaveId>,
+    bytes: Bytes,
+) -> Result<Response, Failure> {
+    let len = bytes.len();
+    let written = match save {
         Some(save) => app.copies.put_save(folder, save, bytes).await,
         None => app.copies.put(folder, name, bytes).await,
     };
@@ -185,7 +225,7 @@ async fn put(
     }
 }
 
-async fn read(body: Body, len: usize) -> Result<Bytes, Failure> {
+pub async fn read(body: Body, len: usize) -> Result<Bytes, Failure> {
     // Another controller may be reached better.
     let cut_off = || Failure::files_unavailable("the body has not arrived; nothing was done");
     let mut bytes = Vec::with_capacity(len);
@@ -196,10 +236,28 @@ async fn read(body: Body, len: usize) -> Result<Bytes, Failure> {
     Ok(bytes.into())
 }
 
+/// Of a template's code, a drone may write only the deletion that the leader has ordered.
+async fn check_code_deletion(app: &App, template: &str, name: &str) -> Result<(), Failure> {
+    let point = app.read(Consistency::Linearizable).await?;
+    let record = point.view.files(&code_key(template))?.unwrap_or_default();
+    let writer = point.view.code_writer(&record, point.now_ms)?;
+    let is_ordered = ObjectName::parse(name).is_some_and(|object| Some(object.save.generation) == writer);
+    if is_ordered && record.has_content() && record.checkpoints.saves.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::new(ApiErrorKind::Forbidden, "only an administrator can change a template's code"))
+}
+
 /// A drone may make the first claim, and write once the cluster owns the store. Between a restore and the
 /// take-over it may upload saves, for `FilesJob::Rescue`. An administrator also fills it for a take-over or a move.
 async fn check_write(app: &App, caller: &Caller, folder: &Folder, name: &str) -> Result<(), Failure> {
     let is_admin = caller.token().is_none_or(|token| token.grant.role == AccessRole::Admin);
+    if let Folder::Key { namespace, name: template } = folder
+        && namespace == CODE_NAMESPACE
+        && !is_admin
+    {
+        return check_code_deletion(app, template, name).await;
+    }
     let is_owned = app.store.local().view.owned_files_store(CLUSTER_STORE)?.is_some();
     if *folder != Folder::Owners && (is_admin || is_owned) {
         return Ok(());

@@ -10,6 +10,9 @@ use holdfast_raft_store::ReadPoint;
 /// A drone counts as connected for this long after its last heartbeat, which outlasts a change of leader.
 const HEARD_MS_MAX: u64 = 60_000;
 
+pub const NO_DRONE_FOR_CODE: &str = "no connected drone with its cluster, pool, labels and runtime is of \
+    version 0.6 or later and has a --files-store for its code";
+
 /// The connected drones that have a template's cluster, pool, labels and runtime.
 pub async fn matching(app: &App, template: &Template) -> Result<Vec<DroneRecord>, Failure> {
     let ReadPoint { view, now_ms, .. } = app.store.local();

@@ -1,5 +1,7 @@
 //! Templates: storing, showing and deleting them.
 
+pub mod code;
+pub mod code_objects;
 mod drones;
 mod fields;
 mod origins;
@@ -17,6 +19,7 @@ use crate::http::responses::{Replayable, Updated, scan, update};
 use crate::settings::config::Settings;
 use axum::Json;
 use axum::extract::State;
+use code::WantedCode;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{DrainResult, SpawnConfig};
 use holdfast_api::key_url::{check_key_domain, host_name};
@@ -70,8 +73,9 @@ impl<'de> Visitor<'de> for Written {
 }
 
 /// Checks the body of a PUT, and fills in the defaults.
-fn parse(body: &[u8], settings: &Settings) -> Result<Template, Failure> {
+fn parse(body: &[u8], settings: &Settings) -> Result<(Template, WantedCode), Failure> {
     let Written(mut fields) = parse_object(body)?;
+    let unset_code = if fields.contains_key("code") { WantedCode::Removed } else { WantedCode::Current };
     // Only an error needs the text again, to name the field and its column. Serde names none inside a flattened struct.
     let config = TemplateConfig::deserialize(&fields)
         .or_else(|_| parse_object::<SpawnConfig>(body).and_then(|_| parse_object(body)));
@@ -80,7 +84,7 @@ fn parse(body: &[u8], settings: &Settings) -> Result<Template, Failure> {
     fields::check_top_level(&source)?;
     let config = config?;
     config.check()?;
-    let TemplateConfig { spawn, key_domain, allowed_origins, namespaces, checkpoints, key_env, hosts } =
+    let TemplateConfig { spawn, key_domain, allowed_origins, namespaces, checkpoints, key_env, hosts, code } =
         config;
     let PlannedSpawn { config, cluster, launch } =
         PlannedSpawn::new(spawn, settings.default_cluster.as_deref(), None)?;
@@ -103,7 +107,7 @@ fn parse(body: &[u8], settings: &Settings) -> Result<Template, Failure> {
             format!("is {} bytes of JSON, at most {TEMPLATE_BYTES_MAX} are allowed", source_json.len());
         return Err(Failure::invalid("the template", problem));
     }
-    Ok(Template {
+    let template = Template {
         cluster,
         pool: config.pool,
         labels: config.labels,
@@ -118,7 +122,8 @@ fn parse(body: &[u8], settings: &Settings) -> Result<Template, Failure> {
         allows_checkpoints: checkpoints == Some(true),
         key_env: key_env.unwrap_or_default(),
         allows_hosts: hosts.unwrap_or_default(),
-    })
+    };
+    Ok((template, code.map_or(unset_code, WantedCode::Save)))
 }
 
 /// Refuses a key domain under a cluster's name, where older proxies serve any backend's `/TOKEN/` URL. Names below `localhost`
@@ -186,17 +191,17 @@ pub struct Draft {
     pub spawn_config: Value,
     /// The connected drones that have its cluster, pool and labels.
     pub drones: Vec<DroneRecord>,
+    code_store: Option<String>,
 }
 
 impl Draft {
     pub async fn read(app: &App, name: &str, body: &[u8]) -> Result<Self, Failure> {
         check_name("name", name)?;
-        let mut template = parse(body, &app.settings)?;
+        let (template, code) = parse(body, &app.settings)?;
         match &template.launch.options().files {
             Some(files) => crate::files::settings::require_level(app, files).await?,
             None => app.require_level(FORMAT_LEVEL_TEMPLATES).await?,
         }
-        let spawn_config: Value = serde_json::from_str(&template.source_json).unwrap_or_default();
         if !template.launch.options().allow.is_empty() {
             app.require_level(FORMAT_LEVEL_ALARMS).await?;
         }
@@ -219,13 +224,16 @@ impl Draft {
             app.require_level(FORMAT_LEVEL_KEY_SETTINGS).await?;
         }
         let view = app.read(Consistency::Linearizable).await?.view;
+        let mut template = code.add_to(template, &view, name)?;
+        let code_store = view.code_store(&template.launch)?;
+        let spawn_config: Value = serde_json::from_str(&template.source_json).unwrap_or_default();
         template.launch = template.launch.for_level(view.format_level()?);
         let own_app = app.clone();
         let name = name.to_owned();
         let template =
             scan(move || check_hosts(&view, &own_app, &name, &template).map(|()| template)).await?;
         let drones = drones::matching(app, &template).await?;
-        Ok(Self { template, spawn_config, drones })
+        Ok(Self { template, spawn_config, drones, code_store })
     }
 
     pub fn without_ignored_fields(self) -> Result<Self, Failure> {
@@ -240,7 +248,15 @@ impl Draft {
         warnings.extend(drones::mount_warning(&self.template, &self.drones));
         warnings.extend(drones::lacks_store(&self.template, &self.drones).map(str::to_owned));
         warnings.extend(drones::lacks_isolation(&self.template, &self.drones).map(str::to_owned));
+        warnings.extend(self.lacks_code_store().map(str::to_owned));
         warnings
+    }
+
+    /// Says so if it has code that none of its drones can fetch.
+    fn lacks_code_store(&self) -> Option<&'static str> {
+        let store = self.code_store.as_deref()?;
+        let can_fetch = self.drones.iter().any(|drone| drone.can_fetch_code(Some(store)));
+        (!can_fetch).then_some(drones::NO_DRONE_FOR_CODE)
     }
 }
 

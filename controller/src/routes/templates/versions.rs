@@ -147,7 +147,7 @@ async fn start_trial(
     let draft =
         Draft::read(&app, &name, spawn_config.to_string().as_bytes()).await?.without_ignored_fields()?;
     app.require_level(FORMAT_LEVEL_VERSIONS).await?;
-    if let Some(reason) = never_fits(&draft.template, &draft.drones) {
+    if let Some(reason) = never_fits(&draft.template, &draft.drones).or_else(|| draft.lacks_code_store()) {
         return Err(Failure::invalid("the template", format!("cannot be tried: {reason}")));
     }
     let watch_ms = watch_ms(draft.template.launch.options().live.as_ref());

@@ -1,0 +1,43 @@
+//! Templates' code, as far as a controller deals with it. `apply/code.rs` in the core has the rules.
+
+pub mod fetch;
+pub mod relay;
+pub mod release;
+
+use crate::app::App;
+use crate::error::Failure;
+use crate::files::confirmed;
+use holdfast_api::ApiErrorKind;
+use holdfast_api::files_record::{FilesRecord, Verdict};
+use holdfast_core::command::{CodeAction, FilesAction, FilesCommand};
+use holdfast_core::outcome::Outcome;
+
+/// The refusal of a write by an upload that is over.
+pub fn fenced() -> Failure {
+    let why = "this upload of the code is over: another one for this template has begun, the template was \
+               deleted, its store has changed, or it has taken more than 6 hours; try again";
+    Failure::new(ApiErrorKind::NotHolder, why)
+}
+
+/// Returns the record afterwards, and the index of the entry.
+pub async fn propose(
+    app: &App,
+    template: &str,
+    (store, epoch): (&str, u64),
+    action: CodeAction,
+) -> Result<(FilesRecord, u64), Failure> {
+    let action = FilesAction::Code { template: template.to_owned(), action };
+    let answer = confirmed::propose(app, FilesCommand { store: store.to_owned(), epoch, action }).await?;
+    match answer.outcome {
+        Outcome::Files(Verdict::Done, record) => Ok((*record, answer.index)),
+        Outcome::Files(Verdict::Wait, _) => Err(unavailable("too few controllers have confirmed it")),
+        Outcome::Files(..) => Err(fenced()),
+        other => Err(Failure::unexpected(&other)),
+    }
+}
+
+/// As [`Failure::files_unavailable`], whose message speaks of a key.
+pub fn unavailable(cause: &str) -> Failure {
+    let message = format!("the store for the template's code is unavailable: {cause}");
+    Failure { message, ..Failure::files_unavailable(cause) }
+}

@@ -1,0 +1,83 @@
+//! Unpins the code that no version and no backend needs, and has a drone delete a template's code once
+//! nothing of it is pinned. `apply` decides again, so a proposal that comes late does no harm.
+
+use super::propose;
+use crate::app::App;
+use crate::error::Failure;
+use crate::files::jobs::StoreDrones;
+use crate::files::status::store_drones;
+use holdfast_api::code::{CODE_NAMESPACE, code_key};
+use holdfast_api::files_socket::FilesJob;
+use holdfast_core::command::CodeAction;
+use holdfast_core::kv::{StateError, keys};
+use holdfast_core::records::DroneRecord;
+use holdfast_raft_store::ReadPoint;
+use std::time::Duration;
+
+/// Time between two scans of the records.
+const POLL: Duration = Duration::from_secs(5);
+const SCAN_ROWS: usize = 256;
+
+type Drones = Vec<(i32, DroneRecord)>;
+
+struct UnneededCode {
+    template: String,
+    store: String,
+    epoch: u64,
+}
+
+/// Runs while this controller leads.
+pub async fn release_code(app: App) {
+    while app.until_leader().await {
+        let local = app.store.local();
+        let found = tokio::task::spawn_blocking(move || find_unneeded(&local)).await;
+        match found.unwrap_or_else(|error| Err(StateError::Read(error.to_string()))) {
+            Ok((unneeded, drones)) => {
+                for code in unneeded {
+                    if let Err(Failure { message: error, .. }) = release(&app, &code, &drones).await {
+                        tracing::warn!(template = code.template, error, "unused code is not deleted yet");
+                    }
+                }
+            }
+            Err(error) => tracing::warn!(%error, "cannot read which code is unused"),
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+fn find_unneeded(point: &ReadPoint) -> Result<(Vec<UnneededCode>, Drones), StateError> {
+    let ReadPoint { view, now_ms, .. } = point;
+    let mut start = keys::pair(CODE_NAMESPACE, "");
+    // No UTF-8 has this byte.
+    let end = [start.as_slice(), &[0xff]].concat();
+    let mut found = Vec::new();
+    loop {
+        let page = view.files_from(&start, Some(&end), SCAN_ROWS)?;
+        let Some((last, _)) = page.last() else { break };
+        start = keys::after(keys::pair(CODE_NAMESPACE, &last.name));
+        for (key, record) in page {
+            if view.has_unneeded_code(&key.name, &record, *now_ms)?
+                && let Some(store) = view.owned_files_store(&record.store)?
+            {
+                found.push(UnneededCode { template: key.name, store: record.store, epoch: store.epoch });
+            }
+        }
+    }
+    let drones = if found.is_empty() { Vec::new() } else { store_drones(view, *now_ms)? };
+    Ok((found, drones))
+}
+
+async fn release(app: &App, code: &UnneededCode, drones: &Drones) -> Result<(), Failure> {
+    let UnneededCode { template, store, epoch } = code;
+    // Without a drone nothing could be deleted, and each attempt would cost an entry.
+    let Ok(drones) = StoreDrones::of(app, store, drones.clone()) else { return Ok(()) };
+    let (record, index) = propose(app, template, (store.as_str(), *epoch), CodeAction::Release).await?;
+    if record.checkpoints.pause.is_some_and(|pause| pause.token == index) {
+        let key = code_key(template);
+        let drones = drones.reading_format(record.format)?;
+        drones.run(app, &FilesJob::Delete { key: key.clone(), token: index }).await?;
+        drones.suggest_to_all(app, &FilesJob::Look { key });
+        tracing::info!(template, "the unused code of a template is deleted");
+    }
+    Ok(())
+}

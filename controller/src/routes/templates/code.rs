@@ -1,0 +1,166 @@
+//! A template's code: beginning and committing an upload, naming it in a version, and sending it to drones.
+
+use super::{drones, parse};
+use crate::app::{App, Consistency};
+use crate::code::{self, fenced, unavailable};
+use crate::error::Failure;
+use crate::files::status::not_owned;
+use crate::http::args::{PathArgs, Write};
+use crate::http::endpoints::Users;
+use crate::http::operation::{Operation, Route};
+use axum::Json;
+use axum::extract::State;
+use holdfast_api::code::{CodeCommit, CodeFetch, CodeUpload, code_key};
+use holdfast_api::files_record::{FilesRecord, Generation, Save, SaveId, SaveKind};
+use holdfast_api::names::check_name;
+use holdfast_api::templates::TemplateConfig;
+use holdfast_api::time::WallTime;
+use holdfast_core::codec::FORMAT_LEVEL_CODE;
+use holdfast_core::command::CodeAction;
+use holdfast_core::kv::ReadState;
+use holdfast_core::outcome::Refusal;
+use holdfast_core::records::{DroneRecord, Template};
+use holdfast_core::view::View;
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+pub(super) const UNAVAILABLE: &str =
+    "`NoLeader`, `Overloaded`. `FilesUnavailable`: the store cannot be used.";
+pub(super) const FENCED: &str =
+    "`NotHolder`: the upload is over. `ChangeUnsafe`: the format level is below 5.";
+
+pub fn routes() -> Vec<Route> {
+    let post = |path, id, summary| Operation::post(path, id, summary).of_template();
+    vec![
+        post("/ctrl/templates/{name}/code/upload", "beginCodeUpload", "Begin an upload of a template's code")
+            .about(
+                "The template need not exist yet. The caller then writes a save, commits it, and stores a \
+                 version with its id as `code`. Any earlier upload for this template is over.",
+            )
+            .body::<TemplateConfig>()
+            .answers::<CodeUpload>("The upload may take 6 hours.")
+            .refuses(400, "`InvalidRequest`, `NoClusterProvided`.")
+            .refuses(409, FENCED)
+            .refuses(503, UNAVAILABLE)
+            .serve(Users::Admins, begin),
+        post(
+            "/ctrl/templates/{name}/code/commit",
+            "commitCodeUpload",
+            "Finish an upload of a template's code",
+        )
+        .about("It is safe to repeat.")
+        .body::<CodeCommit>()
+        .answers::<Save>("A version may name it. Until one does, it is kept for about 6 hours.")
+        .refuses(404, "`NotFound`: no controller has all of the save.")
+        .refuses(409, FENCED)
+        .refuses(503, UNAVAILABLE)
+        .serve(Users::Admins, commit),
+        post("/ctrl/templates/{name}/code/fetch", "fetchCode", "Have the drones download a template's code")
+            .about("It stores no version, and waits about 2 s. Repeat it while drones are `pending`.")
+            .body::<TemplateConfig>()
+            .answers::<CodeFetch>("It is empty for a template without code.")
+            .refuses(400, "`InvalidRequest`, `NoClusterProvided`.")
+            .serve(Users::Admins, fetch),
+    ]
+}
+
+/// What the body of a template says about code.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum WantedCode {
+    Current,
+    Removed,
+    Save(SaveId),
+}
+
+impl WantedCode {
+    /// Puts that code into a new version of the template `name`.
+    pub(super) fn add_to<R: ReadState>(
+        self,
+        mut template: Template,
+        view: &View<R>,
+        name: &str,
+    ) -> Result<Template, Failure> {
+        let code = match self {
+            Self::Current => view.template(name)?.and_then(|record| record.template.launch.code().cloned()),
+            Self::Removed => None,
+            Self::Save(id) => Some(view.code(name, id)?.ok_or(Refusal::NoSuchCode(id))?),
+        };
+        if let Some(code) = code {
+            let mut source: Value = serde_json::from_str(&template.source_json).unwrap_or_default();
+            source["code"] = code.save.id.to_string().into();
+            template.source_json = source.to_string();
+            template.launch = template.launch.with_code(code);
+        }
+        Ok(template)
+    }
+}
+
+/// The store that has the code already, or else the one that most of the template's drones have.
+fn choose_store<'a>(record: &'a FilesRecord, drones: &'a [DroneRecord]) -> Option<&'a str> {
+    if record.has_content() || !record.checkpoints.saves.is_empty() {
+        return Some(&record.store);
+    }
+    let mut counts = BTreeMap::<&str, usize>::new();
+    for store in drones.iter().filter_map(|drone| drone.scheduling().condition.code_store()) {
+        *counts.entry(store).or_default() += 1;
+    }
+    counts.into_iter().max_by_key(|(_, count)| *count).map(|(store, _)| store)
+}
+
+async fn begin(
+    State(app): State<App>,
+    PathArgs(name): PathArgs<String>,
+    write: Write,
+) -> Result<Json<CodeUpload>, Failure> {
+    check_name("name", &name)?;
+    let (template, _) = parse(&write.body, &app.settings)?;
+    app.require_level(FORMAT_LEVEL_CODE).await?;
+    let view = app.read(Consistency::Linearizable).await?.view;
+    let before = view.files(&code_key(&name))?.unwrap_or_default();
+    let drones = drones::matching(&app, &template).await?;
+    let store = choose_store(&before, &drones).ok_or_else(|| unavailable(drones::NO_DRONE_FOR_CODE))?;
+    let epoch = view.owned_files_store(store)?.ok_or_else(|| unavailable(&not_owned(store)))?.epoch;
+    let (record, token) = code::propose(&app, &name, (store, epoch), CodeAction::Begin).await?;
+    // The store may have a deletion that the record does not know of, after a take-over or once the head has
+    // lost its pin.
+    let is_pinned = record.head_id().is_some_and(|head| record.checkpoints.ids().contains(&head));
+    Ok(Json(CodeUpload {
+        id: SaveId::next(Generation { epoch, token }, None, WallTime::now().wall_ms()),
+        head: record.head,
+        reuses: is_pinned && record.is_current(epoch),
+    }))
+}
+
+async fn commit(
+    State(app): State<App>,
+    PathArgs(name): PathArgs<String>,
+    write: Write,
+) -> Result<Json<Save>, Failure> {
+    check_name("name", &name)?;
+    let CodeCommit { save } = write.json()?;
+    if save.kind != SaveKind::Import {
+        return Err(Failure::invalid("save.kind", "must be import"));
+    }
+    app.require_level(FORMAT_LEVEL_CODE).await?;
+    let view = app.read(Consistency::Linearizable).await?.view;
+    let store = view.files(&code_key(&name))?.ok_or_else(fenced)?.store;
+    code::propose(&app, &name, (store.as_str(), save.id.generation.epoch), CodeAction::Commit(save)).await?;
+    Ok(Json(save))
+}
+
+async fn fetch(
+    State(app): State<App>,
+    PathArgs(name): PathArgs<String>,
+    write: Write,
+) -> Result<Json<CodeFetch>, Failure> {
+    check_name("name", &name)?;
+    let (template, wanted) = parse(&write.body, &app.settings)?;
+    let view = app.read(Consistency::Linearizable).await?.view;
+    let template = wanted.add_to(template, &view, &name)?;
+    let Some(code) = template.launch.code() else { return Ok(Json(CodeFetch::default())) };
+    let store = view.code_store(&template.launch)?;
+    let mut drones = drones::matching(&app, &template).await?;
+    drones.retain(|drone| drone.can_fetch_code(store.as_deref()) && !drone.draining && !drone.stopping);
+    drones.retain(|drone| drone.isolates_backends() || !template.launch.needs_isolation());
+    Ok(Json(code::fetch::fetch(&app, code, drones).await))
+}
