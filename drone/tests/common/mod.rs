@@ -184,6 +184,7 @@ async fn talk(
         alarms: setting.knows_alarms,
         closes: false,
         undelivered: false,
+        certificates: false,
         addresses: setting.names_addresses,
     };
     if socket.send(Message::text(serde_json::to_string(&answer).unwrap())).await.is_err() {

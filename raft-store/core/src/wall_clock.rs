@@ -1,5 +1,6 @@
 //! How far cluster time is behind the time of day. It falls behind by the length of every outage ([`crate::clock`]), so showing
-//! an old timestamp takes the offset of its own time. `apply` decides nothing by these offsets.
+//! an old timestamp takes the offset of its own time.
+//! `apply` schedules the orders of certificates by the last offset, and decides nothing about keys by it.
 
 use crate::codec::{FORMAT_LEVEL_WALL_CLOCK, OneVersion, decode};
 use crate::kv::{ReadState, StateError, Table, keys};

@@ -52,6 +52,7 @@ impl Lane {
             | Command::Machine(_)
             | Command::KeySettings(_)
             | Command::Backup { .. }
+            | Command::Tls(_)
             | Command::Terminate { .. } => Self::Requests,
             Command::Files(_)
             | Command::Copies(_)

@@ -1,6 +1,7 @@
 //! Bodies of the routes for a key's variables and host names, and of the listing of all keys. Changes need format level 4.
 
 use crate::alarms::AlarmInfo;
+use crate::certificates::CertificateInfo;
 use crate::schemas;
 use holdfast_types::names::check_subdomain;
 use holdfast_types::{FieldError, builders};
@@ -120,6 +121,9 @@ pub struct KeyHost {
     /// Whether requests need no token. Otherwise they need that of a key URL.
     #[serde(default)]
     pub public: bool,
+    /// In listings, the certificate that covers the name. Absent if proxies have only their own file for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<CertificateInfo>,
 }
 
 impl KeyHost {

@@ -3,6 +3,7 @@
 //!
 //! The controller answers the handshake with a [`crate::drone::ControllerHandshake`], as it does for drones.
 
+use crate::certificates_socket::{CertificateReport, CertificateUpdate};
 use crate::delivery::DeliveryFailure;
 use crate::drone::VersionInfo;
 use crate::files_socket::Numbered;
@@ -41,6 +42,12 @@ pub struct ProxyHandshake {
     /// Ours: the addresses of its machine, from which drones must admit it to isolated backends.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub interfaces: BTreeSet<IpAddr>,
+    /// Ours: the proxy serves HTTPS, and wants [`MessageToProxy::Certificates`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub certificates: bool,
+    /// Ours: the last [`CertificateUpdate::cursor`] that this process has applied.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificates_cursor: Option<String>,
 }
 
 /// From the proxy.
@@ -65,6 +72,8 @@ pub enum MessageFromProxy {
     Undelivered(Vec<DeliveryFailure>),
     /// Ours: for each address of [`MessageToProxy::TryTestPorts`], the error if there was one.
     TestPortsTried(Numbered<Vec<Option<String>>>),
+    /// Ours: the response to each [`MessageToProxy::Certificates`]. After the first, also sent on a change.
+    Certificates(CertificateReport),
 }
 
 /// Who has got a token, and when. A revocation is judged by this, without the token itself.
@@ -173,6 +182,8 @@ pub enum MessageToProxy {
     Close(Vec<TokenHolder>),
     /// Ours: further hosts under which the URLs of connects are served, after a change of the cluster's domain.
     ClusterAliases(Vec<String>),
+    /// Ours: sent only to a proxy that has announced `certificates`.
+    Certificates(CertificateUpdate),
     /// Ours: asks to connect to drones' test ports, and to respond with [`MessageFromProxy::TestPortsTried`].
     TryTestPorts(Numbered<Vec<SocketAddr>>),
     /// Ours: asks to try every known controller, and to respond with [`MessageFromProxy::Reach`].

@@ -86,6 +86,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         }
         for host in old.hosts.difference(&new.hosts) {
             self.txn.delete(Table::Hosts, host.as_bytes().to_vec());
+            self.reschedule_tls_name(host)?;
         }
         if new == KeySettings::default() {
             self.txn.delete(Table::KeySettings, row);
@@ -109,6 +110,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             return Ok(refused);
         }
         self.txn.put(Table::Hosts, host.as_bytes().to_vec(), self.encode(record));
+        self.retry_tls_name(host)?;
         Ok(Outcome::Updated(known.as_ref() != Some(record)))
     }
 

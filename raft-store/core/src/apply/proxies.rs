@@ -111,6 +111,10 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             }
             _ => false,
         };
+        // Our proxies then answer DNS queries with this TXT value too.
+        if accepted && self.view().tls_settings()?.acme.is_some() {
+            self.wake(Wakeup::Tls);
+        }
         Ok(Outcome::Updated(accepted))
     }
 

@@ -131,6 +131,7 @@ impl Decisions {
             alarms: false,
             closes: false,
             undelivered: false,
+            certificates: false,
             addresses: false,
             version: VersionInfo::current(),
             name: "controller".to_owned(),

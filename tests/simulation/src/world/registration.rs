@@ -180,6 +180,7 @@ impl World {
             alarms: false,
             closes: false,
             undelivered: false,
+            certificates: false,
             addresses: false,
         };
         self.note(|| format!("drone {machine} has session {name} at host {}", owner.host));

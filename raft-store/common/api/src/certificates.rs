@@ -1,0 +1,148 @@
+//! The bodies of `/ctrl/certificates` and `/ctrl/acme`. Changes need format level 5.
+
+use holdfast_types::names::{check_subdomain, check_text};
+use holdfast_types::{FieldError, SecretText, builders};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// The ACME directory of Let's Encrypt.
+pub const DEFAULT_ACME_DIRECTORY: &str = "https://acme-v02.api.letsencrypt.org/directory";
+/// Longest email address or directory URL.
+const TEXT_BYTES_MAX: usize = 255;
+
+/// POST `/ctrl/acme`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct EnableAcme {
+    /// The contact address of the account at the CA.
+    pub email: String,
+    /// The `https` URL of the CA's directory. By default the one in use, or else that of Let's Encrypt.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub directory: Option<String>,
+}
+
+impl EnableAcme {
+    /// Uses the default directory.
+    pub fn new(email: impl Into<String>) -> Self {
+        Self { email: email.into(), directory: None }
+    }
+
+    builders! {
+        with_directory(directory: impl Into<String>) = Some(directory.into());
+    }
+
+    /// Checks the form of both fields.
+    pub fn check(&self) -> Result<(), FieldError> {
+        check_text("email", &self.email, TEXT_BYTES_MAX)?;
+        let (user, domain) = self.email.split_once('@').unwrap_or_default();
+        let is_plain = user.bytes().all(|byte| byte.is_ascii_graphic() && !b",:<>?".contains(&byte));
+        let is_domain = domain.split('.').all(|label| check_subdomain("email", label).is_ok());
+        if user.is_empty() || !is_plain || !is_domain || !domain.contains('.') {
+            let problem = format!("must be one address such as you@example.net, got {:?}", self.email);
+            return Err(FieldError::new("email", problem));
+        }
+        let Some(directory) = &self.directory else { return Ok(()) };
+        check_text("directory", directory, TEXT_BYTES_MAX)?;
+        let authority = directory.strip_prefix("https://").and_then(|rest| rest.split('/').next());
+        if authority.is_none_or(|it| it.is_empty() || it.contains('@')) || directory.contains(' ') {
+            let problem = format!("must be an https URL without a user, such as {DEFAULT_ACME_DIRECTORY}");
+            return Err(FieldError::new("directory", problem));
+        }
+        Ok(())
+    }
+}
+
+/// The response of GET and POST `/ctrl/acme`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct AcmeStatus {
+    /// Whether the cluster orders certificates. If not, the other fields are empty.
+    pub enabled: bool,
+    /// The contact address of the account at the CA.
+    pub email: String,
+    /// The URL of the CA's directory.
+    pub directory: String,
+    /// The cluster's own names, such as `*.example.net` and `connect.example.net`.
+    pub names: Vec<String>,
+}
+
+/// POST `/ctrl/certificates`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct InstallCertificate {
+    /// The unencrypted private key and the chain, in PEM.
+    #[schema(value_type = String)]
+    pub pem: SecretText,
+}
+
+impl InstallCertificate {
+    /// Takes the key and the chain in one text.
+    pub fn new(pem: impl Into<String>) -> Self {
+        Self { pem: SecretText::new(pem) }
+    }
+}
+
+/// Where a certificate comes from.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub enum CertificateSource {
+    /// The cluster orders it.
+    #[default]
+    Acme,
+    /// An operator has installed it.
+    Own,
+}
+
+/// Whether a name has a usable certificate.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub enum CertificateState {
+    /// The first order has not ended yet.
+    #[default]
+    Pending,
+    /// It is served and has not expired.
+    Valid,
+    /// The last attempt to order it has failed. With `expires_at`, an earlier certificate is still served.
+    Failing,
+    /// It has expired.
+    Expired,
+}
+
+/// The certificate of one name. Times are milliseconds since 1970.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct CertificateInfo {
+    /// A host name, or a wildcard such as `*.example.net`.
+    pub name: String,
+    /// Where it comes from.
+    pub source: CertificateSource,
+    /// Whether it is usable.
+    pub state: CertificateState,
+    /// The start of its validity.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub valid_from: Option<u64>,
+    /// The end of its validity.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_at: Option<u64>,
+    /// When the cluster will order or renew it. Absent if it will not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_attempt_at: Option<u64>,
+    /// Why the last attempt has failed, in the CA's own words if the CA has refused.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+}
+
+/// One page of GET `/ctrl/certificates`, which can be empty even if more follow, or what POST has installed.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct CertificatePage {
+    /// Sorted by name.
+    pub certificates: Vec<CertificateInfo>,
+    /// Pass as `cursor` for the next page; absent on the last page.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_cursor: Option<String>,
+}
