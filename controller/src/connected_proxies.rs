@@ -3,19 +3,32 @@
 use crate::proposals::Proposer;
 use crate::proxy_sighting::ProxySighting;
 use crate::reach::printable;
+use holdfast_api::certificates_socket::CertificateReport;
 use holdfast_api::delivery::{DeliveryFailure, FAILURES_PER_STEP_MAX};
 use holdfast_core::command::Command;
-use holdfast_core::limits::PROXIES_KEEP_MS;
+use holdfast_core::limits::{CERTIFICATE_NAMES_MAX, PROXIES_KEEP_MS};
 use holdfast_core::records::ConnectedProxy;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::Notify;
+use std::time::{Duration, Instant};
+use tokio::sync::{Notify, watch};
 
 /// How often the list is recorded again while it stays the same.
 const RECORD_EVERY: Duration = Duration::from_millis(PROXIES_KEEP_MS / 3);
+/// Most problems that are kept of a proxy's report on certificates.
+const PROBLEMS_MAX: usize = 16;
+
+/// What is known of the certificates that a proxy serves.
+#[derive(Debug, Clone, Default)]
+pub struct ProxyCertificates {
+    /// Whether it takes the cluster's certificates. Older proxies, Plane's and those without TLS do not.
+    pub is_fed: bool,
+    pub report: Option<CertificateReport>,
+    /// When the update was sent that it has not acknowledged yet.
+    pub behind_since: Option<Instant>,
+}
 
 /// Clones share the list.
 #[derive(Debug, Clone, Default)]
@@ -34,6 +47,7 @@ struct List {
     sessions: BTreeMap<u64, (ConnectedProxy, ProxySighting)>,
     /// The last report of each session.
     undelivered: BTreeMap<u64, Vec<DeliveryFailure>>,
+    certificates: BTreeMap<u64, watch::Receiver<ProxyCertificates>>,
     last_session: u64,
 }
 
@@ -44,9 +58,11 @@ impl ConnectedProxies {
         list.last_session += 1;
         let session = list.last_session;
         list.sessions.insert(session, (proxy, sighting));
+        let certificates = watch::Sender::new(ProxyCertificates::default());
+        list.certificates.insert(session, certificates.subscribe());
         self.0.sighted.notify_one();
         self.0.changed.notify_one();
-        Entry { all: self.clone(), session }
+        Entry { all: self.clone(), session, certificates }
     }
 
     pub fn sightings(&self) -> Vec<ProxySighting> {
@@ -60,6 +76,16 @@ impl ConnectedProxies {
         reports
             .filter_map(|(session, failures)| Some((list.sessions.get(session)?.0.clone(), failures.clone())))
             .collect()
+    }
+
+    /// Each proxy as of its newest session.
+    pub fn certificates(&self) -> Vec<(ConnectedProxy, ProxyCertificates)> {
+        let list = self.0.list.lock();
+        let mut newest = BTreeMap::new();
+        for ((proxy, _), status) in list.sessions.values().zip(list.certificates.values()) {
+            newest.insert(proxy.clone(), status.borrow().clone());
+        }
+        Vec::from_iter(newest)
     }
 
     /// Waits until a proxy has connected or has reported other addresses. Only one task may wait.
@@ -103,6 +129,7 @@ impl ConnectedProxies {
 pub struct Entry {
     all: ConnectedProxies,
     session: u64,
+    pub certificates: watch::Sender<ProxyCertificates>,
 }
 
 impl Entry {
@@ -110,6 +137,20 @@ impl Entry {
         failures.truncate(3 * FAILURES_PER_STEP_MAX);
         failures.iter_mut().for_each(|failure| failure.cause = printable(&failure.cause));
         self.all.0.list.lock().undelivered.insert(self.session, failures);
+    }
+
+    /// A report also acknowledges the last update.
+    pub fn set_certificate_report(&self, mut report: CertificateReport) {
+        report.problems.truncate(PROBLEMS_MAX);
+        report.problems.iter_mut().for_each(|problem| *problem = printable(problem));
+        if let Some(file) = &mut report.file {
+            file.names.truncate(CERTIFICATE_NAMES_MAX);
+            file.names.iter_mut().chain([&mut file.fingerprint]).for_each(|text| *text = printable(text));
+        }
+        self.certificates.send_modify(|status| {
+            status.report = Some(report);
+            status.behind_since = None;
+        });
     }
 
     pub fn set_interfaces(&self, interfaces: BTreeSet<IpAddr>) {
@@ -125,6 +166,7 @@ impl Drop for Entry {
         let mut list = self.all.0.list.lock();
         list.sessions.remove(&self.session);
         list.undelivered.remove(&self.session);
+        list.certificates.remove(&self.session);
         self.all.0.changed.notify_one();
     }
 }

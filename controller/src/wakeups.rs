@@ -34,6 +34,8 @@ pub enum Topic {
     KeyEvents,
     /// The addresses of controllers and proxies.
     Addresses,
+    /// Certificates and their orders.
+    Tls,
 }
 
 impl Topic {
@@ -46,6 +48,7 @@ impl Topic {
             }
             Wakeup::AccessTokens => Some(Self::AccessTokens),
             Wakeup::Addresses => Some(Self::Addresses),
+            Wakeup::Tls => Some(Self::Tls),
             Wakeup::KeyEvents => Some(Self::KeyEvents),
             Wakeup::SessionClosed { .. } | Wakeup::Renewed(_) | Wakeup::Formed | Wakeup::Everything => None,
         }

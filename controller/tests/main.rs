@@ -11,6 +11,7 @@ mod access;
 mod access_tokens;
 mod alarms;
 mod backends;
+mod certificates;
 mod client_limits;
 mod common;
 mod connects;

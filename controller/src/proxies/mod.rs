@@ -5,6 +5,7 @@
 
 mod addresses;
 mod asking_proxy;
+mod certificate_feed;
 mod certificates;
 mod closes;
 mod dns;
@@ -67,11 +68,12 @@ async fn converse(app: &App, client: Client, early_bytes: &EarlyBytes, connectio
         }
     };
     let greeted = handshake::receive(app, &mut connection.stream, check).await;
-    let (ProxyHandshake { version, name, saves, saves_always, reach, listen, interfaces }, answer) =
-        match greeted.and_then(|greeting| Ok((greeting, handshake::answer(app, false)?))) {
-            Ok(greeted) => greeted,
-            Err(end) => return end,
-        };
+    let (greeting, answer) = match greeted.and_then(|greeting| Ok((greeting, handshake::answer(app, false)?)))
+    {
+        Ok(greeted) => greeted,
+        Err(end) => return end,
+    };
+    let ProxyHandshake { version, name, saves, saves_always, reach, listen, interfaces, .. } = greeting;
     tracing::Span::current().record("name", &name);
     early_bytes.limit(None);
     if connection.out.send(answer).await.is_err() {
@@ -99,10 +101,16 @@ async fn converse(app: &App, client: Client, early_bytes: &EarlyBytes, connectio
             let aliases = send_aliases(app.names.clone(), cluster.clone(), out.clone());
             let connected = ConnectedProxy { cluster, name: name.clone(), version, git_hash };
             let entry = app.proxies.enter(connected, ProxySighting { origin, listen, interfaces });
+            let cursor = greeting.certificates_cursor;
+            let feed = certificate_feed::run(app, cursor, entry.certificates.clone(), out.clone());
             let session = ProxySession::new(app.clone(), name, proxy, prober, entry);
             tokio::select! {
                 end = service::run(app, session, stream, out) => end,
                 never = aliases => match never {},
+                ended = feed, if greeting.certificates => {
+                    let Err(end) = ended;
+                    end
+                }
             }
         }
         Client::DnsServer => service::run(app, DnsSession::new(app.clone()), stream, out).await,

@@ -486,6 +486,7 @@ impl Service for ProxySession {
                 self.prober.take_path_reply(reply.id, PathReply::Proxy(reply.body))
             }
             MessageFromProxy::Undelivered(failures) => self.entry.set_undelivered(failures),
+            MessageFromProxy::Certificates(report) => self.entry.set_certificate_report(report),
             MessageFromProxy::CertManagerRequest(request) => {
                 if self.certificate_requests.len() < CERTIFICATE_REQUESTS_MAX {
                     self.certificate_requests.push_back(request);

@@ -2,6 +2,7 @@
 
 use super::keys::{check_is_callers, check_key};
 use crate::app::{App, Consistency};
+use crate::certificates::CertificateReader;
 use crate::error::{Failure, shortened};
 use crate::http::args::{PathArgs, QueryArgs, Write, bad_cursor, encode_cursor};
 use crate::http::caller::Caller;
@@ -120,11 +121,12 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
         Some(sealed) => unseal_position(&secret, &sealed).ok_or_else(bad_cursor)?,
         None => String::new(),
     };
-    let view = app.read(query.consistency()?).await?.view;
+    let point = app.read(query.consistency()?).await?;
     let page = scan(move || {
+        let certificates = CertificateReader::new(&point.view, point.now_ms)?;
         let is_filtered = namespace.is_some() || caller.namespace().is_some() || caller.templates().is_some();
         let wanted = if is_filtered { ROWS_READ_MAX } else { limit };
-        let rows = view.hosts(&after, wanted)?;
+        let rows = point.view.hosts(&after, wanted)?;
         let mut last = rows.last().filter(|_| rows.len() == wanted).map(|(host, _)| host.clone());
         let mut hosts = Vec::new();
         for (host, record) in rows {
@@ -133,7 +135,8 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
                 continue;
             }
             let HostRecord { key, template, is_public } = record;
-            let shown = KeyHost::new(&host, key.name, template).with_namespace(key.namespace);
+            let mut shown = KeyHost::new(&host, key.name, template).with_namespace(key.namespace);
+            shown.certificate = certificates.covering(&host)?;
             hosts.push(shown.with_tag(key.tag).with_public(is_public));
             if hosts.len() == limit {
                 last = Some(host);

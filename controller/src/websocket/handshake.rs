@@ -79,6 +79,7 @@ pub fn answer(app: &App, resumed: bool) -> Result<Message, End> {
         alarms: true,
         closes: true,
         undelivered: true,
+        certificates: true,
         addresses: app.store.local().view.format_level()? >= FORMAT_LEVEL_ISOLATION,
     };
     let text = serde_json::to_string(&answer).map_err(End::go_elsewhere)?;

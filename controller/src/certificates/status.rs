@@ -1,0 +1,104 @@
+//! What listings and the health check show of a certificate.
+
+use holdfast_api::certificates::{CertificateInfo, CertificateSource, CertificateState};
+use holdfast_core::kv::{ReadState, StateError};
+use holdfast_core::records::{TlsName, TlsSettings, Validity, covering_wildcard};
+use holdfast_core::view::View;
+
+pub struct CertificateReader<'a, R: ReadState> {
+    view: &'a View<R>,
+    pub settings: TlsSettings,
+    /// The leader's wall clock.
+    pub now_ms: u64,
+}
+
+impl<'a, R: ReadState> CertificateReader<'a, R> {
+    pub fn new(view: &'a View<R>, cluster_time_ms: u64) -> Result<Self, StateError> {
+        Ok(Self { view, settings: view.tls_settings()?, now_ms: view.tls_time_ms(cluster_time_ms)? })
+    }
+
+    /// `None` if the name is retired, or if an operator's wildcard is served for it.
+    pub fn info(&self, name: &str, record: &TlsName) -> Result<Option<CertificateInfo>, StateError> {
+        let own = self.describe(name, CertificateSource::Own, record.own);
+        if own.state == CertificateState::Valid {
+            return self.with_successor(own, record.own.map_or(0, Validity::succession_ms)).map(Some);
+        }
+        let above = self.view.tls_name(&covering_wildcard(name))?.and_then(|wildcard| wildcard.own);
+        if record.retired_at_ms.is_some() || above.is_some_and(|own| own.not_after_ms > self.now_ms) {
+            return Ok(None);
+        }
+        let TlsName { issued, progress, .. } = record;
+        let mut info = self.describe(name, CertificateSource::Acme, issued.as_ref().map(|it| it.validity));
+        if !self.view.is_ordered(&self.settings, name)? {
+            return Ok([own, info]
+                .into_iter()
+                .filter(|it| it.expires_at.is_some())
+                .max_by_key(|it| it.expires_at));
+        }
+        info.reason = progress.failure.as_ref().map(|failure| failure.reason.clone());
+        if info.reason.is_some() && info.state != CertificateState::Expired {
+            info.state = CertificateState::Failing;
+        }
+        info.next_attempt_at = Some(match issued {
+            Some(issued) if info.reason.is_none() && issued.directory == progress.directory => {
+                issued.renew_at_ms
+            }
+            _ => progress.next_at_ms,
+        });
+        Ok(Some(info))
+    }
+
+    /// Adds the state of the ordered certificate that takes over when an operator's own expires.
+    fn with_successor(
+        &self,
+        mut own: CertificateInfo,
+        succession_ms: u64,
+    ) -> Result<CertificateInfo, StateError> {
+        for name in [own.name.clone(), covering_wildcard(&own.name)] {
+            if self.view.is_ordered(&self.settings, &name)?
+                && let Some(TlsName { issued, progress, filed_at_ms, .. }) = self.view.tls_name(&name)?
+            {
+                let planned_ms = issued.map_or(0, |issued| issued.renew_at_ms).max(filed_at_ms);
+                own.next_attempt_at = Some(planned_ms.max(succession_ms));
+                // Until a successor is needed, its failure does not concern this name.
+                if let Some(failure) = progress.failure
+                    && succession_ms <= self.now_ms
+                {
+                    own.state = CertificateState::Failing;
+                    own.reason = Some(failure.reason);
+                }
+                break;
+            }
+        }
+        Ok(own)
+    }
+
+    /// The certificate that proxies serve for a host name, or else the one that it waits for.
+    pub fn covering(&self, host: &str) -> Result<Option<CertificateInfo>, StateError> {
+        let mut found = Vec::new();
+        for name in [host, &covering_wildcard(host)] {
+            match self.view.tls_name(name)? {
+                Some(record) => found.extend(self.info(name, &record)?),
+                // Ordering was turned on a moment ago.
+                None if self.view.is_ordered(&self.settings, name)? => {
+                    found.push(self.describe(name, CertificateSource::Acme, None));
+                }
+                None => {}
+            }
+        }
+        let is_unusable = |info: &CertificateInfo| info.expires_at.is_none_or(|at_ms| at_ms <= self.now_ms);
+        Ok(found
+            .into_iter()
+            .min_by_key(|info| (is_unusable(info), is_unusable(info) && info.reason.is_none())))
+    }
+
+    fn describe(&self, name: &str, source: CertificateSource, validity: Option<Validity>) -> CertificateInfo {
+        let state = match validity {
+            None => CertificateState::Pending,
+            Some(validity) if validity.not_after_ms > self.now_ms => CertificateState::Valid,
+            Some(_) => CertificateState::Expired,
+        };
+        let (valid_from, expires_at) = validity.map(|it| (it.not_before_ms, it.not_after_ms)).unzip();
+        CertificateInfo { name: name.to_owned(), source, state, valid_from, expires_at, ..Default::default() }
+    }
+}

@@ -1,0 +1,116 @@
+//! Sends a proxy the cluster's certificates, and then their changes.
+
+use crate::app::App;
+use crate::connected_proxies::ProxyCertificates;
+use crate::wakeups::Topic;
+use crate::websocket::End;
+use axum::extract::ws::Message;
+use holdfast_api::certificates_socket::{
+    AcmeChallenges, CertificateUpdate, ChallengeZone, NamedCertificates,
+};
+use holdfast_api::proxy::MessageToProxy;
+use holdfast_core::kv::{ReadState, StateError};
+use holdfast_core::records::{TlsPems, TlsSettings};
+use holdfast_core::view::View;
+use std::convert::Infallible;
+use std::time::Instant;
+use tokio::sync::{mpsc, watch};
+
+const NAMES_PER_UPDATE_MAX: usize = 64;
+/// An update takes no further name once its certificates have this size.
+const UPDATE_BYTES: usize = 128 * 1024;
+
+/// What one proxy has been sent.
+struct FeedPosition {
+    /// A restore makes a new id, and uses revisions again.
+    cluster_id: String,
+    /// `None` if the proxy needs a full listing.
+    revision: Option<u64>,
+    /// The last update without its names.
+    last: Option<CertificateUpdate>,
+}
+
+fn challenges<R: ReadState>(
+    view: &View<R>,
+    settings: &TlsSettings,
+) -> Result<Option<AcmeChallenges>, StateError> {
+    let Some(acme) = &settings.acme else { return Ok(None) };
+    let mut zones = Vec::new();
+    for name in &acme.names {
+        let Some(domain) = name.strip_prefix("*.") else { continue };
+        let ours = view.tls_name(name)?.and_then(|record| record.progress.order?.txt_value);
+        let planes = view.certificate(domain)?.and_then(|record| record.txt_value);
+        zones
+            .push(ChallengeZone { domain: domain.to_owned(), txt: ours.into_iter().chain(planes).collect() });
+    }
+    Ok(Some(AcmeChallenges { thumbprint: settings.account.as_ref().map(|it| it.thumbprint.clone()), zones }))
+}
+
+impl FeedPosition {
+    fn resume<R: ReadState>(view: &View<R>, cursor: Option<&str>) -> Result<Self, StateError> {
+        let cluster_id = view.cluster()?.map(|cluster| cluster.cluster_id).unwrap_or_default();
+        let settings = view.tls_settings()?;
+        let revision = cursor
+            .and_then(|cursor| cursor.strip_prefix(&format!("{cluster_id}/"))?.parse::<u64>().ok())
+            .filter(|revision| (settings.forgotten_revision..=settings.revision).contains(revision));
+        Ok(Self { cluster_id, revision, last: None })
+    }
+
+    /// The next update, or `None` if the proxy has everything.
+    fn advance<R: ReadState>(&mut self, view: &View<R>) -> Result<Option<CertificateUpdate>, StateError> {
+        let settings = view.tls_settings()?;
+        let restarts = self.revision.is_none();
+        let mut revision = self.revision.unwrap_or(0);
+        let mut names = Vec::new();
+        let mut bytes = 0;
+        for (at, TlsPems { name, own, issued, is_retired }) in
+            view.tls_changes(revision, NAMES_PER_UPDATE_MAX)?
+        {
+            let (own, issued) = if is_retired { (None, None) } else { (own, issued) };
+            bytes += own.iter().chain(&issued).map(|pem| pem.expose().len()).sum::<usize>();
+            names.push(NamedCertificates { name, own, issued });
+            revision = at;
+            if bytes >= UPDATE_BYTES {
+                break;
+            }
+        }
+        // The last revisions may be those of forgotten names.
+        if names.is_empty() {
+            revision = revision.max(settings.revision);
+        }
+        self.revision = Some(revision);
+        let cursor = (revision >= settings.revision).then(|| format!("{}/{revision}", self.cluster_id));
+        let head = CertificateUpdate { acme: challenges(view, &settings)?, cursor, ..Default::default() };
+        if names.is_empty() && self.last.as_ref() == Some(&head) {
+            return Ok(None);
+        }
+        self.last = Some(head.clone());
+        Ok(Some(CertificateUpdate { restarts, names, ..head }))
+    }
+}
+
+/// Runs until the session must end. The session clears `behind_since` when the proxy responds.
+pub async fn run(
+    app: &App,
+    cursor: Option<String>,
+    status: watch::Sender<ProxyCertificates>,
+    out: mpsc::Sender<Message>,
+) -> Result<Infallible, End> {
+    status.send_modify(|status| status.is_fed = true);
+    let mut responses = status.subscribe();
+    let mut changes = app.wakeups.subscribe(Topic::Tls);
+    // A replica that lags behind the proxy's last controller would take certificates away.
+    app.read_when_possible().await.map_err(End::go_elsewhere)?;
+    let mut position = FeedPosition::resume(&app.store.local().view, cursor.as_deref())?;
+    loop {
+        let update = position.advance(&app.store.local().view)?;
+        let Some(update) = update else {
+            changes.changed().await;
+            continue;
+        };
+        let text = serde_json::to_string(&MessageToProxy::Certificates(update)).map_err(End::go_elsewhere)?;
+        status.send_modify(|status| status.behind_since = Some(Instant::now()));
+        out.send(Message::Text(text.into())).await.map_err(|_| End::Gone)?;
+        responses.wait_for(|status| status.behind_since.is_none()).await.map_err(End::go_elsewhere)?;
+    }
+}
