@@ -36,17 +36,21 @@ impl TlsError {
 
     /// For a certificate that rustls does not take together with its key.
     pub(crate) fn with_key(path: impl Into<PathBuf>, error: &Error) -> Self {
-        let problem = match error {
-            Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
-                "the private key does not belong to the first certificate in the file".to_owned()
-            }
-            error => text(error),
-        };
-        Self::Unusable { path: path.into(), problem }
+        Self::Unusable { path: path.into(), problem: key_problem(error) }
     }
 
     pub(crate) fn unusable(path: impl Into<PathBuf>, error: &impl ToString) -> Self {
         Self::Unusable { path: path.into(), problem: error.to_string() }
+    }
+}
+
+/// Why rustls does not take a certificate together with its key.
+pub(crate) fn key_problem(error: &Error) -> String {
+    match error {
+        Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
+            "the private key does not belong to the first certificate in the file".to_owned()
+        }
+        error => text(error),
     }
 }
 

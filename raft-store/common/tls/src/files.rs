@@ -35,15 +35,19 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
     PROVIDER.get_or_init(|| Arc::new(ring::default_provider())).clone()
 }
 
-/// The text of a PEM file, with each `-----BEGIN` at the start of its line. The parser would silently skip a section that is
-/// indented, or that `cat` has put behind a byte-order mark or behind a file without a final newline.
 fn read_pem(path: &Path) -> Result<String, TlsError> {
     let bytes = File::open(path).and_then(|file| read_bytes(file, FILE_BYTES_MAX));
     let bytes = bytes.map_err(|error| TlsError::file(path, error.to_string()))?;
     // Comments between sections may be in any encoding.
-    let text = String::from_utf8_lossy(&bytes).replace(BYTE_ORDER_MARK, "");
+    Ok(normalise(&String::from_utf8_lossy(&bytes)))
+}
+
+/// Puts each `-----BEGIN` at the start of its line. The parser would silently skip a section that is
+/// indented, or that `cat` has put behind a byte-order mark or behind a file without a final newline.
+pub(crate) fn normalise(pem: &str) -> String {
+    let text = pem.replace(BYTE_ORDER_MARK, "");
     let text = text.replace("----------BEGIN ", "-----\n-----BEGIN ");
-    Ok(text.split(['\n', '\r']).flat_map(|line| [line.trim(), "\n"]).collect())
+    text.split(['\n', '\r']).flat_map(|line| [line.trim(), "\n"]).collect()
 }
 
 /// Why the `wanted` section can't be read from `text`. The parser's own messages may quote a private key.
@@ -78,11 +82,14 @@ fn problem(text: &str, wanted: &str, error: &pem::Error) -> String {
 
 /// The certificates of a file, in their order. There is at least one.
 pub(crate) fn read_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let text = read_pem(path)?;
+    parse_chain(&read_pem(path)?).map_err(|problem| TlsError::file(path, problem))
+}
+
+pub(crate) fn parse_chain(text: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let chain = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>();
     chain
         .and_then(|chain| if chain.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(chain) })
-        .map_err(|error| TlsError::file(path, problem(&text, "CERTIFICATE", &error)))
+        .map_err(|error| problem(text, "CERTIFICATE", &error))
 }
 
 /// When the first certificate of a file expires; none if that can't be found out.
@@ -102,9 +109,11 @@ pub fn expiry(path: &Path) -> Option<SystemTime> {
 
 /// The first key of a file.
 pub(crate) fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    let text = read_pem(path)?;
-    PrivateKeyDer::from_pem_slice(text.as_bytes())
-        .map_err(|error| TlsError::file(path, problem(&text, "PRIVATE KEY", &error)))
+    parse_key(&read_pem(path)?).map_err(|problem| TlsError::file(path, problem))
+}
+
+pub(crate) fn parse_key(text: &str) -> Result<PrivateKeyDer<'static>, String> {
+    PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| problem(text, "PRIVATE KEY", &error))
 }
 
 /// The CAs of a file.

@@ -17,6 +17,7 @@
 
 #[cfg(any(test, feature = "authority"))]
 pub mod authority;
+mod bundle;
 mod client;
 mod error;
 mod files;
@@ -27,13 +28,14 @@ mod server;
 mod stream;
 mod trust;
 
+pub use bundle::{Bundle, wildcard_of};
 pub use client::ClientTls;
 pub use error::{TlsError, explain};
 pub use files::expiry;
 pub use peer::{PeerFiles, PeerTls, check_names};
 pub use presented::presented_chain;
 pub use reload::{Reload, keep_fresh, reload_interval};
-pub use server::{ServerFiles, ServerTls};
+pub use server::{ClientHello, ServerFiles, ServerTls};
 pub use stream::Stream;
 pub use tokio_rustls::rustls::pki_types::CertificateDer;
 pub use trust::{certificates_in, check_chain};

@@ -1,5 +1,6 @@
 //! The side that clients connect to.
 
+use crate::bundle::Bundle;
 use crate::error::TlsError;
 use crate::files::{provider, read_chain, read_key, read_roots};
 use crate::reload::{Reload, Reloading};
@@ -9,9 +10,10 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use tokio_rustls::rustls::server::{Acceptor, NoServerSessionStorage, WebPkiClientVerifier};
+use tokio_rustls::rustls::sign::SingleCertAndKey;
 use tokio_rustls::rustls::{Error, ServerConfig};
+use tokio_rustls::{LazyConfigAcceptor, StartHandshake, TlsAcceptor};
 
 /// PEM files of a server.
 #[derive(Debug, Clone)]
@@ -26,7 +28,28 @@ pub struct ServerFiles {
 
 /// Accepts connections by TLS, with certificates that can be replaced. Clones share them.
 #[derive(Clone)]
-pub struct ServerTls(Arc<Reloading<TlsAcceptor>>);
+pub struct ServerTls(Arc<Reloading<Loaded>>);
+
+struct Loaded {
+    config: Arc<ServerConfig>,
+    bundle: Option<Arc<Bundle>>,
+}
+
+/// A handshake of which only the client's first message has been read, so that the server can still choose
+/// its certificate.
+pub struct ClientHello<T>(StartHandshake<T>);
+
+impl<T: AsyncRead + AsyncWrite + Unpin> ClientHello<T> {
+    /// Reads it from a client that has just connected. There is no timeout.
+    pub async fn read(stream: T) -> io::Result<Self> {
+        LazyConfigAcceptor::new(Acceptor::default(), stream).await.map(Self)
+    }
+
+    /// The host that the client has asked for by SNI, in lower case and without a final dot.
+    pub fn host(&self) -> Option<String> {
+        self.0.client_hello().server_name().map(|name| name.trim_end_matches('.').to_ascii_lowercase())
+    }
+}
 
 impl fmt::Debug for ServerTls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -42,7 +65,10 @@ impl ServerTls {
         let make = move || {
             let mut config = config(&files)?;
             config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
-            Ok(TlsAcceptor::from(Arc::new(config)))
+            // A certificate that rustls accepts is served even if the stricter parser of its names does not.
+            let bundle =
+                Bundle::new(read_chain(&files.certificate)?, read_key(&files.key)?).ok().map(Arc::new);
+            Ok(Loaded { config: Arc::new(config), bundle })
         };
         Ok(Self(Arc::new(Reloading::new(watched, Box::new(make))?)))
     }
@@ -54,7 +80,28 @@ impl ServerTls {
 
     /// The handshake with a client that has just connected. It takes as long as the client likes.
     pub async fn accept<T: AsyncRead + AsyncWrite + Unpin>(&self, stream: T) -> io::Result<Stream<T>> {
-        let stream = self.0.current().accept(stream).await?;
+        let stream = TlsAcceptor::from(self.0.current().config.clone()).accept(stream).await?;
+        Ok(Stream::Tls(Box::new(stream.into())))
+    }
+
+    /// The certificate that was last read from the files.
+    pub fn bundle(&self) -> Option<Arc<Bundle>> {
+        self.0.current().bundle.clone()
+    }
+
+    /// Completes a handshake with the `chosen` certificate, or else with that of the files.
+    pub async fn finish<T: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        hello: ClientHello<T>,
+        chosen: Option<&Bundle>,
+    ) -> io::Result<Stream<T>> {
+        let mut config = self.0.current().config.clone();
+        if let Some(chosen) = chosen {
+            // The copy shares the session cache, from which rustls resumes only for the same host.
+            Arc::make_mut(&mut config).cert_resolver =
+                Arc::new(SingleCertAndKey::from(chosen.certified.clone()));
+        }
+        let stream = hello.0.into_stream(config).await?;
         Ok(Stream::Tls(Box::new(stream.into())))
     }
 }
