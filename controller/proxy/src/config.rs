@@ -59,6 +59,14 @@ pub struct Config {
     /// PEM file with the certificate's private key
     #[arg(long, value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
+    /// Address for ACME's HTTP challenges and for redirects to HTTPS, while the cluster has ACME on
+    /// [default: the IP of --listen, port 80]
+    #[arg(long, value_name = "HOST:PORT", value_parser = listen_addr("http-listen"))]
+    pub(crate) http_listen: Option<SocketAddr>,
+    /// Addresses for ACME's DNS challenges, by UDP and TCP, while the cluster has ACME on; a wildcard leaves
+    /// out loopback [default: the IP of --listen, port 53]
+    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', value_parser = listen_addr("dns-listen"))]
+    pub(crate) dns_listen: Vec<SocketAddr>,
     /// URL to redirect requests for "/" to
     #[arg(long, value_name = "URL", value_parser = redirect)]
     pub root_redirect_url: Option<HeaderValue>,

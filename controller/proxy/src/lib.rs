@@ -17,7 +17,8 @@
 //! ```
 //!
 //! Each step is a folder. The folder `http` reads and rewrites the messages for all of them. `server` starts the tasks, and `proxy`
-//! holds the state that they share.
+//! holds the state that they share. `certificates` chooses the certificate of each handshake, and `challenges`
+//! responds to the CA on ports 80 and 53.
 //!
 //! Invariants:
 //!
@@ -31,6 +32,8 @@
 //!    arrived (see `saves`). Under `save: always` so does every other byte from the backend. These connections are the exception to 4.
 
 mod backend;
+mod certificates;
+mod challenges;
 mod closing;
 mod config;
 mod dispatch;

@@ -1,6 +1,7 @@
 //! What all connections share: the routes, for which requests are held, and the tunnels.
 
 use crate::backend::tunnel;
+use crate::certificates::Certificates;
 use crate::config::Config;
 use crate::http::response::Own;
 use crate::limits::Limits;
@@ -19,6 +20,7 @@ use bytes::Bytes;
 use futures::future::OptionFuture;
 use holdfast_api::key_url::Question;
 use holdfast_metrics::Report;
+use holdfast_tls::ServerTls;
 use hyper::header::HeaderValue;
 use hyper::upgrade::OnUpgrade;
 use ipnet::IpNet;
@@ -37,6 +39,8 @@ pub(crate) struct Proxy {
     pub(crate) cluster: String,
     /// The cluster's other hosts, after a change of its domain.
     pub(crate) aliases: RwLock<Vec<String>>,
+    /// None if the proxy serves plain HTTP.
+    pub(crate) certificates: Option<Arc<Certificates>>,
     pub(crate) limits: Limits,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) root_redirect: Option<HeaderValue>,
@@ -60,7 +64,7 @@ pub(crate) struct Proxy {
 }
 
 impl Proxy {
-    pub(crate) fn new(config: &Config, limits: Limits, workers: Workers) -> Self {
+    pub(crate) fn new(config: &Config, limits: Limits, workers: Workers, tls: Option<ServerTls>) -> Self {
         let metrics = Arc::<Metrics>::default();
         let connections = TaskTracker::new();
         Self {
@@ -68,6 +72,7 @@ impl Proxy {
             slots: Arc::new(RequestSlots::new(&limits, connections.clone())),
             cluster: config.cluster.clone(),
             aliases: RwLock::default(),
+            certificates: tls.map(|file| Arc::new(Certificates::new(file))),
             limits,
             metrics,
             root_redirect: config.root_redirect_url.clone(),
@@ -96,7 +101,8 @@ impl Proxy {
 
     /// Whether requests should come here.
     pub(crate) fn is_ready(&self) -> bool {
-        self.routes().is_connected && !self.stopping.is_cancelled()
+        let has_certificates = self.certificates.as_ref().is_none_or(|it| it.is_loaded());
+        has_certificates && self.routes().is_connected && !self.stopping.is_cancelled()
     }
 
     /// What it says of itself.

@@ -1,5 +1,6 @@
 //! A running proxy: its listeners and tasks.
 
+use crate::challenges::ChallengePorts;
 use crate::config::Config;
 use crate::limits::Limits;
 use crate::listener;
@@ -56,7 +57,6 @@ pub struct Server {
     address: SocketAddr,
     metrics_address: Option<SocketAddr>,
     proxy: Arc<Proxy>,
-    tls: Option<ServerTls>,
     tasks: JoinSet<()>,
 }
 
@@ -94,17 +94,22 @@ impl Server {
             address,
             error: io::Error::other(format!("a worker thread cannot start: {error}")),
         })?;
-        let proxy = Arc::new(Proxy::new(&config, limits, workers));
         tracing::info!(name, cluster = config.cluster, %address, tls = tls.is_some(), "proxy starts");
+        let proxy = Arc::new(Proxy::new(&config, limits, workers, tls));
         let mut tasks = JoinSet::new();
-        tasks.spawn(listener::serve(proxy.clone(), listener, tls.clone()));
+        tasks.spawn(listener::serve(proxy.clone(), listener));
+        if let Some(certificates) = proxy.certificates.clone() {
+            // On a worker, so that a flood of queries cannot delay the session.
+            let ports = ChallengePorts::new(&config, proxy.clone(), certificates);
+            tasks.spawn_on(ports.run(), proxy.workers.next());
+        }
         tasks.spawn(Session { name, listen: address, discovery, proxy: proxy.clone() }.run());
         tasks.spawn(close_idle(proxy.clone()));
         if let Some((listener, _)) = metrics {
             let proxy = proxy.clone();
             tasks.spawn(holdfast_metrics::serve(listener, move || ready(proxy.report())));
         }
-        Ok(Self { socket, address, metrics_address, proxy, tls, tasks })
+        Ok(Self { socket, address, metrics_address, proxy, tasks })
     }
 
     /// Where it serves clients.
@@ -124,7 +129,7 @@ impl Server {
 
     /// The certificate, if there is one, for [`holdfast_tls::keep_fresh`].
     pub fn certificates(&self) -> Vec<Arc<dyn Reload>> {
-        self.tls.iter().map(ServerTls::certificates).collect()
+        self.proxy.certificates.iter().map(|it| it.file.certificates()).collect()
     }
 
     /// Takes no more connections, and waits for those that are open: as long as [`Limits::stop`] for requests in flight and
@@ -155,9 +160,12 @@ impl Server {
         let drained = async {
             let _ = timeout(proxy.limits.stop, proxy.wind_down.earlier.wait()).await;
             sleep(proxy.limits.linger).await;
+            proxy.wind_down.meanwhile.close();
+            let _ = timeout(proxy.limits.stop, proxy.wind_down.meanwhile.wait()).await;
             proxy.stopping.cancel();
             if timeout(proxy.limits.stop, proxy.wind_down.later.wait()).await.is_err()
                 || !proxy.wind_down.earlier.is_empty()
+                || !proxy.wind_down.meanwhile.is_empty()
             {
                 // Busy WebSockets could keep asking for saves.
                 proxy.ending.cancel();

@@ -28,12 +28,12 @@ use holdfast_link::interfaces;
 use holdfast_types::names::is_same_cluster;
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::future::ready;
+use std::future::{pending, ready};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tracing::{info, warn};
 
 /// Time between two pings, and between two checks for keep-alives that are due.
@@ -119,12 +119,20 @@ impl Session {
             reach: true,
             listen: Some(self.listen),
             interfaces: read_interfaces().await,
+            certificates: self.proxy.certificates.is_some(),
+            certificates_cursor: self.proxy.certificates.as_ref().and_then(|it| it.cursor()),
         };
         let (latest_interfaces, interfaces) = watch::channel(handshake.interfaces.clone());
         let (socket, handshake) = self.discovery.open_socket(url, purpose, &handshake).await?;
         info!(controller = url, name = handshake.name, "connected");
         let lease_ms = handshake.lease.map(|lease| lease.expiry_ms);
         self.proxy.routes().begin_session(lease_ms, self.proxy.now_ms());
+        if !handshake.certificates
+            && let Some(certificates) = &self.proxy.certificates
+        {
+            certificates.expect_none();
+        }
+        let updated = Notify::new();
         let (sink, stream) = socket.split();
         let (latest_probe, probes) = watch::channel(0);
         let (latest_reach, reach) = watch::channel(None);
@@ -134,7 +142,8 @@ impl Session {
             end = self.write(sink, reach, interfaces, queued, handshake.closes) => end.into(),
             never = self.report_undelivered(&diagnostics), if handshake.undelivered => match never {},
             never = follow_interfaces(latest_interfaces) => match never {},
-            end = self.read(stream, latest_probe, &diagnostics) => end.into(),
+            never = self.report_certificates(&diagnostics, &updated) => match never {},
+            end = self.read(stream, latest_probe, &diagnostics, &updated) => end.into(),
             never = self.discovery.serve_probes(url, probes, reply) => match never {},
             end = self.watch(url) => end,
         })
@@ -208,6 +217,7 @@ impl Session {
         mut stream: SplitStream<Socket>,
         latest_probe: watch::Sender<u64>,
         diagnostics: &mpsc::Sender<MessageFromProxy>,
+        updated: &Notify,
     ) -> SocketError {
         loop {
             let text = match receive(&mut stream).await {
@@ -248,7 +258,13 @@ impl Session {
                         tokio::spawn(test_ports::try_all(request, reply));
                     }
                 }
-                // This proxy asks for no certificates.
+                Ok(MessageToProxy::Certificates(update)) => {
+                    if let Some(certificates) = &self.proxy.certificates {
+                        certificates.apply(update);
+                        updated.notify_one();
+                    }
+                }
+                // Only Plane's proxies order certificates themselves.
                 Ok(MessageToProxy::CertManagerResponse(_)) => {}
                 // A newer controller may say what this proxy does not know yet. The message is not logged: it may hold a
                 // token.
@@ -272,6 +288,21 @@ impl Session {
                 let _ = diagnostics.send(MessageFromProxy::Undelivered(report)).await;
             }
             sleep(UNDELIVERED_INTERVAL).await;
+        }
+    }
+
+    /// Acknowledges each update of the certificates, and reports changes after the first.
+    async fn report_certificates(
+        &self,
+        diagnostics: &mpsc::Sender<MessageFromProxy>,
+        updated: &Notify,
+    ) -> Infallible {
+        let Some(certificates) = &self.proxy.certificates else { return pending().await };
+        updated.notified().await;
+        loop {
+            let report = certificates.report();
+            let _ = diagnostics.send(MessageFromProxy::Certificates(report.clone())).await;
+            while timeout(TICK, updated.notified()).await.is_err() && certificates.report() == report {}
         }
     }
 

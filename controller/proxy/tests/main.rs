@@ -4,6 +4,7 @@
 
 mod always;
 mod bad_input;
+mod certificates;
 mod closing;
 mod common;
 mod failover;

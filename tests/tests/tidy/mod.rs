@@ -89,6 +89,7 @@ const TEST_ARROWS: &[(&str, &str)] = &[
     ("files", "test-support"),
     ("copies", "test-support"),
     ("network", "test-support"),
+    ("proxy", "test-support"),
 ];
 /// Libraries that only these crates may use.
 const RESERVED: &[(&str, &[&str])] =

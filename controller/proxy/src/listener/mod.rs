@@ -10,7 +10,7 @@ use crate::saves::held_stream::HeldUpgrade;
 use crate::socket::Socket;
 use crate::wind_down::Opening;
 use half_close::{HalfClose, Requests};
-use holdfast_tls::{ServerTls, Stream};
+use holdfast_tls::Stream;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
 use hyper::rt::Executor;
@@ -49,6 +49,8 @@ const RESETS_MAX: usize = 8_192;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Shortest time between two log lines about refused connections.
 const COMPLAIN_EVERY: Duration = Duration::from_secs(10);
+/// The longest wait for a certificate, which leaves time for the rest of the handshake.
+const HANDSHAKE_HOLD_MAX: Duration = Duration::from_secs(60);
 /// How long a TLS handshake may take during the wind-down. It allows for a lost packet.
 const LAST_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time between two checks, during the wind-down, whether a connection's response is complete.
@@ -57,7 +59,7 @@ const BUSY_POLL: Duration = Duration::from_millis(200);
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0";
 
 /// Serves clients until the proxy is stopping.
-pub(crate) async fn serve(proxy: Arc<Proxy>, listener: TcpListener, tls: Option<ServerTls>) {
+pub(crate) async fn serve(proxy: Arc<Proxy>, listener: TcpListener) {
     // A restart must not miss the connection that is accepted last.
     let _accepting = proxy.wind_down.later.token();
     let mut complained: Option<Instant> = None;
@@ -94,12 +96,11 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, listener: TcpListener, tls: Option<
                 continue;
             }
         };
-        let origin = Origin { peer: from.ip().to_canonical(), is_tls: tls.is_some() };
+        let origin = Origin { peer: from.ip().to_canonical(), is_tls: proxy.certificates.is_some() };
         let shared = proxy.clone();
-        let tls = tls.clone();
         let opening = proxy.wind_down.track_connection();
         proxy.connections.spawn(closable(async move {
-            if let Err(error) = serve_connection(shared, stream, tls, origin, opening).await {
+            if let Err(error) = serve_connection(shared, stream, origin, opening).await {
                 tracing::debug!(peer = %origin.peer, %error, "a connection has ended");
             }
         }));
@@ -149,13 +150,15 @@ async fn unused(requests: &watch::Sender<usize>, longest: Duration) -> Elapsed {
 async fn serve_connection(
     proxy: Arc<Proxy>,
     socket: Socket,
-    tls: Option<ServerTls>,
     origin: Origin,
     opening: Opening,
 ) -> Result<(), ConnectionError> {
-    let (is_http2, stream) = if let Some(tls) = tls {
+    let (is_http2, stream) = if let Some(certificates) = &proxy.certificates {
+        let hold = proxy.limits.hold.min(HANDSHAKE_HOLD_MAX);
+        // Boxed, or the future of the connection would be as large for all its life.
+        let handshake = Box::pin(certificates.accept(socket, hold));
         let stream = tokio::select! {
-            accepted = timeout(proxy.limits.head, tls.accept(socket)) => accepted??,
+            accepted = timeout(proxy.limits.head, handshake) => accepted??,
             () = proxy.wind_down.after(LAST_HANDSHAKE_TIMEOUT) => return Ok(()),
         };
         (stream.is_http2(), stream)

@@ -5,6 +5,7 @@ use axum::extract::ws::{CloseFrame, Message, WebSocket, WebSocketUpgrade};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::get;
+use holdfast_api::certificates_socket::CertificateReport;
 use holdfast_api::drone::{ControllerHandshake, VersionInfo};
 use holdfast_api::http::MEMBERS_HEADER;
 use holdfast_api::key_url::Question;
@@ -27,6 +28,7 @@ pub struct FakeCluster {
     received: Mutex<Vec<MessageFromProxy>>,
     /// Whether new sessions announce `closes`.
     closes: AtomicBool,
+    certificates: AtomicBool,
     /// The URLs of the members. Their number is also the version of the membership.
     members: Mutex<Vec<String>>,
     listings: AtomicUsize,
@@ -72,6 +74,7 @@ impl Controller {
             members: Mutex::default(),
             listings: AtomicUsize::new(0),
             closes: AtomicBool::new(true),
+            certificates: AtomicBool::new(false),
             to_proxies,
         }))
         .await
@@ -174,6 +177,19 @@ impl Controller {
         self.shared.closes.store(true, Ordering::Relaxed);
     }
 
+    /// Makes the next sessions promise certificates, which the test must push.
+    pub fn announce_certificates(&self) {
+        self.shared.certificates.store(true, Ordering::Relaxed);
+    }
+
+    pub fn certificate_reports(&self) -> Vec<CertificateReport> {
+        let report = |message: &MessageFromProxy| match message {
+            MessageFromProxy::Certificates(report) => Some(report.clone()),
+            _ => None,
+        };
+        self.shared.received.lock().iter().filter_map(report).collect()
+    }
+
     pub fn sessions(&self) -> usize {
         self.sessions.load(Ordering::Relaxed)
     }
@@ -255,6 +271,7 @@ async fn serve(app: &App, mut socket: WebSocket) {
         alarms: false,
         addresses: false,
         undelivered: true,
+        certificates: app.shared.certificates.load(Ordering::Relaxed),
         closes: app.shared.closes.load(Ordering::Relaxed),
     };
     let mut to_proxies = app.shared.to_proxies.subscribe();

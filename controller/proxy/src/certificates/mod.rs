@@ -1,0 +1,128 @@
+//! Chooses the certificate of each handshake by SNI.
+//!
+//! The cluster's certificates are held only in memory. A new process has visitors before it has them,
+//! certainly if it has inherited the port, so their handshakes wait.
+
+mod table;
+
+use holdfast_api::certificates_socket::{
+    AcmeChallenges, CertificateReport, CertificateUpdate, FileCertificate,
+};
+use holdfast_tls::{Bundle, ClientHello, ServerTls, Stream};
+use holdfast_types::time::WallTime;
+use parking_lot::Mutex;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use table::{CertificateTable, ParsedUpdate};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+/// For so long after its start, a proxy expects that the cluster may have a certificate that takes precedence
+/// over the operator's file.
+const FILE_DELAY: Duration = Duration::from_secs(5);
+/// Most problems in a report.
+const PROBLEMS_MAX: usize = 8;
+
+/// The state of a proxy that serves HTTPS.
+pub(crate) struct Certificates {
+    pub(crate) file: ServerTls,
+    table: watch::Sender<CertificateTable>,
+    /// None while the cluster has ACME off.
+    pub(crate) acme: watch::Sender<Option<AcmeChallenges>>,
+    /// Why ports for the challenges are not open.
+    pub(crate) port_problems: Mutex<Vec<String>>,
+    started: Instant,
+}
+
+impl Certificates {
+    pub(crate) fn new(file: ServerTls) -> Self {
+        Self {
+            file,
+            table: watch::Sender::new(CertificateTable::default()),
+            acme: watch::Sender::new(None),
+            port_problems: Mutex::default(),
+            started: Instant::now(),
+        }
+    }
+
+    pub(crate) fn apply(&self, update: CertificateUpdate) {
+        let parsed = ParsedUpdate::new(&update);
+        self.table.send_modify(|table| table.apply(parsed));
+        if *self.acme.borrow() != update.acme {
+            self.acme.send_replace(update.acme);
+        }
+    }
+
+    /// Ends the wait of handshakes, since the controller will send no certificates.
+    pub(crate) fn expect_none(&self) {
+        self.table.send_modify(|table| table.is_loaded = true);
+    }
+
+    pub(crate) fn is_loaded(&self) -> bool {
+        self.table.borrow().is_loaded
+    }
+
+    pub(crate) fn cursor(&self) -> Option<String> {
+        self.table.borrow().cursor.clone()
+    }
+
+    pub(crate) fn report(&self) -> CertificateReport {
+        let file = self.file.bundle().map(|file| FileCertificate {
+            names: file.names.clone(),
+            not_after_ms: file.not_after_ms,
+            fingerprint: file.fingerprint.clone(),
+            replaced: table::is_replaced(&file),
+        });
+        let ports = self.port_problems.lock().clone();
+        let table = self.table.borrow();
+        let unusable =
+            table.unusable.iter().map(|(name, why)| format!("cannot use the certificate of {name}: {why}"));
+        let problems = ports.into_iter().chain(unusable).take(PROBLEMS_MAX).collect();
+        CertificateReport { file, problems }
+    }
+
+    /// Does the handshake with a client, which waits up to `hold` for its certificate.
+    pub(crate) async fn accept<T: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        socket: T,
+        hold: Duration,
+    ) -> io::Result<Stream<T>> {
+        let hello = ClientHello::read(socket).await?;
+        let chosen = match hello.host() {
+            Some(host) => self.choose(&host, hold).await?,
+            None => None,
+        };
+        self.file.finish(hello, chosen.as_deref()).await
+    }
+
+    /// None stands for the file.
+    async fn choose(&self, host: &str, hold: Duration) -> io::Result<Option<Arc<Bundle>>> {
+        let file = self.file.bundle();
+        let now_ms = WallTime::now().wall_ms();
+        let unexpired = |table: &CertificateTable, file: Option<&Arc<Bundle>>| {
+            table.candidates(host, file).find(|bundle| now_ms <= bundle.not_after_ms).cloned()
+        };
+        if !self.is_loaded() {
+            let until = Instant::now() + hold;
+            self.wait(until.min(self.started + FILE_DELAY), |table| unexpired(table, None).is_some()).await;
+            let is_known = self.wait(until, |table| unexpired(table, file.as_ref()).is_some()).await;
+            // With a file for this host, a cluster that has no other certificates can still respond with 503.
+            if !is_known && file.as_ref().is_some_and(|file| !file.covers(host)) {
+                return Err(io::Error::other("no controller has sent the certificates yet"));
+            }
+        }
+        let table = self.table.borrow();
+        // If all seem expired, this machine's clock may be wrong.
+        let chosen = unexpired(&table, file.as_ref())
+            .or_else(|| table.candidates(host, file.as_ref()).next().cloned());
+        Ok(chosen)
+    }
+
+    /// Returns whether the table was loaded, or had enough, before the deadline.
+    async fn wait(&self, until: Instant, has_enough: impl Fn(&CertificateTable) -> bool) -> bool {
+        let mut changes = self.table.subscribe();
+        timeout_at(until, changes.wait_for(move |table| table.is_loaded || has_enough(table))).await.is_ok()
+    }
+}
