@@ -66,6 +66,7 @@ task_lock_clients() { bench lock-clients; } ## one process with 10,000 locks ove
 task_drone() { bench drone; } ## time until a backend is ready; memory and CPU of a drone with 1,000 backends
 task_rolling() { bench rolling; } ## how long clients pause while each controller is restarted under load
 task_wake() { run_script wake; } ## the first byte from a sleeping key's URL, beside starting its program by hand
+task_code() { run_script template_code; } ## a changed line in 200 MB of a template's code, and a wake with it
 task_alarms() { run_script alarms; } ## the cost of a million waiting alarms, and how late 10,000 start that are due together
 task_files() { run_script files; } ## wakes, uploads and memory of keys' files, beside restic and Litestream; needs micromamba
 task_neighbours() { run_script neighbours; } ## one tenant's work while another takes all that it can; needs micromamba
@@ -75,6 +76,7 @@ task_proxy() { ## the proxy beside nginx: requests, and 10,000 WebSockets
     run_script proxy
 }
 
+task_handshakes() { run_script handshakes; } ## TLS handshakes with 10,000 hosts, beside one; needs root
 task_exec() { run_script exec_rate; } ## 100 MB into and out of a command, beside the proxy; needs root and Node
 
 task_isolation() { ## a wake, requests and memory, with and without --isolate-backends; needs root
