@@ -6,6 +6,7 @@ mod absences;
 mod access;
 mod app;
 mod backups;
+mod code;
 mod collection;
 mod copies;
 mod damage;

@@ -27,7 +27,7 @@ async fn rows_of(site: &Site, s3: &S3, store: &str, key: &Key, save: &Save) -> V
 }
 
 /// Drains the drones, moves the keys, and restarts the drones with the new store.
-async fn switch(site: &mut Site, s3: &S3, store: &str) {
+pub async fn switch(site: &mut Site, s3: &S3, store: &str) {
     for drone in &site.cluster.drones {
         site.holdfast(&["drones", "drain", &drone.label], 0).await;
     }

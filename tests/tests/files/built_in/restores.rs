@@ -9,7 +9,7 @@ use holdfast_tests::harness::{LONG, wait_until};
 use std::path::{Path, PathBuf};
 
 /// After a restore no key starts for one expiry.
-const LEASE: &str = "renew=1s,soft=4s,hard=4500ms,expiry=6s";
+pub const LEASE: &str = "renew=1s,soft=4s,hard=4500ms,expiry=6s";
 
 /// Three complete copies and a backup of the controllers. The first key has changed since that backup, and the second is newer.
 async fn outdate_a_backup() -> (Site, PathBuf, [Key; 2]) {
@@ -25,7 +25,7 @@ async fn outdate_a_backup() -> (Site, PathBuf, [Key; 2]) {
     (site, backup, keys)
 }
 
-async fn restore_first(site: &mut Site, source: &Path) {
+pub async fn restore_first(site: &mut Site, source: &Path) {
     restore(&mut site.cluster, source).await;
     site.cluster.wait_controller(0).await;
 }

@@ -1,0 +1,103 @@
+//! The code of templates is in every kind of store, and in its backups and moves.
+
+use super::copies::{STORE, plan};
+use super::moves::switch;
+use super::restores::{LEASE, restore_first};
+use crate::files::key::{Key, LARGE_BYTES};
+use crate::files::site::Site;
+use holdfast_api::template_versions::RollbackRequest;
+use holdfast_test_s3::S3;
+use holdfast_tests::harness::Cluster;
+use serde_json::Value;
+use std::fs;
+
+const TEMPLATE: &str = "shop";
+
+/// Its backend has the content of the code's file `release` in its environment.
+fn customer(site: &Site, name: &str) -> Key {
+    let mut key = Key::plain(&site.cluster, "");
+    name.clone_into(&mut key.name);
+    key.template = Some(TEMPLATE);
+    key.script = r#"RELEASE=$(cat "$HOLDFAST_CODE_DIR/release"); export RELEASE"#.to_owned();
+    key
+}
+
+fn write_code(site: &Site, name: &str, content: impl AsRef<[u8]>) {
+    let dir = site.cluster.dir().join("source");
+    fs::create_dir_all(&dir).unwrap();
+    fs::write(dir.join(name), content).unwrap();
+}
+
+/// Returns what the command said, and the version. The command has no credentials for a bucket.
+async fn put(site: &Site, release: &str) -> (String, u64) {
+    write_code(site, "release", release);
+    let [file, dir] = ["shop.json", "source"].map(|name| site.cluster.dir().join(name).display().to_string());
+    fs::write(&file, customer(site, "").spawn_config().to_string()).unwrap();
+    let said = site.holdfast(&["templates", "put", TEMPLATE, &file, "--code", &dir], 0).await;
+    (said, site.cluster.client().template(TEMPLATE).await.unwrap().version)
+}
+
+async fn release_of_a_new_key(site: &Site, name: &str) -> Value {
+    Box::pin(site.read(&customer(site, name))).await.1.env["RELEASE"].clone()
+}
+
+async fn go_back_to(site: &Site, version: u64) {
+    let mut request = RollbackRequest::default();
+    request.to = Some(version);
+    site.cluster.client().roll_back_template(TEMPLATE, &request).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_drone_passes_code_on_to_a_bucket_and_every_version_moves_to_the_controllers() {
+    let s3 = S3::start().await;
+    let plan =
+        Cluster::builder().controllers(1).drones(1).files_dirs().files_store(&s3.url(), &s3.variables());
+    let mut site = Site::start(plan).await;
+    let mut library = vec![0_u8; LARGE_BYTES];
+    rand::fill(&mut library[..]);
+    write_code(&site, "library", library);
+    write_code(&site, ".env", "SECRET=1");
+    let (said, first) = put(&site, "one").await;
+    assert!(said.contains("has 2 files") && said.contains("includes one): .env"), "{said}");
+    let before = s3.uploaded_bytes();
+    assert!(before > LARGE_BYTES as u64);
+    let (said, _) = put(&site, "one").await;
+    assert!(said.contains("the code is the same"), "{said}");
+    put(&site, "two").await;
+    assert!(s3.uploaded_bytes() - before < 100_000);
+
+    switch(&mut site, &s3, STORE).await;
+    site.steer(0).await;
+    assert_eq!(release_of_a_new_key(&site, "a").await, "two");
+    go_back_to(&site, first).await;
+    assert_eq!(release_of_a_new_key(&site, "b").await, "one");
+    put(&site, "three").await;
+    assert_eq!(release_of_a_new_key(&site, "c").await, "three");
+}
+
+#[tokio::test]
+async fn a_backup_brings_back_the_code_of_every_version_after_all_machines_are_lost() {
+    let mut site = Site::start(plan().controllers(1).lease(LEASE).drones(1)).await;
+    let (_, first) = put(&site, "one").await;
+    put(&site, "two").await;
+    let url = format!("file://{}", site.cluster.dir().join("elsewhere").display());
+    let said = site.holdfast(&["files", "backup", &url, "--with-controllers"], 0).await;
+    assert!(said.contains("0 keys and the code of 1 template"), "{said}");
+    site.holdfast(&["files", "verify", &url], 0).await;
+    site.destroy_drone(0).await;
+    site.destroy_controller(0);
+
+    let backup = site.cluster.dir().join("fetched");
+    site.holdfast(&["snapshot", "fetch", &url, "-o", backup.to_str().unwrap()], 0).await;
+    restore_first(&mut site, &backup).await;
+    site.holdfast(&["files", "take-over", "--from", &url, "--accept-loss", "--yes"], 0).await;
+    let urls = site.cluster.urls();
+    site.cluster.add_drone(&urls).await;
+    site.steer(1).await;
+    assert_eq!(release_of_a_new_key(&site, "a").await, "two");
+    go_back_to(&site, first).await;
+    assert_eq!(release_of_a_new_key(&site, "b").await, "one");
+    put(&site, "three").await;
+    assert_eq!(release_of_a_new_key(&site, "c").await, "three");
+    site.holdfast(&["files", "backup", &url], 0).await;
+}
