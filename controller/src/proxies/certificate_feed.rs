@@ -63,9 +63,18 @@ impl FeedPosition {
         let mut revision = self.revision.unwrap_or(0);
         let mut names = Vec::new();
         let mut bytes = 0;
-        for (at, TlsPems { name, own, issued, is_retired }) in
-            view.tls_changes(revision, NAMES_PER_UPDATE_MAX)?
-        {
+        let mut rows = Vec::new();
+        // All key URLs depend on the cluster's own names, so a full listing also has them at its start.
+        if restarts && let Some(acme) = &settings.acme {
+            for name in &acme.names {
+                if let Some(record) = view.tls_name(name)?.filter(|record| record.revision > 0) {
+                    rows.push((0, view.tls_pems(&record)?));
+                }
+            }
+        }
+        rows.extend(view.tls_changes(revision, NAMES_PER_UPDATE_MAX)?);
+        rows.truncate(NAMES_PER_UPDATE_MAX);
+        for (at, TlsPems { name, own, issued, is_retired }) in rows {
             let (own, issued) = if is_retired { (None, None) } else { (own, issued) };
             bytes += own.iter().chain(&issued).map(|pem| pem.expose().len()).sum::<usize>();
             names.push(NamedCertificates { name, own, issued });
