@@ -6,8 +6,14 @@ use reqwest::StatusCode;
 use serde_json::{Value, json};
 
 /// They neither delete nor replace anything, and so look for no misspelt name.
-const DESTROY_NOTHING: [&str; 6] =
-    ["/ctrl/connect", "/ctrl/files/object", "/ctrl/key/acquire", "/ctrl/key/renew", "/ctrl/key/renew-round", "/ctrl/templates/{name}/code/object"];
+const DESTROY_NOTHING: [&str; 6] = [
+    "/ctrl/connect",
+    "/ctrl/files/object",
+    "/ctrl/key/acquire",
+    "/ctrl/key/renew",
+    "/ctrl/key/renew-round",
+    "/ctrl/templates/{name}/code/object",
+];
 
 fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
     object.as_object().into_iter().flatten()
@@ -15,7 +21,10 @@ fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
 
 /// The path of each field that a schema allows, at any depth. Templates have tests of their own.
 fn fields(document: &Value, schema: &Value) -> Vec<Vec<String>> {
-    if let Some(target) = schema["$ref"].as_str().filter(|target| !target.ends_with("/TemplateConfig")) {
+    // Only responses have the certificate of a host.
+    let is_checked =
+        |target: &&str| !target.ends_with("/TemplateConfig") && !target.ends_with("/CertificateInfo");
+    if let Some(target) = schema["$ref"].as_str().filter(is_checked) {
         return fields(document, document.pointer(&target[1..]).unwrap());
     }
     let parts = ["oneOf", "anyOf", "allOf"].into_iter().filter_map(|word| schema[word].as_array()).flatten();

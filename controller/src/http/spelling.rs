@@ -5,6 +5,7 @@
 
 use crate::error::Failure;
 use holdfast_api::ApiErrorKind;
+use holdfast_api::certificates::CertificateInfo;
 use holdfast_api::templates::TemplateConfig;
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -64,7 +65,9 @@ impl Spelling {
     fn add_fields(&mut self, location: &Location, schema: &Value, schemas: &BTreeMap<String, Value>) {
         let target = schema["$ref"].as_str().and_then(|path| path.rsplit('/').next());
         // `routes/templates/fields.rs` names all unknown fields of a template, however far from a valid one.
-        let target = target.filter(|name| *name != TemplateConfig::name()).and_then(|name| schemas.get(name));
+        // Only responses have the certificate of a host.
+        let is_checked = |name: &&str| *name != TemplateConfig::name() && *name != CertificateInfo::name();
+        let target = target.filter(is_checked).and_then(|name| schemas.get(name));
         let parts = ["oneOf", "allOf"].into_iter().filter_map(|word| schema[word].as_array()).flatten();
         for part in parts.chain(target) {
             self.add_fields(location, part, schemas);
