@@ -160,12 +160,9 @@ impl Server {
         let drained = async {
             let _ = timeout(proxy.limits.stop, proxy.wind_down.earlier.wait()).await;
             sleep(proxy.limits.linger).await;
-            proxy.wind_down.meanwhile.close();
-            let _ = timeout(proxy.limits.stop, proxy.wind_down.meanwhile.wait()).await;
             proxy.stopping.cancel();
             if timeout(proxy.limits.stop, proxy.wind_down.later.wait()).await.is_err()
                 || !proxy.wind_down.earlier.is_empty()
-                || !proxy.wind_down.meanwhile.is_empty()
             {
                 // Busy WebSockets could keep asking for saves.
                 proxy.ending.cancel();

@@ -1,8 +1,7 @@
 //! Tracks the requests that a proxy finishes before it exits.
 //!
 //! Once the wind-down has begun, each response tells its client to open a new connection. In a restart the
-//! proxy keeps accepting until the *earlier* requests are over, so they delay nobody. A long poll among
-//! them is repeated at once, so it also keeps accepting for the requests that came *meanwhile*. Then it stops
+//! proxy keeps accepting until the *earlier* requests are over, so they delay nobody. Then it stops
 //! accepting, and new connections wait in the kernel's queue for as long as the *later* requests take.
 
 use hyper::{Method, Request, header};
@@ -17,7 +16,6 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 pub(crate) struct WindDown {
     pub(crate) begun: CancellationToken,
     pub(crate) earlier: TaskTracker,
-    pub(crate) meanwhile: TaskTracker,
     pub(crate) later: TaskTracker,
 }
 
@@ -56,7 +54,6 @@ impl WindDown {
     }
 
     fn token(&self) -> TaskTrackerToken {
-        let open = [&self.earlier, &self.meanwhile].into_iter().find(|tracker| !tracker.is_closed());
-        open.unwrap_or(&self.later).token()
+        if self.earlier.is_closed() { self.later.token() } else { self.earlier.token() }
     }
 }

@@ -8,7 +8,7 @@ use std::future::pending;
 use std::net::{Ipv4Addr, Ipv6Addr, TcpListener};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 /// A proxy whose stop outlasts the test if it waits for the wrong thing.
 async fn resume(controller: &Controller, listen: &str, socket: Option<TcpListener>) -> Server {
@@ -65,27 +65,6 @@ async fn a_restart_fails_no_request_and_waits_for_no_websocket_or_event_source()
     let mut between = connect(address).await;
     let _next = resume(&controller, &address.to_string(), Some(socket)).await;
     head_of(&mut between, "/page/", "*/*").await;
-}
-
-#[tokio::test]
-async fn a_long_poll_that_is_repeated_during_a_restart_delays_no_new_visitor() {
-    let controller = Controller::start().await;
-    let linger = PATIENCE / 3;
-    let proxy = start_with(&[&controller], Limits { stop: 100 * PATIENCE, linger, ..limits() }, &[]).await;
-    let address = proxy.address();
-    let first = tokio::spawn(get(address, "/first/", ""));
-    until("the first poll has arrived", async || controller.questions("first") > 0).await;
-    // This runtime has one thread, so the wind-down begins before the second poll.
-    let stopped = tokio::spawn(proxy.stop_for_restart(pending()));
-    let second = tokio::spawn(get(address, "/second/", ""));
-    until("the second poll has arrived", async || controller.questions("second") > 0).await;
-    controller.set_route("first", None);
-    assert_eq!(first.await.unwrap().status, 410);
-    sleep(linger + linger / 4).await;
-    assert_eq!(get(address, "/ready", "").await.status, 200);
-    controller.set_route("second", None);
-    assert_eq!(second.await.unwrap().status, 410);
-    timeout(3 * PATIENCE, stopped).await.unwrap().unwrap();
 }
 
 #[tokio::test]
