@@ -2,10 +2,12 @@
 
 use super::accounts::Accounts;
 use super::lease::{AttemptError, NameLease};
-use crate::app::{App, Consistency};
+use crate::app::Consistency;
 use holdfast_acme::{
     AcmeError, CaAccount, CaOrder, ChallengeResponse, Precheck, RenewalAdvice, RenewalPlan, new_key,
 };
+use holdfast_api::key_url::host_name;
+use holdfast_api::machines::connect_host;
 use holdfast_core::command::OrderStep;
 use holdfast_core::records::{
     AcmeConfig, AddressesRecord, FailureKind, IssuedCertificate, PendingOrder, Validity,
@@ -47,13 +49,17 @@ impl<'a> OrderAttempt<'a> {
         let config = point.view.tls_settings()?.acme.ok_or(AttemptError::Superseded)?;
         let record = point.view.tls_name(&lease.name)?.ok_or(AttemptError::Superseded)?;
         let pem = point.view.tls_pems(&record)?.issued;
+        let is_setup = record.issued.is_none() && config.names.contains(&lease.name);
+        let joined: usize = point.view.proxies()?.iter().map(|(_, record)| record.proxies.len()).sum();
+        let precheck =
+            precheck(lease, &config, is_setup.then_some(joined), &point.view.addresses(point.now_ms)?);
         Ok(Self {
             lease,
             accounts,
             current: record.issued.filter(|issued| issued.directory == config.directory).zip(pem),
             pending: record.progress.order,
             last_reason: record.progress.failure.map(|failure| failure.reason),
-            precheck: precheck(&lease.app, &point.view.addresses(point.now_ms)?),
+            precheck,
             config,
             began: Instant::now(),
             began_ms: point.view.tls_time_ms(point.now_ms)?,
@@ -154,7 +160,18 @@ impl<'a> OrderAttempt<'a> {
     }
 }
 
-fn precheck(app: &App, addresses: &AddressesRecord) -> Precheck {
+/// The cluster's name within a wildcard's domain. During a change of domain it is not the public name yet.
+fn host_under(wildcard: &str, names: &BTreeSet<String>) -> Option<String> {
+    names.get(&connect_host(wildcard.strip_prefix("*.")?)).cloned()
+}
+
+fn precheck(
+    lease: &NameLease,
+    config: &AcmeConfig,
+    joined_during_setup: Option<usize>,
+    addresses: &AddressesRecord,
+) -> Precheck {
+    let app = &lease.app;
     let proxies = addresses.proxies.keys();
     let default = app.settings.default_cluster.clone();
     let clusters: BTreeSet<_> =
@@ -162,8 +179,21 @@ fn precheck(app: &App, addresses: &AddressesRecord) -> Precheck {
     let cluster = default.or_else(|| clusters.first().cloned()).unwrap_or_default();
     let public = app.names.borrow().public_host(cluster);
     Precheck {
-        host: public.split(':').next().unwrap_or_default().to_owned(),
+        joined_during_setup,
+        host: host_under(&lease.name, &config.names).unwrap_or_else(|| host_name(&public)),
         clusters,
         proxies: proxies.flat_map(|proxy| proxy.machine.iter().copied()).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wildcard_is_delegated_to_the_host_in_its_own_domain() {
+        let names = ["connect.old.test", "connect.new.test"].map(str::to_owned).into();
+        assert_eq!(host_under("*.new.test", &names).as_deref(), Some("connect.new.test"));
+        assert_eq!(host_under("*.keys.test", &names), None);
     }
 }

@@ -15,11 +15,11 @@ use hickory_resolver::net::NetError;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::proto::rr::{RData, RecordType};
 use holdfast_types::network::is_public;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
-use verdict::{OwnAddresses, PortProbe};
+use verdict::{OwnAddresses, PortProbe, check_all_joined};
 
 /// Proxies respond to this token with the name of their cluster.
 const PROBE_TOKEN: &str = "holdfast-probe";
@@ -41,6 +41,9 @@ pub struct Precheck {
     pub clusters: BTreeSet<String>,
     /// The addresses of the proxies' machines.
     pub proxies: BTreeSet<IpAddr>,
+    /// The number of proxies, if this is the first order of the cluster's name. Only that order waits for
+    /// missing machines: a dead one must not stop renewals or new hosts.
+    pub joined_during_setup: Option<usize>,
 }
 
 impl Precheck {
@@ -103,7 +106,9 @@ impl Precheck {
             let may_probe = is_public(address) || own.contains(&address);
             (address, if may_probe { self.probe(address, name).await } else { PortProbe::Silent })
         });
-        own.judge(name, &join_all(probes).await.into_iter().collect())
+        let probes: BTreeMap<_, _> = join_all(probes).await.into_iter().collect();
+        own.judge(name, &probes)?;
+        self.joined_during_setup.map_or(Ok(()), |proxies| check_all_joined(name, &probes, proxies))
     }
 
     async fn probe(&self, address: IpAddr, name: &str) -> PortProbe {

@@ -53,6 +53,25 @@ impl OwnAddresses<'_> {
     }
 }
 
+/// During setup, DNS often lists machines that have not joined yet, and the CA may pick one of those.
+pub(super) fn check_all_joined(
+    name: &str,
+    probes: &BTreeMap<IpAddr, PortProbe>,
+    proxies: usize,
+) -> Result<(), String> {
+    // A machine with both kinds of address must count once.
+    let (served, others): (Vec<&IpAddr>, Vec<&IpAddr>) = probes
+        .keys()
+        .filter(|address| address.is_ipv4())
+        .partition(|address| probes[*address] == PortProbe::OurProxy);
+    match others.first() {
+        Some(address) if !served.is_empty() && proxies < served.len() + others.len() => Err(format!(
+            "{name} resolves to {address}, where no proxy runs yet; join that machine, or remove its record"
+        )),
+        _ => Ok(()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::PortProbe::{OtherServer, OurProxy, Refused, Silent};
@@ -83,6 +102,17 @@ mod tests {
             let error = judge(&[PROXY], &[(PUBLIC, OurProxy), stale]).unwrap_err();
             assert!(error.contains(stale.0) && error.ends_with("point it at connect.test"), "{error}");
         }
+    }
+
+    #[test]
+    fn the_first_order_waits_for_machines_that_are_in_dns_but_have_not_joined() {
+        let check = |first, proxies| {
+            let probes = [(PROXY.parse().unwrap(), first), (PUBLIC.parse().unwrap(), Refused)];
+            check_all_joined("connect.test", &BTreeMap::from(probes), proxies)
+        };
+        assert!(check(OurProxy, 1).unwrap_err().contains(PUBLIC));
+        assert_eq!(check(OurProxy, 2), Ok(()));
+        assert_eq!(check(Silent, 1), Ok(()), "behind NAT the probes prove nothing");
     }
 
     #[test]
