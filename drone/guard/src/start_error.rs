@@ -7,6 +7,7 @@ use crate::Arm;
 use nix::errno::Errno;
 use std::fs::File;
 use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// Above all error numbers of the kernel, the largest of which is 4095.
@@ -54,7 +55,12 @@ pub(crate) fn describe(arm: &Arm, error: &io::Error) -> String {
         }
         _ => {
             let program = shown(arm.command.first().map_or("", String::as_str));
-            match (number == libc::ENOENT).then(|| missing_part(arm)).flatten() {
+            let part = match number {
+                libc::ENOENT => missing_part(arm),
+                libc::EACCES => denied_part(arm),
+                _ => None,
+            };
+            match part {
                 Some(part) => format!("{program}: {part}"),
                 None => format!("{program}: {problem}"),
             }
@@ -96,16 +102,30 @@ fn missing_part(arm: &Arm) -> Option<String> {
     if arm.sandbox.is_some() && !is_own && program.starts_with("/run") {
         return Some("No such file or directory (an isolated backend has its own /run)".to_owned());
     }
-    let mut start = Vec::new();
-    File::open(program).ok()?.take(FIRST_LINE_BYTES_MAX).read_to_end(&mut start).ok()?;
-    let interpreter = start.strip_prefix(b"#!").map(|line| {
-        let line = String::from_utf8_lossy(line.split(|byte| *byte == b'\n').next().unwrap_or_default());
-        line.split_ascii_whitespace().next().unwrap_or_default().to_owned()
-    });
-    Some(match interpreter {
+    Some(match interpreter(&program).ok()? {
         Some(interpreter) => format!("its interpreter {}: No such file or directory", shown(&interpreter)),
         None => "No such file or directory: the file is there, but not the loader that it names".to_owned(),
     })
+}
+
+/// Why a program in the template's code was refused. Every user may read that, so this reveals nothing.
+fn denied_part(arm: &Arm) -> Option<String> {
+    let code = arm.code.as_ref()?;
+    let program = find(arm)?.canonicalize().ok().filter(|program| program.starts_with(code))?;
+    if program.metadata().ok()?.mode() & 0o111 == 0 {
+        return Some("Permission denied (it was not executable when the code was uploaded)".to_owned());
+    }
+    Some(format!("its interpreter {}: Permission denied", shown(&interpreter(&program).ok()??)))
+}
+
+/// The program that the `#!` line of a script names.
+fn interpreter(program: &Path) -> io::Result<Option<String>> {
+    let mut start = Vec::new();
+    File::open(program)?.take(FIRST_LINE_BYTES_MAX).read_to_end(&mut start)?;
+    Ok(start.strip_prefix(b"#!").map(|line| {
+        let line = String::from_utf8_lossy(line.split(|byte| *byte == b'\n').next().unwrap_or_default());
+        line.split_ascii_whitespace().next().unwrap_or_default().to_owned()
+    }))
 }
 
 /// The program's file, as the exec looks for it.
@@ -120,4 +140,29 @@ fn find(arm: &Arm) -> Option<PathBuf> {
         return file_at(arm.cwd.join(program));
     }
     std::env::split_paths(arm.env.get("PATH")?).find_map(|dir| file_at(arm.cwd.join(dir).join(program)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs::{self, Permissions};
+    use std::os::unix::fs::PermissionsExt;
+
+    #[test]
+    fn a_script_in_the_code_fails_with_its_real_cause() {
+        let code = tempfile::tempdir().unwrap();
+        let script = code.path().join("serve");
+        fs::write(&script, "#!/root/venv/python -u\n").unwrap();
+        let arm = Arm {
+            command: vec!["/run/holdfast-code/serve".into()],
+            code: Some(code.path().canonicalize().unwrap()),
+            code_at: Some("/run/holdfast-code".into()),
+            ..Arm::default()
+        };
+        let said = |error: Errno| describe(&arm, &error.into());
+        assert!(said(Errno::EACCES).contains("was not executable"));
+        fs::set_permissions(&script, Permissions::from_mode(0o755)).unwrap();
+        assert!(said(Errno::EACCES).ends_with("its interpreter /root/venv/python: Permission denied"));
+        assert!(said(Errno::ENOENT).contains("its interpreter /root/venv/python: No such file"));
+    }
 }
