@@ -12,6 +12,7 @@ mod applications;
 mod backlog;
 mod built_in;
 mod checkpoints;
+mod code_runtimes;
 mod commands;
 mod confinement;
 mod database;

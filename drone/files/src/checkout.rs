@@ -14,12 +14,14 @@ use crate::disk::{Cursor, disk_error, file_type, open_file, open_root};
 use crate::error::Result;
 use crate::fetch::KnownPages;
 use crate::manifest::{decode, encode};
-use crate::tree::{FileExtent, Kind, Tree};
-use rustix::fs::{self, AtFlags};
+use crate::tree::{FileExtent, Kind, Node, Tree};
+use rustix::fs::{self, AtFlags, FileType};
 use std::collections::HashMap;
+use std::ffi::OsString;
 use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The directory of a checkout that holds the save's files.
 pub const CHECKOUT_TREE: &str = "tree";
@@ -71,6 +73,32 @@ impl EarlierCheckout {
     }
 }
 
+/// The paths in a checkout's tree that were removed or modified, without those below such a path. It reads
+/// no file's content, and finds nothing if the listing cannot be used. It blocks.
+pub fn damage_in_checkout(dir: &Path) -> Vec<PathBuf> {
+    let Some((EarlierCheckout { root, tree, .. }, _)) = EarlierCheckout::open(dir) else { return Vec::new() };
+    let mut cursor = Cursor::new(&root);
+    let damaged = (1..tree.entries.len() as u32).filter(|&entry| {
+        let parent = cursor.directory(&tree, tree.parent(entry));
+        parent.is_ok_and(|parent| !is_intact(parent, tree.name(entry), tree.node(entry)))
+    });
+    damaged.map(|entry| OsString::from_vec(tree.path(entry)).into()).collect()
+}
+
+/// Compares whole seconds, since not every file system stores more.
+fn is_intact(dir: BorrowedFd<'_>, name: &[u8], node: &Node) -> bool {
+    let Ok(found) = fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) else { return false };
+    match (node.kind, file_type(&found)) {
+        (Kind::File, FileType::RegularFile) => {
+            u64::try_from(found.st_size) == Ok(node.size) && found.st_mtime == node.mtime_seconds
+        }
+        (Kind::Directory, FileType::Directory)
+        | (Kind::Symlink, FileType::Symlink)
+        | (Kind::Fifo, FileType::Fifo) => true,
+        _ => false,
+    }
+}
+
 fn contents_of(pages: &Pages) -> Option<KnownPages> {
     let mut known: KnownPages = pages.leaves.iter().map(|(chunk, page)| (chunk.hash, page.clone())).collect();
     let mut leaves = pages.leaves.iter();
@@ -107,12 +135,10 @@ impl CheckoutReader<'_> {
         }
         let name = new.name(entry);
         let old_dir = self.cursor.directory(tree, tree.parent(old)).ok()?;
-        let found = fs::statat(old_dir, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
-        let is_untouched = file_type(&found).is_file()
-            && u64::try_from(found.st_size) == Ok(node.size)
-            && found.st_mtime == node.mtime_seconds
-            && u32::try_from(found.st_mtime_nsec) == Ok(node.mtime_nanos);
-        if is_untouched { fs::linkat(old_dir, name, dir, name, AtFlags::empty()).ok() } else { None }
+        if !is_intact(old_dir, name, node) {
+            return None;
+        }
+        fs::linkat(old_dir, name, dir, name, AtFlags::empty()).ok()
     }
 
     /// Returns the verified content of a chunk.

@@ -68,7 +68,7 @@ mod usage;
 mod writers;
 
 pub use bucket::list_directory;
-pub use checkout::CHECKOUT_TREE;
+pub use checkout::{CHECKOUT_TREE, damage_in_checkout};
 pub use chunk::BULK_BYTES;
 pub use cluster::ClusterAccess;
 pub use code::CodeSource;

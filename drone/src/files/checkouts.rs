@@ -9,25 +9,28 @@
 use super::copies::{CODE, Copies, Incoming, entries};
 use crate::data_dir::{ASIDE, BackendsDir, is_over};
 use holdfast_agent::files::{CodeRetention, CodeVersion};
-use holdfast_files::CHECKOUT_TREE;
+use holdfast_files::{CHECKOUT_TREE, damage_in_checkout};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::fs;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+use tracing::warn;
 
 pub(super) struct Checkouts {
     copies: Arc<Copies>,
     backends: BackendsDir,
     /// When each version was last known to be needed. It is locked while versions are evicted.
     used_at: Mutex<HashMap<CodeVersion, Instant>>,
+    /// When this process last found each version to match its listing.
+    checked_at: Mutex<HashMap<CodeVersion, Instant>>,
 }
 
 impl Checkouts {
     pub(super) fn new(copies: Arc<Copies>, backends: BackendsDir) -> Self {
-        Self { copies, backends, used_at: Mutex::default() }
+        Self { copies, backends, used_at: Mutex::default(), checked_at: Mutex::default() }
     }
 
     fn dir_of(&self, CodeVersion { template, save }: &CodeVersion) -> PathBuf {
@@ -43,10 +46,31 @@ impl Checkouts {
     }
 
     /// Marks a version as used, and returns its tree if it is here.
-    pub(super) fn find(&self, version: &CodeVersion) -> io::Result<Option<PathBuf>> {
+    fn find(&self, version: &CodeVersion) -> io::Result<Option<PathBuf>> {
         self.used_at.lock().insert(version.clone(), Instant::now());
         let tree = self.dir_of(version).join(CHECKOUT_TREE);
         Ok(tree.try_exists()?.then_some(tree))
+    }
+
+    /// As [`Self::find`], for a version that was checked less than `age_max` ago.
+    pub(super) fn find_checked(
+        &self,
+        version: &CodeVersion,
+        age_max: Duration,
+    ) -> io::Result<Option<PathBuf>> {
+        let is_checked = self.checked_at.lock().get(version).is_some_and(|at| at.elapsed() < age_max);
+        if is_checked { self.find(version) } else { Ok(None) }
+    }
+
+    /// As [`Self::find`], for a version that matches its listing now.
+    pub(super) fn check(&self, version: &CodeVersion) -> io::Result<Option<PathBuf>> {
+        let tree = self.find(version)?;
+        if tree.is_none() || !damage_in_checkout(&self.dir_of(version)).is_empty() {
+            self.checked_at.lock().remove(version);
+            return Ok(None);
+        }
+        self.checked_at.lock().insert(version.clone(), Instant::now());
+        Ok(tree)
     }
 
     /// The checkout of the same template that was uploaded closest in time, and so probably differs least.
@@ -58,15 +82,17 @@ impl Checkouts {
 
     /// Moves a synced checkout into place, and returns its tree.
     pub(super) fn install(&self, incoming: &Incoming, version: &CodeVersion) -> io::Result<PathBuf> {
-        if let Some(tree) = self.find(version)? {
-            return Ok(tree);
-        }
         let dir = self.dir_of(version);
-        // An operator may have deleted only its tree.
-        if dir.try_exists()? {
-            self.copies.discard(&dir)?;
+        if self.find(version)?.is_some() {
+            repair(&dir, &incoming.dir)?;
+        } else {
+            // An operator may have deleted only its tree.
+            if dir.try_exists()? {
+                self.copies.discard(&dir)?;
+            }
+            fs::rename(&incoming.dir, &dir)?;
         }
-        fs::rename(&incoming.dir, &dir)?;
+        self.checked_at.lock().insert(version.clone(), Instant::now());
         Ok(dir.join(CHECKOUT_TREE))
     }
 
@@ -88,6 +114,7 @@ impl Checkouts {
         for version in expired(&mut used_at).into_iter().filter(|it| !needed.contains(it)) {
             self.copies.discard(&self.dir_of(&version))?;
             used_at.remove(&version);
+            self.checked_at.lock().remove(&version);
         }
         Ok(())
     }
@@ -106,6 +133,24 @@ impl Checkouts {
         }
         Ok(needed)
     }
+}
+
+/// Replaces only the damaged entries of a checkout, since running backends have its tree mounted.
+fn repair(dir: &Path, fresh: &Path) -> io::Result<()> {
+    let damage = damage_in_checkout(dir);
+    if let Some(first) = damage.first() {
+        warn!(entries = damage.len(), ?first, "repairing code that was changed in {}", dir.display());
+    }
+    for path in damage {
+        let [from, to] = [fresh, dir].map(|checkout| checkout.join(CHECKOUT_TREE).join(&path));
+        match to.symlink_metadata() {
+            Ok(found) if found.is_dir() => fs::remove_dir_all(&to)?,
+            Ok(_) if from.is_dir() => fs::remove_file(&to)?,
+            _ => {}
+        }
+        fs::rename(from, to)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

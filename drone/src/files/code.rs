@@ -21,12 +21,20 @@ use tracing::{info, warn};
 const EVICT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Returns the directory with this code. Callers share a download, which continues if they are cancelled.
-pub(super) async fn fetch_code(keeper: &Arc<FilesKeeper>, code: &Code) -> Result<PathBuf> {
+///
+/// Cached code is first checked and repaired, unless this process did that less than `check_age_max` ago.
+pub(super) async fn fetch_code(
+    keeper: &Arc<FilesKeeper>,
+    code: &Code,
+    check_age_max: Duration,
+) -> Result<PathBuf> {
     // It becomes a part of a path.
     if !is_code_key(CODE_NAMESPACE, &code.template) {
         return Err(Failure::Other(format!("{:?} is not the name of a template", code.template)));
     }
-    if let Some(tree) = on_disk(keeper, code, Checkouts::find).await? {
+    let cached =
+        on_disk(keeper, code, move |checkouts, version| checkouts.find_checked(version, check_age_max));
+    if let Some(tree) = cached.await? {
         return Ok(tree);
     }
     let start = || start_download(Arc::clone(keeper), code.clone());
@@ -38,7 +46,7 @@ fn start_download(keeper: Arc<FilesKeeper>, code: Code) -> CodeDownload {
     let progress = Progress::default();
     let reported = progress.clone();
     let task = tokio::spawn(async move {
-        let result = download(&keeper, &code, &reported).await.map_err(|failure| explain(&code, &failure));
+        let result = download(&keeper, &code, &reported).await.map_err(|failure| explain(&failure));
         if let Err(problem) = &result {
             keeper.counters.download_failures.inc();
             warn!(template = code.template, save = %code.save.id, "cannot fetch its code: {problem}");
@@ -51,18 +59,17 @@ fn start_download(keeper: Arc<FilesKeeper>, code: Code) -> CodeDownload {
 }
 
 /// The usual advice about a damaged save is for the files of a key.
-fn explain(code: &Code, failure: &Failure) -> String {
+fn explain(failure: &Failure) -> String {
     let text = failure.to_string();
     if !failure.is_damage() {
         return text;
     }
     let cause = text.split(';').next().unwrap_or_default();
-    format!("{cause}; upload it again with `holdfast templates deploy {} FILE --code DIR`", code.template)
+    format!("{cause}; deploy the template again with `--code DIR --upload-all`")
 }
 
 async fn download(keeper: &FilesKeeper, code: &Code, progress: &Progress) -> Result<PathBuf> {
-    // Another download may have finished since the caller checked.
-    if let Some(tree) = on_disk(keeper, code, Checkouts::find).await? {
+    if let Some(tree) = on_disk(keeper, code, Checkouts::check).await? {
         return Ok(tree);
     }
     let size = Usage::of_save(&code.save);

@@ -15,6 +15,9 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+/// A deploy checks cached code for damage, but not again each time that it polls.
+const CHECK_AGE_MAX: Duration = Duration::from_secs(60);
+
 /// Does a job in a task of its own. `output` is the session's lane that yields to renewals and reports.
 pub fn take_code_job(
     keeper: Arc<FilesKeeper>,
@@ -48,7 +51,7 @@ async fn do_job(keeper: &Arc<FilesKeeper>, job: CodeJob) -> Result<CodeReply> {
 }
 
 async fn prefetch(keeper: &Arc<FilesKeeper>, code: &Code) -> Result<CodeReply> {
-    if let Ok(fetched) = timeout(FETCH_WAIT, fetch_code(keeper, code)).await {
+    if let Ok(fetched) = timeout(FETCH_WAIT, fetch_code(keeper, code, CHECK_AGE_MAX)).await {
         return fetched.map(|_| CodeReply::Done {});
     }
     let bytes = keeper.code_downloads.lock().get(code).map_or(0, |download| download.progress.done());

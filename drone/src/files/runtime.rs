@@ -161,7 +161,8 @@ impl WithFiles {
         let Some(keeper) = &self.keeper else {
             return fail(&spec.id, CODE_NOT_PREPARED, NO_STORE, &observations).await;
         };
-        match while_loading(fetch_code(keeper, &code), self.clock, &desired, &observations).await {
+        let fetch = fetch_code(keeper, &code, Duration::MAX);
+        match while_loading(fetch, self.clock, &desired, &observations).await {
             Some(Ok(dir)) => spec.code_dir = Some(dir),
             Some(Err(cause)) => return fail(&spec.id, CODE_NOT_PREPARED, &cause, &observations).await,
             None => return tell(&observations, Observation::Gone).await,

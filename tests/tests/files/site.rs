@@ -193,7 +193,7 @@ impl Site {
                 answer.success()
             })
             .await;
-        assert!(connected.files.is_some(), "{connected:?}");
+        assert_eq!(connected.files.is_some(), key.config.get("files").is_some(), "{connected:?}");
         connected.backend_id
     }
 
