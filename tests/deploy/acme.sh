@@ -16,7 +16,8 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 readonly LIFETIME_S=900
 readonly WHEELS=target/tools/wheels
 [ -x target/debug/holdfast ] || fail "the workstation's command line is missing. Run: make dev"
-[ $$ -eq 1 ] || python3 -m pip download --quiet --disable-pip-version-check --dest "$WHEELS" 'django==5.2.*' gunicorn
+[ $$ -eq 1 ] ||
+    python3 -m pip download --quiet --dest "$WHEELS" 'django==5.2.*' gunicorn whitenoise
 isolate debian-root-acme "$INTERNET_PACKAGES,python3-pip,nodejs" "$@"
 
 # enter NUMBER COMMAND: prints and runs it.
@@ -145,7 +146,7 @@ SECONDS=0
 
 step "Six commands"
 commands=$(block start/install "Install on three machines")
-check "the README has the same" "$(block ../README Holdfast)" "$commands"
+check "the README has the same" "$(block ../README "On three machines")" "$commands"
 mapfile -t lines <<<"$commands"
 enter 1 "${lines[0]} --acme-directory $ACME_DIRECTORY"
 said '_acme-challenge\.example\.net\.? +NS +connect\.example\.net'
@@ -174,7 +175,15 @@ check "port 80 redirects" "$(visit 'http://shop.globex.example/a?b' -o /dev/null
 serial 1 unknown.globex.example >/dev/null && fail "an unknown name has a certificate"
 check "the backend has no .env, and cannot write to its code" \
     "$(cli keys exec acme -- sh -c "'cd \$HOLDFAST_CODE_DIR; touch new 2>/dev/null; ls -A'" | xargs)" \
-    "__pycache__ manage.py shop vendor"
+    "__pycache__ manage.py shop start.sh static vendor"
+quietly visit https://acme.example.net/static/admin/css/base.css
+ok "static files are served"
+check "each customer has a secret of its own" "$(for key in acme globex; do
+    cli keys exec "$key" -- python3 -m django diffsettings | grep '^SECRET_KEY '
+done | uniq | wc -l)" 2
+visit https://acme.example.net/ --data wrong=field &>/dev/null && fail "the view has not failed"
+eventually 1 "a view's traceback is in the backend's log" \
+    "holdfast backends logs $(cli keys show acme --json | jq -r .backend) | grep MultiValueDictKeyError"
 
 step "Version 2"
 on 1 'sed -i "s/version 1/version 2/" shop/shop/urls.py'
@@ -223,7 +232,8 @@ cli tokens create ci --role admin 2>/dev/null | install -m 0600 /dev/stdin "$wor
 } >"$work/desk/commands"
 (
     unset "${!HOLDFAST_@}"
-    export PATH=$PWD/target/debug:$PATH HOME=$work/desk npm_config_offline=true npm_config_{audit,update_notifier}=false
+    export PATH=$PWD/target/debug:$PATH HOME=$work/desk
+    export npm_config_offline=true npm_config_{audit,update_notifier}=false
     cd
     write_chat
     write_server
@@ -243,5 +253,5 @@ step "A rollback, on machines that have never run version 1"
 enter 1 'holdfast templates rollback shop'
 all_open 1
 healthy
-note "the CA has issued $(ca_count 'Issued certificate') certificates; $(ca_count 'authz .* set INVALID') validations failed"
+note "certificates: $(ca_count 'Issued certificate'); failed validations: $(ca_count 'authz .* set INVALID')"
 step "All checks hold."

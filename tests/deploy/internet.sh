@@ -69,7 +69,8 @@ END
 
 # trust_ca NUMBER
 trust_ca() {
-    quietly on "$1" 'cp /mnt/shared/{api,public}-ca.crt /usr/local/share/ca-certificates/; update-ca-certificates'
+    quietly on "$1" 'cp /mnt/shared/{api,public}-ca.crt /usr/local/share/ca-certificates/
+        update-ca-certificates'
 }
 
 # start_internet LIFETIME_S ZONE...: this script's own programs then use its resolver too.

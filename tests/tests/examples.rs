@@ -210,7 +210,7 @@ async fn the_agent_of_agents_md_does_its_task() {
 
 #[tokio::test]
 async fn the_example_of_the_readme_keeps_its_rows_without_their_machine() {
-    // `tests/deploy/acme.sh` runs the first block. The second builds, and runs these tests.
+    // The first block builds, and runs these tests. `tests/deploy/acme.sh` runs the second.
     let examples: Vec<_> = blocks(include_str!("../../README.md")).skip(2).collect();
     assert_eq!(examples.len(), 1, "each block needs a test");
     let (cluster, _proxy, preamble) = like_holdfast_dev().await;
