@@ -67,6 +67,11 @@ impl CodeSource {
         Ok(source)
     }
 
+    /// The regular files that an upload stores.
+    pub fn file_paths(&self) -> impl Iterator<Item = &Path> {
+        self.entries.iter().filter(|entry| entry.kind == Kind::File).map(|entry| entry.path.as_path())
+    }
+
     fn add_children(&mut self, parent: usize, rules: &mut Vec<IgnoreFile>) -> Result<()> {
         let relative = self.entries[parent].path.clone();
         let dir: PathBuf = self.root.iter().chain(&relative).collect();
@@ -76,6 +81,9 @@ impl CodeSource {
         let outer_rules = rules.len();
         if let Some(at) = children.iter().position(|child| child.file_name() == IGNORE_FILE) {
             let path = children.remove(at).path();
+            if !path.is_file() {
+                return Err(unreadable(&path, "it is not a regular file"));
+            }
             let text = File::open(&path).and_then(|file| read_text(file, IGNORE_FILE_BYTES_MAX));
             let text = text.map_err(|error| unreadable(&path, error))?;
             rules.push(IgnoreFile::parse(&relative, &text).map_err(|why| unreadable(&path, why))?);

@@ -6,19 +6,27 @@ use crate::common::{CliError, Out, progress};
 use holdfast_api::code::{CODE_NAMESPACE, CodeUpload};
 use holdfast_api::files::{SaveId, SaveKind};
 use holdfast_api::files_record::SaveFormat;
+use holdfast_api::written::read_text;
 use holdfast_client::Client;
-use holdfast_files::{CodeSource, NewSave, Progress, Store};
+use holdfast_files::{ClusterAccess, CodeSource, NewSave, Progress, Store};
 use indicatif::HumanBytes;
 use serde_json::{Map, Value};
+use std::collections::BTreeSet;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
 /// The field of a template that has the id of its code.
 pub(super) const CODE_FIELD: &str = "code";
+/// Files up to this size are searched for the command's access token, which covers token and settings files.
+const SEARCHED_FILE_BYTES_MAX: u64 = 8 << 10;
+/// A shorter token could occur in a file by chance.
+const SEARCHED_TOKEN_BYTES_MIN: usize = 16;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct CodeArgs {
     /// Upload this directory, which backends see read-only at /run/holdfast-code; by default the current
-    /// code is kept. Leaves out .git, .env and what .holdfastignore lists. Up to 16 GiB and 200,000 files
+    /// code is kept, unless the file has a field `code`. Leaves out .git, .env and what .holdfastignore
+    /// lists. Up to 16 GiB and 200,000 files
     #[arg(long, value_name = "DIR")]
     code: Option<PathBuf>,
     /// Upload the unchanged files too, which replaces code that is damaged in the store
@@ -36,23 +44,60 @@ impl CodeArgs {
         name: &str,
         out: &Out,
     ) -> Result<(), CliError> {
-        let Some(dir) = &self.code else { return Ok(()) };
-        let source = scan(dir)?;
+        let Some(dir) = &self.code else {
+            warn_of_other_code(config, client, name, out).await;
+            return Ok(());
+        };
+        let access = access()?;
+        let source = scan(dir, &tokens(&access))?;
         notices(&source, dir).iter().for_each(|notice| out.note(&clean(notice)));
         // A file from `templates show` names earlier code, which may be gone.
         config.remove(CODE_FIELD);
         let mut begun = client.begin_code_upload(name, &*config).await?;
         begun.reuses &= !self.upload_all;
-        let store = Store::of_code(access()?, name)?.patient();
+        let store = Store::of_code(access, name)?.patient();
         let id = upload(client, &store, name, source, &begun, out).await?;
         config.insert(CODE_FIELD.to_owned(), id.to_string().into());
         Ok(())
     }
 }
 
-fn scan(dir: &Path) -> Result<CodeSource, CliError> {
+/// A file that was saved from `templates show` keeps naming the code of that time.
+async fn warn_of_other_code(config: &Map<String, Value>, client: &Client, name: &str, out: &Out) {
+    if let Some(Value::String(named)) = config.get(CODE_FIELD)
+        && let Ok(template) = client.template(name).await
+        && let Some(Value::String(current)) = template.spawn_config.get(CODE_FIELD)
+        && current != named
+    {
+        out.note(&clean(&format!(
+            "warning: the file replaces the current code {current} with {named}; a file without the field \
+             `code` keeps the current one"
+        )));
+    }
+}
+
+fn tokens(access: &ClusterAccess) -> BTreeSet<String> {
+    let list = access.members.list();
+    let secrets = list.configured().iter().filter_map(|url| list.token(url)).map(|token| token.secret());
+    secrets.filter(|secret| secret.len() >= SEARCHED_TOKEN_BYTES_MIN).map(str::to_owned).collect()
+}
+
+/// Refuses code that holds one of `tokens`, as a checkout in CI easily does.
+fn scan(dir: &Path, tokens: &BTreeSet<String>) -> Result<CodeSource, CliError> {
     let _spinner = progress::spinner("listing the code");
-    Ok(CodeSource::scan(dir)?)
+    let source = CodeSource::scan(dir)?;
+    for path in source.file_paths().map(|path| dir.join(path)) {
+        // The upload reports a file that cannot be read.
+        let text = File::open(&path).and_then(|file| read_text(file, SEARCHED_FILE_BYTES_MAX));
+        if text.is_ok_and(|text| tokens.iter().any(|token| text.contains(token.as_str()))) {
+            return Err(CliError::Failed(clean(&format!(
+                "nothing was uploaded: {} holds this command's access token, which every backend could \
+                 then read; move that file, or list it in .holdfastignore",
+                path.display()
+            ))));
+        }
+    }
+    Ok(source)
 }
 
 fn notices(source: &CodeSource, dir: &Path) -> Vec<String> {
@@ -61,6 +106,10 @@ fn notices(source: &CodeSource, dir: &Path) -> Vec<String> {
     if source.ignored > 0 {
         summary += &format!("; .holdfastignore leaves out {}", count(source.ignored, "path"));
     }
+    let secrets =
+        Vec::from_iter(source.file_paths().filter(|path| may_hold_secrets(path)).map(Path::to_owned));
+    let venvs =
+        Vec::from_iter(source.file_paths().filter(|path| path.ends_with("pyvenv.cfg")).map(Path::to_owned));
     let lists = [
         ("left out by default (`!NAME` in .holdfastignore includes one)", &source.left_out_by_default),
         ("left out as sockets, FIFOs or devices", &source.special_files),
@@ -68,12 +117,19 @@ fn notices(source: &CodeSource, dir: &Path) -> Vec<String> {
             "warning: these links point outside the code, so drones may lack their targets",
             &source.outside_links,
         ),
+        ("warning: uploaded, and may hold secrets (.holdfastignore can leave them out)", &secrets),
+        ("warning: a virtualenv's scripts work only where it was made; use `pip install --target`", &venvs),
     ];
     let lines = lists.into_iter().filter(|(_, paths)| !paths.is_empty()).map(|(what, paths)| {
         let paths = Vec::from_iter(paths.iter().map(|path| path.display().to_string()));
         format!("{what}: {}", first_few(&paths))
     });
     [summary].into_iter().chain(lines).collect()
+}
+
+fn may_hold_secrets(path: &Path) -> bool {
+    let variant = path.file_name().and_then(|name| name.to_str()?.strip_prefix(".env."));
+    variant.is_some_and(|it| !["example", "sample", "template", "dist"].iter().any(|end| it.ends_with(*end)))
 }
 
 async fn upload(
@@ -113,4 +169,38 @@ async fn upload(
     progress::until("committing", client.commit_code(name, save)).await?;
     out.note(&format!("uploaded {} for the code {}", HumanBytes(store.stats().uploaded_bytes), save.id));
     Ok(save.id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_api::ControllerUrl;
+    use holdfast_client::ClientTls;
+    use holdfast_files::Members;
+
+    #[test]
+    fn code_with_the_commands_own_token_is_refused_until_that_file_is_ignored() {
+        let url = ControllerUrl::parse("url", "https://0123456789abcdef@127.0.0.1:9").unwrap();
+        let tls = ClientTls::new(None, None).unwrap();
+        let tokens = tokens(&ClusterAccess { tls, members: Members::new(&[url]), near: None });
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("app.js"), "").unwrap();
+        std::fs::write(dir.path().join("ci.token"), "0123456789abcdef\n").unwrap();
+        let error = scan(dir.path(), &tokens).unwrap_err().to_string();
+        assert!(error.contains("ci.token holds"), "{error}");
+        std::fs::write(dir.path().join(".holdfastignore"), "*.token").unwrap();
+        assert_eq!(scan(dir.path(), &tokens).unwrap().files, 1);
+    }
+
+    #[test]
+    fn other_env_files_and_a_virtualenv_get_a_warning() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in [".env", ".env.example", ".env.local", "pyvenv.cfg"] {
+            std::fs::write(dir.path().join(name), "").unwrap();
+        }
+        let notices = notices(&CodeSource::scan(dir.path()).unwrap(), dir.path());
+        let warnings = notices.iter().filter(|notice| notice.starts_with("warning"));
+        let paths = Vec::from_iter(warnings.filter_map(|warning| warning.rsplit(": ").next()));
+        assert_eq!(paths, [".env.local", "pyvenv.cfg"]);
+    }
 }

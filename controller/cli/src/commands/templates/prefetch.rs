@@ -80,7 +80,9 @@ impl Downloads {
                 download.bytes = Some(bytes);
                 download.advanced_ms = now_ms;
             }
-            waits |= download.failures < FAILURES_MAX && now_ms < download.advanced_ms + STALL_TIMEOUT_MS;
+            // A long sync of the disk looks like a stall, which must not fail the whole deploy.
+            let is_left_behind = !fetch.ready.is_empty() && now_ms >= download.advanced_ms + STALL_TIMEOUT_MS;
+            waits |= download.failures < FAILURES_MAX && !is_left_behind;
         }
         for drone in fetch.failed.keys() {
             let download = self.0.entry(drone.clone()).or_default();
@@ -96,15 +98,20 @@ mod tests {
     use super::*;
 
     fn pending(bytes: u64) -> CodeFetch {
-        CodeFetch { pending: [("a".to_owned(), bytes)].into(), ..CodeFetch::default() }
+        CodeFetch {
+            pending: [("a".to_owned(), bytes)].into(),
+            ready: vec!["b".to_owned()],
+            ..CodeFetch::default()
+        }
     }
 
     #[test]
-    fn a_slow_drone_is_waited_for_and_a_stalled_one_is_not() {
+    fn a_slow_drone_is_waited_for_and_a_stalled_one_only_while_no_other_has_the_code() {
         let mut downloads = Downloads::default();
         let polls = [(0, 0), (1, 100_000), (1, 159_999), (1, 160_000)];
         let waits = polls.map(|(bytes, now_ms)| downloads.is_worth_waiting(&pending(bytes), now_ms));
         assert_eq!(waits, [true, true, true, false]);
+        assert!(downloads.is_worth_waiting(&CodeFetch { ready: Vec::new(), ..pending(1) }, 170_000));
     }
 
     #[test]

@@ -81,7 +81,14 @@ pub(crate) async fn run(
     };
     let history = match client.template_versions(&name).await {
         Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => {
-            return report(client.put_template(&name, &config).await?.version, "stored", "stored");
+            report(client.put_template(&name, &config).await?.version, "stored", "stored")?;
+            if config.get(CODE_FIELD).is_some() {
+                out.note(&format!(
+                    "A first version gets no trial. To see that its code starts: \
+                     `holdfast connect --key KEY --template {name} --wait`"
+                ));
+            }
+            return Ok(());
         }
         history => history?,
     };
@@ -175,6 +182,9 @@ pub(crate) async fn roll_back(client: &Client, args: RollbackArgs, out: &Out) ->
         return spread(&restarter, Change::Unchanged).await;
     }
     if let Some(target) = args.to.or_else(|| previous_version(&history)) {
+        if let Some(code) = TemplateConfig::of_shown(history.spawn_config(target)).code {
+            out.note(&format!("going back to version {target}, which has the code {code}"));
+        }
         prefetch::run(client, &args.name, history.spawn_config(target), args.timeout.timeout_ms, out).await?;
     }
     // With a cause, a second rollback does not return to the version that this one leaves.
