@@ -5,6 +5,7 @@ use crate::error::ClientError;
 use crate::listing::KeyFilter;
 use crate::transport::Call;
 use futures::Stream;
+use holdfast_api::code::is_code_key;
 use holdfast_api::files::{
     CopyFiles, FilesCommit, FilesHistory, FilesImport, FilesInfo, FilesRequest, FilesStoreInfo, FilesStores,
     Save, TakeOver,
@@ -138,9 +139,13 @@ impl Client {
     }
 
     /// Points free keys at another store, which this program has claimed and to which it has copied their saves. A repeated request
-    /// changes nothing.
+    /// changes nothing. Of a template's code, it must have copied all `checkpoints` too.
     pub async fn move_files(&self, request: &MoveFiles) -> Result<MovedFiles, ClientError> {
-        self.ask_store(self.post(["ctrl", "files", "move"], request)?).await
+        let mut call = self.post(["ctrl", "files", "move"], request)?;
+        if request.keys.iter().any(|key| is_code_key(&key.namespace, &key.name)) {
+            call.query.push(("code", "true".to_owned()));
+        }
+        self.ask_store(call).await
     }
 
     /// A controller of version 0.4 ignores these fields, and would restore another save than the caller means.

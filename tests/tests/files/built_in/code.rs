@@ -5,10 +5,12 @@ use super::moves::switch;
 use super::restores::{LEASE, restore_first};
 use crate::files::key::{Key, LARGE_BYTES};
 use crate::files::site::Site;
+use holdfast_api::code::CODE_NAMESPACE;
+use holdfast_api::files::FilesState;
 use holdfast_api::template_versions::RollbackRequest;
 use holdfast_test_s3::S3;
-use holdfast_tests::harness::Cluster;
-use serde_json::Value;
+use holdfast_tests::harness::{Cluster, LONG, wait_slowly};
+use serde_json::{Value, json};
 use std::fs;
 
 const TEMPLATE: &str = "shop";
@@ -47,6 +49,20 @@ async fn go_back_to(site: &Site, version: u64) {
     site.cluster.client().roll_back_template(TEMPLATE, &request).await.unwrap();
 }
 
+/// The controllers get the last state that the backup at `url` has.
+async fn lose_everything_and_restore(site: &mut Site, url: &str) {
+    site.destroy_drone(0).await;
+    site.destroy_controller(0);
+
+    let backup = site.cluster.dir().join("fetched");
+    site.holdfast(&["snapshot", "fetch", url, "-o", backup.to_str().unwrap()], 0).await;
+    restore_first(site, &backup).await;
+    site.holdfast(&["files", "take-over", "--from", url, "--accept-loss", "--yes"], 0).await;
+    let urls = site.cluster.urls();
+    site.cluster.add_drone(&urls).await;
+    site.steer(1).await;
+}
+
 #[tokio::test]
 async fn a_drone_passes_code_on_to_a_bucket_and_every_version_moves_to_the_controllers() {
     let s3 = S3::start().await;
@@ -65,7 +81,18 @@ async fn a_drone_passes_code_on_to_a_bucket_and_every_version_moves_to_the_contr
     assert!(said.contains("the code is the same"), "{said}");
     put(&site, "two").await;
     assert!(s3.uploaded_bytes() - before < 100_000);
+    let history = site.cluster.client().template_versions(TEMPLATE).await.unwrap();
+    let shown = site.cluster.dir().join("shown.json").display().to_string();
+    fs::write(&shown, history.spawn_config(first).to_string()).unwrap();
+    let said = site.holdfast(&["templates", "put", TEMPLATE, &shown], 0).await;
+    assert!(said.contains("replaces the current code"), "{said}");
+    put(&site, "two").await;
 
+    // This is the request of version 0.5, which would have copied only the last upload.
+    let keys = json!([{"namespace": CODE_NAMESPACE, "name": TEMPLATE}]);
+    let body = json!({"from": s3.url(), "to": STORE, "epoch": 2, "keys": keys});
+    let refusal = site.cluster.http.post(&format!("{}/ctrl/files/move", site.url()), &body).await;
+    assert!(refusal.status == 400 && refusal.text.contains("version 0.6"), "{refusal:?}");
     switch(&mut site, &s3, STORE).await;
     site.steer(0).await;
     assert_eq!(release_of_a_new_key(&site, "a").await, "two");
@@ -84,20 +111,32 @@ async fn a_backup_brings_back_the_code_of_every_version_after_all_machines_are_l
     let said = site.holdfast(&["files", "backup", &url, "--with-controllers"], 0).await;
     assert!(said.contains("0 keys and the code of 1 template"), "{said}");
     site.holdfast(&["files", "verify", &url], 0).await;
-    site.destroy_drone(0).await;
-    site.destroy_controller(0);
-
-    let backup = site.cluster.dir().join("fetched");
-    site.holdfast(&["snapshot", "fetch", &url, "-o", backup.to_str().unwrap()], 0).await;
-    restore_first(&mut site, &backup).await;
-    site.holdfast(&["files", "take-over", "--from", &url, "--accept-loss", "--yes"], 0).await;
-    let urls = site.cluster.urls();
-    site.cluster.add_drone(&urls).await;
-    site.steer(1).await;
+    lose_everything_and_restore(&mut site, &url).await;
     assert_eq!(release_of_a_new_key(&site, "a").await, "two");
     go_back_to(&site, first).await;
     assert_eq!(release_of_a_new_key(&site, "b").await, "one");
     put(&site, "three").await;
     assert_eq!(release_of_a_new_key(&site, "c").await, "three");
     site.holdfast(&["files", "backup", &url], 0).await;
+}
+
+#[tokio::test]
+async fn a_restore_that_undoes_the_deletion_of_a_template_takes_its_code_from_an_earlier_generation() {
+    let mut site = Site::start(plan().controllers(1).lease(LEASE).drones(1)).await;
+    put(&site, "one").await;
+    let url = format!("file://{}", site.cluster.dir().join("elsewhere").display());
+    site.holdfast(&["files", "backup", &url, "--keep", "7d", "--with-controllers"], 0).await;
+    site.holdfast(&["templates", "delete", TEMPLATE], 0).await;
+    wait_slowly("the code is deleted", LONG, async || {
+        let records = site.cluster.client().list_files_and_code().await.unwrap();
+        if records.iter().all(|it| it.state == FilesState::Deleted) { Ok(()) } else { Err(records) }
+    })
+    .await;
+    site.holdfast(&["files", "backup", &url], 0).await;
+
+    lose_everything_and_restore(&mut site, &url).await;
+    assert_eq!(release_of_a_new_key(&site, "a").await, "one");
+    site.holdfast(&["files", "backup", &url], 0).await;
+    put(&site, "two").await;
+    assert_eq!(release_of_a_new_key(&site, "b").await, "two");
 }

@@ -5,6 +5,7 @@ use crate::commands::files::copying::{copy_claims, each_key};
 use crate::commands::files::source::{SourceKey, verified};
 use crate::common::format::{clean, count, key};
 use crate::common::{CliError, Out, progress};
+use holdfast_api::code::is_code_key;
 use holdfast_api::files::{FilesInfo, Save, SaveId, SaveKind};
 use holdfast_files::{Backup, FilesError, Store};
 use std::collections::HashMap;
@@ -80,6 +81,7 @@ async fn copy_key(
     let kept = index.saves(&of.files_in(backup)).await?;
     let mut filled =
         FilledKey { copied: None, damage: kept.unreadable.clone().filter(|it| Some(it.0) > own) };
+    let mut is_deleted = false;
     for save in kept.newest_first().into_iter().filter(|save| Some(save.id) > own) {
         match target.complete(save.id, None, verified(backup)).await {
             Ok(_) => filled.copied = Some(save.id),
@@ -87,15 +89,17 @@ async fn copy_key(
             Err(error) => return Err(error.into()),
         }
         // A deletion must not be undone, even if it is damaged.
-        if save.kind == SaveKind::Delete {
-            return Ok(filled);
-        }
-        if filled.copied.is_some() {
+        is_deleted = save.kind == SaveKind::Delete;
+        if is_deleted || filled.copied.is_some() {
             break;
         }
     }
-    if of.named.is_empty() || matches!(target.largest().await, Ok(Some(Save { kind: SaveKind::Delete, .. })))
-    {
+    if of.named.is_empty() {
+        return Ok(filled);
+    }
+    is_deleted |= matches!(target.largest().await, Ok(Some(Save { kind: SaveKind::Delete, .. })));
+    // A restore brings back a deleted template, whose versions then need their code again.
+    if is_deleted && !is_code_key(&of.namespace, &of.name) {
         return Ok(filled);
     }
     for &id in &of.named {

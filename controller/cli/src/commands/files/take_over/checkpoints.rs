@@ -3,8 +3,10 @@
 use super::{is_complete, records};
 use crate::common::format::{clean, key};
 use crate::common::{CliError, Out};
+use holdfast_api::ApiErrorKind;
 use holdfast_api::code::is_code_key;
 use holdfast_api::files::{FilesInfo, FilesRequest};
+use holdfast_api::templates::TemplateConfig;
 use holdfast_client::Client;
 use holdfast_files::{KeyStore, Store};
 
@@ -15,7 +17,7 @@ pub(crate) async fn forget_lost(client: &Client, store: &Store, out: &Out) -> Re
     for record in records {
         let files = store.key(&record.namespace, &record.name);
         if is_code_key(&record.namespace, &record.name) {
-            report_lost_code(&record, &files, out).await?;
+            report_lost_code(client, &record, &files, out).await?;
             continue;
         }
         // The store may only look empty, as one that is not mounted does.
@@ -38,16 +40,31 @@ pub(crate) async fn forget_lost(client: &Client, store: &Store, out: &Out) -> Re
 }
 
 /// Its pins stay, since versions of the template still name those saves.
-async fn report_lost_code(record: &FilesInfo, files: &KeyStore, out: &Out) -> Result<(), CliError> {
-    let name = clean(&record.name);
-    for save in record.checkpoints.values() {
-        if !is_complete(files, save.id).await? {
-            out.note(&format!(
-                "warning: the store lacks the code {} of template {name}. If `holdfast templates history \
-                 {name}` shows it for the current version, deploy that again with --code",
-                save.id
-            ));
+async fn report_lost_code(
+    client: &Client,
+    record: &FilesInfo,
+    files: &KeyStore,
+    out: &Out,
+) -> Result<(), CliError> {
+    let history = match client.template_versions(&record.name).await {
+        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => return Ok(()),
+        history => history?,
+    };
+    let mut lost = Vec::new();
+    for stored in &history.versions {
+        if let Some(id) = TemplateConfig::of_shown(&stored.spawn_config).code
+            && !is_complete(files, id).await?
+        {
+            lost.push(stored.version);
         }
+    }
+    let name = clean(&record.name);
+    if lost.contains(&history.current) {
+        out.note(&format!("warning: template {name} has lost its code; deploy it again with --code"));
+    } else if !lost.is_empty() {
+        out.note(&format!(
+            "template {name} has lost the code of its versions {lost:?}, but not the current one"
+        ));
     }
     Ok(())
 }
