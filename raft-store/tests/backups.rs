@@ -3,16 +3,20 @@
 use crate::common::replicas::{Cluster, DEADLINE, acquire, beat, drone, end, hold, propose, take};
 use holdfast_core::command::{
     AlarmCommand, Command, FilesAction, FilesCommand, FromDrone, Join, MachineCommand, Renew, RenewKey,
-    Start, Starter,
+    Start, Starter, TlsCommand,
 };
 use holdfast_core::kv::{ReadState, Table};
 use holdfast_core::limits::CHECKSUM_EVERY;
 use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
-use holdfast_core::records::{AlarmCounts, StartQueue, SubdomainRecord, Template, TemplateCounts, Trial};
+use holdfast_core::records::{
+    AlarmCounts, StartQueue, SubdomainRecord, Template, TemplateCounts, Trial, Validity,
+};
 use holdfast_raft_store::restore::{INDEX_JUMP, RestoreError, RestoreOptions, restore};
 use holdfast_raft_store::{MemberChange, MemberError, Store};
 use holdfast_types::machine::{MachineRole, ProgramToken};
-use holdfast_types::{AccessGrant, AccessRole, BackendStatus, DroneCondition, FilesCondition, KeyConfig};
+use holdfast_types::{
+    AccessGrant, AccessRole, BackendStatus, DroneCondition, FilesCondition, KeyConfig, SecretText,
+};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -521,6 +525,34 @@ async fn a_restore_keeps_versions_and_leaves_a_trial_to_the_next_start() {
     assert_eq!(view().template_versions("t").unwrap(), versions);
     assert_eq!(view().trial("t").unwrap(), Some(trial));
     assert_eq!(view().drone(drone_id).unwrap().unwrap().scheduling().declared_bytes, 0);
+    new.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_keeps_certificates_and_their_schedule() {
+    let mut old = Cluster::plan_members(1, 10_000);
+    old.form().await;
+    drone(old.store(1), "s1").await;
+    old.store(1).raise_format_level(5, DEADLINE).await.unwrap();
+    let validity = Validity { not_before_ms: 0, not_after_ms: 1 };
+    let install =
+        TlsCommand::Install { names: ["a.test".into()].into(), pem: SecretText::new("pem"), validity };
+    propose(old.store(1), Command::Tls(Box::new(install))).await;
+    let stored = |store: &Store| {
+        let view = store.local().view;
+        let tables = [Table::TlsNames, Table::TlsPems, Table::TlsDue];
+        (view.tls_settings().unwrap(), tables.map(|table| view.0.scan(table, &[], None, 9).unwrap()))
+    };
+    let before = stored(old.store(1));
+    assert_eq!(before.0.own_names, 1);
+    let file = old.dir.path().join("backup");
+    save(old.store(1), &file).await;
+    old.stop_all().await;
+
+    let mut new = Cluster::plan_members(1, 10_000);
+    restore(&options(&file, &new)).await.unwrap();
+    new.open(1).await;
+    assert_eq!(stored(new.store(1)), before);
     new.stop_all().await;
 }
 
