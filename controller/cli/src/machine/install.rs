@@ -194,7 +194,12 @@ fn urls_text(plan: &Plan<'_>, acme: Option<&AcmeStatus>) -> String {
         return format!("https://*.{}, with certificates from {}", plan.shared.domain, acme.directory);
     }
     let ca = plan.layout.path(PROXY_CA);
-    format!("https://*.{}; until they have a public certificate, trust {}", plan.shared.domain, ca.display())
+    // A machine that joins may have no token with which to ask for the certificates.
+    format!(
+        "https://*.{}; if the cluster has no public certificate, trust {}",
+        plan.shared.domain,
+        ca.display()
+    )
 }
 
 fn files_text(plan: &Plan<'_>) -> String {

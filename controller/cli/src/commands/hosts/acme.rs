@@ -3,6 +3,8 @@
 use crate::common::certificates::{acme_request, acme_requirements};
 use crate::common::{CliError, Out, fields};
 use clap::Args;
+use holdfast_api::certificates::AcmeStatus;
+use holdfast_api::key_url::host_name;
 use holdfast_client::Client;
 
 #[derive(Debug, Args)]
@@ -41,14 +43,44 @@ pub(super) async fn run(client: &Client, args: AcmeArgs, out: &Out) -> Result<()
 }
 
 /// Says where a new host name gets its certificate, unless the caller may not ask.
-pub(super) async fn note_for(client: &Client, host: &str) -> Option<&'static str> {
+pub(super) async fn note_for(client: &Client, host: &str) -> Option<String> {
     if host.ends_with(".localhost") {
         return None;
     }
-    Some(if client.acme().await.ok()?.enabled {
-        "it gets a certificate once its DNS record leads to the proxies; see `holdfast hosts list`"
-    } else {
-        "no certificate is ordered for it. If the proxies have none that covers it, run `holdfast hosts acme \
-         EMAIL` or `holdfast hosts certificate FILE`"
-    })
+    Some(note(&client.acme().await.ok()?, &host_name(host)))
+}
+
+fn note(acme: &AcmeStatus, host: &str) -> String {
+    if !acme.enabled {
+        return "no certificate is ordered for it. If the proxies have none that covers it, run `holdfast hosts \
+                acme EMAIL` or `holdfast hosts certificate FILE`"
+            .to_owned();
+    }
+    if let Some(wildcard) = holdfast_tls::wildcard_of(host).filter(|it| acme.names.contains(it)) {
+        return format!("it uses the certificate of {wildcard}");
+    }
+    // After a change of domain there are several, and the list does not say which is current.
+    let targets = Vec::from_iter(acme.names.iter().filter(|name| !name.starts_with('*')));
+    let alias = match targets[..] {
+        [target] => format!("`{host}. CNAME {target}.`, or "),
+        _ => String::new(),
+    };
+    format!(
+        "it gets a certificate once its DNS has {alias}an A record for each proxy; see `holdfast hosts list`"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::common::certificates::names_of;
+
+    #[test]
+    fn only_a_name_outside_the_wildcard_is_told_its_dns_record() {
+        let status =
+            serde_json::json!({"enabled": true, "email": "", "directory": "", "names": names_of("a.test")});
+        let acme: AcmeStatus = serde_json::from_value(status).unwrap();
+        assert_eq!(note(&acme, "shop.a.test"), "it uses the certificate of *.a.test");
+        assert!(note(&acme, "shop.b.test").contains("`shop.b.test. CNAME connect.a.test.`"));
+    }
 }

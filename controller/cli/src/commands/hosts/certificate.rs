@@ -5,7 +5,7 @@ use crate::common::format::{clean, time, word};
 use crate::common::listing::{self, Limit};
 use crate::common::{Cell, CliError, Out};
 use clap::Args;
-use holdfast_api::certificates::CertificateInfo;
+use holdfast_api::certificates::{CertificateInfo, CertificateSource};
 use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_api::written::read_text;
 use holdfast_client::Client;
@@ -96,6 +96,16 @@ fn read(files: &[PathBuf]) -> Result<Bundle, CliError> {
     })
 }
 
+fn next_order(certificate: &CertificateInfo) -> String {
+    let Some(at_ms) = certificate.next_attempt_at else { return String::new() };
+    let is_after_expiry = certificate.expires_at.is_some_and(|expiry_ms| expiry_ms < at_ms);
+    // A date after the expiry would read as a gap, but it is that of the successor's renewal.
+    if is_after_expiry && certificate.source == CertificateSource::Own && certificate.reason.is_none() {
+        return "an ordered one takes over".to_owned();
+    }
+    time(at_ms)
+}
+
 fn row(certificate: &CertificateInfo) -> Vec<Cell> {
     let [state, expiry, reason] = cells(Some(certificate));
     vec![
@@ -103,7 +113,7 @@ fn row(certificate: &CertificateInfo) -> Vec<Cell> {
         Cell::Left("SOURCE", word(&certificate.source)),
         state,
         expiry,
-        Cell::Maybe("NEXT ORDER", certificate.next_attempt_at.map(time).unwrap_or_default()),
+        Cell::Maybe("NEXT ORDER", next_order(certificate)),
         reason,
     ]
 }
@@ -113,6 +123,16 @@ mod tests {
     use super::*;
     use holdfast_tls::authority::Authority;
     use std::time::{Duration, SystemTime};
+
+    #[test]
+    fn the_renewal_of_a_successor_is_not_shown_as_a_gap() {
+        let shown = |at_ms: u64| {
+            let info = serde_json::json!({"name": "a.test", "source": "own", "state": "valid",
+                "expires_at": 5, "next_attempt_at": at_ms});
+            next_order(&serde_json::from_value(info).unwrap())
+        };
+        assert_eq!([shown(4), shown(6)], [time(4), "an ordered one takes over".to_owned()]);
+    }
 
     #[test]
     fn key_and_chain_may_be_in_separate_files_as_any_editor_saves_them() {

@@ -75,7 +75,7 @@ pub(crate) async fn run(client: &Client, command: HostsCommand, out: &Out) -> Re
             }
             out.result(&request, &text)?;
             if let Some(note) = acme::note_for(client, &request.host).await {
-                out.note(note);
+                out.note(&note);
             }
             Ok(())
         }
