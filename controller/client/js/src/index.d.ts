@@ -178,7 +178,7 @@ export class Client {
   /** Yields the certificates that the cluster has or is ordering. */
   certificates(options?: ListOptions): AsyncGenerator<Certificate, void>;
   /** Installs a private key and its chain on all proxies. Returns one entry for each of its names. */
-  installCertificate(pem: string, options?: Cancellable): Promise<Certificate[]>;
+  installCertificate(pem: string | Uint8Array, options?: Cancellable): Promise<Certificate[]>;
   /** Stops serving an installed certificate for one of its names. Returns whether there was one. */
   removeCertificate(name: string, options?: Cancellable): Promise<boolean>;
 

@@ -165,7 +165,8 @@ export class Management {
 
   /** @type {Client["installCertificate"]} */
   async installCertificate(pem, options = {}) {
-    const call = once("POST", ["ctrl", "certificates"], { pem });
+    const text = pem instanceof Uint8Array ? new TextDecoder().decode(pem) : pem;
+    const call = once("POST", ["ctrl", "certificates"], { pem: text });
     return (await this.#json(call, { certificates: "object" }, options.signal)).certificates;
   }
 

@@ -120,6 +120,7 @@ test("a certificate is installed, listed and removed", async (t) => {
   const row = { name: "*.a.test", source: "own", state: "valid", expires_at: 7 };
   const { url, requests } = await fakeController(t, () => [200, { certificates: [row], updated: true }]);
   const client = new Client(url);
+  await client.installCertificate(new TextEncoder().encode("PEM"));
   assert.deepEqual(await client.installCertificate("PEM"), [row]);
   assert.deepEqual((await client.certificates().next()).value, row);
   assert.equal(await client.removeCertificate(row.name), true);

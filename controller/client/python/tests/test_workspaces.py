@@ -152,6 +152,7 @@ class WorkspacesTest(unittest.TestCase):
         expected = [holdfast.Certificate("*.a.test", "own", "valid", expires_at=7)]
         with FakeController(lambda _: (200, {"certificates": [row], "hosts": [host], "updated": True})) as fake:
             client = holdfast.Client(fake.url)
+            client.install_certificate(b"PEM")
             self.assertEqual(client.install_certificate("PEM"), expected)
             self.assertEqual(list(client.certificates()), expected)
             self.assertEqual([host.certificate for host in client.hosts()], expected)

@@ -169,9 +169,10 @@ class Management:
         """Yields the certificates that the cluster has or is ordering."""
         return self._rows(("ctrl", "certificates"), "certificates", Certificate.of, limit=page_rows)
 
-    def install_certificate(self, pem: str) -> list[Certificate]:
+    def install_certificate(self, pem: str | bytes) -> list[Certificate]:
         """Installs a private key and its chain on all proxies. Returns one entry for each of its names."""
-        response = self._change_once("POST", ("ctrl", "certificates"), {"pem": pem})
+        text = pem.decode(errors="replace") if isinstance(pem, bytes) else pem
+        response = self._change_once("POST", ("ctrl", "certificates"), {"pem": text})
         return response.read(lambda page: [Certificate.of(row) for row in page["certificates"]])
 
     def remove_certificate(self, name: str) -> bool:
