@@ -187,8 +187,8 @@ pub struct SpawnConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub live: Option<LiveCheck>,
     /// Ours: HTTP probes have a host name of the key and the proxy's headers, and without `ready` the backend
-    /// is ready once `GET /` returns a status below 500. Drones of version 0.5 ignore it. Needs format level
-    /// 5.
+    /// is ready once `GET /` returns a status below 500 other than 400 and 421. Drones of version 0.5 ignore
+    /// it. Needs format level 5.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub probe_as_visitor: bool,
     /// Ours: gives the key a directory that follows it from drone to drone. Not together with `executable.mount`. Needs format level 3.
