@@ -204,3 +204,40 @@ async fn no_write_to_the_built_in_store_is_lost_between_the_programs_of_053163a7
     service.site.wait_copies(3).await;
     service.site.cluster.journal.assert_no_overlap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released programs: make test-upgrade"]
+async fn a_drone_of_053163a7_gets_no_start_with_code() {
+    let mut service = Service::start(V0_5, Cluster::builder().controllers(1).files()).await;
+    let site = &mut service.site;
+    replace(&mut site.cluster, 0, &NEW("holdfast-controller")).await;
+    reload_drone(&mut site.cluster, 0, &NEW("holdfast-drone")).await;
+    assert!(raise_level(&site.cluster, 5).await.status.is_success());
+    let mut key = Key::plain(&site.cluster, "coded");
+    key.template = Some("coded");
+    key.script = r#"test -f "$HOLDFAST_CODE_DIR/template.json""#.to_owned();
+    let upload = format!("{}/ctrl/templates/coded/code/upload", site.url());
+    wait_until("the newer drone's record says that it mounts code", LONG, async || {
+        site.cluster.http.post(&upload, &key.spawn_config()).await.success::<Value>()
+    })
+    .await;
+    let code = tempfile::tempdir().unwrap();
+    let file = code.path().join("template.json");
+    fs::write(&file, key.spawn_config().to_string()).unwrap();
+    let [file, dir] = [file.as_path(), code.path()].map(|path| path.to_str().unwrap());
+    site.holdfast(&["templates", "deploy", "coded", file, "--code", dir], 0).await;
+    site.visit(0, &mut key).await;
+
+    site.steer(1).await;
+    site.cluster.drones[0].terminate().await;
+    wait_slowly("the refusal names the code", LONG, async || {
+        let answer = site.try_connect(&key).await;
+        assert!(!answer.status.is_success(), "{answer:?}");
+        if answer.text.contains("its template has code") { Ok(()) } else { Err(answer) }
+    })
+    .await;
+    site.visit(1, &mut Key::plain(&site.cluster, "without-code")).await;
+
+    reload_drone(&mut site.cluster, 1, &NEW("holdfast-drone")).await;
+    site.visit(1, &mut key).await;
+}
