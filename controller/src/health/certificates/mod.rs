@@ -5,7 +5,7 @@
 mod rules;
 
 use crate::app::App;
-use crate::certificates::CertificateReader;
+use crate::certificates::{CertificateReader, cluster_names};
 use crate::failed_visits::{FailedVisits, ProxyTls};
 use crate::health::unreadable;
 use crate::reporting::certificates::CertificateVerdict;
@@ -37,6 +37,8 @@ pub fn own_proxies(app: &App) -> Vec<ProxyTls> {
 pub async fn judge(app: &App, members: &[FailedVisits], wait: Duration) -> Option<CertificateVerdict> {
     let proxies = members.iter().flat_map(|member| member.proxies.clone()).collect();
     let mut facts = CertificateFacts { proxies, own_names: own_names(app), ..CertificateFacts::default() };
+    facts.former_names = Vec::from_iter(cluster_names::wanted(app));
+    facts.former_names.retain(|name| !facts.own_names.contains(name));
     let point = app.store.local();
     let judge = move || match read(&point.view, point.now_ms, &mut facts) {
         Ok(()) => rules::judge(facts),

@@ -27,6 +27,8 @@ pub struct CertificateFacts {
     pub stored: BTreeMap<String, CertificateInfo>,
     /// The host of connects, and the wildcard of key URLs.
     pub own_names: Vec<String>,
+    /// The same names under the earlier domains.
+    pub former_names: Vec<String>,
     pub hosts: Vec<String>,
     pub proxies: Vec<ProxyTls>,
 }
@@ -58,6 +60,7 @@ pub fn judge(mut facts: CertificateFacts) -> CertificateVerdict {
     for certificate in facts.stored.values() {
         *verdict.counts.entry(state_word(certificate.state)).or_default() += 1;
     }
+    faults.retain(|(certificate, _)| !facts.is_abandoned(&certificate.name));
     let shown = faults.into_iter().take(FAULTS_SHOWN_MAX);
     verdict.faults = shown.map(|(certificate, fault)| (certificate.name.clone(), fault)).collect();
     verdict
@@ -116,6 +119,12 @@ impl CertificateFacts {
             !self.stored_for(own).any(|it| self.lasts(it))
                 && !self.proxies.iter().any(|proxy| self.has_public_file(proxy, own))
         })
+    }
+
+    /// An earlier domain cannot be removed, so an alert for it would never end. Its host names can be.
+    fn is_abandoned(&self, name: &str) -> bool {
+        self.former_names.iter().any(|former| former == name)
+            && !self.hosts.iter().any(|host| covering_wildcard(host) == name)
     }
 
     fn summary(&self) -> Option<Finding> {
@@ -261,7 +270,7 @@ mod tests {
             (WILDCARD, Failing, LATER, "own", 1, 0),
             (WILDCARD, Failing, SOON, "own", 1, 1),
             (WILDCARD, Expired, Some(0), "own", 1, 1),
-            ("*.former.test", Expired, Some(0), "own", 1, 0),
+            ("*.customer.test", Expired, Some(0), "own", 1, 0),
             (CUSTOMER, Failing, None, "own", 1, 0),
         ] {
             let stored = [stored(name, state, expires_at)].into();
@@ -271,6 +280,19 @@ mod tests {
                 (faults, problems),
                 "{verdict:?}"
             );
+        }
+    }
+
+    #[test]
+    fn an_earlier_domain_is_alerted_only_while_a_host_name_needs_it() {
+        for (host, alerts) in [(CUSTOMER, 0), ("acme.former.test", 1)] {
+            let verdict = judge(CertificateFacts {
+                stored: [stored("*.former.test", Expired, Some(0))].into(),
+                former_names: vec!["*.former.test".into()],
+                hosts: vec![host.into()],
+                ..cluster(&["own"])
+            });
+            assert_eq!((verdict.faults.len(), verdict.health.healthy), (alerts, true));
         }
     }
 
