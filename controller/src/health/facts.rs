@@ -71,6 +71,8 @@ pub struct TemplateNeeds {
     pub has_mount: bool,
     pub needs_isolation: bool,
     pub code_store: Option<String>,
+    /// A take-over has gone back to an earlier save than its code, or to none.
+    pub has_lost_code: bool,
     pub kind: Option<BackendKind>,
 }
 
@@ -118,6 +120,10 @@ impl Fleet {
                 let has_mount = record.template.launch.has_mount();
                 let needs_isolation = record.template.launch.needs_isolation();
                 let code_store = view.code_store(&record.template.launch)?;
+                let has_lost_code = match record.template.launch.code() {
+                    Some(code) => view.files(&code.key())?.and_then(|it| it.head_id()) < Some(code.save.id),
+                    None => false,
+                };
                 let kind = record.template.launch.kind();
                 let Template { cluster, pool, labels, .. } = record.template;
                 fleet.templates.push(TemplateNeeds {
@@ -128,6 +134,7 @@ impl Fleet {
                     has_mount,
                     needs_isolation,
                     code_store,
+                    has_lost_code,
                     kind,
                 });
             }

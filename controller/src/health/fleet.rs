@@ -1,7 +1,7 @@
 //! Judges the drones, the templates, the kept keys and keys' files.
 
 use super::drone_state::{DRONE_STATES, demotions, drone_problem, mount_base, mount_bases_differ};
-use super::facts::{CHECKED_KEYS_MAX, Fleet, KeySample};
+use super::facts::{CHECKED_KEYS_MAX, Fleet, KeySample, TemplateNeeds};
 use super::{first_of_each_kind, some_of};
 use crate::files::status::RAISE_WATCHES;
 use holdfast_api::files_record::Usage;
@@ -64,17 +64,7 @@ pub fn judge(fleet: &Fleet) -> Health {
             );
             problems.push(Finding::of(Kind::NoDroneReady, message));
         }
-        if let Some(store) = &template.code_store
-            && in_use(pool).next().is_some()
-            && !in_use(pool).any(|drone| drone.can_fetch_code(Some(store)))
-        {
-            let message = format!(
-                "the code of template {} is in {store}, and no drone of its pool has both that --files-store \
-                 and version 0.6 or later",
-                template.name
-            );
-            problems.push(Finding::of(Kind::NoDroneReady, message));
-        }
+        problems.extend(unavailable_code(template, &Vec::from_iter(in_use(pool))));
         let drops = |drone: &&DroneRecord| {
             template.has_mount && drone.offer.has(&template.labels) && mount_base(drone).is_none()
         };
@@ -303,11 +293,28 @@ fn kept_keys_are(count: u64) -> String {
     if count == 1 { "1 kept key is".to_owned() } else { format!("{count} kept keys are") }
 }
 
+/// Why none of the drones of its pool can fetch a template's code.
+fn unavailable_code(template: &TemplateNeeds, drones: &[&DroneRecord]) -> Option<Finding> {
+    let store = template.code_store.as_deref()?;
+    let name = &template.name;
+    if template.has_lost_code {
+        let lost = Finding::of(Kind::FilesSavesLost, format!("the code of template {name} is lost"));
+        return Some(lost.with_advice("deploy it again with `--code DIR`"));
+    }
+    if drones.is_empty() || drones.iter().any(|drone| drone.can_fetch_code(Some(store))) {
+        return None;
+    }
+    let message = format!(
+        "the code of template {name} is in {store}, and no drone of its pool has both that --files-store and \
+         version 0.6 or later"
+    );
+    Some(Finding::of(Kind::NoDroneReady, message))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::health::drone_state::drone_state;
-    use crate::health::facts::TemplateNeeds;
     use crate::health::{NAMED_MAX, PROBLEM_KINDS, verdict};
     use crate::test_records;
     use holdfast_api::drone::MOUNT_BASE_LABEL;
@@ -390,6 +397,17 @@ mod tests {
         };
         assert_eq!(with("docker"), "");
         assert!(with("process").starts_with("template db needs a drone with --runtime docker"));
+    }
+
+    #[test]
+    fn code_that_is_lost_or_that_no_drone_can_fetch_is_a_problem() {
+        for (has_lost_code, expected) in [(false, "is in cluster://, and no drone"), (true, "is lost")] {
+            let mut templates = template(false);
+            templates[0].code_store = Some("cluster://".to_owned());
+            templates[0].has_lost_code = has_lost_code;
+            let said = said(&Fleet { templates, ..fleet(vec![drone("dr-a", |_| {})]) });
+            assert!(said.starts_with(&format!("the code of template db {expected}")), "{said}");
+        }
     }
 
     #[test]

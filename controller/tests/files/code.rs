@@ -80,6 +80,12 @@ async fn a_version_keeps_its_code_unless_told_otherwise_and_only_newer_drones_ge
     assert_eq!(ok(&server, PUT, with_code(&Value::Null)).await["spawn_config"].get("code"), None);
     assert_eq!(ok(&server, "POST /ctrl/templates/shop/rollback", json!({})).await["spawn_config"], stored);
 
+    let uses_code = json!({"cluster": CLUSTER, "executable": {"command": ["/run/holdfast-code/app"]}});
+    for (name, warns) in [("shop", false), ("shpo", true)] {
+        let checked = ok(&server, &format!("POST /ctrl/templates/{name}/check"), uses_code.clone()).await;
+        assert_eq!(checked["warnings"].to_string().contains("has no code"), warns, "{checked}");
+    }
+
     let fetch = ok(&server, "POST /ctrl/templates/shop/code/fetch", template());
     let (status, job) = tokio::join!(fetch, drone.do_code_job(json!({"Ok": {"Fetching": {"bytes": 5}}})));
     assert_eq!(status, json!({"ready": [], "pending": {"dr-newer": 5}, "failed": {}}));

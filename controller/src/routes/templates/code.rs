@@ -10,7 +10,7 @@ use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
 use axum::Json;
 use axum::extract::State;
-use holdfast_api::code::{CodeCommit, CodeFetch, CodeUpload, code_key};
+use holdfast_api::code::{CODE_DIR, CodeCommit, CodeFetch, CodeUpload, code_key};
 use holdfast_api::files_record::{FilesRecord, Generation, Save, SaveId, SaveKind};
 use holdfast_api::names::check_name;
 use holdfast_api::templates::TemplateConfig;
@@ -93,6 +93,13 @@ impl WantedCode {
         }
         Ok(template)
     }
+}
+
+/// A warning if the template refers to code that it does not have.
+pub(super) fn missing_code(template: &Template) -> Option<String> {
+    let mention = [CODE_DIR, "HOLDFAST_CODE_DIR"].into_iter().find(|it| template.source_json.contains(it))?;
+    let warning = format!("the template uses {mention}, but has no code; upload it with `--code DIR`");
+    template.launch.code().is_none().then_some(warning)
 }
 
 /// The store that has the code already, or else the one that most of the template's drones have.

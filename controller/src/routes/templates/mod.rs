@@ -248,6 +248,7 @@ impl Draft {
         warnings.extend(drones::mount_warning(&self.template, &self.drones));
         warnings.extend(drones::lacks_store(&self.template, &self.drones).map(str::to_owned));
         warnings.extend(drones::lacks_isolation(&self.template, &self.drones).map(str::to_owned));
+        warnings.extend(code::missing_code(&self.template));
         warnings.extend(self.lacks_code_store().map(str::to_owned));
         warnings
     }
