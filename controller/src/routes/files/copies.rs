@@ -14,7 +14,9 @@ use holdfast_api::KeyConfig;
 use holdfast_api::code::is_code_key;
 use holdfast_api::files::check_store;
 use holdfast_api::files_copies::{FilesStatus, KeyHead, KeyHeads, MOVED_KEYS_MAX, MoveFiles, MovedFiles};
+use holdfast_api::schemas::of_type;
 use holdfast_core::codec::{FORMAT_LEVEL_COPIES, FORMAT_LEVEL_COPY_REQUESTS};
+use utoipa::openapi::Type;
 
 pub fn routes() -> Vec<Route> {
     vec![
@@ -35,6 +37,7 @@ pub fn routes() -> Vec<Route> {
             .serve(Users::Admins, verify),
         Operation::post("/ctrl/files/move", "moveFiles", "Switch keys to another store")
             .about("The caller has claimed that store and copied the saves. This cluster becomes its owner. It is safe to repeat.")
+            .query("code", of_type(Type::Boolean), "The caller has copied the pinned saves of any code too.")
             .body::<MoveFiles>()
             .answers::<MovedFiles>("Each key has moved, or has a problem.")
             .refuses(409, "`ChangeUnsafe`: the format level is below 4, or one of the stores is not ready for it.")
@@ -81,7 +84,11 @@ async fn heads(State(app): State<App>, query: QueryArgs) -> Result<Json<KeyHeads
     Ok(Json(KeyHeads { heads: heads.collect(), next_cursor }))
 }
 
-async fn move_files(State(app): State<App>, write: Write) -> Result<Json<MovedFiles>, Failure> {
+async fn move_files(
+    State(app): State<App>,
+    query: QueryArgs,
+    write: Write,
+) -> Result<Json<MovedFiles>, Failure> {
     let request: MoveFiles = write.json()?;
     check_store("from", &request.from)?;
     check_store("to", &request.to)?;
@@ -90,6 +97,11 @@ async fn move_files(State(app): State<App>, write: Write) -> Result<Json<MovedFi
     }
     if request.keys.len() > MOVED_KEYS_MAX {
         return Err(Failure::invalid("keys", format!("must have at most {MOVED_KEYS_MAX} keys")));
+    }
+    // Version 0.5 finds these keys in the store, but not their pins, and would leave earlier versions behind.
+    if !query.flag("code")? && request.keys.iter().any(|key| is_code_key(&key.namespace, &key.name)) {
+        let why = "include a template's code, which only the command line of version 0.6 or later can move";
+        return Err(Failure::invalid("keys", why));
     }
     let mut ordinary = request.keys.iter().filter(|key| !is_code_key(&key.namespace, &key.name));
     ordinary.try_for_each(|key| check_key(&key.name, &key.namespace))?;
