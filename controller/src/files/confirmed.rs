@@ -5,7 +5,9 @@ use crate::error::Failure;
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{CLUSTER_STORE, SaveId, Verdict, code_key};
 use holdfast_core::codec::FORMAT_LEVEL_COPIES;
-use holdfast_core::command::{CheckpointAction, CodeAction, Command, CopiesCommand, FilesAction, FilesCommand};
+use holdfast_core::command::{
+    CheckpointAction, CodeAction, Command, CopiesCommand, FilesAction, FilesCommand,
+};
 use holdfast_core::outcome::Outcome;
 use holdfast_raft_store::Answer;
 use std::time::Duration;
@@ -50,8 +52,12 @@ fn unconfirmed(app: &App, command: &FilesCommand) -> Result<Option<(KeyConfig, S
                 .map(|head| (key.clone(), head.id))
         }
         FilesAction::Move { key, head, .. } => head.map(|head| (key.clone(), head.id)),
-        FilesAction::Checkpoint { key, action: CheckpointAction::Fork { save, .. } } => Some((key.clone(), save.id)),
-        FilesAction::Code { template, action: CodeAction::Commit(save) } => Some((code_key(template), save.id)),
+        FilesAction::Checkpoint { key, action: CheckpointAction::Fork { save, .. } } => {
+            Some((key.clone(), save.id))
+        }
+        FilesAction::Code { template, action: CodeAction::Commit(save) } => {
+            Some((code_key(template), save.id))
+        }
         _ => None,
     })
 }

@@ -3,12 +3,12 @@
 //! Parsing the largest body takes milliseconds. With hundreds of them in tokio's run queue, a drone's session would wait for
 //! seconds at every step.
 
+use super::transfers::is_object_path;
 use axum::body::{Body, HttpBody};
 use axum::extract::Request;
 use axum::middleware::Next;
 use axum::response::Response;
 use futures::{FutureExt, StreamExt};
-use super::transfers::is_object_path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;

@@ -97,7 +97,8 @@ async fn list(
         let next = if found.len() > limit { found.pop() } else { None };
         let next_cursor = next.map(|key| encode_cursor(&format!("{}\0{}", key.namespace, key.name)));
         let mut keys = Vec::new();
-        for key in found.iter().filter(|key| key.name.starts_with(&prefix) && key.namespace != CODE_NAMESPACE) {
+        for key in found.iter().filter(|key| key.name.starts_with(&prefix) && key.namespace != CODE_NAMESPACE)
+        {
             keys.extend(describe(&point, key)?);
         }
         Ok(KnownKeyPage { keys, next_cursor })

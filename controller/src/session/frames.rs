@@ -83,7 +83,9 @@ fn check(message: &MessageFromDrone) -> Result<(), String> {
         | MessageFromDrone::TestPort(_)
         | MessageFromDrone::Draining {} => Ok(()),
         MessageFromDrone::FilesQuery(query) => match &query.body {
-            FilesQuery::Read { key } | FilesQuery::Change { key, .. } if !is_code_key(&key.namespace, &key.name) => {
+            FilesQuery::Read { key } | FilesQuery::Change { key, .. }
+                if !is_code_key(&key.namespace, &key.name) =>
+            {
                 key.check().map_err(|error| format!("FilesQuery.{error}"))
             }
             _ => Ok(()),

@@ -17,13 +17,13 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::OptionFuture;
 use holdfast_api::files_record::{CLUSTER_STORE, CODE_NAMESPACE, SaveId, code_key};
-use std::ops::Range;
 use holdfast_api::schemas::{Name, Namespace, integer, of_type, text, words};
 use holdfast_api::{AccessRole, ApiErrorKind};
 use holdfast_copies::{CopyError, OBJECT_BYTES_MAX, SMALL_BYTES_MAX, folder_of, is_bulk_read, is_valid_name};
 use holdfast_files::cluster::{LISTING_PATH, MISSING, OBJECT_PATH, OCTETS, SIZE_HEADER};
 use holdfast_files::{Folder, ObjectName, parse_claim};
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::LazyLock;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -57,8 +57,11 @@ pub fn routes() -> Vec<Route> {
         writes_object(in_folder(write))
             .answers_empty(200, "A majority of the voters has synced it.")
             .serve(Users::Drones, put),
-        lists_objects(in_folder(listing), "The sizes by name, of what a majority of the voters has together.")
-            .serve(Users::Drones, list),
+        lists_objects(
+            in_folder(listing),
+            "The sizes by name, of what a majority of the voters has together.",
+        )
+        .serve(Users::Drones, list),
     ]
 }
 
@@ -89,7 +92,11 @@ pub fn writes_object(operation: Operation) -> Operation {
 }
 
 pub fn lists_objects(operation: Operation, about: &str) -> Operation {
-    operation.answers_with(JSON, of_type(Type::Object).additional_properties(Some(integer(0, u64::MAX))), about)
+    operation.answers_with(
+        JSON,
+        of_type(Type::Object).additional_properties(Some(integer(0, u64::MAX))),
+        about,
+    )
 }
 
 fn folder(caller: &Caller, query: &QueryArgs) -> Result<Folder, Failure> {

@@ -15,9 +15,9 @@ use crate::limits::{ASKED_SAVE_KEPT_MS, ASKED_SAVES_MAX, RESTORE_PAUSE_MS};
 use crate::outcome::{Outcome, Refusal, Wakeup};
 use crate::records::{FilesStoreRecord, KeyHolder};
 use holdfast_types::KeyConfig;
-use holdfast_types::files::{CODE_NAMESPACE, 
-    CHECKPOINTS_MAX, COLLECTION_DELAY_MS, Collection, CopyId, FilesChange, FilesRecord, Pause, Save,
-    SaveFormat, SaveKind, Verdict,
+use holdfast_types::files::{
+    CHECKPOINTS_MAX, CODE_NAMESPACE, COLLECTION_DELAY_MS, Collection, CopyId, FilesChange, FilesRecord,
+    Pause, Save, SaveFormat, SaveKind, Verdict,
 };
 use holdfast_types::time::{ClusterTime, WallTime};
 

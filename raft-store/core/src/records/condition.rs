@@ -1,6 +1,8 @@
 //! The format levels of the fields of a drone's condition.
 
-use crate::codec::{FORMAT_LEVEL_CODE, FORMAT_LEVEL_ISOLATION, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT};
+use crate::codec::{
+    FORMAT_LEVEL_CODE, FORMAT_LEVEL_ISOLATION, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_PLACEMENT,
+};
 use holdfast_types::DroneCondition;
 
 /// The condition without what this format level lacks. A proposer passes a drone's condition through it.

@@ -3,9 +3,9 @@
 //! Below [`FORMAT_LEVEL_TYPED_OPTIONS`] this is stored as one JSON string, with the options inside the executable. Only this module
 //! knows that layout. A value keeps the layout in which it was proposed, so its bytes do not depend on the replica that writes them.
 
-use crate::codec::{FORMAT_LEVEL_CODE, 
-    FORMAT_LEVEL_DRAIN_TIMEOUT, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_ISOLATION, FORMAT_LEVEL_KEY_OUTPUT,
-    FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_TYPED_OPTIONS,
+use crate::codec::{
+    FORMAT_LEVEL_CODE, FORMAT_LEVEL_DRAIN_TIMEOUT, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_ISOLATION,
+    FORMAT_LEVEL_KEY_OUTPUT, FORMAT_LEVEL_KEY_SETTINGS, FORMAT_LEVEL_PAGED_SAVES, FORMAT_LEVEL_TYPED_OPTIONS,
     FORMAT_LEVEL_VISITOR_PROBES,
 };
 use crate::extensible::{Extensible, extensible};

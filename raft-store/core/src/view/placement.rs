@@ -113,7 +113,14 @@ impl Need {
                 }
             }
         }
-        Self { namespace: key.namespace.clone(), start, files: None, is_trial: false, needs_isolation: false, code_store: None }
+        Self {
+            namespace: key.namespace.clone(),
+            start,
+            files: None,
+            is_trial: false,
+            needs_isolation: false,
+            code_store: None,
+        }
     }
 
     /// `None` if the drone's memory limit, its lack of isolation, the code or the key's files forbid it.
