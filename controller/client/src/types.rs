@@ -6,10 +6,10 @@
 pub use crate::released::connect_0_4::{ConnectRequest, ConnectResponse, FilesConfig, SpawnConfig};
 pub use holdfast_api::access_tokens::{AccessTokenInfo, CreateAccessToken, CreatedAccessToken};
 pub use holdfast_api::alarms::{AlarmInfo, AlarmTime, WakeKey};
-pub use holdfast_api::code::{CodeFetch, CodeUpload};
 pub use holdfast_api::certificates::{
     AcmeStatus, CertificateInfo, CertificateSource, CertificateState, EnableAcme,
 };
+pub use holdfast_api::code::{CodeFetch, CodeUpload};
 pub use holdfast_api::delivery::{BlockedPath, ProxyPaths};
 pub use holdfast_api::exec::{ExecExit, ExecOutput, ExecRequest, TerminalSize};
 pub use holdfast_api::files::{
