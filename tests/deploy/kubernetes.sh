@@ -132,7 +132,7 @@ check "only its owner can read the backup" "$(stat -c %a "$work/holdfast.backup"
 in_cluster tokens create after-backup --role proxy >/dev/null
 old_cluster=$(in_cluster cluster status --json | jq -r .cluster_id)
 
-follow operating/containers "Restore on Kubernetes"
+follow reference/containers "Restore on Kubernetes"
 eventually "three controllers vote" has_voters "1 2 3"
 [ "$(in_cluster cluster status --json | jq -r .cluster_id)" != "$old_cluster" ] || fail "the old cluster is back"
 check "the state is that of the backup" "$(in_cluster tokens list | grep -oE '(before|after)-backup')" before-backup

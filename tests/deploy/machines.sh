@@ -42,7 +42,7 @@ follow 1 operating/operations "Check a machine"
 follow 1 operating/operations "Look at the cluster"
 follow 1 operating/operations "Test failover"
 follow 1 operating/monitoring "Sign in"
-follow 1 operating/access "A new cluster with TLS and tokens"
+follow 1 reference/access "A new cluster with TLS and tokens"
 follow 1 operating/proxy "Run one"
 on 1 'holdfast certs plane.example.com >/dev/null; cp certs/plane.example.com.pem cert.pem; cp certs/plane.example.com-key.pem key.pem'
 on 1 "$(block operating/proxy "Run one" 2) &>proxy.log & echo \$! >pid"
@@ -75,10 +75,10 @@ eventually 1 "the lost disk is reported, also if its controller is asked first" 
 follow 1 operating/operations "A lost disk"
 ip -n m2 address add 10.0.0.22/24 dev eth0
 on 2 'echo HOLDFAST_PEER_LISTEN=10.0.0.22:7201 >>/etc/holdfast/controller-1.env; systemctl restart holdfast-controller@1'
-follow 1 operating/operations "Change a member's address"
+follow 1 reference/controllers "Change a member's address"
 healthy
-follow 2 operating/operations "Controllers whose states differ"
-follow 1 operating/operations "Controllers whose states differ" 2 && fail "a checksum was accepted although all agree"
+follow 2 reference/controllers "Controllers whose states differ"
+follow 1 reference/controllers "Controllers whose states differ" 2 && fail "a checksum was accepted although all agree"
 said '\((InvalidRequest|ChangeUnsafe|NotFound)\)'
 on 2 'sed -i /10.0.0.22/d /etc/holdfast/controller-1.env; systemctl start holdfast-controller@1'
 check "one process has held the key through all this" "$(notes)" "$first"
@@ -86,17 +86,17 @@ check "one process has held the key through all this" "$(notes)" "$first"
 on 1 'mkdir /backups'
 follow 1 operating/backup "Make a backup"
 lose_disk 3
-follow 1 operating/backup "Without a majority"
-follow 1 operating/backup Restore
-follow 1 operating/backup Restore 2
+follow 1 reference/backups "Without a majority"
+follow 1 reference/backups "Restore by hand"
+follow 1 reference/backups "Restore by hand" 2
 on 1 'systemctl start holdfast-controller@1'
-follow 1 operating/backup Restore 3
+follow 1 reference/backups "Restore by hand" 3
 follow 1 operating/by-hand "6. Back up every hour"
 healthy
 
-follow 1 guides/migration "Start above the old fencing tokens"
+follow 1 reference/backups "Start above the old fencing tokens"
 for m in 2 3; do lose_disk "$m"; done
-follow 1 guides/migration "Start above the old fencing tokens" 2
+follow 1 reference/backups "Start above the old fencing tokens" 2
 eventually 1 "the old drone starts a backend, with a token above Plane's" \
     'holdfast connect --key notes --wait --lifetime 5s -- /usr/share/holdfast/demo-backend.pl | grep -E "fencing token +[1-9][0-9]{15}"'
 follow 1 operating/drones "Drain a drone"
@@ -107,17 +107,17 @@ follow 1 operating/drones "A machine that is dead"
 say "access.md: another cluster, without the units"
 for m in 1 2 3; do on "$m" 'systemctl stop holdfast-controller@1; : >.profile'; done
 on 1 'rm -r certs'
-follow 1 operating/access "A new cluster with TLS and tokens"
+follow 1 reference/access "A new cluster with TLS and tokens"
 for m in 2 3; do cp -r "$work"/1/root/{certs,bootstrap-token} "$work/$m/root/"; done
 for m in 1 2 3; do
-    on "$m" "$(block operating/access "A new cluster with TLS and tokens" 2 | sed "s/10\.0\.0\.1/10.0.0.$m/g") &>log & echo \$! >pid"
+    on "$m" "$(block reference/access "A new cluster with TLS and tokens" 2 | sed "s/10\.0\.0\.1/10.0.0.$m/g") &>log & echo \$! >pid"
     eventually "$m" "controller $m listens" 'grep listening log'
 done
 # In one shell, since they share variables.
 steps=$(
-    block operating/access "A new cluster with TLS and tokens" 3
-    block operating/access "A new cluster with TLS and tokens" 4
-    block operating/access "A new cluster with TLS and tokens" 5
+    block reference/access "A new cluster with TLS and tokens" 3
+    block reference/access "A new cluster with TLS and tokens" 4
+    block reference/access "A new cluster with TLS and tokens" 5
 )
 on 1 "$steps"
 on 1 'kill "$(cat pid)"'
