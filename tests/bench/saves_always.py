@@ -94,7 +94,7 @@ def compare_reads(site: Site, turns: int) -> None:
     count_row("log entries in the quietest turn", "holdfast_log_last_index", min)
     count_row("in all turns, with the cluster's own", "holdfast_log_last_index", sum, has_bar=False)
     for apps in pairs:
-        site.verify_head(apps["always"].backend, unsaved=("db-shm",))
+        site.verify_head(apps["always"].backend)
 
 
 def download_mb_per_s(target: Target, expected: bytes) -> float:

@@ -25,6 +25,8 @@ WRITES_PER_TURN = 25
 NOISE = 0.05
 #: A drone reads a file again that had changed just before it was read. After this time it trusts the file's times.
 SETTLE_S = 0.3
+#: Saves leave out SQLite's shared memory.
+WAL_INDEX = "db-shm"
 
 FILES = "holdfast_drone_files_"
 STOPS = f"{FILES}stop_seconds"
@@ -114,7 +116,7 @@ class Site:
     def head(self, backend: Backend) -> Any:
         return self.api.get(f"/ctrl/key/files?name={backend.key}")["head"]
 
-    def verify_head(self, backend: Backend, unsaved: tuple[str, ...] = ()) -> None:
+    def verify_head(self, backend: Backend) -> None:
         """Compares the last save of a running backend with its directory. A final save would hide what the others have missed."""
         copy = copy_of(backend)
         store = f"s3://{BUCKET}/{self.machine.directory.name}"
@@ -130,7 +132,7 @@ class Site:
             f"the save of {backend.key} differs from its directory: {differences} {said} {compared.stderr[:1_000]}",
         )
         saved = {os.path.normpath(line) for line in lines} - {"."}
-        present = set(self.machine.run("find", copy, "-mindepth", "1", "-printf", "%P\\n").splitlines()) - set(unsaved)
+        present = set(self.machine.run("find", copy, "-mindepth", "1", "-printf", "%P\\n").splitlines()) - {WAL_INDEX}
         require(saved == present, f"the save of {backend.key} lacks or has wrongly {sorted(saved ^ present)[:10]}")
         missed = Metrics.read(self.drone.http).series.get(f"{FILES}missed_changes_total")
         require(not missed, f"the drone has missed {missed} changes")
@@ -195,10 +197,10 @@ class WriteCost:
         self.growth += growth
 
     def stop_mean_ms(self) -> float:
-        return self.growth.mean_ms(STOPS)
+        return self.growth.mean_ms(STOPS) if self.growth[f"{STOPS}_count"] else 0
 
     def stop_p95_ms(self) -> float:
-        return self.growth.p95_ms(STOPS)
+        return self.growth.p95_ms(STOPS) if self.growth[f"{STOPS}_count"] else 0
 
 
 def times_ms(action: Callable[[], object], count: int) -> list[float]:

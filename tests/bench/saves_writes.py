@@ -89,8 +89,9 @@ class Writes:
         cells = [f"{median(kilobytes):.1f}", f"{quantiles(kilobytes, n=20)[-1]:.1f}"]
         print_row("uploaded for a write, kB", cells, "median under 16", [median(kilobytes) < 16, True])
         print_row(f"the mean of {WRITES_PER_TURN} writes in a row, kB", [f"{median(samples['bytes']) / 1_000:.1f}", ""])
+        stop_ms = growth[f"{STOPS}_sum"] / growth[f"{FILES}saves_total"] * 1_000
         print(
-            f"\nOn average a save stops the backend for {growth.mean_ms(STOPS):.1f} ms and makes "
+            f"\nOn average a save stops the backend for {stop_ms:.1f} ms and makes "
             f"{growth[f'{FILES}store_requests_total'] / growth[f'{FILES}saves_total']:.2f} requests to the store, "
             f"and the leader commits an entry in {commits.mean_ms('holdfast_commit_seconds'):.1f} ms."
         )
@@ -121,6 +122,9 @@ class Writes:
     def print_stops(self) -> None:
         print_head("the stop of a process", ["stops", "mean, ms", "within 20 ms", "p95 at most, ms"])
         for load, growth in self.growths.items():
+            if not growth[f"{STOPS}_count"]:
+                print_row(load, ["0", "", "", ""])
+                continue
             mean_ms, shares = growth.mean_ms(STOPS), growth.shares(STOPS)
             p95_ms = growth.p95_ms(STOPS)
             cells = [f"{growth[f'{STOPS}_count']:.0f}", f"{mean_ms:.1f}", f"{shares[20] * 100:.1f} %", f"{p95_ms:g}"]
