@@ -12,7 +12,7 @@
 #                                 PostgreSQL, and WordPress with MariaDB
 #   .ci/prerequisites.sh stores   also curl and Python, with which S3 servers are set up
 #   .ci/prerequisites.sh images   also a browser and fonts, for the images of the console
-#   .ci/prerequisites.sh bench    also etcd, ZooKeeper, PostgreSQL and nginx, to compare Holdfast with
+#   .ci/prerequisites.sh bench    also etcd, ZooKeeper, PostgreSQL, MariaDB, nginx and perf, for benchmarks
 #   .ci/prerequisites.sh isolation also nftables, nginx and wrk, to measure isolated backends
 #   .ci/prerequisites.sh failover also networks, etcd, and pip to download another version of it
 #   .ci/prerequisites.sh deb      also what a Debian package is built with
@@ -102,8 +102,10 @@ if [ "$mode" = lint ]; then
     [ -x /usr/bin/tsc ] || missing+=(node-typescript)
     python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
 fi
-if [ "$mode" = apps ]; then
+if [ "$mode" = apps ] || [ "$mode" = bench ]; then
     has_admin_program mariadbd || { missing+=(mariadb-server) && services+=(mariadb.service); }
+fi
+if [ "$mode" = apps ]; then
     # Of the packages that provide PHP to WordPress, php-cgi is the one without a server.
     [ -d /usr/share/wordpress ] || missing+=(wordpress wordpress-theme-twentytwentythree php php-cgi)
     command -v chromium >/dev/null || missing+=(chromium)
@@ -133,6 +135,7 @@ fi
 if [ "$mode" = bench ]; then
     # This package has no service: that is in zookeeperd.
     [ -e /usr/share/zookeeper/bin/zkServer.sh ] || missing+=(zookeeper)
+    command -v perf >/dev/null || missing+=(linux-perf)
 fi
 if [ "$mode" = bench ] || [ "$mode" = isolation ]; then
     command -v wrk >/dev/null || missing+=(wrk)

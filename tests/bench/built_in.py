@@ -13,52 +13,23 @@ parts:
 """
 
 import argparse
-import shutil
-import signal
 import sys
-import tempfile
-import time
-import traceback
-from collections.abc import Callable
-from contextlib import ExitStack
 from pathlib import Path
 
 from built_in_bulk import measure_bulk
 from built_in_many import FEW_KEYS, measure_many
-from built_in_site import CONTROLLERS
 from built_in_writes import measure_faults, measure_latency, measure_rate
-from files import PROGRAMS, ROOT, Failure, Machine, install_tools, print_setup, require, say
-from process_tree import killing_leftovers
+from files import ROOT, Failure, require
+from parts import Parts, run_parts
 from saves_site import CLIENTS, positive
 
-PARTS: dict[str, Callable[[Machine, argparse.Namespace], None]] = {
+PARTS: Parts = {
     "latency": measure_latency,
     "rate": measure_rate,
     "bulk": measure_bulk,
     "many": measure_many,
     "faults": measure_faults,
 }
-
-
-def measure(machine: Machine, args: argparse.Namespace) -> None:
-    print_setup(machine, CONTROLLERS, args.repeat)
-    failed = []
-    for name in dict.fromkeys(args.parts):
-        say(f"part {name}")
-        began = time.monotonic()
-        try:
-            with machine.part(name) as part:
-                # A part's MinIO ends with it, and so must its variables.
-                part.variables = dict(part.variables)
-                PARTS[name](part, args)
-        except Exception as error:
-            if not isinstance(error, Failure):
-                traceback.print_exc()
-            print(f"\n**The part `{name}` failed:** {error}", flush=True)
-            failed.append(name)
-        shutil.rmtree(machine.directory / name, ignore_errors=True)
-        say(f"part {name} took {time.monotonic() - began:.0f} s")
-    require(not failed, f"these parts failed: {' '.join(failed)}")
 
 
 def main() -> None:
@@ -73,17 +44,7 @@ def main() -> None:
     parser.add_argument("--dir", type=Path, default=ROOT / "target/tmp", help="where to keep five times --bulk-mb during the run")
     args = parser.parse_args()
     require(args.keys > FEW_KEYS, f"--keys must be more than {FEW_KEYS}")
-    for program in ("holdfast", "holdfast-controller", "holdfast-drone", "holdfast-proxy"):
-        require((PROGRAMS / program).exists(), f"{PROGRAMS / program} is missing. `make build` builds the programs.")
-    install_tools()
-    args.dir.mkdir(parents=True, exist_ok=True)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with (
-        tempfile.TemporaryDirectory(prefix="built-in-", dir=args.dir.resolve()) as directory,
-        killing_leftovers(),
-        ExitStack() as stack,
-    ):
-        measure(Machine(stack, Path(directory)), args)
+    run_parts(PARTS, args)
 
 
 if __name__ == "__main__":

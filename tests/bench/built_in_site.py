@@ -1,13 +1,15 @@
-"""What the parts of built_in.py share: three controllers with copies, their drones, and a proxy."""
+"""A cluster with the built-in store: three controllers with copies, their drones, and a proxy."""
 
+import secrets
+import ssl
 import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from files import CLUSTER, PROGRAMS, Cluster, Drone, Failure, Http, Machine, require, wait_until
-from saves_site import Metrics
+from files import CLUSTER, PROGRAMS, Access, Cluster, Drone, Failure, Http, Machine, require, wait_until
+from saves_site import WAL_INDEX, Metrics
 
 CONTROLLERS = 3
 BUILT_IN = "cluster://"
@@ -29,17 +31,33 @@ def wait_long(what: str, is_done: Callable[[], object]) -> None:
     raise Failure(f"waited {BULK_WAIT_S_MAX} s for {what}{error}")
 
 
-class Member:
-    """A controller with its copy."""
+def make_access(machine: Machine) -> Access:
+    """Gives TLS and an admin token to all programs that the machine starts from now on."""
+    machine.run(PROGRAMS / "holdfast", "certs", *(f"127.0.0.{it}" for it in range(1, CONTROLLERS + 1)))
+    ca, token = machine.directory / "certs/ca.pem", machine.directory / "token"
+    token.touch(0o600)
+    token.write_text(secrets.token_hex(32))
+    machine.variables = machine.variables | {"HOLDFAST_CA": str(ca), "HOLDFAST_TOKEN_FILE": str(token)}
+    return Access(ssl.create_default_context(cafile=ca), token.read_text())
 
-    def __init__(self, machine: Machine, number: int, copy: Path) -> None:
+
+class Member:
+    """A controller with its copy. With `access` it has an address and a certificate of its own."""
+
+    def __init__(self, machine: Machine, number: int, copy: Path, access: Access | None) -> None:
         self.machine, self.number, self.copy = machine, number, copy
-        self.name, self.http = f"controller-{number}", Http(machine.free_port())
-        self.peer = f"127.0.0.1:{machine.free_port()}"
+        host = f"127.0.0.{number if access else 1}"
+        self.name, self.http = f"controller-{number}", Http(machine.free_port(), host, access)
+        self.peer = f"{host}:{machine.free_port()}"
         self.start()
 
     def start(self) -> None:
-        flags = f"--listen 127.0.0.1:{self.http.port} --peer-listen {self.peer} --default-cluster {CLUSTER}".split()
+        host, port = self.http.host, self.http.port
+        flags = f"--listen {host}:{port} --peer-listen {self.peer} --default-cluster {CLUSTER}".split()
+        if self.http.access:
+            flags += ["--bootstrap-token-file", "token", "--peer-ca", "certs/ca.pem"]
+            for flag in ("--tls", "--peer-tls"):
+                flags += [f"{flag}-cert", f"certs/{host}.pem", f"{flag}-key", f"certs/{host}-key.pem"]
         directories = ("--data-dir", self.machine.directory / self.name, "--files-dir", self.copy)
         self.process = self.machine.start(self.name, PROGRAMS / "holdfast-controller", *directories, *flags)
 
@@ -54,14 +72,14 @@ class Member:
 class BuiltInCluster(Cluster):
     """The copies are beside the logs, unless `copies` names their directories."""
 
-    def __init__(self, machine: Machine, copies: Sequence[Path] = ()) -> None:
+    def __init__(self, machine: Machine, copies: Sequence[Path] = (), access: Access | None = None) -> None:
         self.machine, self.programs = machine, PROGRAMS
         copies = copies or [machine.directory / f"copy-{number}" for number in range(1, CONTROLLERS + 1)]
-        self.members = [Member(machine, number, copy) for number, copy in enumerate(copies, 1)]
-        self.urls = ",".join(f"http://127.0.0.1:{member.http.port}" for member in self.members)
+        self.members = [Member(machine, number, copy, access) for number, copy in enumerate(copies, 1)]
+        self.urls = ",".join(member.http.url for member in self.members)
         first = self.members[0].http
         wait_until("the controllers", lambda: first.post("/ctrl/cluster/init", {"members": [it.peer for it in self.members]}))
-        self.api = Http(self.leader().http.port)
+        self.api = self.leader().http.another()
 
     def leader(self) -> Member:
         first = self.members[0].http
@@ -86,10 +104,10 @@ class BuiltInCluster(Cluster):
         wait_until(f"the owner of {store}", is_owned)
         return drone
 
-    def start_proxy(self) -> int:
+    def start_proxy(self, **variables: str) -> int:
         port = self.machine.free_port()
         flags = f"--controller {self.urls} --cluster {CLUSTER} --listen 127.0.0.1:{port}".split()
-        self.machine.start("proxy", PROGRAMS / "holdfast-proxy", *flags)
+        self.proxy = self.machine.start("proxy", PROGRAMS / "holdfast-proxy", *flags, **variables)
         return port
 
     def wait_complete(self, bytes_min: int = 0) -> None:
@@ -106,6 +124,7 @@ class BuiltInCluster(Cluster):
         save = self.api.get(f"/ctrl/key/files?name={key}")["head"]["id"]
         self.wait_complete()
         compare = ["tar", "--compare", "--verbose", "--file", "-", "--directory", str(directory)]
+        present = {it.name for it in directory.iterdir()} - {WAL_INDEX}
         for member in members or self.members:
             with tempfile.TemporaryFile("w+") as said:
                 export = member.export(key, save)
@@ -114,6 +133,6 @@ class BuiltInCluster(Cluster):
                 said.seek(0)
                 saved = {Path(line).name for line in compared.stdout.splitlines()}
                 require(
-                    exporter.returncode == compared.returncode == 0 and saved >= {it.name for it in directory.iterdir()},
+                    exporter.returncode == compared.returncode == 0 and saved >= present,
                     f"{key} in the copy of {member.name} differs from {directory}: {compared.stdout} {compared.stderr} {said.read()}",
                 )

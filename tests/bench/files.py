@@ -18,6 +18,7 @@ import shutil
 import signal
 import socket
 import sqlite3
+import ssl
 import statistics
 import subprocess
 import sys
@@ -195,12 +196,29 @@ def memory_mib(pid: int, field: str) -> float:
     return int(Path(f"/proc/{pid}/status").read_text().split(f"{field}:")[1].split()[0]) / 1024
 
 
+class Access(NamedTuple):
+    """For a cluster with TLS and access tokens."""
+
+    tls: ssl.SSLContext
+    token: str
+
+
 class Http:
     """One connection that is kept alive."""
 
-    def __init__(self, port: int) -> None:
-        self.port = port
-        self.connection = http.client.HTTPConnection("127.0.0.1", port, timeout=WAIT_S_MAX)
+    def __init__(self, port: int, host: str = "127.0.0.1", access: Access | None = None) -> None:
+        self.port, self.host, self.access = port, host, access
+        self.url = f"{'https' if access else 'http'}://{host}:{port}"
+        self.headers = {"authorization": f"Bearer {access.token}"} if access else {}
+        self.connection = (
+            http.client.HTTPSConnection(host, port, timeout=WAIT_S_MAX, context=access.tls)
+            if access
+            else http.client.HTTPConnection(host, port, timeout=WAIT_S_MAX)
+        )
+
+    def another(self) -> "Http":
+        """A second connection to the same server."""
+        return Http(self.port, self.host, self.access)
 
     def open(
         self, method: str, path: str, body: bytes | None = None, headers: dict[str, str] | None = None
@@ -209,7 +227,7 @@ class Http:
         if self.connection.sock and select.select([self.connection.sock], [], [], 0)[0]:
             self.connection.close()
         try:
-            self.connection.request(method, path, body, headers or {})
+            self.connection.request(method, path, body, self.headers | (headers or {}))
             response = self.connection.getresponse()
         except OSError:
             self.connection.close()
@@ -412,7 +430,7 @@ class Backend:
             command = ["/bin/sh", "-c", f'{first} && exec "$@"', "sh", *command]
         config = {"executable": {"command": command}, "labels": {"name": drone.name}} | ({"files": files} if files else {})
         self.request = {"key": {"name": key}, "spawn_config": config | settings}
-        watcher = Http(api.port)
+        watcher = api.another()
         for connection in (api, watcher):
             connection.open("GET", "/pub/health").read()
         began = time.perf_counter()

@@ -98,6 +98,11 @@ task_built_in() { ## the built-in store beside MinIO, under 5 GB, with 100,000 k
     run_script built_in "$tools/bin/python"
 }
 
+task_writes() { ## a saved write beside etcd and Litestream, and in large databases; needs root and micromamba
+    .ci/prerequisites.sh bench
+    run_script writes
+}
+
 task_templates() { ## cold starts, 1,000 kept keys, and a roll of 100; needs root
     .ci/prerequisites.sh test
     make build-bench
