@@ -120,8 +120,8 @@ class Site:
         """Compares the last save of a running backend with its directory. A final save would hide what the others have missed."""
         copy = copy_of(backend)
         store = f"s3://{BUCKET}/{self.machine.directory.name}"
-        export = [PROGRAMS / "holdfast", "files", "export", backend.key, "--save", self.head(backend)["id"], "--files-store", store]
-        compare = ["tar", "--compare", "--verbose", "--file", "-", "--directory", copy]
+        export = [str(PROGRAMS / "holdfast"), "files", "export", backend.key, "--save", self.head(backend)["id"], "--files-store", store]
+        compare = ["tar", "--compare", "--verbose", "--file", "-", "--directory", str(copy)]
         with subprocess.Popen(export, env=self.machine.variables, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as exporter:
             compared = subprocess.run(compare, stdin=exporter.stdout, capture_output=True, text=True)
             said = exporter.communicate()[1].decode()
