@@ -20,7 +20,7 @@ IDLE_S = 21
 IDLE_ATTEMPTS = 8
 #: The drone's reads include those of /proc and of its own pipes.
 IDLE_MB_MAX = 1
-#: MariaDB's redo log has 96 MiB.
+#: MariaDB's redo log has 96 MiB, and PostgreSQL reuses segments of 16 MiB.
 ROWS_TO_FILL_LOG = 120_000
 
 
@@ -53,7 +53,7 @@ POSTGRESQL = Engine(
     until pg_isready --quiet; do kill -0 $!; sleep 0.1; done
     exec psql --quiet --no-align --tuples-only --set ON_ERROR_STOP=1 postgres""",
     """CREATE TABLE archive AS SELECT n, repeat('x', 1000) AS t FROM generate_series(1, {rows}) n;
-    VACUUM (FREEZE, ANALYZE); CHECKPOINT""",
+    VACUUM (FREEZE, ANALYZE) archive; CHECKPOINT; SELECT pg_switch_wal()""",
 )
 
 
@@ -118,11 +118,10 @@ def measure_databases(machine: Machine, args: argparse.Namespace) -> None:
         cluster.wait_complete()
         what = f"one {engine.name} row beside {args.table_mb:,} MB"
         compare(what, beside, alone, "a new database", args)
-        if engine is MARIADB:
-            # A save skips the parts of the redo log that were never written.
-            alone.execute(f"{engine.fill.format(rows=ROWS_TO_FILL_LOG)}; DROP TABLE archive")
-            cluster.wait_complete()
-            compare(what, beside, alone, "an empty database with a used redo log", args)
+        # The log of a new database is mostly zeros, which a save does not hash.
+        alone.execute(f"{engine.fill.format(rows=ROWS_TO_FILL_LOG)}; DROP TABLE archive")
+        cluster.wait_complete()
+        compare(what, beside, alone, "an empty database with a used log", args)
         large[engine.name] = beside
     with ThreadPoolExecutor() as pool:
         for name, read_mb in zip(large, pool.map(Database.read_mb_while_idle, large.values()), strict=True):
