@@ -100,12 +100,13 @@ async fn all_programs_use_tls_through_the_death_of_the_leader() {
 
     // Without the CA no one is believed, and no token is sent.
     let stranger = command(&binary("holdfast"), None)
-        .args(["keys", "list", "--timeout", "1s"])
+        .args(["keys", "list"])
         .env("HOLDFAST_CONTROLLER", &urls)
         .output()
         .unwrap();
     let said = String::from_utf8_lossy(&stranger.stderr);
     assert!(stranger.status.code() == Some(3) && said.contains("not issued by a trusted CA"), "{said}");
+    assert!(said.contains(&format!("{}: Connection refused", cluster.url(old))), "{said}");
     let proxy_log = std::fs::read_to_string(proxy_log.path()).unwrap();
     assert!(proxy_log.contains("connected"), "{proxy_log}");
     for log in [&proxy_log, &cluster.drones[0].log(), &*said, &*text] {

@@ -37,7 +37,7 @@ pub enum ClientError {
     /// No controller could be reached, and nothing was done.
     #[error("no controller could be reached: {detail}")]
     Unreachable {
-        /// What happened to the last attempt.
+        /// What happened to the last attempt at each controller.
         detail: String,
     },
     /// The answer came from something other than a Holdfast controller, or from a version that this client does not know.

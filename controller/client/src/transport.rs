@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use reqwest::header::{CONTENT_TYPE, RETRY_AFTER};
 use reqwest::{Method, Response, Url};
 use serde::de::{DeserializeOwned, IgnoredAny};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -255,6 +255,8 @@ impl Transport {
         let Some(mut url) = first else {
             return Err(ClientError::Unreachable { detail: "no controller is configured".to_owned() });
         };
+        // Each controller's last failure: a dead one must not hide that the others' certificates are wrong.
+        let mut causes = BTreeMap::new();
         loop {
             attempts.last_sent_ms = boot_ms();
             let (attempt, leader) = tokio::select! {
@@ -278,6 +280,7 @@ impl Transport {
                     if delay_ms > 0 {
                         sleep(Duration::from_millis(delay_ms)).await;
                     }
+                    causes.insert(url, attempt.detail());
                     url = next;
                 }
                 (Decision::OutcomeUnknown, attempt) => {
@@ -286,7 +289,9 @@ impl Transport {
                     });
                 }
                 (Decision::Unreachable, attempt) => {
-                    return Err(ClientError::Unreachable { detail: format!("{url}: {}", attempt.detail()) });
+                    causes.insert(url, attempt.detail());
+                    let causes: Vec<_> = causes.iter().map(|(url, why)| format!("{url}: {why}")).collect();
+                    return Err(ClientError::Unreachable { detail: causes.join("; ") });
                 }
                 (Decision::Done, Attempt::Answered(reply)) => return Ok(reply),
                 (Decision::Done, Attempt::Refused(error, status, _)) => {

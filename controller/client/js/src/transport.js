@@ -137,6 +137,7 @@ export class Transport {
   async #retry(call, giveUpAtMs, signal) {
     const retries = new Retries(giveUpAtMs, call.method !== "GET");
     let [url] = this.#controllers.order(performance.now());
+    const causes = new Map();
     for (;;) {
       signal?.throwIfAborted();
       let answer = await this.#attempt(call, url, signal);
@@ -152,7 +153,10 @@ export class Transport {
       const next = this.#decide(retries, url, answer);
       const { message } = answer.error;
       if (next === Verdict.DONE) throw answer.error;
-      if (next === Verdict.UNREACHABLE) throw new Unreachable(`no controller could be reached: ${url}: ${message}`);
+      causes.set(url, `${url}: ${message}`);
+      if (next === Verdict.UNREACHABLE) {
+        throw new Unreachable(`no controller could be reached: ${[...causes.values()].join("; ")}`);
+      }
       if (next === Verdict.OUTCOME_UNKNOWN || (call.isRepeatable === false && answer.outcome === Outcome.UNKNOWN)) {
         throw new OutcomeUnknown(`the request may or may not have taken effect: ${url}: ${message}`);
       }

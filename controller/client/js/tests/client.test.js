@@ -76,6 +76,11 @@ test("errors tell what happened", async (t) => {
   await assert.rejects(new Client("http://127.0.0.1:1", { deadlineMs: 100 }).status("b"), Unreachable);
 });
 
+test("every controller that cannot be reached is named", async () => {
+  const client = new Client(["http://127.0.0.1:1", "http://127.0.0.1:2"], { deadlineMs: 3000 });
+  await assert.rejects(client.status("b"), ({ message }) => message.includes(":1: ") && message.includes(":2: "));
+});
+
 test("an aborted request ends with the signal's reason", async (t) => {
   const abort = new AbortController();
   const { url } = await fakeController(t, () => void abort.abort(new Error("enough")));

@@ -82,6 +82,10 @@ class RequestsTest(unittest.TestCase):
         with self.assertRaises(holdfast.Unreachable):
             holdfast.Client(fake.url, deadline_s=0.1).status("b")
 
+    def test_every_controller_that_cannot_be_reached_is_named(self) -> None:
+        with self.assertRaisesRegex(holdfast.Unreachable, "(?=.*:1: )(?=.*:2: )"):
+            holdfast.Client(["http://127.0.0.1:1", "http://127.0.0.1:2"], deadline_s=3).status("b")
+
     def test_a_backend_that_ends_before_it_is_ready_is_an_error(self) -> None:
         connection = {"backend_id": "b", "spawned": True, "status": "loading", "url": "u", "token": "t", "fencing_token": 3}
 

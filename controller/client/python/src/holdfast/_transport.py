@@ -293,6 +293,7 @@ class Transport:
             url = self._controllers.order(time.monotonic())[0]
         # A kept connection can be closed just as it is used, and the outcome is then unknown.
         may_reuse = call.is_repeatable and not call.stream
+        causes: dict[str, str] = {}
         while True:
             cancel.check()
             attempts.last_sent_s = boot_s()
@@ -319,8 +320,9 @@ class Transport:
                 if decision is Verdict.DONE:
                     self.learn_members(url, cancel)
                     raise attempt.error from None
+                causes[url] = f"{url}: {attempt}"
                 if decision is Verdict.UNREACHABLE:
-                    raise Unreachable(f"no controller could be reached: {url}: {attempt}") from None
+                    raise Unreachable(f"no controller could be reached: {'; '.join(causes.values())}") from None
                 if decision is Verdict.OUTCOME_UNKNOWN:
                     raise OutcomeUnknown(f"the request may or may not have taken effect: {url}: {attempt}") from None
             assert isinstance(decision, Again)
