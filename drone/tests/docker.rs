@@ -9,6 +9,8 @@ use crate::common::*;
 use crate::docker_support::*;
 use holdfast_api::drone::MessageFromDrone;
 use holdfast_api::{BackendState, BackendStatus, TerminationKind, TerminationReason};
+use holdfast_test_support::wait_until_stopped;
+use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use std::time::Instant;
 
@@ -196,9 +198,9 @@ async fn a_container_that_ignores_sigterm_is_killed_when_grace_is_over() {
     let mut executable = ground.executable(json!({"ON_TERM": "ignore"}), json!({}));
     executable["run_options"] = json!({"grace_seconds": 5});
     ready(&mut conn, backend, executable).await;
+    let begun = Instant::now();
     conn.act("end", backend, terminate(TerminationKind::Soft));
     conn.expect(backend, BackendStatus::Terminating).await;
-    let begun = Instant::now();
     conn.expect(backend, BackendStatus::HardTerminating).await;
     assert!(begun.elapsed().as_millis() > 4_000, "{:?}", begun.elapsed());
     let ended = conn.expect(backend, BackendStatus::Terminated).await;
@@ -337,7 +339,7 @@ async fn only_the_drones_own_containers_are_ended_at_its_start() {
         ground.docker(&["start", container]);
     }
     let mut fake = Fake::start(container_lease()).await;
-    let _drone = ground.drone(&fake);
+    let drone = ground.drone(&fake);
     fake.conn().await;
     for container in [&created, &running] {
         until_within(START_PATIENCE, "it is ended", || !ground.docker_can(&["inspect", container])).await;
@@ -346,9 +348,12 @@ async fn only_the_drones_own_containers_are_ended_at_its_start() {
         let state = ground.docker(&["inspect", "-f", "{{.State.Status}}", container]);
         assert_eq!(state, if container == &elsewhere { "created" } else { "running" }, "{container}");
     }
-    // And later on.
+    // And later on. The drone pauses, or its sweep could remove the container before that has started.
+    drone.signal(Signal::SIGSTOP);
+    wait_until_stopped(drone.process.id());
     let later = make("later", &[&cluster, "io.holdfast.drone=dr-test", backend]);
     ground.docker(&["start", &later]);
+    drone.signal(Signal::SIGCONT);
     until_within(START_PATIENCE, "it is ended", || !ground.docker_can(&["inspect", &later])).await;
     assert!(ground.docker_can(&["inspect", &others]));
 }

@@ -118,15 +118,16 @@ async fn a_container_without_drone_and_with_a_stopped_guard_ends_in_time() {
     conn.stop_renewing();
     conn.renewal().await;
     let guards = drone.guards();
+    let killed_at = boot_ms();
+    drone.process.kill().unwrap();
+    drone.ended().await;
+    // Only now: the kernel continues a stopped process group when it loses its parent.
     for guard in &guards {
         kill(*guard, Signal::SIGSTOP).unwrap();
     }
-    let stopped_at = boot_ms();
-    drone.process.kill().unwrap();
-    drone.ended().await;
     assert!(alive(backend) > 0);
     vanished(backend).await;
-    let ended_ms = boot_ms() - stopped_at;
+    let ended_ms = boot_ms() - killed_at;
     assert!(ended_ms < container_lease().hard_terminate_ms as i64 + LATE_MS, "{ended_ms} ms");
     for guard in guards {
         kill(guard, Signal::SIGKILL).unwrap();
@@ -141,12 +142,14 @@ async fn a_container_without_guard_and_watchdog_is_ended_by_the_next_drone() {
     ready(&mut conn, backend, ground.executable(json!({}), json!({}))).await;
     // In an order in which none can act for the next.
     let guards = drone.guards();
-    drone.signal(Signal::SIGSTOP);
+    drone.process.kill().unwrap();
+    drone.ended().await;
+    for guard in &guards {
+        kill(*guard, Signal::SIGSTOP).unwrap();
+    }
     for process in watchdogs(&guards).iter().chain(&guards) {
         kill(*process, Signal::SIGKILL).unwrap();
     }
-    drone.process.kill().unwrap();
-    drone.ended().await;
     assert!(alive(backend) > 0, "nothing is left to end it");
     let _drone = ground.drone(&fake);
     let mut conn = fake.conn().await;

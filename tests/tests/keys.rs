@@ -102,7 +102,7 @@ async fn without_a_key_the_answer_names_a_random_one() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sixty_four_connects_to_a_free_key_make_one_backend() {
-    let cluster = Cluster::builder().drones(2).start().await;
+    let cluster = Cluster::builder().no_elections().drones(2).start().await;
     for round in 0..3 {
         let name = format!("k-{round}");
         let request = cluster.backend().request(&name);
@@ -123,7 +123,8 @@ async fn sixty_four_connects_to_a_free_key_make_one_backend() {
 
 #[tokio::test]
 async fn a_token_stays_through_renewals_and_grows_with_the_next_acquisition() {
-    let cluster = Cluster::builder().lease("renew=600ms,soft=4s,hard=4500ms,expiry=6s").start().await;
+    let cluster =
+        Cluster::builder().no_elections().lease("renew=600ms,soft=4s,hard=4500ms,expiry=6s").start().await;
     let client = cluster.client();
     let first = cluster.connect_ready("k").await;
     let said = cluster.ask(&first.backend_id).await;
@@ -349,8 +350,8 @@ async fn a_draining_drone_takes_no_new_backends_and_keeps_those_it_has() {
 
 #[tokio::test]
 async fn a_key_whose_renewal_is_prevented_ends_on_the_timeline() {
-    let lease = "renew=800ms,soft=3s,hard=4s,expiry=6s";
-    let cluster = Cluster::builder().drones(2).lease(lease).start().await;
+    let lease = "renew=800ms,soft=3s,hard=5s,expiry=7s";
+    let cluster = Cluster::builder().no_elections().drones(2).lease(lease).start().await;
     let client = cluster.client();
     let backend = cluster.backend().ignoring_sigterm();
     let first = client.connect_key(&backend.request("k")).await.unwrap();
@@ -369,7 +370,7 @@ async fn a_key_whose_renewal_is_prevented_ends_on_the_timeline() {
     cluster.wait_status(&second.backend_id, BackendStatus::Ready).await;
     assert!(second.spawned && second.fencing_token > first.fencing_token);
     assert!(cluster.key("k").await.unwrap().allow_renew);
-    // It got the signal at the soft deadline, a second before it was killed.
+    // It got the signal at the soft deadline, two seconds before it was killed, and may have noted it late.
     let started = cluster.journal.wait_for(&second.backend_id, EventKind::Start, SHORT).await;
     assert!(started.boot_ms >= term.boot_ms + 900, "{term:?} {started:?}");
     cluster.journal.assert_no_overlap();

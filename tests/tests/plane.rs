@@ -76,7 +76,7 @@ async fn status(cluster: &Cluster, plane: &mut PlaneDrone, backend: &str, status
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_plane_drone_runs_backends_from_spawn_to_both_kinds_of_end() {
-    let cluster = Cluster::builder().drones(0).lease(LEASE).start().await;
+    let cluster = Cluster::builder().no_elections().drones(0).lease(LEASE).start().await;
     let mut plane = PlaneDrone::connect(&cluster.url(1), &cluster.name, "dr-plane").await;
     let process = json!({"command": ["/bin/app", "--flag"], "env": {"A": "1"}, "cwd": "/"});
     let ends = [
@@ -157,7 +157,7 @@ async fn a_plane_drone_runs_backends_from_spawn_to_both_kinds_of_end() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_plane_drone_reconnects_and_keeps_what_it_holds() {
-    let cluster = Cluster::builder().drones(0).lease(LEASE).start().await;
+    let cluster = Cluster::builder().no_elections().drones(0).lease(LEASE).start().await;
     let mut plane = PlaneDrone::connect(&cluster.url(0), &cluster.name, "dr-plane").await;
     plane.acknowledges = false;
     let executable = docker_executable();

@@ -25,7 +25,7 @@ async fn cluster_to_boot_ms(cluster: &Cluster) -> i64 {
 
 async fn a_backend_of_a_drone_cut_off_ends_on_the_timeline(cut: impl Fn(&ProxySet)) {
     let lease: LeaseConfig = LEASE.parse().unwrap();
-    let cluster = Cluster::builder().drones(2).lease(LEASE).proxied_drones().start().await;
+    let cluster = Cluster::builder().no_elections().drones(2).lease(LEASE).proxied_drones().start().await;
     let client = cluster.client();
     let request = cluster.backend().ignoring_sigterm().request("k");
     let first = client.connect_key(&request).await.unwrap();
@@ -113,7 +113,7 @@ async fn a_backend_whose_drone_hears_only_silence_ends_on_the_timeline() {
 #[tokio::test]
 async fn a_backend_outlives_its_killed_drone_only_until_the_hard_deadline() {
     let lease: LeaseConfig = LEASE.parse().unwrap();
-    let mut cluster = Cluster::builder().drones(2).lease(LEASE).start().await;
+    let mut cluster = Cluster::builder().no_elections().drones(2).lease(LEASE).start().await;
     let client = cluster.client();
     let request = cluster.backend().ignoring_sigterm().request("k");
     let first = client.connect_key(&request).await.unwrap();
@@ -145,7 +145,7 @@ async fn a_backend_outlives_its_killed_drone_only_until_the_hard_deadline() {
 #[tokio::test]
 async fn a_cut_shorter_than_the_lease_ends_no_backend() {
     let lease = "renew=1s,soft=8s,hard=9s,expiry=11s";
-    let cluster = Cluster::builder().lease(lease).proxied_drones().start().await;
+    let cluster = Cluster::builder().no_elections().lease(lease).proxied_drones().start().await;
     let first = cluster.connect_ready("k").await;
     cluster.links[0].cut();
     let cut_ms = cluster.info().await.cluster_time;

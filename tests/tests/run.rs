@@ -140,7 +140,7 @@ const FAULTS: [Fault; 7] = [
 // The links need a thread of their own: reading the journal would delay the renewals that cross them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whatever_fails_no_two_commands_of_a_key_run_and_the_next_starts() {
-    let mut cluster = Cluster::builder().drones(0).lease(LEASE).start().await;
+    let mut cluster = Cluster::builder().no_elections().drones(0).lease(LEASE).start().await;
     let checker = Checker::start(&cluster);
     let (links, silent_links) = (cluster.proxies().await, cluster.proxies().await);
     let direct = cluster.urls();

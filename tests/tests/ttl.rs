@@ -25,7 +25,8 @@ async fn assert_outlives_its_ttl(cluster: &Cluster, name: &str, ttl_ms: u64) {
 
 #[tokio::test]
 async fn a_short_key_moves_within_its_ttl_while_a_long_one_stays_with_the_cut_off_drone() {
-    let cluster = Cluster::builder().max_ttl_ms(600_000).drones(2).proxied_drones().start().await;
+    let cluster =
+        Cluster::builder().no_elections().max_ttl_ms(600_000).drones(2).proxied_drones().start().await;
     let refused = connect(&cluster, "short", 5_999).await.unwrap_err();
     assert_eq!(refused.kind(), Some(ApiErrorKind::InvalidRequest), "{refused}");
     let first = connect(&cluster, "short", 6_000).await.unwrap();

@@ -183,7 +183,7 @@ async fn a_head_without_end_is_refused() {
 async fn a_client_that_sends_too_slowly_is_dropped() {
     let controller = Controller::start().await;
     let backend = echo().await;
-    let short = Duration::from_millis(300);
+    let short = Duration::from_millis(1_500);
     let proxy =
         start_with(&[&controller], Limits { head: short, client_silence: short, ..limits() }, &[]).await;
     controller.set_route("t", route(backend.address));
@@ -228,7 +228,7 @@ async fn a_backend_that_answers_nonsense_costs_one_request() {
 async fn a_backend_that_closes_early_or_hangs_costs_one_request() {
     let controller = Controller::start().await;
     let backend = echo().await;
-    let response = Duration::from_millis(300);
+    let response = Duration::from_millis(1_500);
     let proxy = start_with(&[&controller], Limits { response, ..limits() }, &[]).await;
     controller.set_route("t", route(backend.address));
     let closing = Backend::start(|mut stream| async move {

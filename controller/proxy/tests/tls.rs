@@ -216,7 +216,7 @@ async fn an_upload_that_waits_for_its_backend_holds_up_no_other() {
 #[tokio::test]
 async fn an_http2_connection_ends_when_it_has_not_been_used_for_long() {
     let (controller, backend) = (Controller::start().await, echo().await);
-    let head = Duration::from_millis(500);
+    let head = Duration::from_millis(1_500);
     let proxy = start_with(&[&controller], Limits { head, ..limits() }, &[]).await;
     let io = TokioIo::new(connect(proxy.address()).await);
     let (mut client, connection) = http2::handshake(TokioExecutor::new(), io).await.unwrap();

@@ -2,7 +2,9 @@
 
 use crate::common::*;
 use futures::{SinkExt, StreamExt};
+use holdfast_proxy::Limits;
 use std::net::SocketAddr;
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_tungstenite::tungstenite::Message;
@@ -116,7 +118,7 @@ async fn a_backend_may_decline_an_upgrade_and_may_not_force_one() {
 async fn a_stopping_proxy_finishes_requests_and_then_ends_websockets() {
     let (controller, sockets) = (Controller::start().await, websocket_echo().await);
     let backend = echo().await;
-    let proxy = start(&controller).await;
+    let proxy = start_with(&[&controller], Limits { stop: Duration::from_secs(3), ..limits() }, &[]).await;
     let address = proxy.address();
     controller.set_route("sockets", route(sockets.address));
     let mut socket = open_websocket(address, "sockets").await;

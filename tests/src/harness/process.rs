@@ -3,6 +3,7 @@
 use super::machine::{Machine, PowerCut};
 use super::namespace::Namespace;
 use super::wait::{LONG, wait_until};
+use holdfast_test_support::wait_until_stopped;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{Signal, kill};
@@ -262,11 +263,14 @@ impl Process {
         self.child.as_ref().map(Child::id)
     }
 
-    /// Sends a signal.
+    /// Sends a signal. After SIGSTOP, waits until the process has stopped.
     pub fn signal(&self, signal: Signal) {
         let pid = self.pid().unwrap_or_else(|| panic!("{} does not run", self.label));
         let pid = Pid::from_raw(i32::try_from(pid).expect("a process number"));
         kill(pid, signal).unwrap_or_else(|e| panic!("{signal} to {}: {e}", self.label));
+        if signal == Signal::SIGSTOP {
+            wait_until_stopped(pid.as_raw().cast_unsigned());
+        }
     }
 
     /// `kill -9`, and waits until it is gone. Nothing if it does not run.

@@ -6,6 +6,8 @@
 
 mod public_program;
 mod skip;
+mod stop;
 
 pub use public_program::public_program;
 pub use skip::{lacks_root, skip};
+pub use stop::wait_until_stopped;

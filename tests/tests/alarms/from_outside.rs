@@ -46,8 +46,10 @@ async fn a_follower_with_a_wrong_clock_does_not_count_in_seconds() {
     if libfaketime().is_none() {
         return skip("libfaketime is not installed");
     }
-    let site =
-        AlarmSite::start(Cluster::builder().controller_clock(1, "+1d").controller_clock(2, "-1d")).await;
+    let site = AlarmSite::start(
+        Cluster::builder().no_elections().controller_clock(1, "+1d").controller_clock(2, "-1d"),
+    )
+    .await;
     site.cluster.make_leader(0).await;
     site.put_template(json!({"allow": ["alarm"]}), json!({})).await;
     let body = json!({"name": KEY, "template": TEMPLATE, "in_seconds": 600});

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 async fn on_an_idle_cluster_the_key_of_a_dead_drone_expires_by_itself() {
     /// The expiry of four seconds, and what a tick, a sweep and a busy machine add.
     const GONE_WITHIN: Duration = Duration::from_secs(14);
-    let cluster = Cluster::builder().drones(0).lease("renew=1s,soft=2s,hard=3s,expiry=4s").start().await;
+    let cluster =
+        Cluster::builder().no_elections().drones(0).lease("renew=1s,soft=2s,hard=3s,expiry=4s").start().await;
     let clock = LocalClock::reading(0);
     let mut sim = drone(&cluster, &Identity::new(&cluster.name, "dr-dead", "a"), &clock).await;
     let (answer, key) = hold(&cluster, &mut sim, "k").await;

@@ -294,7 +294,7 @@ async fn restless(mut sim: SimDrone, clock: LocalClock, holders: Arc<Mutex<Holde
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_releases_and_acquisitions_leave_one_holder_at_a_time() {
-    let cluster = Cluster::builder().drones(0).start().await;
+    let cluster = Cluster::builder().no_elections().drones(0).start().await;
     let holders = Arc::new(Mutex::new(Holders::default()));
     let clock = LocalClock::reading(1_000);
     let mut drones = Vec::new();
@@ -489,7 +489,7 @@ async fn replicas_have_equal_checksums_after_a_random_run() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connect_waits_for_the_end_of_a_leaving_backend() {
-    let cluster = Cluster::builder().drones(0).start().await;
+    let cluster = Cluster::builder().no_elections().drones(0).start().await;
     let clock = LocalClock::reading(1_000);
     let mut sim = drone(&cluster, &Identity::new(&cluster.name, "dr-a", "a"), &clock).await;
     let (first, _) = hold(&cluster, &mut sim, "k").await;

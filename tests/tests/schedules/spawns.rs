@@ -13,7 +13,7 @@ const HOUR_MS: i64 = 3_600_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_spawn_on_its_way_to_a_restarted_drone_gets_the_new_clocks_deadlines() {
-    let cluster = Cluster::builder().drones(0).start().await;
+    let cluster = Cluster::builder().no_elections().drones(0).start().await;
     let first = Identity::new(&cluster.name, "dr-sim", "first");
     let clock = LocalClock::reading(1_700_000_000_000);
     let old = drone(&cluster, &first, &clock).await;
@@ -37,7 +37,8 @@ async fn a_spawn_on_its_way_to_a_restarted_drone_gets_the_new_clocks_deadlines()
 /// The old machine may have got the spawn, and what the new one knows nothing of may run there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drone_name_on_another_disk_gets_no_old_spawn_and_frees_no_key() {
-    let cluster = Cluster::builder().drones(0).lease("renew=2s,soft=4s,hard=5s,expiry=7s").start().await;
+    let cluster =
+        Cluster::builder().no_elections().drones(0).lease("renew=2s,soft=4s,hard=5s,expiry=7s").start().await;
     let first = Identity::new(&cluster.name, "dr-sim", "first");
     let clock = LocalClock::reading(1_700_000_000_000);
     let old = drone(&cluster, &first, &clock).await;
@@ -75,7 +76,12 @@ async fn a_drone_name_on_another_disk_gets_no_old_spawn_and_frees_no_key() {
 /// Plane's drones get an unacknowledged spawn once more, unchanged; from then on their word frees nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_plane_drones_end_report_after_a_second_spawn_frees_nothing() {
-    let cluster = Cluster::builder().drones(0).lease("renew=1s,soft=7s,hard=7500ms,expiry=9s").start().await;
+    let cluster = Cluster::builder()
+        .no_elections()
+        .drones(0)
+        .lease("renew=1s,soft=7s,hard=7500ms,expiry=9s")
+        .start()
+        .await;
     let identity = Identity::of_plane(&cluster.name, "dr-plane");
     let clock = LocalClock::reading(77_000);
     let mut plane = drone(&cluster, &identity, &clock).await;
@@ -98,7 +104,7 @@ async fn a_plane_drones_end_report_after_a_second_spawn_frees_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_spawn_whose_backend_has_ended_is_not_delivered_again() {
-    let cluster = Cluster::builder().drones(0).start().await;
+    let cluster = Cluster::builder().no_elections().drones(0).start().await;
     let identity = Identity::new(&cluster.name, "dr-sim", "one");
     let clock = LocalClock::reading(5_000_000);
     let mut sim = drone(&cluster, &identity, &clock).await;
@@ -122,7 +128,7 @@ async fn a_spawn_whose_backend_has_ended_is_not_delivered_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_spawn_is_delivered_until_it_is_acknowledged_and_holds_up_no_other() {
-    let cluster = Cluster::builder().drones(0).start().await;
+    let cluster = Cluster::builder().no_elections().drones(0).start().await;
     let identity = Identity::new(&cluster.name, "dr-sim", "one");
     let clock = LocalClock::reading(5_000_000);
     let sim = drone(&cluster, &identity, &clock).await;
@@ -151,7 +157,8 @@ async fn a_spawn_that_arrives_after_its_deadline_frees_its_key() {
     // Well below the three seconds after which a drone gives up a silent session, and what has come with it unread.
     const SOFT: Duration = Duration::from_secs(2);
     const EXPIRY: Duration = Duration::from_secs(20);
-    let cluster = Cluster::builder().lease("renew=600ms,soft=2s,hard=3s,expiry=20s").start().await;
+    let cluster =
+        Cluster::builder().no_elections().lease("renew=600ms,soft=2s,hard=3s,expiry=20s").start().await;
     let backend = cluster.backend();
     let mut impatient = backend.request("late");
     impatient.wait_ms = Some(1);
@@ -189,7 +196,7 @@ async fn a_spawn_that_arrives_after_its_deadline_frees_its_key() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_plane_drone_without_incarnation_and_tokens_is_served() {
-    let cluster = Cluster::builder().drones(0).start().await;
+    let cluster = Cluster::builder().no_elections().drones(0).start().await;
     let identity = Identity::of_plane(&cluster.name, "dr-plane");
     let clock = LocalClock::reading(77_000);
     let mut plane = drone(&cluster, &identity, &clock).await;
@@ -233,7 +240,7 @@ async fn a_plane_drone_without_incarnation_and_tokens_is_served() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_renewal_needs_the_right_drone_backend_and_token() {
-    let cluster = Cluster::builder().drones(0).start().await;
+    let cluster = Cluster::builder().no_elections().drones(0).start().await;
     let clock = LocalClock::reading(0);
     let mut holder = drone(&cluster, &Identity::new(&cluster.name, "dr-a", "a"), &clock).await;
     let (answer, key) = hold(&cluster, &mut holder, "k").await;

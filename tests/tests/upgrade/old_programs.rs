@@ -13,7 +13,8 @@ const LEASE: &str = "renew=2s,soft=10s,hard=11s,expiry=14s";
 async fn old_cluster() -> (Cluster, String) {
     let (mut cluster, members) = planned([1, 2, 3], LEASE).await;
     cluster.drones[0].kill9();
-    std::fs::remove_dir_all(cluster.dir().join("dr-0")).unwrap();
+    // The drone may not have created its directory yet.
+    let _ = std::fs::remove_dir_all(cluster.dir().join("dr-0"));
     cluster.drones[0].unset_flag("--shared-user");
     cluster.drones[0].set_program(&released("8c4fa31", "holdfast-drone"));
     for index in 0..3 {
