@@ -9,6 +9,9 @@
 //!
 //! A question has no timeout, since the answer comes only when the backend is ready. So the controller is watched instead:
 //! one that is cut off from the others never answers, and is left.
+//!
+//! A proxy that asks for saves moves to the leader, where the drones have their sessions. A follower would
+//! have to relay each request. The old session is used until the new one is open.
 
 use crate::http::response::Own;
 use crate::proxy::Proxy;
@@ -17,7 +20,7 @@ use crate::test_ports;
 use futures::StreamExt;
 use futures::stream::{SplitSink, SplitStream};
 use holdfast_api::backoff::{Backoff, jittered};
-use holdfast_api::drone::VersionInfo;
+use holdfast_api::drone::{ControllerHandshake, VersionInfo};
 use holdfast_api::key_url::{Question, Verb};
 use holdfast_api::message;
 use holdfast_api::proxy::{
@@ -42,6 +45,8 @@ const TICK: Duration = Duration::from_secs(1);
 const IN_USE_INTERVAL: Duration = Duration::from_secs(3);
 /// How often the controller is asked whether it can serve requests.
 const READY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Time between two checks whether another controller leads.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Time between two checks whether this machine's addresses have changed.
 const INTERFACES_INTERVAL: Duration = Duration::from_secs(2);
 /// Time between two reports of failed requests.
@@ -66,6 +71,22 @@ enum End {
     NotReady,
 }
 
+/// A socket whose handshake was answered.
+struct Opened {
+    url: String,
+    socket: Socket,
+    handshake: ControllerHandshake,
+    /// The addresses that the proxy's handshake has named.
+    interfaces: BTreeSet<IpAddr>,
+}
+
+/// Why a session is opened.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Occasion {
+    NoSession,
+    MoveToLeader,
+}
+
 /// The session task.
 pub(crate) struct Session {
     pub(crate) name: String,
@@ -81,11 +102,14 @@ impl Session {
         loop {
             let begun = Instant::now();
             for url in self.discovery.candidates().await {
-                let ended = self.one(&url).await;
-                self.discovery.avoid(&url);
-                match ended {
-                    Err(error) => self.discovery.log_failure(&url, &error),
-                    Ok(end) => {
+                match self.open(&url, Occasion::NoSession).await {
+                    Err(error) => {
+                        self.discovery.avoid(&url);
+                        self.discovery.log_failure(&url, &error);
+                    }
+                    Ok(opened) => {
+                        let (url, end) = self.keep(opened).await;
+                        self.discovery.avoid(&url);
                         self.proxy.routes().end_session(self.proxy.now_ms());
                         warn!(controller = url, "session lost: {end}");
                         break;
@@ -99,8 +123,37 @@ impl Session {
         }
     }
 
-    /// One session, to its end. An error if there was none.
-    async fn one(&self, url: &str) -> Result<End, End> {
+    /// Serves this session and those that the proxy moves to. Returns where and how the last one ended.
+    async fn keep(&self, mut opened: Opened) -> (String, End) {
+        loop {
+            let url = opened.url.clone();
+            opened = tokio::select! {
+                end = self.serve(opened) => return (url.clone(), end),
+                next = self.open_at_leader(&url) => next,
+            };
+        }
+    }
+
+    /// Returns a session with the leader, once that is another controller and saves are being requested.
+    async fn open_at_leader(&self, url: &str) -> Opened {
+        loop {
+            let requests = self.proxy.saves.request_count();
+            sleep(LEADER_CHECK_INTERVAL).await;
+            if self.proxy.saves.request_count() > requests
+                && let Some(leader) = self.discovery.better_than(url).await
+            {
+                match self.open(&leader, Occasion::MoveToLeader).await {
+                    Ok(opened) => return opened,
+                    Err(error) => {
+                        info!(controller = leader, "staying at {url}: {error}");
+                        self.discovery.avoid(&leader);
+                    }
+                }
+            }
+        }
+    }
+
+    async fn open(&self, url: &str, occasion: Occasion) -> Result<Opened, End> {
         // Without a leader a controller greets proxies too, but it answers no question. Without a session older routes are used.
         if !self.discovery.is_ready(url).await {
             return Err(End::NotReady);
@@ -109,9 +162,15 @@ impl Session {
             cluster: &self.proxy.cluster,
             socket: "proxy-socket",
             message_bytes_max: MESSAGE_BYTES_MAX,
-            needs_large_packets: false,
+            // A session that works is not given up for one whose path drops large packets.
+            needs_large_packets: occasion == Occasion::MoveToLeader,
         };
-        let handshake = ProxyHandshake {
+        let certificates_cursor = match occasion {
+            Occasion::NoSession => self.proxy.certificates.as_ref().and_then(|it| it.cursor()),
+            // The old session may still change the certificates.
+            Occasion::MoveToLeader => None,
+        };
+        let greeting = ProxyHandshake {
             version: VersionInfo::current(),
             name: self.name.clone(),
             saves: true,
@@ -120,10 +179,16 @@ impl Session {
             listen: Some(self.listen),
             interfaces: read_interfaces().await,
             certificates: self.proxy.certificates.is_some(),
-            certificates_cursor: self.proxy.certificates.as_ref().and_then(|it| it.cursor()),
+            certificates_cursor,
         };
-        let (latest_interfaces, interfaces) = watch::channel(handshake.interfaces.clone());
-        let (socket, handshake) = self.discovery.open_socket(url, purpose, &handshake).await?;
+        let (socket, handshake) = self.discovery.open_socket(url, purpose, &greeting).await?;
+        Ok(Opened { url: url.to_owned(), socket, handshake, interfaces: greeting.interfaces })
+    }
+
+    /// Serves one session to its end.
+    async fn serve(&self, Opened { url, socket, handshake, interfaces }: Opened) -> End {
+        let url = url.as_str();
+        let (latest_interfaces, interfaces) = watch::channel(interfaces);
         info!(controller = url, name = handshake.name, "connected");
         let lease_ms = handshake.lease.map(|lease| lease.expiry_ms);
         self.proxy.routes().begin_session(lease_ms, self.proxy.now_ms());
@@ -138,7 +203,7 @@ impl Session {
         let (latest_reach, reach) = watch::channel(None);
         let reply = |found| drop(latest_reach.send_replace(frame(&MessageFromProxy::Reach(found))));
         let (diagnostics, queued) = mpsc::channel(DIAGNOSTICS_MAX);
-        Ok(tokio::select! {
+        tokio::select! {
             end = self.write(sink, reach, interfaces, queued, handshake.closes) => end.into(),
             never = self.report_undelivered(&diagnostics), if handshake.undelivered => match never {},
             never = follow_interfaces(latest_interfaces) => match never {},
@@ -146,7 +211,7 @@ impl Session {
             end = self.read(stream, latest_probe, &diagnostics, &updated) => end.into(),
             never = self.discovery.serve_probes(url, probes, reply) => match never {},
             end = self.watch(url) => end,
-        })
+        }
     }
 
     /// `closes` is what the controller has announced.

@@ -182,3 +182,20 @@ async fn a_wait_outlasts_its_session_its_backend_and_the_grace_of_a_stopping_pro
     assert_eq!(request.await.unwrap().status, 204);
     timeout(PATIENCE, stopped).await.unwrap().unwrap();
 }
+
+#[tokio::test]
+async fn a_proxy_that_asks_for_saves_moves_to_the_leader_and_no_write_fails() {
+    let backend = answering(EMPTY).await;
+    let site = Site::start(&backend, &[]).await;
+    let leader = site.controller.another().await;
+    leader.lead();
+    let write = async || assert_eq!(site.confirm_until_end(&mut site.send("POST").await).await.status, 204);
+    let moved = async {
+        while leader.sessions() == 0 {
+            write().await;
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    timeout(10 * PATIENCE, moved).await.expect("a session with the leader");
+    write().await;
+}

@@ -163,6 +163,11 @@ impl Saves {
         requests
     }
 
+    /// How many requests have been taken for sending so far.
+    pub(crate) fn request_count(&self) -> u64 {
+        self.queue.lock().last_id
+    }
+
     /// The requests that a new session must repeat.
     pub(crate) fn in_flight(&self) -> Vec<SaveRequest> {
         self.queue.lock().asked.iter().map(|(id, asked)| self.request(*id, &asked.writer)).collect()

@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::routing::get;
 use holdfast_api::certificates_socket::CertificateReport;
 use holdfast_api::drone::{ControllerHandshake, VersionInfo};
-use holdfast_api::http::MEMBERS_HEADER;
+use holdfast_api::http::{LEADER_HEADER, MEMBERS_HEADER};
 use holdfast_api::key_url::Question;
 use holdfast_api::proxy::{
     MessageFromProxy, MessageToProxy, NoRoute, ProxyHandshake, RouteInfo, SaveRequest, TokenHolder,
@@ -31,6 +31,7 @@ pub struct FakeCluster {
     certificates: AtomicBool,
     /// The URLs of the members. Their number is also the version of the membership.
     members: Mutex<Vec<String>>,
+    leader: Mutex<Option<String>>,
     listings: AtomicUsize,
     /// None: the routes have changed.
     to_proxies: broadcast::Sender<Option<Value>>,
@@ -72,6 +73,7 @@ impl Controller {
             routes,
             received,
             members: Mutex::default(),
+            leader: Mutex::default(),
             listings: AtomicUsize::new(0),
             closes: AtomicBool::new(true),
             certificates: AtomicBool::new(false),
@@ -88,6 +90,11 @@ impl Controller {
     /// Has all controllers list this one as a member.
     pub fn join(&self) {
         self.shared.members.lock().push(self.url.clone());
+    }
+
+    /// Has all controllers name this one as their leader.
+    pub fn lead(&self) {
+        *self.shared.leader.lock() = Some(self.url.clone());
     }
 
     async fn with(shared: Arc<FakeCluster>) -> Self {
@@ -116,7 +123,8 @@ impl Controller {
             json!({"members": members}).to_string()
         };
         let with_version = |State(app): State<App>, response: axum::response::Response| async move {
-            ([(MEMBERS_HEADER, app.shared.members.lock().len().to_string())], response)
+            let leader = app.shared.leader.lock().clone().map(|url| [(LEADER_HEADER, url)]);
+            (leader, [(MEMBERS_HEADER, app.shared.members.lock().len().to_string())], response)
         };
         let router = Router::new()
             .route("/pub/health", get(|| async { "" }))
@@ -271,6 +279,7 @@ async fn serve(app: &App, mut socket: WebSocket) {
         alarms: false,
         addresses: false,
         undelivered: true,
+        small_saves: false,
         certificates: app.shared.certificates.load(Ordering::Relaxed),
         closes: app.shared.closes.load(Ordering::Relaxed),
     };
