@@ -9,9 +9,13 @@ use holdfast_core::command::Command;
 use holdfast_core::kv::{ReadState, Row, StateError, Table};
 use holdfast_core::outcome::Outcome;
 use holdfast_raft_store::{StateHandle, Store};
+use holdfast_tls::Stream;
 use std::io;
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
 /// For a proposal, and for a linearizable read.
@@ -80,6 +84,18 @@ impl Replica for OwnReplica {
     }
 }
 
+/// A socket's events go to the runtime that has accepted it, so each request of another copy would first wake
+/// the Raft thread. The channel still works if this fails.
+fn move_to_runtime(channel: &mut Stream<TcpStream>, runtime: &Handle) -> io::Result<()> {
+    let socket = match channel {
+        Stream::Plain(socket) => socket,
+        Stream::Tls(stream) => stream.get_mut().0,
+    };
+    let _entered = runtime.enter();
+    *socket = TcpStream::from_std(socket.as_fd().try_clone_to_owned()?.into())?;
+    Ok(())
+}
+
 pub fn start(
     store: &Store,
     proposer: Proposer,
@@ -89,8 +105,13 @@ pub fn start(
     let replica = OwnReplica { store: store.clone(), state: store.local().view.0, proposer };
     let copies = Arc::new(Copies::start(Arc::new(replica), settings, stopping)?);
     let serving = Arc::downgrade(&copies);
-    store.serve_channels(move |channel| {
-        let served = serving.upgrade().map(|copies| copies.serve(Box::new(channel)));
+    store.serve_channels(move |mut channel| {
+        let served = serving.upgrade().map(|copies| {
+            if let Err(error) = move_to_runtime(&mut channel, copies.runtime()) {
+                tracing::debug!(%error, "a connection of the copies stays on the Raft thread");
+            }
+            copies.serve(Box::new(channel))
+        });
         futures::future::OptionFuture::from(served).map(drop).boxed()
     });
     let guarding = Arc::downgrade(&copies);

@@ -1,11 +1,16 @@
 //! Deletes from this copy what no kept save needs, and uploads that will never be committed.
+//!
+//! Every key is collected an hour after a save, and [a busy one](crate::busy_keys) also after a minute.
 
+use crate::busy_keys::{BUSY_DELAY, BUSY_SAVES, BusyKeys};
 use crate::completer::Completer;
 use crate::disk::{Disk, unless_missing};
 use crate::error::{CopyError, Result};
-use crate::replica::folder_of;
+use crate::own::OwnCopy;
+use crate::replica::{folder_of, key_of};
+use holdfast_core::codec::FORMAT_LEVEL_COPY_REQUESTS;
 use holdfast_core::records::RequiredSave;
-use holdfast_files::ObjectName;
+use holdfast_files::{Folder, ObjectName};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{Save, SaveId, SaveKind};
 use parking_lot::Mutex;
@@ -22,7 +27,11 @@ const SHORT_DELAY: Duration = Duration::from_secs(60);
 /// How long a collection may hold up the saves of its key while it waits for one in progress.
 const BARRIER_TIMEOUT: Duration = Duration::from_millis(100);
 const TICK: Duration = Duration::from_millis(500);
+/// Also the pause between attempts at a busy key, each of which may hold up its saves.
+const BUSY_TICK: Duration = Duration::from_secs(5);
 const SCAN_ROWS: usize = 256;
+/// Keeps each operation short, so that a large collection is not taken for a disk that hangs.
+const DELETIONS_AT_ONCE: usize = 32;
 
 #[derive(Default)]
 struct Queues {
@@ -42,15 +51,19 @@ struct Queues {
 pub(crate) struct Collector {
     completer: Arc<Completer>,
     queues: Mutex<Queues>,
+    busy_keys: Mutex<BusyKeys>,
 }
 
 impl Collector {
     pub fn new(completer: Arc<Completer>) -> Self {
-        Self { completer, queues: Mutex::default() }
+        Self { completer, queues: Mutex::default(), busy_keys: Mutex::default() }
     }
 
     /// Takes a committed save that this copy has. A key that is already waiting keeps its earlier anchor, unless it is deleted.
     pub fn note_save(&self, key: &KeyConfig, required: &RequiredSave) {
+        if let Some(save) = required.save {
+            self.schedule_if_busy(key, save);
+        }
         let queues = &mut *self.queues.lock();
         let is_deletion = required.save.is_some_and(|save| save.kind == SaveKind::Delete);
         if (required.save.is_none() && !required.has_moved)
@@ -64,6 +77,28 @@ impl Collector {
         }
         queues.anchors.insert(required.index, (key.clone(), required.save, Instant::now()));
         queues.deletions.extend(is_deletion.then_some(required.index));
+    }
+
+    fn schedule_if_busy(&self, key: &KeyConfig, anchor: Save) {
+        let path = folder_of(key).path();
+        if let Some(usage) = self.completer.own.state.lock().contents.usage_mut(&path)
+            && usage.new_saves >= BUSY_SAVES
+            && anchor.kind != SaveKind::Delete
+            && self.busy_keys.lock().schedule(key, anchor.id, Instant::now())
+        {
+            usage.new_saves = 0;
+        }
+    }
+
+    /// Every reader of a save begins at the start of its manifest.
+    pub fn note_client_read(&self, folder: &Folder, name: &str, offset: u64) {
+        if offset == 0
+            && let Some(ObjectName { save, part: 0 }) = ObjectName::parse(name)
+            && let Some(key) = key_of(folder)
+            && self.required(&key).is_ok_and(|required| required.save.is_some())
+        {
+            self.busy_keys.lock().note_opened(key, save, Instant::now());
+        }
     }
 
     /// An upload can outlast the deletion of its key's files, and no later save may come to have it collected.
@@ -85,6 +120,51 @@ impl Collector {
 
     /// Runs for as long as the directory stays open.
     pub async fn run(&self) {
+        // A busy key must not wait behind thousands of others.
+        tokio::join!(self.run_hourly(), self.run_for_busy_keys());
+    }
+
+    async fn run_for_busy_keys(&self) {
+        loop {
+            tokio::time::sleep(BUSY_TICK).await;
+            self.busy_keys.lock().expire_opened(Instant::now());
+            let due = self.busy_keys.lock().due(Instant::now());
+            for (key, anchor) in due {
+                match self.collect_busy(&key, anchor).await {
+                    Ok(()) => {}
+                    Err(CopyError::Busy(_)) => continue,
+                    Err(error) => tracing::debug!(key.namespace, key = key.name, %error, "not collected"),
+                }
+                self.busy_keys.lock().finish(&key);
+                // The key may have had its last save meanwhile. The follower notes one that this copy lacks.
+                if let Ok(RequiredSave { save: Some(head), .. }) = self.required(&key)
+                    && let Ok(Some(_)) = self.completer.find_whole(&key, head.id).await
+                {
+                    self.schedule_if_busy(&key, head);
+                }
+            }
+        }
+    }
+
+    async fn collect_busy(&self, key: &KeyConfig, anchor: SaveId) -> Result<()> {
+        let completer = &*self.completer;
+        let replica = &completer.replica;
+        let knows_all_readers = replica.view().format_level()? >= FORMAT_LEVEL_COPY_REQUESTS;
+        let owns_store = replica.epoch()?.is_some();
+        if !knows_all_readers || !owns_store || completer.find_whole(key, anchor).await?.is_none() {
+            return Ok(());
+        }
+        let collecting = completer.begin_collection(key, Some(anchor), BARRIER_TIMEOUT).await?;
+        let mut being_read = self.busy_keys.lock().opened(key);
+        being_read.extend(&collecting.being_read);
+        let collected = self.delete_garbage(key, anchor, &being_read, BUSY_DELAY).await;
+        if collecting.was_stopped() {
+            return Err(CopyError::Busy("one of its saves is being read".into()));
+        }
+        collected.map(drop)
+    }
+
+    async fn run_hourly(&self) {
         while let Err(error) = self.resume().await {
             tracing::error!(%error, "cannot read which keys are to be collected");
             tokio::time::sleep(SHORT_DELAY).await;
@@ -189,10 +269,11 @@ impl Collector {
         let anchor = anchor.map(|save| save.id);
         let mut again_in_ms = None;
         if let Some(anchor) = anchor {
-            let as_of_ms = completer.replica.wall_ms().saturating_sub(self.delay().as_millis() as u64);
-            let spared = [&completer.replica.protected_saves(key)?[..], &collecting.being_read].concat();
-            again_in_ms =
-                completer.key_store(key).collect_own(anchor, &spared, as_of_ms, completer.keep_ms).await?;
+            again_in_ms = self.delete_garbage(key, anchor, &collecting.being_read, self.delay()).await?;
+            // A key is busy only if it gains its saves between two of these collections.
+            if let Some(usage) = completer.own.state.lock().contents.usage_mut(&folder_of(key).path()) {
+                usage.new_saves = 0;
+            }
         } else if self.required(key)?.has_moved {
             // A move back relies on what it has found present, and younger objects are those that it has written.
             if self.queues.lock().uploaded.contains(key) {
@@ -200,7 +281,7 @@ impl Collector {
             }
             let old =
                 self.objects_after(key, None).await?.into_iter().filter(|(_, age)| *age >= self.delay());
-            self.delete(key, old.map(|(object, _)| object).collect()).await?;
+            delete_objects(&completer.own, key, old.map(|(object, _)| object).collect()).await?;
         }
         let required = self.required(key)?;
         if required.save.map(|save| save.id) != anchor || !collecting.being_read.is_empty() {
@@ -211,6 +292,22 @@ impl Collector {
             self.queues.lock().expiries.insert((at, key.clone()));
         }
         Ok(())
+    }
+
+    /// Keeps the history for `delay` beyond its expiry. Returns the milliseconds until more can be deleted.
+    async fn delete_garbage(
+        &self,
+        key: &KeyConfig,
+        anchor: SaveId,
+        being_read: &[SaveId],
+        delay: Duration,
+    ) -> Result<Option<u64>> {
+        let completer = &*self.completer;
+        let as_of_ms = completer.replica.wall_ms().saturating_sub(delay.as_millis() as u64);
+        let spared = [&completer.replica.protected_saves(key)?[..], being_read].concat();
+        let garbage = completer.key_store(key).garbage(anchor, &spared, as_of_ms, completer.keep_ms).await?;
+        delete_objects(&completer.own, key, garbage.objects).await?;
+        Ok(garbage.more_in_ms)
     }
 
     /// Returns whether nothing of this epoch is left beyond the key's required save.
@@ -228,7 +325,7 @@ impl Collector {
         let fenced_up_to = if is_held || has_writer { 0 } else { applied };
         let abandoned = abandoned(&objects, fenced_up_to, self.delay());
         let is_all = abandoned.len() == objects.len();
-        self.delete(key, abandoned).await.map(|()| is_all)
+        delete_objects(&self.completer.own, key, abandoned).await.map(|()| is_all)
     }
 
     /// The objects of later saves than this one, each with its age.
@@ -252,16 +349,22 @@ impl Collector {
         };
         self.completer.own.on_disk(true, |_, disk| list(disk)).await
     }
+}
 
-    async fn delete(&self, key: &KeyConfig, mut objects: Vec<ObjectName>) -> Result<()> {
-        let folder = folder_of(key);
-        // Manifests go first, so that no save looks whole and is not.
-        objects.sort_by_key(|object| object.part != 0);
-        for object in objects {
-            self.completer.own.delete(&folder, &object.to_string()).await?;
-        }
-        Ok(())
+/// Fails unless a collection of the key has begun.
+pub(crate) async fn delete_objects(
+    own: &Arc<OwnCopy>,
+    key: &KeyConfig,
+    mut objects: Vec<ObjectName>,
+) -> Result<()> {
+    let folder = folder_of(key);
+    // Manifests go first, so that no save looks whole and is not.
+    objects.sort_by_key(|object| object.part != 0);
+    for batch in objects.chunks(DELETIONS_AT_ONCE) {
+        let names: Vec<String> = batch.iter().map(ObjectName::to_string).collect();
+        own.delete(&folder, names).await?;
     }
+    Ok(())
 }
 
 /// Which of the objects beyond a key's last committed save may go. No save under a token up to `fenced_up_to` can be committed any

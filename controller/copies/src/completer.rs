@@ -8,6 +8,7 @@ use crate::own::{Deleting, OwnCopy, needs_no_room};
 use crate::own_objects::{OwnObjects, Purpose};
 use crate::replica::{Replica, folder_of, key_of};
 use crate::search::MissingOn;
+use crate::wire::SMALL_BYTES_MAX;
 use bytes::Bytes;
 use holdfast_files::{Completed, FilesError, Folder, KeyStore, ObjectName, Source, Store};
 use holdfast_types::KeyConfig;
@@ -133,6 +134,32 @@ impl Completer {
         }
     }
 
+    /// Gives this copy every object of the save. The names of those that it finds may not be durable yet.
+    async fn gather(
+        &self,
+        key: &KeyConfig,
+        save: SaveId,
+        given: Option<Bytes>,
+        others: Fetcher,
+    ) -> Result<Completed> {
+        // Almost every upload is a small manifest whose other objects are here already.
+        if let Some(manifest) = given.clone().filter(|manifest| manifest.len() <= SMALL_BYTES_MAX) {
+            let (completed, needed) = self.key_store(key).needs_of(save, &manifest).await?;
+            if self.own.write_save_if_whole(folder_of(key), save, manifest, needed).await? {
+                return Ok(completed);
+            }
+        }
+        let source = Source { store: &others.into_store(), is_verified: false, objects_at_once: 1 };
+        let target = if given.is_some() { &self.store } else { &self.catching_up };
+        // Its large future would otherwise be copied with that of every small save.
+        Ok(Box::pin(target.key(&key.namespace, &key.name).complete(save, given, source)).await?)
+    }
+
+    async fn sync_folder(&self, key: &KeyConfig) -> Result<()> {
+        let path = folder_of(key).path();
+        self.own.on_disk(false, move |_, disk| disk.sync_folder(&path)).await
+    }
+
     async fn complete(
         &self,
         key: &KeyConfig,
@@ -150,16 +177,11 @@ impl Completer {
             // Writing a manifest syncs its folder. One that is found may have been left by a crash before that, as may the folder.
             state.is_whole(*save) || (given.is_some() && state.has_whole_save())
         };
-        let source = Source { store: &others.into_store(), is_verified: false, objects_at_once: 1 };
-        let target = if given.is_some() { &self.store } else { &self.catching_up };
-        let completed = target.key(&key.namespace, &key.name).complete(*save, given, source).await?;
+        let completed = self.gather(key, *save, given, others).await?;
         if !is_synced {
-            let path = folder_of(key).path();
-            self.own.on_disk(false, move |_, disk| disk.sync_folder(&path)).await?;
+            self.sync_folder(key).await?;
         }
-        if opened.has_changed().unwrap_or(true) {
-            return Err(CopyError::Busy(self.own.named("it has been replaced")));
-        }
+        self.own.check_not_replaced(&opened)?;
         let mut state = work.state.lock();
         state.note_whole(*completion);
         state.note_summary(completed.clone());
@@ -201,6 +223,7 @@ impl Completer {
     /// Returns a deletion among them that this copy has not carried out, because the key was used again before it saw that.
     pub async fn catch_up(&self, key: &KeyConfig, head: Save) -> Result<Option<Save>> {
         let work = self.work(key);
+        let opened = self.own.opened.subscribe();
         let is_whole = |id| work.state.lock().is_whole(id);
         let role = if is_whole(head.id) { SaveRole::Earlier } else { SaveRole::Head };
         let mut others = self.others(MissingOn::All).for_head_of(work.clone());
@@ -213,6 +236,7 @@ impl Completer {
         let kept = [protected.clone(), completed.history(self.replica.wall_ms(), self.keep_ms)].concat();
         let deletion = completed.deletion().filter(|it| kept.contains(&it.id) && !is_whole(it.id));
         let mut found_deletion = None;
+        let mut gathered = Vec::new();
         for &id in &kept {
             let deletion = deletion.filter(|it| it.id == id);
             let is_optional = !protected.contains(&id) && deletion.is_none();
@@ -222,11 +246,20 @@ impl Completer {
             let completing = Completing::begin(&work, id, SaveRole::Earlier).await;
             let missing_on =
                 if protected.contains(&id) { self.protected_missing_on(id) } else { MissingOn::Majority };
-            match self.complete(key, completing, None, self.others(missing_on)).await {
-                Ok(_) => found_deletion = found_deletion.or(deletion),
+            match self.gather(key, id, None, self.others(missing_on)).await {
+                Ok(_) => {
+                    gathered.push(completing.completion);
+                    found_deletion = found_deletion.or(deletion);
+                }
                 Err(CopyError::Missing(_)) => {}
                 Err(error) => return Err(error),
             }
+        }
+        if !gathered.is_empty() {
+            // One sync serves the whole history, which may have hundreds of saves.
+            self.sync_folder(key).await?;
+            self.own.check_not_replaced(&opened)?;
+            gathered.into_iter().for_each(|completion| work.state.lock().note_whole(completion));
         }
         work.state.lock().forget_superseded(head.id, &kept);
         let Some(deletion) = found_deletion else { return Ok(None) };

@@ -23,6 +23,8 @@ pub(crate) struct FolderUsage {
     /// What it has gained since its superseded saves were last deleted for lack of room.
     pub new_bytes: u64,
     pub new_objects: u64,
+    /// The manifests that it has gained since the collector last reset this count.
+    pub new_saves: u64,
 }
 
 #[derive(Default)]
@@ -42,6 +44,10 @@ impl Contents {
 
     pub fn folders(&self) -> impl Iterator<Item = (&Arc<str>, &FolderUsage)> {
         self.folders.iter()
+    }
+
+    pub fn usage_mut(&mut self, folder: &str) -> Option<&mut FolderUsage> {
+        self.folders.get_mut(folder)
     }
 
     /// The path of an object that had this content.
@@ -69,6 +75,7 @@ impl Contents {
             usage.bytes += after.size;
             usage.new_bytes += after.size;
             usage.new_objects += 1;
+            usage.new_saves += u64::from(object.part == 0);
             self.add_to_index(folder, object, after);
         }
         if let Some((_, changes)) = self.measuring.as_mut().filter(|(measured, _)| measured == folder) {
@@ -111,7 +118,7 @@ impl Contents {
         let bytes = sizes.clone().sum();
         self.folders.insert(
             folder.into(),
-            FolderUsage { bytes, new_bytes: bytes, new_objects: sizes.count() as u64 },
+            FolderUsage { bytes, new_bytes: bytes, new_objects: sizes.count() as u64, new_saves: 0 },
         );
     }
 }

@@ -83,11 +83,16 @@ pub(crate) fn fingerprint_of(bytes: &[u8]) -> Fingerprint {
 }
 
 /// A synced file in `incoming/`, which is removed unless it is placed.
-pub(crate) struct Incoming(PathBuf);
+pub(crate) struct Incoming {
+    path: PathBuf,
+    is_gone: bool,
+}
 
 impl Drop for Incoming {
     fn drop(&mut self) {
-        let _ = fs::remove_file(&self.0);
+        if !self.is_gone {
+            let _ = fs::remove_file(&self.path);
+        }
     }
 }
 
@@ -175,23 +180,24 @@ impl Disk {
     }
 
     fn incoming(&self) -> Incoming {
-        Incoming(self.root.join(INCOMING).join(format!("{:016x}", rand::random::<u64>())))
+        let path = self.root.join(format!("{INCOMING}/{:016x}", rand::random::<u64>()));
+        Incoming { path, is_gone: false }
     }
 
     pub fn receive(&self, bytes: &[u8]) -> io::Result<Incoming> {
         let incoming = self.incoming();
-        write_synced(&incoming.0, bytes).map(|()| incoming)
+        write_synced(&incoming.path, bytes).map(|()| incoming)
     }
 
     /// Makes a hard link to `twin` in place of a new file. Returns `None` unless that has these bytes and takes another link.
     pub fn receive_as_link(&self, twin: &str, bytes: &[u8]) -> Option<Incoming> {
         let incoming = self.incoming();
-        fs::hard_link(self.root.join(twin), &incoming.0).ok()?;
+        fs::hard_link(self.root.join(twin), &incoming.path).ok()?;
         let found = self.read(twin, 0..u64::MAX).ok()??;
         if found.integrity == Integrity::Damaged || found.bytes != bytes {
             return None;
         }
-        let file = File::open(&incoming.0).ok()?;
+        let file = File::open(&incoming.path).ok()?;
         // A repair may have replaced the twin in between.
         let is_same = file.metadata().ok()?.ino() == self.root.join(twin).metadata().ok()?.ino();
         // An old pack without a manifest would be taken for a failed upload.
@@ -200,13 +206,15 @@ impl Disk {
     }
 
     /// Returns what it has replaced. The name is durable only after [`Self::sync_name`].
-    pub fn place(&self, incoming: Incoming, path: &str) -> io::Result<Option<Fingerprint>> {
+    pub fn place(&self, mut incoming: Incoming, path: &str) -> io::Result<Option<Fingerprint>> {
         let target = self.root.join(path);
         let replaced = self.fingerprint(path)?;
-        if unless_missing(fs::rename(&incoming.0, &target))?.is_none() {
+        if unless_missing(fs::rename(&incoming.path, &target))?.is_none() {
             create_directory(target.parent().unwrap_or(&self.root))?;
-            fs::rename(&incoming.0, &target)?;
+            fs::rename(&incoming.path, &target)?;
         }
+        // A rename onto another link of the same file leaves both names.
+        incoming.is_gone = replaced.is_none();
         Ok(replaced)
     }
 

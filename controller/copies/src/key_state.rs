@@ -23,7 +23,7 @@ const URGENT_AFTER: Duration = Duration::from_secs(1);
 /// Bounds the saves that are remembered to be whole, and those that are remembered to be read.
 const SAVES_MAX: usize = 1_024;
 /// The follower is usually this close to the proposers, and then need not read a busy key's head again.
-const RECENT_MAX: usize = 2;
+const RECENT_MAX: usize = 3;
 /// Readers of later saves prolong the hold on a save with which they share objects, but not beyond this time.
 const SHARED_HOLD_MAX: Duration = Duration::from_secs(3_600);
 
@@ -214,7 +214,7 @@ impl KeyState {
         let spared: Vec<SaveId> = self.saves_being_read(now).filter(|save| Some(*save) < anchor).collect();
         self.phase = Phase::Collecting { anchor, spared: spared.clone() };
         // A save that is confirmed from memory would not tell the collection what it relies on.
-        self.whole.clear();
+        self.forget();
         Some(spared)
     }
 
@@ -267,6 +267,8 @@ mod tests {
         state.end_completion(first);
         assert_eq!(state.admit_proposer(save(1), now), Admission::AlreadyWhole);
         assert_eq!(state.begin_collection(None, now), Some(vec![]));
+        // The saves of a history are noted only after the last of them.
+        state.note_whole(first);
         assert_eq!(state.admit_proposer(save(1), now), Admission::Admitted);
         assert!(state.begin_completion(save(1), SaveRole::Head).is_some());
     }

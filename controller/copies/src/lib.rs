@@ -20,6 +20,7 @@
 //! 5. Nothing here holds a thread, a connection or unbounded memory of the replica, whatever its own disk or a member does.
 
 mod backlog;
+mod busy_keys;
 mod collector;
 mod completer;
 mod contents;

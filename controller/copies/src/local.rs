@@ -14,7 +14,7 @@ use crate::reclaimer::Reclaimer;
 use crate::replica::{Channel, key_of};
 use crate::scrub::Scrubber;
 use crate::upkeep::{await_witnesses, keep_earlier_claims, keep_open};
-use crate::wire::{Frame, Integrity, Reply, Request};
+use crate::wire::{BUFFER_BYTES, Frame, Integrity, Reply, Request};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -113,6 +113,7 @@ impl LocalCopy {
 
     pub fn note_client_read(&self, folder: &Folder, name: &str, offset: u64) {
         self.completer.note_read(folder, name, offset, CLIENT_HOLD);
+        self.collector.note_client_read(folder, name, offset);
     }
 
     /// Returns once a restart would not forget it.
@@ -214,9 +215,7 @@ impl LocalCopy {
                 }
             }
         };
-        if opened.has_changed().unwrap_or(true) {
-            return Err(CopyError::Busy(own.named("it has been replaced")));
-        }
+        own.check_not_replaced(&opened)?;
         Ok((reply, bytes))
     }
 }
@@ -243,13 +242,14 @@ pub(crate) async fn handle(local: Option<&LocalCopy>, request: Request, payload:
 
 /// Serves another member until the connection ends.
 pub(crate) async fn serve(local: Option<&LocalCopy>, channel: Box<dyn Channel>) {
-    let (reader, mut writer) = tokio::io::split(channel);
-    let requests = futures::stream::unfold(BufReader::new(reader), |mut reader| async move {
-        Frame::<Request>::read(&mut reader).await.ok().map(|frame| (frame, reader))
-    });
+    let (reader, writer) = tokio::io::split(channel);
+    let requests =
+        futures::stream::unfold(BufReader::with_capacity(BUFFER_BYTES, reader), |mut reader| async move {
+            Frame::<Request>::read(&mut reader).await.ok().map(|frame| (frame, reader))
+        });
     let mut requests = std::pin::pin!(requests);
     // The other member's window bounds it.
-    let (replies, mut queue) = mpsc::unbounded_channel::<Frame<Reply>>();
+    let (replies, queue) = mpsc::unbounded_channel::<Frame<Reply>>();
     let respond = |Frame { number, message, payload }| async move {
         let replied = handle(local, message, payload).await;
         let (message, payload) = replied.unwrap_or_else(|error| (Reply::Refused(error), Bytes::new()));
@@ -268,16 +268,9 @@ pub(crate) async fn serve(local: Option<&LocalCopy>, channel: Box<dyn Channel>) 
             }
         }
     };
-    let write = async {
-        while let Some(frame) = queue.recv().await {
-            if frame.write(&mut writer).await.is_err() {
-                break;
-            }
-        }
-    };
     tokio::select! {
         biased;
         () = work => {}
-        () = write => {}
+        _ = Frame::write_queued(queue, writer) => {}
     }
 }

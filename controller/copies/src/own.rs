@@ -11,8 +11,8 @@ use crate::replica::Replica;
 use crate::wire::{Integrity, Progress, Report, SMALL_BYTES_MAX, is_bulk_read};
 use bytes::Bytes;
 use holdfast_files::{Folder, ObjectName, identify_manifest};
-use holdfast_types::files::{DirectoryId, SaveKind};
-use parking_lot::Mutex;
+use holdfast_types::files::{DirectoryId, SaveId, SaveKind};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::io;
 use std::ops::Range;
@@ -167,6 +167,14 @@ impl OwnCopy {
         let opened = *self.opened.borrow();
         let why = || self.state.lock().closed_because.clone().unwrap_or_default();
         opened.ok_or_else(|| CopyError::Failed(self.named(why())))
+    }
+
+    /// Fails if the directory has been closed since `opened` was subscribed to [`Self::opened`].
+    pub fn check_not_replaced(&self, opened: &watch::Receiver<Option<DirectoryId>>) -> Result<()> {
+        if opened.has_changed().unwrap_or(true) {
+            return Err(CopyError::Busy(self.named("it has been replaced")));
+        }
+        Ok(())
     }
 
     pub fn is_stalled(&self) -> bool {
@@ -327,42 +335,70 @@ impl OwnCopy {
         // A small object must not queue behind bulk.
         let lane = &self.fetch_lanes[(2 * bytes.len() + usize::from(is_bulk)) % FETCH_LANES];
         let _lane = if is_fetched { Some(lane.lock().await) } else { None };
-        let write = move |this: &Self, disk: &Disk| {
-            let (folder, name) = &object;
-            let path = format!("{}/{name}", folder.path());
-            let existing = disk.read(&path, 0..u64::MAX)?;
-            // A probe shows that the disk can be written to.
-            if let Some(existing) =
-                existing.as_ref().filter(|it| it.integrity == Integrity::Good && *folder != Folder::Probes)
-            {
-                if existing.bytes != bytes {
-                    return Err(io::Error::other(format!("{path} exists, and has another content")));
-                }
-                this.state.lock().damaged.remove(&object);
-                return disk.sync_folder(&folder.path()).map(Ok);
+        self.on_disk(is_bulk, move |this, _| this.write_blocking(&object, &bytes, source)).await?
+    }
+
+    /// Does [`Self::sizes`] and then [`Self::write`] of a client's small manifest in one job on the disk.
+    /// Returns false, and writes nothing, unless the copy has each `needed` object with that size.
+    pub async fn write_save_if_whole(
+        self: &Arc<Self>,
+        folder: Folder,
+        save: SaveId,
+        manifest: Bytes,
+        needed: Vec<(ObjectName, u64)>,
+    ) -> Result<bool> {
+        let write = move |this: &Self, _: &Disk| {
+            let names = needed.iter().map(|(name, _)| name.to_string()).collect();
+            let sizes = this.sizes_blocking(&folder, names)?;
+            if sizes.into_iter().ne(needed.iter().map(|(_, size)| Some(*size))) {
+                return Ok(Ok(false));
             }
-            let content = fingerprint_of(&bytes);
-            let shared = if is_fetched { this.share(&path, &bytes, content) } else { None };
-            let space = disk.space()?;
-            this.state.lock().space = space;
-            let needed_room = match source {
-                _ if !is_bulk => 1,
-                ObjectSource::OtherCopy => content.size,
-                ObjectSource::Client => content.size + space.small_only_bytes,
-            };
-            let takes_room = shared.is_none() && existing.is_none();
-            if space.room_bytes < needed_room && takes_room && !is_taken_when_full(folder, name, &bytes) {
-                return Ok(Err(this.refuse(needed_room)));
-            }
-            this.note_write(shared.map_or_else(|| disk.receive(&bytes), Ok).and_then(|incoming| {
-                this.note_change(&path, disk.place(incoming, &path)?, Some(content));
-                disk.sync_name(&path)
-            }))?;
-            let mut state = this.state.lock();
-            state.repaired_objects += u64::from(state.damaged.remove(&object));
-            Ok(Ok(()))
+            let object = (folder, ObjectName { save, part: 0 }.to_string());
+            Ok(this.write_blocking(&object, &manifest, ObjectSource::Client)?.map(|()| true))
         };
-        self.on_disk(is_bulk, write).await?
+        self.on_disk(false, write).await?
+    }
+
+    /// The outer error is a failure of the disk, and the inner one a refusal for lack of room.
+    fn write_blocking(
+        &self,
+        object: &(Folder, String),
+        bytes: &[u8],
+        source: ObjectSource,
+    ) -> io::Result<Result<()>> {
+        let (folder, name) = object;
+        let path = format!("{}/{name}", folder.path());
+        let existing = self.disk.read(&path, 0..u64::MAX)?;
+        // A probe shows that the disk can be written to.
+        if let Some(existing) =
+            existing.as_ref().filter(|it| it.integrity == Integrity::Good && *folder != Folder::Probes)
+        {
+            if existing.bytes != bytes {
+                return Err(io::Error::other(format!("{path} exists, and has another content")));
+            }
+            self.state.lock().damaged.remove(object);
+            return self.disk.sync_folder(&folder.path()).map(Ok);
+        }
+        let content = fingerprint_of(bytes);
+        let shared = if source == ObjectSource::OtherCopy { self.share(&path, bytes, content) } else { None };
+        let space = self.disk.space()?;
+        self.state.lock().space = space;
+        let needed_room = match source {
+            _ if bytes.len() <= SMALL_BYTES_MAX => 1,
+            ObjectSource::OtherCopy => content.size,
+            ObjectSource::Client => content.size + space.small_only_bytes,
+        };
+        let takes_room = shared.is_none() && existing.is_none();
+        if space.room_bytes < needed_room && takes_room && !is_taken_when_full(folder, name, bytes) {
+            return Ok(Err(self.refuse(needed_room)));
+        }
+        self.note_write(shared.map_or_else(|| self.disk.receive(bytes), Ok).and_then(|incoming| {
+            self.note_change(&path, self.disk.place(incoming, &path)?, Some(content));
+            self.disk.sync_name(&path)
+        }))?;
+        let mut state = self.state.lock();
+        state.repaired_objects += u64::from(state.damaged.remove(object));
+        Ok(Ok(()))
     }
 
     /// Leaves out the objects that this copy lacks or knows to be damaged. It fetches those when it completes the save that needs them.
@@ -422,31 +458,37 @@ impl OwnCopy {
     /// An object that is known to be damaged counts as missing. A collection in progress spares them all.
     pub async fn sizes(self: &Arc<Self>, folder: &Folder, names: Vec<String>) -> Result<Vec<Option<u64>>> {
         let folder = folder.clone();
-        self.on_disk(false, move |this, disk| {
-            this.pins(&folder).inspect(|pins| pins.names.lock().extend(names.iter().cloned()));
-            let sizes = disk.sizes(&folder.path(), &names)?;
-            let damaged = &this.state.lock().damaged;
-            let is_good = |name| damaged.is_empty() || !damaged.contains(&(folder.clone(), name));
-            Ok(sizes.into_iter().zip(names).map(|(size, name)| size.filter(|_| is_good(name))).collect())
-        })
-        .await
+        self.on_disk(false, move |this, _| this.sizes_blocking(&folder, names)).await
+    }
+
+    fn sizes_blocking(&self, folder: &Folder, names: Vec<String>) -> io::Result<Vec<Option<u64>>> {
+        self.pins(folder).inspect(|pins| pins.names.lock().extend(names.iter().cloned()));
+        let sizes = self.disk.sizes(&folder.path(), &names)?;
+        let damaged = &self.state.lock().damaged;
+        let is_good = |name| damaged.is_empty() || !damaged.contains(&(folder.clone(), name));
+        Ok(sizes.into_iter().zip(names).map(|(size, name)| if is_good(name) { size } else { None }).collect())
     }
 
     pub async fn list(self: &Arc<Self>, path: String) -> Result<Vec<(String, u64)>> {
         self.on_disk(false, move |_, disk| disk.list(&path)).await
     }
 
-    /// Fails unless a [`Deleting`] allows it.
-    pub async fn delete(self: &Arc<Self>, folder: &Folder, name: &str) -> Result<()> {
-        let object = (folder.clone(), name.to_owned());
-        let pins = self.pins(folder);
-        self.on_disk(true, move |this, disk| {
-            let pins = pins.filter(|pins| !pins.is_stopped.load(SeqCst));
-            let pins = pins.ok_or_else(|| io::Error::other("the collection was stopped"))?;
-            let pinned = pins.names.lock();
-            if !pinned.contains(&object.1) {
-                this.remove_file(disk, &format!("{}/{}", object.0.path(), object.1))?;
-                this.state.lock().damaged.remove(&object);
+    /// Deletes in the given order. Fails unless a [`Deleting`] allows it.
+    pub async fn delete(self: &Arc<Self>, folder: &Folder, names: Vec<String>) -> Result<()> {
+        let folder = folder.clone();
+        let pins = self.pins(&folder);
+        // It is not bulk work, because a save may have to wait for the lock of the pins.
+        self.on_disk(false, move |this, disk| {
+            let path = folder.path();
+            for name in names {
+                let pins = pins.as_ref().filter(|pins| !pins.is_stopped.load(SeqCst));
+                let pins = pins.ok_or_else(|| io::Error::other("the collection was stopped"))?;
+                let pinned = pins.names.lock();
+                if !pinned.contains(&name) {
+                    this.remove_file(disk, &format!("{path}/{name}"))?;
+                    this.state.lock().damaged.remove(&(folder.clone(), name));
+                }
+                MutexGuard::unlock_fair(pinned);
             }
             Ok(())
         })

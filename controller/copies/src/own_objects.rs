@@ -63,6 +63,6 @@ impl Objects for OwnObjects {
     }
 
     async fn delete(&self, folder: &Folder, name: &str) -> FilesResult<()> {
-        Ok(self.0.delete(folder, name).await?)
+        Ok(self.0.delete(folder, vec![name.to_owned()]).await?)
     }
 }

@@ -4,8 +4,9 @@
 
 use crate::error::{CopyError, Result};
 use crate::replica::{Channel, Replica};
-use crate::wire::{Frame, Reply, Request};
+use crate::wire::{BUFFER_BYTES, Frame, Reply, Request};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -36,11 +37,9 @@ impl Window {
         Self(Arc::new(Semaphore::new(if is_bulk { BULK_REQUESTS_MAX } else { SMALL_REQUESTS_MAX })))
     }
 
-    /// Waits for room, and then runs a request to its end even if the caller stops waiting.
-    pub async fn run(
-        &self,
-        request: impl Future<Output = Result<Replied>> + Send + 'static,
-    ) -> Result<Replied> {
+    /// Waits for room, and then runs a request to its end even if the caller stops waiting. The request
+    /// is boxed because each future around it would copy its kilobytes again.
+    pub async fn run(&self, request: BoxFuture<'static, Result<Replied>>) -> Result<Replied> {
         let permit = self.0.clone().acquire_owned().await;
         let task = tokio::spawn(async move {
             let _permit = permit;
@@ -59,7 +58,7 @@ struct Connection {
 
 impl Connection {
     fn start(channel: Box<dyn Channel>) -> Arc<Self> {
-        let (frames, mut queue) = mpsc::unbounded_channel::<Frame<Request>>();
+        let (frames, queue) = mpsc::unbounded_channel::<Frame<Request>>();
         let this = Arc::new(Self {
             frames,
             waiting: Mutex::default(),
@@ -68,25 +67,18 @@ impl Connection {
         });
         let connection = this.clone();
         tokio::spawn(async move {
-            let (reader, mut writer) = tokio::io::split(channel);
-            let mut reader = BufReader::new(reader);
+            let (reader, writer) = tokio::io::split(channel);
+            let mut reader = BufReader::with_capacity(BUFFER_BYTES, reader);
             let read = async {
                 while let Ok(Frame { number, message, payload }) = Frame::read(&mut reader).await {
                     let waiting = connection.waiting.lock().remove(&number);
                     drop(waiting.map(|waiting| waiting.send((message, payload))));
                 }
             };
-            let write = async {
-                while let Some(frame) = queue.recv().await {
-                    if frame.write(&mut writer).await.is_err() {
-                        break;
-                    }
-                }
-            };
             tokio::select! {
                 biased;
                 () = read => {}
-                () = write => {}
+                _ = Frame::write_queued(queue, writer) => {}
                 () = connection.closed.cancelled() => {}
             }
             connection.closed.cancel();
@@ -170,7 +162,7 @@ impl Peers {
         let replica = self.replica.clone();
         let exchange =
             async move { used.connection(&*replica, member).await?.exchange(request, payload).await };
-        link.window.run(exchange).await
+        link.window.run(Box::pin(exchange)).await
     }
 
     /// The other members, beginning with the one that has served the last read.

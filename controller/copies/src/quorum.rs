@@ -65,7 +65,7 @@ impl Quorum {
         }
         let window = &self.windows[usize::from(request.is_bulk(&payload))];
         let local = self.local.clone();
-        window.run(async move { handle(local.as_deref(), request, payload).await }).await
+        window.run(Box::pin(async move { handle(local.as_deref(), request, payload).await })).await
     }
 
     fn voters(&self) -> Result<Voters> {
@@ -83,7 +83,7 @@ impl Quorum {
     /// to their end.
     async fn store(&self, request: Request, payload: Bytes) -> Result<Vec<CopyId>> {
         let deadline = Instant::now() + COPIES_TIMEOUT;
-        let voters = self.voters()?;
+        let mut voters = self.voters()?;
         let ask = |member, pause: Duration| {
             let asked = self.ask(member, request.clone(), payload.clone());
             async move {
@@ -104,7 +104,9 @@ impl Quorum {
                 Ok((Reply::Stored(directory), _)) => {
                     let copy = CopyId { member, directory };
                     // The directory may be newer than this request, or than this replica's state.
-                    let voters = Voters { directories: self.voters()?.directories, ..voters.clone() };
+                    if !voters.knows(copy) {
+                        voters.directories = self.voters()?.directories;
+                    }
                     copies.push(copy);
                     if voters.are_enough(&copies) {
                         return Ok(copies);

@@ -3,6 +3,7 @@
 //! While the disk is short, the keys that fill it lose their superseded saves at once. If a write is refused all the same, keys with a
 //! large history lose the older part of that. A key's last save, its protected saves and those that are being read always stay.
 
+use crate::collector::delete_objects;
 use crate::completer::Completer;
 use crate::contents::FolderUsage;
 use crate::disk::Space;
@@ -157,7 +158,8 @@ impl Reclaimer {
         let completer = &self.completer;
         let collecting = completer.begin_collection(key, Some(anchor.save.id), BARRIER_TIMEOUT).await?;
         let spared = [history, &completer.replica.protected_saves(key)?, &collecting.being_read].concat();
-        let collected = completer.key_store(key).collect_own(anchor.save.id, &spared, u64::MAX, 0).await;
+        let garbage = completer.key_store(key).garbage(anchor.save.id, &spared, u64::MAX, 0).await?;
+        let collected = delete_objects(&completer.own, key, garbage.objects).await;
         if collecting.was_stopped() {
             return Err(CopyError::Busy("one of its saves is being read".into()));
         }

@@ -96,6 +96,11 @@ impl Copies {
         }
     }
 
+    /// The runtime on which [`Self::serve`] polls its connection.
+    pub fn runtime(&self) -> &Handle {
+        &self.thread
+    }
+
     /// Serves a connection that another member has opened.
     pub fn serve(&self, channel: Box<dyn Channel>) -> impl Future<Output = Result<()>> + Send + use<> {
         let local = self.quorum.local.clone();
@@ -122,6 +127,13 @@ impl Copies {
         let quorum = self.quorum.clone();
         let folder = folder_of(key);
         self.run(async move { quorum.confirm(folder, save).await }).await
+    }
+
+    /// Does [`Self::put_save`] and [`Self::confirm`] in one round of requests.
+    pub async fn complete(&self, key: &KeyConfig, save: SaveId, manifest: Bytes) -> Result<Vec<CopyId>> {
+        let quorum = self.quorum.clone();
+        let folder = folder_of(key);
+        self.run(async move { quorum.complete(folder, save, manifest).await }).await
     }
 
     /// As [`holdfast_files::KeyStore::fork`], with hard links in each copy. A majority has all of the save that it returns.

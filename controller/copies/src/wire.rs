@@ -11,14 +11,15 @@ use holdfast_files::Folder;
 use holdfast_types::files::{DirectoryId, RecordedVoters, SaveId};
 use std::io;
 use std::ops::Range;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufWriter};
+use tokio::sync::mpsc::UnboundedReceiver;
 
 /// Larger transfers have connections, threads and memory of their own, so that a small save never queues behind them.
 pub const SMALL_BYTES_MAX: usize = 512 << 10;
 /// The largest manifest of format 1 fits.
 pub const OBJECT_BYTES_MAX: usize = 64 << 20;
-/// A shorter payload is sent in one write with its message.
-const JOINED_BYTES_MAX: usize = 64 << 10;
+/// Frames that are ready together share one write and one read, up to this size.
+pub(crate) const BUFFER_BYTES: usize = 64 << 10;
 
 impl OneVersion for Request {}
 impl OneVersion for Reply {}
@@ -151,16 +152,24 @@ pub(crate) struct Frame<T> {
 }
 
 impl<T: OneVersion> Frame<T> {
-    pub async fn write(self, to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
-        let Self { number, message, payload } = self;
-        let message = encode(&message);
-        let [message_len, payload_len] = [message.len(), payload.len()].map(|len| (len as u32).to_le_bytes());
-        let (joined, rest) =
-            payload.split_at(if payload.len() <= JOINED_BYTES_MAX { payload.len() } else { 0 });
-        to.write_all(&[&number.to_le_bytes()[..], &message_len, &payload_len, &message, joined].concat())
-            .await?;
-        to.write_all(rest).await?;
-        to.flush().await
+    /// Writes frames until the queue is closed.
+    pub async fn write_queued(
+        mut queue: UnboundedReceiver<Self>,
+        to: impl AsyncWrite + Unpin,
+    ) -> io::Result<()> {
+        let mut to = BufWriter::with_capacity(BUFFER_BYTES, to);
+        while let Some(Self { number, message, payload }) = queue.recv().await {
+            let message = encode(&message);
+            to.write_u64_le(number).await?;
+            to.write_u32_le(message.len() as u32).await?;
+            to.write_u32_le(payload.len() as u32).await?;
+            to.write_all(&message).await?;
+            to.write_all(&payload).await?;
+            if queue.is_empty() {
+                to.flush().await?;
+            }
+        }
+        Ok(())
     }
 
     pub async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {

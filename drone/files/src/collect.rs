@@ -5,7 +5,7 @@ use crate::history::{marked_deletion, saves_in};
 use crate::objects::ObjectName;
 use crate::retention;
 use crate::store::KeyStore;
-use futures::{StreamExt, TryStreamExt};
+use futures::{FutureExt, StreamExt, TryStreamExt};
 use holdfast_types::files::{SaveId, SaveKind};
 use std::collections::BTreeSet;
 
@@ -15,10 +15,18 @@ const DELETIONS_PER_OWNER_CHECK: usize = 100;
 /// Deletions in flight. They must keep up with a backend that is saved for every write.
 const DELETIONS_MAX: usize = 16;
 
+/// What a collection may delete.
+#[derive(Debug)]
+pub struct Garbage {
+    /// Manifests come first, so that an interrupted collection leaves no save that looks whole and is not.
+    pub objects: Vec<ObjectName>,
+    /// The time until there is more, or `None` if the anchor keeps no other save.
+    pub more_in_ms: Option<u64>,
+}
+
 impl KeyStore {
-    /// Deletes the objects older than `anchor` that neither it, nor a save that it keeps, nor a `named` or later save needs. The
-    /// anchor must have been the head at least an hour ago, and `named` must be as of then or later. Returns the milliseconds
-    /// until more can be deleted, or `None` if the anchor keeps no other save.
+    /// Deletes the [garbage](Self::garbage) of an anchor that was the head at least an hour ago, for as long
+    /// as this cluster owns the store. Returns [`Garbage::more_in_ms`].
     pub async fn collect(
         &self,
         anchor: SaveId,
@@ -28,29 +36,33 @@ impl KeyStore {
         now_ms: u64,
         keep_ms: u64,
     ) -> Result<Option<u64>> {
-        self.collect_as(Some((cluster_id, epoch)), anchor, named, now_ms.saturating_sub(GRACE_MS), keep_ms)
-            .await
+        let garbage = self.garbage(anchor, named, now_ms.saturating_sub(GRACE_MS), keep_ms).await?;
+        for batch in garbage.objects.chunks(DELETIONS_PER_OWNER_CHECK) {
+            self.store.check_owner(cluster_id, epoch).await?;
+            self.delete_objects(batch.to_vec()).await?;
+        }
+        Ok(garbage.more_in_ms)
     }
 
-    /// The same in a store that only the caller deletes from. It keeps the saves that had not expired at `as_of_ms`.
-    pub async fn collect_own(
+    /// Manifests go first, so that an interruption leaves no save that looks whole and is not.
+    pub async fn delete_objects(&self, objects: Vec<ObjectName>) -> Result<()> {
+        let (manifests, packs): (Vec<_>, Vec<_>) = objects.into_iter().partition(|object| object.part == 0);
+        for alike in [manifests, packs] {
+            let deletions: Vec<_> = alike.into_iter().map(|object| self.delete(object).boxed()).collect();
+            futures::stream::iter(deletions).buffer_unordered(DELETIONS_MAX).try_collect::<()>().await?;
+        }
+        Ok(())
+    }
+
+    /// Finds the objects older than `anchor` that neither it, nor a save that it keeps at `as_of_ms`, nor a
+    /// `named` or later save needs. `named` must be from when the anchor was the head, or later.
+    pub async fn garbage(
         &self,
         anchor: SaveId,
         named: &[SaveId],
         as_of_ms: u64,
         keep_ms: u64,
-    ) -> Result<Option<u64>> {
-        self.collect_as(None, anchor, named, as_of_ms, keep_ms).await
-    }
-
-    async fn collect_as(
-        &self,
-        owner: Option<(&str, u64)>,
-        anchor: SaveId,
-        named: &[SaveId],
-        as_of_ms: u64,
-        keep_ms: u64,
-    ) -> Result<Option<u64>> {
+    ) -> Result<Garbage> {
         let listing = self.list().await?;
         let present = saves_in(&listing);
         let mut garbage: BTreeSet<_> = listing.iter().map(|it| it.0).filter(|it| it.save < anchor).collect();
@@ -94,19 +106,9 @@ impl KeyStore {
             }
         }
 
-        // Manifests go first, so that an interrupted collection leaves no save that looks whole and is not.
-        let mut garbage = Vec::from_iter(garbage);
-        garbage.sort_by_key(|object| object.part != 0);
-        for batch in garbage.chunks(DELETIONS_PER_OWNER_CHECK) {
-            if let Some((cluster_id, epoch)) = owner {
-                self.store.check_owner(cluster_id, epoch).await?;
-            }
-            for alike in batch.chunk_by(|a, b| (a.part == 0) == (b.part == 0)) {
-                let deletions: Vec<_> = alike.iter().map(|object| self.delete(*object)).collect();
-                futures::stream::iter(deletions).buffer_unordered(DELETIONS_MAX).try_collect::<()>().await?;
-            }
-        }
-        Ok(kept.iter().map(|(_, until_ms)| until_ms - as_of_ms).min())
+        let mut objects = Vec::from_iter(garbage);
+        objects.sort_by_key(|object| object.part != 0);
+        Ok(Garbage { objects, more_in_ms: kept.iter().map(|(_, until_ms)| until_ms - as_of_ms).min() })
     }
 
     /// Takes what a save needs out of `garbage`.

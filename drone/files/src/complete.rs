@@ -53,6 +53,14 @@ impl Completed {
     }
 }
 
+/// The objects that a store must have before it takes this manifest.
+fn other_objects(manifest: &Manifest) -> Vec<Object> {
+    if planted(Bug::ManifestBeforePacks) {
+        return Vec::new();
+    }
+    manifest.slots.iter().flatten().copied().filter(|it| it.name() != manifest.name()).collect()
+}
+
 impl KeyStore {
     /// Succeeds once this store could restore the save alone. `given` is the save's manifest, if the caller has it. If neither store
     /// has a good copy of an object, the error is [`FilesError::Damaged`].
@@ -79,11 +87,7 @@ impl KeyStore {
                 manifest
             }
         };
-        let mut objects: Vec<Object> =
-            manifest.slots.iter().flatten().copied().filter(|it| it.name() != name).collect();
-        if planted(Bug::ManifestBeforePacks) {
-            objects.clear();
-        }
+        let mut objects = other_objects(&manifest);
         let mut sizes = self.sizes(objects.iter().map(Object::name)).await?.into_iter();
         objects.retain(|object| sizes.next().flatten() != Some(object.size()));
         // Until the end, an earlier manifest could pass for the newest save of this store.
@@ -108,6 +112,19 @@ impl KeyStore {
             copied_objects: objects.len() as u64,
             copied_bytes: objects.iter().map(Object::size).sum(),
         })
+    }
+
+    /// Verifies a whole manifest. Returns its save, and the names and sizes of the save's other objects.
+    /// In a store that has those, writing the manifest is all that [`Self::complete`] would do.
+    pub async fn needs_of(&self, id: SaveId, bytes: &Bytes) -> Result<(Completed, Vec<(ObjectName, u64)>)> {
+        let manifest = self.manifest_of(id, bytes).await?;
+        self.check_object(&manifest.own, bytes, &[])?;
+        let mut needed: Vec<_> = other_objects(&manifest).iter().map(|it| (it.name(), it.size())).collect();
+        let Manifest { save, earlier, .. } = manifest;
+        if save.kind == SaveKind::Delete {
+            needed.push((deletion_marker(id), DELETION_TEXT.len() as u64));
+        }
+        Ok((Completed { save, earlier, copied_objects: 0, copied_bytes: 0 }, needed))
     }
 
     /// Whether the store has this save's manifest. That takes one request, and checks nothing else.

@@ -70,11 +70,12 @@ impl KeyStore {
         }
     }
 
-    /// Shows the store that the save is still being read, however long the archive's reader pauses.
-    async fn hold(&self, save: SaveId) -> Infallible {
+    /// Shows the store that the save is still being read, however long its reader pauses, and also after
+    /// the controllers have restarted. It runs until it is dropped.
+    pub async fn hold(&self, save: SaveId) -> Infallible {
         loop {
             tokio::time::sleep(HOLD_INTERVAL).await;
-            // A lasting failure shows in the export's own reads.
+            // A lasting failure shows in the reader's own requests.
             let _ = self.get(ObjectName { save, part: 0 }, Some(0..1)).await;
         }
     }

@@ -41,6 +41,7 @@ mod fork;
 mod format1;
 mod generations;
 mod hedge;
+mod held_manifest;
 mod history;
 mod http;
 mod import;
@@ -72,6 +73,7 @@ pub use checkout::{CHECKOUT_TREE, damage_in_checkout};
 pub use chunk::BULK_BYTES;
 pub use cluster::ClusterAccess;
 pub use code::CodeSource;
+pub use collect::Garbage;
 pub use complete::{Completed, Source};
 pub use courtesy::{Awaited, Load, LoadTurn};
 pub use disk::{hand_over, hand_over_all, remove_tree};
@@ -80,6 +82,7 @@ pub use exclude::Exclude;
 pub use generations::{
     Backup, BackupGeneration, BackupReport, BackupRun, BackupSettings, KeptSave, KeptSaves,
 };
+pub use held_manifest::HeldManifest;
 pub use holdfast_members::Members;
 pub use http::CA_VARIABLE;
 pub use live::LiveFiles;

@@ -3,6 +3,7 @@
 use crate::bucket::Bucket;
 use crate::cluster::{ClusterAccess, Controllers, FILES_PATH};
 use crate::error::{FilesError, Result};
+use crate::held_manifest::HeldManifest;
 use crate::objects::{Folder, ObjectName, Objects};
 use crate::patience::{Patience, RequestKind};
 use bytes::Bytes;
@@ -121,6 +122,7 @@ impl Store {
         KeyStore {
             store: self.clone(),
             folder: Folder::Key { namespace: namespace.into(), name: name.into() },
+            held: None,
         }
     }
 
@@ -207,9 +209,16 @@ impl Store {
 pub struct KeyStore {
     pub(crate) store: Store,
     pub(crate) folder: Folder,
+    held: Option<Arc<HeldManifest>>,
 }
 
 impl KeyStore {
+    /// For writing one save, whose manifest is left in `held` if that takes it. It counts as uploaded.
+    #[must_use]
+    pub fn holding(self, held: Arc<HeldManifest>) -> Self {
+        Self { held: Some(held), ..self }
+    }
+
     /// The key's namespace and name.
     pub fn names(&self) -> (&str, &str) {
         match &self.folder {
@@ -220,11 +229,20 @@ impl KeyStore {
 
     /// Succeeds once the object is durable.
     pub async fn put(&self, object: ObjectName, pieces: Vec<Bytes>) -> Result<()> {
+        if let Some(held) = &self.held {
+            held.note_pack();
+        }
         self.store.write(&self.folder, &object.to_string(), pieces).await
     }
 
     /// Writes the manifest that completes a save.
-    pub(crate) async fn put_save(&self, manifest: ObjectName, pieces: Vec<Bytes>) -> Result<()> {
+    pub async fn put_save(&self, manifest: ObjectName, pieces: Vec<Bytes>) -> Result<()> {
+        if let Some(bytes) = self.held.as_ref().and_then(|held| held.offer(&pieces)) {
+            let mut stats = self.store.stats.lock();
+            stats.requests += 1;
+            stats.uploaded_bytes += bytes as u64;
+            return Ok(());
+        }
         let name = manifest.to_string();
         self.store.uploading(pieces, |pieces| self.store.objects.put_save(&self.folder, &name, pieces)).await
     }

@@ -1,8 +1,13 @@
 //! Saves that have names, and copies of a save in another key.
 
 use crate::common::*;
-use holdfast_files::{NewSave, Progress};
-use holdfast_types::files::{SaveFormat, SaveKind};
+use holdfast_files::{KeyStore, NewSave, Progress};
+use holdfast_types::files::{SaveFormat, SaveId, SaveKind};
+
+async fn keep_only(key: &KeyStore, head: SaveId, named: &[SaveId]) {
+    let garbage = key.garbage(head, named, u64::MAX, 0).await.unwrap();
+    key.delete_objects(garbage.objects).await.unwrap();
+}
 
 #[tokio::test]
 async fn a_named_save_outlasts_its_history_until_it_is_forgotten() {
@@ -16,10 +21,10 @@ async fn a_named_save_outlasts_its_history_until_it_is_forgotten() {
     let head = bench.save(Some(unnamed)).await;
 
     // The store has never had the second of these.
-    bench.key.collect_own(head.id, &[named.id, id(0)], u64::MAX, 0).await.unwrap();
+    keep_only(&bench.key, head.id, &[named.id, id(0)]).await;
     assert_eq!(bench.key.save_ids().await.unwrap(), [head.id, named.id]);
     assert_eq!(snapshot(&bench.download(named.id).await.unwrap()), content);
-    bench.key.collect_own(head.id, &[], u64::MAX, 0).await.unwrap();
+    keep_only(&bench.key, head.id, &[]).await;
     assert_eq!(bench.key.save_ids().await.unwrap(), [head.id]);
 }
 
@@ -43,7 +48,7 @@ async fn a_fork_of_either_format_stays_whole_without_its_source_and_can_be_saved
 
         let deletion = NewSave { kind: SaveKind::Delete, ..bench.next(Some(second)) };
         bench.key.copy(None, deletion).await.unwrap();
-        bench.key.collect_own(deletion.id, &[], u64::MAX, 0).await.unwrap();
+        keep_only(&bench.key, deletion.id, &[]).await;
         assert_eq!(bench.key.save_ids().await.unwrap(), [deletion.id]);
         let dir = bench.unused_path();
         twin.download(forked.id, &dir, &Progress::default()).await.unwrap();
@@ -52,7 +57,7 @@ async fn a_fork_of_either_format_stays_whole_without_its_source_and_can_be_saved
         bench.key = twin;
         bench.write("small", noise(3, 100));
         let next = bench.save(Some(forked)).await;
-        bench.key.collect_own(next.id, &[], u64::MAX, 0).await.unwrap();
+        keep_only(&bench.key, next.id, &[]).await;
         bench.assert_restores(next).await;
     }
 }

@@ -91,7 +91,8 @@ impl BackedUpKey {
 
     async fn run_as_version_0_5(&self, head: Save) {
         self.target.key.complete(head.id, None, self.reader()).await.unwrap();
-        self.target.key.collect_own(head.id, &[], u64::MAX, 0).await.unwrap();
+        let garbage = self.target.key.garbage(head.id, &[], u64::MAX, 0).await.unwrap();
+        self.target.key.delete_objects(garbage.objects).await.unwrap();
     }
 
     async fn backup(&self) -> Backup {

@@ -37,6 +37,7 @@ pub struct SimulatedReplica {
     applied: Mutex<Arc<Snapshot>>,
     stopping: CancellationToken,
     disk_jobs: Arc<AtomicUsize>,
+    disk_jobs_begun: AtomicUsize,
 }
 
 /// Starts a controller whose replica has applied the log up to this index.
@@ -49,6 +50,7 @@ pub fn start(world: &Arc<World>, member: u64, applied: u64) {
         applied: Mutex::new(world.log.lock().at(applied)),
         stopping: stopping.clone(),
         disk_jobs: Arc::default(),
+        disk_jobs_begun: AtomicUsize::new(0),
     });
     tokio::spawn(stopping.clone().run_until_cancelled_owned(replica.clone().follow_log()));
     let settings = CopySettings {
@@ -77,6 +79,10 @@ pub fn kill(world: &World, member: u64) -> Option<u64> {
 impl Controller {
     pub fn is_using_disk(&self) -> bool {
         self.replica.disk_jobs.load(Relaxed) > 0
+    }
+
+    pub fn disk_jobs_begun(&self) -> usize {
+        self.replica.disk_jobs_begun.load(Relaxed)
     }
 
     /// Runs a client's request, which fails if the controller is killed.
@@ -216,6 +222,7 @@ impl Replica for SimulatedReplica {
         let world = self.world.clone();
         let member = self.member;
         let stopping = self.stopping.clone();
+        self.disk_jobs_begun.fetch_add(1, Relaxed);
         let jobs = self.disk_jobs.clone();
         if jobs.fetch_add(1, Relaxed) >= DISK_THREADS_MAX {
             world.fail(Check::Bounds, format!("controller {member} uses over {DISK_THREADS_MAX} threads"));

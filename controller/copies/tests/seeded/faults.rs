@@ -3,7 +3,11 @@
 use crate::controller::{kill, start};
 use crate::directories;
 use crate::world::{DAY, HOUR, Outage, SECOND, World};
-use holdfast_copies::Replica;
+use bytes::Bytes;
+use holdfast_copies::{Replica, folder_of};
+use holdfast_files::ObjectName;
+use holdfast_types::KeyConfig;
+use holdfast_types::files::SaveId;
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,6 +16,18 @@ use tokio::time::{Instant, sleep};
 
 /// How often a change of the voters is asked for before the operator gives up.
 const CHANGE_ATTEMPTS: u32 = 100;
+/// A key that gains this many saves is collected after a minute.
+const BUSY_SAVES: u64 = 500;
+
+/// Uploads objects that count as saves after the key's head. Real ones would take too long to make.
+pub async fn make_busy(world: &World, key: &KeyConfig) {
+    let head = world.last().head(key).unwrap().id;
+    let via = world.any_controller().await;
+    for number in 1..=BUSY_SAVES {
+        let object = ObjectName { save: SaveId { sequence: head.sequence + number, ..head }, part: 0 };
+        via.copies.put(folder_of(key), object.to_string(), Bytes::from_static(b"unused")).await.unwrap();
+    }
+}
 
 /// One fault that destroys nothing, at a random time.
 pub async fn disturb(world: &Arc<World>) {

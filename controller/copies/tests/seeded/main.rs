@@ -16,6 +16,7 @@
     reason = "a test may panic, and what it prints is read by people"
 )]
 
+mod busy;
 mod cases;
 mod clients;
 mod controller;
@@ -28,6 +29,7 @@ mod reference;
 mod regressions;
 mod sabotage;
 mod scenario;
+mod small_saves;
 mod take_over;
 mod world;
 

@@ -35,10 +35,24 @@ pub async fn run(world: &Arc<World>) {
     let fatal_round = world.below(ROUNDS + 1);
     for number in 0..ROUNDS {
         world.note(format!("round {number}"));
+        // This is slow, so few seeds have it. A take-over would report the uploads as damaged saves.
+        if world.seed % 8 == 5 && (fatal_round < number || fatal_round == ROUNDS) {
+            prepare_early_collection(world).await;
+        }
         round(world, number == fatal_round).await;
         converge(world).await;
     }
     finish(world).await;
+}
+
+/// Makes a busy key's collection fall into the next round.
+async fn prepare_early_collection(world: &World) {
+    let [key, ..] = &keys();
+    eventually(world, async || clients::replace(world, key, clients::edit(world, key)).await).await;
+    faults::make_busy(world, key).await;
+    eventually(world, async || clients::replace(world, key, clients::edit(world, key)).await).await;
+    sleep(40 * SECOND).await;
+    converge(world).await;
 }
 
 pub fn own(world: &World, epoch: u64) {

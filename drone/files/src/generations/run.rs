@@ -3,7 +3,7 @@
 use super::check::finding;
 use super::index::{BackupGeneration, DAY_MS};
 use super::kept::{KeptSaves, RunStamp};
-use super::target::{Backup, delete_objects};
+use super::target::Backup;
 use crate::complete::Source;
 use crate::error::{FilesError, Result};
 use crate::history::{DELETION_TEXT, deletion_marker, marked_deletion};
@@ -327,7 +327,7 @@ impl<'a> BackupRun<'a> {
 
     async fn collect(&self, key: &KeyStore) -> Result<()> {
         let survey = survey(key, &self.backup.recorded(key), &key.list().await?).await?;
-        delete_objects(key, survey.garbage.into_iter().collect()).await
+        key.delete_objects(survey.garbage.into_iter().collect()).await
     }
 
     /// Reads the keys that are due, beginning with those that have waited longest.

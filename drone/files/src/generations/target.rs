@@ -9,14 +9,12 @@ use crate::error::{FilesError, Result};
 use crate::history::{marked_deletion, saves_in};
 use crate::objects::{Folder, ObjectName};
 use crate::store::{KeyStore, Store};
-use futures::{FutureExt, StreamExt, TryStreamExt};
 use holdfast_types::files::SaveId;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashSet};
 
 /// The source cannot repair the index, so it is stored twice.
 const INDEX_COPIES: [u8; 2] = [1, 2];
-const DELETIONS_AT_ONCE: usize = 16;
 
 /// The serial number of an index, and the number of its copy.
 type IndexName = (u64, u8);
@@ -192,7 +190,7 @@ impl Backup {
         let objects: Vec<ObjectName> = key.list().await?.into_iter().map(|(name, _)| name).collect();
         let is_recorded = !self.recorded(key).saves.is_empty();
         let is_found = is_recorded || !objects.is_empty();
-        delete_objects(key, objects).await?;
+        key.delete_objects(objects).await?;
         if let Some(folder) = self.store.directory().map(|root| root.join(key.folder.path())) {
             // An interrupted write leaves a temporary file.
             let remove = move || remove_tree(&folder).map_err(|error| FilesError::Store(error.to_string()));
@@ -233,14 +231,4 @@ impl Backup {
         }
         Ok(())
     }
-}
-
-/// Manifests go first, so that an interruption leaves no save that looks whole and is not.
-pub(super) async fn delete_objects(key: &KeyStore, objects: Vec<ObjectName>) -> Result<()> {
-    let (manifests, packs): (Vec<_>, Vec<_>) = objects.into_iter().partition(|object| object.part == 0);
-    for alike in [manifests, packs] {
-        let deletions: Vec<_> = alike.into_iter().map(|object| key.delete(object).boxed()).collect();
-        futures::stream::iter(deletions).buffer_unordered(DELETIONS_AT_ONCE).try_collect::<()>().await?;
-    }
-    Ok(())
 }

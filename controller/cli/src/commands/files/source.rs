@@ -148,9 +148,14 @@ impl<'a> SourceStore<'a> {
         mut save: Save,
         copy: impl Fn(Save) -> F,
     ) -> Result<T, CliError> {
+        let source = key.files_in(&self.store);
         let mut retargets = 0;
         loop {
-            match copy(save).await {
+            let copied = tokio::select! {
+                copied = copy(save) => copied,
+                never = source.hold(save.id) => match never {},
+            };
+            match copied {
                 Err(damage @ FilesError::Damaged(_)) if retargets < RETARGETS_MAX => {
                     save = self.later_head(key, save).await.ok_or(damage)?;
                     retargets += 1;
