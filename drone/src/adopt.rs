@@ -23,20 +23,20 @@ pub struct Link {
     pub reader: BufReader<OwnedReadHalf>,
     /// For updates.
     pub writer: OwnedWriteHalf,
-    pub process: AdoptedProcess,
+    pub process: ProcessHandle,
     /// What it said first.
     pub hello: Hello,
 }
 
-/// A process that is no child of this one, and cannot come to mean another one.
+/// Refers to one process, even after its id is reused.
 #[derive(Debug)]
-pub struct AdoptedProcess {
+pub struct ProcessHandle {
     pid: i32,
     /// Readable once it has ended.
     handle: AsyncFd<OwnedFd>,
 }
 
-impl AdoptedProcess {
+impl ProcessHandle {
     pub(crate) fn new(pid: i32) -> io::Result<Self> {
         // SAFETY: an OwnedFd is the same open descriptor until it is dropped.
         let handle = unsafe { AsyncFd::register_with_interest(pidfd(pid)?, Interest::READABLE) }?;
@@ -81,7 +81,7 @@ async fn connect(dirs: &BackendsDir, backend: &str) -> io::Result<Link> {
     let stream = UnixStream::from_std(stream)?;
     let pid = stream.peer_cred()?.pid().ok_or_else(|| io::Error::other("it has no process number"))?;
     // Before its first word: it lives then, so the number means it.
-    let process = AdoptedProcess::new(pid)?;
+    let process = ProcessHandle::new(pid)?;
     let (reader, writer) = stream.into_split();
     let mut reader = BufReader::new(reader);
     let mut first = Vec::new();

@@ -2,7 +2,7 @@
 //! is stopped or slow delays nothing.
 
 use super::Attached;
-use crate::adopt::AdoptedProcess;
+use crate::adopt::ProcessHandle;
 use crate::data_dir::{BackendsDir, file_id};
 use crate::disk_tasks;
 use futures::future::join_all;
@@ -20,7 +20,7 @@ pub struct Survivors {
     /// The network namespace that all of them are linked to.
     router: Option<OwnedFd>,
     /// Each backend's id and guard.
-    guards: Vec<(String, AdoptedProcess)>,
+    guards: Vec<(String, ProcessHandle)>,
 }
 
 impl Survivors {
@@ -82,7 +82,7 @@ fn isolating_guard(
     dirs: &BackendsDir,
     backend: &str,
     pids: &[i32],
-) -> io::Result<Option<(AdoptedProcess, OwnedFd)>> {
+) -> io::Result<Option<(ProcessHandle, OwnedFd)>> {
     let Some(log) = if_there(fs::metadata(dirs.guard_log(backend)))? else { return Ok(None) };
     for pid in pids {
         let Some(router) = HeldNamespace::Router.open(*pid)? else { continue };
@@ -91,7 +91,7 @@ fn isolating_guard(
         let is_ours = stderr.is_some_and(|stderr| file_id(&stderr) == file_id(&log));
         let is_fork = processes::one(*pid)?.is_none_or(|process| pids.contains(&process.parent));
         if is_ours && !is_fork {
-            let guard = if_there(AdoptedProcess::new(*pid))?;
+            let guard = if_there(ProcessHandle::new(*pid))?;
             return Ok(guard.map(|guard| (guard, router.into())));
         }
     }

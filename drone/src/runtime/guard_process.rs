@@ -2,7 +2,8 @@
 
 use super::guard_program::GuardProgram;
 use super::leftovers::{Family, KnownGuard};
-use crate::adopt::{AdoptedProcess, Link};
+use super::vfork;
+use crate::adopt::{Link, ProcessHandle};
 use crate::data_dir::{BackendPaths, BackendsDir};
 use holdfast_guard::{Arm, GUARD_ARGUMENT, PROTOCOL_VERSION_ACKNOWLEDGES, line};
 use std::ffi::CString;
@@ -10,40 +11,22 @@ use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::process::Stdio;
 use tokio::io::{AsyncBufRead, AsyncWrite, AsyncWriteExt, BufReader};
-use tokio::process::{Child, Command};
+use tokio::net::unix::pipe;
 use tokio::task::spawn_blocking;
 
 /// A guard's process.
 pub(super) enum GuardProcess {
     /// Started by this drone.
-    Child(Box<Child>),
+    Child(ProcessHandle),
     /// Started by an earlier one.
-    Adopted(AdoptedProcess),
+    Adopted(ProcessHandle),
 }
 
 impl GuardProcess {
-    /// Its number, unless it has been reaped.
-    pub(super) fn pid(&self) -> Option<i32> {
-        match self {
-            Self::Child(child) => child.id().map(u32::cast_signed),
-            Self::Adopted(process) => Some(process.pid()),
-        }
-    }
-
-    pub(super) fn start_kill(&mut self) -> io::Result<()> {
-        match self {
-            Self::Child(child) => child.start_kill(),
-            Self::Adopted(process) => process.kill(),
-        }
-    }
-
-    pub(super) async fn wait(&mut self) -> io::Result<()> {
-        match self {
-            Self::Child(child) => child.wait().await.map(drop),
-            Self::Adopted(process) => process.ended().await,
-        }
+    pub(super) fn handle(&self) -> &ProcessHandle {
+        let (Self::Child(handle) | Self::Adopted(handle)) = self;
+        handle
     }
 }
 
@@ -62,7 +45,7 @@ pub(super) async fn open_guard_log(dirs: &BackendsDir, backend: &str) -> io::Res
 /// A guard, and how it is talked to.
 pub(super) struct Guard {
     pub(super) process: GuardProcess,
-    /// Dropped after it was reaped, if it is a child.
+    /// Present for a child, which is reaped when this is dropped.
     pub(super) known: Option<KnownGuard>,
     /// `None` when the guard stops reading.
     pub(super) input: Option<Box<dyn AsyncWrite + Send + Unpin>>,
@@ -86,23 +69,20 @@ impl Guard {
         arm: &Arm,
     ) -> io::Result<Self> {
         let arm_line = line(arm)?;
-        let mut command = Command::new(program);
-        command
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            // Not the drone's: a process that waits for the end of a killed drone's output must not wait for its guards.
-            .stderr(log)
-            // Ctrl-C at the drone's terminal is for the drone alone.
-            .process_group(0);
-        // The first is its name in the list of processes.
-        exec_unawaited(&mut command, program, ["holdfast-drone", GUARD_ARGUMENT, backend])?;
-        let (mut child, known) = family.spawn(&mut command)?;
-        // Both are piped. Without them it would end by itself.
-        let (Some(input), Some(output)) = (child.stdin.take(), child.stdout.take()) else {
-            return Err(io::Error::other("it has no pipes"));
-        };
+        let (stdin, input) = io::pipe()?;
+        let (output, stdout) = io::pipe()?;
+        let input = pipe::Sender::from_owned_fd(input.into())?;
+        let output = pipe::Receiver::from_owned_fd(output.into())?;
+        // Not the drone's stderr: whoever reads a killed drone's output must not wait for its guards.
+        let streams = [stdin.into(), stdout.into(), log.into()];
+        let small = GuardProgram::found();
+        let exec = prepare_exec(small, program, backend)?;
+        let kept = small.map(GuardProgram::descriptor);
+        // SAFETY: `exec` makes only system calls.
+        let known = family.spawn(|| unsafe { vfork::spawn(streams, kept, exec) })?;
         Ok(Self {
-            process: GuardProcess::Child(Box::new(child)),
+            // After an error here the guard exits, because its input is closed.
+            process: GuardProcess::Child(ProcessHandle::new(known.pid)?),
             known: Some(known),
             input: Some(Box::new(input)),
             output: Box::new(BufReader::new(output)),
@@ -127,31 +107,28 @@ impl Guard {
     }
 }
 
-/// Makes `spawn` return before the exec, which a hanging disk can delay forever: the locks that are held meanwhile are needed
-/// for every renewal. `spawn` waits until the child has closed a pipe, so the child closes it first, with everything else that
-/// it has of the drone. An exec that fails then looks like a guard that has died.
-fn exec_unawaited(command: &mut Command, program: &Path, arguments: [&str; 3]) -> io::Result<()> {
+/// Returns what the child runs. Nobody waits for it, so an exec that fails looks like a guard that has died.
+fn prepare_exec(
+    small: Option<&'static GuardProgram>,
+    program: &Path,
+    backend: &str,
+) -> io::Result<impl Fn() + Send + use<>> {
     const FAILED: &[u8] = b"the guard's program cannot be run\n";
     let program = CString::new(program.as_os_str().as_bytes())?;
-    let [name, first, second] = arguments.map(CString::new);
-    let name = name?;
-    let first = first?;
-    let second = second?;
-    let small = GuardProgram::found();
-    // SAFETY: only system calls between fork and exec, on strings that the closure owns. It never returns.
-    unsafe {
-        command.pre_exec(move || {
-            let arguments = [name.as_ptr(), first.as_ptr(), second.as_ptr(), std::ptr::null()];
+    let role = CString::new(GUARD_ARGUMENT)?;
+    let backend = CString::new(backend)?;
+    Ok(move || {
+        // The first is its name in the list of processes.
+        let arguments = [c"holdfast-drone".as_ptr(), role.as_ptr(), backend.as_ptr(), std::ptr::null()];
+        // SAFETY: C strings that the closure owns, and a null pointer after them.
+        unsafe {
             if let Some(small) = small {
                 small.exec(&arguments);
             }
-            libc::syscall(libc::SYS_close_range, libc::STDERR_FILENO + 1, u32::MAX, 0u32);
             libc::execv(program.as_ptr(), arguments.as_ptr());
             libc::write(libc::STDERR_FILENO, FAILED.as_ptr().cast(), FAILED.len());
-            libc::_exit(libc::EXIT_FAILURE)
-        });
-    }
-    Ok(())
+        }
+    })
 }
 
 /// Sends the guard a part of `unsent`, and removes that part. Nothing was sent if this is dropped before it is done.

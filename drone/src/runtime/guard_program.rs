@@ -8,7 +8,7 @@ use holdfast_types::Build;
 use std::ffi::{CString, c_char};
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
@@ -123,19 +123,17 @@ impl GuardProgram {
         Ok(Self { file, path: CString::new(path)?, stamp })
     }
 
+    /// The descriptor that a child must keep for [`Self::exec`].
+    pub(super) fn descriptor(&self) -> RawFd {
+        self.file.as_raw_fd()
+    }
+
     /// Replaces this process by the program. Returns if that fails, or if the file has been overwritten. It makes only system calls.
     ///
     /// # Safety
     ///
-    /// Only for a forked child, since it first closes all descriptors but the standard ones and the program's. `arguments` are C
-    /// strings and a null pointer.
+    /// `arguments` must be C strings and a null pointer.
     pub(super) unsafe fn exec(&self, arguments: &[*const c_char]) {
-        let kept = self.file.as_raw_fd();
-        // SAFETY: the caller uses no other descriptor again. The first call fails without effect if its range is empty.
-        unsafe {
-            libc::syscall(libc::SYS_close_range, libc::STDERR_FILENO + 1, kept - 1, 0u32);
-            libc::syscall(libc::SYS_close_range, kept + 1, u32::MAX, 0u32);
-        }
         if stamp(&self.file) == Some(self.stamp) {
             // SAFETY: a C string, and the caller's arguments.
             unsafe { libc::execv(self.path.as_ptr(), arguments.as_ptr()) };

@@ -21,7 +21,6 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::process::{Child, Command};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tracing::warn;
@@ -42,19 +41,19 @@ pub(super) struct Family {
     inherited_hidden: Arc<[i32]>,
 }
 
-/// A guard that counts as known until this is dropped, which has to be after it was reaped.
+/// A guard that counts as known until this is dropped, which reaps it if it has ended.
 #[derive(Debug)]
 pub(super) struct KnownGuard {
-    pid: Option<i32>,
+    pub(super) pid: i32,
     /// When it was started, as [`Process::started`]; 0 if that is not known. Everything of its backend is younger.
     pub(super) started: u64,
 }
 
 impl Drop for KnownGuard {
     fn drop(&mut self) {
-        if let Some(pid) = self.pid {
-            guards().remove(&pid);
-        }
+        let mut known = guards();
+        reap(self.pid);
+        known.remove(&self.pid);
     }
 }
 
@@ -71,16 +70,14 @@ impl Family {
         })
     }
 
-    /// Starts a guard. `command` must not wait for the exec.
-    pub(super) fn spawn(&self, command: &mut Command) -> io::Result<(Child, KnownGuard)> {
+    /// Starts a guard. `start` returns its process id, and must not wait for the exec.
+    pub(super) fn spawn(&self, start: impl FnOnce() -> io::Result<i32>) -> io::Result<KnownGuard> {
         let mut known = guards();
-        let child = between_trials(|| command.spawn())?;
-        let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
-        known.extend(pid);
+        let pid = between_trials(start)?;
+        known.insert(pid);
         drop(known);
-        let guard = pid.and_then(|pid| processes::one(pid).ok().flatten());
-        let started = guard.map_or(0, |guard| guard.started);
-        Ok((child, KnownGuard { pid, started }))
+        let started = processes::one(pid).ok().flatten().map_or(0, |guard| guard.started);
+        Ok(KnownGuard { pid, started })
     }
 
     /// Reaps what was left and has ended. What cannot be looked at now is reaped the next time.

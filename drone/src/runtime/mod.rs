@@ -15,6 +15,7 @@ mod proof;
 pub(crate) mod start_turn;
 pub mod supervised;
 mod terminal;
+mod vfork;
 pub(crate) mod watcher;
 
 use crate::adopt::Link;

@@ -60,7 +60,7 @@ impl Watcher<'_> {
         mut told: Desired,
         held: &mut impl Held,
     ) -> Ended {
-        let Guard { mut process, known, mut input, output, arm_line, acknowledges, .. } = guard;
+        let Guard { process, known, mut input, output, arm_line, acknowledges, .. } = guard;
         let mut lines = output.lines();
         let mut said = Ended { gone: false, exited: false };
         let mut unsent = arm_line;
@@ -93,7 +93,7 @@ impl Watcher<'_> {
                 () = &mut out_of_patience, if (is_killing || (main_has_ended && !said.exited)) && !is_impatient => {
                     is_impatient = true;
                     warn!(backend = self.backend, "the guard does not finish: killing it");
-                    self.kill(&mut process);
+                    self.kill(&process);
                 }
                 line = lines.next_line() => match line {
                     Ok(Some(line)) => self.report(&line, &process, held, &mut said).await,
@@ -128,27 +128,27 @@ impl Watcher<'_> {
         if !said.gone {
             warn!(backend = self.backend, "the guard has died: ending what is left of the backend");
             // It may be stopped, or have closed its output: it must not start anything any more.
-            self.kill(&mut process);
+            self.kill(&process);
         } else {
             // It has only its files left to write, and closes its output then. The key need not wait for a
             // disk that hangs, nor for the guard's exit, in which the kernel frees the backend's sandbox.
             tokio::select! {
-                _ = process.wait() => {}
+                _ = process.handle().ended() => {}
                 _ = lines.next_line() => {}
-                () = sleep(GUARD_PATIENCE_MAX) => self.kill(&mut process),
+                () = sleep(GUARD_PATIENCE_MAX) => self.kill(&process),
             }
-            tokio::spawn(async move { drop((process.wait().await, known)) });
+            tokio::spawn(async move { drop((process.handle().ended().await, known)) });
             return said;
         }
-        if let Err(e) = process.wait().await {
+        if let Err(e) = process.handle().ended().await {
             warn!(backend = self.backend, "cannot wait for the guard: {e}");
         }
         drop(known);
         said
     }
 
-    fn kill(&self, guard: &mut GuardProcess) {
-        if let Err(e) = guard.start_kill() {
+    fn kill(&self, guard: &GuardProcess) {
+        if let Err(e) = guard.handle().kill() {
             warn!(backend = self.backend, "cannot kill the guard: {e}");
         }
     }

@@ -3,7 +3,7 @@
 
 use super::engine::Engine;
 use super::exec_stream::ExecStream;
-use crate::adopt::AdoptedProcess;
+use crate::adopt::ProcessHandle;
 use crate::data_dir::BackendsDir;
 use crate::runtime::command::{CommandStreams, RunningCommand, not_started};
 use crate::runtime::command_link::{CommandLink, not_killed};
@@ -118,7 +118,7 @@ async fn supervise(
 
 /// Returns when the process has exited, or at once if it cannot be watched.
 async fn exit_of(pid: i32) {
-    if let Ok(process) = AdoptedProcess::new(pid) {
+    if let Ok(process) = ProcessHandle::new(pid) {
         let _ = process.ended().await;
     }
 }

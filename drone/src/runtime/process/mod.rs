@@ -254,9 +254,7 @@ impl ProcessRuntime {
             ..attached.map(Attached::for_guard).transpose()?.unwrap_or_default()
         };
         let guard = Guard::start(&self.family, &self.guard_program, &spec.id, guard_log, &arm)?;
-        if let Some(pid) = guard.process.pid() {
-            spec.serve_socket(socket, Members::BelowGuard(pid));
-        }
+        spec.serve_socket(socket, Members::BelowGuard(guard.process.handle().pid()));
         Ok(guard)
     }
 
@@ -356,7 +354,7 @@ impl ProcessRuntime {
         held.isolated_port = guard.isolated_port;
         let watcher = Watcher { clock: self.clock, backend, observations };
         let group = self.group(backend);
-        let tell_use = self.meter.tell_use((backend, &group), guard.process.pid(), observations);
+        let tell_use = self.meter.tell_use((backend, &group), guard.process.handle().pid(), observations);
         let ended = tokio::select! {
             ended = watcher.watch(guard, desired, first, &mut held) => ended,
             never = tell_use => match never {},

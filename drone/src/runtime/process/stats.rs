@@ -124,10 +124,10 @@ impl Meter {
     pub(super) async fn tell_use(
         &self,
         (backend, group): (&str, &str),
-        guard: Option<i32>,
+        guard: i32,
         observations: &mpsc::Sender<Observation>,
     ) -> Infallible {
-        let (Some(guard), Ok(Some(page_bytes))) = (guard, sysconf(SysconfVar::PAGE_SIZE)) else {
+        let Ok(Some(page_bytes)) = sysconf(SysconfVar::PAGE_SIZE) else {
             return std::future::pending().await;
         };
         let page_bytes = page_bytes.unsigned_abs();
