@@ -1,7 +1,18 @@
 //! Reads the files that have changed, so that together with the mirror they are the directory as it was at one instant.
 //!
-//! That instant is a stop of the writers. To keep it short, a capture with much to read does so beforehand, and the stop reads only
-//! what has changed since.
+//! A program can notice a stop, so a capture first tries to do without one:
+//!
+//! 1. It reads the stamps, and makes sure that any later system call that changes an inode moves its stamp.
+//! 2. It checks that no file to read is mapped, since a write to a mapping that exists may move no stamp. That
+//!    check can miss a mapping that is being moved, so it also writes the files back.
+//! 3. It reads the stamps again. If none has moved, the beginning of this step is the instant.
+//! 4. It reads each file, which must keep its stamp until then. A later change to the file does no harm.
+//!
+//! A write that is in progress at the instant is waited for, unless it is direct. A crash could tear that one
+//! too, and whatever waits for it comes after the instant.
+//!
+//! If a file is mapped, or stamps move in several attempts, the instant is a stop of the writers. Either way
+//! a capture with much to read does so beforehand, and then reads only what has changed since.
 
 use crate::budget::{Turn, yielding};
 use crate::catalog::{Catalog, Inventory};
@@ -14,6 +25,8 @@ use crate::tracker::{Dirs, Id, Moment, OpenFile, Purpose, Stamp, Tracker, Witnes
 use crate::tree::{EXTENTS_MAX, check_data};
 use crate::writers::Writers;
 use holdfast_types::files::SaveFormat;
+use holdfast_types::planted::{Bug, planted};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -29,6 +42,26 @@ const ROUNDS_MAX: usize = 4;
 const STOPS_MAX: usize = 5;
 /// A stop's work ends this long before the stop would end by itself.
 const STOP_MARGIN: Duration = Duration::from_millis(100);
+/// The pauses before the further attempts without a stop, in which a burst of writes can end.
+const RETRY_PAUSES: [Duration; 4] =
+    [Duration::ZERO, Duration::from_micros(500), Duration::from_millis(1), Duration::from_millis(2)];
+/// Once the attempts have taken this long, none that needs a pause is made.
+const RETRY_TIMEOUT: Duration = Duration::from_millis(50);
+/// After failed attempts, captures begin with a stop for so many times as long as those took, up to a limit.
+const COOLDOWN_FACTOR: u32 = 16;
+const COOLDOWN_MAX: Duration = Duration::from_millis(500);
+/// Reading so many files again at the next save costs more than asking the writers about direct I/O.
+const TRUSTED_FILES_MIN: usize = 8;
+
+/// How an attempt without a stop has ended.
+#[derive(PartialEq, Eq)]
+enum Attempt {
+    Captured,
+    /// Something has changed meanwhile.
+    Conflict,
+    /// A change might go unnoticed.
+    NeedsStop,
+}
 
 /// Takes what is read.
 pub(crate) trait Sink {
@@ -139,13 +172,93 @@ impl<'a> Capture<'a> {
     }
 
     /// Captures a directory that is in use. The chunks that the catalog lacks are then in the spool.
-    pub fn run(&mut self, writers: &dyn Writers, spool: &mut Spool, turn: &Turn) -> Result<()> {
+    ///
+    /// Before `cooldown_until` it begins with a stop, so that a busy backend seldom pays for both ways.
+    pub fn run(
+        &mut self,
+        writers: &dyn Writers,
+        spool: &mut Spool,
+        turn: &Turn,
+        cooldown_until: &mut Instant,
+    ) -> Result<()> {
+        let sink = &mut Spooling { spool, turn, until: None };
+        yielding(self.is_bulk(), || self.read_ahead(writers, sink))?;
+        let began = Instant::now();
+        if self.tracker.has_trusted_times() && began >= *cooldown_until && !planted(Bug::CaptureWithoutStop) {
+            if yielding(self.is_bulk(), || self.without_stop(writers, sink))? {
+                return Ok(());
+            }
+            *cooldown_until = Instant::now() + COOLDOWN_MAX.min(began.elapsed() * COOLDOWN_FACTOR);
+        }
+        self.with_stops(writers, spool, turn)
+    }
+
+    fn is_bulk(&self) -> bool {
+        cost(self.tracker, &self.tracker.changes.unread) > STOPPED_BYTES_MAX
+    }
+
+    /// Returns false if a stop is needed.
+    fn without_stop(&mut self, writers: &dyn Writers, sink: &mut dyn Sink) -> Result<bool> {
+        let began = Instant::now();
+        let mut attempt = self.while_running(writers, sink)?;
+        for pause in RETRY_PAUSES {
+            if attempt != Attempt::Conflict || (!pause.is_zero() && began.elapsed() > RETRY_TIMEOUT) {
+                break;
+            }
+            std::thread::sleep(pause);
+            self.tracker.refresh(Purpose::Update, &mut || sink.step(0))?;
+            attempt = self.while_running(writers, sink)?;
+        }
+        Ok(attempt == Attempt::Captured)
+    }
+
+    /// One attempt without a stop. It must follow a refresh.
+    fn while_running(&mut self, writers: &dyn Writers, sink: &mut dyn Sink) -> Result<Attempt> {
+        if !self.tracker.settle_stamps(&mut || sink.step(0))? {
+            return Ok(Attempt::Conflict);
+        }
+        let mut ids = self.to_read();
+        let has_any =
+            |mapped: BTreeSet<u64>| ids.iter().any(|&id| mapped.contains(&self.tracker.mirror[id].inode.1));
+        if !ids.is_empty() && writers.mapped().is_none_or(has_any) {
+            return Ok(Attempt::NeedsStop);
+        }
+        let pace = &mut || sink.step(0);
+        if !self.tracker.write_protect(&ids, pace)? || !self.tracker.is_current(pace)? {
+            return Ok(Attempt::Conflict);
+        }
+        let is_much = ids.len() >= TRUSTED_FILES_MIN || cost(self.tracker, &ids) > STOPPED_BYTES_MAX;
+        let witness = Witness::new(is_much.then_some(writers));
+        // A small file that has just changed, such as a log, is read before it can change again.
+        ids.sort_by_key(|&id| {
+            let node = self.tracker.mirror[id].stamp.node;
+            (node.size > SMALL_FILE_BYTES, Reverse((node.mtime_seconds, node.mtime_nanos)))
+        });
+        let mut dirs = Dirs::new(self.tracker.dir())?;
+        for id in ids {
+            sink.step(0)?;
+            let stamp = self.tracker.mirror[id].stamp;
+            let moment = Moment::Unmapped { witness: &witness };
+            let Some(open) = self.tracker.open_file(&mut dirs, id, moment)? else {
+                return Ok(Attempt::Conflict);
+            };
+            if self.tracker.mirror[id].stamp != stamp || !self.read(id, open, sink)? {
+                return Ok(Attempt::Conflict);
+            }
+        }
+        Ok(Attempt::Captured)
+    }
+
+    /// It must follow [`Self::read_ahead`].
+    fn with_stops(&mut self, writers: &dyn Writers, spool: &mut Spool, turn: &Turn) -> Result<()> {
         let not_stopped = |why| FilesError::Disk(format!("cannot stop the backend for a save: {why}"));
         let mut failure = too_long();
         for stop in 1..=STOPS_MAX {
-            // The stop itself keeps its priority, since the backend waits for it.
-            let is_bulk = cost(self.tracker, &self.tracker.changes.unread) > STOPPED_BYTES_MAX;
-            yielding(is_bulk, || self.read_ahead(writers, &mut Spooling { spool, turn, until: None }))?;
+            if stop > 1 {
+                // The stop itself keeps its priority, since the backend waits for it.
+                let sink = &mut Spooling { spool, turn, until: None };
+                yielding(self.is_bulk(), || self.read_ahead(writers, sink))?;
+            }
             let mut quiescent = Vec::new();
             let mut captured = Ok(false);
             let stopped = writers.while_stopped(&mut |until| {

@@ -36,7 +36,7 @@ impl Cut {
     }
 }
 
-/// The pieces of the split blocks that were read last, since a database's log is read during every stop.
+/// The pieces of the split blocks that were read last, since a database's log is read for every save.
 ///
 /// A block is recognised by XXH3, which is several times as fast as BLAKE3. A program that forges a collision confuses only two of
 /// its own blocks.

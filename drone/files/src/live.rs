@@ -41,6 +41,7 @@ pub struct LiveFiles {
     state: Arc<Mutex<LiveState>>,
     /// The next save is written even if nothing has changed.
     must_save: Arc<AtomicBool>,
+    slow_files: Arc<parking_lot::Mutex<Option<String>>>,
     pool: WatchPool,
 }
 
@@ -50,6 +51,8 @@ struct LiveState {
     base: Option<Base>,
     audit: AuditCursor,
     memo: PieceMemo,
+    /// Until then captures begin with a stop.
+    cooldown_until: Instant,
 }
 
 /// The files that a running backend's saves have taken to be unchanged since one of them.
@@ -68,8 +71,9 @@ impl LiveFiles {
             base: None,
             audit: AuditCursor::default(),
             memo: PieceMemo::default(),
+            cooldown_until: Instant::now(),
         }));
-        Self { state, must_save: Arc::new(true.into()), pool: pool.clone() }
+        Self { state, must_save: Arc::new(true.into()), slow_files: Arc::default(), pool: pool.clone() }
     }
 
     /// For a directory that equals the parent of its first save, and that nothing writes to yet. It blocks, and reads no file.
@@ -90,6 +94,11 @@ impl LiveFiles {
     /// Has the next save written even if nothing has changed, as is needed when the last one may not be committed.
     pub fn require_save(&self) {
         self.must_save.store(true, Relaxed);
+    }
+
+    /// One line about the large files that the last save had to read. It does not wait for a save.
+    pub fn slow_files(&self) -> Option<String> {
+        self.slow_files.lock().clone()
     }
 
     /// It blocks.
@@ -163,7 +172,8 @@ impl LiveFiles {
         block_on(self.state.lock()).tracker.changes.base.is_some()
     }
 
-    /// Stops the writers, captures the directory, lets them go on, and uploads. It writes no save if the last one has it all.
+    /// Captures the directory, during a stop of the writers if need be, and uploads. It writes no save if the
+    /// last one has it all.
     ///
     /// The caller must call [`Self::require_save`] unless the save is committed.
     pub async fn save(
@@ -200,12 +210,13 @@ impl LiveFiles {
         let is_parent = base.id().is_some() && base.id() == new.parent;
         let must_save = was_required || !is_parent || base.is_incomplete;
         let key = key.clone();
+        let slow_files = self.slow_files.clone();
         let source = move |packer: &mut Packer| {
             if !is_attached {
                 state.attach(&mut base, is_parent, packer)?;
             }
             state.base = Some(base);
-            let (content, base) = state.write(&key, &new, &*writers, must_save, packer)?;
+            let (content, base) = state.write(&key, &new, &*writers, must_save, packer, &slow_files)?;
             Ok((content, (state, base)))
         };
         let (written, (mut state, mut base)) = writer.write(source).await?;
@@ -252,7 +263,9 @@ impl LiveState {
         let Self { tracker, base: Some(Base { catalog, .. }), .. } = self else { return Ok(false) };
         let ids: Vec<Id> = tracker.changes.doubtful.iter().copied().collect();
         tracker.outlast_stamps(&ids);
-        let witness = Witness::new(Some(writers).filter(|_| cost(tracker, &ids) > DOUBTFUL_BYTES_MAX));
+        // No response waits for an inexact scan, and asking once spares an idle backend all later reads.
+        let asks = !is_exact || cost(tracker, &ids) > DOUBTFUL_BYTES_MAX;
+        let witness = Witness::new(asks.then_some(writers));
         let mut dirs = Dirs::new(tracker.dir())?;
         for id in ids {
             let Some(open) =
@@ -308,6 +321,7 @@ impl LiveState {
         writers: &dyn Writers,
         must_save: bool,
         packer: &mut Packer,
+        slow_files: &parking_lot::Mutex<Option<String>>,
     ) -> Result<(Option<Content>, Base)> {
         let tracker = &mut self.tracker;
         let catalog: &mut Catalog = &mut self.base.as_mut().ok_or_else(cancelled)?.catalog;
@@ -316,8 +330,10 @@ impl LiveState {
         catalog.format = catalog.format.max(new.format);
         let mut spool = Spool::beside(tracker.dir());
         let mut capture = Capture::new(tracker, catalog, Some(&mut self.memo));
-        capture.run(writers, &mut spool, &packer.turn)?;
+        let captured = capture.run(writers, &mut spool, &packer.turn, &mut self.cooldown_until);
         let contents = capture.contents;
+        *slow_files.lock() = tracker.describe_slow_files();
+        captured?;
         let is_large = contents.len().max(tracker.changes.dirty.len()) > FEW_FILES;
         let mut base = self.base.take().ok_or_else(cancelled)?;
         if base.catalog.format == SaveFormat::V2 {

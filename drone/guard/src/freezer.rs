@@ -68,8 +68,15 @@ impl Freezer {
                 Ok(members)
             }
             Self::Descendants { guard, deputy } => {
-                let all = processes::descendants(&processes::lineage()?, *guard);
-                Ok(all.iter().map(|process| process.pid).filter(|pid| Some(*pid) != *deputy).collect())
+                let mut members = match processes::walk_descendants(*guard) {
+                    Ok(members) => members,
+                    Err(_) => {
+                        let all = processes::descendants(&processes::lineage()?, *guard);
+                        all.iter().map(|process| process.pid).collect()
+                    }
+                };
+                members.retain(|pid| Some(*pid) != *deputy);
+                Ok(members)
             }
             Self::Container(id) => container_processes::members(id),
         }
@@ -87,9 +94,18 @@ impl Freezer {
         Ok(false)
     }
 
-    /// The inode numbers of the files that any process has mapped shared. It stops none.
+    /// The inode numbers of the files that any process has mapped shared. It stops none, so it can miss a
+    /// mapping that is moved meanwhile. A mapping cannot move during a page fault.
     pub(crate) fn mapped(&self) -> io::Result<BTreeSet<u64>> {
-        mapped_by(&self.members()?)
+        // One listing can miss a process whose parent ends meanwhile. A process that is forked meanwhile does
+        // not matter, since its first write to each page faults.
+        let mut members = [self.members()?, self.members()?].concat();
+        members.sort_unstable();
+        members.dedup();
+        if members.is_empty() {
+            return Err(io::Error::other("no process is found; its guard may have died"));
+        }
+        mapped_by(&members)
     }
 
     /// Lets everything go on, for a caller who does not know what was stopped.
@@ -192,11 +208,21 @@ impl Drop for Frozen<'_> {
 
 /// The directory of a living thread below `/proc/PID`, and the mappings that it shows. A first thread that has exited shows none.
 fn mappings(pid: i32) -> io::Result<Option<(String, String)>> {
-    for thread in threads(pid)? {
+    let shown_by = |thread: i32| -> io::Result<Option<(String, String)>> {
         let task = format!("task/{thread}");
-        let maps = processes::read(pid, &format!("{task}/maps"))?.unwrap_or_default();
-        if !maps.is_empty() {
-            return Ok(Some((task, String::from_utf8_lossy(&maps).into_owned())));
+        let maps = if_there(processes::read_text(Path::new(&format!("/proc/{pid}/{task}/maps"))))?;
+        Ok(maps.filter(|maps| !maps.is_empty()).map(|maps| (task, maps)))
+    };
+    if let Some(shown) = shown_by(pid)? {
+        return Ok(Some(shown));
+    }
+    let threads = threads(pid)?;
+    if threads.is_empty() && kill(Pid::from_raw(pid), None) != Err(Errno::ESRCH) {
+        return Err(io::Error::other(format!("process {pid} is hidden")));
+    }
+    for thread in threads {
+        if let Some(shown) = shown_by(thread)? {
+            return Ok(Some(shown));
         }
     }
     Ok(None)
@@ -242,6 +268,11 @@ mod tests {
         assert_eq!(shared_inode("7f00-7f08 rw-s 00000000 fe:00 4711   /data/a b-shm"), Some(4711));
         assert_eq!(shared_inode("7f00-7f08 r--s 00000000 fe:00 12 /data/db"), Some(12));
         assert_eq!(shared_inode("7f00-7f08 rw-p 00000000 fe:00 13 /lib/libc.so"), None);
+    }
+
+    #[test]
+    fn the_mappings_are_unknown_once_the_guard_is_gone() {
+        assert!(Freezer::Descendants { guard: i32::MAX, deputy: None }.mapped().is_err());
     }
 
     #[test]

@@ -9,9 +9,10 @@ use nix::sys::signal::{SigSet, Signal};
 use std::collections::{BTreeMap, HashSet};
 use std::ffi::CStr;
 use std::fs;
-use std::io;
+use std::io::{self, Read};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::process::ExitStatus;
 
 /// The kernel's ticks, as `/proc` has them, in milliseconds.
@@ -85,6 +86,35 @@ fn children(pid: i32) -> Vec<i32> {
     let lists: Vec<_> =
         threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok()).collect();
     lists.iter().flat_map(|list| list.split_ascii_whitespace()).filter_map(|pid| pid.parse().ok()).collect()
+}
+
+/// The descendants of a process, parents first, at a cost that does not grow with the machine's processes.
+///
+/// The kernel's list of children can skip one while another is reaped. So this fails if a listed process or
+/// thread is gone or hidden, and also on a kernel without such lists.
+pub(crate) fn walk_descendants(root: i32) -> io::Result<Vec<i32>> {
+    let mut found = Vec::new();
+    let mut seen = HashSet::from([root]);
+    let mut parents = vec![root];
+    while let Some(parent) = parents.pop() {
+        for thread in fs::read_dir(format!("/proc/{parent}/task"))? {
+            let list = read_text(&thread?.path().join("children"))?;
+            for child in list.split_ascii_whitespace().flat_map(str::parse::<i32>) {
+                if seen.insert(child) {
+                    found.push(child);
+                    parents.push(child);
+                }
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// Reads a file of `/proc` in few calls. `fs::read` begins with tiny ones, since such a file has no size.
+pub(crate) fn read_text(path: &Path) -> io::Result<String> {
+    let mut bytes = Vec::with_capacity(16 << 10);
+    fs::File::open(path)?.take(u64::MAX).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// One process; none if it has been reaped.

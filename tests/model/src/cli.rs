@@ -11,7 +11,7 @@ use std::fmt::Debug;
 use std::process::ExitCode;
 
 use crate::scenarios::{self, Scenario};
-use crate::{Explored, Holdfast, Limits, Outcome, check, copies, files, leases, levels};
+use crate::{Explored, Holdfast, Limits, Outcome, capture, check, copies, files, leases, levels};
 use clap::Parser;
 use comfy_table::Table;
 
@@ -87,6 +87,7 @@ pub fn run() -> ExitCode {
             & explore(leases::scenarios::all(), &options, &mut table)
             & explore(leases::rounds::scenarios::protocol(true), &options, &mut table)
             & explore(files::scenarios::all(), &options, &mut table)
+            & explore(capture::scenarios(), &options, &mut table)
             & explore(copies::scenarios::all(), &options, &mut table)
             & explore(copies::restore::scenarios(), &options, &mut table)
             & explore(levels::scenarios(), &options, &mut table)

@@ -117,6 +117,7 @@
 //! The checker compares states by a 64-bit hash. With n states the chance that two different ones are taken
 //! for one is about n² / 2⁶⁵: one in a million for five million states.
 
+pub mod capture;
 pub mod cli;
 mod config;
 pub mod copies;

@@ -17,12 +17,15 @@
 //! A missed change would lose data silently, so an [audit] slowly compares everything.
 
 mod audit;
+mod direct;
 mod dirs;
 mod inotify;
+mod instant;
 mod mirror;
 mod pool;
 mod reading;
 mod refresh;
+mod slow_files;
 mod stamp;
 
 pub(crate) use audit::AuditCursor;
@@ -40,6 +43,7 @@ use crate::disk::disk_error;
 use crate::error::FilesError;
 use crate::exclude::Exclude;
 use crate::tree::{Kind, Node};
+use direct::DirectWrites;
 use holdfast_types::files::{SaveId, WATCHED_ENTRIES_MIN};
 use holdfast_types::planted::{Bug, planted};
 use inotify::{Event, Inotify, Refusal};
@@ -100,6 +104,9 @@ pub(crate) struct Tracker {
     /// Absent for a directory that nothing writes to.
     pool: Option<WatchPool>,
     has_trusted_times: bool,
+    /// Absent until a capture needs to know.
+    has_fine_times: Option<bool>,
+    direct_writes: DirectWrites,
     pub mirror: Mirror,
     pub changes: Changes,
     /// Absent unless the directory has equalled the save that it will be compared with first.
@@ -112,6 +119,8 @@ pub(crate) struct Tracker {
     tasks: BTreeSet<Task>,
     /// For the next one.
     later: BTreeSet<Task>,
+    /// While there are watches: the directories in which a name was found gone, or given to a known inode.
+    renamed_in: BTreeSet<Id>,
     /// Counts the names that have come or gone in the mirror.
     relinks: u64,
     /// Counts the stamps that were seen to move, and the events about names.
@@ -135,6 +144,8 @@ impl Tracker {
             exclude,
             pool,
             has_trusted_times: false,
+            has_fine_times: None,
+            direct_writes: DirectWrites::default(),
             mirror: Mirror::new(),
             changes: Changes::default(),
             baseline: None,
@@ -143,6 +154,7 @@ impl Tracker {
             candidates: [ROOT].into(),
             tasks: BTreeSet::new(),
             later: BTreeSet::new(),
+            renamed_in: BTreeSet::new(),
             relinks: 0,
             moves: 0,
             operations: 0,

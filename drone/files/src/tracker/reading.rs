@@ -6,12 +6,13 @@
 //! | the write | why none is left |
 //! | --- | --- |
 //! | through the page cache | it holds the file's lock, which a seek or a read waits for |
-//! | direct | the writers use no direct I/O |
-//! | to a mapped page that is dirty | after a writeback the next one faults, which moves the stamp |
+//! | direct | the writers use no direct I/O, or it was [waited for](super::direct) |
+//! | to a mapped page that is dirty | a writeback makes it fault and move the stamp |
 //! | a fault that has moved the stamp, and not yet made its page dirty | the file is not mapped, or a stop has seen this stamp |
 
 use super::dirs::Dirs;
 use super::mirror::Id;
+use super::refresh::Pace;
 use super::stamp::Stamp;
 use super::{Purpose, Tracker};
 use crate::chunk::BLOCK_BYTES;
@@ -35,6 +36,8 @@ use std::path::Path;
 const F_SETSIG: libc::c_int = 10;
 /// A read of a file that is in use gives up within this many blocks after the file has changed.
 const BLOCKS_PER_CHECK: usize = 256;
+/// Each writeback waits for the disk, so with more files than this a lease is tried first.
+const WRITEBACKS_MAX: usize = 8;
 
 /// What the writers say during one pass over files that are in use. It asks them each question at most once.
 pub(crate) struct Witness<'a> {
@@ -50,14 +53,17 @@ impl<'a> Witness<'a> {
         Self { writers, may_write_directly: OnceCell::new(), mapped: OnceCell::new() }
     }
 
-    fn rules_out_writes(&self, inode_number: u64, is_quiesced: bool) -> bool {
+    fn rules_out_mapping(&self, inode_number: u64) -> bool {
         let Some(writers) = self.writers else { return false };
-        let is_mapped = || {
-            self.mapped.get_or_init(|| writers.mapped()).as_ref().is_none_or(|it| it.contains(&inode_number))
-        };
-        (!self.may_write_directly.get_or_init(|| writers.may_write_directly())
-            || planted(Bug::TrustDuringDirectIo))
-            && (is_quiesced || !is_mapped())
+        self.mapped.get_or_init(|| writers.mapped()).as_ref().is_some_and(|it| !it.contains(&inode_number))
+    }
+
+    /// Waits for the direct writes to one of the tracker's files, if there may be any.
+    fn rules_out_direct_writes(&self, file: &File, tracker: &Tracker) -> bool {
+        let Some(writers) = self.writers else { return false };
+        !self.may_write_directly.get_or_init(|| writers.may_write_directly())
+            || planted(Bug::TrustDuringDirectIo)
+            || tracker.direct_writes.wait(file, &tracker.dir).is_ok()
     }
 }
 
@@ -70,6 +76,8 @@ pub(crate) enum Moment<'a> {
     Stop,
     /// They run. Leases are risked on files that are quiet, and on all if there are many, for which writebacks would take too long.
     Running { witness: &'a Witness<'a>, are_many: bool },
+    /// They run. Since its stamp has settled, the file was seen unmapped and then write-protected.
+    Unmapped { witness: &'a Witness<'a> },
 }
 
 /// A file whose stamp in the mirror was current when it was opened.
@@ -77,6 +85,8 @@ pub(crate) struct OpenFile {
     id: Id,
     file: File,
     is_watched: bool,
+    /// No later refresh checks this read, so it must see a call in progress that sets the stamp at its end.
+    waits_after_read: bool,
     /// No write goes unnoticed while it is being read, apart from a direct one.
     pub is_stable: bool,
     /// Nor afterwards.
@@ -114,6 +124,25 @@ impl Tracker {
             .for_each(|(id, stamp)| self.mirror[id].is_quiesced |= self.mirror[id].stamp == stamp);
     }
 
+    /// Makes the next write through any mapping of these files fault, which moves the stamp. Returns false if
+    /// a file is gone or cannot be written back.
+    pub fn write_protect(&mut self, ids: &[Id], pace: Pace<'_>) -> Result<bool> {
+        let mut dirs = Dirs::new(&self.dir)?;
+        for &id in ids {
+            pace()?;
+            self.pace();
+            self.unwatch(id);
+            let Some((file, stamp)) = self.find(&mut dirs, id, |dir, name| open_file(dir, name))? else {
+                return Ok(false);
+            };
+            let has_no_writer = (ids.len() > WRITEBACKS_MAX || stamp.is_past()) && try_lease(&file).is_ok();
+            if !has_no_writer && finish_writes(&file).is_err() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Returns `None` if the file is no longer where the mirror has it.
     pub fn open_file(&mut self, dirs: &mut Dirs, id: Id, moment: Moment<'_>) -> Result<Option<OpenFile>> {
         self.pace();
@@ -123,10 +152,15 @@ impl Tracker {
         };
         check_size(stamp.node.size)?;
         let has_moved = self.observe(id, stamp);
+        let is_unmapped = matches!(moment, Moment::Unmapped { .. });
+        if is_unmapped {
+            wait_for_lock(&file);
+        }
         let mut open = OpenFile {
             id,
             file,
             is_watched: false,
+            waits_after_read: is_unmapped,
             is_stable: false,
             is_trusted: false,
             may_gain_by_stop: false,
@@ -138,6 +172,7 @@ impl Tracker {
             Moment::Compare => false,
             Moment::Stop => true,
             Moment::Running { are_many, .. } => are_many || stamp.is_past(),
+            Moment::Unmapped { .. } => stamp.is_past(),
         };
         if may_lease && try_lease(&open.file).is_ok() {
             open.is_watched = self.watch_file(id, &open.file);
@@ -145,10 +180,14 @@ impl Tracker {
             open.is_trusted = true;
         } else if let Moment::Running { witness, .. } = moment {
             let known = &self.mirror[id];
-            let is_ruled_out = !has_moved && witness.rules_out_writes(known.inode.1, known.is_quiesced);
+            let may_fault = has_moved || !(known.is_quiesced || witness.rules_out_mapping(known.inode.1));
+            let is_ruled_out = !may_fault && witness.rules_out_direct_writes(&open.file, self);
             open.is_stable = finish_writes(&open.file).is_ok();
             open.is_trusted = open.is_stable && is_ruled_out;
-            open.may_gain_by_stop = open.is_stable && !is_ruled_out && !has_moved && !known.is_quiesced;
+            open.may_gain_by_stop = open.is_stable && may_fault && !has_moved;
+        } else if let Moment::Unmapped { witness } = moment {
+            open.is_stable = !has_moved;
+            open.is_trusted = open.is_stable && witness.rules_out_direct_writes(&open.file, self);
         }
         Ok(Some(open))
     }
@@ -175,6 +214,9 @@ impl Tracker {
                 each(position, data).map(|()| is_at_rest || blocks % BLOCKS_PER_CHECK != 0 || is_same())
             },
         );
+        if open.waits_after_read {
+            wait_for_lock(&open.file);
+        }
         if !is_at_rest && self.observe_open(open.id, open.file.as_fd())? {
             Ok(false)
         } else {
@@ -215,11 +257,16 @@ impl Tracker {
     }
 }
 
-/// Waits for a write through the page cache, and makes the next write through any mapping fault.
-fn finish_writes(file: &File) -> io::Result<()> {
+/// Waits for a call that holds the file's lock, such as a write through the page cache.
+fn wait_for_lock(file: &File) {
     // XFS takes the lock for a read, and the other file systems for a seek. The results do not matter.
     let _ = rustix::fs::seek(file, SeekFrom::Data(0));
     let _ = file.read_at(&mut [0], 0);
+}
+
+/// Waits for a write through the page cache, and makes the next write through any mapping fault.
+fn finish_writes(file: &File) -> io::Result<()> {
+    wait_for_lock(file);
     let flags =
         libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
     // Btrfs hands pages to its compression threads, and only a second call waits for those.

@@ -55,12 +55,18 @@ impl Tracker {
         }
         check_count(self.mirror.entries())?;
         check_names(self.mirror.text_bytes())?;
-        let is_done = self.tasks.is_empty() && self.later.is_empty() && self.mirror.first_orphan().is_none();
+        let is_complete = self.is_complete();
         // Only a stop tries to watch every candidate.
-        if is_done && !self.is_refused && (purpose == Purpose::Stop || self.candidates.is_empty()) {
+        if is_complete && !self.is_refused && (purpose == Purpose::Stop || self.candidates.is_empty()) {
             self.shortage = None;
         }
-        Ok(is_done && !self.has_overflowed)
+        Ok(is_complete)
+    }
+
+    /// Whether the last refresh has left nothing to the next one.
+    pub(super) fn is_complete(&self) -> bool {
+        let is_done = self.tasks.is_empty() && self.later.is_empty() && self.mirror.first_orphan().is_none();
+        is_done && !self.has_overflowed
     }
 
     fn has_answer(&self) -> bool {
@@ -198,6 +204,7 @@ impl Tracker {
         });
         let found = found.filter(|(_, stamp)| stamp.node.kind != Kind::File || !sqlite::is_index(fd, name));
         let Some((inode, stamp)) = found else {
+            self.note_rename(dir);
             self.unlink(dir, name);
             return Ok(true);
         };
@@ -249,11 +256,19 @@ impl Tracker {
             }
         }
         self.mirror.link(dir, name, id);
+        self.note_rename(dir);
         self.mirror[id].is_sqlite_log = false;
         self.relinks += 1;
         self.changes.dirty.insert(id);
         self.changes.needs_save |= !self.is_first_scan;
         self.enqueue(id);
+    }
+
+    /// Without watches, the stamps of both directories show a rename before it takes effect.
+    fn note_rename(&mut self, dir: Id) {
+        if self.is_watched() {
+            self.renamed_in.insert(dir);
+        }
     }
 
     fn unlink(&mut self, dir: Id, name: &Name) {

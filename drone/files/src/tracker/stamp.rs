@@ -5,6 +5,8 @@ use crate::tree::{Kind, Node};
 use holdfast_types::planted::{Bug, planted};
 use rustix::fs::{FileType, Stat};
 use rustix::time::{ClockId, clock_gettime};
+use std::io;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::time::Duration;
 
@@ -12,11 +14,45 @@ const SECOND_NS: i64 = 1_000_000_000;
 /// The kernel's clock for files ticks at least this often.
 const TICK_MS_MAX: i64 = 10;
 /// ext4, XFS, Btrfs and F2FS set a file's times when a clean page is written through a mapping. tmpfs and ZFS, for instance, do not.
-const TRUSTED_FILE_SYSTEMS: [u32; 4] = [0xEF53, 0x5846_5342, 0x9123_683E, 0xF2F5_2010];
+const TRUSTED_FILE_SYSTEMS: [u32; 4] = [0xEF53, 0x5846_5342, 0x9123_683E, F2FS];
+const F2FS: u32 = 0xF2F5_2010;
+/// How often a wait for the next tick reads the clock.
+const POLLS_PER_MS: u32 = 4;
+/// So many writes in a row show whether a file system has fine times.
+const PROBE_WRITES: usize = 16;
 
 /// Whether the times of the inodes below `dir` show every change.
 pub(super) fn has_trusted_times(dir: &Path) -> bool {
     rustix::fs::statfs(dir).is_ok_and(|it| TRUSTED_FILE_SYSTEMS.contains(&(it.f_type as u32)))
+}
+
+/// Whether a change moves a stamp that has been read, even within the same tick. Linux has such *multigrain*
+/// times since 6.13. This tries them on a file without a name, beside `dir`.
+pub(super) fn has_fine_times(dir: &Path) -> bool {
+    let probe = || -> io::Result<bool> {
+        let file = tempfile::tempfile_in(dir.parent().unwrap_or(dir))?;
+        // F2FS has no fine times, but can seem to: it uses the latest that any other file system has set.
+        if file.metadata()?.dev() != dir.metadata()?.dev()
+            || rustix::fs::fstatfs(&file)?.f_type as u32 == F2FS
+        {
+            return Ok(false);
+        }
+        let mut last = 0;
+        let mut exact = 0;
+        for _ in 0..PROBE_WRITES {
+            let began = now(ClockId::Realtime);
+            file.write_all_at(&[0], 0)?;
+            let metadata = file.metadata()?;
+            let changed = nanoseconds(metadata.ctime(), metadata.ctime_nsec());
+            if std::mem::replace(&mut last, changed) == changed {
+                return Ok(false);
+            }
+            exact += usize::from(changed >= began);
+        }
+        // The first write of a tick gets a coarse time anyway.
+        Ok(exact > PROBE_WRITES / 2)
+    };
+    probe().unwrap_or(false)
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,10 +111,11 @@ impl Stamp {
 
     /// Waits until it is no longer fresh, if that takes no more than two ticks.
     pub(super) fn outlast(&self) {
-        for _ in 0..2 * TICK_MS_MAX {
-            if self.is_fresh() && self.changed % SECOND_NS != 0 {
-                std::thread::sleep(Duration::from_millis(1));
+        for _ in 0..2 * TICK_MS_MAX * i64::from(POLLS_PER_MS) {
+            if !self.is_fresh() || self.changed % SECOND_NS == 0 {
+                return;
             }
+            std::thread::sleep(Duration::from_millis(1) / POLLS_PER_MS);
         }
     }
 }

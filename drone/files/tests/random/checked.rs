@@ -6,11 +6,12 @@ use crate::common::Bench;
 use holdfast_files::{Exclude, LiveFiles, NewSave, Progress, WatchPool, Writers};
 use holdfast_types::files::{Save, SaveFormat, SaveId, SaveKind};
 use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 /// Longer than any stop or audit of these tests.
@@ -33,8 +34,17 @@ pub fn large_pool() -> WatchPool {
     WatchPool::new(8, 100_000)
 }
 
+/// The inode numbers of the files below `dir` that this process has mapped.
+fn own_mappings(dir: &Path) -> BTreeSet<u64> {
+    let maps = fs::read_to_string("/proc/self/maps").unwrap();
+    let lines = maps.lines().filter(|line| line.contains(dir.to_str().unwrap()));
+    lines.map(|line| line.split_ascii_whitespace().nth(4).unwrap().parse().unwrap()).collect()
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Moment {
+    /// A capture has read the stamps, and the backend has listed its mappings.
+    AskedForMappings,
     BeforeStop,
     AfterStop,
 }
@@ -54,6 +64,13 @@ pub struct Backend {
     pub scanner: Arc<Mutex<Scanner>>,
     pub around_stops: Mutex<Box<dyn FnMut(Moment) + Send>>,
     pub writes_directly: Arc<AtomicBool>,
+    /// Without this, a capture that reads any file needs a stop.
+    pub shows_mappings: AtomicBool,
+    /// As if each of them were moved while they are listed.
+    pub misses_mappings: AtomicBool,
+    pub stops: AtomicUsize,
+    /// Has all files that the backend opens.
+    home: PathBuf,
     fault: Mutex<Option<Fault>>,
     last_stop: Mutex<Option<Scan>>,
 }
@@ -61,6 +78,7 @@ pub struct Backend {
 impl Writers for Backend {
     fn while_stopped(&self, work: &mut dyn FnMut(Instant)) -> io::Result<()> {
         let fault = *self.fault.lock();
+        self.stops.fetch_add(1, Relaxed);
         self.around_stops.lock()(Moment::BeforeStop);
         if fault == Some(Fault::StopRefused) {
             return Err(io::Error::other("the stop was refused"));
@@ -74,6 +92,12 @@ impl Writers for Backend {
 
     fn may_write_directly(&self) -> bool {
         self.writes_directly.load(Relaxed)
+    }
+
+    fn mapped(&self) -> Option<BTreeSet<u64>> {
+        let mapped = self.shows_mappings.load(Relaxed).then(|| own_mappings(&self.home))?;
+        self.around_stops.lock()(Moment::AskedForMappings);
+        Some(if self.misses_mappings.load(Relaxed) { BTreeSet::new() } else { mapped })
     }
 }
 
@@ -111,6 +135,10 @@ impl Checked {
             scanner: Arc::new(Mutex::new(Scanner::new(&dir, has_patterns))),
             around_stops: Mutex::new(Box::new(|_: Moment| ())),
             writes_directly: Arc::default(),
+            shows_mappings: AtomicBool::default(),
+            misses_mappings: AtomicBool::default(),
+            stops: AtomicUsize::default(),
+            home: home.canonicalize().unwrap(),
             fault: Mutex::default(),
             last_stop: Mutex::default(),
         };
@@ -180,9 +208,11 @@ impl Checked {
                 false
             }
             (Ok(Some(save)), _) => {
-                assert_ne!(fault, Some(Fault::StopEndsEarly), "a capture outside a stop was saved");
+                let has_ended_early = last_stop.is_some() && fault == Some(Fault::StopEndsEarly);
+                assert!(!has_ended_early, "a capture that has outlasted its stop was saved");
                 let saved = self.download(save).await;
-                last_stop.expect("a save needs a stop").assert_is_saved_as(&saved, "the save differs");
+                // Without a stop, the backend's last chance to act precedes the capture's instant.
+                last_stop.unwrap_or_else(|| self.scan()).assert_is_saved_as(&saved, "the save differs");
                 if fault == Some(Fault::CommitFails) {
                     self.uncommitted = Some(save.id);
                     self.live.require_save();
@@ -200,6 +230,8 @@ impl Checked {
         self.save().await;
         tokio::time::sleep(Duration::from_millis(1_100)).await;
         for _ in 0..3 {
+            // A file to read makes the save stop, and a stop tries to watch all files.
+            File::create(self.dir.join("settling")).unwrap();
             self.save().await;
             self.may_have_changed();
         }

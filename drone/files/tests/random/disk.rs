@@ -11,6 +11,8 @@ pub enum FileSystem {
     Ext4,
     /// Its inodes have no room for nanoseconds, so two writes can easily get the same times.
     Ext4WithWholeSeconds,
+    /// It cannot be defragmented, so nothing waits for a direct write.
+    Ext4WithClusters,
     Xfs,
     Btrfs,
 }
@@ -21,6 +23,9 @@ impl FileSystem {
             Self::Ext4 => ("mkfs.ext4", "-q -b4096 -N100000 -Elazy_itable_init,lazy_journal_init"),
             Self::Ext4WithWholeSeconds => {
                 ("mkfs.ext4", "-q -b4096 -I128 -Elazy_itable_init,lazy_journal_init")
+            }
+            Self::Ext4WithClusters => {
+                ("mkfs.ext4", "-q -b4096 -Obigalloc -Elazy_itable_init,lazy_journal_init")
             }
             Self::Xfs => ("mkfs.xfs", "-q"),
             Self::Btrfs => ("mkfs.btrfs", "-q"),

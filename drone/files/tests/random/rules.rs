@@ -2,14 +2,13 @@
 
 use super::checked::{BALLAST, Checked, Moment, add_ballast, add_empty_files, large_pool};
 use super::disk::{Disk, FileSystem};
-use super::kernel::{self, Mapping, StalledWrite};
+use super::kernel::{self, Mapping};
 use crate::common::{BLOCK, noise};
 use holdfast_files::WatchPool;
 use holdfast_test_support::skip;
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering::Relaxed;
 
 /// A watched directory with patterns, and a file in it.
 pub async fn watched(disk: &Disk, pool: WatchPool) -> (Checked, PathBuf) {
@@ -79,23 +78,6 @@ async fn a_second_write_within_one_tick_is_saved() {
         }
     }
     skip("no save fitted between two writes in the same second");
-}
-
-#[tokio::test]
-async fn a_direct_write_that_lands_after_a_save_is_in_the_next() {
-    let Some(disk) = Disk::new(FileSystem::Ext4) else { return };
-    let (mut checked, path) = watched(&disk, large_pool()).await;
-    enlarge(&path);
-    checked.backend.writes_directly.store(true, Relaxed);
-    let file = kernel::open_direct(&path);
-    file.sync_all().unwrap();
-    let write = match StalledWrite::begin(file) {
-        Ok(write) => write,
-        Err(error) => return skip(format!("it needs userfaultfd: {error}")),
-    };
-    checked.settle().await;
-    write.finish();
-    checked.assert_change_is_saved().await;
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Random changes between, just before and just after the stops of saves, with faults and reloads.
+//! Random changes between saves, during their captures and around their stops, with faults and reloads.
 
 use super::checked::{BALLAST, BALLAST_FILES, Checked, Fault, LONG, Moment, add_ballast, large_pool};
 use super::disk::{Disk, FileSystem};
@@ -13,6 +13,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use std::fs;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 const SEED: &str = "HOLDFAST_SEED";
@@ -112,6 +113,7 @@ impl Run {
 
     async fn save(&mut self) {
         let fault = FAULTS.choose(&mut self.rng).copied().filter(|_| self.rng.random_ratio(1, 6));
+        self.checked.backend.shows_mappings.store(self.rng.random_ratio(3, 4), Relaxed);
         if self.rng.random() {
             let program = self.program.clone();
             *self.checked.backend.around_stops.lock() = Box::new(move |moment: Moment| {
@@ -138,6 +140,7 @@ impl Run {
     }
 
     async fn finish(mut self) {
+        println!("{} stops", self.checked.backend.stops.load(Relaxed));
         self.program.lock().close_all();
         // Without this, calling every directory changed would pass.
         for attempt in 0.. {
