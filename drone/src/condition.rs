@@ -6,8 +6,8 @@
 use crate::isolation::Isolation;
 use crate::memory::MemoryPool;
 use crate::ports::own_ip;
+use crate::random_id::random_id;
 use crate::runtime::Runtime;
-use crate::session::random_id;
 use holdfast_api::DroneCondition;
 use holdfast_api::backend::message;
 use holdfast_link::interfaces::public_addresses;

@@ -11,7 +11,7 @@ use crate::connections::{LOOK_EVERY, Polled, poll, quiet_backends};
 use crate::data_dir::{BackendsDir, DataDir};
 use crate::event::{Event, SessionEvent};
 use crate::exec::Commands;
-use crate::files::{BackendWatch, FilesKeeper, take_code_job, take_job};
+use crate::files::{BackendWatch, FilesKeeper, take_code_job};
 use crate::log_readers::LogReaders;
 use crate::output_archive::{OutputArchive, start_archiver};
 use crate::output_reader::read_whole;
@@ -186,7 +186,7 @@ impl EventLoop {
         })
     }
 
-    /// Passes the messages about files to their keeper, if the drone has a store.
+    /// Tells the keeper of files about sessions and backends, if the drone has a store.
     pub fn with_files(self, files: Option<Arc<FilesKeeper>>) -> Self {
         Self { files, ..self }
     }
@@ -277,7 +277,7 @@ impl EventLoop {
                 self.log_readers.begin_session(output.clone());
                 self.output = Some(output);
                 if let Some(files) = &self.files {
-                    files.set_session(handshake.files.then_some(&sender));
+                    files.begin_session(&sender, &handshake);
                 }
                 self.alarms.set_session(Some(&sender), handshake.alarms);
                 self.session = Some(sender);
@@ -288,12 +288,6 @@ impl EventLoop {
             }
             Event::Session(SessionEvent::Message { message: MessageToDrone::ReadLogs(request), .. }) => {
                 return self.read_logs(request);
-            }
-            Event::Session(SessionEvent::Message { message: MessageToDrone::FilesReply(reply), .. }) => {
-                return self.files.as_ref().map_or((), |files| files.take_reply(reply));
-            }
-            Event::Session(SessionEvent::Message { message: MessageToDrone::FilesJob(job), .. }) => {
-                return self.files.as_ref().map_or((), |files| take_job(files, job));
             }
             Event::Session(SessionEvent::Message { message: MessageToDrone::CodeJob(job), .. }) => {
                 let session = self.files.clone().zip(self.output.clone());
@@ -315,7 +309,7 @@ impl EventLoop {
                 self.log_readers.end_all();
                 self.alarms.set_session(None, false);
                 if let Some(files) = &self.files {
-                    files.set_session(None);
+                    files.end_session();
                 }
                 Input::Lost { session }
             }
@@ -434,6 +428,10 @@ impl EventLoop {
         let tail = request.tail;
         let output = || match request.source.as_deref().cloned() {
             None => self.runtime.output(&backend, tail, request.follow),
+            Some(TextSource::SlowFiles(key)) => {
+                let line = self.files.as_ref().and_then(|files| files.slow_files(key));
+                read_whole(move || Ok(line.unwrap_or_default().into_bytes()))
+            }
             Some(TextSource::ArchiveIndex(scope)) => read_whole(move || archive.index(&scope)),
             Some(TextSource::Archived { scope, token }) => {
                 read_whole(move || archive.read(&scope, token, tail))

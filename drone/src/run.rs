@@ -13,12 +13,13 @@ use crate::last_settings::LastSettings;
 use crate::memory::MemoryPool;
 use crate::metrics;
 use crate::ports::own_ip;
+use crate::random_id::random_id;
 use crate::runtime::docker::{DockerConfig, DockerRuntime, Owner};
 use crate::runtime::guard_program::GuardProgram;
 use crate::runtime::process::{ProcessRuntime, SameMachine, code_mount_point};
 use crate::runtime::supervised::Supervised;
 use crate::runtime::{Runtime, mount_base};
-use crate::session::{Identity, Session, random_id};
+use crate::session::{Identity, Session};
 use crate::test_port;
 use holdfast_agent::{Boot, DroneClock};
 use holdfast_api::drone::MOUNT_BASE_LABEL;
@@ -404,12 +405,13 @@ async fn run_on(
             .with_files(files.clone())
             .with_exec(!config.no_exec);
     if let Some(address) = config.metrics_listen {
-        tokio::spawn(metrics::serve(address, inputs.clone(), checks.condition(), files));
+        tokio::spawn(metrics::serve(address, inputs.clone(), checks.condition(), files.clone()));
     }
     let session =
         Session::new(identity, Some(config.ip), clock, discovery, inputs.clone(), event_loop.holdings())
             .with_condition(checks.condition())
             .with_test_port(test_port)
+            .with_files(files)
             .with_addresses(isolation.as_ref().map(Isolation::addresses));
     let stop = CancellationToken::new();
     let leaving = CancellationToken::new();

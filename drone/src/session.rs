@@ -13,6 +13,7 @@
 mod writer;
 
 use crate::event::{Event, SessionEvent};
+use crate::files::{FilesKeeper, take_job};
 use crate::isolation::AddressList;
 use crate::test_port::TestPortRequest;
 use futures::{FutureExt, StreamExt};
@@ -31,8 +32,8 @@ use holdfast_link::discovery::{
 };
 use holdfast_link::flow_control::{BadPart, Parts};
 use parking_lot::Mutex;
-use rand::Rng;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -68,11 +69,6 @@ pub struct Identity {
     pub incarnation: String,
     /// Identifies the data directory (`data_id.rs`).
     pub data_id: String,
-}
-
-/// 128 random bits.
-pub fn random_id() -> String {
-    format!("{:032x}", rand::rng().random::<u128>())
 }
 
 /// Time between two heartbeats.
@@ -129,6 +125,7 @@ pub struct Session {
     /// Set if the drone needs the cluster's addresses, for isolated backends.
     addresses: Option<watch::Sender<AddressList>>,
     test_port: Option<mpsc::Sender<TestPortRequest>>,
+    files: Option<Arc<FilesKeeper>>,
 }
 
 impl Session {
@@ -154,6 +151,7 @@ impl Session {
             asks_ports_at: Mutex::new(ip),
             addresses: None,
             test_port: None,
+            files: None,
         }
     }
 
@@ -170,6 +168,12 @@ impl Session {
     /// Also passes on the controllers' requests for a test port.
     pub(crate) fn with_test_port(self, test_port: mpsc::Sender<TestPortRequest>) -> Self {
         Self { test_port: Some(test_port), ..self }
+    }
+
+    /// Passes jobs and replies about files straight to their keeper. Each saved write has one of each, and
+    /// the way through the event loop would cost two thread switches and a step of the agent.
+    pub(crate) fn with_files(self, files: Option<Arc<FilesKeeper>>) -> Self {
+        Self { files, ..self }
     }
 
     fn publish_addresses(&self, list: AddressList) {
@@ -264,6 +268,7 @@ impl Session {
             let session = self.session;
             let backlog = Backlog::new(handshake.parts);
             let sends_condition = handshake.conditions;
+            let files = if handshake.files { self.files.as_ref() } else { None };
             if !handshake.addresses {
                 self.publish_addresses(AddressList::Unsupported);
             }
@@ -296,7 +301,7 @@ impl Session {
             let talk = async {
                 tokio::select! {
                     end = writer.run(sink, stop) => end,
-                    end = self.read(stream, latest_pong, latest_probe, &replies) => end,
+                    end = self.read(stream, latest_pong, latest_probe, &replies, files) => end,
                     never = probing => match never {},
                 }
             };
@@ -399,7 +404,11 @@ impl Session {
         latest_pong: watch::Sender<Vec<u8>>,
         latest_probe: watch::Sender<u64>,
         replies: &mpsc::WeakSender<MessageFromDrone>,
+        files: Option<&Arc<FilesKeeper>>,
     ) -> End {
+        if let Some(files) = files {
+            files.wait_for_session(replies).await;
+        }
         let mut parts = Parts::new(MESSAGE_BYTES_MAX);
         loop {
             let decoded = match receive_frame(&mut stream).await {
@@ -431,6 +440,16 @@ impl Session {
                     if let Some(test_port) = &self.test_port {
                         // The controller reports a missing reply.
                         let _ = test_port.try_send(TestPortRequest { id, replies: replies.clone() });
+                    }
+                }
+                Ok(MessageToDrone::FilesJob(job)) => {
+                    if let Some(files) = files {
+                        take_job(files, job);
+                    }
+                }
+                Ok(MessageToDrone::FilesReply(reply)) => {
+                    if let Some(files) = files {
+                        files.take_reply(reply);
                     }
                 }
                 Ok(MessageToDrone::ProbeControllers { id }) => {

@@ -1,10 +1,10 @@
-//! A key's output of the last week, and a backend's last probe. Controllers of version 0.5 refuse these
-//! requests as `NotFound`.
+//! A key's output of the last week, and a backend's last probe and slow files. Controllers of version 0.5
+//! refuse these requests as `NotFound`.
 
 use crate::client::{Client, OutputStream, key_query};
 use crate::error::ClientError;
 use crate::transport::Call;
-use holdfast_api::output::{KeyOutput, KeyOutputs, LastProbe};
+use holdfast_api::output::{KeyOutput, KeyOutputs, LastProbe, SlowFiles};
 
 /// The controller waits up to 10 s for the drones.
 const ATTEMPT_MS: u64 = 15_000;
@@ -39,5 +39,11 @@ impl Client {
     pub async fn last_probe(&self, backend: &str) -> Result<Option<String>, ClientError> {
         let response: LastProbe = self.fetch(["ctrl", "b", backend, "probe"], Vec::new()).await?;
         Ok(response.last_probe)
+    }
+
+    /// Names the large files that a running backend's last save had to read, in human-readable form.
+    pub async fn slow_files(&self, backend: &str) -> Result<Option<String>, ClientError> {
+        let response: SlowFiles = self.fetch(["ctrl", "b", backend, "slow-files"], Vec::new()).await?;
+        Ok(response.slow_files)
     }
 }

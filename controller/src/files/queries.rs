@@ -6,14 +6,16 @@ use super::status::{awaited_drones, held_by};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use holdfast_api::backend::message;
-use holdfast_api::files_record::{CODE_NAMESPACE, FilesChange, FilesRecord, SaveKind, Sender, Verdict};
+use holdfast_api::files_record::{
+    CLUSTER_STORE, CODE_NAMESPACE, FilesChange, FilesRecord, SaveKind, Sender, Verdict,
+};
 use holdfast_api::files_socket::{
-    FilesFailure, FilesJob, FilesQuery, FilesReply, KEYS_PER_REPLY_MAX, KeyFiles,
+    FilesFailure, FilesJob, FilesQuery, FilesReply, KEYS_PER_REPLY_MAX, KeyFiles, SmallSave,
 };
 use holdfast_api::time::{ClusterTime, WallTime};
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_core::codec::FORMAT_LEVEL_FILES;
-use holdfast_core::command::{FilesAction, FilesCommand};
+use holdfast_core::command::{Command, CopiesCommand, FilesAction, FilesCommand};
 use holdfast_core::kv::StateError;
 use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_core::records::KeyHolder;
@@ -21,11 +23,14 @@ use holdfast_raft_store::{Answer, ReadPoint};
 use rand::seq::SliceRandom;
 use std::time::Duration;
 use tokio::sync::Semaphore;
+use tokio::time::timeout;
 
 /// Keys among which a reply chooses, besides those of running backends. Keys that can never be saved then block no others.
 const CHOICE_MAX: usize = 4096;
 /// How long this replica may take to apply an entry that it has proposed.
 const APPLY_DEADLINE: Duration = Duration::from_secs(2);
+/// How long a small save waits for the copies. It takes one of the session's few slots for queries meanwhile.
+const COPIES_DEADLINE: Duration = Duration::from_secs(2);
 /// Scans that run at once, for all drones together.
 static SCANS: Semaphore = Semaphore::const_new(2);
 
@@ -86,6 +91,13 @@ impl Asker {
                     Some(refusal) => refusal,
                     None => self.change(&key, epoch, change).await?,
                 };
+                keys.push(self.key_files(&self.app.store.local(), key, record)?);
+            }
+            FilesQuery::Commit(mut small) => {
+                small.key.tag.clear();
+                let key = small.key.clone();
+                let record;
+                (verdict, record) = self.commit(*small).await?;
                 keys.push(self.key_files(&self.app.store.local(), key, record)?);
             }
             FilesQuery::Unsaved {} => keys = self.scan(Self::unsaved).await?,
@@ -256,6 +268,35 @@ impl Asker {
             self.apply(&answer).await?;
         }
         Ok((*verdict, FilesRecord::clone(record)))
+    }
+
+    /// Has the copies store a small save, and commits it with their confirmations. Whatever is unusual yields
+    /// [`Verdict::Wait`], and the drone then learns the reason from an upload and a commit of their own.
+    async fn commit(&self, small: SmallSave) -> Result<(Verdict, FilesRecord), FilesFailure> {
+        let SmallSave { key, parent, save, manifest, .. } = small;
+        let epoch = save.id.generation.epoch;
+        let view = self.app.store.local().view;
+        let record = view.files(&key).map_err(failed)?.unwrap_or_default();
+        let store = view.owned_files_store(CLUSTER_STORE).map_err(failed)?;
+        let is_expected = self.store == CLUSTER_STORE
+            && store.is_some_and(|store| store.epoch == epoch)
+            && record.store == CLUSTER_STORE
+            && record.is_open_at(&self.data_id)
+            && record.generation == save.id.generation
+            && save.kind == SaveKind::Running;
+        if !is_expected {
+            return Ok((Verdict::Wait, record));
+        }
+        let storing = timeout(COPIES_DEADLINE, self.app.copies.complete(&key, save.id, manifest.into()));
+        let Ok(Ok(copies)) = storing.await else { return Ok((Verdict::Wait, record)) };
+        let drone = Some((self.drone_id, self.data_id.clone()));
+        let action = FilesAction::Change { key, drone, change: FilesChange::Commit { parent, save } };
+        let command = FilesCommand { store: self.store.clone(), epoch, action };
+        let confirmed = Command::Copies(Box::new(CopiesCommand::Confirmed { copies, command }));
+        match self.app.propose(confirmed, None).await.map_err(failed)?.outcome {
+            Outcome::Files(Verdict::Done, record) => Ok((Verdict::Done, *record)),
+            _ => Ok((Verdict::Wait, record)),
+        }
     }
 
     /// Reads this replica's state on a thread that may wait for a disk.

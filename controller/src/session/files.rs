@@ -4,7 +4,7 @@ use super::drone::Drone;
 use crate::files::queries::{Asker, calls_for};
 use crate::websocket::End;
 use holdfast_api::drone::MessageToDrone;
-use holdfast_api::files_record::FilesChange;
+use holdfast_api::files_record::{FilesChange, Verdict};
 use holdfast_api::files_socket::{
     FilesFailure, FilesJob, FilesQuery, FilesReply, JobResult, Numbered, QUERIES_MAX,
 };
@@ -13,11 +13,15 @@ use std::collections::{BTreeMap, VecDeque};
 use tokio::sync::oneshot;
 
 /// Most jobs of one session that may be without a result. Each proxy can have one for each of the drone's backends.
-const JOBS_MAX: usize = 4096;
+pub(super) const JOBS_MAX: usize = 4096;
 /// About the size of one key in a reply, in bytes.
 const KEY_BYTES: usize = 1024;
 
-pub type Replied = Numbered<Result<FilesReply, FilesFailure>>;
+pub struct Replied {
+    reply: Numbered<Result<FilesReply, FilesFailure>>,
+    /// The jobs that wait for the save which the query was to commit.
+    jobs: Vec<u64>,
+}
 
 #[derive(Debug, Default)]
 pub struct Files {
@@ -58,23 +62,29 @@ impl Files {
             is_admin: drone.is_admin,
             has_job,
         });
+        let jobs = if let FilesQuery::Commit(small) = &body { small.jobs.clone() } else { Vec::new() };
         Some(async move {
             let body = match asker {
                 Some(asker) => asker.reply(body).await,
                 None => Err(FilesFailure::Refused("this drone has announced no store for files".to_owned())),
             };
-            Numbered { id, body }
+            Replied { reply: Numbered { id, body }, jobs }
         })
     }
 
-    pub fn finish(&mut self, replied: Replied, drone: &mut Drone) -> Result<(), End> {
+    pub fn finish(&mut self, Replied { reply, jobs }: Replied, drone: &mut Drone) -> Result<(), End> {
         self.in_flight -= 1;
+        if reply.body.as_ref().is_ok_and(|reply| reply.verdict == Verdict::Done) {
+            for id in jobs {
+                self.job_done(Numbered { id, body: Ok(Vec::new()) });
+            }
+        }
         // A start waits for a reply with one key, which must not queue behind long lists or spawns.
-        let lane = match replied.body.as_ref().map_or(0, |reply| reply.keys.len()) {
+        let lane = match reply.body.as_ref().map_or(0, |reply| reply.keys.len()) {
             0 | 1 => Lane::FIRST,
             keys => Lane::of_size(keys * KEY_BYTES),
         };
-        drone.send_in(lane, None, &MessageToDrone::FilesReply(replied))
+        drone.send_in(lane, None, &MessageToDrone::FilesReply(reply))
     }
 
     pub fn send_job(

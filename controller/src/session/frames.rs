@@ -3,7 +3,7 @@
 use crate::websocket::truncated;
 use holdfast_api::code::is_code_key;
 use holdfast_api::drone::{BackendActivity, BackendsPage, LogLines, MessageFromDrone};
-use holdfast_api::files_socket::FilesQuery;
+use holdfast_api::files_socket::{FilesQuery, SMALL_SAVE_BYTES_MAX};
 use holdfast_api::limits::{
     ACTIVITIES_MAX, BACKENDS_PER_PAGE_MAX, BODY_BYTES_MAX, LOGS_BYTES_MAX, RENEW_KEYS_MAX,
 };
@@ -87,6 +87,11 @@ fn check(message: &MessageFromDrone) -> Result<(), String> {
                 if !is_code_key(&key.namespace, &key.name) =>
             {
                 key.check().map_err(|error| format!("FilesQuery.{error}"))
+            }
+            FilesQuery::Commit(small) => {
+                check_length("FilesQuery.manifest", small.manifest.len(), SMALL_SAVE_BYTES_MAX)?;
+                check_length("FilesQuery.jobs", small.jobs.len(), super::files::JOBS_MAX)?;
+                small.key.check().map_err(|error| format!("FilesQuery.{error}"))
             }
             _ => Ok(()),
         },
@@ -196,6 +201,15 @@ mod tests {
         };
         assert!(matches!(logs(LOGS_BYTES_MAX), Frame::Message(_)));
         assert!(matches!(logs(LOGS_BYTES_MAX + 1), Frame::Bad(_)));
+        let commit = |name: &str, bytes: usize| {
+            let save = json!({"id": "1-1-1", "kind": "running", "as_of_ms": 1, "bytes": 1, "files": 1});
+            let manifest = "AAAA".repeat(bytes / 3);
+            let small = json!({"key": {"name": name}, "save": save, "manifest": manifest, "jobs": []});
+            read(&json!({"FilesQuery": {"id": 1, "body": {"Commit": small}}}).to_string())
+        };
+        assert!(matches!(commit("k", SMALL_SAVE_BYTES_MAX), Frame::Message(_)));
+        assert!(matches!(commit("k", SMALL_SAVE_BYTES_MAX + 3), Frame::Bad(_)));
+        assert!(matches!(commit("a\0b", 3), Frame::Bad(_)));
         let ack = json!({"AckAction": {"action_id": "x".repeat(65)}}).to_string();
         assert!(matches!(read(&ack), Frame::Bad(_)));
         let large = json!({"BackendMetrics": "x".repeat(BODY_BYTES_MAX)}).to_string();

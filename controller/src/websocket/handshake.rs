@@ -76,6 +76,7 @@ pub fn answer(app: &App, resumed: bool) -> Result<Message, End> {
         parts: true,
         conditions: true,
         files: true,
+        small_saves: true,
         alarms: true,
         closes: true,
         undelivered: true,

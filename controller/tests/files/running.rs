@@ -205,3 +205,24 @@ async fn an_operator_sees_the_save_problem_of_a_running_key_and_has_it_saved() {
     assert_eq!(info["problem"], Value::Null);
     server.stop().await;
 }
+
+#[tokio::test]
+async fn a_small_save_that_is_not_committed_ends_no_job() {
+    let server = Server::start_with_tokens().await;
+    let mut drone = FilesDrone::owner(&server, "dr-a", STORE).await;
+    let backend = run(&mut drone).await;
+    let mut proxy = open_proxy(&server, CLUSTER, "0.4.0", true).await;
+    request_save(&mut proxy, &backend, 60_000).await;
+    let job = save_job(&mut drone, backend.1).await;
+    // Only the built-in store takes a manifest in this way.
+    let save = save(backend.1, "running");
+    let small = json!({"key": key("k"), "save": save, "manifest": "AAAA", "jobs": [job["id"]]});
+    assert_eq!(drone.query(json!({"Commit": small})).await["Ok"]["verdict"], "Wait");
+    assert_eq!(get(&server, "/ctrl/key/files?name=k").await["head"], Value::Null);
+    // The request is still open, so the job's failure brings another one.
+    drone.finish(&job, json!({"Err": {"Failed": "the store is down"}}));
+    let job = save_job(&mut drone, backend.1).await;
+    drone.finish(&job, json!({"Ok": []}));
+    assert!(is_saved(&mut proxy).await);
+    server.stop().await;
+}

@@ -10,6 +10,9 @@
 //!
 //! Neither side needs the other to end a stop. The guard does so when the connection ends, and after [`STOP_MAX`]. The drone does so
 //! if the guard stays silent. The guard has a thread for this, so that a stop never delays a deadline.
+//!
+//! On a second socket the guard sends only the first line, and stops nothing. A drone needs that line to find
+//! the backend's processes, and to tell from them whether a capture can do without a stop.
 
 use crate::drone_link::{bind, check_peer, path_in};
 use crate::freezer::Freezer;
@@ -20,8 +23,9 @@ use socket2::{Domain, SockAddr, Socket, Type};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -30,35 +34,62 @@ pub const STOP_MAX: Duration = Duration::from_secs(2);
 /// How much longer the drone waits for the guard.
 const PATIENCE: Duration = Duration::from_millis(500);
 const SOCKET: &str = "stop.sock";
+/// Guards of version 0.5 lack it.
+const FREEZER_SOCKET: &str = "freezer.sock";
 
 /// Inode numbers; `None` if a process hides its mappings. Only drones of version 0.4 use them. Later ones say so by giving their
 /// end of the connection an address, since an older guard would take any byte for the end of the capture.
 type Mapped = Option<BTreeSet<u64>>;
 
 /// The guard's side. Connections wait until it serves them.
-pub(crate) struct StopSocket(UnixListener);
+pub(crate) struct StopSocket {
+    stops: UnixListener,
+    queries: UnixListener,
+}
 
 impl StopSocket {
     /// Returns `None` unless the backend has files. Without the socket they are saved only at its end, and the drone reports that.
     pub(crate) fn bind(arm: &Arm) -> Option<Self> {
         let dir = arm.files.as_ref().and(arm.log.as_ref())?.parent()?;
-        bind(dir, SOCKET).inspect_err(|e| log_line(&format!("no socket for stops: {e}"))).ok().map(Self)
+        bind(dir, SOCKET)
+            .and_then(|stops| Ok(Self { stops, queries: bind(dir, FREEZER_SOCKET)? }))
+            .inspect_err(|e| log_line(&format!("no socket for stops: {e}")))
+            .ok()
     }
 
     /// This process must not fork afterwards.
     pub(crate) fn serve(self, freezer: Freezer) {
         let serve = move || {
-            for stream in self.0.incoming() {
-                match stream {
-                    // The drone learns of a failure from the end of the connection.
-                    Ok(stream) => drop(stop_for(stream, &freezer)),
-                    Err(_) => std::thread::sleep(PATIENCE),
+            loop {
+                if self.serve_next(&freezer).is_err() {
+                    std::thread::sleep(PATIENCE);
                 }
             }
         };
         if let Err(e) = std::thread::Builder::new().name("stops".to_owned()).spawn(serve) {
             log_line(&format!("no thread for stops: {e}"));
         }
+    }
+
+    /// Fails if no connection can be accepted. The drone learns of a later failure when its connection ends.
+    fn serve_next(&self, freezer: &Freezer) -> io::Result<()> {
+        let mut polled = [self.stops.as_raw_fd(), self.queries.as_raw_fd()].map(|fd| libc::pollfd {
+            fd,
+            events: libc::POLLIN,
+            revents: 0,
+        });
+        // SAFETY: `polled` is a valid array of its length.
+        if unsafe { libc::poll(polled.as_mut_ptr(), polled.len() as libc::nfds_t, -1) } < 0 {
+            let error = io::Error::last_os_error();
+            return if error.kind() == ErrorKind::Interrupted { Ok(()) } else { Err(error) };
+        }
+        if polled[0].revents != 0 {
+            let _ = stop_for(self.stops.accept()?.0, freezer);
+        } else {
+            let (mut drone, _) = self.queries.accept()?;
+            let _ = check_peer(&drone).and_then(|()| drone.write_all(&line(freezer)?));
+        }
+        Ok(())
     }
 }
 
@@ -91,32 +122,54 @@ fn stop_for(mut drone: UnixStream, freezer: &Freezer) -> io::Result<()> {
     drone.write_all(&line(&has_lasted)?)
 }
 
-/// The drone's side, for one backend. It learns at the first stop how to find the backend's processes.
-#[derive(Debug, Default)]
-pub struct Stopper(OnceLock<Freezer>);
+/// The drone's side, for one backend.
+#[derive(Debug)]
+pub struct Stopper {
+    dir: PathBuf,
+    freezer: OnceLock<Freezer>,
+}
 
 impl Stopper {
+    /// For the backend whose guard has its sockets in `dir`.
+    pub fn new(dir: PathBuf) -> Self {
+        Self { dir, freezer: OnceLock::new() }
+    }
+
     /// Whether the backend may have a direct write in flight, which no stop holds up. It is true if that cannot be told. It blocks.
     pub fn may_write_directly(&self) -> bool {
-        self.0.get().is_none_or(|freezer| freezer.may_write_directly().unwrap_or(true))
+        self.freezer().and_then(Freezer::may_write_directly).unwrap_or(true)
     }
 
     /// The inode numbers of the files that the backend has mapped shared, if they can be told. It blocks.
     pub fn mapped(&self) -> Option<BTreeSet<u64>> {
-        self.0.get()?.mapped().ok()
+        self.freezer().and_then(Freezer::mapped).ok()
     }
 
-    /// Runs `work` while the backend with this directory is stopped, and fails unless the stop has outlasted it. `work`
-    /// gets the time by which it must be done. It blocks.
-    pub fn while_stopped(&self, dir: &File, work: impl FnOnce(Instant)) -> io::Result<()> {
+    /// With a guard of version 0.5 this fails until the first stop.
+    fn freezer(&self) -> io::Result<&Freezer> {
+        if let Some(freezer) = self.freezer.get() {
+            return Ok(freezer);
+        }
+        let freezer = receive(&mut self.connect(FREEZER_SOCKET)?, STOP_MAX)?;
+        Ok(self.freezer.get_or_init(|| freezer))
+    }
+
+    fn connect(&self, name: &str) -> io::Result<BufReader<UnixStream>> {
+        let dir = File::open(&self.dir)?;
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
         socket.set_write_timeout(Some(PATIENCE))?;
         // An empty path has the kernel choose an address. Without one, the stop only takes longer.
         let _ = socket.bind(&SockAddr::unix("")?);
-        socket.connect(&SockAddr::unix(path_in(dir, SOCKET))?)?;
-        let mut guard = BufReader::new(UnixStream::from(OwnedFd::from(socket)));
+        socket.connect(&SockAddr::unix(path_in(&dir, name))?)?;
+        Ok(BufReader::new(UnixStream::from(OwnedFd::from(socket))))
+    }
+
+    /// Runs `work` while the backend is stopped, and fails unless the stop has outlasted it. `work` gets the
+    /// time by which it must be done. It blocks.
+    pub fn while_stopped(&self, work: impl FnOnce(Instant)) -> io::Result<()> {
+        let mut guard = self.connect(SOCKET)?;
         let freezer: Freezer = receive(&mut guard, STOP_MAX)?;
-        let freezer = self.0.get_or_init(|| freezer);
+        let freezer = self.freezer.get_or_init(|| freezer);
         let until = Instant::now() + STOP_MAX;
         let exchange = || match receive::<Result<Mapped, String>>(&mut guard, STOP_MAX + PATIENCE)? {
             Err(problem) => Ok(Err(problem)),

@@ -12,7 +12,7 @@
 //!
 //! A copy enters and leaves `copies` by one rename, so its note is never found beside a part of its files.
 
-use crate::session::random_id;
+use crate::random_id::random_id;
 use crate::small_files::{self, write_synced};
 use holdfast_agent::Content;
 use holdfast_agent::files::{CopyNote, DiskSpace};

@@ -6,6 +6,7 @@ use super::copies::wall_ms;
 use super::deletions::drop_deleted;
 use super::keeper::FilesKeeper;
 use super::rescue::rescue;
+use super::save_waiter::{NOT_RUNNING, SaveJob, SaveWaiter};
 use super::slot::KeySlot;
 use crate::backend_socket::SavesFiles;
 use futures::future::BoxFuture;
@@ -68,19 +69,23 @@ impl SavesFiles for FilesKeeper {
     }
 }
 
-/// Does a job in a task of its own, and responds in the session that has asked for it.
+/// Begins a job, which responds in the session that has asked for it.
 pub fn take_job(keeper: &Arc<FilesKeeper>, Numbered { id, body: job }: Numbered<FilesJob>) {
     let Some(session) = keeper.link.session.borrow().clone() else { return };
     let permits =
         if let FilesJob::Save { .. } = job { &keeper.save_job_permits } else { &keeper.job_permits };
-    let permit = Arc::clone(permits).try_acquire_owned();
+    let Ok(permit) = Arc::clone(permits).try_acquire_owned() else {
+        let body = Err(FilesFailure::Failed("the drone has too many jobs about files; try again".to_owned()));
+        session.send(MessageFromDrone::FilesJobDone(Numbered { id, body }));
+        return;
+    };
+    if let FilesJob::Save { key, token } = &job {
+        return keeper.slot(key).request_save(*token, SaveWaiter::Job(SaveJob::new(session, id, permit)));
+    }
     let keeper = Arc::clone(keeper);
     tokio::spawn(async move {
-        let result = match &permit {
-            Ok(_) => do_job(&keeper, job).await,
-            Err(_) => Err(Failure::NotYet("the drone has too many jobs about files; try again")),
-        };
-        let body = result.map_err(|failure| failure.for_controller());
+        let _permit = permit;
+        let body = do_job(&keeper, job).await.map_err(|failure| failure.for_controller());
         session.send(MessageFromDrone::FilesJobDone(Numbered { id, body }));
     });
 }
@@ -114,20 +119,11 @@ async fn do_job(keeper: &Arc<FilesKeeper>, job: FilesJob) -> Result<Vec<Save>> {
     Ok(vec![repeat(PATIENCE, || replace(keeper, &slot, token, kind, source)).await?])
 }
 
-/// Does a `FilesJob::Save`.
+/// Waits for the next save pass of the backend with this token.
 async fn save_running(keeper: &FilesKeeper, key: &KeyConfig, token: u64) -> Result<Vec<Save>> {
-    let (asker, result) = oneshot::channel();
-    let queue = keeper
-        .slot(key)
-        .tasks
-        .lock()
-        .saver
-        .as_ref()
-        .filter(|it| it.token == token)
-        .map(|it| it.askers.clone());
-    // Dropping the asker fails the job.
-    drop(queue.map(|queue| queue.send(asker)));
-    Ok(result.await.map_err(|_| Failure::NotYet("that backend is not running"))??)
+    let (sender, result) = oneshot::channel();
+    keeper.slot(key).request_save(token, SaveWaiter::Local(sender));
+    Ok(result.await.map_err(|_| Failure::NotYet(NOT_RUNNING))??)
 }
 
 /// Succeeds if the backend with this token has ended, and all that it has written is saved.

@@ -4,7 +4,7 @@ use super::checkouts::Checkouts;
 use super::code_pieces::PartialObjects;
 use super::copies::{Copies, wall_ms};
 use super::health::StoreHealth;
-use super::link::ControllerLink;
+use super::link::{ControllerLink, FilesSession};
 use super::settings::FilesSettings;
 use super::slot::KeySlot;
 use super::usage_watch::Room;
@@ -12,12 +12,12 @@ use crate::data_dir::{BackendsDir, DataDir};
 use futures::future::{BoxFuture, Shared};
 use holdfast_agent::Boot;
 use holdfast_agent::files::{Failure, KeyCopy, Logged, Result, Tenant};
-use holdfast_api::drone::MessageFromDrone;
+use holdfast_api::drone::{ControllerHandshake, MessageFromDrone};
 use holdfast_api::files_record::{FilesChange, Generation, SaveId, SaveKind, Verdict};
 use holdfast_api::files_socket::{FilesFailure, FilesQuery, FilesReply, Numbered};
 use holdfast_api::{DroneCondition, KeyConfig};
 use holdfast_files::{KeyStore, NewSave, Progress, Shares, WatchPool};
-use holdfast_types::files::{Code, SaveFormat};
+use holdfast_types::files::{CLUSTER_STORE, Code, SaveFormat};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -44,6 +44,8 @@ pub struct FilesKeeper {
     pub(super) settings: FilesSettings,
     pub(super) boot: Boot,
     pub(super) link: ControllerLink,
+    /// The present session, if small saves can be sent in it.
+    pub(super) small_save_session: Mutex<Option<Arc<FilesSession>>>,
     pub(super) health: StoreHealth,
     pub(super) copies: Arc<Copies>,
     pub(super) slots: Mutex<HashMap<KeyConfig, Arc<KeySlot>>>,
@@ -106,6 +108,7 @@ impl FilesKeeper {
             settings,
             boot,
             link: ControllerLink::default(),
+            small_save_session: Mutex::default(),
             slots: Mutex::default(),
             loaded: CancellationToken::new(),
             left_open: Mutex::default(),
@@ -144,9 +147,22 @@ impl FilesKeeper {
             || copy.open_note().is_some_and(|note| self.watches.lock().contains_key(&note.backend))
     }
 
-    /// `sender` is absent between sessions, and if the controller knows nothing of files.
-    pub fn set_session(&self, sender: Option<&mpsc::Sender<MessageFromDrone>>) {
-        self.link.set_session(sender);
+    /// Sends its queries to this controller from now on, if that knows of files.
+    pub fn begin_session(&self, sender: &mpsc::Sender<MessageFromDrone>, handshake: &ControllerHandshake) {
+        self.link.set_session(handshake.files.then_some(sender));
+        let takes_saves = handshake.small_saves && self.settings.store.url() == CLUSTER_STORE;
+        *self.small_save_session.lock() = if takes_saves { self.link.session.borrow().clone() } else { None };
+    }
+
+    /// Fails the queries that have no reply yet.
+    pub fn end_session(&self) {
+        *self.small_save_session.lock() = None;
+        self.link.set_session(None);
+    }
+
+    /// Returns once this session has begun, so that the responses to its jobs cannot go to another one.
+    pub async fn wait_for_session(&self, sender: &mpsc::WeakSender<MessageFromDrone>) {
+        self.link.wait_for_session(sender).await;
     }
 
     /// Passes a reply to the task that waits for it.
@@ -220,6 +236,12 @@ impl FilesKeeper {
             now_ms,
             keep_ms,
         }
+    }
+
+    /// One line about the files that make the saves of a running key slow, if there are any.
+    pub fn slow_files(&self, key: KeyConfig) -> Option<String> {
+        let slot = self.slots.lock().get(&KeyConfig { tag: String::new(), ..key }).cloned()?;
+        slot.live.lock().as_ref()?.slow_files()
     }
 
     /// Whether a stopping drone has nothing more to wait for.

@@ -1,6 +1,6 @@
 //! Queries about files to the controller of the present session, and their replies.
 
-use crate::query_link::QueryLink;
+use crate::query_link::{QueryLink, QuerySession};
 use holdfast_agent::files::{Failure, Result};
 use holdfast_api::drone::MessageFromDrone;
 use holdfast_api::files_socket::{FilesFailure, FilesQuery, FilesReply, Numbered, QUERIES_MAX};
@@ -10,7 +10,9 @@ use tokio::time::timeout;
 /// Longest wait for a session and a reply in it.
 const REPLY_MAX: Duration = Duration::from_secs(10);
 
-pub(super) type ControllerLink = QueryLink<std::result::Result<FilesReply, FilesFailure>>;
+type QueryResult = std::result::Result<FilesReply, FilesFailure>;
+pub(super) type ControllerLink = QueryLink<QueryResult>;
+pub(super) type FilesSession = QuerySession<QueryResult>;
 
 impl Default for ControllerLink {
     fn default() -> Self {
@@ -25,12 +27,25 @@ impl ControllerLink {
 
     pub(super) async fn ask_within(&self, limit: Duration, body: FilesQuery) -> Result<FilesReply> {
         let asked = self.query(move |id| MessageFromDrone::FilesQuery(Numbered { id, body }), None);
-        match timeout(limit, asked).await {
-            Ok(Some(Err(FilesFailure::Failed(why)))) => Err(Failure::NoReply(why)),
-            Ok(Some(reply)) => Ok(reply?),
-            Ok(None) => Err(Failure::NoReply("the session has ended".to_owned())),
-            Err(_) => Err(Failure::NoReply(format!("timed out after {limit:?}"))),
-        }
+        reply_within(limit, asked).await
+    }
+}
+
+/// For a query that has a meaning only in this session.
+pub(super) async fn ask_in(session: &FilesSession, body: FilesQuery) -> Result<FilesReply> {
+    let asked = session.query(move |id| MessageFromDrone::FilesQuery(Numbered { id, body }), None);
+    reply_within(REPLY_MAX, asked).await
+}
+
+async fn reply_within(
+    limit: Duration,
+    asked: impl Future<Output = Option<QueryResult>>,
+) -> Result<FilesReply> {
+    match timeout(limit, asked).await {
+        Ok(Some(Err(FilesFailure::Failed(why)))) => Err(Failure::NoReply(why)),
+        Ok(Some(reply)) => Ok(reply?),
+        Ok(None) => Err(Failure::NoReply("the session has ended".to_owned())),
+        Err(_) => Err(Failure::NoReply(format!("timed out after {limit:?}"))),
     }
 }
 

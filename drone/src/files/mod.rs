@@ -30,8 +30,10 @@ mod rescue;
 mod room;
 mod running;
 mod runtime;
+mod save_waiter;
 mod settings;
 mod slot;
+mod small_save;
 mod usage_watch;
 mod worker;
 

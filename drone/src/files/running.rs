@@ -4,13 +4,13 @@ use super::auditor::Auditor;
 use super::health::OWNER_AGE_MAX;
 use super::keeper::FilesKeeper;
 use super::overdue::reporting_overdue;
-use super::slot::{KeySlot, LiveUpload, SaverQueue, Turn};
+use super::save_waiter::SaveWaiter;
+use super::slot::{CapturedSave, KeySlot, LiveUpload, SaverQueue, Turn};
+use super::small_save::{commit_small_save, small_save_bytes_max};
 use super::worker::CopyWorker;
-use crate::data_dir::BackendsDir;
-use holdfast_agent::files::{Failure, FilesEvent, Result, SavePlan, Saver, SaverEffect};
-use holdfast_api::files_record::{Save, SaveKind};
-use holdfast_api::files_socket::JobResult;
-use holdfast_files::{Awaited, LiveFiles, NewSave, Progress, Writers};
+use holdfast_agent::files::{Failure, FilesEffect, FilesEvent, Result, SavePlan, Saver, SaverEffect};
+use holdfast_api::files_record::{FilesChange, Save, SaveKind};
+use holdfast_files::{Awaited, HeldManifest, LiveFiles, NewSave, Progress, Writers};
 use holdfast_guard::Stopper;
 use holdfast_types::planted::{Bug, planted};
 use parking_lot::Mutex;
@@ -20,7 +20,7 @@ use std::io;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
-use tokio::sync::{RwLock, mpsc, oneshot};
+use tokio::sync::{RwLock, mpsc};
 use tokio::time::{sleep_until, timeout_at};
 
 /// The passes of idle keys begin together, since waking the drone's threads costs more than a scan.
@@ -35,8 +35,6 @@ fn on_grid(due: Instant) -> Instant {
 
 /// Has the guard stop a backend.
 struct Stops {
-    dirs: BackendsDir,
-    backend: String,
     stopper: Stopper,
     /// A write of its predecessor may still be in flight.
     has_stray_writer: bool,
@@ -52,10 +50,9 @@ impl Writers for Stops {
             work(Instant::now() + holdfast_guard::STOP_MAX);
             return Ok(());
         }
-        let dir = self.dirs.open_dir(&self.backend)?;
         let _gate = self.gate.blocking_write();
         let began = Instant::now();
-        let result = self.stopper.while_stopped(&dir, work);
+        let result = self.stopper.while_stopped(work);
         self.seconds.observe(began.elapsed().as_secs_f64());
         *self.next_at.lock() = Instant::now() + began.elapsed();
         result
@@ -74,11 +71,13 @@ pub(super) struct SaverTask {
     worker: CopyWorker,
     saver: Saver,
     stops: Arc<Stops>,
-    queue: mpsc::UnboundedReceiver<oneshot::Sender<JobResult>>,
+    queue: mpsc::UnboundedReceiver<SaveWaiter>,
     /// The jobs of the present save pass.
-    askers: Vec<oneshot::Sender<JobResult>>,
+    waiters: Vec<SaveWaiter>,
     /// Present while there are such jobs.
     awaited: Option<Awaited>,
+    /// The manifest of the present pass, if it is to be sent with its commit.
+    unsent: Option<Vec<u8>>,
     files: LiveFiles,
     auditor: Auditor,
 }
@@ -95,11 +94,9 @@ impl SaverTask {
         let note = slot.note()?;
         let saver = Saver::new(slot.key.clone(), &slot.copy.lock(), is_saved, Instant::now())?;
         let (sender, queue) = mpsc::unbounded_channel();
-        slot.tasks.lock().saver = Some(SaverQueue { token: note.facts.opened?.token, askers: sender });
+        slot.tasks.lock().saver = Some(SaverQueue { token: note.facts.opened?.token, waiters: sender });
         let stops = Arc::new(Stops {
-            dirs: worker.keeper.backends.clone(),
-            backend: note.backend,
-            stopper: Stopper::default(),
+            stopper: Stopper::new(worker.keeper.backends.path().join(&note.backend)),
             has_stray_writer,
             seconds: worker.keeper.stop_seconds.clone(),
             gate: Arc::clone(&slot.stop_gate),
@@ -111,8 +108,9 @@ impl SaverTask {
             saver,
             stops,
             queue,
-            askers: Vec::new(),
+            waiters: Vec::new(),
             awaited: None,
+            unsent: None,
             files,
             auditor: Auditor::new(Instant::now()),
         })
@@ -150,7 +148,15 @@ impl SaverTask {
     async fn carry_out(&mut self, effect: SaverEffect) -> Result<FilesEvent> {
         let CopyWorker { keeper, turn } = &self.worker;
         match effect {
-            SaverEffect::Common(effect) => return self.worker.carry_out(effect).await,
+            SaverEffect::Common(effect) => {
+                if let FilesEffect::Commit(_, FilesChange::Commit { parent, save }) = effect
+                    && let Some(manifest) = self.unsent.take()
+                {
+                    return commit_small_save(&self.worker, parent, save, manifest, &mut self.waiters).await;
+                }
+                // Boxed, or each step of each pass would copy a future of that size.
+                return Box::pin(self.worker.carry_out(effect)).await;
+            }
             SaverEffect::AwaitJobs { not_before, due } => {
                 if let Some(slice) = self.auditor.take_slice(Instant::now()) {
                     let files = self.files.clone();
@@ -162,9 +168,9 @@ impl SaverTask {
                 if not_before > Instant::now() {
                     sleep_until(not_before.into()).await;
                 }
-                let _ =
-                    timeout_at(on_grid(due).into(), self.queue.recv_many(&mut self.askers, usize::MAX)).await;
-                self.awaited = (!self.askers.is_empty()).then(|| Awaited::begin(&turn.slot.key.namespace));
+                let _ = timeout_at(on_grid(due).into(), self.queue.recv_many(&mut self.waiters, usize::MAX))
+                    .await;
+                self.awaited = (!self.waiters.is_empty()).then(|| Awaited::begin(&turn.slot.key.namespace));
                 return Ok(FilesEvent::Answer(self.awaited.is_some()));
             }
             SaverEffect::Scan { is_exact } => {
@@ -186,7 +192,7 @@ impl SaverTask {
             }
             SaverEffect::Respond(result) => {
                 self.awaited = None;
-                self.askers.drain(..).for_each(|asker| drop(asker.send(result.clone())))
+                self.waiters.drain(..).for_each(|waiter| waiter.respond(result.clone()))
             }
         }
         Ok(FilesEvent::Done)
@@ -207,7 +213,9 @@ impl SaverTask {
         let save =
             save_live(Arc::clone(keeper), Arc::clone(slot), self.files.clone(), new, Arc::clone(&self.stops));
         *slot.upload.lock().await = Some(LiveUpload::new(keeper.tasks.spawn(save)));
-        slot.join_upload().await.ok_or(Failure::Changed)?
+        let Some(captured) = slot.join_upload().await.ok_or(Failure::Changed)?? else { return Ok(None) };
+        self.unsent = captured.unsent;
+        Ok(Some(captured.save))
     }
 }
 
@@ -218,12 +226,16 @@ async fn save_live(
     files: LiveFiles,
     new: NewSave,
     stops: Arc<Stops>,
-) -> Result<Option<Save>> {
-    let store = keeper.store_of(&slot.key);
+) -> Result<Option<CapturedSave>> {
+    let held = Arc::new(HeldManifest::new(small_save_bytes_max(&keeper)));
+    let store = keeper.store_of(&slot.key).holding(Arc::clone(&held));
     let progress = Progress::default();
-    let save = keeper.health.transfer(&progress, files.save(&store, new, stops, &progress)).await?;
-    if let Some(save) = save {
+    let saving = Box::pin(files.save(&store, new, stops, &progress));
+    let save = keeper.health.transfer(&progress, saving).await?;
+    let Some(save) = save else { return Ok(None) };
+    let unsent = held.take();
+    if unsent.is_none() {
         slot.copy.lock().backlog.uploaded = Some((save.id, new.parent));
     }
-    Ok(save)
+    Ok(Some(CapturedSave { save, unsent }))
 }

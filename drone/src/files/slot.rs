@@ -1,6 +1,7 @@
 //! One key's state, its tasks and its directory, and whose turn it is to work on them.
 
 use super::copies::{Copies, overwrite_note};
+use super::save_waiter::SaveWaiter;
 use holdfast_agent::Boot;
 use holdfast_agent::files::{CopyNote, Failure, KeyCopy, Result};
 use holdfast_api::KeyConfig;
@@ -29,12 +30,18 @@ pub(super) async fn blocking<T: Send + 'static>(
 }
 
 /// A task that captures and uploads a running backend's files. It needs no turn: a capture verifies whatever it reads after its stop.
-pub(super) type LiveUpload = AbortOnDropHandle<Result<Option<Save>>>;
+pub(super) type LiveUpload = AbortOnDropHandle<Result<Option<CapturedSave>>>;
+
+pub(super) struct CapturedSave {
+    pub(super) save: Save,
+    /// The manifest of a small save, which is not uploaded yet.
+    pub(super) unsent: Option<Vec<u8>>,
+}
 
 /// The way to the saver of the backend with this token. The permits of jobs bound it.
 pub(super) struct SaverQueue {
     pub(super) token: u64,
-    pub(super) askers: mpsc::UnboundedSender<oneshot::Sender<JobResult>>,
+    pub(super) waiters: mpsc::UnboundedSender<SaveWaiter>,
 }
 
 #[derive(Default)]
@@ -122,8 +129,15 @@ impl KeySlot {
         self.copy.lock().note.clone()
     }
 
+    /// Has the waiter join the next save pass of the backend with this token, or fails it.
+    pub(super) fn request_save(&self, token: u64, waiter: SaveWaiter) {
+        if let Some(saver) = self.tasks.lock().saver.as_ref().filter(|saver| saver.token == token) {
+            drop(saver.waiters.send(waiter));
+        }
+    }
+
     /// Waits for the key's upload. Returns `None` if there is none. The upload continues if this is cancelled.
-    pub(super) async fn join_upload(&self) -> Option<Result<Option<Save>>> {
+    pub(super) async fn join_upload(&self) -> Option<Result<Option<CapturedSave>>> {
         let mut upload = self.upload.lock().await;
         let joined = upload.as_mut()?.await;
         *upload = None;

@@ -10,6 +10,7 @@ use holdfast_agent::{DroneClock, RenewalWait};
 use holdfast_api::bulk::{self, Bulk};
 use holdfast_api::drone::{Heartbeat, MessageFromDrone};
 use holdfast_api::exec::CHUNK_BYTES_MAX;
+use holdfast_api::files_socket::{FilesQuery, Numbered};
 use holdfast_api::{BackendStatus, DroneCondition};
 use holdfast_link::discovery::{Message, Socket, frame, send};
 use holdfast_link::flow_control::{Frame, Lane, Outgoing, SendQueue};
@@ -128,8 +129,13 @@ impl Backlog {
     }
 
     fn enqueue(&mut self, mut message: MessageFromDrone) {
-        // Reports overtake bulk output.
-        let bulk_bytes = message.payload().map(|it| it.len()).filter(|bytes| *bytes > CHUNK_BYTES_MAX);
+        // Reports overtake saves and bulk output.
+        let bulk_bytes = match &mut message {
+            MessageFromDrone::FilesQuery(Numbered { body: FilesQuery::Commit(small), .. }) => {
+                Some(small.manifest.len())
+            }
+            other => other.payload().map(|it| it.len()).filter(|bytes| *bytes > CHUNK_BYTES_MAX),
+        };
         let lane = bulk_bytes.map_or(Lane::FIRST, Lane::of_size);
         match bulk::encode(message) {
             Ok(bytes) => self.queue.push(Outgoing { bytes, lane, ..Outgoing::default() }),

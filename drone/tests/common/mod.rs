@@ -184,6 +184,7 @@ async fn talk(
         alarms: setting.knows_alarms,
         closes: false,
         undelivered: false,
+        small_saves: false,
         certificates: false,
         addresses: setting.names_addresses,
     };

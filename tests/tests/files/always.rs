@@ -196,7 +196,7 @@ async fn check_that_reading_is_free(other_files: usize) {
         }
     };
     service.visitor.write().await;
-    assert!(stops_and_requests().await.0 > 0);
+    assert!(stops_and_requests().await.1 > 0);
 
     // The first rounds may read the new row again, and the drone uses the store and the log for other work too.
     let deadline = Instant::now() + LONG;

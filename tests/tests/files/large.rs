@@ -1,7 +1,7 @@
 //! A save costs what has changed, also in a directory with many files, and keeps up while programs make and delete them.
 
 use super::shell::{ShellService, make_tree};
-use holdfast_tests::harness::skip;
+use holdfast_tests::harness::{LONG, skip, wait_slowly};
 use serde_json::json;
 use std::process::Command;
 
@@ -35,6 +35,20 @@ async fn a_write_of_one_byte_beside_thousands_of_files_uploads_little_and_the_ke
     let elsewhere = app.move_away().await;
     assert_eq!(elsewhere.run("find tree -type f | wc -l").await, FILES.to_string());
     assert_eq!(elsewhere.run(DIGEST_OF_TREE).await, digest);
+}
+
+#[tokio::test]
+async fn keys_show_names_a_large_file_that_saves_have_to_read() {
+    let app = ShellService::start(json!(true)).await;
+    let shell = app.shell().await;
+    // The command leaves the line out if the drone is slow to respond.
+    wait_slowly("`keys show` names the file", LONG, async || {
+        shell.run("mkdir -p db; truncate -s 20M db/table; printf x >>db/table").await;
+        app.service.visitor.write().await;
+        let shown = app.service.site.holdfast(&["keys", "show", "k"], 0).await;
+        if shown.contains("had to read all of db/table (20 MiB, changed)") { Ok(()) } else { Err(shown) }
+    })
+    .await;
 }
 
 /// Runs the commands while clients write. No write may fail, and the save after each command must equal the directory.

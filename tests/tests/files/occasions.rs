@@ -7,10 +7,12 @@ use super::site::Site;
 use holdfast_api::BackendStatus;
 use holdfast_api::files::{FilesState, SaveKind};
 use holdfast_test_s3::Fault;
-use holdfast_tests::harness::LONG;
+use holdfast_tests::harness::{LONG, skip};
 use nix::sys::signal::Signal;
+use nix::sys::statfs::{EXT4_SUPER_MAGIC, statfs};
 use reqwest::Method;
 use serde_json::{Value, json};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 /// It has one row that no save has.
@@ -21,38 +23,59 @@ async fn unsaved() -> Service {
     service
 }
 
-#[tokio::test]
-async fn a_backend_whose_files_do_not_change_is_never_stopped_and_costs_no_request() {
-    let mut setup = Setup::new(plan(), Engine::SqliteWal).await.files(json!({"every_seconds": 1}));
+/// Also returns the address of its drone's metrics.
+async fn with_metrics(engine: Engine, files: Value) -> (Service, SocketAddr) {
+    let mut setup = Setup::new(plan(), engine).await.files(files);
     let metrics = setup.site.cluster.free_addr();
     setup.site.cluster.drones[0].terminate().await;
     setup.site.cluster.drones[0].set_flag("--metrics-listen", &metrics.to_string());
     setup.site.restart(0).await;
-    let service = setup.start().await;
-    let costs = async || {
-        let page = service.site.cluster.http.get(&format!("http://{metrics}/metrics")).await.text;
-        let stops =
-            page.lines().find_map(|line| line.strip_prefix("holdfast_drone_files_stop_seconds_count "));
-        (stops.expect(&page).parse::<u64>().unwrap(), service.s3.requests())
-    };
+    (setup.start().await, metrics)
+}
+
+async fn stops(service: &Service, metrics: SocketAddr) -> u64 {
+    let page = service.site.cluster.http.get(&format!("http://{metrics}/metrics")).await.text;
+    let stops = page.lines().find_map(|line| line.strip_prefix("holdfast_drone_files_stop_seconds_count "));
+    stops.expect(&page).parse().unwrap()
+}
+
+#[tokio::test]
+async fn a_backend_that_is_not_writing_is_stopped_for_a_save_only_if_it_maps_a_changed_file() {
+    for (engine, is_stopped) in [(Engine::Mapping, true), (Engine::SqliteWal, false)] {
+        let (service, metrics) = with_metrics(engine, saved_at_the_end()).await;
+        let file_system = statfs(&service.site.cluster.dir()).unwrap().filesystem_type();
+        if file_system != EXT4_SUPER_MAGIC {
+            return skip("the temporary directory is not on ext4");
+        }
+        for _ in 0..2 {
+            service.visitor.write().await;
+            service.site.holdfast(&["files", "save", "k"], 0).await;
+        }
+        service.assert_saved().await;
+        assert_eq!(stops(&service, metrics).await > 0, is_stopped);
+    }
+}
+
+#[tokio::test]
+async fn a_backend_whose_files_do_not_change_is_never_stopped_and_costs_no_request() {
+    let (service, metrics) = with_metrics(Engine::SqliteWal, json!({"every_seconds": 1})).await;
+    let costs = async || (stops(&service, metrics).await, service.s3.requests());
     let post_nothing =
         async || assert_eq!(service.visitor.send(Method::POST, "/").await.unwrap().status, 200);
     service.visitor.write().await;
     // The first read after a write changes a mark in the file that SQLite keeps mapped.
     post_nothing().await;
     let idle = costs().await;
-    assert!(idle.0 > 0);
 
     // Time must pass for two scans.
     tokio::time::sleep(Duration::from_millis(2_500)).await;
     assert_eq!(costs().await, idle);
-    // Only a stop proves that a mapped file has not changed, but a response then needs no save.
     post_nothing().await;
     let before = costs().await;
     assert_eq!(before.1, idle.1);
     service.visitor.write().await;
     let after = costs().await;
-    assert!(after.0 > before.0 && after.1 > before.1, "{before:?} became {after:?}");
+    assert!(after.1 > before.1, "{before:?} became {after:?}");
 }
 
 #[tokio::test]

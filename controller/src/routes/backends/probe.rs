@@ -1,4 +1,4 @@
-//! `/ctrl/b/{backend}/probe`: the result of a backend's last probe, which only its drone knows.
+//! What only a running backend's drone knows: its last probe, and the files that make its saves slow.
 
 use super::logs::DroneReader;
 use crate::app::Consistency;
@@ -7,8 +7,9 @@ use crate::http::args::{PathArgs, backend_in_path};
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
 use axum::Json;
-use holdfast_api::BackendStatus;
-use holdfast_api::output::{LastProbe, TextSource};
+use holdfast_api::output::{LastProbe, SlowFiles, TextSource};
+use holdfast_api::{BackendStatus, KeyConfig};
+use serde::de::DeserializeOwned;
 
 pub fn routes() -> Vec<Route> {
     vec![
@@ -17,11 +18,32 @@ pub fn routes() -> Vec<Route> {
             .answers::<LastProbe>("It waits up to 5 s for the backend's drone.")
             .checks_templates()
             .serve(Users::Readers, last_probe),
+        Operation::get("/ctrl/b/{backend}/slow-files", "getSlowFiles", "Name the files that make saves slow")
+            .of_backend()
+            .answers::<SlowFiles>("It waits up to 5 s for the backend's drone.")
+            .checks_templates()
+            .serve(Users::Connectors, slow_files),
     ]
 }
 
 async fn last_probe(reader: DroneReader, PathArgs(id): PathArgs<String>) -> Result<Json<LastProbe>, Failure> {
     let id = backend_in_path(&id)?;
+    read_line(&reader, id, |_| TextSource::LastProbe(id.to_owned()), |last_probe| LastProbe { last_probe })
+        .await
+}
+
+async fn slow_files(reader: DroneReader, PathArgs(id): PathArgs<String>) -> Result<Json<SlowFiles>, Failure> {
+    let id = backend_in_path(&id)?;
+    read_line(&reader, id, TextSource::SlowFiles, |slow_files| SlowFiles { slow_files }).await
+}
+
+/// Responds with one line from the drone of a running backend. `source` gets the backend's key.
+async fn read_line<T: Default + DeserializeOwned>(
+    reader: &DroneReader,
+    id: &str,
+    source: impl FnOnce(KeyConfig) -> TextSource,
+    response: impl FnOnce(Option<String>) -> T,
+) -> Result<Json<T>, Failure> {
     let point = reader.app.read(Consistency::Linearizable).await?;
     let backend = point.view.backend(id)?.ok_or_else(|| Failure::unknown_backend(id))?;
     reader.caller.check_namespace(&backend.key.namespace)?;
@@ -30,11 +52,11 @@ async fn last_probe(reader: DroneReader, PathArgs(id): PathArgs<String>) -> Resu
         backend.last_address().is_some() && backend.state().status() != BackendStatus::Terminated;
     let drone = match point.view.drone(backend.drone.id)? {
         Some(drone) if is_running && !drone.is_plane() => drone,
-        _ => return Ok(Json(LastProbe::default())),
+        _ => return Ok(Json(T::default())),
     };
     if let Some(member) = reader.member_to_ask(&drone) {
         return Ok(Json(reader.json_from(member).await.unwrap_or_default()));
     }
-    let lines = reader.lines(&drone, TextSource::LastProbe(id.to_owned())).await;
-    Ok(Json(LastProbe { last_probe: lines.unwrap_or_default().pop() }))
+    let lines = reader.lines(&drone, source(backend.key.clone())).await;
+    Ok(Json(response(lines.unwrap_or_default().pop())))
 }

@@ -120,6 +120,9 @@ pub struct ControllerHandshake {
     /// Ours: the controller knows the messages about files. A drone announces that by `files` in its condition.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub files: bool,
+    /// Ours: the controller knows [`FilesQuery::Commit`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub small_saves: bool,
     /// Ours: the controller knows [`MessageFromDrone::AlarmQuery`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub alarms: bool,

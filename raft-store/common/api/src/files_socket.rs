@@ -3,6 +3,7 @@
 //! Each side asks and the other responds, under a number of the asker's choice. Nothing outlives a session: the asker repeats what it
 //! still needs, which is always safe.
 
+use crate::exec::base64;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{FilesChange, FilesRecord, Save, SaveId, Verdict};
 use serde::{Deserialize, Serialize};
@@ -11,6 +12,8 @@ use serde::{Deserialize, Serialize};
 pub const KEYS_PER_REPLY_MAX: usize = 64;
 /// Most queries of one session that may be without a reply.
 pub const QUERIES_MAX: usize = 64;
+/// The largest manifest of a [`SmallSave`].
+pub const SMALL_SAVE_BYTES_MAX: usize = 64 << 10;
 
 /// A message with the number that its response repeats.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,6 +41,9 @@ pub enum FilesQuery {
         /// The change.
         change: FilesChange,
     },
+    /// Writes a save to the built-in store and commits it, if the controller has announced `small_saves`.
+    /// After [`Verdict::Wait`] the drone has to upload the save, and to commit it by [`Self::Change`].
+    Commit(Box<SmallSave>),
     /// A random choice of the keys that are open or damaged at this drone, and not held by the token that opened them.
     Unsaved {},
     /// A random choice of the store's keys whose collection is due.
@@ -52,6 +58,23 @@ pub enum FilesQuery {
         /// The present epoch.
         epoch: u64,
     },
+}
+
+/// A save of a running backend whose only new object is its manifest.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct SmallSave {
+    /// The key.
+    pub key: KeyConfig,
+    /// The head that it replaces.
+    pub parent: Option<SaveId>,
+    /// The save.
+    pub save: Save,
+    /// At most [`SMALL_SAVE_BYTES_MAX`].
+    #[serde(with = "base64")]
+    pub manifest: Vec<u8>,
+    /// The ids of this session's [`FilesJob::Save`] jobs that had arrived before the capture began. If the
+    /// verdict is [`Verdict::Done`], they have succeeded, and the drone does not respond to them.
+    pub jobs: Vec<u64>,
 }
 
 /// The reply to any [`FilesQuery`].

@@ -1,4 +1,5 @@
-//! What controllers read from drones as text: a key's output of the last week, and a backend's last probe.
+//! What controllers read from drones as text: a key's output of the last week, and a backend's last probe
+//! and slow files.
 
 use holdfast_types::KeyConfig;
 pub use holdfast_types::run_options::Provenance;
@@ -26,6 +27,8 @@ pub enum TextSource {
     },
     /// One line about the last probe of the backend with this id, or none if it has had no probe.
     LastProbe(String),
+    /// One line about the files that make the saves of this running key slow, or none.
+    SlowFiles(KeyConfig),
 }
 
 /// The part of a drone's archive that one request may read.
@@ -98,4 +101,14 @@ pub struct LastProbe {
     /// has had none, has terminated, or its drone does not tell.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_probe: Option<String>,
+}
+
+/// GET `/ctrl/b/{backend}/slow-files`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct SlowFiles {
+    /// The large files that its last save had to read in full, in human-readable form. Absent if there were
+    /// none, it has terminated, or its drone does not tell.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slow_files: Option<String>,
 }

@@ -55,6 +55,9 @@ impl Worker<'_> {
             Round::Commit { parent, save } => {
                 if self.request(job.epoch, FilesChange::Commit { parent, save }) == Some(Verdict::Done) {
                     (job.head, job.saver.saved) = (Some(save), Some(save.bytes));
+                }
+                // The commit of a small save ends the round's jobs by itself, even if the reply is lost.
+                if self.state.log.record.head == Some(save) {
                     self.model.finish_round(self.state, generation.token, Milestone::OwnSave);
                 }
                 Round::Scan

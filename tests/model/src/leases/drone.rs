@@ -131,6 +131,7 @@ impl Decisions {
             alarms: false,
             closes: false,
             undelivered: false,
+            small_saves: false,
             certificates: false,
             addresses: false,
             version: VersionInfo::current(),

@@ -180,6 +180,7 @@ impl World {
             alarms: false,
             closes: false,
             undelivered: false,
+            small_saves: false,
             certificates: false,
             addresses: false,
         };

@@ -17,3 +17,4 @@ mod moves;
 mod power_cuts;
 mod requirements;
 mod restores;
+mod small_saves;

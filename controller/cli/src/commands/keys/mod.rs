@@ -27,8 +27,8 @@ use std::time::{Duration, Instant};
 
 /// How long a watch uses the clock's offsets. An outage during the watch adds one.
 const CLOCK_VALID: Duration = Duration::from_secs(1);
-/// How long `keys show` waits for the last probe, which a silent drone never sends.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long `keys show` waits for what only the drone knows, which a silent drone never sends.
+const DRONE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Result<(), CliError> {
     match command {
@@ -142,10 +142,16 @@ async fn show(client: &Client, KeyArgs { name, namespace }: &KeyArgs, out: &Out)
     lines.extend(status.iter().flat_map(status_fields));
     if let Ok(info) = &held
         && info.holder.is_none()
-        && let Ok(Ok(Some(probe))) =
-            tokio::time::timeout(PROBE_TIMEOUT, client.last_probe(&info.backend)).await
     {
-        lines.push(("last probe", probe));
+        let (probe, slow_files) = tokio::join!(
+            tokio::time::timeout(DRONE_TIMEOUT, client.last_probe(&info.backend)),
+            tokio::time::timeout(DRONE_TIMEOUT, client.slow_files(&info.backend)),
+        );
+        for (label, response) in [("last probe", probe), ("slow files", slow_files)] {
+            if let Ok(Ok(Some(text))) = response {
+                lines.push((label, text));
+            }
+        }
     }
     if let Ok(info) = client.files(name, namespace).await {
         lines.extend(files::text::state_fields("files", &info, &clock));

@@ -43,6 +43,7 @@ pub(super) fn handshake(cluster: &str) -> ControllerHandshake {
         alarms: false,
         closes: false,
         undelivered: false,
+        small_saves: false,
         certificates: false,
         addresses: false,
     }
