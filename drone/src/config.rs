@@ -1,6 +1,6 @@
 //! The flags of `holdfast-drone`.
 
-use crate::data_dir::OUTPUT_BYTES_MAX;
+use crate::disk::data_dir::OUTPUT_BYTES_MAX;
 use clap::{Parser, ValueEnum};
 use holdfast_api::names::{check_cluster, check_drone_name, check_pool};
 use holdfast_api::{ControllerUrl, FieldError};

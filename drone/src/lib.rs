@@ -32,58 +32,38 @@
 //! 8. What earlier drones left is adopted, reported or ended backend by backend: none of them delays another one. A spawn
 //!    waits for an earlier backend of its own key alone.
 
-mod adopt;
 mod backend_socket;
-mod backend_store;
-mod boot_timer;
-mod check;
-mod check_settings;
-mod condition;
+mod channels;
 mod config;
-mod connections;
-mod data_dir;
-mod data_id;
-mod disk_tasks;
-mod earlier_guards;
-mod event;
+mod disk;
 mod event_loop;
 mod exec;
 mod files;
+mod inherited;
 mod isolation;
-mod last_settings;
-mod liveness;
-mod log_readers;
-mod memory;
-mod metrics;
-mod orphans;
+mod logs;
 mod output_archive;
-mod output_reader;
-mod ports;
-mod prober;
-mod query_link;
+mod probes;
+mod program;
 mod random_id;
-mod readiness;
-mod run;
+mod reporting;
+mod resources;
 mod runtime;
 mod session;
-mod small_files;
-mod socket_diag;
-mod test_port;
-mod usage;
 
-pub use check::{CHECK_ARGUMENT, check};
-pub use check_settings::{CHECK_SETTINGS_ARGUMENT, check_settings};
 pub use config::Config;
 pub use files::StoreVariables;
 pub use holdfast_agent::DroneClock;
-pub use run::run;
+pub use program::check::{CHECK_ARGUMENT, check};
+pub use program::check_settings::{CHECK_SETTINGS_ARGUMENT, check_settings};
+pub use program::run::run;
 
 // For tests that play a drone, or a part of one.
-pub use adopt::Link;
 pub use backend_socket::BackendSocket;
-pub use data_dir::DataDir;
-pub use event::{Event, SessionEvent};
+pub use channels::event::{Event, SessionEvent};
+pub use disk::data_dir::DataDir;
 pub use holdfast_link::discovery::{Discovery, Members};
+pub use inherited::adopt::Link;
 pub use random_id::random_id;
 pub use runtime::command::{CommandStreams, OutputPiece, RunningCommand};
 pub use runtime::process::ProcessRuntime;

@@ -1,6 +1,6 @@
 //! Asks the controller about a backend's alarm, for as long as changes of controller may take.
 
-use crate::query_link::QueryLink;
+use crate::channels::query_link::QueryLink;
 use holdfast_api::alarms::{
     AlarmAction, AlarmFailure, AlarmInfo, AlarmQuery, AlarmReply, AlarmTime, QUERIES_MAX,
 };

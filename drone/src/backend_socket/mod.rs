@@ -27,8 +27,8 @@ pub use alarms::AlarmLink;
 pub use caller::Members;
 pub use paths::{Bound, Reach, SOCKET_NAME, read_awake, remove};
 
-use crate::data_dir::BackendsDir;
-use crate::event::Event;
+use crate::channels::event::Event;
+use crate::disk::data_dir::BackendsDir;
 use alarms::BackendAlarm;
 use futures::future::BoxFuture;
 use holdfast_agent::DroneClock;

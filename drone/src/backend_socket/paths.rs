@@ -6,8 +6,8 @@
 //!   DIR/backends/<id>/awake      until when it stays awake: milliseconds of `CLOCK_BOOTTIME`, as 8 big-endian bytes
 //! ```
 
+use crate::disk::small_files;
 use crate::random_id::random_id;
-use crate::small_files;
 use holdfast_agent::Content;
 use holdfast_guard::path_in;
 use holdfast_guard::processes::if_there;

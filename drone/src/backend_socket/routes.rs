@@ -2,7 +2,7 @@
 
 use super::refusal::{Refusal, RefusalKind};
 use super::{BackendSocket, DISK_THREADS, blocking, paths};
-use crate::event::Event;
+use crate::channels::event::Event;
 use holdfast_api::alarms::AlarmTime;
 use holdfast_api::http::Permission;
 use holdfast_api::key_url::label;

@@ -7,7 +7,7 @@
 //! A checkout is synced in `incoming`, and enters and leaves by one rename. So one that exists is complete.
 
 use super::copies::{CODE, Copies, Incoming, entries};
-use crate::data_dir::{ASIDE, BackendsDir, is_over};
+use crate::disk::data_dir::{ASIDE, BackendsDir, is_over};
 use holdfast_agent::files::{CodeRetention, CodeVersion};
 use holdfast_files::{CHECKOUT_TREE, damage_in_checkout};
 use parking_lot::Mutex;
@@ -156,7 +156,7 @@ fn repair(dir: &Path, fresh: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::data_dir::DataDir;
+    use crate::disk::data_dir::DataDir;
     use holdfast_agent::JOURNAL;
     use serde_json::json;
 

@@ -12,8 +12,8 @@
 //!
 //! A copy enters and leaves `copies` by one rename, so its note is never found beside a part of its files.
 
+use crate::disk::small_files::{self, write_synced};
 use crate::random_id::random_id;
-use crate::small_files::{self, write_synced};
 use holdfast_agent::Content;
 use holdfast_agent::files::{CopyNote, DiskSpace};
 use holdfast_api::KeyConfig;

@@ -8,7 +8,7 @@ use super::keeper::FilesKeeper;
 use super::room::keep_room;
 use super::settings::FilesSettings;
 use super::slot::{KeySlot, blocking};
-use crate::data_dir::DataDir;
+use crate::disk::data_dir::DataDir;
 use holdfast_agent::Boot;
 use holdfast_agent::files::{Failure, KeyCopy, Result, Tenant};
 use holdfast_api::DroneCondition;

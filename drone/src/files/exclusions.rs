@@ -2,7 +2,7 @@
 
 use super::copies::{read_json, sync_dir};
 use super::slot::KeySlot;
-use crate::small_files::write_synced;
+use crate::disk::small_files::write_synced;
 use holdfast_files::Exclude;
 use std::path::Path;
 use std::{fs, io};

@@ -8,7 +8,7 @@ use super::link::{ControllerLink, FilesSession};
 use super::settings::FilesSettings;
 use super::slot::KeySlot;
 use super::usage_watch::Room;
-use crate::data_dir::{BackendsDir, DataDir};
+use crate::disk::data_dir::{BackendsDir, DataDir};
 use futures::future::{BoxFuture, Shared};
 use holdfast_agent::Boot;
 use holdfast_agent::files::{Failure, KeyCopy, Logged, Result, Tenant};

@@ -1,6 +1,6 @@
 //! Queries about files to the controller of the present session, and their replies.
 
-use crate::query_link::{QueryLink, QuerySession};
+use crate::channels::query_link::{QueryLink, QuerySession};
 use holdfast_agent::files::{Failure, Result};
 use holdfast_api::drone::MessageFromDrone;
 use holdfast_api::files_socket::{FilesFailure, FilesQuery, FilesReply, Numbered, QUERIES_MAX};

@@ -15,8 +15,8 @@ mod survivors;
 pub use settings::{CannotIsolate, check_isolation, check_isolation_defaults, network_config};
 
 use crate::config::Config;
-use crate::data_dir::BackendsDir;
-use crate::ports::own_ip;
+use crate::disk::data_dir::BackendsDir;
+use crate::resources::ports::own_ip;
 use holdfast_api::drone::ClusterAddresses;
 use holdfast_api::network::Egress;
 use holdfast_guard::{Arm, NamespacePath, Sandbox};

@@ -1,7 +1,7 @@
 //! Runs the firewall's programs from a drone, which reaps and kills the children that it does not know.
 
-use crate::orphans::guards;
-use crate::ports::between_trials;
+use crate::inherited::orphans::guards;
+use crate::resources::ports::between_trials;
 use nix::sys::prctl;
 use nix::sys::signal::Signal;
 use std::io;

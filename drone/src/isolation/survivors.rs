@@ -2,9 +2,9 @@
 //! is stopped or slow delays nothing.
 
 use super::Attached;
-use crate::adopt::ProcessHandle;
-use crate::data_dir::{BackendsDir, file_id};
-use crate::disk_tasks;
+use crate::disk::data_dir::{BackendsDir, file_id};
+use crate::disk::disk_tasks;
+use crate::inherited::adopt::ProcessHandle;
 use futures::future::join_all;
 use holdfast_guard::HeldNamespace;
 use holdfast_guard::processes::{self, if_there};

@@ -5,9 +5,9 @@
 
 use super::retention::FILE_BYTES_MIN;
 use super::{ArchiveHeader, OutputArchive, age, entries};
-use crate::data_dir::{BackendsDir, UNARCHIVED};
-use crate::disk_tasks;
-use crate::output_reader::{Output, TAIL_BYTES_MAX};
+use crate::disk::data_dir::{BackendsDir, UNARCHIVED};
+use crate::disk::disk_tasks;
+use crate::logs::output_reader::{Output, TAIL_BYTES_MAX};
 use crate::runtime::Runtime;
 use holdfast_agent::JOURNAL;
 use holdfast_api::output::TAIL_MAX;

@@ -12,7 +12,7 @@ mod retention;
 
 pub use archiver::start_archiver;
 
-use crate::output_reader::{TAIL_BYTES_MAX, tail};
+use crate::logs::output_reader::{TAIL_BYTES_MAX, tail};
 use holdfast_api::KeyConfig;
 use holdfast_api::key_url::label;
 use holdfast_api::output::{ArchiveScope, ArchivedBackend, KEY_OUTPUTS_MAX, Provenance};

@@ -1,7 +1,7 @@
 //! Notes and collects the [`Evidence`] about a backend, for a drone that finds its guard gone.
 
-use crate::data_dir::{BackendsDir, file_id};
-use crate::small_files;
+use crate::disk::data_dir::{BackendsDir, file_id};
+use crate::disk::small_files;
 use holdfast_agent::{
     CONTAINER_NOTE, ContainerNote, Content, Evidence, FileId, JOURNAL_BYTES_MAX, Proof, Record,
 };

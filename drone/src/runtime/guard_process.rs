@@ -3,8 +3,8 @@
 use super::guard_program::GuardProgram;
 use super::leftovers::{Family, KnownGuard};
 use super::vfork;
-use crate::adopt::{Link, ProcessHandle};
-use crate::data_dir::{BackendPaths, BackendsDir};
+use crate::disk::data_dir::{BackendPaths, BackendsDir};
+use crate::inherited::adopt::{Link, ProcessHandle};
 use holdfast_guard::{Arm, GUARD_ARGUMENT, PROTOCOL_VERSION_ACKNOWLEDGES, line};
 use std::ffi::CString;
 use std::fs::File;

@@ -4,9 +4,9 @@
 //! guard (and was not there before the drone: a shell may `exec` it) was left by a guard.
 
 use super::evidence::Suspects;
-use crate::data_dir::{BackendsDir, ENV_BACKEND_DIR};
-use crate::orphans::guards;
-use crate::ports::between_trials;
+use crate::disk::data_dir::{BackendsDir, ENV_BACKEND_DIR};
+use crate::inherited::orphans::guards;
+use crate::resources::ports::between_trials;
 use holdfast_agent::{Content, Record};
 use holdfast_guard::WATCHDOG_NAME;
 use holdfast_guard::hunt::{Hunt, end_child, hidden_children};
@@ -388,7 +388,7 @@ mod tests {
     async fn a_watchdog_is_woken_and_not_killed_with_its_guard() {
         let _alone = ONE_HUNTER.lock().await;
         let dir = tempfile::tempdir().unwrap();
-        let dirs = crate::data_dir::DataDir::open(dir.path()).unwrap().backends();
+        let dirs = crate::disk::data_dir::DataDir::open(dir.path()).unwrap().backends();
         let log = dirs.create("ba").unwrap().guard_log;
         let script = "trap ': > $$.woken; exit 0' CONT; : > $$.ready; while :; do sleep 0.02; done";
         std::fs::write(dir.path().join("guard"), script).unwrap();
@@ -423,7 +423,7 @@ mod tests {
         let _alone = ONE_HUNTER.blocking_lock();
         let family = Family::new().unwrap();
         let mark_of = |_| {
-            assert!(crate::orphans::GUARDS.try_lock().is_some());
+            assert!(crate::inherited::orphans::GUARDS.try_lock().is_some());
             Ok(None)
         };
         family.hunt_by(mark_of, OWN, 0).unwrap();

@@ -18,10 +18,10 @@ mod terminal;
 mod vfork;
 pub(crate) mod watcher;
 
-use crate::adopt::Link;
 use crate::backend_socket::{BackendSocket, Bound, Members, Reach};
-use crate::output_reader::Output;
-use crate::ports::own_ip;
+use crate::inherited::adopt::Link;
+use crate::logs::output_reader::Output;
+use crate::resources::ports::own_ip;
 use command::{CommandStreams, RunningCommand};
 use futures::future::BoxFuture;
 use holdfast_agent::{Desired, Left, Observation};

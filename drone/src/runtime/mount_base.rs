@@ -3,8 +3,8 @@
 //! The first drone writes a random id into a marker file in the base, and each drone registers with the id that it reads there as
 //! a label. Controllers of every version store and list labels, and the command line compares them.
 
+use crate::disk::small_files;
 use crate::random_id::random_id;
-use crate::small_files;
 use holdfast_agent::Content;
 use holdfast_api::drone::MOUNT_BASE_UNKNOWN;
 use std::fs::{self, File};

@@ -3,7 +3,7 @@
 use super::evidence::evidence;
 use super::leftovers::hunt_down;
 use super::permit;
-use crate::data_dir::BackendsDir;
+use crate::disk::data_dir::BackendsDir;
 use holdfast_agent::{Left, Proof};
 use holdfast_api::lease::KILL_MS_MAX;
 use holdfast_guard::hunt::Remains;

@@ -3,8 +3,8 @@
 use super::command::{CommandStreams, RunningCommand};
 use super::watcher::tell;
 use super::{BackendSpec, Runtime};
-use crate::adopt::Link;
-use crate::output_reader::Output;
+use crate::inherited::adopt::Link;
+use crate::logs::output_reader::Output;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use holdfast_agent::{Desired, Left, Observation};

@@ -98,7 +98,7 @@ unsafe fn close_others(kept: Option<RawFd>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ports::between_trials;
+    use crate::resources::ports::between_trials;
     use nix::sys::wait::{WaitStatus, waitpid};
     use std::fs::{self, File};
 

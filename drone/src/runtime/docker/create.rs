@@ -446,7 +446,7 @@ mod tests {
     #[test]
     fn output_has_its_share_and_never_blocks_a_container() {
         let config = |total| log_config(None, total).config.unwrap();
-        let usual = config(crate::data_dir::OUTPUT_BYTES_MAX);
+        let usual = config(crate::disk::data_dir::OUTPUT_BYTES_MAX);
         assert_eq!((usual["max-size"].as_str(), usual["max-file"].as_str()), ("2097152", "2"));
         assert_eq!((usual["mode"].as_str(), usual["max-buffer-size"].as_str()), ("non-blocking", "1m"));
         assert_eq!(config(1)["max-size"], "16384");

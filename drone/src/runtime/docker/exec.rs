@@ -3,8 +3,8 @@
 
 use super::engine::Engine;
 use super::exec_stream::ExecStream;
-use crate::adopt::ProcessHandle;
-use crate::data_dir::BackendsDir;
+use crate::disk::data_dir::BackendsDir;
+use crate::inherited::adopt::ProcessHandle;
 use crate::runtime::command::{CommandStreams, RunningCommand, not_started};
 use crate::runtime::command_link::{CommandLink, not_killed};
 use crate::runtime::terminal;

@@ -9,7 +9,7 @@
 //! nothing depends on the engine's firewall rules, and a container's network works from its first instruction.
 
 use super::engine::is_not_found;
-use crate::data_id::boot_id;
+use crate::disk::data_id::boot_id;
 use bollard::Docker;
 use bollard::errors::Error as EngineError;
 use bollard::models::{

@@ -1,14 +1,14 @@
 //! A container's output, which its engine keeps.
 
 use super::engine::Engine;
-use crate::output_reader::Output;
+use crate::logs::output_reader::Output;
 use bollard::errors::Error as EngineError;
 use bollard::query_parameters::LogsOptionsBuilder;
 use futures::StreamExt;
 use std::io;
 use tokio::sync::mpsc;
 
-/// As [`crate::output_reader::read`].
+/// As [`crate::logs::output_reader::read`].
 pub(super) fn read(engine: Engine, container: String, lines: usize, follow: bool) -> Output {
     let (sender, output) = mpsc::channel(1);
     tokio::spawn(async move {

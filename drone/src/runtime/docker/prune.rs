@@ -4,7 +4,7 @@
 use super::DockerRuntime;
 use super::end::{self, EndError};
 use super::labels::{self, BACKEND, Owner};
-use crate::data_dir::{GUARD_LOG, UNARCHIVED, has_guard};
+use crate::disk::data_dir::{GUARD_LOG, UNARCHIVED, has_guard};
 use crate::runtime::permit;
 use bollard::models::{ContainerSummary, ContainerSummaryStateEnum as State};
 use bollard::query_parameters::ListContainersOptionsBuilder;

@@ -1,6 +1,6 @@
 //! A command in a backend of processes. The drone has the other ends of its pipes or its terminal, and the guard starts it.
 
-use crate::data_dir::BackendsDir;
+use crate::disk::data_dir::BackendsDir;
 use crate::runtime::command::{CommandStreams, OutputPiece, PIECE_BYTES_MAX, RunningCommand, not_started};
 use crate::runtime::command_link::{CommandLink, not_killed};
 use crate::runtime::terminal::{erase_whole_characters, resize};

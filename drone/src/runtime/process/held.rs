@@ -1,7 +1,7 @@
 //! The processes that a guard holds, and how they are ended when it has died.
 
-use crate::adopt::pidfd;
-use crate::data_dir::BackendsDir;
+use crate::disk::data_dir::BackendsDir;
+use crate::inherited::adopt::pidfd;
 use crate::runtime::evidence::note_init;
 use crate::runtime::guard_process::GuardProcess;
 use crate::runtime::leftovers::{Family, HUNT_INTERVAL, hunt_down, reap};
@@ -210,7 +210,7 @@ mod tests {
     async fn an_init_without_a_handle_is_waited_for_by_its_number() {
         let family = Family::new().unwrap();
         let dir = tempfile::tempdir().unwrap();
-        let dirs = crate::data_dir::DataDir::open(dir.path()).unwrap().backends();
+        let dirs = crate::disk::data_dir::DataDir::open(dir.path()).unwrap().backends();
         let mut init = std::process::Command::new("sleep").arg("300").spawn().unwrap();
         let pid = i32::try_from(init.id()).unwrap();
         let mut held = HeldProcesses::new(&dirs, &family, "ba", 0);

@@ -3,7 +3,7 @@
 //! The figures come from `/proc`, because most backends have no cgroup that counts memory. All backends report at the same
 //! moments, so that one scan serves them all.
 
-use crate::memory::{cgroup_limit, machine_bytes};
+use crate::resources::memory::{cgroup_limit, machine_bytes};
 use holdfast_agent::Observation;
 use holdfast_api::http::BackendMetrics;
 use holdfast_guard::{memory_cgroup_of, processes};

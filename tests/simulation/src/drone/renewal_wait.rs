@@ -1,4 +1,4 @@
-//! A drone leaves a controller that does not answer a renewal in time, as in `drone/src/session.rs`: it opens a session at
+//! A drone leaves a controller that does not answer a renewal in time, as in `drone/src/session/mod.rs`: it opens a session at
 //! another one, and uses the old one until then. A released drone closes the old one first.
 
 use super::discovery::ASK_NS;

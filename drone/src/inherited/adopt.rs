@@ -1,7 +1,7 @@
 //! Connections to the guards that earlier drones have started.
 
-use crate::data_dir::BackendsDir;
-use crate::disk_tasks;
+use crate::disk::data_dir::BackendsDir;
+use crate::disk::disk_tasks;
 use holdfast_api::backoff::Backoff;
 use holdfast_guard::{Hello, LINE_BYTES_MAX, processes, socket_path};
 use nix::errno::Errno;

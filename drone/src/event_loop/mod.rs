@@ -2,25 +2,30 @@
 //! nothing. Every effect that can wait (for a disk, a guard, an engine, a process that does not die) runs in a task of its
 //! own, about one backend.
 
-use crate::adopt::{Link, reach};
+mod backend_store;
+mod boot_timer;
+
 use crate::backend_socket::{AlarmLink, BackendSocket, Members, SavesFiles, SocketServices, read_awake};
-use crate::backend_store::CreateError;
-use crate::boot_timer::AsyncBootTimer;
-use crate::condition::Checks;
-use crate::connections::{LOOK_EVERY, Polled, poll, quiet_backends};
-use crate::data_dir::{BackendsDir, DataDir};
-use crate::event::{Event, SessionEvent};
+use crate::channels::event::{Event, SessionEvent};
+use crate::disk::data_dir::{BackendsDir, DataDir};
+use crate::disk::disk_tasks;
 use crate::exec::Commands;
 use crate::files::{BackendWatch, FilesKeeper, take_code_job};
-use crate::log_readers::LogReaders;
+use crate::inherited::adopt::{Link, reach};
+use crate::inherited::orphans;
+use crate::logs::log_readers::LogReaders;
+use crate::logs::output_reader::read_whole;
 use crate::output_archive::{OutputArchive, start_archiver};
-use crate::output_reader::read_whole;
-use crate::ports::Ports;
-use crate::prober::Prober;
-use crate::readiness::NeverReady;
+use crate::probes::connections::{LOOK_EVERY, Polled, poll, quiet_backends};
+use crate::probes::prober::Prober;
+use crate::probes::readiness::NeverReady;
+use crate::probes::{liveness, readiness};
+use crate::reporting::condition::Checks;
+use crate::resources::ports::Ports;
 use crate::runtime::{BackendSpec, Runtime};
 use crate::session::Holdings;
-use crate::{disk_tasks, liveness, orphans, readiness};
+use backend_store::CreateError;
+use boot_timer::AsyncBootTimer;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Fuse};
 use holdfast_agent::{

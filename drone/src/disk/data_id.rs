@@ -16,8 +16,8 @@
 //! A copy of the directory gets a new data id too, since the original may have started backends that the copy does not name.
 //! The copy is recognised by the inode of `DIR/backends`, which a rename, a link or a bind mount keeps.
 
-use crate::data_dir::file_id;
-use crate::small_files;
+use crate::disk::data_dir::file_id;
+use crate::disk::small_files;
 use holdfast_agent::{Content, FileId};
 use serde::{Deserialize, Serialize};
 use std::fs;

@@ -4,7 +4,7 @@
 //! their settings are read from their command line and environment in `/proc`.
 
 use crate::config::{Config, RuntimeKind};
-use crate::small_files;
+use crate::disk::small_files;
 use holdfast_agent::Content;
 use holdfast_guard::processes;
 use serde::{Deserialize, Serialize};

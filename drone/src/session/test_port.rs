@@ -1,7 +1,7 @@
 //! A port that proxies reach in the same way as a backend's, and that is open only during a test of that path.
 
 use crate::isolation::{Attached, Isolation};
-use crate::ports::{Ports, own_ip, wildcard_like};
+use crate::resources::ports::{Ports, own_ip, wildcard_like};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use holdfast_api::delivery::TEST_PORT_BYTES;

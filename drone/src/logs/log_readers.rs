@@ -3,7 +3,7 @@
 //! Heartbeats and renewals have to get through, also on a slow line. So the session takes output only while nothing else
 //! waits, one small message at a time.
 
-use crate::output_reader::Output;
+use crate::logs::output_reader::Output;
 use holdfast_api::drone::{LogLines, MessageFromDrone, ReadLogs};
 use holdfast_api::limits::LOGS_BYTES_MAX;
 use std::collections::HashMap;

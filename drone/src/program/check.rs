@@ -1,8 +1,8 @@
 //! `holdfast-drone check`: what a drone can and can't guarantee on this machine, as JSON. `holdfast doctor` shows it.
 
-use crate::data_id::{Machine, boot_id};
+use crate::disk::data_id::{Machine, boot_id};
 use crate::isolation::check_isolation_defaults;
-use crate::run::{ENGINE_KILLS_LOSS, SHARED_USER_LOSS};
+use crate::program::run::{ENGINE_KILLS_LOSS, SHARED_USER_LOSS};
 use holdfast_guard::open_files::{BACKENDS_MAX, OpenFiles};
 use holdfast_guard::{probe, processes};
 use serde::Serialize;

@@ -3,8 +3,8 @@
 //! A failure must be the backend's. Time in which the drone did not run does not count towards a probe's timeout, and a probe
 //! that the drone could not send neither fails nor passes.
 
-use crate::prober::{ProbeStyle, Prober, failure_text};
-use crate::usage::ProbeLog;
+use crate::probes::prober::{ProbeStyle, Prober, failure_text};
+use crate::probes::usage::ProbeLog;
 use holdfast_api::http::LiveCheck;
 use std::io::{self, ErrorKind};
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,6 +1,6 @@
 //! Reads a backend's output back from its files: the last lines, and what comes while its guard writes on.
 
-use crate::data_dir::BackendsDir;
+use crate::disk::data_dir::BackendsDir;
 use holdfast_guard::output::older;
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
@@ -140,7 +140,7 @@ fn line_starts(text: &[u8]) -> impl Iterator<Item = usize> + '_ {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::data_dir::DataDir;
+    use crate::disk::data_dir::DataDir;
     use std::fs;
     use std::io::Write;
 

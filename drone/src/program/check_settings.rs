@@ -3,20 +3,20 @@
 //! It runs beside the drone that it is to replace. So it takes no lock, changes nothing in the data directory, and sends no
 //! handshake to a controller.
 
-use crate::check::probe_isolation;
 use crate::config::{Config, RuntimeKind};
-use crate::data_dir::{ASIDE, read_cluster_id};
-use crate::data_id::{self, Machine};
+use crate::disk::data_dir::{ASIDE, read_cluster_id};
+use crate::disk::data_id::{self, Machine};
+use crate::disk::small_files;
 use crate::files::{FilesSettings, StoreVariables};
 use crate::isolation::{check_isolation, network_config};
-use crate::last_settings::{LastSettings, command_line};
-use crate::run::{
+use crate::program::check::probe_isolation;
+use crate::program::last_settings::{LastSettings, command_line};
+use crate::program::run::{
     EXIT_USAGE, MOUNT_BASE_WAIT, check_container_kills, drone_name, examine_mount_base, find_backend_user,
     isolation_refusal,
 };
 use crate::runtime::docker::{check_engine, check_engine_isolates};
 use crate::runtime::mount_base;
-use crate::small_files;
 use clap::CommandFactory;
 use futures::future::join_all;
 use holdfast_agent::{Content, JOURNAL, JOURNAL_BYTES_MAX, Record};

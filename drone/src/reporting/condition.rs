@@ -4,9 +4,9 @@
 //! Every change of the result is an entry in the controllers' log, so the texts contain nothing that varies by itself.
 
 use crate::isolation::Isolation;
-use crate::memory::MemoryPool;
-use crate::ports::own_ip;
 use crate::random_id::random_id;
+use crate::resources::memory::MemoryPool;
+use crate::resources::ports::own_ip;
 use crate::runtime::Runtime;
 use holdfast_api::DroneCondition;
 use holdfast_api::backend::message;

@@ -1,26 +1,26 @@
 //! A drone from its configuration to its end.
 
-use crate::condition::Checks;
+use crate::channels::event::Event;
 use crate::config::{Config, RuntimeKind};
-use crate::data_dir::DataDir;
-use crate::data_id::{self, Machine};
-use crate::earlier_guards::EarlierGuards;
-use crate::event::Event;
+use crate::disk::data_dir::DataDir;
+use crate::disk::data_id::{self, Machine};
+use crate::disk::earlier_guards::EarlierGuards;
 use crate::event_loop::{EVENTS_MAX, EventLoop};
 use crate::files::{FilesSettings, StoreVariables, WithFiles, start_keeper};
 use crate::isolation::{CannotIsolate, Isolation};
-use crate::last_settings::LastSettings;
-use crate::memory::MemoryPool;
-use crate::metrics;
-use crate::ports::own_ip;
+use crate::program::last_settings::LastSettings;
 use crate::random_id::random_id;
+use crate::reporting::condition::Checks;
+use crate::reporting::metrics;
+use crate::resources::memory::MemoryPool;
+use crate::resources::ports::own_ip;
 use crate::runtime::docker::{DockerConfig, DockerRuntime, Owner};
 use crate::runtime::guard_program::GuardProgram;
 use crate::runtime::process::{ProcessRuntime, SameMachine, code_mount_point};
 use crate::runtime::supervised::Supervised;
 use crate::runtime::{Runtime, mount_base};
+use crate::session::test_port;
 use crate::session::{Identity, Session};
-use crate::test_port;
 use holdfast_agent::{Boot, DroneClock};
 use holdfast_api::drone::MOUNT_BASE_LABEL;
 use holdfast_api::limits::LABELS_MAX;

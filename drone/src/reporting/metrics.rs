@@ -1,6 +1,6 @@
 //! What a drone shows to Prometheus.
 
-use crate::event::Event;
+use crate::channels::event::Event;
 use crate::files::FilesKeeper;
 use holdfast_agent::Load;
 use holdfast_api::{BackendStatus, DroneCondition};

@@ -31,8 +31,8 @@
 //! A guard holds a shared lock on its `guard.log` as long as it or anything in its namespace lives (they inherit the locked
 //! file). A directory whose guard has outlived its drone is not removed.
 
-use crate::earlier_guards::EarlierGuards;
-use crate::small_files;
+use crate::disk::earlier_guards::EarlierGuards;
+use crate::disk::small_files;
 use holdfast_agent::{Content, FileId, JOURNAL};
 use holdfast_guard::WORK;
 use holdfast_guard::output::{FILE_BYTES_MAX, KEPT_BYTES, older, shorten};

@@ -1,6 +1,6 @@
 //! The events that tasks send to the event loop.
 
-use crate::adopt::Link;
+use crate::inherited::adopt::Link;
 use holdfast_agent::{CreateFailure, Input, Judged, Load, Observation, Record};
 use holdfast_api::drone::{ControllerHandshake, MessageFromDrone, MessageToDrone, RoutedPorts};
 use std::net::SocketAddr;

@@ -1,7 +1,7 @@
 //! Whether a backend is ready, and a hint if it never gets so.
 
-use crate::connections::listeners;
-use crate::prober::{ProbeStyle, Prober, failure_text};
+use crate::probes::connections::listeners;
+use crate::probes::prober::{ProbeStyle, Prober, failure_text};
 use holdfast_agent::{Observation, ScanTarget};
 use holdfast_api::StartCause;
 use holdfast_api::backoff::Backoff;

@@ -6,8 +6,8 @@
 //! never started again.
 
 use crate::backend_socket;
-use crate::data_dir::{ASIDE, BackendsDir, GUARD_LOG, UNARCHIVED, file_id, has_guard, is_over};
-use crate::small_files::{read, replace, write_synced};
+use crate::disk::data_dir::{ASIDE, BackendsDir, GUARD_LOG, UNARCHIVED, file_id, has_guard, is_over};
+use crate::disk::small_files::{read, replace, write_synced};
 use holdfast_agent::{Content, END, EndNote, Found, JOURNAL, JOURNAL_BYTES_MAX, OUTCOME_BYTES_MAX, Record};
 use holdfast_guard::{OUTCOME, SOCKET, processes};
 use nix::errno::Errno;
@@ -185,7 +185,7 @@ fn remove_any(path: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::data_dir::DataDir;
+    use crate::disk::data_dir::DataDir;
     use holdfast_agent::{Boot, DirVerdict, judge};
     use holdfast_api::{KeyConfig, TerminationKind, TerminationReason};
     use nix::unistd::{Uid, setfsuid};

@@ -1,4 +1,4 @@
-//! Polls the TCP connections of backends in the kernel's tables. [`crate::usage`] decides which of them count.
+//! Polls the TCP connections of backends in the kernel's tables. [`crate::probes::usage`] decides which of them count.
 //!
 //! A connection that was opened and closed between two polls is seen by what it leaves behind if the backend's side closed it
 //! first; otherwise it is missed.
@@ -12,8 +12,8 @@
 //! To list one namespace's connections, the kernel walks a hash table that all namespaces share, which takes milliseconds even
 //! if it is empty. So a container's tables are scanned only when its TCP counters, which take microseconds, show a change.
 
-use crate::socket_diag::SocketDiag;
-use crate::usage::{ProbeLog, Socket, Usage};
+use crate::probes::socket_diag::SocketDiag;
+use crate::probes::usage::{ProbeLog, Socket, Usage};
 use holdfast_agent::{PortActivity, ScanTarget};
 use parking_lot::Mutex;
 use std::cell::LazyCell;

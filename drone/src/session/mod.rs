@@ -10,12 +10,12 @@
 //! moves from a follower to the leader, unless it avoids the leader or cannot reach it. In a move it uses the old session until
 //! the new one is open: if the whole cluster is slow, the response that a short lease needs is about to arrive there.
 
+pub mod test_port;
 mod writer;
 
-use crate::event::{Event, SessionEvent};
+use crate::channels::event::{Event, SessionEvent};
 use crate::files::{FilesKeeper, take_job};
 use crate::isolation::AddressList;
-use crate::test_port::TestPortRequest;
 use futures::{FutureExt, StreamExt};
 use holdfast_agent::{DroneClock, RenewalWait};
 use holdfast_api::backoff::{Backoff, jittered};
@@ -35,6 +35,7 @@ use parking_lot::Mutex;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use test_port::TestPortRequest;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;

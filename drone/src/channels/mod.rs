@@ -1,0 +1,4 @@
+//! How a task reaches the event loop, and the controller of the current session.
+
+pub mod event;
+pub mod query_link;

@@ -1,0 +1,8 @@
+//! Finds out whether a backend is ready, alive and in use.
+
+pub mod connections;
+pub mod liveness;
+pub mod prober;
+pub mod readiness;
+mod socket_diag;
+mod usage;
