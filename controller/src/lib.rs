@@ -32,31 +32,22 @@
 
 mod acme;
 mod addresses;
-mod alarms;
 mod app;
 mod certificates;
 mod code;
 mod connect;
-mod connected_proxies;
 mod console;
-mod copies;
-mod cut_off;
 mod drones;
 mod error;
-mod failed_visits;
 mod files;
+mod fleet;
 mod health;
 mod http;
 mod key_feed;
-mod key_hosts;
-mod key_status;
 mod lifecycle;
 mod limits;
-mod machine_reports;
-mod namespace_turns;
 mod proposals;
 mod proxies;
-mod proxy_sighting;
 mod reach;
 mod reporting;
 mod routes;
@@ -64,12 +55,9 @@ mod secrets;
 mod server;
 mod session;
 mod settings;
-mod shared_settings;
 mod starts;
 #[cfg(test)]
 mod test_records;
-mod unsaved_alarms;
-mod wall_clock;
 mod websocket;
 /// What a controller decides without IO, for the simulation in `tests/simulation`. No interface for others.
 #[doc(hidden)]
@@ -78,10 +66,10 @@ pub mod simulated {
     pub use crate::drones::name_owner::is_owned_elsewhere;
     pub use crate::drones::schedule::{DroneList, DronePresence};
     pub use crate::session::decisions::*;
+    pub use crate::starts::unsaved_alarms::{SETTLE_PAUSE, settlements};
     pub use crate::starts::{
         PlacedStart, Placer, START_INTERVAL, StartLoop, are_frozen, due_starts, passed_trials,
     };
-    pub use crate::unsaved_alarms::{SETTLE_PAUSE, settlements};
 }
 /// The endpoints below `/ctrl`, each with the roles whose access tokens may use it, for the test of the documentation.
 #[doc(hidden)]

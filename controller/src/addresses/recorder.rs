@@ -1,8 +1,8 @@
 //! Keeps the addresses of this controller and of its proxies in the replicated state.
 
-use crate::connected_proxies::ConnectedProxies;
+use crate::fleet::connected_proxies::ConnectedProxies;
+use crate::fleet::proxy_sighting::{OwnMachine, ProxySighting};
 use crate::proposals::Proposer;
-use crate::proxy_sighting::{OwnMachine, ProxySighting};
 use holdfast_api::network::is_public;
 use holdfast_core::codec::FORMAT_LEVEL_ISOLATION;
 use holdfast_core::command::Command;

@@ -3,7 +3,7 @@
 //! Jobs travel on the members' own connections. Those are authenticated in every access mode, so no caller's credentials are needed.
 
 use super::live_sessions::{Asked, LiveSessions};
-use crate::failed_visits::{self, SharedFailedVisits};
+use crate::fleet::failed_visits::{self, SharedFailedVisits};
 use crate::reach::Probers;
 use holdfast_api::bulk::{self, Bulk};
 use holdfast_api::code::{CodeJob, CodeReply};

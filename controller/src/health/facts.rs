@@ -4,7 +4,7 @@ use super::NAMED_MAX;
 use super::drone_state::{drone_state, shown_drones};
 use crate::drones::schedule::DroneList;
 use crate::files::status::{each_with_save_problem, info, needs_operator};
-use crate::key_status::why_not_running;
+use crate::health::key_status::why_not_running;
 use holdfast_api::files_record::Handover;
 use holdfast_api::offer::BackendKind;
 use holdfast_api::{BackendStatus, KeyConfig, Labels};

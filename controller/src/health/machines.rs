@@ -1,7 +1,7 @@
 //! Compares what each machine that has joined should run with what the cluster and the machine itself see of it.
 
 use super::drone_state::drone_state;
-use crate::machine_reports::MachineReports;
+use crate::fleet::machine_reports::MachineReports;
 use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 use holdfast_api::machine::MachineRole;
 use holdfast_api::machines::{MachineInfo, PEER_PORT};

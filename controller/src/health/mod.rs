@@ -18,6 +18,7 @@ pub mod copies;
 pub mod drone_state;
 pub mod facts;
 pub mod fleet;
+pub mod key_status;
 pub mod machines;
 pub mod members;
 pub mod visits;

@@ -8,3 +8,4 @@ pub mod program;
 pub mod restore;
 pub mod serve;
 pub mod waiting;
+mod wall_clock;

@@ -1,7 +1,7 @@
 //! Sends a proxy the cluster's certificates, and then their changes.
 
 use crate::app::App;
-use crate::connected_proxies::ProxyCertificates;
+use crate::fleet::connected_proxies::ProxyCertificates;
 use crate::wakeups::Topic;
 use crate::websocket::End;
 use axum::extract::ws::Message;

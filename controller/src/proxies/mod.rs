@@ -15,10 +15,10 @@ mod routes;
 mod session;
 
 use crate::app::App;
-use crate::proxy_sighting::{ProxyOrigin, ProxySighting};
+use crate::fleet::proxy_sighting::{ProxyOrigin, ProxySighting};
 use crate::reach::ProbingProgram;
 use crate::server::client_stream::EarlyBytes;
-use crate::shared_settings::ClusterNames;
+use crate::settings::shared_settings::ClusterNames;
 use crate::websocket::{Connection, End, handshake, service};
 use asking_proxy::AskingProxy;
 use axum::extract::ws::{Message, WebSocket};

@@ -1,6 +1,5 @@
 //! Keys as a whole, whether they are held or asleep: listing and deleting them.
 
-use crate::alarms::shown_alarm;
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::files::replace::wait_for_end;
@@ -12,6 +11,7 @@ use crate::http::responses::scan;
 use crate::key_feed::KeyFilter;
 use crate::routes::files::jobs::delete_files;
 use crate::routes::keys::{check_key, filter_in_query};
+use crate::starts::alarms::shown_alarm;
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::code::CODE_NAMESPACE;

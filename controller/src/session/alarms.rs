@@ -1,9 +1,9 @@
 //! The drone's queries about alarms, which are served side by side. It can ask only on behalf of its own backends.
 
 use super::drone::Drone;
-use crate::alarms::{APPLY_DEADLINE, describe, resolve};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
+use crate::starts::alarms::{APPLY_DEADLINE, describe, resolve};
 use crate::wakeups::Topic;
 use crate::websocket::End;
 use futures::FutureExt;

@@ -1,7 +1,7 @@
 //! The options that a controller adds to a spawn when it sends it. The log stores none of them.
 
 use crate::secrets::{key_url, proxy_secret};
-use crate::shared_settings::{ClusterNames, connect_origin};
+use crate::settings::shared_settings::{ClusterNames, connect_origin};
 use holdfast_api::http::{ReadyCheck, RunOptions};
 use holdfast_api::output::Provenance;
 use holdfast_core::codec::FORMAT_LEVEL_KEY_OUTPUT;

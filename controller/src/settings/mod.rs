@@ -2,3 +2,5 @@
 
 pub mod config;
 pub mod expected;
+pub mod key_hosts;
+pub mod shared_settings;

@@ -6,7 +6,7 @@ mod rules;
 
 use crate::app::App;
 use crate::certificates::{CertificateReader, cluster_names};
-use crate::failed_visits::{FailedVisits, ProxyTls};
+use crate::fleet::failed_visits::{FailedVisits, ProxyTls};
 use crate::health::unreadable;
 use crate::reporting::certificates::CertificateVerdict;
 use holdfast_api::key_url::host_name;

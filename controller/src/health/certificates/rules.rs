@@ -4,7 +4,7 @@
 //! problem is a name of the cluster that has no certificate or soon will have none, or a proxy that serves
 //! less than another.
 
-use crate::failed_visits::ProxyTls;
+use crate::fleet::failed_visits::ProxyTls;
 use crate::health::{first_of_each_kind, some_of};
 use crate::reporting::certificates::{CertificateVerdict, FAULTS_SHOWN_MAX, state_word};
 use holdfast_api::alarms::rfc3339;

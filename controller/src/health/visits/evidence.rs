@@ -1,6 +1,6 @@
 //! Finds the key, template and drone of each failure that a proxy reports, and whether its cause persists.
 
-use crate::failed_visits::{FailingKey, KeyFault, TemplateSize};
+use crate::fleet::failed_visits::{FailingKey, KeyFault, TemplateSize};
 use crate::reach::printable;
 use crate::secrets::key_url::KeyToken;
 use holdfast_api::delivery::{BlockedPath, DeliveryFailure, DeliveryStep};

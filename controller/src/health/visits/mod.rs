@@ -9,7 +9,7 @@ mod rules;
 pub use rules::judge;
 
 use crate::app::App;
-use crate::failed_visits::{self, FailedVisits};
+use crate::fleet::failed_visits::{self, FailedVisits};
 use crate::health::certificates::own_proxies;
 use crate::reach::PathTest;
 use evidence::{SuspectPath, VisitEvidence};

@@ -4,7 +4,7 @@
 //! keys and not requests, compare them with the keys that no one visits, and only note the failures of a
 //! program that became ready.
 
-use crate::failed_visits::{FailedVisits, FailingKey, KeyFault, TemplateSize};
+use crate::fleet::failed_visits::{FailedVisits, FailingKey, KeyFault, TemplateSize};
 use crate::health::{first_of_each_kind, some_of};
 use holdfast_api::delivery::{BlockedPath, OPEN_BACKEND_PORTS};
 use holdfast_api::health::{Finding, FindingKind as Kind, Health};

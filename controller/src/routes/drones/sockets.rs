@@ -3,13 +3,13 @@
 
 use crate::app::App;
 use crate::error::Failure;
+use crate::fleet::proxy_sighting::ProxyOrigin;
 use crate::http::args::{PathArgs, QueryArgs};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
 use crate::limits::open_requests::Slots;
 use crate::proxies::{self, Client};
-use crate::proxy_sighting::ProxyOrigin;
 use crate::server::client_stream::EarlyBytes;
 use crate::session::{self, Origin};
 use crate::websocket::handshake;

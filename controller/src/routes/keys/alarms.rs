@@ -1,7 +1,6 @@
 //! Setting and deleting a key's alarm from outside.
 
 use super::check_key;
-use crate::alarms::{describe, resolve};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::http::args::{Clients, Write};
@@ -9,6 +8,7 @@ use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{NO_TEMPLATE, Operation, Route, UPDATED};
 use crate::http::responses::{Replayable, Updated, update};
+use crate::starts::alarms::{describe, resolve};
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::ApiErrorKind;

@@ -1,4 +1,4 @@
-//! Starts from templates: the leader's for kept keys, as in `controller/src/starts.rs`, and those for key URLs, as in
+//! Starts from templates: the leader's for kept keys, as in `controller/src/starts/mod.rs`, and those for key URLs, as in
 //! `controller/src/proxies/key_urls.rs`.
 
 use super::connect::backend_id;

@@ -1,7 +1,7 @@
 //! The proxies that this controller serves. Their list is replicated, so that every controller can show all of them.
 
+use crate::fleet::proxy_sighting::ProxySighting;
 use crate::proposals::Proposer;
-use crate::proxy_sighting::ProxySighting;
 use crate::reach::printable;
 use holdfast_api::certificates_socket::CertificateReport;
 use holdfast_api::delivery::{DeliveryFailure, FAILURES_PER_STEP_MAX};

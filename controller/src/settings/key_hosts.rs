@@ -1,6 +1,6 @@
 //! Keeps the host names that keys are given apart from the origins of key URLs.
 
-use crate::shared_settings::ClusterNames;
+use crate::settings::shared_settings::ClusterNames;
 use holdfast_api::key_url::{host_name, is_key_host};
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::records::HostRecord;

@@ -26,7 +26,7 @@ use crate::drones::shortage::Shortage;
 use crate::error::{Failure, Outage};
 use crate::files::settings::{check_patterns, require_level};
 use crate::secrets::ids;
-use crate::shared_settings::connect_origin;
+use crate::settings::shared_settings::connect_origin;
 use crate::wakeups::{Subscription, Topic};
 use holdfast_api::http::{ConnectRequest, ConnectResponse, Permission, RunOptions, SpawnConfig};
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;

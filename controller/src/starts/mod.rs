@@ -3,16 +3,17 @@
 //! Nothing here decides who holds a key. A start is only a proposal, which `apply` checks again, so one from a deposed leader or a
 //! stale replica does no harm.
 
-use crate::alarms;
+pub mod alarms;
+mod namespace_turns;
+pub mod unsaved_alarms;
+
 use crate::app::App;
 use crate::drones::kept_files::KeptFiles;
 use crate::drones::schedule::{DroneList, DronePresence, WantedStart};
 use crate::drones::shortage::Shortage;
 use crate::error::Failure;
-use crate::namespace_turns::{DueRange, NamespaceTurns};
 use crate::reporting::metrics::HolderKind;
 use crate::secrets::ids;
-use crate::unsaved_alarms::keep_settling;
 use futures::future::join_all;
 use holdfast_api::{BackendStatus, KeyConfig};
 use holdfast_core::codec::FORMAT_LEVEL_PLACEMENT;
@@ -22,12 +23,14 @@ use holdfast_core::outcome::Outcome;
 use holdfast_core::records::{KeyRecord, StartQueue, Template, TemplateRecord, Workload};
 use holdfast_core::view::View;
 use holdfast_raft_store::Answer;
+use namespace_turns::{DueRange, NamespaceTurns};
 use rand::Rng;
 use rand::seq::SliceRandom;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 use tokio::time::MissedTickBehavior;
+use unsaved_alarms::keep_settling;
 
 /// Time between two passes in which the leader starts kept keys.
 pub const START_INTERVAL: Duration = Duration::from_millis(100);

@@ -1,8 +1,9 @@
 //! What every request and session shares.
 
+mod copies;
+mod cut_off;
+
 use crate::addresses::{AddressFeed, keep_recording};
-use crate::connected_proxies::ConnectedProxies;
-use crate::cut_off::CutOff;
 use crate::drones::backend_usage::BackendUsage;
 use crate::drones::closed_sessions::ClosedSessions;
 use crate::drones::drone_clocks::DroneClocks;
@@ -10,12 +11,13 @@ use crate::drones::live_sessions::LiveSessions;
 use crate::drones::relayed_jobs;
 use crate::drones::schedule::{DroneCache, DroneList, TimedView};
 use crate::error::Failure;
-use crate::failed_visits::SharedFailedVisits;
+use crate::fleet::connected_proxies::ConnectedProxies;
+use crate::fleet::failed_visits::SharedFailedVisits;
+use crate::fleet::machine_reports::MachineReports;
 use crate::key_feed::KeyFeed;
 use crate::limits::client_limits::ClientLimit;
 use crate::limits::open_requests::OpenRequests;
 use crate::limits::turns::Turns;
-use crate::machine_reports::MachineReports;
 use crate::proposals::Proposals;
 use crate::reach::Probers;
 use crate::reporting::certificates::CertificateVerdict;
@@ -23,8 +25,9 @@ use crate::reporting::health_cache::HealthCache;
 use crate::reporting::leader_changes::SeenLeaders;
 use crate::reporting::metrics::Metrics;
 use crate::settings::config::{Access, Settings};
-use crate::shared_settings::{self, ClusterNames};
+use crate::settings::shared_settings::{self, ClusterNames};
 use crate::wakeups::Wakeups;
+use cut_off::CutOff;
 use futures::future::{BoxFuture, Shared};
 use holdfast_api::ApiErrorKind;
 use holdfast_client::ClientTls;
@@ -237,12 +240,8 @@ impl App {
         let probers = Probers::default();
         let failed_visits = SharedFailedVisits::default();
         relayed_jobs::serve(&store, sessions.clone(), probers.clone(), failed_visits.clone());
-        let copies = crate::copies::start(
-            &store,
-            proposals.proposer.clone(),
-            settings.files.clone(),
-            stopping.clone(),
-        )?;
+        let copies =
+            copies::start(&store, proposals.proposer.clone(), settings.files.clone(), stopping.clone())?;
         Ok(Self(Arc::new(AppState {
             copies,
             take_over: Mutex::default(),

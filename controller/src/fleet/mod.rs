@@ -1,0 +1,6 @@
+//! What this controller learns from the proxies and machines that connect to it.
+
+pub mod connected_proxies;
+pub mod failed_visits;
+pub mod machine_reports;
+pub mod proxy_sighting;
