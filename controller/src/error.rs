@@ -6,7 +6,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use holdfast_api::error::FILES_UNAVAILABLE;
 use holdfast_api::{ApiError, ApiErrorKind, FieldError};
-use holdfast_copies::CopyError;
+use holdfast_copies::ReplicaError;
 use holdfast_core::kv::StateError;
 use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_raft_store::BackupRefused;
@@ -199,17 +199,17 @@ impl From<Refusal> for Failure {
     }
 }
 
-impl From<CopyError> for Failure {
-    fn from(error: CopyError) -> Self {
+impl From<ReplicaError> for Failure {
+    fn from(error: ReplicaError) -> Self {
         let message = error.to_string();
         match error {
-            CopyError::Missing(_) => Self::not_found(message),
-            CopyError::Full(_) => Self {
+            ReplicaError::Missing(_) => Self::not_found(message),
+            ReplicaError::Full(_) => Self {
                 status: Some(StatusCode::INSUFFICIENT_STORAGE),
                 ..Self::new(ApiErrorKind::Overloaded, message)
             },
-            CopyError::Busy(_) => Self::new(ApiErrorKind::Overloaded, message),
-            CopyError::Unreachable(_) | CopyError::Failed(_) => {
+            ReplicaError::Busy(_) => Self::new(ApiErrorKind::Overloaded, message),
+            ReplicaError::Unreachable(_) | ReplicaError::Failed(_) => {
                 Self { files: Some(Outage::Lasting), ..Self::new(ApiErrorKind::NoDroneAvailable, message) }
             }
         }

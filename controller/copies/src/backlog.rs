@@ -3,7 +3,7 @@
 //! A key that is saved again moves to the end of the log of required saves. So a scan that has only got half way may not have met a key
 //! whose earlier save lies behind it, and the index advances only when a scan has reached the end.
 
-use crate::error::CopyError;
+use crate::error::ReplicaError;
 use crate::replica::key_text;
 use crate::wire::Progress;
 use holdfast_types::KeyConfig;
@@ -41,7 +41,7 @@ pub(crate) struct Backlog {
     keys: BTreeMap<KeyConfig, Lacking>,
     queue: BTreeSet<(Instant, KeyConfig)>,
     /// The last key that has failed too often, and why.
-    stuck: Option<(KeyConfig, CopyError)>,
+    stuck: Option<(KeyConfig, ReplicaError)>,
 }
 
 impl Backlog {
@@ -90,14 +90,14 @@ impl Backlog {
     }
 
     /// Takes the outcome of completing what was required of the key at this index.
-    pub fn finish(&mut self, key: KeyConfig, index: u64, outcome: &Result<(), CopyError>, now: Instant) {
+    pub fn finish(&mut self, key: KeyConfig, index: u64, outcome: &Result<(), ReplicaError>, now: Instant) {
         let spread = RETRY_SPACING * self.keys.len() as u32;
         let Some(lacking) = self.keys.get_mut(&key) else { return };
         let is_latest = index >= lacking.index;
-        lacking.is_lost = is_latest && matches!(outcome, Err(CopyError::Missing(_)));
+        lacking.is_lost = is_latest && matches!(outcome, Err(ReplicaError::Missing(_)));
         match outcome {
-            Ok(()) | Err(CopyError::Missing(_)) => drop(self.stuck.take_if(|(stuck, _)| *stuck == key)),
-            Err(CopyError::Busy(_)) => {}
+            Ok(()) | Err(ReplicaError::Missing(_)) => drop(self.stuck.take_if(|(stuck, _)| *stuck == key)),
+            Err(ReplicaError::Busy(_)) => {}
             Err(error) if lacking.failures >= STUCK_FAILURES - 1 => {
                 self.stuck = Some((key.clone(), error.clone()))
             }
@@ -170,7 +170,7 @@ mod tests {
         backlog.add(key("b"), 6, 1, now);
         for _ in 0..STUCK_FAILURES {
             assert_eq!(backlog.problem(), None);
-            backlog.finish(key("a"), 5, &Err(CopyError::Full("no room".into())), now);
+            backlog.finish(key("a"), 5, &Err(ReplicaError::Full("no room".into())), now);
         }
         backlog.finish(key("b"), 6, &Ok(()), now);
         assert!(backlog.problem().unwrap().ends_with("no room"));
@@ -213,10 +213,10 @@ mod tests {
         backlog.add(key("a"), 5, 1, now);
         backlog.reach_end(8);
         backlog.next(now);
-        backlog.finish(key("a"), 5, &Err(CopyError::Failed("down".into())), now);
+        backlog.finish(key("a"), 5, &Err(ReplicaError::Failed("down".into())), now);
         assert_eq!((complete(&backlog), backlog.next(now)), (3, None));
         backlog.next(now + LOST_RETRY_PAUSE).unwrap();
-        backlog.finish(key("a"), 5, &Err(CopyError::Missing("gone".into())), now);
+        backlog.finish(key("a"), 5, &Err(ReplicaError::Missing("gone".into())), now);
         let (progress, resume) = backlog.progress();
         assert_eq!((progress.complete, progress.lost, resume), (8, vec!["a".to_owned()], 3));
         backlog.add(key("a"), 12, 1, now);

@@ -5,8 +5,8 @@
 use crate::busy_keys::{BUSY_DELAY, BUSY_SAVES, BusyKeys};
 use crate::completer::Completer;
 use crate::disk::{Disk, unless_missing};
-use crate::error::{CopyError, Result};
-use crate::own::OwnCopy;
+use crate::error::{ReplicaError, Result};
+use crate::own::ReplicaDirectory;
 use crate::replica::{folder_of, key_of};
 use holdfast_core::codec::FORMAT_LEVEL_COPY_REQUESTS;
 use holdfast_core::records::RequiredSave;
@@ -132,7 +132,7 @@ impl Collector {
             for (key, anchor) in due {
                 match self.collect_busy(&key, anchor).await {
                     Ok(()) => {}
-                    Err(CopyError::Busy(_)) => continue,
+                    Err(ReplicaError::Busy(_)) => continue,
                     Err(error) => tracing::debug!(key.namespace, key = key.name, %error, "not collected"),
                 }
                 self.busy_keys.lock().finish(&key);
@@ -159,7 +159,7 @@ impl Collector {
         being_read.extend(&collecting.being_read);
         let collected = self.delete_garbage(key, anchor, &being_read, BUSY_DELAY).await;
         if collecting.was_stopped() {
-            return Err(CopyError::Busy("one of its saves is being read".into()));
+            return Err(ReplicaError::Busy("one of its saves is being read".into()));
         }
         collected.map(drop)
     }
@@ -277,7 +277,7 @@ impl Collector {
         } else if self.required(key)?.has_moved {
             // A move back relies on what it has found present, and younger objects are those that it has written.
             if self.queues.lock().uploaded.contains(key) {
-                return Err(CopyError::Busy("it has had an upload".into()));
+                return Err(ReplicaError::Busy("it has had an upload".into()));
             }
             let old =
                 self.objects_after(key, None).await?.into_iter().filter(|(_, age)| *age >= self.delay());
@@ -353,7 +353,7 @@ impl Collector {
 
 /// Fails unless a collection of the key has begun.
 pub(crate) async fn delete_objects(
-    own: &Arc<OwnCopy>,
+    own: &Arc<ReplicaDirectory>,
     key: &KeyConfig,
     mut objects: Vec<ObjectName>,
 ) -> Result<()> {

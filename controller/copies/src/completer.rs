@@ -1,12 +1,12 @@
 //! Makes saves complete in this copy, for a commit or to catch up, and keeps that apart from collections.
 
-use crate::error::{CopyError, Result};
+use crate::error::{ReplicaError, Result};
 use crate::fetcher::{Fetcher, Fetching};
 use crate::key_state::{Admission, Completion, SaveRole};
 use crate::key_work::{KeyPermit, KeyStep, KeyWork};
-use crate::own::{Deleting, OwnCopy, needs_no_room};
+use crate::own::{Deleting, ReplicaDirectory, needs_no_room};
 use crate::own_objects::{OwnObjects, Purpose};
-use crate::replica::{Replica, folder_of, key_of};
+use crate::replica::{RaftNode, folder_of, key_of};
 use crate::search::MissingOn;
 use crate::wire::SMALL_BYTES_MAX;
 use bytes::Bytes;
@@ -25,8 +25,8 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 const REMEMBERED_FOR: Duration = Duration::from_secs(30);
 
 pub(crate) struct Completer {
-    pub own: Arc<OwnCopy>,
-    pub replica: Arc<dyn Replica>,
+    pub own: Arc<ReplicaDirectory>,
+    pub replica: Arc<dyn RaftNode>,
     pub fetching: Arc<Fetching>,
     /// This copy, for each [`Purpose`].
     pub store: Store,
@@ -202,7 +202,7 @@ impl Completer {
         if self.own.has_damage(&folder_of(&key)) {
             work.state.lock().forget();
         }
-        let busy = || CopyError::Busy("its copy is still catching up with this key".into());
+        let busy = || ReplicaError::Busy("its copy is still catching up with this key".into());
         let admission = work.state.lock().admit_proposer(id, Instant::now());
         let _slot = match admission {
             Admission::AlreadyWhole => return Ok(directory),
@@ -214,7 +214,7 @@ impl Completer {
             let completing = Completing::begin(&work, id, SaveRole::Head).await;
             let others = this.others(MissingOn::All).for_head_of(work);
             let task = tokio::spawn(async move { this.complete(&key, completing, given, others).await });
-            task.await.unwrap_or_else(|error| Err(CopyError::Failed(error.to_string())))
+            task.await.unwrap_or_else(|error| Err(ReplicaError::Failed(error.to_string())))
         };
         timeout(CONFIRM_TIMEOUT, confirm).await.map_err(|_| busy())?.map(|_| directory)
     }
@@ -251,7 +251,7 @@ impl Completer {
                     gathered.push(completing.completion);
                     found_deletion = found_deletion.or(deletion);
                 }
-                Err(CopyError::Missing(_)) => {}
+                Err(ReplicaError::Missing(_)) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -296,6 +296,6 @@ impl Completer {
             Some(Collecting { being_read, deleting: self.own.begin_deleting(folder_of(key))?, _permit })
         };
         let begun = timeout(wait, begin).await.ok().flatten();
-        begun.ok_or_else(|| CopyError::Busy("its saves are being fetched or collected".into()))
+        begun.ok_or_else(|| ReplicaError::Busy("its saves are being fetched or collected".into()))
     }
 }

@@ -4,7 +4,7 @@ use bincode::{Decode, Encode};
 use holdfast_core::kv::StateError;
 use holdfast_files::FilesError;
 
-pub(crate) type Result<T> = std::result::Result<T, CopyError>;
+pub(crate) type Result<T> = std::result::Result<T, ReplicaError>;
 
 /// What the messages about a full copy begin with.
 pub(crate) const FULL: &str = "the store is full";
@@ -13,7 +13,7 @@ pub(crate) const NO_INODES: &str = "its file system has run out of inodes";
 
 /// Members send it to each other, so variants may only be appended.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Encode, Decode)]
-pub enum CopyError {
+pub enum ReplicaError {
     /// It is under way, and asking again may succeed.
     #[error("{0}")]
     Busy(String),
@@ -29,13 +29,13 @@ pub enum CopyError {
     Failed(String),
 }
 
-impl From<StateError> for CopyError {
+impl From<StateError> for ReplicaError {
     fn from(error: StateError) -> Self {
         Self::Failed(format!("cannot read the state: {error}"))
     }
 }
 
-impl From<FilesError> for CopyError {
+impl From<FilesError> for ReplicaError {
     fn from(error: FilesError) -> Self {
         match error {
             FilesError::Damaged(why) => Self::Missing(why),
@@ -45,17 +45,17 @@ impl From<FilesError> for CopyError {
     }
 }
 
-impl From<CopyError> for FilesError {
-    fn from(error: CopyError) -> Self {
+impl From<ReplicaError> for FilesError {
+    fn from(error: ReplicaError) -> Self {
         match error {
-            CopyError::Missing(why) => Self::Damaged(why),
+            ReplicaError::Missing(why) => Self::Damaged(why),
             other => Self::Store(other.to_string()),
         }
     }
 }
 
 /// Names the members that have failed, each with its reason.
-pub(crate) fn reasons<'a>(errors: impl IntoIterator<Item = (&'a u64, &'a CopyError)>) -> String {
+pub(crate) fn reasons<'a>(errors: impl IntoIterator<Item = (&'a u64, &'a ReplicaError)>) -> String {
     let reasons = errors.into_iter().map(|(member, error)| format!("controller {member}: {error}"));
     reasons.collect::<Vec<_>>().join("; ")
 }

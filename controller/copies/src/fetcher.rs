@@ -1,8 +1,8 @@
 //! The other members' copies, as the source from which this one gets what it lacks.
 
-use crate::error::{CopyError, Result};
+use crate::error::{ReplicaError, Result};
 use crate::key_work::KeyWork;
-use crate::own::OwnCopy;
+use crate::own::ReplicaDirectory;
 use crate::peers::Peers;
 use crate::search::{Found, MissingOn, search};
 use crate::wire::{Integrity, Reply, Request, SMALL_BYTES_MAX, is_bulk_read};
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::join_all;
 use holdfast_files::{FilesError, Folder, Objects, Store};
-use holdfast_types::files::CopyId;
+use holdfast_types::files::ReplicaId;
 use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::Arc;
@@ -30,14 +30,14 @@ const LIVE_WINDOW: Duration = Duration::from_secs(1);
 
 /// What all fetches share.
 pub(crate) struct Fetching {
-    pub own: Arc<OwnCopy>,
+    pub own: Arc<ReplicaDirectory>,
     pub peers: Arc<Peers>,
     permits: Arc<Semaphore>,
     last_live_save: Mutex<Option<Instant>>,
 }
 
 impl Fetching {
-    pub fn new(own: Arc<OwnCopy>, peers: Arc<Peers>) -> Self {
+    pub fn new(own: Arc<ReplicaDirectory>, peers: Arc<Peers>) -> Self {
         Self { own, peers, permits: Arc::new(Semaphore::new(FETCHES_MAX)), last_live_save: Mutex::default() }
     }
 
@@ -59,8 +59,8 @@ impl Fetching {
         let ask = |member| {
             let reply = self.peers.ask(member, request.clone(), Bytes::new()).map(move |reply| match reply {
                 // Its predecessor may have passed the object on to a copy that has responded already.
-                Ok((Reply::Lacks(directory), _)) if !voters.knows(CopyId { member, directory }) => {
-                    Err(CopyError::Busy("its --files-dir is not on record yet".into()))
+                Ok((Reply::Lacks(directory), _)) if !voters.knows(ReplicaId { member, directory }) => {
+                    Err(ReplicaError::Busy("its --files-dir is not on record yet".into()))
                 }
                 reply => reply,
             });
@@ -128,8 +128,8 @@ impl Objects for Fetcher {
     ) -> FilesResult<Option<Bytes>> {
         let fetching = &*self.fetching;
         match fetching.own.check_writable() {
-            Err(CopyError::Full(_)) if !self.needs_room => {}
-            Err(CopyError::Full(_)) => return Err(fetching.own.refuse(1).into()),
+            Err(ReplicaError::Full(_)) if !self.needs_room => {}
+            Err(ReplicaError::Full(_)) => return Err(fetching.own.refuse(1).into()),
             writable => writable?,
         }
         self.permit

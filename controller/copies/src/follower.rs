@@ -3,8 +3,8 @@
 use crate::backlog::Backlog;
 use crate::collector::Collector;
 use crate::completer::Completer;
-use crate::error::{CopyError, Result};
-use crate::replica::Replica;
+use crate::error::{ReplicaError, Result};
+use crate::replica::RaftNode;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use holdfast_core::records::RequiredSave;
@@ -64,7 +64,7 @@ pub(crate) async fn follow(
 }
 
 /// Reads about `room` entries at most.
-async fn scan(replica: &(dyn Replica + 'static), backlog: &mut Backlog, room: u64) -> Result<()> {
+async fn scan(replica: &(dyn RaftNode + 'static), backlog: &mut Backlog, room: u64) -> Result<()> {
     let applied = replica.applied();
     for _ in 0..room.div_ceil(SCAN_ROWS as u64) {
         let rows = replica.view().saved_after(backlog.scanned, SCAN_ROWS)?;
@@ -103,16 +103,16 @@ async fn catch_up(
         None => Ok(None),
     };
     // The others may have collected it for a later save, or a directory may have been replaced between their responses.
-    if matches!(outcome, Err(CopyError::Missing(_)))
+    if matches!(outcome, Err(ReplicaError::Missing(_)))
         && (replica.catch_up().await.is_err() || read().as_ref() != Ok(&before))
     {
-        outcome = Err(CopyError::Busy("the log has moved on".into()));
+        outcome = Err(ReplicaError::Busy("the log has moved on".into()));
     }
     match &outcome {
         Ok(deletion) => {
             collector.note_save(&key, &RequiredSave { save: deletion.or(required.save), ..*required })
         }
-        Err(CopyError::Missing(why)) => {
+        Err(ReplicaError::Missing(why)) => {
             tracing::error!(key.namespace, key = key.name, "no controller has all of its last save: {why}");
         }
         Err(error) => tracing::debug!(key.namespace, key = key.name, %error, "cannot catch up yet"),

@@ -1,8 +1,8 @@
 //! Compares a directory that has just been opened with its marker. The copy serves requests meanwhile, but does not count as complete.
 
 use crate::completer::Completer;
-use crate::error::{CopyError, Result};
-use crate::own::OwnCopy;
+use crate::error::{ReplicaError, Result};
+use crate::own::ReplicaDirectory;
 use futures::{StreamExt, TryStreamExt};
 use holdfast_core::records::RequiredSave;
 use holdfast_types::KeyConfig;
@@ -44,10 +44,10 @@ pub(crate) async fn inspect(completer: &Completer) {
     state.marker.bytes = state.contents.bytes();
 }
 
-async fn until_done<T>(own: &OwnCopy, attempt: impl AsyncFn() -> Result<T>) -> T {
+async fn until_done<T>(own: &ReplicaDirectory, attempt: impl AsyncFn() -> Result<T>) -> T {
     loop {
         let result = attempt().await;
-        let failure = result.as_ref().err().filter(|error| !matches!(error, CopyError::Busy(_)));
+        let failure = result.as_ref().err().filter(|error| !matches!(error, ReplicaError::Busy(_)));
         own.state.lock().stuck_because = failure.map(|error| format!("it cannot check its files: {error}"));
         match result {
             Ok(done) => return done,
@@ -57,7 +57,7 @@ async fn until_done<T>(own: &OwnCopy, attempt: impl AsyncFn() -> Result<T>) -> T
 }
 
 /// Brings what is known of a key's folder up to date. Only one is measured at a time.
-pub(crate) async fn measure(own: &Arc<OwnCopy>, path: &str) -> Result<()> {
+pub(crate) async fn measure(own: &Arc<ReplicaDirectory>, path: &str) -> Result<()> {
     own.state.lock().contents.begin_measuring(path);
     let folder = path.to_owned();
     let objects = own.on_disk(false, move |_, disk| disk.objects(&folder)).await?;
@@ -78,7 +78,7 @@ pub(crate) async fn measure(own: &Arc<OwnCopy>, path: &str) -> Result<()> {
 
 async fn has_saves_up_to(completer: &Completer, complete: u64) -> Result<bool> {
     // An older state could require saves that this copy has rightly collected.
-    completer.replica.catch_up().await.map_err(CopyError::Busy)?;
+    completer.replica.catch_up().await.map_err(ReplicaError::Busy)?;
     let mut after = None;
     loop {
         let mut keys = completer.replica.view().required_saves(after.as_ref(), SCAN_ROWS)?;

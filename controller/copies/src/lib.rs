@@ -49,11 +49,11 @@ mod take_over;
 mod upkeep;
 mod wire;
 
-pub use error::CopyError;
-pub use local::{CopySettings, is_valid_name};
-pub use replica::{Channel, Replica, folder_of};
+pub use error::ReplicaError;
+pub use local::{ReplicaSettings, is_valid_name};
+pub use replica::{Channel, RaftNode, folder_of};
 pub use search::Found;
-pub use service::{Copies, CopyMetrics};
+pub use service::{BuiltInStore, ReplicaMetrics};
 pub use survey::shortfall;
 pub use take_over::TakeOverError;
 pub use wire::{OBJECT_BYTES_MAX, SMALL_BYTES_MAX, is_bulk_read};

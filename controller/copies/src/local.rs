@@ -3,12 +3,12 @@
 use crate::collector::Collector;
 use crate::completer::Completer;
 use crate::disk::Disk;
-use crate::error::{CopyError, Result};
+use crate::error::{ReplicaError, Result};
 use crate::fetcher::Fetching;
 use crate::follower::follow;
 use crate::identify::identify;
 use crate::inspection::inspect;
-use crate::own::{ObjectSource, OwnCopy};
+use crate::own::{ObjectSource, ReplicaDirectory};
 use crate::peers::{Peers, Replied, SMALL_REQUESTS_MAX, WORK_TIMEOUT};
 use crate::reclaimer::Reclaimer;
 use crate::replica::{Channel, key_of};
@@ -38,7 +38,7 @@ const COPY_HOLD: Duration = Duration::from_secs(15);
 const FULL_RETRIES: usize = 2;
 
 #[derive(Debug, Clone)]
-pub struct CopySettings {
+pub struct ReplicaSettings {
     pub dir: PathBuf,
     /// A file beside the replica's state, in which the member records which directory it has, and on which mount.
     pub last_opened: PathBuf,
@@ -49,8 +49,8 @@ pub struct CopySettings {
     pub scrub_every_ms: u64,
 }
 
-pub(crate) struct LocalCopy {
-    pub own: Arc<OwnCopy>,
+pub(crate) struct LocalReplica {
+    pub own: Arc<ReplicaDirectory>,
     completer: Arc<Completer>,
     collector: Collector,
     reclaimer: Reclaimer,
@@ -70,10 +70,10 @@ pub fn is_valid_name(folder: &Folder, name: &str) -> bool {
     }
 }
 
-impl LocalCopy {
-    pub fn new(settings: CopySettings, peers: Arc<Peers>) -> Self {
+impl LocalReplica {
+    pub fn new(settings: ReplicaSettings, peers: Arc<Peers>) -> Self {
         let disk = Disk { root: settings.dir, reserve_bytes_min: settings.reserve_bytes_min };
-        let own = Arc::new(OwnCopy::new(disk, peers.replica.clone()));
+        let own = Arc::new(ReplicaDirectory::new(disk, peers.replica.clone()));
         let completer = Arc::new(Completer::new(Fetching::new(own.clone(), peers), settings.keep_ms));
         Self {
             own,
@@ -136,7 +136,9 @@ impl LocalCopy {
         let mut retries = 0..FULL_RETRIES;
         loop {
             match self.handle(request.clone(), payload.clone()).await {
-                Err(CopyError::Full(_)) if retries.next().is_some() => self.reclaimer.wait_for_pass().await,
+                Err(ReplicaError::Full(_)) if retries.next().is_some() => {
+                    self.reclaimer.wait_for_pass().await
+                }
                 handled => return handled,
             }
         }
@@ -147,7 +149,7 @@ impl LocalCopy {
         if let Request::Put { folder, name } | Request::Get { folder, name, .. } = &request
             && !is_valid_name(folder, name)
         {
-            return Err(CopyError::Failed("that is no name of an object".into()));
+            return Err(ReplicaError::Failed("that is no name of an object".into()));
         }
         if request == Request::Report {
             return Ok((Reply::Report(Box::new(own.report())), Bytes::new()));
@@ -163,7 +165,8 @@ impl LocalCopy {
                 Reply::Stored(directory)
             }
             Request::Complete { folder, save } => {
-                let key = key_of(&folder).ok_or_else(|| CopyError::Failed("only keys have saves".into()))?;
+                let key =
+                    key_of(&folder).ok_or_else(|| ReplicaError::Failed("only keys have saves".into()))?;
                 let given = Some(payload).filter(|manifest| !manifest.is_empty());
                 self.collector.note_upload(&key);
                 let confirmed = self.completer.confirm(key.clone(), save, given).await;
@@ -190,7 +193,7 @@ impl LocalCopy {
                     .iter()
                     .all(|(name, new_name)| is_valid_name(&from, name) && is_valid_name(&to, new_name))
                 {
-                    return Err(CopyError::Failed("that is no name of an object".into()));
+                    return Err(ReplicaError::Failed("that is no name of an object".into()));
                 }
                 key_of(&to).inspect(|key| self.collector.note_upload(key));
                 own.link(&from, &to, names).await?;
@@ -234,14 +237,18 @@ fn keys_after(disk: &Disk, after: &str) -> std::io::Result<Reply> {
 }
 
 /// Serves a request of any member, this one included.
-pub(crate) async fn handle(local: Option<&LocalCopy>, request: Request, payload: Bytes) -> Result<Replied> {
-    let local = local.ok_or_else(|| CopyError::Failed("it has no --files-dir".into()))?;
+pub(crate) async fn handle(
+    local: Option<&LocalReplica>,
+    request: Request,
+    payload: Bytes,
+) -> Result<Replied> {
+    let local = local.ok_or_else(|| ReplicaError::Failed("it has no --files-dir".into()))?;
     let handled = timeout(WORK_TIMEOUT, local.handle_with_room(request, payload)).await;
-    handled.unwrap_or_else(|_| Err(CopyError::Failed(local.own.named("its disk does not respond"))))
+    handled.unwrap_or_else(|_| Err(ReplicaError::Failed(local.own.named("its disk does not respond"))))
 }
 
 /// Serves another member until the connection ends.
-pub(crate) async fn serve(local: Option<&LocalCopy>, channel: Box<dyn Channel>) {
+pub(crate) async fn serve(local: Option<&LocalReplica>, channel: Box<dyn Channel>) {
     let (reader, writer) = tokio::io::split(channel);
     let requests =
         futures::stream::unfold(BufReader::with_capacity(BUFFER_BYTES, reader), |mut reader| async move {

@@ -4,10 +4,10 @@
 
 use crate::contents::{Contents, Fingerprint};
 use crate::disk::{Disk, DiskObject, Incoming, Space, fingerprint_of, unless_missing};
-use crate::error::{CopyError, FULL, NO_INODES, Result};
+use crate::error::{FULL, NO_INODES, ReplicaError, Result};
 use crate::marker::Marker;
 use crate::opening::CONSENT;
-use crate::replica::Replica;
+use crate::replica::RaftNode;
 use crate::wire::{Integrity, Progress, Report, SMALL_BYTES_MAX, is_bulk_read};
 use bytes::Bytes;
 use holdfast_files::{Folder, ObjectName, identify_manifest};
@@ -59,7 +59,7 @@ impl Drop for Deleting {
 }
 
 /// Counts as in progress on the disk until it is dropped.
-struct Operation(Arc<OwnCopy>, u64);
+struct Operation(Arc<ReplicaDirectory>, u64);
 
 impl Drop for Operation {
     fn drop(&mut self) {
@@ -71,11 +71,11 @@ impl Drop for Operation {
 pub(crate) enum ObjectSource {
     Client,
     /// What another copy has must fit here too. So it shares the file of an equal object, as a fork does there, and may use all room.
-    OtherCopy,
+    OtherReplica,
 }
 
 #[derive(Default)]
-pub(crate) struct CopyState {
+pub(crate) struct DirectoryState {
     /// It is written to the disk from time to time.
     pub marker: Marker,
     /// The marker that the disk has.
@@ -111,10 +111,10 @@ pub(crate) struct CopyState {
     collections: BTreeMap<Folder, Weak<Pins>>,
 }
 
-pub(crate) struct OwnCopy {
+pub(crate) struct ReplicaDirectory {
     disk: Disk,
-    replica: Arc<dyn Replica>,
-    pub state: Mutex<CopyState>,
+    replica: Arc<dyn RaftNode>,
+    pub state: Mutex<DirectoryState>,
     /// The directory's id while it is open. All that is known of its content is void when this is sent, even with the same id.
     pub opened: watch::Sender<Option<DirectoryId>>,
     /// An object has failed its check.
@@ -142,9 +142,9 @@ fn is_taken_when_full(folder: &Folder, name: &str, bytes: &[u8]) -> bool {
     }
 }
 
-impl OwnCopy {
-    pub fn new(disk: Disk, replica: Arc<dyn Replica>) -> Self {
-        let state = CopyState { closed_because: Some(OPENING.into()), ..CopyState::default() };
+impl ReplicaDirectory {
+    pub fn new(disk: Disk, replica: Arc<dyn RaftNode>) -> Self {
+        let state = DirectoryState { closed_because: Some(OPENING.into()), ..DirectoryState::default() };
         Self {
             disk,
             replica,
@@ -166,13 +166,13 @@ impl OwnCopy {
     pub fn directory(&self) -> Result<DirectoryId> {
         let opened = *self.opened.borrow();
         let why = || self.state.lock().closed_because.clone().unwrap_or_default();
-        opened.ok_or_else(|| CopyError::Failed(self.named(why())))
+        opened.ok_or_else(|| ReplicaError::Failed(self.named(why())))
     }
 
     /// Fails if the directory has been closed since `opened` was subscribed to [`Self::opened`].
     pub fn check_not_replaced(&self, opened: &watch::Receiver<Option<DirectoryId>>) -> Result<()> {
         if opened.has_changed().unwrap_or(true) {
-            return Err(CopyError::Busy(self.named("it has been replaced")));
+            return Err(ReplicaError::Busy(self.named("it has been replaced")));
         }
         Ok(())
     }
@@ -187,22 +187,22 @@ impl OwnCopy {
         let stall = self.is_stalled().then(|| self.named("its disk does not respond"));
         let state = self.state.lock();
         match stall.or(state.write_failure.clone()) {
-            Some(why) => Err(CopyError::Failed(why)),
+            Some(why) => Err(ReplicaError::Failed(why)),
             None if state.space.room_bytes == 0 => Err(self.full(state.space)),
             None => Ok(()),
         }
     }
 
-    fn full(&self, space: Space) -> CopyError {
+    fn full(&self, space: Space) -> ReplicaError {
         let why = match space.room_inodes {
             0 => NO_INODES,
             _ => "only the reserve of its disk is free",
         };
-        CopyError::Full(format!("{FULL}: {}", self.named(why)))
+        ReplicaError::Full(format!("{FULL}: {}", self.named(why)))
     }
 
     /// Asks the reclaimer for room, and returns the error for the write that lacks it.
-    pub fn refuse(&self, needed_room_bytes: u64) -> CopyError {
+    pub fn refuse(&self, needed_room_bytes: u64) -> ReplicaError {
         let mut state = self.state.lock();
         state.wanted_room_bytes = state.wanted_room_bytes.max(Some(needed_room_bytes));
         self.full(state.space)
@@ -219,7 +219,7 @@ impl OwnCopy {
         if !self.state.lock().marker.is_unannounced {
             return Ok(());
         }
-        Err(CopyError::Failed(self.named(format_args!(
+        Err(ReplicaError::Failed(self.named(format_args!(
             "it replaces another directory, and counts once the other controllers have noted that; start them, or create the \
              file {CONSENT} in it if the old directory is gone for good"
         ))))
@@ -279,7 +279,7 @@ impl OwnCopy {
         };
         self.replica.spawn_disk_work(is_bulk, Box::new(run));
         let result = result.await.unwrap_or_else(|_| Err(io::Error::other("its thread has failed")));
-        result.map_err(|error| CopyError::Failed(self.named(error)))
+        result.map_err(|error| ReplicaError::Failed(self.named(error)))
     }
 
     fn note_write(&self, written: io::Result<()>) -> io::Result<()> {
@@ -331,7 +331,7 @@ impl OwnCopy {
     ) -> Result<()> {
         let object = (folder.clone(), name.to_owned());
         let is_bulk = bytes.len() > SMALL_BYTES_MAX;
-        let is_fetched = source == ObjectSource::OtherCopy;
+        let is_fetched = source == ObjectSource::OtherReplica;
         // A small object must not queue behind bulk.
         let lane = &self.fetch_lanes[(2 * bytes.len() + usize::from(is_bulk)) % FETCH_LANES];
         let _lane = if is_fetched { Some(lane.lock().await) } else { None };
@@ -380,12 +380,13 @@ impl OwnCopy {
             return self.disk.sync_folder(&folder.path()).map(Ok);
         }
         let content = fingerprint_of(bytes);
-        let shared = if source == ObjectSource::OtherCopy { self.share(&path, bytes, content) } else { None };
+        let shared =
+            if source == ObjectSource::OtherReplica { self.share(&path, bytes, content) } else { None };
         let space = self.disk.space()?;
         self.state.lock().space = space;
         let needed_room = match source {
             _ if bytes.len() <= SMALL_BYTES_MAX => 1,
-            ObjectSource::OtherCopy => content.size,
+            ObjectSource::OtherReplica => content.size,
             ObjectSource::Client => content.size + space.small_only_bytes,
         };
         let takes_room = shared.is_none() && existing.is_none();

@@ -1,6 +1,6 @@
 //! This controller's copy as a store of its own, in which a damaged object is missing.
 
-use crate::own::{ObjectSource, OwnCopy};
+use crate::own::{ObjectSource, ReplicaDirectory};
 use crate::wire::Integrity;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -17,18 +17,19 @@ pub(crate) enum Purpose {
     Summaries,
 }
 
-pub(crate) struct OwnObjects(pub Arc<OwnCopy>, pub Purpose);
+pub(crate) struct OwnObjects(pub Arc<ReplicaDirectory>, pub Purpose);
 
 type FilesResult<T> = std::result::Result<T, FilesError>;
 
 #[async_trait]
 impl Objects for OwnObjects {
     async fn put(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> FilesResult<()> {
-        Ok(self.0.write(folder, name, joined(pieces), ObjectSource::OtherCopy).await?)
+        Ok(self.0.write(folder, name, joined(pieces), ObjectSource::OtherReplica).await?)
     }
 
     async fn put_save(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> FilesResult<()> {
-        let source = if self.1 == Purpose::Upload { ObjectSource::Client } else { ObjectSource::OtherCopy };
+        let source =
+            if self.1 == Purpose::Upload { ObjectSource::Client } else { ObjectSource::OtherReplica };
         Ok(self.0.write(folder, name, joined(pieces), source).await?)
     }
 

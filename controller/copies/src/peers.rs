@@ -2,8 +2,8 @@
 //!
 //! A member that does not respond holds only its own [`Window`], and so a bounded amount of memory.
 
-use crate::error::{CopyError, Result};
-use crate::replica::{Channel, Replica};
+use crate::error::{ReplicaError, Result};
+use crate::replica::{Channel, RaftNode};
 use crate::wire::{BUFFER_BYTES, Frame, Reply, Request};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -45,7 +45,7 @@ impl Window {
             let _permit = permit;
             request.await
         });
-        task.await.unwrap_or_else(|error| Err(CopyError::Failed(error.to_string())))
+        task.await.unwrap_or_else(|error| Err(ReplicaError::Failed(error.to_string())))
     }
 }
 
@@ -95,10 +95,10 @@ impl Connection {
         match timeout(WORK_TIMEOUT + REPLY_MARGIN, self.closed.run_until_cancelled(reply)).await {
             Ok(Some(Ok((Reply::Refused(error), _)))) => Err(error),
             Ok(Some(Ok(replied))) => Ok(replied),
-            Ok(_) => Err(CopyError::Unreachable("the connection has broken".into())),
+            Ok(_) => Err(ReplicaError::Unreachable("the connection has broken".into())),
             Err(_) => {
                 self.closed.cancel();
-                Err(CopyError::Unreachable("it does not respond".into()))
+                Err(ReplicaError::Unreachable("it does not respond".into()))
             }
         }
     }
@@ -113,17 +113,17 @@ struct Link {
 }
 
 impl Link {
-    async fn connection(&self, replica: &dyn Replica, member: u64) -> Result<Arc<Connection>> {
+    async fn connection(&self, replica: &dyn RaftNode, member: u64) -> Result<Arc<Connection>> {
         let failure = self.failure.lock().clone();
         let mut slot = match (failure, self.connection.try_lock()) {
             (Some((at, why)), free) if free.is_err() || at.elapsed() < DIAL_PAUSE => {
-                return Err(CopyError::Unreachable(why));
+                return Err(ReplicaError::Unreachable(why));
             }
             (_, Ok(slot)) => slot,
             (_, Err(_)) => {
                 let slot = self.connection.lock().await;
                 let failure = self.failure.lock().clone();
-                failure.map_or(Ok(slot), |(_, why)| Err(CopyError::Unreachable(why)))?
+                failure.map_or(Ok(slot), |(_, why)| Err(ReplicaError::Unreachable(why)))?
             }
         };
         if let Some(connection) = slot.as_ref().filter(|it| !it.closed.is_cancelled()) {
@@ -131,12 +131,12 @@ impl Link {
         }
         let connected = replica.connect(member).await;
         *self.failure.lock() = connected.as_ref().err().map(|why| (Instant::now(), why.clone()));
-        Ok(slot.insert(Connection::start(connected.map_err(CopyError::Unreachable)?)).clone())
+        Ok(slot.insert(Connection::start(connected.map_err(ReplicaError::Unreachable)?)).clone())
     }
 }
 
 pub(crate) struct Peers {
-    pub replica: Arc<dyn Replica>,
+    pub replica: Arc<dyn RaftNode>,
     /// By member, and whether it is for bulk.
     links: Mutex<HashMap<(u64, bool), Arc<Link>>>,
     /// The member that has served the last read.
@@ -144,7 +144,7 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
-    pub fn new(replica: Arc<dyn Replica>) -> Self {
+    pub fn new(replica: Arc<dyn RaftNode>) -> Self {
         Self { replica, links: Mutex::default(), last_source: 0.into() }
     }
 

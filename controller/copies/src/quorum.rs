@@ -1,7 +1,7 @@
 //! The store as a whole: a write needs a majority of the voters' copies, a listing too, and a read one copy.
 
-use crate::error::{CopyError, FULL, NO_INODES, Result, reasons};
-use crate::local::{LocalCopy, handle};
+use crate::error::{FULL, NO_INODES, ReplicaError, Result, reasons};
+use crate::local::{LocalReplica, handle};
 use crate::peers::{Peers, Replied, Window};
 use crate::replica::key_of;
 use crate::search::{Found, MissingOn, search};
@@ -13,7 +13,7 @@ use futures::{FutureExt, StreamExt};
 use holdfast_core::codec::{FORMAT_LEVEL_COPIES, FORMAT_LEVEL_COPY_REQUESTS};
 use holdfast_files::cluster::COPIES_TIMEOUT;
 use holdfast_files::{FilesError, Folder, ObjectName, Objects};
-use holdfast_types::files::{CLUSTER_STORE, CopyId, SaveId, Voters};
+use holdfast_types::files::{CLUSTER_STORE, ReplicaId, SaveId, Voters};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -33,12 +33,12 @@ struct Confirmed {
     at: Instant,
     folder: Folder,
     save: SaveId,
-    copies: Vec<CopyId>,
+    copies: Vec<ReplicaId>,
 }
 
 pub(crate) struct Quorum {
     pub peers: Arc<Peers>,
-    pub local: Option<Arc<LocalCopy>>,
+    pub local: Option<Arc<LocalReplica>>,
     /// For this controller's own copy: small requests, and bulk.
     windows: [Window; 2],
     /// The latest uploads of manifests, the oldest first.
@@ -46,7 +46,7 @@ pub(crate) struct Quorum {
 }
 
 impl Quorum {
-    pub fn new(peers: Arc<Peers>, local: Option<Arc<LocalCopy>>) -> Self {
+    pub fn new(peers: Arc<Peers>, local: Option<Arc<LocalReplica>>) -> Self {
         Self { peers, local, windows: [false, true].map(Window::new), confirmed: Mutex::default() }
     }
 
@@ -54,7 +54,7 @@ impl Quorum {
         if self.peers.replica.view().format_level()? >= FORMAT_LEVEL_COPIES {
             return Ok(());
         }
-        Err(CopyError::Failed(format!(
+        Err(ReplicaError::Failed(format!(
             "{CLUSTER_STORE} needs format level {FORMAT_LEVEL_COPIES}; see `holdfast cluster format-level`"
         )))
     }
@@ -72,7 +72,7 @@ impl Quorum {
         self.check_level()?;
         let voters = self.peers.replica.view().copies()?.voters;
         if voters.directories.is_empty() {
-            return Err(CopyError::Failed(format!(
+            return Err(ReplicaError::Failed(format!(
                 "{CLUSTER_STORE} needs a --files-dir on every controller, and none has one"
             )));
         }
@@ -81,7 +81,7 @@ impl Quorum {
 
     /// Asks all voters at once, and returns the copies that have it as soon as they are a majority. Requests that were sent by then run
     /// to their end.
-    async fn store(&self, request: Request, payload: Bytes) -> Result<Vec<CopyId>> {
+    async fn store(&self, request: Request, payload: Bytes) -> Result<Vec<ReplicaId>> {
         let deadline = Instant::now() + COPIES_TIMEOUT;
         let mut voters = self.voters()?;
         let ask = |member, pause: Duration| {
@@ -93,8 +93,8 @@ impl Quorum {
                 (member, asked.await)
             }
         };
-        let silent = CopyError::Unreachable("it does not respond".into());
-        let mut errors: BTreeMap<u64, CopyError> =
+        let silent = ReplicaError::Unreachable("it does not respond".into());
+        let mut errors: BTreeMap<u64, ReplicaError> =
             voters.sets.iter().flatten().map(|it| (*it, silent.clone())).collect();
         let mut asked: FuturesUnordered<_> =
             errors.keys().map(|member| ask(*member, Duration::ZERO)).collect();
@@ -102,7 +102,7 @@ impl Quorum {
         while let Ok(Some((member, reply))) = timeout_at(deadline, asked.next()).await {
             let error = match reply {
                 Ok((Reply::Stored(directory), _)) => {
-                    let copy = CopyId { member, directory };
+                    let copy = ReplicaId { member, directory };
                     // The directory may be newer than this request, or than this replica's state.
                     if !voters.knows(copy) {
                         voters.directories = self.voters()?.directories;
@@ -115,9 +115,9 @@ impl Quorum {
                         errors.remove(&member);
                         continue;
                     }
-                    CopyError::Busy("its --files-dir is not on record yet".into())
+                    ReplicaError::Busy("its --files-dir is not on record yet".into())
                 }
-                Ok(_) => CopyError::Failed("its reply is of another kind".into()),
+                Ok(_) => ReplicaError::Failed("its reply is of another kind".into()),
                 Err(error) => error,
             };
             if is_transient(&error) {
@@ -137,7 +137,7 @@ impl Quorum {
     }
 
     /// `manifest` is empty if the copies have it, or can fetch it.
-    pub async fn complete(&self, folder: Folder, save: SaveId, manifest: Bytes) -> Result<Vec<CopyId>> {
+    pub async fn complete(&self, folder: Folder, save: SaveId, manifest: Bytes) -> Result<Vec<ReplicaId>> {
         self.store(Request::Complete { folder, save }, manifest).await
     }
 
@@ -151,7 +151,7 @@ impl Quorum {
     }
 
     /// The confirmations for a commit. If this controller has just taken the manifest, the first attempt asks no copy again.
-    pub async fn confirm(&self, folder: Folder, save: SaveId) -> Result<Vec<CopyId>> {
+    pub async fn confirm(&self, folder: Folder, save: SaveId) -> Result<Vec<ReplicaId>> {
         let recent = {
             let mut confirmed = self.confirmed.lock();
             let position = confirmed.iter().rposition(|it| it.save == save && it.folder == folder);
@@ -186,7 +186,8 @@ impl Quorum {
         let found =
             timeout_at(Instant::now() + COPIES_TIMEOUT, search(attempts.collect(), 0, missing_on, is_bulk))
                 .await;
-        let found = found.map_err(|_| CopyError::Failed("no copy that responds has the object".into()))??;
+        let found =
+            found.map_err(|_| ReplicaError::Failed("no copy that responds has the object".into()))??;
         Ok(found.inspect(|it| {
             if it.member != self.peers.replica.id() {
                 self.peers.note_source(it.member);
@@ -230,8 +231,8 @@ impl Quorum {
         let is_majority = |members: &[u64]| {
             voters.sets.iter().all(|set| 2 * set.iter().filter(|it| members.contains(it)).count() > set.len())
         };
-        let silent = CopyError::Unreachable("it does not respond".into());
-        let mut errors: BTreeMap<u64, CopyError> =
+        let silent = ReplicaError::Unreachable("it does not respond".into());
+        let mut errors: BTreeMap<u64, ReplicaError> =
             voters.sets.iter().flatten().map(|it| (*it, silent.clone())).collect();
         let request = Request::List { folder };
         let ask =
@@ -266,31 +267,31 @@ impl Quorum {
     }
 }
 
-fn is_transient(error: &CopyError) -> bool {
-    matches!(error, CopyError::Busy(_) | CopyError::Unreachable(_))
+fn is_transient(error: &ReplicaError) -> bool {
+    matches!(error, ReplicaError::Busy(_) | ReplicaError::Unreachable(_))
 }
 
 /// Why there is no majority.
-fn verdict(mut errors: BTreeMap<u64, CopyError>) -> CopyError {
+fn verdict(mut errors: BTreeMap<u64, ReplicaError>) -> ReplicaError {
     // The request may have ended before the others could respond.
-    if errors.values().any(|error| matches!(error, CopyError::Missing(_) | CopyError::Full(_))) {
+    if errors.values().any(|error| matches!(error, ReplicaError::Missing(_) | ReplicaError::Full(_))) {
         errors.retain(|_, error| !is_transient(error));
     }
-    if let Some(missing) = errors.values().find(|error| matches!(error, CopyError::Missing(_))) {
+    if let Some(missing) = errors.values().find(|error| matches!(error, ReplicaError::Missing(_))) {
         return missing.clone();
     }
-    let full = errors.iter().filter(|(_, error)| matches!(error, CopyError::Full(_)));
+    let full = errors.iter().filter(|(_, error)| matches!(error, ReplicaError::Full(_)));
     let lacks_inodes = full.clone().any(|(_, error)| error.to_string().ends_with(NO_INODES));
     let lacking = if lacks_inodes { "inodes" } else { "disk space" };
     let full: Vec<String> = full.map(|(member, _)| member.to_string()).collect();
     let text = format!("too few of the controllers' copies can be used ({})", reasons(&errors));
     match () {
-        () if !full.is_empty() => CopyError::Full(format!(
+        () if !full.is_empty() => ReplicaError::Full(format!(
             "{FULL} on controller {}; delete files or add {lacking}, and see `holdfast files status`",
             full.join(" and ")
         )),
-        () if errors.values().any(|error| matches!(error, CopyError::Busy(_))) => CopyError::Busy(text),
-        () => CopyError::Failed(text),
+        () if errors.values().any(|error| matches!(error, ReplicaError::Busy(_))) => ReplicaError::Busy(text),
+        () => ReplicaError::Failed(text),
     }
 }
 

@@ -7,7 +7,7 @@ use crate::collector::delete_objects;
 use crate::completer::Completer;
 use crate::contents::FolderUsage;
 use crate::disk::Space;
-use crate::error::{CopyError, Result};
+use crate::error::{ReplicaError, Result};
 use crate::identify::identify;
 use crate::replica::key_of;
 use holdfast_files::{Completed, ObjectName};
@@ -97,7 +97,7 @@ impl Reclaimer {
         for (path, usage) in grown.into_iter().take(KEYS_PER_PASS) {
             match self.drop_superseded(&path).await {
                 Ok(being_read) if !being_read.is_empty() => {}
-                Err(CopyError::Busy(_)) => is_exhausted = false,
+                Err(ReplicaError::Busy(_)) => is_exhausted = false,
                 // The collector retries a key that fails.
                 _ => own.state.lock().contents.note_collected(&path, usage),
             }
@@ -161,7 +161,7 @@ impl Reclaimer {
         let garbage = completer.key_store(key).garbage(anchor.save.id, &spared, u64::MAX, 0).await?;
         let collected = delete_objects(&completer.own, key, garbage.objects).await;
         if collecting.was_stopped() {
-            return Err(CopyError::Busy("one of its saves is being read".into()));
+            return Err(ReplicaError::Busy("one of its saves is being read".into()));
         }
         collected?;
         Ok(collecting.being_read.iter().copied().filter(|save| !history.contains(save)).collect())

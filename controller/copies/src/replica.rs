@@ -17,7 +17,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Channel for T {}
 
 /// It reads the state as this replica has applied it.
 #[async_trait]
-pub trait Replica: ReadState + Send + Sync {
+pub trait RaftNode: ReadState + Send + Sync {
     fn id(&self) -> u64;
 
     /// A log index that later reads of the state include.
@@ -44,7 +44,7 @@ pub trait Replica: ReadState + Send + Sync {
     }
 }
 
-impl dyn Replica {
+impl dyn RaftNode {
     pub(crate) fn view(&self) -> View<&Self> {
         View(self)
     }

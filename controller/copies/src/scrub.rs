@@ -148,7 +148,7 @@ impl Scrubber<'_> {
             _ if mine.integrity == Integrity::Unknown => mine.bytes.into(),
             _ => return Ok(false),
         };
-        own.write(folder, name, bytes, ObjectSource::OtherCopy).await.map(|()| true)
+        own.write(folder, name, bytes, ObjectSource::OtherReplica).await.map(|()| true)
     }
 
     /// Measures the copy, and finds the folders of keys that have never had a committed save.

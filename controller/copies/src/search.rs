@@ -1,6 +1,6 @@
 //! Reads an object from whichever copy has a good one.
 
-use crate::error::{CopyError, Result, reasons};
+use crate::error::{ReplicaError, Result, reasons};
 use crate::peers::Replied;
 use crate::wire::{Integrity, Reply};
 use bytes::Bytes;
@@ -48,9 +48,9 @@ pub(crate) async fn search(
 ) -> Result<Option<Found>> {
     let all = attempts.len() + lacking;
     let mut lacking = lacking;
-    let mut errors: BTreeMap<u64, CopyError> = attempts
+    let mut errors: BTreeMap<u64, ReplicaError> = attempts
         .iter()
-        .map(|(member, _)| (*member, CopyError::Unreachable("it does not respond".into())))
+        .map(|(member, _)| (*member, ReplicaError::Unreachable("it does not respond".into())))
         .collect();
     let mut best: Option<Found> = None;
     let mut unasked = attempts.into_iter();
@@ -71,7 +71,7 @@ pub(crate) async fn search(
             Err(_) if unasked.len() > 0 => continue,
             _ if has_result => return Ok(best),
             _ => {
-                return Err(CopyError::Failed(format!(
+                return Err(ReplicaError::Failed(format!(
                     "no copy that responds has the object: {}",
                     reasons(&errors)
                 )));
@@ -111,7 +111,7 @@ mod tests {
                 'u' => object(Integrity::Unknown),
                 'd' => object(Integrity::Damaged),
                 'm' => Ok((Reply::Lacks(1), Bytes::new())),
-                'f' => Err(CopyError::Failed("broken".into())),
+                'f' => Err(ReplicaError::Failed("broken".into())),
                 _ => return std::future::pending().boxed(),
             };
             std::future::ready(reply).boxed()

@@ -1,10 +1,10 @@
 //! The handle by which a controller uses the store. All work runs on a thread of the store's own.
 
-use crate::error::{CopyError, Result};
-use crate::local::{CopySettings, LocalCopy, serve};
+use crate::error::{ReplicaError, Result};
+use crate::local::{LocalReplica, ReplicaSettings, serve};
 use crate::peers::Peers;
 use crate::quorum::Quorum;
-use crate::replica::{Channel, Replica, folder_of};
+use crate::replica::{Channel, RaftNode, folder_of};
 use crate::search::Found;
 use crate::survey::Survey;
 use crate::take_over::{TakeOver, TakeOverError};
@@ -14,7 +14,7 @@ use futures::future::OptionFuture;
 use holdfast_api::files_copies::{FilesStatus, TakeOverPlan};
 use holdfast_files::{Folder, NewSave, Owner, Store};
 use holdfast_types::KeyConfig;
-use holdfast_types::files::{CopyId, Save, SaveId};
+use holdfast_types::files::{ReplicaId, Save, SaveId};
 use parking_lot::Mutex;
 use std::io;
 use std::ops::Range;
@@ -25,7 +25,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// The built-in store, as one controller serves it.
 #[derive(Clone)]
-pub struct Copies {
+pub struct BuiltInStore {
     quorum: Arc<Quorum>,
     survey: Arc<Survey>,
     thread: Handle,
@@ -33,7 +33,7 @@ pub struct Copies {
 
 /// Of this controller's copy. It is read without waiting for the disk.
 #[derive(Debug, Clone, Copy)]
-pub struct CopyMetrics {
+pub struct ReplicaMetrics {
     pub is_usable: bool,
     pub bytes: u64,
     pub room_bytes: u64,
@@ -45,11 +45,11 @@ pub struct CopyMetrics {
     pub repaired_objects: u64,
 }
 
-impl Copies {
+impl BuiltInStore {
     /// A controller without a directory still forwards to the others. The thread ends, and lets go of the replica, with `stopping`.
     pub fn start(
-        replica: Arc<dyn Replica>,
-        settings: Option<CopySettings>,
+        replica: Arc<dyn RaftNode>,
+        settings: Option<ReplicaSettings>,
         stopping: CancellationToken,
     ) -> io::Result<Self> {
         let (started, copies) = std::sync::mpsc::channel();
@@ -69,9 +69,9 @@ impl Copies {
     }
 
     /// As [`Self::start`], on the caller's runtime. That must have a single thread, and run [`Self::run_tasks`].
-    pub fn new(replica: Arc<dyn Replica>, settings: Option<CopySettings>, thread: Handle) -> Self {
+    pub fn new(replica: Arc<dyn RaftNode>, settings: Option<ReplicaSettings>, thread: Handle) -> Self {
         let peers = Arc::new(Peers::new(replica));
-        let local = settings.map(|settings| Arc::new(LocalCopy::new(settings, peers.clone())));
+        let local = settings.map(|settings| Arc::new(LocalReplica::new(settings, peers.clone())));
         let quorum = Arc::new(Quorum::new(peers, local));
         Self { survey: Arc::new(Survey::new(quorum.clone())), quorum, thread }
     }
@@ -80,19 +80,20 @@ impl Copies {
     pub async fn run_tasks(&self) {
         let local = self.quorum.local.as_deref();
         let registration = keep_registered(&*self.quorum.peers.replica, local.map(|local| &*local.own));
-        tokio::join!(OptionFuture::from(local.map(LocalCopy::run)), registration, self.survey.run());
+        tokio::join!(OptionFuture::from(local.map(LocalReplica::run)), registration, self.survey.run());
     }
 
     /// The work is cancelled with the result.
     fn run<T, E, F>(&self, work: F) -> impl Future<Output = std::result::Result<T, E>> + Send + use<T, E, F>
     where
         T: Send + 'static,
-        E: From<CopyError> + Send + 'static,
+        E: From<ReplicaError> + Send + 'static,
         F: Future<Output = std::result::Result<T, E>> + Send + 'static,
     {
         let task = AbortOnDropHandle::new(self.thread.spawn(work));
         async {
-            task.await.unwrap_or_else(|_| Err(CopyError::Failed("this controller is stopping".into()).into()))
+            task.await
+                .unwrap_or_else(|_| Err(ReplicaError::Failed("this controller is stopping".into()).into()))
         }
     }
 
@@ -123,14 +124,14 @@ impl Copies {
     }
 
     /// Returns a majority of the voters' copies, each of which could restore the save alone.
-    pub async fn confirm(&self, key: &KeyConfig, save: SaveId) -> Result<Vec<CopyId>> {
+    pub async fn confirm(&self, key: &KeyConfig, save: SaveId) -> Result<Vec<ReplicaId>> {
         let quorum = self.quorum.clone();
         let folder = folder_of(key);
         self.run(async move { quorum.confirm(folder, save).await }).await
     }
 
     /// Does [`Self::put_save`] and [`Self::confirm`] in one round of requests.
-    pub async fn complete(&self, key: &KeyConfig, save: SaveId, manifest: Bytes) -> Result<Vec<CopyId>> {
+    pub async fn complete(&self, key: &KeyConfig, save: SaveId, manifest: Bytes) -> Result<Vec<ReplicaId>> {
         let quorum = self.quorum.clone();
         let folder = folder_of(key);
         self.run(async move { quorum.complete(folder, save, manifest).await }).await
@@ -233,11 +234,11 @@ impl Copies {
     }
 
     /// Returns `None` without a directory.
-    pub fn metrics(&self) -> Option<CopyMetrics> {
+    pub fn metrics(&self) -> Option<ReplicaMetrics> {
         let own = &self.quorum.local.as_ref()?.own;
         let is_usable = own.report().problem.is_none();
         let state = own.state.lock();
-        Some(CopyMetrics {
+        Some(ReplicaMetrics {
             is_usable,
             bytes: state.marker.bytes,
             room_bytes: state.space.bulk_room_bytes,

@@ -1,14 +1,14 @@
 //! What all members say of their copies: for the status, and for the wait before the voters change.
 
-use crate::error::{CopyError, Result, reasons};
+use crate::error::{ReplicaError, Result, reasons};
 use crate::quorum::Quorum;
 use crate::wire::{Reply, Report, Request};
 use bytes::Bytes;
 use futures::future::join_all;
 use holdfast_api::files_copies::{CopyStatus, FilesStatus};
 use holdfast_core::codec::FORMAT_LEVEL_COPY_REQUESTS;
-use holdfast_core::records::CopiesRecord;
-use holdfast_types::files::{CopyId, Voters};
+use holdfast_core::records::ReplicasRecord;
+use holdfast_types::files::{ReplicaId, Voters};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -61,7 +61,7 @@ impl Survey {
     }
 
     /// Returns `None` unless the store is in use, or a take-over or a move is filling it.
-    fn record(&self) -> Result<Option<CopiesRecord>> {
+    fn record(&self) -> Result<Option<ReplicasRecord>> {
         let replica = &self.quorum.peers.replica;
         if replica.view().has_left_built_in_store()? {
             return Ok(None);
@@ -93,7 +93,8 @@ impl Survey {
     async fn ask_each(&self, request: Request, limit: Duration) -> Result<BTreeMap<u64, Result<Reply>>> {
         let ask = async |member| {
             let reply = timeout(limit, self.quorum.ask(member, request.clone(), Bytes::new())).await;
-            let reply = reply.unwrap_or_else(|_| Err(CopyError::Unreachable("it does not respond".into())));
+            let reply =
+                reply.unwrap_or_else(|_| Err(ReplicaError::Unreachable("it does not respond".into())));
             (member, reply.map(|(reply, _)| reply))
         };
         Ok(join_all(self.quorum.peers.replica.members()?.into_iter().map(ask)).await.into_iter().collect())
@@ -117,7 +118,7 @@ impl Survey {
 
     pub async fn scrub_now(&self) -> Result<()> {
         if !self.can_verify()? {
-            return Err(CopyError::Failed(format!(
+            return Err(ReplicaError::Failed(format!(
                 "only a cluster that owns the built-in store and has format level {FORMAT_LEVEL_COPY_REQUESTS} can verify its \
                  copies; see `holdfast files status`"
             )));
@@ -128,7 +129,7 @@ impl Survey {
         if failed.is_empty() {
             Ok(())
         } else {
-            Err(CopyError::Failed(format!("not every copy can be verified ({failed})")))
+            Err(ReplicaError::Failed(format!("not every copy can be verified ({failed})")))
         }
     }
 
@@ -217,7 +218,7 @@ impl Survey {
             reports.as_ref().filter(|(at, _)| at.elapsed() < REPORT_AGE_MAX).map_or(&none, |it| &it.1);
         let complete = |(&member, report): (&u64, &std::result::Result<Report, String>)| {
             let report = report.as_ref().ok()?;
-            Some((CopyId { member, directory: report.directory? }, report.progress.complete))
+            Some((ReplicaId { member, directory: report.directory? }, report.progress.complete))
         };
         if voters.may_become(next, wanted, &reports.iter().filter_map(complete).collect::<Vec<_>>()) {
             return Ok(None);
@@ -260,7 +261,8 @@ fn status(voters: &Voters, wanted: u64, reports: &Reports) -> FilesStatus {
                 return CopyStatus { member, voter, problem: Some(why.clone()), ..CopyStatus::default() };
             }
         };
-        let is_known = report.directory.is_some_and(|directory| voters.knows(CopyId { member, directory }));
+        let is_known =
+            report.directory.is_some_and(|directory| voters.knows(ReplicaId { member, directory }));
         let has_all = is_known && report.progress.complete >= wanted.max(1);
         let lacks_checksums = report.directory.is_some() && !report.has_checksums;
         CopyStatus {

@@ -1,6 +1,6 @@
 //! Adopts the directories of an earlier cluster: finds each key's newest save in them, gives it to a majority, and claims the store.
 
-use crate::error::CopyError;
+use crate::error::ReplicaError;
 use crate::own::OPENING;
 use crate::quorum::Quorum;
 use crate::replica::{folder_of, key_of, key_text};
@@ -10,12 +10,12 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use holdfast_api::files_copies::{KeyRollback, TakeOverPlan};
-use holdfast_core::command::{Command, CopiesCommand, FilesAction, FilesCommand};
+use holdfast_core::command::{Command, FilesAction, FilesCommand, ReplicasCommand};
 use holdfast_core::kv::keys;
 use holdfast_core::outcome::Outcome;
 use holdfast_files::{Folder, ObjectName, Store, claim_object, parse_claim};
 use holdfast_types::KeyConfig;
-use holdfast_types::files::{CLUSTER_STORE, CopyId, Save, SaveId, have_all_saves};
+use holdfast_types::files::{CLUSTER_STORE, ReplicaId, Save, SaveId, have_all_saves};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,12 +37,12 @@ pub enum TakeOverError {
     #[error("{0}")]
     WouldLose(String),
     #[error(transparent)]
-    Failed(#[from] CopyError),
+    Failed(#[from] ReplicaError),
 }
 
 type Result<T> = std::result::Result<T, TakeOverError>;
 
-fn failed(error: impl Into<CopyError>) -> TakeOverError {
+fn failed(error: impl Into<ReplicaError>) -> TakeOverError {
     error.into().into()
 }
 
@@ -68,7 +68,7 @@ struct KeyChoice {
     key: KeyConfig,
     save: Option<Save>,
     /// The copies that have confirmed the save.
-    copies: Vec<CopyId>,
+    copies: Vec<ReplicaId>,
     /// A later save that the key's record or a directory knows of.
     lost: Option<SaveId>,
     /// With its checkpoints, for people.
@@ -154,7 +154,7 @@ impl TakeOver<'_> {
     async fn claim(&self, directories: &Directories, saved_epoch: u64) -> Result<u64> {
         let replica = &self.quorum.peers.replica;
         let unclaimed = |member, error| {
-            CopyError::Failed(format!("cannot claim the directory of controller {member}: {error}"))
+            ReplicaError::Failed(format!("cannot claim the directory of controller {member}: {error}"))
         };
         let mut claims = BTreeSet::new();
         for &member in directories.reports.keys() {
@@ -209,7 +209,7 @@ impl TakeOver<'_> {
                 *self.progress.lock() =
                     format!("listing the directory of controller {member}; {} keys so far", newest.len());
                 let unlisted = |why| {
-                    CopyError::Failed(format!("cannot list the directory of controller {member}: {why}"))
+                    ReplicaError::Failed(format!("cannot list the directory of controller {member}: {why}"))
                 };
                 let reply = self.quorum.ask(member, Request::Keys { after }, Bytes::new()).await;
                 let (Reply::Keys { keys, next }, _) = reply.map_err(|error| unlisted(error.to_string()))?
@@ -253,7 +253,7 @@ impl TakeOver<'_> {
             let why = match self.spread(&key, named.id).await {
                 Ok(Some(_)) => continue,
                 Ok(None) => "no source has it".to_owned(),
-                Err(error @ TakeOverError::Failed(CopyError::Full(_))) => return Err(error),
+                Err(error @ TakeOverError::Failed(ReplicaError::Full(_))) => return Err(error),
                 // While a member is down, even a save that was forgotten long ago is not known to be missing.
                 Err(error) => error.to_string(),
             };
@@ -294,19 +294,19 @@ impl TakeOver<'_> {
     }
 
     /// Completes a save on a majority. Returns `None` if the directories together lack a part of it.
-    async fn spread(&self, key: &KeyConfig, id: SaveId) -> Result<Option<Vec<CopyId>>> {
+    async fn spread(&self, key: &KeyConfig, id: SaveId) -> Result<Option<Vec<ReplicaId>>> {
         loop {
             match self.quorum.complete(folder_of(key), id, Bytes::new()).await {
                 Ok(copies) => return Ok(Some(copies)),
                 // A large key takes longer than one request.
-                Err(CopyError::Busy(why)) => {
+                Err(ReplicaError::Busy(why)) => {
                     let bytes: u64 =
                         self.survey.ask_all().await?.into_values().flatten().map(|it| it.bytes).sum();
                     *self.progress.lock() =
                         format!("copying {}; the copies have {} MiB together", key_text(key), bytes >> 20);
                     tracing::debug!(why, "a take-over waits");
                 }
-                Err(CopyError::Missing(_)) => return Ok(None),
+                Err(ReplicaError::Missing(_)) => return Ok(None),
                 Err(error) => return Err(error.into()),
             }
         }
@@ -329,7 +329,7 @@ impl TakeOver<'_> {
             let may_have_lost = are_too_few || lost.is_some();
             let action = FilesAction::Adopt { key: key.clone(), save, may_have_lost };
             let command = FilesCommand { store: CLUSTER_STORE.to_owned(), epoch: 0, action };
-            let confirmed = CopiesCommand::Confirmed { copies: copies.clone(), command };
+            let confirmed = ReplicasCommand::Confirmed { copies: copies.clone(), command };
             if replica.propose(Command::Copies(Box::new(confirmed))).await == Ok(Outcome::Updated(true)) {
                 return Ok(());
             }
@@ -337,7 +337,7 @@ impl TakeOver<'_> {
                 copies = self.spread(&key, save.id).await?.unwrap_or_default();
             }
         }
-        Err(CopyError::Failed(format!("the log has not taken the save of {}; try again", key_text(&key)))
+        Err(ReplicaError::Failed(format!("the log has not taken the save of {}; try again", key_text(&key)))
             .into())
     }
 }

@@ -2,17 +2,17 @@
 
 use crate::completer::Completer;
 use crate::disk::{Disk, replace_file, unless_missing};
-use crate::error::{CopyError, Result};
+use crate::error::{ReplicaError, Result};
 use crate::marker::Marker;
 use crate::opening::{CONSENT, LastOpened, Opening, is_announced};
-use crate::own::OwnCopy;
-use crate::replica::Replica;
+use crate::own::ReplicaDirectory;
+use crate::replica::RaftNode;
 use crate::search::MissingOn;
 use crate::wire::{Reply, Request};
 use bytes::Bytes;
 use futures::future::join_all;
 use holdfast_core::codec::FORMAT_LEVEL_COPIES;
-use holdfast_core::command::{Command, CopiesCommand};
+use holdfast_core::command::{Command, ReplicasCommand};
 use holdfast_files::{COPY_MARKER, Folder};
 use holdfast_types::backoff::Backoff;
 use holdfast_types::files::DirectoryId;
@@ -33,10 +33,10 @@ const WRITE_INTERVAL: Duration = Duration::from_secs(5);
 const CLAIM_PAUSES: Backoff = Backoff::from_ms(250, 30_000);
 
 /// Tells the log which directory this member has, whenever that differs from what is on record.
-pub(crate) async fn keep_registered(replica: &(dyn Replica + 'static), own: Option<&OwnCopy>) {
+pub(crate) async fn keep_registered(replica: &(dyn RaftNode + 'static), own: Option<&ReplicaDirectory>) {
     loop {
         // One that cannot be opened stays on record, since it may come back as it was.
-        let directory = own.map(OwnCopy::directory).transpose();
+        let directory = own.map(ReplicaDirectory::directory).transpose();
         if let Ok(directory) = directory
             && let Err(error) = register(replica, directory).await
         {
@@ -46,12 +46,12 @@ pub(crate) async fn keep_registered(replica: &(dyn Replica + 'static), own: Opti
     }
 }
 
-async fn register(replica: &(dyn Replica + 'static), directory: Option<DirectoryId>) -> Result<()> {
+async fn register(replica: &(dyn RaftNode + 'static), directory: Option<DirectoryId>) -> Result<()> {
     let member = replica.id();
     let recorded = replica.view().copies()?.voters.directories.get(&member).copied();
     if recorded != directory && replica.view().format_level()? >= FORMAT_LEVEL_COPIES {
-        let command = CopiesCommand::Directory { member, directory, voters: replica.voters()? };
-        replica.propose(Command::Copies(Box::new(command))).await.map_err(CopyError::Failed)?;
+        let command = ReplicasCommand::Directory { member, directory, voters: replica.voters()? };
+        replica.propose(Command::Copies(Box::new(command))).await.map_err(ReplicaError::Failed)?;
     }
     Ok(())
 }
@@ -73,11 +73,11 @@ pub(crate) async fn keep_open(completer: &Completer, last_opened: &Path, mut whi
         let why = error.to_string();
         let why = why.strip_prefix(&own.named("")).unwrap_or(&why).to_owned();
         let earlier = own.state.lock().closed_because.replace(why.clone());
-        if earlier.as_ref() != Some(&why) && !matches!(error, CopyError::Busy(_)) {
+        if earlier.as_ref() != Some(&why) && !matches!(error, ReplicaError::Busy(_)) {
             tracing::warn!("this controller's copy of the files is out of use: {}", own.named(why));
         }
         if !was_open {
-            sleep(if matches!(error, CopyError::Busy(_)) { TICK } else { CHECK_INTERVAL }).await;
+            sleep(if matches!(error, ReplicaError::Busy(_)) { TICK } else { CHECK_INTERVAL }).await;
         }
     }
 }
@@ -103,7 +103,7 @@ fn read_marker(disk: &Disk) -> io::Result<Option<Marker>> {
 }
 
 /// Fails until a directory without a marker has stopped changing. `rm -r` could otherwise take what has just been found present.
-fn settled_size(own: &OwnCopy, disk: &Disk) -> io::Result<u64> {
+fn settled_size(own: &ReplicaDirectory, disk: &Disk) -> io::Result<u64> {
     let bytes = disk.measure()?;
     let earlier = std::mem::replace(&mut own.state.lock().unmarked_bytes, bytes);
     if bytes == 0 || bytes == earlier {
@@ -114,7 +114,7 @@ fn settled_size(own: &OwnCopy, disk: &Disk) -> io::Result<u64> {
 
 /// Locks the directory and gives it its marker, unless it must stay untouched. `logged` has what the log says. It blocks.
 fn open_directory(
-    own: &OwnCopy,
+    own: &ReplicaDirectory,
     disk: &Disk,
     last_opened: &Path,
     logged: Opening,
@@ -186,7 +186,7 @@ impl<'a> Upkeep<'a> {
         let replica = &completer.replica;
         let cluster = replica.view().cluster()?;
         let cluster_id =
-            cluster.ok_or_else(|| CopyError::Busy("the cluster is not formed yet".into()))?.cluster_id;
+            cluster.ok_or_else(|| ReplicaError::Busy("the cluster is not formed yet".into()))?.cluster_id;
         let new = Marker {
             id: rand::random(),
             cluster_id: cluster_id.clone(),
@@ -204,7 +204,7 @@ impl<'a> Upkeep<'a> {
             ..Opening::default()
         };
         let last_opened = last_opened.to_owned();
-        let open = move |own: &OwnCopy, disk: &Disk| {
+        let open = move |own: &ReplicaDirectory, disk: &Disk| {
             let (lock, marker) = open_directory(own, disk, &last_opened, logged, new)?;
             let space = disk.space()?;
             let has_checksums = disk.has_checksums();
@@ -291,7 +291,7 @@ impl<'a> Upkeep<'a> {
         }
         let Some(own_epoch) = self.completer.replica.epoch()? else { return Ok(()) };
         match foreign.filter(|(_, epoch)| *epoch >= own_epoch) {
-            Some((id, epoch)) => Err(CopyError::Failed(format!(
+            Some((id, epoch)) => Err(ReplicaError::Failed(format!(
                 "it has the files of cluster {id} in epoch {epoch}; move them away, or give this controller another directory"
             ))),
             None => Ok(()),
@@ -334,7 +334,7 @@ impl<'a> Upkeep<'a> {
 }
 
 /// Fails unless the disk still has its folders and the marker that was `written`. Returns the one that it has afterwards. It blocks.
-fn check(own: &OwnCopy, disk: &Disk, written: Marker, new: Option<Marker>) -> io::Result<Marker> {
+fn check(own: &ReplicaDirectory, disk: &Disk, written: Marker, new: Option<Marker>) -> io::Result<Marker> {
     if read_marker(disk)?.as_ref() != Some(&written) {
         return Err(io::Error::other("it has been emptied or replaced"));
     }

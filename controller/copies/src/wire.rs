@@ -3,7 +3,7 @@
 //! A frame is the request's number (8 bytes), the lengths of a message and of a payload (4 bytes each, all little-endian), the
 //! message in [`holdfast_core::codec`], and the payload. Variants may only be appended.
 
-use crate::error::CopyError;
+use crate::error::ReplicaError;
 use bincode::{Decode, Encode};
 use bytes::Bytes;
 use holdfast_core::codec::{DECODED_BYTES_MAX, OneVersion, decode, encode};
@@ -83,7 +83,7 @@ pub fn is_bulk_read(range: Option<&Range<u64>>) -> bool {
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub(crate) enum Reply {
-    Refused(CopyError),
+    Refused(ReplicaError),
     /// It is durable in this directory.
     Stored(DirectoryId),
     /// The object's size and state. Its range is the payload.

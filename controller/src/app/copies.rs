@@ -4,7 +4,7 @@ use crate::proposals::Proposer;
 use async_trait::async_trait;
 use futures::FutureExt;
 use holdfast_api::time::{ClusterTime, WallTime};
-use holdfast_copies::{Channel, Copies, CopySettings, Replica};
+use holdfast_copies::{BuiltInStore, Channel, RaftNode, ReplicaSettings};
 use holdfast_core::command::Command;
 use holdfast_core::kv::{ReadState, Row, StateError, Table};
 use holdfast_core::outcome::Outcome;
@@ -21,13 +21,13 @@ use tokio_util::sync::CancellationToken;
 /// For a proposal, and for a linearizable read.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-struct OwnReplica {
+struct LocalNode {
     store: Store,
     state: StateHandle,
     proposer: Proposer,
 }
 
-impl ReadState for OwnReplica {
+impl ReadState for LocalNode {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
         self.state.get(table, key)
     }
@@ -44,7 +44,7 @@ impl ReadState for OwnReplica {
 }
 
 #[async_trait]
-impl Replica for OwnReplica {
+impl RaftNode for LocalNode {
     fn id(&self) -> u64 {
         self.store.id()
     }
@@ -99,11 +99,11 @@ fn move_to_runtime(channel: &mut Stream<TcpStream>, runtime: &Handle) -> io::Res
 pub fn start(
     store: &Store,
     proposer: Proposer,
-    settings: Option<CopySettings>,
+    settings: Option<ReplicaSettings>,
     stopping: CancellationToken,
-) -> io::Result<Arc<Copies>> {
-    let replica = OwnReplica { store: store.clone(), state: store.local().view.0, proposer };
-    let copies = Arc::new(Copies::start(Arc::new(replica), settings, stopping)?);
+) -> io::Result<Arc<BuiltInStore>> {
+    let replica = LocalNode { store: store.clone(), state: store.local().view.0, proposer };
+    let copies = Arc::new(BuiltInStore::start(Arc::new(replica), settings, stopping)?);
     let serving = Arc::downgrade(&copies);
     store.serve_channels(move |mut channel| {
         let served = serving.upgrade().map(|copies| {

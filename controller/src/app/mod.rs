@@ -31,7 +31,7 @@ use cut_off::CutOff;
 use futures::future::{BoxFuture, Shared};
 use holdfast_api::ApiErrorKind;
 use holdfast_client::ClientTls;
-use holdfast_copies::Copies;
+use holdfast_copies::BuiltInStore;
 use holdfast_core::command::{Command, Idempotency};
 use holdfast_core::kv::StateError;
 use holdfast_core::records::ClusterRecord;
@@ -80,7 +80,7 @@ pub struct AppState {
     pub closed_sessions: ClosedSessions,
     pub proposals: Proposals,
     /// The built-in store for files.
-    pub copies: Arc<Copies>,
+    pub copies: Arc<BuiltInStore>,
     /// The take-over of that store which this controller has begun, until a request has got its result.
     pub take_over: Mutex<Option<TakeOverTask<()>>>,
     pub take_over_plan: Mutex<Option<TakeOverTask<holdfast_api::files_copies::TakeOverPlan>>>,

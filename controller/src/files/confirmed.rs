@@ -6,7 +6,7 @@ use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{CLUSTER_STORE, SaveId, Verdict, code_key};
 use holdfast_core::codec::FORMAT_LEVEL_COPIES;
 use holdfast_core::command::{
-    CheckpointAction, CodeAction, Command, CopiesCommand, FilesAction, FilesCommand,
+    CheckpointAction, CodeAction, Command, FilesAction, FilesCommand, ReplicasCommand,
 };
 use holdfast_core::outcome::Outcome;
 use holdfast_raft_store::Answer;
@@ -28,7 +28,7 @@ pub async fn propose(app: &App, command: FilesCommand) -> Result<Answer, Failure
     let mut attempts = 0;
     loop {
         let copies = app.copies.confirm(&key, save).await?;
-        let confirmed = CopiesCommand::Confirmed { copies: copies.clone(), command: command.clone() };
+        let confirmed = ReplicasCommand::Confirmed { copies: copies.clone(), command: command.clone() };
         let answer = app.propose(Command::Copies(Box::new(confirmed)), None).await?;
         attempts += 1;
         if !matches!(answer.outcome, Outcome::Files(Verdict::Wait, _)) || attempts == ATTEMPTS_MAX {
@@ -65,7 +65,7 @@ fn unconfirmed(app: &App, command: &FilesCommand) -> Result<Option<(KeyConfig, S
 /// Lets the promotion or removal of this member go ahead without waiting for the copies.
 pub async fn accept_loss(app: &App, member: u64) -> Result<(), Failure> {
     if app.read(Consistency::Linearizable).await?.view.format_level()? >= FORMAT_LEVEL_COPIES {
-        app.propose(Command::Copies(Box::new(CopiesCommand::AcceptLoss { member })), None).await?;
+        app.propose(Command::Copies(Box::new(ReplicasCommand::AcceptLoss { member })), None).await?;
     }
     Ok(())
 }

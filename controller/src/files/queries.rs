@@ -15,7 +15,7 @@ use holdfast_api::files_socket::{
 use holdfast_api::time::{ClusterTime, WallTime};
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_core::codec::FORMAT_LEVEL_FILES;
-use holdfast_core::command::{Command, CopiesCommand, FilesAction, FilesCommand};
+use holdfast_core::command::{Command, FilesAction, FilesCommand, ReplicasCommand};
 use holdfast_core::kv::StateError;
 use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_core::records::KeyHolder;
@@ -36,7 +36,7 @@ static SCANS: Semaphore = Semaphore::const_new(2);
 
 /// The drone of a session.
 #[derive(Clone)]
-pub struct Asker {
+pub struct QueryingDrone {
     pub app: App,
     pub drone_id: i32,
     pub data_id: String,
@@ -70,7 +70,7 @@ fn failed(error: impl Into<Failure>) -> FilesFailure {
     FilesFailure::Failed(error.into().message)
 }
 
-impl Asker {
+impl QueryingDrone {
     pub async fn reply(self, query: FilesQuery) -> Result<FilesReply, FilesFailure> {
         // A session begins only after this replica has caught up, and the drone asks again after the level is raised.
         if self.app.store.local().view.format_level().map_err(failed)? < FORMAT_LEVEL_FILES {
@@ -292,7 +292,7 @@ impl Asker {
         let drone = Some((self.drone_id, self.data_id.clone()));
         let action = FilesAction::Change { key, drone, change: FilesChange::Commit { parent, save } };
         let command = FilesCommand { store: self.store.clone(), epoch, action };
-        let confirmed = Command::Copies(Box::new(CopiesCommand::Confirmed { copies, command }));
+        let confirmed = Command::Copies(Box::new(ReplicasCommand::Confirmed { copies, command }));
         match self.app.propose(confirmed, None).await.map_err(failed)?.outcome {
             Outcome::Files(Verdict::Done, record) => Ok((Verdict::Done, *record)),
             _ => Ok((Verdict::Wait, record)),

@@ -1,7 +1,7 @@
 //! The messages about keys' files: the drone's queries, which are served side by side, and the jobs that it gets.
 
 use super::drone::Drone;
-use crate::files::queries::{Asker, calls_for};
+use crate::files::queries::{QueryingDrone, calls_for};
 use crate::websocket::End;
 use holdfast_api::drone::MessageToDrone;
 use holdfast_api::files_record::{FilesChange, Verdict};
@@ -54,7 +54,7 @@ impl Files {
             FilesQuery::Own { .. } | FilesQuery::Change { change: FilesChange::Replace { .. }, .. }
         );
         let has_job = needs_job && self.jobs.values().any(|(job, _)| calls_for(job, &body));
-        let asker = store.zip(drone.data_id.clone()).map(|(store, data_id)| Asker {
+        let asker = store.zip(drone.data_id.clone()).map(|(store, data_id)| QueryingDrone {
             app: drone.app.clone(),
             drone_id: drone.id,
             data_id,

@@ -8,7 +8,7 @@ use holdfast_api::key_url::check_key_domain;
 use holdfast_api::names::check_cluster;
 use holdfast_api::{ControllerUrl, FieldError, LeaseConfig};
 use holdfast_client::{ClientTls, URLS_MAX};
-use holdfast_copies::CopySettings;
+use holdfast_copies::ReplicaSettings;
 use holdfast_core::limits::{KEY_EVENTS_KEPT_DEFAULT, TERMINATED_KEEP_MS_DEFAULT};
 use holdfast_logging::{Filter, Format};
 use holdfast_raft_store::disk::DISK_RESERVE_BYTES_DEFAULT;
@@ -305,7 +305,7 @@ pub struct Settings {
     /// For the replica.
     pub store: StoreConfig,
     /// For this controller's copy of the built-in store, if it keeps one.
-    pub files: Option<CopySettings>,
+    pub files: Option<ReplicaSettings>,
     /// Where to serve HTTP.
     pub listen: SocketAddr,
     /// Where to serve `/pub` alone.
@@ -438,7 +438,7 @@ impl Flags {
             return Err(FieldError::new("listen", problem));
         }
         let files = self.files_dir.map(|dir| {
-            Ok::<_, FieldError>(CopySettings {
+            Ok::<_, FieldError>(ReplicaSettings {
                 dir: files_dir(&dir, &self.data_dir)?,
                 last_opened: self.data_dir.join("files-dir.json"),
                 reserve_bytes_min: 2 * self.disk_reserve_bytes,

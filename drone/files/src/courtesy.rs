@@ -27,9 +27,9 @@ const REST_TIMES: u32 = 2;
 const GIVE_WAY_MAX: Duration = Duration::from_millis(50);
 const GIVE_WAY_POLL: Duration = Duration::from_millis(2);
 
-static DRONE: LazyLock<Courtesy> = LazyLock::new(|| {
+static DRONE: LazyLock<Throttle> = LazyLock::new(|| {
     let load = Mutex::new(MachineLoad::default());
-    Courtesy::new(std::thread::available_parallelism().map_or(1, usize::from), move || load.lock().is_busy())
+    Throttle::new(std::thread::available_parallelism().map_or(1, usize::from), move || load.lock().is_busy())
 });
 
 /// A piece of work that can come in masses.
@@ -57,7 +57,7 @@ impl LoadTurn {
 /// Says that someone waits for a namespace's small work, until it is dropped.
 pub struct Awaited {
     _count: Arc<()>,
-    courtesy: Courtesy,
+    courtesy: Throttle,
     namespace: String,
 }
 
@@ -74,7 +74,7 @@ impl Drop for Awaited {
 }
 
 #[derive(Clone)]
-struct Courtesy {
+struct Throttle {
     cpus: usize,
     is_busy: Arc<dyn Fn() -> bool + Send + Sync>,
     state: Arc<Mutex<State>>,
@@ -110,7 +110,7 @@ impl State {
     }
 }
 
-impl Courtesy {
+impl Throttle {
     fn new(cpus: usize, is_busy: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Self { cpus, is_busy: Arc::new(is_busy), state: Arc::default() }
     }
@@ -216,19 +216,19 @@ mod tests {
     use futures::FutureExt;
 
     /// The turns that a namespace gets without waiting, of ten.
-    fn at_once(courtesy: &Courtesy, namespace: &str, load: Load) -> Vec<LoadTurn> {
+    fn at_once(courtesy: &Throttle, namespace: &str, load: Load) -> Vec<LoadTurn> {
         (0..10).filter_map(|_| courtesy.take(namespace, load).now_or_never()).collect()
     }
 
-    fn with_neighbour(is_busy: bool) -> Courtesy {
-        let courtesy = Courtesy::new(4, move || is_busy);
+    fn with_neighbour(is_busy: bool) -> Throttle {
+        let courtesy = Throttle::new(4, move || is_busy);
         drop(courtesy.awaited("quiet"));
         courtesy
     }
 
     #[tokio::test]
     async fn starts_are_paced_only_beside_a_neighbour_on_a_busy_machine() {
-        assert_eq!(at_once(&Courtesy::new(4, || true), "greedy", Load::Start).len(), 10);
+        assert_eq!(at_once(&Throttle::new(4, || true), "greedy", Load::Start).len(), 10);
         assert_eq!(at_once(&with_neighbour(false), "greedy", Load::Start).len(), 10);
         let courtesy = with_neighbour(true);
         let greedy = at_once(&courtesy, "greedy", Load::Start);

@@ -21,7 +21,7 @@ pub(crate) enum RequestKind {
 }
 
 #[derive(Default)]
-pub(crate) struct Patience(Mutex<Faults>);
+pub(crate) struct RetryBudget(Mutex<Faults>);
 
 #[derive(Default)]
 struct Faults {
@@ -45,7 +45,7 @@ impl Faults {
     }
 }
 
-impl Patience {
+impl RetryBudget {
     pub async fn repeat<T, F>(&self, kind: RequestKind, attempt: impl Fn() -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,

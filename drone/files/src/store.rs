@@ -5,7 +5,7 @@ use crate::cluster::{ClusterAccess, Controllers, FILES_PATH};
 use crate::error::{FilesError, Result};
 use crate::held_manifest::HeldManifest;
 use crate::objects::{Folder, ObjectName, Objects};
-use crate::patience::{Patience, RequestKind};
+use crate::patience::{RequestKind, RetryBudget};
 use bytes::Bytes;
 use holdfast_types::files::{CLUSTER_STORE, is_cluster_store};
 use parking_lot::Mutex;
@@ -39,7 +39,7 @@ pub struct Store {
     /// The same, if it is a bucket or a directory.
     pub(crate) bucket: Option<Arc<Bucket>>,
     stats: Arc<Mutex<Stats>>,
-    patience: Option<Arc<Patience>>,
+    patience: Option<Arc<RetryBudget>>,
     /// Each request in flight holds a receiver.
     waiting: watch::Sender<()>,
 }

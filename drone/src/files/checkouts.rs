@@ -6,7 +6,7 @@
 //!
 //! A checkout is synced in `incoming`, and enters and leaves by one rename. So one that exists is complete.
 
-use super::copies::{CODE, Copies, Incoming, entries};
+use super::copies::{CODE, Incoming, WorkingCopies, entries};
 use crate::disk::data_dir::{ASIDE, BackendsDir, is_over};
 use holdfast_agent::files::{CodeRetention, CodeVersion};
 use holdfast_files::{CHECKOUT_TREE, damage_in_checkout};
@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use tracing::warn;
 
 pub(super) struct Checkouts {
-    copies: Arc<Copies>,
+    copies: Arc<WorkingCopies>,
     backends: BackendsDir,
     /// When each version was last known to be needed. It is locked while versions are evicted.
     used_at: Mutex<HashMap<CodeVersion, Instant>>,
@@ -29,7 +29,7 @@ pub(super) struct Checkouts {
 }
 
 impl Checkouts {
-    pub(super) fn new(copies: Arc<Copies>, backends: BackendsDir) -> Self {
+    pub(super) fn new(copies: Arc<WorkingCopies>, backends: BackendsDir) -> Self {
         Self { copies, backends, used_at: Mutex::default(), checked_at: Mutex::default() }
     }
 
@@ -164,7 +164,7 @@ mod tests {
     fn a_version_stays_while_the_journal_of_an_earlier_drone_may_name_it() {
         let root = tempfile::tempdir().unwrap();
         let backends = DataDir::open(root.path()).unwrap().backends();
-        let checkouts = Checkouts::new(Arc::new(Copies::new(root.path(), "store")), backends.clone());
+        let checkouts = Checkouts::new(Arc::new(WorkingCopies::new(root.path(), "store")), backends.clone());
         let [running, unused] =
             ["1-1-1", "1-2-2"].map(|id| CodeVersion { template: "app".into(), save: id.parse().unwrap() });
         for version in [&running, &unused] {

@@ -2,8 +2,8 @@
 
 use super::keeper::FilesKeeper;
 use super::slot::KeySlot;
-use super::worker::CopyWorker;
-use holdfast_agent::files::{CopyClose, Failure, Result};
+use super::worker::KeyWorker;
+use holdfast_agent::files::{Failure, Result, WorkingCopyClose};
 use holdfast_api::KeyConfig;
 use holdfast_api::backoff::Backoff;
 use holdfast_api::files_record::Save;
@@ -42,11 +42,11 @@ async fn keep_closing(keeper: Arc<FilesKeeper>, slot: Arc<KeySlot>) {
     loop {
         let askers = std::mem::take(&mut slot.tasks.lock().askers);
         let is_due = !askers.is_empty() || failed_until.is_none_or(|until| Instant::now() >= until);
-        let worker = CopyWorker::new(&keeper, &slot).await;
+        let worker = KeyWorker::new(&keeper, &slot).await;
         if !askers.is_empty() {
             slot.copy.lock().check_again();
         }
-        let mut attempt = CopyClose::new(is_due);
+        let mut attempt = WorkingCopyClose::new(is_due);
         let result = worker.run(|copy, outcome, now| attempt.step(copy, outcome, now)).await;
         drop(worker);
         for asker in askers {

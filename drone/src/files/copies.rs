@@ -15,7 +15,7 @@
 use crate::disk::small_files::{self, write_synced};
 use crate::random_id::random_id;
 use holdfast_agent::Content;
-use holdfast_agent::files::{CopyNote, DiskSpace};
+use holdfast_agent::files::{DiskSpace, WorkingCopyMeta};
 use holdfast_api::KeyConfig;
 use holdfast_types::files::{CLUSTER_STORE, Generation, Usage};
 use nix::sys::statvfs::statvfs;
@@ -45,13 +45,13 @@ const NOTE_BYTES: usize = 512;
 const KEY_BYTES_MAX: u64 = 64 * 1024;
 
 #[derive(Serialize, Deserialize)]
-struct CopyKey {
+struct WorkingCopyKey {
     namespace: String,
     name: String,
     store: String,
 }
 
-fn encode(note: &CopyNote) -> io::Result<Vec<u8>> {
+fn encode(note: &WorkingCopyMeta) -> io::Result<Vec<u8>> {
     let mut bytes = serde_json::to_vec(note)?;
     if bytes.len() > NOTE_BYTES {
         return Err(io::Error::other(format!("a note of {} bytes exceeds {NOTE_BYTES}", bytes.len())));
@@ -61,13 +61,13 @@ fn encode(note: &CopyNote) -> io::Result<Vec<u8>> {
 }
 
 /// Durably replaces the note of the copy in `dir`.
-pub(super) fn overwrite_note(dir: &Path, note: &CopyNote) -> io::Result<()> {
+pub(super) fn overwrite_note(dir: &Path, note: &WorkingCopyMeta) -> io::Result<()> {
     let file = OpenOptions::new().write(true).open(dir.join(NOTE))?;
     file.write_all_at(&encode(note)?, 0)?;
     file.sync_data()
 }
 
-pub(super) struct Copies {
+pub(super) struct WorkingCopies {
     pub(super) root: PathBuf,
     store: String,
     /// The directories in `incoming` that are not to be deleted.
@@ -81,7 +81,7 @@ pub(super) struct Copies {
 
 /// A copy that is being made. It is deleted unless it is installed.
 pub(super) struct Incoming {
-    copies: Arc<Copies>,
+    copies: Arc<WorkingCopies>,
     pub(super) dir: PathBuf,
 }
 
@@ -106,7 +106,7 @@ impl Incoming {
     }
 }
 
-impl Copies {
+impl WorkingCopies {
     pub(super) fn new(data_dir: &Path, store: &str) -> Self {
         let root = data_dir.join("files");
         Self {
@@ -145,14 +145,19 @@ impl Copies {
     /// Reads the copy in `dir`, and moves it away if it can never be used. An error says nothing about the copy.
     ///
     /// An open copy of another store stays unless its place `is_needed`: the flag may be mistyped, and its backend still running.
-    pub(super) fn examine(&self, dir: &Path, is_needed: bool) -> io::Result<Option<(KeyConfig, CopyNote)>> {
+    pub(super) fn examine(
+        &self,
+        dir: &Path,
+        is_needed: bool,
+    ) -> io::Result<Option<(KeyConfig, WorkingCopyMeta)>> {
         if !dir.try_exists()? {
             return Ok(None);
         }
-        let owner = read_json::<CopyKey>(&dir.join(KEY), KEY_BYTES_MAX)?;
+        let owner = read_json::<WorkingCopyKey>(&dir.join(KEY), KEY_BYTES_MAX)?;
         let is_foreign = owner.as_ref().is_some_and(|it| it.store != self.store);
         let key = owner.map(|it| KeyConfig { namespace: it.namespace, name: it.name, tag: String::new() });
-        let note = read_json::<CopyNote>(&dir.join(NOTE), NOTE_BYTES as u64)?.map(CopyNote::upgraded);
+        let note =
+            read_json::<WorkingCopyMeta>(&dir.join(NOTE), NOTE_BYTES as u64)?.map(WorkingCopyMeta::upgraded);
         match (key.filter(|key| self.dir_of(key) == dir), note) {
             _ if !dir.join(DATA).try_exists()? => self.discard(dir)?,
             (Some(key), Some(note)) if !is_foreign => return Ok(Some((key, note))),
@@ -172,11 +177,13 @@ impl Copies {
 
     /// The generation that wrote the copy in `dir`, if that is open and of another store.
     pub(super) fn opened_in_other_store(&self, dir: &Path) -> io::Result<Option<Generation>> {
-        if read_json::<CopyKey>(&dir.join(KEY), KEY_BYTES_MAX)?.is_none_or(|owner| owner.store == self.store)
+        if read_json::<WorkingCopyKey>(&dir.join(KEY), KEY_BYTES_MAX)?
+            .is_none_or(|owner| owner.store == self.store)
         {
             return Ok(None);
         }
-        Ok(read_json::<CopyNote>(&dir.join(NOTE), NOTE_BYTES as u64)?.and_then(|note| note.facts.opened))
+        Ok(read_json::<WorkingCopyMeta>(&dir.join(NOTE), NOTE_BYTES as u64)?
+            .and_then(|note| note.facts.opened))
     }
 
     /// Durably makes the key's copy one of this store.
@@ -189,13 +196,16 @@ impl Copies {
     }
 
     fn write_key(&self, path: &Path, key: &KeyConfig) -> io::Result<()> {
-        let owner =
-            CopyKey { namespace: key.namespace.clone(), name: key.name.clone(), store: self.store.clone() };
+        let owner = WorkingCopyKey {
+            namespace: key.namespace.clone(),
+            name: key.name.clone(),
+            store: self.store.clone(),
+        };
         write_synced(path, &serde_json::to_vec(&owner)?)
     }
 
     /// Both files are synced, so that a power loss does not leave a cached copy that has to be set aside.
-    pub(super) fn begin(self: &Arc<Self>, key: &KeyConfig, note: &CopyNote) -> io::Result<Incoming> {
+    pub(super) fn begin(self: &Arc<Self>, key: &KeyConfig, note: &WorkingCopyMeta) -> io::Result<Incoming> {
         self.place(COPIES)?;
         let incoming = self.incoming()?;
         self.write_key(&incoming.dir.join(KEY), key)?;
@@ -245,8 +255,8 @@ impl Copies {
     pub(super) fn list_set_aside(&self) -> io::Result<Vec<(PathBuf, KeyConfig, Generation)>> {
         let mut found = Vec::new();
         for dir in entries(&self.place(UNSAVED)?)? {
-            if let Some(CopyKey { namespace, name, store }) = read_json(&dir.join(KEY), KEY_BYTES_MAX)?
-                && let Some(note) = read_json::<CopyNote>(&dir.join(NOTE), NOTE_BYTES as u64)?
+            if let Some(WorkingCopyKey { namespace, name, store }) = read_json(&dir.join(KEY), KEY_BYTES_MAX)?
+                && let Some(note) = read_json::<WorkingCopyMeta>(&dir.join(NOTE), NOTE_BYTES as u64)?
                 && let Some(opened) = note.facts.opened.filter(|_| store == self.store)
             {
                 found.push((dir, KeyConfig { namespace, name, tag: String::new() }, opened));
@@ -317,18 +327,18 @@ mod tests {
         KeyConfig { namespace: "ns".into(), name: name.into(), tag: String::new() }
     }
 
-    fn note(opened: Option<Generation>) -> CopyNote {
+    fn note(opened: Option<Generation>) -> WorkingCopyMeta {
         let facts =
             Note { data_id: random_id(), boot_id: "b".repeat(36), base: None, opened, is_synced: true };
-        let mut note = CopyNote::new(facts, "ba-1");
+        let mut note = WorkingCopyMeta::new(facts, "ba-1");
         note.every_seconds = u32::MAX;
         note.excludes = true;
         note.limits = KeyLimits(Some(LIMIT_MAX), Some(LIMIT_MAX));
         note
     }
 
-    fn copies_with(data_dir: &Path, notes: &[(&str, &CopyNote)]) -> Arc<Copies> {
-        let copies = Arc::new(Copies::new(data_dir, "file:///store"));
+    fn copies_with(data_dir: &Path, notes: &[(&str, &WorkingCopyMeta)]) -> Arc<WorkingCopies> {
+        let copies = Arc::new(WorkingCopies::new(data_dir, "file:///store"));
         for (name, note) in notes {
             copies.begin(&key(name), note).unwrap().install(&key(name), true).unwrap();
             fs::write(copies.dir_of(&key(name)).join("data/file"), name).unwrap();
@@ -336,7 +346,7 @@ mod tests {
         copies
     }
 
-    fn files_set_aside(copies: &Copies) -> Vec<String> {
+    fn files_set_aside(copies: &WorkingCopies) -> Vec<String> {
         let dirs = entries(&copies.root.join(UNSAVED)).unwrap();
         let mut files: Vec<_> =
             dirs.iter().map(|dir| fs::read_to_string(dir.join("data/file")).unwrap()).collect();
@@ -359,7 +369,9 @@ mod tests {
             assert_eq!(copies.examine(&dir, true).unwrap(), Some((key("a"), note)));
             assert_eq!(file(), before);
         }
-        assert!(overwrite_note(&dir, &CopyNote::new(note(None).facts, &"b".repeat(NOTE_BYTES))).is_err());
+        assert!(
+            overwrite_note(&dir, &WorkingCopyMeta::new(note(None).facts, &"b".repeat(NOTE_BYTES))).is_err()
+        );
         assert_eq!(fs::metadata(dir.join(DATA)).unwrap().mode() & 0o777, 0o700);
     }
 
@@ -396,7 +408,7 @@ mod tests {
     fn of_another_store_only_open_copies_are_kept() {
         let data_dir = tempfile::tempdir().unwrap();
         copies_with(data_dir.path(), &[("open", &note(Some(LAST))), ("closed", &note(None))]);
-        let copies = Copies::new(data_dir.path(), "file:///other");
+        let copies = WorkingCopies::new(data_dir.path(), "file:///other");
         assert_eq!(copies.examine(&copies.dir_of(&key("open")), false).unwrap(), None);
         assert_eq!(copies.list().unwrap().len(), 2, "a mistyped flag moves nothing");
         for dir in copies.list().unwrap() {

@@ -2,7 +2,7 @@
 
 use super::closer::close;
 use super::code::keep_evicting_code;
-use super::copies::{Copies, wall_ms};
+use super::copies::{WorkingCopies, wall_ms};
 use super::deletions::drop_deleted;
 use super::keeper::FilesKeeper;
 use super::room::keep_room;
@@ -10,7 +10,7 @@ use super::settings::FilesSettings;
 use super::slot::{KeySlot, blocking};
 use crate::disk::data_dir::DataDir;
 use holdfast_agent::Boot;
-use holdfast_agent::files::{Failure, KeyCopy, Result, Tenant};
+use holdfast_agent::files::{Failure, Result, Tenant, WorkingCopy};
 use holdfast_api::DroneCondition;
 use holdfast_api::backoff::{Backoff, jittered};
 use holdfast_api::files_record::FilesChange;
@@ -89,7 +89,7 @@ async fn keep_records_closed(keeper: Arc<FilesKeeper>, knows_all_notes: bool) {
     let mut sessions = keeper.link.session.subscribe();
     loop {
         sessions.mark_unchanged();
-        for slot in keeper.slots_where(KeyCopy::is_open) {
+        for slot in keeper.slots_where(WorkingCopy::is_open) {
             close(&keeper, &slot);
         }
         let is_busy = ask_unsaved(&keeper, knows_all_notes).await.unwrap_or_else(|failure| {
@@ -269,7 +269,7 @@ async fn keep_syncing(keeper: Arc<FilesKeeper>) {
 }
 
 /// It blocks.
-fn sync(copies: &Copies, root: &File, slots: &[Arc<KeySlot>]) -> nix::Result<()> {
+fn sync(copies: &WorkingCopies, root: &File, slots: &[Arc<KeySlot>]) -> nix::Result<()> {
     let began = Instant::now();
     copies.sync_file_system(root).and_then(|()| *copies.syncs.lock())?;
     for slot in slots {

@@ -2,7 +2,7 @@
 
 use super::checkouts::Checkouts;
 use super::code_pieces::PartialObjects;
-use super::copies::{Copies, wall_ms};
+use super::copies::{WorkingCopies, wall_ms};
 use super::health::StoreHealth;
 use super::link::{ControllerLink, FilesSession};
 use super::settings::FilesSettings;
@@ -11,7 +11,7 @@ use super::usage_watch::Room;
 use crate::disk::data_dir::{BackendsDir, DataDir};
 use futures::future::{BoxFuture, Shared};
 use holdfast_agent::Boot;
-use holdfast_agent::files::{Failure, KeyCopy, Logged, Result, Tenant};
+use holdfast_agent::files::{Failure, Logged, Result, Tenant, WorkingCopy};
 use holdfast_api::drone::{ControllerHandshake, MessageFromDrone};
 use holdfast_api::files_record::{FilesChange, Generation, SaveId, SaveKind, Verdict};
 use holdfast_api::files_socket::{FilesFailure, FilesQuery, FilesReply, Numbered};
@@ -47,13 +47,13 @@ pub struct FilesKeeper {
     /// The present session, if small saves can be sent in it.
     pub(super) small_save_session: Mutex<Option<Arc<FilesSession>>>,
     pub(super) health: StoreHealth,
-    pub(super) copies: Arc<Copies>,
+    pub(super) copies: Arc<WorkingCopies>,
     pub(super) slots: Mutex<HashMap<KeyConfig, Arc<KeySlot>>>,
     /// Is cancelled once the copies of earlier drones have their slots.
     pub(super) loaded: CancellationToken,
     /// The keys of the copies that earlier drones have left open, by backend.
     pub(super) left_open: Mutex<HashMap<String, KeyConfig>>,
-    /// How many tasks watch or end each backend that is not in [`KeyCopy::backends`].
+    /// How many tasks watch or end each backend that is not in [`WorkingCopy::backends`].
     pub(super) watches: Mutex<HashMap<String, usize>>,
     pub(super) inotify: WatchPool,
     pub(super) needs_sync: Notify,
@@ -98,7 +98,7 @@ impl FilesKeeper {
         boot: Boot,
         condition: watch::Sender<DroneCondition>,
     ) -> Self {
-        let copies = Arc::new(Copies::new(data_dir.path(), settings.store.url()));
+        let copies = Arc::new(WorkingCopies::new(data_dir.path(), settings.store.url()));
         Self {
             health: StoreHealth::new(settings.store.clone(), boot.data_id.clone(), condition),
             checkouts: Arc::new(Checkouts::new(Arc::clone(&copies), data_dir.backends())),
@@ -137,12 +137,12 @@ impl FilesKeeper {
         Arc::clone(self.slots.lock().entry(key).or_insert_with_key(new))
     }
 
-    pub(super) fn slots_where(&self, wanted: impl Fn(&KeyCopy) -> bool) -> Vec<Arc<KeySlot>> {
+    pub(super) fn slots_where(&self, wanted: impl Fn(&WorkingCopy) -> bool) -> Vec<Arc<KeySlot>> {
         self.slots.lock().values().filter(|slot| wanted(&slot.copy.lock())).cloned().collect()
     }
 
     /// Whether a task of this process will see the end of the key's backend.
-    pub(super) fn is_watched(&self, copy: &KeyCopy) -> bool {
+    pub(super) fn is_watched(&self, copy: &WorkingCopy) -> bool {
         copy.backends > 0
             || copy.open_note().is_some_and(|note| self.watches.lock().contains_key(&note.backend))
     }
@@ -246,7 +246,7 @@ impl FilesKeeper {
 
     /// Whether a stopping drone has nothing more to wait for.
     pub fn has_saved_all(&self) -> bool {
-        self.loaded.is_cancelled() && self.slots_where(KeyCopy::awaits_save).is_empty()
+        self.loaded.is_cancelled() && self.slots_where(WorkingCopy::awaits_save).is_empty()
     }
 
     /// Adds the metrics of files to a scrape.

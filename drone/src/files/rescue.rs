@@ -8,7 +8,7 @@ use super::exclusions;
 use super::keeper::FilesKeeper;
 use super::slot::KeySlot;
 use futures::{StreamExt, stream};
-use holdfast_agent::files::{Failure, KeyCopy, Result};
+use holdfast_agent::files::{Failure, Result, WorkingCopy};
 use holdfast_api::files_socket::RESCUE_IN_PROGRESS;
 use holdfast_files::{FilesError, KeyStore, NewSave, Progress};
 use holdfast_types::files::{Here, SaveId, SaveKind};
@@ -34,7 +34,7 @@ pub(super) async fn rescue(keeper: &Arc<FilesKeeper>) -> Result<()> {
 async fn rescue_all(keeper: Arc<FilesKeeper>) -> Result<()> {
     keeper.loaded.cancelled().await;
     let mut uploads = Vec::new();
-    for slot in keeper.slots_where(KeyCopy::is_closed) {
+    for slot in keeper.slots_where(WorkingCopy::is_closed) {
         let keeper = &keeper;
         uploads.push(async move {
             Box::pin(rescue_key(keeper, &slot)).await.inspect_err(|failure| {

@@ -7,7 +7,7 @@ use super::overdue::reporting_overdue;
 use super::save_waiter::SaveWaiter;
 use super::slot::{CapturedSave, KeySlot, LiveUpload, SaverQueue, Turn};
 use super::small_save::{commit_small_save, small_save_bytes_max};
-use super::worker::CopyWorker;
+use super::worker::KeyWorker;
 use holdfast_agent::files::{Failure, FilesEffect, FilesEvent, Result, SavePlan, Saver, SaverEffect};
 use holdfast_api::files_record::{FilesChange, Save, SaveKind};
 use holdfast_files::{Awaited, HeldManifest, LiveFiles, NewSave, Progress, Writers};
@@ -68,7 +68,7 @@ impl Writers for Stops {
 }
 
 pub(super) struct SaverTask {
-    worker: CopyWorker,
+    worker: KeyWorker,
     saver: Saver,
     stops: Arc<Stops>,
     queue: mpsc::UnboundedReceiver<SaveWaiter>,
@@ -85,7 +85,7 @@ pub(super) struct SaverTask {
 impl SaverTask {
     /// For the backend that the copy's note names, if that is open. `is_saved` says that the copy equals the head.
     pub(super) fn new(
-        worker: CopyWorker,
+        worker: KeyWorker,
         files: LiveFiles,
         is_saved: bool,
         has_stray_writer: bool,
@@ -118,7 +118,7 @@ impl SaverTask {
 
     /// Returns only if the backend's files can never be saved while it runs. It may be dropped at any time.
     pub(super) async fn run(mut self) -> Option<()> {
-        let CopyWorker { keeper, turn } = self.worker.clone();
+        let KeyWorker { keeper, turn } = self.worker.clone();
         let mut outcome = Ok(FilesEvent::Done);
         loop {
             outcome = self.step(outcome).await?;
@@ -146,7 +146,7 @@ impl SaverTask {
     }
 
     async fn carry_out(&mut self, effect: SaverEffect) -> Result<FilesEvent> {
-        let CopyWorker { keeper, turn } = &self.worker;
+        let KeyWorker { keeper, turn } = &self.worker;
         match effect {
             SaverEffect::Common(effect) => {
                 if let FilesEffect::Commit(_, FilesChange::Commit { parent, save }) = effect
@@ -202,7 +202,7 @@ impl SaverTask {
         &mut self,
         SavePlan { tenant, generation, parent, reuses, format, .. }: SavePlan,
     ) -> Result<Option<Save>> {
-        let CopyWorker { keeper, turn: Turn { slot, .. } } = &self.worker;
+        let KeyWorker { keeper, turn: Turn { slot, .. } } = &self.worker;
         // While the store fails, a pass costs a probe instead of a stop.
         keeper.health.heal(&tenant).await?;
         // Another file system may have been mounted in a directory's place, which is cheap to find out.

@@ -9,7 +9,7 @@ use super::keeper::FilesKeeper;
 use super::running::SaverTask;
 use super::slot::KeySlot;
 use super::usage_watch::UsageWatch;
-use super::worker::CopyWorker;
+use super::worker::KeyWorker;
 use crate::inherited::adopt::Link;
 use crate::logs::output_reader::Output;
 use crate::runtime::command::{CommandStreams, RunningCommand};
@@ -18,7 +18,7 @@ use crate::runtime::watcher::{acknowledge_renewals, end_desired, tell};
 use crate::runtime::{BackendSpec, FilesDir, Runtime};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use holdfast_agent::files::{Borrower, CopyStart, Failure, KeyLimits, Prepared, Result};
+use holdfast_agent::files::{Borrower, Failure, KeyLimits, Prepared, Result, WorkingCopyStart};
 use holdfast_agent::{Desired, DroneClock, Left, Observation};
 use holdfast_api::alarms::rfc3339;
 use holdfast_api::backend::{CODE_NOT_PREPARED, FILES_NOT_PREPARED};
@@ -53,7 +53,7 @@ impl BackendWatch {
     async fn care(&self) -> Option<FilesCare> {
         self.keeper.loaded.cancelled().await;
         let key = self.keeper.left_open.lock().get(&self.backend).cloned()?;
-        let worker = CopyWorker::new(&self.keeper, &self.keeper.slot(&key)).await;
+        let worker = KeyWorker::new(&self.keeper, &self.keeper.slot(&key)).await;
         let note = worker.turn.slot.note().filter(|note| note.backend == self.backend)?;
         let usage = UsageWatch::begin(&self.keeper.room, &worker.turn.slot, note.limits).await;
         let exclude = worker.turn.on_disk(exclusions::read).await.unwrap_or_else(|e| {
@@ -230,7 +230,7 @@ async fn prepare(
     ttl: Duration,
 ) -> Result<(FilesDir, FilesCare)> {
     keeper.loaded.cancelled().await;
-    let worker = CopyWorker::new(keeper, slot).await;
+    let worker = KeyWorker::new(keeper, slot).await;
     let config = spec.files_config.clone().unwrap_or_default();
     let exclude = Exclude::new(&config.exclude)?;
     let excludes = !config.exclude.is_empty();
@@ -239,7 +239,7 @@ async fn prepare(
     let limits = KeyLimits(config.max_bytes, config.max_files);
     let borrower =
         Borrower { backend: spec.id.clone(), every_seconds: config.every_seconds, excludes, limits };
-    let mut start = CopyStart::new(borrower, spec.token, ttl);
+    let mut start = WorkingCopyStart::new(borrower, spec.token, ttl);
     let Prepared { has_lost_home, as_of_ms, is_saved, has_stray_writer, .. } =
         worker.run(|copy, outcome, now| start.step(copy, outcome, now)).await?;
     let as_of = as_of_ms.map(whole_second);

@@ -1,9 +1,9 @@
 //! One key's state, its tasks and its directory, and whose turn it is to work on them.
 
-use super::copies::{Copies, overwrite_note};
+use super::copies::{WorkingCopies, overwrite_note};
 use super::save_waiter::SaveWaiter;
 use holdfast_agent::Boot;
-use holdfast_agent::files::{CopyNote, Failure, KeyCopy, Result};
+use holdfast_agent::files::{Failure, Result, WorkingCopy, WorkingCopyMeta};
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{Save, SaveKind, Usage};
 use holdfast_api::files_socket::JobResult;
@@ -66,7 +66,7 @@ pub(super) struct KeySlot {
     pub(super) dir: PathBuf,
     /// It is locked before `copy`, so that a closer begins and ends by a state that still holds.
     pub(super) tasks: Mutex<SlotTasks>,
-    pub(super) copy: Mutex<KeyCopy>,
+    pub(super) copy: Mutex<WorkingCopy>,
     /// Ends a pause of the closer.
     pub(super) asked: Notify,
     /// Only the holder of the turn locks it.
@@ -78,7 +78,7 @@ pub(super) struct KeySlot {
     pub(super) downloaded: Mutex<Option<SaveKind>>,
     /// A stop of the backend holds it alone, since it would miss a command that is started meanwhile.
     pub(super) stop_gate: Arc<RwLock<()>>,
-    copies: Arc<Copies>,
+    copies: Arc<WorkingCopies>,
     turn: Arc<tokio::sync::Mutex<()>>,
     /// Held while the copy is moved or its note is read or written, because a sync is noted without a turn.
     writing: Mutex<()>,
@@ -103,12 +103,12 @@ impl Turn {
 }
 
 impl KeySlot {
-    pub(super) fn new(key: KeyConfig, copies: Arc<Copies>, boot: Boot) -> Self {
+    pub(super) fn new(key: KeyConfig, copies: Arc<WorkingCopies>, boot: Boot) -> Self {
         Self {
             dir: copies.dir_of(&key),
             key,
             tasks: Mutex::default(),
-            copy: Mutex::new(KeyCopy::new(boot)),
+            copy: Mutex::new(WorkingCopy::new(boot)),
             asked: Notify::new(),
             upload: Default::default(),
             live: Mutex::default(),
@@ -125,7 +125,7 @@ impl KeySlot {
         Turn { slot: Arc::clone(self), guard: Arc::new(Arc::clone(&self.turn).lock_owned().await) }
     }
 
-    pub(super) fn note(&self) -> Option<CopyNote> {
+    pub(super) fn note(&self) -> Option<WorkingCopyMeta> {
         self.copy.lock().note.clone()
     }
 
@@ -163,7 +163,7 @@ impl KeySlot {
     }
 
     /// Changes the note durably, unless `change` returns false. It blocks.
-    pub(super) fn change_note(&self, change: impl FnOnce(&mut CopyNote) -> bool) -> io::Result<()> {
+    pub(super) fn change_note(&self, change: impl FnOnce(&mut WorkingCopyMeta) -> bool) -> io::Result<()> {
         let _writing = self.writing.lock();
         let mut note = self.note().ok_or(io::ErrorKind::NotFound)?;
         if change(&mut note) {
@@ -205,16 +205,16 @@ impl KeySlot {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_agent::files::{CopyClose, FilesEffect, FilesEvent, Logged};
+    use holdfast_agent::files::{FilesEffect, FilesEvent, Logged, WorkingCopyClose};
     use holdfast_api::files_record::Note;
     use std::ops::ControlFlow::Continue;
 
     fn slot_with_copy(data_dir: &std::path::Path) -> Arc<KeySlot> {
-        let copies = Arc::new(Copies::new(data_dir, "file:///store"));
+        let copies = Arc::new(WorkingCopies::new(data_dir, "file:///store"));
         let key = KeyConfig { name: "a".into(), ..KeyConfig::default() };
         let facts =
             Note { data_id: "d".into(), boot_id: "b".into(), base: None, opened: None, is_synced: true };
-        let note = CopyNote::new(facts, "ba-1");
+        let note = WorkingCopyMeta::new(facts, "ba-1");
         copies.begin(&key, &note).unwrap().install(&key, true).unwrap();
         let slot = Arc::new(KeySlot::new(key, copies, Boot { id: "b".into(), data_id: "d".into() }));
         slot.refresh().unwrap();
@@ -226,7 +226,7 @@ mod tests {
         let data_dir = tempfile::tempdir().unwrap();
         let slot = slot_with_copy(data_dir.path());
         assert!(!slot.evict().unwrap(), "it has not been compared with its record");
-        let mut close = CopyClose::new(true);
+        let mut close = WorkingCopyClose::new(true);
         let mut event = FilesEvent::Done;
         while let Continue(effects) = close.step(&mut slot.copy.lock(), Ok(event), Instant::now()).unwrap() {
             event = if let [FilesEffect::Read] = effects[..] { without_record() } else { FilesEvent::Done };

@@ -8,7 +8,7 @@ use super::keeper::FilesKeeper;
 use super::link::{FilesSession, ask_in};
 use super::overdue::reporting_overdue;
 use super::save_waiter::SaveWaiter;
-use super::worker::CopyWorker;
+use super::worker::KeyWorker;
 use holdfast_agent::files::{FilesEffect, FilesEvent, Result};
 use holdfast_api::files_record::{FilesChange, Save, SaveId, Verdict};
 use holdfast_api::files_socket::{FilesQuery, SMALL_SAVE_BYTES_MAX, SmallSave};
@@ -34,7 +34,7 @@ pub(super) fn small_save_bytes_max(keeper: &FilesKeeper) -> usize {
 /// Carries out a [`FilesEffect::Commit`] of a save that the store does not have yet. `waiters` are those of
 /// the pass that has captured it.
 pub(super) async fn commit_small_save(
-    worker: &CopyWorker,
+    worker: &KeyWorker,
     parent: Option<SaveId>,
     save: Save,
     manifest: Vec<u8>,

@@ -7,8 +7,8 @@ use super::keeper::FilesKeeper;
 use super::overdue::reporting_overdue;
 use super::slot::{KeySlot, LiveUpload, Turn, blocking};
 use holdfast_agent::files::{
-    Backlog, CopyNote, Failure, FilesEffect, FilesEvent, KeyCopy, NextEffects, NoteUpdate, Result, SavePlan,
-    Tenant,
+    Backlog, Failure, FilesEffect, FilesEvent, NextEffects, NoteUpdate, Result, SavePlan, Tenant,
+    WorkingCopy, WorkingCopyMeta,
 };
 use holdfast_api::files_record::{FilesChange, Save, SaveId, SaveKind, Usage};
 use holdfast_api::files_socket::{FilesFailure, FilesQuery};
@@ -25,12 +25,12 @@ const BRIEF_READ_MAX: Duration = Duration::from_secs(2);
 
 /// It has the key's turn for as long as it exists.
 #[derive(Clone)]
-pub(super) struct CopyWorker {
+pub(super) struct KeyWorker {
     pub(super) keeper: Arc<FilesKeeper>,
     pub(super) turn: Turn,
 }
 
-impl CopyWorker {
+impl KeyWorker {
     /// Waits for the key's turn.
     pub(super) async fn new(keeper: &Arc<FilesKeeper>, slot: &Arc<KeySlot>) -> Self {
         Self { keeper: Arc::clone(keeper), turn: slot.turn().await }
@@ -39,7 +39,7 @@ impl CopyWorker {
     /// Runs an operation to its end. It may be dropped at any time.
     pub(super) async fn run<T>(
         &self,
-        mut step: impl FnMut(&mut KeyCopy, Result<FilesEvent>, Instant) -> NextEffects<T>,
+        mut step: impl FnMut(&mut WorkingCopy, Result<FilesEvent>, Instant) -> NextEffects<T>,
     ) -> Result<T> {
         let mut outcome = Ok(FilesEvent::Done);
         loop {
@@ -147,7 +147,7 @@ impl CopyWorker {
 
     async fn write_note(&self, update: NoteUpdate) -> io::Result<()> {
         let is_verified = update.is_verified;
-        let change = move |note: &mut CopyNote| {
+        let change = move |note: &mut WorkingCopyMeta| {
             note.update(update);
             true
         };
@@ -195,7 +195,7 @@ impl CopyWorker {
         self.keeper.health.transfer(&progress, store.equals(save, &dir, &exclude, &progress)).await
     }
 
-    async fn fetch(&self, tenant: &Tenant, head: Option<Save>, note: &CopyNote) -> Result<()> {
+    async fn fetch(&self, tenant: &Tenant, head: Option<Save>, note: &WorkingCopyMeta) -> Result<()> {
         let Self { keeper, turn } = self;
         let size = head.as_ref().map(Usage::of_save).unwrap_or_default();
         let _share = self.bulk_share(&keeper.bulk_downloads, size).await;
@@ -229,7 +229,7 @@ impl CopyWorker {
         }
     }
 
-    async fn download(&self, head: Option<Save>, note: CopyNote) -> Result<()> {
+    async fn download(&self, head: Option<Save>, note: WorkingCopyMeta) -> Result<()> {
         let Self { keeper, turn } = self;
         let source = head.filter(|head| head.kind != SaveKind::Delete);
         let copies = Arc::clone(&keeper.copies);

@@ -32,7 +32,7 @@ pub(super) fn erase_whole_characters(terminal: &impl AsRawFd) {
     }
 }
 
-/// Copies the non-blocking master of a container's command from the command's parent, the engine's shim.
+/// Duplicates the non-blocking master of a container's command from the command's parent, the engine's shim.
 /// That takes Linux 5.6 and `CAP_SYS_PTRACE`.
 pub(super) fn master_of(pid: i32) -> io::Result<OwnedFd> {
     let missing = || io::Error::other("the command has exited, or its parent does not hold its terminal");

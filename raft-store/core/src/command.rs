@@ -13,7 +13,7 @@ mod renewals;
 mod tls;
 
 pub use alarms::AlarmCommand;
-pub use copies::CopiesCommand;
+pub use copies::ReplicasCommand;
 pub use files::{CheckpointAction, CodeAction, FilesAction, FilesCommand};
 pub use key_settings::KeySettingsCommand;
 pub use machines::{Join, MachineCommand};
@@ -319,7 +319,7 @@ pub enum Command {
     /// Changes the join tokens or the machines.
     Machine(Box<MachineCommand>),
     /// Concerns the controllers' copies of the built-in store for files.
-    Copies(Box<CopiesCommand>),
+    Copies(Box<ReplicasCommand>),
     /// Changes a key's variables or host names, or deletes the key.
     KeySettings(Box<KeySettingsCommand>),
     /// Raises the longest ttl of a key. It is never lowered, since keys may be held for that long.

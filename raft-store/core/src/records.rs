@@ -27,7 +27,7 @@ pub use alarm::{AlarmCounts, AlarmRecord, LaterAlarm, UnsavedAlarm};
 pub use backups::{BackupChange, BackupTarget, BackupsRecord};
 pub use condition::condition_for_level;
 pub(crate) use condition::{has_isolation_fields, needs_paged_saves};
-pub use copies::{CopiesRecord, RequiredSave};
+pub use copies::{ReplicasRecord, RequiredSave};
 pub use files::FilesStoreRecord;
 pub use key::{Claim, KeyHolder, KeyRecord};
 pub use key_event::{KeyChange, KeyEventRecord};

@@ -14,10 +14,10 @@ use holdfast_core::codec::{
     FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_MAX, Format, OneVersion, decode, encode, encode_at,
 };
 use holdfast_core::command::{
-    ActivityReport, AlarmCommand, CertificateRequest, Command, CopiesCommand, FilesAction, FilesCommand,
-    FromDrone, Join, Listed, Lock, LockClient, LockToken, MachineCommand, Proposal, RegisterDrone, Renew,
-    RenewKey, RenewRound, RenewStep, ReportStates, Spawn, Stamp, Starter, StateReport, Sweep, SweepKey,
-    Withdrawal,
+    ActivityReport, AlarmCommand, CertificateRequest, Command, FilesAction, FilesCommand, FromDrone, Join,
+    Listed, Lock, LockClient, LockToken, MachineCommand, Proposal, RegisterDrone, Renew, RenewKey,
+    RenewRound, RenewStep, ReplicasCommand, ReportStates, Spawn, Stamp, Starter, StateReport, Sweep,
+    SweepKey, Withdrawal,
 };
 use holdfast_core::kv::StateError;
 use holdfast_core::outcome::{Holder, Outcome, Refusal, RenewOutcome, ReportOutcome};
@@ -25,17 +25,17 @@ use holdfast_core::records::Launch;
 use holdfast_core::records::{
     AcceptedChecksum, AccessTokenRecord, ActionRecord, ActivityRecord, AlarmCounts, AlarmRecord,
     BackendAccess, BackendDrone, BackendLimits, BackendRecord, BackendTemplate, CertificateRecord,
-    ChecksumSplit, ChecksumsRecord, Claim, ClusterRecord, CopiesRecord, Demotion, DroneRecord, DroneSession,
-    Due, FilesStoreRecord, HeartbeatRecord, IdempotencyRecord, JoinTokenRecord, Keep, KeyChange,
-    KeyEventRecord, KeyHolder, KeyRecord, KeyRevocation, KeyRules, LaterAlarm, LeasePage, LostDroneRecord,
-    MachineRecord, MemberIdsRecord, PagedLease, PendingAction, Presence, ProgressRecord, ProxiesRecord,
-    Renewable, RequiredSave, RestoredRecord, Revocation, Round, Rounds, SchedulingState, SpawnTarget,
+    ChecksumSplit, ChecksumsRecord, Claim, ClusterRecord, Demotion, DroneRecord, DroneSession, Due,
+    FilesStoreRecord, HeartbeatRecord, IdempotencyRecord, JoinTokenRecord, Keep, KeyChange, KeyEventRecord,
+    KeyHolder, KeyRecord, KeyRevocation, KeyRules, LaterAlarm, LeasePage, LostDroneRecord, MachineRecord,
+    MemberIdsRecord, PagedLease, PendingAction, Presence, ProgressRecord, ProxiesRecord, Renewable,
+    ReplicasRecord, RequiredSave, RestoredRecord, Revocation, Round, Rounds, SchedulingState, SpawnTarget,
     StartRecord, SubdomainRecord, Template, TemplateCounts, TemplateRecord, TemplateVersion, Trial, Undo,
     UnsavedAlarm, VersionState, Workload,
 };
 use holdfast_types::files::{
-    CLUSTER_STORE, Collection, CopyId, FilesChange, FilesConfig, FilesRecord, Generation, Home, Loss, OnLoss,
-    Save, SaveFormat, SaveId, SaveKind, SaveMode, SaveProblem, SaveProblemKind, Verdict, Voters,
+    CLUSTER_STORE, Collection, FilesChange, FilesConfig, FilesRecord, Generation, Home, Loss, OnLoss,
+    ReplicaId, Save, SaveFormat, SaveId, SaveKind, SaveMode, SaveProblem, SaveProblemKind, Verdict, Voters,
 };
 use holdfast_types::machine::{MachineRole, ProgramToken};
 use holdfast_types::run_options::{LiveCheck, Permission, ReadyCheck, RunOptions};
@@ -633,8 +633,8 @@ pub fn commands_of_copies() -> Vec<(&'static str, Command)> {
     let voters = vec![vec![1, 2, 300], vec![1, 300]];
     let change = FilesChange::Commit { parent: None, save: end };
     let action = FilesAction::Change { key: key(), drone: Some((3, "m1".to_owned())), change };
-    let confirmed = CopiesCommand::Confirmed {
-        copies: vec![CopyId { member: 300, directory: u64::MAX }],
+    let confirmed = ReplicasCommand::Confirmed {
+        copies: vec![ReplicaId { member: 300, directory: u64::MAX }],
         command: FilesCommand { store: CLUSTER_STORE.to_owned(), epoch: 2, action },
     };
     let moving = FilesAction::Move { key: key(), from: "s3://b/p".to_owned(), head: Some(end) };
@@ -642,9 +642,9 @@ pub fn commands_of_copies() -> Vec<(&'static str, Command)> {
     vec![
         (
             "copies_directory",
-            copies(CopiesCommand::Directory { member: 300, directory: Some(u64::MAX), voters }),
+            copies(ReplicasCommand::Directory { member: 300, directory: Some(u64::MAX), voters }),
         ),
-        ("copies_accept_loss", copies(CopiesCommand::AcceptLoss { member: 300 })),
+        ("copies_accept_loss", copies(ReplicasCommand::AcceptLoss { member: 300 })),
         ("copies_confirmed", copies(confirmed)),
         ("files_move", files::command(CLUSTER_STORE, 3, moving)),
         ("files_adopt", files::command(CLUSTER_STORE, 3, adopt)),
@@ -657,7 +657,7 @@ fn built_in_store(out: &mut String) {
     }
     let sets = vec![vec![1, 2, 300], vec![1, 300]];
     let voters = Voters { sets, directories: [(1, 7), (300, u64::MAX)].into(), index: 70 };
-    let copies = CopiesRecord { voters, last_save_index: 77, accepted_loss: Some((2, 600_000)) };
+    let copies = ReplicasRecord { voters, last_save_index: 77, accepted_loss: Some((2, 600_000)) };
     line_at(out, "record", "copies", &copies, 4);
     let required =
         RequiredSave { index: 77, save: Some(save(SaveKind::End)), has_moved: false, may_have_lost: true };

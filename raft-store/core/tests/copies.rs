@@ -6,29 +6,29 @@ use crate::common::fleet::{BOTH, Fleet};
 use crate::common::key;
 use crate::common::templates::{put, template};
 use crate::files_commands::disown_stores;
-use holdfast_core::command::{Command, CopiesCommand, FilesAction, FilesCommand};
+use holdfast_core::command::{Command, FilesAction, FilesCommand, ReplicasCommand};
 use holdfast_core::kv::Table;
 use holdfast_core::limits::{ACCEPTED_LOSS_MS, BACKUP_TARGETS_MAX};
 use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::{BackupChange, CopiesRecord, FilesStoreRecord, RequiredSave, Template};
+use holdfast_core::records::{BackupChange, FilesStoreRecord, ReplicasRecord, RequiredSave, Template};
 use holdfast_types::files::{
-    CLUSTER_STORE, CopyId, FilesChange, FilesRecord, Generation, HomeState, Save, SaveId, SaveKind,
+    CLUSTER_STORE, FilesChange, FilesRecord, Generation, HomeState, ReplicaId, Save, SaveId, SaveKind,
     SaveProblemKind, Verdict,
 };
 
-const MAJORITY: &[CopyId] = &[copy(1), copy(2)];
+const MAJORITY: &[ReplicaId] = &[copy(1), copy(2)];
 
 /// Member `n` begins with the directory `10 * n`.
-const fn copy(member: u64) -> CopyId {
-    CopyId { member, directory: 10 * member }
+const fn copy(member: u64) -> ReplicaId {
+    ReplicaId { member, directory: 10 * member }
 }
 
-fn copies(command: CopiesCommand) -> Command {
+fn copies(command: ReplicasCommand) -> Command {
     Command::Copies(Box::new(command))
 }
 
 fn directory(member: u64, directory: Option<u64>) -> Command {
-    copies(CopiesCommand::Directory { member, directory, voters: vec![vec![1, 2, 3]] })
+    copies(ReplicasCommand::Directory { member, directory, voters: vec![vec![1, 2, 3]] })
 }
 
 fn final_save(generation: Generation) -> Save {
@@ -80,7 +80,7 @@ impl Site {
         }
     }
 
-    fn copies(&self) -> CopiesRecord {
+    fn copies(&self) -> ReplicasRecord {
         self.fleet.replica.view().copies().unwrap()
     }
 
@@ -102,15 +102,15 @@ impl Site {
     }
 
     /// Without confirmations the command is a plain one.
-    fn apply(&mut self, action: FilesAction, confirmed_by: &[CopyId]) -> Outcome {
+    fn apply(&mut self, action: FilesAction, confirmed_by: &[ReplicaId]) -> Outcome {
         let command = FilesCommand { store: self.store.to_owned(), epoch: self.epoch, action };
         self.fleet.apply(match confirmed_by {
             [] => Command::Files(Box::new(command)),
-            _ => copies(CopiesCommand::Confirmed { copies: confirmed_by.to_vec(), command }),
+            _ => copies(ReplicasCommand::Confirmed { copies: confirmed_by.to_vec(), command }),
         })
     }
 
-    fn change(&mut self, name: &str, change: FilesChange, confirmed_by: &[CopyId]) -> Verdict {
+    fn change(&mut self, name: &str, change: FilesChange, confirmed_by: &[ReplicaId]) -> Verdict {
         let drone = self.fleet.drone(1).data_id.map(|data_id| (1, data_id));
         verdict(self.apply(FilesAction::Change { key: key(name, ""), drone, change }, confirmed_by))
     }
@@ -119,7 +119,7 @@ impl Site {
         self.fleet.start(name, &[1]).unwrap()
     }
 
-    fn open(&mut self, backend_id: &str, head: Option<Save>, confirmed_by: &[CopyId]) -> Verdict {
+    fn open(&mut self, backend_id: &str, head: Option<Save>, confirmed_by: &[ReplicaId]) -> Verdict {
         let backend = self.fleet.backend(backend_id);
         let open = FilesChange::Open { token: backend.token, head, continues: false };
         self.change(&backend.key.name, open, confirmed_by)
@@ -134,7 +134,7 @@ impl Site {
         final_save(self.record(name).generation)
     }
 
-    fn commit(&mut self, name: &str, save: Save, confirmed_by: &[CopyId]) -> Verdict {
+    fn commit(&mut self, name: &str, save: Save, confirmed_by: &[ReplicaId]) -> Verdict {
         self.change(name, FilesChange::Commit { parent: self.record(name).head_id(), save }, confirmed_by)
     }
 
@@ -161,7 +161,7 @@ impl Site {
         name: &str,
         save: Option<Save>,
         may_have_lost: bool,
-        confirmed_by: &[CopyId],
+        confirmed_by: &[ReplicaId],
     ) -> bool {
         match self.apply(FilesAction::Adopt { key: key(name, ""), save, may_have_lost }, confirmed_by) {
             Outcome::Updated(is_adopted) => is_adopted,
@@ -169,7 +169,7 @@ impl Site {
         }
     }
 
-    fn move_from(&mut self, from: &str, head: Option<Save>, confirmed_by: &[CopyId]) -> Verdict {
+    fn move_from(&mut self, from: &str, head: Option<Save>, confirmed_by: &[ReplicaId]) -> Verdict {
         verdict(
             self.apply(FilesAction::Move { key: key("k", ""), from: from.to_owned(), head }, confirmed_by),
         )
@@ -200,9 +200,9 @@ fn the_first_directory_after_the_level_is_raised_brings_the_voters() {
     let mut fleet = Fleet::at_level(3);
     fleet.replica.members(1, &[1, 2, 3]);
     fleet.apply(Command::RaiseFormatLevel { level: 4, members: vec![1, 2, 3] });
-    assert_eq!(fleet.replica.view().copies().unwrap(), CopiesRecord::default());
+    assert_eq!(fleet.replica.view().copies().unwrap(), ReplicasRecord::default());
     fleet.apply(directory(1, Some(10)));
-    let stale = CopiesCommand::Directory { member: 2, directory: Some(20), voters: vec![vec![2]] };
+    let stale = ReplicasCommand::Directory { member: 2, directory: Some(20), voters: vec![vec![2]] };
     assert_eq!(fleet.apply(copies(stale)), Outcome::Updated(true));
     assert_eq!(fleet.replica.view().copies().unwrap().voters.sets, [[1, 2, 3]]);
 }
@@ -211,7 +211,7 @@ fn the_first_directory_after_the_level_is_raised_brings_the_voters() {
 fn an_accepted_loss_outlasts_a_new_learner_and_ends_with_the_next_change_of_voters() {
     let mut site = Site::new(CLUSTER_STORE);
     site.fleet.advance(1_000);
-    site.fleet.apply(copies(CopiesCommand::AcceptLoss { member: 4 }));
+    site.fleet.apply(copies(ReplicasCommand::AcceptLoss { member: 4 }));
     site.fleet.replica.members_with_voters(1, &[1, 2, 3, 4], vec![vec![1, 2, 3]]);
     assert_eq!(site.copies().accepted_loss, Some((4, 1_000 + ACCEPTED_LOSS_MS)));
     site.fleet.replica.members(1, &[1, 2, 3, 4]);
@@ -444,7 +444,7 @@ fn level_3_refuses_all_of_it_and_records_no_voters() {
     for (name, command) in commands_of_copies() {
         assert_eq!(fleet.apply(command), Outcome::Refused(Refusal::LevelTooLow), "{name}");
     }
-    assert_eq!(fleet.replica.view().copies().unwrap(), CopiesRecord::default());
+    assert_eq!(fleet.replica.view().copies().unwrap(), ReplicasRecord::default());
 }
 
 #[test]

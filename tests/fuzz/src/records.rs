@@ -54,7 +54,7 @@ pub fn run(input: &[u8]) -> bool {
         | binary::<SubdomainRecord>(input).is_some()
         | binary::<FilesRecord>(input).is_some()
         | binary::<FilesStoreRecord>(input).is_some()
-        | binary::<CopiesRecord>(input).is_some()
+        | binary::<ReplicasRecord>(input).is_some()
         | binary::<RequiredSave>(input).is_some()
         | binary::<HostRecord>(input).is_some()
         | binary::<TlsSettings>(input).is_some()

@@ -5,15 +5,15 @@ use crate::oracle::{self, Check, Sabotage};
 use crate::reference::{KnownSave, Origin};
 use crate::world::{World, keys};
 use bytes::Bytes;
-use holdfast_copies::{Replica, folder_of};
+use holdfast_copies::{RaftNode, folder_of};
 use holdfast_core::command::{
-    CheckpointAction, Command, CopiesCommand, FilesAction, FilesCommand, LockToken,
+    CheckpointAction, Command, FilesAction, FilesCommand, LockToken, ReplicasCommand,
 };
 use holdfast_core::outcome::Outcome;
 use holdfast_files::{NewSave, ObjectName};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{
-    CLUSTER_STORE, CopyId, FilesChange, Generation, Save, SaveFormat, SaveId, SaveKind, Verdict,
+    CLUSTER_STORE, FilesChange, Generation, ReplicaId, Save, SaveFormat, SaveId, SaveKind, Verdict,
 };
 use tokio::time::{Instant, sleep};
 
@@ -120,11 +120,11 @@ async fn write_and_commit(
     let mut copies = via.request(via.copies.confirm(key, new.id)).await?;
     if world.sabotage == Some(Sabotage::ForgeConfirmations) {
         let directories = world.last().view().copies().unwrap().voters.directories;
-        copies = directories.into_iter().map(|(member, directory)| CopyId { member, directory }).collect();
+        copies = directories.into_iter().map(|(member, directory)| ReplicaId { member, directory }).collect();
     }
     let change = FilesChange::Replace { parent: new.parent, save: known.save };
     let command = command(world, FilesAction::Change { key: key.clone(), drone: None, change });
-    let confirmed = CopiesCommand::Confirmed { copies: copies.clone(), command };
+    let confirmed = ReplicasCommand::Confirmed { copies: copies.clone(), command };
     match via.request(via.replica.propose(Command::Copies(Box::new(confirmed)))).await? {
         Outcome::Files(Verdict::Done, _) => {
             oracle::check_confirmations(world, key, new.id, &copies, began);

@@ -5,7 +5,7 @@ use crate::network;
 use crate::oracle::{Check, Sabotage};
 use crate::world::{DAY, Outage, SECOND, World};
 use async_trait::async_trait;
-use holdfast_copies::{Channel, Copies, CopySettings, Replica};
+use holdfast_copies::{BuiltInStore, Channel, RaftNode, ReplicaSettings};
 use holdfast_core::command::Command;
 use holdfast_core::kv::{ReadState, Row, StateError, Table};
 use holdfast_core::outcome::Outcome;
@@ -27,11 +27,11 @@ const REQUEST_SECONDS_MAX: u32 = 180;
 const DISK_THREADS_MAX: usize = 64;
 
 pub struct Controller {
-    pub copies: Copies,
-    pub replica: Arc<SimulatedReplica>,
+    pub copies: BuiltInStore,
+    pub replica: Arc<SimulatedNode>,
 }
 
-pub struct SimulatedReplica {
+pub struct SimulatedNode {
     world: Arc<World>,
     member: u64,
     applied: Mutex<Arc<Snapshot>>,
@@ -44,7 +44,7 @@ pub struct SimulatedReplica {
 pub fn start(world: &Arc<World>, member: u64, applied: u64) {
     world.note(format!("controller {member} starts at index {applied}"));
     let stopping = CancellationToken::new();
-    let replica = Arc::new(SimulatedReplica {
+    let replica = Arc::new(SimulatedNode {
         world: world.clone(),
         member,
         applied: Mutex::new(world.log.lock().at(applied)),
@@ -53,14 +53,14 @@ pub fn start(world: &Arc<World>, member: u64, applied: u64) {
         disk_jobs_begun: AtomicUsize::new(0),
     });
     tokio::spawn(stopping.clone().run_until_cancelled_owned(replica.clone().follow_log()));
-    let settings = CopySettings {
+    let settings = ReplicaSettings {
         dir: world.directory(member),
         last_opened: world.root.join(format!("last-opened-{member}")),
         reserve_bytes_min: if world.has(Outage::FullDisk(member)) { 1 << 60 } else { 0 },
         keep_ms: KEEP_MS,
         scrub_every_ms: SCRUB_EVERY.as_millis() as u64,
     };
-    let copies = Copies::new(replica.clone(), Some(settings), Handle::current());
+    let copies = BuiltInStore::new(replica.clone(), Some(settings), Handle::current());
     let controller = Arc::new(Controller { copies, replica });
     world.running.lock().insert(member, controller.clone());
     tokio::task::spawn_local(
@@ -90,7 +90,7 @@ impl Controller {
         &self,
         work: impl Future<Output = Result<T, E>>,
     ) -> Result<T, String> {
-        let SimulatedReplica { world, member, stopping, .. } = &*self.replica;
+        let SimulatedNode { world, member, stopping, .. } = &*self.replica;
         let overdue = async {
             // Time that is skipped counts as one second.
             for _ in 0..REQUEST_SECONDS_MAX {
@@ -109,7 +109,7 @@ impl Controller {
     }
 }
 
-impl SimulatedReplica {
+impl SimulatedNode {
     async fn follow_log(self: Arc<Self>) {
         let world = &self.world;
         loop {
@@ -128,7 +128,7 @@ impl SimulatedReplica {
     }
 }
 
-impl ReadState for SimulatedReplica {
+impl ReadState for SimulatedNode {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
         if self.world.sabotage == Some(Sabotage::HideNames) && table == Table::Files {
             return Ok(None);
@@ -151,7 +151,7 @@ impl ReadState for SimulatedReplica {
 }
 
 #[async_trait]
-impl Replica for SimulatedReplica {
+impl RaftNode for SimulatedNode {
     fn id(&self) -> u64 {
         self.member
     }

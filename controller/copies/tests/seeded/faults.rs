@@ -4,7 +4,7 @@ use crate::controller::{kill, start};
 use crate::directories;
 use crate::world::{DAY, HOUR, Outage, SECOND, World};
 use bytes::Bytes;
-use holdfast_copies::{Replica, folder_of};
+use holdfast_copies::{RaftNode, folder_of};
 use holdfast_files::ObjectName;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::SaveId;

@@ -5,10 +5,10 @@ use crate::directories;
 use crate::log::Snapshot;
 use crate::world::{HOUR, World, keys};
 use holdfast_api::files_copies::{CopyStatus, FilesStatus};
-use holdfast_copies::{Replica, folder_of};
+use holdfast_copies::{RaftNode, folder_of};
 use holdfast_files::ObjectName;
 use holdfast_types::KeyConfig;
-use holdfast_types::files::{CopyId, SaveId, SaveKind};
+use holdfast_types::files::{ReplicaId, SaveId, SaveKind};
 use std::collections::BTreeSet;
 use tokio::time::Instant;
 
@@ -88,8 +88,14 @@ pub fn may_be_collected(world: &World, key: &KeyConfig, from: &Snapshot, since: 
     heads[1..].iter().any(|later| later.kind == SaveKind::Delete || since.elapsed() >= HOUR)
 }
 
-pub fn check_confirmations(world: &World, key: &KeyConfig, id: SaveId, copies: &[CopyId], asked_at: Instant) {
-    for &CopyId { member, .. } in copies {
+pub fn check_confirmations(
+    world: &World,
+    key: &KeyConfig,
+    id: SaveId,
+    copies: &[ReplicaId],
+    asked_at: Instant,
+) {
+    for &ReplicaId { member, .. } in copies {
         if !has(world, member, key, id) && !may_be_mistaken(world, member, asked_at) {
             world.fail(
                 Check::Confirmation,

@@ -19,7 +19,9 @@ use futures::future::OptionFuture;
 use holdfast_api::files_record::{CLUSTER_STORE, CODE_NAMESPACE, SaveId, code_key};
 use holdfast_api::schemas::{Name, Namespace, integer, of_type, text, words};
 use holdfast_api::{AccessRole, ApiErrorKind};
-use holdfast_copies::{CopyError, OBJECT_BYTES_MAX, SMALL_BYTES_MAX, folder_of, is_bulk_read, is_valid_name};
+use holdfast_copies::{
+    OBJECT_BYTES_MAX, ReplicaError, SMALL_BYTES_MAX, folder_of, is_bulk_read, is_valid_name,
+};
 use holdfast_files::cluster::{LISTING_PATH, MISSING, OBJECT_PATH, OCTETS, SIZE_HEADER};
 use holdfast_files::{Folder, ObjectName, parse_claim};
 use std::net::SocketAddr;
@@ -227,7 +229,7 @@ pub async fn write(
     };
     match written {
         Ok(()) => Ok([(SIZE_HEADER, len.to_string())].into_response()),
-        Err(CopyError::Missing(why)) => Ok(missing(why)),
+        Err(ReplicaError::Missing(why)) => Ok(missing(why)),
         Err(error) => Err(error.into()),
     }
 }

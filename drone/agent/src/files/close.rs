@@ -1,13 +1,13 @@
 //! Compares the copy of a key without a backend with its record, and saves it if it is the key's files.
 
 use super::backlog::Backlog;
-use super::copy::{FinalSave, KeyCopy};
+use super::copy::{FinalSave, WorkingCopy};
 use super::effect::{FilesEffect, FilesEvent, Logged, NextEffects, SavePlan, Tenant};
 use super::failure::{Failure, Result};
 use super::review::Review;
 use holdfast_types::files::SaveProblemKind::{Failing, Pending, TooLarge};
 use holdfast_types::files::{
-    CopyVerdict, FilesChange, FilesError, FilesRecord, Save, SaveFormat, SaveProblemKind,
+    FilesChange, FilesError, FilesRecord, Save, SaveFormat, SaveProblemKind, WorkingCopyVerdict,
 };
 use std::ops::ControlFlow::{Break, Continue};
 use std::time::Instant;
@@ -27,7 +27,7 @@ enum ClosePhase {
     Verify(Review),
     Choose(Review),
     Judge(Review),
-    CloseUnused(Review, Result<Option<CopyVerdict>>),
+    CloseUnused(Review, Result<Option<WorkingCopyVerdict>>),
     Reopen(Review),
     NoteReopened(Review),
     PlanSave(Box<Logged>),
@@ -40,7 +40,7 @@ enum ClosePhase {
 }
 
 /// One attempt to leave the copy and the record closed.
-pub struct CopyClose {
+pub struct WorkingCopyClose {
     /// False during the pause after a failed upload.
     is_due: bool,
     /// The epoch and the record that the attempt has read.
@@ -48,12 +48,17 @@ pub struct CopyClose {
     phase: ClosePhase,
 }
 
-impl CopyClose {
+impl WorkingCopyClose {
     pub fn new(is_due: bool) -> Self {
         Self { is_due, compared: None, phase: ClosePhase::Refresh }
     }
 
-    pub fn step(&mut self, copy: &mut KeyCopy, outcome: Result<FilesEvent>, now: Instant) -> NextEffects<()> {
+    pub fn step(
+        &mut self,
+        copy: &mut WorkingCopy,
+        outcome: Result<FilesEvent>,
+        now: Instant,
+    ) -> NextEffects<()> {
         use ClosePhase::*;
         match (std::mem::take(&mut self.phase), outcome) {
             (Refresh, Ok(_)) => self.emit(vec![FilesEffect::Refresh], Read),
@@ -88,7 +93,7 @@ impl CopyClose {
                 self.report(&review.logged, Failing, failure)
             }
             (Verify(review), Ok(event)) => self.emit(review.verify(copy, event.is_yes()), Choose(review)),
-            (Choose(review), Ok(_)) if review.copy_verdict(copy) == Some(CopyVerdict::Home) => {
+            (Choose(review), Ok(_)) if review.copy_verdict(copy) == Some(WorkingCopyVerdict::Home) => {
                 self.close_home(copy, review)
             }
             (Choose(review), Ok(_)) => self.emit(vec![FilesEffect::FailIfDisowned], Judge(review)),
@@ -152,7 +157,7 @@ impl CopyClose {
         Ok(Continue(effects))
     }
 
-    fn read(&mut self, copy: &mut KeyCopy, now: Instant) -> NextEffects<()> {
+    fn read(&mut self, copy: &mut WorkingCopy, now: Instant) -> NextEffects<()> {
         let mut effects = Vec::new();
         if copy.vacancy().is_some() {
             // The machine may be shutting down while no controller replies.
@@ -164,7 +169,7 @@ impl CopyClose {
         self.emit(effects, ClosePhase::FindBackend(plan))
     }
 
-    fn find_backend(&mut self, copy: &KeyCopy, logged: Box<Logged>) -> NextEffects<()> {
+    fn find_backend(&mut self, copy: &WorkingCopy, logged: Box<Logged>) -> NextEffects<()> {
         if !logged.log.is_owner {
             return Err(Failure::NotYet(
                 "this cluster does not own the store; see `holdfast files take-over`",
@@ -180,7 +185,7 @@ impl CopyClose {
     }
 
     /// The copy is the key's files, and is saved under a current record.
-    fn close_home(&mut self, copy: &KeyCopy, review: Review) -> NextEffects<()> {
+    fn close_home(&mut self, copy: &WorkingCopy, review: Review) -> NextEffects<()> {
         let logged = &review.logged;
         let mut effects = review.report_reboot(copy);
         if !logged.is_current() {
@@ -195,7 +200,7 @@ impl CopyClose {
     }
 
     /// The copy equals the head, or there is none.
-    fn close_unused(&mut self, copy: &KeyCopy, review: Review, has_copy: bool) -> NextEffects<()> {
+    fn close_unused(&mut self, copy: &WorkingCopy, review: Review, has_copy: bool) -> NextEffects<()> {
         let logged = &review.logged;
         let record = &logged.record;
         let mut effects = Vec::new();
@@ -214,7 +219,7 @@ impl CopyClose {
     }
 
     /// Commits an earlier upload if that fits the record, and otherwise prepares for another.
-    fn plan_save(&mut self, copy: &mut KeyCopy, logged: Box<Logged>) -> NextEffects<()> {
+    fn plan_save(&mut self, copy: &mut WorkingCopy, logged: Box<Logged>) -> NextEffects<()> {
         let record = &logged.record;
         let is_claimed = record.save_problem.as_ref().is_some_and(|problem| problem.claim.is_some());
         match copy.vacate().final_save {
@@ -237,7 +242,7 @@ impl CopyClose {
         self.emit(effects, ClosePhase::Upload(logged))
     }
 
-    fn close_unchanged(&mut self, copy: &mut KeyCopy, logged: &Logged) -> NextEffects<()> {
+    fn close_unchanged(&mut self, copy: &mut WorkingCopy, logged: &Logged) -> NextEffects<()> {
         let head = logged.record.reusable_head().ok_or(Failure::Changed)?;
         copy.may_be_open = true;
         let close_note = FilesEffect::WriteNote(copy.note_update(Some(head), None));
@@ -245,14 +250,19 @@ impl CopyClose {
         self.emit(vec![close_note, logged.apply(unchanged)], ClosePhase::Finish)
     }
 
-    fn commit(&mut self, copy: &mut KeyCopy, logged: &Logged, save: Save) -> NextEffects<()> {
+    fn commit(&mut self, copy: &mut WorkingCopy, logged: &Logged, save: Save) -> NextEffects<()> {
         copy.closed_head = Some(save);
         let commit = FilesChange::Commit { parent: logged.record.head_id(), save };
         let close_note = FilesEffect::WriteNote(copy.note_update(Some(save.id), None));
         self.emit(vec![FilesEffect::Commit(logged.log.epoch, commit), close_note], ClosePhase::Finish)
     }
 
-    fn fail_save(&mut self, copy: &mut KeyCopy, logged: Box<Logged>, failure: Failure) -> NextEffects<()> {
+    fn fail_save(
+        &mut self,
+        copy: &mut WorkingCopy,
+        logged: Box<Logged>,
+        failure: Failure,
+    ) -> NextEffects<()> {
         if !failure.is_save_problem() {
             return Err(failure);
         }
@@ -270,7 +280,7 @@ impl CopyClose {
 }
 
 /// The final save as the note alone describes it. That needs a vacant copy of this boot that is not uploaded yet.
-fn plan_without_controller(copy: &KeyCopy) -> Option<SavePlan> {
+fn plan_without_controller(copy: &WorkingCopy) -> Option<SavePlan> {
     let facts = &copy.note.as_ref()?.facts;
     let generation = facts.opened?;
     let is_uploaded = matches!(copy.vacancy()?.final_save, FinalSave::Uploaded { .. });
@@ -285,7 +295,7 @@ fn plan_without_controller(copy: &KeyCopy) -> Option<SavePlan> {
     })
 }
 
-fn upload(copy: &mut KeyCopy, plan: SavePlan) -> Result<Vec<FilesEffect>> {
+fn upload(copy: &mut WorkingCopy, plan: SavePlan) -> Result<Vec<FilesEffect>> {
     copy.may_be_unchanged = false;
     match &copy.vacate().final_save {
         FinalSave::TooLarge(limit) => Err(FilesError::TooLarge(limit.clone()).into()),
@@ -294,7 +304,7 @@ fn upload(copy: &mut KeyCopy, plan: SavePlan) -> Result<Vec<FilesEffect>> {
 }
 
 /// Remembers the outcome of an upload, so that a later attempt need not repeat it.
-fn keep_upload(copy: &mut KeyCopy, plan: &SavePlan, outcome: Result<FilesEvent>) -> Result<Save> {
+fn keep_upload(copy: &mut WorkingCopy, plan: &SavePlan, outcome: Result<FilesEvent>) -> Result<Save> {
     if let Err(Failure::Files(FilesError::TooLarge(limit))) = &outcome {
         copy.vacate().final_save = FinalSave::TooLarge(limit.clone());
     }

@@ -2,7 +2,7 @@
 
 use super::backlog::{Backlog, SETBACKS_MAX};
 use super::effect::FilesEffect;
-use super::note::{CopyNote, NoteUpdate};
+use super::note::{NoteUpdate, WorkingCopyMeta};
 use crate::journal::Boot;
 use holdfast_types::files::Usage;
 use holdfast_types::files::{FilesRecord, Generation, Here, Save, SaveId};
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 const COMPARE_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// Who may write to the copy. The head of the module has the diagram.
-enum CopyState {
+enum WorkingCopyState {
     /// Something of the note's backend may be left.
     Unverified,
     /// A backend that this process has started has the copy.
@@ -43,11 +43,11 @@ pub(super) enum FinalSave {
 }
 
 /// What one process of a drone knows of one key's files.
-pub struct KeyCopy {
+pub struct WorkingCopy {
     pub(super) boot: Boot,
-    state: CopyState,
+    state: WorkingCopyState,
     /// As on the disk. Absent without a copy.
-    pub note: Option<CopyNote>,
+    pub note: Option<WorkingCopyMeta>,
     /// The key's backends that this process is starting or has started, and that have not ended.
     pub backends: usize,
     pub backlog: Backlog,
@@ -68,11 +68,11 @@ pub struct KeyCopy {
     pub(super) awaits_operator: bool,
 }
 
-impl KeyCopy {
+impl WorkingCopy {
     pub fn new(boot: Boot) -> Self {
         Self {
             boot,
-            state: CopyState::Unverified,
+            state: WorkingCopyState::Unverified,
             note: None,
             backends: 0,
             backlog: Backlog::default(),
@@ -88,14 +88,14 @@ impl KeyCopy {
     }
 
     /// Takes the note of a download, or of a copy that an earlier drone has left. If it is open, its backend may still be writing.
-    pub fn install(&mut self, note: CopyNote, now: Instant) {
+    pub fn install(&mut self, note: WorkingCopyMeta, now: Instant) {
         if !self.note.insert(note).is_open() {
             self.await_sync(now);
         }
     }
 
     /// Takes what the disk has now. A note that has not changed keeps waiting for its sync.
-    pub fn refresh(&mut self, found: Option<CopyNote>) {
+    pub fn refresh(&mut self, found: Option<WorkingCopyMeta>) {
         let known = self.note.take();
         self.note = found.map(|found| {
             known
@@ -106,7 +106,7 @@ impl KeyCopy {
 
     /// A backend gets the copy that a start has prepared.
     pub fn lend(&mut self) {
-        self.state = CopyState::Lent;
+        self.state = WorkingCopyState::Lent;
     }
 
     /// The watch over the backend that had the copy is over. `is_gone` says whether nothing of it is left.
@@ -114,13 +114,13 @@ impl KeyCopy {
         if is_gone {
             self.vacate();
         } else {
-            self.state = CopyState::Unverified;
+            self.state = WorkingCopyState::Unverified;
         }
     }
 
     /// Has the next close read the files and compare the record again, whatever the last one has found.
     pub fn check_again(&mut self) {
-        if let CopyState::Vacant(vacancy) = &mut self.state {
+        if let WorkingCopyState::Vacant(vacancy) = &mut self.state {
             vacancy.settled = None;
             if let FinalSave::TooLarge(_) = vacancy.final_save {
                 vacancy.final_save = FinalSave::Due;
@@ -141,7 +141,7 @@ impl KeyCopy {
     }
 
     pub fn note_stray_writer(&mut self, is_found: bool) {
-        if let CopyState::Vacant(vacancy) = &mut self.state {
+        if let WorkingCopyState::Vacant(vacancy) = &mut self.state {
             vacancy.has_stray_writer = Some(is_found);
         }
     }
@@ -153,7 +153,7 @@ impl KeyCopy {
         *self.last_attempt.insert(SaveId::next(generation, previous.max(), wall_ms))
     }
 
-    pub fn open_note(&self) -> Option<&CopyNote> {
+    pub fn open_note(&self) -> Option<&WorkingCopyMeta> {
         self.note.as_ref().filter(|note| note.is_open())
     }
 
@@ -213,15 +213,15 @@ impl KeyCopy {
     }
 
     pub(super) fn vacancy(&self) -> Option<&Vacancy> {
-        if let CopyState::Vacant(vacancy) = &self.state { Some(vacancy) } else { None }
+        if let WorkingCopyState::Vacant(vacancy) = &self.state { Some(vacancy) } else { None }
     }
 
     /// The caller has proof that nothing is left of the note's backend.
     pub(super) fn vacate(&mut self) -> &mut Vacancy {
         match self.state {
-            CopyState::Vacant(ref mut vacancy) => vacancy,
-            CopyState::Unverified | CopyState::Lent => {
-                self.state = CopyState::Vacant(Box::default());
+            WorkingCopyState::Vacant(ref mut vacancy) => vacancy,
+            WorkingCopyState::Unverified | WorkingCopyState::Lent => {
+                self.state = WorkingCopyState::Vacant(Box::default());
                 self.vacate()
             }
         }

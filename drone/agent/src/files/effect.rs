@@ -1,7 +1,7 @@
 //! What the operations ask for, and what they are told.
 
 use super::failure::{Failure, Result};
-use super::note::{CopyNote, NoteUpdate};
+use super::note::{NoteUpdate, WorkingCopyMeta};
 use holdfast_api::files_socket::{FilesReply, KeyFiles};
 use holdfast_types::files::{
     FilesChange, FilesRecord, Generation, Save, SaveFormat, SaveId, SaveProblemKind,
@@ -48,7 +48,7 @@ pub enum FilesEffect {
     /// Yields an `Answer`: whether the copy equals this save, or is empty if there is none.
     Compare(Option<SaveId>),
     /// Gives the key a copy of this head with this note, and tells the log if the head is damaged.
-    Download(Tenant, Option<Save>, Box<CopyNote>),
+    Download(Tenant, Option<Save>, Box<WorkingCopyMeta>),
     /// Shows that this drone can write to the store.
     Probe,
     /// Fails unless the store works, or works again.

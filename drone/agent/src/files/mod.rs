@@ -1,20 +1,20 @@
 //! What a drone decides about a key's files, without IO. The drone's module `files` and the simulation carry it out.
 //!
 //! ```text
-//!   Unverified ──its backend is shown to be gone──▶ Vacant ──CopyStart has succeeded──▶ Lent ──nothing is left──▶ Vacant
+//!   Unverified ──its backend is shown to be gone──▶ Vacant ──WorkingCopyStart has succeeded──▶ Lent ──nothing is left──▶ Vacant
 //!       ▲                                                                                │
 //!       └───────────────────────────────something may be left────────────────────────────┘
 //!
-//!   the final save of a vacant copy:  Due ──▶ Uploaded or TooLarge ──CopyClose succeeds, or a start begins──▶ Due
+//!   the final save of a vacant copy:  Due ──▶ Uploaded or TooLarge ──WorkingCopyClose succeeds, or a start begins──▶ Due
 //! ```
 //!
-//! A [`KeyCopy`] holds that state. Three operations work on it, one at a time:
+//! A [`WorkingCopy`] holds that state. Three operations work on it, one at a time:
 //!
 //! | operation | its order |
 //! | --- | --- |
-//! | [`CopyStart`] | wait for the previous backend, review the copy, download, open the record, open the note, mark a loss |
+//! | [`WorkingCopyStart`] | wait for the previous backend, review the copy, download, open the record, open the note, mark a loss |
 //! | [`Saver`] | again and again while the backend runs: take the waiting jobs, scan, upload, commit, respond |
-//! | [`CopyClose`] | review the copy, reopen the record if needed, upload, commit, close the note; or if nothing has changed, close the note and then the record |
+//! | [`WorkingCopyClose`] | review the copy, reopen the record if needed, upload, commit, close the note; or if nothing has changed, close the note and then the record |
 //!
 //! An operation's `step` takes the outcome of its last effects and the time, and returns the next effects. The caller carries them out
 //! in order and stops at the first failure. The outcome is that failure, or else the event of the last effect.
@@ -43,12 +43,12 @@ mod start;
 mod tests;
 
 pub use backlog::Backlog;
-pub use close::CopyClose;
+pub use close::WorkingCopyClose;
 pub use code::{CodeRetention, CodeVersion};
-pub use copy::KeyCopy;
+pub use copy::WorkingCopy;
 pub use effect::{FilesEffect, FilesEvent, Logged, NextEffects, SavePlan, Tenant};
 pub use failure::{Failure, Result, Retry};
-pub use note::{Borrower, CopyNote, NoteUpdate};
+pub use note::{Borrower, NoteUpdate, WorkingCopyMeta};
 pub use room::{DiskSpace, DiskTrend, KeyLimits, KeyUsage, RoundResult};
 pub use saver::{Saver, SaverEffect};
-pub use start::{CopyStart, Prepared};
+pub use start::{Prepared, WorkingCopyStart};

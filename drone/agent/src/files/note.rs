@@ -9,7 +9,7 @@ use std::time::Instant;
 const NOTE_VERSION: u32 = 1;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct CopyNote {
+pub struct WorkingCopyMeta {
     #[serde(flatten)]
     pub facts: Note,
     /// The backend that had the copy last, or for which it was prepared.
@@ -51,7 +51,7 @@ pub struct NoteUpdate {
     pub is_verified: bool,
 }
 
-impl CopyNote {
+impl WorkingCopyMeta {
     pub fn new(facts: Note, backend: &str) -> Self {
         let backend = backend.to_owned();
         Self {

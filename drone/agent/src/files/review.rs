@@ -3,11 +3,11 @@
 //! A file system may keep any part of what was not synced, such as the deletion of an old file without the content of the one that
 //! has replaced it. So after a power loss a copy is usable only by a sync that nothing has written after, or by equalling the head.
 
-use super::copy::KeyCopy;
+use super::copy::WorkingCopy;
 use super::effect::{FilesEffect, FilesEvent, Logged};
 use super::failure::{Failure, Result};
 use super::note::NoteUpdate;
-use holdfast_types::files::{CopyVerdict, FilesChange, Save, SaveId, SaveKind, SaveProblemKind};
+use holdfast_types::files::{FilesChange, Save, SaveId, SaveKind, SaveProblemKind, WorkingCopyVerdict};
 
 /// What a copy is judged by.
 pub(super) struct Review {
@@ -31,7 +31,7 @@ impl Review {
         self.head.filter(|head| head.kind != SaveKind::Delete).map(|head| head.id)
     }
 
-    pub(super) fn is_open_here(&self, copy: &KeyCopy) -> bool {
+    pub(super) fn is_open_here(&self, copy: &WorkingCopy) -> bool {
         self.logged.record.is_open_at(&copy.boot.data_id)
     }
 
@@ -40,18 +40,18 @@ impl Review {
         self.head.filter(|head| head.outdates(self.logged.record.generation))
     }
 
-    fn may_be_torn(&self, copy: &KeyCopy) -> bool {
+    fn may_be_torn(&self, copy: &WorkingCopy) -> bool {
         let note = copy.note.as_ref().filter(|_| !self.logged.is_foreign);
         note.is_some_and(|note| note.facts.needs_comparison(self.head, copy.here()))
     }
 
     /// Compares a copy that was in use at a power loss with the head.
-    pub(super) fn compare(&self, copy: &KeyCopy) -> Vec<FilesEffect> {
+    pub(super) fn compare(&self, copy: &WorkingCopy) -> Vec<FilesEffect> {
         if self.may_be_torn(copy) { vec![FilesEffect::Compare(self.content())] } else { vec![] }
     }
 
     /// Marks that copy as whole if it equals the head. Its key then goes on without a loss.
-    pub(super) fn verify(&self, copy: &mut KeyCopy, is_equal: bool) -> Vec<FilesEffect> {
+    pub(super) fn verify(&self, copy: &mut WorkingCopy, is_equal: bool) -> Vec<FilesEffect> {
         let mut effects = Vec::new();
         if is_equal {
             if self.is_open_here(copy) {
@@ -67,7 +67,7 @@ impl Review {
     }
 
     /// Tells the log if the home's usable copy has come through a reboot while it was open.
-    pub(super) fn report_reboot(&self, copy: &KeyCopy) -> Vec<FilesEffect> {
+    pub(super) fn report_reboot(&self, copy: &WorkingCopy) -> Vec<FilesEffect> {
         let record = &self.logged.record;
         let has_rebooted = copy.open_note().is_some_and(|note| note.facts.boot_id != copy.boot.id);
         let is_news = has_rebooted && self.logged.is_current() && record.abandoned < record.generation;
@@ -76,19 +76,22 @@ impl Review {
     }
 
     /// Returns `None` without a copy.
-    pub(super) fn copy_verdict(&self, copy: &KeyCopy) -> Option<CopyVerdict> {
+    pub(super) fn copy_verdict(&self, copy: &WorkingCopy) -> Option<WorkingCopyVerdict> {
         let note = copy.note.as_ref()?;
         let Logged { log, record, is_foreign, .. } = &*self.logged;
         Some(match *is_foreign {
-            true if note.is_open() => CopyVerdict::Unsaved,
-            true => CopyVerdict::Outdated,
+            true if note.is_open() => WorkingCopyVerdict::Unsaved,
+            true => WorkingCopyVerdict::Outdated,
             false => note.facts.copy_verdict(record, self.head, log.epoch, copy.here()),
         })
     }
 
     /// Moves away a copy that cannot be used, and tells the log if the record's files are not here. That comes before any download,
     /// which could otherwise pass for those files. Once the effects have succeeded, the result is the verdict on the copy that is left.
-    pub(super) fn judge(&self, copy: &mut KeyCopy) -> (Result<Option<CopyVerdict>>, Vec<FilesEffect>) {
+    pub(super) fn judge(
+        &self,
+        copy: &mut WorkingCopy,
+    ) -> (Result<Option<WorkingCopyVerdict>>, Vec<FilesEffect>) {
         let logged = &self.logged;
         if self.may_be_torn(copy) && !logged.is_current() {
             // After a take-over only this drone knows that the key ran here last. As its home, it can report the loss.
@@ -98,20 +101,20 @@ impl Review {
         let mut verdict = self.copy_verdict(copy);
         let mut effects = Vec::new();
         if let Some(useless) =
-            verdict.take_if(|it| matches!(it, CopyVerdict::Outdated | CopyVerdict::Unsaved))
+            verdict.take_if(|it| matches!(it, WorkingCopyVerdict::Outdated | WorkingCopyVerdict::Unsaved))
         {
-            effects.push(FilesEffect::GiveUp { is_unsaved: useless == CopyVerdict::Unsaved });
+            effects.push(FilesEffect::GiveUp { is_unsaved: useless == WorkingCopyVerdict::Unsaved });
         }
         let expects_copy = self.is_open_here(copy) && self.outdating_head().is_none() && !logged.is_foreign;
         if let Some(head) = logged.record.reusable_head().filter(|head| Some(*head) == self.head_id())
-            && verdict == Some(CopyVerdict::Equal)
+            && verdict == Some(WorkingCopyVerdict::Equal)
             && expects_copy
         {
             // The backup is from before this drone closed the record without a save.
             let unchanged = FilesChange::Unchanged { generation: logged.record.generation, head };
             return (Err(Failure::Changed), vec![logged.apply(unchanged)]);
         }
-        if verdict != Some(CopyVerdict::Home) && expects_copy {
+        if verdict != Some(WorkingCopyVerdict::Home) && expects_copy {
             effects
                 .extend(logged.report(SaveProblemKind::Missing, "the drone has no usable copy of the files"));
         }

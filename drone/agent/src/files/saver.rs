@@ -7,7 +7,7 @@
 //! 3. After any failure the next pass commits a save. Until then a commit whose reply was lost may still change the head.
 
 use super::backlog::Backlog;
-use super::copy::KeyCopy;
+use super::copy::WorkingCopy;
 use super::effect::{FilesEffect, FilesEvent, Logged, SavePlan};
 use super::failure::{Failure, Result};
 use holdfast_api::KeyConfig;
@@ -96,7 +96,7 @@ pub struct Saver {
 
 impl Saver {
     /// For the backend that the copy's note names, if that is open. `is_saved` says that the copy equals the head.
-    pub fn new(key: KeyConfig, copy: &KeyCopy, is_saved: bool, now: Instant) -> Option<Self> {
+    pub fn new(key: KeyConfig, copy: &WorkingCopy, is_saved: bool, now: Instant) -> Option<Self> {
         let interval = Duration::from_secs(copy.note.as_ref()?.every_seconds.max(1).into());
         Some(Self {
             key,
@@ -123,7 +123,7 @@ impl Saver {
     /// Returns `None` if the backend's files can never be saved while it runs.
     pub fn step(
         &mut self,
-        copy: &mut KeyCopy,
+        copy: &mut WorkingCopy,
         outcome: Result<FilesEvent>,
         now: Instant,
     ) -> Option<Vec<SaverEffect>> {
@@ -144,7 +144,7 @@ impl Saver {
 
     fn advance(
         &mut self,
-        copy: &mut KeyCopy,
+        copy: &mut WorkingCopy,
         phase: PassPhase,
         event: FilesEvent,
         now: Instant,
@@ -216,7 +216,7 @@ impl Saver {
     /// Ends the pass, and sets the time of the next one.
     fn respond(
         &mut self,
-        copy: &mut KeyCopy,
+        copy: &mut WorkingCopy,
         result: Result<()>,
         now: Instant,
     ) -> (PassPhase, Vec<SaverEffect>) {

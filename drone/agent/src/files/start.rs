@@ -1,12 +1,12 @@
 //! Makes a key's copy current and opens its record, before the backend's program starts.
 
-use super::copy::{FinalSave, KeyCopy};
+use super::copy::{FinalSave, WorkingCopy};
 use super::effect::{FilesEffect, FilesEvent, Logged, NextEffects, Tenant};
 use super::failure::{Failure, Result, Retry};
-use super::note::{Borrower, CopyNote, NoteUpdate};
+use super::note::{Borrower, NoteUpdate, WorkingCopyMeta};
 use super::review::Review;
 use holdfast_types::files::{
-    CopyVerdict, FilesChange, Generation, Note, Save, SaveId, SaveKind, SaveProblemKind, Verdict,
+    FilesChange, Generation, Note, Save, SaveId, SaveKind, SaveProblemKind, Verdict, WorkingCopyVerdict,
 };
 use std::ops::ControlFlow::{Break, Continue};
 use std::time::{Duration, Instant};
@@ -44,7 +44,7 @@ enum StartPhase {
     Compare(Box<Logged>),
     Verify(Review),
     Judge(Review),
-    Fetch(Review, Result<Option<CopyVerdict>>),
+    Fetch(Review, Result<Option<WorkingCopyVerdict>>),
     /// With whether the copy continues.
     Open(Review, bool),
     CheckVerdict(Review),
@@ -70,8 +70,8 @@ impl StartPhase {
     }
 }
 
-/// Prepares the copy for a backend that holds the key. After its success the caller calls [`KeyCopy::lend`], and starts the program.
-pub struct CopyStart {
+/// Prepares the copy for a backend that holds the key. After its success the caller calls [`WorkingCopy::lend`], and starts the program.
+pub struct WorkingCopyStart {
     borrower: Borrower,
     token: u64,
     patience: Duration,
@@ -79,7 +79,7 @@ pub struct CopyStart {
     phase: StartPhase,
 }
 
-impl CopyStart {
+impl WorkingCopyStart {
     pub fn new(borrower: Borrower, token: u64, ttl: Duration) -> Self {
         let patience = PATIENCE_MIN.max(ttl.saturating_mul(PATIENCE_TTLS));
         let retry = Retry::new(patience);
@@ -88,7 +88,7 @@ impl CopyStart {
 
     pub fn step(
         &mut self,
-        copy: &mut KeyCopy,
+        copy: &mut WorkingCopy,
         outcome: Result<FilesEvent>,
         now: Instant,
     ) -> NextEffects<Prepared> {
@@ -107,7 +107,7 @@ impl CopyStart {
         Ok(Continue(effects))
     }
 
-    fn advance(&mut self, copy: &mut KeyCopy, event: FilesEvent) -> NextEffects<Prepared> {
+    fn advance(&mut self, copy: &mut WorkingCopy, event: FilesEvent) -> NextEffects<Prepared> {
         use StartPhase::*;
         match std::mem::take(&mut self.phase) {
             Refresh => self.emit(vec![FilesEffect::Refresh], FindBackend),
@@ -174,12 +174,12 @@ impl CopyStart {
     /// Gives the key a copy if it has none, and does what else has to precede the opening of the record.
     fn fetch(
         &mut self,
-        copy: &KeyCopy,
+        copy: &WorkingCopy,
         review: Review,
-        verdict: Option<CopyVerdict>,
+        verdict: Option<WorkingCopyVerdict>,
     ) -> NextEffects<Prepared> {
         let logged = &review.logged;
-        let continues = verdict == Some(CopyVerdict::Home);
+        let continues = verdict == Some(WorkingCopyVerdict::Home);
         if !logged.is_current() && !logged.log.is_settled && !continues {
             return Err(NEWER_FILES);
         }
@@ -192,7 +192,7 @@ impl CopyStart {
                 opened: None,
                 is_synced: review.content().is_none(),
             };
-            let note = Box::new(CopyNote::new(facts, &self.borrower.backend));
+            let note = Box::new(WorkingCopyMeta::new(facts, &self.borrower.backend));
             effects.push(FilesEffect::Download(Tenant::of(&logged.log), review.head, note));
         }
         if continues {
@@ -203,7 +203,7 @@ impl CopyStart {
         self.emit(effects, StartPhase::Open(review, continues))
     }
 
-    fn open_note(&mut self, copy: &mut KeyCopy, opened: &Logged) -> NextEffects<Prepared> {
+    fn open_note(&mut self, copy: &mut WorkingCopy, opened: &Logged) -> NextEffects<Prepared> {
         let record = &opened.record;
         let has_stray_writer = copy.vacancy().is_some_and(|it| it.has_stray_writer == Some(true));
         // Only a commit clears the record's problem.

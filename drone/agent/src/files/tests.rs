@@ -13,7 +13,7 @@ type MakeFailure = fn() -> Failure;
 
 /// A drone with one key, and the log. It records the names of the effects.
 struct Bench {
-    copy: KeyCopy,
+    copy: WorkingCopy,
     record: FilesRecord,
     /// Effects whose names begin with this fail.
     failing: Option<(&'static str, MakeFailure)>,
@@ -22,13 +22,13 @@ struct Bench {
 
 impl Bench {
     fn new() -> Self {
-        let copy = KeyCopy::new(Boot { id: "boot".into(), data_id: "disk".into() });
+        let copy = WorkingCopy::new(Boot { id: "boot".into(), data_id: "disk".into() });
         Self { copy, record: FilesRecord::default(), failing: None, trace: Vec::new() }
     }
 
     fn running() -> Self {
         let mut bench = Self::new();
-        let mut start = CopyStart::new(
+        let mut start = WorkingCopyStart::new(
             Borrower {
                 backend: "ba-1".into(),
                 every_seconds: 10,
@@ -44,14 +44,14 @@ impl Bench {
     }
 
     fn close(&mut self) -> String {
-        let mut close = CopyClose::new(true);
+        let mut close = WorkingCopyClose::new(true);
         self.run(|copy, outcome, now| close.step(copy, outcome, now))
     }
 
     /// Returns the effects, and the failure if there is one.
     fn run<T>(
         &mut self,
-        mut step: impl FnMut(&mut KeyCopy, Result<FilesEvent>, Instant) -> NextEffects<T>,
+        mut step: impl FnMut(&mut WorkingCopy, Result<FilesEvent>, Instant) -> NextEffects<T>,
     ) -> String {
         self.trace.clear();
         let mut outcome = Ok(FilesEvent::Done);
@@ -176,7 +176,7 @@ fn a_copy_that_differs_from_the_head_after_a_power_loss_is_set_aside_and_reporte
 fn no_sync_covers_a_copy_that_a_backend_has_got_since_or_one_of_an_earlier_boot() {
     let now = Instant::now();
     let is_covered =
-        |copy: &mut KeyCopy| copy.note.as_mut().unwrap().cover_by_sync(now + Duration::from_secs(1));
+        |copy: &mut WorkingCopy| copy.note.as_mut().unwrap().cover_by_sync(now + Duration::from_secs(1));
     let mut copy = Bench::running().copy;
     copy.await_sync(now);
     assert!(is_covered(&mut copy));

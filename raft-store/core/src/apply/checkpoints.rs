@@ -16,8 +16,8 @@ use crate::outcome::{Outcome, Refusal, Wakeup};
 use crate::records::{FilesStoreRecord, KeyHolder};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{
-    CHECKPOINTS_MAX, CODE_NAMESPACE, COLLECTION_DELAY_MS, Collection, CopyId, FilesChange, FilesRecord,
-    Pause, Save, SaveFormat, SaveKind, Verdict,
+    CHECKPOINTS_MAX, CODE_NAMESPACE, COLLECTION_DELAY_MS, Collection, FilesChange, FilesRecord, Pause,
+    ReplicaId, Save, SaveFormat, SaveKind, Verdict,
 };
 use holdfast_types::time::{ClusterTime, WallTime};
 
@@ -85,7 +85,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         store: FilesStoreRecord,
         key: &KeyConfig,
         action: &CheckpointAction,
-        copies: &[CopyId],
+        copies: &[ReplicaId],
     ) -> Result<Outcome, StateError> {
         let stored = self.view().files(key)?;
         let before = match (action, stored) {

@@ -16,7 +16,7 @@ use crate::outcome::{Outcome, Refusal};
 use crate::records::{BackendRecord, FilesStoreRecord, Template};
 use holdfast_types::BackendStatus;
 use holdfast_types::files::{
-    CopyId, FilesChange, FilesRecord, Generation, Pause, SaveFormat, Verdict, code_key,
+    FilesChange, FilesRecord, Generation, Pause, ReplicaId, SaveFormat, Verdict, code_key,
 };
 
 impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
@@ -26,7 +26,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         store: FilesStoreRecord,
         template: &str,
         action: &CodeAction,
-        copies: &[CopyId],
+        copies: &[ReplicaId],
     ) -> Result<Outcome, StateError> {
         let key = code_key(template);
         let mut stored = self.view().files(&key)?;

@@ -2,15 +2,15 @@
 
 use super::applier::Applier;
 use crate::codec::{FORMAT_LEVEL_COPIES, encode};
-use crate::command::{CopiesCommand, FilesAction};
+use crate::command::{FilesAction, ReplicasCommand};
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::ACCEPTED_LOSS_MS;
 use crate::outcome::Outcome;
-use crate::records::{CopiesRecord, RequiredSave};
+use crate::records::{ReplicasRecord, RequiredSave};
 use crate::txn::Txn;
 use crate::view::View;
 use holdfast_types::KeyConfig;
-use holdfast_types::files::{CLUSTER_STORE, CopyId, FilesChange, FilesRecord, Save};
+use holdfast_types::files::{CLUSTER_STORE, FilesChange, FilesRecord, ReplicaId, Save};
 
 /// Takes the voters of a membership entry.
 pub(super) fn set_voters<R: ReadState + ?Sized>(
@@ -31,20 +31,20 @@ pub(super) fn set_voters<R: ReadState + ?Sized>(
 }
 
 impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
-    pub(super) fn copies(&mut self, command: &CopiesCommand) -> Result<Outcome, StateError> {
+    pub(super) fn copies(&mut self, command: &ReplicasCommand) -> Result<Outcome, StateError> {
         let mut record = self.view().copies()?;
         match command {
             // A lock needs no confirmation, and the checks before a proposal would not see it in here.
-            CopiesCommand::Confirmed { command, .. }
+            ReplicasCommand::Confirmed { command, .. }
                 if matches!(command.action, FilesAction::Reserve { .. }) =>
             {
                 return Ok(Outcome::Updated(false));
             }
-            CopiesCommand::Confirmed { copies, command } => return self.files(command, copies),
-            CopiesCommand::AcceptLoss { member } => {
+            ReplicasCommand::Confirmed { copies, command } => return self.files(command, copies),
+            ReplicasCommand::AcceptLoss { member } => {
                 record.accepted_loss = Some((*member, self.now_ms.saturating_add(ACCEPTED_LOSS_MS)));
             }
-            CopiesCommand::Directory { member, directory, voters } => {
+            ReplicasCommand::Directory { member, directory, voters } => {
                 let known = &mut record.voters;
                 if known.directories.get(member) == directory.as_ref()
                     || !self.view().member_ids()?.members().contains(member)
@@ -63,7 +63,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         Ok(Outcome::Updated(true))
     }
 
-    fn put_copies(&mut self, record: &CopiesRecord) {
+    fn put_copies(&mut self, record: &ReplicasRecord) {
         self.txn.put(Table::Meta, keys::COPIES.to_vec(), encode(record));
     }
 
@@ -72,7 +72,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     }
 
     /// Whether these copies may vouch for a save. Nothing has to be vouched for without one.
-    pub(super) fn is_confirmed(&self, save: Option<Save>, copies: &[CopyId]) -> Result<bool, StateError> {
+    pub(super) fn is_confirmed(&self, save: Option<Save>, copies: &[ReplicaId]) -> Result<bool, StateError> {
         Ok(save.is_none() || self.view().copies()?.voters.are_enough(copies))
     }
 
@@ -85,7 +85,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         }
         self.txn.put(Table::RequiredSaveLog, keys::timed(index, &row), Vec::new());
         self.txn.put(Table::RequiredSaves, row, encode(&RequiredSave { index, ..required }));
-        self.put_copies(&CopiesRecord { last_save_index: index, ..self.view().copies()? });
+        self.put_copies(&ReplicasRecord { last_save_index: index, ..self.view().copies()? });
         Ok(())
     }
 
@@ -96,7 +96,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         key: &KeyConfig,
         change: &FilesChange,
         record: &mut FilesRecord,
-        copies: &[CopyId],
+        copies: &[ReplicaId],
     ) -> Result<bool, StateError> {
         // Each controller collects its own copy.
         record.collection = None;

@@ -9,7 +9,8 @@ use crate::outcome::{Outcome, Refusal, Wakeup};
 use crate::records::{BackupChange, DroneRecord, FilesStoreRecord, KeyChange, KeyHolder, RequiredSave};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{
-    CLUSTER_STORE, ChangeContext, CopyId, FilesChange, FilesRecord, Holding, Home, Save, SaveFormat, Verdict,
+    CLUSTER_STORE, ChangeContext, FilesChange, FilesRecord, Holding, Home, ReplicaId, Save, SaveFormat,
+    Verdict,
 };
 use std::collections::BTreeSet;
 
@@ -35,7 +36,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     pub(super) fn files(
         &mut self,
         FilesCommand { store: url, epoch, action }: &FilesCommand,
-        copies: &[CopyId],
+        copies: &[ReplicaId],
     ) -> Result<Outcome, StateError> {
         let store = self.view().owned_files_store(url)?.filter(|store| store.epoch == *epoch);
         match (action, store) {
@@ -192,7 +193,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         key: &KeyConfig,
         drone: Option<&(i32, String)>,
         change: &FilesChange,
-        copies: &[CopyId],
+        copies: &[ReplicaId],
     ) -> Result<Outcome, StateError> {
         let stored = self.view().files(key)?;
         // A key whose files were deleted may begin again in another store.
@@ -262,7 +263,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         from: &str,
         head: Option<Save>,
         (url, mut store): (&str, FilesStoreRecord),
-        copies: &[CopyId],
+        copies: &[ReplicaId],
     ) -> Result<Outcome, StateError> {
         let stored = self.view().files(key)?;
         let before = stored
@@ -321,7 +322,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         key: &KeyConfig,
         save: Option<Save>,
         may_have_lost: bool,
-        copies: &[CopyId],
+        copies: &[ReplicaId],
     ) -> Result<Outcome, StateError> {
         if self.view().owned_files_store(CLUSTER_STORE)?.is_some() || !self.is_confirmed(save, copies)? {
             return Ok(Outcome::Updated(false));

@@ -2,14 +2,14 @@
 
 use super::FilesCommand;
 use bincode::{Decode, Encode};
-use holdfast_types::files::{CopyId, DirectoryId};
+use holdfast_types::files::{DirectoryId, ReplicaId};
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[expect(
     clippy::large_enum_variant,
     reason = "the command has it in a box, and the large one is the usual one"
 )]
-pub enum CopiesCommand {
+pub enum ReplicasCommand {
     /// A member has another directory, or none any more.
     Directory {
         member: u64,
@@ -21,5 +21,5 @@ pub enum CopiesCommand {
     /// An operator lets the promotion or removal of this member go ahead without waiting for the copies.
     AcceptLoss { member: u64 },
     /// A command that names a save, with the copies that have that save.
-    Confirmed { copies: Vec<CopyId>, command: FilesCommand },
+    Confirmed { copies: Vec<ReplicaId>, command: FilesCommand },
 }

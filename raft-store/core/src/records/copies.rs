@@ -4,12 +4,12 @@ use crate::codec::OneVersion;
 use bincode::{Decode, Encode};
 use holdfast_types::files::{Save, Voters};
 
-impl OneVersion for CopiesRecord {}
+impl OneVersion for ReplicasRecord {}
 impl OneVersion for RequiredSave {}
 
 /// `meta/copies`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
-pub struct CopiesRecord {
+pub struct ReplicasRecord {
     pub voters: Voters,
     /// The log index of the last change to a [`RequiredSave`], or 0.
     pub last_save_index: u64,
@@ -17,7 +17,7 @@ pub struct CopiesRecord {
     pub accepted_loss: Option<(u64, u64)>,
 }
 
-impl CopiesRecord {
+impl ReplicasRecord {
     /// A copy that is complete up to this log index lacks nothing.
     pub fn last_index(&self) -> u64 {
         self.voters.index.max(self.last_save_index)

@@ -4,12 +4,12 @@ use super::files::key_of;
 use super::{View, read};
 use crate::codec::decode;
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
-use crate::records::{CopiesRecord, RequiredSave};
+use crate::records::{ReplicasRecord, RequiredSave};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::CLUSTER_STORE;
 
 impl<R: ReadState> View<R> {
-    pub fn copies(&self) -> Result<CopiesRecord, StateError> {
+    pub fn copies(&self) -> Result<ReplicasRecord, StateError> {
         Ok(read(&self.0, Table::Meta, keys::COPIES)?.unwrap_or_default())
     }
 

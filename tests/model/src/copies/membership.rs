@@ -1,6 +1,6 @@
 //! Lost copies, new directories, and changes of the voters.
 
-use holdfast_types::files::CopyId;
+use holdfast_types::files::ReplicaId;
 
 use super::state::{Directory, State, bits, copy_id, ids};
 use super::{Copies, Fault, Variant};
@@ -38,7 +38,7 @@ impl State {
     }
 
     /// The last report of a member, which the leader keeps when the member is destroyed.
-    fn report(&self, member: usize) -> (CopyId, u64) {
+    fn report(&self, member: usize) -> (ReplicaId, u64) {
         (copy_id(member, self.controllers[member].directory), self.directory(member).published.into())
     }
 }

@@ -1,6 +1,6 @@
 //! The log, the controllers and their directories, and the history that none of them knows.
 
-use holdfast_types::files::{CopyId, Voters};
+use holdfast_types::files::{ReplicaId, Voters};
 
 use super::{Limits, Violation};
 
@@ -20,8 +20,8 @@ pub fn ids(members: u8) -> Vec<u64> {
     bits(members).map(|member| member as u64).collect()
 }
 
-pub fn copy_id(member: usize, directory: u8) -> CopyId {
-    CopyId { member: member as u64, directory: directory.into() }
+pub fn copy_id(member: usize, directory: u8) -> ReplicaId {
+    ReplicaId { member: member as u64, directory: directory.into() }
 }
 
 /// [`Voters`] in a form that is cheap to copy.

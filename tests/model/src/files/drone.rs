@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use holdfast_types::files::{
-    CopyVerdict, FilesChange, FilesRecord, Generation, Handover, Note, Save, SaveKind, SaveProblemKind,
-    Verdict,
+    FilesChange, FilesRecord, Generation, Handover, Note, Save, SaveKind, SaveProblemKind, Verdict,
+    WorkingCopyVerdict,
 };
 
 use super::state::{Directory, Job, Request, Stage, State};
@@ -55,7 +55,8 @@ impl Worker<'_> {
                 self.state.truth.saved |= writes_of(job.head);
                 let copy_verdict =
                     self.model.copy_verdict(self.state, self.drone, &record, job.head, job.epoch);
-                let is_early = job.token.is_some() && !is_settled && copy_verdict != Some(CopyVerdict::Home);
+                let is_early =
+                    job.token.is_some() && !is_settled && copy_verdict != Some(WorkingCopyVerdict::Home);
                 if is_early { Some(Stage::Read) } else { self.decide(job, &record) }
             }
             Stage::Download => self.download(job),
@@ -165,14 +166,14 @@ impl Worker<'_> {
         let copy_verdict = self.model.copy_verdict(self.state, self.drone, record, job.head, job.epoch);
         let here = self.state.here(self.drone);
         let is_torn = self.copy().is_some_and(|copy| copy.note.needs_comparison(job.head, here));
-        if copy_verdict == Some(CopyVerdict::Unsaved) && is_torn && !record.is_current(job.epoch) {
+        if copy_verdict == Some(WorkingCopyVerdict::Unsaved) && is_torn && !record.is_current(job.epoch) {
             self.request(job.epoch, FilesChange::Reopen { head: job.head });
             return job.token.map(|_| Stage::Read);
         }
         match copy_verdict {
-            Some(CopyVerdict::Outdated) => self.state.delete_copy(self.drone),
+            Some(WorkingCopyVerdict::Outdated) => self.state.delete_copy(self.drone),
             // What is set aside is never looked at again.
-            Some(CopyVerdict::Unsaved) => {
+            Some(WorkingCopyVerdict::Unsaved) => {
                 self.state.drones[self.drone].copy = None;
                 // A backup may still name it as the home.
                 self.state.truth.has_lost_copy |= self.state.backup.is_some();
@@ -180,7 +181,7 @@ impl Worker<'_> {
             _ => {}
         }
         let is_current = record.is_current(job.epoch);
-        if is_current && copy_verdict == Some(CopyVerdict::Home) && self.must_report_reboot(record) {
+        if is_current && copy_verdict == Some(WorkingCopyVerdict::Home) && self.must_report_reboot(record) {
             let generation = record.generation;
             let head = record.head_id();
             return Some(Stage::Send(FilesChange::Rebooted { generation, head }));
@@ -189,18 +190,18 @@ impl Worker<'_> {
         let outdating = job.head.filter(|head| !is_current && head.outdates(record.generation));
         let is_missing = is_open_here
             && outdating.is_none()
-            && !matches!(copy_verdict, Some(CopyVerdict::Home | CopyVerdict::Equal));
+            && !matches!(copy_verdict, Some(WorkingCopyVerdict::Home | WorkingCopyVerdict::Equal));
         let reopen = Stage::Send(FilesChange::Reopen { head: job.head });
         let unchanged = record.reusable_head().filter(|_| job.head == record.head);
         let unchanged = unchanged.map(|head| FilesChange::Unchanged { generation: record.generation, head });
         if let Some(unchanged) = unchanged.filter(|_| is_open_here && outdating.is_none()) {
-            if copy_verdict == Some(CopyVerdict::Equal) {
+            if copy_verdict == Some(WorkingCopyVerdict::Equal) {
                 let reopens = self.model.breaks(Variant::ReopensUnchanged);
                 return Some(if reopens { reopen } else { Stage::Send(unchanged) });
             }
             if job.token.is_none()
                 && is_current
-                && copy_verdict == Some(CopyVerdict::Home)
+                && copy_verdict == Some(WorkingCopyVerdict::Home)
                 && self.is_unchanged(job)?
             {
                 if !self.model.breaks(Variant::UnchangedBeforeNote) {
@@ -210,22 +211,22 @@ impl Worker<'_> {
             }
         }
         match (job.token, copy_verdict) {
-            (Some(token), Some(CopyVerdict::Home | CopyVerdict::Equal)) => {
-                self.open(job, token, copy_verdict == Some(CopyVerdict::Home))
+            (Some(token), Some(WorkingCopyVerdict::Home | WorkingCopyVerdict::Equal)) => {
+                self.open(job, token, copy_verdict == Some(WorkingCopyVerdict::Home))
             }
             _ if is_missing && !self.model.breaks(Variant::NoMissing) => {
                 Some(save_problem(record.generation, SaveProblemKind::Missing))
             }
             (Some(_), _) => Some(Stage::Download),
-            (None, Some(CopyVerdict::Home)) if !is_current => Some(reopen),
-            (None, Some(CopyVerdict::Home)) => {
+            (None, Some(WorkingCopyVerdict::Home)) if !is_current => Some(reopen),
+            (None, Some(WorkingCopyVerdict::Home)) => {
                 Some(Stage::Save { generation: record.generation, reuses: !record.is_damaged })
             }
-            (None, Some(CopyVerdict::Equal)) if self.copy()?.note.opened.is_some() => {
+            (None, Some(WorkingCopyVerdict::Equal)) if self.copy()?.note.opened.is_some() => {
                 self.write_note(None, job.head, false)?;
                 None
             }
-            (None, Some(CopyVerdict::Equal))
+            (None, Some(WorkingCopyVerdict::Equal))
                 if record.is_damaged && (is_current || self.model.breaks(Variant::HealsOldRecord)) =>
             {
                 Some(reopen)
@@ -384,7 +385,7 @@ impl Files {
         record: &FilesRecord,
         head: Option<Save>,
         epoch: u64,
-    ) -> Option<CopyVerdict> {
+    ) -> Option<WorkingCopyVerdict> {
         let mut note = state.drones[drone].copy.as_ref()?.note.clone();
         if self.breaks(Variant::TrustsUnsynced) {
             Arc::make_mut(&mut note).is_synced = true;
@@ -401,7 +402,8 @@ impl Files {
         let must_reopen = is_open
             && !record.is_current(epoch)
             && (state.drones[drone].lacks_store
-                || self.copy_verdict(state, drone, record, state.head(), epoch) == Some(CopyVerdict::Home)
+                || self.copy_verdict(state, drone, record, state.head(), epoch)
+                    == Some(WorkingCopyVerdict::Home)
                 || state.drones[drone]
                     .copy
                     .as_ref()

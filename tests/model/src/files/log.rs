@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use holdfast_types::files::{
-    ChangeContext, CopyVerdict, FilesChange, FilesRecord, Generation, Handover, Holding, Home, HomeState,
-    OnLoss, SaveFormat, SaveKind, SaveProblemKind, Sender, StartScope, Verdict,
+    ChangeContext, FilesChange, FilesRecord, Generation, Handover, Holding, Home, HomeState, OnLoss,
+    SaveFormat, SaveKind, SaveProblemKind, Sender, StartScope, Verdict, WorkingCopyVerdict,
 };
 
 use super::saver::Saver;
@@ -274,7 +274,7 @@ impl Files {
             state.drones[home].copy.as_ref().is_some_and(|copy| {
                 copy.note.opened.is_some()
                     && copy.note.copy_verdict(&record, record.head, epoch, state.here(home))
-                        == CopyVerdict::Home
+                        == WorkingCopyVerdict::Home
             })
         });
         let is_healthy =

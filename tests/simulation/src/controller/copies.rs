@@ -5,11 +5,11 @@ use super::{Controller, index_of, propose};
 use crate::invariants::observe;
 use crate::runtime::SimRuntime;
 use crate::world::{StoreObject, host_at, later};
-use holdfast_core::command::{Command, CopiesCommand, FilesAction};
+use holdfast_core::command::{Command, FilesAction, ReplicasCommand};
 use holdfast_core::kv::StateError;
-use holdfast_core::records::CopiesRecord;
+use holdfast_core::records::ReplicasRecord;
 use holdfast_raft_store::simulated::Member;
-use holdfast_types::files::{CLUSTER_STORE, CopyId, SaveId, Voters};
+use holdfast_types::files::{CLUSTER_STORE, ReplicaId, SaveId, Voters};
 use holdfast_types::planted::{Bug, planted};
 use openraft::ChangeMembers;
 use openraft::async_runtime::AsyncRuntime;
@@ -28,17 +28,17 @@ const POLL: Duration = Duration::from_millis(200);
 pub type WantedIndexes = BTreeMap<(u64, BTreeSet<u64>), u64>;
 
 impl Controller {
-    fn copies(&self) -> CopiesRecord {
+    fn copies(&self) -> ReplicasRecord {
         self.state.read(|view| view.copies()).expect("the state can be read")
     }
 
     /// `None` while the copy is silent.
-    fn copy_id(&self) -> Option<CopyId> {
-        Some(CopyId { member: self.owner.member, directory: self.copy.lock().directory()? })
+    fn copy_id(&self) -> Option<ReplicaId> {
+        Some(ReplicaId { member: self.owner.member, directory: self.copy.lock().directory()? })
     }
 
     /// What the copy publishes: its id, and the index up to which it is complete.
-    fn copy_progress(&self) -> Option<(CopyId, u64)> {
+    fn copy_progress(&self) -> Option<(ReplicaId, u64)> {
         let copy = self.copy_id()?;
         Some((copy, self.copy.lock().cursor))
     }
@@ -47,7 +47,7 @@ impl Controller {
         self.copy.lock().has(object)
     }
 
-    fn write_object(&self, copy: CopyId, object: StoreObject) -> Option<CopyId> {
+    fn write_object(&self, copy: ReplicaId, object: StoreObject) -> Option<ReplicaId> {
         self.copy.lock().write(copy.directory, object).map(|()| copy)
     }
 
@@ -92,7 +92,7 @@ async fn read_object(controller: &Controller, object: StoreObject) -> Option<()>
 }
 
 /// Adds an object to this copy. It is fetched unless it `is_sent`, and a manifest follows its pack.
-async fn take_object(controller: Arc<Controller>, object: StoreObject, is_sent: bool) -> Option<CopyId> {
+async fn take_object(controller: Arc<Controller>, object: StoreObject, is_sent: bool) -> Option<ReplicaId> {
     let copy = controller.copy_id()?;
     if let StoreObject::Manifest(save) = object
         && !planted(Bug::ManifestBeforePacks)
@@ -107,10 +107,15 @@ async fn take_object(controller: Arc<Controller>, object: StoreObject, is_sent: 
 }
 
 /// Has all copies take an object. Returns those that have it, as soon as they are enough.
-async fn spread(controller: &Controller, voters: &Voters, object: StoreObject, is_sent: bool) -> Vec<CopyId> {
+async fn spread(
+    controller: &Controller,
+    voters: &Voters,
+    object: StoreObject,
+    is_sent: bool,
+) -> Vec<ReplicaId> {
     let take = move |peer: Arc<Controller>| take_object(peer, object, is_sent);
     let hosts = controller.member_hosts();
-    gather(controller.owner.host, hosts, take, |copies: &[CopyId]| voters.are_enough(copies)).await
+    gather(controller.owner.host, hosts, take, |copies: &[ReplicaId]| voters.are_enough(copies)).await
 }
 
 async fn put_save(controller: Arc<Controller>, save: SaveId) -> Option<()> {
@@ -157,7 +162,7 @@ pub async fn with_confirmations(controller: &Controller, command: Command) -> Co
     let Command::Files(files) = command else { return command };
     let voters = controller.copies().voters;
     let copies = spread(controller, &voters, StoreObject::Manifest(save), false).await;
-    let confirmed = Command::Copies(Box::new(CopiesCommand::Confirmed { copies, command: *files }));
+    let confirmed = Command::Copies(Box::new(ReplicasCommand::Confirmed { copies, command: *files }));
     let repeated = confirmed.clone();
     later(move |world| world.repeat_late(&repeated));
     confirmed
@@ -192,16 +197,16 @@ pub async fn follow_saves(controller: Arc<Controller>) {
     }
 }
 
-fn registration(controller: &Controller, copy: CopyId) -> Command {
+fn registration(controller: &Controller, copy: ReplicaId) -> Command {
     let applied = controller.state.image().membership;
     let sets = applied.membership().get_joint_config();
     let voters = sets.iter().map(|set| set.iter().copied().collect()).collect();
     let directory = Some(copy.directory);
-    Command::Copies(Box::new(CopiesCommand::Directory { member: copy.member, directory, voters }))
+    Command::Copies(Box::new(ReplicasCommand::Directory { member: copy.member, directory, voters }))
 }
 
 /// The cursor moves only at the end of the log: a scan skips the keys that were saved again, until it reaches their later entries.
-async fn catch_up(controller: &Arc<Controller>, copy: CopyId, mut position: u64) -> Option<()> {
+async fn catch_up(controller: &Arc<Controller>, copy: ReplicaId, mut position: u64) -> Option<()> {
     while let Some((index, save)) = next_required(controller, position) {
         if let Some(save) = save {
             take_object(controller.clone(), StoreObject::Manifest(save), false).await?;
@@ -246,7 +251,7 @@ pub async fn copies_allow(controller: &Controller, change: &ChangeMembers<u64, M
     let wanted =
         *controller.wanted_indexes.lock().entry((changed_at, next.clone())).or_insert(record.last_index());
     let next = Vec::from_iter(next);
-    let may_become = |complete: &[(CopyId, u64)]| record.voters.may_become(&next, wanted, complete);
+    let may_become = |complete: &[(ReplicaId, u64)]| record.voters.may_become(&next, wanted, complete);
     let progress = |peer: Arc<Controller>| async move { peer.copy_progress() };
     let complete = gather(controller.owner.host, controller.member_hosts(), progress, may_become).await;
     may_become(&complete)

@@ -5,7 +5,7 @@
 use super::{Check, Committed};
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{FilesChange, FilesRecord, SaveId, SaveKind, Verdict};
-use holdfast_core::command::{Command, CopiesCommand, FilesAction};
+use holdfast_core::command::{Command, FilesAction, ReplicasCommand};
 use holdfast_core::outcome::Outcome;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ pub(super) fn files_change<'a>(
     let action = match &committed.proposal?.command {
         Command::Files(command) => &command.action,
         Command::Copies(copies) => match &**copies {
-            CopiesCommand::Confirmed { command, .. } => &command.action,
+            ReplicasCommand::Confirmed { command, .. } => &command.action,
             _ => return None,
         },
         _ => return None,

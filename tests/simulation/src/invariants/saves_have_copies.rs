@@ -8,7 +8,7 @@ use super::files_follow_their_key::files_change;
 use super::{Check, Committed};
 use crate::world::StoreObject;
 use holdfast_core::view::View;
-use holdfast_types::files::{CLUSTER_STORE, CopyId, DirectoryId, SaveId};
+use holdfast_types::files::{CLUSTER_STORE, DirectoryId, ReplicaId, SaveId};
 use openraft::entry::RaftEntry;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,7 +45,7 @@ impl SavesHaveCopies {
         *earliest = index.min(*earliest);
     }
 
-    pub fn published(&self, copy: CopyId, index: u64) -> Check {
+    pub fn published(&self, copy: ReplicaId, index: u64) -> Check {
         match self.lacking_key(copy.directory, index) {
             Some(key) => {
                 Err(format!("{copy:?} claims to be complete up to {index}, and cannot restore {key}"))

@@ -58,7 +58,7 @@ pub(crate) enum FilesCommand {
         checkpoint: String,
     },
     /// Copy a key's files to a free key that has none
-    Copy(CopyArgs),
+    Copy(ForkArgs),
     /// List the saves that can be restored, newest first
     History {
         #[command(flatten)]
@@ -209,7 +209,7 @@ pub(crate) struct RestoreArgs {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct CopyArgs {
+pub(crate) struct ForkArgs {
     /// Name of the key to copy from
     pub(super) from: String,
     /// Name of the key to copy to

@@ -1,6 +1,6 @@
 //! `holdfast files save --name`, `forget` and `copy`.
 
-use super::args::{CopyArgs, SaveArg};
+use super::args::{ForkArgs, SaveArg};
 use super::text::described;
 use super::{POLL, explained, report};
 use crate::common::format::key;
@@ -48,7 +48,7 @@ pub(super) async fn forget(client: &Client, of: &KeyArgs, name: &str, out: &Out)
     out.result(&info, &format!("{} no longer has a save named {name}", key(&of.namespace, &of.name)))
 }
 
-pub(super) async fn copy(client: &Client, args: CopyArgs, out: &Out) -> Result<(), CliError> {
+pub(super) async fn copy(client: &Client, args: ForkArgs, out: &Out) -> Result<(), CliError> {
     let request = CopyFiles::new(&args.from, &args.to, &args.namespace);
     let request = match args.save {
         Some(SaveArg::Id(id)) => request.with_save(id),

@@ -18,7 +18,7 @@ const UNKNOWN_DRONE: &str = "an unknown drone";
 /// Wherever a `head` or `parent` is given, it is the result of [`FilesRecord::head_by`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub enum FilesChange {
-    /// The drone's copy is ready for the backend with this token. If the copy `continues`, it is that of [`super::CopyVerdict::Home`];
+    /// The drone's copy is ready for the backend with this token. If the copy `continues`, it is that of [`super::WorkingCopyVerdict::Home`];
     /// otherwise it equals the head. Before a copy that does not continue takes the place of an open one, the drone must have shown
     /// that it can write to the store. Without `continues`, a record that is not current needs a `head` that was asked for after
     /// the store was settled: until then a home may still add a save that closes its own note.
@@ -401,7 +401,7 @@ impl FilesRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::files::{CopyVerdict, Here, Note, Writes};
+    use crate::files::{Here, Note, WorkingCopyVerdict, Writes};
 
     fn save(token: u64, kind: SaveKind) -> Save {
         let id = SaveId { generation: Generation { epoch: 1, token }, sequence: 0 };
@@ -533,8 +533,8 @@ mod tests {
                 Note { data_id: "a".into(), boot_id: "1".into(), base, opened: None, is_synced: false };
             note.copy_verdict(&open(), head, 2, here)
         };
-        assert_eq!(copy_verdict(None), CopyVerdict::Home);
-        assert_eq!(copy_verdict(Some(save(5, SaveKind::End))), CopyVerdict::Equal);
+        assert_eq!(copy_verdict(None), WorkingCopyVerdict::Home);
+        assert_eq!(copy_verdict(Some(save(5, SaveKind::End))), WorkingCopyVerdict::Equal);
     }
 
     #[test]
@@ -545,7 +545,7 @@ mod tests {
         let note = Note { data_id: "a".into(), boot_id: "1".into(), base, opened: None, is_synced: false };
         assert_eq!(
             note.copy_verdict(&record, None, 2, Here { data_id: "a", boot_id: "1" }),
-            CopyVerdict::Home
+            WorkingCopyVerdict::Home
         );
     }
 

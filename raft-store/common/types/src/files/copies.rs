@@ -20,7 +20,7 @@ pub type DirectoryId = u64;
 
 /// A member with its directory. As a *confirmation*, it says that the directory could restore a save alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
-pub struct CopyId {
+pub struct ReplicaId {
     pub member: u64,
     pub directory: DirectoryId,
 }
@@ -46,12 +46,12 @@ impl Voters {
     }
 
     /// Whether the log has this directory on record for its member.
-    pub fn knows(&self, copy: CopyId) -> bool {
+    pub fn knows(&self, copy: ReplicaId) -> bool {
         self.directories.get(&copy.member) == Some(&copy.directory)
     }
 
     /// Whether these copies are those of a majority of each set. A save is committed only with such confirmations.
-    pub fn are_enough(&self, copies: &[CopyId]) -> bool {
+    pub fn are_enough(&self, copies: &[ReplicaId]) -> bool {
         let counts = |member| copies.iter().any(|copy| copy.member == member && self.knows(*copy));
         if planted(Bug::CommitOnOneCopy) {
             return self.sets.iter().flatten().any(|member| counts(*member));
@@ -66,7 +66,7 @@ impl Voters {
     ///
     /// A majority of the present voters must also have reached [`Self::index`]. A copy notes the voters before it publishes an index,
     /// so [`have_all_saves`] cannot then be satisfied by voters that are two changes old.
-    pub fn may_become(&self, next: &[u64], wanted: u64, complete: &[(CopyId, u64)]) -> bool {
+    pub fn may_become(&self, next: &[u64], wanted: u64, complete: &[(ReplicaId, u64)]) -> bool {
         let have_reached = |set: &[u64], wanted: u64| {
             is_majority(set, |member| {
                 complete
@@ -125,15 +125,15 @@ mod tests {
         Voters { sets: sets.iter().map(|set| set.to_vec()).collect(), directories, index: 5 }
     }
 
-    fn copy(member: u64) -> CopyId {
-        CopyId { member, directory: 10 * member }
+    fn copy(member: u64) -> ReplicaId {
+        ReplicaId { member, directory: 10 * member }
     }
 
     #[test]
     fn a_save_needs_the_present_directories_of_a_majority_of_each_set() {
         let three = voters(&[&[1, 2, 3]]);
         assert!(three.are_enough(&[copy(1), copy(3)]));
-        let emptied = CopyId { member: 2, directory: 7 };
+        let emptied = ReplicaId { member: 2, directory: 7 };
         for too_few in [[copy(1), copy(1)], [copy(1), copy(4)], [copy(1), emptied]] {
             assert!(!three.are_enough(&too_few), "{too_few:?}");
         }

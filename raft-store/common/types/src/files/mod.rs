@@ -24,10 +24,10 @@ pub use checkpoints::{
 pub use code::{CODE_NAMESPACE, Code, code_key, is_code_key};
 pub use config::{EVERY_SECONDS_MAX, EXCLUDE_FIELD, FilesConfig, LIMIT_MAX, OnLoss, SaveMode};
 pub use copies::{
-    CLUSTER_STORE, CopyId, DirectoryId, RecordedVoters, Voters, have_all_saves, is_cluster_store,
+    CLUSTER_STORE, DirectoryId, RecordedVoters, ReplicaId, Voters, have_all_saves, is_cluster_store,
 };
 pub use error::FilesError;
-pub use note::{CopyVerdict, Here, Note};
+pub use note::{Here, Note, WorkingCopyVerdict};
 pub use record::{Collection, FilesRecord, Home, HomeState, Loss, SaveProblem, SaveProblemKind, StartScope};
 pub use save::{Generation, Save, SaveFormat, SaveId, SaveKind};
 pub use usage::Usage;

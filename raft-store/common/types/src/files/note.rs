@@ -28,7 +28,7 @@ pub struct Here<'a> {
 
 /// What a copy is good for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum CopyVerdict {
+pub enum WorkingCopyVerdict {
     /// It is the key's files, and may be ahead of the head. A start continues on it; without one it must be saved.
     Home,
     /// It equals the head.
@@ -47,7 +47,7 @@ impl Note {
         head: Option<Save>,
         epoch: u64,
         here: Here<'_>,
-    ) -> CopyVerdict {
+    ) -> WorkingCopyVerdict {
         let is_current = record.is_current(epoch);
         // No one takes the place of an open home without a save that outdates it, so this holds for a record from a backup too.
         let is_home =
@@ -58,18 +58,20 @@ impl Note {
             // A late `Reopen` may have opened the record after the store had shown this copy to be saved.
             let is_ahead = is_home && is_current && self.base > head.map(|head| head.id);
             if is_ahead && is_whole && !record.has_save_problem(SaveProblemKind::Missing) {
-                return CopyVerdict::Home;
+                return WorkingCopyVerdict::Home;
             }
             return match has_base && is_whole {
                 // The record may have been closed without a save since the backup, and the key have run elsewhere.
                 true if !is_current && self.base.is_some() && self.base == record.reusable_head() => {
-                    CopyVerdict::Equal
+                    WorkingCopyVerdict::Equal
                 }
                 // The drone ended between the log's entry and its own note. A copy in place of a missing one is no such case.
-                true if is_home && !record.has_save_problem(SaveProblemKind::Missing) => CopyVerdict::Home,
-                true => CopyVerdict::Equal,
-                false if self.has_lost_base(record, head, epoch) => CopyVerdict::Unsaved,
-                false => CopyVerdict::Outdated,
+                true if is_home && !record.has_save_problem(SaveProblemKind::Missing) => {
+                    WorkingCopyVerdict::Home
+                }
+                true => WorkingCopyVerdict::Equal,
+                false if self.has_lost_base(record, head, epoch) => WorkingCopyVerdict::Unsaved,
+                false => WorkingCopyVerdict::Outdated,
             };
         };
         let written = head.map(|head| head.id.generation);
@@ -77,11 +79,13 @@ impl Note {
         let is_closed = head.is_some_and(|head| head.closes(opened));
         let was_closed = is_current && written > Some(opened) && opened > record.abandoned;
         match () {
-            () if is_usable && is_home => CopyVerdict::Home,
-            () if is_usable && is_closed => CopyVerdict::Equal,
-            () if is_usable && !is_current => CopyVerdict::Home,
-            () if is_closed || was_closed || record.has_deleted(opened, epoch) => CopyVerdict::Outdated,
-            () => CopyVerdict::Unsaved,
+            () if is_usable && is_home => WorkingCopyVerdict::Home,
+            () if is_usable && is_closed => WorkingCopyVerdict::Equal,
+            () if is_usable && !is_current => WorkingCopyVerdict::Home,
+            () if is_closed || was_closed || record.has_deleted(opened, epoch) => {
+                WorkingCopyVerdict::Outdated
+            }
+            () => WorkingCopyVerdict::Unsaved,
         }
     }
 
@@ -132,7 +136,9 @@ mod tests {
         let note = Note { data_id: "d".into(), boot_id: "b".into(), base, opened: None, is_synced: true };
         let here = Here { data_id: "d", boot_id: "b" };
         let verdict = |record: &FilesRecord| note.copy_verdict(record, record.head, 2, here);
-        for (found, expected) in [("1-4-9", CopyVerdict::Unsaved), ("1-6-1", CopyVerdict::Outdated)] {
+        for (found, expected) in
+            [("1-4-9", WorkingCopyVerdict::Unsaved), ("1-6-1", WorkingCopyVerdict::Outdated)]
+        {
             let mut record = FilesRecord { head: save(found, SaveKind::End), ..FilesRecord::default() };
             assert_eq!(verdict(&record), expected);
             record.note_lost_saves(record.head, 0);
@@ -140,7 +146,7 @@ mod tests {
             record.head = save("2-9-1", SaveKind::End);
             assert_eq!(verdict(&record), expected, "the key has run since");
             record.head = save("2-10-1", SaveKind::Delete);
-            assert_eq!(verdict(&record), CopyVerdict::Outdated);
+            assert_eq!(verdict(&record), WorkingCopyVerdict::Outdated);
         }
     }
 }

@@ -5,7 +5,7 @@ use crate::controller::{Transfer, transfer};
 use crate::invariants::{WriteIds, observe};
 use crate::runtime::{SimRuntime, now_ns};
 use crate::world::{MS, World, later};
-use holdfast_agent::files::{CopyNote, Failure, FilesEffect, FilesEvent, KeyCopy, Logged, Result};
+use holdfast_agent::files::{Failure, FilesEffect, FilesEvent, Logged, Result, WorkingCopy, WorkingCopyMeta};
 use holdfast_api::files_record::{FilesChange, FilesError, Generation, Save, SaveId, SaveKind, Verdict};
 use holdfast_types::files::CLUSTER_STORE;
 use openraft::async_runtime::AsyncRuntime;
@@ -61,7 +61,7 @@ impl KeyTask {
         drone.and_then(|drone| drone.files.get_mut(self.key)).expect("a task has its slot")
     }
 
-    pub fn state(self, world: &mut World) -> &mut KeyCopy {
+    pub fn state(self, world: &mut World) -> &mut WorkingCopy {
         &mut self.slot(world).copy
     }
 
@@ -124,7 +124,8 @@ impl KeyTask {
                 }
                 let install = move |world: &mut World| {
                     let writes = self.content(world, head.map(|head| head.id));
-                    let copy = FilesCopy { note: CopyNote::clone(&note), writes, synced: WriteIds::new() };
+                    let copy =
+                        FilesCopy { note: WorkingCopyMeta::clone(&note), writes, synced: WriteIds::new() };
                     world.machines[self.machine].copies.insert(self.key, copy);
                     self.state(world).install(*note, now());
                 };
@@ -211,7 +212,7 @@ impl KeyTask {
     }
 
     /// Changes the note in memory and on the disk, if there is a copy.
-    fn change_note<T>(self, world: &mut World, change: impl FnOnce(&mut CopyNote) -> T) {
+    fn change_note<T>(self, world: &mut World, change: impl FnOnce(&mut WorkingCopyMeta) -> T) {
         let Some(note) = &mut self.state(world).note else { return };
         change(note);
         let mut stored = note.clone();

@@ -11,14 +11,14 @@ use crate::invariants::{WriteIds, observe};
 use crate::runtime::{self, Clock, EXACT_PPM, Process};
 use crate::world::{FILES_KEYS, Job, World};
 use effects::{KeyTask, now};
-use holdfast_agent::files::{CopyNote, KeyCopy};
+use holdfast_agent::files::{WorkingCopy, WorkingCopyMeta};
 use holdfast_agent::{Boot, Input, Observation, Spawn};
 use std::sync::Arc;
 use tokio::sync::Notify;
 
 /// A key's directory on a drone's disk.
 pub struct FilesCopy {
-    pub note: CopyNote,
+    pub note: WorkingCopyMeta,
     pub writes: WriteIds,
     /// Those of them that are sure to survive a power loss.
     synced: WriteIds,
@@ -35,7 +35,7 @@ impl FilesCopy {
 
 /// A key's state and task in a drone's process.
 pub struct KeySlot {
-    copy: KeyCopy,
+    copy: WorkingCopy,
     task: Option<Process>,
     /// The backend for which the copy is being prepared.
     prepares: Option<String>,
@@ -49,7 +49,7 @@ pub struct KeySlot {
 }
 
 impl KeySlot {
-    fn new(copy: KeyCopy) -> Self {
+    fn new(copy: WorkingCopy) -> Self {
         let (task, prepares, saves, jobs, pass, job_arrived) = Default::default();
         Self { copy, task, prepares, saves, jobs, pass, job_arrived }
     }
@@ -77,7 +77,7 @@ impl World {
         let Some(key) = FILES_KEYS.into_iter().chain([ALARM_FILES_KEY]).find(|it| *it == key) else { return };
         let it = &mut self.machines[machine];
         // A process begins with what the disk has.
-        let mut copy = KeyCopy::new(Boot { id: it.boot_id.clone(), data_id: it.data_id.clone() });
+        let mut copy = WorkingCopy::new(Boot { id: it.boot_id.clone(), data_id: it.data_id.clone() });
         it.copies.get(key).into_iter().for_each(|found| copy.install(found.note.clone(), now()));
         let Some(drone) = it.drone(start) else { return };
         let task = runtime::new_process(Clock { offset_ns: 0, speed_ppm: EXACT_PPM });

@@ -7,7 +7,8 @@ use crate::runtime::SimRuntime;
 use crate::world::World;
 use holdfast_agent::Observation;
 use holdfast_agent::files::{
-    Borrower, CopyClose, CopyStart, FilesEvent, KeyCopy, NextEffects, Prepared, Result, Saver, SaverEffect,
+    Borrower, FilesEvent, NextEffects, Prepared, Result, Saver, SaverEffect, WorkingCopy, WorkingCopyClose,
+    WorkingCopyStart,
 };
 use holdfast_api::files_record::SaveKind;
 use openraft::async_runtime::AsyncRuntime;
@@ -25,7 +26,7 @@ impl KeyTask {
     /// `spawn` has the name and the token of the backend which is to start.
     pub async fn run(self, spawn: Option<(String, u64)>) {
         if let Some((backend, token)) = spawn {
-            let start = CopyStart::new(
+            let start = WorkingCopyStart::new(
                 Borrower {
                     backend,
                     every_seconds: EVERY_SECONDS,
@@ -35,7 +36,7 @@ impl KeyTask {
                 token,
                 Duration::ZERO,
             );
-            let prepared = self.operate(start, CopyStart::step).await;
+            let prepared = self.operate(start, WorkingCopyStart::step).await;
             if let Some(is_saved) = self.act(move |world| self.start_backend(world, token, prepared)).await {
                 self.keep_saving(is_saved).await;
             }
@@ -45,7 +46,7 @@ impl KeyTask {
             if self.act(move |world| self.runs(world)).await {
                 self.keep_saving(false).await;
             }
-            let result = self.operate(CopyClose::new(true), CopyClose::step).await;
+            let result = self.operate(WorkingCopyClose::new(true), WorkingCopyClose::step).await;
             SimRuntime::sleep(if result.is_ok() { IDLE_INTERVAL } else { RETRY }).await;
         }
     }
@@ -53,7 +54,7 @@ impl KeyTask {
     async fn operate<O: Send + 'static, T: Send + 'static>(
         self,
         mut operation: O,
-        step: fn(&mut O, &mut KeyCopy, Result<FilesEvent>, Instant) -> NextEffects<T>,
+        step: fn(&mut O, &mut WorkingCopy, Result<FilesEvent>, Instant) -> NextEffects<T>,
     ) -> Result<T> {
         let mut outcome = Ok(FilesEvent::Done);
         loop {
