@@ -39,7 +39,7 @@ impl AlarmTime {
         Self { in_seconds: None, at: Some(time.into()) }
     }
 
-    /// The time in milliseconds since 1970, if it is `now_ms` now. It is rounded up, so that an alarm is never early.
+    /// The time in milliseconds since 1970, as of `now_ms`. Rounded up, so that an alarm is never early.
     pub fn resolve(&self, now_ms: u64) -> Result<u64, FieldError> {
         match (self.in_seconds, &self.at) {
             (Some(seconds), None) if (0.0..=IN_SECONDS_MAX).contains(&seconds) => {
@@ -182,7 +182,7 @@ pub enum AlarmFailure {
     /// Nothing was changed, and another attempt would fail too.
     #[error("{0}")]
     Refused(String),
-    /// It may or may not have taken effect. Another attempt may succeed.
+    /// The request may or may not have taken effect. Another attempt may succeed.
     #[error("{0}")]
     Failed(String),
 }

@@ -119,7 +119,7 @@ pub enum CodeReply {
     Done {},
     /// The download is still in progress after [`FETCH_WAIT`].
     Fetching {
-        /// It grows while the download makes progress.
+        /// Grows while the download makes progress.
         bytes: u64,
     },
     /// As much of the requested part as the object has. A missing object is [`FilesFailure::NotFound`].

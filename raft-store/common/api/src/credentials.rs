@@ -22,7 +22,7 @@ pub const TLS_ONLY_HEADER: &str = "x-holdfast-tls-only";
 /// Most URLs whose token is remembered. A cluster has a few, and their URLs hardly ever change.
 const TOKENS_MAX: usize = 256;
 
-/// See the module.
+/// The controllers that a program was given, and the access token for each URL.
 #[derive(Debug, Clone, Default)]
 pub struct Credentials {
     given: BTreeSet<String>,
@@ -44,22 +44,23 @@ impl Credentials {
         self.tokens.get(url)
     }
 
-    /// Whether to use the URL `named`, which the controller at `from` has named. If so, it gets the same token.
+    /// Whether to use the URL `named` by the controller at `from`. If so, it gets the same token.
     pub fn follow(&mut self, from: &str, named: &str) -> bool {
         if self.tokens.contains_key(named) {
             return true;
         }
         let is_downgrade = from.starts_with("https://") && !named.starts_with("https://");
-        let token =
-            self.tokens.get(from).filter(|_| !is_downgrade && self.tokens.len() < TOKENS_MAX).cloned();
-        if let Some(token) = token {
+        if !is_downgrade
+            && self.tokens.len() < TOKENS_MAX
+            && let Some(token) = self.tokens.get(from).cloned()
+        {
             self.tokens.insert(named.to_owned(), token);
             return true;
         }
         self.given.contains(named) || (self.tokens.is_empty() && !is_downgrade)
     }
 
-    /// The `https` URL to use for the controller at `url`, which has responded with [`TLS_ONLY_HEADER`]. It gets the same token.
+    /// The `https` URL, with the same token, for a `url` that has responded with [`TLS_ONLY_HEADER`].
     pub fn upgrade(&mut self, url: &str) -> Option<String> {
         let rest = url.strip_prefix("http://")?;
         let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));

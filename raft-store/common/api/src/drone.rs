@@ -23,7 +23,7 @@ pub const CLOSE_NAME_TAKEN: u16 = 4409;
 pub const CLOSE_DECLARED_LOST: u16 = 4410;
 /// Close code for a frame that is not a message.
 pub const CLOSE_BAD_MESSAGE: u16 = 4400;
-/// Close code of a controller that is shutting down or cannot reach a leader. The drone connects to another one.
+/// Close code of a controller that is shutting down or cannot reach a leader. The drone tries another.
 pub const CLOSE_GO_ELSEWHERE: u16 = 4503;
 /// Where a backend listens in its container.
 pub const CONTAINER_PORT: u16 = 8080;
@@ -69,7 +69,7 @@ pub struct DroneHandshake {
     /// Ours: the drone takes keys with timelines of their own ([`crate::http::RunOptions::lease`]).
     #[serde(default)]
     pub own_leases: bool,
-    /// Ours: the digest of the backends that it would list, if it can resume without a list. Needs `own_leases`.
+    /// Ours: the digest of the drone's backends, if it can resume without a list. Needs `own_leases`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backends_digest: Option<BackendsDigest>,
     /// Ours: the drone joins messages that come in parts.
@@ -117,7 +117,7 @@ pub struct ControllerHandshake {
     /// Ours: the controller knows [`MessageFromDrone::Condition`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub conditions: bool,
-    /// Ours: the controller knows the messages about files. A drone announces that by `files` in its condition.
+    /// Ours: the controller supports file messages. A drone announces that by `files` in its condition.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub files: bool,
     /// Ours: the controller knows [`FilesQuery::Commit`].
@@ -169,7 +169,7 @@ pub enum MessageFromDrone {
     Backends(BackendsPage),
     /// Ours: the answers to [`MessageToDrone::ReadLogs`].
     Logs(LogLines),
-    /// Ours: the drone's own checks have other results than in its handshake or its last such message. It is not acknowledged.
+    /// Ours: the results of the drone's own checks have changed since it last sent them. Not acknowledged.
     Condition(DroneCondition),
     /// Ours: answered by [`MessageToDrone::FilesReply`].
     FilesQuery(Numbered<FilesQuery>),

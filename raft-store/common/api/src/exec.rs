@@ -1,7 +1,7 @@
 //! Running a command in a key's backend: the bodies of its routes, and the messages on the drone's socket.
 //!
-//! The command's state is at the drone, and each request about it stands alone and can be repeated. So any controller serves it, and it
-//! outlasts a change of leader.
+//! The drone holds the command's state, and every request is self-contained and can be retried. So any
+//! controller can serve a request, and the command survives a change of leader.
 
 pub use crate::limits::EXEC_CHUNK_BYTES_MAX as CHUNK_BYTES_MAX;
 use crate::schemas;

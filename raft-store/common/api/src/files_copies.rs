@@ -1,4 +1,4 @@
-//! The built-in store for files, and moves between stores: the bodies below `/ctrl/files` that need format level 4.
+//! Bodies below `/ctrl/files` for the built-in store and for moves between stores. They need format level 4.
 
 use holdfast_types::files::{Save, SaveId};
 use serde::{Deserialize, Serialize};

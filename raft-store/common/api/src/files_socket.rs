@@ -1,6 +1,6 @@
 //! The messages about keys' files on the drone socket. They are sent only if both handshakes announce files.
 //!
-//! Each side asks and the other responds, under a number of the asker's choice. Nothing outlives a session: the asker repeats what it
+//! Each side asks and the other responds, under a number of the caller's choice. Nothing outlives a session: the caller repeats what it
 //! still needs, which is always safe.
 
 use crate::exec::base64;
@@ -18,7 +18,7 @@ pub const SMALL_SAVE_BYTES_MAX: usize = 64 << 10;
 /// A message with the number that its response repeats.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Numbered<T> {
-    /// The asker's number.
+    /// The caller's number.
     pub id: u64,
     /// The message.
     pub body: T,
@@ -44,7 +44,7 @@ pub enum FilesQuery {
     /// Writes a save to the built-in store and commits it, if the controller has announced `small_saves`.
     /// After [`Verdict::Wait`] the drone has to upload the save, and to commit it by [`Self::Change`].
     Commit(Box<SmallSave>),
-    /// A random choice of the keys that are open or damaged at this drone, and not held by the token that opened them.
+    /// A random sample of the keys open or damaged at this drone and not held by the token that opened them.
     Unsaved {},
     /// A random choice of the store's keys whose collection is due.
     Collections {},
@@ -112,12 +112,12 @@ pub struct KeyFiles {
 /// What a controller asks of a drone, since only drones have the store's credentials.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum FilesJob {
-    /// Compare the copy of this key with its record now, and save or remove it. Done after one attempt.
+    /// Compare this key's working copy with its record now, and save or remove it. Done after one attempt.
     Look {
         /// The key.
         key: KeyConfig,
     },
-    /// Save the files of a running backend. It is done once a committed save has all that the copy had when the job arrived, and
+    /// Save the files of a running backend. It is done once a committed save has all that the working copy had when the job arrived, and
     /// takes no new save if nothing has changed. It fails if that attempt does, or if no such backend runs. Jobs share saves.
     Save {
         /// The key.
@@ -146,12 +146,12 @@ pub enum FilesJob {
         /// The token of the lock that the controller holds.
         token: u64,
     },
-    /// Make this cluster the owner of the store in a new epoch, in the store and then in the log, unless it is the owner.
+    /// Take ownership of the store in a new epoch, first in the store, then in the log, unless already owned.
     TakeOver {},
-    /// Write a copy of another key's save, which the controller then commits. The result has the new save, or none if the store has
-    /// files of the key. Only drones that read format 2 know this job.
+    /// Fork another key's save. The result has the new save, which the controller then commits, or none if
+    /// the store already has files of the key. Only drones that read format 2 know this job.
     Fork {
-        /// The key that gets the copy.
+        /// The key that gets the fork.
         key: KeyConfig,
         /// The token of the lock that the controller holds on it.
         token: u64,
@@ -160,7 +160,7 @@ pub enum FilesJob {
         /// The save.
         save: SaveId,
     },
-    /// Before a take-over of the built-in store, upload the closed copies that are newer than its saves.
+    /// Before a take-over of the built-in store, upload the closed working copies that are newer than its saves.
     /// Drones of version 0.5 do not respond to this job.
     Rescue {},
 }
@@ -174,7 +174,7 @@ pub enum FilesFailure {
     /// What it names does not exist, and nothing was done.
     #[error("{0}")]
     NotFound(String),
-    /// It may or may not have taken effect. Another attempt, or another drone, may succeed.
+    /// The request may or may not have taken effect. Another attempt, or another drone, may succeed.
     #[error("{0}")]
     Failed(String),
     /// Another attempt would fail too: the format level is too low, or a limit is reached.

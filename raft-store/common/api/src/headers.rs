@@ -1,10 +1,10 @@
-//! Headers that concern one connection only, which no proxy passes on, and the media type that keeps a quiet one open.
+//! Hop-by-hop headers, which no proxy forwards, and the media type that keeps a quiet connection open.
 
 use http::header::{self, HeaderMap, HeaderName};
 
-/// With this `Accept` header, a backend's output comes with [`OUTPUT_KEEP_ALIVE`] bytes, which the reader drops.
+/// With this `Accept` header, a backend's output has [`OUTPUT_KEEP_ALIVE`] bytes, which the reader drops.
 pub const OUTPUT_WITH_KEEP_ALIVES: &str = "application/vnd.holdfast.output";
-/// Sent while a backend is quiet, so that proxies keep the connection open. Output is UTF-8, which never contains this byte.
+/// Sent while a backend is quiet, so that proxies keep the connection open. It never occurs in UTF-8 output.
 pub const OUTPUT_KEEP_ALIVE: u8 = 0xff;
 
 /// They concern one connection, beside those that `Connection` names.

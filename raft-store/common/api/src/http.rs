@@ -30,13 +30,13 @@ pub const LEADER_HEADER: &str = "x-holdfast-leader";
 pub const MEMBERS_HEADER: &str = "x-holdfast-members";
 /// Request header that makes any request safe to repeat.
 pub const IDEMPOTENCY_HEADER: &str = "idempotency-key";
-/// Request header of a lock's acquisition: a random id that the client uses for all attempts of one request and never again.
+/// Request header of a lock's acquisition: a unique random id that all attempts of one request share.
 pub const CLAIM_HEADER: &str = "x-holdfast-claim";
 /// Request header of a connect or an acquisition: milliseconds since the client's first attempt, which count against `wait_ms`.
 pub const WAITED_HEADER: &str = "x-holdfast-waited-ms";
 /// Header by which a caller names its request in the logs of controllers and drones. The response repeats it.
 pub const REQUEST_ID_HEADER: &str = "x-request-id";
-/// Response header, `true` when the answer is the recorded one of an earlier request with the same `Idempotency-Key`.
+/// Response header, `true` if the response is replayed from a request with the same `Idempotency-Key`.
 pub const REPLAYED_HEADER: &str = "x-holdfast-replayed";
 
 /// `/pub/b/{backend}/status` and each event of the status stream.

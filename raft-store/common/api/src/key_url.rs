@@ -23,7 +23,7 @@ pub fn label(key: &KeyConfig) -> String {
     data_encoding::BASE32_NOPAD.encode(&hash.finalize()[..16]).to_ascii_lowercase()
 }
 
-/// `HOST[:PORT]` as browsers compare it for cookies: in lower case and without the port. A final dot is dropped too.
+/// `HOST[:PORT]` as browsers compare it for cookies: in lower case, without the port or a final dot.
 pub fn host_name(authority: &str) -> String {
     let with_port = authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']'));
     with_port.map_or(authority, |(name, _)| name).trim_end_matches('.').to_ascii_lowercase()

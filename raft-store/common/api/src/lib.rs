@@ -10,7 +10,7 @@
 //!
 //! Invariants:
 //!
-//! 1. JSON shapes are those of Plane 0.5.6 where Plane has them; fields that are ours alone are optional on input.
+//! 1. JSON shapes are those of Plane 0.5.6 where Plane has them; our own fields are optional on input.
 //! 2. Unknown fields are ignored.
 //! 3. Every string from outside has a named bound in [`limits`] and a check that names the field.
 #![warn(missing_docs)]

@@ -24,7 +24,7 @@ pub const WAIT_MS_MAX: u64 = 120_000;
 /// Longest wait of one attempt that says how long its client has waited, in milliseconds. It is well below the default timeouts
 /// of nginx and HAProxy.
 pub const WAIT_SLICE_MS: u64 = 20_000;
-/// `wait_ms` of a connect request that gives none, in milliseconds. It outlasts the default grace period of a backend.
+/// The default `wait_ms` of a connect request. It outlasts the default grace period of a backend.
 pub const WAIT_MS_DEFAULT: u64 = 40_000;
 /// Most keys in one `RenewKeys` message.
 pub const RENEW_KEYS_MAX: usize = 4096;

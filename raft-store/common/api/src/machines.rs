@@ -1,4 +1,4 @@
-//! Bodies of `/ctrl/join-tokens`, `/ctrl/machines` and `/machine`. Types that hold secrets do not implement `Debug`.
+//! Bodies of `/ctrl/join-tokens`, `/ctrl/machines` and `/machine`. Types that hold secrets lack `Debug`.
 
 use holdfast_types::FieldError;
 use holdfast_types::files::is_cluster_store;
@@ -336,7 +336,7 @@ pub struct BackupStore {
 }
 
 impl SharedSettings {
-    /// The name of the cluster. It stays that under the first domain, since drones, templates and backends are recorded with it.
+    /// The cluster's name. A change of domain keeps it, since drones, templates and backends refer to it.
     pub fn cluster(&self) -> String {
         connect_host(self.all_domains.first().unwrap_or(&self.domain))
     }

@@ -3,7 +3,7 @@
 use serde::de::DeserializeOwned;
 use serde_json::error::Category;
 
-/// Why a message can't be read, for the log: without its content, of which serde's own text may quote a token or a password.
+/// Why a message can't be read, for the log. Unlike serde's error, it never quotes a token or a password.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{category:?} error at column {column} of {bytes} bytes")]
 pub struct Garbled {

@@ -27,10 +27,10 @@ pub struct ProxyHandshake {
     pub version: VersionInfo,
     /// The name of the proxy or DNS server.
     pub name: String,
-    /// Ours: the proxy holds responses as [`RouteInfo::save_token`] asks. Other proxies get no route that has one.
+    /// Ours: the proxy supports [`RouteInfo::save_token`]. Other proxies get no route that has one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub saves: bool,
-    /// Ours: the proxy also holds all that [`RouteInfo::saves_always`] asks for. Other proxies get no route that has it.
+    /// Ours: the proxy supports [`RouteInfo::saves_always`]. Other proxies get no route with that flag.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub saves_always: bool,
     /// Ours: the proxy knows [`MessageToProxy::ProbeControllers`] and [`MessageToProxy::TryTestPorts`].
@@ -175,12 +175,12 @@ pub enum MessageToProxy {
     SaveResponse {
         /// The number of the request.
         id: u64,
-        /// Whether a committed save has all that the backend had written when the request arrived. If not, that is unknown.
+        /// Whether all that the backend wrote before the request is committed. `false` means unknown.
         saved: bool,
     },
     /// Ours: the tokens of these holders from [`MessageFromProxy::InUse`] were revoked with `close_connections`.
     Close(Vec<TokenHolder>),
-    /// Ours: further hosts under which the URLs of connects are served, after a change of the cluster's domain.
+    /// Ours: further hosts that serve the URLs of connects after a change of the cluster's domain.
     ClusterAliases(Vec<String>),
     /// Ours: sent only to a proxy that has announced `certificates`.
     Certificates(CertificateUpdate),
@@ -239,12 +239,12 @@ pub struct RouteInfo {
     /// Ours: for a key URL, the origins that may frame and call it, exactly as browsers write them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_origins: Vec<String>,
-    /// Ours: what to put into [`MessageFromProxy::InUse`]. Absent for a static token, which cannot be revoked.
+    /// Ours: the value for [`MessageFromProxy::InUse`]. Absent for a static token, which cannot be revoked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<TokenHolder>,
 }
 
-/// Why a connection token or a key URL has no route. Proxies of version 0.3 know only the reasons up to `Failing`.
+/// Why a connection token or a key URL has no route. Proxies of 0.3 know only the reasons up to `Failing`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NoRoute {
@@ -252,11 +252,11 @@ pub enum NoRoute {
     Unknown,
     /// Its lifetime is over, and its backend still runs.
     Expired,
-    /// It was revoked, and its backend still runs.
+    /// The token was revoked, and its backend still runs.
     Revoked,
     /// Its backend is ending or has ended.
     Ended,
-    /// It is the token of another key's URL.
+    /// The token belongs to another key's URL.
     WrongHost,
     /// Its key is held with another tag, or is held by or kept for something else than its template.
     Held,

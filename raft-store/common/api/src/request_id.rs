@@ -16,7 +16,7 @@ pub fn check(field: &'static str, id: &str) -> Result<(), FieldError> {
     Err(FieldError::new(field, format!("must be 1 to {BYTES_MAX} letters, digits, '-', '_', '.' or ':'")))
 }
 
-/// The id of a request. An invalid one counts as absent: a load balancer may have set it, and the request is still good.
+/// The id of a request. An invalid id is ignored rather than refused, since a load balancer may have set it.
 pub fn of(headers: &HeaderMap) -> Option<&str> {
     headers.get(REQUEST_ID_HEADER)?.to_str().ok().filter(|id| check(REQUEST_ID_HEADER, id).is_ok())
 }

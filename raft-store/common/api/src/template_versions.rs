@@ -1,4 +1,4 @@
-//! Bodies of the routes for a template's versions: its history, trials and rollbacks. Those need format level 3.
+//! Bodies for a template's versions: its history, trials and rollbacks. They need format level 3.
 
 use crate::templates::TemplateInfo;
 use holdfast_types::KeyConfig;

@@ -55,10 +55,10 @@ pub struct TemplateConfig {
 const _: () = assert!(TEMPLATE_BYTES_MAX == 65_536 && ALLOWED_ORIGINS_MAX == 32, "TemplateConfig names them");
 
 impl TemplateConfig {
-    /// The fields of a `spawn_config` that belong to a single backend, which a template therefore cannot have.
+    /// The fields of a `spawn_config` that belong to a single backend, and so are not allowed in a template.
     const EXCLUDED_FIELDS: [&str; 3] = ["id", "subdomain", "use_static_token"];
 
-    /// The schema as a single object. The derived one refers to that of `spawn`, so it cannot forbid other fields.
+    /// The schema as one object. The derived schema refers to `spawn`'s, so it cannot forbid other fields.
     pub fn flat_schema() -> Object {
         let mut flat = Object::new();
         flat.additional_properties = Some(Box::new(AdditionalProperties::FreeForm(false)));
@@ -75,8 +75,8 @@ impl TemplateConfig {
         flat
     }
 
-    /// Reads a template as a controller shows it. A newer one may show values that this version cannot read. Those are left out,
-    /// except that such `files` count as `true`.
+    /// Reads a template from a controller's response. Values from a newer controller that this version cannot
+    /// read are dropped, except that an unreadable `files` counts as `true`.
     pub fn of_shown(shown: &Value) -> Self {
         let mut readable = json!({"executable": {}});
         for (name, value) in shown.as_object().into_iter().flatten() {

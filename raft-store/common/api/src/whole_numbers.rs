@@ -1,6 +1,6 @@
 //! `300.0` and `3e2` in a request mean 300. JSON has one type of number, and Python writes `total_seconds()` like this.
 //!
-//! The text is rewritten before serde reads it, which covers every field of every request. Users' own data is never touched.
+//! The text is rewritten before serde reads it, which covers all request fields. Users' data is left alone.
 
 use holdfast_types::quantity::whole_number;
 use std::borrow::Cow;

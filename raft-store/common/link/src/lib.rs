@@ -1,4 +1,4 @@
-//! The WebSocket between a controller and a drone or a proxy: which controller to connect to, and the flow control on it.
+//! The WebSocket from a drone or a proxy to a controller: the choice of controller, and flow control.
 //!
 //! This crate is an unpublished part of the programs, and its items may change.
 

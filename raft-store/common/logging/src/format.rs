@@ -93,7 +93,7 @@ pub(crate) fn shown(lines: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
-/// Whether to use colours. They are for terminals, unless `NO_COLOR` is set; an empty variable counts as absent.
+/// Whether to use colours: on terminals, unless `NO_COLOR` is set. An empty variable counts as absent.
 pub(crate) fn has_colours(is_terminal: bool, env: impl Fn(&str) -> Option<OsString>) -> bool {
     let value = |name| env(name).filter(|value| !value.is_empty());
     is_terminal && value("NO_COLOR").is_none() && value("TERM").is_none_or(|terminal| terminal != "dumb")

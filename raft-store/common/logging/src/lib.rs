@@ -38,7 +38,7 @@ use tracing_subscriber::filter::{LevelFilter, ParseError};
 const BUFFER_BYTES_MAX: usize = 1024 * 1024;
 /// Longest time that a process waits for its last lines to be written.
 const FLUSH_MAX: Duration = Duration::from_secs(1);
-/// The libraries for WebSockets and for Docker log whole messages, which hold tokens, passwords and backends' variables.
+/// The WebSocket and Docker libraries log whole messages, with tokens, passwords and backends' variables.
 const NEVER_LOGGED: [&str; 2] = ["tungstenite", "bollard"];
 /// Audit lines are logged at any level, unless the filter names their target.
 const AUDIT: &str = "holdfast::audit=info";
@@ -255,7 +255,7 @@ pub fn start(filter: &Filter, format: Format) {
     }));
 }
 
-/// Writes one line to standard error that is not part of the log. Control characters are escaped, so the text may be a caller's.
+/// Writes a line to stderr, outside the log. Escapes control characters, so the text may be untrusted.
 pub fn line(text: &str) {
     lines(&clean(text));
 }

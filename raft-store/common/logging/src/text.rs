@@ -23,12 +23,12 @@ pub fn clean(text: &str) -> Cow<'_, str> {
     escape(text, |c| c.is_control() || is_hidden(c), |out, c| out.extend(c.escape_default()))
 }
 
-/// Lines of a log, in which only hidden characters are escaped: the log's own colours and newlines are control characters.
+/// Escapes only the hidden characters in log lines, since colours and newlines are control characters.
 pub(crate) fn clean_log(lines: &str) -> Cow<'_, str> {
     escape(lines, is_hidden, |out, c| out.extend(c.escape_default()))
 }
 
-/// JSON with its hidden characters escaped as JSON does it, so that its values stay the same. They can only stand in strings.
+/// Replaces hidden characters by JSON escapes. They can occur only in strings, so no value changes.
 pub fn clean_json(json: &str) -> Cow<'_, str> {
     escape(
         json,

@@ -34,8 +34,7 @@ pub struct MemberList {
     upgraded: Vec<String>,
     /// The leader that a controller has named last, or the controller that has replaced it.
     leader: Option<String>,
-    /// The members that a controller has listed. Through them the program still finds the cluster when all of `configured` are
-    /// gone.
+    /// The members that a controller has listed, which lead to the cluster if all of `configured` are gone.
     members: Vec<String>,
     /// Version of the membership that `members` shows.
     members_version: u64,
@@ -110,8 +109,8 @@ impl MemberList {
         order
     }
 
-    /// The first controller of [`Self::order`] that is not among those `asked` in this round, to which it is added. When all have
-    /// been asked, the next round begins.
+    /// Returns the first controller of [`Self::order`] that is not yet in `asked`, and adds it there. Once
+    /// all have been tried, the next round begins.
     pub fn next_in_turn(&self, asked: &mut Vec<String>, now_ms: u64) -> String {
         let order = self.order(now_ms);
         if order.iter().all(|url| asked.contains(url)) {
@@ -122,8 +121,8 @@ impl MemberList {
         url
     }
 
-    /// Whether to request the list of members now, after an answer that names this version of it. The caller must do so if it
-    /// is true: others are told no for a while.
+    /// Whether to fetch the member list now, after a response that names this version of it. A caller that
+    /// gets `true` must fetch it, because other callers get `false` for a while.
     pub(crate) fn wants_members(&mut self, version: u64, now_ms: u64) -> bool {
         self.news_at_ms = Some(now_ms);
         let wanted = version > self.members_version && now_ms >= self.members_not_before_ms;
@@ -146,8 +145,7 @@ impl MemberList {
         self.members_not_before_ms = now_ms + REFUSED_AGAIN_MS;
     }
 
-    /// Records the members of a version, as the controller at `from` has listed them. `complete` says that all of them have a
-    /// URL.
+    /// Records the members that the controller at `from` has listed. If `complete`, all of them have a URL.
     pub(crate) fn set_members(&mut self, from: &str, version: u64, urls: &[String], complete: bool) {
         let is_older = version < self.members_version || (version == self.members_version && !complete);
         if is_older || urls.is_empty() {

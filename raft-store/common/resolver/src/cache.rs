@@ -102,7 +102,7 @@ impl Cache {
         }
     }
 
-    /// Starts a lookup unless one is running, and returns a receiver that is notified of its end. `None` if there is no room.
+    /// Starts a lookup unless one is running. Returns a receiver for its end, or `None` if there is no room.
     pub(crate) fn refresh(&self, name: &str) -> Option<watch::Receiver<Entry>> {
         let mut entries = self.entries.lock();
         if entries.len() >= NAMES_MAX && !entries.contains_key(name) {
@@ -143,7 +143,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::sync::mpsc;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
     /// A cache whose lookups hang until the test gives them a result.
     struct Scripted {
@@ -171,7 +171,7 @@ mod tests {
         }
 
         async fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
-            timeout(PATIENCE, self.cache.resolve(name)).await.expect("it waits for a hanging lookup")
+            timeout(TIMEOUT, self.cache.resolve(name)).await.expect("it waits for a hanging lookup")
         }
     }
 
@@ -228,7 +228,7 @@ mod tests {
             assert!(names.cache.inspect("idle", |_| ()).is_none(), "the idle name has made room");
             let error = names.resolve("one more").await.unwrap_err();
             assert!(error.to_string().contains("256 other lookups"), "{error}");
-            timeout(PATIENCE, tokio::task::spawn_blocking(|| ())).await.unwrap().unwrap();
+            timeout(TIMEOUT, tokio::task::spawn_blocking(|| ())).await.unwrap().unwrap();
         });
         // This would wait for lookups in the blocking pool.
         drop(runtime);

@@ -37,7 +37,7 @@ pub fn look_ahead(url: &str) {
     }
 }
 
-/// Whether the first lookup of the name in a URL is still running. A failure to connect then says nothing about the server.
+/// Whether the first lookup of a URL's host is still running, so a failed connect is not the server's fault.
 pub fn awaits_first_lookup(url: &str) -> bool {
     let is_first = |entry: &Entry| entry.addresses.is_empty() && entry.error.is_none();
     name_in(url).and_then(|name| SYSTEM.inspect(&name, is_first)).unwrap_or(false)

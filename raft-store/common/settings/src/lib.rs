@@ -1,4 +1,4 @@
-//! The settings of Holdfast's programs: flags, environment variables and a TOML file, by one rule for all of them.
+//! The settings of all Holdfast programs: flags, environment variables and a TOML file, under one rule.
 //!
 //! This crate is an unpublished part of the programs, and its items may change.
 //!
@@ -33,7 +33,7 @@ use toml::{Table, Value};
 /// The variable that sets the log filter of many Rust programs. A flag may declare such a second variable (`env = "RUST_LOG"`).
 /// It counts if neither the command line, nor our own variable, nor the file has a value.
 const RUST_LOG: &str = "RUST_LOG";
-/// Id and name of the flag whose value must not stand on the command line, which every user of the machine can read.
+/// Id and name of the flag whose value must stay off the command line, which every local user can read.
 const SECRET: (&str, &str) = ("access_token", "token");
 /// Largest settings file, in bytes.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -97,7 +97,7 @@ pub fn with_shared_config(
     }
 }
 
-/// A program's command line as its help and its completions show it: with `--config`, and with what [`read`] does.
+/// A program's command line as help and completions show it: with `--config`, and with what [`read`] does.
 pub fn command<P: CommandFactory>(config_variable: &str) -> Command {
     let command = P::command().version(Build::current().to_string()).mut_args(as_switch);
     let has_commands = command.has_subcommands();
@@ -200,7 +200,7 @@ fn with_defaults(
         if long == "config" {
             return arg;
         }
-        // clap must not read a flag's second variable: it would prefer it to our own variable and to the file.
+        // clap must not read a flag's second variable, or it would override our variable and the file.
         let second = arg.get_env().and_then(|name| name.to_str()).map(str::to_owned);
         arg = arg.env(None::<&str>);
         if matches!(arg.get_action(), ArgAction::SetTrue) {

@@ -46,7 +46,7 @@ impl fmt::Display for UnknownVariable {
     }
 }
 
-/// The unknown variables in the environment of this process, for the program that `command` describes. Empty ones do not count.
+/// The non-empty variables of this process that the program described by `command` does not know.
 pub fn unknown_variables(command: &Command) -> Vec<UnknownVariable> {
     let set = std::env::vars_os().filter(|(_, value)| !value.is_empty());
     among(command, set.map(|(name, _)| name.to_string_lossy().into_owned()))

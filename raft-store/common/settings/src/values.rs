@@ -19,7 +19,7 @@ pub fn checked(
     move |text| check(flag, text).map(|()| text.to_owned())
 }
 
-/// A lease. Warns if `renew` is left out: released command lines rely on its being 30 s then, which is not the default.
+/// Parses a lease. Warns if `renew` is omitted: for compatibility it is then 30 s, which is not the default.
 pub fn lease(text: &str) -> Result<LeaseConfig, FieldError> {
     let lease: LeaseConfig = text.parse()?;
     if !text.contains("renew") {

@@ -78,7 +78,7 @@ impl Authority {
         Self::create_for(TRIAL, &[], until)
     }
 
-    /// As [`Self::create`], with `purpose` in its name. With `domains`, clients accept it only for names under those.
+    /// Like [`Self::create`], with `purpose` in the CA's name. Any `domains` limit the names it can certify.
     pub fn create_for(purpose: &str, domains: &[&str], until: SystemTime) -> Result<(Self, Issued), Error> {
         let key = KeyPair::generate()?;
         let mut params = valid(authority(purpose, &key), until);

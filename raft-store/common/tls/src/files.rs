@@ -13,7 +13,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::{CertificateError, Error, RootCertStore};
 
-/// Where Linux distributions keep the certificates of the CAs that the system trusts: Debian and Alpine, Fedora, SUSE, others.
+/// Where Linux distributions keep the system's trusted CAs: Debian and Alpine, Fedora, SUSE, others.
 const SYSTEM_ROOTS: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -56,7 +56,7 @@ fn problem(text: &str, wanted: &str, error: &pem::Error) -> String {
         ["CERTIFICATE REQUEST", "CERTIFICATE", "OPENSSH PRIVATE KEY", "PRIVATE KEY", "PUBLIC KEY", "PKCS7"]
             .into_iter()
             .find(|label| text.contains(&format!(" {label}-----")));
-    // PKCS #8, and OpenSSL's older form, whose headers also keep a certificate in the same file from being read.
+    // PKCS #8, and OpenSSL's older form, whose headers also make a certificate in the file unreadable.
     let is_encrypted = (wanted == "PRIVATE KEY" && text.contains("-----BEGIN ENCRYPTED PRIVATE KEY"))
         || text.contains("Proc-Type: 4,ENCRYPTED");
     match (error, found) {

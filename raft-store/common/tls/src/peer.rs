@@ -27,7 +27,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 /// PEM files of a controller, for its connections with others.
 #[derive(Debug, Clone)]
 pub struct PeerFiles {
-    /// Its certificate, followed by those of intermediate CAs. It is shown to connect as well as to be connected to.
+    /// The member's certificate, followed by intermediate CAs. It is presented both as client and as server.
     pub certificate: PathBuf,
     /// The key of its certificate.
     pub key: PathBuf,
@@ -129,7 +129,7 @@ fn names_of(certificate: &ParsedCertificate<'_>, names: &[String]) -> Result<(),
     checked
 }
 
-/// Checks the certificate of a controller as a browser checks that of a site, except that it can have one of several names.
+/// Verifies a controller's certificate as a browser would, but accepts any of several names.
 #[derive(Debug)]
 struct Verifier {
     roots: Arc<RootCertStore>,

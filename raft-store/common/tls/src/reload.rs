@@ -92,7 +92,7 @@ fn version(path: &PathBuf) -> Option<Version> {
 /// How to make `T` of files.
 type Make<T> = Box<dyn Fn() -> Result<T, TlsError> + Send + Sync>;
 
-/// See the module.
+/// A value that is built from files, and rebuilt when they change.
 pub(crate) struct Reloading<T> {
     /// The first one names them all in the log.
     files: Vec<PathBuf>,
@@ -106,7 +106,7 @@ pub(crate) struct Reloading<T> {
 #[derive(Debug, PartialEq, Eq)]
 struct Attempt {
     versions: Vec<Option<Version>>,
-    /// Why it failed. The cause may pass without a new version: a file's owner, a directory's mode, a lack of descriptors.
+    /// The cause may be transient while the file stays the same: ownership, a mode, a lack of descriptors.
     error: Option<String>,
 }
 
@@ -127,7 +127,7 @@ impl<T> Reloading<T> {
         self.files.first().map_or(Path::new(""), PathBuf::as_path)
     }
 
-    /// Does [`Reload::reload`], and returns the outcome to log. A failure that only repeats the last one is not returned.
+    /// Does [`Reload::reload`], and returns the outcome to log, unless it only repeats the last failure.
     fn read_again(&self, always: bool) -> Option<Result<(), String>> {
         let mut last = self.last.lock();
         let versions: Vec<_> = self.files.iter().map(version).collect();

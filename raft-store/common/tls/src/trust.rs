@@ -1,4 +1,4 @@
-//! Which certificates are accepted: by a client whose file of CAs may change, and by whoever is about to install one.
+//! Verifies certificates: for a client whose CA file may change, and before a certificate is installed.
 
 use crate::error::{TlsError, explain};
 use crate::files::{provider, read_roots};
@@ -15,7 +15,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
-/// Verifies servers by the CAs that a file has at the time of the handshake, so that a CA can be replaced without a restart.
+/// Verifies servers against a file's CAs as of each handshake, so that replacing a CA needs no restart.
 pub(crate) struct CaFile(Reloading<Arc<WebPkiServerVerifier>>);
 
 impl CaFile {

@@ -1,4 +1,4 @@
-//! The bincode of fields that were added to a type which is a part of several stored types, and so has no version byte.
+//! Encodes fields that were added to a type without a version byte, which is part of several stored types.
 //!
 //! The added fields go in front of a released field whose first byte is 0 or 1, such as an `Option`. While they have their defaults
 //! they are left out, so the released bytes stay. Otherwise they follow the byte 2, which a released program refuses as an unknown
@@ -20,7 +20,7 @@ where
     if *added == A::default() { Ok(()) } else { (MARK, added).encode(encoder) }
 }
 
-/// Reads the added fields and the first byte of the released field. Returns the former, and whether the latter is 1.
+/// Returns the added fields, and whether the first byte of the released field, which it also reads, is 1.
 pub(crate) fn decode_added<A, D>(decoder: &mut D) -> Result<(A, bool), DecodeError>
 where
     A: Decode<D::Context> + Default + PartialEq,

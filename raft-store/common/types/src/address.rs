@@ -14,9 +14,8 @@ pub fn check_host_port(field: &'static str, text: &str) -> Result<(), FieldError
     Err(FieldError::new(field, format!("must be {}, got {text:?}", right_form(text, ""))))
 }
 
-/// Checks a URL without a user part, as controllers tell them to others, and returns it in the one form in which URLs are
-/// compared: `http://HOST:PORT`, with a path if it has one and without a slash at the end. `HOST:PORT` alone stands for
-/// `http://HOST:PORT`.
+/// Checks a URL that a controller advertises (no user part), and normalises it to `http://HOST:PORT`, plus
+/// any path, without a trailing slash. `HOST:PORT` alone stands for `http://HOST:PORT`.
 pub fn advertised_url(field: &'static str, text: &str) -> Result<String, FieldError> {
     if text.contains('@') {
         // Without the value: it holds a secret, and errors are logged.

@@ -95,10 +95,10 @@ pub enum TerminationReason {
 /// Longest [`message`], in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 512;
 
-/// A text of a drone or its engine as it is kept with a state: on one line, and at most [`MESSAGE_BYTES_MAX`] bytes.
+/// Trims a text from a drone or its engine for storage: one line of at most [`MESSAGE_BYTES_MAX`] bytes.
 pub fn message(text: &str) -> String {
     const MORE: &str = "…";
-    // One character more than fits shows that it is too long. So little memory is kept, however long the text is.
+    // One extra character shows that the text is too long, so memory stays bounded whatever its length.
     let start = text.trim().chars().take(MESSAGE_BYTES_MAX + 1);
     let mut message: String = start.map(|c| if c.is_control() { ' ' } else { c }).collect();
     if message.len() > MESSAGE_BYTES_MAX {
@@ -108,13 +108,13 @@ pub fn message(text: &str) -> String {
     message
 }
 
-/// Begins the [`message`] of a start whose files could not be downloaded or set up. What follows is about the store or the disk.
+/// Prefix of the [`message`] of a start whose files could not be downloaded or set up. The cause follows.
 pub const FILES_NOT_PREPARED: &str = "cannot prepare the key's files";
 /// The same for the code of its template.
 pub const CODE_NOT_PREPARED: &str = "cannot fetch the code of the template";
 
-/// A [`message`] for those who have no access token. Paths and all about a store are left out, and so is everything from the first
-/// URL on, since what follows is usually the response of that server.
+/// Redacts a [`message`] for callers without an access token. Drops paths, details of the store, and
+/// everything from the first URL on, which is usually that server's response.
 pub fn public_message(message: &str) -> String {
     const HIDDEN: &str = "…";
     if let Some(what) = [FILES_NOT_PREPARED, CODE_NOT_PREPARED].into_iter().find(|it| message.contains(it)) {
@@ -130,7 +130,7 @@ pub fn public_message(message: &str) -> String {
     words.join(" ")
 }
 
-/// Messages are bounded as soon as they are read: until they are recorded, thousands of a drone's reports may wait.
+/// Truncates a message as it is read, because thousands of a drone's reports may wait to be recorded.
 fn read_message<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
     Ok(Option::<String>::deserialize(from)?.as_deref().map(message))
 }

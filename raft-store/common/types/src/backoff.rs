@@ -15,7 +15,7 @@ impl Backoff {
         Self { first: Duration::from_millis(first_ms), max: Duration::from_millis(max_ms), doublings: 0 }
     }
 
-    /// The pause at that position of the sequence, counted from 0. The state machine uses it, so its results must not change.
+    /// The pause after this many doublings. The state machine uses it, so its results must not change.
     pub fn pause(&self, doublings: u32) -> Duration {
         self.first.saturating_mul(2u32.saturating_pow(doublings)).min(self.max)
     }

@@ -10,7 +10,7 @@ static BUILD: OnceLock<Build> = OnceLock::new();
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Build {
     pub version: &'static str,
-    /// `unknown` unless the program was built by `make` in a clone of the repository, or by `cargo install --git`.
+    /// `unknown` unless built by `make` in a clone of the repository, or by `cargo install --git`.
     pub commit: &'static str,
 }
 

@@ -8,7 +8,7 @@ use std::fmt;
 /// Longest access token, in bytes. It is part of the head of each request.
 const TOKEN_BYTES_MAX: usize = 4096;
 
-/// A secret that a program shows to controllers. Only [`AccessToken::secret`] gives it away: it is never printed.
+/// A secret that a program shows to controllers. Never printed; only [`AccessToken::secret`] reveals it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct AccessToken(String);
 
@@ -54,8 +54,8 @@ pub struct ControllerUrl {
 }
 
 impl ControllerUrl {
-    /// Checks a URL and brings it into the one form in which URLs are compared: see [`crate::address::advertised_url`]. A user
-    /// part, as in `https://TOKEN@HOST`, is an access token.
+    /// Checks and normalises a URL like [`crate::address::advertised_url`]. A user part, as in
+    /// `https://TOKEN@HOST`, is an access token.
     pub fn parse(field: &'static str, text: &str) -> Result<Self, FieldError> {
         Self::with_schemes(field, text, &["http", "https"])
     }

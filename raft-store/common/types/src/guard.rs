@@ -15,7 +15,7 @@ pub struct OutcomeHead {
     pub version: u32,
 }
 
-/// Every later line to a guard: what the drone wants by now. The latest counts; an end that has begun is not taken back.
+/// Every later line to a guard: the desired state. The latest wins, but cannot cancel an end that has begun.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Update {
     /// When to ask the backend to end, in milliseconds of `CLOCK_BOOTTIME`.
@@ -33,7 +33,7 @@ pub struct Update {
     /// first update sets it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kill_ms: Option<u64>,
-    /// It has answered HTTP; the guard tells later drones so.
+    /// The backend has answered HTTP; the guard tells later drones so.
     #[serde(default)]
     pub ready: bool,
     /// Answer with [`Report::Holds`].
@@ -48,7 +48,7 @@ fn any_end<'de, D: Deserializer<'de>>(from: D) -> Result<Option<EndNow>, D::Erro
 }
 
 impl Update {
-    /// With no deadline further ahead than `expiry_ms` from `now_boot_ms`: no lease grants more, whatever a drone says.
+    /// Caps all deadlines at `expiry_ms` after `now_boot_ms`: no lease grants more, whatever a drone says.
     pub fn within(mut self, expiry_ms: u64, now_boot_ms: i64) -> Self {
         let latest = now_boot_ms.saturating_add_unsigned(expiry_ms);
         self.soft_boot_ms = self.soft_boot_ms.min(latest);
@@ -94,7 +94,7 @@ pub enum Report {
         /// As the drone sees it.
         pid: i32,
     },
-    /// It was not started.
+    /// The backend was not started.
     NotStarted {
         /// Because its deadline has passed.
         late: bool,
@@ -115,7 +115,7 @@ pub enum Report {
     EndAsked,
     /// Everything is being killed.
     Killing,
-    /// The main process has failed after the kernel killed it, or another one, for lack of memory. Comes before `Exited`.
+    /// The main process failed after the kernel's OOM killer ended it or another one. Precedes `Exited`.
     OutOfMemory {
         /// The backend's limit.
         limit_bytes: u64,

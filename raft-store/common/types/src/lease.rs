@@ -15,7 +15,7 @@ pub const CLOCK_RATE_TOLERANCE_PERCENT: u64 = 5;
 pub const KILL_MS_MAX: u64 = 2_000;
 /// What the timeline of a ttl leaves for a kill at least, from [`BACKEND_TTL_MS_MIN`] on.
 const KILL_MS_MIN: u64 = 1_000;
-/// Shortest ttl of a backend's key. It leaves 3 s for a renewal, which outlasts any change of leader (invariant 11).
+/// Shortest ttl of a backend's key. It leaves 3 s for a renewal, which outlasts any failover (invariant 11).
 pub const BACKEND_TTL_MS_MIN: u64 = 6_000;
 /// A day.
 pub const EXPIRY_MS_MAX: u64 = 86_400_000;
@@ -51,7 +51,7 @@ impl Default for LeaseConfig {
 }
 
 impl LeaseConfig {
-    /// What the text form leaves out. Command lines are compared with the lease of their cluster, so this never changes.
+    /// Defaults of the text form. They never change, as command lines are compared with the cluster's lease.
     pub const OMITTED: Self =
         Self { renew_ms: 30_000, soft_terminate_ms: 40_000, hard_terminate_ms: 50_000, expiry_ms: 60_000 };
 

@@ -1,4 +1,4 @@
-//! The machines that `holdfast init` and `holdfast join` set up: their roles, and the access tokens that each role gets.
+//! The machines that `holdfast init` and `holdfast join` set up: their roles, and each role's access tokens.
 
 use crate::access::{AccessGrant, AccessRole};
 use crate::field_error::FieldError;

@@ -50,7 +50,7 @@ impl Offer {
         wanted.iter().all(|(name, value)| self.labels.get(name) == Some(value))
     }
 
-    /// Whether it may be able to run a backend of this kind. A drone that does not name its runtime is given any.
+    /// Whether the drone may get a backend of this kind. A drone that names no runtime gets any kind.
     #[doc(hidden)]
     pub fn may_run(&self, wanted: Option<BackendKind>) -> bool {
         wanted.zip(self.labels.get(RUNTIME_LABEL)).is_none_or(|(wanted, own)| wanted.as_str() == own)

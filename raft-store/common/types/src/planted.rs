@@ -1,4 +1,4 @@
-//! Bugs that are planted on purpose, to see which tests notice them (`make test-planted`, `docs/internals/testing.md`).
+//! Deliberate bugs, to see which tests notice them (`make test-planted`, `docs/internals/testing.md`).
 //!
 //! The code asks [`planted`] at the place where a bug is to be. Without the feature `planted` the answer is a constant, and the
 //! compiler removes the bug. With it, the environment variable `PLANTED_BUG` names the one bug of a process.
@@ -112,11 +112,11 @@ bugs! {
     // The built-in store.
     /// A save is committed although only one controller has it.
     CommitOnOneCopy,
-    /// A copy takes a manifest, and confirms the save, without the packs that it needs.
+    /// A replica takes a manifest, and confirms the save, without the packs that it needs.
     ManifestBeforePacks,
     /// An emptied directory keeps its id, and the index up to which it was complete.
     EmptyDiskIsComplete,
-    /// The voters change without waiting for the copies of the remaining ones.
+    /// The voters change without waiting for the replicas of the remaining ones.
     RemovalDoesNotWait,
 
     // Finding changed files.
@@ -168,7 +168,7 @@ bugs! {
     // Planted without knowing the suites.
     /// A drone that has restarted gets deadlines from a heartbeat of its earlier incarnation.
     HeartbeatSurvivesRestart,
-    /// A repeated request for a lock gets its first answer although the key is no longer held under that token.
+    /// A retried lock request gets its first response although the key is no longer held under that token.
     LostLockIsReplayed,
     /// The record of a backend whose key has expired is never deleted.
     LostBackendsStayForever,

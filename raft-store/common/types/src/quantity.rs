@@ -49,7 +49,7 @@ fn duration_ms(text: &str) -> Result<u64, &'static str> {
     }
 }
 
-/// Parses a size such as `1048576`, `64MiB`, `64Mi` or `1.5 GiB`. Returns bytes, rounded down, or why it is not a size.
+/// Parses a size such as `1048576`, `64MiB`, `64Mi` or `1.5 GiB` into bytes, rounded down.
 pub fn parse_size_bytes(text: &str) -> Result<u64, &'static str> {
     let (number, unit, after) = split_term(text.trim())?;
     let shift = match (unit.to_ascii_lowercase().as_str(), after) {
@@ -68,7 +68,7 @@ pub fn parse_size_bytes(text: &str) -> Result<u64, &'static str> {
     Ok(scaled(number, 1 << shift)?.0)
 }
 
-/// The whole number that a float such as `300.0` stands for. None if it has a fraction or is too large to be exact.
+/// Converts a float such as `300.0` to an integer. `None` if it has a fraction or is too large to be exact.
 pub fn whole_number(float: f64) -> Option<i64> {
     (float.fract() == 0.0 && float.abs() < EXACT_MAX).then_some(float as i64)
 }

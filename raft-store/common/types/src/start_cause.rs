@@ -15,9 +15,9 @@ pub enum StartCause {
     KeyUrl,
     /// Its key is kept.
     Keep,
-    /// Its key's alarm was due. This takes precedence over the other causes, since the backend must do the alarm's work.
+    /// The key's alarm was due. This overrides the other causes, since the backend must do the alarm's work.
     Alarm,
-    /// It was started from a template below format level 3, or for a reason that only a newer controller knows.
+    /// Started from a template below format level 3, or for a reason that only a newer controller knows.
     #[serde(other)]
     Unknown,
 }

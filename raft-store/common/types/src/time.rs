@@ -1,4 +1,4 @@
-//! The two times that count milliseconds since 1970, as types that cannot be compared with each other or with a number.
+//! Cluster time and wall time, in milliseconds since 1970. Separate types keep them from being mixed up.
 //!
 //! Cluster time stands still while there is no leader, so it falls behind the time of day by the length of every outage. Only an
 //! offset that was measured converts one into the other. In JSON and in bincode both are plain numbers.
@@ -34,7 +34,7 @@ impl ClusterTime {
         self.0
     }
 
-    /// Outages do not count. It is 0 if `earlier` is later.
+    /// Outages do not count. Returns 0 if `earlier` is later.
     pub fn ms_since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
@@ -66,7 +66,7 @@ impl WallTime {
         self.0
     }
 
-    /// It is 0 if `earlier` is later.
+    /// Returns 0 if `earlier` is later.
     pub fn ms_since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }

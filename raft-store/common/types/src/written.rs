@@ -30,7 +30,7 @@ pub fn read_bytes(file: impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
     }
 }
 
-/// As [`read_bytes`], for a file that must be text throughout. Errors never quote the file, which may hold a secret.
+/// Like [`read_bytes`], for a text file. Errors never quote the file, which may hold a secret.
 pub fn read_text(file: impl Read, bytes_max: u64) -> io::Result<String> {
     String::from_utf8(read_bytes(file, bytes_max)?).map_err(|error| {
         let before = error.as_bytes().iter().take(error.utf8_error().valid_up_to());

@@ -232,7 +232,8 @@ impl Checksum {
     /// The value as a number.
     pub fn number(&self) -> Result<u64, FieldError> {
         let digits = !self.value.is_empty() && self.value.bytes().all(|byte| byte.is_ascii_hexdigit());
-        u64::from_str_radix(&self.value, 16).ok().filter(|_| digits).ok_or_else(|| {
+        let number = if digits { u64::from_str_radix(&self.value, 16).ok() } else { None };
+        number.ok_or_else(|| {
             FieldError::new(
                 "value",
                 "must be a checksum, at most 16 hexadecimal digits, as cluster status shows it",

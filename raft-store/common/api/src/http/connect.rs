@@ -103,7 +103,7 @@ impl ConnectRequest {
         }
     }
 
-    /// How long to wait, in milliseconds: the default if nothing was asked for, and never more than [`WAIT_MS_MAX`].
+    /// How long to wait, in milliseconds: the requested time or the default, at most [`WAIT_MS_MAX`].
     pub fn capped_wait_ms(&self) -> u64 {
         self.wait_ms.unwrap_or(WAIT_MS_DEFAULT).min(WAIT_MS_MAX)
     }

@@ -1,4 +1,4 @@
-//! What was logged about each controller, so that a problem that lasts is logged once a minute and not on every attempt.
+//! What was logged about each controller, so that a lasting problem is logged only once a minute.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -30,11 +30,11 @@ use tracing::{debug, info, warn};
 
 /// Most controllers that a drone or a proxy can be given.
 pub const CONTROLLERS_MAX: usize = 32;
-/// Longest wait for a controller's response. A new TLS connection and a request take three round trips of up to 500 ms.
+/// Timeout for a controller's response. TCP, TLS and the request take three round trips of up to 500 ms.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// Time for TCP connects to all addresses of a name together: 600 ms for each of five.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longest wait for the response to [`Discovery::is_ready`], for which the controller also has to ask a majority.
+/// Timeout of [`Discovery::is_ready`], for which the controller also has to contact a majority.
 const READY_TIMEOUT: Duration = Duration::from_secs(4);
 /// Longest wait for the leader once another usable controller has answered.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(150);
@@ -47,7 +47,7 @@ pub struct Discovery {
     members: Members,
     complaints: Mutex<Complaints>,
     /// Longest wait for a better controller once an avoided one has answered.
-    patience: Mutex<Duration>,
+    fallback_timeout: Mutex<Duration>,
 }
 
 /// A controller's response to the question who leads.
@@ -55,7 +55,7 @@ pub struct Discovery {
 enum Reply {
     /// The leader's URL, if it knows one.
     Leader(Option<String>),
-    /// It has been restarted with TLS, and must be asked at this URL.
+    /// The controller has been restarted with TLS, and must be asked at this URL.
     UseTls(String),
 }
 
@@ -89,7 +89,7 @@ impl Discovery {
             tls,
             members,
             complaints: Mutex::default(),
-            patience: Mutex::new(2 * ANSWER_TIMEOUT),
+            fallback_timeout: Mutex::new(2 * ANSWER_TIMEOUT),
         })
     }
 
@@ -97,7 +97,7 @@ impl Discovery {
         self.members.prepare(self.http.get(format!("{controller}{path}")), controller)
     }
 
-    /// Records that a controller has failed. Others are preferred for a while, and for longer if it fails again.
+    /// Records a controller's failure. Others are preferred for a while, and for longer if it fails again.
     pub fn avoid(&self, url: &str) {
         self.members.list().failed(url, self.members.now_ms());
     }
@@ -111,9 +111,9 @@ impl Discovery {
         }
     }
 
-    /// Limits the wait for a better controller once an avoided one has answered: a short lease would end meanwhile.
-    pub fn set_patience(&self, patience: Duration) {
-        *self.patience.lock() = patience;
+    /// Limits the wait for a better controller once an avoided one responds, so that a short lease survives.
+    pub fn set_patience(&self, timeout: Duration) {
+        *self.fallback_timeout.lock() = timeout;
     }
 
     fn is_avoided(&self, url: &str) -> bool {
@@ -156,14 +156,16 @@ impl Discovery {
             };
             let Some(answer) = answer.filter(wanted) else { continue };
             pending.extend(answer.leader.clone().and_then(&mut ask_once));
-            // An avoided controller must not end the wait at once: a broken one nearby would hide a working one far away.
+            // Keep waiting after an avoided controller, or a broken one nearby would hide a distant one.
             let is_usable = !self.is_avoided(&answer.url);
             let leads = answer.leads();
             answers.push(answer);
             if is_usable && leads {
                 break;
             }
-            end = end.min(Instant::now() + if is_usable { STRAGGLER_TIMEOUT } else { *self.patience.lock() });
+            end = end.min(
+                Instant::now() + if is_usable { STRAGGLER_TIMEOUT } else { *self.fallback_timeout.lock() },
+            );
         }
         let now_ms = self.members.now_ms();
         let list = self.members.list();

@@ -1,4 +1,4 @@
-//! The WebSocket of a drone or a proxy to a controller: connecting, the handshake, and frames within time limits.
+//! A drone's or proxy's WebSocket to a controller: connecting, the handshake, and frames with timeouts.
 
 use crate::discovery::Discovery;
 use crate::flow_control::{PADDING_BYTES, PADDING_HEADER, Silence, SilenceLimit};
@@ -27,7 +27,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(2_500);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 /// A socket on which no byte arrives for this long is given up. Pings are answered, so send them more often.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
-/// The kernel gives a socket up if the controller acknowledges none of the bytes that were sent for this long.
+/// The kernel closes the socket if the controller acknowledges no sent bytes for this long.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Bytes that one read of the socket asks for: the library fills as much with zeroes before each read.
 const READ_BUFFER_BYTES: usize = 8 * 1024;
@@ -60,7 +60,7 @@ pub enum SocketError {
         /// The controller's reason.
         reason: String,
     },
-    /// It broke.
+    /// The connection broke.
     #[error("{0}")]
     Broken(#[source] tungstenite::Error),
 }
@@ -221,7 +221,7 @@ pub(super) fn refusal_text(status: StatusCode, body: &[u8]) -> String {
     }
 }
 
-/// The message as a frame; none if it cannot be written as JSON, which does not happen to the types of the API.
+/// The message as a frame. `None` if it cannot be serialised, which never happens to the API's types.
 pub fn frame(message: &impl Serialize) -> Option<Message> {
     match serde_json::to_string(message) {
         Ok(text) => Some(Message::text(text)),

@@ -22,7 +22,7 @@ pub struct Acceptance {
     pub only_name: Option<String>,
 }
 
-/// Tries the controller at `url` as a drone of `cluster`. The error says why that drone would get no session there.
+/// Tries the controller at `url` as a drone of `cluster`. The error says why it would get no session.
 pub async fn try_as_drone(url: &ControllerUrl, tls: &ClientTls, cluster: &str) -> Result<Acceptance, String> {
     let http = http_client(tls, REQUEST_MAX, REQUEST_MAX).build().map_err(|error| cause(&error))?;
     let get = |path: &str| {

@@ -1,6 +1,6 @@
-//! Messages in parts. A part is a binary frame: a byte for its lane, a byte of flags, and a piece of the message.
+//! Messages in parts. A part is a binary frame: a lane byte, a flags byte, and a piece of the message.
 //!
-//! Each lane carries one message at a time. The sender may abandon it, and begins the next one with [`FIRST`].
+//! A lane carries one message at a time. The sender may abandon it, and begins the next with [`FIRST`].
 
 /// The number of lanes.
 pub(super) const LANES: usize = 5;
@@ -18,7 +18,7 @@ pub(super) fn part(lane: u8, message: &[u8], start: usize, bytes_max: usize) -> 
 /// Why a binary frame is refused.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadPart {
-    /// It is too short, or names no lane.
+    /// The frame is too short, or names no lane.
     #[error("a binary frame must begin with a lane below {LANES} and a byte of flags")]
     Header,
     /// Its message was not begun.

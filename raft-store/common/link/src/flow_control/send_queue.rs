@@ -1,4 +1,4 @@
-//! Messages that wait for the window, and the order in which they leave. Pure: the caller brings the time and sends.
+//! Messages that wait for the window, and their order. Pure: the caller supplies the time and sends.
 //!
 //! Invariants:
 //!
@@ -84,7 +84,7 @@ pub struct SendQueue {
     wants_ping: bool,
     /// Backends whose message has left a later lane and was not read yet, with the position of its end.
     unread: VecDeque<(u64, String)>,
-    /// When large messages were sent ahead of this queue that were not read yet, with the positions of their ends.
+    /// The end position and send time of each large message that bypassed this queue and is still unread.
     unread_urgent: VecDeque<(u64, Instant)>,
 }
 
@@ -169,7 +169,9 @@ impl SendQueue {
             self.window.count(bytes.len());
             (Frame::Text(String::from_utf8(bytes).ok()?), backend)
         };
-        if let Some(backend) = backend.filter(|_| lane > 0) {
+        if lane > 0
+            && let Some(backend) = backend
+        {
             self.unread.push_back((self.window.sent(), backend));
             self.wants_ping = true;
         }

@@ -1,4 +1,4 @@
-//! How many bytes may be underway: as many as the link has lately delivered in the time that a renewal may wait behind them.
+//! Limits the bytes in flight to what the link has lately delivered in the time that a renewal may wait.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

@@ -9,7 +9,7 @@ use crate::planted::{Bug, planted};
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-/// How long an object outlives the last kept save that needs it, so that a download or export in progress can finish.
+/// How long an object outlives the last kept save that needs it, so that a download or export can finish.
 pub const COLLECTION_DELAY_MS: u64 = 60 * 60 * 1000;
 
 /// The drone of a [`Loss`] after a take-over, when the record does not say where the key ran last.
@@ -18,8 +18,8 @@ const UNKNOWN_DRONE: &str = "an unknown drone";
 /// Wherever a `head` or `parent` is given, it is the result of [`FilesRecord::head_by`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub enum FilesChange {
-    /// The drone's copy is ready for the backend with this token. If the copy `continues`, it is that of [`super::WorkingCopyVerdict::Home`];
-    /// otherwise it equals the head. Before a copy that does not continue takes the place of an open one, the drone must have shown
+    /// The drone's working copy is ready for the backend with this token. If the working copy `continues`, it is that of [`super::WorkingCopyVerdict::Home`];
+    /// otherwise it equals the head. Before a working copy that does not continue takes the place of an open one, the drone must have shown
     /// that it can write to the store. Without `continues`, a record that is not current needs a `head` that was asked for after
     /// the store was settled: until then a home may still add a save that closes its own note.
     Open { token: u64, head: Option<Save>, continues: bool },
@@ -36,12 +36,12 @@ pub enum FilesChange {
     Damaged { head: SaveId },
     /// A [`Collection`] is done. `again_in_ms` is when a save that the anchor keeps expires.
     Collected { anchor: SaveId, again_in_ms: Option<u64> },
-    /// An operator's save, under the token of a lock, outdates every copy.
+    /// An operator's save, under the token of a lock, outdates every working copy.
     Replace { parent: Option<SaveId>, save: Save },
-    /// The home of a current record has found its open copy after a reboot. The copy has all that `head` has, but may lack later writes
-    /// whose responses still wait for a save. It precedes any other change that relies on that copy.
+    /// The home of a current record has found its open working copy after a reboot. The working copy has all that `head` has, but may lack later writes
+    /// whose responses still wait for a save. It precedes any other change that relies on that working copy.
     Rebooted { generation: Generation, head: Option<SaveId> },
-    /// Closes the record without a save, since the home's copy still equals the head. The copy's note must be durably closed, or a
+    /// Closes the record without a save, since the home's working copy still equals the head. The working copy's note must be durably closed, or a
     /// take-over would take it for unsaved files. No save may have been attempted since the head, since it would be the store's largest.
     Unchanged { generation: Generation, head: SaveId },
 }
@@ -49,7 +49,7 @@ pub enum FilesChange {
 /// What became of a [`FilesChange`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub enum Verdict {
-    /// It is applied, now or earlier.
+    /// The change is applied, now or earlier.
     Done,
     /// The record or the epoch is not what the change was made for. Decide again.
     Changed,
@@ -78,7 +78,8 @@ pub enum Handover {
     Pending,
     /// The time is over, and some have not done it. Any key may have unsaved changes there.
     Overdue,
-    /// All that the cluster knows have done it. A key whose last save is intermediate has had its home elsewhere.
+    /// Every drone that the cluster knows has handed over. So a key whose last save is intermediate had its
+    /// home on an unknown drone.
     Complete,
     /// The same, except for drones that an operator has given up.
     GivenUp,
@@ -121,7 +122,7 @@ impl FilesChange {
 }
 
 impl FilesRecord {
-    /// Tells the start that has just opened the record, or the next one, that the store may have lost later saves than `head`.
+    /// Warns the start that has just opened the record, or the next, that saves after `head` may be lost.
     pub fn note_lost_saves(&mut self, head: Option<Save>, now_ms: u64) {
         if !self.needs_marker {
             self.loss = Some(Loss { at_ms: now_ms, drone: UNKNOWN_DRONE.to_owned(), resumed_from: head });
@@ -206,13 +207,13 @@ impl FilesRecord {
                 if !is_home || generation != self.generation {
                     return Verdict::Fenced;
                 }
-                // A late report of a failed save must not make a download pass for the copy that is missing.
+                // A late report of a failed save must not make a download pass for the working copy that is missing.
                 if self.has_save_problem(SaveProblemKind::Missing) {
                     return Verdict::Done;
                 }
                 let (since_ms, claim) =
                     self.save_problem.as_ref().map_or((now.now_ms, None), |it| (it.since_ms, it.claim));
-                let claim = claim.filter(|_| kind == SaveProblemKind::Failing);
+                let claim = if kind == SaveProblemKind::Failing { claim } else { None };
                 self.save_problem = Some(SaveProblem { kind, message: message(text), since_ms, claim });
                 Verdict::Done
             }
@@ -246,12 +247,13 @@ impl FilesRecord {
                 if self.collection.is_some_and(|due| due.anchor == anchor) {
                     let is_idle = self.head_id() == Some(anchor);
                     let in_ms = if is_idle { again_in_ms } else { Some(0) };
-                    self.collection = in_ms.zip(self.head_id()).filter(|_| self.is_current(now.epoch)).map(
-                        |(in_ms, anchor)| Collection {
+                    self.collection = match (in_ms, self.head_id()) {
+                        (Some(in_ms), Some(anchor)) if self.is_current(now.epoch) => Some(Collection {
                             at_ms: now.now_ms.saturating_add(in_ms.max(COLLECTION_DELAY_MS)),
                             anchor,
-                        },
-                    );
+                        }),
+                        _ => None,
+                    };
                 }
                 Verdict::Done
             }
@@ -276,7 +278,7 @@ impl FilesRecord {
             return Verdict::Unavailable;
         }
         if self.generation >= generation {
-            // A copy that has gone missing since the first attempt is a loss, which only a later token can record.
+            // A working copy lost since the first attempt is a loss that only a later token can record.
             let is_repeated =
                 self.generation == generation && is_home && !self.has_save_problem(SaveProblemKind::Missing);
             return if is_repeated { Verdict::Done } else { Verdict::Fenced };
@@ -286,7 +288,7 @@ impl FilesRecord {
             return Verdict::Changed;
         }
         if is_current && continues && self.has_save_problem(SaveProblemKind::Missing) {
-            // The request may be older than the report. A copy that has reappeared is saved first, which ends the problem.
+            // The request may be older than the report. A working copy that has reappeared is saved first, which ends the problem.
             return Verdict::Unavailable;
         }
         let leaves_home =
@@ -298,7 +300,8 @@ impl FilesRecord {
                 Handover::Pending => return Verdict::Wait,
                 Handover::Overdue => true,
                 Handover::Complete => is_unfinished,
-                // Its last backend may have run there and never been saved, which a key that waits must be told.
+                // The last backend may have run there and never been saved. A key that waits on a loss must
+                // learn of that.
                 Handover::GivenUp => is_unfinished || (on_loss == OnLoss::Wait && head.is_some()),
                 Handover::Unchecked => false,
             };
@@ -311,10 +314,10 @@ impl FilesRecord {
                 // It has reopened the record since this start was placed, and is about to close it.
                 return Verdict::Wait;
             }
-            let may_be_claimed = self.may_be_claimed(on_loss);
-            let Some(save_problem) = self.save_problem.as_mut().filter(|_| may_be_claimed) else {
+            if !self.may_be_claimed(on_loss) {
                 return Verdict::Unavailable;
-            };
+            }
+            let Some(save_problem) = &mut self.save_problem else { return Verdict::Unavailable };
             let (_, since_ms) =
                 save_problem.claim.filter(|(by, _)| *by == token).unwrap_or((token, now.now_ms));
             save_problem.claim = Some((token, since_ms));
@@ -323,8 +326,10 @@ impl FilesRecord {
             }
         }
         if leaves_home || has_unknown_home {
-            let home = self.home.take().filter(|_| leaves_home);
-            let drone = home.map_or_else(|| UNKNOWN_DRONE.to_owned(), |home| home.drone);
+            let drone = match self.home.take() {
+                Some(home) if leaves_home => home.drone,
+                _ => UNKNOWN_DRONE.to_owned(),
+            };
             self.loss = Some(Loss { at_ms: now.now_ms, drone, resumed_from: head });
             (self.abandoned, self.needs_marker) = (self.generation, true);
         }
@@ -384,8 +389,8 @@ impl FilesRecord {
         self.raise_format(now);
     }
 
-    /// The caller is about to write saves, or has found some in the store that a record from a backup does not know of. Either may
-    /// be of any format that it reads.
+    /// Raises the record's format to the newest that the caller reads. The caller is about to write saves, or
+    /// has found saves that a restored record does not know, and either may have that format.
     fn raise_format(&mut self, now: &ChangeContext) {
         self.format = self.format.max(now.caller_format);
     }
@@ -425,7 +430,7 @@ mod tests {
 
     const OPEN: FilesChange = FilesChange::Open { token: 5, head: None, continues: false };
 
-    /// It is open at `a` under token 5 of epoch 1.
+    /// A record that is open at `a` under token 5 of epoch 1.
     fn open() -> FilesRecord {
         let mut record = FilesRecord::default();
         assert_eq!(record.change(&OPEN, &asks("a", 1, 5)), Verdict::Done);

@@ -1,4 +1,4 @@
-//! What a key's record has for checkpoints, which are saves with names. `apply` changes it, and no [`super::FilesChange`] reads it.
+//! A key's checkpoints, which are named saves. `apply` changes them; no [`super::FilesChange`] reads them.
 
 use super::{Save, SaveId};
 use crate::field_error::FieldError;
@@ -11,11 +11,12 @@ pub const CHECKPOINTS_MAX: usize = 32;
 /// Longest name of a checkpoint, in bytes.
 pub const CHECKPOINT_NAME_BYTES_MAX: usize = 64;
 
-/// It is empty below format level 4.
+/// A key's checkpoints. Empty below format level 4.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 #[serde(default)]
 pub struct Checkpoints {
-    /// Every collection spares these saves. Only the head can get a name, so a collection that began earlier spares it too.
+    /// Garbage collection keeps these saves. Only the head can be named, so a collection that is already
+    /// running keeps it too.
     pub saves: BTreeMap<String, Save>,
     /// The template of the last backend that had the files, which decides whether a `connect` token may use checkpoints.
     pub template: Option<String>,
@@ -48,7 +49,7 @@ impl Checkpoints {
     }
 }
 
-/// Checks the name of a checkpoint. The command line takes names and ids in the same place, so no name may be an id.
+/// Checks a checkpoint's name. It must not look like a save id, since the command line accepts either.
 pub fn check_checkpoint_name(name: &str) -> Result<(), FieldError> {
     let is_valid = name.len() <= CHECKPOINT_NAME_BYTES_MAX
         && name.starts_with(|first: char| first.is_ascii_alphanumeric())

@@ -15,7 +15,7 @@ pub const CODE_NAMESPACE: &str = "\u{1}code";
 pub struct Code {
     /// The template's name.
     pub template: String,
-    /// It keeps its id when it moves to another store.
+    /// The save keeps its id when it moves to another store.
     pub save: Save,
 }
 

@@ -1,7 +1,7 @@
-//! The rules of the built-in store, in which each controller has a copy of every save: which copies are enough. No IO.
+//! The quorum rules of the built-in store, in which each controller's replica has every save. No IO.
 //!
-//! A *copy* is a directory with a random id, which it loses with its content. So whatever a controller has said of one directory
-//! never counts for the empty one that has replaced it.
+//! A *replica* is a directory with a random id, which is lost along with its content. So what a controller
+//! has confirmed for one directory never counts for an empty one that replaces it.
 
 use crate::planted::{Bug, planted};
 use bincode::{Decode, Encode};
@@ -46,32 +46,32 @@ impl Voters {
     }
 
     /// Whether the log has this directory on record for its member.
-    pub fn knows(&self, copy: ReplicaId) -> bool {
-        self.directories.get(&copy.member) == Some(&copy.directory)
+    pub fn knows(&self, replica: ReplicaId) -> bool {
+        self.directories.get(&replica.member) == Some(&replica.directory)
     }
 
-    /// Whether these copies are those of a majority of each set. A save is committed only with such confirmations.
-    pub fn are_enough(&self, copies: &[ReplicaId]) -> bool {
-        let counts = |member| copies.iter().any(|copy| copy.member == member && self.knows(*copy));
+    /// Whether these replicas are a majority of each voter set, which a save needs to be committed.
+    pub fn are_enough(&self, replicas: &[ReplicaId]) -> bool {
+        let counts = |member| replicas.iter().any(|replica| replica.member == member && self.knows(*replica));
         if planted(Bug::CommitOnOneCopy) {
             return self.sets.iter().flatten().any(|member| counts(*member));
         }
         !self.sets.is_empty() && self.sets.iter().all(|set| is_majority(set, counts))
     }
 
-    /// Whether the voters may become `next`. `complete` has the log index up to which each copy has all saves.
+    /// Whether the voters may become `next`. Each replica has all saves up to its log index in `complete`.
     ///
     /// The caller fixes `wanted` when the change is first asked for. A later save is on a majority of the present voters, which
     /// overlaps every majority of `next`, and the change after this one waits for it, even if that was asked for earlier.
     ///
-    /// A majority of the present voters must also have reached [`Self::index`]. A copy notes the voters before it publishes an index,
+    /// A majority of the present voters must also have reached [`Self::index`]. A replica notes the voters before it publishes an index,
     /// so [`have_all_saves`] cannot then be satisfied by voters that are two changes old.
     pub fn may_become(&self, next: &[u64], wanted: u64, complete: &[(ReplicaId, u64)]) -> bool {
         let have_reached = |set: &[u64], wanted: u64| {
             is_majority(set, |member| {
-                complete
-                    .iter()
-                    .any(|(copy, index)| copy.member == member && self.knows(*copy) && *index >= wanted)
+                complete.iter().any(|(replica, index)| {
+                    replica.member == member && self.knows(*replica) && *index >= wanted
+                })
             })
         };
         let are_noted = self.sets.iter().all(|set| have_reached(set, self.index));
@@ -125,26 +125,26 @@ mod tests {
         Voters { sets: sets.iter().map(|set| set.to_vec()).collect(), directories, index: 5 }
     }
 
-    fn copy(member: u64) -> ReplicaId {
+    fn replica(member: u64) -> ReplicaId {
         ReplicaId { member, directory: 10 * member }
     }
 
     #[test]
     fn a_save_needs_the_present_directories_of_a_majority_of_each_set() {
         let three = voters(&[&[1, 2, 3]]);
-        assert!(three.are_enough(&[copy(1), copy(3)]));
+        assert!(three.are_enough(&[replica(1), replica(3)]));
         let emptied = ReplicaId { member: 2, directory: 7 };
-        for too_few in [[copy(1), copy(1)], [copy(1), copy(4)], [copy(1), emptied]] {
+        for too_few in [[replica(1), replica(1)], [replica(1), replica(4)], [replica(1), emptied]] {
             assert!(!three.are_enough(&too_few), "{too_few:?}");
         }
         let joint = voters(&[&[1, 2, 3], &[1, 2]]);
-        assert!(joint.are_enough(&[copy(1), copy(2)]) && !joint.are_enough(&[copy(1), copy(3)]));
-        assert!(!Voters::default().are_enough(&[copy(1)]));
+        assert!(joint.are_enough(&[replica(1), replica(2)]) && !joint.are_enough(&[replica(1), replica(3)]));
+        assert!(!Voters::default().are_enough(&[replica(1)]));
     }
 
     #[test]
     fn growing_to_two_waits_for_the_new_copy_and_growing_to_three_does_not() {
-        let complete = [(copy(1), 9), (copy(2), 8), (copy(3), 0)];
+        let complete = [(replica(1), 9), (replica(2), 8), (replica(3), 0)];
         assert!(!voters(&[&[1]]).may_become(&[1, 2], 9, &complete));
         assert!(voters(&[&[1]]).may_become(&[1, 2], 8, &complete));
         assert!(voters(&[&[1, 2]]).may_become(&[1, 2, 3], 8, &complete));
@@ -154,9 +154,9 @@ mod tests {
     #[test]
     fn a_change_waits_until_the_previous_one_has_reached_the_present_and_the_next_voters() {
         let two = voters(&[&[1, 2]]);
-        assert!(!two.may_become(&[1, 2, 3], 5, &[(copy(1), 4), (copy(2), 5), (copy(3), 5)]));
+        assert!(!two.may_become(&[1, 2, 3], 5, &[(replica(1), 4), (replica(2), 5), (replica(3), 5)]));
         let three = voters(&[&[1, 2, 3]]);
-        assert!(!three.may_become(&[1, 3], 4, &[(copy(1), 5), (copy(2), 5), (copy(3), 4)]));
+        assert!(!three.may_become(&[1, 3], 4, &[(replica(1), 5), (replica(2), 5), (replica(3), 4)]));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Which copy of a key's files is current: the rules, without IO.
 //!
-//! Three places know something of a key's files. The log has the [`FilesRecord`], a drone has a [`Note`] beside each copy, and the
+//! Three places know something of a key's files. The log has the [`FilesRecord`], a drone has a [`Note`] beside each working copy, and the
 //! store has saves that are named by [`SaveId`]. `apply`, the drones and the model all decide with the functions of this module.
 
 mod authority;
@@ -33,5 +33,5 @@ pub use save::{Generation, Save, SaveFormat, SaveId, SaveKind};
 pub use usage::Usage;
 pub use writes::Writes;
 
-/// From so many entries on, a drone watches a key's directory for changes. It scans a smaller one at each save.
+/// A drone watches a working copy with at least this many entries, and scans a smaller one at each save.
 pub const WATCHED_ENTRIES_MIN: u64 = 200;

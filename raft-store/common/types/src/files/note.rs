@@ -1,21 +1,21 @@
-//! What a drone knows of its copy of a key's files, and what the copy is good for.
+//! What a drone knows of its working copy of a key's files, and what the working copy is good for.
 
 use super::{FilesRecord, Generation, Save, SaveId, SaveProblemKind};
 use serde::{Deserialize, Serialize};
 
-/// It is stored beside the copy, and is renamed and deleted with it.
+/// The metadata file of a working copy, which is stored beside it, and is renamed and deleted with it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Note {
     /// The data directory and the boot in which it was written.
     pub data_id: String,
     pub boot_id: String,
-    /// The save that the copy equals, or has gone on from; `None` if it began empty.
+    /// The save that the working copy equals, or has gone on from; `None` if it began empty.
     pub base: Option<SaveId>,
-    /// The copy may be ahead of its base, by writes of this generation or earlier ones. It is set after the log has opened the record,
-    /// and is durable before a program starts. So a copy never claims a generation that it did not get.
+    /// The working copy may be ahead of its base, by writes of this generation or earlier ones. It is set after the log has opened the record,
+    /// and is durable before a program starts. So a working copy never claims a generation that it did not get.
     pub opened: Option<Generation>,
-    /// The file system was synced after the last write to the copy, so a power loss leaves all of it. It is durably cleared before a
-    /// program gets the copy: one write after the sync can make a file system lose data that the sync had covered.
+    /// The file system was synced after the last write to the working copy, so a power loss leaves all of it. It is durably cleared before a
+    /// program gets the working copy: one write after the sync can make a file system lose data that the sync had covered.
     pub is_synced: bool,
 }
 
@@ -26,16 +26,16 @@ pub struct Here<'a> {
     pub boot_id: &'a str,
 }
 
-/// What a copy is good for.
+/// What a working copy is good for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum WorkingCopyVerdict {
-    /// It is the key's files, and may be ahead of the head. A start continues on it; without one it must be saved.
+    /// The current files, possibly ahead of the head. They must be saved unless a start continues on them.
     Home,
-    /// It equals the head.
+    /// The working copy equals the head.
     Equal,
-    /// It has nothing that was neither saved nor deleted by an operator, and may be deleted.
+    /// Safe to delete: all its content was saved, or deleted by an operator.
     Outdated,
-    /// It cannot be used, and may have what no save has. It is set aside for the operator.
+    /// The working copy is unusable, but may have unsaved writes. It is set aside for the operator.
     Unsaved,
 }
 
@@ -55,7 +55,7 @@ impl Note {
         let has_base = head.map(|head| head.id) == self.base;
         let is_whole = self.data_id == here.data_id && !self.may_be_torn(here);
         let Some(opened) = self.opened else {
-            // A late `Reopen` may have opened the record after the store had shown this copy to be saved.
+            // A late `Reopen` may have opened the record after the store showed these files to be saved.
             let is_ahead = is_home && is_current && self.base > head.map(|head| head.id);
             if is_ahead && is_whole && !record.has_save_problem(SaveProblemKind::Missing) {
                 return WorkingCopyVerdict::Home;
@@ -65,7 +65,7 @@ impl Note {
                 true if !is_current && self.base.is_some() && self.base == record.reusable_head() => {
                     WorkingCopyVerdict::Equal
                 }
-                // The drone ended between the log's entry and its own note. A copy in place of a missing one is no such case.
+                // The drone ended between the log's entry and its own note. A working copy in place of a missing one is no such case.
                 true if is_home && !record.has_save_problem(SaveProblemKind::Missing) => {
                     WorkingCopyVerdict::Home
                 }
@@ -89,7 +89,7 @@ impl Note {
         }
     }
 
-    /// Whether the copy was in use at a power loss, and would be usable otherwise. If its content equals the head, it is whole after
+    /// Whether the working copy was in use at a power loss, and would be usable otherwise. If its content equals the head, it is whole after
     /// all, and its note may be closed with the head as its base. An open record must first get [`super::FilesChange::Rebooted`].
     pub fn needs_comparison(&self, head: Option<Save>, here: Here<'_>) -> bool {
         self.data_id == here.data_id
@@ -97,13 +97,13 @@ impl Note {
             && self.opened.is_some_and(|opened| !head.is_some_and(|head| head.outdates(opened)))
     }
 
-    /// The save that the copy certainly equals.
+    /// The save that the working copy certainly equals.
     pub fn equal_save(&self, here: Here<'_>) -> Option<SaveId> {
         let is_whole = self.data_id == here.data_id && !self.may_be_torn(here);
         if is_whole && self.opened.is_none() { self.base } else { None }
     }
 
-    /// Whether a take-over has gone on from an earlier save than the base, of which the copy may be all that
+    /// Whether a take-over has gone on from an earlier save than the base, of which the working copy may be all that
     /// is left. The record has only its last loss, and one from before the take-over errs towards keeping.
     fn has_lost_base(&self, record: &FilesRecord, head: Option<Save>, epoch: u64) -> bool {
         let Some(base) = self.base.filter(|base| base.generation.epoch < epoch) else { return false };

@@ -8,7 +8,7 @@ use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-/// It outlives backends. The default stands for a key without a record.
+/// The record of a key's files, which outlives backends. The default stands for a key without a record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FilesRecord {
     /// The URL of its store.
@@ -34,8 +34,8 @@ pub struct FilesRecord {
     pub loss: Option<Loss>,
     /// The next deletion of objects that no kept save needs.
     pub collection: Option<Collection>,
-    /// What the key's drone is to write, and what any drone must be able to read to work on the key. It never falls, not even when
-    /// the files are deleted, since their objects stay until a drone collects them.
+    /// The format that the key's drone writes, and that any drone must read to work on the key. It is never
+    /// lowered, not even when the files are deleted, since their objects stay until they are collected.
     #[serde(default, skip_serializing_if = "SaveFormat::is_v1")]
     pub format: SaveFormat,
     #[serde(default, skip_serializing_if = "Checkpoints::is_empty")]
@@ -106,9 +106,9 @@ pub enum SaveProblemKind {
     Failing,
     /// The directory exceeds a limit. The key stays at home.
     TooLarge,
-    /// The home has no usable copy.
+    /// The home has no usable working copy.
     Missing,
-    /// The home can write to the store, and its save has still to succeed. Another drone would do no better, so the key stays.
+    /// The home can write to the store but has not saved yet. The key stays: no other drone would do better.
     Pending,
 }
 
@@ -132,9 +132,9 @@ pub struct Collection {
 /// What the log knows of the drone that is a record's home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum HomeState {
-    /// It was heard within the key's ttl.
+    /// The drone was heard within the key's ttl.
     Present,
-    /// It was not, or its name belongs to another data directory now.
+    /// The drone was silent for that long, or its name belongs to another data directory now.
     Gone,
     /// An operator has declared it lost.
     Declared,
@@ -176,8 +176,8 @@ impl FilesRecord {
         self.head.is_some_and(|head| head.kind != SaveKind::Delete)
     }
 
-    /// The head, if a home whose copy equals it may close the record without a save. Any other kind than a final save means
-    /// something to the next start, or to a take-over.
+    /// The head, if a home whose working copy equals it may close the record without a save. Only a final
+    /// save qualifies, because the next start or a take-over acts on the other kinds.
     pub fn reusable_head(&self) -> Option<SaveId> {
         let needs_save = self.format < SaveFormat::V2
             || self.is_damaged
