@@ -1,4 +1,4 @@
-//! Compares the published checksums of the replicas (invariant 6). `raft-store` collects them and acts on the verdict.
+//! Compares the replicas' checksums (invariant 6). `raft-store` collects them and acts on the verdict.
 //!
 //! Only values at equal log indexes are compared, so a replica that lags has no value yet, rather than a wrong one. A checksum
 //! includes the one before it, so replicas that differ at one index differ at all later ones. Hence two rules: once a member

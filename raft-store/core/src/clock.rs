@@ -7,7 +7,7 @@
 use crate::command::Stamp;
 use holdfast_types::planted::{Bug, planted};
 
-/// Time without a leader after which heartbeats of earlier terms are no longer trusted to be fresh, in milliseconds.
+/// After this long without a leader, heartbeats of earlier terms no longer count as fresh.
 pub const LONG_OUTAGE_MS: u64 = 5_000;
 
 /// A term that this node leads.

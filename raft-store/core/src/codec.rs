@@ -1,4 +1,4 @@
-//! Bytes of what is stored and sent: one version byte, then bincode with the standard configuration. Tests pin the bytes.
+//! The encoding of what is stored and sent: a version byte, then standard bincode. Tests pin the bytes.
 //!
 //! Every version of Holdfast can be followed by the next (invariant 10). Controllers are replaced one after another, so
 //! for a while members of two versions apply the same log, and must write the same bytes. The *format level* makes them
@@ -53,7 +53,7 @@ pub const FORMAT_LEVEL_OWN_LEASES: u32 = 2;
 /// From this level on, backends are indexed by namespace, subdomains and `Idempotency-Key`s belong to namespaces, and the
 /// revocation of connection tokens never expires.
 pub const FORMAT_LEVEL_TENANTS: u32 = 2;
-/// From this level on there are templates, kept keys, key URLs, and access tokens that are restricted to templates.
+/// From this level on there are templates, kept keys, key URLs, and access tokens restricted to templates.
 pub const FORMAT_LEVEL_TEMPLATES: u32 = 2;
 /// From this level on, proposals have the layout in which commands can gain fields.
 pub const FORMAT_LEVEL_EXTENSIBLE: u32 = 3;
@@ -81,11 +81,11 @@ pub const FORMAT_LEVEL_TOKEN_NAMES: u32 = 3;
 pub const FORMAT_LEVEL_LASTING_ALARMS: u32 = 4;
 /// From this level on, a trial waits for its key's final save, which is restored if the version never becomes ready.
 pub const FORMAT_LEVEL_UNDO: u32 = 4;
-/// From this level on, the options of a start are stored as fields of their own, and no longer in the JSON of its executable.
+/// From this level on, a start's options are stored as separate fields, not in its executable's JSON.
 pub const FORMAT_LEVEL_TYPED_OPTIONS: u32 = 4;
-/// From this level on, drones write saves in format 2, and a key's files can have `exclude` and `"save": "always"`.
+/// From this level on, saves have format 2, and a key's files can have `exclude` and `"save": "always"`.
 pub const FORMAT_LEVEL_PAGED_SAVES: u32 = 4;
-/// From this level on, the state records the voters and their directories, and the controllers can be the store for files.
+/// From this level on, the state records the voters and their directories, for the built-in store.
 pub const FORMAT_LEVEL_COPIES: u32 = 4;
 /// From this level on, saves can have names, starts can wait for a restore, and a key's files can be forked.
 pub const FORMAT_LEVEL_CHECKPOINTS: u32 = 4;
@@ -101,7 +101,7 @@ pub const FORMAT_LEVEL_LOCK_ROUNDS: u32 = 5;
 pub const FORMAT_LEVEL_BACKUP_STATUS: u32 = 5;
 /// From this level on, a key can move to another store while its home has unsaved changes.
 pub const FORMAT_LEVEL_UNSAVED_MOVES: u32 = 5;
-/// From this level on, controllers tell each other which saves are being read, and to verify their copies.
+/// From this level on, controllers tell each other which saves are being read, and to verify their replicas.
 pub const FORMAT_LEVEL_COPY_REQUESTS: u32 = 5;
 /// From this level on, templates can have `egress`, and the state has the addresses of machines and proxies.
 pub const FORMAT_LEVEL_ISOLATION: u32 = 5;
@@ -259,7 +259,7 @@ pub fn check_level(level: u32, what: impl FnOnce() -> String) -> Result<(), Stat
     )))
 }
 
-/// Encodes a value as `level` has it. Returns a vector without spare capacity, since most values are kept in memory.
+/// Encodes a value for `level`. The vector has no spare capacity, since most values are kept in memory.
 pub fn encode_at(value: &impl Format, level: u32) -> Vec<u8> {
     let mut scratch = SCRATCH.take();
     scratch.clear();

@@ -71,11 +71,11 @@ pub struct Proposal {
 
 /// The version byte of a proposal from [`FORMAT_LEVEL_EXTENSIBLE`] on.
 const EXTENSIBLE_VERSION: u8 = 2;
-/// That of one with a [`Launch`] of [`FORMAT_LEVEL_TYPED_OPTIONS`], which earlier programs must refuse without reading it.
+/// The version for a [`Launch`] of [`FORMAT_LEVEL_TYPED_OPTIONS`], which older programs must refuse unread.
 const TYPED_OPTIONS_VERSION: u8 = 3;
 
 impl Format for Proposal {
-    /// A command of a level above `level` is written whole, as its own level has it, so that `apply` can refuse it.
+    /// A command above `level` is written whole, in its own level's format, so that `apply` can refuse it.
     fn write(&self, level: u32, to: &mut Vec<u8>) {
         if level.max(self.command.level()) < FORMAT_LEVEL_EXTENSIBLE {
             released::write(self, to);
@@ -280,7 +280,7 @@ pub enum Command {
         /// Proxies also close the connections that these tokens have opened.
         closes: bool,
     },
-    /// Stores a version of an existing template on [trial](crate::records::Trial), in place of any other on trial.
+    /// Puts a new version of an existing template on [trial](crate::records::Trial), replacing any trial.
     TryTemplate {
         name: String,
         template: Box<Template>,
@@ -308,7 +308,7 @@ pub enum Command {
         session: String,
         condition: DroneCondition,
     },
-    /// What the leader's wall clock shows, in milliseconds since 1970. No key depends on it ([`crate::wall_clock`]).
+    /// The leader's wall clock, in milliseconds since 1970. No key depends on it ([`crate::wall_clock`]).
     WallClock {
         wall_ms: u64,
     },
@@ -318,7 +318,7 @@ pub enum Command {
     Alarm(AlarmCommand),
     /// Changes the join tokens or the machines.
     Machine(Box<MachineCommand>),
-    /// Concerns the controllers' copies of the built-in store for files.
+    /// Concerns the controllers' replicas of the built-in store for files.
     Copies(Box<ReplicasCommand>),
     /// Changes a key's variables or host names, or deletes the key.
     KeySettings(Box<KeySettingsCommand>),
@@ -349,7 +349,8 @@ pub enum Command {
 }
 
 impl Command {
-    /// The format level from which on it may be proposed. One that can hold a variant or a field of a later level must look for it.
+    /// The lowest format level at which the command may be proposed. For a command that can hold a variant or
+    /// a field of a later level, this must inspect the content.
     pub fn level(&self) -> u32 {
         let own = match self {
             Self::FormCluster(form) => form.level(),
@@ -522,7 +523,7 @@ impl FromDrone {
         }
     }
 
-    /// How much of a batch it takes ([`crate::limits::BATCH_ITEMS_MAX`]): its keys, reports or ids, and one for itself.
+    /// The command's share of [`crate::limits::BATCH_ITEMS_MAX`]: its keys, reports or ids, plus one.
     pub fn items(&self) -> usize {
         1 + match self {
             Self::Renew(renew) | Self::RenewAndJoin(renew) => renew.keys.len(),
@@ -539,7 +540,7 @@ impl FromDrone {
 /// See [`Command::Certificate`]. The outcome is whether it was accepted.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum CertificateRequest {
-    /// Asks for the right to obtain the certificate. The id is random: a repetition of the request gets the same answer.
+    /// Requests the right to obtain the certificate. A retry with the same random id gets the same response.
     Lease { id: String },
     /// Sets the TXT record that the certificate authority looks for.
     SetTxtRecord { txt_value: String },
@@ -569,13 +570,13 @@ pub struct FormCluster {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Acquire {
     pub key: KeyConfig,
-    /// The proposer made up the key's name for this request, so a repeated request would start another backend.
+    /// The proposer generated the key's name for this request, so a retry would start another backend.
     pub is_generated: bool,
     /// What to start if the key is free. `None` only finds a holder.
     pub spawn: Option<Spawn>,
-    /// A new backend's key gets this ttl, or the ceiling if that is lower. `None` gives it the cluster's timeline.
+    /// The ttl of a new backend's key, capped at the ceiling. `None` gives it the cluster's timeline.
     pub ttl_ms: Option<u64>,
-    /// The caller may use only the key's namespace, so the backend shares its subdomain with no other namespace.
+    /// The caller may use only the key's namespace, so the backend shares its subdomain with no other.
     pub is_confined: bool,
 }
 
@@ -677,7 +678,7 @@ pub struct RegisterDrone {
     /// Unique in the cluster.
     pub name: String,
     pub pool: String,
-    /// One run of the drone's process. For a Plane drone, which gives none, the controller makes one for each session.
+    /// One run of the drone's process. A Plane drone gives none, so the controller makes one per session.
     pub incarnation: String,
     /// Identifies the data directory; `None` for a Plane drone.
     pub data_id: Option<String>,
@@ -687,7 +688,7 @@ pub struct RegisterDrone {
     pub session: String,
     /// Member id of the controller that serves the session.
     pub controller: u64,
-    /// Take the name even if another incarnation was heard of lately, because the proposer found its session dead.
+    /// Take the name even from a recently heard incarnation, because the proposer found its session dead.
     pub take_over: bool,
     pub offer: Offer,
     pub version: String,
@@ -706,7 +707,7 @@ pub struct HeartbeatItem {
     pub session: String,
     /// The drone's clock, in milliseconds.
     pub local_time_ms: i64,
-    /// By how many millionths the drone's clock runs faster than that of its controller, once measured. Only shown.
+    /// How much faster the drone's clock runs than its controller's, once measured. For display only.
     pub clock_error_ppm: Option<i32>,
 }
 

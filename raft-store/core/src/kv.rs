@@ -206,7 +206,7 @@ impl<T: ReadState + ?Sized> ReadState for &T {
 /// How many rows [`each_row`] reads at a time. An action can take a megabyte.
 const ROWS_PER_READ: usize = 256;
 
-/// Gives `look` the rows with `start <= key < end` in order, until it returns `false`. Reads a bounded number at a time.
+/// Passes the rows in `start..end` to `look` in order, until it returns `false`. Reads in bounded batches.
 pub(crate) fn each_row(
     state: &impl ReadState,
     table: Table,

@@ -15,7 +15,7 @@ pub const IDEMPOTENCY_RECORDS_MAX: u64 = 1_000_000;
 pub const KEYS_HELD_FOR_LOCK_MAX: u64 = 2_000_000;
 /// How long a terminated backend is kept, unless configured otherwise.
 pub const TERMINATED_KEEP_MS_DEFAULT: u64 = HOUR_MS;
-/// A backend that ends with an error within this time after it was scheduled has failed to start, even if it was ready.
+/// A backend that ends with an error this soon after being scheduled has failed to start, even if ready.
 pub const START_FAILS_MS: u64 = 10_000;
 /// A backend that ends unasked within this time after it was scheduled counts towards a crash loop.
 pub const CRASH_MS: u64 = 10 * 60 * 1000;
@@ -23,7 +23,7 @@ pub const CRASH_MS: u64 = 10 * 60 * 1000;
 pub const FAILED_ON_MAX: usize = 8;
 /// Most workloads that one drone is demoted for. Past it, the namespace that has most loses its oldest.
 pub const DEMOTIONS_MAX: usize = 32;
-/// How long a demoted drone waits for its next start of that workload; twice as long after each that does not work.
+/// How long a demoted drone waits for its next start of that workload. Doubles after each failure.
 pub const PROBE_MS_MIN: u64 = 30_000;
 /// Longest such wait.
 pub const PROBE_MS_MAX: u64 = 300_000;
@@ -86,7 +86,7 @@ pub const MACHINES_RESERVED: usize = 20;
 pub const JOIN_TOKENS_MAX: usize = 1_000;
 /// Most templates.
 pub const TEMPLATES_MAX: u64 = 1_000;
-/// Most versions that are kept of one template. The current one and the released one before it are always among them.
+/// Most versions kept of one template. They always include the current one and the released one before it.
 pub const TEMPLATE_VERSIONS_MAX: usize = 10;
 /// Longest wait for a backend's final save, before a trial and before its undo.
 pub const TRIAL_SAVE_WAIT_MS: u64 = 60_000;
@@ -137,7 +137,7 @@ pub const REVOCATIONS_PER_ISSUER_MAX: u64 = 10_000;
 pub const ISSUER_REVOCATIONS_MAX: u64 = 10_000_000;
 /// How long a revocation is remembered: a day longer than a key URL can be valid.
 pub const KEY_REVOCATION_KEEP_MS: u64 = 31 * DAY_MS;
-/// How long the soft end of a backend behind key URLs is delayed, so that proxies stop sending it requests first.
+/// Delay of the soft end of a backend behind key URLs, so that proxies stop sending it requests first.
 pub const DRAIN_REQUESTS_MS: u64 = 200;
 /// Most drone candidates that an acquisition names.
 pub const CANDIDATES_MAX: usize = 2;
@@ -158,14 +158,14 @@ pub const TOKEN_MAX: u64 = (1 << 53) - 1;
 pub const PAGES_PER_DRONE: u8 = 16;
 /// Most leases in a page: about 8 KiB with generated backend ids. Further keys are renewed in their own rows.
 pub const LEASES_PER_PAGE_MAX: usize = 256;
-/// Most bytes of ids in a page, which is rewritten whenever one of its keys is freed. Only names of locks reach it.
+/// Most bytes of ids in a page, which is rewritten whenever a key in it is freed. Only lock names reach this.
 pub const PAGE_ID_BYTES_MAX: usize = 16 * 1024;
 const _: () = assert!(LEASES_PER_PAGE_MAX * holdfast_types::limits::NAME_BYTES_MAX <= PAGE_ID_BYTES_MAX);
 /// Most rounds of one drone or client. Keys of further ttls are renewed by name.
 pub const ROUNDS_PER_DRONE_MAX: usize = 16;
 /// Most drones and clients whose rounds one sweep entry looks at.
 pub const SWEEP_ROUNDS_MAX: usize = 256;
-/// A sweep entry looks no further once it has dissolved so many rounds that rewrite all pages of their renewer.
+/// A sweep entry stops after dissolving this many rounds that rewrite all pages of their renewer.
 pub const SWEEP_EXPIRED_ROUNDS_MAX: usize = 8;
 /// Most pages that one sweep entry reads.
 pub const SWEEP_PAGES_MAX: usize = 256;
@@ -226,7 +226,7 @@ pub const CHECKSUMS_PER_LEVEL: u64 = 16;
 pub const CHECKSUMS_KEPT: usize = CHECKSUM_LEVELS as usize * CHECKSUMS_PER_LEVEL as usize + 2;
 /// Most values that the record of a split names, one for each member.
 pub const CHECKSUM_SPLIT_VALUES_MAX: usize = 32;
-/// Most runs of successive member ids that were ever used. Past it a leader takes only an id next to a used one.
+/// Most ranges of used member ids. Beyond this, a leader accepts only an id next to a used one.
 pub const MEMBER_ID_RANGES_MAX: usize = 1000;
 
 /// How long the lease of a certificate's order lasts after its holder's last step.
@@ -261,5 +261,5 @@ pub const FILES_AWAITED_MAX: usize = 10_000;
 /// Least time that a start elsewhere waits for a home that lives and cannot save, whatever the key's ttl. When a silent store returns,
 /// the home's requests must first time out.
 pub const FILES_CLAIM_MS_MIN: u64 = 60_000;
-/// For how long `--accept-loss` lets a promotion or removal go ahead, in milliseconds. A learner may first need a snapshot.
+/// How long `--accept-loss` lets a promotion or removal go ahead. A learner may first need a snapshot.
 pub const ACCEPTED_LOSS_MS: u64 = 10 * 60_000;

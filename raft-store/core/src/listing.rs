@@ -1,4 +1,4 @@
-//! A registering drone lists every backend of which anything is on its disk. Here the list is compared with the state.
+//! Compares the state with a registering drone's list of all backends that have left anything on its disk.
 //!
 //! ```text
 //!   pages of a session ──page──▶ Listing ──finish──▶ entries: Listed, Listed, … Listed { last }

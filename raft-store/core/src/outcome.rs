@@ -15,7 +15,7 @@ pub enum Outcome {
     Acquired(Holder),
     /// The key is held under the same tag.
     Found(Holder),
-    /// The key is held under the same tag, but its backend is ending or may be gone: ask again after its release.
+    /// The key is held under the same tag, but its backend is ending or may be gone: retry after its release.
     Leaving(Holder),
     /// Nothing changed.
     Refused(Refusal),
@@ -213,7 +213,7 @@ pub enum Refusal {
     #[error("the key's files are unavailable: {cause}")]
     FilesUnavailable {
         cause: String,
-        /// It is expected to end by itself within the key's ttl, or the time of a save.
+        /// The wait is expected to end by itself within the key's ttl, or the time of a save.
         is_brief: bool,
     },
     #[error("only a backend that was started from a template can have an alarm")]
@@ -258,7 +258,7 @@ pub enum RenewOutcome {
 }
 
 impl RenewOutcome {
-    /// The timeline that was granted, in a cluster that was formed with `formed`; `None` if the key was not renewed.
+    /// The granted timeline, in a cluster that was formed with `formed`; `None` if the key was not renewed.
     pub fn granted(self, formed: &LeaseConfig) -> Option<LeaseConfig> {
         match self {
             Self::Renewed => Some(*formed),

@@ -142,7 +142,7 @@ pub struct ProgressRecord {
     pub key_events: u64,
 }
 
-/// `meta/checksums`: what is known of replicas whose checksums differ (invariant 6). Absent until that happens.
+/// `meta/checksums`: what is known of replicas whose checksums differ (invariant 6). Absent until they do.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ChecksumsRecord {
     /// While it is set, no key is acquired.
@@ -163,7 +163,7 @@ impl ChecksumsRecord {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct ChecksumSplit {
     pub index: u64,
-    /// Member ids with their checksums, in the order of ids; at most [`crate::limits::CHECKSUM_SPLIT_VALUES_MAX`].
+    /// Member ids with their checksums, ordered by id; at most [`crate::limits::CHECKSUM_SPLIT_VALUES_MAX`].
     pub values: Vec<(u64, u64)>,
 }
 
@@ -284,7 +284,8 @@ pub struct BackendRecord {
     pub start: Option<StartRecord>,
     /// The number of its last change of its key's alarm.
     pub alarm_sequence: Option<u64>,
-    /// The time of the alarm that started it, once it has moved or deleted that. Recorded only for a backend with files.
+    /// The time of the alarm that started the backend, once the backend has moved or deleted that alarm.
+    /// Recorded only for a backend with files.
     pub ended_alarm_ms: Option<u64>,
     /// The save of its template's code, which stays pinned until the backend has terminated.
     pub code: Option<SaveId>,
@@ -384,14 +385,17 @@ impl BackendRecord {
             return (self.state().status() < BackendStatus::Terminating).then_some(at_ms);
         }
         let limits = [self.limits.lifetime_ends_at_ms, self.unused_until_ms()];
-        limits.into_iter().flatten().min().filter(|_| self.ends_as_idle || !self.is_ending())
+        let at_ms = limits.into_iter().flatten().min()?;
+        (self.ends_as_idle || !self.is_ending()).then_some(at_ms)
     }
 
     /// When a backend of one of Plane's drones reaches its idle limit. Such a drone sees no connections, so only proxies say
     /// that the backend is in use. Our own drones end idle backends by their notices (`apply/time_limits.rs`).
     fn unused_until_ms(&self) -> Option<u64> {
-        let limit_ms =
-            u64::from(self.limits.max_idle_seconds.filter(|_| self.drone.data_id.is_none())?) * 1000;
+        if self.drone.data_id.is_some() {
+            return None;
+        }
+        let limit_ms = u64::from(self.limits.max_idle_seconds?) * 1000;
         let ready_at_ms = self.ready_at_ms()?;
         let kept_alive_at_ms = self.activity.as_ref().and_then(|activity| activity.kept_alive_at_ms);
         Some(match kept_alive_at_ms {
@@ -478,7 +482,7 @@ pub struct Revocation {
 }
 
 impl Revocation {
-    /// The user of a revocation that stands for older ones, which had no room. No real user has a control character.
+    /// The user of a revocation that replaces evicted older ones. No real user has a control character.
     pub const EVERY_USER: &str = "\0";
 }
 
@@ -515,7 +519,7 @@ pub struct DroneRecord {
     pub cluster: String,
     pub name: String,
     pub pool: String,
-    /// One run of the drone's process. A Plane drone gives none, so the controller makes one for each session.
+    /// One run of the drone's process. A Plane drone gives none, so the controller makes one per session.
     pub incarnation: String,
     /// Identifies the data directory; `None` for a Plane drone.
     pub data_id: Option<String>,
@@ -635,7 +639,7 @@ pub struct IdempotencyRecord {
     pub outcome: Outcome,
 }
 
-/// `proxies/{member id}`: the proxies that a controller serves. It counts for [`crate::limits::PROXIES_KEEP_MS`].
+/// `proxies/{member id}`: the proxies that a controller serves. Valid for [`crate::limits::PROXIES_KEEP_MS`].
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct ProxiesRecord {
     pub at_ms: u64,

@@ -16,7 +16,7 @@ use crate::outcome::{Outcome, RenewOutcome};
 use crate::records::{LeasePage, Renewable, Renewer, Round};
 use crate::view::View;
 
-/// Most keys that one command names. It fills one of the controller's entries, and other drones' commands wait behind it.
+/// Most keys that one command names. That fills a log entry, and other drones' commands wait behind it.
 const KEYS_PER_COMMAND_MAX: usize = 1024;
 
 /// A renewal in progress. Keys are known by their positions, so each method must get the same `keys`.
@@ -48,7 +48,7 @@ struct NamedPage {
 impl RenewalPlan {
     /// Names every key and adds none to a round. For a drone that asks for each key by itself.
     pub fn by_name(drone_id: i32, keys: &[&RenewKey]) -> Self {
-        let mut plan = Self::empty(drone_id, keys, false);
+        let mut plan = Self { joins: false, ..Self::empty(drone_id, keys) };
         plan.name(keys, (0..keys.len()).collect());
         plan
     }
@@ -57,7 +57,7 @@ impl RenewalPlan {
         if view.format_level()? < FORMAT_LEVEL_ROUNDS {
             return Ok(Self::by_name(drone_id, keys));
         }
-        Self::empty(drone_id, keys, true).in_rounds(view, drone_id.into(), keys)
+        Self::empty(drone_id, keys).in_rounds(view, drone_id.into(), keys)
     }
 
     /// What to propose next, in this order. Each may be applied twice.
@@ -73,13 +73,13 @@ impl RenewalPlan {
 }
 
 impl RenewalPlan<LockClient> {
-    /// Needs [`crate::codec::FORMAT_LEVEL_LOCK_ROUNDS`]. A lock whose outcome is `Unknown` must be renewed by itself.
+    /// Needs [`crate::codec::FORMAT_LEVEL_LOCK_ROUNDS`]. Renew a lock singly if its outcome is `Unknown`.
     pub fn of_locks<R: ReadState>(
         view: &View<R>,
         client: &LockClient,
         keys: &[&RenewKey],
     ) -> Result<Self, StateError> {
-        Self::empty(client.clone(), keys, true).in_rounds(view, client.into(), keys)
+        Self::empty(client.clone(), keys).in_rounds(view, client.into(), keys)
     }
 
     /// What to propose next. It may be applied twice.
@@ -96,7 +96,8 @@ impl<Owner> RenewalPlan<Owner> {
         renewer: Renewer,
         keys: &[&RenewKey],
     ) -> Result<Self, StateError> {
-        // Before the pages: if a round still has this serial when its command is applied, they have shown its members.
+        // Read the rounds before the pages. If a round still has this serial when its command is applied, the
+        // pages have then shown its members.
         let rounds = view.rounds(renewer)?.rounds;
         let mut pages: [NamedPage; PAGES_PER_DRONE as usize] = Default::default();
         for (row_key, page) in view.lease_pages(renewer)? {
@@ -120,11 +121,11 @@ impl<Owner> RenewalPlan<Owner> {
         Ok(self)
     }
 
-    fn empty(owner: Owner, keys: &[&RenewKey], joins: bool) -> Self {
-        Self { owner, joins, parts: Vec::new(), outcomes: vec![RenewOutcome::Unknown; keys.len()] }
+    fn empty(owner: Owner, keys: &[&RenewKey]) -> Self {
+        Self { owner, joins: true, parts: Vec::new(), outcomes: vec![RenewOutcome::Unknown; keys.len()] }
     }
 
-    /// Adds commands that name these keys, page by page. Otherwise each of them would read and write all pages.
+    /// Adds commands that name these keys, sorted by page so that no command reads and writes all pages.
     fn name(&mut self, keys: &[&RenewKey], mut positions: Vec<usize>) {
         positions.sort_by_cached_key(|at| keys::page_number(&keys[*at].id));
         let pieces = positions.chunks(KEYS_PER_COMMAND_MAX);

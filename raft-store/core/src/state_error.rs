@@ -7,7 +7,7 @@ pub enum StateError {
     Read(String),
     #[error("the state is damaged: {0}")]
     Damaged(String),
-    /// It has a format that this program does not know, most likely of a newer version.
+    /// The data has a format that this program does not know, most likely of a newer version.
     #[error("{0}")]
     Format(String),
 }

@@ -153,7 +153,7 @@ impl<R: ReadState + ?Sized> ReadState for Txn<'_, R> {
                 overlay.insert(&key.1, value.as_ref());
             }
         }
-        let progress = self.progress_row().filter(|_| table == Table::Meta);
+        let progress = if table == Table::Meta { self.progress_row() } else { None };
         if progress.is_some() && keys::PROGRESS >= start && end.is_none_or(|end| keys::PROGRESS < end) {
             overlay.insert(keys::PROGRESS, progress.as_ref());
         }
@@ -164,7 +164,7 @@ impl<R: ReadState + ?Sized> ReadState for Txn<'_, R> {
         let base_last = base.last().map(|(key, _)| key.clone());
         let mut rows: BTreeMap<Vec<u8>, Vec<u8>> = base.into_iter().collect();
         for (key, value) in overlay {
-            // Past the last base row read, rows below are not known; what lies there is beyond the limit anyway.
+            // The base is unknown past the last row read, but what lies there is beyond the limit anyway.
             if base_full && base_last.as_deref().is_some_and(|last| key > last) {
                 continue;
             }

@@ -16,14 +16,14 @@ const TOLERANCE_MS: u64 = 1_000;
 /// `meta/wall_clock`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct WallClockRecord {
-    /// Oldest first: a cluster time, and the milliseconds by which the leader's wall clock was ahead from then on.
+    /// Oldest first: a cluster time, and how many milliseconds the leader's wall clock was ahead from then.
     pub offsets: Vec<(ClusterTime, i64)>,
 }
 
 impl OneVersion for WallClockRecord {}
 
 impl WallClockRecord {
-    /// Records that the wall clock shows `wall` at the cluster time `now`. Returns whether that changed anything.
+    /// Records that the wall clock shows `wall` at cluster time `now`. Returns whether the record changed.
     pub fn note(&mut self, now: ClusterTime, wall: WallTime) -> bool {
         let offsets = &mut self.offsets;
         let offset_ms = now.offset_ms(wall);
@@ -41,14 +41,14 @@ impl WallClockRecord {
         true
     }
 
-    /// What the leader's wall clock shows at the present cluster time, to within a second. `None` without an offset.
+    /// The leader's wall clock at the present cluster time, to within a second. `None` without an offset.
     pub fn leaders_time(&self, now: ClusterTime) -> Option<WallTime> {
         self.offsets.last().map(|(_, offset_ms)| now.to_wall(*offset_ms))
     }
 }
 
 impl<R: ReadState> View<R> {
-    /// It has no offsets below format level 3, and until the first is recorded after the level was raised.
+    /// The clock offsets. Empty below format level 3, and until the first is recorded at that level.
     pub fn wall_clock(&self) -> Result<WallClockRecord, StateError> {
         if let Some(record) = self.0.get(Table::Meta, keys::WALL_CLOCK)? {
             return decode(&record);

@@ -109,9 +109,10 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         template: Option<&BackendTemplate>,
     ) -> Result<bool, StateError> {
         let versions = [failed.template_version(), template.map(|from| from.version)];
-        let Some(from) = template.filter(|_| versions[0] != versions[1]) else {
-            return Ok(versions[0] == versions[1]);
-        };
+        if versions[0] == versions[1] {
+            return Ok(true);
+        }
+        let Some(from) = template else { return Ok(false) };
         let trial = self.view().trial(&from.name)?;
         Ok(trial.is_some_and(|trial| {
             versions.contains(&Some(trial.version)) && was_failing(failed, trial.version)
@@ -126,7 +127,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         }
         // The backup cannot know who got the key after it was made (invariant 1).
         let quarantine = self.view().quarantine_left_ms(self.now_ms)?;
-        let quarantine = quarantine.filter(|_| !planted(Bug::NoQuarantineAfterRestore));
+        let quarantine = if planted(Bug::NoQuarantineAfterRestore) { None } else { quarantine };
         Ok(quarantine.map(|wait_ms| Refusal::Restored { wait_ms }))
     }
 
@@ -172,7 +173,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             || (self.progress.supplied_ids > 0 && self.txn.get(Table::SuppliedIds, id.as_bytes())?.is_some()))
     }
 
-    /// Writes everything that belongs to a new holder. `base` has the fields of its record that `spawn` does not give.
+    /// Writes everything that belongs to a new holder. `base` has the record's fields that `spawn` lacks.
     fn take(
         &mut self,
         key: &KeyConfig,

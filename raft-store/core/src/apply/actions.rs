@@ -80,7 +80,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         Ok(is_queued)
     }
 
-    /// Takes back the order to end a backend as idle, and returns whether there was one. The caller writes the record.
+    /// Cancels the order to end an idle backend. Returns whether there was one. The caller writes the record.
     pub(super) fn take_back_idle_end(&mut self, backend: &mut BackendRecord) -> Result<bool, StateError> {
         if !std::mem::take(&mut backend.ends_as_idle) {
             return Ok(false);

@@ -24,7 +24,7 @@ use crate::records::{AlarmCounts, AlarmRecord, BackendRecord, Due, Keep, KeyReco
 use holdfast_types::KeyConfig;
 use holdfast_types::planted::{Bug, planted};
 
-/// Most cursors that one entry reads. Only deleted templates can make them more, and each entry removes some of those.
+/// Most cursors that one entry reads. Only deleted templates can exceed it, and each entry removes some.
 const CURSORS_PER_ENTRY_MAX: usize = 2 * TEMPLATES_MAX as usize;
 
 /// The parts of an entry of `alarm_times`.
@@ -145,11 +145,17 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
 
         let mut backend = self.view().known_backend(id)?;
         backend.alarm_sequence = Some(sequence);
-        if let Some(old) = old.filter(|_| !is_foreign && self.has_lasting_alarms()) {
+        if !is_foreign
+            && self.has_lasting_alarms()
+            && let Some(old) = old
+        {
             let is_due = old.rung_index.is_some();
             if old.is_unread_by(backend.token) {
                 // As after a change that ends a due alarm, the idle limit counts from now.
-                if let Some(activity) = backend.activity.as_mut().filter(|_| is_due && !old.is_passed_over) {
+                if is_due
+                    && !old.is_passed_over
+                    && let Some(activity) = backend.activity.as_mut()
+                {
                     activity.kept_alive_at_ms = Some(self.now_ms);
                 }
             } else if !is_same && (is_due || at_ms.is_none()) {
@@ -163,8 +169,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         Ok(outcome)
     }
 
-    /// A waiting alarm, if the key may have it. `known_at` is a log index at which the caller knew the template. One that was created
-    /// later only has the same name.
+    /// Builds a waiting alarm, unless the key may not have one. `known_at` is a log index at which the caller
+    /// knew the template; one created later is a different template with the same name.
     fn new_alarm(
         &self,
         key: &KeyConfig,
@@ -324,7 +330,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         let held = self.view().key(&key.namespace, &key.name)?;
         let mut keep = Keep { template: alarm.template.clone(), tag: alarm.tag.clone(), ..Keep::default() };
         let mut due = Due { version: 0, at_ms: self.now_ms };
-        // The back-off goes on. Otherwise a backend that moves its alarm to now and crashes would never back off.
+        // Keep the back-off, or a backend that moves its alarm to now and crashes would never back off.
         if let Some((id, last)) = self.view().last_backend(&key)?
             && let Some(from) = last.template.as_ref().filter(|from| from.name == alarm.template)
         {
@@ -369,7 +375,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         }))
     }
 
-    /// Ends the alarm of a backend that has ended, if it was started after the alarm had rung and has exited with 0 unasked.
+    /// Ends the alarm of an ended backend that started after it rang and exited with 0 of its own accord.
     pub(super) fn finish_alarm(&mut self, ended: &BackendRecord) -> Result<(), StateError> {
         let KeyConfig { namespace, name, .. } = &ended.key;
         let has_finished = ended.exited_cleanly() && ended.termination_asked.is_none();

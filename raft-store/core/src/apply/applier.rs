@@ -120,7 +120,7 @@ impl<'s, 'b, R: ReadState + ?Sized> Applier<'s, 'b, R> {
         self.txn.put(Table::Keys, keys::pair(namespace, name), self.encode(record));
     }
 
-    /// Renews a key that is in no page. Its entry in the expiry index is left behind, so that a renewal writes one record only.
+    /// Renews a key that is in no page. To write only one record, it leaves the expiry index stale.
     pub(super) fn extend_key(&mut self, namespace: &str, name: &str, mut key: KeyRecord, expiry_ms: u64) {
         key.expires_at_ms = key.expires_at_ms.max(self.now_ms.saturating_add(expiry_ms));
         let token = key.token;

@@ -29,20 +29,22 @@ fn being_replaced() -> Result<Outcome, StateError> {
     Ok(Outcome::Refused(Refusal::Held { holder: RESERVED_BY.to_owned() }))
 }
 
-/// Whether it is kept only because someone has asked for it. It then stands under its own id, which no name can be.
+/// Whether the save is kept only because it was requested. It is then listed under its id, not a name.
 fn is_unnamed(name: &str, save: &Save) -> bool {
     name == save.id.to_string()
 }
 
-/// Keeps the head for [`ASKED_SAVE_KEPT_MS`], in place of the oldest such save if there are too many. It is dated `now_ms`, since the
-/// files are still as it has them.
+/// Keeps the head for [`ASKED_SAVE_KEPT_MS`], and evicts the oldest such save if there are too many. The save
+/// is dated `now_ms`, since the files have not changed since.
 fn keep_head(record: &mut FilesRecord, epoch: u64, now_ms: u64) {
     let can_keep = record.format >= SaveFormat::V2 && record.is_current(epoch) && !record.is_damaged;
     let Some(head) = record.head.filter(|head| can_keep && head.kind != SaveKind::Delete) else { return };
     let saves = &mut record.checkpoints.saves;
     saves.insert(head.id.to_string(), Save { as_of_ms: head.as_of_ms.max(now_ms), ..head });
     let unnamed = saves.iter().filter(|(name, save)| is_unnamed(name, save)).map(|(_, save)| save.id);
-    if let Some(oldest) = unnamed.clone().min().filter(|_| unnamed.count() > ASKED_SAVES_MAX) {
+    if unnamed.clone().count() > ASKED_SAVES_MAX
+        && let Some(oldest) = unnamed.min()
+    {
         saves.remove(&oldest.to_string());
     }
 }
@@ -70,7 +72,7 @@ fn name_head(record: &mut FilesRecord, name: &str, epoch: u64) -> Result<(), Str
     } else if record.is_open && record.format < SaveFormat::V2 {
         "the key was started by a drone older than version 0.5, or below format level 4; upgrade its drone, and restart it"
     } else {
-        // A drone of version 0.4 would collect the save. It gets no key of this format, neither to start nor to collect.
+        // A 0.4 drone would collect the save, but never starts or collects a key of this format.
         record.format = record.format.max(SaveFormat::V2);
         record.checkpoints.saves.insert(name.to_owned(), head);
         return Ok(());
@@ -85,7 +87,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         store: FilesStoreRecord,
         key: &KeyConfig,
         action: &CheckpointAction,
-        copies: &[ReplicaId],
+        replicas: &[ReplicaId],
     ) -> Result<Outcome, StateError> {
         let stored = self.view().files(key)?;
         let before = match (action, stored) {
@@ -94,7 +96,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
                     return refused("the target already has files");
                 }
                 let replace = FilesChange::Replace { parent: *parent, save: *save };
-                match self.change_files(url, store.clone(), key, None, &replace, copies)? {
+                match self.change_files(url, store.clone(), key, None, &replace, replicas)? {
                     Outcome::Files(Verdict::Done, record) if record.generation == save.id.generation => {
                         *record
                     }
@@ -113,7 +115,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
                     return refused(why);
                 }
             }
-            // A restore may be about to refer to the objects of that save, which a collection must not delete meanwhile.
+            // A restore may be about to use that save's objects, so they must not be collected meanwhile.
             CheckpointAction::Forget(_) | CheckpointAction::KeepHead | CheckpointAction::Pause
                 if paused_by.is_some() || self.is_reserved(key)? =>
             {
@@ -164,7 +166,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         }
     }
 
-    /// Has each copy of the built-in store fetch what has got a name, and collect what has lost one.
+    /// Has each replica of the built-in store fetch what has got a name, and collect what has lost one.
     pub(super) fn announce_checkpoints(&mut self, key: &KeyConfig, url: &str) -> Result<(), StateError> {
         if self.is_built_in(url)
             && let Some(required) = self.view().required_save(key)?

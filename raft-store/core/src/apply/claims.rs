@@ -1,4 +1,4 @@
-//! Claims make the acquisition of a lock safe to repeat and to take back, and leave nothing behind once the key is free.
+//! Claims make a lock's acquisition safe to retry and to withdraw, and leave nothing once the key is free.
 //!
 //! All attempts of one request carry the same claim. The first to be applied acquires the key, and the others get its token again
 //! as a *replay*. A controller renews the key before it responds to a replay. So until the first renewal only the acquiring

@@ -26,7 +26,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         store: FilesStoreRecord,
         template: &str,
         action: &CodeAction,
-        copies: &[ReplicaId],
+        replicas: &[ReplicaId],
     ) -> Result<Outcome, StateError> {
         let key = code_key(template);
         let mut stored = self.view().files(&key)?;
@@ -48,7 +48,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
                 if record.head == Some(save) || record.checkpoints.saves.values().any(|it| *it == save) => {}
             CodeAction::Commit(save) => {
                 let replace = FilesChange::Replace { parent: record.head_id(), save };
-                match self.change_files(url, store, &key, None, &replace, copies)? {
+                match self.change_files(url, store, &key, None, &replace, replicas)? {
                     Outcome::Files(Verdict::Done, replaced) => record = *replaced,
                     other => return Ok(other),
                 }

@@ -1,4 +1,4 @@
-//! The voters and their directories, and the saves that those are to have. [`holdfast_types::files::Voters`] has the rules.
+//! The voters, their replicas, and the required saves. [`holdfast_types::files::Voters`] has the rules.
 
 use super::applier::Applier;
 use crate::codec::{FORMAT_LEVEL_COPIES, encode};
@@ -31,7 +31,7 @@ pub(super) fn set_voters<R: ReadState + ?Sized>(
 }
 
 impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
-    pub(super) fn copies(&mut self, command: &ReplicasCommand) -> Result<Outcome, StateError> {
+    pub(super) fn replicas(&mut self, command: &ReplicasCommand) -> Result<Outcome, StateError> {
         let mut record = self.view().copies()?;
         match command {
             // A lock needs no confirmation, and the checks before a proposal would not see it in here.
@@ -40,7 +40,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             {
                 return Ok(Outcome::Updated(false));
             }
-            ReplicasCommand::Confirmed { copies, command } => return self.files(command, copies),
+            ReplicasCommand::Confirmed { copies: replicas, command } => return self.files(command, replicas),
             ReplicasCommand::AcceptLoss { member } => {
                 record.accepted_loss = Some((*member, self.now_ms.saturating_add(ACCEPTED_LOSS_MS)));
             }
@@ -59,11 +59,11 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
                 known.index = self.at.index;
             }
         }
-        self.put_copies(&record);
+        self.put_replicas(&record);
         Ok(Outcome::Updated(true))
     }
 
-    fn put_copies(&mut self, record: &ReplicasRecord) {
+    fn put_replicas(&mut self, record: &ReplicasRecord) {
         self.txn.put(Table::Meta, keys::COPIES.to_vec(), encode(record));
     }
 
@@ -71,12 +71,16 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         url == CLUSTER_STORE && self.format_level >= FORMAT_LEVEL_COPIES
     }
 
-    /// Whether these copies may vouch for a save. Nothing has to be vouched for without one.
-    pub(super) fn is_confirmed(&self, save: Option<Save>, copies: &[ReplicaId]) -> Result<bool, StateError> {
-        Ok(save.is_none() || self.view().copies()?.voters.are_enough(copies))
+    /// Whether these replicas may vouch for a save. Nothing has to be vouched for without one.
+    pub(super) fn is_confirmed(
+        &self,
+        save: Option<Save>,
+        replicas: &[ReplicaId],
+    ) -> Result<bool, StateError> {
+        Ok(save.is_none() || self.view().copies()?.voters.are_enough(replicas))
     }
 
-    /// Replaces what is required of a key, and moves it to the end of the log that the copies follow.
+    /// Replaces what is required of a key, and moves it to the end of the log that the replicas follow.
     pub(super) fn require(&mut self, key: &KeyConfig, required: RequiredSave) -> Result<(), StateError> {
         let row = keys::pair(&key.namespace, &key.name);
         let index = self.at.index;
@@ -85,7 +89,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         }
         self.txn.put(Table::RequiredSaveLog, keys::timed(index, &row), Vec::new());
         self.txn.put(Table::RequiredSaves, row, encode(&RequiredSave { index, ..required }));
-        self.put_copies(&ReplicasRecord { last_save_index: index, ..self.view().copies()? });
+        self.put_replicas(&ReplicasRecord { last_save_index: index, ..self.view().copies()? });
         Ok(())
     }
 
@@ -96,21 +100,21 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         key: &KeyConfig,
         change: &FilesChange,
         record: &mut FilesRecord,
-        copies: &[ReplicaId],
+        replicas: &[ReplicaId],
     ) -> Result<bool, StateError> {
-        // Each controller collects its own copy.
+        // Each controller collects its own replica.
         record.collection = None;
         let before = self.view().required_save(key)?.unwrap_or_default();
         let required_id = before.save.map(|save| save.id);
         let mut required = RequiredSave { has_moved: false, ..before };
         if record.head_id() > required_id && change.new_head() == record.head {
-            if !self.is_confirmed(record.head, copies)? {
+            if !self.is_confirmed(record.head, replicas)? {
                 return Ok(false);
             }
             required.save = record.head;
         }
         let opens = matches!(change, FilesChange::Open { .. } | FilesChange::Reopen { .. });
-        // The drone's listing has missed a save, because too few of the copies that responded had it.
+        // The drone's listing has missed a save, because too few of the replicas that responded had it.
         if opens && record.is_open && record.head_id() < required_id {
             return Ok(false);
         }

@@ -1,6 +1,7 @@
 //! Drones register, send heartbeats, are drained and shut down.
 
 use super::applier::Applier;
+use super::files::Departure;
 use crate::codec::decode;
 use crate::command::{HeartbeatItem, RegisterDrone};
 use crate::kv::{ReadState, StateError, Table, damaged, each_row, keys};
@@ -31,7 +32,10 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             return Ok(Outcome::Refused(refusal));
         }
         let restarted = old.as_ref().is_some_and(|old| old.incarnation != register.incarnation);
-        if let Some(old) = old.as_ref().filter(|_| restarted && !register.take_over) {
+        if restarted
+            && !register.take_over
+            && let Some(old) = old.as_ref()
+        {
             let held_ms = NAME_HELD_MS.min(self.cluster()?.lease.renew_ms / 2);
             if self.now_ms.saturating_sub(old.heard_at_ms()) < held_ms {
                 return Ok(Outcome::Refused(Refusal::NameTaken));
@@ -47,17 +51,17 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         }
         let old = old.unwrap_or_default();
         if old.data_id != register.data_id {
-            self.stop_awaiting(&old, false)?;
+            self.stop_awaiting(&old, Departure::Replaced)?;
         }
-        let backends_digest = old
-            .backends_digest
-            .filter(|_| register.own_leases && !restarted && old.data_id == register.data_id);
+        let keeps_digest = register.own_leases && !restarted && old.data_id == register.data_id;
+        let backends_digest = if keeps_digest { old.backends_digest } else { None };
         let resumes = match register.digest.zip(backends_digest) {
             Some((offered, known)) => {
                 offered == known || self.lacks_only_spawns(drone_id, &old, offered, known)?
             }
             None => false,
         };
+        let keeps_heartbeat = !restarted || planted(Bug::HeartbeatSurvivesRestart);
         let mut record = DroneRecord {
             cluster: register.cluster.clone(),
             name: register.name.clone(),
@@ -76,7 +80,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             offer: register.offer.clone(),
             registered_at_ms: self.now_ms,
             // Another process has another clock: nothing can be chosen for it before its own first heartbeat.
-            heartbeat: old.heartbeat.filter(|_| !restarted || planted(Bug::HeartbeatSurvivesRestart)),
+            heartbeat: if keeps_heartbeat { old.heartbeat } else { None },
             stopping: old.stopping && !restarted,
             own_leases: register.own_leases && register.data_id.is_some(),
             backends_digest,
@@ -85,11 +89,9 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         record.change_scheduling(|scheduling| {
             scheduling.condition = register.condition.clone();
             // A restart often follows a repair.
-            scheduling
-                .demotions
-                .iter_mut()
-                .filter(|_| restarted)
-                .for_each(|demotion| demotion.probe_at_ms = 0);
+            if restarted {
+                scheduling.demotions.iter_mut().for_each(|demotion| demotion.probe_at_ms = 0);
+            }
         });
         self.file_drone(drone_id, &mut record);
         self.put_drone(drone_id, &record);

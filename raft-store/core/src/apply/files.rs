@@ -17,9 +17,17 @@ use std::collections::BTreeSet;
 /// What holds a key while an operator replaces its files.
 pub(super) const RESERVED_BY: &str = "holdfast files";
 
+/// Why a drone's data directory will not come back.
+#[derive(PartialEq)]
+pub(super) enum Departure {
+    DeclaredLost,
+    /// Another directory has taken its name. Counts only before the take-over, by which the operator agrees.
+    Replaced,
+}
+
 /// The entries of a record in `files_homes` and `files_collections`.
 fn index_entries(record: &FilesRecord, row: &[u8]) -> impl Iterator<Item = (Table, Vec<u8>)> {
-    let home = record.home.as_ref().filter(|_| record.is_open || record.is_damaged);
+    let home = if record.is_open || record.is_damaged { record.home.as_ref() } else { None };
     let home = home.map(|home| (Table::FilesHomes, [home.data_id.as_bytes(), &[0], row].concat()));
     let due = record
         .collection
@@ -32,11 +40,11 @@ fn bytes(record: &FilesRecord) -> u64 {
 }
 
 impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
-    /// `copies` have confirmed the save that the command names.
+    /// `replicas` have confirmed the save that the command names.
     pub(super) fn files(
         &mut self,
         FilesCommand { store: url, epoch, action }: &FilesCommand,
-        copies: &[ReplicaId],
+        replicas: &[ReplicaId],
     ) -> Result<Outcome, StateError> {
         let store = self.view().owned_files_store(url)?.filter(|store| store.epoch == *epoch);
         match (action, store) {
@@ -56,20 +64,20 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
                 Ok(Outcome::Files(Verdict::Changed, Box::new(self.view().files(key)?.unwrap_or_default())))
             }
             (FilesAction::Change { key, drone, change }, Some(store)) => {
-                self.change_files(url, store, key, drone.as_ref(), change, copies)
+                self.change_files(url, store, key, drone.as_ref(), change, replicas)
             }
             (FilesAction::Checkpoint { key, action }, Some(store)) => {
-                self.checkpoint(url, store, key, action, copies)
+                self.checkpoint(url, store, key, action, replicas)
             }
             (FilesAction::Code { template, action }, Some(store)) => {
-                self.code(url, store, template, action, copies)
+                self.code(url, store, template, action, replicas)
             }
             (FilesAction::Code { .. }, None) => Ok(Outcome::Files(Verdict::Changed, Box::default())),
             (FilesAction::Move { key, from, head }, Some(store)) => {
-                self.move_files(key, from, *head, (url, store), copies)
+                self.move_files(key, from, *head, (url, store), replicas)
             }
             (FilesAction::Adopt { key, save, may_have_lost }, _) if self.is_built_in(url) => {
-                self.adopt(key, *save, *may_have_lost, copies)
+                self.adopt(key, *save, *may_have_lost, replicas)
             }
             (FilesAction::Move { .. } | FilesAction::Adopt { .. }, _) => Ok(Outcome::Updated(false)),
         }
@@ -123,7 +131,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         }
     }
 
-    /// An operator has repeated a take-over, to accept drones that the first one did not know, and to give up those that are gone.
+    /// Handles a repeated take-over, which accepts newly known drones and gives up those that are gone.
     fn await_again(
         &mut self,
         url: &str,
@@ -144,19 +152,18 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         Ok(Outcome::Updated(true))
     }
 
-    /// A drone's data directory will bring no files from an earlier epoch: it `is_declared` lost, or another has taken its name. The
-    /// latter counts only before the take-over, which then is the operator's consent.
-    pub(super) fn stop_awaiting(&mut self, drone: &DroneRecord, is_declared: bool) -> Result<(), StateError> {
-        let Some(data_id) = drone.data_id.as_ref().filter(|_| self.format_level >= FORMAT_LEVEL_LATE_HOMES)
-        else {
+    /// Stops waiting for a drone's data directory to bring files from an earlier epoch.
+    pub(super) fn stop_awaiting(&mut self, drone: &DroneRecord, why: Departure) -> Result<(), StateError> {
+        if self.format_level < FORMAT_LEVEL_LATE_HOMES {
             return Ok(());
-        };
+        }
+        let Some(data_id) = &drone.data_id else { return Ok(()) };
         let cluster_id = self.cluster()?.cluster_id.clone();
         for (url, mut store) in self.view().files_stores()? {
             // After a restore, the declaration may come before the take-over.
             let is_to_be_taken =
                 store.cluster_id != cluster_id && drone.scheduling().condition.files_store() == Some(&url);
-            if is_to_be_taken || (is_declared && store.awaited.contains(data_id)) {
+            if is_to_be_taken || (why == Departure::DeclaredLost && store.awaited.contains(data_id)) {
                 store.awaited.retain(|awaited| awaited != data_id);
                 store.given_up_by = Some(cluster_id.clone());
                 self.put_store(&url, &store);
@@ -171,9 +178,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         let rules = self.view().key_rules(&key.namespace, &key.name)?;
         let holder = match held.take_if(|held| held.expires_at_ms > self.now_ms).map(|held| held.holder) {
             Some(KeyHolder::Backend { id: name, .. } | KeyHolder::Program { name, .. }) => Some(name),
-            None => {
-                rules.keep.filter(|_| !rules.is_suspended).map(|keep| format!("template {}", keep.template))
-            }
+            None if rules.is_suspended => None,
+            None => rules.keep.map(|keep| format!("template {}", keep.template)),
         };
         if let Some(refusal) = holder.map(|holder| Refusal::Held { holder }).or(self.keeps_keys_free()?) {
             return Ok(Outcome::Refused(refusal));
@@ -193,7 +199,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         key: &KeyConfig,
         drone: Option<&(i32, String)>,
         change: &FilesChange,
-        copies: &[ReplicaId],
+        replicas: &[ReplicaId],
     ) -> Result<Outcome, StateError> {
         let stored = self.view().files(key)?;
         // A key whose files were deleted may begin again in another store.
@@ -220,15 +226,17 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             }
             store.keys += 1;
         }
-        if self.is_built_in(url) && !self.require_head(key, change, &mut record, copies)? {
+        if self.is_built_in(url) && !self.require_head(key, change, &mut record, replicas)? {
             return Ok(Outcome::Files(Verdict::Wait, Box::new(before)));
         }
         store.bytes = store.bytes.saturating_sub(bytes(&before)).saturating_add(bytes(&record));
         if matches!(change, FilesChange::Reopen { .. }) && !store.is_settled(self.now_ms) {
-            // A drone with many copies is not lost while it brings them.
+            // A drone with many working copies is not lost while it brings them.
             store.awaited_until_ms = self.now_ms.saturating_add(self.cluster()?.ceiling_ms());
         }
-        if let Some(loss) = record.loss.as_ref().filter(|_| record.loss != before.loss) {
+        if record.loss != before.loss
+            && let Some(loss) = record.loss.as_ref()
+        {
             store.losses += 1;
             let event = KeyChange::FilesResumed { drone: loss.drone.clone(), from: loss.resumed_from };
             self.key_event(&key.namespace, &key.name, record.generation.token, event)?;
@@ -263,7 +271,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         from: &str,
         head: Option<Save>,
         (url, mut store): (&str, FilesStoreRecord),
-        copies: &[ReplicaId],
+        replicas: &[ReplicaId],
     ) -> Result<Outcome, StateError> {
         let stored = self.view().files(key)?;
         let before = stored
@@ -273,9 +281,9 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         if before.store == url {
             return respond(Verdict::Done, before);
         }
-        let source = self.view().owned_files_store(from)?.filter(|source| source.epoch < store.epoch);
-        let Some(mut source) = source.filter(|_| before.store == from) else {
-            return respond(Verdict::Fenced, before);
+        let mut source = match self.view().owned_files_store(from)? {
+            Some(source) if source.epoch < store.epoch && before.store == from => source,
+            _ => return respond(Verdict::Fenced, before),
         };
         let is_held =
             self.view().key(&key.namespace, &key.name)?.is_some_and(|it| it.expires_at_ms > self.now_ms);
@@ -284,12 +292,15 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         if (before.is_open && !may_stay_open) || is_held || !source.awaited.is_empty() {
             return respond(Verdict::Unavailable, before);
         }
-        let required = self.view().required_save(key)?.filter(|_| self.is_built_in(from)).unwrap_or_default();
+        let required = match self.view().required_save(key)? {
+            Some(required) if self.is_built_in(from) => required,
+            _ => RequiredSave::default(),
+        };
         let head_id = head.map(|head| head.id);
         if before.head_by(source.epoch, head) != head || head_id < required.save.map(|save| save.id) {
             return respond(Verdict::Changed, before);
         }
-        if self.is_built_in(url) && !self.is_confirmed(head, copies)? {
+        if self.is_built_in(url) && !self.is_confirmed(head, replicas)? {
             return respond(Verdict::Wait, before);
         }
         let mut record = before.clone();
@@ -322,14 +333,15 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         key: &KeyConfig,
         save: Option<Save>,
         may_have_lost: bool,
-        copies: &[ReplicaId],
+        replicas: &[ReplicaId],
     ) -> Result<Outcome, StateError> {
-        if self.view().owned_files_store(CLUSTER_STORE)?.is_some() || !self.is_confirmed(save, copies)? {
+        if self.view().owned_files_store(CLUSTER_STORE)?.is_some() || !self.is_confirmed(save, replicas)? {
             return Ok(Outcome::Updated(false));
         }
         let stored = self.view().files(key)?;
         if stored.as_ref().is_some_and(|record| record.store != CLUSTER_STORE) {
-            // It may have moved back since the backup, so the saves stay until an operator moves or deletes the key.
+            // The key may have moved back since the backup, so its saves stay until an operator moves or
+            // deletes it.
             return Ok(Outcome::Updated(true));
         }
         let earlier = self.view().required_save(key)?.unwrap_or_default();
@@ -360,16 +372,16 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         let view = self.view();
         let now_ms = self.now_ms;
         let lease = self.cluster()?.lease;
-        let asker = match drone {
+        let caller = match drone {
             Some((id, data_id)) => view.drone(*id)?.filter(|it| it.data_id.as_ref() == Some(data_id)),
             None => None,
         };
-        let caller_format = match &asker {
-            Some(asker) => asker.scheduling().condition.files_format(),
+        let caller_format = match &caller {
+            Some(caller) => caller.scheduling().condition.files_format(),
             None if drone.is_none() && self.format_level >= FORMAT_LEVEL_PAGED_SAVES => SaveFormat::V2,
             None => SaveFormat::V1,
         };
-        let caller = asker.zip(drone).map(|(it, (_, data_id))| Home {
+        let caller = caller.zip(drone).map(|(it, (_, data_id))| Home {
             cluster: it.cluster,
             drone: it.name,
             data_id: data_id.clone(),

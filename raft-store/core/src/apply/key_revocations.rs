@@ -20,7 +20,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         issuer: Option<&str>,
         closes: bool,
     ) -> Result<Outcome, StateError> {
-        let issuer = issuer.filter(|_| !planted(Bug::RevocationIgnoresIssuer));
+        let issuer = if planted(Bug::RevocationIgnoresIssuer) { None } else { issuer };
         let row = keys::key_revocation(namespace, name, user, issuer);
         let earlier = if let Some(earlier) = self.view().key_revocation(&row)? {
             self.txn.delete(Table::KeyRevocationEnds, keys::timed(earlier.forget_at_ms, &row));

@@ -51,7 +51,10 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         }
         let [from, to] = [&old, &new].map(|rules| rules.operators_keep().map(|keep| &keep.template));
         for (template, by) in [(from, -1), (to, 1)] {
-            let Some(template) = template.filter(|_| from != to) else { continue };
+            if from == to {
+                continue;
+            }
+            let Some(template) = template else { continue };
             let mut record =
                 self.view().template(template)?.ok_or_else(|| damaged("a kept key has no template"))?;
             record.kept_keys = record.kept_keys.saturating_add_signed(by);

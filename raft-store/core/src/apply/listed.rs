@@ -14,7 +14,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     pub(super) fn listed(&mut self, listed: &Listed) -> Result<Outcome, StateError> {
         let drone_id = listed.drone_id;
         let drone = self.drone_of_session(drone_id, &listed.session)?;
-        // Repeated after the list took effect, an entry would take backends that were started since for missing ones.
+        // A retry after the list took effect would mistake backends started since then for missing ones.
         let Some(mut drone) = drone.filter(|drone| !drone.session.is_listed) else {
             return Ok(Outcome::Done);
         };
@@ -62,7 +62,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         Ok(Outcome::Done)
     }
 
-    /// The drone has nothing of a backend on its disk: it gets the spawn again, or the backend is leaving. The key stays held.
+    /// Handles a backend that is absent from its drone's disk: the spawn is sent again, or the backend is
+    /// marked as leaving. The key stays held.
     fn absent(&mut self, drone_id: i32, drone: &DroneRecord, id: &str, token: u64) -> Result<(), StateError> {
         let Some(mut backend) = self.view().backend(id)? else { return Ok(()) };
         if backend.drone.id != drone_id
@@ -83,7 +84,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         if backend.drone.data_id == drone.data_id {
             self.delete_action(drone_id, (token, SPAWN_SUB))?;
         } else {
-            // The backend was started from another disk, perhaps on another machine. This drone cannot end it.
+            // This drone cannot end a backend that was started from another disk, perhaps on another machine.
             self.delete_actions_of(&backend)?;
         }
         if planted(Bug::ListFreesKeys) {

@@ -4,6 +4,7 @@
 //! moment when it sent the request, and ends what relies on the key by itself.
 
 use super::applier::Applier;
+use super::renew::RenewMode;
 use crate::command::{Command, Lock, LockClient, LockToken, RenewStep};
 use crate::kv::{ReadState, StateError};
 use crate::limits::{BATCH_ITEMS_MAX, KEYS_HELD_FOR_LOCK_MAX};
@@ -49,7 +50,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         Ok(Outcome::Locked { token: self.hold(key, held, holder, lease.expiry_ms, claim)?, lease })
     }
 
-    /// Whether a recorded answer may be given again. One that says that a program holds a key must be true now.
+    /// Whether a recorded response may be replayed. If it grants a lock, that lock must still be held.
     pub(super) fn is_still_held(&self, command: &Command, recorded: &Outcome) -> Result<bool, StateError> {
         let (Some(Lock { key, .. }), Outcome::Locked { token, .. }) = (command.lock(), recorded) else {
             return Ok(true);
@@ -95,7 +96,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         }
         let outcomes = steps.iter().map(|step| match step {
             RenewStep::Round(round) => self.renew_round(client.into(), round),
-            RenewStep::ByName(keys) => self.renew(client.into(), keys, true),
+            RenewStep::ByName(keys) => self.renew(client.into(), keys, RenewMode::JoinRounds),
         });
         Ok(Outcome::Batch(outcomes.collect::<Result<_, _>>()?))
     }

@@ -1,4 +1,4 @@
-//! An operator declares that the machine of a drone is dead, and the keys of its backends are freed before they expire.
+//! An operator declares a drone's machine dead, which frees the keys of its backends before they expire.
 //!
 //! No one can check the operator's word. If a backend runs on after all, its key can get a second one: invariant 1 excludes
 //! this case. But nothing that the drone has sent or will send may touch the next holders of its keys:
@@ -13,6 +13,7 @@
 //! incarnation would adopt the remaining backends.
 
 use super::applier::Applier;
+use super::files::Departure;
 use crate::command::RegisterDrone;
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::limits::{LOST_BACKENDS_PER_ENTRY_MAX, LOST_DRONES_MAX, LOST_INCARNATIONS_MAX, NAME_HELD_MS};
@@ -38,7 +39,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
                 false => Outcome::Refused(Refusal::DroneRestarted(name.to_owned())),
             });
         }
-        self.stop_awaiting(&drone, true)?;
+        self.stop_awaiting(&drone, Departure::DeclaredLost)?;
         let updated = !is_known || !lost.refuses_plane;
         if updated {
             lost.incarnations.retain(|known| known != incarnation);
@@ -82,7 +83,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         Ok(Outcome::Updated(updated))
     }
 
-    /// Why a drone can't register under a name that was declared lost. `old` is the present record of that name.
+    /// Why a drone can't register under a name that was declared lost. `old` is that name's current record.
     pub(super) fn refuse_lost(
         &self,
         register: &RegisterDrone,

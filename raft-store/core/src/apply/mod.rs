@@ -61,6 +61,7 @@ use crate::view::View;
 use applier::Applier;
 use holdfast_types::StartCause;
 use holdfast_types::time::{ClusterTime, WallTime};
+use renew::RenewMode;
 
 /// Where an entry stands in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,7 +87,7 @@ pub struct Applied {
 pub struct Tally {
     /// Keys that were held until they expired. Each of them means that a drone or a program was lost.
     pub expired_keys: u64,
-    /// Keys that were renewed when more than half of the time between `renew` and `soft_terminate` had passed.
+    /// Keys that were renewed after more than half of the time between `renew` and `soft_terminate`.
     pub late_renewals: u64,
 }
 
@@ -210,7 +211,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             Command::RevokeTokens { backend_id, user } => self.revoke_tokens(backend_id, user),
             Command::Sweep(sweep) => self.sweep(sweep),
             Command::Files(files) => self.files(files, &[]),
-            Command::Copies(command) => self.copies(command),
+            Command::Copies(command) => self.replicas(command),
             Command::KeySettings(command) => self.key_settings(command),
             Command::Alarm(alarm) => self.alarm(alarm),
             Command::Machine(command) => self.machine(command),
@@ -259,8 +260,10 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             return Ok(Outcome::Refused(Refusal::Full("the number of items in one entry".to_owned())));
         }
         let outcomes = commands.iter().map(|command| match command {
-            FromDrone::Renew(renew) => self.renew(renew.drone_id.into(), &renew.keys, false),
-            FromDrone::RenewAndJoin(renew) => self.renew(renew.drone_id.into(), &renew.keys, true),
+            FromDrone::Renew(renew) => self.renew(renew.drone_id.into(), &renew.keys, RenewMode::RenewOnly),
+            FromDrone::RenewAndJoin(renew) => {
+                self.renew(renew.drone_id.into(), &renew.keys, RenewMode::JoinRounds)
+            }
             FromDrone::RenewRound { drone_id, round } => self.renew_round((*drone_id).into(), round),
             FromDrone::ReportStates(report) => self.report_states(report),
             FromDrone::AckActions { drone_id, session, action_ids } => {

@@ -40,7 +40,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         Ok(suitable.into_iter().min_by_key(|(order, _)| *order).map(|(_, chosen)| chosen))
     }
 
-    /// A backend has become ready. So its workload works on its drone, and the drones on which it has just failed were at fault.
+    /// A ready backend proves that its workload works here, so the drones where it just failed were at fault.
     pub(super) fn start_has_worked(&mut self, backend: &BackendRecord) -> Result<(), StateError> {
         let Some(start) = &backend.start else { return Ok(()) };
         let namespace = &backend.key.namespace;

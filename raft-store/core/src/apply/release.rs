@@ -36,7 +36,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         }
     }
 
-    /// Frees the key of a backend, which is recorded as lost. The drone, if it comes back, is ordered to kill it.
+    /// Frees a backend's key and records the backend as lost. If the drone returns, it is told to kill it.
     pub(super) fn end_lost(
         &mut self,
         id: &str,
@@ -86,7 +86,9 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         self.unfile_key(namespace, name, key)?;
         count_down(&mut self.progress.keys_held, "held keys")?;
         self.wake(Wakeup::KeyFreed { namespace: namespace.to_owned(), name: name.to_owned() });
-        if let Some(id) = key.backend_id().filter(|_| self.format_level >= FORMAT_LEVEL_PLACEMENT) {
+        if self.format_level >= FORMAT_LEVEL_PLACEMENT
+            && let Some(id) = key.backend_id()
+        {
             self.txn.put(Table::FailedStarts, keys::pair(namespace, name), id.as_bytes().to_vec());
         }
         self.schedule_restart(namespace, name, key, ended)

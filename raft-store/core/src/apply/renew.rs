@@ -8,17 +8,24 @@ use crate::records::{KeyHolder, KeyRecord, LeasePage, PagedLease, Presence, Rene
 use holdfast_types::LeaseConfig;
 use holdfast_types::planted::{Bug, planted};
 
+/// Whether keys that are renewed by name also join their renewer's rounds.
+#[derive(PartialEq)]
+pub(super) enum RenewMode {
+    RenewOnly,
+    JoinRounds,
+}
+
 pub(super) fn renewed(own_ttl_ms: Option<u64>) -> RenewOutcome {
     own_ttl_ms.map_or(RenewOutcome::Renewed, RenewOutcome::RenewedFor)
 }
 
 impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
-    /// Renews keys by name. Reads and writes each page once at most. `joins`: they join the renewer's rounds.
+    /// Renews keys by name. Reads and writes each page once at most.
     pub(super) fn renew(
         &mut self,
         renewer: Renewer,
         items: &[RenewKey],
-        joins: bool,
+        mode: RenewMode,
     ) -> Result<Outcome, StateError> {
         let formed = self.cluster()?.lease;
         let mut rounds = self.view().rounds(renewer)?;
@@ -32,7 +39,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             let is_new = stored.is_none();
             let mut page = stored.unwrap_or_default();
             // A key that leaves its round may have to move the page's entry back.
-            let joins = joins && (is_new || page.filed_at_ms.is_some());
+            let joins = mode == RenewMode::JoinRounds && (is_new || page.filed_at_ms.is_some());
             for &(_, at) in of_page {
                 let item = &items[at];
                 outcomes[at] = match page.find(&item.id).map(|found| &mut page.leases[found]) {
@@ -65,7 +72,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         Ok(Outcome::Renewed(outcomes))
     }
 
-    /// Whether a renewal names the token of a key that has not expired. With its callers it keeps invariant 4.
+    /// Whether a renewal names the token of an unexpired key. With its callers, this keeps invariant 4.
     fn is_held_by(&self, item: &RenewKey, token: u64, expires_at_ms: u64) -> bool {
         (item.token.is_none_or(|named| named == token) || planted(Bug::RenewalIgnoresHolder))
             && (expires_at_ms > self.now_ms || planted(Bug::RenewalRevivesKeys))
@@ -144,7 +151,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             (Renewer::Client { .. }, KeyHolder::Program { expiry_ms, .. })
                 if item.token == Some(key.token) =>
             {
-                // Readers rely on a lease staying in its page, and a page's write for each key would be too much for one entry.
+                // Readers rely on a lease staying in its page, and one log entry cannot afford a page write
+                // per key.
                 if key.is_paged() && key.client != client {
                     return Ok(RenewOutcome::Unknown);
                 }
@@ -194,8 +202,9 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     ) -> Result<Outcome, StateError> {
         let held = self.view().key(namespace, name)?;
         let suspension = self.suspend(namespace, name, held.as_ref(), !allow)?;
-        let Some(mut key) = held.filter(|_| !matches!(suspension, Some(Outcome::Refused(_)))) else {
-            return Ok(suspension.unwrap_or(Outcome::Refused(Refusal::NoSuchKey)));
+        let mut key = match held {
+            Some(key) if !matches!(suspension, Some(Outcome::Refused(_))) => key,
+            _ => return Ok(suspension.unwrap_or(Outcome::Refused(Refusal::NoSuchKey))),
         };
         let changed = key.allow_renew != allow;
         if changed {

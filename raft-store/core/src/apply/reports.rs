@@ -19,7 +19,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             return Ok(Outcome::Reported(Vec::new()));
         };
         let mut outcomes = Vec::with_capacity(report.reports.len());
-        // A backend that starts reports several states in a row. Its record is decoded and encoded once for all of them.
+        // A starting backend reports several states in a row. Decode and encode its record only once.
         for reports in report.reports.chunk_by(|a, b| a.backend_id == b.backend_id) {
             let id = &reports[0].backend_id;
             let Some(mut backend) = self.view().backend(id)? else {

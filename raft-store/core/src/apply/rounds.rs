@@ -27,13 +27,14 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
     pub(super) fn renew_round(
         &mut self,
         renewer: Renewer,
-        asked: &RenewRound,
+        request: &RenewRound,
     ) -> Result<Outcome, StateError> {
-        let &RenewRound { own_ttl_ms, serial, ref leave, members } = asked;
+        let &RenewRound { own_ttl_ms, serial, ref leave, members } = request;
         let mut rounds = self.view().rounds(renewer)?;
         let is_as_seen = rounds.get(own_ttl_ms).is_some_and(|round| round.serial == serial);
         let mut pages = BTreeMap::new();
-        for id in leave.iter().filter(|_| !planted(Bug::RoundKeepsUnnamedKeys)) {
+        let leave = if planted(Bug::RoundKeepsUnnamedKeys) { &[] } else { leave.as_slice() };
+        for id in leave {
             let page = match pages.entry(renewer.page(id)) {
                 Entry::Occupied(read) => read.into_mut(),
                 Entry::Vacant(unread) => match self.view().lease_page(unread.key())? {
@@ -70,7 +71,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         Ok(Outcome::Renewed(vec![renewed(own_ttl_ms)]))
     }
 
-    /// Makes a key that was just renewed a member of the round of its ttl, which is begun if there is none. Returns whether it has.
+    /// Adds a just renewed key to the round of its ttl, creating that if needed. Returns whether it joined.
     pub(super) fn join_round(&self, rounds: &mut Rounds, lease: &mut PagedLease) -> bool {
         let own_ttl_ms = match lease.renewable {
             Renewable::Yes => None,
@@ -107,7 +108,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         Ok(())
     }
 
-    /// Writes the rounds that have members, and keeps their entry in `round_expiry` no later than the first expiry.
+    /// Writes the non-empty rounds, and keeps their entry in `round_expiry` no later than the first expiry.
     pub(super) fn store_rounds(&mut self, renewer: Renewer, mut rounds: Rounds) {
         rounds.rounds.retain(|round| round.members > 0);
         let row = renewer.row();
@@ -123,7 +124,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         }
     }
 
-    /// Dissolves the rounds that have expired, and files the others of their renewers under their next expiry.
+    /// Dissolves expired rounds, and indexes their renewers' remaining rounds by their next expiry.
     pub(super) fn sweep_rounds(&mut self) -> Result<(), StateError> {
         let end = keys::after_time(self.now_ms);
         let pages = usize::from(PAGES_PER_DRONE);

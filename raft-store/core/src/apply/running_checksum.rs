@@ -1,4 +1,4 @@
-//! The running checksum (invariant 6). Replicas that applied the same entries to the same state have the same one.
+//! The running checksum (invariant 6), equal on replicas that applied the same entries to the same state.
 
 use super::Position;
 use crate::kv::{ReadState, Writes};
@@ -59,7 +59,7 @@ fn advance(index: u64, writes: &Writes, progress: &ProgressRecord) -> u64 {
     xxh3_64(&hashed.0)
 }
 
-/// Whether the checksum published at `index` is kept once `newest` is published: see [`crate::limits::CHECKSUM_LEVELS`].
+/// Whether the checksum at `index` is kept once `newest` is published ([`crate::limits::CHECKSUM_LEVELS`]).
 fn is_kept(index: u64, newest: u64) -> bool {
     let age = newest.saturating_sub(index);
     (0..CHECKSUM_LEVELS).any(|level| {

@@ -90,7 +90,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         Ok(())
     }
 
-    /// Forgets up to `limit` supplied ids that may be used again by `until_ms`. Returns whether there was one.
+    /// Forgets up to `limit` supplied ids that are reusable by `until_ms`. Returns whether there was one.
     pub(super) fn forget_supplied_ids(&mut self, until_ms: u64, limit: usize) -> Result<bool, StateError> {
         let ids = self.take_due(Table::SuppliedEnds, until_ms, limit)?;
         let any = !ids.is_empty();

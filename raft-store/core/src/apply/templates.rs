@@ -102,10 +102,10 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
             candidates: self.candidates(start)?,
             launch: template.launch.with_key_env(settings.env),
             lifetime_limit_seconds: template.lifetime_limit_seconds,
-            max_idle_seconds: template
-                .max_idle_seconds
-                .filter(|_| !is_kept)
-                .map(|idle| idle.max(watch_seconds)),
+            max_idle_seconds: match template.max_idle_seconds {
+                Some(idle) if !is_kept => Some(idle.max(watch_seconds)),
+                _ => None,
+            },
             secret_token: start.secret_token.clone(),
             memory_bytes: start.memory_bytes,
             ..Spawn::default()

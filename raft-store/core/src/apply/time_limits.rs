@@ -1,4 +1,4 @@
-//! Backends end when their lifetime is over, when they have been idle for too long, and when their drained drone must be empty.
+//! Ends backends at their lifetime limit, at their idle limit, and at their drone's drain deadline.
 //!
 //! *Lifetimes and drains* are found through time indexes, a bounded number by each entry. The state holds how far a drain has
 //! come, so it continues through leader changes and restarts.
@@ -9,7 +9,7 @@
 //! flight. So the order names the notice, the drone ignores it if it has seen a connection since, and its next notice takes
 //! the order back. What proxies say of the backend counts beside what its drone sees.
 //!
-//! Plane's drones send no notices. Their backends have an entry in the time index, which each keep-alive of a proxy moves.
+//! Plane's drones send no notices, so each keep-alive of a proxy moves the backend's entry in the time index.
 
 use super::applier::Applier;
 use crate::command::ActivityReport;
@@ -49,12 +49,12 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
                 let backend = self.view().known_backend(id)?;
                 self.ask_end(id, backend, KIND, REASON)?;
             }
-            match backends.last().filter(|_| backends.len() == room) {
-                Some((reached, _)) => {
+            match backends.last() {
+                Some((reached, _)) if backends.len() == room => {
                     self.txn.put(Table::DrainEnds, entry, reached.clone().into_bytes());
                     return Ok(());
                 }
-                None => self.txn.delete(Table::DrainEnds, entry),
+                _ => self.txn.delete(Table::DrainEnds, entry),
             }
             room -= backends.len();
         }
@@ -123,6 +123,6 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         if was_ending || ends {
             self.backend_changed(&item.backend_id);
         }
-        Ok(due_in_ms.filter(|_| !ends))
+        Ok(if ends { None } else { due_in_ms })
     }
 }

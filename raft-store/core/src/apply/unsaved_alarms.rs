@@ -1,4 +1,4 @@
-//! An alarm that a backend with files has ended is remembered until what the backend had written by then is saved.
+//! When a backend with files ends an alarm, the alarm is remembered until the writes up to then are saved.
 //!
 //! ```text
 //!   exit with 0, move, delete ──▶ unsaved ─┬─ saved ──▶ forgotten
@@ -16,17 +16,19 @@ use crate::view::AlarmResults;
 use holdfast_types::planted::{Bug, planted};
 
 impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
-    /// Remembers that a backend has ended its alarm of this time. Returns false if there is nothing to wait for.
+    /// Remembers that a backend has ended its alarm for `at_ms`. Returns false if no save must be awaited.
     pub(super) fn await_save(&mut self, backend: &BackendRecord, at_ms: u64) -> Result<bool, StateError> {
+        if !self.has_lasting_alarms() || planted(Bug::AlarmEndsUnsaved) {
+            return Ok(false);
+        }
         let files = backend.start.as_ref().and_then(|start| start.files.as_ref());
-        let files = files.filter(|_| self.has_lasting_alarms() && !planted(Bug::AlarmEndsUnsaved));
         let Some((files, from)) = files.zip(backend.template.as_ref()) else { return Ok(false) };
         let Some(template) = self.view().template(&from.name)?.filter(|it| it.first_version <= from.version)
         else {
             return Ok(false);
         };
         let key = &backend.key;
-        // An earlier one waits for the same copy, since a loss would have settled it.
+        // An earlier one waits for the same working copy, since a loss would have settled it.
         let earlier = self.view().unsaved_alarm(&key.namespace, &key.name)?;
         let unsaved = UnsavedAlarm {
             template: from.name.clone(),
@@ -78,7 +80,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         self.replace_alarm(namespace, name, alarm).map(drop)
     }
 
-    /// Sees to it that no alarm that has ended comes back, if the caller `may_use` its template. Returns whether one was waiting.
+    /// Cancels the key's unsaved alarm, if the caller `may_use` its template. Returns whether there was one.
     pub(super) fn cancel_unsaved_alarm(
         &mut self,
         namespace: &str,

@@ -1,6 +1,6 @@
 //! The versions of a template: its history, trials and rollbacks.
 //!
-//! A trial is decided here and not by the command line that began it, so it ends safely when that is interrupted.
+//! A trial is decided here, so it ends safely even if the command that began it is interrupted.
 
 use super::applier::Applier;
 use crate::codec::{FORMAT_LEVEL_UNDO, FORMAT_LEVEL_VERSIONS};
@@ -13,7 +13,7 @@ use holdfast_types::KeyConfig;
 use holdfast_types::files::Generation;
 use holdfast_types::run_options::ReadyCheck;
 
-/// The weight of a failure on a drone that is not suspect. On one that is, it is 1, and 0 if the drone reports a problem.
+/// The weight of a failure. It is only 1 on a suspect drone, and 0 on one that reports a problem.
 const STRIKES_PER_FAILURE: u32 = 2;
 /// A version has failed at this weight. One failure may be its drone's, and the next start goes to another.
 const STRIKES_MAX: u32 = 2 * STRIKES_PER_FAILURE;
@@ -69,8 +69,8 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         self.txn.put(Table::Trials, name.into(), self.encode(trial));
     }
 
-    /// How to take back what a backend writes that this entry starts for a trial. `None` if it has no files, if they have no
-    /// complete save, or if it will count as ready from its start.
+    /// How to undo the writes of the trial backend that this entry starts. `None` if it has no files, if they
+    /// have no complete save, or if it will count as ready from its start.
     pub(super) fn undo_for(
         &self,
         key: &KeyConfig,
@@ -88,7 +88,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
         // The store may have a newer save than a record from a backup knows.
         let is_complete = record.is_current(store.epoch) && !record.is_open && !record.is_damaged;
         let generation = Generation { epoch: store.epoch, token: self.at.index };
-        let save = record.head_id().filter(|_| is_complete);
+        let save = if is_complete { record.head_id() } else { None };
         Ok(save.map(|save| Undo { backend_id: backend_id.to_owned(), generation, save }))
     }
 
@@ -201,7 +201,7 @@ impl<R: ReadState + ?Sized> Applier<'_, '_, R> {
                 need.rank(backend.drone.id, drone, self.now_ms).is_some_and(|rank| rank.is_suspect());
             trial.strikes += if is_suspect { 1 } else { STRIKES_PER_FAILURE };
         }
-        // The version may have ruined this key's files, and must not go on to those of another: even an undo can fail.
+        // The version may have ruined this key's files. Keep it from other keys, since even an undo can fail.
         if self.format_level >= FORMAT_LEVEL_UNDO
             && has_failed
             && start.is_evidence

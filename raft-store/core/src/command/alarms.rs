@@ -25,7 +25,7 @@ pub enum AlarmCommand {
     },
     /// Rings alarms that are due by the leader's wall clock, and deletes void ones, a bounded number of them.
     Ring { wall_ms: u64 },
-    /// The key's backend is about to be told of the alarm that was set at this log index, and may change it from now on.
+    /// The key's backend is about to read the alarm that was set at this log index, and may then change it.
     MarkRead { namespace: String, name: String, index: u64 },
     /// Forgets a key's [`crate::records::UnsavedAlarm`] if its run's files are saved, and sets it again if they count as lost.
     Settle {

@@ -14,12 +14,12 @@ pub enum ReplicasCommand {
     Directory {
         member: u64,
         directory: Option<DirectoryId>,
-        /// As the member has applied them, after the format level was raised. They count only if none are on record, in which case
-        /// they have not changed since.
+        /// The voter sets that the member had applied after the format level was raised. They are used only
+        /// if none are on record, in which case they have not changed since.
         voters: Vec<Vec<u64>>,
     },
-    /// An operator lets the promotion or removal of this member go ahead without waiting for the copies.
+    /// An operator lets the promotion or removal of this member go ahead without waiting for the replicas.
     AcceptLoss { member: u64 },
-    /// A command that names a save, with the copies that have that save.
+    /// A command that names a save, with the replicas that have that save.
     Confirmed { copies: Vec<ReplicaId>, command: FilesCommand },
 }

@@ -64,7 +64,7 @@ extensible!(Template {
     key_env: FORMAT_LEVEL_KEY_SETTINGS,
     allows_hosts: FORMAT_LEVEL_KEY_SETTINGS,
 });
-// A new cluster applies this command while the first level is in force, so a field of a later level would be refused.
+// A new cluster applies this command at the first level, so a field of a later level would be refused.
 extensible!(FormCluster {
     cluster_id, token_secret, lease, terminated_keep_ms, key_events_kept, format_level, admin_digest;
     max_ttl_ms: FORMAT_LEVEL_FIRST,

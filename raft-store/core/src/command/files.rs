@@ -42,7 +42,7 @@ pub enum FilesAction {
         from: String,
         head: Option<Save>,
     },
-    /// A take-over of the built-in store has found this to be the key's newest save. It is ignored once the cluster owns the store.
+    /// The key's newest save, as found by a take-over of the built-in store. Ignored once the store is owned.
     Adopt {
         key: KeyConfig,
         save: Option<Save>,
@@ -84,7 +84,7 @@ pub enum CheckpointAction {
     EndPause(u64),
     /// Keeps the head for a while without a name, if it is of a format that allows that.
     KeepHead,
-    /// As [`FilesChange::Replace`], for a key that has no files. It gets the template of the key that the save was copied from.
+    /// Like [`FilesChange::Replace`], for a key without files. The fork gets the source key's template.
     Fork {
         parent: Option<SaveId>,
         save: Save,

@@ -12,11 +12,11 @@ pub enum KeySettingsCommand {
     AddHost { host: String, record: HostRecord },
     /// Removes a host name, if it still belongs to this key.
     RemoveHost { host: String, namespace: String, name: String },
-    /// Removes all that could start the key, revokes its tokens, and kills its backend. Its files are not touched.
+    /// Removes all that could start the key, revokes its tokens, and kills its backend. Its files stay.
     Delete {
         namespace: String,
         name: String,
-        /// Until the last step of a deletion the key stays suspended, since its dying backend can still set an alarm.
+        /// The key stays suspended until the last step, since its dying backend can still set an alarm.
         is_last: bool,
     },
 }

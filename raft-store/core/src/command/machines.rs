@@ -20,7 +20,7 @@ pub enum MachineCommand {
     },
     /// Records a machine and creates its access tokens. A repetition changes nothing.
     Join(Join),
-    /// Forgets the machine whose token has this digest, and revokes its access tokens and the key URLs that they have issued.
+    /// Forgets the machine whose token has this digest, and revokes its access tokens and their key URLs.
     Remove {
         digest: String,
     },

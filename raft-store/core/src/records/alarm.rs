@@ -1,4 +1,4 @@
-//! Alarms. Their times are wall-clock times, in milliseconds since 1970, because cluster time stands still during an outage.
+//! Alarms. They use wall-clock milliseconds since 1970, because cluster time stands still during an outage.
 
 use crate::codec::{OneVersion, appended_field};
 use crate::kv::keys;
@@ -14,12 +14,12 @@ impl OneVersion for UnsavedAlarm {}
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct AlarmRecord {
     pub template: String,
-    /// The template's `first_version`. The alarm is void once that template is deleted, even if another takes its name.
+    /// The template's `first_version`. Deleting the template voids the alarm, even if its name is reused.
     pub template_id: u64,
     pub tag: String,
     pub at_ms: u64,
-    /// The log index at which the leader found it due, or at which it was set again while it was due. A backend with a larger token
-    /// was started after that.
+    /// The log index at which the leader found the alarm due, or at which it was set again while due. A
+    /// backend with a larger token started after that.
     pub rung_index: Option<u64>,
     /// The log index at which it was set, unless a backend has set or read it. A backend with a smaller token cannot change it.
     pub unread_since: Option<u64>,
@@ -38,7 +38,7 @@ pub struct LaterAlarm {
 }
 
 impl AlarmRecord {
-    /// Its entry in `alarm_times`, where those that have rung come first, at time 0. `key` is that of its own row.
+    /// The entry in `alarm_times`, where rung alarms come first, at time 0. `key` is the alarm's row key.
     pub fn time_entry(&self, key: &[u8]) -> Vec<u8> {
         let at_ms = if self.rung_index.is_some() { 0 } else { self.at_ms.max(1) };
         keys::due_start(&self.template, self.template_id, at_ms, key)
@@ -54,8 +54,8 @@ impl AlarmRecord {
         self.unread_since.is_some_and(|index| index > token)
     }
 
-    /// What is left when the backend with this token asks for `wanted`, or for no alarm, at the log index `index`. Its request replaces
-    /// only the alarms that it can know of.
+    /// The alarms that remain after the backend with this token requests `wanted`, or no alarm, at log index
+    /// `index`. The request replaces only alarms that the backend can know of.
     pub(crate) fn changed_by(&self, token: u64, wanted: Option<Self>, index: u64) -> Option<Self> {
         let mut later: Vec<_> = self.later.iter().copied().filter(|later| later.is_unread).collect();
         let is_unread = self.is_unread_by(token);
@@ -105,7 +105,7 @@ impl AlarmRecord {
     }
 }
 
-/// `unsaved_alarms/{namespace}\0{name}`: an alarm that a backend has ended, until what that backend had written by then is saved.
+/// `unsaved_alarms/{namespace}\0{name}`: an ended alarm, until its backend's writes up to then are saved.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct UnsavedAlarm {
     /// These four are those of its [`AlarmRecord`].

@@ -1,4 +1,4 @@
-//! The age and the result of backups. Times are by the wall clock, since cluster time stands still while the cluster is down.
+//! The age and result of backups, by the wall clock: cluster time stands still while the cluster is down.
 
 use crate::codec::OneVersion;
 use crate::limits::BACKUP_TARGETS_MAX;
@@ -13,7 +13,8 @@ impl OneVersion for BackupsRecord {}
 pub struct BackupsRecord {
     /// By URL; at most [`BACKUP_TARGETS_MAX`].
     pub targets: BTreeMap<String, BackupTarget>,
-    /// The target that the machines' timers have. It outlasts [`BackupChange::Forgotten`], so that it is not scheduled again.
+    /// The target of the machines' backup timers. It survives [`BackupChange::Forgotten`], so that it is not
+    /// scheduled again.
     pub scheduled: Option<String>,
 }
 

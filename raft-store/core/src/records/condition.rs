@@ -10,7 +10,9 @@ pub fn condition_for_level(mut condition: DroneCondition, level: u32) -> DroneCo
     if level < FORMAT_LEVEL_PLACEMENT {
         return DroneCondition::default();
     }
-    if let Some(files) = condition.files.as_mut().filter(|_| level < FORMAT_LEVEL_PAGED_SAVES) {
+    if level < FORMAT_LEVEL_PAGED_SAVES
+        && let Some(files) = condition.files.as_mut()
+    {
         **files = files.as_released();
     }
     if level < FORMAT_LEVEL_ISOLATION {

@@ -1,4 +1,4 @@
-//! What the log asks of the controllers' copies of the built-in store. A backup has none of it: a take-over finds it out again.
+//! What the replicas of the built-in store must hold. Backups omit this, and a take-over rebuilds it.
 
 use crate::codec::OneVersion;
 use bincode::{Decode, Encode};
@@ -13,18 +13,18 @@ pub struct ReplicasRecord {
     pub voters: Voters,
     /// The log index of the last change to a [`RequiredSave`], or 0.
     pub last_save_index: u64,
-    /// A member whose promotion or removal need not wait for the copies, and until when.
+    /// A member whose promotion or removal need not wait for the replicas, and until when.
     pub accepted_loss: Option<(u64, u64)>,
 }
 
 impl ReplicasRecord {
-    /// A copy that is complete up to this log index lacks nothing.
+    /// A replica that is complete up to this log index lacks nothing.
     pub fn last_index(&self) -> u64 {
         self.voters.index.max(self.last_save_index)
     }
 }
 
-/// `required_saves/{namespace}\0{name}`: the save of a key that every copy is to have, with those that it keeps.
+/// `required_saves/{namespace}\0{name}`: the save that every replica must hold, and the saves that it keeps.
 ///
 /// It is the head of the key's record, except after a take-over: it is then the newest save that was found, and the record may be older
 /// or missing.
@@ -34,7 +34,7 @@ pub struct RequiredSave {
     pub index: u64,
     /// Absent if the key has moved to another store, or a take-over has found nothing of it.
     pub save: Option<Save>,
-    /// The key has moved to another store, so the copies delete what they have of it.
+    /// The key has moved to another store, so the replicas delete what they have of it.
     pub has_moved: bool,
     /// A take-over may have missed later saves, and no start has been told yet.
     pub may_have_lost: bool,

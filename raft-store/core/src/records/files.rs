@@ -10,7 +10,7 @@ appended_field!(FilesStoreRecord, given_up_by: Option<String>, late_index: u64);
 /// `files_stores/{url}`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct FilesStoreRecord {
-    /// The cluster that wrote this record. One that is restored from its backup has another id, and so does not own the store.
+    /// The cluster that wrote this record. A restored cluster has another id, and so does not own the store.
     pub cluster_id: String,
     pub epoch: u64,
     /// The data ids of drones that may have unsaved files from an earlier epoch; at most [`crate::limits::FILES_AWAITED_MAX`].

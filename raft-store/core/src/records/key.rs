@@ -77,7 +77,7 @@ impl KeyRecord {
             && now_ms < self.expires_at_ms.min(self.acquired_at_ms.saturating_add(IDEMPOTENCY_KEEP_MS))
     }
 
-    /// Records that the holder has its token, as a renewal shows. The attempt that acquired the key can no longer free it.
+    /// Records that a renewal proves the holder has its token, so the acquiring attempt cannot free the key.
     pub(crate) fn mark_received(&mut self) {
         if let Some(claim) = &mut self.claim
             && !planted(Bug::ReceivedLockIsWithdrawn)

@@ -1,4 +1,4 @@
-//! What a backend runs, and with which options: the part of a connect or a template that ends up at the drone.
+//! What a backend runs, and with which options: the part of a connect or a template that the drone gets.
 //!
 //! Below [`FORMAT_LEVEL_TYPED_OPTIONS`] this is stored as one JSON string, with the options inside the executable. Only this module
 //! knows that layout. A value keeps the layout in which it was proposed, so its bytes do not depend on the replica that writes them.
@@ -50,7 +50,7 @@ const TYPED_MARK: &str = "";
 /// An executable and its options.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Launch {
-    /// It stays JSON, so that drones can support forms that controllers do not know.
+    /// Kept as JSON, so that drones can support forms that controllers do not know.
     executable_json: String,
     options: RunOptions,
     memory_bytes: u64,
@@ -58,7 +58,7 @@ pub struct Launch {
     is_typed: bool,
 }
 
-/// The fields of an executable that matter to controllers. Processes and containers have them in the same place.
+/// The fields of an executable that controllers read. They are the same for processes and containers.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct ExecutableFields {
@@ -173,7 +173,7 @@ impl Launch {
         self.executable_json.len()
     }
 
-    /// The executable as a drone gets it, with these options. It fails only on text that is not JSON, which no controller proposes.
+    /// The executable for a drone, with these options. Fails only on invalid JSON, which is never proposed.
     pub fn executable_with(&self, options: &RunOptions) -> Result<Value, serde_json::Error> {
         Ok(options.with(serde_json::from_str(&self.executable_json)?))
     }

@@ -13,8 +13,8 @@ appended_field!(LeasePage, filed_at_ms: Option<u64>);
 
 /// A row of `lease_pages`: all that a renewal needs to know of some keys of one [`super::Renewer`].
 ///
-/// It renews all its keys of one ttl at once. With a row for each key that would cost far more than everything else in a large
-/// cluster. So the first renewal of a key moves its expiry here, if the page has room, and there it stays until the key is
+/// A renewer renews all its keys of one ttl at once. With a row per key, that would dominate the cost of a
+/// large cluster. So a key's first renewal moves its expiry here, if the page has room, until the key is
 /// freed. While the key is a member of a [round](super::Round), its renewals do not write the page.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct LeasePage {
@@ -41,11 +41,11 @@ pub struct PagedLease {
 pub enum Renewable {
     /// Something may forbid it. The records of backend and key decide.
     InDoubt,
-    /// It is granted, with the cluster's timeline.
+    /// A renewal is granted, with the cluster's timeline.
     Yes,
-    /// It is granted, with this ttl of the key's own.
+    /// A renewal is granted, with this ttl of the key's own.
     For(u64),
-    /// It is granted, and the key is a member of its renewer's round of this ttl; `None` stands for the cluster's timeline.
+    /// Renewable as a member of its renewer's round of this ttl; `None` stands for the cluster's timeline.
     InRound(Option<u64>),
 }
 
@@ -83,7 +83,7 @@ impl LeasePage {
     }
 }
 
-/// An id that is stored like a `String`. A generated one needs no allocation, of which a page would take dozens.
+/// An id that is stored like a `String`. Generated ids fit inline, saving dozens of allocations per page.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PagedId(CompactString);
 

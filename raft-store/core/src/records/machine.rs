@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 impl OneVersion for JoinTokenRecord {}
 impl OneVersion for MachineRecord {}
 
-/// `join_tokens/{SHA-256 of the secret, hexadecimal}`. An expired one is deleted when the next one is created.
+/// `join_tokens/{SHA-256 of the secret, hexadecimal}`. An expired one is deleted when the next is created.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct JoinTokenRecord {
     /// Unique.
@@ -41,7 +41,7 @@ impl MachineRecord {
         self.roles.contains(&MachineRole::Drone).then(|| drone_name(&self.name))
     }
 
-    /// Whether its removal revokes this token. That includes those that an operator has made to replace the first ones.
+    /// Whether the machine's removal revokes this token. That includes an operator's replacement tokens.
     pub fn owns(&self, token: &AccessTokenRecord) -> bool {
         token.name.starts_with(&token_prefix(&self.name))
             || (token.grant.drone.is_some() && token.grant.drone == self.drone())

@@ -41,11 +41,11 @@ pub struct StartRecord {
     pub cut_short_on: Option<i32>,
     /// Those of `failed_on` on which this workload, in this version, never became ready. They are demoted if it does now.
     pub suspects: Vec<i32>,
-    /// How many of the key's backends in a row before this one never became ready, apart from those that were cut short.
+    /// How many consecutive backends before this one never became ready, not counting those cut short.
     pub never_ready: u32,
     /// How many in a row before this one, of the same version, [were short-lived](BackendRecord::was_short_lived).
     pub crashes: u32,
-    /// It runs a version on trial, and its key was not failing before: its failure counts against that version.
+    /// The backend tries a version on a key that was not failing, so a failure counts against the version.
     pub is_evidence: bool,
     /// Set if it has `files`.
     pub files: Option<FilesConfig>,
@@ -155,7 +155,7 @@ impl DroneRecord {
         store.is_none() || store == self.scheduling().condition.code_store()
     }
 
-    /// Changes its scheduling state. The default is not stored, so that nothing is written that format level 2 lacks.
+    /// Changes the scheduling state. The default is not stored, since format level 2 lacks the field.
     pub fn change_scheduling(&mut self, change: impl FnOnce(&mut SchedulingState)) {
         change(self.scheduling.get_or_insert_default());
         self.scheduling.take_if(|scheduling| *scheduling == SchedulingState::default());
@@ -195,7 +195,7 @@ impl BackendRecord {
         )
     }
 
-    /// Whether it has ended by itself or by a check, and not by an operator, a time limit or the loss of its drone.
+    /// Whether the backend ended by itself or by a check, not by an operator, a time limit or a lost drone.
     pub fn ended_unasked(&self) -> bool {
         let is_swept = matches!(self.termination_asked, Some((_, TerminationReason::Swept)));
         match self.state() {

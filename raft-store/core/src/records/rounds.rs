@@ -15,7 +15,7 @@ pub struct Rounds {
     pub filed_at_ms: Option<u64>,
 }
 
-/// Keys that are renewed together, by one write. A member expires at the later of its own expiry and the round's.
+/// Keys that one write renews together. A member expires at the later of its own expiry and the round's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Round {
     /// `None` for the cluster's timeline.

@@ -29,7 +29,7 @@ pub struct Template {
     pub allowed_origins: Vec<String>,
     /// The only namespaces whose keys may use it. `None` means all.
     pub namespaces: Option<Vec<String>>,
-    /// Whether a `connect` token may name, restore and copy the saves of its keys.
+    /// Whether a `connect` token may name, restore and fork the saves of its keys.
     pub allows_checkpoints: bool,
     /// The variables that its backends get from their key.
     pub key_env: Vec<String>,
@@ -81,20 +81,20 @@ pub struct BackendTemplate {
     pub drains_until_ms: Option<u64>,
 }
 
-/// `key_rules/{namespace}\0{name}`: what operators and alarms have decided about a key's starts. The default has no row.
+/// `key_rules/{namespace}\0{name}`: operators' and alarms' rules for a key's starts. The default has no row.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct KeyRules {
     pub keep: Option<Keep>,
     /// Neither the leader nor a key URL starts it.
     pub is_suspended: bool,
-    /// It has `keep` only because its alarm has rung.
+    /// The key has `keep` only because its alarm has rung.
     pub is_by_alarm: bool,
 }
 
 impl KeyRules {
     /// `keep`, unless it is that of an alarm.
     pub fn operators_keep(&self) -> Option<&Keep> {
-        self.keep.as_ref().filter(|_| !self.is_by_alarm)
+        if self.is_by_alarm { None } else { self.keep.as_ref() }
     }
 
     /// Whether it counts towards [`TemplateCounts::key_rules`].
@@ -104,7 +104,10 @@ impl KeyRules {
 
     /// Its queue and its entry there, if the leader is to start it. `key` is that of its own row.
     pub fn due_entry(&self, key: &[u8]) -> Option<(StartQueue, Vec<u8>)> {
-        let keep = self.keep.as_ref().filter(|_| !self.is_suspended)?;
+        if self.is_suspended {
+            return None;
+        }
+        let keep = self.keep.as_ref()?;
         let queue = if self.is_by_alarm { StartQueue::Alarms } else { StartQueue::Kept };
         keep.due.map(|due| (queue, keys::due_start(&keep.template, due.version, due.at_ms, key)))
     }
@@ -135,7 +138,7 @@ pub struct Keep {
     pub tag: String,
     /// `None` while the key is held.
     pub due: Option<Due>,
-    /// How many backends of one version in a row have ended soon after their start, or failed before they were ready.
+    /// How many consecutive backends of one version ended soon after starting, or failed before being ready.
     pub quick_ends: u32,
     /// The last backend that has ended.
     pub last_backend: Option<String>,
@@ -156,7 +159,7 @@ impl Due {
     }
 }
 
-/// `key_revocations/…`: the key URLs and connection tokens of a key that were issued before a log index are void.
+/// `key_revocations/…`: voids a key's key URLs and connection tokens that were issued before a log index.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct KeyRevocation {
     pub index: u64,
@@ -170,7 +173,7 @@ pub struct KeyRevocation {
     pub deleted_at_index: u64,
 }
 
-/// Identifies an access token as the issuer of key URLs and connection tokens: the first 16 hexadecimal digits of its digest.
+/// Identifies an access token as issuer of key URLs and connection tokens: its digest's first 16 hex digits.
 pub fn issuer_id(digest: &str) -> &str {
     digest.get(..16).unwrap_or(digest)
 }

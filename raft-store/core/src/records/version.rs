@@ -21,12 +21,12 @@ pub struct TemplateVersion {
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum VersionState {
-    /// It is, or once was, the version that all starts get.
+    /// All starts get this version, or once did.
     Released,
     OnTrial,
     /// Its trial was cancelled, or another version was stored meanwhile.
     Withdrawn,
-    /// It failed its trial, or was rolled back as broken.
+    /// The version failed its trial, or was rolled back as broken.
     Failed {
         /// The last backend that showed it.
         backend_id: Option<String>,
@@ -56,12 +56,13 @@ pub struct Undo {
     pub backend_id: String,
     /// The generation in which that backend writes.
     pub generation: Generation,
-    /// It had all that was written before that backend started.
+    /// The save with all that was written before that backend started.
     pub save: SaveId,
 }
 
 impl BackendRecord {
-    /// Whether anyone may rely on what it has written. A job works without being ready, and shows that by its exit code or an alarm.
+    /// Whether anyone may rely on the backend's writes. A job never becomes ready, so its exit code or an
+    /// alarm shows that it has done work.
     pub(crate) fn may_have_served(&self) -> bool {
         self.was_ready() || self.exited_cleanly() || self.alarm_sequence.is_some()
     }

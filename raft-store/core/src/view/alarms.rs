@@ -12,7 +12,7 @@ use holdfast_types::files::{HomeState, OnLoss, SaveProblemKind, Writes};
 pub enum AlarmResults {
     /// They are saved or were deleted by an operator, or the alarm's template is gone.
     Settled,
-    /// The backend with this token runs on the copy that has them.
+    /// The backend with this token runs on the working copy that has them.
     InUse { token: u64 },
     /// The key waits for its home to save them.
     AtHome,
@@ -105,7 +105,7 @@ impl<R: ReadState> View<R> {
         Ok(self.number(Table::NamespaceAlarms, &row, "a namespace's number of alarms")?.unwrap_or(0))
     }
 
-    /// The record of a backend, provided that it holds its key at `now_ms`, on this drone and with this token.
+    /// The record of a backend, if it holds its key at `now_ms`, on this drone and with this token.
     pub fn holding_backend(
         &self,
         drone_id: i32,

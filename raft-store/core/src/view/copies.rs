@@ -1,4 +1,4 @@
-//! What the controllers' copies of the built-in store are to have.
+//! What the controllers' replicas of the built-in store are to have.
 
 use super::files::key_of;
 use super::{View, read};
@@ -13,7 +13,7 @@ impl<R: ReadState> View<R> {
         Ok(read(&self.0, Table::Meta, keys::COPIES)?.unwrap_or_default())
     }
 
-    /// Whether all keys of the built-in store have moved to another, so that a controller needs no copy any more.
+    /// Whether all keys have moved out of the built-in store, so that a controller needs no replica any more.
     pub fn has_left_built_in_store(&self) -> Result<bool, StateError> {
         let Some(own) = self.owned_files_store(CLUSTER_STORE)?.filter(|store| store.keys == 0) else {
             return Ok(false);

@@ -61,7 +61,7 @@ impl<R: ReadState> View<R> {
                         && now_ms.saturating_sub(*heartbeat_at_ms) < lease.soft_terminate_ms
                         && self.is_to_start(&record.backend_id, &backend)?
                 }
-                // Another one may have taken its place since the row was read: a replica's state is not of one instant.
+                // Another action may have replaced this one since the row was read: a view is no snapshot.
                 PendingAction::Terminate { .. } => {
                     backend.terminate_action == Some((index, sub)) && is_end_for(&backend, &drone)
                 }
@@ -82,7 +82,7 @@ fn is_end_for(backend: &BackendRecord, drone: &DroneRecord) -> bool {
         || backend.activity.as_ref().is_some_and(|notice| notice.incarnation == drone.incarnation)
 }
 
-/// From when on the clock of this drone the lease of a spawn counts, in milliseconds; `None` if it is no spawn for it.
+/// When a spawn's lease begins, by this drone's clock. `None` unless the action is a spawn for this drone.
 ///
 /// One of our drones gets the moment that its clock showed at the heartbeat of the acquisition, seen from its last
 /// heartbeat. A heartbeat is recorded after the clock was read, so that is never too late, whatever incarnation it is.
@@ -90,8 +90,9 @@ fn lease_from_ms(drone: &DroneRecord, action: &PendingAction) -> Option<i64> {
     let PendingAction::Spawn { target, local_time_ms, heartbeat_at_ms, .. } = action else { return None };
     match target {
         SpawnTarget::Session { session, .. } => (*session == drone.session.id).then_some(*local_time_ms),
-        SpawnTarget::Incarnation(incarnation) => {
-            let heartbeat = drone.heartbeat.filter(|_| *incarnation == drone.incarnation)?;
+        SpawnTarget::Incarnation(incarnation) if *incarnation != drone.incarnation => None,
+        SpawnTarget::Incarnation(_) => {
+            let heartbeat = drone.heartbeat?;
             let is_whole = planted(Bug::LateSpawnHasAWholeLease);
             let passed_ms = if is_whole { 0 } else { heartbeat.at_ms.saturating_sub(*heartbeat_at_ms) };
             Some(heartbeat.local_time_ms.saturating_sub(i64::try_from(passed_ms).unwrap_or(i64::MAX)))

@@ -7,7 +7,7 @@ use crate::records::{DroneRecord, HeartbeatRecord};
 use holdfast_types::LeaseConfig;
 use holdfast_types::lease::heartbeat_ms;
 
-/// One of our drones is not chosen after it has missed so many heartbeats. Controllers prefer others much sooner.
+/// One of our drones is ineligible after missing this many heartbeats. Controllers prefer others much sooner.
 const HEARTBEATS_MISSED_MAX: u64 = 10;
 
 /// What a key demands of its drone.

@@ -16,7 +16,7 @@ impl<R: ReadState> View<R> {
             if self.update_expiry(namespace, name, &mut key)? {
                 return Ok(Some(key));
             }
-            // Entries can be applied between two reads. But a lease leaves its page only when its key is freed.
+            // Entries can be applied between reads, but a lease leaves its page only when its key is freed.
             if missed.replace(key.token) == Some(key.token) {
                 return Err(damaged(format!("key {name:?} is not in its page")));
             }
@@ -37,7 +37,7 @@ impl<R: ReadState> View<R> {
         key: &mut KeyRecord,
     ) -> Result<bool, StateError> {
         let Some((renewer, id)) = key.paged(namespace, name) else { return Ok(true) };
-        // In this order the expiry is one that the key has had, even if it joins or leaves its round between the reads.
+        // This order yields an expiry that the key really had, even if it joins or leaves a round meanwhile.
         let rounds = self.rounds(renewer)?;
         let page = self.lease_page(&renewer.page(id))?.unwrap_or_default();
         let lease = page.find(id).ok().map(|at| &page.leases[at]).filter(|lease| lease.token == key.token);
@@ -67,7 +67,7 @@ impl<R: ReadState> View<R> {
         Ok(leases.filter(|lease| lease.renewable == Renewable::InRound(own_ttl_ms)).collect())
     }
 
-    /// Namespace, name and token of each key that a renewal was for. Those of a round that have left it since are missing.
+    /// Namespace, name and token of each key of a renewal, except keys that have since left its round.
     pub fn renewed_keys(&self, renewal: &Renewal) -> Result<Vec<(String, String, u64)>, StateError> {
         let of_backend = |id: &str, token| {
             Ok(self.backend(id)?.map(|backend| (backend.key.namespace, backend.key.name, token)))
@@ -105,7 +105,7 @@ impl<R: ReadState> View<R> {
         Ok(is_due.then_some(Command::Sweep(Sweep { keys, records })))
     }
 
-    /// Keys that may have expired at `now_ms`, by the expiry index. It knows neither of renewals nor of paged keys.
+    /// Keys that may have expired at `now_ms`, by the expiry index, which ignores renewals and paged keys.
     pub fn expired_candidates(&self, now_ms: u64, limit: usize) -> Result<Vec<SweepKey>, StateError> {
         let rows = self.0.scan(Table::KeyExpiry, &[], Some(&keys::after_time(now_ms)), limit)?;
         let candidate = |(entry, token): (Vec<u8>, Vec<u8>)| {

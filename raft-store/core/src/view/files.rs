@@ -131,7 +131,8 @@ impl<R: ReadState> View<R> {
         })
     }
 
-    /// Whether a drone has the record's store, or an earlier one of this cluster: after a move it has still to be switched.
+    /// Whether a drone uses the record's store, or an earlier store of this cluster, as it does after a move
+    /// until it is switched over.
     fn can_save(&self, drone: &DroneRecord, record: &FilesRecord) -> Result<bool, StateError> {
         let Some(url) = drone.scheduling().condition.files_store() else { return Ok(false) };
         Ok(url == record.store
@@ -148,7 +149,7 @@ impl<R: ReadState> View<R> {
         }
     }
 
-    /// Adds what the key's files need, if the start has any. Returns [`Refusal::FilesUnavailable`] if it may start nowhere.
+    /// Adds the needs of the key's files, if any. Returns [`Refusal::FilesUnavailable`] if no drone will do.
     pub fn need_files(
         &self,
         key: &KeyConfig,
@@ -163,7 +164,8 @@ impl<R: ReadState> View<R> {
         need.start.files = Some(config.clone());
         let on_loss = config.on_loss;
         let record = self.files(key)?;
-        if let Some(previous) = need.start.previous.as_ref().filter(|_| !need.start.suspects.is_empty())
+        if !need.start.suspects.is_empty()
+            && let Some(previous) = need.start.previous.as_ref()
             && self.backend(previous)?.map(|backend| backend.token)
                 != record.as_ref().map(|it| it.generation.token)
         {

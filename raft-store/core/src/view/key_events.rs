@@ -41,7 +41,7 @@ impl<R: ReadState> View<R> {
         // Only the event before `first` shows that none is missing, unless `first` is the very first.
         let (end, _) = self.key_events_end()?;
         let is_known = first == 0 || first > end.saturating_sub(u64::from(kept)).max(oldest);
-        Ok(Some(first).filter(|_| is_known))
+        Ok(is_known.then_some(first))
     }
 
     /// Up to `limit` events from number `from` on, oldest first. `None` if newer ones have replaced them.
@@ -50,6 +50,6 @@ impl<R: ReadState> View<R> {
         let end = end.min(from.saturating_add(limit as u64));
         let events = (from..end).map(|number| self.key_event(number, kept)).collect::<Result<_, _>>()?;
         let (end, _) = self.key_events_end()?;
-        Ok(Some(events).filter(|_| from >= end.saturating_sub(u64::from(kept))))
+        Ok((from >= end.saturating_sub(u64::from(kept))).then_some(events))
     }
 }

@@ -14,7 +14,7 @@ use holdfast_types::planted::{Bug, planted};
 /// What a [`Join`] would do.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Admission {
-    /// It records this machine, and leaves the join token like this.
+    /// The machine to record, and the updated join token.
     New(MachineRecord, JoinTokenRecord),
     /// The machine has joined already.
     Repeated,
@@ -62,7 +62,7 @@ impl<R: ReadState> View<R> {
         Ok(record)
     }
 
-    /// Whether the access token with this digest was revoked by the removal of its machine, and its key URLs were not.
+    /// Whether the removal of a machine revoked the access token with this digest, but not its key URLs.
     pub(crate) fn is_retired_issuer(&self, digest: &str) -> Result<bool, StateError> {
         Ok(self.0.get(Table::RetiredIssuers, digest.as_bytes())?.is_some())
     }
@@ -117,7 +117,7 @@ impl<R: ReadState> View<R> {
                  remove {name}\" on a controller"
             ));
         }
-        // A machine is matched with its member by the address, so removing the one would remove the other's controller.
+        // Machines and members are matched by address, so removing one would remove the other's controller.
         let is_controller = |machine: &MachineRecord| machine.roles.contains(&MachineRole::Controller);
         if is_controller(&machine)
             && let Some((_, other)) =

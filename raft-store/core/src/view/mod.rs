@@ -97,7 +97,7 @@ impl<R: ReadState> View<R> {
         read(&self.0, Table::Meta, keys::RESTORED)
     }
 
-    /// For how long no key can be acquired because the cluster was made from a backup; `None` if keys can be acquired.
+    /// How much longer a restored cluster refuses to grant keys; `None` if keys can be acquired.
     pub fn quarantine_left_ms(&self, now_ms: u64) -> Result<Option<u64>, StateError> {
         let from_ms = self.restored()?.and_then(|restored| restored.acquisitions_from_ms).unwrap_or(0);
         Ok(from_ms.checked_sub(now_ms).filter(|left_ms| *left_ms > 0))
@@ -179,7 +179,7 @@ impl<R: ReadState> View<R> {
         self.named_rows(Table::Certificates, limit)
     }
 
-    /// The access token whose secret has this hash. It may have expired: compare `expires_at_ms` with the cluster time.
+    /// The access token whose secret has this hash. The caller must check `expires_at_ms` by cluster time.
     pub fn access_token(&self, digest: &str) -> Result<Option<AccessTokenRecord>, StateError> {
         read(&self.0, Table::AccessTokens, digest.as_bytes())
     }
@@ -328,7 +328,7 @@ impl<R: ReadState> View<R> {
             .into_iter()
             .map(|(key, value)| Ok((text(key)?, decode(&value)?)))
             .collect::<Result<Vec<(String, BackendRecord)>, StateError>>()?;
-        let next = found.last().filter(|_| more).map(|(id, _)| id.clone());
+        let next = if more { found.last().map(|(id, _)| id.clone()) } else { None };
         Ok((found, next))
     }
 

@@ -21,12 +21,12 @@ impl<R: ReadState> View<R> {
         read(&self.0, Table::SuppliedIds, host)
     }
 
-    /// The last backend that was added to `namespace_backends` since the level was raised, while others are still missing.
+    /// The last backend added to `namespace_backends` since the level was raised, while others are missing.
     pub(crate) fn backfilled_to(&self) -> Result<Option<String>, StateError> {
         self.0.get(Table::Meta, keys::BACKFILL)?.map(text).transpose()
     }
 
-    /// As [`Self::backends`], for one namespace and without reading any other. `None` until all backends are indexed.
+    /// Like [`Self::backends`], but reads only one namespace. `None` until all backends are indexed.
     pub fn backends_of(
         &self,
         namespace: &str,
@@ -50,10 +50,10 @@ impl<R: ReadState> View<R> {
             found.extend(backend.map(|backend| (id.to_owned(), backend)));
             last = Some(id);
         }
-        Ok(Some((found, last.filter(|_| rows.len() > limit).map(str::to_owned))))
+        Ok(Some((found, if rows.len() > limit { last.map(str::to_owned) } else { None })))
     }
 
-    /// The name under which the answer to a request is recorded at a format level, and the record, which may have expired.
+    /// The name of a request's idempotency record at a format level, and the record, which may have expired.
     ///
     /// From level 2 on, each namespace has its own `Idempotency-Key`s for the commands that a tenant can propose. That is decided
     /// here and not by the proposer, which may not know yet that the level was raised.
@@ -65,7 +65,7 @@ impl<R: ReadState> View<R> {
     ) -> Result<(String, Option<IdempotencyRecord>), StateError> {
         let name = match command {
             _ if level < FORMAT_LEVEL_TENANTS => None,
-            // The same request by another access token revokes other tokens, so no one else's record may answer it.
+            // The same request by another access token revokes other tokens, so it needs its own record.
             Command::RevokeKeyTokens { namespace, issuer: Some(issuer), .. } => {
                 let name = format!("{namespace}\0{key}\0{issuer}");
                 return self.idempotency(&name).map(|record| (name, record));

@@ -7,7 +7,7 @@ use crate::records::{BackendRecord, DroneRecord, KeyRecord, StartRecord, Workloa
 use holdfast_types::files::{SaveFormat, Usage};
 use holdfast_types::{KeyConfig, StartCause};
 
-/// After so many failed starts in a row a key also tries drones that report a problem, which may not affect it.
+/// After this many failed starts in a row, a key also tries drones whose reported problem may not affect it.
 const FAILURES_BEFORE_UNWELL: u32 = 3;
 
 /// What a start needs of its drone, besides pool and labels.
@@ -18,7 +18,7 @@ pub struct Need {
     pub start: StartRecord,
     /// Set by [`View::need_files`].
     pub files: Option<FilesNeed>,
-    /// It is to run a version that is on trial.
+    /// The backend is to run a version that is on trial.
     pub is_trial: bool,
     /// See [`crate::records::Launch::needs_isolation`].
     pub needs_isolation: bool,
@@ -47,13 +47,13 @@ pub struct FilesNeed {
 pub struct Rank {
     /// Its own checks have failed, or no other machine can reach its backends.
     is_unwell: bool,
-    /// It would have to download the key's files, or perhaps its code, and cannot use their store.
+    /// The drone would have to download the key's files, or perhaps its code, and cannot use their store.
     lacks_store: bool,
-    /// It reads only format 1, and the format of the key's saves is not known. If that is newer, the start fails without harm.
+    /// The drone reads only format 1, and the key's format is unknown. At worst the start fails harmlessly.
     may_not_read_saves: bool,
-    /// 0 unless the key has just failed there. The later that was, the higher, so a key that fails everywhere takes turns.
+    /// 0 unless the key has just failed there. Later failures rank higher, so a failing key rotates drones.
     failed_here: usize,
-    /// Its disk is short, or may be too small for the download. That is an estimate, so a failure weighs more.
+    /// The drone's disk is low, or may not fit the download. This is an estimate, so a failure weighs more.
     lacks_room: bool,
     is_demoted: bool,
     was_cut_short_here: bool,
@@ -196,7 +196,8 @@ impl<R: ReadState> View<R> {
         limit: usize,
     ) -> Result<Vec<(String, BackendRecord)>, StateError> {
         let mut found = Vec::from_iter(self.last_backend(key)?);
-        while let Some((_, later)) = found.last().filter(|_| found.len() < limit)
+        while found.len() < limit
+            && let Some((_, later)) = found.last()
             && let Some(id) = later.start.as_ref().and_then(|start| start.previous.clone())
             && let Some(earlier) = self.backend(&id)?
             // Once a record is deleted, another caller may supply its id.
@@ -221,7 +222,7 @@ impl<R: ReadState> View<R> {
             (Workload::Template(name), Some(_)) => self.trial(name)?.map(|trial| trial.version),
             _ => None,
         };
-        let tried = version.filter(|_| version == on_trial);
+        let tried = if version == on_trial { version } else { None };
         let is_evidence =
             tried.is_some_and(|version| last.as_ref().is_none_or(|(_, last)| !was_failing(last, version)));
         let mut need = Need::new(key, workload, version, memory_bytes, last);

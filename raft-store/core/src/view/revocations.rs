@@ -45,7 +45,7 @@ impl<R: ReadState> View<R> {
         Ok(self.revocations_of(key, user, issuer)?.iter().any(|it| issued_index < it.closes_below))
     }
 
-    /// The up to four revocations that cover a token. While there are none at all, this reads only the counts.
+    /// The up to four revocations that cover a token. While there are none at all, reads only the counts.
     fn revocations_of(
         &self,
         key: &KeyConfig,

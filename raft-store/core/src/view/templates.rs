@@ -84,7 +84,7 @@ impl<R: ReadState> View<R> {
         Ok(self.0.scan(Table::DueStarts, &keys::pair(template, ""), Some(&end), limit)?.len())
     }
 
-    /// Up to `limit` kept keys that are to be started at `now_ms` from a template, whose current version this is.
+    /// Up to `limit` kept keys that are due to start at `now_ms` from a template, given its current version.
     pub fn due_keys(
         &self,
         queue: StartQueue,
@@ -109,7 +109,7 @@ impl<R: ReadState> View<R> {
         Ok(found)
     }
 
-    /// The template, unless it is missing, does not serve the key's namespace, or the starter's token is void.
+    /// The template, unless it is missing or excludes the key's namespace, or the starter's token is void.
     pub fn template_for(
         &self,
         key: &KeyConfig,
@@ -141,7 +141,7 @@ impl<R: ReadState> View<R> {
             .ok_or(Refusal::UrlRevoked))
     }
 
-    /// What starting a key from a template would come to at `now_ms`. Apply decides by it, and proposers save a log entry by it.
+    /// Predicts a start from a template at `now_ms`. `apply` decides by it, and proposers avoid a log entry.
     pub fn prospect(
         &self,
         key: &KeyConfig,

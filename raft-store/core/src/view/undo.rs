@@ -77,7 +77,7 @@ impl<R: ReadState> View<R> {
         Ok(is_valid.then_some((backend, record)))
     }
 
-    /// The restore that a free key needs, once the trial's own changes are in the history or cannot get there.
+    /// The restore that a free key needs, once the trial's changes are in the history or cannot get there.
     pub fn due_undo(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<DueUndo>, StateError> {
         let Some(undo) = self.undo(key)? else { return Ok(None) };
         let Some((backend, record)) = self.undo_subject(key, &undo)? else { return Ok(None) };
@@ -88,7 +88,8 @@ impl<R: ReadState> View<R> {
         Ok(Some(DueUndo {
             key: key.clone(),
             store: record.store,
-            // Tokens are log indexes, and the backend has opened the record in an entry of its own. So no holder has this one.
+            // No holder has this token: tokens are log indexes, and the backend opened the record in a
+            // separate entry.
             token: backend.token.saturating_add(1),
             save: undo.save,
         }))

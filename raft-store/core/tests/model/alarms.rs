@@ -54,7 +54,7 @@ enum Op {
 enum FilesEvent {
     Save,
     /// A save of the running backend that the leader has asked for.
-    AskedSave,
+    RequestedSave,
     Reboot,
     /// It is silent for a ttl, and the leader notices.
     Silence,
@@ -67,7 +67,7 @@ enum End {
     Clean,
     Crash,
     /// It is asked to end, and exits with 0.
-    Asked,
+    Requested,
     Lost,
 }
 
@@ -75,10 +75,10 @@ fn op() -> impl Strategy<Value = Op> {
     let key = || select(KEYS.to_vec());
     // One begins with the other, so that a wrong end of a scan shows.
     let name = || select(vec!["t", "t", "t", "tt"]);
-    let end = select(vec![End::Clean, End::Clean, End::Crash, End::Asked, End::Lost]);
+    let end = select(vec![End::Clean, End::Clean, End::Crash, End::Requested, End::Lost]);
     let event = {
         use FilesEvent::*;
-        select(vec![Save, Save, Save, AskedSave, Reboot, Silence, Nothing])
+        select(vec![Save, Save, Save, RequestedSave, Reboot, Silence, Nothing])
     };
     prop_oneof![
         3 => key().prop_map(Op::Read),
@@ -354,14 +354,14 @@ impl World {
         let generation = record.generation;
         let is_running = self.held(key).is_some();
         match event {
-            FilesEvent::Save | FilesEvent::AskedSave => {
+            FilesEvent::Save | FilesEvent::RequestedSave => {
                 let asked_index = self.fleet.replica.index;
                 let parent = record.head_id();
                 let kind = if is_running { SaveKind::Running } else { SaveKind::End };
                 let save =
                     Save { id: SaveId::next(generation, parent, 0), kind, as_of_ms: 0, bytes: 0, files: 0 };
                 self.change_files(key, drone_id, FilesChange::Commit { parent, save });
-                let is_asked = event == FilesEvent::AskedSave;
+                let is_asked = event == FilesEvent::RequestedSave;
                 if is_asked {
                     self.fleet.apply(settle(key, Some(asked_index)));
                 }
@@ -474,7 +474,7 @@ impl World {
         match end {
             End::Clean => self.fleet.exit(&id, 0),
             End::Crash => self.fleet.exit(&id, 1),
-            End::Asked => {
+            End::Requested => {
                 let kind = TerminationKind::Soft;
                 let reason = TerminationReason::External;
                 self.fleet.apply(Command::Terminate { backend_id: id.clone(), kind, reason });

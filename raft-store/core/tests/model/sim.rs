@@ -41,7 +41,7 @@ impl ModelKey {
     }
 }
 
-/// See the module.
+/// The state machine together with models of its drones.
 pub struct Sim {
     pub replica: Replica,
     pub real_ms: u64,
