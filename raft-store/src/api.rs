@@ -64,7 +64,7 @@ pub(crate) fn storage<E: Display>(what: &str, path: &Path) -> impl FnOnce(E) -> 
     move |error| OpenError::Storage { what, error: error.to_string() }
 }
 
-/// The answer to a proposal that was applied. Peers send it, so the order of its fields is part of their protocol.
+/// The response to an applied proposal. The order of its fields is part of the peer protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Answer {
     /// The result of applying it.
@@ -80,7 +80,7 @@ pub struct Answer {
 /// A change of the membership.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum MemberChange {
-    /// Adds the process that waits at this address, as a learner, which the leader makes a voter when it has caught up.
+    /// Adds the process that waits at this address as a learner, which is promoted once it has caught up.
     Add {
         /// Its peer address, `HOST:PORT`; it must answer there.
         peer_addr: String,

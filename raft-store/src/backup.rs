@@ -81,7 +81,7 @@ impl Store {
     }
 }
 
-/// Writes a backup of what a stopped replica has applied. Its header names member 0, since the log is not read.
+/// Backs up what a stopped replica has applied. The header names member 0, since the log is not read.
 pub fn export_state(data_dir: &Path, to: &mut dyn io::Write) -> io::Result<()> {
     let root = data_dir.join("state");
     if !root.try_exists()? {

@@ -1,6 +1,6 @@
 //! Proposals and reads go to the leader: from here over the peer transport, or from a peer to here.
 //!
-//! A refusal as [`ProposeRefusal::NotLeader`] is definite: nothing was done, and another leader can be looked for.
+//! [`ProposeRefusal::NotLeader`] is definite: nothing was done, and the caller can try another leader.
 
 use crate::api::{Answer, LeaderInfo};
 use crate::election::shared::Election;
@@ -60,7 +60,10 @@ impl LeaderSearch {
 /// The answer to an acquisition while the replicas' checksums differ and the state has no record of it yet. (A command of a
 /// later format level is refused by the state machine alone: a replica that lags does not know the level in force.)
 pub fn refused_before(replica: &Replica, command: &Command) -> Option<Answer> {
-    let refusal = replica.checksums.refusal().filter(|_| command.acquires())?;
+    let refusal = replica.checksums.refusal()?;
+    if !command.acquires() {
+        return None;
+    }
     let applied = *replica.applied.borrow();
     Some(Answer {
         outcome: Outcome::Refused(refusal),
@@ -75,8 +78,8 @@ pub fn refused_before(replica: &Replica, command: &Command) -> Option<Answer> {
 pub fn no_use_waiting(replica: &Replica, left: Duration) -> Option<String> {
     let why = replica.disk.unfit()?;
     let leads = replica.election.leader() == Some(replica.id());
-    let patience = replica.election.timing.lease();
-    (left.is_zero() || (leads && replica.disk.unfit_for() > patience)).then(|| why.to_string())
+    let timeout = replica.election.timing.lease();
+    (left.is_zero() || (leads && replica.disk.unfit_for() > timeout)).then(|| why.to_string())
 }
 
 /// Proposes through that leader, be it this replica or another.

@@ -1,4 +1,4 @@
-//! Admits the proposals of a replica to their [lanes](crate::raft::lanes): its own, and those that other members forward to it.
+//! Admits a replica's own and forwarded proposals to their [lanes](crate::raft::lanes).
 //!
 //! A proposal first takes memory, or is refused at once. Then it waits for a slot in its lane's window. Votes, heartbeats,
 //! replication and the leader's own proposals, of which there is one of a kind at a time, take neither.

@@ -20,7 +20,7 @@
 //!                                                 RocksDB log    RocksDB state ──▶ reads, wakeups
 //! ```
 //!
-//! The modules, from top to bottom. Imports form no circle, between files or between folders, which a test checks.
+//! The modules, from top to bottom. A test checks that imports form no cycle between files or folders.
 //!
 //! | module | holds |
 //! | --- | --- |

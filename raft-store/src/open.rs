@@ -75,7 +75,7 @@ impl Store {
         }
     }
 
-    /// Opens the replica of a named disk, starts its tasks and, as the coordinator of a new cluster, initialises it.
+    /// Opens the replica of a named disk and starts its tasks. A new cluster's coordinator initialises it.
     // Boxed, so that openraft's code is compiled once, here, and not again in every program that calls this.
     pub fn open_member(config: StoreConfig) -> BoxFuture<'static, Result<Self, OpenError>> {
         Box::pin(Self::open_and_start(config))
@@ -215,7 +215,7 @@ async fn start(
     tasks.spawn(watch_leader(replica.clone()));
     tasks.spawn(elect(replica.clone(), spares));
     tasks.spawn(duties::run(replica.clone()));
-    if let Some(members) = naming.founding.as_ref().and_then(initial_membership).filter(|_| is_pristine) {
+    if is_pristine && let Some(members) = naming.founding.as_ref().and_then(initial_membership) {
         match raft.initialize(members).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
             Err(error) => {
@@ -352,7 +352,7 @@ async fn keep_spares(replica: &Replica, spares: &Spares) {
     }
 }
 
-/// Keeps the connections for bulky proposals open and tested. Opening one would add up to three round trips to a failover.
+/// Keeps the connections for bulky proposals open and tested, which saves a failover up to three round trips.
 async fn keep_bulk_connections(replica: &Replica) {
     let timing = replica.election.timing;
     loop {
@@ -387,10 +387,10 @@ async fn watch_leader(replica: Arc<Replica>) {
                 return;
             }
             let followed = outlook.borrow_and_update().leader;
-            // A leader whose disk is stuck can do nothing, so callers look for another instead of waiting for it.
+            // A leader with a stuck disk can do nothing, so callers look for another instead of waiting.
             let leader = followed.filter(|id| *id != replica.id() || !replica.disk.is_stuck());
             // A removed member is no longer contacted by leaders, so what it knew is out of date.
-            let leader = leader.filter(|_| replica.removed().is_none());
+            let leader = if replica.removed().is_none() { leader } else { None };
             let info = leader.map(|id| LeaderInfo { id, url: replica.endpoint.directory.url_of(id) });
             if leads_with_quorum(&now, &replica.election) {
                 replica.stamper.term_began(now.current_term);

@@ -11,7 +11,7 @@ use crate::transport::client::RpcError;
 use crate::transport::wire::{Reply, Request};
 use std::time::Duration;
 
-/// How long a leader may take to have itself confirmed before an operator's order. That is up to two round trips.
+/// Timeout for confirming the leadership before an operator's order, which takes up to two round trips.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Store {

@@ -1,4 +1,4 @@
-//! A running replica, as its tasks, the requests of its peers and its handle ([`crate::store::Store`]) share it.
+//! A running replica, shared by its tasks, its peers' requests and its handle ([`crate::store::Store`]).
 
 use crate::api::{Answer, LeaderInfo, StoreConfig};
 use crate::cluster_view::checksums::Checksums;
@@ -246,7 +246,7 @@ impl Replica {
         Some(self.relay_clients.get(target, self.node(target)?))
     }
 
-    /// Encodes a proposal at the format level that this replica has applied, which is never above the one in force.
+    /// Encodes a proposal at this replica's applied format level, which is never above the one in force.
     pub fn encode(&self, proposal: &Proposal) -> Bytes {
         encode_at(proposal, self.endpoint.membership.format_level()).into()
     }

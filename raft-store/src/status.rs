@@ -1,4 +1,4 @@
-//! What a replica says of itself and its cluster: for its controller's `/metrics`, `/ctrl/ready` and `/ctrl/cluster`.
+//! The status of a replica and its cluster, for `/metrics`, `/ctrl/ready` and `/ctrl/cluster`.
 
 use crate::api::{ChecksumStatus, MemberStatus, ReplicaStatus};
 use crate::election::decide::Voters;
@@ -41,7 +41,7 @@ pub struct StoreMetrics {
     pub disk_full: bool,
     /// Whether a write has been waiting for the disk for too long.
     pub disk_stuck: bool,
-    /// How long syncs of the log took, in seconds: one for each batch of votes, entries, truncations and purges.
+    /// Durations of log syncs, in seconds: one for each batch of votes, entries, truncations and purges.
     pub log_syncs: Histogram,
     /// How long the sync in flight has taken so far, in milliseconds.
     pub log_sync_under_way_ms: Option<u64>,
@@ -196,7 +196,7 @@ impl Store {
                 let narrow = links.get(&member).filter(|link| link.is_narrow).map(|_| narrow_link(id));
                 return narrow.or(refusal).or_else(|| replica.endpoint.membership.awaits(member));
             };
-            let lost = lost_majority.clone().filter(|_| *problem == Problem::LostDisk);
+            let lost = if *problem == Problem::LostDisk { lost_majority.clone() } else { None };
             Some(lost.unwrap_or_else(|| problem.to_string()))
         };
         let members = membership
@@ -220,7 +220,7 @@ impl Store {
                 } else {
                     // After a disk was lost, its old position does not describe what answers there now.
                     let reached = !problems.contains_key(member);
-                    let replicated = metrics.replication.as_ref().filter(|_| reached);
+                    let replicated = if reached { metrics.replication.as_ref() } else { None };
                     replicated.and_then(|r| r.get(member).copied().flatten()).map(|at| at.index)
                 },
             })

@@ -172,15 +172,15 @@ impl Store {
         self.replica.relay_handler.get_or_init(|| Box::new(handler));
     }
 
-    /// Opens a connection of its own to the [handler](Self::serve_channels) of another member. It needs format level 4.
+    /// Opens a dedicated connection to a peer's [handler](Self::serve_channels). Needs format level 4.
     pub async fn open_channel(&self, member: u64) -> Result<Channel, String> {
         let endpoint = &self.replica.endpoint;
         let node = endpoint.membership.member(member).ok_or("it is no member")?;
         Ok(connect(endpoint, member, &node, Mode::Channel).await?.frames.into_inner())
     }
 
-    /// As [`Self::serve_relayed`]. The handler's future is polled on the Raft thread, and must leave the work to another. It is dropped
-    /// when the other member is removed or replaced.
+    /// Like [`Self::serve_relayed`]. The handler's future is polled on the Raft thread, so it must hand the
+    /// work to another thread. It is dropped when the other member is removed or replaced.
     pub fn serve_channels(
         &self,
         handler: impl Fn(Channel) -> BoxFuture<'static, ()> + Send + Sync + 'static,

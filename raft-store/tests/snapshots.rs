@@ -144,8 +144,8 @@ async fn a_snapshot_arrives_over_a_link_that_keeps_breaking(
     cluster.open(3).await;
     // Everything that was acknowledged by now, though the link breaks every few hundred milliseconds.
     let now = cluster.store(leader).status().applied;
-    let patience = Duration::from_secs(120 + keys as u64 / 2_000);
-    cluster.store(3).wait_applied(now, patience).await.unwrap();
+    let timeout = Duration::from_secs(120 + keys as u64 / 2_000);
+    cluster.store(3).wait_applied(now, timeout).await.unwrap();
     let took = began.elapsed();
     stop.store(true, Ordering::Relaxed);
     let entries = writer.await.unwrap();

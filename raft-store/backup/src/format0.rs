@@ -1,7 +1,7 @@
 //! The layouts of format 0, which commit 8c4fa31 wrote. No other module knows them: a [`crate::Reader`] returns the rows of
 //! such a backup as format level 1 has them.
 //!
-//! Only what a summary counts or a restore keeps is converted. Fields that begin with `_` are read and dropped.
+//! Converts only what a summary counts or a restore keeps. Fields that begin with `_` are read and dropped.
 
 use crate::{Header, Row};
 use bincode::Decode;
@@ -82,7 +82,7 @@ pub(crate) fn convert(row: Row, now_ms: u64, rows: &mut Vec<Row>) -> Result<(), 
         Table::Drones => encode(&DroneRecord::from(decode::<Drone>(&value)?)),
         Table::Terminated | Table::DroneNames => value,
         Table::SuppliedIds => {
-            // Format 0 does not say when the backend ended, so the time for which its id is refused begins now.
+            // Format 0 lacks the backend's end time, so the period in which its id is refused begins now.
             let key = keys::timed(now_ms.saturating_add(SUPPLIED_ID_KEEP_MS), &key);
             rows.push(Row { table: Table::SuppliedEnds, key, value: Vec::new() });
             value

@@ -54,7 +54,7 @@ fn hexadecimal<S: Serializer>(checksum: &u64, to: S) -> Result<S::Ok, S::Error> 
     to.collect_str(&format_args!("{checksum:016x}"))
 }
 
-/// Reads a backup to its end. Checks frames and checksums, that each record decodes, and that header and records agree.
+/// Reads a whole backup. Checks frames and checksums, and that the records decode and match the header.
 pub fn inspect(source: impl Read) -> Result<Summary, BackupError> {
     let mut reader = Reader::open(source)?;
     let mut counts = Counts::default();

@@ -1,4 +1,4 @@
-//! The file format of backups: writing, reading and checking them. The command line uses it without Raft and RocksDB.
+//! Writes, reads and checks backup files. The command line uses this crate without Raft and RocksDB.
 //!
 //! This crate is an unpublished part of the programs, and its items may change.
 //!

@@ -42,7 +42,7 @@ struct Frames<R> {
     hash: Sha256,
 }
 
-/// Reads a backup from the start. Rows are certainly right only after [`Reader::next_rows`] has returned `None`.
+/// Reads a backup from the start. Rows are verified only once [`Reader::next_rows`] has returned `None`.
 pub struct Reader<R> {
     frames: Frames<R>,
     header: Header,
@@ -159,7 +159,7 @@ impl<R: Read> Reader<R> {
         self.trailer.as_ref().map(|trailer| trailer.sha256)
     }
 
-    /// The next rows, in the order of table and key unless converted. `None` if there are no more and the whole backup is intact.
+    /// The next rows, ordered by table and key unless converted. `None` at the end of an intact backup.
     pub fn next_rows(&mut self) -> Result<Option<Vec<Row>>, BackupError> {
         if self.trailer.is_some() {
             return Ok(None);

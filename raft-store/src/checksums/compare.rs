@@ -39,12 +39,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How often a replica looks whether it has published a checksum since it last asked.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_EVERY: Duration = Duration::from_millis(250);
 /// How often it asks although it has published none.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 /// How long one member may take to answer.
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
-/// If values differ without a majority, missing ones are waited for this long. After that they count as never coming.
+/// How long to wait for missing values while the others differ without a majority, before giving them up.
 const UNDECIDED_MAX: Duration = Duration::from_secs(10);
 /// How long a leader that is about to stop may take to hand over.
 const HAND_OVER_DEADLINE: Duration = Duration::from_secs(2);
@@ -123,19 +123,19 @@ struct Stop {
 pub async fn run(replica: Arc<Replica>) {
     let mut watch = Watch::default();
     loop {
-        match look(&replica, &mut watch).await {
+        match poll(&replica, &mut watch).await {
             Ok(None) => {}
             Ok(Some(stop)) => return stop_for_good(&replica, stop).await,
             Err(error) => return replica.life.fail(error.to_string()),
         }
         tokio::select! {
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(POLL_EVERY) => {}
             () = replica.life.cancel.cancelled() => return,
         }
     }
 }
 
-async fn look(replica: &Replica, watch: &mut Watch) -> Result<Option<Stop>, StateError> {
+async fn poll(replica: &Replica, watch: &mut Watch) -> Result<Option<Stop>, StateError> {
     let checksums = &replica.checksums;
     let me = replica.id();
     let state = read_state(&replica.storage.state)?;
@@ -168,7 +168,7 @@ async fn look(replica: &Replica, watch: &mut Watch) -> Result<Option<Stop>, Stat
         return Ok(Some(Stop { why, successors: Vec::new() }));
     }
     let doubt = state.record.split.is_some() || note.is_some();
-    if let Some(removed) = replica.removed().filter(|_| doubt) {
+    if doubt && let Some(removed) = replica.removed() {
         let why = format!("{removed} while the replicas' checksums differed");
         return Ok(Some(Stop { why, successors: Vec::new() }));
     }

@@ -41,7 +41,7 @@ pub struct KnownChecksums {
 }
 
 impl Checksums {
-    /// Reads what an earlier run left in the data directory. Refuses to open one whose replica was stopped for good.
+    /// Reads what an earlier run left in the data directory. Fails if its replica was stopped permanently.
     pub fn open(dir: &Path) -> Result<Self, OpenError> {
         let reading = || storage("reading what is known of checksums", dir);
         if let Some(why) = checksum_notes::stopped(dir).map_err(reading())? {
@@ -97,7 +97,7 @@ impl Checksums {
     /// Why this replica acquires nothing, where no record in the state says so yet.
     pub fn refusal(&self) -> Option<Refusal> {
         let seen = self.seen();
-        seen.split.filter(|_| !seen.recorded).map(|index| Refusal::ChecksumsDiffer { index })
+        if seen.recorded { None } else { seen.split.map(|index| Refusal::ChecksumsDiffer { index }) }
     }
 
     /// An error while this replica must not send a snapshot that ends at `end`. What a majority has confirmed is right,
@@ -108,11 +108,11 @@ impl Checksums {
                 "this replica's state differs from the majority's, so it does not send snapshots".to_owned()
             );
         }
-        match self.seen().split.filter(|_| *self.agreed.borrow() < end) {
-            Some(index) => Err(format!(
+        match self.seen().split {
+            Some(index) if *self.agreed.borrow() < end => Err(format!(
                 "the replicas' checksums differ at index {index}: no snapshot is sent until it is known which are correct"
             )),
-            None => Ok(()),
+            _ => Ok(()),
         }
     }
 
@@ -127,17 +127,17 @@ impl Checksums {
         self.awaited.load(Ordering::Acquire) > published
     }
 
-    /// Waits until a majority has confirmed the state of a snapshot that ends at `index`, or too few have answered.
+    /// Waits until a majority confirms the state of a snapshot that ends at `index`, or too few respond.
     pub async fn confirm(&self, index: u64) -> Result<(), String> {
         self.confirm_within(index, CONFIRM_WAIT).await
     }
 
-    async fn confirm_within(&self, index: u64, patience: Duration) -> Result<(), String> {
+    async fn confirm_within(&self, index: u64, timeout: Duration) -> Result<(), String> {
         let mut agreed = self.agreed.subscribe();
-        // A checksum at or after its end covers all of the snapshot; one before it leaves a rest that no one has confirmed.
+        // Only a checksum at or after the snapshot's end covers all of it.
         let confirmed = agreed.wait_for(|agreed| *agreed >= index);
         self.awaited.store(index, Ordering::Release);
-        let confirmed = tokio::time::timeout(patience, confirmed).await;
+        let confirmed = tokio::time::timeout(timeout, confirmed).await;
         self.awaited.store(0, Ordering::Release);
         if confirmed.is_err() {
             tracing::warn!(
@@ -163,10 +163,10 @@ mod tests {
     #[tokio::test]
     async fn a_snapshot_waits_for_a_majority_and_for_too_few_answers_not_forever() {
         let checksums = with(&[(16, 1), (32, 2)]);
-        let patience = Duration::from_millis(50);
+        let timeout = Duration::from_millis(50);
         let began = Instant::now();
-        assert_eq!(checksums.confirm_within(40, patience).await, Ok(()));
-        assert!(began.elapsed() >= patience, "it was not waited for");
+        assert_eq!(checksums.confirm_within(40, timeout).await, Ok(()));
+        assert!(began.elapsed() >= timeout, "it was not waited for");
         assert!(!checksums.is_awaited_beyond(0), "no one waits any more");
         // A checksum of a majority that does not cover its end is not enough; one that does sends it at once.
         let forever = Duration::from_secs(3600);

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 /// How long connections of a removed member stay, so that what it has in flight is answered.
 const GONE_GRACE: Duration = Duration::from_millis(500);
 
-/// The applied membership, every id that was ever in one, and the format level: all of the same applied entry.
+/// The applied membership, every id that was ever in one, and the format level, all as of the same entry.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct AppliedMembers {
     /// Ids that were ever used.

@@ -1,14 +1,14 @@
-//! Where the log of a restored cluster begins: above every token that an earlier cluster has handed out (invariant 2).
+//! Where a restored cluster's log begins: above every token that an earlier cluster issued (invariant 2).
 //!
 //! No cluster writes a million entries a second. So a log that begins at the wall clock in microseconds stays behind the clock,
 //! and the next restore begins above it, whichever backup it takes. That number stays below 2^53 until the year 2255.
 
 use holdfast_core::limits::TOKEN_MAX;
 
-/// How far a log moves on if the clock is wrong: more entries than a cluster can have written since its backup.
+/// How far the log jumps if the clock is wrong: more entries than can have been written since the backup.
 pub const INDEX_JUMP: u64 = 1 << 32;
 
-/// `known` is the largest token that the backup or the operator knows of. The times are wall clocks, in milliseconds.
+/// `known` is the largest token that the backup or the operator knows of. The times are wall-clock times.
 pub fn first_index(known: u64, backup_made_at_ms: u64, now_ms: u64) -> u64 {
     let (clock, jumped) = (now_ms.saturating_mul(1000), known.saturating_add(INDEX_JUMP));
     match clock {

@@ -1,7 +1,7 @@
 //! Deletes what a replica that has ended left half done.
 
 use crate::data_dir::lock::lock_dir;
-use crate::snapshot::store::tidy as tidy_snapshots;
+use crate::snapshot::store::{PartialDownload, tidy as tidy_snapshots};
 use crate::state::directory::tidy as tidy_state;
 use std::io;
 use std::path::Path;
@@ -12,7 +12,7 @@ pub fn remove_leftovers(data_dir: &Path) -> io::Result<()> {
     let _lock = lock_dir(data_dir).map_err(io::Error::other)?;
     let (snapshots, state) = (data_dir.join("snapshots"), data_dir.join("state"));
     if snapshots.try_exists()? {
-        tidy_snapshots(&snapshots, false)?;
+        tidy_snapshots(&snapshots, PartialDownload::Delete)?;
     }
     if state.try_exists()? {
         tidy_state(&state)?;

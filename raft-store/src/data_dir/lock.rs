@@ -58,7 +58,7 @@ pub fn lock_whole_dir(dir: &Path) -> Result<File, OpenError> {
     Ok(lock)
 }
 
-/// Keeps other users out, such as the backends of a drone on this machine. It fails if the directory is another user's.
+/// Keeps other users out, such as a local drone's backends. Fails if the directory is another user's.
 fn make_private(dir: &Path) -> io::Result<()> {
     match fs::metadata(dir)?.permissions().mode() & 0o7777 {
         mode if mode & NOT_THE_OWNER == 0 => Ok(()),

@@ -68,7 +68,7 @@ pub struct RestoreOptions {
     /// Peer address of the member, `HOST:PORT`, at which those that are added will reach it.
     pub peer_addr: String,
     pub member_id: u64,
-    /// New tokens are larger than this too: for when a wall clock was wrong at this restore or an earlier one.
+    /// New tokens also exceed this, in case a wall clock was wrong at this restore or an earlier one.
     pub above_token: u64,
     /// For how long no key is acquired at least, in milliseconds: for when another restore has raised the ceiling since the
     /// backup was made.
@@ -77,7 +77,7 @@ pub struct RestoreOptions {
     pub lease: Option<LeaseConfig>,
     /// The new cluster's ceiling in milliseconds, if it is not that of the backup.
     pub max_ttl_ms: Option<u64>,
-    /// SHA-256 of the secret of the new cluster's first access token, hexadecimal. It is that of an administrator.
+    /// Hexadecimal SHA-256 of the secret of the new cluster's first access token, an administrator's.
     pub admin_digest: Option<String>,
     /// Whether administrators keep their access tokens.
     pub keeps_admins: bool,
@@ -157,7 +157,7 @@ pub async fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError>
     })
 }
 
-/// Refuses a data directory that holds anything, for a member that is added to a restored cluster. It may be missing.
+/// Checks that the data directory of a member that joins a restored cluster is empty or missing.
 pub fn check_empty(dir: &Path) -> Result<(), RestoreError> {
     if dir.exists() { empty_or_marked(dir) } else { Ok(()) }
 }
@@ -187,7 +187,7 @@ struct Plan {
     /// The backup, if it was made from a directory.
     in_memory: Option<Vec<u8>>,
     backup: Summary,
-    /// That of the backup, so that members of its version can join the new cluster, unless a ceiling needs a later one.
+    /// The backup's level, so that members of its version can join, unless a ceiling needs a later one.
     format_level: u32,
     lease: LeaseConfig,
     max_ttl_ms: Option<u64>,

@@ -12,13 +12,13 @@ use std::time::Duration;
 const SLOW: Duration = Duration::from_millis(50);
 /// … nor is one that needs less than so many times as long as another.
 const SLOW_FACTOR: u32 = 4;
-/// The leader's own links count up to this round trip, so that one of about [`NEAR`] moves no leadership back and forth.
+/// The leader's own links count up to this round trip, so that leadership does not flap at about [`NEAR`].
 const NEAR_FOR_LEADER: Duration = Duration::from_secs(1);
 /// For how long a member that was slow only while it led is not chosen for its speed.
 const WAS_SLOW_FOR: Duration = Duration::from_secs(3_600);
-/// The wait for the result of an election grows with each one that has none, up to this factor: disks may be slow.
-const PATIENCE_FACTOR_MAX: u32 = 4;
-/// After a hand-over that was not taken up, the next waits for so many times [`Timing::steady`]. Each pauses writes.
+/// The timeout of an election grows with each inconclusive one, up to this factor: disks may be slow.
+const TIMEOUT_FACTOR_MAX: u32 = 4;
+/// The cooldown after a failed hand-over, in multiples of [`Timing::steady`]. Each attempt pauses writes.
 const HAND_OVER_AGAIN: u32 = 10;
 
 /// The sets of voters of which each must have a majority: two while the membership is joint.
@@ -89,7 +89,7 @@ pub struct Own {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// Send a heartbeat in each interval. A leader that gives way sends none, because members of protocol 1 wait for silence.
+    /// Send a heartbeat each interval. A yielding leader sends none: members of protocol 1 wait for silence.
     Heartbeat,
     Stand,
     HandOver {
@@ -114,8 +114,8 @@ pub struct Decider {
     /// Terms that have begun since there was a leader.
     elections: u32,
     electing_until: Duration,
-    /// Until then it lets others stand: its own election has failed, or it has stalled and its view may be old.
-    rests_until: Duration,
+    /// Until then this member lets others stand: its election failed, or it stalled and may have an old view.
+    cooldown_until: Duration,
     /// How far the commit index and the members behind it have come, and since when an entry waits there.
     progress: Option<(u64, Duration)>,
     /// Since when it could win an election.
@@ -157,7 +157,7 @@ impl Decider {
             term: None,
             elections: 0,
             electing_until: Duration::ZERO,
-            rests_until: Duration::ZERO,
+            cooldown_until: Duration::ZERO,
             progress: None,
             electable: None,
             outranked: None,
@@ -168,7 +168,7 @@ impl Decider {
 
     /// This member has not run for a while. The pulses that have waited for it may be out of date.
     pub fn stalled(&mut self, now: Duration) {
-        self.rests_until = self.rests_until.max(now + self.timing.interval() * 2);
+        self.cooldown_until = self.cooldown_until.max(now + self.timing.interval() * 2);
     }
 
     /// `links` are the [usable](Voters::usable) ones.
@@ -196,7 +196,7 @@ impl Decider {
         };
         if leader.is_some() {
             (self.elections, self.electing_until) = (0, Duration::ZERO);
-            self.rests_until = self.rests_until.min(now + self.timing.interval() * 2);
+            self.cooldown_until = self.cooldown_until.min(now + self.timing.interval() * 2);
         }
         let mut pulse = Pulse {
             term: own.term,
@@ -204,7 +204,7 @@ impl Decider {
             may_lead: own.is_fit
                 && own.is_voter
                 && !own.is_elected
-                && (role != Role::Free || now >= self.rests_until),
+                && (role != Role::Free || now >= self.cooldown_until),
             was_slow: self.was_slow(now, quorum),
             last_log: own.last_log,
             quorum,
@@ -214,8 +214,8 @@ impl Decider {
         let mut action =
             self.hand_over(now, own, &pulse, links).or(tries_to_lead.then_some(Action::Heartbeat));
         if self.stands(now, own, &pulse, links) {
-            self.electing_until = now + self.patience(own, links);
-            self.rests_until = self.electing_until + self.patience(own, links);
+            self.electing_until = now + self.result_timeout(own, links);
+            self.cooldown_until = self.electing_until + self.result_timeout(own, links);
             (pulse.role, action) = (Role::Electing, Some(Action::Stand));
         }
         Decision { pulse, leader, action }
@@ -228,7 +228,7 @@ impl Decider {
             _ if own.voters.is_quorum(|id| id == own.id) => {}
             Some(_) => {
                 self.elections += 1;
-                self.electing_until = now + self.patience(own, links);
+                self.electing_until = now + self.result_timeout(own, links);
             }
             None => self.electing_until = now + self.timing.silence(),
         }
@@ -253,9 +253,9 @@ impl Decider {
     }
 
     /// How long an election may take.
-    fn patience(&self, own: &Own, links: &Links) -> Duration {
+    fn result_timeout(&self, own: &Own, links: &Links) -> Duration {
         let trips = links.iter().filter(|(id, _)| own.voters.contains(**id)).map(|(_, link)| link.latest);
-        (trips.max().unwrap_or_default() + self.timing.0) * self.elections.clamp(1, PATIENCE_FACTOR_MAX)
+        (trips.max().unwrap_or_default() + self.timing.0) * self.elections.clamp(1, TIMEOUT_FACTOR_MAX)
     }
 
     /// Whether a quorum would vote for this member, and those with a better claim have had their turn.
@@ -282,7 +282,7 @@ impl Decider {
         now >= *self.electable.get_or_insert(now) + wait
     }
 
-    /// A successor reaches more voters, or as many and far sooner. So a lasting fault moves the leadership in no circle.
+    /// A successor reaches more voters, or as many far sooner, so a lasting fault cannot rotate leadership.
     fn hand_over(&mut self, now: Duration, own: &Own, mine: &Pulse, links: &Links) -> Option<Action> {
         let own_reach = reach(own, mine.quorum, links, NEAR_FOR_LEADER);
         let is_better = |its: &Pulse| {

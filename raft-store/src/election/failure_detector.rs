@@ -1,4 +1,4 @@
-//! The failure detector: which members are heard, and how fast they respond. Pure; times count from the machine's boot.
+//! The failure detector: which members are heard, and how fast they respond. Pure; times count from boot.
 
 use super::pulse::{NARROW, Pulse};
 use super::timing::Timing;
@@ -13,7 +13,7 @@ const TRIPS_KEPT: usize = 32;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Link {
     pub pulse: Pulse,
-    /// The larger of the medians that the two have measured. A member that is starved of CPU measures too little.
+    /// The larger of the two ends' medians, because a member that is starved of CPU measures too little.
     pub round_trip: Duration,
     /// The same, or the last round trip if that was longer: the median lags behind a change.
     pub latest: Duration,
@@ -27,7 +27,7 @@ pub type Links = BTreeMap<u64, Link>;
 struct Peer {
     pulse: Pulse,
     heard: Duration,
-    /// Since when this member's pulses to it have failed. It may still send its own, if only one side can connect.
+    /// Since when pulses to the peer have failed. It may still send its own, if only one side can connect.
     failing: Option<Duration>,
     trips: VecDeque<Duration>,
     median: Option<Duration>,
@@ -99,7 +99,7 @@ impl Peers {
         self.peers.remove(&id);
     }
 
-    /// Drops the members that are silent. The time for which this member itself was `stalled` is no evidence against them.
+    /// Drops silent members. The time for which this member itself was `stalled` does not count against them.
     pub fn expire(&mut self, now: Duration, stalled: Duration) {
         let timing = self.timing;
         self.peers.retain(|_, peer| {

@@ -1,4 +1,4 @@
-//! Who leads: failure detection, elections and hand-overs, with timeouts that follow the measured round trips.
+//! Failure detection, elections and hand-overs, with timeouts that follow the measured round trips.
 //!
 //! openraft's timers are fixed at its start, and they bound how long it waits for a response too. So they are either too short
 //! for a slow link or too long for a fast failover. Here they are long, and only a backstop. Instead every member sends every

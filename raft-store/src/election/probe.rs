@@ -31,7 +31,7 @@ const LARGE_PAUSE_IN_USE: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub struct Prober {
     pub is_narrow: bool,
-    /// The shortest round trip of the pulses since the last large probe. A queue on the link lengthens the current one.
+    /// The pulses' shortest round trip since the last large probe. Queueing lengthens the current one.
     usual: Duration,
     /// When the last large probe ended.
     large_ended: Option<Duration>,

@@ -4,27 +4,27 @@ use crate::raft::encoding::WireLogId;
 use bincode::{Decode, Encode};
 use std::time::Duration;
 
-/// Stands for the round trip of a [narrow](super::probe) link. Members of protocol 2 take it for a very slow link.
+/// Stands for the round trip of a [narrow](super::probe) link. Members of protocol 2 see a very slow link.
 pub const NARROW: Duration = Duration::MAX;
 
 /// A member's part in the leadership.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub enum Role {
-    /// It was elected, and a quorum follows it.
+    /// The member was elected, and a quorum follows it.
     Leading,
-    /// It is linked to a member that leads.
+    /// The member is linked to a member that leads.
     Following,
-    /// It has just started, voted or stood, and waits for the result.
+    /// The member has just started, voted or stood, and waits for the result.
     #[default]
     Electing,
-    /// It has no leader, and would vote for a new one.
+    /// The member has no leader, and would vote for a new one.
     Free,
 }
 
 /// The state of a member. The response to a pulse is the receiver's own.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Pulse {
-    /// The number of the sender's start, and a count within it. Pulses arrive on two connections, so in any order.
+    /// The number of the sender's start, and a count within it. Pulses on two connections can be reordered.
     pub number: (u64, u64),
     pub term: u64,
     pub role: Role,

@@ -1,4 +1,4 @@
-//! The task that exchanges pulses and probes, and carries out what [`super::decide`] decides. Shared with the simulation.
+//! Exchanges pulses and probes, and carries out what [`super::decide`] decides. Shared with the simulation.
 
 use super::decide::{Action, Decider, Decision, Own, Voters};
 use super::explain::no_leader;
@@ -53,7 +53,7 @@ pub trait Elector: Sync {
     fn ask_to_lead(&self, request: TransferLeaderRequest<Self::Config>) -> impl Future<Output = bool> + Send;
 }
 
-/// What openraft says of this member, and the other members. Nothing here waits for openraft, which may wait for a disk.
+/// openraft's view of this member, and the other members. Never waits for openraft, which may block on disk.
 fn own(elector: &impl Elector) -> (Own, Vec<u64>) {
     let (id, is_fit) = (elector.election().me, elector.may_lead());
     let last_log = elector.raft().data_metrics().borrow_watched().last_log.map(Into::into);
@@ -118,7 +118,7 @@ pub async fn run<E: Elector>(elector: &E) {
         for member in others.iter().copied() {
             let is_heard = outlook.heard.contains(&member);
             let is_its_turn = if is_heard { is_due } else { is_silent_due };
-            // News goes to silent members at once too. They may still hear this one, and follow it as their leader.
+            // Silent members get news at once too: they may still hear this one, and follow it as leader.
             if is_news || is_its_turn || !known.contains(&member) {
                 in_flight.push(exchange(elector, member, pulse.clone()).boxed());
             }

@@ -99,7 +99,7 @@ impl Election {
             .map(|(_, pulse)| pulse.clone())
     }
 
-    /// How old a member's newest acknowledgement can be although it responds. Each has one heartbeat in flight.
+    /// How old a responsive member's newest acknowledgement can be. Each has one heartbeat in flight.
     pub fn recent(&self, member: u64) -> Duration {
         self.timing.0 + self.round_trip(member) * 2
     }

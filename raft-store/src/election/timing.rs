@@ -44,12 +44,12 @@ impl Timing {
         self.response() * 2 / 3
     }
 
-    /// A leader gives way when no quorum has acknowledged an append that is younger than this. It is openraft's leader lease.
+    /// openraft's leader lease. A leader yields if no quorum has acknowledged an append younger than this.
     pub fn lease(self) -> Duration {
         self.response() * 4 / 3
     }
 
-    /// How long entries may take on a link with this round trip. TCP's slow start needs nine for the largest append.
+    /// How long entries may take on a link. TCP's slow start needs nine round trips for the largest append.
     pub fn transfer(self, round_trip: Duration) -> Duration {
         self.lease() + round_trip * 10
     }

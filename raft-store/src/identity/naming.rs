@@ -141,7 +141,7 @@ pub struct Naming {
     pub founding: Option<Founding>,
 }
 
-/// The arguments of `cluster init`. Each founding member has them, so that each of them can be the first leader.
+/// The arguments of `cluster init`. Every founding member has them, so that any can be the first leader.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Founding {
     /// The founding members: see `founders`. The ceiling may follow them: see `with_max_ttl`.
@@ -171,7 +171,7 @@ impl Naming {
             .is_some_and(|founding| founding.coordinator == self.member_id && founding.identities.is_empty())
     }
 
-    /// Whether another process can have sent it. A coordinator names itself, so no one else sends it its name.
+    /// Whether another process can have sent this. A coordinator names itself, and never receives its name.
     pub fn is_plausible(&self) -> bool {
         let named = (1..=CLUSTER_ID_BYTES_MAX).contains(&self.cluster_id.len())
             && (1..=MEMBER_ID_MAX).contains(&self.member_id);

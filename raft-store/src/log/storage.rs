@@ -120,7 +120,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        // What was appended unsynced before a crash may be gone while the hint to it is not, or the other way round.
+        // A crash may lose unsynced entries but keep the hint to them, or the other way round.
         let tail = self.shared.tail();
         Ok(tail.committed.min(tail.last))
     }
@@ -216,7 +216,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
             continues
         };
-        // On a thread of its own: votes and entries wait for the writer, and heartbeats wait for the task that calls this.
+        // Use a separate thread: votes and entries wait for the writer, and heartbeats for the calling task.
         let this = self.clone();
         let (done, purged) = oneshot::channel();
         {
@@ -241,7 +241,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             // No one has to wait for it: a crash before it is done only finds more of the log.
             return Ok(());
         }
-        // A snapshot took the place of the whole log: entries that follow must not be written before the purge point.
+        // A snapshot replaced the whole log: later entries must not be written before the purge point.
         Self::wait(purged).await
     }
 }

@@ -292,7 +292,7 @@ impl LogStore {
             }
             entries.push(decode_entry(index, &Bytes::from(value)).map_err(io_error)?);
         }
-        // Nothing may be missing between the disk's part and memory's; before both, the log may simply not begin yet.
+        // No gap is allowed between the parts on disk and in memory; before both, the log may not begin yet.
         if expected.is_some_and(|expected| expected != disk_end) {
             return Err(io_error(format!("the log has a hole before index {disk_end}")));
         }

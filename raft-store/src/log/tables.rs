@@ -14,7 +14,7 @@ use rocksdb::{BlockBasedOptions, ColumnFamily, ColumnFamilyDescriptor, DB, Direc
 use std::io;
 use std::path::Path;
 
-/// Entries that RocksDB keeps in memory before it writes a table file. Few, because all replicas write theirs at the same entry.
+/// The log's write buffer in RocksDB. It is small, because all replicas flush theirs at the same entry.
 const WRITE_BUFFER_BYTES: usize = 4 << 20;
 /// Most such buffers. All but one are for bursts: they wait to be written.
 const WRITE_BUFFERS_MAX: i32 = 16;

@@ -116,7 +116,7 @@ pub fn write_batch(
         batch_ops.push(op);
     }
     let result = match failed {
-        // After a failed write it is unknown what is on disk, so every later write fails too and the replica stops.
+        // A failed write leaves the disk in an unknown state, so all later writes fail and the replica stops.
         Some(error) => Err(io_error(&*error)),
         None => commit(shared, &batch_ops),
     };

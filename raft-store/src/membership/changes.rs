@@ -27,24 +27,24 @@ const STEP_DEADLINE: Duration = Duration::from_secs(5);
 /// How long a leader that is to be removed may take to hand over.
 const HAND_OVER_DEADLINE: Duration = Duration::from_secs(2);
 
-/// How long a removal waits for the copies of the files before it is refused for now, and how often it asks meanwhile.
-const GUARD_PATIENCE: Duration = Duration::from_millis(1_500);
+/// How long a removal waits for the replicas of the files before it is refused, and how often it polls.
+const GUARD_TIMEOUT: Duration = Duration::from_millis(1_500);
 const GUARD_POLL: Duration = Duration::from_millis(100);
 
-/// What the promotion or removal of a member, which makes `next` the voters, has to wait for: see [`crate::Store::guard_voters`].
+/// What a promotion or removal must wait for before `next` are the voters ([`crate::Store::guard_voters`]).
 pub async fn objection(replica: &Replica, member: u64, next: &BTreeSet<u64>) -> Option<String> {
     let guard = replica.voter_guard.get().cloned();
     let view = View(replica.storage.state.clone());
     let next: Vec<u64> = next.iter().copied().collect();
     let asked = tokio::task::spawn_blocking(move || match guard {
         Some(guard) => guard(member, &next),
-        None if view.copies().is_ok_and(|copies| copies.last_save_index == 0) => None,
+        None if view.copies().is_ok_and(|replicas| replicas.last_save_index == 0) => None,
         None => Some("the leader is still starting".to_owned()),
     });
     asked.await.unwrap_or_else(|error| Some(error.to_string()))
 }
 
-/// Refuses a removal after which the cluster could not continue: `answering` are those of `remaining` that answer now.
+/// Refuses a removal that would halt the cluster. `answering` are those of `remaining` that respond now.
 pub fn check_removal(
     id: u64,
     remaining: &BTreeSet<u64>,
@@ -98,7 +98,7 @@ pub async fn change_here(replica: &Replica, change: MemberChange) -> Result<Memb
         MemberChange::Move { id, .. } => effective.membership().get_node(id).is_none(),
         MemberChange::Remove { .. } => false,
     };
-    let last = metrics.last_log_index.filter(|_| adds);
+    let last = if adds { metrics.last_log_index } else { None };
     let index = last.or(effective.log_id().map(|at| at.index)).unwrap_or(0);
     let mut applied = replica.applied.clone();
     let caught_up = applied.wait_for(|to| to.index >= index);
@@ -146,7 +146,7 @@ impl Present<'_> {
         write(self.replica, change, self.log_id).await
     }
 
-    /// Adds the process that waits at the address, as a learner under an unused id: the `chosen` one, or the next.
+    /// Adds the process that waits at the address as a learner, under an unused id: `chosen`, or the next.
     async fn add(&self, chosen: Option<u64>, peer_addr: String) -> Result<MemberChanged, MemberError> {
         check_addr(&peer_addr)?;
         let tls = self.replica.config.peer_tls.as_ref();
@@ -227,10 +227,10 @@ impl Present<'_> {
 
     /// Removes a member forever.
     async fn remove(&self, id: u64) -> Result<MemberChanged, MemberError> {
-        let removed = |changed| MemberChanged { id, role: MemberRole::Removed, changed };
+        let removed = MemberChanged { id, role: MemberRole::Removed, changed: true };
         if !self.nodes.contains_key(&id) {
             return if self.used.contains(id) {
-                Ok(removed(false))
+                Ok(MemberChanged { changed: false, ..removed })
             } else {
                 Err(MemberError::NoSuchMember(id))
             };
@@ -240,11 +240,11 @@ impl Present<'_> {
         }
         if !self.voters.contains(&id) {
             self.write(ChangeMembers::RemoveNodes(BTreeSet::from([id]))).await?;
-            return Ok(removed(true));
+            return Ok(removed);
         }
         let remaining: BTreeSet<u64> = self.voters.iter().copied().filter(|voter| *voter != id).collect();
         majority_remains(self.replica, id, &remaining).await?;
-        let until = Instant::now() + GUARD_PATIENCE;
+        let until = Instant::now() + GUARD_TIMEOUT;
         while let Some(why) = objection(self.replica, id, &remaining).await {
             if Instant::now() >= until {
                 return Err(MemberError::Busy(format!("{why}. If they never will, use --accept-loss")));
@@ -253,14 +253,14 @@ impl Present<'_> {
             majority_remains(self.replica, id, &remaining).await?;
         }
         if id == self.replica.id() {
-            // The next leader removes this member. A leader that removed itself would leave the cluster without one.
+            // The next leader removes this member. Removing itself would leave the cluster leaderless.
             if hand_over(self.replica, None, HAND_OVER_DEADLINE).await {
                 return Err(MemberError::NotLeader);
             }
             return Err(MemberError::Busy("leadership could not be handed over in time".into()));
         }
         self.write(ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await?;
-        Ok(removed(true))
+        Ok(removed)
     }
 }
 
@@ -282,7 +282,7 @@ pub async fn majority_remains(
         let follows = |voter: &u64| {
             let matched = now.replication.as_ref().and_then(|all| all.get(voter).copied().flatten());
             let matched = matched.map(|at| at.index);
-            // A voter whose disk hangs still responds to heartbeats, but does not acknowledge the entries that it has received.
+            // A voter whose disk hangs responds to heartbeats, but does not acknowledge received entries.
             let received = links.get(voter).and_then(|link| link.pulse.last_log);
             let has_stored =
                 received.is_none_or(|end| end.term != now.current_term || matched >= Some(end.index));

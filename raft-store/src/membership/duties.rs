@@ -1,4 +1,4 @@
-//! What a member does about the membership by itself: the leader promotes learners and completes joint memberships.
+//! Automatic membership changes: the leader promotes learners and completes joint memberships.
 
 use super::changes::{objection, write};
 use crate::raft::role_changes::RoleChanges;
@@ -13,7 +13,7 @@ use std::time::Duration;
 /// A learner that lacks no more than so many entries, and answers, becomes a voter.
 const PROMOTE_LAG_MAX: u64 = 256;
 /// How often the leader checks whether a learner has caught up. Other changes wake it.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_EVERY: Duration = Duration::from_millis(100);
 
 /// What a leader does next about the membership. Pure.
 #[derive(Debug, PartialEq, Eq)]
@@ -101,9 +101,8 @@ where
     })
 }
 
-/// Keeps the membership view current and does what a leader owes to its members, until the replica stops.
-/// The first never waits for the second, because a change that the second waits for may need the members that the
-/// first publishes.
+/// Keeps the membership view current and performs the leader's duties, until the replica stops. The view
+/// never waits for the duties, because a change that they wait for may need the members that it publishes.
 pub async fn run(replica: Arc<Replica>) {
     tokio::join!(keep_current(&replica), do_duties(&replica));
 }
@@ -119,7 +118,7 @@ async fn keep_current(replica: &Replica) {
         tokio::select! {
             changed = role.changed() => if changed.is_err() { return },
             changed = applied.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(POLL_EVERY) => {}
             () = replica.life.cancel.cancelled() => return,
         }
     }
@@ -133,7 +132,7 @@ async fn do_duties(replica: &Replica) {
         }
         tokio::select! {
             changed = role.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(POLL_EVERY) => {}
             () = replica.life.cancel.cancelled() => return,
         }
     }

@@ -36,7 +36,7 @@ pub struct InitRequest {
     pub max_ttl_ms: Option<u64>,
     /// The highest format level to begin at, for a cluster that members of an earlier version will join.
     pub format_level_max: Option<u32>,
-    /// SHA-256 of the secret of the first access token, hexadecimal. `None` for a cluster without access tokens.
+    /// Hexadecimal SHA-256 of the first access token's secret. `None` for a cluster without access tokens.
     pub admin_digest: Option<String>,
 }
 

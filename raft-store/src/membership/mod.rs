@@ -16,7 +16,7 @@
 //! answer that its vote is not needed; a joint membership whose leader was lost is completed by the next one
 //! (`duties::DutyStep::Flatten`).
 //!
-//! *Saved files.* A promotion and a voter's removal also wait for the controllers' copies of the built-in store
+//! *Saved files.* A promotion and a voter's removal also wait for the replicas of the built-in store
 //! (`changes::objection`).
 //!
 //! *Used ids.* Applying a membership entry records the ids in it ([`holdfast_core::records::MemberIdsRecord`]); the

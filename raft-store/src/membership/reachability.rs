@@ -24,7 +24,7 @@ use std::time::Duration;
 const REPLY_MARGIN: Duration = Duration::from_millis(750);
 /// How often a member without a leader tries its own peer address.
 const OWN_CHECK_EVERY: Duration = Duration::from_secs(1);
-/// It does so once it has heard from no leader for this many election timeouts.
+/// That check begins once the member has heard from no leader for this many election timeouts.
 const LEADERLESS_TIMEOUTS: u64 = 2;
 
 /// Checks that the address of `node` leads from here to the disk of member `id`, which may be this member.

@@ -1,4 +1,4 @@
-//! A process whose disk has no name: it belongs to no cluster, neither votes nor stands for election, and accepts nothing.
+//! A process whose disk has no name: it is in no cluster, takes no part in elections, and accepts nothing.
 //!
 //! It does three things: it identifies itself, accepts a name once, and coordinates an init if an operator asks for
 //! one ([`crate::membership::init`]). A process whose init was not answered by all members waits here too, so that

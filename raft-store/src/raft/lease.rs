@@ -10,7 +10,7 @@ use openraft::raft::{VoteRequest, VoteResponse};
 use openraft::storage::RaftStateMachine;
 use openraft::{Raft, RaftTypeConfig};
 
-/// Handles the request as if this member's leader had handed over to the candidate. Shared with the simulation.
+/// Handles the request as if the leader had handed over to the candidate. Shared with the simulation.
 pub async fn vote_despite_lease<C, SM>(
     raft: &Raft<C, SM>,
     mut request: VoteRequest<C>,

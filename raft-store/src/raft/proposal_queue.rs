@@ -1,4 +1,4 @@
-//! Group commit for the leader: proposals that arrive while others are being committed go to openraft together.
+//! Group commit for the leader: proposals that arrive during a commit go to openraft together.
 //!
 //! openraft appends and replicates what it gets at once. Under load that is a few entries at a time, and each time costs a
 //! message to every follower, its answer, and a dozen context switches. A proposal that finds no group in flight does not wait.
@@ -35,7 +35,7 @@ pub fn proposal_queue() -> (ProposalQueue, Groups) {
 }
 
 impl ProposalQueue {
-    /// Waits for openraft's result. `None` if the replica has stopped meanwhile, with or without the entry in its log.
+    /// Waits for openraft's result. `None` if the replica stops first, with or without the entry in its log.
     pub async fn propose(
         &self,
         proposed: Proposed,
@@ -55,7 +55,7 @@ impl ProposalQueue {
 }
 
 impl Groups {
-    /// Passes all proposals to `write`, in order, until that returns `false`. `wait_max`: see [`GROUP_WAIT_MAX`].
+    /// Passes proposals to `write` in order, until it returns `false`. For `wait_max` see [`GROUP_WAIT_MAX`].
     pub async fn run<F: Future<Output = bool>>(
         mut self,
         wait_max: Duration,

@@ -6,8 +6,8 @@ use holdfast_core::command::Stamp;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A new leader counts at most so much of the time since the last entry. That covers an election. Drones that were not heard during a
-/// longer outage must not count as lost for it.
+/// A new leader adds at most this much of the time since the last entry to cluster time. That covers an
+/// election, while a longer outage does not make drones count as lost.
 const GAP_COUNTED_MS_MAX: u64 = 1_000;
 
 /// This node's [`ClusterClock`] and its inputs.
@@ -21,7 +21,7 @@ pub struct Stamper {
     logged_boot_ms: AtomicU64,
     /// Cluster time of the state, kept by the state machine.
     pub last_applied_ms: AtomicU64,
-    /// Boot time at which this node last heard of a leader or was one with a quorum; 0 = never since the start.
+    /// Boot time at which this node last heard of a leader or led a quorum; 0 if never since its start.
     pub leader_heard_boot_ms: AtomicU64,
     /// The last term that this node led, and how long it had heard of no leader when that term began.
     outage: Mutex<Option<(u64, Option<u64>)>>,

@@ -54,7 +54,7 @@ pub struct PeerFactory {
 }
 
 impl PeerFactory {
-    fn client(&self, target: u64, node: &Member, pipelined: bool) -> PeerNetwork {
+    fn client(&self, target: u64, node: &Member) -> PeerNetwork {
         PeerNetwork {
             rpc: self.elections.get(target, node.clone()),
             endpoint: self.endpoint.clone(),
@@ -65,7 +65,7 @@ impl PeerFactory {
             election: self.election.clone(),
             target,
             node: node.clone(),
-            pipelined,
+            pipelined: true,
         }
     }
 }
@@ -74,12 +74,12 @@ impl RaftNetworkFactory<C> for PeerFactory {
     type Network = PeerNetwork;
 
     async fn new_client(&mut self, target: u64, node: &Member) -> PeerNetwork {
-        self.client(target, node, true)
+        self.client(target, node)
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &Member) -> PeerNetwork {
         // Heartbeats must not wait behind entries.
-        self.client(target, node, false)
+        PeerNetwork { pipelined: false, ..self.client(target, node) }
     }
 }
 
@@ -148,7 +148,7 @@ impl PeerNetwork {
         Ok(Box::pin(stream::unfold(Some((state, node)), move |state| async move {
             let (mut state, node) = state?;
             let Some(sent) = state.sent.recv().await else {
-                // The input has ended and nothing is in flight. After a probe the next stream follows at once.
+                // The input has ended and nothing is in flight. After a probe, a new stream follows at once.
                 let frames = state.replies.reunite(state.writer.await.ok()??).ok()?;
                 self.spares.put(self.target, node, frames);
                 return None;
@@ -340,7 +340,7 @@ impl RaftNetworkV2<C> for PeerNetwork {
     }
 
     async fn vote(&mut self, rpc: VoteRequest<C>, option: RPCOption) -> Result<VoteResponse<C>, RPCError<C>> {
-        // A candidate knows that a quorum has lost its leader, or was asked by the leader. So no lease must hold it up.
+        // No lease may delay a candidate: it knows that a quorum has lost its leader, or the leader chose it.
         let ask = VoteAsk { leadership_transfer: true, ..VoteAsk::from(&rpc) };
         match self.ask(&Request::Vote(ask.clone()), option.hard_ttl()).await? {
             Reply::Vote(reply) => {

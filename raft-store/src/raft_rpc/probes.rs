@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
-/// A probe grows to fill a packet up to this size. That covers jumbo frames, and spares the loopback device its 64 KiB.
+/// A probe fills a packet up to this size, which covers jumbo frames but not the loopback device's 64 KiB.
 const SEGMENT_BYTES_MAX: usize = 16 << 10;
 
 /// The connections on which no probe is in flight.
@@ -40,7 +40,7 @@ impl Probes {
             None => connect(endpoint, target, &node, Mode::Rpc).await.ok()?,
         };
         let socket = connection.frames.get_ref().socket();
-        // Otherwise the kernel would keep sending a probe that was given up. A failure only costs that bandwidth.
+        // Otherwise the kernel would keep sending an abandoned probe. A failure only costs that bandwidth.
         let _ = socket.set_zero_linger();
         let segment = tcp_info(socket.as_raw_fd()).map_or(0, |info| info.tcpi_snd_mss as usize);
         let request = Request::Probe(vec![0; bytes.max(segment.min(SEGMENT_BYTES_MAX))]);

@@ -22,7 +22,7 @@ pub struct Database(ManuallyDrop<DB>);
 impl From<DB> for Database {
     fn from(db: DB) -> Self {
         static AT_EXIT: Once = Once::new();
-        // Handlers run in reverse order, so this one precedes the destructors of all that opening a database needs.
+        // Handlers run in reverse order, so this precedes the destructors of what opening a database needs.
         AT_EXIT.call_once(|| {
             // SAFETY: the function does not unwind. Registering fails only without memory.
             let _ = unsafe { libc::atexit(begin_exit) };

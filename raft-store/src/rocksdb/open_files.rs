@@ -5,7 +5,7 @@ const TABLES_FRACTION: u64 = 32;
 /// ... and within these bounds. RocksDB takes no fewer. A table of the state holds up to 64 MiB, one of the log 4 MiB.
 const TABLES_MIN: u64 = 20;
 const TABLES_MAX: u64 = 1024;
-/// Databases that may be open at once: the log, the state, the state that replaces it, a snapshot that is checked.
+/// Databases that may be open at once: the log, the state, its replacement, and a snapshot being checked.
 const DATABASES: u64 = 4;
 /// Files of a database beside its tables: write-ahead logs, manifest, notes, tables that are being written.
 const OTHER_PER_DATABASE: u64 = 12;

@@ -27,14 +27,14 @@ pub fn db_options(recovery: rocksdb::DBRecoveryMode) -> io::Result<Options> {
     options.set_paranoid_checks(true);
     options.set_max_log_file_size(NOTES_BYTES_MAX);
     options.set_keep_log_file_num(NOTES_FILES_MAX);
-    // Their timer thread reads tables that C++ destroys at the exit, which crashes a process whose database is still open.
+    // Their timer thread reads tables that C++ destroys at exit, which crashes if a database is still open.
     options.set_stats_dump_period_sec(0);
     options.set_stats_persist_period_sec(0);
     options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
     // A database has one flush and one compaction at a time. The process gets one thread for flushes and two for compactions:
     // the log's files must leave level 0 even while the state compacts for long.
     options.increase_parallelism(2);
-    // No rate limiter: it waits for a time of the wall clock, so a clock that is set back would stop flushes for that long.
+    // No rate limiter: it waits by the wall clock, so setting the clock back would stop flushes that long.
     options.set_bytes_per_sync(WRITE_BACK_BYTES as u64);
     options.set_writable_file_max_buffer_size(WRITE_BACK_BYTES as u64);
     // The crate has no setter for it.
@@ -57,8 +57,8 @@ pub fn column_family_options(mut blocks: BlockBasedOptions) -> Options {
     options
 }
 
-/// The tables of the database in `dir`, those that this program does not know included: one of a newer version may have made
-/// them, and RocksDB opens a database only with all of its tables. A new database has only the default table.
+/// All tables of the database in `dir`, including unknown ones from a newer version, since RocksDB opens a
+/// database only with all of its tables. A new database has only the default table.
 pub fn tables_of(dir: &Path) -> io::Result<Vec<String>> {
     if !dir.join("CURRENT").try_exists()? {
         return Ok(vec![rocksdb::DEFAULT_COLUMN_FAMILY_NAME.to_owned()]);

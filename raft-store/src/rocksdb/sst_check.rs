@@ -150,7 +150,7 @@ pub fn check_table(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The tables in `dir` that are damaged, with what is wrong: to name them when RocksDB names only the database.
+/// The damaged tables in `dir` and what is wrong with them, for when RocksDB names only the database.
 pub fn damaged_tables(dir: &Path) -> Vec<String> {
     let Ok(entries) = std::fs::read_dir(dir) else { return Vec::new() };
     let tables = entries.flatten().map(|e| e.path()).filter(|p| p.extension().is_some_and(|e| e == "sst"));

@@ -1,4 +1,4 @@
-//! Checks RocksDB's files before they are opened, because RocksDB tolerates more damage than a Raft member may.
+//! Checks RocksDB's files before opening them, because RocksDB tolerates more damage than a Raft member may.
 //!
 //! RocksDB takes a record whose length is damaged so that it reaches beyond the end of the file for one that was being
 //! written, skips a header of zeroes, starts an empty database where `CURRENT` is missing, and does not miss a write-ahead
@@ -39,7 +39,7 @@ const ZEROES_MIN: usize = 16;
 const MANIFEST_GROUP_BYTES_MAX: usize = 2 * PAGE;
 /// The same with an atomic flush, which has a record with two keys for each table.
 const MANIFEST_FLUSH_BYTES_MAX: usize = 2 * BLOCK;
-/// `kInAtomicGroup` as a varint. A record of an atomic flush ends with it, and with the number of those that follow.
+/// `kInAtomicGroup` as a varint. Each record of an atomic flush ends with it and the number of records left.
 const ATOMIC_GROUP_TAG: [u8; 2] = [0xac, 0x02];
 
 const FULL: u8 = 1;
@@ -187,8 +187,8 @@ fn broken(content: &[u8], at: usize, record: usize) -> Result<Found, String> {
     Ok(Found::Torn(record))
 }
 
-/// Whether the last page has only zeroes, and the fragment at `at` is not whole but for one flipped bit. That page can be too short
-/// for [`ZEROES_MIN`].
+/// Whether the last page is all zeroes, and no single flipped bit explains the damage to the fragment at
+/// `at`. That page can be too short for [`ZEROES_MIN`].
 fn has_lost_its_end(content: &[u8], at: usize) -> bool {
     let last_page = (content.len() - 1) / PAGE * PAGE;
     let block = at / BLOCK * BLOCK;
@@ -198,7 +198,7 @@ fn has_lost_its_end(content: &[u8], at: usize) -> bool {
     flipped_bit(content, at, at..content.len()).is_none()
 }
 
-/// The offset of a byte in `range`, and the value for it, with which one other bit makes the fragment at `at` whole.
+/// Finds a single bit flip in `range` that repairs the fragment at `at`: the byte's offset and correct value.
 fn flipped_bit(content: &[u8], at: usize, range: Range<usize>) -> Option<(usize, u8)> {
     let block = at / BLOCK * BLOCK;
     let mut trial = content[block..content.len().min(block + BLOCK)].to_vec();
@@ -226,7 +226,8 @@ fn stated_end(content: &[u8], at: usize) -> usize {
     (at + HEADER + usize::from(len)).min((at / BLOCK + 1) * BLOCK).min(content.len())
 }
 
-/// The pages of the fragment at `at` that are as they were before it was written: zeroes from its beginning, or theirs, to their end.
+/// The pages of the fragment at `at` that never reached the disk: all zeroes from the start of the fragment,
+/// or of the page, to the end of the page.
 fn lost_pages(content: &[u8], at: usize) -> impl Iterator<Item = Range<usize>> {
     (at / PAGE..stated_end(content, at).div_ceil(PAGE))
         .map(move |page| at.max(page * PAGE)..((page + 1) * PAGE).min(content.len()))
@@ -278,7 +279,8 @@ fn examine_manifest(content: &[u8]) -> Result<Found, String> {
     Err(format!("the record at offset {record} can't be read, and more follows"))
 }
 
-/// Whether the last `bytes` of a manifest, which follow `before` and of which these records are left, can have had a single sync.
+/// Whether a single sync can have covered the last `bytes` of a manifest. They follow `before`, and `records`
+/// is what is left of them.
 fn is_one_sync(before: &[u8], records: &[&[u8]], bytes: usize) -> bool {
     let remaining = |record: &[u8]| {
         record.split_last().filter(|(_, rest)| rest.ends_with(&ATOMIC_GROUP_TAG)).map(|(count, _)| *count)
@@ -296,12 +298,18 @@ fn damage(file: &Path, what: impl Into<String>) -> Damage {
     Damage { file: file.to_owned(), what: what.into() }
 }
 
-/// Examines a file; cuts a torn end off if it may have one.
-fn check(file: &Path, examine: fn(&[u8]) -> Result<Found, String>, may_be_torn: bool) -> io::Result<()> {
+/// What [`check`] does with a file that ends within a record.
+#[derive(PartialEq)]
+enum TornEnd {
+    Truncate,
+    Refuse,
+}
+
+fn check(file: &Path, examine: fn(&[u8]) -> Result<Found, String>, torn_end: TornEnd) -> io::Result<()> {
     let content = fs::read(file)?;
     match examine(&content).map_err(|what| damage(file, what))? {
         Found::Whole => Ok(()),
-        Found::Torn(at) if may_be_torn => {
+        Found::Torn(at) if torn_end == TornEnd::Truncate => {
             let lost = content.len() - at;
             tracing::warn!(file = %file.display(), at, bytes = lost, "the last write was torn by a crash; it is cut off");
             let writable = OpenOptions::new().write(true).open(file)?;
@@ -315,7 +323,7 @@ fn check(file: &Path, examine: fn(&[u8]) -> Result<Found, String>, may_be_torn: 
 /// Why the manifest of a checkpoint is damaged, if it is. RocksDB takes a wrong length for its end, and then blames other files.
 pub fn damaged_manifest(dir: &Path) -> Option<io::Error> {
     let named = fs::read_to_string(dir.join("CURRENT")).ok()?;
-    check(&dir.join(named.trim_end()), examine_manifest, false)
+    check(&dir.join(named.trim_end()), examine_manifest, TornEnd::Refuse)
         .err()
         .filter(|it| it.kind() == io::ErrorKind::InvalidData)
 }
@@ -366,7 +374,7 @@ pub fn check_db(dir: &Path, wal: Wal) -> io::Result<()> {
         return Err(damage(&manifest, format!("it is missing{also}; CURRENT names it")).into());
     }
     restore_lost_bits(&manifest)?;
-    check(&manifest, examine_manifest, true)?;
+    check(&manifest, examine_manifest, TornEnd::Truncate)?;
     if wals.is_empty()
         && named.trim_start_matches("MANIFEST-").parse::<u64>().is_ok_and(|n| n > FIRST_MANIFEST)
     {
@@ -378,7 +386,7 @@ pub fn check_db(dir: &Path, wal: Wal) -> io::Result<()> {
         wals.last().map_or(Ok(()), |(_, file)| restore_lost_bits(file))?;
         let newest = wals.len().saturating_sub(1);
         for (at, (_, file)) in wals.iter().enumerate() {
-            check(file, examine, at == newest)?;
+            check(file, examine, if at == newest { TornEnd::Truncate } else { TornEnd::Refuse })?;
         }
     }
     Ok(())
@@ -658,8 +666,8 @@ mod tests {
         let file = dir.path().join("000004.log");
         let content = write(&records());
         fs::write(&file, &content[..content.len() - 1]).unwrap();
-        assert!(check(&file, examine, false).is_err());
-        check(&file, examine, true).unwrap();
+        assert!(check(&file, examine, TornEnd::Refuse).is_err());
+        check(&file, examine, TornEnd::Truncate).unwrap();
         assert_eq!(examine(&fs::read(&file).unwrap()), Ok(Found::Whole));
         assert_eq!(fs::read(&file).unwrap(), write(&records()[..4]));
     }

@@ -43,8 +43,8 @@ async fn files_of(dir: &Path) -> io::Result<Vec<(String, u64)>> {
     Ok(files)
 }
 
-async fn next_reply(frames: &mut Frames, patience: Duration, what: &str) -> io::Result<SnapshotReply> {
-    let frame = tokio::time::timeout(patience, frames.next())
+async fn next_reply(frames: &mut Frames, timeout: Duration, what: &str) -> io::Result<SnapshotReply> {
+    let frame = tokio::time::timeout(timeout, frames.next())
         .await
         .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, format!("{what} was not answered")))?
         .ok_or_else(|| io::Error::other(format!("the connection was closed before {what} was answered")))??;
@@ -62,7 +62,7 @@ pub struct SnapshotSender<'a> {
 }
 
 impl SnapshotSender<'_> {
-    /// Sends a snapshot, or what the member lacks of it, and waits until it is installed. Gives the member's vote.
+    /// Sends what the member lacks of a snapshot, and waits until it is installed. Returns the member's vote.
     pub async fn send(&self, mut frames: Frames, vote: Vote, snapshot: &SnapshotOf) -> io::Result<Vote> {
         let index = snapshot.meta.last_log_id.map_or(0, |id| id.index);
         let dir = snapshot.snapshot.path.clone();

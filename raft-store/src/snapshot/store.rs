@@ -73,10 +73,16 @@ pub struct Snapshots {
     lacks_space: AtomicBool,
 }
 
-/// Deletes everything below `root` except the newest complete snapshot, whose path it returns, and what has arrived
-/// of the next one if `keep_incoming`.
-pub fn tidy(root: &Path, keep_incoming: bool) -> io::Result<Option<PathBuf>> {
-    // A process may have died between a rename and its sync. The caller is going to rely on the name that it finds.
+/// What [`tidy`] does with a snapshot that has arrived in part.
+#[derive(PartialEq)]
+pub enum PartialDownload {
+    Keep,
+    Delete,
+}
+
+/// Deletes the leftovers below `root`. Keeps the newest complete snapshot, and returns its path.
+pub fn tidy(root: &Path, partial: PartialDownload) -> io::Result<Option<PathBuf>> {
+    // A process may have died between a rename and its sync, and the caller relies on the name it finds.
     sync_dir(root)?;
     let mut complete = Vec::new();
     for entry in std::fs::read_dir(root)? {
@@ -84,7 +90,7 @@ pub fn tidy(root: &Path, keep_incoming: bool) -> io::Result<Option<PathBuf>> {
         let name = entry.file_name();
         if name.to_string_lossy().starts_with("snap-") {
             complete.push(entry.path());
-        } else if !(keep_incoming && is_incoming(&name.to_string_lossy())) {
+        } else if !(partial == PartialDownload::Keep && is_incoming(&name.to_string_lossy())) {
             remove_entry(&entry)?;
         }
     }
@@ -96,7 +102,7 @@ pub fn tidy(root: &Path, keep_incoming: bool) -> io::Result<Option<PathBuf>> {
     Ok(newest)
 }
 
-/// The files of a database from which RocksDB can lose records without an error: its write-ahead logs and its manifest.
+/// The files from which RocksDB can silently lose records: a database's write-ahead logs and manifest.
 fn record_files(dir: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in std::fs::read_dir(dir)? {
@@ -114,7 +120,7 @@ impl Snapshots {
     /// Opens `root`; finds the newest complete snapshot and deletes everything else.
     pub fn open(root: &Path) -> io::Result<Self> {
         std::fs::create_dir_all(root)?;
-        let current = match tidy(root, true)? {
+        let current = match tidy(root, PartialDownload::Keep)? {
             Some(path) => {
                 let meta = read_meta(&path).map_err(|error| damaged_manifest(&path).unwrap_or(error))?;
                 let index = meta.last_log_id.map_or(0, |id| id.index);
@@ -151,12 +157,12 @@ impl Snapshots {
         self.closed.store(true, Ordering::Release);
     }
 
-    /// While it is paused no snapshot is built, so that the last one that is known to be right and the log after it stay.
+    /// Pauses or resumes building snapshots. A pause keeps the last known good one and the log after it.
     pub fn set_paused(&self, paused: bool) {
         self.paused.store(paused, Ordering::Release);
     }
 
-    /// Records whether a build was deferred for lack of space, so that this is logged once. Returns the previous value.
+    /// Records whether a build was deferred for lack of space, to log that once. Returns the previous value.
     pub fn set_lacks_space(&self, lacks_space: bool) -> bool {
         self.lacks_space.swap(lacks_space, Ordering::Relaxed)
     }
@@ -176,7 +182,7 @@ impl Snapshots {
         Ok(path)
     }
 
-    /// Makes a directory that was built aside (complete and synced) the current snapshot, unless a newer one is there.
+    /// Makes a complete, synced directory the current snapshot, unless a newer one exists.
     pub fn publish(&self, aside: &Path, meta: &SnapshotMeta) -> io::Result<Arc<SnapshotDir>> {
         let _alone = self.publishing.lock();
         let index = meta.last_log_id.map_or(0, |id| id.index);

@@ -95,7 +95,7 @@ impl Transfers {
     pub fn hold(&self) -> bool {
         let now = Instant::now();
         let mut transfers = self.all();
-        // A transfer that has reached its time limit stays in the map, so that it does not count as a new one.
+        // A transfer that has timed out stays in the map, so that it does not count as a new one.
         transfers.retain(|_, transfer| now.duration_since(transfer.last) < HELD_IDLE);
         let appended_bytes = self.appended_bytes.load(Ordering::Relaxed);
         let purged = self.purged.load(Ordering::Relaxed);

@@ -16,10 +16,10 @@ const WORK: Duration = Duration::from_millis(1);
 const PAUSE: Duration = Duration::from_millis(4);
 /// RocksDB compacts a table at 4 files, and slows writes down at 20.
 const LEVEL_0_FILES_MAX: u64 = 7;
-/// It also slows writes down at 64 GiB.
+/// RocksDB also slows writes down at 64 GiB.
 const PENDING_BYTES_MAX: u64 = 1 << 30;
-/// How long a look at the backlog counts. So compactions run at full speed if the writer, which looks, is stalled.
-const LOOK_VALID: Duration = Duration::from_secs(3);
+/// How long a poll of the backlog is valid. The writer polls, so compactions run at full speed if it stalls.
+const POLL_VALID: Duration = Duration::from_secs(3);
 
 thread_local! {
     static WORKS_SINCE: Cell<Instant> = Cell::new(Instant::now());
@@ -46,7 +46,7 @@ impl CompactionPace {
     }
 
     /// Looks at the backlog. Call it after each write.
-    pub fn look<'a>(&self, db: &DB, tables: impl IntoIterator<Item = &'a ColumnFamily>) {
+    pub fn poll<'a>(&self, db: &DB, tables: impl IntoIterator<Item = &'a ColumnFamily>) {
         let level_0_files = num_files_at_level(0);
         let limits =
             [(&*level_0_files, LEVEL_0_FILES_MAX), (ESTIMATE_PENDING_COMPACTION_BYTES, PENDING_BYTES_MAX)];
@@ -55,7 +55,7 @@ impl CompactionPace {
                 |&(name, max)| matches!(db.property_int_value_cf(table, name), Ok(Some(now)) if now <= max),
             )
         });
-        *self.0.lock() = keeps_up.then(|| Instant::now() + LOOK_VALID);
+        *self.0.lock() = keeps_up.then(|| Instant::now() + POLL_VALID);
     }
 
     fn may_pause(&self, now: Instant) -> bool {
@@ -78,7 +78,7 @@ mod tests {
         let table = db.cf_handle("t").unwrap();
         let pauses = || {
             let now = Instant::now();
-            pace.look(&db, [table]);
+            pace.poll(&db, [table]);
             pace.may_pause(now)
         };
         for files in 1..=LEVEL_0_FILES_MAX + 1 {
@@ -89,6 +89,6 @@ mod tests {
         db.compact_range_cf(table, None::<&[u8]>, None::<&[u8]>);
         assert_eq!(db.get_cf(table, "k").unwrap().unwrap(), b"8");
         assert!(pauses());
-        assert!(!pace.may_pause(Instant::now() + LOOK_VALID));
+        assert!(!pace.may_pause(Instant::now() + POLL_VALID));
     }
 }

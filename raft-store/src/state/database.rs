@@ -1,4 +1,4 @@
-//! One database of the state, with what was committed last in memory above it ([`crate::state::write_buffer`]).
+//! One database of the state, overlaid by the latest commits in memory ([`crate::state::write_buffer`]).
 
 use crate::raft::encoding::{WireLogId, WireStoredMembership};
 use crate::rocksdb::database::Database;
@@ -95,7 +95,7 @@ fn table_options(cache: &Cache, memory: StateMemory, pace: &CompactionPace) -> O
 
 fn open_db(dir: &Path, memory: StateMemory, pace: &CompactionPace) -> io::Result<Database> {
     check_db(dir, Wal::Unsynced)?;
-    // Whatever is wrong with the WAL of this database, recover what comes before it. The Raft log brings the rest again.
+    // Recover the WAL up to its first damage of any kind. The Raft log replays the rest.
     let mut options = db_options(rocksdb::DBRecoveryMode::PointInTime)?;
     // A batch touches several tables: they must reach the disk together even when memtables are flushed.
     options.set_atomic_flush(true);
@@ -185,7 +185,7 @@ impl OpenDb {
         self.db.write_opt(batch, &synced()).map_err(io_error)?;
         drop((in_flight, bounds));
         self.layers_mut().flushing = None;
-        self.pace.look(&self.db, cfs.into_iter().flatten());
+        self.pace.poll(&self.db, cfs.into_iter().flatten());
         Ok(())
     }
 }

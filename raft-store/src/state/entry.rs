@@ -9,7 +9,7 @@ use holdfast_core::txn::Txn;
 use openraft::entry::EntryPayload;
 use std::io;
 
-/// Applies an entry on top of `txn`. Returns the answer to its proposer, and who must look at the state again.
+/// Applies an entry on top of `txn`. Returns the response to its proposer, and whom to wake.
 pub fn apply_entry<R: ReadState + ?Sized>(
     txn: &mut Txn<'_, R>,
     entry: &LogEntry,

@@ -1,4 +1,4 @@
-//! The file `format` in a data directory: the highest format level that was in force there, and the program that wrote it.
+//! A data directory's file `format`: the highest format level ever in force, and the program that wrote it.
 //!
 //! It is durable before anything of that level is written to the state, so a program that is too old is refused before it
 //! opens a database. Its layout never changes: the level in the first line, the program in the second.

@@ -39,7 +39,7 @@ const FLUSH_BYTES: usize = 8 << 20;
 const FLUSH_BYTES_MAX: usize = 32 << 20;
 /// How long committed writes may stay only in memory. After a crash that part of the log is applied again.
 const FLUSH_EVERY: Duration = Duration::from_secs(1);
-/// A longer scan is taken for a part of a pass over a table, whose blocks must not evict those that are read often.
+/// A longer scan counts as part of a pass over a whole table, which must not evict hot blocks from the cache.
 const CACHED_SCAN_ROWS_MAX: usize = 2048;
 
 /// Cheap, cloneable read access to the applied state.
@@ -92,7 +92,7 @@ fn run_flusher(shared: &Weak<StateInner>, woken: &std::sync::mpsc::Receiver<()>)
     }
 }
 
-/// The format level in force in a database; none before the cluster is formed. Refuses one that this program does not know.
+/// A database's format level; `None` before the cluster is formed. Fails if this program does not know it.
 fn level_of(db: &OpenDb) -> io::Result<Option<u32>> {
     let row = db
         .db
@@ -310,7 +310,7 @@ impl StateHandle {
         buffers + 2 * layers as u64
     }
 
-    /// Copies one instant of the state to `dir` (which must not exist) and returns what it holds, read from the copy.
+    /// Writes a checkpoint of the state to `dir`, which must not exist, and reads back what it holds.
     pub fn checkpoint(&self, dir: &Path) -> io::Result<SnapshotMeta> {
         {
             let _copying = self.shared.copying.lock();
@@ -321,7 +321,7 @@ impl StateHandle {
         read_meta(dir)
     }
 
-    /// Replaces the whole state by the database in `source`, which stays as it is: builds aside, syncs, swaps.
+    /// Replaces the whole state by the database in `source`, which is unchanged: builds aside, syncs, swaps.
     pub fn replace(&self, source: &Path) -> io::Result<()> {
         let _copying = self.shared.copying.lock();
         let old = self.current();

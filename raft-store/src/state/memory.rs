@@ -3,7 +3,7 @@
 /// RocksDB's write buffers grow no further, because each snapshot must write them.
 const WRITE_BUFFERS_BYTES_MAX: usize = 256 << 20;
 
-/// The memory for the cache and the write buffers of the state together. Each part grows to its share as it is used.
+/// The memory budget of the state's cache and write buffers. Each grows to its share as it is used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateMemory {
     bytes: u64,

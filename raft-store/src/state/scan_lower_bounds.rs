@@ -65,7 +65,7 @@ impl LowerBounds {
         self.0.lock()
     }
 
-    /// The bound of a table. Take the snapshot after this, and use the bound only if [`Self::still_holds`] after that.
+    /// A table's bound. Take the snapshot next, and use the bound only if [`Self::still_holds`] after that.
     pub fn read(&self, table: Table) -> Reading {
         let known = self.known();
         Reading { table, generation: known.generation, bound: known.bounds[table as usize].clone() }
@@ -86,7 +86,7 @@ impl LowerBounds {
         }
     }
 
-    /// Begins to write. `rows` are those that it brings; the first of each table is enough. Writes must not overlap.
+    /// Begins a write of `rows`, of which the first of each table is enough. Writes must not overlap.
     pub fn write<'a>(&self, rows: impl IntoIterator<Item = (Table, &'a [u8])>) -> Writing<'_> {
         let mut known = self.known();
         assert!(known.generation.is_multiple_of(2), "two writes to the state at once");

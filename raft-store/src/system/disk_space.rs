@@ -8,7 +8,7 @@ use std::path::Path;
 
 /// Disk space to keep free unless told otherwise, in bytes.
 pub const DISK_RESERVE_BYTES_DEFAULT: u64 = 64 << 20;
-/// A full disk is taken to have room again when this much of the reserve is free, in percent: not at every freed block.
+/// A full disk has room again once this percentage of the reserve is free, so that its status does not flap.
 pub const ROOM_PERCENT: u64 = 125;
 
 /// Free bytes of the file system that holds `path`, for processes without privileges.
@@ -28,7 +28,7 @@ pub fn free_bytes(path: &Path) -> io::Result<u64> {
     Ok((stat.f_bavail as u64).saturating_mul(stat.f_frsize as u64))
 }
 
-/// Whether `reason`, an error of RocksDB or of the system, says that there was no space. RocksDB passes errors on as text.
+/// Whether an error of RocksDB or the system means that the disk is full. RocksDB passes errors on as text.
 pub fn is_out_of_space(reason: &str) -> bool {
     ["No space left on device", "Disk quota exceeded", "NoSpace"].iter().any(|text| reason.contains(text))
 }

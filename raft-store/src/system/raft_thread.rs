@@ -38,13 +38,13 @@ fn report(place: &Location<'_>) {
     }
 }
 
-/// Places in the code that may have waited for a disk on a raft thread of this process: for tests, which expect none.
+/// Call sites that may have blocked on a disk on a raft thread of this process. Tests expect none.
 #[doc(hidden)]
 pub fn disk_waits() -> BTreeSet<String> {
     DISK_WAITS.lock().clone()
 }
 
-/// Does work that waits for a disk and has no result: here, or on a thread of its own if this is a raft thread.
+/// Runs blocking disk work that has no result: inline, or on a separate thread if this is a raft thread.
 pub(crate) fn without_waiting(work: impl FnOnce() + Send + 'static) {
     if !IS_RAFT.get() {
         return work();
@@ -85,7 +85,7 @@ impl RaftThread {
         let _ = self.handle.spawn(async { IS_RAFT.set(true) }).await;
     }
 
-    /// Ends the thread and waits until everything that ran on it is gone. Blocks; never call it on the thread itself.
+    /// Ends the thread and blocks until everything that ran on it is gone. Never call it on that thread.
     pub fn end(mut self) {
         drop(self.end.take());
         if let Some(thread) = self.thread.take()

@@ -3,7 +3,7 @@
 //! ```text
 //!  "disk-watch" thread: free space ─────────────────────────┐
 //!  log writer, state flusher: write in flight since … ──────┼─▶ Judge ─▶ Unfit? ─▶ give way
-//!                      task on the runtime, every LOOK_EVERY ┘
+//!                      task on the runtime, every POLL_EVERY ┘
 //! ```
 //!
 //! The thread that decides must not be one that the disk can block. A question to the file system may hang with the
@@ -27,7 +27,7 @@ use std::time::Duration;
 /// How often free space is asked for.
 const SPACE_EVERY: Duration = Duration::from_millis(250);
 /// How often a decision is made.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_EVERY: Duration = Duration::from_millis(50);
 
 /// Starts the thread and the task; both end with the replica.
 pub fn start(replica: &Arc<Replica>) -> io::Result<Background> {
@@ -84,7 +84,7 @@ async fn run(replica: Arc<Replica>) {
         let free = replica.disk.free_bytes();
         replica.disk.set(judge.judge(DiskSample { now_ms: boot_ms(), free, waits }));
         tokio::select! {
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(POLL_EVERY) => {}
             () = replica.life.cancel.cancelled() => return,
         }
     }

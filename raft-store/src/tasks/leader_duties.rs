@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// How often the leader checks whether something is due.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_EVERY: Duration = Duration::from_millis(200);
 /// A leader of held keys proposes a tick when no entry was applied for this long.
 const TICK_AFTER_MS: u64 = 1_000;
 /// When no entry was applied for this long, the leader proposes ticks up to the next index at which checksums are published,
@@ -31,7 +31,7 @@ const IN_A_ROW_MAX: usize = 64;
 /// election time-outs: it may have entries that the others lack, and then no one else can win. It brings them to the others
 /// and gives way ([`crate::tasks::disk_watch`]).
 const UNFIT_STANDS_TIMEOUTS: u64 = 10;
-/// How long after a request for a snapshot that came to nothing another one is made, as while checksums differ.
+/// The delay before retrying a request that produced no snapshot, for example while checksums differ.
 const SNAPSHOT_AGAIN_MS: u64 = 60_000;
 /// Deadline of each proposal; what is still due is proposed again.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(2);
@@ -48,14 +48,14 @@ pub async fn run(replica: Arc<Replica>) {
         bound_log(&replica, &mut snapshot).await;
         let mut result = drop_earlier_levels(&replica, &mut asked_boot_ms).await;
         if result.is_ok() {
-            result = look(&replica, &mut last_applied).await;
+            result = poll(&replica, &mut last_applied).await;
         }
         if let Err(error) = result {
             replica.life.fail(error.to_string());
             return;
         }
         tokio::select! {
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(POLL_EVERY) => {}
             // The entry that forms the cluster is noticed at once.
             changed = applied.changed(), if !replica.formed.load(Ordering::Acquire) => {
                 if changed.is_err() { return }
@@ -68,13 +68,13 @@ pub async fn run(replica: Arc<Replica>) {
 /// Whether this replica may stand when openraft's own timer, the backstop of [`crate::election`], runs out.
 fn may_stand(replica: &Replica, began_boot_ms: u64) -> bool {
     let heard_boot_ms = replica.stamper.leader_heard_boot_ms.load(Ordering::Acquire).max(began_boot_ms);
-    let patience_ms = replica.config.election_timeout_ms * UNFIT_STANDS_TIMEOUTS;
-    let is_needed = || boot_ms().saturating_sub(heard_boot_ms) > patience_ms;
+    let timeout_ms = replica.config.election_timeout_ms * UNFIT_STANDS_TIMEOUTS;
+    let is_needed = || boot_ms().saturating_sub(heard_boot_ms) > timeout_ms;
     let is_sound = !replica.checksums.is_stopped() && replica.removed().is_none();
     is_sound && (replica.disk.may_lead() || is_needed())
 }
 
-async fn look(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(), StateError> {
+async fn poll(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(), StateError> {
     let view = View(replica.storage.state.clone());
     if !replica.formed.load(Ordering::Acquire)
         && let Some(cluster) = view.cluster()?
@@ -184,7 +184,7 @@ pub fn due_ends<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<Option<Comm
 
 /// Cluster time as this leader's clock has it.
 fn now_ms(replica: &Replica, term: u64) -> u64 {
-    // Before the first stamped entry of this term there is no live clock, and only applied time is surely past.
+    // Until this term's first stamped entry there is no live clock, and only applied time is surely past.
     replica.stamper.now_ms(term).unwrap_or(0).max(replica.applied.borrow().cluster_time_ms)
 }
 

@@ -28,12 +28,12 @@ pub struct Confirmations {
 }
 
 impl Confirmations {
-    /// A number above all earlier ones. Take it before an append is sent, and before openraft is asked for a read index.
+    /// A number above all earlier ones. Take it before sending an append or requesting a read index.
     pub fn next_number(&self) -> u64 {
         self.numbers.fetch_add(1, Ordering::SeqCst)
     }
 
-    /// `member` knew of no higher vote when it got the append that was `sent` then. Its log need not have matched.
+    /// Records that `member` knew no higher vote on getting the append `sent`. Its log need not have matched.
     pub fn record(&self, member: u64, sent: Moment) {
         self.accepted.lock().entry(member).and_modify(|newest| *newest = sent.max(*newest)).or_insert(sent);
         self.changed.notify_waiters();

@@ -1,4 +1,4 @@
-//! The condition of each other member: whether it can be reached, and what it has acknowledged to this leader.
+//! The condition of each peer: whether it is reachable, and what it has acknowledged to this leader.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ pub enum Problem {
         "its data directory is a copy or was rolled back: remove this member, empty its directory, then add it"
     )]
     SetBack,
-    /// It lacks what it had acknowledged to this leader.
+    /// The member lacks what it had acknowledged to this leader.
     #[error(
         "it lacks entries that it had acknowledged: remove this member, empty its directory, then add it"
     )]
@@ -38,7 +38,9 @@ struct Contact {
 
 impl Contact {
     fn set(&mut self, member: u64, problem: Option<Problem>) {
-        if let Some(problem) = problem.as_ref().filter(|_| self.problem != problem) {
+        if self.problem != problem
+            && let Some(problem) = problem.as_ref()
+        {
             tracing::error!(member, %problem, "can't talk to a member");
         }
         self.problem = problem;
@@ -60,7 +62,7 @@ pub struct Contacts {
 }
 
 impl Contacts {
-    /// Begins a dial to a member. Dials overlap, and their answers can be handled in another order than they began.
+    /// Begins a dial to a member. Dials overlap, and their responses can be handled out of order.
     pub fn begin_dial(&self) -> Dial {
         Dial(self.dials.fetch_add(1, Ordering::Relaxed) + 1)
     }

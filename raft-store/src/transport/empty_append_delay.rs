@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Longest time that a newer commit index alone is kept from a follower. The timer rounds it up to whole milliseconds.
+/// Longest delay of an append that has only a newer commit index. The timer rounds it up to milliseconds.
 pub const EMPTY_APPEND_DELAY: Duration = Duration::from_millis(1);
 
 type Request = AppendEntriesRequest<TypeConfig>;
@@ -33,7 +33,7 @@ impl Hurries {
     }
 }
 
-/// What was sent on one connection, and what is held back. See the module.
+/// What was sent on one connection, and what is held back.
 #[derive(Default)]
 pub struct EmptyAppendDelay {
     /// Last entry and commit index that the follower was told of.
@@ -44,7 +44,7 @@ pub struct EmptyAppendDelay {
 impl EmptyAppendDelay {
     /// Takes the next request. Gives what is to be sent now, in this order.
     pub fn offer(&mut self, request: Request) -> impl Iterator<Item = Request> + use<> {
-        // A request that begins where the held one stands and knows no less says everything that the held one does.
+        // A request supersedes the held one if it begins at the same position and knows no less.
         let before = self.held.take().filter(|held| {
             request.prev_log_id != held.prev_log_id || request.leader_commit < held.leader_commit
         });

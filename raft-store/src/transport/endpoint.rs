@@ -91,7 +91,7 @@ impl Endpoint {
         }
     }
 
-    /// Greets another member, and tells it where members were seen. With TLS it also tells who the members are.
+    /// Greets a peer, and tells it where members were seen. With TLS it also tells who the members are.
     pub fn greeting<T>(&self, content: T) -> Greeting<T> {
         let mut greeting = Greeting::new(content);
         self.sightings.report(&mut greeting);
@@ -188,7 +188,8 @@ impl Endpoint {
         }
         let protocol = Versions::own().common_protocol(versions);
         let level = self.membership.format_level();
-        let Some(protocol) = protocol.filter(|_| versions.format_level_max >= level) else {
+        let usable = if versions.format_level_max >= level { protocol } else { None };
+        let Some(protocol) = usable else {
             let why = lacks_level(addr, versions, level);
             self.contacts.dialled(target, dial, Some(Problem::Refuses(why.clone())));
             return Err(why);
@@ -261,7 +262,7 @@ impl Endpoint {
         }
     }
 
-    /// Logs a refused hello. The same refusal is logged once, because a refused member retries many times a second.
+    /// Logs a refused hello, but each refusal only once: a refused member retries many times a second.
     pub fn refused(&self, id: u64, identity: DiskIdentity, refusal: &Refusal) {
         let mut refused = self.refused.lock();
         if refused.get(&id) == Some(refusal) {

@@ -17,7 +17,7 @@ use tokio_util::codec::{Framed, LengthDelimitedCodec};
 pub const FRAME_BYTES_MAX: usize = 64 << 20;
 /// Longest first frame of a connection, in bytes. Its sender is not known yet.
 pub const OPENING_BYTES_MAX: usize = 64 << 10;
-/// Time to connect, which takes the peer's kernel only. It is short, so that a link that works again is noticed soon.
+/// Connecting involves only the peer's kernel. The timeout is short, so that a restored link is noticed soon.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(800);
 /// Time to connect and say hello, which takes three round trips with TLS, also between overloaded machines.
 pub const HELLO_TIMEOUT: Duration = Duration::from_millis(2_500);

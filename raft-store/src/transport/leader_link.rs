@@ -84,7 +84,7 @@ impl LeaderLink {
         });
     }
 
-    /// Records that the leader's host has refused a connection. It counts only while no connection from the leader is open.
+    /// Records that the leader's host refused a connection. Counts only while none from the leader is open.
     pub fn refused(&self, leader: Leadership) {
         self.0.send_if_modified(|known| {
             if known.leader == Some((leader, Link::Closed)) {
@@ -105,7 +105,7 @@ impl LeaderLink {
         self.0.borrow().leader == Some((leader, Link::Refused))
     }
 
-    /// The newest leader if its last connection was closed, and a future that resolves when the answer may be another one.
+    /// The newest leader if its last connection was closed, and a future that resolves when that may change.
     pub fn disconnected(&self) -> (Option<Leadership>, impl Future<Output = ()> + use<'_>) {
         let mut known = self.0.subscribe();
         let leader = known.borrow_and_update().leader.filter(|(_, link)| *link != Link::Open);

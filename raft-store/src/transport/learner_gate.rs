@@ -18,7 +18,7 @@ pub const PROMOTION_POLL: Duration = Duration::from_millis(5);
 
 type Request = AppendEntriesRequest<TypeConfig>;
 
-/// What waits on one connection. See the module.
+/// The uncommitted entries that are held back on one connection.
 #[derive(Default)]
 pub struct LearnerGate {
     held: Option<Request>,
@@ -36,7 +36,7 @@ impl LearnerGate {
                 held.vote = request.vote;
                 self.pass(held, to_voter)
             }
-            // It does not follow: openraft has begun at another place, and sends again what it still wants there.
+            // Not contiguous: openraft has restarted elsewhere in the log, and resends what it still needs.
             Some(_) | None => self.pass(request, to_voter),
         }
     }

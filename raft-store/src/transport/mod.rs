@@ -11,7 +11,7 @@
 //! channel   whatever the controllers around two replicas exchange in bulk
 //! ```
 //!
-//! With certificates all of it is encrypted, and each side checks that the other's is that of the member ([`certificates`]).
+//! With certificates, all traffic is encrypted and each side verifies the other ([`certificates`]).
 
 pub mod certificates;
 pub mod client;

@@ -30,7 +30,7 @@ use tokio::time::{sleep_until, timeout};
 
 /// A refused process tries again many times a second. The same reason is logged again after this time.
 const LOG_AGAIN: Duration = Duration::from_secs(60);
-/// Time for all hints of a dial. It is below [`HELLO_TIMEOUT`], so that a silent hint does not hide what the name has led to.
+/// Timeout for all hints of a dial. Below [`HELLO_TIMEOUT`], so a silent hint cannot hide the name's result.
 const HINTS_TIMEOUT: Duration = Duration::from_millis(2_200);
 /// Reasons that are remembered.
 const REASONS_MAX: usize = 64;
@@ -67,7 +67,7 @@ pub async fn open(
     };
     let mut frames = frames(stream);
     let sent = frames.send(Bytes::from(encode(greeting))).await;
-    // A process that refuses our certificate says so only now, and closes. That says more than a failed write.
+    // A peer that refuses our certificate says so only now, and closes. That says more than a failed write.
     let answer = match (frames.next().await, sent) {
         (Some(answer), _) => answer.map_err(|error| failed("greeting", &error))?,
         (None, Err(error)) => return Err(failed("greeting", &error)),
@@ -218,7 +218,7 @@ async fn first(frames: &mut Frames) -> io::Result<Bytes> {
 /// Tells a process without certificates why it is refused.
 async fn refuse_plain(socket: TcpStream) -> io::Result<()> {
     let mut frames = frames(Stream::Plain(socket));
-    // What it says does not matter, but must be read: otherwise the system may drop the answer when the socket is closed.
+    // Read and discard the frame. Otherwise the kernel may drop our response when the socket is closed.
     first(&mut frames).await?;
     let refusal = Refusal::Other(
         "it accepts only TLS connections: give this controller --peer-tls-cert, --peer-tls-key and --peer-ca"

@@ -1,4 +1,4 @@
-//! Elections beside members of protocol 1, which send no pulses and rely on openraft's pre-vote and leader lease.
+//! Elections with members of protocol 1, which send no pulses and use openraft's pre-vote and leader lease.
 
 use crate::election::pulse::{Pulse, Role};
 use crate::raft::encoding::{WireLogId, WireVote};

@@ -40,7 +40,7 @@ fn insert_bounded<T>(map: &mut BTreeMap<u64, T>, id: u64, value: T) {
 }
 
 impl Sightings {
-    /// Records the source of an accepted hello. A loopback address is that of a local relay, and would lead back to this member.
+    /// Records an accepted hello's source. A loopback address is a local relay's, and would lead back here.
     pub fn saw(&self, id: u64, source: IpAddr) {
         let source = source.to_canonical();
         if !source.is_loopback() {
@@ -69,7 +69,7 @@ impl Sightings {
     pub fn hints(&self, id: u64, peer_addr: &str) -> Vec<SocketAddr> {
         let name = host(peer_addr);
         let port = peer_addr.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-        let Some(port) = port.filter(|_| name.parse::<IpAddr>().is_err()) else { return Vec::new() };
+        let (Some(port), Err(_)) = (port, name.parse::<IpAddr>()) else { return Vec::new() };
         let (resolved, mut hints) = (holdfast_resolver::cached(&name), Vec::new());
         let (own, reported) = (self.own.lock(), self.reported.lock());
         for ip in [&*own].into_iter().chain(reported.values()).filter_map(|sources| sources.0.get(&id)) {

@@ -1,4 +1,4 @@
-//! One idle append connection to each voter. Opening one takes up to three round trips, which a new leader can't afford.
+//! One idle append connection per voter. A new leader can't afford up to three round trips to open one.
 
 use super::client::connect;
 use super::endpoint::Endpoint;

@@ -207,7 +207,7 @@ pub enum Request {
     RaiseFormatLevel {
         level: u32,
     },
-    /// A member of protocol 1 asks whether the receiver has evidence of its own that the process of this leader has ended.
+    /// A member of protocol 1 asks whether the receiver has its own evidence that this leader has exited.
     LeaderGone(Leadership),
     /// In protocol 2.
     Pulse(Pulse),
@@ -240,7 +240,7 @@ impl Request {
 }
 
 /// The answer to a [`Request`].
-// One lives for a moment on its way through a channel: boxing the larger variant would only add an allocation.
+// A reply lives only briefly in a channel, so boxing the larger variant would only add an allocation.
 #[allow(clippy::large_enum_variant)]
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Reply {
@@ -375,7 +375,7 @@ impl From<AppendResult<TypeConfig>> for AppendReply {
 }
 
 impl AppendReply {
-    /// What this says of `request`. None for a conflict if the request has no previous entry that could conflict.
+    /// The result for `request`. `None` for a conflict if the request has no previous entry to conflict with.
     pub fn into_result(self, request: &AppendEntriesRequest<TypeConfig>) -> Option<AppendResult<TypeConfig>> {
         let streamed = match self {
             Self::Success => StreamReply::Matching(request.last_log_id().map(Into::into)),
