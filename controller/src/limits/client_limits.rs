@@ -2,11 +2,9 @@
 
 use crate::error::Failure;
 use holdfast_api::ApiErrorKind;
-use parking_lot::Mutex;
-use std::collections::HashMap;
+use holdfast_files::{Share, Shares};
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::Arc;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Client {
@@ -40,22 +38,18 @@ impl fmt::Display for Client {
 /// A bound on what each client may have open of one kind at this controller.
 #[derive(Debug, Clone)]
 pub struct ClientLimit {
-    counts: Arc<Mutex<HashMap<Client, usize>>>,
+    shares: Shares<Client>,
     max: usize,
     /// What is counted, and where the bound comes from, for the refusal.
     kind: (&'static str, &'static str),
 }
 
 /// A slot that a client has taken, until it is dropped.
-#[derive(Debug)]
-pub struct ClientSlot {
-    of: ClientLimit,
-    client: Client,
-}
+pub type ClientSlot = Share<Client>;
 
 impl ClientLimit {
     pub fn new(max: usize, kind: (&'static str, &'static str)) -> Self {
-        Self { counts: Arc::default(), max, kind }
+        Self { shares: Shares::fixed(usize::MAX, max), max, kind }
     }
 
     /// Takes a slot for each of those that a request counts for.
@@ -64,29 +58,13 @@ impl ClientLimit {
     }
 
     fn take(&self, client: Client) -> Result<ClientSlot, Failure> {
-        let mut counts = self.counts.lock();
-        let count = counts.entry(client.clone()).or_default();
-        if *count >= self.max {
-            let (what, limit) = self.kind;
+        self.shares.try_acquire(client.clone(), 1).ok_or_else(|| {
+            let Self { max, kind: (what, limit), .. } = self;
             let message = format!(
-                "{client} has {count} {what} at this controller, which is the limit ({limit}); try again when some have ended"
+                "{client} has {max} {what} at this controller, which is the limit ({limit}); try again when some have ended"
             );
-            return Err(Failure::new(ApiErrorKind::Overloaded, message));
-        }
-        *count += 1;
-        Ok(ClientSlot { of: self.clone(), client })
-    }
-}
-
-impl Drop for ClientSlot {
-    fn drop(&mut self) {
-        let mut counts = self.of.counts.lock();
-        if let Some(count) = counts.get_mut(&self.client) {
-            *count -= 1;
-            if *count == 0 {
-                counts.remove(&self.client);
-            }
-        }
+            Failure::new(ApiErrorKind::Overloaded, message)
+        })
     }
 }
 
@@ -111,7 +89,7 @@ mod tests {
         assert!(others.iter().all(Result::is_ok));
         drop((first, others));
         assert!(begin(address("10.0.0.1")).is_ok());
-        assert_eq!(connects.counts.lock().len(), 1);
+        assert!(connects.begin([address("10.0.0.2"), address("10.0.0.2")]).is_ok());
         assert_eq!(address("2001:db8::1"), address("2001:db8::ffff:2"));
         assert_ne!(address("2001:db8:0:1::1"), address("2001:db8::1"));
     }

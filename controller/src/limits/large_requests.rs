@@ -41,7 +41,7 @@ pub async fn take_turns(request: Request, next: Next) -> Response {
     }
 }
 
-/// Counts the bytes of a body. Yields when it turns out to be large, so that it is not parsed before its turn.
+/// Counts a body's bytes, and yields once it proves large, so that it is not parsed without the permit.
 fn counted(body: Body, read: Arc<AtomicUsize>) -> Body {
     Body::from_stream(body.into_data_stream().then(move |chunk| {
         let bytes = chunk.as_ref().map_or(0, |chunk| chunk.len());
@@ -55,7 +55,7 @@ fn counted(body: Body, read: Arc<AtomicUsize>) -> Body {
     }))
 }
 
-/// Once `work` has `read` a large body, polls it only while it has the turn. Waits for a client or the leader take none.
+/// Once `work` has `read` a large body, each poll needs the permit, which is released while `work` waits.
 async fn in_turns<T>(turn: &'static Semaphore, read: &AtomicUsize, work: impl Future<Output = T>) -> T {
     let mut work = std::pin::pin!(work);
     loop {

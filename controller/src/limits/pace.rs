@@ -1,4 +1,4 @@
-//! Keeps floods of requests, reads too, out of the run queue in which the drones' sessions wait: see [`Pace`].
+//! Keeps floods of requests, reads too, out of the run queue that the drones' sessions use: see [`Pace`].
 
 use axum::extract::{Request, State};
 use axum::middleware::Next;
@@ -14,7 +14,7 @@ pub fn paces() -> Paces {
     Arc::new([(); 4].map(|()| Pace::of_this_runtime()))
 }
 
-/// `None` for the health check. It costs no more than its wait would, and drones need its answer to find a controller.
+/// `None` for the health check, which is as cheap as pacing it, and which drones need to find a controller.
 fn kind(path: &str) -> Option<usize> {
     Some(match path {
         "/pub/health" => return None,

@@ -9,7 +9,6 @@ mod certificate_feed;
 mod certificates;
 mod closes;
 mod dns;
-mod host_shares;
 mod key_urls;
 mod routes;
 mod session;
@@ -117,7 +116,7 @@ async fn converse(app: &App, client: Client, early_bytes: &EarlyBytes, connectio
     }
 }
 
-/// Tells a proxy the other hosts of its cluster, whenever there are more. A cluster that has kept its domain has none.
+/// Sends a proxy its cluster's other hosts whenever a change of domain adds some.
 async fn send_aliases(
     mut names: watch::Receiver<ClusterNames>,
     cluster: String,

@@ -2,20 +2,19 @@
 //!
 //! Invariants:
 //!
-//! 1. `BackendRemoved` comes after every route to that backend. A route is looked at once more at the moment at which it is
-//!    sent: if its backend has ended by then, there is no route, and otherwise the end is still to be told. Likewise for
-//!    `BackendEnding` and the route of a key URL, which is then looked up again.
+//! 1. `BackendRemoved` comes after every route to that backend. Each route is checked again as it is sent: if
+//!    its backend has ended, the route is dropped, and otherwise the end is reported later. The same holds
+//!    for `BackendEnding` and the route of a key URL, which is then looked up again.
 //! 2. Requests about the certificate are proposed and answered in their order.
 //! 3. Everything that waits is bounded. What does not fit is not answered, and the proxy asks again.
 //! 4. A backend of a departed drone has no route once this session knows of a newer one at its address.
-//! 5. A route whose responses wait for saves goes only to a proxy that holds them, and may ask for those saves.
+//! 5. A route whose responses wait for saves goes only to a proxy that can hold them and may request saves.
 //! 6. A proxy gets no route, starts nothing and keeps nothing alive in another cluster than its own.
 
 use super::addresses::Addresses;
 use super::asking_proxy::AskingProxy;
 use super::certificates;
 use super::closes;
-use super::host_shares::{HostShares, Share};
 use super::key_urls::{self, Found, Search};
 use super::routes;
 use crate::app::App;
@@ -38,6 +37,7 @@ use holdfast_core::codec::FORMAT_LEVEL_SITES;
 use holdfast_core::kv::StateError;
 use holdfast_core::limits::NAME_HELD_MS;
 use holdfast_core::records::BackendRecord;
+use holdfast_files::{Share, Shares};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -75,7 +75,8 @@ pub struct ProxySession {
     withheld_warned_at: Option<Instant>,
     /// Tokens that are looked up.
     lookups: HashMap<String, Lookup>,
-    host_shares: HostShares,
+    /// Bounds the lookups of one key. They outlive cancelled requests, so the proxy's limits miss them.
+    host_shares: Shares,
     no_drone_warned_at: Option<Instant>,
     /// Whether a lookup was refused, which is logged once.
     has_refused_lookup: bool,
@@ -150,7 +151,7 @@ impl ProxySession {
             in_use_turn: Arc::default(),
             withheld_warned_at: None,
             lookups: HashMap::new(),
-            host_shares: HostShares::new(LOOKUPS_MAX / 4 * 3),
+            host_shares: Shares::fixed(LOOKUPS_MAX, LOOKUPS_MAX / 4 * 3),
             no_drone_warned_at: None,
             has_refused_lookup: false,
             serves_key_urls: false,
@@ -191,7 +192,7 @@ impl ProxySession {
         Ok(backend.is_none_or(|backend| backend.template.is_some() && backend.is_waited_for()))
     }
 
-    /// As [`Self::life`], and takes note of the backend's address (invariant 4). One that has lost it counts as ended.
+    /// Like [`Self::life`], and records the address (invariant 4). A backend that lost it counts as ended.
     fn life_at_address(&mut self, id: &str) -> Result<Life, StateError> {
         let local = self.app.store.local();
         let backend = local.view.backend(id)?;
@@ -220,8 +221,8 @@ impl ProxySession {
             }
             return;
         }
-        let share = Question::parse(&token).map(|question| self.host_shares.take(question.host));
-        if self.lookups.len() >= LOOKUPS_MAX || share == Some(None) {
+        let share = Question::parse(&token).map(|question| self.host_shares.try_acquire(question.host, 1));
+        if self.lookups.len() >= LOOKUPS_MAX || matches!(share, Some(None)) {
             if !std::mem::replace(&mut self.has_refused_lookup, true) {
                 tracing::warn!(
                     proxy = self.name,
@@ -250,7 +251,9 @@ impl ProxySession {
 
     /// Tells the proxy what the requests for a key URL wait for.
     fn tell_reason(&mut self, token: &str, reason: NoRoute) {
-        if let Some(lookup) = self.lookups.get_mut(token).filter(|_| !self.proxy.is_old) {
+        if !self.proxy.is_old
+            && let Some(lookup) = self.lookups.get_mut(token)
+        {
             lookup.reason = Some(reason);
             self.answers.push_back(MessageToProxy::KeyWaits { token: token.to_owned(), reason });
         }
@@ -261,7 +264,7 @@ impl ProxySession {
             Life::Lives { has_idle_limit: true } => self.app.proposals.keep_alive(backend),
             Life::Lives { has_idle_limit: false } => {}
             Life::Ended => self.remove(backend),
-            // This replica may lag behind the one that gave the route. A wrong answer would cut a living backend off.
+            // This replica may lag behind the one that gave the route, and must not cut off a live backend.
             Life::Unknown if self.unknown_keep_alives < UNKNOWN_KEEP_ALIVES_MAX => {
                 self.unknown_keep_alives += 1;
                 let app = self.app.clone();
@@ -339,9 +342,9 @@ impl ProxySession {
         }
         if let Some(request) = self.certificate_requests.pop_front() {
             self.is_certificate_in_flight = true;
-            let asked =
+            let response =
                 certificates::ask(self.app.clone(), self.proxy.cluster.clone(), self.name.clone(), request);
-            self.in_flight.push(Box::pin(async move { Ok(Done::Certificate(asked.await?)) }));
+            self.in_flight.push(Box::pin(async move { Ok(Done::Certificate(response.await?)) }));
         }
     }
 

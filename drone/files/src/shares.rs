@@ -1,93 +1,107 @@
-//! A semaphore that namespaces share fairly.
+//! A semaphore that gives each client only a share, so that none can keep the others out.
 //!
-//! Waiting namespaces take turns, and the waiters of one namespace are served in order. A namespace that holds some gets more only
-//! while that leaves a third as much free as it then holds. So one alone can use three quarters, and a newcomer does not wait for
-//! transfers that may take minutes.
+//! A client is whatever the caller counts by: a namespace, an address, an access token or a host. Waiting
+//! clients are served round-robin, and the waiters of one client in order.
 
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
+use std::hash::Hash;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// See the module.
-#[derive(Clone)]
-pub struct Shares(Arc<Mutex<Ledger>>);
+/// Permits for clients of type `C`. Clones draw on the same permits.
+#[derive(Debug, Clone)]
+pub struct Shares<C: Clone + Eq + Hash = String>(Arc<Mutex<Ledger<C>>>);
 
-struct Ledger {
-    /// The most that one request gets.
-    amount_max: usize,
+#[derive(Debug)]
+struct Ledger<C: Clone + Eq + Hash> {
+    /// The most that one client holds. A request for more gets this much.
+    share_max: usize,
+    /// Whether shares shrink as the permits run out: see [`Shares::new`].
+    keeps_reserve: bool,
     free: usize,
-    held: HashMap<Arc<str>, usize>,
-    /// The namespace whose turn is next comes first.
-    queues: VecDeque<(Arc<str>, VecDeque<Waiter>)>,
+    held: HashMap<C, usize>,
+    /// The client that is served next comes first.
+    queues: VecDeque<(C, VecDeque<Waiter<C>>)>,
 }
 
-struct Waiter {
+#[derive(Debug)]
+struct Waiter<C: Clone + Eq + Hash> {
     amount: usize,
-    grant: oneshot::Sender<Share>,
+    grant: oneshot::Sender<Share<C>>,
 }
 
-/// It is given back when it is dropped.
-pub struct Share {
-    shares: Shares,
-    namespace: Arc<str>,
+/// Permits that a client holds until this is dropped.
+#[derive(Debug)]
+pub struct Share<C: Clone + Eq + Hash = String> {
+    shares: Shares<C>,
+    client: C,
     amount: usize,
 }
 
-impl Ledger {
-    /// Returns whether the namespace has got the amount.
-    fn take(&mut self, namespace: &Arc<str>, amount: usize) -> bool {
-        let held = self.held.get(namespace).copied().unwrap_or(0);
-        let Some(left) = self.free.checked_sub(amount).filter(|left| held == 0 || held + amount <= 3 * left)
-        else {
-            return false;
-        };
-        self.free = left;
-        self.held.insert(Arc::clone(namespace), held + amount);
-        true
+impl<C: Clone + Eq + Hash> Ledger<C> {
+    fn admits(&self, client: &C, amount: usize) -> bool {
+        let held = self.held.get(client).copied().unwrap_or(0);
+        let Some(left) = self.free.checked_sub(amount) else { return false };
+        held + amount <= if self.keeps_reserve && held > 0 { 3 * left } else { self.share_max }
     }
 
-    fn give_back(&mut self, namespace: &Arc<str>, amount: usize) {
+    fn give_back(&mut self, client: &C, amount: usize) {
         self.free += amount;
-        if let Some(held) = self.held.remove(namespace).filter(|held| *held > amount) {
-            self.held.insert(Arc::clone(namespace), held - amount);
+        match self.held.get_mut(client) {
+            Some(held) if *held > amount => *held -= amount,
+            _ => _ = self.held.remove(client),
         }
     }
 
     /// Takes the next waiter that can be served out of its queue.
-    fn next(&mut self) -> Option<(Arc<str>, Waiter)> {
+    fn next(&mut self) -> Option<(C, Waiter<C>)> {
         self.queues.retain_mut(|(_, waiters)| {
             while waiters.pop_front_if(|waiter| waiter.grant.is_closed()).is_some() {}
             !waiters.is_empty()
         });
-        let at = (0..self.queues.len()).find(|&at| {
-            let (namespace, waiters) = &self.queues[at];
-            self.take(&Arc::clone(namespace), waiters[0].amount)
-        })?;
-        let (namespace, mut waiters) = self.queues.remove(at)?;
+        let at = self.queues.iter().position(|(client, waiters)| self.admits(client, waiters[0].amount))?;
+        let (client, mut waiters) = self.queues.remove(at)?;
         let waiter = waiters.pop_front()?;
-        self.queues.push_back((Arc::clone(&namespace), waiters));
-        Some((namespace, waiter))
+        self.queues.push_back((client.clone(), waiters));
+        Some((client, waiter))
     }
 }
 
 impl Shares {
+    /// A client that holds permits gets more only while a third of what it then holds stays free. So one
+    /// alone can use three quarters, and a newcomer does not wait for transfers that may take minutes.
     pub fn new(capacity: usize) -> Self {
-        let amount_max = (capacity * 3 / 4).max(1);
-        let ledger = Ledger { amount_max, free: capacity, held: HashMap::new(), queues: VecDeque::new() };
-        Self(Arc::new(Mutex::new(ledger)))
+        let shares = Self::fixed(capacity, (capacity * 3 / 4).max(1));
+        shares.0.lock().keeps_reserve = true;
+        shares
+    }
+}
+
+impl<C: Clone + Eq + Hash> Shares<C> {
+    /// Each client gets up to `share_max` permits, while any are free. `share_max` must not be 0.
+    pub fn fixed(capacity: usize, share_max: usize) -> Self {
+        let (held, queues) = Default::default();
+        Self(Arc::new(Mutex::new(Ledger { share_max, keeps_reserve: false, free: capacity, held, queues })))
     }
 
-    /// A larger amount than three quarters of the capacity counts as that.
-    pub async fn acquire(&self, namespace: &str, amount: usize) -> Share {
+    /// An amount above the largest share counts as that share. Cancel-safe.
+    pub async fn acquire(&self, client: impl Into<C>, amount: usize) -> Share<C> {
+        let client = client.into();
         loop {
             let (grant, granted) = oneshot::channel();
             {
                 let ledger = &mut *self.0.lock();
-                let waiter = Waiter { amount: amount.min(ledger.amount_max), grant };
-                match ledger.queues.iter_mut().find(|(of, _)| **of == *namespace) {
-                    Some((_, waiters)) => waiters.push_back(waiter),
-                    None => ledger.queues.push_back((namespace.into(), [waiter].into())),
+                let waiter = Waiter { amount: amount.min(ledger.share_max), grant };
+                match ledger.queues.iter_mut().find(|(of, _)| *of == client) {
+                    Some((_, waiters)) => {
+                        // Cancelled waiters must not pile up behind one that still waits.
+                        if waiters.len() == waiters.capacity() {
+                            waiters.retain(|waiter| !waiter.grant.is_closed());
+                        }
+                        waiters.push_back(waiter);
+                    }
+                    None => ledger.queues.push_back((client.clone(), [waiter].into())),
                 }
             }
             self.serve();
@@ -99,39 +113,43 @@ impl Shares {
     }
 
     /// Returns `None` if [`Self::acquire`] would wait.
-    pub fn try_acquire(&self, namespace: &str, amount: usize) -> Option<Share> {
+    pub fn try_acquire(&self, client: impl Into<C>, amount: usize) -> Option<Share<C>> {
+        let client = client.into();
         let ledger = &mut *self.0.lock();
-        let amount = amount.min(ledger.amount_max);
-        let namespace = Arc::from(namespace);
-        let is_first = ledger.queues.iter().all(|(of, waiters)| *of != namespace || waiters.is_empty());
-        (is_first && ledger.take(&namespace, amount)).then(|| Share {
-            shares: self.clone(),
-            namespace,
-            amount,
-        })
+        let amount = amount.min(ledger.share_max);
+        let is_first = ledger.queues.iter().all(|(of, waiters)| *of != client || waiters.is_empty());
+        (is_first && ledger.admits(&client, amount)).then(|| self.take(ledger, client, amount))
+    }
+
+    fn take(&self, ledger: &mut Ledger<C>, client: C, amount: usize) -> Share<C> {
+        ledger.free -= amount;
+        *ledger.held.entry(client.clone()).or_default() += amount;
+        Share { shares: self.clone(), client, amount }
     }
 
     fn serve(&self) {
         loop {
-            // The lock is not held while a share is sent, since one that arrives too late is dropped.
-            let next = self.0.lock().next();
-            let Some((namespace, Waiter { amount, grant })) = next else { return };
-            drop(grant.send(Share { shares: self.clone(), namespace, amount }));
+            let mut ledger = self.0.lock();
+            let Some((client, Waiter { amount, grant })) = ledger.next() else { return };
+            let share = self.take(&mut ledger, client, amount);
+            // A share that arrives too late is dropped, which takes the lock.
+            drop(ledger);
+            drop(grant.send(share));
         }
     }
 }
 
-impl Share {
+impl<C: Clone + Eq + Hash> Share<C> {
     /// Gives back what exceeds this amount.
     pub(crate) fn shrink_to(&mut self, amount: usize) {
         let excess = self.amount.saturating_sub(amount);
         self.amount -= excess;
-        self.shares.0.lock().give_back(&self.namespace, excess);
+        self.shares.0.lock().give_back(&self.client, excess);
         self.shares.serve();
     }
 }
 
-impl Drop for Share {
+impl<C: Clone + Eq + Hash> Drop for Share<C> {
     fn drop(&mut self) {
         self.shrink_to(0);
     }
@@ -156,6 +174,17 @@ mod tests {
         assert!(shares.0.lock().held.is_empty());
     }
 
+    #[test]
+    fn a_client_that_has_used_its_share_holds_up_no_other() {
+        let shares = Shares::<u8>::fixed(3, 2);
+        let begin = |client: u8| shares.acquire(client, 1).now_or_never();
+        let held = [1, 1, 1, 2, 3].map(begin);
+        assert_eq!(held.each_ref().map(Option::is_some), [true, true, false, true, false]);
+        drop(held);
+        assert!(begin(1).is_some());
+        assert!(shares.0.lock().held.is_empty());
+    }
+
     #[tokio::test]
     async fn waiting_namespaces_take_turns() {
         let shares = Shares::new(1);
@@ -168,7 +197,7 @@ mod tests {
         while !waiting.is_empty() {
             drop(held);
             (held, _, waiting) = futures::future::select_all(waiting).await;
-            order += &held.namespace;
+            order += &held.client;
         }
         assert_eq!(order, "ababa");
     }

@@ -28,7 +28,7 @@ pub(crate) fn is_scarce(used: usize, max: usize) -> bool {
     used >= max - max / 4
 }
 
-/// See the module.
+/// Unlike the `Shares` of controllers and drones, these displace waiters, and lock nothing for a known route.
 #[derive(Debug)]
 pub(crate) struct RequestSlots {
     /// The bound on client connections, on waiting requests, and on requests in progress.
@@ -61,7 +61,8 @@ impl RequestSlots {
         }
     }
 
-    /// Whether a key that holds this many slots may take another. Both kinds count, since each can hold a client connection.
+    /// Whether a key with this many slots may take another. Waiting requests count too: they hold
+    /// connections.
     fn is_within_share(&self, held: usize) -> bool {
         held < (self.max / FEW_OF).max(FEW_MIN) || {
             let requests = self.max - self.in_use.available_permits() + self.waiting.load(Ordering::Relaxed);
@@ -69,7 +70,7 @@ impl RequestSlots {
         }
     }
 
-    /// Whether a client's connection is closed after this response. Refused clients would otherwise fill the last quarter.
+    /// Whether to close the client's connection, so that refused clients do not fill the last quarter.
     pub(crate) fn closes_after(&self, status: StatusCode) -> bool {
         status.as_u16() >= 400 && self.lacks_connections()
     }
@@ -79,7 +80,7 @@ impl RequestSlots {
         is_scarce(self.connections.len(), self.max)
     }
 
-    /// Takes a slot for a request that waits for a route. Beyond its host's share, it displaces that host's oldest request.
+    /// Takes a slot to wait for a route. Beyond its host's share, a request displaces that host's oldest.
     ///
     /// Connection tokens do not show their backend, so they all share one host. The route of a ready backend arrives long before
     /// its request becomes the oldest.

@@ -1,4 +1,4 @@
-//! The objects of the built-in store, for drones and the command line. `holdfast_files::cluster` is the client.
+//! Serves the built-in store's objects to `holdfast_files::cluster`, in drones and the command line.
 
 use crate::app::{App, Consistency};
 use crate::error::Failure;
@@ -33,9 +33,9 @@ use utoipa::PartialSchema;
 use utoipa::openapi::Type;
 
 /// Objects in memory at a time. Further uploads wait in their connections.
-static SMALL_UPLOADS: LazyLock<Transfers> = LazyLock::new(|| Transfers::new(192, 64));
-static BULK_UPLOADS: LazyLock<Transfers> = LazyLock::new(|| Transfers::new(8, 3));
-static BULK_DOWNLOADS: LazyLock<Transfers> = LazyLock::new(|| Transfers::new(10, 4));
+static SMALL_UPLOADS: LazyLock<Transfers> = LazyLock::new(|| Transfers::fixed(192, 64));
+static BULK_UPLOADS: LazyLock<Transfers> = LazyLock::new(|| Transfers::fixed(8, 3));
+static BULK_DOWNLOADS: LazyLock<Transfers> = LazyLock::new(|| Transfers::fixed(10, 4));
 /// An upload that sends nothing for this long loses its permit.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Of a claim or a probe.
@@ -156,16 +156,17 @@ async fn get(
 ) -> Result<Response, Failure> {
     let (folder, name) = object(&caller, &query)?;
     let mut range = range(&query)?;
-    // A download asks for megabytes of a manifest that usually has kilobytes, and must not queue behind bulk for that.
+    // A download requests megabytes of a manifest that is usually small. It must not queue as bulk.
     if is_bulk_read(range.as_ref())
         && let Some(found) = app.copies.get(folder.clone(), name.clone(), Some(0..0)).await?
         && found.size <= SMALL_BYTES_MAX as u64
     {
-        let asked = range.unwrap_or(0..u64::MAX);
-        range = Some(asked.start..asked.end.min(asked.start.saturating_add(SMALL_BYTES_MAX as u64)));
+        let requested = range.unwrap_or(0..u64::MAX);
+        range =
+            Some(requested.start..requested.end.min(requested.start.saturating_add(SMALL_BYTES_MAX as u64)));
     }
     let permit =
-        OptionFuture::from(is_bulk_read(range.as_ref()).then(|| BULK_DOWNLOADS.begin(from.ip()))).await;
+        OptionFuture::from(is_bulk_read(range.as_ref()).then(|| BULK_DOWNLOADS.acquire(from.ip(), 1))).await;
     let Some(found) = app.copies.get(folder, name, range).await? else {
         return Ok(missing("no controller has the object".to_owned()));
     };
@@ -207,7 +208,7 @@ async fn put(
     let save = completed_save(&query, if is_key { ObjectName::parse(&name) } else { None })?;
     let len = declared_len(&body, if is_key { OBJECT_BYTES_MAX } else { NOTE_BYTES_MAX })?;
     let uploads = if len > SMALL_BYTES_MAX { &BULK_UPLOADS } else { &SMALL_UPLOADS };
-    let _permit = uploads.begin(from.ip()).await;
+    let _permit = uploads.acquire(from.ip(), 1).await;
     // The client reads a refusal only after it has sent its body.
     let bytes = read(body, len).await?;
     check_write(&app, &caller, &folder, &name).await?;

@@ -29,7 +29,7 @@ use std::net::SocketAddr;
 use std::sync::LazyLock;
 
 /// Objects of code in memory at a time.
-static TRANSFERS: LazyLock<Transfers> = LazyLock::new(|| Transfers::new(8, 4));
+static TRANSFERS: LazyLock<Transfers> = LazyLock::new(|| Transfers::fixed(8, 4));
 
 pub fn routes() -> Vec<Route> {
     let of_code =
@@ -90,7 +90,7 @@ async fn get(
     let object = object(&query)?.to_string();
     let range = objects::range(&query)?;
     let store = readable_store(&app, &caller, &name).await?;
-    let permit = TRANSFERS.begin(from.ip()).await;
+    let permit = TRANSFERS.acquire(from.ip(), 1).await;
     let found = match relay_to(&app, &name, &store).await? {
         Some(relay) => {
             let found = relay.get(&object, range.unwrap_or(0..u64::MAX)).await?;
@@ -130,7 +130,7 @@ async fn put(
     let object = object(&query)?;
     let save = objects::completed_save(&query, Some(object))?;
     let len = objects::declared_len(&body, CODE_OBJECT_BYTES_MAX)?;
-    let _permit = TRANSFERS.begin(from.ip()).await;
+    let _permit = TRANSFERS.acquire(from.ip(), 1).await;
     // The client reads a refusal only after it has sent its body.
     let bytes = objects::read(body, len).await?;
     let key = code_key(&name);
