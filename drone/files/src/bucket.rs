@@ -64,7 +64,7 @@ impl Bucket {
         })
     }
 
-    /// Creates the directory of a `file://` store. Its folders are private too, since the operator may have made the directory.
+    /// Creates a `file://` store. Its folders are private too, since the operator may have made its root.
     pub async fn create(&self) -> Result<()> {
         let Some(root) = self.root.clone() else { return Ok(()) };
         blocking(move || {
@@ -79,7 +79,7 @@ impl Bucket {
         .await
     }
 
-    /// Fails if a `file://` store was never claimed. Its directory alone proves nothing: it may be an empty mount point.
+    /// Fails if a `file://` store was never claimed. Its directory alone may be an empty mount point.
     pub async fn require_root(&self) -> Result<()> {
         let Some(owners) = self.root.as_ref().map(|root| root.join(Folder::Owners.path())) else {
             return Ok(());
@@ -111,7 +111,8 @@ impl Bucket {
             return self.require_root().await.map(|()| None);
         }
         // Stores cut a range that ends past the object, but refuse one that also starts there.
-        if let Some(range) = range.filter(|_| http::may_be_about_range(&error))
+        if let Some(range) = range
+            && http::may_be_about_range(&error)
             && self
                 .objects
                 .head(&path)
@@ -213,7 +214,7 @@ fn failure(error: &(dyn std::error::Error + 'static)) -> FilesError {
 
 /// The names and sizes of the files in a directory, which may be missing. It blocks.
 ///
-/// `object_store` omits the files that it cannot stat, which would make an IO error look like a shorter listing.
+/// `object_store` omits files that it cannot stat, so an IO error would look like a shorter listing.
 pub fn list_directory(directory: &std::path::Path) -> io::Result<Vec<(String, u64)>> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),

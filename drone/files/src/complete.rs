@@ -1,6 +1,6 @@
 //! Makes a save complete in one store from another. All copying of saves goes through here.
 //!
-//! The save's manifest is written last, so a store that is interrupted still describes itself correctly, and keeps what it has got.
+//! The manifest is written last, so an interrupted run leaves the store consistent and keeps its progress.
 
 use crate::budget::{DOWNLOADS, blocking};
 use crate::catalog::Item;
@@ -11,6 +11,7 @@ use crate::manifest::{Manifest, SUMMARY_END_MAX, identify_manifest};
 use crate::objects::{Folder, ObjectName};
 use crate::progress::Progress;
 use crate::retention;
+use crate::patience::RequestKind::Read;
 use crate::store::{KeyStore, Store};
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt};
@@ -25,7 +26,7 @@ type Chunks = HashMap<ObjectName, Vec<Chunk>>;
 #[derive(Debug, Clone, Copy)]
 pub struct Source<'a> {
     pub store: &'a Store,
-    /// Whether to check the hashes of the save's chunks, which needs its listing. A controller's copy checks whole objects itself.
+    /// Whether to check the chunks' hashes, which needs the listing. A replica checks whole objects itself.
     pub is_verified: bool,
     /// How many objects are copied at a time.
     pub objects_at_once: usize,
@@ -101,7 +102,7 @@ impl KeyStore {
         if let Some(bytes) = unwritten {
             source.check_object(&manifest.own, &bytes, chunks_in(&manifest.own))?;
             self.put_save(name, vec![bytes]).await?;
-            objects.extend(Some(manifest.own).filter(|_| !is_given));
+            objects.extend((!is_given).then_some(manifest.own));
         }
         if manifest.save.kind == SaveKind::Delete && self.size(deletion_marker(id)).await?.is_none() {
             self.put(deletion_marker(id), vec![DELETION_TEXT.into()]).await?;
@@ -134,7 +135,7 @@ impl KeyStore {
 
     /// Returns `None` if it is missing, damaged or cut short.
     async fn whole_manifest(&self, id: SaveId) -> Result<Option<Manifest>> {
-        // The built-in store reads a missing object only if all controllers respond, and tells its size if a majority does.
+        // In the built-in store, reading a missing object needs all controllers; `size` needs a majority.
         let Some(size) = self.size(ObjectName { save: id, part: 0 }).await? else { return Ok(None) };
         match self.manifest(id).await {
             Ok(manifest) => Ok((size == manifest.own.size()).then_some(manifest)),
@@ -186,19 +187,19 @@ impl KeyStore {
 }
 
 impl Store {
-    /// The keys that have a readable manifest in a bucket or a directory, besides the `known` ones. It takes two requests for each.
+    /// The keys besides `known` with a readable manifest in a bucket or directory. Each costs two requests.
     pub async fn other_keys(&self, known: impl Iterator<Item = KeyStore>) -> Result<Vec<KeyStore>> {
         let Some(bucket) = &self.bucket else { return Ok(Vec::new()) };
         let known: HashSet<String> = known.map(|key| key.folder.path()).collect();
         let mut keys = Vec::new();
-        for path in self.counted(bucket.key_folders()).await?.into_iter().filter(|path| !known.contains(path))
-        {
-            let mut names = self.counted(bucket.list_path(&path)).await?;
+        let folders = self.retried(Read, || bucket.key_folders()).await?;
+        for path in folders.into_iter().filter(|path| !known.contains(path)) {
+            let mut names = self.retried(Read, || bucket.list_path(&path)).await?;
             names.retain(|(name, _)| ObjectName::parse(name).is_some_and(|object| object.part == 0));
             names.sort_unstable();
             for (name, _) in names.iter().rev() {
-                let bytes =
-                    self.counted(bucket.read(&format!("{path}/{name}"), Some(0..SUMMARY_END_MAX))).await?;
+                let object = format!("{path}/{name}");
+                let bytes = self.retried(Read, || bucket.read(&object, Some(0..SUMMARY_END_MAX))).await?;
                 let found =
                     bytes.and_then(|bytes| identify_manifest(&bytes)).filter(|(it, _)| it.path() == path);
                 if let Some((Folder::Key { namespace, name }, _)) = found {

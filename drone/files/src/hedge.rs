@@ -1,6 +1,8 @@
-//! Sends a request again while it has no response, since a store leaves some unanswered and serves the next at once.
+//! Hedges a request that has no response yet, since S3 ignores some requests and serves the next at once.
 //!
-//! The first attempt is never given up for that, because the link may be what is slow. Every request of ours may arrive twice.
+//! The first attempt goes on, because the link may be what is slow, so any request may arrive twice. Its
+//! failure ends the hedging and is left to [`crate::patience`]. Hedging is part of the transport because only
+//! there a missing response differs from a long download.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -27,7 +29,8 @@ impl Default for Hedges {
 }
 
 impl Hedges {
-    /// Returns the result of the first attempt, or an earlier one of a later attempt if that `is_good`. `bytes` is the request's size.
+    /// Returns the first attempt's result, or a hedge's that comes sooner and `is_good`. Each uploads
+    /// `bytes`.
     pub async fn send<T, F: Future<Output = T>>(
         &self,
         bytes: u64,

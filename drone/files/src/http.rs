@@ -1,4 +1,4 @@
-//! The S3 client: its settings, its HTTP transport with timeouts and retries, and what its errors mean.
+//! The S3 client: its settings, its HTTP transport with timeouts, and what its errors mean.
 
 use crate::error::{FilesError, Result};
 use crate::hedge::Hedges;
@@ -12,7 +12,7 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
     HttpService,
 };
-use object_store::{BackoffConfig, ClientConfigKey, ClientOptions, RetryConfig, RetryError};
+use object_store::{ClientConfigKey, ClientOptions, RetryConfig, RetryError};
 use reqwest::{StatusCode, Url};
 use std::error::Error;
 use std::io::{self, ErrorKind};
@@ -20,29 +20,21 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Names a file with the CAs of a store. Among a store's variables it takes precedence over that of the process.
+/// Names a file with a store's CAs. The store's own variable overrides that of the process.
 pub const CA_VARIABLE: &str = "SSL_CERT_FILE";
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a request may be without a response, beyond the time for its upload. reqwest's own read timeout would also count the time of an upload.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Enough for a pack of 4 MiB at 7 KiB/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
-/// [`crate::patience`] outlasts longer faults, so a retry here only has to hide a closed connection or a brief overload.
-const RETRIES: RetryConfig = RetryConfig {
-    backoff: BackoffConfig {
-        init_backoff: Duration::from_millis(100),
-        max_backoff: Duration::from_millis(500),
-        base: 3.0,
-    },
-    max_retries: 2,
-    retry_timeout: Duration::from_secs(3),
-};
 /// An upload gets the time that it needs at this rate. Its progress cannot be seen, since buffers on the way may take it all at once.
 pub(crate) const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 8 << 10;
 /// Bounds an error's body, or a page of a listing.
 const DOCUMENT_BYTES_MAX: usize = 16 << 20;
 /// Most characters of a server's message that are shown.
 const MESSAGE_CHARS_MAX: usize = 300;
+const CANNOT_CONNECT: &str = "cannot connect to";
+const LOST_CONNECTION: &str = "lost the connection to";
 
 /// Reads the variables as `AmazonS3Builder::from_env` does. The second client sends a checksum with each PUT.
 pub(crate) fn s3_clients(
@@ -68,7 +60,9 @@ pub(crate) fn s3_clients(
     }
     let connector =
         Connector(ca.map_or_else(|| ClientTls::new(None, None), Ok).map_err(|error| invalid(&error))?);
-    let builder = builder.with_bucket_name(bucket).with_disable_bulk_delete(true).with_retry(RETRIES);
+    // Retries are left to `crate::patience`, which serves all kinds of stores.
+    let no_retries = RetryConfig { max_retries: 0, ..RetryConfig::default() };
+    let builder = builder.with_bucket_name(bucket).with_disable_bulk_delete(true).with_retry(no_retries);
     let builder = builder.with_http_connector(connector);
     let plain = builder.clone().build().map_err(|error| invalid(&error))?;
     let checksummed =
@@ -166,14 +160,14 @@ impl Transport {
     /// Sends a request, and waits for the head of its response.
     async fn send(&self, request: HttpRequest) -> Result<reqwest::Response, HttpError> {
         let (head, body) = request.into_parts();
-        let patience =
+        let limit =
             STALL_TIMEOUT + Duration::from_secs(body.content_length() as u64 / UPLOAD_BYTES_PER_SECOND_MIN);
         let body = match body.as_bytes() {
             Some(bytes) => bytes.clone().into(),
             None => reqwest::Body::wrap(body),
         };
         let request = self.client.request(head.method, head.uri.to_string()).headers(head.headers).body(body);
-        timeout(patience, request.send()).await.map_err(|_| stalled(patience))?.map_err(transport_error)
+        timeout(limit, request.send()).await.map_err(|_| stalled(limit))?.map_err(transport_error)
     }
 }
 
@@ -190,8 +184,8 @@ fn transport_error(error: reqwest::Error) -> HttpError {
     let host = error.url().map_or("the store", Url::authority).to_owned();
     let (kind, what) = match &error {
         error if error.is_builder() => (HttpErrorKind::InvalidRequest, "cannot make a request to"),
-        error if error.is_connect() => (HttpErrorKind::Connect, "cannot connect to"),
-        _ => (HttpErrorKind::Interrupted, "lost the connection to"),
+        error if error.is_connect() => (HttpErrorKind::Connect, CANNOT_CONNECT),
+        _ => (HttpErrorKind::Interrupted, LOST_CONNECTION),
     };
     // Without credentials, `object_store` asks the cloud's metadata service, which has a link-local address.
     let advice =
@@ -251,10 +245,18 @@ pub(crate) fn is_missing_object(error: &object_store::Error) -> bool {
         && find::<RetryError>(error).is_none_or(|response| code(response) == Some("NoSuchKey"))
 }
 
-/// Whether the store may have refused only the range of a read. `object_store` has no error of its own for that.
+/// Whether the store may have refused only a read's range. `object_store` has no error for that.
 pub(crate) fn may_be_about_range(error: &object_store::Error) -> bool {
     find::<RetryError>(error)
         .is_none_or(|response| response.status() == Some(StatusCode::RANGE_NOT_SATISFIABLE))
+}
+
+/// Whether a quick retry may succeed. A [`FilesError`] carries only text, so this reads what [`cause`] wrote.
+pub(crate) fn is_transient(cause: &str, took: Duration) -> bool {
+    let status = cause.split_once(" (").and_then(|(_, rest)| rest.get(..3)?.parse::<u16>().ok());
+    matches!(status, Some(408 | 429 | 500 | 502..=599))
+        || cause.starts_with(LOST_CONNECTION)
+        || (cause.starts_with(CANNOT_CONNECT) && took < CONNECT_TIMEOUT)
 }
 
 /// Why a request failed, for people.

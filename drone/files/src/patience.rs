@@ -1,4 +1,7 @@
-//! Repeats requests through a fault of a few seconds, and lets them fail at once during one that lasts.
+//! The only place that retries a store's failed requests.
+//!
+//! A transient failure of S3 gets two quick retries. A store with a [`RetryBudget`] also retries any failure
+//! through a fault of a few seconds, but not during one that lasts.
 
 use crate::error::{FilesError, Result};
 use holdfast_types::backoff::{Backoff, jittered};
@@ -10,6 +13,10 @@ use tokio::time::{Instant, sleep};
 const FAULT_MAX: Duration = Duration::from_secs(8);
 /// Nobody waits for a deletion, and one that is refused has to be reported.
 const DELETE_FAULT_MAX: Duration = Duration::from_secs(3);
+/// Enough to hide a closed connection or a brief overload.
+const QUICK_RETRIES_MAX: u32 = 2;
+/// Counted from the request's first failure.
+const QUICK_RETRIES_TIMEOUT: Duration = Duration::from_secs(3);
 const PAUSES: Backoff = Backoff::from_ms(100, 1_000);
 
 /// A store can refuse one kind and serve the others.
@@ -37,7 +44,7 @@ impl Faults {
         self.has_worked = true;
     }
 
-    /// Returns whether to repeat the request. It has `own_since` because the requests of others may succeed meanwhile.
+    /// Returns whether to retry. A request keeps `own_since` because others may succeed meanwhile.
     fn note_failure(&mut self, kind: RequestKind, own_since: &mut Option<Instant>, now: Instant) -> bool {
         let since = *own_since.get_or_insert(*self.since[kind as usize].get_or_insert(now));
         let fault_max = if matches!(kind, RequestKind::Delete) { DELETE_FAULT_MAX } else { FAULT_MAX };
@@ -45,24 +52,35 @@ impl Faults {
     }
 }
 
-impl RetryBudget {
-    pub async fn repeat<T, F>(&self, kind: RequestKind, attempt: impl Fn() -> F) -> Result<T>
-    where
-        F: Future<Output = Result<T>>,
-    {
-        let mut own_since = None;
-        let mut pauses = PAUSES;
-        loop {
-            let result = attempt().await;
-            if !matches!(result, Err(FilesError::Store(_))) {
-                self.0.lock().note_success(kind);
-                return result;
+/// `is_transient` gets the cause of a failure, and how long that attempt took.
+pub(crate) async fn with_retries<T, F: Future<Output = Result<T>>>(
+    budget: Option<&RetryBudget>,
+    kind: RequestKind,
+    is_transient: fn(&str, Duration) -> bool,
+    attempt: impl Fn() -> F,
+) -> Result<T> {
+    let mut own_since = None;
+    let mut first_failure = None;
+    let mut retries = 0;
+    loop {
+        let began = Instant::now();
+        let result = attempt().await;
+        let Err(FilesError::Store(cause)) = &result else {
+            if let Some(budget) = budget {
+                budget.0.lock().note_success(kind);
             }
-            if !self.0.lock().note_failure(kind, &mut own_since, Instant::now()) {
-                return result;
-            }
-            sleep(jittered(pauses.next_pause(), rand::random())).await;
+            return result;
+        };
+        let now = Instant::now();
+        let has_budget = budget.is_some_and(|it| it.0.lock().note_failure(kind, &mut own_since, now));
+        let is_quick = now - *first_failure.get_or_insert(now) < QUICK_RETRIES_TIMEOUT
+            && retries < QUICK_RETRIES_MAX
+            && is_transient(cause, now - began);
+        if !has_budget && !is_quick {
+            return result;
         }
+        sleep(jittered(PAUSES.pause(retries), rand::random())).await;
+        retries += 1;
     }
 }
 

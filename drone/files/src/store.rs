@@ -5,7 +5,7 @@ use crate::cluster::{ClusterAccess, Controllers, FILES_PATH};
 use crate::error::{FilesError, Result};
 use crate::held_manifest::HeldManifest;
 use crate::objects::{Folder, ObjectName, Objects};
-use crate::patience::{RequestKind, RetryBudget};
+use crate::patience::{RequestKind, RetryBudget, with_retries};
 use bytes::Bytes;
 use holdfast_types::files::{CLUSTER_STORE, is_cluster_store};
 use parking_lot::Mutex;
@@ -22,7 +22,7 @@ const MESSAGE_BYTES_MAX: usize = 480;
 /// The part of that for the store's URL, which leaves room for a server's message.
 const SHOWN_URL_BYTES_MAX: usize = 100;
 
-/// What a [`Store`] and its clones have done since it was opened. A request's retries and pages are not counted.
+/// What a [`Store`] and its clones have done since it was opened. Retries and pages are not counted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Stats {
     pub requests: u64,
@@ -39,7 +39,7 @@ pub struct Store {
     /// The same, if it is a bucket or a directory.
     pub(crate) bucket: Option<Arc<Bucket>>,
     stats: Arc<Mutex<Stats>>,
-    patience: Option<Arc<RetryBudget>>,
+    retry_budget: Option<Arc<RetryBudget>>,
     /// Each request in flight holds a receiver.
     waiting: watch::Sender<()>,
 }
@@ -52,7 +52,7 @@ impl fmt::Debug for Store {
 }
 
 impl Store {
-    /// Opens `s3://BUCKET/PREFIX` with the `AWS_*` variables of this process, or `file:///PATH`. It does not contact the store.
+    /// Opens `s3://BUCKET/PREFIX` with this process's `AWS_*` variables, or `file:///PATH`. Sends no request.
     pub fn open(url: &str) -> Result<Self> {
         let variables = std::env::vars_os()
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
@@ -87,15 +87,15 @@ impl Store {
             objects,
             bucket: None,
             stats: Arc::default(),
-            patience: None,
+            retry_budget: None,
             waiting: watch::Sender::new(()),
         }
     }
 
-    /// Repeats its requests through a fault of a few seconds.
+    /// Retries its requests through a fault of a few seconds.
     #[must_use]
     pub fn patient(self) -> Self {
-        Self { patience: Some(Arc::default()), ..self }
+        Self { retry_budget: Some(Arc::default()), ..self }
     }
 
     /// The normalised URL, by which the cluster tells stores apart.
@@ -112,7 +112,7 @@ impl Store {
         *self.stats.lock()
     }
 
-    /// Whether a request is in flight. Each ends by a timeout of its own, and shows no [`crate::Progress`] until then.
+    /// Whether a request is in flight. Each has a timeout, and shows no [`crate::Progress`] until it ends.
     pub fn is_busy(&self) -> bool {
         self.waiting.receiver_count() > 0
     }
@@ -146,19 +146,19 @@ impl Store {
     pub(crate) async fn read(&self, folder: &Folder, name: &str, range: Option<Range<u64>>) -> Result<Bytes> {
         let missing = || FilesError::Damaged(format!("the object {}/{name} is missing", folder.path()));
         let get = || async { self.objects.get(folder, name, range.clone()).await?.ok_or_else(missing) };
-        let bytes = self.repeated(RequestKind::Read, get).await?;
+        let bytes = self.retried(RequestKind::Read, get).await?;
         self.stats.lock().downloaded_bytes += bytes.len() as u64;
         Ok(bytes)
     }
 
     /// The names and sizes of the objects in a folder.
     pub(crate) async fn list(&self, folder: &Folder) -> Result<Vec<(String, u64)>> {
-        self.repeated(RequestKind::Read, || self.objects.list(folder)).await
+        self.retried(RequestKind::Read, || self.objects.list(folder)).await
     }
 
     /// Succeeds if the object is already gone.
     pub(crate) async fn delete(&self, folder: &Folder, name: &str) -> Result<()> {
-        self.repeated(RequestKind::Delete, || self.objects.delete(folder, name)).await
+        self.retried(RequestKind::Delete, || self.objects.delete(folder, name)).await
     }
 
     async fn uploading<F>(&self, pieces: Vec<Bytes>, put: impl Fn(Vec<Bytes>) -> F) -> Result<()>
@@ -166,19 +166,18 @@ impl Store {
         F: Future<Output = Result<()>>,
     {
         let bytes: usize = pieces.iter().map(Bytes::len).sum();
-        self.repeated(RequestKind::Write, || put(pieces.clone())).await?;
+        self.retried(RequestKind::Write, || put(pieces.clone())).await?;
         self.stats.lock().uploaded_bytes += bytes as u64;
         Ok(())
     }
 
-    async fn repeated<T, F>(&self, kind: RequestKind, attempt: impl Fn() -> F) -> Result<T>
+    pub(crate) async fn retried<T, F>(&self, kind: RequestKind, attempt: impl Fn() -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,
     {
-        match &self.patience {
-            Some(patience) => self.counted(patience.repeat(kind, attempt)).await,
-            None => self.counted(attempt()).await,
-        }
+        let is_transient: fn(&str, Duration) -> bool =
+            if self.url.starts_with("s3:") { crate::http::is_transient } else { |_, _| false };
+        self.counted(with_retries(self.retry_budget.as_deref(), kind, is_transient, attempt)).await
     }
 
     pub(crate) async fn counted<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
@@ -204,7 +203,7 @@ impl Store {
     }
 }
 
-/// The saves of one key. Dropping one of its futures cancels the operation, which then begins no further request.
+/// The saves of one key. Dropping one of its futures cancels the operation before its next request.
 #[derive(Debug, Clone)]
 pub struct KeyStore {
     pub(crate) store: Store,
@@ -269,7 +268,7 @@ impl KeyStore {
     /// Returns `None` if the object is missing.
     pub async fn size(&self, object: ObjectName) -> Result<Option<u64>> {
         let name = object.to_string();
-        self.store.repeated(RequestKind::Read, || self.store.objects.size(&self.folder, &name)).await
+        self.store.retried(RequestKind::Read, || self.store.objects.size(&self.folder, &name)).await
     }
 
     /// The same for many objects, each of which counts as a request.
@@ -277,7 +276,7 @@ impl KeyStore {
         let names: Vec<String> = objects.map(|object| object.to_string()).collect();
         let Some(others) = names.len().checked_sub(1) else { return Ok(Vec::new()) };
         self.store.stats.lock().requests += others as u64;
-        self.store.repeated(RequestKind::Read, || self.store.objects.sizes(&self.folder, names.clone())).await
+        self.store.retried(RequestKind::Read, || self.store.objects.sizes(&self.folder, names.clone())).await
     }
 
     /// Succeeds if the object is already gone.

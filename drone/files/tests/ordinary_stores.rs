@@ -20,6 +20,18 @@ async fn a_request_that_gets_no_response_is_repeated() {
 }
 
 #[tokio::test]
+async fn only_a_transient_failure_gets_two_quick_retries() {
+    let s3 = S3::start().await;
+    let bench = Bench::on(&s3).await;
+    for (status, attempts) in [(403, 1), (408, 3), (429, 3), (501, 1), (503, 3)] {
+        s3.set_fault(Some(Fault::Refuses(status, "Code")));
+        let before = s3.requests();
+        bench.store.other_keys(std::iter::empty()).await.unwrap_err();
+        assert_eq!(s3.requests() - before, attempts, "status {status}");
+    }
+}
+
+#[tokio::test]
 async fn a_patient_store_carries_a_large_upload_through_a_fault_of_two_seconds() {
     let s3 = S3::start().await;
     let mut bench = Bench::on(&s3).await;

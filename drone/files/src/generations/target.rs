@@ -8,6 +8,7 @@ use crate::disk::remove_tree;
 use crate::error::{FilesError, Result};
 use crate::history::{marked_deletion, saves_in};
 use crate::objects::{Folder, ObjectName};
+use crate::patience::RequestKind::Read;
 use crate::store::{KeyStore, Store};
 use holdfast_types::files::SaveId;
 use parking_lot::Mutex;
@@ -45,7 +46,8 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// Reads the index. A backup whose index is missing or damaged opens too, without its generations and checkpoints' names.
+    /// Reads the index. If it is missing or damaged, the backup opens without generations or checkpoint
+    /// names.
     pub async fn open(store: &Store) -> Result<Self> {
         if store.claims().await?.is_empty() {
             return Err(FilesError::Invalid(format!(
@@ -178,14 +180,14 @@ impl Backup {
             && let Some(bucket) = &self.store.bucket
         {
             let known: HashSet<String> = keys.iter().map(|key| key.folder.path()).collect();
-            let folders = self.store.counted(bucket.key_folders()).await?;
+            let folders = self.store.retried(Read, || bucket.key_folders()).await?;
             let unknown = folders.iter().filter(|path| !known.contains(*path));
             problems.extend(unknown.map(|path| format!("{path} has no readable manifest")));
         }
         Ok(problems)
     }
 
-    /// Removes one of its keys from all generations, and returns whether it had anything of it. No run may be under way.
+    /// Removes a key from all generations, and returns whether the backup had it. No run may be under way.
     pub async fn erase(&mut self, key: &KeyStore) -> Result<bool> {
         let objects: Vec<ObjectName> = key.list().await?.into_iter().map(|(name, _)| name).collect();
         let is_recorded = !self.recorded(key).saves.is_empty();
@@ -203,7 +205,7 @@ impl Backup {
         Ok(is_found)
     }
 
-    /// The cluster's lock goes by the URL, so it does not exclude a run that reaches the same target by another one.
+    /// The cluster locks a target by URL, so a run that reaches it by another URL is not excluded.
     pub(super) async fn check_unchanged(&self) -> Result<()> {
         if list_indexes(&self.store).await?.iter().all(|name| self.stored.contains(name)) {
             return Ok(());
