@@ -11,7 +11,7 @@ use crate::manifest::{Manifest, SUMMARY_END_MAX, identify_manifest};
 use crate::objects::{Folder, ObjectName};
 use crate::progress::Progress;
 use crate::retention;
-use crate::patience::RequestKind::Read;
+use crate::retry::RequestKind::Read;
 use crate::store::{KeyStore, Store};
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt};

@@ -1,7 +1,7 @@
 //! Hedges a request that has no response yet, since S3 ignores some requests and serves the next at once.
 //!
 //! The first attempt goes on, because the link may be what is slow, so any request may arrive twice. Its
-//! failure ends the hedging and is left to [`crate::patience`]. Hedging is part of the transport because only
+//! failure ends the hedging and is left to [`crate::retry`]. Hedging is part of the transport because only
 //! there a missing response differs from a long download.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

@@ -60,7 +60,7 @@ pub(crate) fn s3_clients(
     }
     let connector =
         Connector(ca.map_or_else(|| ClientTls::new(None, None), Ok).map_err(|error| invalid(&error))?);
-    // Retries are left to `crate::patience`, which serves all kinds of stores.
+    // Retries are left to `crate::retry`, which serves all kinds of stores.
     let no_retries = RetryConfig { max_retries: 0, ..RetryConfig::default() };
     let builder = builder.with_bucket_name(bucket).with_disable_bulk_delete(true).with_retry(no_retries);
     let builder = builder.with_http_connector(connector);

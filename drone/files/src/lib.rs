@@ -54,7 +54,7 @@ mod packer;
 mod priority;
 mod progress;
 mod retention;
-mod patience;
+mod retry;
 mod save;
 mod shares;
 mod spool;

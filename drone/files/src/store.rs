@@ -5,7 +5,7 @@ use crate::cluster::{ClusterAccess, Controllers, FILES_PATH};
 use crate::error::{FilesError, Result};
 use crate::held_manifest::HeldManifest;
 use crate::objects::{Folder, ObjectName, Objects};
-use crate::patience::{RequestKind, RetryBudget, with_retries};
+use crate::retry::{RequestKind, RetryBudget, with_retries};
 use bytes::Bytes;
 use holdfast_types::files::{CLUSTER_STORE, is_cluster_store};
 use parking_lot::Mutex;

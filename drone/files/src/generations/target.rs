@@ -8,7 +8,7 @@ use crate::disk::remove_tree;
 use crate::error::{FilesError, Result};
 use crate::history::{marked_deletion, saves_in};
 use crate::objects::{Folder, ObjectName};
-use crate::patience::RequestKind::Read;
+use crate::retry::RequestKind::Read;
 use crate::store::{KeyStore, Store};
 use holdfast_types::files::SaveId;
 use parking_lot::Mutex;
