@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 
-from files import (
+from harness import (
     MIB,
     PROGRAMS,
     ROOT,

@@ -19,7 +19,7 @@ from pathlib import Path
 from built_in_bulk import measure_bulk
 from built_in_many import FEW_KEYS, measure_many
 from built_in_writes import measure_faults, measure_latency, measure_rate
-from files import ROOT, Failure, require
+from harness import ROOT, Failure, require
 from parts import Parts, run_parts
 from saves_site import CLIENTS, positive
 

@@ -13,7 +13,7 @@ from statistics import quantiles
 from threading import Event
 
 from built_in_site import BUILT_IN, BuiltInCluster, wait_long
-from files import MB, Backend, Drone, Failure, Http, Machine, memory_mib, print_head, print_row, require, say, wait_until
+from harness import MB, Backend, Drone, Failure, Http, Machine, memory_mib, print_head, print_row, require, say, wait_until
 from saves_site import copy_of
 
 HELD_KEYS, TTL_MS = 20, 6_000

@@ -16,7 +16,7 @@ from functools import partial
 
 from blake3 import blake3
 from built_in_site import BUILT_IN, BuiltInCluster, Member
-from files import Http, Machine, print_head, print_row, require, say, stop, wait_until
+from harness import Http, Machine, print_head, print_row, require, say, stop, wait_until
 from process_tree import cpu_s
 
 FEW_KEYS, MISSED_SAVES = 100, 10

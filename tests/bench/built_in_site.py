@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from files import CLUSTER, PROGRAMS, Access, Cluster, Drone, Failure, Http, Machine, require, wait_until
+from harness import CLUSTER, PROGRAMS, Access, Cluster, Drone, Failure, Http, Machine, require, wait_until
 from saves_site import WAL_INDEX, Metrics
 
 CONTROLLERS = 3

@@ -16,7 +16,7 @@ from statistics import median, quantiles
 from threading import Thread
 
 from built_in_site import BUILT_IN, CONTROLLERS, BuiltInCluster, Member
-from files import BUCKET, MB, MIB, Backend, Drone, Failure, Http, Machine, Minio, make_database, print_head, print_row, require
+from harness import BUCKET, MB, MIB, Backend, Drone, Failure, Http, Machine, Minio, make_database, print_head, print_row, require
 from saves_site import SERVER, WRITES_PER_TURN, Target, copy_of, settle, times_ms
 from saves_writes import DATABASE_BYTES
 

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-from files import MB, PROGRAMS, ROOT, Failure, Machine, print_head, print_row, require, wait_until
+from harness import MB, PROGRAMS, ROOT, Failure, Machine, print_head, print_row, require, wait_until
 from isolation import CLONE_NEWNET, LIBC
 from process_tree import killing_leftovers
 from saves_site import positive

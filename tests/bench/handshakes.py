@@ -22,7 +22,7 @@ from contextlib import ExitStack, closing
 from http.client import HTTPSConnection
 from pathlib import Path
 
-from files import PROGRAMS, Failure, Machine, memory_mib, print_head, print_row, require, stop, wait_until
+from harness import PROGRAMS, Failure, Machine, memory_mib, print_head, print_row, require, stop, wait_until
 from isolation import CLONE_NEWNET, LIBC
 from process_tree import killing_leftovers
 from saves_site import positive

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
-from files import PROGRAMS, ROOT, Backend, Failure, Machine, print_head, print_row, require, wait_until
+from harness import PROGRAMS, ROOT, Backend, Failure, Machine, print_head, print_row, require, wait_until
 from process_tree import killing_leftovers
 from saves_site import CLIENTS, positive
 from wake import SERVER, Sleepers

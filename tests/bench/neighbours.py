@@ -21,7 +21,7 @@ from statistics import median
 from threading import Event, Lock, Thread
 
 from built_in_site import wait_long
-from files import BUCKET, MB, PROGRAMS, ROOT, Backend, Failure, Http, Machine, Minio, install_tools, print_head, print_row, require, say
+from harness import BUCKET, MB, PROGRAMS, ROOT, Backend, Failure, Http, Machine, Minio, install_tools, print_head, print_row, require, say
 from process_tree import killing_leftovers
 from saves_site import App, Site, Target, positive
 

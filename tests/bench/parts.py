@@ -11,7 +11,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from built_in_site import CONTROLLERS
-from files import PROGRAMS, Failure, Machine, install_tools, print_setup, require, say
+from harness import PROGRAMS, Failure, Machine, install_tools, print_setup, require, say
 from process_tree import killing_leftovers
 
 Parts = dict[str, Callable[[Machine, argparse.Namespace], None]]

@@ -32,7 +32,7 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
-from files import PROGRAMS, ROOT, Failure, Machine, Minio, install_tools, print_setup, require, say
+from harness import PROGRAMS, ROOT, Failure, Machine, Minio, install_tools, print_setup, require, say
 from process_tree import killing_leftovers
 from saves_always import measure_always
 from saves_beside import measure_beside, measure_most_bytes, measure_most_entries

@@ -12,7 +12,7 @@ from contextlib import closing
 from functools import partial
 from statistics import median
 
-from files import CLUSTER, MB, WAIT_S_MAX, Machine, Samples, print_head, print_row, require
+from harness import CLUSTER, MB, WAIT_S_MAX, Machine, Samples, print_head, print_row, require
 from saves_site import FILES, STOPS, WRITES_PER_TURN, App, Metrics, Site, Target, scaled, times_ms
 
 MODES = ("response", "always")

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from statistics import median, quantiles
 
-from files import MB, Failure, Machine, memory_mib, print_head, print_row, say
+from harness import MB, Failure, Machine, memory_mib, print_head, print_row, say
 from saves_site import WRITES_PER_TURN, App, Site, WriteCost, scaled, times_ms
 
 FILES_BESIDE = 100_000

@@ -7,7 +7,7 @@ import sys
 import time
 from statistics import mean, median
 
-from files import MB, Backend, Failure, Machine, make_database, print_head, print_row, require
+from harness import MB, Backend, Failure, Machine, make_database, print_head, print_row, require
 from saves_site import SERVER, Site, WriteCost, scaled, settle
 
 SIZES_BYTES = (10 * MB, 100 * MB, 1_000 * MB)

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
 
-from files import Backend, Drone, Http, Machine, print_head, print_row, require, wait_until
+from harness import Backend, Drone, Http, Machine, print_head, print_row, require, wait_until
 from process_tree import SUPERVISORS, cpu_s, descendants
 from saves_site import FILES, STOPS, Metrics, Site
 

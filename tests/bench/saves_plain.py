@@ -5,7 +5,7 @@ import os
 from collections import defaultdict
 from statistics import median
 
-from files import MB, Backend, Machine, Samples, make_database, print_head, print_row, require
+from harness import MB, Backend, Machine, Samples, make_database, print_head, print_row, require
 from process_tree import cpu_s
 from saves_site import CLIENTS, NOISE, Site, Target, require_wrk
 

@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from files import BUCKET, CLUSTER, PROGRAMS, Backend, Cluster, Failure, Http, Machine, require, wait_until
+from harness import BUCKET, CLUSTER, PROGRAMS, Backend, Cluster, Failure, Http, Machine, require, wait_until
 
 APP = (sys.executable, "-I", str(Path(__file__).resolve().with_name("saves_app.py")))
 SERVER = (sys.executable, "-I", str(Path(__file__).resolve().with_name("saves_backend.py")))

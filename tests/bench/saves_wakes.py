@@ -6,7 +6,7 @@ import shlex
 from pathlib import Path
 from statistics import median
 
-from files import MB, PROGRAMS, Backend, Cluster, Machine, make_database, memory_mib, print_head, print_row, require
+from harness import MB, PROGRAMS, Backend, Cluster, Machine, make_database, memory_mib, print_head, print_row, require
 from saves_site import NOISE, copy_of, scaled
 
 DATABASE_BYTES = 100 * MB

@@ -9,7 +9,8 @@ from functools import partial
 from pathlib import Path
 from statistics import median, quantiles
 
-from files import MB, TOOLS, Litestream, Machine, Minio, Samples, make_database, print_head, print_row, require, wait_until
+from files import Litestream
+from harness import MB, TOOLS, Machine, Minio, Samples, make_database, print_head, print_row, require, wait_until
 from saves_site import CLIENTS, FILES, SERVER, STOPS, WRITES_PER_TURN, Metrics, Site, Target, WriteCost, require_wrk, times_ms
 
 DATABASE_BYTES = 10 * MB

@@ -20,7 +20,7 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from built_in_site import BUILT_IN, BuiltInCluster
-from files import MB, PROGRAMS, ROOT, WAIT_S_MAX, Failure, Http, Machine, print_head, print_row, require, wait_until
+from harness import MB, PROGRAMS, ROOT, WAIT_S_MAX, Failure, Http, Machine, print_head, print_row, require, wait_until
 from process_tree import killing_leftovers
 from saves_site import positive
 from wake import PAUSE_S, SERVER, first_byte

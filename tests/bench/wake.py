@@ -18,7 +18,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from files import PROGRAMS, ROOT, WAIT_S_MAX, Failure, Http, Machine, print_head, print_row, require, wait_until
+from harness import PROGRAMS, ROOT, WAIT_S_MAX, Failure, Http, Machine, print_head, print_row, require, wait_until
 from process_tree import killing_leftovers
 from saves_site import Site, positive
 

@@ -21,7 +21,7 @@ import sys
 from functools import partial
 from pathlib import Path
 
-from files import ROOT, Failure, require
+from harness import ROOT, Failure, require
 from parts import Parts, run_parts
 from saves_site import positive
 from writes_databases import measure_databases

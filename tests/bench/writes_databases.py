@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from built_in_site import BUILT_IN, BuiltInCluster
-from files import MB, Backend, Failure, Http, Machine, require, say
+from harness import MB, Backend, Failure, Http, Machine, require, say
 from saves_site import Target, settle
 from writes_load import Load
 from writes_site import print_figure, print_ratio, take_turns, writes_to

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from statistics import median
 
-from files import PROGRAMS, WAIT_S_MAX, Backend, Cluster, Machine, require, say, wait_until
+from harness import PROGRAMS, WAIT_S_MAX, Backend, Cluster, Machine, require, say, wait_until
 from saves_site import CLIENTS, NOISE, Metrics
 from writes_load import Load, post
 from writes_site import build_appender, print_figure, print_ratio, take_turns

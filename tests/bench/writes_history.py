@@ -12,7 +12,7 @@ from itertools import pairwise
 from typing import Any
 
 from built_in_site import Member
-from files import MIB, PROGRAMS, Machine, digest, require, say
+from harness import MIB, PROGRAMS, Machine, digest, require, say
 from saves_site import copy_of, settle
 from writes_site import APPENDED_BYTES, Appenders, print_figure
 

@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from statistics import median
 
-from files import WAIT_S_MAX, Failure, require
+from harness import WAIT_S_MAX, Failure, require
 
 CONTENT_LENGTH = re.compile(rb"\r\ncontent-length: (\d+)", re.I)
 

@@ -7,7 +7,7 @@ import os
 
 from built_in_site import BUILT_IN, CONTROLLERS, BuiltInCluster
 from built_in_writes import writer_factory
-from files import CLUSTER, Failure, Http, Machine, Minio, require, wait_until
+from harness import CLUSTER, Failure, Http, Machine, Minio, require, wait_until
 from saves_site import settle
 from saves_writes import DATABASE_BYTES, SyncedByLitestream
 from writes_load import Load, post

@@ -8,7 +8,7 @@ from functools import cache
 from pathlib import Path
 
 from built_in_site import BUILT_IN, BuiltInCluster, make_access
-from files import CLUSTER, PROGRAMS, Backend, Machine, print_head, print_row
+from harness import CLUSTER, PROGRAMS, Backend, Machine, print_head, print_row
 from saves_site import Target, copy_of
 from writes_load import Load, post
 

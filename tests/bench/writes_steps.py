@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
-from files import Machine, require
+from harness import Machine, require
 from process_tree import cpu_s, descendants
 from saves_site import STOPS, Metrics
 from writes_site import KEYS, Appenders
