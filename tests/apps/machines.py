@@ -1,23 +1,20 @@
 """A cluster with access tokens, whose drones are machines that can be powered off. It needs the namespaces of run.sh."""
 
-import json
 import os
-import secrets
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
-from urllib.error import HTTPError
-from urllib.request import ProxyHandler, Request, build_opener
 
 from rig import CLUSTER, PATIENCE_S, run
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "bench"))
+import harness
+
 NETWORK = "10.0.0"
-ADDRESS = f"{NETWORK}.1:7101"
-CONTROLLER = f"http://{ADDRESS}"
-PEER = "127.0.0.1:7201"
 
 
 def until(what: str, is_true: Callable[[], object]) -> None:
@@ -29,38 +26,31 @@ def until(what: str, is_true: Callable[[], object]) -> None:
 
 class Cluster:
     def __init__(self, folder: Path, cleanup: ExitStack) -> None:
-        self.folder, self.cleanup, self.mounts = folder, cleanup, folder / "mounts"
-        self.token = secrets.token_hex(32)
-        #: For the command line.
-        self.env = {**os.environ, "HOLDFAST_CONTROLLER": CONTROLLER, "HOLDFAST_TOKEN": self.token}
+        self.folder, self.mounts = folder, folder / "mounts"
         self.drones: dict[str, subprocess.Popen[bytes]] = {}
-
-    def start(self) -> None:
         self.mounts.mkdir(parents=True)
         (self.folder / "store").mkdir()
         # Without an address of its own, a bridge takes that of a port.
         run(*"ip link add switch address 02:00:00:00:00:01 up type bridge".split())
         run(*f"ip address add {NETWORK}.1/24 dev switch".split())
-        (self.folder / "token").touch(0o600)
-        (self.folder / "token").write_text(self.token)
-        self.spawn(
-            "controller",
-            f"""holdfast-controller --data-dir controller --listen {ADDRESS} --peer-listen {PEER} --auth tokens
-            --bootstrap-token-file token --default-cluster {CLUSTER} --default-key-domain keys.{CLUSTER}""",
+        self.machine = harness.Machine(cleanup, folder)
+        self.machine.variables = dict(os.environ)
+        self.token = harness.bootstrap_token(self.machine)
+        cluster = harness.Cluster(
+            self.machine,
+            1,
+            harness.ROOT / "target/debug",
+            name=CLUSTER,
+            hosts=[f"{NETWORK}.1"],
+            access=harness.Access(self.token),
+            key_domain=f"keys.{CLUSTER}",
+            election_timeout=None,
         )
-        until("the controller", lambda: ADDRESS in run("ss", "-ltn"))
-        run("holdfast", "cluster", "init", "--members", PEER, env=self.env)
-        run("holdfast", "cluster", "ready", env=self.env)
-        proxy = f"holdfast-proxy --controller {CONTROLLER} --cluster {CLUSTER} --listen 127.0.0.1:7100"
-        self.spawn("proxy", proxy, HOLDFAST_TOKEN=self.create_token("proxy", role="proxy"))
+        self.api = cluster.api
+        #: For the command line.
+        self.env = {**os.environ, "HOLDFAST_CONTROLLER": self.api.url, "HOLDFAST_TOKEN": self.token}
+        cluster.start_proxy(7100, HOLDFAST_TOKEN=self.create_token("proxy", role="proxy"))
         self.add_drone()
-
-    def spawn(self, name: str, command: str, **env: str) -> subprocess.Popen[bytes]:
-        with open(self.folder / f"{name}.log", "ab") as log:
-            process = subprocess.Popen(command.split(), cwd=self.folder, env={**os.environ, **env}, stdout=log, stderr=log)
-        self.cleanup.enter_context(process)
-        self.cleanup.callback(process.kill)
-        return process
 
     def add_drone(self) -> None:
         number = len(self.drones) + 2
@@ -69,10 +59,13 @@ class Cluster:
             until ip link set eth0 up 2>/dev/null; do sleep 0.1; done
             ip link set lo up
             ip address add {address}/24 dev eth0
-            holdfast-drone --name {name} --controller {CONTROLLER} --cluster {CLUSTER} --ip {address} \
+            holdfast-drone --name {name} --controller {self.api.url} --cluster {CLUSTER} --ip {address} \
                 --data-dir "$PWD/{name}" --mount-base "$PWD/mounts" --files-store "file://$PWD/store" --shared-user""")
         token = self.create_token(name, role="drone", drone=name)
-        machine = self.spawn(name, f"unshare --net --pid --mount-proc --kill-child sh -e {name}.sh", HOLDFAST_TOKEN=token)
+        command = f"unshare --net --pid --mount-proc --kill-child sh -e {name}.sh"
+        machine = self.machine.start(name, *command.split(), HOLDFAST_TOKEN=token)
+        # unshare ignores SIGTERM.
+        self.machine.stack.callback(machine.kill)
         self.drones[name] = machine
         until("its network", lambda: os.readlink(f"/proc/{machine.pid}/ns/net") != os.readlink("/proc/self/ns/net"))
         run(*f"ip link add {name} master switch up type veth peer name eth0 netns {machine.pid}".split())
@@ -84,15 +77,9 @@ class Cluster:
         self.drones[drone].kill()
 
     def call(self, method: str, path: str, body: object = None, token: str | None = None) -> Any:
-        headers = {"authorization": f"Bearer {token or self.token}", "content-type": "application/json"}
-        data = None if body is None else json.dumps(body).encode()
-        request = Request(f"{CONTROLLER}/ctrl/{path}", data, headers, method=method)
-        try:
-            with build_opener(ProxyHandler({})).open(request, timeout=PATIENCE_S) as response:
-                return json.load(response)
-        except HTTPError as error:
-            error.add_note(f"{method} {path}: {error.read().decode()}")
-            raise
+        api = harness.Http(self.api.port, self.api.host, harness.Access(token or self.token))
+        with closing(api.connection):
+            return api.call(method, f"/ctrl/{path}", body)
 
     def create_token(self, name: str, **scope: object) -> str:
         return self.call("POST", "tokens", {"name": name, **scope})["secret"]
@@ -117,6 +104,4 @@ class Cluster:
 @contextmanager
 def machines(folder: Path) -> Iterator[Cluster]:
     with ExitStack() as cleanup:
-        cluster = Cluster(folder, cleanup)
-        cluster.start()
-        yield cluster
+        yield Cluster(folder, cleanup)

@@ -174,7 +174,7 @@ class Site:
         machine.run("cc", "-O2", "-static", "-o", worker, worker.with_suffix(".c"))
         self.starts.touch()
         cluster = Cluster(machine, 3, args.programs)
-        self.api, self.controllers = cluster.api, cluster.controllers
+        self.api, self.controllers = cluster.api, cluster.members
         for number in range(1, args.drones + 1):
             cluster.add_drone(f"dr-{number}", None)
         self.put_template("worker", [str(worker), str(self.starts)], allow=["alarm"])
@@ -201,7 +201,7 @@ class Site:
         return sum((Metrics.read(it.http) for it in self.controllers), Metrics({}))
 
     def cpu_s(self) -> float:
-        return cpu_s(*(it.pid for it in self.controllers))
+        return cpu_s(*(it.process.pid for it in self.controllers))
 
     def started(self) -> list[tuple[str, float]]:
         """The key and the wall-clock time of each start of the worker."""
@@ -242,7 +242,7 @@ def measure_idle(site: Site, seconds: int) -> IdleCost:
     time.sleep(seconds)
     return IdleCost(
         (site.cpu_s() - before_s) / (time.monotonic() - began) * 100,
-        max(memory_mib(it.pid, "VmRSS") for it in site.controllers),
+        max(memory_mib(it.process.pid, "VmRSS") for it in site.controllers),
         max(sum(sizes(it.directory).values()) for it in site.controllers) / MIB,
         max(sum(sizes(it.directory / "state").values()) for it in site.controllers) / MIB,
     )

@@ -14,7 +14,7 @@ from threading import Event
 
 from built_in_site import BUILT_IN, BuiltInCluster, wait_long
 from harness import MB, Backend, Drone, Failure, Http, Machine, memory_mib, print_head, print_row, require, say, wait_until
-from saves_site import copy_of
+from saves_site import Metrics, copy_of
 
 HELD_KEYS, TTL_MS = 20, 6_000
 #: Between two connects of one kind.
@@ -71,7 +71,7 @@ class Bystanders:
         self.requests = [self.held[0].request, {"spawn_config": {"executable": {"command": ["true"]}, "ready": "none"}}]
 
     def term(self) -> int:
-        return int(max(member.metrics()["holdfast_term"] for member in self.cluster.members))
+        return int(max(Metrics.read(member.http)["holdfast_term"] for member in self.cluster.members))
 
     def running(self) -> int:
         return sum(self.cluster.api.get(f"/pub/b/{it.connected['backend_id']}/status")["status"] == "ready" for it in self.held)
@@ -144,9 +144,9 @@ def measure_bulk(machine: Machine, args: argparse.Namespace) -> None:
     def rebuild() -> None:
         say(f"emptying the copy of {emptied.name}")
         # Deleting gigabytes would load the disk too.
-        emptied.copy.rename(machine.directory / "emptied")
-        emptied.copy.mkdir(mode=0o700, exist_ok=True)
-        wait_until(f"{emptied.name} to notice its empty directory", (emptied.copy / MARKER).exists)
+        emptied.replica.rename(machine.directory / "emptied")
+        emptied.replica.mkdir(mode=0o700, exist_ok=True)
+        wait_until(f"{emptied.name} to notice its empty directory", (emptied.replica / MARKER).exists)
         cluster.wait_complete(size)
 
     print_phases(args.bulk_mb, idle, [uploading, bystanders.watch(rebuild)])

@@ -15,9 +15,10 @@ from contextlib import closing
 from functools import partial
 
 from blake3 import blake3
-from built_in_site import BUILT_IN, BuiltInCluster, Member
-from harness import Http, Machine, print_head, print_row, require, say, stop, wait_until
+from built_in_site import BUILT_IN, BuiltInCluster
+from harness import Controller, Http, Machine, print_head, print_row, require, say, stop, wait_until
 from process_tree import cpu_s
+from saves_site import Metrics
 
 FEW_KEYS, MISSED_SAVES = 100, 10
 IMPORTS_AT_ONCE = 48
@@ -96,7 +97,7 @@ def make_keys(cluster: BuiltInCluster, key_numbers: range) -> None:
     require(count == key_numbers.stop, f"the store has {count} keys in place of {key_numbers.stop}")
 
 
-def verify(member: Member, key: str, save: str) -> None:
+def verify(member: Controller, key: str, save: str) -> None:
     done = subprocess.run(member.export(key, save), env=member.machine.variables, capture_output=True)
     require(done.returncode == 0, f"the copy of {member.name} cannot restore {key}: {done.stderr.decode()}")
     with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
@@ -127,7 +128,7 @@ def measure_restart(cluster: BuiltInCluster, keys: int) -> None:
     seconds = time.monotonic() - began
     for key, save in saves.items():
         verify(member, key, save)
-    fetched = member.metrics()["holdfast_files_copy_fetched_objects_total"]
+    fetched = Metrics.read(member.http)["holdfast_files_copy_fetched_objects_total"]
     print_head(f"a restart that has missed {MISSED_SAVES} saves", [f"{keys:,} keys"])
     print_row("objects fetched", [f"{fetched:.0f}"], f"at most {MISSED_SAVES}", [fetched <= MISSED_SAVES])
     print_row("seconds until its copy is complete", [f"{seconds:.1f}"])

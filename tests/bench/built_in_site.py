@@ -1,6 +1,5 @@
 """A cluster with the built-in store: three controllers with copies, their drones, and a proxy."""
 
-import secrets
 import ssl
 import subprocess
 import tempfile
@@ -8,10 +7,12 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from harness import CLUSTER, PROGRAMS, Access, Cluster, Drone, Failure, Http, Machine, require, wait_until
-from saves_site import WAL_INDEX, Metrics
+from harness import PROGRAMS, Access, Cluster, Controller, Drone, Failure, Machine, bootstrap_token, require, wait_until
+from saves_site import WAL_INDEX
 
 CONTROLLERS = 3
+#: With TLS each controller has an address and a certificate of its own.
+TLS_HOSTS = [f"127.0.0.{it}" for it in range(1, CONTROLLERS + 1)]
 BUILT_IN = "cluster://"
 #: Longest wait for gigabytes to be copied.
 BULK_WAIT_S_MAX = 900
@@ -33,61 +34,21 @@ def wait_long(what: str, is_done: Callable[[], object]) -> None:
 
 def make_access(machine: Machine) -> Access:
     """Gives TLS and an admin token to all programs that the machine starts from now on."""
-    machine.run(PROGRAMS / "holdfast", "certs", *(f"127.0.0.{it}" for it in range(1, CONTROLLERS + 1)))
+    machine.run(PROGRAMS / "holdfast", "certs", *TLS_HOSTS)
     ca, token = machine.directory / "certs/ca.pem", machine.directory / "token"
-    token.touch(0o600)
-    token.write_text(secrets.token_hex(32))
     machine.variables = machine.variables | {"HOLDFAST_CA": str(ca), "HOLDFAST_TOKEN_FILE": str(token)}
-    return Access(ssl.create_default_context(cafile=ca), token.read_text())
-
-
-class Member:
-    """A controller with its copy. With `access` it has an address and a certificate of its own."""
-
-    def __init__(self, machine: Machine, number: int, copy: Path, access: Access | None) -> None:
-        self.machine, self.number, self.copy = machine, number, copy
-        host = f"127.0.0.{number if access else 1}"
-        self.name, self.http = f"controller-{number}", Http(machine.free_port(), host, access)
-        self.peer = f"{host}:{machine.free_port()}"
-        self.start()
-
-    def start(self) -> None:
-        host, port = self.http.host, self.http.port
-        flags = f"--listen {host}:{port} --peer-listen {self.peer} --default-cluster {CLUSTER}".split()
-        if self.http.access:
-            flags += ["--bootstrap-token-file", "token", "--peer-ca", "certs/ca.pem"]
-            for flag in ("--tls", "--peer-tls"):
-                flags += [f"{flag}-cert", f"certs/{host}.pem", f"{flag}-key", f"certs/{host}-key.pem"]
-        directories = ("--data-dir", self.machine.directory / self.name, "--files-dir", self.copy)
-        self.process = self.machine.start(self.name, PROGRAMS / "holdfast-controller", *directories, *flags)
-
-    def metrics(self) -> Metrics:
-        return Metrics.read(self.http)
-
-    def export(self, key: str, save: str) -> list[str | Path]:
-        """The command that reads a save from this copy alone."""
-        return [PROGRAMS / "holdfast", "files", "export", key, "--save", save, "--files-store", f"file://{self.copy}"]
+    return Access(bootstrap_token(machine), ssl.create_default_context(cafile=ca))
 
 
 class BuiltInCluster(Cluster):
     """The copies are beside the logs, unless `copies` names their directories."""
 
     def __init__(self, machine: Machine, copies: Sequence[Path] = (), access: Access | None = None) -> None:
-        self.machine, self.programs = machine, PROGRAMS
         copies = copies or [machine.directory / f"copy-{number}" for number in range(1, CONTROLLERS + 1)]
-        self.members = [Member(machine, number, copy, access) for number, copy in enumerate(copies, 1)]
-        self.urls = ",".join(member.http.url for member in self.members)
-        first = self.members[0].http
-        wait_until("the controllers", lambda: first.post("/ctrl/cluster/init", {"members": [it.peer for it in self.members]}))
-        self.api = self.leader().http.another()
+        hosts = TLS_HOSTS if access else ()
+        super().__init__(machine, CONTROLLERS, hosts=hosts, replicas=copies, access=access, election_timeout=None)
 
-    def leader(self) -> Member:
-        first = self.members[0].http
-        wait_until("a leader", lambda: first.get("/ctrl/cluster").get("leader"))
-        number: int = first.get("/ctrl/cluster")["leader"]
-        return self.members[number - 1]
-
-    def follower(self) -> Member:
+    def follower(self) -> Controller:
         """One that `api` does not lead to."""
         leader = self.leader()
         return next(it for it in reversed(self.members) if it is not leader and it.http.port != self.api.port)
@@ -104,12 +65,6 @@ class BuiltInCluster(Cluster):
         wait_until(f"the owner of {store}", is_owned)
         return drone
 
-    def start_proxy(self, **variables: str) -> int:
-        port = self.machine.free_port()
-        flags = f"--controller {self.urls} --cluster {CLUSTER} --listen 127.0.0.1:{port}".split()
-        self.proxy = self.machine.start("proxy", PROGRAMS / "holdfast-proxy", *flags, **variables)
-        return port
-
     def wait_complete(self, bytes_min: int = 0) -> None:
         def is_complete() -> bool:
             copies = self.api.get("/ctrl/files/status")["controllers"]
@@ -119,7 +74,7 @@ class BuiltInCluster(Cluster):
 
         wait_long("complete copies", is_complete)
 
-    def verify(self, key: str, directory: Path, members: Sequence[Member] = ()) -> None:
+    def verify(self, key: str, directory: Path, members: Sequence[Controller] = ()) -> None:
         """Compares the key's last save in each copy, or in those of `members`, with a directory."""
         save = self.api.get(f"/ctrl/key/files?name={key}")["head"]["id"]
         self.wait_complete()

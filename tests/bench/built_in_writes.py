@@ -15,8 +15,8 @@ from queue import SimpleQueue
 from statistics import median, quantiles
 from threading import Thread
 
-from built_in_site import BUILT_IN, CONTROLLERS, BuiltInCluster, Member
-from harness import BUCKET, MB, MIB, Backend, Drone, Failure, Http, Machine, Minio, make_database, print_head, print_row, require
+from built_in_site import BUILT_IN, CONTROLLERS, BuiltInCluster
+from harness import BUCKET, MB, MIB, Backend, Controller, Drone, Failure, Http, Machine, Minio, make_database, print_head, print_row, require
 from saves_site import SERVER, WRITES_PER_TURN, Target, copy_of, settle, times_ms
 from saves_writes import DATABASE_BYTES
 
@@ -172,7 +172,7 @@ def mount_disk(machine: Machine, name: str) -> Path:
 
 
 @contextmanager
-def stopped(member: Member) -> Iterator[None]:
+def stopped(member: Controller) -> Iterator[None]:
     member.process.send_signal(signal.SIGSTOP)
     try:
         yield
@@ -181,8 +181,8 @@ def stopped(member: Member) -> Iterator[None]:
 
 
 @contextmanager
-def frozen(member: Member) -> Iterator[None]:
-    root = member.copy.parent
+def frozen(member: Controller) -> Iterator[None]:
+    root = member.replica.parent
     require(root.is_mount(), f"{root} is not a file system of its own")
     member.machine.run("fsfreeze", "--freeze", root)
     try:
@@ -191,7 +191,7 @@ def frozen(member: Member) -> Iterator[None]:
         member.machine.run("fsfreeze", "--unfreeze", root)
 
 
-def measure_fault(writer: Writer, what: str, fault: Callable[[Member], AbstractContextManager[None]], count: int) -> None:
+def measure_fault(writer: Writer, what: str, fault: Callable[[Controller], AbstractContextManager[None]], count: int) -> None:
     """Each controller in turn has the fault. The drone sends to the first one."""
     failures = []
 

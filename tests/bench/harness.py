@@ -68,13 +68,13 @@ def require(condition: object, problem: str) -> None:
         raise Failure(problem)
 
 
-def wait_until(what: str, is_done: Callable[[], object]) -> None:
-    """Polls, also through errors, since a server may not be listening yet."""
+def wait_until(what: str, is_done: Callable[[], object]) -> Any:
+    """Polls, also through errors, since a server may not be listening yet. Returns the first true result."""
     give_up_at, error = time.monotonic() + WAIT_S_MAX, ""
     while time.monotonic() < give_up_at:
         try:
-            if is_done():
-                return
+            if result := is_done():
+                return result
         except (OSError, ValueError, Failure) as cause:
             error = f": {cause}"
         time.sleep(0.02)
@@ -165,10 +165,18 @@ def memory_mib(pid: int, field: str) -> float:
 
 
 class Access(NamedTuple):
-    """For a cluster with TLS and access tokens."""
+    """For a cluster with access tokens. With `tls`, the machine's certs/ has a certificate for each controller's host."""
 
-    tls: ssl.SSLContext
     token: str
+    tls: ssl.SSLContext | None = None
+
+
+def bootstrap_token(machine: Machine) -> str:
+    """Writes the file from which controllers with `Access` read their first token."""
+    file = machine.directory / "token"
+    file.touch(0o600)
+    file.write_text(secrets.token_hex(32))
+    return file.read_text()
 
 
 class Http:
@@ -176,11 +184,11 @@ class Http:
 
     def __init__(self, port: int, host: str = "127.0.0.1", access: Access | None = None) -> None:
         self.port, self.host, self.access = port, host, access
-        self.url = f"{'https' if access else 'http'}://{host}:{port}"
+        self.url = f"{'https' if access and access.tls else 'http'}://{host}:{port}"
         self.headers = {"authorization": f"Bearer {access.token}"} if access else {}
         self.connection = (
             http.client.HTTPSConnection(host, port, timeout=WAIT_S_MAX, context=access.tls)
-            if access
+            if access and access.tls
             else http.client.HTTPConnection(host, port, timeout=WAIT_S_MAX)
         )
 
@@ -208,7 +216,11 @@ class Http:
         return json.load(self.open("GET", path))
 
     def post(self, path: str, body: object) -> Any:
-        return json.load(self.open("POST", path, json.dumps(body).encode(), {"content-type": "application/json"}))
+        return self.call("POST", path, body)
+
+    def call(self, method: str, path: str, body: object = None) -> Any:
+        data = None if body is None else json.dumps(body).encode()
+        return json.load(self.open(method, path, data, {"content-type": "application/json"}))
 
 
 # --- The store.
@@ -284,7 +296,7 @@ class Drone:
     def __init__(self, cluster: "Cluster", name: str, prefix: str | None) -> None:
         machine, api = cluster.machine, cluster.api
         self.name, self.directory, self.http = name, machine.directory / name, Http(machine.free_port())
-        flags = f"""--name {name} --labels name={name} --controller {cluster.urls} --cluster {CLUSTER}
+        flags = f"""--name {name} --labels name={name} --controller {cluster.urls} --cluster {cluster.name}
             --metrics-listen 127.0.0.1:{self.http.port}""".split()
         flags += ["--files-store", f"s3://{BUCKET}/{prefix}"] if prefix else []
         flags += [] if os.geteuid() == 0 else ["--shared-user"]
@@ -383,29 +395,70 @@ class Backend:
             wait_until(f"{self.drone.name} to sync its copies", self.drone.is_at_rest)
 
 
-class Controller(NamedTuple):
-    pid: int
-    directory: Path
-    http: Http
+class Controller:
+    """Passes only flags that 0.4 knows, unless `replica` gives it a --files-dir."""
+
+    def __init__(self, cluster: "Cluster", number: int, api: Http, replica: Path | None, flags: Sequence[str]) -> None:
+        self.machine, self.name, self.http, self.replica = cluster.machine, f"controller-{number}", api, replica
+        self.directory = self.machine.directory / self.name
+        has_tls = api.access and api.access.tls
+        self.peer = f"{api.host if has_tls else '127.0.0.1'}:{self.machine.free_port()}"
+        self.command = [cluster.programs / "holdfast-controller", "--data-dir", self.directory, *flags]
+        self.command += f"--listen {api.host}:{api.port} --peer-listen {self.peer} --default-cluster {cluster.name}".split()
+        self.command += ["--files-dir", replica] if replica else []
+        self.command += ["--bootstrap-token-file", "token"] if api.access else []
+        if has_tls:
+            self.command += ["--peer-ca", "certs/ca.pem"]
+            for flag in ("--tls", "--peer-tls"):
+                self.command += [f"{flag}-cert", f"certs/{api.host}.pem", f"{flag}-key", f"certs/{api.host}-key.pem"]
+        self.start()
+
+    def start(self) -> None:
+        self.process = self.machine.start(self.name, *self.command)
+
+    def export(self, key: str, save: str) -> list[str | Path]:
+        """The command that reads a save from this controller's replica alone."""
+        return [PROGRAMS / "holdfast", "files", "export", key, "--save", save, "--files-store", f"file://{self.replica}"]
 
 
 class Cluster:
-    def __init__(self, machine: Machine, size: int, programs: Path = PROGRAMS) -> None:
-        self.machine, self.programs = machine, programs
-        ports = [machine.free_port() for _ in range(size)]
-        peers = [f"127.0.0.1:{machine.free_port()}" for _ in ports]
-        self.urls = ",".join(f"http://127.0.0.1:{port}" for port in ports)
-        self.controllers: list[Controller] = []
-        for number, (port, peer) in enumerate(zip(ports, peers, strict=True), 1):
-            name = f"controller-{number}"
-            # They share their disk with gigabytes of writes, which must not cause an election.
-            flags = f"--listen 127.0.0.1:{port} --peer-listen {peer} --default-cluster {CLUSTER} --election-timeout 2s".split()
-            process = machine.start(name, programs / "holdfast-controller", "--data-dir", machine.directory / name, *flags)
-            self.controllers.append(Controller(process.pid, machine.directory / name, Http(port)))
-        first = Http(ports[0])
-        wait_until("the controllers", lambda: first.post("/ctrl/cluster/init", {"members": peers}))
-        wait_until("a leader", lambda: first.get("/ctrl/cluster").get("leader"))
-        self.api = Http(ports[first.get("/ctrl/cluster")["leader"] - 1])
+    """Starts controllers and forms a cluster of them. `hosts` and `replicas` have one item for each, if any."""
+
+    def __init__(
+        self,
+        machine: Machine,
+        size: int,
+        programs: Path = PROGRAMS,
+        *,
+        name: str = CLUSTER,
+        hosts: Sequence[str] = (),
+        replicas: Sequence[Path] = (),
+        access: Access | None = None,
+        key_domain: str | None = None,
+        lease: dict[str, int] | None = None,
+        # Gigabytes of writes to the controllers' disk must not cause an election. None is the program's default.
+        election_timeout: str | None = "2s",
+    ) -> None:
+        self.machine, self.programs, self.name = machine, programs, name
+        flags = ["--election-timeout", election_timeout] if election_timeout else []
+        flags += ["--default-key-domain", key_domain] if key_domain else []
+        apis = [Http(machine.free_port(), host, access) for host in hosts or ["127.0.0.1"] * size]
+        self.members = [Controller(self, at + 1, apis[at], replicas[at] if replicas else None, flags) for at in range(size)]
+        self.urls = ",".join(api.url for api in apis)
+        init = {"members": [it.peer for it in self.members]} | ({"lease": lease} if lease else {})
+        wait_until("the controllers", lambda: apis[0].post("/ctrl/cluster/init", init))
+        wait_until("the cluster", lambda: [apis[0].get("/ctrl/ready")])
+        self.api = self.leader().http.another()
+
+    def leader(self) -> Controller:
+        number: int = wait_until("a leader", lambda: self.members[0].http.get("/ctrl/cluster").get("leader"))
+        return self.members[number - 1]
+
+    def start_proxy(self, port: int = 0, **variables: str) -> int:
+        port = port or self.machine.free_port()
+        flags = f"--controller {self.urls} --cluster {self.name} --listen 127.0.0.1:{port}".split()
+        self.proxy = self.machine.start("proxy", self.programs / "holdfast-proxy", *flags, **variables)
+        return port
 
     def add_drone(self, name: str, prefix: str | None = "holdfast") -> Drone:
         return Drone(self, name, prefix)

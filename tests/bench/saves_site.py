@@ -100,9 +100,8 @@ class Site:
     def __init__(self, machine: Machine, controllers: int, programs: Path = PROGRAMS, *, has_store: bool = True) -> None:
         self.machine, cluster = machine, Cluster(machine, controllers, programs)
         self.api, self.drone = cluster.api, cluster.add_drone("dr-a", machine.directory.name if has_store else None)
-        self.proxy_port = machine.free_port()
-        flags = f"--controller {cluster.urls} --cluster {CLUSTER} --listen 127.0.0.1:{self.proxy_port}".split()
-        self.proxy = machine.start("proxy", programs / "holdfast-proxy", *flags)
+        self.proxy_port = cluster.start_proxy()
+        self.proxy = cluster.proxy
 
     def serve(self, key: str, database: Path, *, files: bool) -> Backend:
         """Starts saves_backend.py on a copy of `database`."""

@@ -71,7 +71,7 @@ class CodeSite:
         return arrived - asked
 
     def objects(self) -> dict[str, int]:
-        paths = (path for member in self.cluster.members for path in member.copy.glob("keys/*/*"))
+        paths = (path for member in self.cluster.members for path in member.replica.glob("keys/*/*"))
         return {path.name: path.stat().st_size for path in paths}
 
     def ship(self) -> VersionCost:

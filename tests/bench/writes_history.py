@@ -11,8 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from typing import Any
 
-from built_in_site import Member
-from harness import MIB, PROGRAMS, Machine, digest, require, say
+from harness import MIB, PROGRAMS, Controller, Machine, digest, require, say
 from saves_site import copy_of, settle
 from writes_site import APPENDED_BYTES, Appenders, print_figure
 
@@ -59,11 +58,11 @@ def write_steadily(site: Appenders, seconds: int) -> tuple[list[int], list[float
     return counts, times_ms
 
 
-def count_files(member: Member) -> int:
-    return sum(len(files) for _, _, files in os.walk(member.copy))
+def count_files(member: Controller) -> int:
+    return sum(len(files) for _, _, files in os.walk(member.replica))
 
 
-def verify_save(member: Member, key: str, save: Any, log: bytes) -> None:
+def verify_save(member: Controller, key: str, save: Any, log: bytes) -> None:
     done = subprocess.run(member.export(key, save["id"]), env=member.machine.variables, capture_output=True)
     require(done.returncode == 0, f"{member.name} cannot restore {save['id']}: {done.stderr.decode()}")
     with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
