@@ -24,6 +24,7 @@ from pathlib import Path
 from harness import BUCKET, CLUSTER, MB, PROGRAMS, REGION, ROOT, ROW_BYTES, TOOLS, WAIT_S_MAX
 from harness import Backend, Cluster, Drone, Failure, Machine, Minio, Samples
 from harness import digest, install_tools, make_database, print_head, print_row, print_setup, require, say, stop, wait_until
+from saves_site import copy_of
 
 SIZES_MB = (1, 10, 100)
 LARGE_BYTES = 1_000 * MB
@@ -161,6 +162,8 @@ class Database:
         require(downloaded > 0.9 * self.size, f"{self.home.name} downloaded only {downloaded} bytes of {self.key}")
         self.samples["elsewhere"].append(backend.wake_ms)
         backend.verify(self.digest)
+        # Without a change, the other drone's working copy would stay current.
+        (copy_of(backend) / "db").touch()
         backend.end()
 
     def restore_by_others(self) -> None:

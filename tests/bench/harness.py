@@ -391,7 +391,8 @@ class Backend:
         self.api.post(f"/ctrl/b/{backend}/soft-terminate", {})
         wait_until(f"the end of {self.key}", lambda: self.api.get(f"/pub/b/{backend}/status")["status"] == "terminated")
         if self.files:
-            wait_until(f"the save of {self.key}", self.saved_bytes)
+            # A backend that has changed nothing makes no save of its own.
+            wait_until(f"the save of {self.key}", lambda: self.api.get(f"/ctrl/key/files?name={self.key}")["state"] == "saved")
             wait_until(f"{self.drone.name} to sync its copies", self.drone.is_at_rest)
 
 

@@ -36,6 +36,8 @@ class MovingKey:
         backend = Backend(self.cluster.api, self.source.name, drone)
         self.wakes_ms.append(backend.wake_ms)
         self.cluster.machine.run("diff", "--recursive", "--brief", self.source, copy_of(backend))
+        # Without a change, the other drone's working copy would stay current.
+        next(it for it in copy_of(backend).rglob("*") if it.is_file()).touch()
         backend.end()
         require(drone.counter("downloads") > downloads, f"{drone.name} has not downloaded {backend.key}")
 
