@@ -1,6 +1,7 @@
 //! The controller's process: what must not end it.
 
 use crate::common::free_addr;
+use holdfast_tests::harness::controller_flags;
 use serde_json::json;
 use std::fs::OpenOptions;
 use std::os::fd::{FromRawFd, OwnedFd};
@@ -9,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 /// Longest time that a test waits for one event.
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_MAX: Duration = Duration::from_secs(30);
 const CONTROLLER: &str = env!("CARGO_BIN_EXE_holdfast-controller");
 
 /// A process that ends with the test.
@@ -47,7 +48,7 @@ impl Drop for Process {
 }
 
 async fn wait_for(what: &str, mut done: impl AsyncFnMut() -> bool) {
-    let end = tokio::time::Instant::now() + PATIENCE;
+    let end = tokio::time::Instant::now() + WAIT_MAX;
     while !done().await {
         assert!(tokio::time::Instant::now() < end, "in vain: {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -64,25 +65,23 @@ struct Controller {
 
 impl Controller {
     /// Starts `command` with the flags of a controller.
-    fn start(mut command: Command, dir: &Path) -> Self {
-        let (listen, peer) = (free_addr().to_string(), free_addr().to_string());
-        command.args(["--listen", &listen, "--peer-listen", &peer, "--data-dir"]).arg(dir);
-        let url = format!("http://{listen}");
-        Self { process: Process::start(&mut command), url, peer, client: reqwest::Client::new() }
+    fn start(command: Command, dir: &Path) -> Self {
+        Self::start_at(command, dir, format!("http://{}", free_addr()), free_addr().to_string())
     }
 
     /// Kills it, and starts `command` in its place.
-    fn start_again(self, mut command: Command, dir: &Path) -> Self {
-        let Self { process, url, peer, client } = self;
-        drop(process);
-        command
-            .args(["--listen", url.trim_start_matches("http://"), "--peer-listen", &peer, "--data-dir"])
-            .arg(dir);
-        Self { process: Process::start(&mut command), url, peer, client }
+    fn start_again(self, command: Command, dir: &Path) -> Self {
+        drop(self.process);
+        Self::start_at(command, dir, self.url, self.peer)
+    }
+
+    fn start_at(mut command: Command, dir: &Path, url: String, peer: String) -> Self {
+        command.args(controller_flags(dir, &url, &peer).iter().flat_map(|(flag, value)| [flag, value]));
+        Self { process: Process::start(&mut command), url, peer, client: reqwest::Client::new() }
     }
 
     async fn answers(&self, path: &str) -> Option<reqwest::StatusCode> {
-        let request = self.client.get(format!("{}{path}", self.url)).timeout(PATIENCE);
+        let request = self.client.get(format!("{}{path}", self.url)).timeout(WAIT_MAX);
         request.send().await.ok().map(|answer| answer.status())
     }
 
@@ -258,7 +257,7 @@ async fn idle_connections_leave_files_for_storage_and_requests() {
     for n in 0..20 {
         let drain = format!("{}/ctrl/c/127.0.0.1:9090/d/dr-{n}/drain", controller.url);
         let client = reqwest::Client::new();
-        let answer = client.post(drain).timeout(PATIENCE).json(&json!({})).send().await.unwrap();
+        let answer = client.post(drain).timeout(WAIT_MAX).json(&json!({})).send().await.unwrap();
         assert_eq!(answer.status(), reqwest::StatusCode::NOT_FOUND);
     }
     controller.wait_until_ready().await;

@@ -6,7 +6,7 @@ use super::http::Http;
 use super::machine::{FileSystem, Machine};
 use super::plan::{Clock, ClusterBuilder, FilesDirs, FilesStore, Who};
 use super::ports::PortBlock;
-use super::process::{Process, binary, kill_writers_below, libfaketime, target_tmp};
+use super::process::{Process, binary, controller_flags, kill_writers_below, libfaketime, target_tmp};
 use super::proxy::ProxySet;
 use super::wait::{LONG, SHORT, wait_until};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -129,12 +129,8 @@ impl Cluster {
         let mut controllers = Vec::new();
         for (index, (listen, peer)) in addrs.iter().enumerate() {
             let label = format!("controller-{}", index + 1);
-            let mut flags = vec![
-                flag("--data-dir", path(label.clone()).display()),
-                flag("--listen", listen),
-                flag("--peer-listen", peer),
-                flag("--advertise-url", format!("{scheme}://{listen}")),
-            ];
+            let url = format!("{scheme}://{listen}");
+            let mut flags = controller_flags(&path(label.clone()), &url, &peer.to_string());
             if !plan.election_timeout.is_empty() {
                 flags.push(flag("--election-timeout", &plan.election_timeout));
             }
@@ -209,15 +205,21 @@ impl Cluster {
                 process.set_machine(Machine::new(&path(process.label.clone()), file_system, DISK_MIB));
             }
         }
-        for process in controllers.iter_mut().filter(|_| plan.files_dirs.is_some()) {
+        for process in &mut controllers {
             let files = path(format!("{}-files", process.label));
-            if plan.files_dirs == Some(FilesDirs::OwnDisks) {
-                process.set_files_disk(Machine::new(&files, FileSystem::Ext4, DISK_MIB));
-            } else if plan.controller_machines.is_some() {
-                let files = process.machine().files_dir();
-                process.set_flag("--files-dir", &files.display().to_string());
-            } else {
-                process.set_flag("--files-dir", &files.display().to_string());
+            match plan.files_dirs {
+                None => {}
+                Some(FilesDirs::OwnDisks) => {
+                    process.set_files_disk(Machine::new(&files, FileSystem::Ext4, DISK_MIB))
+                }
+                Some(_) => {
+                    let files = if plan.controller_machines.is_some() {
+                        process.machine().files_dir()
+                    } else {
+                        files
+                    };
+                    process.set_flag("--files-dir", &files.display().to_string());
+                }
             }
         }
         let journal = Journal::new(dir.path().join("journal"));

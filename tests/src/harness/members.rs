@@ -1,6 +1,7 @@
 //! Changes of a cluster's membership.
 
 use super::cluster::{Cluster, peer_addr};
+use super::process::controller_flags;
 use super::wait::{LONG, wait_until};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{MemberChangeResult, SetMember};
@@ -22,13 +23,9 @@ impl Cluster {
         if process.flag("--files-dir").is_some() {
             process.set_flag("--files-dir", &self.dir().join(format!("{label}-files")).display().to_string());
         }
-        for (name, value) in [
-            ("--data-dir", self.dir().join(label).display().to_string()),
-            ("--listen", listen.to_string()),
-            ("--peer-listen", peer.to_string()),
-            ("--advertise-url", self.url_at(listen)),
-        ] {
-            process.set_flag(name, &value);
+        let url = self.url_at(listen);
+        for (name, value) in controller_flags(&self.dir().join(label), &url, &peer.to_string()) {
+            process.set_flag(&name, &value);
         }
         if !join.is_empty() {
             process.set_flag("--join", &join.join(","));

@@ -37,7 +37,7 @@ pub(crate) use namespace::NAMESPACES;
 pub use namespace::Namespace;
 pub use plan::{ClusterBuilder, NO_EXPIRY};
 pub use ports::PortBlock;
-pub use process::{Process, binary, command, kill_writers_below, libfaketime, target_tmp};
+pub use process::{Process, binary, command, controller_flags, kill_writers_below, libfaketime, target_tmp};
 pub use proxy::{Proxy, ProxySet};
 pub use seed::seed;
 pub use wait::{LONG, SHORT, boot_ms, wait_slowly, wait_until};

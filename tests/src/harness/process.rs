@@ -73,6 +73,15 @@ pub fn command(program: &Path, namespace: Option<&Namespace>) -> Command {
     command
 }
 
+/// The flags that tell one controller from another. It serves `url`, and its peers at `peer`.
+pub fn controller_flags(data_dir: &Path, url: &str, peer: &str) -> Vec<(String, String)> {
+    let (_, listen) = url.split_once("://").expect("a URL");
+    let dir = data_dir.to_str().expect("a path in UTF-8");
+    let flags =
+        [("--data-dir", dir), ("--listen", listen), ("--peer-listen", peer), ("--advertise-url", url)];
+    flags.map(|(name, value)| (name.to_owned(), value.to_owned())).into()
+}
+
 type Job = Box<dyn FnOnce() + Send>;
 
 /// Starts `command` from a thread that lives as long as this process: the death signal that a child asks for comes when

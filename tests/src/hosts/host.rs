@@ -3,7 +3,8 @@
 use super::net::Network;
 use crate::checker::Checker;
 use crate::harness::{
-    Answer, Http, KeySocket, KeyUrl, LONG, Namespace, Process, binary, command, copy_dir, wait_until,
+    Answer, Http, KeySocket, KeyUrl, LONG, Namespace, Process, binary, command, controller_flags, copy_dir,
+    wait_until,
 };
 use holdfast_api::LeaseConfig;
 use holdfast_api::http::{ClusterInfo, DronePage, InitCluster};
@@ -282,19 +283,29 @@ impl Host {
     /// The host at this place with a controller, whose data and log are below `dir`. It does not run yet.
     pub fn controller(net: &Network, at: usize, dir: &Path) -> Self {
         let mut host = Self::new(net, at, &format!("controller-{}", at + 1), "holdfast-controller", dir);
-        let (listen, peer, url) = (format!("{}:{HTTP_PORT}", host.addr), host.peer_addr(), host.url());
-        for (flag, value) in [
-            ("--listen", listen.as_str()),
-            ("--peer-listen", &peer),
-            ("--advertise-url", &url),
-            ("--default-cluster", CLUSTER),
-            ("--election-timeout", "400ms"),
-            // Only this test's hosts reach it.
-            ("--insecure", "true"),
-        ] {
-            host.process.set_flag(flag, value);
+        for (flag, value) in controller_flags(&host.data_dir, &host.url(), &host.peer_addr()) {
+            host.process.set_flag(&flag, &value);
         }
+        host.process.set_flag("--default-cluster", CLUSTER);
+        host.process.set_flag("--election-timeout", "400ms");
+        // Only this test's hosts reach it.
+        host.process.set_flag("--insecure", "true");
         host
+    }
+
+    /// Starts the controllers of these hosts and forms a cluster, with these flags of `holdfast cluster init`.
+    pub async fn form_cluster(controllers: &mut [Self], flags: &[&str]) {
+        controllers.iter_mut().for_each(|host| host.process.start());
+        for host in &*controllers {
+            wait_until("a controller responds", LONG, async || host.get("/pub/health").await).await;
+        }
+        let peers = controllers.iter().map(Self::peer_addr).collect::<Vec<_>>().join(",");
+        let init = [&["cluster", "init", "--members", &peers], flags].concat();
+        wait_until("the cluster is formed", LONG, async || {
+            let said = controllers[0].cli(&init).await;
+            if said.code == 0 || said.err.contains("AlreadyInitialised") { Ok(()) } else { Err(said) }
+        })
+        .await;
     }
 
     /// The host at this place with a drone of that name, as [`Self::controller`].

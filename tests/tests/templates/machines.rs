@@ -30,10 +30,8 @@ impl Machines {
         let front = HostThreads::start(&net, controller_count + drone_count);
         let mut controllers: Vec<_> =
             (0..controller_count).map(|at| Host::controller(&net, at, dir.path())).collect();
-        controllers.iter_mut().for_each(|host| host.process.start());
+        Host::form_cluster(&mut controllers, &[]).await;
         let (http, urls) = (front.client(), controllers.iter().map(Host::url).collect::<Vec<_>>());
-        let members = || controllers.iter().map(Host::peer_addr).collect();
-        wait_until("the cluster is formed", LONG, async || http.init(&urls[0], members(), None).await).await;
 
         let drone =
             |number| Host::drone(&net, controller_count + number, &format!("dr-{number}"), &urls, dir.path());

@@ -34,20 +34,8 @@ impl Hosted {
         let net = Network::make(client_at + 1);
         let mut controllers: Vec<Host> =
             (0..members).map(|at| Host::controller(&net, at, dir.path())).collect();
-        for host in &mut controllers {
-            host.process.unset_flag("--election-timeout");
-            host.process.start();
-        }
-        for host in &controllers {
-            wait_until("a controller responds", LONG, async || host.get("/pub/health").await).await;
-        }
-        let peers = controllers.iter().map(Host::peer_addr).collect::<Vec<_>>().join(",");
-        let init = [&["cluster", "init", "--members", &peers], init].concat();
-        wait_until("the cluster is formed", LONG, async || {
-            let said = controllers[0].cli(&init).await;
-            if said.code == 0 || said.err.contains("AlreadyInitialised") { Ok(()) } else { Err(said) }
-        })
-        .await;
+        controllers.iter_mut().for_each(|host| host.process.unset_flag("--election-timeout"));
+        Host::form_cluster(&mut controllers, init).await;
         let urls: Vec<String> = controllers.iter().map(Host::url).collect();
         let drones = pools.iter().enumerate().map(|(number, pool)| {
             let mut host = Host::drone(&net, members + number, &format!("dr-{number}"), &urls, dir.path());
