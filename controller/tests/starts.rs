@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::{MaybeTlsStream, WebSocketStream, connect_async_with_config};
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// A drone's socket without Nagle's algorithm, which would join messages that a real drone sends one by one.
 struct PromptDrone(WebSocketStream<MaybeTlsStream<TcpStream>>);
@@ -36,7 +36,7 @@ impl PromptDrone {
     /// The value of this field in the next message that has it.
     async fn next(&mut self, field: &str) -> Value {
         loop {
-            let frame = tokio::time::timeout(PATIENCE, self.0.next()).await.unwrap().unwrap().unwrap();
+            let frame = tokio::time::timeout(WAIT_MAX, self.0.next()).await.unwrap().unwrap().unwrap();
             if let Message::Text(text) = frame {
                 let message: Value = serde_json::from_str(&text).unwrap();
                 if let Some(content) = message.get(field) {
@@ -74,7 +74,7 @@ async fn a_start_whose_states_arrive_one_by_one_takes_two_entries() {
             drone.send(json!({"BackendEvent": event})).await;
         }
         while drone.next("AckEvent").await["event_id"] != event_id {}
-        let point = server.store.linearizable(PATIENCE).await.unwrap();
+        let point = server.store.linearizable(WAIT_MAX).await.unwrap();
         assert_eq!(point.view.backend(id).unwrap().unwrap().history.len(), 5, "every state is recorded");
         counts.push(point.applied + 1 - token);
     }

@@ -11,7 +11,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 /// Longest that an event is waited for.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WAIT_MAX: Duration = Duration::from_secs(10);
 
 pub struct Watch {
     answer: Response,
@@ -40,7 +40,7 @@ impl Watch {
                     None => continue,
                 }
             }
-            let more = tokio::time::timeout(PATIENCE, self.answer.chunk()).await.expect("no event");
+            let more = tokio::time::timeout(WAIT_MAX, self.answer.chunk()).await.expect("no event");
             self.text.push_str(std::str::from_utf8(&more.unwrap()?).unwrap());
         }
     }
@@ -48,7 +48,7 @@ impl Watch {
     /// The next id without data.
     async fn position(&mut self) -> String {
         while !self.text.contains("\n\n") {
-            let more = tokio::time::timeout(PATIENCE, self.answer.chunk()).await.expect("no position");
+            let more = tokio::time::timeout(WAIT_MAX, self.answer.chunk()).await.expect("no position");
             self.text.push_str(std::str::from_utf8(&more.unwrap().unwrap()).unwrap());
         }
         let block: String = self.text.drain(..self.text.find("\n\n").unwrap() + 2).collect();
@@ -163,7 +163,7 @@ async fn a_reader_that_is_too_slow_is_notified_and_dropped() {
     socket.set_tcp_mss(536).unwrap();
     socket.connect(&server.addr.into()).unwrap();
     let mut stream = TcpStream::from(socket);
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(WAIT_MAX)).unwrap();
     stream
         .write_all(b"GET /ctrl/keys/watch HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")
         .unwrap();
@@ -228,7 +228,7 @@ async fn all_renewals_of_the_watched_keys_arrive_among_many_others() {
         assert!(renewed.iter().all(|(status, _)| *status == StatusCode::OK));
     }
     let token = held[7]["token"].as_u64().unwrap();
-    let arrived = tokio::time::timeout(PATIENCE, watch.take(ROUNDS)).await.expect("the watch lags");
+    let arrived = tokio::time::timeout(WAIT_MAX, watch.take(ROUNDS)).await.expect("the watch lags");
     assert_eq!(arrived, vec![event("renewed", "k07", token); ROUNDS]);
     server.stop().await;
 }
@@ -279,7 +279,7 @@ async fn a_watch_ends_when_its_controller_loses_the_majority() {
     let servers = Server::start_cluster(3).await;
     let watch = Watch::open(&servers[0], "", "").await;
     join_all(servers[1..].iter().map(Server::stop)).await;
-    let ended = tokio::time::timeout(2 * PATIENCE, watch.answer.text()).await.expect("it stays silent");
+    let ended = tokio::time::timeout(2 * WAIT_MAX, watch.answer.text()).await.expect("it stays silent");
     assert!(ended.unwrap().contains("this controller has no leader"));
     servers[0].stop().await;
 }

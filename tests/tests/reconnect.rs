@@ -19,7 +19,7 @@ const AT_ONCE: usize = 64;
 /// Width of a bucket of arrivals, in milliseconds.
 const BUCKET_MS: u64 = 50;
 /// Everything here takes its time on two cores.
-const PATIENCE: Duration = Duration::from_secs(120);
+const WAIT_MAX: Duration = Duration::from_secs(120);
 
 async fn keys(cluster: &Cluster) -> Vec<KeyInfo> {
     cluster.client().list_keys(Default::default()).try_collect().await.unwrap()
@@ -57,7 +57,7 @@ fn svg(buckets: &[u64]) -> String {
 async fn a_thousand_drones_survive_the_death_of_their_leader() {
     let mut cluster = Cluster::builder().drones(0).lease(LEASE).start().await;
     let fleet = Fleet::start(&cluster.urls(), &cluster.name, DRONES);
-    wait_until("all have a session", PATIENCE, async || {
+    wait_until("all have a session", WAIT_MAX, async || {
         let connected = fleet.stats.connected.load(Ordering::Relaxed);
         if connected == DRONES { Ok(()) } else { Err(connected) }
     })
@@ -84,7 +84,7 @@ async fn a_thousand_drones_survive_the_death_of_their_leader() {
             cluster.leader_other_than(leader).await;
             boot_ms() - died_ms
         },
-        wait_until("all are back", PATIENCE, async || {
+        wait_until("all are back", WAIT_MAX, async || {
             let back = fleet.first_arrivals(died_ms).len();
             if back == DRONES { Ok(()) } else { Err(back) }
         })
@@ -103,7 +103,7 @@ async fn a_thousand_drones_survive_the_death_of_their_leader() {
 
     // All drones renew with the new leader, past what the old one had granted.
     let now_ms = cluster.info().await.cluster_time;
-    let after = wait_until("all keys are renewed past an expiry", PATIENCE, async || {
+    let after = wait_until("all keys are renewed past an expiry", WAIT_MAX, async || {
         let keys = keys(&cluster).await;
         let behind = keys.iter().filter(|key| key.expires_at < now_ms + EXPIRY_MS + 3_000).count();
         if behind == 0 { Ok(keys) } else { Err((behind, keys.len())) }

@@ -36,14 +36,14 @@ pub const TOKENS: Access = Access::Tokens { bootstrap_file: None };
 /// What a test drone's clock shows at first.
 pub const LOCAL_TIME_MS: i64 = 1_000_000;
 /// Longest that anything is waited for.
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_MAX: Duration = Duration::from_secs(30);
 
 pub fn process() -> Value {
     json!({"cluster": CLUSTER, "executable": {"command": ["true"]}})
 }
 
 pub async fn wait_until(what: &str, mut done: impl FnMut() -> bool) {
-    let end = tokio::time::Instant::now() + PATIENCE;
+    let end = tokio::time::Instant::now() + WAIT_MAX;
     while !done() {
         assert!(tokio::time::Instant::now() < end, "in vain: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -170,7 +170,7 @@ impl Server {
     }
 
     async fn wait_until_ready(&self) {
-        let end = tokio::time::Instant::now() + PATIENCE;
+        let end = tokio::time::Instant::now() + WAIT_MAX;
         while self.get("/ctrl/ready").await.0 != StatusCode::OK {
             assert!(tokio::time::Instant::now() < end, "not ready");
         }
@@ -184,7 +184,7 @@ impl Server {
     async fn end(&self) -> (Settings, tempfile::TempDir) {
         let Running { stop, served, settings, dir } = self.running.lock().take().unwrap();
         stop.send(()).unwrap();
-        tokio::time::timeout(PATIENCE, served).await.unwrap().unwrap();
+        tokio::time::timeout(WAIT_MAX, served).await.unwrap().unwrap();
         self.store.stop().await;
         (settings, dir)
     }
@@ -300,7 +300,7 @@ impl Server {
     /// A body up to its end.
     pub async fn text(&self, path: &str, headers: &[(&str, &str)]) -> String {
         let answer = self.answer("GET", path, headers, None).await;
-        tokio::time::timeout(PATIENCE, answer.text()).await.unwrap().unwrap()
+        tokio::time::timeout(WAIT_MAX, answer.text()).await.unwrap().unwrap()
     }
 }
 
@@ -358,7 +358,7 @@ impl Prepared {
 
     async fn start(self, lease: LeaseConfig) -> Server {
         let Self { waiting, settings, listener, dir } = self;
-        tokio::time::timeout(PATIENCE, waiting.named()).await.unwrap();
+        tokio::time::timeout(WAIT_MAX, waiting.named()).await.unwrap();
         waiting.close().await;
         serve(settings, listener, dir, lease).await
     }
@@ -371,7 +371,7 @@ async fn serve(
     lease: LeaseConfig,
 ) -> Server {
     let addr = settings.listen;
-    let end = tokio::time::Instant::now() + PATIENCE;
+    let end = tokio::time::Instant::now() + WAIT_MAX;
     let store = loop {
         match Store::open_member(settings.store.clone()).await {
             Ok(store) => break store,
@@ -428,7 +428,7 @@ impl Client {
     /// Reads until the connection ends.
     pub async fn ended(mut self) {
         let end = async { while self.frame().await.is_ok() {} };
-        tokio::time::timeout(PATIENCE, end).await.unwrap();
+        tokio::time::timeout(WAIT_MAX, end).await.unwrap();
     }
 
     pub async fn send(&mut self, message: &Value) {
@@ -441,7 +441,7 @@ impl Client {
 
     pub async fn read(&mut self) -> Value {
         loop {
-            let frame = tokio::time::timeout(PATIENCE, self.frame()).await.unwrap();
+            let frame = tokio::time::timeout(WAIT_MAX, self.frame()).await.unwrap();
             if let Message::Text(text) = frame.unwrap() {
                 return serde_json::from_str(&text).unwrap();
             }
@@ -469,7 +469,7 @@ impl Client {
     /// Reads until the controller closes, and returns its code.
     pub async fn closed(mut self) -> u16 {
         loop {
-            match tokio::time::timeout(PATIENCE, self.frame()).await.unwrap() {
+            match tokio::time::timeout(WAIT_MAX, self.frame()).await.unwrap() {
                 Ok(_) => {}
                 Err(SimError::Closed { code: Some(code), .. }) => return code,
                 Err(other) => panic!("no close frame: {other}"),

@@ -15,7 +15,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 const STORE: &str = "s3://bucket/one";
 const OTHER_STORE: &str = "s3://bucket/two";
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_MAX: Duration = Duration::from_secs(20);
 
 fn key(name: &str) -> Value {
     json!({"name": name, "namespace": "", "tag": ""})
@@ -141,7 +141,7 @@ impl FilesDrone {
             if let Some(at) = self.passed.iter().position(|message| message.get(kind).is_some()) {
                 return self.passed.remove(at)[kind].take();
             }
-            self.passed.push(tokio::time::timeout(PATIENCE, self.from.recv()).await.expect(kind).unwrap());
+            self.passed.push(tokio::time::timeout(WAIT_MAX, self.from.recv()).await.expect(kind).unwrap());
         }
     }
 

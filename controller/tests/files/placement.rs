@@ -53,7 +53,7 @@ async fn a_key_leaves_a_crowded_home_only_with_saved_files_and_is_never_refused_
     home.leave_unsaved("unsaved", json!(true)).await;
     let _neighbour = FilesDrone::connect(&server, "dr-b", Some(STORE)).await;
     // The controller's cached list of drones may not have the neighbour yet.
-    holdfast_tests::harness::wait_until("the saved key moves", PATIENCE, async || {
+    holdfast_tests::harness::wait_until("the saved key moves", WAIT_MAX, async || {
         let drone = start(&server, "saved", json!(true)).await;
         if drone == "dr-b" {
             return Ok(());
@@ -161,7 +161,7 @@ async fn a_sleeping_key_whose_drone_has_died_is_a_problem_only_if_it_waits_for_t
     let _neighbour = FilesDrone::connect(&server, "dr-b", Some(STORE)).await;
     drop(home);
 
-    let (problem, note) = wait_slowly("the verdict names both keys", PATIENCE, async || {
+    let (problem, note) = wait_slowly("the verdict names both keys", WAIT_MAX, async || {
         let health = get(&server, "/ctrl/health").await;
         let message = |list: &str, kind: &str| {
             let found = health[list].as_array().unwrap().iter().find(|finding| finding["kind"] == kind);

@@ -60,7 +60,7 @@ const CLIENTS: usize = 3;
 /// The first so many of them run a proxy. Faults of their lines hit it.
 pub(super) const PROXIES: usize = 2;
 /// Within this time after a fault everything must work again, whatever else is broken meanwhile.
-pub(super) const PATIENCE: Duration = Duration::from_secs(150);
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(150);
 /// The drone's program in another file of the run's directory, as an upgrade brings it.
 pub(super) const UPGRADED_DRONE: &str = "holdfast-drone-upgraded";
 /// The `PATH` of the broken drone. The others also have the directory of `test-backend`.
@@ -179,16 +179,16 @@ pub(super) fn install_backend(drone: &mut Host) {
     drone.process.set_env("PATH", &format!("{}:{SYSTEM_PATH}", dir.display()));
 }
 
-/// Looks until there is a result, or says after [`PATIENCE`] what was seen last.
+/// Looks until there is a result, or says after [`WAIT_MAX`] what was seen last.
 pub(super) async fn patiently<T>(
     what: &str,
     mut look: impl AsyncFnMut() -> Result<T, String>,
 ) -> Result<T, String> {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + WAIT_MAX;
     loop {
         match look().await {
             Err(seen) if Instant::now() > end => {
-                return Err(format!("{what}: not within {} s; seen last: {seen}", PATIENCE.as_secs()));
+                return Err(format!("{what}: not within {} s; seen last: {seen}", WAIT_MAX.as_secs()));
             }
             Err(_) => sleep(LOOK_EVERY).await,
             found => return found,
@@ -497,7 +497,8 @@ impl Site {
 
     /// Copies the disks that have keys' files, which end with the run, into its directory.
     pub(super) fn keep_disks(&self) {
-        for node in self.drones.iter().chain(self.controllers.iter().filter(|_| self.s3.is_none())) {
+        let with_replicas = if self.s3.is_none() { self.controllers.as_slice() } else { &[] };
+        for node in self.drones.iter().chain(with_replicas) {
             let Some(root) = node.disk() else { continue };
             // It fails for the files that are deleted meanwhile.
             let _ = Command::new("cp").arg("-a").arg(root.join(".")).arg(self.dir.join(&node.name)).output();

@@ -27,7 +27,7 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 /// How often a real drone asks its controller whether another one leads.
 const HEALTH_EVERY: Duration = Duration::from_secs(3);
 /// How long the order to end a backend waits for its spawn, which may arrive later.
-const END_PATIENCE: Duration = Duration::from_secs(20);
+const END_WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// Shortest time between two lines about lost sessions.
 const COMPLAIN_EVERY: Duration = Duration::from_secs(10);
@@ -226,7 +226,7 @@ impl Life {
             }
             if drone.held.contains_key(backend) {
                 drone.end(backend);
-            } else if *at + END_PATIENCE > now {
+            } else if *at + END_WAIT_MAX > now {
                 // Its spawn has not arrived yet.
                 let later = now + RENEW_AGAIN;
                 if let Some((backend, _)) = self.ends.pop_front() {

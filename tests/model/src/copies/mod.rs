@@ -151,7 +151,8 @@ impl Model for Copies {
             return;
         }
         // The keys are alike, so the first save is of the first one.
-        for key in (0..limits.keys.min(state.saves.len() + 1)).filter(|_| state.saves.len() < limits.saves) {
+        let keys = if state.saves.len() < limits.saves { limits.keys.min(state.saves.len() + 1) } else { 0 };
+        for key in 0..keys {
             steps.push(CopiesStep::Upload { key, is_full: true });
             steps.extend(limits.has_packs.then_some(CopiesStep::Upload { key, is_full: false }));
         }
@@ -161,9 +162,11 @@ impl Model for Copies {
         }
         let [voters, joint] = state.log.voters.sets;
         let unchanged = limits.changes & !(voters ^ limits.voters);
-        for member in bits(unchanged).filter(|_| joint == 0 && state.take_overs == 0) {
-            let is_asked = state.wanted[member].is_some();
-            steps.push(if is_asked { CopiesStep::EnterJoint(member) } else { CopiesStep::Ask(member) });
+        if joint == 0 && state.take_overs == 0 {
+            for member in bits(unchanged) {
+                let is_asked = state.wanted[member].is_some();
+                steps.push(if is_asked { CopiesStep::EnterJoint(member) } else { CopiesStep::Ask(member) });
+            }
         }
         steps.extend((joint != 0).then_some(CopiesStep::LeaveJoint));
         if limits.take_overs > 0 {

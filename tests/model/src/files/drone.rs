@@ -154,7 +154,7 @@ impl Worker<'_> {
             return Some(Some(Stage::Send(rebooted)));
         }
         Arc::make_mut(&mut self.copy()?.note).is_synced = true;
-        let opened = self.copy()?.note.opened.filter(|_| !record.is_current(job.epoch));
+        let opened = if record.is_current(job.epoch) { None } else { self.copy()?.note.opened };
         self.write_note(opened, job.head, true)?;
         Some(Some(Stage::Read))
     }
@@ -192,9 +192,12 @@ impl Worker<'_> {
             && outdating.is_none()
             && !matches!(copy_verdict, Some(WorkingCopyVerdict::Home | WorkingCopyVerdict::Equal));
         let reopen = Stage::Send(FilesChange::Reopen { head: job.head });
-        let unchanged = record.reusable_head().filter(|_| job.head == record.head);
-        let unchanged = unchanged.map(|head| FilesChange::Unchanged { generation: record.generation, head });
-        if let Some(unchanged) = unchanged.filter(|_| is_open_here && outdating.is_none()) {
+        if is_open_here
+            && outdating.is_none()
+            && job.head == record.head
+            && let Some(head) = record.reusable_head()
+        {
+            let unchanged = FilesChange::Unchanged { generation: record.generation, head };
             if copy_verdict == Some(WorkingCopyVerdict::Equal) {
                 let reopens = self.model.breaks(Variant::ReopensUnchanged);
                 return Some(if reopens { reopen } else { Stage::Send(unchanged) });

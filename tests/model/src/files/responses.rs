@@ -70,10 +70,9 @@ impl State {
             }
         }
         self.release(|response| {
-            let head =
-                record.head.filter(|_| record.writes_of(response.token, epoch) == WritesStatus::Saved)?;
-            let is_own = head.id.generation.token == response.token;
-            Some(if is_own { Milestone::ClosingSave } else { Milestone::SuccessorsSave })
+            let is_own = record.head?.id.generation.token == response.token;
+            let milestone = if is_own { Milestone::ClosingSave } else { Milestone::SuccessorsSave };
+            (record.writes_of(response.token, epoch) == WritesStatus::Saved).then_some(milestone)
         });
     }
 

@@ -171,7 +171,7 @@ pub async fn with_confirmations(controller: &Controller, command: Command) -> Co
 fn unconfirmed_save(controller: &Controller, command: &Command) -> Option<SaveId> {
     let Command::Files(files) = command else { return None };
     let FilesAction::Change { key, change, .. } = &files.action else { return None };
-    let save = change.new_head().filter(|_| files.store == CLUSTER_STORE)?;
+    let save = if files.store == CLUSTER_STORE { change.new_head()? } else { return None };
     let required = controller.state.read(|view| view.required_save(key)).expect("the state can be read");
     (required.and_then(|it| it.save) != Some(save)).then_some(save.id)
 }

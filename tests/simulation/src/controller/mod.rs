@@ -60,7 +60,7 @@ pub struct Controller {
 impl Controller {
     /// The leader that this member follows, or is.
     pub fn leader(&self) -> Option<u64> {
-        self.election.leader().filter(|_| !self.endpoint.membership.dismissed())
+        if self.endpoint.membership.dismissed() { None } else { self.election.leader() }
     }
 
     /// Whether this member leads and can do so.

@@ -105,7 +105,10 @@ impl SavesHaveCopies {
             return self.voters_become(membership.get_joint_config(), index);
         }
         let Some((key, _, _, record)) = files_change(committed) else { return Ok(()) };
-        let Some(head) = record.head_id().filter(|_| record.store == CLUSTER_STORE) else { return Ok(()) };
+        if record.store != CLUSTER_STORE {
+            return Ok(());
+        }
+        let Some(head) = record.head_id() else { return Ok(()) };
         let heads = self.heads.entry(key.name.clone()).or_default();
         if heads.last().is_some_and(|(_, last)| *last == head) {
             return Ok(());

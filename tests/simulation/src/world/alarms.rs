@@ -59,8 +59,10 @@ impl World {
 
     /// Sometimes it is the time that the key's alarm has already.
     fn draw_alarm_time(&mut self, host: usize, key: &str) -> u64 {
-        let same_ms = observe(|it| it.alarms_are_done.time_of(key)).filter(|_| self.dice.chance(300));
-        same_ms.unwrap_or_else(|| wall_ms(host) + self.dice.below(AHEAD_MS_MAX))
+        match observe(|it| it.alarms_are_done.time_of(key)) {
+            Some(same_ms) if self.dice.chance(300) => same_ms,
+            _ => wall_ms(host) + self.dice.below(AHEAD_MS_MAX),
+        }
     }
 
     /// Writes a backend's result to its files, and returns the number of that write.

@@ -12,7 +12,7 @@ use std::time::Duration;
 /// Keys that all clients share.
 pub const KEYS: usize = 5;
 /// How long a client waits for an answer.
-const PATIENCE_NS: u64 = 15 * SECOND;
+const WAIT_NS_MAX: u64 = 15 * SECOND;
 /// Longest pause between two requests of a client.
 const PAUSE_NS_MAX: u64 = 6 * SECOND;
 /// After so long a healing both tags are equally likely: a key that is held with the rare one is refused with the other.
@@ -81,7 +81,7 @@ impl World {
         let began_ns = self.now_ns();
         let operation = Operation { client, key, began_ns, ended_ns: 0, answer: Connected::Unknown };
         let late = operation.clone();
-        self.after(PATIENCE_NS, move |world| world.client_hears(number, late, at_least));
+        self.after(WAIT_NS_MAX, move |world| world.client_hears(number, late, at_least));
         let host = self.dice.index(self.hosts.len());
         let from = self.hosts.len() + self.machines.len() + client;
         let Some(trip_ns) = self.net.trip(&mut self.dice, from, host) else { return };

@@ -100,9 +100,10 @@ impl World {
         let pause_ns = self.dice.below(3 * PAUSE_NS_MAX);
         self.after(pause_ns, Self::try_versions_on_files);
         let host = self.dice.index(self.hosts.len());
-        let Some(controller) = self.hosts[host].controller().filter(|_| self.heals_since.is_none()) else {
+        if self.heals_since.is_some() {
             return;
-        };
+        }
+        let Some(controller) = self.hosts[host].controller() else { return };
         let current =
             controller.state.read(|view| view.template(FILES_TEMPLATE)).expect("the state can be read");
         let name = FILES_TEMPLATE.to_owned();

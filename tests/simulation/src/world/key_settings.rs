@@ -55,9 +55,11 @@ impl World {
     pub(super) fn use_key_settings(&mut self) {
         let (kind, command) = self.draw_settings_command();
         let host = self.dice.index(self.hosts.len());
-        let running = self.hosts[host].running.as_ref().filter(|_| self.heals_since.is_none());
+        let running = self.hosts[host].running.as_ref();
         let reached = running.and_then(|running| Some((running.process, running.controller.clone()?)));
-        if let Some((process, controller)) = reached {
+        if self.heals_since.is_none()
+            && let Some((process, controller)) = reached
+        {
             self.note(|| format!("the operator proposes {command:?}"));
             spawn_in(process, async move {
                 let answer = propose(&controller, command, DEADLINE).await;

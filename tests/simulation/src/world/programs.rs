@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// How long the program waits for an answer.
-const PATIENCE: Duration = Duration::from_secs(3);
+const WAIT_MAX: Duration = Duration::from_secs(3);
 /// Longest pause before it asks for another key.
 const PAUSE_MS_MAX: u64 = 10_000;
 /// Longest pause before it repeats a request: the key may have expired by then.
@@ -66,7 +66,7 @@ pub(super) async fn ask(command: Command, idempotency: Option<Idempotency>) -> O
         };
         spawn_in(running.process, async move {
             let propose = async |command, idempotency| {
-                submit(&controller, &Proposal { command, idempotency }, PATIENCE).await.ok()
+                submit(&controller, &Proposal { command, idempotency }, WAIT_MAX).await.ok()
             };
             let recorded_as = idempotency.as_ref().map(|idempotency| idempotency.key.clone());
             let mut answer = propose(command.clone(), idempotency).await;
@@ -83,7 +83,7 @@ pub(super) async fn ask(command: Command, idempotency: Option<Idempotency>) -> O
             }
         });
     });
-    Some(SimRuntime::timeout(PATIENCE, answered).await.ok()?.ok()??.outcome)
+    Some(SimRuntime::timeout(WAIT_MAX, answered).await.ok()?.ok()??.outcome)
 }
 
 fn withdraw(name: &str, what: Withdrawal) -> Command {

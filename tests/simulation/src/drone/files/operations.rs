@@ -170,7 +170,9 @@ impl KeyTask {
                         self.slot(world).take_jobs();
                     }
                     let jobs = std::mem::take(&mut self.slot(world).pass);
-                    jobs.into_iter().filter(|_| result.is_ok()).for_each(|respond| respond(world));
+                    if result.is_ok() {
+                        jobs.into_iter().for_each(|respond| respond(world));
+                    }
                 };
                 self.act(respond).await;
             }
