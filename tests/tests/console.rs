@@ -2,6 +2,7 @@
 
 mod files;
 mod images;
+mod key;
 pub(crate) mod page;
 mod races;
 

@@ -74,9 +74,10 @@ class KeyDetails {
     this.marks = leaseMarks();
     this.large = h("div", { class: "large" }, this.line, this.marks);
     this.steps = new LeaseSteps();
-    // Files outlast the key's holder, whose facts are hidden while there is none.
-    this.files = new Facts();
-    this.elements = [this.words, this.large, this.steps.element, this.facts.element, this.files.element, ...this.actions.elements];
+    this.large.hidden = this.steps.element.hidden = true;
+    this.stored = new StoredKey(namespace, name);
+    const facts = [this.facts.element, this.stored.facts.element];
+    this.elements = [this.words, this.large, this.steps.element, ...facts, ...this.actions.elements, ...this.stored.elements];
   }
 
   async load() {
@@ -86,9 +87,7 @@ class KeyDetails {
       if (error.status !== 404) throw error;
       this.key = null;
     }
-    // The link is optional, and an access token may be allowed to see the key only.
-    const files = await readFiles(this.query).catch(() => null);
-    this.files.set([["Files", files && { href: filesLink(files.namespace, files.name), text: files.state }]]);
+    await this.stored.load();
   }
 
   draw() {

@@ -15,7 +15,7 @@
  * @typedef {{id: string, kind: keyof typeof SAVE_KINDS, as_of_ms: number, bytes: number, files: number}} Save
  * @typedef {{at_ms: number, drone: string, resumed_from?: Save}} Loss
  * @typedef {{name: string, namespace: string, store: string, state: keyof typeof FILES_STATES, drone?: string, head?: Save,
- *   problem?: string, loss?: Loss, note?: string}} Files
+ *   problem?: string, loss?: Loss, note?: string, checkpoints?: Record<string, Save>}} Files
  */
 
 /** The first format level at which keys can have files. */

@@ -64,6 +64,7 @@ function wake() {
 
 /** Whether the access token allows what needs this role. Where there are none, the controller decides. */
 const may = (role) => !access?.role || access.role === "admin" || access.role === role;
+const isRestrictedToTemplates = () => Boolean(access?.templates);
 
 function readRoute() {
   const [path, query] = location.hash.replace(/^#\/?/, "").split("?");

@@ -1,7 +1,7 @@
 //! GET `/`: the console, a web page for operators.
 //!
-//! It is one document, made of the files beside this one, and loads nothing else. The page needs no permission: the data that it
-//! asks for does.
+//! The page is one document, made of the files beside this one, and loads nothing else. Only its requests for
+//! data need a permission.
 
 use crate::http::operation::{Operation, Route};
 use axum::http::{HeaderMap, HeaderValue, header};
@@ -28,6 +28,7 @@ const SCRIPT: &str = concat!(
     include_str!("views.js"),
     include_str!("sleeping.js"),
     include_str!("files.js"),
+    include_str!("key.js"),
     include_str!("certificates.js"),
     include_str!("main.js"),
 );
@@ -38,8 +39,8 @@ static PAGE: LazyLock<String> = LazyLock::new(|| {
         .replace("<script></script>", &format!("<script type=\"module\">{SCRIPT}</script>"))
 });
 
-/// Allows the page's own style and script by their hashes, and requests to this controller. Nothing that a key or a backend is
-/// called, and nothing that a backend writes, can become markup: the browser refuses to parse any text as HTML.
+/// Allows the page's own style and script by their hashes, and requests to this controller. The browser
+/// refuses to parse any text as HTML, so neither a name nor a backend's output can become markup.
 static POLICY: LazyLock<String> = LazyLock::new(|| {
     let hash = |text: &str| format!("'sha256-{}'", STANDARD.encode(Sha256::digest(text)));
     format!(
@@ -60,7 +61,7 @@ pub fn routes() -> Vec<Route> {
 
 pub async fn page() -> Response {
     let mut headers = HeaderMap::new();
-    // Without a policy a browser would run whatever it finds. This one is always valid; if it were not, nothing would run.
+    // The policy is always a valid header. The fallback forbids everything.
     let policy = HeaderValue::from_str(&POLICY);
     let policy = policy.unwrap_or(HeaderValue::from_static("default-src 'none'"));
     headers.insert(header::CONTENT_SECURITY_POLICY, policy);

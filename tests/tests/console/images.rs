@@ -23,8 +23,9 @@ const DOCUMENTS: [(&str, &str); 7] = [
     ("canvas", "logo"),
     ("plans", "budget"),
 ];
-/// Writes some output, and then runs the server that `$0` names.
+/// Writes a file and some output, and then runs the server that `$0` names.
 const EDITOR: &str = r#"echo "opening $SESSION_BACKEND_KEY with fencing token $SESSION_BACKEND_FENCING_TOKEN"
+seq 412 > "$HOLDFAST_FILES_DIR/edits"
 echo "loaded 412 edits"
 echo "listening on port $PORT"
 exec perl "$0""#;
@@ -41,7 +42,11 @@ async fn holdfast(cluster: &Cluster, arguments: &str) {
 /// Starts backends from a template, keeps a key, and takes a lock.
 async fn fill(cluster: &Cluster) {
     let server = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/demo-backend.pl");
-    let editor = json!({"executable": {"command": ["sh", "-c", EDITOR, server]}});
+    let editor = json!({
+        "executable": {"command": ["sh", "-c", EDITOR, server]},
+        "files": true,
+        "key_env": ["LICENSE_KEY", "THEME"],
+    });
     let indexer = json!({"executable": {"command": ["perl", server]}, "ttl_ms": LONG_TTL_MS});
     for (name, config) in [("editor", editor), ("indexer", indexer)] {
         cluster.client().put_template(name, &config).await.unwrap();
@@ -82,8 +87,8 @@ async fn save(page: &mut Page, file: &Path, scheme: &str, height: u64) {
 async fn the_console_shows_what_the_manual_describes() {
     let folder = target_tmp().join("console-images");
     fs::create_dir_all(&folder).unwrap();
-    let cluster =
-        Cluster::builder().no_elections().drones(3).lease(LEASE).max_ttl_ms(LONG_TTL_MS).start().await;
+    let plan = Cluster::builder().no_elections().drones(3).files();
+    let cluster = plan.lease(LEASE).max_ttl_ms(LONG_TTL_MS).start().await;
     let url = cluster.url(1);
     let Some(mut page) = Page::open(&cluster, &url).await else { return };
     page.wait_text("Healthy").await;
@@ -114,5 +119,18 @@ async fn the_console_shows_what_the_manual_describes() {
         page.wait_text(text).await;
     }
     save(&mut page, &folder.join("console-backend.png"), "dark", 680).await;
+
+    for line in [
+        "hosts add roadmap.example.net --key roadmap --template editor",
+        "keys env roadmap LICENSE_KEY=secret THEME=dark",
+        "files save roadmap --name before-review",
+    ] {
+        holdfast(&cluster, &format!("{line} --namespace plans")).await;
+    }
+    page.visit("keys/plans/roadmap", "before-review").await;
+    for text in ["roadmap.example.net", "LICENSE_KEY, THEME", "editor@"] {
+        page.wait_text(text).await;
+    }
+    save(&mut page, &folder.join("console-key.png"), "light", 800).await;
     assert!(page.complaints.is_empty(), "{:#?}", page.complaints);
 }
