@@ -1,7 +1,7 @@
-//! The keys that a copy has still to catch up with, and the log index up to which it is complete. No IO.
+//! The keys that a replica has still to catch up with, and the log index up to which it is complete. No IO.
 //!
-//! A key that is saved again moves to the end of the log of required saves. So a scan that has only got half way may not have met a key
-//! whose earlier save lies behind it, and the index advances only when a scan has reached the end.
+//! A key that is saved again moves to the end of the log of required saves, so a partial scan can miss it.
+//! The index therefore advances only when a scan has reached the end.
 
 use crate::error::ReplicaError;
 use crate::replica::key_text;
@@ -18,11 +18,11 @@ const LOST_RETRY_PAUSE: Duration = Duration::from_secs(30);
 /// However many keys keep failing, as on a full disk, they are tried at most this often together.
 const RETRY_SPACING: Duration = Duration::from_millis(2);
 const LOST_NAMED_MAX: usize = 5;
-/// A copy is stuck once a key has failed so many times in a row, which takes about four seconds.
+/// A replica is stuck once a key has failed so many times in a row, which takes about four seconds.
 const STUCK_FAILURES: u32 = 5;
 
 struct Lacking {
-    /// The copy has all that the log required of the key up to this index.
+    /// The replica has all that the log required of the key up to this index.
     floor: u64,
     /// The latest index at which it was seen to change.
     index: u64,
@@ -126,12 +126,12 @@ impl Backlog {
         self.queue.insert((now + pause, key));
     }
 
-    /// Why the copy will not catch up unless something changes.
+    /// Why the replica will not catch up unless something changes.
     pub fn problem(&self) -> Option<String> {
         self.stuck.as_ref().map(|(_, error)| format!("it cannot fetch all saves: {error}"))
     }
 
-    /// Also returns the index from which a restarted copy must go on, which lost saves hold back too.
+    /// Also returns the index from which a restarted replica must go on, which lost saves hold back too.
     pub fn progress(&self) -> (Progress, u64) {
         let mut progress = Progress { complete: self.reached, ..Progress::default() };
         let mut resume = self.reached;

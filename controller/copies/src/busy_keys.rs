@@ -1,6 +1,6 @@
 //! Which keys are saved too often to keep their superseded saves for an hour. No IO and no clock.
 //!
-//! Such a key is collected from a save that this copy has had for a minute. That is too short for a slow
+//! Such a key is collected from a save that this replica has had for a minute. That is too short for a slow
 //! reader, so the saves that clients have opened keep their hour, even if those clients pause.
 
 use holdfast_types::KeyConfig;
@@ -20,7 +20,7 @@ const OPENED_MAX: usize = 128;
 
 #[derive(Default)]
 pub(crate) struct BusyKeys {
-    /// Each with the time since which this copy has had it.
+    /// Each with the time since which this replica has had it.
     anchors: BTreeMap<KeyConfig, (SaveId, Instant)>,
     /// The saves whose manifests clients have read, the least recent first. Any key may become busy.
     opened: BTreeMap<KeyConfig, VecDeque<(SaveId, Instant)>>,

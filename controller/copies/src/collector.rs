@@ -1,4 +1,4 @@
-//! Deletes from this copy what no kept save needs, and uploads that will never be committed.
+//! Deletes from this replica what no kept save needs, and uploads that will never be committed.
 //!
 //! Every key is collected an hour after a save, and [a busy one](crate::busy_keys) also after a minute.
 
@@ -8,6 +8,7 @@ use crate::disk::{Disk, unless_missing};
 use crate::error::{ReplicaError, Result};
 use crate::own::ReplicaDirectory;
 use crate::replica::{folder_of, key_of};
+use crate::wire::SizeClass::Bulk;
 use holdfast_core::codec::FORMAT_LEVEL_COPY_REQUESTS;
 use holdfast_core::records::RequiredSave;
 use holdfast_files::{Folder, ObjectName};
@@ -35,7 +36,7 @@ const DELETIONS_AT_ONCE: usize = 32;
 
 #[derive(Default)]
 struct Queues {
-    /// By the log index of their anchor, which is absent for a key that has moved away, with the time since which this copy has had it.
+    /// By the anchor's log index, with the time at which this replica got it. A moved key has no anchor.
     anchors: BTreeMap<u64, (KeyConfig, Option<Save>, Instant)>,
     /// The index of each key in `anchors`.
     anchored: HashMap<KeyConfig, u64>,
@@ -59,7 +60,7 @@ impl Collector {
         Self { completer, queues: Mutex::default(), busy_keys: Mutex::default() }
     }
 
-    /// Takes a committed save that this copy has. A key that is already waiting keeps its earlier anchor, unless it is deleted.
+    /// Queues a committed save that this replica has. A queued key keeps its anchor, unless it is deleted.
     pub fn note_save(&self, key: &KeyConfig, required: &RequiredSave) {
         if let Some(save) = required.save {
             self.schedule_if_busy(key, save);
@@ -101,7 +102,7 @@ impl Collector {
         }
     }
 
-    /// An upload can outlast the deletion of its key's files, and no later save may come to have it collected.
+    /// An upload can finish after its key's files were deleted, when no later save triggers a collection.
     pub fn note_late_upload(&self, key: &KeyConfig) {
         if let Ok(required) = self.required(key)
             && required.save.is_some_and(|save| save.kind == SaveKind::Delete)
@@ -136,7 +137,7 @@ impl Collector {
                     Err(error) => tracing::debug!(key.namespace, key = key.name, %error, "not collected"),
                 }
                 self.busy_keys.lock().finish(&key);
-                // The key may have had its last save meanwhile. The follower notes one that this copy lacks.
+                // The key may have had its last save meanwhile. The follower notes one that is missing here.
                 if let Ok(RequiredSave { save: Some(head), .. }) = self.required(&key)
                     && let Ok(Some(_)) = self.completer.find_whole(&key, head.id).await
                 {
@@ -148,9 +149,9 @@ impl Collector {
 
     async fn collect_busy(&self, key: &KeyConfig, anchor: SaveId) -> Result<()> {
         let completer = &*self.completer;
-        let replica = &completer.replica;
-        let knows_all_readers = replica.view().format_level()? >= FORMAT_LEVEL_COPY_REQUESTS;
-        let owns_store = replica.epoch()?.is_some();
+        let raft = &completer.raft;
+        let knows_all_readers = raft.view().format_level()? >= FORMAT_LEVEL_COPY_REQUESTS;
+        let owns_store = raft.epoch()?.is_some();
         if !knows_all_readers || !owns_store || completer.find_whole(key, anchor).await?.is_none() {
             return Ok(());
         }
@@ -172,7 +173,7 @@ impl Collector {
         loop {
             tokio::time::sleep(TICK).await;
             // Until a take-over, the directory may have all that is left of another cluster.
-            if let Ok(Some(epoch)) = self.completer.replica.epoch() {
+            if let Ok(Some(epoch)) = self.completer.raft.epoch() {
                 self.collect_due(epoch).await;
             }
             let first =
@@ -184,11 +185,11 @@ impl Collector {
 
     /// Finds the keys that were waiting when the directory was last open.
     async fn resume(&self) -> Result<()> {
-        let replica = &self.completer.replica;
+        let raft = &self.completer.raft;
         let marker = self.completer.own.state.lock().marker.clone();
         let mut after = marker.collected;
         while after < marker.complete {
-            let rows = replica.view().saved_after(after, SCAN_ROWS)?;
+            let rows = raft.view().saved_after(after, SCAN_ROWS)?;
             after = rows.last().map_or(u64::MAX, |(index, _)| *index);
             for (_, key) in rows.iter().filter(|(index, _)| *index <= marker.complete) {
                 self.note_current(key)?;
@@ -199,7 +200,7 @@ impl Collector {
     }
 
     fn required(&self, key: &KeyConfig) -> Result<RequiredSave> {
-        Ok(self.completer.replica.view().required_save(key)?.unwrap_or_default())
+        Ok(self.completer.raft.view().required_save(key)?.unwrap_or_default())
     }
 
     fn note_current(&self, key: &KeyConfig) -> Result<()> {
@@ -233,7 +234,7 @@ impl Collector {
         }
     }
 
-    /// Leaves out those that were noted after `began`, so that a deletion that fails is not tried again at once.
+    /// Skips anchors queued after `began`, so that a failed deletion is not retried at once.
     fn due_anchor(&self, began: Instant) -> Option<(KeyConfig, Option<Save>)> {
         let delay = self.delay();
         let queues = &mut *self.queues.lock();
@@ -275,7 +276,7 @@ impl Collector {
                 usage.new_saves = 0;
             }
         } else if self.required(key)?.has_moved {
-            // A move back relies on what it has found present, and younger objects are those that it has written.
+            // A move back to this store relies on the objects that it found, and wrote the newer ones.
             if self.queues.lock().uploaded.contains(key) {
                 return Err(ReplicaError::Busy("it has had an upload".into()));
             }
@@ -303,8 +304,8 @@ impl Collector {
         delay: Duration,
     ) -> Result<Option<u64>> {
         let completer = &*self.completer;
-        let as_of_ms = completer.replica.wall_ms().saturating_sub(delay.as_millis() as u64);
-        let spared = [&completer.replica.protected_saves(key)?[..], being_read].concat();
+        let as_of_ms = completer.raft.wall_ms().saturating_sub(delay.as_millis() as u64);
+        let spared = [&completer.raft.protected_saves(key)?[..], being_read].concat();
         let garbage = completer.key_store(key).garbage(anchor, &spared, as_of_ms, completer.keep_ms).await?;
         delete_objects(&completer.own, key, garbage.objects).await?;
         Ok(garbage.more_in_ms)
@@ -314,12 +315,12 @@ impl Collector {
     async fn drop_uploads(&self, key: &KeyConfig, epoch: u64) -> Result<bool> {
         // A request that was cancelled has not reported its write.
         self.note_late_upload(key);
-        let replica = &self.completer.replica;
+        let raft = &self.completer.raft;
         let _collecting = self.completer.begin_collection(key, None, BARRIER_TIMEOUT).await?;
-        let applied = replica.applied();
-        let is_held = replica.view().key(&key.namespace, &key.name)?.is_some();
-        let record = replica.view().files(key)?.unwrap_or_default();
-        let has_writer = record.is_open || record.checkpoints.paused_by(replica.cluster_time_ms()).is_some();
+        let applied = raft.applied();
+        let is_held = raft.view().key(&key.namespace, &key.name)?.is_some();
+        let record = raft.view().files(key)?.unwrap_or_default();
+        let has_writer = record.is_open || record.checkpoints.paused_by(raft.cluster_time_ms()).is_some();
         let mut objects = self.objects_after(key, self.required(key)?.save.map(|save| save.id)).await?;
         objects.retain(|(object, _)| object.save.generation.epoch == epoch);
         let fenced_up_to = if is_held || has_writer { 0 } else { applied };
@@ -347,7 +348,7 @@ impl Collector {
             objects.sort_unstable();
             Ok(objects)
         };
-        self.completer.own.on_disk(true, |_, disk| list(disk)).await
+        self.completer.own.on_disk(Bulk, |_, disk| list(disk)).await
     }
 }
 
@@ -367,8 +368,8 @@ pub(crate) async fn delete_objects(
     Ok(())
 }
 
-/// Which of the objects beyond a key's last committed save may go. No save under a token up to `fenced_up_to` can be committed any
-/// more. Packs without a manifest are those of an upload that has failed, once it has added nothing for `delay`.
+/// Which objects after a key's last committed save may be deleted. No save with a token up to `fenced_up_to`
+/// can commit any more. An upload without a manifest has failed once it is idle for `delay`.
 fn abandoned(objects: &[(ObjectName, Duration)], fenced_up_to: u64, delay: Duration) -> Vec<ObjectName> {
     let is_alive = |object: &ObjectName| object.save.generation.token > fenced_up_to;
     let recent: BTreeSet<SaveId> =

@@ -1,4 +1,4 @@
-//! Makes saves complete in this copy, for a commit or to catch up, and keeps that apart from collections.
+//! Makes saves complete in this replica, for a commit or to catch up, and keeps that apart from collections.
 
 use crate::error::{ReplicaError, Result};
 use crate::fetcher::{Fetcher, Fetching};
@@ -9,6 +9,7 @@ use crate::own_objects::{OwnObjects, Purpose};
 use crate::replica::{RaftNode, folder_of, key_of};
 use crate::search::MissingOn;
 use crate::wire::SMALL_BYTES_MAX;
+use crate::wire::SizeClass::Small;
 use bytes::Bytes;
 use holdfast_files::{Completed, FilesError, Folder, KeyStore, ObjectName, Source, Store};
 use holdfast_types::KeyConfig;
@@ -26,9 +27,9 @@ const REMEMBERED_FOR: Duration = Duration::from_secs(30);
 
 pub(crate) struct Completer {
     pub own: Arc<ReplicaDirectory>,
-    pub replica: Arc<dyn RaftNode>,
+    pub raft: Arc<dyn RaftNode>,
     pub fetching: Arc<Fetching>,
-    /// This copy, for each [`Purpose`].
+    /// This replica, for each [`Purpose`].
     pub store: Store,
     catching_up: Store,
     summaries: Store,
@@ -75,14 +76,14 @@ impl Completer {
             catching_up: store(Purpose::CatchUp),
             summaries: store(Purpose::Summaries),
             own,
-            replica: fetching.peers.replica.clone(),
+            raft: fetching.peers.replica.clone(),
             fetching: Arc::new(fetching),
             keep_ms,
             keys: Mutex::default(),
         }
     }
 
-    /// The key's saves in this copy, for listing and collecting them.
+    /// The key's saves in this replica, for listing and collecting them.
     pub fn key_store(&self, key: &KeyConfig) -> KeyStore {
         self.summaries.key(&key.namespace, &key.name)
     }
@@ -125,7 +126,7 @@ impl Completer {
         }
     }
 
-    /// Returns `None` unless this copy has every object of the save, by their sizes. It fetches nothing.
+    /// Returns `None` unless this replica has every object of the save, by their sizes. It fetches nothing.
     pub async fn find_whole(&self, key: &KeyConfig, save: SaveId) -> Result<Option<Completed>> {
         let itself = Source { store: &self.summaries, is_verified: false, objects_at_once: 1 };
         match self.key_store(key).complete(save, None, itself).await {
@@ -134,7 +135,7 @@ impl Completer {
         }
     }
 
-    /// Gives this copy every object of the save. The names of those that it finds may not be durable yet.
+    /// Gives this replica every object of the save. The names of those that it finds may not be durable yet.
     async fn gather(
         &self,
         key: &KeyConfig,
@@ -157,7 +158,7 @@ impl Completer {
 
     async fn sync_folder(&self, key: &KeyConfig) -> Result<()> {
         let path = folder_of(key).path();
-        self.own.on_disk(false, move |_, disk| disk.sync_folder(&path)).await
+        self.own.on_disk(Small, move |_, disk| disk.sync_folder(&path)).await
     }
 
     async fn complete(
@@ -174,7 +175,7 @@ impl Completer {
             if let Some(completed) = state.summary(*save) {
                 return Ok(completed);
             }
-            // Writing a manifest syncs its folder. One that is found may have been left by a crash before that, as may the folder.
+            // Writing a manifest syncs its folder, but a crash can leave an existing one unsynced.
             state.is_whole(*save) || (given.is_some() && state.has_whole_save())
         };
         let completed = self.gather(key, *save, given, others).await?;
@@ -219,8 +220,8 @@ impl Completer {
         timeout(CONFIRM_TIMEOUT, confirm).await.map_err(|_| busy())?.map(|_| directory)
     }
 
-    /// Completes a committed save, and then the earlier ones that it keeps or that are protected, if the other copies have them.
-    /// Returns a deletion among them that this copy has not carried out, because the key was used again before it saw that.
+    /// Completes a committed save, then the kept and protected ones before it that other replicas have.
+    /// Returns a deletion among them that this replica missed because the key was reused first.
     pub async fn catch_up(&self, key: &KeyConfig, head: Save) -> Result<Option<Save>> {
         let work = self.work(key);
         let opened = self.own.opened.subscribe();
@@ -232,8 +233,8 @@ impl Completer {
         }
         let completed =
             self.complete(key, Completing::begin(&work, head.id, role).await, None, others).await?;
-        let protected = self.replica.protected_saves(key)?;
-        let kept = [protected.clone(), completed.history(self.replica.wall_ms(), self.keep_ms)].concat();
+        let protected = self.raft.protected_saves(key)?;
+        let kept = [protected.clone(), completed.history(self.raft.wall_ms(), self.keep_ms)].concat();
         let deletion = completed.deletion().filter(|it| kept.contains(&it.id) && !is_whole(it.id));
         let mut found_deletion = None;
         let mut gathered = Vec::new();
@@ -268,8 +269,8 @@ impl Completer {
         Ok(objects.any(|object| object.save < deletion.id).then_some(deletion))
     }
 
-    /// A single copy may be all that has a protected save. But a restored state can name saves that are gone, and a copy that has
-    /// once looked for those everywhere must not fall behind whenever a member is away.
+    /// A protected save may exist on one replica only. But a restored state can name saves that are gone, so
+    /// once a replica has searched everywhere for those, an absent member must not hold it back.
     fn protected_missing_on(&self, save: SaveId) -> MissingOn {
         match &self.own.state.lock().marker.voters {
             Some(voters) if voters.was_complete && save.generation.epoch < voters.epoch => {
@@ -279,8 +280,8 @@ impl Completer {
         }
     }
 
-    /// Holds up the key's saves for at most `wait`, until those in progress have ended. A collection without an `anchor` takes no
-    /// notice of readers.
+    /// Blocks the key's new saves for at most `wait`, until those in progress have ended. A collection
+    /// without an `anchor` ignores readers.
     pub async fn begin_collection(
         &self,
         key: &KeyConfig,

@@ -1,4 +1,4 @@
-//! How much each key takes in this copy, and where an object with a given content is. No IO.
+//! How much each key takes in this replica, and where an object with a given content is. No IO.
 //!
 //! It is rebuilt from the disk whenever the directory is opened, while writes go on.
 

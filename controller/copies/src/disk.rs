@@ -1,4 +1,4 @@
-//! The files of a copy. Everything here blocks.
+//! The files of a replica. Everything here blocks.
 //!
 //! An object is written to `incoming/`, synced, and renamed. Its checksum is an extended attribute, so that the directory remains a
 //! `file://` store.
@@ -19,8 +19,8 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 const INCOMING: &str = "incoming";
 const CHECKSUM_ATTRIBUTE: &str = "user.holdfast.xxh3";
-/// A large object is synced in pieces of this size, one at a time, so that a sync of the log never waits for more. After each, the disk is
-/// left to others for as long as the piece took, up to a limit.
+/// A large object is synced in pieces of this size, so that a sync of the Raft log waits for one at most.
+/// After each piece the writer pauses for as long as the piece took, up to a limit.
 const PIECE_BYTES: usize = 256 << 10;
 const REST_MAX: Duration = Duration::from_millis(5);
 /// A tenth of the file system's bytes and inodes is left to others, but no more than this.
@@ -36,7 +36,7 @@ pub(crate) struct Disk {
 pub(crate) struct Space {
     /// What is free beyond the reserve; 0 if that holds for either bytes or inodes.
     pub room_bytes: u64,
-    /// The same for large objects, which stop earlier. One oversized upload then leaves room for the writes of other keys.
+    /// The lower limit for large objects, so that one oversized upload leaves room for other keys.
     pub bulk_room_bytes: u64,
     /// The room that large objects must leave.
     pub small_only_bytes: u64,
@@ -69,7 +69,7 @@ fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// Durably replaces a small file outside the copy.
+/// Durably replaces a small file outside the replica.
 pub(crate) fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension("new");
     unless_missing(fs::remove_file(&temporary))?;
@@ -173,7 +173,7 @@ impl Disk {
         })
     }
 
-    /// Writes or replaces a file durably. `path` is relative, and its folder's own name is durable only after [`Self::sync_folder`].
+    /// Durably writes the file at a relative path. A new folder is durable only after [`Self::sync_folder`].
     pub fn write(&self, path: &str, bytes: &[u8]) -> io::Result<()> {
         self.place(self.receive(bytes)?, path)?;
         self.sync_name(path)
@@ -189,7 +189,7 @@ impl Disk {
         write_synced(&incoming.path, bytes).map(|()| incoming)
     }
 
-    /// Makes a hard link to `twin` in place of a new file. Returns `None` unless that has these bytes and takes another link.
+    /// Hard-links `twin` instead of writing a file. Returns `None` if its bytes differ or linking fails.
     pub fn receive_as_link(&self, twin: &str, bytes: &[u8]) -> Option<Incoming> {
         let incoming = self.incoming();
         fs::hard_link(self.root.join(twin), &incoming.path).ok()?;
@@ -222,7 +222,7 @@ impl Disk {
         sync_directory(self.root.join(path).parent().unwrap_or(&self.root))
     }
 
-    /// Makes a hard link, which is durable only after [`Self::sync_folder`]. Returns false if `from` is missing, or `to` exists.
+    /// Makes a hard link, durable after [`Self::sync_folder`]. False if `from` is missing or `to` exists.
     pub fn link(&self, from: &str, to: &str) -> io::Result<bool> {
         let target = self.root.join(to);
         match fs::hard_link(self.root.join(from), target) {
@@ -241,7 +241,7 @@ impl Disk {
         sync_directory(&self.root.join(KEYS))
     }
 
-    /// Reads the whole file to verify it, and keeps the range. A read that fails in the device counts as damage.
+    /// Verifies the whole file and returns the range. A device error counts as damage.
     pub fn read(&self, path: &str, range: Range<u64>) -> io::Result<Option<DiskObject>> {
         let Some(file) = unless_missing(File::open(self.root.join(path)))? else { return Ok(None) };
         let size = file.metadata()?.len();
@@ -271,7 +271,7 @@ impl Disk {
         Ok(Some(DiskObject { bytes, size, integrity }))
     }
 
-    /// Reads as much of the range as the file has, and nothing else. A file that the device cannot read counts as missing.
+    /// Reads only the range, up to the end of the file. A device error counts as a missing file.
     pub fn read_unverified(&self, path: &str, range: Range<u64>) -> io::Result<Option<Vec<u8>>> {
         let Some(file) = unless_missing(File::open(self.root.join(path)))? else { return Ok(None) };
         let mut bytes = vec![0; range.end.min(file.metadata()?.len()).saturating_sub(range.start) as usize];
@@ -352,9 +352,9 @@ fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
     if bytes.len() <= SMALL_BYTES_MAX {
         return file.write_all(bytes).and_then(|()| file.sync_all());
     }
-    static TURN: Mutex<()> = Mutex::new(());
+    static WRITER: Mutex<()> = Mutex::new(());
     for piece in bytes.chunks(PIECE_BYTES) {
-        let _turn = TURN.lock();
+        let _guard = WRITER.lock();
         let began = Instant::now();
         // Writing it back is not enough: the log's next sync would flush it from the device's cache.
         file.write_all(piece).and_then(|()| file.sync_data())?;

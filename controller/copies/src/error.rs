@@ -1,4 +1,4 @@
-//! Why a copy, or a majority of them, has not done what was asked.
+//! Why a replica, or a majority of them, has not done what was asked.
 
 use bincode::{Decode, Encode};
 use holdfast_core::kv::StateError;
@@ -6,7 +6,7 @@ use holdfast_files::FilesError;
 
 pub(crate) type Result<T> = std::result::Result<T, ReplicaError>;
 
-/// What the messages about a full copy begin with.
+/// What the messages about a full replica begin with.
 pub(crate) const FULL: &str = "the store is full";
 /// What they end with if it lacks inodes.
 pub(crate) const NO_INODES: &str = "its file system has run out of inodes";
@@ -14,13 +14,13 @@ pub(crate) const NO_INODES: &str = "its file system has run out of inodes";
 /// Members send it to each other, so variants may only be appended.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Encode, Decode)]
 pub enum ReplicaError {
-    /// It is under way, and asking again may succeed.
+    /// The work is under way, and a retry may succeed.
     #[error("{0}")]
     Busy(String),
     /// The request may not have arrived.
     #[error("{0}")]
     Unreachable(String),
-    /// No member has a good copy of an object that the save needs.
+    /// No member has a good replica of an object that the save needs.
     #[error("{0}")]
     Missing(String),
     #[error("{0}")]

@@ -1,11 +1,11 @@
-//! The other members' copies, as the source from which this one gets what it lacks.
+//! The other members' replicas, as the source from which this one gets what it lacks.
 
 use crate::error::{ReplicaError, Result};
 use crate::key_work::KeyWork;
 use crate::own::ReplicaDirectory;
 use crate::peers::Peers;
 use crate::search::{Found, MissingOn, search};
-use crate::wire::{Integrity, Reply, Request, SMALL_BYTES_MAX, is_bulk_read};
+use crate::wire::{Integrity, Reply, Request, SMALL_BYTES_MAX, SizeClass};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::FutureExt;
@@ -21,9 +21,9 @@ use tokio::time::Instant;
 
 /// Saves that are fetched at a time. Each holds its manifest and one more object in memory.
 const FETCHES_MAX: usize = 8;
-/// After a large object a fetch rests this many times as long as it has worked, and longer while live saves arrive.
-const REST_FACTOR: u32 = 1;
-const LIVE_REST_FACTOR: u32 = 4;
+/// The cooldown after a large fetch, as a multiple of its duration. It is longer while live saves arrive.
+const COOLDOWN_FACTOR: u32 = 1;
+const LIVE_COOLDOWN_FACTOR: u32 = 4;
 const REST_MAX: Duration = Duration::from_millis(500);
 /// For so long after a live save, more are expected.
 const LIVE_WINDOW: Duration = Duration::from_secs(1);
@@ -53,12 +53,12 @@ impl Fetching {
         range: Option<Range<u64>>,
         missing_on: MissingOn,
     ) -> Result<Option<Found>> {
-        let is_bulk = is_bulk_read(range.as_ref());
+        let class = SizeClass::of_read(range.as_ref());
         let request = Request::Get { folder: folder.clone(), name: name.to_owned(), range };
         let voters = &self.peers.replica.view().copies()?.voters;
-        let ask = |member| {
+        let send = |member| {
             let reply = self.peers.ask(member, request.clone(), Bytes::new()).map(move |reply| match reply {
-                // Its predecessor may have passed the object on to a copy that has responded already.
+                // Its predecessor may have passed the object on to a replica that has responded already.
                 Ok((Reply::Lacks(directory), _)) if !voters.knows(ReplicaId { member, directory }) => {
                     Err(ReplicaError::Busy("its --files-dir is not on record yet".into()))
                 }
@@ -67,7 +67,7 @@ impl Fetching {
             (member, reply.boxed())
         };
         let found =
-            search(self.peers.sources()?.into_iter().map(ask).collect(), 1, missing_on, is_bulk).await?;
+            search(self.peers.sources()?.into_iter().map(send).collect(), 1, missing_on, class).await?;
         Ok(found
             .filter(|it| it.integrity != Integrity::Damaged)
             .inspect(|it| self.peers.note_source(it.member)))
@@ -147,7 +147,7 @@ impl Objects for Fetcher {
         let is_urgent = self.head_of.as_ref().is_some_and(|key| key.state.lock().is_urgent());
         if bytes.len() > SMALL_BYTES_MAX && !is_urgent {
             let is_live = fetching.last_live_save.lock().is_some_and(|at| at.elapsed() < LIVE_WINDOW);
-            let rest = began.elapsed() * if is_live { LIVE_REST_FACTOR } else { REST_FACTOR };
+            let rest = began.elapsed() * if is_live { LIVE_COOLDOWN_FACTOR } else { COOLDOWN_FACTOR };
             tokio::time::sleep(rest.min(REST_MAX)).await;
         }
         *self.returned_at.lock() = Some(Instant::now());
@@ -161,9 +161,9 @@ impl Objects for Fetcher {
     /// What those that respond have together.
     async fn list(&self, folder: &Folder) -> FilesResult<Vec<(String, u64)>> {
         let peers = &self.fetching.peers;
-        let ask = |member| peers.ask(member, Request::List { folder: folder.clone() }, Bytes::new());
+        let send = |member| peers.ask(member, Request::List { folder: folder.clone() }, Bytes::new());
         let mut all = Vec::new();
-        for reply in join_all(peers.sources()?.into_iter().map(ask)).await {
+        for reply in join_all(peers.sources()?.into_iter().map(send)).await {
             if let Ok((Reply::Listing { objects, .. }, _)) = reply {
                 all.extend(objects);
             }

@@ -1,4 +1,4 @@
-//! Follows the log of required saves, and completes each in this copy.
+//! Follows the log of required saves, and completes each in this replica.
 
 use crate::backlog::Backlog;
 use crate::collector::Collector;
@@ -17,17 +17,17 @@ use tokio::time::{Instant, MissedTickBehavior};
 const SCAN_INTERVAL: Duration = Duration::from_millis(200);
 const SCAN_ROWS: usize = 256;
 const KEYS_AT_ONCE: usize = 4;
-/// Bounds the memory of a copy that is far behind.
+/// Bounds the memory of a replica that is far behind.
 const LACKING_KEYS_MAX: u64 = 200_000;
 
-/// Runs for as long as the directory stays open. `doubted` has keys that were complete and may not be any more.
+/// Runs while the directory is open. `to_verify` delivers keys that may no longer be complete.
 pub(crate) async fn follow(
     completer: &Completer,
     collector: &Collector,
-    doubted: &mut UnboundedReceiver<KeyConfig>,
+    to_verify: &mut UnboundedReceiver<KeyConfig>,
 ) {
     let own = &completer.own;
-    let replica = &*completer.replica;
+    let raft = &*completer.raft;
     let mut backlog = Backlog::new(own.state.lock().marker.complete);
     let mut running = FuturesUnordered::new();
     let mut scans = tokio::time::interval(SCAN_INTERVAL);
@@ -42,7 +42,7 @@ pub(crate) async fn follow(
             biased;
             _ = scans.tick() => {
                 let room = LACKING_KEYS_MAX.saturating_sub(own.state.lock().progress.lacking_keys);
-                if let Err(error) = scan(replica, &mut backlog, room).await {
+                if let Err(error) = scan(raft, &mut backlog, room).await {
                     tracing::error!(%error, "cannot read which saves this copy must have");
                 }
                 let (progress, resume) = backlog.progress();
@@ -54,8 +54,8 @@ pub(crate) async fn follow(
                 scans.reset();
             }
             Some((key, index, outcome)) = running.next() => backlog.finish(key, index, &outcome, Instant::now()),
-            Some(key) = doubted.recv() => {
-                if let Ok(Some(required)) = replica.view().required_save(&key) {
+            Some(key) = to_verify.recv() => {
+                if let Ok(Some(required)) = raft.view().required_save(&key) {
                     backlog.add(key, required.index, required.save.map_or(0, |save| save.bytes), Instant::now());
                 }
             }
@@ -64,13 +64,13 @@ pub(crate) async fn follow(
 }
 
 /// Reads about `room` entries at most.
-async fn scan(replica: &(dyn RaftNode + 'static), backlog: &mut Backlog, room: u64) -> Result<()> {
-    let applied = replica.applied();
+async fn scan(raft: &(dyn RaftNode + 'static), backlog: &mut Backlog, room: u64) -> Result<()> {
+    let applied = raft.applied();
     for _ in 0..room.div_ceil(SCAN_ROWS as u64) {
-        let rows = replica.view().saved_after(backlog.scanned, SCAN_ROWS)?;
+        let rows = raft.view().saved_after(backlog.scanned, SCAN_ROWS)?;
         let is_last = rows.len() < SCAN_ROWS;
         for (index, key) in rows {
-            let save = replica.view().required_save(&key)?.and_then(|required| required.save);
+            let save = raft.view().required_save(&key)?.and_then(|required| required.save);
             backlog.add(key, index, save.map_or(0, |save| save.bytes), Instant::now());
             backlog.scanned = index;
         }
@@ -89,10 +89,9 @@ async fn catch_up(
     collector: &Collector,
     key: KeyConfig,
 ) -> (KeyConfig, u64, Result<()>) {
-    let replica = &completer.replica;
-    let read = || {
-        Ok((replica.view().required_save(&key)?.unwrap_or_default(), replica.view().copies()?.voters.index))
-    };
+    let raft = &completer.raft;
+    let read =
+        || Ok((raft.view().required_save(&key)?.unwrap_or_default(), raft.view().copies()?.voters.index));
     let before: (RequiredSave, u64) = match read() {
         Ok(before) => before,
         Err(error) => return (key, 0, Err(error)),
@@ -102,9 +101,9 @@ async fn catch_up(
         Some(save) => completer.catch_up(&key, save).await,
         None => Ok(None),
     };
-    // The others may have collected it for a later save, or a directory may have been replaced between their responses.
+    // The others may have collected the save, or a directory may have been replaced between responses.
     if matches!(outcome, Err(ReplicaError::Missing(_)))
-        && (replica.catch_up().await.is_err() || read().as_ref() != Ok(&before))
+        && (raft.catch_up().await.is_err() || read().as_ref() != Ok(&before))
     {
         outcome = Err(ReplicaError::Busy("the log has moved on".into()));
     }

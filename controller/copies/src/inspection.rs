@@ -1,8 +1,9 @@
-//! Compares a directory that has just been opened with its marker. The copy serves requests meanwhile, but does not count as complete.
+//! Checks a newly opened directory against its marker. Meanwhile it serves requests, but is not complete.
 
 use crate::completer::Completer;
 use crate::error::{ReplicaError, Result};
 use crate::own::ReplicaDirectory;
+use crate::wire::SizeClass::Small;
 use futures::{StreamExt, TryStreamExt};
 use holdfast_core::records::RequiredSave;
 use holdfast_types::KeyConfig;
@@ -15,11 +16,11 @@ const KEYS_AT_ONCE: usize = 4;
 const SCAN_ROWS: usize = 256;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// Corrects the marker's size, and makes the copy check everything again if it lacks a save that the marker vouches for.
+/// Corrects the marker's size, and rechecks every key if a save that the marker claims is missing.
 pub(crate) async fn inspect(completer: &Completer) {
     let own = &completer.own;
     until_done(own, async || {
-        for path in own.on_disk(false, |_, disk| disk.key_folders()).await? {
+        for path in own.on_disk(Small, |_, disk| disk.key_folders()).await? {
             measure(own, &path).await?;
         }
         Ok(())
@@ -60,12 +61,12 @@ async fn until_done<T>(own: &ReplicaDirectory, attempt: impl AsyncFn() -> Result
 pub(crate) async fn measure(own: &Arc<ReplicaDirectory>, path: &str) -> Result<()> {
     own.state.lock().contents.begin_measuring(path);
     let folder = path.to_owned();
-    let objects = own.on_disk(false, move |_, disk| disk.objects(&folder)).await?;
+    let objects = own.on_disk(Small, move |_, disk| disk.objects(&folder)).await?;
     let mut listing = Vec::new();
     for batch in objects.chunks(OBJECTS_AT_ONCE) {
         let paths: Vec<String> = batch.iter().map(|object| format!("{path}/{object}")).collect();
         let found: Vec<_> =
-            own.on_disk(false, move |_, disk| paths.iter().map(|it| disk.fingerprint(it)).collect()).await?;
+            own.on_disk(Small, move |_, disk| paths.iter().map(|it| disk.fingerprint(it)).collect()).await?;
         let contents = &mut own.state.lock().contents;
         for (object, content) in batch.iter().zip(found).filter_map(|(object, it)| Some((*object, it?))) {
             contents.add_to_index(path, object, content);
@@ -77,11 +78,11 @@ pub(crate) async fn measure(own: &Arc<ReplicaDirectory>, path: &str) -> Result<(
 }
 
 async fn has_saves_up_to(completer: &Completer, complete: u64) -> Result<bool> {
-    // An older state could require saves that this copy has rightly collected.
-    completer.replica.catch_up().await.map_err(ReplicaError::Busy)?;
+    // An older state could require saves that this replica has rightly collected.
+    completer.raft.catch_up().await.map_err(ReplicaError::Busy)?;
     let mut after = None;
     loop {
-        let mut keys = completer.replica.view().required_saves(after.as_ref(), SCAN_ROWS)?;
+        let mut keys = completer.raft.view().required_saves(after.as_ref(), SCAN_ROWS)?;
         let Some((last, _)) = keys.last() else { return Ok(true) };
         after = Some(last.clone());
         keys.retain(|(_, required)| required.index <= complete);
@@ -95,8 +96,8 @@ async fn has_saves_up_to(completer: &Completer, complete: u64) -> Result<bool> {
 
 async fn has_saves(completer: &Completer, key: KeyConfig, required: RequiredSave) -> Result<bool> {
     let Some(head) = required.save else { return Ok(true) };
-    for save in completer.replica.protected_saves(&key)? {
-        // No copy may have it, so its absence is no evidence against this one. The follower looks for it.
+    for save in completer.raft.protected_saves(&key)? {
+        // No replica may have it, so its absence is no evidence against this one. The follower looks for it.
         if completer.find_whole(&key, save).await?.is_none() {
             let marker = &mut completer.own.state.lock().marker;
             marker.complete = marker.complete.min(required.index.saturating_sub(1));

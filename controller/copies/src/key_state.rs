@@ -1,4 +1,4 @@
-//! What a copy is doing with one key, and what it knows of the key's saves. No IO, no clock and no lock.
+//! What a replica is doing with one key, and what it knows of the key's saves. No IO, no clock and no lock.
 //!
 //! ```text
 //!            request_collection            begin_collection, once no save is being completed
@@ -16,9 +16,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Proposers that may wait for one key. A key that is far behind must not fill the window that all keys share.
+/// Proposers that may wait for one key, so that a lagging key cannot fill the window that all keys share.
 const PROPOSERS_MAX: usize = 4;
-/// A proposer that has asked for a save for this long lacks a majority without this copy.
+/// A proposer that has asked for a save for this long lacks a majority without this replica.
 const URGENT_AFTER: Duration = Duration::from_secs(1);
 /// Bounds the saves that are remembered to be whole, and those that are remembered to be read.
 const SAVES_MAX: usize = 1_024;
@@ -33,7 +33,7 @@ enum Phase {
     Open,
     /// A collection waits for the completions in progress, and no other may begin.
     Draining,
-    /// The collection may delete any save before `anchor` but the `spared` ones. Without an anchor it ignores readers.
+    /// Any save before `anchor` may be deleted unless `spared`. Without an anchor, readers are ignored.
     Collecting { anchor: Option<SaveId>, spared: Vec<SaveId> },
 }
 
@@ -93,7 +93,7 @@ impl KeyState {
         !self.whole.is_empty()
     }
 
-    /// Whether a commit is waiting for this copy, so that fetches are not throttled.
+    /// Whether a commit is waiting for this replica, so that fetches are not throttled.
     pub fn is_urgent(&self) -> bool {
         self.is_urgent
     }
@@ -126,7 +126,7 @@ impl KeyState {
         Some(Completion { save, role, resets: self.resets })
     }
 
-    /// Records the success of a completion, unless what it has seen was put in doubt meanwhile.
+    /// Records the success of a completion, unless what it has seen was invalidated meanwhile.
     pub fn note_whole(&mut self, completion: Completion) {
         if completion.resets == self.resets {
             self.whole.insert(completion.save);
@@ -169,8 +169,8 @@ impl KeyState {
         Some(save) <= self.dropped_up_to
     }
 
-    /// Every reader of a save begins at the start of its manifest, which holds that save. Any read prolongs the holds of the saves
-    /// that may need the object. Returns whether the collection in progress must stop, because it does not spare this save.
+    /// Reading the start of a manifest holds that save, and any read extends the holds of saves that may need
+    /// the object. Returns whether the running collection must stop because it does not spare this save.
     pub fn note_read(&mut self, object: ObjectName, offset: u64, now: Instant, hold: Duration) -> bool {
         let until = now + hold;
         self.holds.retain(|_, hold| hold.until > now);
@@ -197,7 +197,7 @@ impl KeyState {
         self.holds.iter().filter(move |(_, hold)| hold.until > now).map(|(save, _)| *save)
     }
 
-    /// Returns false while another collection has the key. Otherwise the caller must end with [`Self::end_collection`].
+    /// Returns false while another collection runs. Otherwise [`Self::end_collection`] must follow.
     pub fn request_collection(&mut self) -> bool {
         let is_free = self.phase == Phase::Open;
         if is_free {

@@ -1,4 +1,5 @@
-//! The built-in store for files, `cluster://`: every controller keeps a copy of every save. This crate knows neither HTTP nor Raft.
+//! The built-in store for files, `cluster://`. Each controller's `--files-dir` is a *replica* with every
+//! save; commands and metrics call it a "copy". This crate knows neither HTTP nor Raft.
 //!
 //! ```text
 //!   drone ──HTTP──▶ service ──▶ quorum ─┬─▶ local ──▶ completer ──▶ own ──▶ disk
@@ -13,11 +14,11 @@
 //!
 //! Invariants:
 //!
-//! 1. A copy takes a save's manifest, and confirms the save, only after it has synced every object that the save needs.
-//! 2. A copy that publishes a log index has every required save up to it, or a later one of the same key, unless no member has it.
-//! 3. A copy that cannot respond is an error, and never counts as empty.
-//! 4. A copy deletes only what a committed save has superseded, and never what a save that it confirms relies on.
-//! 5. Nothing here holds a thread, a connection or unbounded memory of the replica, whatever its own disk or a member does.
+//! 1. A replica stores a manifest and confirms its save only after syncing every object that the save needs.
+//! 2. A replica that publishes a log index has every required save up to it, or a later one of the same key, unless no member has it.
+//! 3. A replica that cannot respond is an error, and never counts as empty.
+//! 4. A replica deletes only what a committed save has superseded, and nothing needed by a save it confirms.
+//! 5. No failing disk or member ties up the Raft node's threads or connections, or unbounded memory.
 
 mod backlog;
 mod busy_keys;

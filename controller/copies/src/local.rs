@@ -1,4 +1,4 @@
-//! This controller's part of the store: it serves requests to its copy, and runs that copy's tasks.
+//! This controller's part of the store: it serves requests to its replica, and runs that replica's tasks.
 
 use crate::collector::Collector;
 use crate::completer::Completer;
@@ -14,6 +14,7 @@ use crate::reclaimer::Reclaimer;
 use crate::replica::{Channel, key_of};
 use crate::scrub::Scrubber;
 use crate::upkeep::{await_witnesses, keep_earlier_claims, keep_open};
+use crate::wire::SizeClass::Bulk;
 use crate::wire::{BUFFER_BYTES, Frame, Integrity, Reply, Request};
 use bytes::Bytes;
 use futures::StreamExt;
@@ -31,16 +32,17 @@ const KEYS_PER_PAGE: usize = 4_096;
 const PAGE_TIME_MAX: Duration = Duration::from_secs(2);
 const NAME_BYTES_MAX: usize = 255;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// For how long after a read its save is kept: for a client, and for another copy, which reads most saves of a busy key while it lags.
+/// How long a read keeps its save from being collected: for a client, and for another replica, which reads
+/// most saves of a busy key while it lags.
 const CLIENT_HOLD: Duration = Duration::from_secs(60);
-const COPY_HOLD: Duration = Duration::from_secs(15);
-/// How often a write that a full copy has refused is tried again after a collection.
+const REPLICA_HOLD: Duration = Duration::from_secs(15);
+/// How often a write that a full replica has refused is tried again after a collection.
 const FULL_RETRIES: usize = 2;
 
 #[derive(Debug, Clone)]
 pub struct ReplicaSettings {
     pub dir: PathBuf,
-    /// A file beside the replica's state, in which the member records which directory it has, and on which mount.
+    /// A file beside the Raft state that records which directory this member has, and on which mount.
     pub last_opened: PathBuf,
     /// The least that it leaves free on its file system.
     pub reserve_bytes_min: u64,
@@ -87,16 +89,16 @@ impl LocalReplica {
 
     pub async fn run(&self) {
         let Self { completer, collector, .. } = self;
-        let (doubt, mut doubted) = mpsc::unbounded_channel();
-        let scrubber = Scrubber { completer, collector, doubted: &doubt, every_ms: self.scrub_every_ms };
+        let (sender, mut to_verify) = mpsc::unbounded_channel();
+        let scrubber = Scrubber { completer, collector, to_verify: &sender, every_ms: self.scrub_every_ms };
         keep_open(completer, &self.last_opened, async || {
-            // A replica that has applied that has also applied every save that an earlier directory has confirmed.
+            // Once the registration is applied, so is every save that an earlier directory confirmed.
             while !self.is_registered() {
                 sleep(POLL_INTERVAL).await;
             }
             let work = async {
                 inspect(completer).await;
-                let following = follow(completer, collector, &mut doubted);
+                let following = follow(completer, collector, &mut to_verify);
                 tokio::join!(following, collector.run(), self.reclaimer.run(), scrubber.run());
             };
             tokio::join!(work, await_witnesses(completer), keep_earlier_claims(completer));
@@ -105,9 +107,9 @@ impl LocalReplica {
     }
 
     fn is_registered(&self) -> bool {
-        let replica = &self.completer.replica;
+        let raft = &self.completer.raft;
         let recorded =
-            replica.view().copies().ok().and_then(|it| it.voters.directories.get(&replica.id()).copied());
+            raft.view().copies().ok().and_then(|it| it.voters.directories.get(&raft.id()).copied());
         recorded.is_some() && recorded == self.own.directory().ok()
     }
 
@@ -131,7 +133,7 @@ impl LocalReplica {
         }
     }
 
-    /// The wait for room is outside the request, since a key cannot be collected while one of its saves is being completed.
+    /// Waits for room between attempts, since a key cannot be collected while a save is being completed.
     async fn handle_with_room(&self, request: Request, payload: Bytes) -> Result<Replied> {
         let mut retries = 0..FULL_RETRIES;
         loop {
@@ -178,7 +180,12 @@ impl LocalReplica {
                 size.map_or(Reply::Lacks(directory), |size| Reply::Object(size, Integrity::Good))
             }
             Request::Get { folder, name, range } => {
-                self.completer.note_read(&folder, &name, range.as_ref().map_or(0, |it| it.start), COPY_HOLD);
+                self.completer.note_read(
+                    &folder,
+                    &name,
+                    range.as_ref().map_or(0, |it| it.start),
+                    REPLICA_HOLD,
+                );
                 own.read(&folder, &name, range).await?.map_or(Reply::Lacks(directory), |found| {
                     bytes = found.bytes.into();
                     Reply::Object(found.size, found.integrity)
@@ -200,7 +207,7 @@ impl LocalReplica {
                 key_of(&to).inspect(|key| self.collector.note_late_upload(key));
                 Reply::Stored(directory)
             }
-            Request::Keys { after } => own.on_disk(true, move |_, disk| keys_after(disk, &after)).await?,
+            Request::Keys { after } => own.on_disk(Bulk, move |_, disk| keys_after(disk, &after)).await?,
             Request::Report => Reply::Report(Box::new(own.report())),
             Request::Reading { folder, name, offset } => {
                 self.note_client_read(&folder, &name, offset);

@@ -4,15 +4,15 @@ use holdfast_types::files::{DirectoryId, RecordedVoters};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// It is stored as one line of JSON, and a line with the XXH3 of that in hex.
+/// A marker is stored as one line of JSON, and a line with the XXH3 of that in hex.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Marker {
     pub id: DirectoryId,
-    /// Whose copy it is, and so whose log the indexes are of.
+    /// Whose replica it is, and so whose log the indexes are of.
     pub cluster_id: String,
     pub member: u64,
-    /// It has every save up to this log index.
+    /// The replica has every save up to this log index.
     pub complete: u64,
     /// The keys that were last saved up to this index have been collected since.
     pub collected: u64,
@@ -23,16 +23,16 @@ pub(crate) struct Marker {
     /// The namespace and name up to which the present scrub has got.
     pub scrubbed_key: Option<(String, String)>,
     pub voters: Option<RecordedVoters>,
-    /// Identifies the inode of `keys/`, which a copy of the directory does not share. Version 0.5 leaves it 0.
+    /// The inode of `keys/`, which differs in a copied directory. Version 0.5 leaves it 0.
     pub inode: u64,
-    /// It replaces another directory, and confirms no save until enough voters have noted that.
+    /// The directory replaces another, and confirms no save until enough voters have noted that.
     pub is_unannounced: bool,
     /// An operator is waiting for the present scrub.
     pub is_verifying: bool,
 }
 
 impl Marker {
-    /// Withdraws the claim to have any save, until the copy has caught up again.
+    /// Withdraws the claim to have any save, until the replica has caught up again.
     pub fn start_over(&mut self) {
         self.complete = 0;
         self.collected = 0;
@@ -50,11 +50,11 @@ impl Marker {
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let (json, checksum) = str::from_utf8(bytes).ok()?.split_once('\n')?;
         let is_whole = u64::from_str_radix(checksum.trim(), 16) == Ok(xxh3_64(json.as_bytes()));
-        serde_json::from_str(json).ok().filter(|_| is_whole)
+        if is_whole { serde_json::from_str(json).ok() } else { None }
     }
 
-    /// The marker with which this member goes on. The directory of another cluster keeps its id and its voters for the take-over. That
-    /// of another member may be a clone, and gets `new_id`.
+    /// Adapts the marker to this member. Another cluster's directory keeps its id and voters for the
+    /// take-over. Another member's directory may be a clone, and gets `new_id`.
     pub fn for_member(self, cluster_id: &str, member: u64, new_id: DirectoryId) -> Self {
         let own =
             Self { cluster_id: cluster_id.to_owned(), member, complete: 0, collected: 0, ..self.clone() };

@@ -1,5 +1,5 @@
-//! Decides what the directory at `--files-dir` is: the one that this member had, a copy of it, its replacement, or the mount point of a
-//! disk that is not mounted. No IO.
+//! Decides what the directory at `--files-dir` is: the one that this member had, a clone of it, its
+//! replacement, or the mount point of a disk that is not mounted. No IO.
 
 use crate::marker::Marker;
 use holdfast_types::files::DirectoryId;
@@ -68,25 +68,25 @@ impl Opening {
         self.marker.as_ref().is_some_and(|found| found.inode != new.inode && !self.has_log_of(found, new))
     }
 
-    /// Whether an earlier directory may have confirmed saves. After a crash the replica may not have applied them yet.
-    fn has_had_copy(&self) -> bool {
+    /// Whether an earlier directory may have confirmed saves, which after a crash may not be applied yet.
+    fn has_had_replica(&self) -> bool {
         self.owns_store && (self.in_use.is_some() || self.last.is_some())
     }
 
     fn has_log_of(&self, found: &Marker, new: &Marker) -> bool {
-        self.has_had_copy() && found.cluster_id == new.cluster_id
+        self.has_had_replica() && found.cluster_id == new.cluster_id
     }
 
     /// The marker with which the directory opens. `new` is the one that an empty directory would get.
     pub fn next_marker(&self, new: Marker, measured_bytes: Option<u64>) -> Marker {
-        let mut replaces = self.has_had_copy() && !self.is_previous();
+        let mut replaces = self.has_had_replica() && !self.is_previous();
         let mut marker = new.clone();
         if let Some(found) = &self.marker {
             marker = found.clone().for_member(&new.cluster_id, new.member, new.id);
             marker.is_unannounced &= found.cluster_id == new.cluster_id;
             let is_copied = found.inode != 0 && found.inode != new.inode;
             if self.has_log_of(found, &new) && (replaces || is_copied) {
-                // The original may still exist, and must not pass for the directory that confirms later saves.
+                // The original may still exist, and must not be mistaken for this directory.
                 marker.id = new.id;
                 replaces = true;
                 marker.start_over();
@@ -100,8 +100,9 @@ impl Opening {
     }
 }
 
-/// Whether a new directory of `member` may confirm saves, now that the `witnesses` have noted it. Its predecessor and the voters that
-/// have not must be no majority, or a take-over could trust them and miss those saves. A single voter has nobody to tell.
+/// Whether a new directory of `member` may confirm saves, now that the `witnesses` have recorded it. The old
+/// directory and the remaining voters must not form a majority, or a take-over could trust them and miss
+/// those saves. A single voter needs no witness.
 pub(crate) fn is_announced(sets: &[Vec<u64>], member: u64, witnesses: &[u64]) -> bool {
     let unaware = |set: &[u64]| set.iter().filter(|it| **it == member || !witnesses.contains(it)).count();
     sets.iter().all(|set| !set.contains(&member) || set.len() == 1 || 2 * unaware(set) <= set.len())

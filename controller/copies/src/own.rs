@@ -1,6 +1,6 @@
-//! This controller's copy: its objects, and what is known of its disk.
+//! This controller's replica: its objects, and what is known of its disk.
 //!
-//! The disk is used only from a bounded number of threads. If it hangs, they do, and nothing else in the controller.
+//! Only a bounded set of threads uses the disk, so a hanging disk blocks nothing else in the controller.
 
 use crate::contents::{Contents, Fingerprint};
 use crate::disk::{Disk, DiskObject, Incoming, Space, fingerprint_of, unless_missing};
@@ -8,7 +8,8 @@ use crate::error::{FULL, NO_INODES, ReplicaError, Result};
 use crate::marker::Marker;
 use crate::opening::CONSENT;
 use crate::replica::RaftNode;
-use crate::wire::{Integrity, Progress, Report, SMALL_BYTES_MAX, is_bulk_read};
+use crate::wire::SizeClass::{self, Bulk, Small};
+use crate::wire::{Integrity, Progress, Report, SMALL_BYTES_MAX};
 use bytes::Bytes;
 use holdfast_files::{Folder, ObjectName, identify_manifest};
 use holdfast_types::files::{DirectoryId, SaveId, SaveKind};
@@ -22,23 +23,24 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::time::Instant;
 
-/// Threads for small objects, whose syncs then share commits of the file system's journal, and for all other work.
+/// Threads for small objects, whose concurrent syncs share journal commits, and for bulk work.
 const SMALL_THREADS: usize = 32;
 const BULK_THREADS: usize = 2;
 /// The disk counts as failing while an operation has taken longer.
 const STALL: Duration = Duration::from_secs(5);
-/// Bounds the memory of a copy that is damaged throughout. The scrub finds the others again.
+/// Bounds the memory of a replica that is damaged throughout. The scrub finds the others again.
 const DAMAGED_MAX: usize = 10_000;
-/// Fetched objects of one size are written one at a time, so that the second of two equal ones finds the first.
+/// Fetched objects of one size are written one at a time, so that a duplicate finds its twin.
 const FETCH_LANES: usize = 16;
 
 /// The problem of a directory whose first attempt to open has not ended.
 pub(crate) const OPENING: &str = "it is not open yet";
 
-/// What a collection shares with the threads that use its folder. It lasts until its last deletion has left the disk.
+/// Shared by a collection and the threads that use its folder, until its last deletion has finished.
 #[derive(Default)]
 struct Pins {
-    /// What a save has come to rely on since the collection began. It is locked during a deletion, and so only on the disk's threads.
+    /// Objects that saves have needed since the collection began. A deletion holds this lock, so only disk
+    /// threads may take it.
     names: Mutex<HashSet<String>>,
     is_stopped: AtomicBool,
 }
@@ -70,13 +72,13 @@ impl Drop for Operation {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ObjectSource {
     Client,
-    /// What another copy has must fit here too. So it shares the file of an equal object, as a fork does there, and may use all room.
+    /// What another replica has must fit here too, so it may use all room, and equal objects are hard-linked.
     OtherReplica,
 }
 
 #[derive(Default)]
 pub(crate) struct DirectoryState {
-    /// It is written to the disk from time to time.
+    /// The current marker, which is written to disk from time to time.
     pub marker: Marker,
     /// The marker that the disk has.
     pub written: Marker,
@@ -90,7 +92,7 @@ pub(crate) struct DirectoryState {
     pub contents: Contents,
     /// The most room that a refused write has needed since the reclaimer last looked.
     pub wanted_room_bytes: Option<u64>,
-    /// Why the copy cannot become complete.
+    /// Why the replica cannot become complete.
     pub stuck_because: Option<String>,
     pub has_checksums: bool,
     /// Why the directory is not open.
@@ -113,9 +115,9 @@ pub(crate) struct DirectoryState {
 
 pub(crate) struct ReplicaDirectory {
     disk: Disk,
-    replica: Arc<dyn RaftNode>,
+    raft: Arc<dyn RaftNode>,
     pub state: Mutex<DirectoryState>,
-    /// The directory's id while it is open. All that is known of its content is void when this is sent, even with the same id.
+    /// The directory's id while it is open. Each send, even of the same id, invalidates what is cached.
     pub opened: watch::Sender<Option<DirectoryId>>,
     /// An object has failed its check.
     pub suspicion: Notify,
@@ -126,7 +128,7 @@ pub(crate) struct ReplicaDirectory {
     bulk_threads: Arc<Semaphore>,
 }
 
-/// A full copy takes what lets a key start or be deleted. Such a save has no content of its own.
+/// A full replica takes what lets a key start or be deleted. Such a save has no content of its own.
 pub(crate) fn needs_no_room(kind: SaveKind) -> bool {
     matches!(kind, SaveKind::Delete | SaveKind::Resume | SaveKind::Restore)
 }
@@ -143,11 +145,11 @@ fn is_taken_when_full(folder: &Folder, name: &str, bytes: &[u8]) -> bool {
 }
 
 impl ReplicaDirectory {
-    pub fn new(disk: Disk, replica: Arc<dyn RaftNode>) -> Self {
+    pub fn new(disk: Disk, raft: Arc<dyn RaftNode>) -> Self {
         let state = DirectoryState { closed_because: Some(OPENING.into()), ..DirectoryState::default() };
         Self {
             disk,
-            replica,
+            raft,
             state: Mutex::new(state),
             opened: watch::Sender::new(None),
             suspicion: Notify::new(),
@@ -209,7 +211,7 @@ impl ReplicaDirectory {
     }
 
     pub async fn refresh_space(self: &Arc<Self>) -> Result<Space> {
-        let space = self.on_disk(false, |_, disk| disk.space()).await?;
+        let space = self.on_disk(Small, |_, disk| disk.space()).await?;
         self.state.lock().space = space;
         Ok(space)
     }
@@ -256,14 +258,14 @@ impl ReplicaDirectory {
         }
     }
 
-    /// Runs `work` on a thread of the copy, to its end even if the caller stops waiting.
+    /// Runs `work` on a thread of the replica, to its end even if the caller stops waiting.
     pub async fn on_disk<T: Send + 'static>(
         self: &Arc<Self>,
-        is_bulk: bool,
+        class: SizeClass,
         work: impl FnOnce(&Self, &Disk) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
-        let permit =
-            if is_bulk { &self.bulk_threads } else { &self.small_threads }.clone().acquire_owned().await;
+        let threads = if class == Bulk { &self.bulk_threads } else { &self.small_threads };
+        let permit = threads.clone().acquire_owned().await;
         let operation = {
             let mut state = self.state.lock();
             let number = state.next_operation;
@@ -277,7 +279,7 @@ impl ReplicaDirectory {
             drop((operation, permit));
             drop(sender.send(result));
         };
-        self.replica.spawn_disk_work(is_bulk, Box::new(run));
+        self.raft.spawn_disk_work(class == Bulk, Box::new(run));
         let result = result.await.unwrap_or_else(|_| Err(io::Error::other("its thread has failed")));
         result.map_err(|error| ReplicaError::Failed(self.named(error)))
     }
@@ -298,7 +300,7 @@ impl ReplicaDirectory {
         self.note_write(self.disk.write(path, bytes))
     }
 
-    /// Only keys' objects count towards the copy's size.
+    /// Only keys' objects count towards the replica's size.
     fn note_change(&self, path: &str, before: Option<Fingerprint>, after: Option<Fingerprint>) {
         if let Some((folder, name)) = path.rsplit_once('/')
             && folder.starts_with(holdfast_files::KEYS)
@@ -311,7 +313,7 @@ impl ReplicaDirectory {
         }
     }
 
-    /// Links to an equal object under another path, if the copy has one. It blocks.
+    /// Links to an equal object under another path, if the replica has one. It blocks.
     fn share(&self, path: &str, bytes: &[u8], content: Fingerprint) -> Option<Incoming> {
         let twin = self.state.lock().contents.find(content).filter(|twin| twin != path)?;
         let shared = self.disk.receive_as_link(&twin, bytes);
@@ -330,16 +332,16 @@ impl ReplicaDirectory {
         source: ObjectSource,
     ) -> Result<()> {
         let object = (folder.clone(), name.to_owned());
-        let is_bulk = bytes.len() > SMALL_BYTES_MAX;
+        let class = SizeClass::of(&bytes);
         let is_fetched = source == ObjectSource::OtherReplica;
         // A small object must not queue behind bulk.
-        let lane = &self.fetch_lanes[(2 * bytes.len() + usize::from(is_bulk)) % FETCH_LANES];
+        let lane = &self.fetch_lanes[(2 * bytes.len() + class as usize) % FETCH_LANES];
         let _lane = if is_fetched { Some(lane.lock().await) } else { None };
-        self.on_disk(is_bulk, move |this, _| this.write_blocking(&object, &bytes, source)).await?
+        self.on_disk(class, move |this, _| this.write_blocking(&object, &bytes, source)).await?
     }
 
     /// Does [`Self::sizes`] and then [`Self::write`] of a client's small manifest in one job on the disk.
-    /// Returns false, and writes nothing, unless the copy has each `needed` object with that size.
+    /// Returns false, and writes nothing, unless the replica has each `needed` object with that size.
     pub async fn write_save_if_whole(
         self: &Arc<Self>,
         folder: Folder,
@@ -356,7 +358,7 @@ impl ReplicaDirectory {
             let object = (folder, ObjectName { save, part: 0 }.to_string());
             Ok(this.write_blocking(&object, &manifest, ObjectSource::Client)?.map(|()| true))
         };
-        self.on_disk(false, write).await?
+        self.on_disk(Small, write).await?
     }
 
     /// The outer error is a failure of the disk, and the inner one a refusal for lack of room.
@@ -402,7 +404,7 @@ impl ReplicaDirectory {
         Ok(Ok(()))
     }
 
-    /// Leaves out the objects that this copy lacks or knows to be damaged. It fetches those when it completes the save that needs them.
+    /// Skips missing and damaged objects, which are fetched when the save that needs them is completed.
     pub async fn link(
         self: &Arc<Self>,
         from: &Folder,
@@ -413,7 +415,7 @@ impl ReplicaDirectory {
         let sizes = self.sizes(from, present).await?;
         let from = from.path();
         let to = to.path();
-        self.on_disk(false, move |this, disk| {
+        self.on_disk(Small, move |this, disk| {
             disk.create_folder(&to)?;
             for ((name, new_name), size) in names.iter().zip(sizes) {
                 let path = format!("{to}/{new_name}");
@@ -434,12 +436,12 @@ impl ReplicaDirectory {
         range: Option<Range<u64>>,
     ) -> Result<Option<DiskObject>> {
         let path = format!("{}/{name}", folder.path());
-        let is_bulk = is_bulk_read(range.as_ref());
+        let class = SizeClass::of_read(range.as_ref());
         let mut found =
-            self.on_disk(is_bulk, move |_, disk| disk.read(&path, range.unwrap_or(0..u64::MAX))).await?;
+            self.on_disk(class, move |_, disk| disk.read(&path, range.unwrap_or(0..u64::MAX))).await?;
         let mut state = self.state.lock();
         match found.as_mut().map(|it| &mut it.integrity) {
-            // No other copy could be told to be better.
+            // Nothing could show that another replica has better content.
             Some(integrity @ Integrity::Unknown) if !state.has_checksums => *integrity = Integrity::Good,
             Some(Integrity::Unknown) => self.suspicion.notify_waiters(),
             Some(Integrity::Damaged) => {
@@ -459,7 +461,7 @@ impl ReplicaDirectory {
     /// An object that is known to be damaged counts as missing. A collection in progress spares them all.
     pub async fn sizes(self: &Arc<Self>, folder: &Folder, names: Vec<String>) -> Result<Vec<Option<u64>>> {
         let folder = folder.clone();
-        self.on_disk(false, move |this, _| this.sizes_blocking(&folder, names)).await
+        self.on_disk(Small, move |this, _| this.sizes_blocking(&folder, names)).await
     }
 
     fn sizes_blocking(&self, folder: &Folder, names: Vec<String>) -> io::Result<Vec<Option<u64>>> {
@@ -471,7 +473,7 @@ impl ReplicaDirectory {
     }
 
     pub async fn list(self: &Arc<Self>, path: String) -> Result<Vec<(String, u64)>> {
-        self.on_disk(false, move |_, disk| disk.list(&path)).await
+        self.on_disk(Small, move |_, disk| disk.list(&path)).await
     }
 
     /// Deletes in the given order. Fails unless a [`Deleting`] allows it.
@@ -479,7 +481,7 @@ impl ReplicaDirectory {
         let folder = folder.clone();
         let pins = self.pins(&folder);
         // It is not bulk work, because a save may have to wait for the lock of the pins.
-        self.on_disk(false, move |this, disk| {
+        self.on_disk(Small, move |this, disk| {
             let path = folder.path();
             for name in names {
                 let pins = pins.as_ref().filter(|pins| !pins.is_stopped.load(SeqCst));
@@ -496,7 +498,7 @@ impl ReplicaDirectory {
         .await
     }
 
-    /// It blocks.
+    /// Blocks.
     pub fn remove_file(&self, disk: &Disk, path: &str) -> io::Result<()> {
         let content = disk.fingerprint(path)?;
         if unless_missing(std::fs::remove_file(disk.root.join(path)))?.is_some() {

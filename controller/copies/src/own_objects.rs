@@ -1,7 +1,8 @@
-//! This controller's copy as a store of its own, in which a damaged object is missing.
+//! This controller's replica as a store of its own, in which a damaged object is missing.
 
 use crate::own::{ObjectSource, ReplicaDirectory};
 use crate::wire::Integrity;
+use crate::wire::SizeClass::Small;
 use async_trait::async_trait;
 use bytes::Bytes;
 use holdfast_files::{FilesError, Folder, Objects, joined};
@@ -10,10 +11,10 @@ use std::sync::Arc;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// The manifest comes from a client, and whatever else is missing from the other copies.
+    /// The manifest comes from a client, and whatever else is missing from the other replicas.
     Upload,
     CatchUp,
-    /// Only manifests' summaries are read. They have checksums of their own, so the rest of those objects is not verified.
+    /// Reads only manifests' summaries, which have their own checksums, without verifying the whole object.
     Summaries,
 }
 
@@ -43,7 +44,7 @@ impl Objects for OwnObjects {
             let path = format!("{}/{name}", folder.path());
             return Ok(self
                 .0
-                .on_disk(false, move |_, disk| disk.read_unverified(&path, range))
+                .on_disk(Small, move |_, disk| disk.read_unverified(&path, range))
                 .await?
                 .map(Bytes::from));
         }

@@ -1,11 +1,12 @@
-//! The store as a whole: a write needs a majority of the voters' copies, a listing too, and a read one copy.
+//! The store as a whole: writes and listings need a majority of the voters' replicas, and reads need one.
 
 use crate::error::{FULL, NO_INODES, ReplicaError, Result, reasons};
 use crate::local::{LocalReplica, handle};
 use crate::peers::{Peers, Replied, Window};
 use crate::replica::key_of;
 use crate::search::{Found, MissingOn, search};
-use crate::wire::{Reply, Request, is_bulk_read};
+use crate::wire::SizeClass;
+use crate::wire::{Reply, Request};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::FuturesUnordered;
@@ -22,7 +23,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// How long a listing waits for a majority of copies that have caught up, once any majority has responded.
+/// How long a listing waits for a majority of replicas that have caught up, once any majority has responded.
 const LISTING_GRACE: Duration = Duration::from_secs(1);
 /// For how long the confirmations of a manifest's upload serve for its commit. A proposal can take as long.
 const CONFIRMED_FOR: Duration = Duration::from_secs(1);
@@ -33,13 +34,13 @@ struct Confirmed {
     at: Instant,
     folder: Folder,
     save: SaveId,
-    copies: Vec<ReplicaId>,
+    replicas: Vec<ReplicaId>,
 }
 
 pub(crate) struct Quorum {
     pub peers: Arc<Peers>,
     pub local: Option<Arc<LocalReplica>>,
-    /// For this controller's own copy: small requests, and bulk.
+    /// For this controller's own replica: small requests, and bulk.
     windows: [Window; 2],
     /// The latest uploads of manifests, the oldest first.
     confirmed: Mutex<VecDeque<Confirmed>>,
@@ -59,11 +60,11 @@ impl Quorum {
         )))
     }
 
-    pub async fn ask(&self, member: u64, request: Request, payload: Bytes) -> Result<Replied> {
+    pub async fn request(&self, member: u64, request: Request, payload: Bytes) -> Result<Replied> {
         if member != self.peers.replica.id() {
             return self.peers.ask(member, request, payload).await;
         }
-        let window = &self.windows[usize::from(request.is_bulk(&payload))];
+        let window = &self.windows[request.size_class(&payload) as usize];
         let local = self.local.clone();
         window.run(Box::pin(async move { handle(local.as_deref(), request, payload).await })).await
     }
@@ -79,39 +80,39 @@ impl Quorum {
         Ok(voters)
     }
 
-    /// Asks all voters at once, and returns the copies that have it as soon as they are a majority. Requests that were sent by then run
-    /// to their end.
+    /// Sends the request to all voters, and returns the replicas that have stored it as soon as they are a
+    /// majority. Requests in flight then run to completion.
     async fn store(&self, request: Request, payload: Bytes) -> Result<Vec<ReplicaId>> {
         let deadline = Instant::now() + COPIES_TIMEOUT;
         let mut voters = self.voters()?;
-        let ask = |member, pause: Duration| {
-            let asked = self.ask(member, request.clone(), payload.clone());
+        let send = |member, pause: Duration| {
+            let pending = self.request(member, request.clone(), payload.clone());
             async move {
                 if !pause.is_zero() {
                     sleep(pause).await;
                 }
-                (member, asked.await)
+                (member, pending.await)
             }
         };
         let silent = ReplicaError::Unreachable("it does not respond".into());
         let mut errors: BTreeMap<u64, ReplicaError> =
             voters.sets.iter().flatten().map(|it| (*it, silent.clone())).collect();
-        let mut asked: FuturesUnordered<_> =
-            errors.keys().map(|member| ask(*member, Duration::ZERO)).collect();
-        let mut copies = Vec::new();
-        while let Ok(Some((member, reply))) = timeout_at(deadline, asked.next()).await {
+        let mut pending: FuturesUnordered<_> =
+            errors.keys().map(|member| send(*member, Duration::ZERO)).collect();
+        let mut replicas = Vec::new();
+        while let Ok(Some((member, reply))) = timeout_at(deadline, pending.next()).await {
             let error = match reply {
                 Ok((Reply::Stored(directory), _)) => {
-                    let copy = ReplicaId { member, directory };
-                    // The directory may be newer than this request, or than this replica's state.
-                    if !voters.knows(copy) {
+                    let replica = ReplicaId { member, directory };
+                    // The directory may be newer than this request, or than the applied state.
+                    if !voters.knows(replica) {
                         voters.directories = self.voters()?.directories;
                     }
-                    copies.push(copy);
-                    if voters.are_enough(&copies) {
-                        return Ok(copies);
+                    replicas.push(replica);
+                    if voters.are_enough(&replicas) {
+                        return Ok(replicas);
                     }
-                    if voters.knows(copy) {
+                    if voters.knows(replica) {
                         errors.remove(&member);
                         continue;
                     }
@@ -121,7 +122,7 @@ impl Quorum {
                 Err(error) => error,
             };
             if is_transient(&error) {
-                asked.push(ask(member, RETRY_PAUSE));
+                pending.push(send(member, RETRY_PAUSE));
             }
             errors.insert(member, error);
             let has_failed = |member: &&u64| errors.get(*member).is_some_and(|error| !is_transient(error));
@@ -136,21 +137,21 @@ impl Quorum {
         self.store(Request::Put { folder, name }, bytes).await.map(drop)
     }
 
-    /// `manifest` is empty if the copies have it, or can fetch it.
+    /// `manifest` is empty if the replicas have it, or can fetch it.
     pub async fn complete(&self, folder: Folder, save: SaveId, manifest: Bytes) -> Result<Vec<ReplicaId>> {
         self.store(Request::Complete { folder, save }, manifest).await
     }
 
     pub async fn put_save(&self, folder: Folder, save: SaveId, manifest: Bytes) -> Result<()> {
         let at = Instant::now();
-        let copies = self.complete(folder.clone(), save, manifest).await?;
+        let replicas = self.complete(folder.clone(), save, manifest).await?;
         let mut confirmed = self.confirmed.lock();
         while confirmed.pop_front_if(|it| it.at.elapsed() >= CONFIRMED_FOR).is_some() {}
-        confirmed.push_back(Confirmed { at, folder, save, copies });
+        confirmed.push_back(Confirmed { at, folder, save, replicas });
         Ok(())
     }
 
-    /// The confirmations for a commit. If this controller has just taken the manifest, the first attempt asks no copy again.
+    /// The confirmations for a commit. The first attempt reuses those of a manifest that was just uploaded.
     pub async fn confirm(&self, folder: Folder, save: SaveId) -> Result<Vec<ReplicaId>> {
         let recent = {
             let mut confirmed = self.confirmed.lock();
@@ -158,7 +159,7 @@ impl Quorum {
             position.and_then(|position| confirmed.remove(position))
         };
         match recent.filter(|it| it.at.elapsed() < CONFIRMED_FOR) {
-            Some(recent) if self.voters()?.are_enough(&recent.copies) => Ok(recent.copies),
+            Some(recent) if self.voters()?.are_enough(&recent.replicas) => Ok(recent.replicas),
             _ => self.complete(folder, save, Bytes::new()).await,
         }
     }
@@ -175,16 +176,16 @@ impl Quorum {
         if missing_on == MissingOn::All {
             self.announce_read(&folder, &name, range.as_ref().map_or(0, |range| range.start))?;
         }
-        let is_bulk = is_bulk_read(range.as_ref());
+        let class = SizeClass::of_read(range.as_ref());
         let request = Request::Get { folder, name, range };
         let mut members = self.peers.sources()?;
         let is_slow = self.local.as_ref().is_none_or(|local| local.own.is_stalled());
         members.insert(if is_slow { members.len() } else { 0 }, self.peers.replica.id());
         let attempts = members
             .into_iter()
-            .map(|member| (member, self.ask(member, request.clone(), Bytes::new()).boxed()));
+            .map(|member| (member, self.request(member, request.clone(), Bytes::new()).boxed()));
         let found =
-            timeout_at(Instant::now() + COPIES_TIMEOUT, search(attempts.collect(), 0, missing_on, is_bulk))
+            timeout_at(Instant::now() + COPIES_TIMEOUT, search(attempts.collect(), 0, missing_on, class))
                 .await;
         let found =
             found.map_err(|_| ReplicaError::Failed("no copy that responds has the object".into()))??;
@@ -195,7 +196,7 @@ impl Quorum {
         }))
     }
 
-    /// Makes every copy keep the save that is being read, since the reader's next request may reach another controller.
+    /// Makes every replica keep the save being read, since the next request may reach another controller.
     fn announce_read(&self, folder: &Folder, name: &str, offset: u64) -> Result<()> {
         if let Some(local) = &self.local {
             local.note_client_read(folder, name, offset);
@@ -212,7 +213,7 @@ impl Quorum {
         Ok(())
     }
 
-    /// As [`Self::list`], without the saves of earlier epochs that a take-over has passed over. A drone would start from the newest.
+    /// As [`Self::list`], without earlier epochs' saves that a take-over rejected, which a drone could pick.
     pub async fn list_adopted(&self, folder: Folder) -> Result<BTreeMap<String, u64>> {
         let key = key_of(&folder);
         let mut listing = self.list(folder).await?;
@@ -225,7 +226,7 @@ impl Quorum {
         Ok(listing)
     }
 
-    /// What a majority has together, which includes every committed save unless too few of them have caught up.
+    /// The union of a majority's listings. It has every committed save, unless too few have caught up.
     pub async fn list(&self, folder: Folder) -> Result<BTreeMap<String, u64>> {
         let voters = self.voters()?;
         let is_majority = |members: &[u64]| {
@@ -235,20 +236,21 @@ impl Quorum {
         let mut errors: BTreeMap<u64, ReplicaError> =
             voters.sets.iter().flatten().map(|it| (*it, silent.clone())).collect();
         let request = Request::List { folder };
-        let ask =
-            |&member: &u64| self.ask(member, request.clone(), Bytes::new()).map(move |reply| (member, reply));
-        let mut asked: FuturesUnordered<_> = errors.keys().map(ask).collect();
+        let send = |&member: &u64| {
+            self.request(member, request.clone(), Bytes::new()).map(move |reply| (member, reply))
+        };
+        let mut pending: FuturesUnordered<_> = errors.keys().map(send).collect();
         let mut deadline = Instant::now() + COPIES_TIMEOUT;
         let mut listing = BTreeMap::new();
         let mut responded = Vec::new();
         let mut caught_up = Vec::new();
         while !is_majority(&caught_up)
-            && let Ok(Some((member, reply))) = timeout_at(deadline, asked.next()).await
+            && let Ok(Some((member, reply))) = timeout_at(deadline, pending.next()).await
         {
             match reply {
                 Ok((Reply::Listing { objects, was_complete }, _)) => {
                     for (name, size) in objects {
-                        // A copy that was cut short must not pass for the object.
+                        // A truncated file must not be mistaken for the whole object.
                         let known = listing.entry(name).or_insert(size);
                         *known = size.max(*known);
                     }
@@ -331,7 +333,7 @@ impl Objects for Quorum {
         Ok(Self::list(self, folder.clone()).await?.into_iter().collect())
     }
 
-    /// Each controller collects its own copy.
+    /// Each controller collects its own replica.
     async fn delete(&self, _: &Folder, _: &str) -> FilesResult<()> {
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Collects by need, ahead of the collector's schedule.
 //!
-//! While the disk is short, the keys that fill it lose their superseded saves at once. If a write is refused all the same, keys with a
-//! large history lose the older part of that. A key's last save, its protected saves and those that are being read always stay.
+//! While space is low, the keys that fill the disk lose their superseded saves at once. If a write still
+//! fails, large histories lose their older part. Last saves, protected saves and those being read stay.
 
 use crate::collector::delete_objects;
 use crate::completer::Completer;
@@ -10,6 +10,7 @@ use crate::disk::Space;
 use crate::error::{ReplicaError, Result};
 use crate::identify::identify;
 use crate::replica::key_of;
+use crate::wire::SizeClass::Small;
 use holdfast_files::{Completed, ObjectName};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{SaveId, SaveKind};
@@ -30,11 +31,11 @@ const HISTORY_COOLDOWN: Duration = Duration::from_secs(2);
 const KEYS_PER_PASS: usize = 64;
 /// A key is collected before any write is refused once it has gained this percentage of the remaining room.
 const GROWTH_PERCENT: u64 = 12;
-/// A history is large from this percentage of the copy on.
+/// A history is large from this percentage of the replica on.
 const LARGE_HISTORY_PERCENT: u64 = 1;
 /// Freed beyond what the refused write needs, since other writes compete for it.
 const MARGIN_BYTES: u64 = 1 << 20;
-/// How many of its newest manifests a copy that is behind tries as the anchor.
+/// How many of its newest manifests a replica that is behind tries as the anchor.
 const ANCHORS_MAX: usize = 8;
 
 pub(crate) struct Reclaimer {
@@ -44,7 +45,7 @@ pub(crate) struct Reclaimer {
     pass_ended: Notify,
 }
 
-/// A key, and the newest save up to its required one that this copy has whole.
+/// A key, and the newest save up to its required one that this replica has whole.
 struct Anchored {
     key: KeyConfig,
     anchor: Completed,
@@ -87,7 +88,7 @@ impl Reclaimer {
         let wanted = own.state.lock().wanted_room_bytes.take();
         let space = own.state.lock().space;
         // Until a take-over, the directory may have all that is left of another cluster.
-        if (wanted.is_none() && !space.is_short) || self.completer.replica.epoch()?.is_none() {
+        if (wanted.is_none() && !space.is_short) || self.completer.raft.epoch()?.is_none() {
             return Ok(());
         }
         let least_percent = if wanted.is_some() { 0 } else { GROWTH_PERCENT };
@@ -128,10 +129,10 @@ impl Reclaimer {
     async fn anchored(&self, path: &Arc<str>) -> Result<Option<Anchored>> {
         let completer = &self.completer;
         let path = path.clone();
-        let found = completer.own.on_disk(false, move |_, disk| identify(disk, &path)).await?;
+        let found = completer.own.on_disk(Small, move |_, disk| identify(disk, &path)).await?;
         let Some(key) = found.and_then(|(folder, _)| key_of(&folder)) else { return Ok(None) };
-        let required = completer.replica.view().required_save(&key)?.and_then(|it| Some(it.save?.id));
-        // A full copy cannot fetch the required save before it has made room.
+        let required = completer.raft.view().required_save(&key)?.and_then(|it| Some(it.save?.id));
+        // A full replica cannot fetch the required save before it has made room.
         let saves = completer.key_store(&key).save_ids().await?;
         for save in saves.into_iter().filter(|save| Some(*save) <= required).take(ANCHORS_MAX) {
             // A deletion may never have been committed. The collector carries out one that was.
@@ -146,7 +147,7 @@ impl Reclaimer {
 
     /// The newest first.
     fn history(&self, Anchored { anchor, .. }: &Anchored) -> Vec<SaveId> {
-        anchor.history(self.completer.replica.wall_ms(), self.completer.keep_ms)
+        anchor.history(self.completer.raft.wall_ms(), self.completer.keep_ms)
     }
 
     /// Keeps only this part of the history. Returns the other saves that it has spared for their readers.
@@ -157,7 +158,7 @@ impl Reclaimer {
     ) -> Result<Vec<SaveId>> {
         let completer = &self.completer;
         let collecting = completer.begin_collection(key, Some(anchor.save.id), BARRIER_TIMEOUT).await?;
-        let spared = [history, &completer.replica.protected_saves(key)?, &collecting.being_read].concat();
+        let spared = [history, &completer.raft.protected_saves(key)?, &collecting.being_read].concat();
         let garbage = completer.key_store(key).garbage(anchor.save.id, &spared, u64::MAX, 0).await?;
         let collected = delete_objects(&completer.own, key, garbage.objects).await;
         if collecting.was_stopped() {
@@ -204,7 +205,7 @@ impl Reclaimer {
         Ok(())
     }
 
-    /// Drops the older half of a key's history until the copy has this much room. Returns the room that it has.
+    /// Drops the older half of a key's history until `wanted` bytes are free. Returns the free bytes.
     async fn shorten_history(&self, anchored: &Anchored, wanted: u64) -> Result<u64> {
         let own = &self.completer.own;
         let key = &anchored.key;

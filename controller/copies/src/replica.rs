@@ -1,4 +1,4 @@
-//! What the store needs of the replica beside it.
+//! What the store needs of its controller's Raft node.
 
 use async_trait::async_trait;
 use holdfast_core::command::Command;
@@ -15,7 +15,7 @@ pub trait Channel: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Channel for T {}
 
-/// It reads the state as this replica has applied it.
+/// The local Raft node. Reads see the state that it has applied.
 #[async_trait]
 pub trait RaftNode: ReadState + Send + Sync {
     fn id(&self) -> u64;
@@ -28,17 +28,17 @@ pub trait RaftNode: ReadState + Send + Sync {
     /// The applied sets of voters, at least as new as earlier reads of the state.
     fn voters(&self) -> Result<Vec<Vec<u64>>, StateError>;
 
-    /// The earlier of this machine's and the leader's wall clock, so that one clock that is ahead expires no saves.
+    /// The earlier of this machine's and the leader's wall clock, so that one fast clock expires no saves.
     fn wall_ms(&self) -> u64;
 
-    /// Waits until this replica has applied all that was committed before the call.
+    /// Waits until this node has applied all that was committed before the call.
     async fn catch_up(&self) -> Result<(), String>;
 
     async fn propose(&self, command: Command) -> Result<Outcome, String>;
 
     async fn connect(&self, member: u64) -> Result<Box<dyn Channel>, String>;
 
-    /// Runs blocking work on the copy's disk, to its end.
+    /// Runs blocking work on the replica's disk, to its end.
     fn spawn_disk_work(&self, is_bulk: bool, work: Box<dyn FnOnce() + Send>) {
         tokio::task::spawn_blocking(move || holdfast_files::yielding(is_bulk, work));
     }
@@ -54,14 +54,14 @@ impl dyn RaftNode {
         Ok(self.view().owned_files_store(CLUSTER_STORE)?.map(|store| store.epoch))
     }
 
-    /// The saves of a key that no collection takes: those with names, and the one to which a trial may go back.
+    /// The saves of a key that are never collected: its checkpoints, and the one a trial may roll back to.
     pub(crate) fn protected_saves(&self, key: &KeyConfig) -> Result<Vec<SaveId>, StateError> {
         let mut saves = self.view().files(key)?.map(|record| record.checkpoints.ids()).unwrap_or_default();
         saves.extend(self.view().undo_point(key)?);
         Ok(saves)
     }
 
-    /// With the learners.
+    /// The voters and the learners.
     pub(crate) fn members(&self) -> Result<Vec<u64>, StateError> {
         Ok(self.view().member_ids()?.members().to_vec())
     }
@@ -76,7 +76,7 @@ pub(crate) fn key_of(folder: &Folder) -> Option<KeyConfig> {
     Some(KeyConfig { namespace, name, tag: String::new() })
 }
 
-/// For people.
+/// The key's name in messages.
 pub(crate) fn key_text(key: &KeyConfig) -> String {
     match key.namespace.as_str() {
         "" => key.name.clone(),

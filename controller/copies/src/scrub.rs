@@ -1,4 +1,4 @@
-//! Reads the whole copy slowly, and repairs what is damaged or missing from the other copies.
+//! Reads the whole replica slowly, and repairs what is damaged or missing from the other replicas.
 
 use crate::collector::Collector;
 use crate::completer::Completer;
@@ -9,6 +9,7 @@ use crate::own::ObjectSource;
 use crate::replica::{folder_of, key_of};
 use crate::search::MissingOn;
 use crate::wire::Integrity;
+use crate::wire::SizeClass::Bulk;
 use holdfast_files::Folder;
 use holdfast_types::KeyConfig;
 use std::collections::HashSet;
@@ -17,7 +18,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::{Instant, sleep, timeout};
 
 /// A scrub rests so many times as long as it has worked.
-const REST_FACTOR: u32 = 9;
+const COOLDOWN_FACTOR: u32 = 9;
 /// How often the clock is compared with the last scrub, and damaged objects are tried again.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
@@ -28,7 +29,7 @@ const SCAN_ROWS: usize = 256;
 pub(crate) struct Scrubber<'a> {
     pub completer: &'a Completer,
     pub collector: &'a Collector,
-    pub doubted: &'a UnboundedSender<KeyConfig>,
+    pub to_verify: &'a UnboundedSender<KeyConfig>,
     pub every_ms: u64,
 }
 
@@ -51,7 +52,7 @@ impl Scrubber<'_> {
         let began = Instant::now();
         let done = work.await;
         if !self.completer.own.state.lock().marker.is_verifying {
-            sleep(began.elapsed().min(CHECK_INTERVAL) * REST_FACTOR).await;
+            sleep(began.elapsed().min(CHECK_INTERVAL) * COOLDOWN_FACTOR).await;
         }
         done
     }
@@ -59,14 +60,14 @@ impl Scrubber<'_> {
     /// A disk that has damaged one object has likely damaged more, so that starts a scrub too.
     async fn keep_scrubbing(&self) {
         let own = &self.completer.own;
-        let replica = &self.completer.replica;
+        let raft = &self.completer.raft;
         loop {
             let is_suspect = timeout(CHECK_INTERVAL, own.suspicion.notified()).await.is_ok();
             let marker = own.state.lock().marker.clone();
             let is_due = marker.is_verifying
                 || marker.scrubbed_key.is_some()
-                || replica.wall_ms().abs_diff(marker.scrubbed_ms) >= self.every_ms;
-            if !(is_suspect || is_due) || !matches!(replica.epoch(), Ok(Some(_))) {
+                || raft.wall_ms().abs_diff(marker.scrubbed_ms) >= self.every_ms;
+            if !(is_suspect || is_due) || !matches!(raft.epoch(), Ok(Some(_))) {
                 continue;
             }
             let after = marker.scrubbed_key.map(|(namespace, name)| KeyConfig {
@@ -96,21 +97,21 @@ impl Scrubber<'_> {
 
     async fn scrub(&self, mut after: Option<KeyConfig>) -> Result<()> {
         let own = &self.completer.own;
-        let replica = &self.completer.replica;
+        let raft = &self.completer.raft;
         loop {
-            let keys = replica.view().required_saves(after.as_ref(), 1)?;
+            let keys = raft.view().required_saves(after.as_ref(), 1)?;
             let Some((key, _)) = keys.into_iter().next() else { break };
             self.scrub_key(&key).await?;
             own.state.lock().marker.scrubbed_key = Some((key.namespace.clone(), key.name.clone()));
             after = Some(key);
         }
         self.sweep_folders().await?;
-        // The follower has to report the keys in doubt before the scrub counts as done.
+        // The follower has to report the keys to verify before the scrub counts as done.
         sleep(CHECK_INTERVAL).await;
         let marker = &mut own.state.lock().marker;
         marker.is_verifying = false;
         marker.scrubbed_key = None;
-        marker.scrubbed_ms = replica.wall_ms();
+        marker.scrubbed_ms = raft.wall_ms();
         Ok(())
     }
 
@@ -122,12 +123,12 @@ impl Scrubber<'_> {
             }
         }
         self.completer.forget(Some(key));
-        let required = self.completer.replica.view().required_save(key)?.unwrap_or_default();
+        let required = self.completer.raft.view().required_save(key)?.unwrap_or_default();
         if let Some(save) = required.save
             && self.throttled(self.completer.catch_up(key, save)).await.is_err()
         {
             // The follower reports the key, and keeps trying.
-            let _ = self.doubted.send(key.clone());
+            let _ = self.to_verify.send(key.clone());
         } else {
             self.collector.note_save(key, &required);
         }
@@ -135,14 +136,15 @@ impl Scrubber<'_> {
         Ok(())
     }
 
-    /// Returns whether the object is good or gone by now. One without a checksum gets one, from its own content if no copy is better.
+    /// Returns whether the object is now intact or deleted. A missing checksum is computed from the local
+    /// content, unless another replica has better.
     async fn check(&self, folder: &Folder, name: &str) -> Result<bool> {
         let own = &self.completer.own;
         let Some(mine) = own.read(folder, name, None).await?.filter(|it| it.integrity != Integrity::Good)
         else {
             return Ok(true);
         };
-        // An object that was cut short must not get a checksum while an absent copy has all of it.
+        // An object that was cut short must not get a checksum while an absent replica has all of it.
         let bytes = match self.completer.fetching.find(folder, name, None, MissingOn::All).await? {
             Some(theirs) if theirs.integrity > mine.integrity => theirs.bytes,
             _ if mine.integrity == Integrity::Unknown => mine.bytes.into(),
@@ -151,13 +153,13 @@ impl Scrubber<'_> {
         own.write(folder, name, bytes, ObjectSource::OtherReplica).await.map(|()| true)
     }
 
-    /// Measures the copy, and finds the folders of keys that have never had a committed save.
+    /// Measures the replica, and finds the folders of keys that have never had a committed save.
     async fn sweep_folders(&self) -> Result<()> {
         let own = &self.completer.own;
         let mut required = HashSet::new();
         let mut after = None;
         loop {
-            let keys = self.completer.replica.view().required_saves(after.as_ref(), SCAN_ROWS)?;
+            let keys = self.completer.raft.view().required_saves(after.as_ref(), SCAN_ROWS)?;
             required.extend(
                 keys.iter().filter(|(_, it)| it.save.is_some()).map(|(key, _)| folder_of(key).path()),
             );
@@ -165,12 +167,12 @@ impl Scrubber<'_> {
             after = Some(last);
             tokio::task::yield_now().await;
         }
-        for path in own.on_disk(true, |_, disk| disk.key_folders()).await? {
+        for path in own.on_disk(Bulk, |_, disk| disk.key_folders()).await? {
             self.throttled(measure(own, &path)).await?;
             if required.contains(&path) {
                 continue;
             }
-            let sweep = own.on_disk(true, move |own, disk| {
+            let sweep = own.on_disk(Bulk, move |own, disk| {
                 let objects = disk.list(&path)?;
                 let is_old =
                     disk.root.join(&path).metadata()?.modified()?.elapsed().is_ok_and(|age| age >= STRAY_AGE);

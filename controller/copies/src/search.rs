@@ -1,8 +1,8 @@
-//! Reads an object from whichever copy has a good one.
+//! Reads an object from whichever replica has a good one.
 
 use crate::error::{ReplicaError, Result, reasons};
 use crate::peers::Replied;
-use crate::wire::{Integrity, Reply};
+use crate::wire::{Integrity, Reply, SizeClass};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -11,13 +11,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// How long a copy has before the next one is asked too.
+/// How long a replica has before the next one is asked too.
 const SMALL_HEAD_START: Duration = Duration::from_millis(50);
 const BULK_HEAD_START: Duration = Duration::from_secs(1);
-/// How long silent copies are waited for once the others allow a result.
+/// How long silent replicas are waited for once the others allow a result.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Who must say that an object is missing. A copy that cannot tell never counts.
+/// Who must say that an object is missing. A replica that cannot tell never counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MissingOn {
     All,
@@ -38,13 +38,13 @@ pub struct Found {
 /// A member, and a request to it that is sent when it is first polled.
 pub(crate) type Attempt<'a> = (u64, BoxFuture<'a, Result<Replied>>);
 
-/// Returns the best that any copy has, and a damaged object only if that would otherwise be missing. `lacking` further copies are
+/// Returns the best that any replica has, and a damaged object only if that would otherwise be missing. `lacking` further replicas are
 /// known to have none.
 pub(crate) async fn search(
     attempts: Vec<Attempt<'_>>,
     lacking: usize,
     missing_on: MissingOn,
-    is_bulk: bool,
+    class: SizeClass,
 ) -> Result<Option<Found>> {
     let all = attempts.len() + lacking;
     let mut lacking = lacking;
@@ -53,22 +53,22 @@ pub(crate) async fn search(
         .map(|(member, _)| (*member, ReplicaError::Unreachable("it does not respond".into())))
         .collect();
     let mut best: Option<Found> = None;
-    let mut unasked = attempts.into_iter();
-    let mut asked = FuturesUnordered::new();
+    let mut unsent = attempts.into_iter();
+    let mut pending = FuturesUnordered::new();
     loop {
-        asked.extend(unasked.next().map(|(member, reply)| async move { (member, reply.await) }));
+        pending.extend(unsent.next().map(|(member, reply)| async move { (member, reply.await) }));
         let has_result = best.as_ref().is_some_and(|it| it.integrity == Integrity::Unknown)
             || lacking == all
             || (missing_on == MissingOn::Majority && 2 * lacking > all);
-        let patience = match unasked.len() {
+        let wait = match unsent.len() {
             0 if has_result => STRAGGLER_TIMEOUT,
             0 => Duration::MAX,
-            _ if is_bulk => BULK_HEAD_START,
+            _ if class == SizeClass::Bulk => BULK_HEAD_START,
             _ => SMALL_HEAD_START,
         };
-        let (member, reply) = match timeout(patience, asked.next()).await {
+        let (member, reply) = match timeout(wait, pending.next()).await {
             Ok(Some(replied)) => replied,
-            Err(_) if unasked.len() > 0 => continue,
+            Err(_) if unsent.len() > 0 => continue,
             _ if has_result => return Ok(best),
             _ => {
                 return Err(ReplicaError::Failed(format!(
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
     use futures::FutureExt;
 
-    /// One copy for each letter: good, unknown, damaged, missing, failing or silent.
+    /// One replica for each letter: good, unknown, damaged, missing, failing or silent.
     async fn read(copies: &str, missing_on: MissingOn) -> Result<Option<u64>> {
         let reply = |letter| {
             let object = |integrity| Ok((Reply::Object(1, integrity), Bytes::new()));
@@ -117,7 +117,7 @@ mod tests {
             std::future::ready(reply).boxed()
         };
         let attempts = (1..).zip(copies.chars().map(reply)).collect();
-        Ok(search(attempts, 0, missing_on, false).await?.map(|found| found.member))
+        Ok(search(attempts, 0, missing_on, SizeClass::Small).await?.map(|found| found.member))
     }
 
     #[tokio::test]

@@ -31,7 +31,7 @@ pub struct BuiltInStore {
     thread: Handle,
 }
 
-/// Of this controller's copy. It is read without waiting for the disk.
+/// The metrics of this controller's replica, read without waiting for the disk.
 #[derive(Debug, Clone, Copy)]
 pub struct ReplicaMetrics {
     pub is_usable: bool,
@@ -46,31 +46,31 @@ pub struct ReplicaMetrics {
 }
 
 impl BuiltInStore {
-    /// A controller without a directory still forwards to the others. The thread ends, and lets go of the replica, with `stopping`.
+    /// Without a directory it forwards to the others. `stopping` ends the thread and releases the Raft node.
     pub fn start(
-        replica: Arc<dyn RaftNode>,
+        raft: Arc<dyn RaftNode>,
         settings: Option<ReplicaSettings>,
         stopping: CancellationToken,
     ) -> io::Result<Self> {
-        let (started, copies) = std::sync::mpsc::channel();
+        let (started, store) = std::sync::mpsc::channel();
         std::thread::Builder::new().name("copies".to_owned()).spawn(move || {
             let runtime = Builder::new_current_thread().enable_all().thread_name("copies-disk").build();
             let runtime = match runtime {
                 Ok(runtime) => runtime,
                 Err(error) => return drop(started.send(Err(error))),
             };
-            let copies = Self::new(replica, settings, runtime.handle().clone());
-            drop(started.send(Ok(copies.clone())));
-            runtime.block_on(stopping.run_until_cancelled(copies.run_tasks()));
+            let store = Self::new(raft, settings, runtime.handle().clone());
+            drop(started.send(Ok(store.clone())));
+            runtime.block_on(stopping.run_until_cancelled(store.run_tasks()));
             // A disk that hangs must not keep the controller from stopping.
             runtime.shutdown_background();
         })?;
-        copies.recv().map_err(io::Error::other)?
+        store.recv().map_err(io::Error::other)?
     }
 
-    /// As [`Self::start`], on the caller's runtime. That must have a single thread, and run [`Self::run_tasks`].
-    pub fn new(replica: Arc<dyn RaftNode>, settings: Option<ReplicaSettings>, thread: Handle) -> Self {
-        let peers = Arc::new(Peers::new(replica));
+    /// As [`Self::start`], on the caller's single-threaded runtime, which must run [`Self::run_tasks`].
+    pub fn new(raft: Arc<dyn RaftNode>, settings: Option<ReplicaSettings>, thread: Handle) -> Self {
+        let peers = Arc::new(Peers::new(raft));
         let local = settings.map(|settings| Arc::new(LocalReplica::new(settings, peers.clone())));
         let quorum = Arc::new(Quorum::new(peers, local));
         Self { survey: Arc::new(Survey::new(quorum.clone())), quorum, thread }
@@ -117,13 +117,13 @@ impl BuiltInStore {
         self.run(async move { quorum.put(folder, name, bytes).await }).await
     }
 
-    /// The same for the manifest of a save, which a copy takes only once it has the rest.
+    /// The same for the manifest of a save, which a replica takes only once it has the rest.
     pub async fn put_save(&self, folder: Folder, save: SaveId, manifest: Bytes) -> Result<()> {
         let quorum = self.quorum.clone();
         self.run(async move { quorum.put_save(folder, save, manifest).await }).await
     }
 
-    /// Returns a majority of the voters' copies, each of which could restore the save alone.
+    /// Returns a majority of the voters' replicas, each of which could restore the save alone.
     pub async fn confirm(&self, key: &KeyConfig, save: SaveId) -> Result<Vec<ReplicaId>> {
         let quorum = self.quorum.clone();
         let folder = folder_of(key);
@@ -137,7 +137,7 @@ impl BuiltInStore {
         self.run(async move { quorum.complete(folder, save, manifest).await }).await
     }
 
-    /// As [`holdfast_files::KeyStore::fork`], with hard links in each copy. A majority has all of the save that it returns.
+    /// As [`holdfast_files::KeyStore::fork`], by hard links. The returned save is complete on a majority.
     pub async fn fork(
         &self,
         (from, save): (&KeyConfig, SaveId),
@@ -162,7 +162,7 @@ impl BuiltInStore {
         self.run(async move { quorum.get(folder, name, range).await }).await
     }
 
-    /// Returns the sizes by name, as JSON. A busy key's listing is too long to be encoded among the API's requests.
+    /// Returns the sizes by name as JSON, since a long listing must not be encoded on the API's threads.
     pub async fn list(&self, folder: Folder) -> Result<Vec<u8>> {
         let quorum = self.quorum.clone();
         self.run(
@@ -177,22 +177,22 @@ impl BuiltInStore {
         self.run(async move { Ok(store.owner().await?) }).await
     }
 
-    /// Makes every member read all of its copy now. [`Self::exact_status`] shows when they are done.
+    /// Makes every member read all of its replica now. [`Self::exact_status`] shows when they are done.
     pub async fn scrub_now(&self) -> Result<()> {
         let survey = self.survey.clone();
         self.run(async move { survey.scrub_now().await }).await
     }
 
-    /// Asks all members, and counts a copy as complete only if it has every save that this replica knows of.
+    /// Polls all members, and counts a replica as complete only if it has every save applied here.
     pub async fn exact_status(&self) -> Result<FilesStatus> {
         let survey = self.survey.clone();
         self.run(async move { survey.exact_status().await }).await
     }
 
-    /// Asks all members, and allows for the saves of the last seconds. Returns `None` unless the store is in use.
+    /// Polls all members, tolerating a few seconds of lag. Returns `None` unless the store is in use.
     pub async fn status(&self) -> Option<FilesStatus> {
         let survey = Some(self.survey.clone()).filter(|survey| survey.is_in_use())?;
-        let reports = self.run(async move { survey.ask_all().await }).await.ok()?;
+        let reports = self.run(async move { survey.poll_reports().await }).await.ok()?;
         self.survey.recent_status(Some(reports))
     }
 

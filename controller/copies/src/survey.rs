@@ -1,4 +1,4 @@
-//! What all members say of their copies: for the status, and for the wait before the voters change.
+//! What all members say of their replicas: for the status, and for the wait before the voters change.
 
 use crate::error::{ReplicaError, Result, reasons};
 use crate::quorum::Quorum;
@@ -17,15 +17,15 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The shortest time between two polls, while something waits for the copies.
+/// The shortest time between two polls, while something waits for the replicas.
 const EAGER_INTERVAL: Duration = Duration::from_millis(100);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(5);
 /// A report that is older counts for no change of the voters.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(3);
-/// A copy may lack the saves of so many polls before it counts as behind.
+/// A replica may lack the saves of so many polls before it counts as behind.
 const LAG_POLLS: usize = 5;
-/// How long an exact status waits for the latest saves to reach every copy.
+/// How long an exact status waits for the latest saves to reach every replica.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A change of the voters that is not asked for again within this time begins its wait anew.
 const WAIT_FORGOTTEN_AFTER: Duration = Duration::from_secs(15);
@@ -37,7 +37,7 @@ struct Wait {
     present: Vec<Vec<u64>>,
     next: Vec<u64>,
     wanted: u64,
-    asked_at: Instant,
+    requested_at: Instant,
 }
 
 #[derive(Default)]
@@ -62,20 +62,20 @@ impl Survey {
 
     /// Returns `None` unless the store is in use, or a take-over or a move is filling it.
     fn record(&self) -> Result<Option<ReplicasRecord>> {
-        let replica = &self.quorum.peers.replica;
-        if replica.view().has_left_built_in_store()? {
+        let raft = &self.quorum.peers.replica;
+        if raft.view().has_left_built_in_store()? {
             return Ok(None);
         }
-        let record = replica.view().copies()?;
+        let record = raft.view().copies()?;
         let is_kept = record.voters.directories.keys().any(|member| record.voters.contains(*member));
-        Ok((is_kept && (record.last_save_index > 0 || replica.epoch()?.is_some())).then_some(record))
+        Ok((is_kept && (record.last_save_index > 0 || raft.epoch()?.is_some())).then_some(record))
     }
 
     pub async fn run(&self) {
         loop {
             if let Ok(Some(record)) = self.record() {
                 let began = Instant::now();
-                let reports = self.ask_all().await.unwrap_or_default();
+                let reports = self.poll_reports().await.unwrap_or_default();
                 let mut surveyed = self.surveyed.lock();
                 surveyed.reports = Some((began, reports));
                 if surveyed.required.back().is_none_or(|(at, _)| at.elapsed() >= POLL_INTERVAL) {
@@ -90,30 +90,30 @@ impl Survey {
         }
     }
 
-    async fn ask_each(&self, request: Request, limit: Duration) -> Result<BTreeMap<u64, Result<Reply>>> {
-        let ask = async |member| {
-            let reply = timeout(limit, self.quorum.ask(member, request.clone(), Bytes::new())).await;
+    async fn broadcast(&self, request: Request, limit: Duration) -> Result<BTreeMap<u64, Result<Reply>>> {
+        let send = async |member| {
+            let reply = timeout(limit, self.quorum.request(member, request.clone(), Bytes::new())).await;
             let reply =
                 reply.unwrap_or_else(|_| Err(ReplicaError::Unreachable("it does not respond".into())));
             (member, reply.map(|(reply, _)| reply))
         };
-        Ok(join_all(self.quorum.peers.replica.members()?.into_iter().map(ask)).await.into_iter().collect())
+        Ok(join_all(self.quorum.peers.replica.members()?.into_iter().map(send)).await.into_iter().collect())
     }
 
-    pub async fn ask_all(&self) -> Result<Reports> {
+    pub async fn poll_reports(&self) -> Result<Reports> {
         self.quorum.check_level()?;
         let report = |reply: Result<Reply>| match reply {
             Ok(Reply::Report(report)) => Ok(*report),
             Ok(_) => Err("its reply is of another kind".to_owned()),
             Err(error) => Err(error.to_string()),
         };
-        let replies = self.ask_each(Request::Report, REPORT_TIMEOUT).await?;
+        let replies = self.broadcast(Request::Report, REPORT_TIMEOUT).await?;
         Ok(replies.into_iter().map(|(member, reply)| (member, report(reply))).collect())
     }
 
     fn can_verify(&self) -> Result<bool> {
-        let replica = &self.quorum.peers.replica;
-        Ok(replica.view().format_level()? >= FORMAT_LEVEL_COPY_REQUESTS && replica.epoch()?.is_some())
+        let raft = &self.quorum.peers.replica;
+        Ok(raft.view().format_level()? >= FORMAT_LEVEL_COPY_REQUESTS && raft.epoch()?.is_some())
     }
 
     pub async fn scrub_now(&self) -> Result<()> {
@@ -123,7 +123,7 @@ impl Survey {
                  copies; see `holdfast files status`"
             )));
         }
-        let replies = self.ask_each(Request::Verify, VERIFY_TIMEOUT).await?;
+        let replies = self.broadcast(Request::Verify, VERIFY_TIMEOUT).await?;
         let failed =
             reasons(replies.iter().filter_map(|(member, reply)| Some((member, reply.as_ref().err()?))));
         if failed.is_empty() {
@@ -133,11 +133,11 @@ impl Survey {
         }
     }
 
-    /// As [`Self::settled_status`], with the state of each copy's scrub.
+    /// As [`Self::settled_status`], with the state of each replica's scrub.
     pub async fn exact_status(&self) -> Result<FilesStatus> {
         // The reports come second, so that they have all findings of a scrub that has ended.
         let scrubs = match self.can_verify()? {
-            true => self.ask_each(Request::ScrubReport, REPORT_TIMEOUT).await?,
+            true => self.broadcast(Request::ScrubReport, REPORT_TIMEOUT).await?,
             false => BTreeMap::new(),
         };
         let mut status = self.settled_status().await?;
@@ -147,7 +147,7 @@ impl Survey {
                     copy.verifying = *is_verifying;
                     copy.repaired_objects = *repaired_objects;
                 }
-                // A copy that has missed only this request must not pass for verified.
+                // A replica that has missed only this request must not pass for verified.
                 Some(_) => copy.verifying = copy.problem.is_none(),
                 None => {}
             }
@@ -155,21 +155,21 @@ impl Survey {
         Ok(status)
     }
 
-    /// Counts a copy as complete only if it has all that this replica knows of.
+    /// Counts a replica as complete only if it has all that this node has applied.
     async fn settled_status(&self) -> Result<FilesStatus> {
-        let replica = &self.quorum.peers.replica;
-        let wanted = replica.view().copies()?.last_index();
+        let raft = &self.quorum.peers.replica;
+        let wanted = raft.view().copies()?.last_index();
         let began = Instant::now();
         loop {
-            let mut voters = replica.view().copies()?.voters;
+            let mut voters = raft.view().copies()?.voters;
             if voters.sets.is_empty() {
-                voters.sets = replica.voters()?;
+                voters.sets = raft.voters()?;
             }
-            let status = status(&voters, wanted, &self.ask_all().await?);
+            let status = status(&voters, wanted, &self.poll_reports().await?);
             let may_settle = |copy: &CopyStatus| !copy.complete && copy.problem.is_none();
             if began.elapsed() >= SETTLE_TIMEOUT || !status.controllers.iter().any(may_settle) {
                 return Ok(FilesStatus {
-                    in_use: self.record()?.is_some() && replica.epoch()?.is_some(),
+                    in_use: self.record()?.is_some() && raft.epoch()?.is_some(),
                     ..status
                 });
             }
@@ -177,12 +177,11 @@ impl Survey {
         }
     }
 
-    /// By the last poll, unless newer reports are given. It allows for the saves of the last seconds.
+    /// The status from `reports` or else the last poll, tolerating a few seconds of lag.
     pub fn recent_status(&self, reports: Option<Reports>) -> Option<FilesStatus> {
         let record = self.record().ok()??;
         let surveyed = self.surveyed.lock();
-        let wanted =
-            surveyed.required.front().filter(|_| surveyed.required.len() == LAG_POLLS).map_or(0, |it| it.1);
+        let wanted = if surveyed.required.len() == LAG_POLLS { surveyed.required[0].1 } else { 0 };
         Some(status(&record.voters, wanted, reports.as_ref().or(surveyed.reports.as_ref().map(|it| &it.1))?))
     }
 
@@ -190,7 +189,7 @@ impl Survey {
         matches!(self.record(), Ok(Some(_)))
     }
 
-    /// Says what the promotion or removal of `member`, which makes `next` the voters, is waiting for. It does no IO but for the state.
+    /// Why promoting or removing `member`, which makes `next` the voters, must wait. Reads only the state.
     pub fn objection(&self, member: u64, next: &[u64]) -> Result<Option<String>> {
         let now_ms = self.quorum.peers.replica.cluster_time_ms();
         let Some(record) = self.record()? else { return Ok(None) };
@@ -204,14 +203,15 @@ impl Survey {
             return Ok(Some("the last change of the voters is not applied yet".to_owned()));
         }
         let Surveyed { reports, waits, .. } = &mut *self.surveyed.lock();
-        waits.retain(|wait| wait.present == voters.sets && wait.asked_at.elapsed() < WAIT_FORGOTTEN_AFTER);
+        waits
+            .retain(|wait| wait.present == voters.sets && wait.requested_at.elapsed() < WAIT_FORGOTTEN_AFTER);
         let earlier = waits.extract_if(.., |wait| wait.next == next).next();
         let wanted = earlier.map_or(record.last_index(), |wait| wait.wanted);
         waits.push(Wait {
             present: voters.sets.clone(),
             next: next.to_vec(),
             wanted,
-            asked_at: Instant::now(),
+            requested_at: Instant::now(),
         });
         let none = Reports::new();
         let reports =
@@ -234,7 +234,7 @@ impl Survey {
     }
 }
 
-/// Why a copy is not complete.
+/// Why a replica is not complete.
 pub fn shortfall(copy: &CopyStatus) -> String {
     let count = |number, what| format!("{number} {what}{}", if number == 1 { "" } else { "s" });
     match &copy.problem {

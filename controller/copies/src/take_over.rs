@@ -1,4 +1,4 @@
-//! Adopts the directories of an earlier cluster: finds each key's newest save in them, gives it to a majority, and claims the store.
+//! Adopts an earlier cluster's directories: replicates each key's newest save, and claims the store.
 
 use crate::error::ReplicaError;
 use crate::own::OPENING;
@@ -67,8 +67,8 @@ struct Directories {
 struct KeyChoice {
     key: KeyConfig,
     save: Option<Save>,
-    /// The copies that have confirmed the save.
-    copies: Vec<ReplicaId>,
+    /// The replicas that have confirmed the save.
+    replicas: Vec<ReplicaId>,
     /// A later save that the key's record or a directory knows of.
     lost: Option<SaveId>,
     /// With its checkpoints, for people.
@@ -76,7 +76,8 @@ struct KeyChoice {
 }
 
 impl TakeOver<'_> {
-    /// Says what [`Self::run`] would lose. It copies saves between the directories, and changes nothing else.
+    /// Says what [`Self::run`] would lose. Replicates saves between the directories, and changes nothing
+    /// else.
     pub async fn plan(&self) -> Result<TakeOverPlan> {
         let directories = self.directories().await?;
         let choices = self.choose_all(&directories).await?;
@@ -117,12 +118,12 @@ impl TakeOver<'_> {
     async fn directories(&self) -> Result<Directories> {
         let mut reports = BTreeMap::new();
         let mut problems = Vec::new();
-        let mut asked = self.survey.ask_all().await?;
+        let mut polled = self.survey.poll_reports().await?;
         // A controller that has just been added opens its directory a moment later, and then tells the log.
         for poll in 0.. {
             let recorded = self.quorum.peers.replica.view().copies().map_err(failed)?.voters.directories;
             let is_recorded = |report: &Report| recorded.values().any(|it| Some(*it) == report.directory);
-            let mut pending = asked.values().flatten().filter(|report| !is_recorded(report));
+            let mut pending = polled.values().flatten().filter(|report| !is_recorded(report));
             let is_measured = |it: &Report| it.problem.as_ref().is_some_and(|why| why.ends_with(OPENING));
             let polls_max = |it| if is_measured(it) { MEASURING_POLLS_MAX } else { OPENING_POLLS_MAX };
             if pending.all(|report| poll >= polls_max(report)) {
@@ -130,9 +131,9 @@ impl TakeOver<'_> {
             }
             *self.progress.lock() = "a controller is opening its directory".to_owned();
             tokio::time::sleep(OPENING_POLL).await;
-            asked = self.survey.ask_all().await?;
+            polled = self.survey.poll_reports().await?;
         }
-        for (member, report) in asked {
+        for (member, report) in polled {
             match report {
                 Ok(report) if report.directory.is_some() => drop(reports.insert(member, report)),
                 Ok(report) => {
@@ -152,22 +153,20 @@ impl TakeOver<'_> {
 
     /// Claims an epoch after `saved_epoch` and all that are known, and returns it.
     async fn claim(&self, directories: &Directories, saved_epoch: u64) -> Result<u64> {
-        let replica = &self.quorum.peers.replica;
+        let raft = &self.quorum.peers.replica;
         let unclaimed = |member, error| {
             ReplicaError::Failed(format!("cannot claim the directory of controller {member}: {error}"))
         };
         let mut claims = BTreeSet::new();
         for &member in directories.reports.keys() {
             let listed =
-                self.quorum.ask(member, Request::List { folder: Folder::Owners }, Bytes::new()).await;
+                self.quorum.request(member, Request::List { folder: Folder::Owners }, Bytes::new()).await;
             if let (Reply::Listing { objects, .. }, _) = listed.map_err(|error| unclaimed(member, error))? {
                 claims.extend(objects.iter().filter_map(|(name, _)| parse_claim(name)));
             }
         }
-        let recorded =
-            replica.view().files_store(CLUSTER_STORE).map_err(failed)?.map_or(0, |store| store.epoch);
-        let cluster_id =
-            replica.view().cluster().map_err(failed)?.map(|it| it.cluster_id).unwrap_or_default();
+        let recorded = raft.view().files_store(CLUSTER_STORE).map_err(failed)?.map_or(0, |store| store.epoch);
+        let cluster_id = raft.view().cluster().map_err(failed)?.map(|it| it.cluster_id).unwrap_or_default();
         let known = claims.iter().map(|(_, epoch)| *epoch).fold(recorded.max(saved_epoch), u64::max);
         let epoch = known.saturating_add(1);
         // Every directory that has counted must show the new claim, or it could count for the earlier cluster
@@ -177,7 +176,10 @@ impl TakeOver<'_> {
             let (name, text) = claim_object(id, *epoch);
             for &member in directories.reports.keys() {
                 let put = Request::Put { folder: Folder::Owners, name: name.clone() };
-                self.quorum.ask(member, put, text.clone()).await.map_err(|error| unclaimed(member, error))?;
+                self.quorum
+                    .request(member, put, text.clone())
+                    .await
+                    .map_err(|error| unclaimed(member, error))?;
             }
         }
         self.store().claim(&cluster_id, epoch).await.map_err(failed)?;
@@ -211,7 +213,7 @@ impl TakeOver<'_> {
                 let unlisted = |why| {
                     ReplicaError::Failed(format!("cannot list the directory of controller {member}: {why}"))
                 };
-                let reply = self.quorum.ask(member, Request::Keys { after }, Bytes::new()).await;
+                let reply = self.quorum.request(member, Request::Keys { after }, Bytes::new()).await;
                 let (Reply::Keys { keys, next }, _) = reply.map_err(|error| unlisted(error.to_string()))?
                 else {
                     return Err(unlisted("its reply is of another kind".to_owned()).into());
@@ -262,19 +264,19 @@ impl TakeOver<'_> {
         let known = newest.max(record.head_id());
         let mut next = newest;
         while let Some(id) = next {
-            if let Some(copies) = self.spread(&key, id).await? {
+            if let Some(replicas) = self.spread(&key, id).await? {
                 let save = self.store().key(&key.namespace, &key.name).read_save(id).await.map_err(failed)?;
                 return Ok(KeyChoice {
                     key,
                     save: Some(save),
-                    copies,
+                    replicas,
                     lost: known.filter(|it| *it > id),
                     problems,
                 });
             }
             next = self.save_before(&key, id).await?;
         }
-        Ok(KeyChoice { key, save: None, copies: Vec::new(), lost: known, problems })
+        Ok(KeyChoice { key, save: None, replicas: Vec::new(), lost: known, problems })
     }
 
     /// Lists every directory, since the majority that responds first may be the empty ones. It does not go
@@ -284,7 +286,9 @@ impl TakeOver<'_> {
         let mut found = Vec::new();
         for member in voters.directories.into_keys() {
             let list = Request::List { folder: folder_of(key) };
-            if let (Reply::Listing { objects, .. }, _) = self.quorum.ask(member, list, Bytes::new()).await? {
+            if let (Reply::Listing { objects, .. }, _) =
+                self.quorum.request(member, list, Bytes::new()).await?
+            {
                 found.extend(objects.iter().filter_map(|(name, _)| ObjectName::parse(name)));
             }
         }
@@ -297,11 +301,11 @@ impl TakeOver<'_> {
     async fn spread(&self, key: &KeyConfig, id: SaveId) -> Result<Option<Vec<ReplicaId>>> {
         loop {
             match self.quorum.complete(folder_of(key), id, Bytes::new()).await {
-                Ok(copies) => return Ok(Some(copies)),
+                Ok(replicas) => return Ok(Some(replicas)),
                 // A large key takes longer than one request.
                 Err(ReplicaError::Busy(why)) => {
                     let bytes: u64 =
-                        self.survey.ask_all().await?.into_values().flatten().map(|it| it.bytes).sum();
+                        self.survey.poll_reports().await?.into_values().flatten().map(|it| it.bytes).sum();
                     *self.progress.lock() =
                         format!("copying {}; the copies have {} MiB together", key_text(key), bytes >> 20);
                     tracing::debug!(why, "a take-over waits");
@@ -323,18 +327,18 @@ impl TakeOver<'_> {
     }
 
     async fn adopt(&self, choice: KeyChoice, are_too_few: bool) -> Result<()> {
-        let KeyChoice { key, save, mut copies, lost, .. } = choice;
-        let replica = &self.quorum.peers.replica;
+        let KeyChoice { key, save, mut replicas, lost, .. } = choice;
+        let raft = &self.quorum.peers.replica;
         for _ in 0..ATTEMPTS_MAX {
             let may_have_lost = are_too_few || lost.is_some();
             let action = FilesAction::Adopt { key: key.clone(), save, may_have_lost };
             let command = FilesCommand { store: CLUSTER_STORE.to_owned(), epoch: 0, action };
-            let confirmed = ReplicasCommand::Confirmed { copies: copies.clone(), command };
-            if replica.propose(Command::Copies(Box::new(confirmed))).await == Ok(Outcome::Updated(true)) {
+            let confirmed = ReplicasCommand::Confirmed { copies: replicas.clone(), command };
+            if raft.propose(Command::Copies(Box::new(confirmed))).await == Ok(Outcome::Updated(true)) {
                 return Ok(());
             }
             if let Some(save) = save {
-                copies = self.spread(&key, save.id).await?.unwrap_or_default();
+                replicas = self.spread(&key, save.id).await?.unwrap_or_default();
             }
         }
         Err(ReplicaError::Failed(format!("the log has not taken the save of {}; try again", key_text(&key)))

@@ -1,4 +1,4 @@
-//! Opens the directory, notices when it is replaced, and keeps its marker, its claims and the log in step with each other.
+//! Opens the directory, detects its replacement, and keeps its marker and claims consistent with the log.
 
 use crate::completer::Completer;
 use crate::disk::{Disk, replace_file, unless_missing};
@@ -8,6 +8,7 @@ use crate::opening::{CONSENT, LastOpened, Opening, is_announced};
 use crate::own::ReplicaDirectory;
 use crate::replica::RaftNode;
 use crate::search::MissingOn;
+use crate::wire::SizeClass::Small;
 use crate::wire::{Reply, Request};
 use bytes::Bytes;
 use futures::future::join_all;
@@ -33,12 +34,12 @@ const WRITE_INTERVAL: Duration = Duration::from_secs(5);
 const CLAIM_PAUSES: Backoff = Backoff::from_ms(250, 30_000);
 
 /// Tells the log which directory this member has, whenever that differs from what is on record.
-pub(crate) async fn keep_registered(replica: &(dyn RaftNode + 'static), own: Option<&ReplicaDirectory>) {
+pub(crate) async fn keep_registered(raft: &(dyn RaftNode + 'static), own: Option<&ReplicaDirectory>) {
     loop {
         // One that cannot be opened stays on record, since it may come back as it was.
         let directory = own.map(ReplicaDirectory::directory).transpose();
         if let Ok(directory) = directory
-            && let Err(error) = register(replica, directory).await
+            && let Err(error) = register(raft, directory).await
         {
             tracing::debug!(%error, "cannot record this controller's --files-dir yet");
         }
@@ -46,12 +47,12 @@ pub(crate) async fn keep_registered(replica: &(dyn RaftNode + 'static), own: Opt
     }
 }
 
-async fn register(replica: &(dyn RaftNode + 'static), directory: Option<DirectoryId>) -> Result<()> {
-    let member = replica.id();
-    let recorded = replica.view().copies()?.voters.directories.get(&member).copied();
-    if recorded != directory && replica.view().format_level()? >= FORMAT_LEVEL_COPIES {
-        let command = ReplicasCommand::Directory { member, directory, voters: replica.voters()? };
-        replica.propose(Command::Copies(Box::new(command))).await.map_err(ReplicaError::Failed)?;
+async fn register(raft: &(dyn RaftNode + 'static), directory: Option<DirectoryId>) -> Result<()> {
+    let member = raft.id();
+    let recorded = raft.view().copies()?.voters.directories.get(&member).copied();
+    if recorded != directory && raft.view().format_level()? >= FORMAT_LEVEL_COPIES {
+        let command = ReplicasCommand::Directory { member, directory, voters: raft.voters()? };
+        raft.propose(Command::Copies(Box::new(command))).await.map_err(ReplicaError::Failed)?;
     }
     Ok(())
 }
@@ -60,10 +61,10 @@ async fn register(replica: &(dyn RaftNode + 'static), directory: Option<Director
 pub(crate) async fn keep_open(completer: &Completer, last_opened: &Path, mut while_open: impl AsyncFnMut()) {
     let own = &completer.own;
     loop {
-        let error = match Upkeep::open(completer, last_opened).await {
-            Ok(mut upkeep) => tokio::select! {
+        let error = match Maintenance::open(completer, last_opened).await {
+            Ok(mut maintenance) => tokio::select! {
                 biased;
-                Err(error) = upkeep.run() => error,
+                Err(error) = maintenance.run() => error,
                 () = while_open() => return,
             },
             Err(error) => error,
@@ -82,18 +83,18 @@ pub(crate) async fn keep_open(completer: &Completer, last_opened: &Path, mut whi
     }
 }
 
-struct Upkeep<'a> {
+struct Maintenance<'a> {
     completer: &'a Completer,
     cluster_id: String,
     directory: DirectoryId,
-    /// The epoch whose claim it has, and the log index up to which it must be complete to have caught up in that epoch.
+    /// The claimed epoch, and the log index that the replica must reach to have caught up in that epoch.
     owned: Option<(u64, u64)>,
     lock: File,
 }
 
-impl Drop for Upkeep<'_> {
+impl Drop for Maintenance<'_> {
     fn drop(&mut self) {
-        // A child process that is being started shares the descriptor, so closing it may not release the lock.
+        // A child process that is starting shares the descriptor, so closing it may not release the lock.
         let _ = rustix::fs::flock(&self.lock, rustix::fs::FlockOperation::Unlock);
     }
 }
@@ -102,7 +103,7 @@ fn read_marker(disk: &Disk) -> io::Result<Option<Marker>> {
     Ok(unless_missing(std::fs::read(disk.root.join(COPY_MARKER)))?.and_then(|bytes| Marker::parse(&bytes)))
 }
 
-/// Fails until a directory without a marker has stopped changing. `rm -r` could otherwise take what has just been found present.
+/// Fails until an unmarked directory stops changing: a running `rm -r` could delete what was just found.
 fn settled_size(own: &ReplicaDirectory, disk: &Disk) -> io::Result<u64> {
     let bytes = disk.measure()?;
     let earlier = std::mem::replace(&mut own.state.lock().unmarked_bytes, bytes);
@@ -112,7 +113,7 @@ fn settled_size(own: &ReplicaDirectory, disk: &Disk) -> io::Result<u64> {
     Err(io::Error::other(format!("it has no {COPY_MARKER}, and opens once its files stop changing")))
 }
 
-/// Locks the directory and gives it its marker, unless it must stay untouched. `logged` has what the log says. It blocks.
+/// Locks the directory and writes its marker, unless it is refused. `logged` comes from the log. Blocks.
 fn open_directory(
     own: &ReplicaDirectory,
     disk: &Disk,
@@ -180,27 +181,27 @@ fn open_directory(
     Ok((lock, marker))
 }
 
-impl<'a> Upkeep<'a> {
+impl<'a> Maintenance<'a> {
     async fn open(completer: &'a Completer, last_opened: &Path) -> Result<Self> {
         let own = &completer.own;
-        let replica = &completer.replica;
-        let cluster = replica.view().cluster()?;
+        let raft = &completer.raft;
+        let cluster = raft.view().cluster()?;
         let cluster_id =
             cluster.ok_or_else(|| ReplicaError::Busy("the cluster is not formed yet".into()))?.cluster_id;
         let new = Marker {
             id: rand::random(),
             cluster_id: cluster_id.clone(),
-            member: replica.id(),
-            scrubbed_ms: replica.wall_ms(),
+            member: raft.id(),
+            scrubbed_ms: raft.wall_ms(),
             ..Marker::default()
         };
-        let record = replica.view().copies()?;
-        let owns_store = replica.epoch()?.is_some() && !replica.view().has_left_built_in_store()?;
+        let record = raft.view().copies()?;
+        let owns_store = raft.epoch()?.is_some() && !raft.view().has_left_built_in_store()?;
         let has_saves = owns_store && record.last_save_index > 0;
         let logged = Opening {
             owns_store,
-            in_use: if has_saves { record.voters.directories.get(&replica.id()).copied() } else { None },
-            is_only_voter: record.voters.sets == [[replica.id()]],
+            in_use: if has_saves { record.voters.directories.get(&raft.id()).copied() } else { None },
+            is_only_voter: record.voters.sets == [[raft.id()]],
             ..Opening::default()
         };
         let last_opened = last_opened.to_owned();
@@ -223,14 +224,14 @@ impl<'a> Upkeep<'a> {
             state.has_checksums = has_checksums;
             Ok((lock, marker))
         };
-        let (lock, written) = own.on_disk(false, open).await?;
-        let mut upkeep = Self { completer, cluster_id, directory: written.id, owned: None, lock };
-        // A copy that lacks the claim would let the store pass for one that nobody owns.
-        upkeep.check_claims().await?;
-        upkeep.follow_epoch().await?;
+        let (lock, written) = own.on_disk(Small, open).await?;
+        let mut maintenance = Self { completer, cluster_id, directory: written.id, owned: None, lock };
+        // A replica that lacks the claim would let the store pass for one that nobody owns.
+        maintenance.check_claims().await?;
+        maintenance.follow_epoch().await?;
         own.state.lock().closed_because = None;
-        own.opened.send_replace(Some(upkeep.directory));
-        Ok(upkeep)
+        own.opened.send_replace(Some(maintenance.directory));
+        Ok(maintenance)
     }
 
     /// Returns once the directory has to be opened anew.
@@ -240,7 +241,7 @@ impl<'a> Upkeep<'a> {
         let mut written_at = Instant::now();
         loop {
             sleep(TICK).await;
-            let applied = self.completer.replica.applied();
+            let applied = self.completer.raft.applied();
             self.follow_epoch().await?;
             self.record_voters()?;
             let (marker, written, has_failed) = {
@@ -262,14 +263,14 @@ impl<'a> Upkeep<'a> {
                 continue;
             }
             checked_at = Instant::now();
-            // The size is what shows that a copy of the directory is partial.
+            // The size is what shows that a cloned directory is partial.
             let is_due = written_at.elapsed() >= WRITE_INTERVAL || marker.bytes != written.bytes;
             let writes = is_urgent || has_failed || (marker != written && is_due);
             if writes {
                 written_at = checked_at;
             }
             let written = own
-                .on_disk(false, move |own, disk| check(own, disk, written, writes.then_some(marker)))
+                .on_disk(Small, move |own, disk| check(own, disk, written, writes.then_some(marker)))
                 .await?;
             note(&written);
             own.state.lock().written = written;
@@ -289,7 +290,7 @@ impl<'a> Upkeep<'a> {
             state.epoch = claims.last().map_or(0, |(_, epoch)| *epoch);
             state.foreign_epoch = foreign.map_or(0, |(_, epoch)| *epoch);
         }
-        let Some(own_epoch) = self.completer.replica.epoch()? else { return Ok(()) };
+        let Some(own_epoch) = self.completer.raft.epoch()? else { return Ok(()) };
         match foreign.filter(|(_, epoch)| *epoch >= own_epoch) {
             Some((id, epoch)) => Err(ReplicaError::Failed(format!(
                 "it has the files of cluster {id} in epoch {epoch}; move them away, or give this controller another directory"
@@ -299,9 +300,8 @@ impl<'a> Upkeep<'a> {
     }
 
     async fn follow_epoch(&mut self) -> Result<()> {
-        let replica = &self.completer.replica;
-        let Some(epoch) =
-            replica.epoch()?.filter(|epoch| self.owned.is_none_or(|(known, _)| known != *epoch))
+        let raft = &self.completer.raft;
+        let Some(epoch) = raft.epoch()?.filter(|epoch| self.owned.is_none_or(|(known, _)| known != *epoch))
         else {
             return Ok(());
         };
@@ -314,10 +314,10 @@ impl<'a> Upkeep<'a> {
     }
 
     fn record_voters(&mut self) -> Result<()> {
-        let replica = &self.completer.replica;
+        let raft = &self.completer.raft;
         let Some((epoch, caught_up_at)) = &mut self.owned else { return Ok(()) };
-        let record = replica.view().copies()?;
-        if record.voters.directories.get(&replica.id()) != Some(&self.directory) {
+        let record = raft.view().copies()?;
+        if record.voters.directories.get(&raft.id()) != Some(&self.directory) {
             return Ok(());
         }
         if *caught_up_at == 0 {
@@ -333,14 +333,14 @@ impl<'a> Upkeep<'a> {
     }
 }
 
-/// Fails unless the disk still has its folders and the marker that was `written`. Returns the one that it has afterwards. It blocks.
+/// Fails unless the disk still has its folders and the `written` marker. Returns the current one. Blocks.
 fn check(own: &ReplicaDirectory, disk: &Disk, written: Marker, new: Option<Marker>) -> io::Result<Marker> {
     if read_marker(disk)?.as_ref() != Some(&written) {
         return Err(io::Error::other("it has been emptied or replaced"));
     }
     let count = disk.count_key_folders()?;
     if count.is_some_and(|count| count < std::mem::replace(&mut own.state.lock().key_folders, count)) {
-        // It begins again as a new copy, so nothing that it has confirmed counts any more.
+        // It begins again as a new replica, so nothing that it has confirmed counts any more.
         std::fs::remove_file(disk.root.join(COPY_MARKER))?;
         return Err(io::Error::other("the folder of a key has been removed"));
     }
@@ -383,14 +383,14 @@ async fn has_witnesses(completer: &Completer) -> Result<bool> {
     };
     let witnesses: Vec<u64> =
         join_all(peers.sources()?.into_iter().map(witness)).await.into_iter().flatten().collect();
-    Ok(is_announced(&completer.replica.view().copies()?.voters.sets, completer.replica.id(), &witnesses))
+    Ok(is_announced(&completer.raft.view().copies()?.voters.sets, completer.raft.id(), &witnesses))
 }
 
 /// Gets the claims of earlier epochs, by which a backup of the files is recognised as one of this store.
 pub(crate) async fn keep_earlier_claims(completer: &Completer) {
     let mut pauses = CLAIM_PAUSES;
     loop {
-        let Ok(Some(epoch @ 2..)) = completer.replica.epoch() else {
+        let Ok(Some(epoch @ 2..)) = completer.raft.epoch() else {
             sleep(CHECK_INTERVAL).await;
             continue;
         };

@@ -1,4 +1,4 @@
-//! What members ask of each other's copies, and how that is framed.
+//! The requests and replies between replicas, and their framing.
 //!
 //! A frame is the request's number (8 bytes), the lengths of a message and of a payload (4 bytes each, all little-endian), the
 //! message in [`holdfast_core::codec`], and the payload. Variants may only be appended.
@@ -14,7 +14,7 @@ use std::ops::Range;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufWriter};
 use tokio::sync::mpsc::UnboundedReceiver;
 
-/// Larger transfers have connections, threads and memory of their own, so that a small save never queues behind them.
+/// Larger transfers have their own connections, threads and memory, so that small saves never wait for them.
 pub const SMALL_BYTES_MAX: usize = 512 << 10;
 /// The largest manifest of format 1 fits.
 pub const OBJECT_BYTES_MAX: usize = 64 << 20;
@@ -50,13 +50,13 @@ pub(crate) enum Request {
     Keys {
         after: String,
     },
-    /// Makes hard links in `to` of those objects of `from` that the copy has. Each pair has the present name and the new one.
+    /// Hard-links into `to` the objects of `from` that the replica has. Each pair is (old name, new name).
     Link {
         from: Folder,
         to: Folder,
         names: Vec<(String, String)>,
     },
-    /// A client is reading this object at some copy, and may turn to this one. Needs format level 5, as do the requests below.
+    /// A client is reading this object and may switch to this replica. From here on: format level 5.
     Reading {
         folder: Folder,
         name: String,
@@ -69,11 +69,32 @@ pub(crate) enum Request {
 
 impl Request {
     pub fn is_bulk(&self, payload: &Bytes) -> bool {
+        self.size_class(payload) == SizeClass::Bulk
+    }
+
+    pub fn size_class(&self, payload: &Bytes) -> SizeClass {
         match self {
-            Self::Get { range, .. } => is_bulk_read(range.as_ref()),
-            Self::Keys { .. } => true,
-            _ => payload.len() > SMALL_BYTES_MAX,
+            Self::Get { range, .. } => SizeClass::of_read(range.as_ref()),
+            Self::Keys { .. } => SizeClass::Bulk,
+            _ => SizeClass::of(payload),
         }
+    }
+}
+
+/// Which connections and threads serve a piece of work. See [`SMALL_BYTES_MAX`].
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum SizeClass {
+    Small,
+    Bulk,
+}
+
+impl SizeClass {
+    pub fn of(bytes: &[u8]) -> Self {
+        if bytes.len() > SMALL_BYTES_MAX { Self::Bulk } else { Self::Small }
+    }
+
+    pub fn of_read(range: Option<&Range<u64>>) -> Self {
+        if is_bulk_read(range) { Self::Bulk } else { Self::Small }
     }
 }
 
@@ -84,7 +105,7 @@ pub fn is_bulk_read(range: Option<&Range<u64>>) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub(crate) enum Reply {
     Refused(ReplicaError),
-    /// It is durable in this directory.
+    /// The object is durable in this directory.
     Stored(DirectoryId),
     /// The object's size and state. Its range is the payload.
     Object(u64, Integrity),
@@ -111,12 +132,12 @@ pub(crate) enum Reply {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub(crate) enum Integrity {
     Damaged,
-    /// It has none, as after `cp -r`.
+    /// The object has no checksum, as after `cp -r`.
     Unknown,
     Good,
 }
 
-/// What a member says of its copy.
+/// What a member says of its replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Report {
     /// Absent unless the directory is open.
@@ -133,10 +154,10 @@ pub(crate) struct Report {
     pub has_checksums: bool,
 }
 
-/// How far a copy has caught up.
+/// How far a replica has caught up.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Progress {
-    /// It has every save up to this log index, or a later one of the same key, unless that is lost.
+    /// The replica has every save up to this log index, or a later one of the same key, unless that is lost.
     pub complete: u64,
     pub lacking_keys: u64,
     pub lacking_bytes: u64,

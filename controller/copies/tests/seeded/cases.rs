@@ -1,4 +1,4 @@
-//! Copies whose disks are full, missing or exchanged. The tests with a disk of their own mount a tmpfs, and need root.
+//! Replicas whose disks are full, missing or exchanged. Tests that mount a tmpfs need root.
 
 use crate::clients::replace;
 use crate::controller::{kill, start};

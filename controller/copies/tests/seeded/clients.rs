@@ -125,7 +125,7 @@ async fn write_and_commit(
     let change = FilesChange::Replace { parent: new.parent, save: known.save };
     let command = command(world, FilesAction::Change { key: key.clone(), drone: None, change });
     let confirmed = ReplicasCommand::Confirmed { copies: copies.clone(), command };
-    match via.request(via.replica.propose(Command::Copies(Box::new(confirmed)))).await? {
+    match via.request(via.raft.propose(Command::Copies(Box::new(confirmed)))).await? {
         Outcome::Files(Verdict::Done, _) => {
             oracle::check_confirmations(world, key, new.id, &copies, began);
             Ok(())
@@ -167,7 +167,7 @@ pub async fn read(world: &World, key: &KeyConfig) -> Result<(), String> {
         let via = world.any_controller().await;
         let found = via.request(via.copies.get(folder_of(key), name.clone(), None)).await?;
         let found = found.map(|found| found.bytes);
-        // An object without a checksum is served if no better copy responds, and its reader notices if it is short.
+        // An object without a checksum is served if no better replica responds, and its reader notices if it is short.
         let is_right = |found: &Bytes| {
             found == bytes || (world.exemptions.lock().harmed.is_some() && *found == bytes[..bytes.len() / 2])
         };
@@ -175,7 +175,7 @@ pub async fn read(world: &World, key: &KeyConfig) -> Result<(), String> {
             let found = found.map_or("nothing".into(), |found| format!("{} wrong bytes", found.len()));
             world.fail(
                 Check::Read,
-                format!("controller {} finds {found} for {}/{name}", via.replica.id(), key.name),
+                format!("controller {} finds {found} for {}/{name}", via.raft.id(), key.name),
             );
         }
     }

@@ -1,4 +1,4 @@
-//! One life of a controller: the real store beside a simulated replica.
+//! One life of a controller: the real store beside a simulated node.
 
 use crate::log::Snapshot;
 use crate::network;
@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 pub const KEEP_MS: u64 = DAY.as_millis() as u64;
-/// Long, so that no scrub makes up for what a copy should have fetched by itself.
+/// Long, so that no scrub makes up for what a replica should have fetched by itself.
 pub const SCRUB_EVERY: Duration = DAY.saturating_mul(60);
 const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_SECONDS_MAX: u32 = 180;
@@ -28,7 +28,7 @@ const DISK_THREADS_MAX: usize = 64;
 
 pub struct Controller {
     pub copies: BuiltInStore,
-    pub replica: Arc<SimulatedNode>,
+    pub raft: Arc<SimulatedNode>,
 }
 
 pub struct SimulatedNode {
@@ -40,11 +40,11 @@ pub struct SimulatedNode {
     disk_jobs_begun: AtomicUsize,
 }
 
-/// Starts a controller whose replica has applied the log up to this index.
+/// Starts a controller whose node has applied the log up to this index.
 pub fn start(world: &Arc<World>, member: u64, applied: u64) {
     world.note(format!("controller {member} starts at index {applied}"));
     let stopping = CancellationToken::new();
-    let replica = Arc::new(SimulatedNode {
+    let raft = Arc::new(SimulatedNode {
         world: world.clone(),
         member,
         applied: Mutex::new(world.log.lock().at(applied)),
@@ -52,7 +52,7 @@ pub fn start(world: &Arc<World>, member: u64, applied: u64) {
         disk_jobs: Arc::default(),
         disk_jobs_begun: AtomicUsize::new(0),
     });
-    tokio::spawn(stopping.clone().run_until_cancelled_owned(replica.clone().follow_log()));
+    tokio::spawn(stopping.clone().run_until_cancelled_owned(raft.clone().follow_log()));
     let settings = ReplicaSettings {
         dir: world.directory(member),
         last_opened: world.root.join(format!("last-opened-{member}")),
@@ -60,8 +60,8 @@ pub fn start(world: &Arc<World>, member: u64, applied: u64) {
         keep_ms: KEEP_MS,
         scrub_every_ms: SCRUB_EVERY.as_millis() as u64,
     };
-    let copies = BuiltInStore::new(replica.clone(), Some(settings), Handle::current());
-    let controller = Arc::new(Controller { copies, replica });
+    let copies = BuiltInStore::new(raft.clone(), Some(settings), Handle::current());
+    let controller = Arc::new(Controller { copies, raft });
     world.running.lock().insert(member, controller.clone());
     tokio::task::spawn_local(
         async move { stopping.run_until_cancelled(controller.copies.run_tasks()).await },
@@ -72,17 +72,17 @@ pub fn start(world: &Arc<World>, member: u64, applied: u64) {
 pub fn kill(world: &World, member: u64) -> Option<u64> {
     let controller = world.running.lock().remove(&member)?;
     world.note(format!("controller {member} is killed"));
-    controller.replica.stopping.cancel();
-    Some(controller.replica.applied())
+    controller.raft.stopping.cancel();
+    Some(controller.raft.applied())
 }
 
 impl Controller {
     pub fn is_using_disk(&self) -> bool {
-        self.replica.disk_jobs.load(Relaxed) > 0
+        self.raft.disk_jobs.load(Relaxed) > 0
     }
 
     pub fn disk_jobs_begun(&self) -> usize {
-        self.replica.disk_jobs_begun.load(Relaxed)
+        self.raft.disk_jobs_begun.load(Relaxed)
     }
 
     /// Runs a client's request, which fails if the controller is killed.
@@ -90,7 +90,7 @@ impl Controller {
         &self,
         work: impl Future<Output = Result<T, E>>,
     ) -> Result<T, String> {
-        let SimulatedNode { world, member, stopping, .. } = &*self.replica;
+        let SimulatedNode { world, member, stopping, .. } = &*self.raft;
         let overdue = async {
             // Time that is skipped counts as one second.
             for _ in 0..REQUEST_SECONDS_MAX {
@@ -211,7 +211,7 @@ impl RaftNode for SimulatedNode {
         let other = world.controller(member).ok_or("connection refused")?;
         let (client, server) = network::connect(world, self.member, member, self.stopping.clone());
         let served = other.copies.serve(Box::new(server));
-        tokio::spawn(other.replica.stopping.clone().run_until_cancelled_owned(served));
+        tokio::spawn(other.raft.stopping.clone().run_until_cancelled_owned(served));
         Ok(Box::new(client))
     }
 

@@ -1,4 +1,4 @@
-//! What operators, disks and time do to a copy's directory.
+//! What operators, disks and time do to a replica's directory.
 
 use holdfast_files::ObjectName;
 use rustix::fs::{XattrFlags, getxattr, listxattr, setxattr};

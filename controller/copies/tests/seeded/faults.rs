@@ -74,7 +74,7 @@ async fn restart(world: &Arc<World>, member: u64, downtime: Duration, meanwhile:
     sleep(downtime).await;
     meanwhile();
     if is_member() {
-        // A replica applies the end of its log again.
+        // A node applies the end of its log again.
         let applied = applied.saturating_sub(world.below(10)).max(world.log.lock().first_index);
         start(world, member, applied);
     }
@@ -202,7 +202,7 @@ async fn change_voters(world: &World, member: u64, next: &[u64]) -> bool {
     for _ in 0..CHANGE_ATTEMPTS {
         let last = world.last();
         let mut running = last.voters[0].iter().filter_map(|voter| world.controller(*voter));
-        let leader = running.find(|it| it.replica.applied() == last.index);
+        let leader = running.find(|it| it.raft.applied() == last.index);
         if leader.is_some_and(|leader| leader.copies.objection(member, next).is_none()) {
             world.exemptions.lock().voters_changed = true;
             world.set_members(&last.members, &[&last.voters[0], next]);

@@ -1,4 +1,4 @@
-//! Stands in for Raft: one list of entries, applied by the real state machine. Each replica reads the state
+//! Stands in for Raft: one list of entries, applied by the real state machine. Each node reads the state
 //! at an index of its own.
 
 use holdfast_core::apply::{Position, apply, apply_membership};

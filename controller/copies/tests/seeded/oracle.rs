@@ -15,9 +15,9 @@ use tokio::time::Instant;
 /// The numbers are those of the invariants in the crate's `lib.rs`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Check {
-    /// 1: each copy that has confirmed a committed save can restore it alone.
+    /// 1: each replica that has confirmed a committed save can restore it alone.
     Confirmation,
-    /// 2: a copy that the status calls complete has every head and named save.
+    /// 2: a replica that the status calls complete has every head and named save.
     Count,
     /// 3: what exists is never reported as missing or lost, and a read returns the right bytes.
     Read,
@@ -25,7 +25,7 @@ pub enum Check {
     Durability,
     /// 5: every request ends, and a hanging disk holds a bounded number of threads.
     Bounds,
-    /// Once the faults end, every copy gets all that it needs, and drops the rest.
+    /// Once the faults end, every replica gets all that it needs, and drops the rest.
     Convergence,
     /// A take-over loses nothing without consent, and even then nothing that a directory has.
     TakeOver,
@@ -125,7 +125,7 @@ pub fn check_durability(world: &World) {
 pub async fn checked_status(world: &World) -> Result<FilesStatus, String> {
     let via = world.any_controller().await;
     let asked_at = Instant::now();
-    let known = world.log.lock().at(via.replica.applied());
+    let known = world.log.lock().at(via.raft.applied());
     let status = via.request(via.copies.exact_status()).await?;
     for copy in status.controllers.iter().filter(|copy| world.last().members.contains(&copy.member)) {
         let member = copy.member;
@@ -158,7 +158,7 @@ fn lacking_save(world: &World, member: u64, key: &KeyConfig, known: &Snapshot) -
     Some(format!("the named save {lacking} of {}", key.name))
 }
 
-/// Fails with the first thing that a copy has still to do.
+/// Fails with the first thing that a replica has still to do.
 pub async fn converged(world: &World) -> Result<(), String> {
     let last = world.last();
     let status = checked_status(world).await?;
@@ -180,7 +180,7 @@ pub async fn converged(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Fails with an object that a copy keeps of a deleted key.
+/// Fails with an object that a replica keeps of a deleted key.
 pub fn erased(world: &World) -> Result<(), String> {
     let last = world.last();
     // A restored state can have names from before the deletion.

@@ -14,7 +14,7 @@ fn failed_check(sabotage: Option<Sabotage>, scenario: impl AsyncFnOnce(&Arc<Worl
     run(0, sabotage, scenario).0.map(|(check, _)| check)
 }
 
-/// A copy misses a named save and a head, the history expires, and all directories are lost.
+/// A replica misses a named save and a head, the history expires, and all directories are lost.
 async fn life_of_a_key(world: &Arc<World>) {
     form(world, 3).await;
     let [key, ..] = &keys();

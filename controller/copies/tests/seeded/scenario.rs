@@ -1,4 +1,4 @@
-//! The course of one seed: rounds of faults under load, after each of which the copies must converge.
+//! The course of one seed: rounds of faults under load, after each of which the replicas must converge.
 
 use crate::clients;
 use crate::controller::{SCRUB_EVERY, start};
@@ -88,7 +88,7 @@ async fn round(world: &Arc<World>, is_fatal: bool) {
         if members.len() < 5 && world.one_in(3) {
             faults::add_member(world).await;
         }
-        // Removing any other member would be the loss of a second copy.
+        // Removing any other member would be the loss of a second replica.
         if world.one_in(4) {
             faults::remove_member(world, victim).await;
         }

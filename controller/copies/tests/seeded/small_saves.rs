@@ -1,4 +1,4 @@
-//! What a small save costs a copy, and what the copy still checks for it.
+//! What a small save costs a replica, and what the replica still checks for it.
 
 use crate::clients::{replace, save};
 use crate::directed;
@@ -14,7 +14,7 @@ use holdfast_types::files::SaveId;
 use std::path::Path;
 use tokio::time::{Instant, sleep};
 
-/// Commits a save that needs the objects of its parent, and leaves the copies time to follow the log.
+/// Commits a save that needs the objects of its parent, and leaves the replicas time to follow the log.
 async fn add_file(world: &World, key: &KeyConfig) -> SaveId {
     let head = || world.last().head(key).unwrap().id;
     let mut content = world.reference.get(head()).content.clone();
