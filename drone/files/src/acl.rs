@@ -1,5 +1,5 @@
-//! Saves have no POSIX ACLs. In the mode of an inode with one, the group's bits are the ACL's mask: the most that any named user or
-//! group may do. Without the ACL the owning group would get all of that, so it is saved with what its own entry allows.
+//! Saves have no POSIX ACLs. With an ACL, a mode's group bits are the mask: the most that any named user or
+//! group may do. The owning group must not gain that, so the saved mode has the group's own ACL entry.
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
@@ -36,7 +36,7 @@ pub(crate) fn mode_on_disk(dir: BorrowedFd<'_>, name: &[u8], mode: u32) -> u32 {
     }
 }
 
-/// The mode to save for a member of an archive with this ACL, such as `user::rw-,group::r--,mask::rw-,other::---`.
+/// The mode to save for a tar member with this ACL, such as `user::rw-,group::r--,mask::rw-,other::---`.
 pub(crate) fn mode_in_archive(acl: &[u8], mode: u32) -> u32 {
     let mut entries = acl.split(|byte| b",\n".contains(byte));
     let Some(rights) = entries.find_map(|entry| entry.strip_prefix(b"group::")) else { return mode };

@@ -48,7 +48,7 @@ fn damaged(number: u64, why: &str) -> FilesError {
 }
 
 impl Store {
-    /// Stores a backup in a store that has a claim, and returns its number. Reading `backup` may block the thread.
+    /// Stores a backup in a claimed store, and returns its number. Reading `backup` may block.
     pub async fn put_controller_backup(&self, made_at_ms: u64, mut backup: impl Read) -> Result<u64> {
         let objects = self.backup_objects().await?;
         self.create_private(&Folder::Controllers).await?;
@@ -88,7 +88,7 @@ impl Store {
         Ok(indexed(&self.backup_objects().await?))
     }
 
-    /// Writes a backup to `sink`, which may block the thread. What was written is verified only if this succeeds.
+    /// Writes a backup to `sink`, which may block. The output is verified only if this succeeds.
     pub async fn get_controller_backup(&self, number: u64, mut sink: impl Write) -> Result<()> {
         let index = self.controller_backup_index(number).await?;
         let mut hasher = blake3::Hasher::new();

@@ -1,6 +1,6 @@
 //! What a new save reuses of an earlier one.
 
-use crate::budget::Turn;
+use crate::budget::Transfer;
 use crate::catalog::Catalog;
 use crate::chunk::Object;
 use crate::error::{FilesError, Result};
@@ -42,11 +42,13 @@ impl Base {
 }
 
 impl KeyStore {
-    /// A damaged parent must not prevent the save that replaces it. A store that merely fails is no reason to forget the parent.
-    pub(crate) async fn base(&self, new: &NewSave, turn: &Turn) -> Result<Base> {
+    /// Ignores a damaged parent, which must not prevent the save that replaces it. Other errors are returned.
+    pub(crate) async fn base(&self, new: &NewSave, transfer: &Transfer) -> Result<Base> {
         let mut base = Base::default();
-        if let Some(id) = new.donor.or(new.parent).filter(|_| new.reuses) {
-            match self.catalog(id, turn).await {
+        if new.reuses
+            && let Some(id) = new.donor.or(new.parent)
+        {
+            match self.catalog(id, transfer).await {
                 Ok((manifest, catalog)) => base = Base { manifest: Some(manifest), catalog, ..base },
                 Err(FilesError::Damaged(error)) => {
                     tracing::warn!(error, "saving without the previous save, which is damaged");
@@ -54,11 +56,11 @@ impl KeyStore {
                 Err(error) => return Err(error),
             }
         }
-        // The directory may be gone after this save, so it is the last chance to replace an object that the store has lost.
+        // The directory may be gone after this save: the last chance to replace lost objects.
         self.check(&mut base, new, usize::MAX).await.map(|()| base)
     }
 
-    /// Makes the next save do without the objects of its base that the store has lost. It checks the next `count` of them.
+    /// Checks the base's next `count` objects, so that the next save avoids any that the store has lost.
     pub(crate) async fn check(&self, base: &mut Base, new: &NewSave, count: usize) -> Result<()> {
         if let Some(manifest) = &base.manifest {
             let mut objects: Vec<Object> = manifest.slots.iter().flatten().copied().collect();

@@ -1,11 +1,11 @@
 //! Bounds the memory of all transfers in this process, so that no key's transfer holds up another's.
 //!
-//! Downloads, saves of running backends and other saves have separate lanes, so that a drain cannot hold up a start or a
-//! response. A transfer first takes a turn, which includes a small buffer. Only a large one then needs more: a share for its tree, and
-//! buffers for packs. Namespaces [share](crate::shares) all three, and the transfers of one namespace get buffers in turn.
+//! Downloads, live saves and other saves have separate lanes, so that a drain cannot delay a start or a
+//! response. A transfer first takes a slot, which includes a small buffer. A large one also needs a share for
+//! its tree, and buffers for packs. Namespaces share all three fairly; within one, buffers go in order.
 //!
-//! A transfer waits for nothing while it holds a shared buffer that only it could release, so there is no deadlock. The waits have no limit
-//! of their own: they are fair, and the store's requests have timeouts.
+//! A transfer never waits while it holds a shared buffer that only it could release, so there is no deadlock.
+//! The waits need no timeout: they are fair, and the store's requests have timeouts.
 
 use crate::courtesy::{Load, LoadTurn};
 use crate::error::{FilesError, Result};
@@ -20,7 +20,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 pub(crate) const SMALL_TREE_BYTES: usize = 512 << 10;
 /// A save that reads more files leaves megabytes of small allocations behind.
 pub(crate) const FEW_FILES: usize = 5_000;
-/// The buffer that comes with a turn.
+/// The buffer that comes with a slot.
 pub(crate) const OWN_BUFFER_BYTES: usize = 512 << 10;
 /// The most of a lane's buffers that one transfer holds.
 const TRANSFER_BUFFER_BYTES: usize = 20 << 20;
@@ -28,10 +28,10 @@ const LANE_BUFFER_BYTES: usize = 40 << 20;
 /// For listings as they are stored. They take several times as much in memory.
 const LANE_TREE_BYTES: usize = 32 << 20;
 
-pub(crate) static SAVES: LazyLock<Lane> = LazyLock::new(|| Lane::new(24, true));
+pub(crate) static SAVES: LazyLock<Lane> = LazyLock::new(|| Lane::new(24, Some(LANE_TREE_BYTES)));
 /// Most of these are small, and only wait for the store. A running backend's tree stays in memory anyway.
-pub(crate) static LIVE_SAVES: LazyLock<Lane> = LazyLock::new(|| Lane::new(64, false));
-pub(crate) static DOWNLOADS: LazyLock<Lane> = LazyLock::new(|| Lane::new(32, true));
+pub(crate) static LIVE_SAVES: LazyLock<Lane> = LazyLock::new(|| Lane::new(64, None));
+pub(crate) static DOWNLOADS: LazyLock<Lane> = LazyLock::new(|| Lane::new(32, Some(LANE_TREE_BYTES)));
 
 /// The right to a buffer.
 pub(crate) struct Permit {
@@ -54,28 +54,28 @@ impl Permit {
 }
 
 pub(crate) struct Lane {
-    turns: Shares,
+    slots: Shares,
     tree_bytes: Option<Shares>,
     buffer_bytes: Shares,
     steps: AtomicU64,
 }
 
 impl Lane {
-    fn new(turns: usize, bounds_trees: bool) -> Self {
+    fn new(slots: usize, tree_bytes: Option<usize>) -> Self {
         Self {
-            turns: Shares::new(turns),
-            tree_bytes: bounds_trees.then(|| Shares::new(LANE_TREE_BYTES)),
+            slots: Shares::new(slots),
+            tree_bytes: tree_bytes.map(Shares::new),
             buffer_bytes: Shares::new(LANE_BUFFER_BYTES),
             steps: AtomicU64::new(0),
         }
     }
 
-    /// Waits for a turn. Dropping the second value cancels the transfer's blocking threads.
-    pub async fn enter(&'static self, key: &KeyStore, progress: &Progress) -> (Arc<Turn>, CancelOnDrop) {
+    /// Waits for a slot. Dropping the second value cancels the transfer's blocking threads.
+    pub async fn enter(&'static self, key: &KeyStore, progress: &Progress) -> (Arc<Transfer>, CancelOnDrop) {
         return_large_buffers_to_the_kernel();
         let (namespace, _) = key.names();
-        let _share = self.wait(progress, self.turns.acquire(namespace, 1)).await;
-        let turn = Arc::new(Turn {
+        let _share = self.wait(progress, self.slots.acquire(namespace, 1)).await;
+        let transfer = Arc::new(Transfer {
             lane: self,
             namespace: namespace.to_owned(),
             progress: progress.clone(),
@@ -85,7 +85,7 @@ impl Lane {
             cancelled: false.into(),
             _share,
         });
-        (turn.clone(), CancelOnDrop(turn))
+        (transfer.clone(), CancelOnDrop(transfer))
     }
 
     async fn wait<T>(&'static self, progress: &Progress, wait: impl Future<Output = T>) -> T {
@@ -115,8 +115,8 @@ pub(crate) fn release_free_memory() {
     }
 }
 
-/// A running transfer. Its blocking threads share it, so the turn lasts until their memory is free too.
-pub(crate) struct Turn {
+/// A running transfer. Its blocking threads share it, so its slot is held until their memory is free too.
+pub(crate) struct Transfer {
     lane: &'static Lane,
     namespace: String,
     pub progress: Progress,
@@ -127,7 +127,7 @@ pub(crate) struct Turn {
     _share: Share,
 }
 
-impl Turn {
+impl Transfer {
     /// Reports progress, and fails if the transfer has been cancelled.
     pub fn step(&self, bytes: usize) -> Result<()> {
         self.progress.advance(bytes as u64);
@@ -135,7 +135,7 @@ impl Turn {
         if self.cancelled.load(Relaxed) { Err(cancelled()) } else { Ok(()) }
     }
 
-    /// Waits until a pack of this size may be transferred. One that fits into the transfer's own buffer always may.
+    /// Waits until the throttle admits a pack of this size. One that fits `own_buffer` is exempt.
     pub async fn pace(&self, load: Load, bytes: usize) -> LoadTurn {
         if bytes <= OWN_BUFFER_BYTES {
             return LoadTurn::default();
@@ -170,7 +170,7 @@ impl Turn {
 
     /// Returns false if the transfer has to wait for [`Self::allow_large_tree`]. Only its first share counts.
     pub fn try_allow_large_tree(&self, bytes: usize) -> bool {
-        let Some(shares) = self.lane.tree_bytes.as_ref().filter(|_| self.large_tree.get().is_none()) else {
+        let (Some(shares), None) = (&self.lane.tree_bytes, self.large_tree.get()) else {
             return true;
         };
         shares.try_acquire(&self.namespace, bytes).is_some_and(|share| self.large_tree.set(share).is_ok())
@@ -178,14 +178,14 @@ impl Turn {
 
     /// The caller must hold no buffer.
     pub async fn allow_large_tree(&self, bytes: usize) {
-        if let Some(shares) = self.lane.tree_bytes.as_ref().filter(|_| self.large_tree.get().is_none()) {
+        if let (Some(shares), None) = (&self.lane.tree_bytes, self.large_tree.get()) {
             let share = self.lane.wait(&self.progress, shares.acquire(&self.namespace, bytes)).await;
             self.large_tree.get_or_init(|| share);
         }
     }
 }
 
-pub(crate) struct CancelOnDrop(Arc<Turn>);
+pub(crate) struct CancelOnDrop(Arc<Transfer>);
 
 impl Drop for CancelOnDrop {
     fn drop(&mut self) {

@@ -1,4 +1,4 @@
-//! Reads the files that have changed, so that together with the mirror they are the directory as it was at one instant.
+//! Reads the changed files, which together with the mirror form a snapshot of the directory at one instant.
 //!
 //! A program can notice a stop, so a capture first tries to do without one:
 //!
@@ -14,7 +14,7 @@
 //! If a file is mapped, or stamps move in several attempts, the instant is a stop of the writers. Either way
 //! a capture with much to read does so beforehand, and then reads only what has changed since.
 
-use crate::budget::{Turn, yielding};
+use crate::budget::{Transfer, yielding};
 use crate::catalog::{Catalog, Inventory};
 use crate::chunk::Hash;
 use crate::cut::{Cut, Cutter, PieceMemo};
@@ -34,7 +34,7 @@ use std::time::{Duration, Instant};
 const STOPPED_BYTES_MAX: u64 = 16 << 20;
 /// Opening a file takes about as long as reading so much.
 const OPEN_BYTES: u64 = 16 << 10;
-/// Doubtful files that cost more than this to read are worth a writeback and a question to the writers, which end the doubt.
+/// Above this cost of rereading doubtful files, a writeback and a check of the writers' mappings is cheaper.
 pub(crate) const DOUBTFUL_BYTES_MAX: u64 = 256 << 10;
 /// A larger file is read before a stop only if that spares the stop from reading it.
 pub(crate) const SMALL_FILE_BYTES: u64 = 1 << 20;
@@ -85,7 +85,7 @@ impl Sink for Packer {
 
 struct Spooling<'a> {
     spool: &'a mut Spool,
-    turn: &'a Turn,
+    transfer: &'a Transfer,
     until: Option<Instant>,
 }
 
@@ -94,7 +94,7 @@ impl Sink for Spooling<'_> {
         if self.until.is_some_and(|until| Instant::now() >= until) {
             return Err(too_long());
         }
-        self.turn.step(bytes)
+        self.transfer.step(bytes)
     }
 
     fn keep(&mut self, _: &mut Inventory, hash: Hash, data: &[u8]) -> Result<()> {
@@ -115,7 +115,7 @@ pub(crate) fn size(tracker: &Tracker, id: Id) -> u64 {
     tracker.mirror[id].stamp.node.size
 }
 
-/// Reads a file without keeping anything. Returns whether it has its content in the catalog, and has kept its stamp meanwhile.
+/// Returns whether a file's content equals the catalog's, and its stamp did not change during the read.
 pub(crate) fn equals_saved(
     tracker: &mut Tracker,
     catalog: &mut Catalog,
@@ -178,10 +178,10 @@ impl<'a> Capture<'a> {
         &mut self,
         writers: &dyn Writers,
         spool: &mut Spool,
-        turn: &Turn,
+        transfer: &Transfer,
         cooldown_until: &mut Instant,
     ) -> Result<()> {
-        let sink = &mut Spooling { spool, turn, until: None };
+        let sink = &mut Spooling { spool, transfer, until: None };
         yielding(self.is_bulk(), || self.read_ahead(writers, sink))?;
         let began = Instant::now();
         if self.tracker.has_trusted_times() && began >= *cooldown_until && !planted(Bug::CaptureWithoutStop) {
@@ -190,7 +190,7 @@ impl<'a> Capture<'a> {
             }
             *cooldown_until = Instant::now() + COOLDOWN_MAX.min(began.elapsed() * COOLDOWN_FACTOR);
         }
-        self.with_stops(writers, spool, turn)
+        self.with_stops(writers, spool, transfer)
     }
 
     fn is_bulk(&self) -> bool {
@@ -249,20 +249,20 @@ impl<'a> Capture<'a> {
         Ok(Attempt::Captured)
     }
 
-    /// It must follow [`Self::read_ahead`].
-    fn with_stops(&mut self, writers: &dyn Writers, spool: &mut Spool, turn: &Turn) -> Result<()> {
+    /// Must follow [`Self::read_ahead`].
+    fn with_stops(&mut self, writers: &dyn Writers, spool: &mut Spool, transfer: &Transfer) -> Result<()> {
         let not_stopped = |why| FilesError::Disk(format!("cannot stop the backend for a save: {why}"));
         let mut failure = too_long();
         for stop in 1..=STOPS_MAX {
             if stop > 1 {
                 // The stop itself keeps its priority, since the backend waits for it.
-                let sink = &mut Spooling { spool, turn, until: None };
+                let sink = &mut Spooling { spool, transfer, until: None };
                 yielding(self.is_bulk(), || self.read_ahead(writers, sink))?;
             }
             let mut quiescent = Vec::new();
             let mut captured = Ok(false);
             let stopped = writers.while_stopped(&mut |until| {
-                let sink = &mut Spooling { spool, turn, until: until.checked_sub(STOP_MARGIN) };
+                let sink = &mut Spooling { spool, transfer, until: until.checked_sub(STOP_MARGIN) };
                 captured = self.while_stopped(sink, &mut quiescent, stop < STOPS_MAX);
             });
             if captured.as_ref().is_err_and(|error| *error != too_long()) {
@@ -328,7 +328,7 @@ impl<'a> Capture<'a> {
         Ok(())
     }
 
-    /// Returns false if another stop is needed. `quiescent` gets the files whose stamps this stop vouches for.
+    /// Returns false if another stop is needed. `quiescent` gets the files whose stamps this stop validates.
     fn while_stopped(
         &mut self,
         sink: &mut dyn Sink,

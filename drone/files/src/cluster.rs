@@ -1,9 +1,9 @@
 //! The built-in store, as drones and the command line reach it: over the API of any one controller.
 //! The routes for uploads of code have the same protocol, whatever the store is.
 //!
-//! Requests stay with one controller for as long as it works. A slow request is no reason to change, since the link may be what is
-//! slow. The controller is then asked whether it is ready, and is given up only if it does not say so while another one does.
-//! Failures are not recorded in the shared list: a full disk is no reason for the drone's session to move.
+//! Requests stay with one controller while it works. A slow request may be the link's fault, so it only
+//! triggers a readiness probe: the client switches if its controller fails that while another one passes.
+//! Failures are not recorded in the shared list, since a full disk must not move the drone's session.
 
 use crate::error::{FilesError, Result};
 use crate::http::{CONNECT_TIMEOUT, STALL_TIMEOUT, UPLOAD_BYTES_PER_SECOND_MIN, innermost};
@@ -30,17 +30,17 @@ pub const OCTETS: &str = "application/octet-stream";
 /// In a response about an object: its size, or [`MISSING`]. A status 404 alone may come from a proxy.
 pub const SIZE_HEADER: &str = "x-holdfast-object-size";
 pub const MISSING: &str = "missing";
-/// How long a controller may wait for the copies.
+/// How long a controller may wait for the replicas.
 pub const COPIES_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A controller that has sent nothing for this long, while a request waits, is asked whether it is ready.
 const QUIET: Duration = Duration::from_millis(200);
-/// It has this long to say so before the others are asked too.
-const READY_PATIENCE: Duration = Duration::from_millis(300);
+/// How long that controller has to respond before the others are probed too.
+const READY_HEAD_START: Duration = Duration::from_millis(300);
 const READY_TIMEOUT: Duration = Duration::from_secs(4);
 /// For how long a request is repeated once every controller has failed it. An election takes less.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same while the copies are catching up. A new attempt at the save would upload everything again.
+/// The same while the replicas are catching up. A new attempt at the save would upload everything again.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(600);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// How often the preferred controller is checked while another one is in use.
@@ -51,7 +51,7 @@ const RETURN_INTERVAL: Duration = Duration::from_secs(10);
 pub struct ClusterAccess {
     pub tls: ClientTls,
     pub members: Members,
-    /// This machine's address. A controller there is preferred, since its copy is read without the network.
+    /// This machine's address. A controller there is preferred, since its replica is read without the network.
     pub near: Option<IpAddr>,
 }
 
@@ -111,7 +111,7 @@ impl Reply {
             || self.status == StatusCode::INSUFFICIENT_STORAGE
     }
 
-    /// A copy that the majority needs is still fetching, and goes on with that meanwhile.
+    /// A replica that the majority needs is still fetching, and goes on with that meanwhile.
     fn is_busy(&self) -> bool {
         serde_json::from_slice::<serde_json::Value>(&self.body).is_ok_and(|body| body["code"] == "Overloaded")
     }
@@ -189,7 +189,7 @@ impl Controllers {
                 continue;
             }
             let asked = known.iter().map(|controller| {
-                let delay = if controller == url { Duration::ZERO } else { READY_PATIENCE };
+                let delay = if controller == url { Duration::ZERO } else { READY_HEAD_START };
                 sleep(delay).then(|()| self.ready(controller)).boxed()
             });
             match select_ok(asked).await {
@@ -209,12 +209,12 @@ impl Controllers {
         let url = format!("{controller}{}/{}", self.prefix, request.path);
         let builder = self.http.request(request.method.clone(), url);
         let mut builder = self.access.members.prepare(builder, controller).query(&request.query);
-        let mut patience = COPIES_TIMEOUT + STALL_TIMEOUT;
+        let mut time_limit = COPIES_TIMEOUT + STALL_TIMEOUT;
         if let Some(body) = request.body.clone() {
-            patience += Duration::from_secs(body.len() as u64 / UPLOAD_BYTES_PER_SECOND_MIN);
+            time_limit += Duration::from_secs(body.len() as u64 / UPLOAD_BYTES_PER_SECOND_MIN);
             builder = builder.header(CONTENT_TYPE, OCTETS).body(body);
         }
-        let mut response = timeout(patience, builder.send()).await.map_err(silent)?.map_err(failed)?;
+        let mut response = timeout(time_limit, builder.send()).await.map_err(silent)?.map_err(failed)?;
         if self.access.members.observe(&self.http, controller, &response).is_some() {
             return Err(format!("{controller} accepts only TLS"));
         }
@@ -275,9 +275,7 @@ impl Controllers {
         }
     }
 
-    async fn upload(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>, is_save: bool) -> Result<()> {
-        let mut request = Request::new(Method::PUT, "object", folder, Some(name));
-        request.query.extend(is_save.then(|| ("save", "true".to_owned())));
+    async fn upload(&self, mut request: Request, pieces: Vec<Bytes>) -> Result<()> {
         request.body = Some(joined(pieces));
         match self.request(request).await? {
             reply if reply.is_missing() => Err(FilesError::Damaged(reply.message())),
@@ -311,11 +309,13 @@ impl Controllers {
 #[async_trait]
 impl Objects for Controllers {
     async fn put(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> Result<()> {
-        self.upload(folder, name, pieces, false).await
+        self.upload(Request::new(Method::PUT, "object", folder, Some(name)), pieces).await
     }
 
     async fn put_save(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> Result<()> {
-        self.upload(folder, name, pieces, true).await
+        let mut request = Request::new(Method::PUT, "object", folder, Some(name));
+        request.query.push(("save", "true".to_owned()));
+        self.upload(request, pieces).await
     }
 
     async fn get(&self, folder: &Folder, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
@@ -333,7 +333,7 @@ impl Objects for Controllers {
         Ok(listing.into_iter().collect())
     }
 
-    /// Each controller collects its own copy.
+    /// Each controller collects its own replica.
     async fn delete(&self, _: &Folder, _: &str) -> Result<()> {
         Ok(())
     }

@@ -9,7 +9,7 @@ use futures::{FutureExt, StreamExt, TryStreamExt};
 use holdfast_types::files::{SaveId, SaveKind};
 use std::collections::BTreeSet;
 
-/// How long the objects of an expired save stay, so that a download, export or restore that has begun can finish.
+/// How long an expired save's objects stay, so that a running download, export or restore can finish.
 const GRACE_MS: u64 = 60 * 60 * 1000;
 const DELETIONS_PER_OWNER_CHECK: usize = 100;
 /// Deletions in flight. They must keep up with a backend that is saved for every write.

@@ -1,6 +1,6 @@
 //! Tells whether a directory equals a save, without downloading the save's data.
 
-use crate::budget::{DOWNLOADS, Turn, blocking, cancelled};
+use crate::budget::{DOWNLOADS, Transfer, blocking, cancelled};
 use crate::capture::equals_saved;
 use crate::catalog::Catalog;
 use crate::error::{FilesError, Result};
@@ -24,25 +24,25 @@ impl KeyStore {
         progress: &Progress,
     ) -> Result<bool> {
         // A start may wait for this, so it must not queue behind saves.
-        let (turn, _cancel) = DOWNLOADS.enter(self, progress).await;
-        let mut catalog = match self.catalog(id, &turn).await {
+        let (transfer, _cancel) = DOWNLOADS.enter(self, progress).await;
+        let mut catalog = match self.catalog(id, &transfer).await {
             Err(FilesError::Damaged(_)) => return Ok(false),
             read => read?.1,
         };
         let mut tracker = Tracker::new(dir, exclude.clone(), None);
-        blocking(move || Ok(compare(&mut tracker, &mut catalog, &turn).unwrap_or(false))).await
+        blocking(move || Ok(compare(&mut tracker, &mut catalog, &transfer).unwrap_or(false))).await
     }
 }
 
-fn compare(tracker: &mut Tracker, catalog: &mut Catalog, turn: &Turn) -> Result<bool> {
-    if !tracker.refresh(Purpose::Update, &mut || turn.step(0))? {
+fn compare(tracker: &mut Tracker, catalog: &mut Catalog, transfer: &Transfer) -> Result<bool> {
+    if !tracker.refresh(Purpose::Update, &mut || transfer.step(0))? {
         return Ok(false);
     }
     attach_by_path(tracker, catalog)?;
     let mut dirs = Dirs::new(tracker.dir())?;
     for id in std::mem::take(&mut tracker.changes.unread) {
         let Some(open) = tracker.open_file(&mut dirs, id, Moment::Compare)? else { return Ok(false) };
-        if !equals_saved(tracker, catalog, id, &open, |bytes| turn.step(bytes))? {
+        if !equals_saved(tracker, catalog, id, &open, |bytes| transfer.step(bytes))? {
             return Ok(false);
         }
     }

@@ -1,9 +1,9 @@
 //! Keeps one namespace's excess from saturating the CPUs, the disk and the link that another one is using.
 //!
-//! Fair queues are not enough for that, since the queues that matter are the kernel's and the network's. So while another namespace
-//! is *active*, which means that someone has recently waited for one of its starts or saves, a namespace uploads one pack at a time.
-//! If the machine is busy too, it runs only a few starts and downloads at a time, with rests between them. A namespace that is alone is
-//! never slowed.
+//! Fair queues are not enough, since the queues that matter are the kernel's and the network's. So while
+//! another namespace is *active* (someone has recently waited for one of its starts or saves), a namespace
+//! uploads one pack at a time. If the machine is busy too, it runs only a few starts and downloads at a time,
+//! with cooldowns between them. A namespace that is alone is never throttled.
 //!
 //! Each namespace has permits of its own, so none waits for what another one holds.
 
@@ -17,22 +17,22 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// A namespace is active for so long after someone has waited for it.
 const ACTIVE_FOR: Duration = Duration::from_secs(3);
-/// Packs are transferred at full speed for so long, which is enough for most wakes. A pause of this length begins that anew.
+/// Packs go at full speed for this long, which covers most wakes. An equally long pause resets the timer.
 const FULL_SPEED_FOR: Duration = Duration::from_secs(2);
-/// A start or a download that takes longer is waiting for something else than this machine, and lets the next one begin.
+/// A start or download that takes longer is not limited by this machine, and releases its permit.
 const HOLD_MAX: Duration = Duration::from_millis(250);
-/// After one that had to wait, its permit rests so many times as long as it took.
-const REST_TIMES: u32 = 2;
-/// Excess waits so long at most for a moment at which nobody waits for another namespace.
-const GIVE_WAY_MAX: Duration = Duration::from_millis(50);
-const GIVE_WAY_POLL: Duration = Duration::from_millis(2);
+/// After work that had to queue, its permit cools down for this multiple of the work's duration.
+const COOLDOWN_FACTOR: u32 = 2;
+/// The longest that throttled work yields to another namespace's [`Awaited`] work.
+const YIELD_MAX: Duration = Duration::from_millis(50);
+const YIELD_POLL: Duration = Duration::from_millis(2);
 
 static DRONE: LazyLock<Throttle> = LazyLock::new(|| {
     let load = Mutex::new(MachineLoad::default());
     Throttle::new(std::thread::available_parallelism().map_or(1, usize::from), move || load.lock().is_busy())
 });
 
-/// A piece of work that can come in masses.
+/// The kinds of work that are throttled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Load {
     Start,
@@ -40,7 +40,7 @@ pub enum Load {
     PackUpload,
 }
 
-/// Lasts until it is dropped.
+/// A permit from the throttle, released on drop.
 #[derive(Default)]
 pub struct LoadTurn {
     _holds: Option<oneshot::Sender<()>>,
@@ -57,7 +57,7 @@ impl LoadTurn {
 /// Says that someone waits for a namespace's small work, until it is dropped.
 pub struct Awaited {
     _count: Arc<()>,
-    courtesy: Throttle,
+    throttle: Throttle,
     namespace: String,
 }
 
@@ -69,7 +69,7 @@ impl Awaited {
 
 impl Drop for Awaited {
     fn drop(&mut self) {
-        self.courtesy.awaited_now(&self.namespace);
+        self.throttle.awaited_now(&self.namespace);
     }
 }
 
@@ -96,7 +96,7 @@ struct NamespaceLoad {
 }
 
 impl NamespaceLoad {
-    fn is_paced(&self) -> bool {
+    fn is_throttled(&self) -> bool {
         Arc::strong_count(&self.local) > 1 || Arc::strong_count(&self.uploads) > 1
     }
 }
@@ -105,7 +105,7 @@ impl State {
     fn forget_idle(&mut self, now: Instant) {
         self.active.retain(|_, (at, _)| now - *at < ACTIVE_FOR);
         self.loads.retain(|_, load| {
-            load.is_paced() || load.packs.is_some_and(|(_, latest)| now - latest < FULL_SPEED_FOR)
+            load.is_throttled() || load.packs.is_some_and(|(_, latest)| now - latest < FULL_SPEED_FOR)
         });
     }
 }
@@ -129,20 +129,20 @@ impl Throttle {
     fn awaited(&self, namespace: &str) -> Awaited {
         Awaited {
             _count: self.awaited_now(namespace),
-            courtesy: self.clone(),
+            throttle: self.clone(),
             namespace: namespace.to_owned(),
         }
     }
 
-    /// Whether another namespace is active, or even waited for at this moment.
-    fn has_neighbour(&self, namespace: &str, is_awaited: bool) -> bool {
+    /// Whether another namespace is active, and has at least `waiters_min` [`Awaited`] guards now.
+    fn has_neighbour(&self, namespace: &str, waiters_min: usize) -> bool {
         self.state.lock().active.iter().any(|(other, (at, count))| {
-            other != namespace && at.elapsed() < ACTIVE_FOR && (!is_awaited || Arc::strong_count(count) > 1)
+            other != namespace && at.elapsed() < ACTIVE_FOR && Arc::strong_count(count) > waiters_min
         })
     }
 
-    fn must_pace(&self, namespace: &str, load: Load) -> bool {
-        self.has_neighbour(namespace, false) && (load == Load::PackUpload || (self.is_busy)())
+    fn must_throttle(&self, namespace: &str, load: Load) -> bool {
+        self.has_neighbour(namespace, 0) && (load == Load::PackUpload || (self.is_busy)())
     }
 
     /// Returns `None` for a pack that goes at full speed.
@@ -158,7 +158,7 @@ impl Throttle {
             packs: None,
         });
         if load != Load::Start {
-            let series = own.packs.filter(|(_, latest)| own.is_paced() || now - *latest < FULL_SPEED_FOR);
+            let series = own.packs.filter(|(_, latest)| own.is_throttled() || now - *latest < FULL_SPEED_FOR);
             let (began, _) = *own.packs.insert((series.map_or(now, |(began, _)| began), now));
             if now - began < FULL_SPEED_FOR {
                 return None;
@@ -169,15 +169,17 @@ impl Throttle {
 
     async fn take(&self, namespace: &str, load: Load) -> LoadTurn {
         let awaited = || (load == Load::Start).then(|| self.awaited(namespace));
-        let permits = self.permits(namespace, load).filter(|_| self.must_pace(namespace, load));
-        let Some(permits) = permits else { return LoadTurn { _holds: None, _awaited: awaited() } };
+        let permits = match self.permits(namespace, load) {
+            Some(permits) if self.must_throttle(namespace, load) => permits,
+            _ => return LoadTurn { _holds: None, _awaited: awaited() },
+        };
         if load == Load::Start
             && let Ok(permit) = Arc::clone(&permits).try_acquire_owned()
         {
             return LoadTurn { _holds: Some(hold(permit, load, 0)), _awaited: awaited() };
         }
         let released = async {
-            while self.must_pace(namespace, load) {
+            while self.must_throttle(namespace, load) {
                 sleep(HOLD_MAX).await;
             }
         };
@@ -185,25 +187,25 @@ impl Throttle {
             Ok(permit) = permits.acquire_owned() => permit,
             () = released => return LoadTurn::default(),
         };
-        let give_way = async {
-            while load != Load::PackUpload && self.has_neighbour(namespace, true) {
-                sleep(GIVE_WAY_POLL).await;
+        let neighbours_idle = async {
+            while load != Load::PackUpload && self.has_neighbour(namespace, 1) {
+                sleep(YIELD_POLL).await;
             }
         };
-        let _ = timeout(GIVE_WAY_MAX, give_way).await;
-        LoadTurn { _holds: Some(hold(permit, load, REST_TIMES)), _awaited: None }
+        let _ = timeout(YIELD_MAX, neighbours_idle).await;
+        LoadTurn { _holds: Some(hold(permit, load, COOLDOWN_FACTOR)), _awaited: None }
     }
 }
 
-/// Keeps the permit until the result is dropped, and for its rest.
-fn hold(permit: OwnedSemaphorePermit, load: Load, rest_times: u32) -> oneshot::Sender<()> {
+/// Keeps the permit until the result is dropped, and for its cooldown.
+fn hold(permit: OwnedSemaphorePermit, load: Load, cooldown_factor: u32) -> oneshot::Sender<()> {
     let (holds, ended) = oneshot::channel();
     let began = Instant::now();
     tokio::spawn(async move {
         if load == Load::PackUpload {
             let _ = ended.await;
         } else if timeout(HOLD_MAX, ended).await.is_ok() {
-            sleep(began.elapsed() * rest_times).await;
+            sleep(began.elapsed() * cooldown_factor).await;
         }
         drop(permit);
     });
@@ -215,43 +217,43 @@ mod tests {
     use super::*;
     use futures::FutureExt;
 
-    /// The turns that a namespace gets without waiting, of ten.
-    fn at_once(courtesy: &Throttle, namespace: &str, load: Load) -> Vec<LoadTurn> {
-        (0..10).filter_map(|_| courtesy.take(namespace, load).now_or_never()).collect()
+    /// The permits that a namespace gets without waiting, of ten.
+    fn at_once(throttle: &Throttle, namespace: &str, load: Load) -> Vec<LoadTurn> {
+        (0..10).filter_map(|_| throttle.take(namespace, load).now_or_never()).collect()
     }
 
     fn with_neighbour(is_busy: bool) -> Throttle {
-        let courtesy = Throttle::new(4, move || is_busy);
-        drop(courtesy.awaited("quiet"));
-        courtesy
+        let throttle = Throttle::new(4, move || is_busy);
+        drop(throttle.awaited("quiet"));
+        throttle
     }
 
     #[tokio::test]
     async fn starts_are_paced_only_beside_a_neighbour_on_a_busy_machine() {
         assert_eq!(at_once(&Throttle::new(4, || true), "greedy", Load::Start).len(), 10);
         assert_eq!(at_once(&with_neighbour(false), "greedy", Load::Start).len(), 10);
-        let courtesy = with_neighbour(true);
-        let greedy = at_once(&courtesy, "greedy", Load::Start);
-        assert_eq!((greedy.len(), at_once(&courtesy, "quiet", Load::Start).len()), (2, 2));
+        let throttle = with_neighbour(true);
+        let greedy = at_once(&throttle, "greedy", Load::Start);
+        assert_eq!((greedy.len(), at_once(&throttle, "quiet", Load::Start).len()), (2, 2));
     }
 
     #[tokio::test]
     async fn starts_that_hang_let_the_next_one_begin() {
-        let courtesy = with_neighbour(true);
-        let _hanging = at_once(&courtesy, "greedy", Load::Start);
-        assert!(courtesy.take("greedy", Load::Start).await._holds.is_some(), "it has got no permit");
+        let throttle = with_neighbour(true);
+        let _hanging = at_once(&throttle, "greedy", Load::Start);
+        assert!(throttle.take("greedy", Load::Start).await._holds.is_some(), "it has got no permit");
     }
 
     #[tokio::test]
     async fn a_long_upload_sends_one_pack_at_a_time_until_the_neighbour_is_idle() {
-        let courtesy = with_neighbour(false);
-        assert_eq!(at_once(&courtesy, "greedy", Load::PackUpload).len(), 10);
+        let throttle = with_neighbour(false);
+        assert_eq!(at_once(&throttle, "greedy", Load::PackUpload).len(), 10);
         let now = Instant::now();
-        courtesy.state.lock().loads.get_mut("greedy").unwrap().packs = Some((now - FULL_SPEED_FOR, now));
-        let sending = at_once(&courtesy, "greedy", Load::PackUpload);
+        throttle.state.lock().loads.get_mut("greedy").unwrap().packs = Some((now - FULL_SPEED_FOR, now));
+        let sending = at_once(&throttle, "greedy", Load::PackUpload);
         assert_eq!(sending.len(), 1);
-        assert_eq!(at_once(&courtesy, "greedy", Load::PackDownload).len(), 10);
-        courtesy.state.lock().active.clear();
-        assert_eq!(at_once(&courtesy, "greedy", Load::PackUpload).len(), 10);
+        assert_eq!(at_once(&throttle, "greedy", Load::PackDownload).len(), 10);
+        throttle.state.lock().active.clear();
+        assert_eq!(at_once(&throttle, "greedy", Load::PackUpload).len(), 10);
     }
 }

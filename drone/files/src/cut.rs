@@ -1,9 +1,9 @@
 //! Cuts a file into chunks, given how its last save has it. This module does no IO.
 //!
-//! A block is stored whole, or in pieces so that a small change uploads little. Pieces make the listing longer, so:
+//! A block is stored whole, or in pieces so that a small change uploads little. Pieces grow the listing, so:
 //!
-//! - A block is split only when it changes in a file that was saved before, and only the first [`SPLITS_MAX`] such blocks are.
-//! - If a file has more than [`SPLIT_BLOCKS_MAX`] split blocks, as a log will, the first unchanged ones are stored whole again.
+//! - Only the first [`SPLITS_MAX`] changed blocks of a previously saved file are split.
+//! - Beyond [`SPLIT_BLOCKS_MAX`] split blocks in a file, as in a log, the first unchanged ones are rejoined.
 //! - No block is split while the save has too many extents.
 
 use crate::chunk::{BLOCK_BYTES, Extent, Hash, PIECE_BYTES, hash, is_zeros};

@@ -15,7 +15,7 @@ pub(crate) fn open_archive<'a>(from: impl Read + 'a) -> Result<Box<dyn Read + 'a
     let mut from: Box<dyn Read + 'a> = Box::new(from);
     let mut start = read_up_to(&mut from, HEADER_BYTES)?;
     // A header begins with the name of its member, which may look like any signature.
-    let compression = Compression::of(&start).filter(|_| !is_header(&start));
+    let compression = if is_header(&start) { None } else { Compression::of(&start) };
     if let Some(compression) = compression {
         let compressed = BufReader::with_capacity(BUFFER_BYTES, Cursor::new(start).chain(from));
         let frame = Frame::new(compression, compressed).map_err(read_error)?;
@@ -66,7 +66,7 @@ impl<R: BufRead> Frame<R> {
     }
 }
 
-/// Decompresses any number of frames. Zeros may follow the last one, since BSD tar pads what it writes to a pipe.
+/// Decompresses any number of frames. Zeros may follow the last, since BSD tar pads its output to a pipe.
 struct Frames<R> {
     compression: Compression,
     /// Absent after the last one.

@@ -1,4 +1,4 @@
-//! Moves through a directory that an untrusted program controls: by descriptors, following no link, and entering no other mount.
+//! Walks an untrusted directory by descriptors, following no link and entering no other mount.
 
 use crate::chunk::{BLOCK_BYTES, is_zeros};
 use crate::error::{FilesError, Result};
@@ -23,7 +23,7 @@ pub(crate) fn open_root(dir: &Path) -> rustix::io::Result<OwnedFd> {
 /// Opens an existing entry of `dir`. Fails with `EXDEV` if it is a mount point.
 pub(crate) fn open_in(dir: impl AsFd, name: &[u8], flags: OFlags) -> rustix::io::Result<OwnedFd> {
     match fs::openat2(&dir, name, flags | ALWAYS, Mode::empty(), ResolveFlags::NO_XDEV) {
-        // Linux before 5.6, and some seccomp filters, refuse `openat2`. Devices tell all mounts apart but bind mounts.
+        // Linux before 5.6 and some seccomp filters refuse `openat2`. Device numbers miss only bind mounts.
         Err(Errno::NOSYS | Errno::PERM) => {
             let opened = fs::openat(&dir, name, flags | ALWAYS, Mode::empty())?;
             let stat = fs::fstat(&opened)?;
@@ -34,7 +34,7 @@ pub(crate) fn open_in(dir: impl AsFd, name: &[u8], flags: OFlags) -> rustix::io:
     }
 }
 
-/// Pins an entry without opening it, which is safe for devices and FIFOs too. Returns nothing for a mount point.
+/// Pins an entry without opening it, which is safe for devices and FIFOs. `None` for a mount point.
 pub(crate) fn inspect(dir: impl AsFd, name: &[u8]) -> rustix::io::Result<Option<(OwnedFd, Stat)>> {
     match open_in(dir, name, OFlags::PATH) {
         Ok(pinned) => fs::fstat(&pinned).map(|stat| Some((pinned, stat))),
@@ -43,15 +43,15 @@ pub(crate) fn inspect(dir: impl AsFd, name: &[u8]) -> rustix::io::Result<Option<
     }
 }
 
-/// Opens a regular file for reading. If something else has taken its place, these flags keep that from blocking, and it is not returned.
+/// Opens a regular file for reading. Returns `None`, without blocking, if something else has replaced it.
 pub(crate) fn open_file(dir: impl AsFd, name: &[u8]) -> rustix::io::Result<Option<(File, Stat)>> {
     let file = open_in(dir, name, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY)?;
     let stat = fs::fstat(&file)?;
     Ok((file_type(&stat) == FileType::RegularFile).then(|| (file.into(), stat)))
 }
 
-/// Reads the blocks in a range of a file, and passes each to `each` with its position, or nothing in place of one with only zeros.
-/// That returns false to end the reading. The range begins with a block, and ends with one or with the file.
+/// Passes each block in a range to `each` with its position, or `None` for a block of zeros, until `each`
+/// returns false. The range must be aligned to blocks, except at the end of the file.
 pub(crate) fn read_blocks(
     file: &File,
     range: Range<u64>,
@@ -75,7 +75,7 @@ pub(crate) fn read_blocks(
         let data = &mut buffer[..(end - position).min(BLOCK_BYTES as u64) as usize];
         file.read_exact_at(data, position).map_err(&failed)?;
         seek = is_zeros(data);
-        if !each(position, Some(&*data).filter(|_| !seek))? {
+        if !each(position, (!seek).then_some(&*data))? {
             break;
         }
         position += BLOCK_BYTES as u64;
@@ -137,9 +137,9 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// Calls `visit` for each entry below `dir`, and enters those for which it returns true. Calls `leave` after each of these.
+/// Calls `visit` for each entry below `dir`. If it returns true, enters the entry and then calls `leave`.
 ///
-/// It has no limit on depth, so it goes back up through `..`, and checks that it arrives where it came from.
+/// Depth is unlimited, so the walk goes back up through `..` and checks that it arrives where it came from.
 fn walk(
     mut dir: OwnedFd,
     mut visit: impl FnMut(&OwnedFd, &[u8]) -> rustix::io::Result<bool>,
@@ -167,9 +167,9 @@ fn walk(
     }
 }
 
-/// If `uid` is not 0 and `dir` has another owner, gives `dir` and all entries of that owner to `uid` and `gid`. It blocks.
+/// Gives `dir` and all entries of its owner to `uid` and `gid`, unless `uid` is 0 or owns `dir`. Blocks.
 ///
-/// It follows no link. `dir` itself is last, so a call that was interrupted can be repeated.
+/// Follows no link. `dir` itself is last, so a call that was interrupted can be repeated.
 pub fn hand_over(dir: &Path, uid: u32, gid: u32) -> io::Result<()> {
     let root = open_root(dir)?;
     let previous = fs::fstat(&root)?.st_uid;
@@ -179,7 +179,8 @@ pub fn hand_over(dir: &Path, uid: u32, gid: u32) -> io::Result<()> {
     give_entries(root, uid, gid, |owner| owner == previous)
 }
 
-/// Gives every entry of another owner to `uid` and `gid`. No backend may have had `dir`, since it could have linked others' files into it.
+/// Gives every entry of another owner to `uid` and `gid`. Never call it on a directory that a backend has
+/// used, which could contain hard links to other users' files.
 pub fn hand_over_all(dir: &Path, uid: u32, gid: u32) -> io::Result<()> {
     give_entries(open_root(dir)?, uid, gid, |owner| owner != uid)
 }
@@ -202,7 +203,7 @@ fn give_entries(root: OwnedFd, uid: u32, gid: u32, is_given: impl Fn(u32) -> boo
     Ok(())
 }
 
-/// Removes `dir` with all in it, whatever its depth and modes. It blocks, follows no link, and fails at a mount point.
+/// Removes `dir` recursively, whatever its depth and modes. Blocks, follows no link, and fails at a mount.
 ///
 /// A `dir` that does not exist is not an error.
 pub fn remove_tree(dir: &Path) -> io::Result<()> {

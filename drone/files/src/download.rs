@@ -1,9 +1,9 @@
-//! Turns a save into a directory: first all entries, then the blocks in parallel, and last the times, modes and owners.
+//! Turns a save into a directory: first the entries, then the blocks in parallel, then the attributes.
 //!
 //! The root is ours alone until the very last step, and every entry is created exclusively. So a name always means what this module
 //! created under it.
 
-use crate::budget::{DOWNLOADS, Turn, blocking, yielding};
+use crate::budget::{DOWNLOADS, Transfer, blocking, yielding};
 use crate::checkout::{CHECKOUT_TREE, EarlierCheckout, write_listing};
 use crate::chunk::{BULK_BYTES, PACK_BYTES, Span, spans};
 use crate::courtesy::Load;
@@ -30,13 +30,13 @@ use std::sync::Arc;
 const REQUESTS_MAX: usize = 16;
 
 impl KeyStore {
-    /// Creates `dir`, which must not exist, with the content of a save. It verifies every byte and syncs nothing.
+    /// Creates `dir`, which must not exist, from a save. Verifies every byte and syncs nothing.
     ///
-    /// After an error or a cancellation `dir` may exist with a part of the files, and the caller must remove it.
+    /// After an error or a cancellation, the caller must remove the partial `dir`.
     pub async fn download(&self, id: SaveId, dir: &Path, progress: &Progress) -> Result<()> {
-        let (turn, _cancel) = DOWNLOADS.enter(self, progress).await;
-        let listed = self.tree(id, FIRST_READ_BYTES + PACK_BYTES, &turn).await?;
-        self.write_tree(listed, dir, None, turn).await
+        let (transfer, _cancel) = DOWNLOADS.enter(self, progress).await;
+        let listed = self.tree(id, FIRST_READ_BYTES + PACK_BYTES, &transfer).await?;
+        self.write_tree(listed, dir, None, transfer).await
     }
 
     /// Like [`Self::download`], into [`CHECKOUT_TREE`] of the empty directory `dir`. It reads from the store
@@ -48,12 +48,12 @@ impl KeyStore {
         earlier: Option<&Path>,
         progress: &Progress,
     ) -> Result<()> {
-        let (turn, _cancel) = DOWNLOADS.enter(self, progress).await;
+        let (transfer, _cancel) = DOWNLOADS.enter(self, progress).await;
         let earlier = earlier.map(Path::to_owned);
         let opened = blocking(move || Ok(earlier.as_deref().and_then(EarlierCheckout::open))).await?;
         let (earlier, pages) = opened.unzip();
         let (manifest, fetched, prefix) =
-            self.listing_with(pages.unwrap_or_default(), id, FIRST_READ_BYTES, &turn).await?;
+            self.listing_with(pages.unwrap_or_default(), id, FIRST_READ_BYTES, &transfer).await?;
         let key = self.clone();
         let path = dir.to_owned();
         let listed = blocking(move || {
@@ -63,7 +63,7 @@ impl KeyStore {
             key.valid_tree(&manifest, fetched).map(|tree| (manifest, tree, prefix))
         })
         .await?;
-        self.write_tree(listed, &dir.join(CHECKOUT_TREE), earlier, turn).await
+        self.write_tree(listed, &dir.join(CHECKOUT_TREE), earlier, transfer).await
     }
 
     async fn write_tree(
@@ -71,15 +71,15 @@ impl KeyStore {
         (manifest, tree, prefix): (Manifest, Tree, Prefix),
         dir: &Path,
         earlier: Option<EarlierCheckout>,
-        turn: Arc<Turn>,
+        transfer: Arc<Transfer>,
     ) -> Result<()> {
         let key = self.clone();
         let path = dir.to_owned();
         let (target, spans) = blocking(move || {
-            turn.progress.begin(tree.data_bytes());
+            transfer.progress.begin(tree.data_bytes());
             let root = fs::mkdir(&path, Mode::RWXU).and_then(|()| open_root(&path));
             let root = root.map_err(|error| disk_error("create", &path, b".", error))?;
-            let mut target = Target { first_entries: tree.first_entries(), key, path, root, tree, turn };
+            let mut target = Target { first_entries: tree.first_entries(), key, path, root, tree, transfer };
             match earlier {
                 Some(earlier) => target.tree.extents = target.create_from(&earlier)?,
                 None => target.each_entry(1..target.tree.entries.len() as u32, Target::create)?,
@@ -94,12 +94,12 @@ impl KeyStore {
 
         let is_bulk = target.tree.data_bytes() > BULK_BYTES;
         let reserved = futures::stream::iter(spans).then(|span| async {
-            let paced = target.turn.pace(Load::PackDownload, span.bytes.len()).await;
-            let permit = target.turn.reserve(span.bytes.len()).await?;
+            let paced = target.transfer.pace(Load::PackDownload, span.bytes.len()).await;
+            let permit = target.transfer.reserve(span.bytes.len()).await?;
             Ok((span, (paced, permit), target.clone()))
         });
         let written = reserved.try_for_each_concurrent(REQUESTS_MAX, |(span, held, target)| async move {
-            let bytes = self.read_span(&span, &target.turn).await?;
+            let bytes = self.read_span(&span, &target.transfer).await?;
             blocking(move || yielding(is_bulk, || target.write(&span, &bytes)).map(|()| drop(held))).await
         });
         // Without the box, the compiler cannot prove that this future is `Send`.
@@ -119,7 +119,7 @@ struct Target {
     /// Once the entries exist, its extents are those to be downloaded, sorted by location.
     tree: Tree,
     first_entries: Vec<Option<u32>>,
-    turn: Arc<Turn>,
+    transfer: Arc<Transfer>,
 }
 
 impl Target {
@@ -130,7 +130,7 @@ impl Target {
     ) -> Result<()> {
         let mut cursor = Cursor::new(&self.root);
         entries.try_for_each(|entry| {
-            self.turn.step(0)?;
+            self.transfer.step(0)?;
             action(self, &mut cursor, entry)
                 .map_err(|error| disk_error("create", &self.path, &self.tree.path(entry), error))
         })
@@ -175,7 +175,7 @@ impl Target {
             let dir = cursor.directory(tree, tree.parent(entry))?;
             if target.first_entries[node] == Some(entry) && earlier.link(tree, entry, dir).is_some() {
                 is_linked[node] = true;
-                target.turn.progress.advance(tree.node(entry).size);
+                target.transfer.progress.advance(tree.node(entry).size);
                 return Ok(());
             }
             target.create(cursor, entry)
@@ -191,7 +191,7 @@ impl Target {
             self.open(&mut cursor, entry)
                 .and_then(|file| file.write_all_at(&data, wanted.extent.position))
                 .map_err(|error| disk_error("write", &self.path, &tree.path(entry), error))?;
-            self.turn.step(data.len())?;
+            self.transfer.step(data.len())?;
         }
         Ok(missing)
     }
@@ -201,7 +201,7 @@ impl Target {
         Ok(open_in(dir, self.tree.name(entry), OFlags::WRONLY)?.into())
     }
 
-    /// Writes the manifest's own blocks if the first request has brought them, and frees that request's buffer.
+    /// Writes the manifest's own blocks if the first response included them, and frees its buffer.
     fn write_tail(&self, id: SaveId, spans: &mut Vec<Span>, prefix: Prefix) -> Result<()> {
         let Some((prefix, _permit)) = prefix else { return Ok(()) };
         let manifest = ObjectName { save: id, part: 0 };
@@ -220,7 +220,7 @@ impl Target {
             for extent in extents.iter().map(|it| it.extent) {
                 let data = self.key.verified(&extent.chunk, span, bytes)?;
                 file.write_all_at(&data, extent.position).map_err(failed)?;
-                self.turn.step(data.len())?;
+                self.transfer.step(data.len())?;
             }
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! Writes a save as a tar archive in the pax format, with GNU's sparse format 1.0 for files that have holes.
 
-use crate::budget::{DOWNLOADS, Turn, blocking, cancelled};
+use crate::budget::{DOWNLOADS, Transfer, blocking, cancelled};
 use crate::chunk::{BLOCK_BYTES, Chunk, PACK_BYTES, Slots, ZEROS};
 use crate::error::{FilesError, Result};
 use crate::fetch::{COPIED_SPAN_BYTES_MAX, REQUESTS_MAX};
@@ -21,15 +21,15 @@ use tokio::sync::mpsc;
 const HOLD_INTERVAL: Duration = Duration::from_secs(20);
 
 impl KeyStore {
-    /// Writes a save to `to` as a tar archive, and verifies every byte. After an error the archive lacks its end.
+    /// Writes a save to `to` as a tar archive, verifying every byte. After an error it has no end marker.
     pub async fn export(
         &self,
         id: SaveId,
         to: impl Write + Send + 'static,
         progress: &Progress,
     ) -> Result<()> {
-        let (turn, _cancel) = DOWNLOADS.enter(self, progress).await;
-        let (manifest, tree, _) = self.tree(id, FIRST_READ_BYTES, &turn).await?;
+        let (transfer, _cancel) = DOWNLOADS.enter(self, progress).await;
+        let (manifest, tree, _) = self.tree(id, FIRST_READ_BYTES, &transfer).await?;
         progress.begin(tree.data_bytes());
         let tree = Arc::new(tree);
         let ordered = tree.clone();
@@ -40,8 +40,10 @@ impl KeyStore {
         let write = blocking({
             let tree = tree.clone();
             let order = order.clone();
-            let turn = turn.clone();
-            move || write_archive(&tree, &order, receiver, BufWriter::with_capacity(BLOCK_BYTES, to), &turn)
+            let transfer = transfer.clone();
+            move || {
+                write_archive(&tree, &order, receiver, BufWriter::with_capacity(BLOCK_BYTES, to), &transfer)
+            }
         });
         let read = async move {
             let mut batch = Vec::new();
@@ -51,13 +53,13 @@ impl KeyStore {
                     batch.push(extent.chunk);
                     batch_bytes += extent.chunk.len as usize;
                     if batch_bytes + BLOCK_BYTES > PACK_BYTES {
-                        self.send_chunks(&manifest.slots, &std::mem::take(&mut batch), &sender, &turn)
+                        self.send_chunks(&manifest.slots, &std::mem::take(&mut batch), &sender, &transfer)
                             .await?;
                         batch_bytes = 0;
                     }
                 }
             }
-            self.send_chunks(&manifest.slots, &batch, &sender, &turn).await
+            self.send_chunks(&manifest.slots, &batch, &sender, &transfer).await
         };
         // If the store fails, the writer fails too for want of data, so the store's error comes first.
         let (read, written) = tokio::select! {
@@ -85,11 +87,11 @@ impl KeyStore {
         slots: &Slots,
         batch: &[Chunk],
         to: &mpsc::Sender<Vec<u8>>,
-        turn: &Turn,
+        transfer: &Transfer,
     ) -> Result<()> {
         // This covers the batch, the requests, and the previous batch in the queue.
-        let _permit = turn.reserve(2 * PACK_BYTES + REQUESTS_MAX * COPIED_SPAN_BYTES_MAX).await?;
-        for data in self.read_chunks(batch, slots, None, turn).await? {
+        let _permit = transfer.reserve(2 * PACK_BYTES + REQUESTS_MAX * COPIED_SPAN_BYTES_MAX).await?;
+        for data in self.read_chunks(batch, slots, None, transfer).await? {
             to.send(data).await.map_err(|_| cancelled())?;
         }
         Ok(())
@@ -132,17 +134,17 @@ fn write_archive(
     order: &[(u32, u32)],
     mut data: mpsc::Receiver<Vec<u8>>,
     mut to: impl Write,
-    turn: &Turn,
+    transfer: &Transfer,
 ) -> Result<()> {
     let failed = |error| FilesError::Disk(format!("cannot write the archive: {error}"));
     for &(entry, first) in order {
-        turn.step(0)?;
+        transfer.step(0)?;
         let extents = extents_of(tree, entry, first);
         write_head(tree, entry, first, extents, &mut to).map_err(failed)?;
         for _ in extents {
             let block = data.blocking_recv().ok_or_else(cancelled)?;
             to.write_all(&block).map_err(failed)?;
-            turn.step(block.len())?;
+            transfer.step(block.len())?;
         }
         to.write_all(padding(data_len(extents))).map_err(failed)?;
     }
@@ -174,7 +176,7 @@ fn write_head(
         records.extend([record("GNU.sparse.major", b"1"), record("GNU.sparse.minor", b"0")].concat());
         records.extend(record("GNU.sparse.name", &path));
         records.extend(record("GNU.sparse.realsize", node.size.to_string().as_bytes()));
-        // A program that does not know the format must not unpack the map and the data under the file's own name.
+        // A tar without sparse support must not unpack the map and data under the real name.
         name = b"./GNUSparseFile";
         map = sparse_map(extents, node.size);
     }
@@ -207,7 +209,7 @@ fn new_header(entry_type: EntryType, node: &Node, size: u64) -> Header {
     header
 }
 
-/// The number of segments, and then the offset and length of each. The last one is empty, and gives the file its size.
+/// The number of segments, then each one's offset and length. The last is empty, and sets the file's size.
 fn sparse_map(extents: &[FileExtent], size: u64) -> Vec<u8> {
     let runs = extents.chunk_by(|a, b| a.extent.end() == b.extent.position);
     let mut map = format!("{}\n", runs.clone().count() + 1).into_bytes();

@@ -1,6 +1,6 @@
 //! Reads listings and chunks from the store, and verifies them.
 
-use crate::budget::{Permit, SMALL_TREE_BYTES, Turn, blocking};
+use crate::budget::{Permit, SMALL_TREE_BYTES, Transfer, blocking};
 use crate::catalog::{Catalog, PAGE_BYTES_MAX, PAGES_BYTES_MAX, Pages, decode_page};
 use crate::chunk::{Chunk, Hash, Slots, Span, spans};
 use crate::error::Result;
@@ -19,7 +19,7 @@ use std::collections::HashMap;
 pub(crate) const COPIED_SPAN_BYTES_MAX: usize = 512 << 10;
 /// The most such reads of one transfer at once.
 pub(crate) const REQUESTS_MAX: usize = 8;
-/// Bounds the memory and the requests that a forged listing can cost. Real leaves have a kilobyte or more on average.
+/// Bounds the memory and requests that a forged listing can cost. Real leaves average a kilobyte or more.
 const PAGES_MAX: usize = 100_000;
 
 /// The first bytes of a manifest object, with their share of the budget.
@@ -41,9 +41,9 @@ impl KeyStore {
         &self,
         id: SaveId,
         prefix_bytes: usize,
-        turn: &Turn,
+        transfer: &Transfer,
     ) -> Result<(Manifest, Fetched, Prefix)> {
-        self.listing_with(KnownPages::new(), id, prefix_bytes, turn).await
+        self.listing_with(KnownPages::new(), id, prefix_bytes, transfer).await
     }
 
     /// As [`Self::listing`], but reads only the pages that are not `local`.
@@ -52,21 +52,21 @@ impl KeyStore {
         mut local: KnownPages,
         id: SaveId,
         prefix_bytes: usize,
-        turn: &Turn,
+        transfer: &Transfer,
     ) -> Result<(Manifest, Fetched, Prefix)> {
-        let long = (prefix_bytes > FIRST_READ_BYTES).then(|| turn.try_reserve_shared(prefix_bytes));
+        let long = (prefix_bytes > FIRST_READ_BYTES).then(|| transfer.try_reserve_shared(prefix_bytes));
         let mut permit = match long.flatten() {
             Some(permit) => permit,
-            None => turn.reserve(FIRST_READ_BYTES).await?,
+            None => transfer.reserve(FIRST_READ_BYTES).await?,
         };
         let (manifest, bytes) = self.manifest_and_prefix(id, permit.bytes()).await?;
         permit.shrink_to(bytes.len());
-        turn.step(0)?;
+        transfer.step(0)?;
         let name = manifest.name();
         let mut prefix = Some((bytes, permit));
         let fetched = match &manifest.listing {
             Listing::Whole { range, hash } => {
-                let known = admit(range.len(), &mut prefix, turn).await;
+                let known = admit(range.len(), &mut prefix, transfer).await;
                 let tree = self.read_range(name, &known, range.clone()).await?;
                 let hashed = tree.clone();
                 if blocking(move || Ok(blake3::hash(&hashed))).await? != *hash {
@@ -77,15 +77,17 @@ impl KeyStore {
             Listing::Paged(index) => {
                 let mut pages = Pages { index: Vec::new(), leaves: Vec::new() };
                 let mut leaves = Vec::new();
-                for (chunk, page) in
-                    index.iter().zip(self.read_pages(&manifest, index, &mut local, &mut prefix, turn).await?)
+                for (chunk, page) in index
+                    .iter()
+                    .zip(self.read_pages(&manifest, index, &mut local, &mut prefix, transfer).await?)
                 {
-                    let listed: Option<Vec<Chunk>> = decode_page(&page).filter(|_| leaves.len() <= PAGES_MAX);
+                    let listed: Option<Vec<Chunk>> =
+                        if leaves.len() <= PAGES_MAX { decode_page(&page) } else { None };
                     let listed = listed.ok_or_else(|| self.damaged(name, "an index page is malformed"))?;
                     pages.index.push((*chunk, listed.len()));
                     leaves.extend(listed);
                 }
-                let contents = self.read_pages(&manifest, &leaves, &mut local, &mut prefix, turn).await?;
+                let contents = self.read_pages(&manifest, &leaves, &mut local, &mut prefix, transfer).await?;
                 pages.leaves = leaves.into_iter().zip(contents).collect();
                 Fetched::Paged(pages)
             }
@@ -99,7 +101,7 @@ impl KeyStore {
         pages: &[Chunk],
         local: &mut KnownPages,
         prefix: &mut Prefix,
-        turn: &Turn,
+        transfer: &Transfer,
     ) -> Result<Vec<Vec<u8>>> {
         let bytes: usize = pages.iter().map(|page| page.len as usize).sum();
         if !pages.iter().all(|page| page.is_valid(&manifest.slots, PAGE_BYTES_MAX)) {
@@ -108,11 +110,12 @@ impl KeyStore {
         if pages.len() > PAGES_MAX || bytes > PAGES_BYTES_MAX {
             return Err(self.damaged(manifest.name(), "its listing exceeds the limits"));
         }
-        let known = admit(bytes, prefix, turn).await;
+        let known = admit(bytes, prefix, transfer).await;
         let found: Vec<_> = pages.iter().map(|page| local.remove(&page.hash)).collect();
         let missing: Vec<Chunk> =
             pages.iter().zip(&found).filter(|(_, found)| found.is_none()).map(|(page, _)| *page).collect();
-        let read = self.read_chunks(&missing, &manifest.slots, Some((manifest.name(), known)), turn).await?;
+        let read =
+            self.read_chunks(&missing, &manifest.slots, Some((manifest.name(), known)), transfer).await?;
         let mut read = read.into_iter();
         Ok(found.into_iter().filter_map(|found| found.or_else(|| read.next())).collect())
     }
@@ -121,15 +124,15 @@ impl KeyStore {
         &self,
         id: SaveId,
         prefix_bytes: usize,
-        turn: &Turn,
+        transfer: &Transfer,
     ) -> Result<(Manifest, Tree, Prefix)> {
-        let (manifest, fetched, prefix) = self.listing(id, prefix_bytes, turn).await?;
+        let (manifest, fetched, prefix) = self.listing(id, prefix_bytes, transfer).await?;
         let key = self.clone();
         blocking(move || key.valid_tree(&manifest, fetched).map(|tree| (manifest, tree, prefix))).await
     }
 
-    pub(crate) async fn catalog(&self, id: SaveId, turn: &Turn) -> Result<(Manifest, Catalog)> {
-        let (manifest, fetched, _) = self.listing(id, FIRST_READ_BYTES, turn).await?;
+    pub(crate) async fn catalog(&self, id: SaveId, transfer: &Transfer) -> Result<(Manifest, Catalog)> {
+        let (manifest, fetched, _) = self.listing(id, FIRST_READ_BYTES, transfer).await?;
         let key = self.clone();
         blocking(move || {
             let catalog = match fetched {
@@ -159,7 +162,7 @@ impl KeyStore {
         chunks: &[Chunk],
         slots: &Slots,
         known: Option<(ObjectName, Bytes)>,
-        turn: &Turn,
+        transfer: &Transfer,
     ) -> Result<Vec<Vec<u8>>> {
         let mut order: Vec<usize> = (0..chunks.len()).collect();
         order.sort_unstable_by_key(|&at| chunks[at].location());
@@ -179,14 +182,14 @@ impl KeyStore {
             for &at in &order[span.chunks.clone()] {
                 contents[at] = self.verified(&chunks[at], &span, &bytes)?.into_owned();
             }
-            turn.step(0)?;
+            transfer.step(0)?;
         }
         Ok(contents)
     }
 
-    pub(crate) async fn read_span(&self, span: &Span, turn: &Turn) -> Result<Bytes> {
+    pub(crate) async fn read_span(&self, span: &Span, transfer: &Transfer) -> Result<Bytes> {
         let bytes = self.read_range(span.object.name(), &Bytes::new(), span.bytes.clone()).await?;
-        turn.step(0)?;
+        transfer.step(0)?;
         Ok(bytes)
     }
 
@@ -199,11 +202,11 @@ impl KeyStore {
     }
 }
 
-/// Waits until so many bytes of a listing may be in memory, and returns the prefix. That is given up if there is a wait.
-async fn admit(bytes: usize, prefix: &mut Prefix, turn: &Turn) -> Bytes {
-    if bytes > SMALL_TREE_BYTES && !turn.try_allow_large_tree(bytes) {
+/// Waits for memory for `bytes` of a listing, and returns the prefix, which is dropped if it has to wait.
+async fn admit(bytes: usize, prefix: &mut Prefix, transfer: &Transfer) -> Bytes {
+    if bytes > SMALL_TREE_BYTES && !transfer.try_allow_large_tree(bytes) {
         *prefix = None;
-        turn.allow_large_tree(bytes).await;
+        transfer.allow_large_tree(bytes).await;
     }
     prefix.as_ref().map(|(bytes, _)| bytes.clone()).unwrap_or_default()
 }

@@ -67,7 +67,7 @@ const SIGNATURES: [(usize, &[u8], &str, &str); 25] = [
     (510, b"\x55\xaa", "a disk image with a boot sector", MOUNT),
 ];
 
-/// What a file that does not begin with a tar header is, and what to do with it. `start` is its first [`SIGNATURES_BYTES`].
+/// The type of a file without a tar header, and advice for it. `start` is its first [`SIGNATURES_BYTES`].
 pub(crate) fn describe(start: &[u8]) -> (&'static str, &'static str) {
     let has = |at: usize, bytes: &[u8]| start.get(at..).is_some_and(|rest| rest.starts_with(bytes));
     if let Some(&(_, _, what, remedy)) = SIGNATURES.iter().find(|(at, bytes, ..)| has(*at, bytes)) {

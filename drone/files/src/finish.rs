@@ -1,4 +1,4 @@
-//! Turns a catalog into the content of a manifest, after moving chunks out of the objects that the save should let go. It blocks.
+//! Turns a catalog into a manifest's content, after moving chunks out of the objects to drop. Blocks.
 
 use crate::budget::cancelled;
 use crate::catalog::{Catalog, Inventory, ROOT_ID, SavedId, build_tree};
@@ -78,7 +78,7 @@ pub(crate) fn finish_tree(tree: Tree, inventory: &Inventory, packer: &mut Packer
     Ok(Content { listing: NewListing::Whole { objects, tree }, tail, tail_slot, bytes, files })
 }
 
-/// Stores anew what is in leaving objects. It comes from the directory if that still has it, and otherwise from the store.
+/// Stores the chunks of leaving objects again, from the directory if it still has them, else from the store.
 fn move_chunks(key: &KeyStore, dir: &Path, catalog: &mut Catalog, packer: &mut Packer) -> Result<()> {
     let ids = catalog.evacuate()?;
     let mut missing: Vec<Chunk> = Vec::new();
@@ -103,9 +103,9 @@ fn move_chunks(key: &KeyStore, dir: &Path, catalog: &mut Catalog, packer: &mut P
     for span in spans(missing.iter().copied(), &catalog.inventory.objects(), COPIED_SPAN_BYTES_MAX) {
         packer.step(0)?;
         let reader = key.clone();
-        let turn = packer.turn.clone();
+        let transfer = packer.transfer.clone();
         let read =
-            tokio::spawn(async move { reader.read_span(&span, &turn).await.map(|bytes| (span, bytes)) });
+            tokio::spawn(async move { reader.read_span(&span, &transfer).await.map(|bytes| (span, bytes)) });
         let (span, bytes) = block_on(AbortOnDropHandle::new(read)).map_err(|_| cancelled())??;
         for chunk in &missing[span.chunks.clone()] {
             packer.store(&mut catalog.inventory, chunk.hash, &key.verified(chunk, &span, &bytes)?)?;

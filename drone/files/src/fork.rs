@@ -1,4 +1,4 @@
-//! Copies a save to another key of the same store.
+//! Forks a save to another key of the same store.
 //!
 //! Every object that the save needs becomes a pack of the new save, with the same bytes and in the same slot, so the listing needs no
 //! change. The two keys share no name afterwards, and each is collected and deleted by itself.
@@ -18,8 +18,8 @@ const OBJECTS_AT_ONCE: usize = 4;
 impl KeyStore {
     /// Writes a save that has the content and the time of the save `from` of `source`.
     ///
-    /// `is_checked` says that the cluster's record is current, so that `new.parent` is certain to be this key's last save. Otherwise the
-    /// store may have files that the cluster does not know of. It then writes nothing, and returns `None`.
+    /// `is_checked` means that the cluster's record is current, so `new.parent` is this key's last save.
+    /// Otherwise, if the store has files unknown to the cluster, writes nothing and returns `None`.
     pub async fn fork(
         &self,
         source: &Self,

@@ -1,4 +1,4 @@
-//! The listing of format 1: the whole tree in each manifest, with files in whole blocks. This module does no IO.
+//! The listing of format 1: the whole tree in each manifest, with files in whole blocks. No IO.
 
 use crate::chunk::{BLOCK_BYTES, Chunk, Extent, Hash, Object, Slots};
 use crate::error::{FilesError, Result};

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 
 pub(crate) const DELETION_TEXT: &str = "The files of this key were deleted.\n";
 
-/// The object that still shows a deletion if its manifest is lost. To earlier versions it is a pack that no save needs.
+/// The object that records a deletion even if its manifest is lost. Earlier versions see an unused pack.
 pub(crate) fn deletion_marker(save: SaveId) -> ObjectName {
     ObjectName { save, part: u32::MAX }
 }
@@ -30,13 +30,13 @@ pub(crate) fn marked_deletion(listing: &[(ObjectName, u64)], id: SaveId) -> Opti
     Some(Save { id, kind: SaveKind::Delete, as_of_ms: id.sequence, bytes: 0, files: 0 })
 }
 
-/// Whether `older` is the late upload of a home that `next` has given up. A resume has the time of the save that it went on from.
+/// Whether `older` is a late upload from a home that `next` gave up. A resume has the time of its source.
 fn was_given_up(older: &Save, next: &Save) -> bool {
     next.kind == SaveKind::Resume && older.as_of_ms > next.as_of_ms
 }
 
 impl KeyStore {
-    /// The newest save by the store's own listing. If it is damaged, that is the error: an older one would turn the files back.
+    /// The newest save in the store's listing. Fails if it is damaged, rather than roll the files back.
     pub async fn largest(&self) -> Result<Option<Save>> {
         let listing = self.list().await?;
         let Some(id) = saves_in(&listing).pop_last() else { return Ok(None) };
@@ -77,7 +77,7 @@ impl KeyStore {
         Ok(std::iter::once(*first).chain(kept.filter(|save| present.contains(&save.id))).collect())
     }
 
-    /// Leaves out the saves that need objects which the store lacks. A backup keeps earlier manifests only for their blocks.
+    /// Omits saves with missing objects. A backup keeps earlier manifests only for their blocks.
     pub async fn without_incomplete(&self, saves: &[Save]) -> Result<Vec<Save>> {
         let present: BTreeSet<_> = self.list().await?.into_iter().map(|(object, _)| object).collect();
         let mut complete = Vec::new();

@@ -1,4 +1,4 @@
-//! Builds a save from the members of a tar archive. Paths are resolved in the tree, so the disk is never touched.
+//! Builds a save from a tar archive. Paths are resolved in the tree, so the disk is never touched.
 
 use crate::catalog::Inventory;
 use crate::chunk::{BLOCK_BYTES, Extent, Hash, hash, is_zeros};
@@ -117,7 +117,7 @@ impl Index {
         self.0.get(&Self::key(parent, name)).copied()
     }
 
-    /// A repeated name gets the new node, while hard links to the old one keep that, as if the archive were unpacked.
+    /// As in unpacking, a repeated name gets the new node, and hard links keep the old one.
     fn set(&mut self, tree: &mut Tree, parent: u32, name: &[u8], node: u32) -> Result<u32> {
         let entry = self.get(parent, name).map_or_else(|| tree.add_entry(parent, name, node), Ok)?;
         tree.entries[entry as usize].node = node;
@@ -145,7 +145,7 @@ fn node(kind: Kind, member: &Member) -> Option<Node> {
     })
 }
 
-/// Cuts a member's segments into blocks. Several segments may fall into one block, and blocks without any are skipped.
+/// Cuts a member's segments into blocks. Segments may share a block, and blocks without any are skipped.
 fn read_blocks(
     reader: &mut TarReader<impl Read>,
     member: &Member,

@@ -1,4 +1,4 @@
-//! Saves a directory again and again while a backend writes to it, and tells without a stop whether it has changed.
+//! Saves a directory repeatedly while a backend writes to it, and detects changes without a stop.
 
 use crate::base::Base;
 use crate::budget::{FEW_FILES, LIVE_SAVES, cancelled, release_free_memory, yielding};
@@ -28,14 +28,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// How often saves check the objects that they reuse. One that the store has lost would otherwise spoil them all.
+/// How often saves check the objects that they reuse, since one lost object would spoil them all.
 const CHECK_INTERVAL_MS: u64 = 60_000;
-/// A response waits for that, so larger saves are checked in turns.
+/// A response waits for that, so larger saves are checked in batches.
 const CHECKED_OBJECTS_MAX: usize = 64;
 /// A directory that keeps moving during this many scans in a row needs a stop to be judged.
 const SCANS_MAX: usize = 4;
 
-/// What is known of a directory in use, and of its last save. Clones share it, and one operation runs at a time.
+/// The state of a working copy in use and its last save. Clones share it; one operation runs at a time.
 #[derive(Clone)]
 pub struct LiveFiles {
     state: Arc<Mutex<LiveState>>,
@@ -47,7 +47,7 @@ pub struct LiveFiles {
 
 struct LiveState {
     tracker: Tracker,
-    /// The tracker is attached to it. Absent before the first save, and after one that has failed while it was being written.
+    /// The save that the tracker is attached to. `None` before the first save and after a failed write.
     base: Option<Base>,
     audit: AuditCursor,
     memo: PieceMemo,
@@ -76,7 +76,7 @@ impl LiveFiles {
         Self { state, must_save: Arc::new(true.into()), slow_files: Arc::default(), pool: pool.clone() }
     }
 
-    /// For a directory that equals the parent of its first save, and that nothing writes to yet. It blocks, and reads no file.
+    /// For a directory that equals its first save's parent and has no writer yet. Blocks, but reads no file.
     pub fn saved(dir: &Path, exclude: Exclude, pool: &WatchPool) -> Self {
         let files = Self::unsaved(dir, exclude, pool);
         files.must_save.store(false, Relaxed);
@@ -91,7 +91,7 @@ impl LiveFiles {
         files
     }
 
-    /// Has the next save written even if nothing has changed, as is needed when the last one may not be committed.
+    /// Forces the next save even without changes, for when the last one may not have been committed.
     pub fn require_save(&self) {
         self.must_save.store(true, Relaxed);
     }
@@ -101,20 +101,21 @@ impl LiveFiles {
         self.slow_files.lock().clone()
     }
 
-    /// It blocks.
+    /// Blocks while another operation runs.
     pub fn is_watched(&self) -> bool {
         block_on(self.state.lock()).tracker.is_watched()
     }
 
     /// Whether the directory may differ from the last save. It blocks, and stops nothing.
     ///
-    /// Where stamps cannot be trusted, a file that is changed back and forth during the call can look unchanged. `is_exact` rules that out.
+    /// Without `is_exact`, a file with an untrusted stamp that changes back and forth during the call can
+    /// look unchanged.
     pub fn may_have_changed(&self, is_exact: bool, writers: &dyn Writers) -> bool {
         let state = &mut *block_on(self.state.lock());
         self.must_save.load(Relaxed) || state.is_unchanged(is_exact, writers) != Ok(true)
     }
 
-    /// Continues the audit for about so long, or to its end. Returns whether it has reached that, and then begins again. It blocks.
+    /// Audits for about `within`. Returns true at the end of a pass, after which it starts over. Blocks.
     pub fn audit(&self, within: Duration) -> bool {
         let began = Instant::now();
         let LiveState { tracker, base, audit, .. } = &mut *block_on(self.state.lock());
@@ -183,7 +184,7 @@ impl LiveFiles {
         writers: Arc<dyn Writers>,
         progress: &Progress,
     ) -> Result<Option<Save>> {
-        let (turn, _cancel) = LIVE_SAVES.enter(key, progress).await;
+        let (transfer, _cancel) = LIVE_SAVES.enter(key, progress).await;
         let mut state = self.state.clone().lock_owned().await;
         let was_required = self.must_save.swap(true, Relaxed);
         let is_usable =
@@ -192,18 +193,18 @@ impl LiveFiles {
         let is_attached = kept.is_some() && kept.as_ref().and_then(Base::id) == state.tracker.changes.base;
         let mut base = match kept {
             Some(base) => base,
-            None => key.base(&new, &turn).await?,
+            None => key.base(&new, &transfer).await?,
         };
         let prepared = async {
             if new.now_ms.abs_diff(base.checked_ms) >= CHECK_INTERVAL_MS {
                 key.check(&mut base, &new, CHECKED_OBJECTS_MAX).await?;
             }
-            SaveWriter::new(key, new, base.parent(&new), turn).await
+            SaveWriter::new(key, new, base.parent(&new), transfer).await
         };
         let mut writer = match prepared.await {
             Ok(writer) => writer,
             Err(error) => {
-                state.base = Some(base).filter(|_| is_attached);
+                state.base = is_attached.then_some(base);
                 return Err(error);
             }
         };
@@ -293,7 +294,7 @@ impl LiveState {
         if known.is_some() && known == base.id() && base.catalog.format == SaveFormat::V2 {
             attach_by_id(tracker, &mut base.catalog)?;
         } else {
-            // The baseline vouches for a directory's place by stamps, which must have been read after that place was.
+            // The baseline proves a directory's location by stamps, which must be read after the location.
             let mut is_settled = false;
             for _ in 0..SCANS_MAX {
                 let links = tracker.mirror.directory_links;
@@ -330,7 +331,7 @@ impl LiveState {
         catalog.format = catalog.format.max(new.format);
         let mut spool = Spool::beside(tracker.dir());
         let mut capture = Capture::new(tracker, catalog, Some(&mut self.memo));
-        let captured = capture.run(writers, &mut spool, &packer.turn, &mut self.cooldown_until);
+        let captured = capture.run(writers, &mut spool, &packer.transfer, &mut self.cooldown_until);
         let contents = capture.contents;
         *slow_files.lock() = tracker.describe_slow_files();
         captured?;

@@ -1,6 +1,6 @@
 //! The manifest object: a header, a summary, in format 1 the tree, and the last chunks of the save.
 //!
-//! The summary has a checksum of its own, so that listing and collecting saves needs only the first few kilobytes.
+//! The summary has its own checksum, so that listing and collecting saves read only the first kilobytes.
 
 use crate::chunk::{Chunk, Object, PACK_BYTES, ZSTD_LEVEL};
 use crate::error::{FilesError, Result};
@@ -15,7 +15,7 @@ use std::ops::Range;
 
 /// How much of a manifest the first request reads if the blocks in it are not wanted.
 pub(crate) const FIRST_READ_BYTES: usize = 256 << 10;
-/// Limits the encoded tree and the memory that decoding it may claim. The largest tree that the limits allow takes 42 MiB.
+/// Limits the encoded tree and the memory for decoding it. The largest allowed tree takes 42 MiB.
 pub(crate) const TREE_BYTES_MAX: usize = 48 << 20;
 /// A longer summary takes a second request.
 const USUAL_SUMMARY_BYTES: usize = 16 << 10;
@@ -39,13 +39,13 @@ pub struct NewSave {
     pub kind: SaveKind,
     /// The save that this one follows.
     pub parent: Option<SaveId>,
-    /// A child of the same parent that was uploaded and never committed. Its blocks are reused in place of the parent's.
+    /// An uploaded but uncommitted child of the same parent, whose blocks are reused instead of the parent's.
     pub donor: Option<SaveId>,
-    /// The last save that the cluster has committed, if the writer knows it. It is used only if the parent's manifest is damaged.
+    /// The last committed save, if the writer knows it. Used only if the parent's manifest is damaged.
     pub logged_head: Option<Save>,
     /// Whether it may refer to the blocks of its parent. If not, it uploads every block.
     pub reuses: bool,
-    /// The child of a save of format 2 has that format too. Imports and empty saves have format 1, and a copy has that of its source.
+    /// A child of a format 2 save has format 2. Imports and empty saves have 1, and a copy has its source's.
     pub format: SaveFormat,
     /// The time of the capture, in milliseconds since 1970.
     pub now_ms: u64,
@@ -199,7 +199,7 @@ impl KeyStore {
         Ok((self.manifest_of(id, &prefix).await?, prefix))
     }
 
-    /// Verifies the manifest that begins with these bytes. It makes a request only if they lack a part of the summary.
+    /// Verifies the manifest that begins with `prefix`, and fetches the rest of the summary if needed.
     pub(crate) async fn manifest_of(&self, id: SaveId, prefix: &Bytes) -> Result<Manifest> {
         let name = ObjectName { save: id, part: 0 };
         let damaged = |why| self.damaged(name, why);

@@ -1,6 +1,6 @@
 //! The names of a store's objects, and the requests that every kind of store serves.
 //!
-//! The layout below the prefix is part of the stored format. Numbers have 20 digits, so that names sort as the numbers do.
+//! This layout is part of the stored format. Numbers have 20 digits, so that names sort numerically.
 //!
 //! ```text
 //! owners/EPOCH-CLUSTER                      a cluster's claim to the prefix
@@ -25,7 +25,7 @@ use std::ops::Range;
 
 /// The folder that has a folder for each key.
 pub const KEYS: &str = "keys";
-/// The file that makes a directory a controller's copy of the built-in store.
+/// The file that makes a directory a controller's replica of the built-in store.
 pub const COPY_MARKER: &str = "keys/COPY";
 /// The most that one read returns. No object that Holdfast writes is larger.
 pub(crate) const READ_BYTES_MAX: u64 = 256 << 20;
@@ -60,7 +60,7 @@ impl Folder {
     }
 }
 
-/// One object of a key. Part 0 is the manifest, which may also hold blocks that later saves refer to. The others are packs.
+/// One object of a key. Part 0 is the manifest, which may hold blocks for later saves too. Others are packs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ObjectName {
     pub save: SaveId,
@@ -89,19 +89,19 @@ pub fn joined(mut pieces: Vec<Bytes>) -> Bytes {
     if let [only] = &pieces[..] { only.clone() } else { pieces.concat().into() }
 }
 
-/// Where a [`crate::Store`] keeps its objects. A missing object is `None`, and a failure is never taken for one.
+/// Where a [`crate::Store`] keeps its objects. `None` always means a missing object, never a failure.
 #[async_trait]
 pub trait Objects: Send + Sync {
     /// Succeeds once the object is durable.
     async fn put(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> Result<()>;
 
-    /// The same for the manifest that completes a save. Other manifests are stored only for the chunks in them.
+    /// Stores the manifest that completes a save. Other manifests are stored only for their chunks.
     async fn put_save(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> Result<()> {
         self.put(folder, name, pieces).await
     }
 
-    /// Gives objects of the folder `from` second names in `to`, if the store can do that without copying them, and returns whether it
-    /// can. Each pair has the present name and the new one. [`Self::put_save`] then fails if one that its save needs was missing.
+    /// Links objects of `from` into `to`, or returns false if the store would have to copy them. Each pair is
+    /// (old name, new name). [`Self::put_save`] fails later if an object that its save needs was missing.
     async fn link(&self, _from: &Folder, _to: &Folder, _names: Vec<(String, String)>) -> Result<bool> {
         Ok(false)
     }

@@ -1,7 +1,7 @@
 //! Which cluster may write to a store and delete from it.
 //!
-//! A cluster claims a store by writing an object that is named after an epoch and itself. Claims are never changed or deleted, so
-//! no conditional write is needed: if two clusters claim the same epoch, the listing shows both, and neither is the owner.
+//! A cluster claims a store by writing an object named after an epoch and itself. Claims are never changed or
+//! deleted, so no conditional write is needed: if two clusters claim one epoch, neither is the owner.
 //!
 //! A backup records its retention in an object that looks like a claim of epoch 0. Version 0.5, which would delete the generations,
 //! takes that for another cluster's and refuses to write there, but still restores from it.
@@ -52,7 +52,7 @@ pub fn claim_object(cluster_id: &str, epoch: u64) -> (String, Bytes) {
     )
 }
 
-/// Returns the cluster's id and the epoch. Accepts only the spelling that Holdfast writes, and so no temporary file.
+/// Returns the cluster's id and the epoch. Accepts only the exact spelling, and so no temporary file.
 pub fn parse_claim(name: &str) -> Option<(String, u64)> {
     let (epoch, id) = name.split_once('-')?;
     let (id, epoch) = (percent_decode_str(id).decode_utf8().ok()?.into_owned(), epoch.parse().ok()?);
@@ -77,7 +77,8 @@ impl Store {
         Ok(owner)
     }
 
-    /// Writes a claim, and returns the owner after it, who may be another. Only this creates the directory of a `file://` store.
+    /// Writes a claim, and returns the resulting owner, which may be another cluster. Only this creates the
+    /// directory of a `file://` store.
     pub async fn claim(&self, cluster_id: &str, epoch: u64) -> Result<Owner> {
         self.create().await?;
         let (name, text) = claim_object(cluster_id, epoch);
@@ -117,7 +118,7 @@ impl Store {
         Ok(())
     }
 
-    /// Reads the owner again, and fails with [`FilesError::NotOwner`] unless it is this cluster in this epoch.
+    /// Rereads the owner, and fails with [`FilesError::NotOwner`] unless it is this cluster in this epoch.
     pub async fn check_owner(&self, cluster_id: &str, epoch: u64) -> Result<()> {
         let state = match self.owner().await? {
             Owner::Cluster { id, epoch: claimed } if id == cluster_id && claimed == epoch => return Ok(()),

@@ -1,6 +1,6 @@
 //! Fills the packs of a save with chunks, and hands the full ones to its upload. Everything here blocks.
 
-use crate::budget::{OWN_BUFFER_BYTES, Permit, Turn, cancelled};
+use crate::budget::{OWN_BUFFER_BYTES, Permit, Transfer, cancelled};
 use crate::catalog::Inventory;
 use crate::chunk::{Chunk, Hash, Object, PACK_BYTES, ZSTD_LEVEL};
 use crate::error::Result;
@@ -12,7 +12,7 @@ use zstd::bulk::Compressor;
 
 /// A listing counts as large once this many names and blocks have been read for it.
 const SMALL_LISTING_STEPS: usize = 16_000;
-/// What it is then taken to need, since its final size is not known. One namespace gets two such shares, which leaves one for another.
+/// The share for a large listing of unknown final size. One namespace gets two, leaving one for another.
 const LARGE_LISTING_BYTES: usize = 10 << 20;
 const COMPRESSED_BYTES_MIN: usize = 128;
 
@@ -23,7 +23,7 @@ pub(crate) struct Pack {
 }
 
 pub(crate) struct Packer {
-    pub turn: Arc<Turn>,
+    pub transfer: Arc<Transfer>,
     /// Absent in format 1.
     compressor: Option<Compressor<'static>>,
     /// The pack that is being filled, and its slot.
@@ -36,8 +36,12 @@ pub(crate) struct Packer {
 
 impl Packer {
     /// Its packs get the parts after `last_sent`.
-    pub fn new(turn: Arc<Turn>, last_sent: ObjectName, uploads: UnboundedSender<(ObjectName, Pack)>) -> Self {
-        Self { turn, compressor: None, pack: None, last_sent, uploads, steps: 0 }
+    pub fn new(
+        transfer: Arc<Transfer>,
+        last_sent: ObjectName,
+        uploads: UnboundedSender<(ObjectName, Pack)>,
+    ) -> Self {
+        Self { transfer, compressor: None, pack: None, last_sent, uploads, steps: 0 }
     }
 
     /// Compresses the chunks from now on, where that pays.
@@ -48,15 +52,15 @@ impl Packer {
     /// Reports progress, and fails if the save was cancelled.
     pub fn step(&self, bytes: usize) -> Result<()> {
         // An upload that fails drops the receiver.
-        if self.uploads.is_closed() { Err(cancelled()) } else { self.turn.step(bytes) }
+        if self.uploads.is_closed() { Err(cancelled()) } else { self.transfer.step(bytes) }
     }
 
-    /// The same for each name and block of a save that reads everything. It waits its turn once the listing has become large.
+    /// Accounts for a name or block of a full save. Waits for a share once the listing has become large.
     pub fn grow(&mut self, bytes: usize) -> Result<()> {
         self.steps += 1;
-        if self.steps > SMALL_LISTING_STEPS && !self.turn.try_allow_large_tree(LARGE_LISTING_BYTES) {
+        if self.steps > SMALL_LISTING_STEPS && !self.transfer.try_allow_large_tree(LARGE_LISTING_BYTES) {
             self.send_pack()?;
-            block_on(self.turn.allow_large_tree(LARGE_LISTING_BYTES));
+            block_on(self.transfer.allow_large_tree(LARGE_LISTING_BYTES));
         }
         self.step(bytes)
     }
@@ -66,7 +70,7 @@ impl Packer {
         if let Some(chunk) = inventory.find(&hash) {
             return Ok(chunk);
         }
-        let compressor = self.compressor.as_mut().filter(|_| data.len() >= COMPRESSED_BYTES_MIN);
+        let compressor = if data.len() >= COMPRESSED_BYTES_MIN { self.compressor.as_mut() } else { None };
         let compressed = compressor.and_then(|compressor| compressor.compress(data).ok());
         let stored =
             compressed.as_deref().filter(|it| it.len() <= data.len() - data.len() / 8).unwrap_or(data);
@@ -78,7 +82,7 @@ impl Packer {
             None => {
                 // Most saves are small, and wait for no shared buffer.
                 let bytes = if self.last_sent.part == 0 { OWN_BUFFER_BYTES } else { PACK_BYTES };
-                let permit = block_on(self.turn.reserve(bytes))?;
+                let permit = block_on(self.transfer.reserve(bytes))?;
                 let ObjectName { save, part } = self.last_sent;
                 let slot = inventory.add_object(Object { save, part: part + 1, start: 0, len: 0 });
                 self.pack.insert((Pack { permit, bytes: Vec::with_capacity(bytes) }, slot))
@@ -86,7 +90,7 @@ impl Packer {
         };
         if pack.bytes.len() + stored.len() > pack.permit.bytes() {
             pack.permit.shrink_to(0);
-            pack.permit = block_on(self.turn.reserve(PACK_BYTES))?;
+            pack.permit = block_on(self.transfer.reserve(PACK_BYTES))?;
             pack.bytes.reserve_exact(PACK_BYTES - pack.bytes.len());
         }
         let offset = pack.bytes.len() as u32;

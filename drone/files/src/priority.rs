@@ -4,7 +4,7 @@ use std::io;
 use std::thread;
 use tokio::runtime::Handle;
 
-/// It still gets a tenth of a core that another thread wants all of.
+/// At this niceness, bulk work still gets a tenth of a contended core.
 const BULK_NICENESS: i32 = 10;
 
 /// Runs `work`, at a low priority if it `is_bulk`. It blocks, and fails if no thread can be started.

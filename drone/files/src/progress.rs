@@ -13,7 +13,7 @@ struct Counters {
     done: u64,
     total: u64,
     steps: u64,
-    /// While the transfer waits for others: their steps, and the value of those when they were last added to its own.
+    /// While the transfer waits for others: their step counter, and its value when it was last read.
     behind: Option<(&'static AtomicU64, u64)>,
 }
 
@@ -23,13 +23,13 @@ impl Progress {
         self.0.lock().done
     }
 
-    /// The bytes to transfer. A save or an import does not know them in advance, and reports those that are done.
+    /// The bytes to transfer. A save or an import cannot know them in advance, and reports those done.
     pub fn total(&self) -> u64 {
         let counters = self.0.lock();
         counters.total.max(counters.done)
     }
 
-    /// Grows with each entry, block and request, and also with those of other transfers while this one waits for them.
+    /// Grows with each entry, block and request, including those of transfers that this one waits for.
     pub fn steps(&self) -> u64 {
         let counters = &mut *self.0.lock();
         if let Some((others, counted)) = &mut counters.behind {

@@ -13,7 +13,7 @@
 //!    soon displace all others under the first rule.
 //! 6. It was the last save of its minute, which ended less than an hour ago.
 //!
-//! Dropping expired saves from a list never extends the life of the others, so a save that has expired stays expired.
+//! Dropping expired saves from a list never extends the life of others, so an expired save stays expired.
 
 use crate::manifest::NewSave;
 use holdfast_types::files::{Save, SaveId, SaveKind};
@@ -34,9 +34,12 @@ fn displaces(kind: SaveKind) -> bool {
 
 /// Pairs each save of a head's list with the time at which it expires.
 fn expiries(head: SaveId, head_kind: SaveKind, list: &[Save], keep_ms: u64) -> Vec<(Save, u64)> {
+    if head_kind == SaveKind::Delete {
+        return Vec::new();
+    }
     let (mut next, mut next_kind, mut displaced, mut tokens) = (head, head_kind, 0, 0);
     let mut expiries = Vec::new();
-    for (index, save) in list.iter().enumerate().filter(|_| head_kind != SaveKind::Delete) {
+    for (index, save) in list.iter().enumerate() {
         let made_ms = save.id.sequence;
         // The next save may come from a machine whose clock is behind.
         let superseded_ms = next.sequence.max(made_ms);
@@ -63,7 +66,7 @@ fn expiries(head: SaveId, head_kind: SaveKind, list: &[Save], keep_ms: u64) -> V
     expiries
 }
 
-/// The saves of its list that `head` still keeps at `now_ms`, newest first, each with the time at which it expires.
+/// The saves of its list that `head` still keeps at `now_ms`, newest first, with their expiry times.
 pub(crate) fn kept(head: &Save, list: &[Save], now_ms: u64, keep_ms: u64) -> Vec<(Save, u64)> {
     let mut kept = expiries(head.id, head.kind, list, keep_ms);
     kept.retain(|(_, until_ms)| *until_ms > now_ms);

@@ -28,7 +28,7 @@ use std::path::Path;
 impl KeyStore {
     /// Saves `dir`, which nothing may change meanwhile. It leaves out sockets, devices and mount points.
     ///
-    /// It reads every byte, whatever `live` knows from the saves of the directory's last backend, and counts what those have missed.
+    /// Reads every byte regardless of `live`, and counts the changes that the last backend's saves missed.
     pub async fn save(
         &self,
         dir: &Path,
@@ -40,7 +40,7 @@ impl KeyStore {
         self.save_unless_equal(dir, exclude, live, new, false, progress).await?.ok_or_else(cancelled)
     }
 
-    /// The same, but with `may_skip` it writes nothing if the directory equals the parent, and the store has all of that.
+    /// As [`Self::save`], but `may_skip` writes nothing if `dir` equals a fully stored parent.
     pub async fn save_unless_equal(
         &self,
         dir: &Path,
@@ -50,14 +50,14 @@ impl KeyStore {
         may_skip: bool,
         progress: &Progress,
     ) -> Result<Option<Save>> {
-        let (turn, _cancel) = SAVES.enter(self, progress).await;
-        let audit_turn = turn.clone();
+        let (transfer, _cancel) = SAVES.enter(self, progress).await;
+        let audited = transfer.clone();
         // The save itself reports what cannot be read.
         let audit = move || {
-            Ok(live.filter(LiveFiles::has_saved).and_then(|it| it.audit_at_end(|| audit_turn.step(0)).ok()))
+            Ok(live.filter(LiveFiles::has_saved).and_then(|it| it.audit_at_end(|| audited.step(0)).ok()))
         };
         let believed = blocking(audit).await?;
-        let base = self.base(&new, &turn).await?;
+        let base = self.base(&new, &transfer).await?;
         let believed =
             believed.filter(|it| Some(it.base) == base.id() && base.catalog.format == SaveFormat::V2);
         let may_skip = may_skip && base.parent(&new).is_some() && !base.is_incomplete;
@@ -69,7 +69,7 @@ impl KeyStore {
                 Ok((read_all(&key, &new, tracker, catalog, believed, may_skip, packer)?, ()))
             }
         };
-        let mut writer = SaveWriter::new(self, new, base.parent(&new), turn).await?;
+        let mut writer = SaveWriter::new(self, new, base.parent(&new), transfer).await?;
         let written = match writer.write(source(base.catalog, believed, may_skip)).await {
             // A chunk that had to move out of one of the parent's objects could not be read.
             Err(FilesError::Damaged(error)) => {
@@ -81,22 +81,22 @@ impl KeyStore {
         Ok(written?.0.map(|(manifest, _)| manifest.save))
     }
 
-    /// Saves the content of a tar archive, which may be compressed with gzip or zstd, without unpacking it to disk.
+    /// Saves the content of a tar archive (plain, gzip or zstd) without unpacking it to disk.
     ///
-    /// It uploads every block whatever `new.reuses` says: an import is the remedy for damaged objects, so it must not depend on them.
+    /// Uploads every block regardless of `new.reuses`, since an import is the remedy for damaged objects.
     pub async fn import(
         &self,
         from: impl Read + Send + 'static,
         new: NewSave,
         progress: &Progress,
     ) -> Result<Save> {
-        let (turn, _cancel) = SAVES.enter(self, progress).await;
+        let (transfer, _cancel) = SAVES.enter(self, progress).await;
         let source = move |packer: &mut Packer| {
             let mut inventory = Inventory::default();
             let tree = import(from, new.now_ms, packer, &mut inventory)?;
             Ok((Some(finish_tree(tree, &inventory, packer)?), ()))
         };
-        let (written, ()) = SaveWriter::new(self, new, None, turn).await?.write(source).await?;
+        let (written, ()) = SaveWriter::new(self, new, None, transfer).await?.write(source).await?;
         Ok(written.ok_or_else(cancelled)?.0.save)
     }
 
@@ -104,8 +104,8 @@ impl KeyStore {
     pub async fn copy(&self, from: Option<SaveId>, new: NewSave) -> Result<Save> {
         let Some(from) = from else { return self.write_empty(new).await };
         // A start may wait for this, so it must not queue behind saves.
-        let (turn, _cancel) = DOWNLOADS.enter(self, &Progress::default()).await;
-        let read = self.listing(from, FIRST_READ_BYTES, &turn).await;
+        let (transfer, _cancel) = DOWNLOADS.enter(self, &Progress::default()).await;
+        let read = self.listing(from, FIRST_READ_BYTES, &transfer).await;
         if matches!(read, Err(FilesError::Damaged(_)))
             && self.size(ObjectName { save: from, part: 0 }).await?.is_none()
         {
@@ -119,7 +119,7 @@ impl KeyStore {
         if let Some(lost) = self.lost_objects(&source.save, &objects, &new).await?.first() {
             return Err(self.damaged(*lost, "it is missing or has the wrong size"));
         }
-        let earlier = self.earlier(Some(&source).filter(|_| new.parent == Some(from)), &new).await?;
+        let earlier = self.earlier((new.parent == Some(from)).then_some(&source), &new).await?;
         // The source's manifest keeps its slot if it has a tail, so the listing needs no change.
         let mut slots: Vec<_> =
             source.slots.iter().map(|slot| slot.filter(|object| object.len > 0)).collect();

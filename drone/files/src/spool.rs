@@ -10,7 +10,7 @@ use tempfile::SpooledTempFile;
 
 /// A larger spool is a file without a name.
 const MEMORY_BYTES_MAX: usize = 1 << 20;
-/// It leaves a twentieth of the disk free for other keys, up to this.
+/// A spool leaves a twentieth of the disk free for other keys, up to this.
 const SPARED_BYTES_MAX: u64 = 512 << 20;
 const CHECK_EVERY_BYTES: u64 = 256 << 10;
 

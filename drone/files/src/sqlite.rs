@@ -1,4 +1,4 @@
-//! Recognises the two files that SQLite in WAL mode creates even to read a database, so that reading causes no save.
+//! Recognises the two files that SQLite in WAL mode creates even for reads, so that reads cause no save.
 
 use crate::disk::open_file;
 use std::os::fd::BorrowedFd;
@@ -8,7 +8,7 @@ const HEADER: [u8; 16] = *b"SQLite format 3\0";
 pub(crate) const INDEX_SUFFIX: &[u8] = b"-shm";
 const LOG_SUFFIX: &[u8] = b"-wal";
 
-/// Whether this is the name of a database's WAL index. SQLite rebuilds that whenever it is the first to open the database.
+/// Whether this names a database's WAL index, which SQLite rebuilds on the first open.
 pub(crate) fn is_index(dir: BorrowedFd<'_>, name: &[u8]) -> bool {
     name.strip_suffix(INDEX_SUFFIX).is_some_and(|database| is_database(dir, database))
 }

@@ -1,7 +1,7 @@
 //! Parses an untrusted tar archive: ustar, GNU and pax, with GNU's sparse formats.
 //!
-//! The `tar` crate decodes single headers here. Its own reader would take long names of any size into memory, turn holes into zeros,
-//! misread pax records that contain a newline, and accept an archive that was cut between two members.
+//! The `tar` crate only decodes headers. Its reader would load names of any size into memory, turn holes into
+//! zeros, misread pax records with a newline, and accept an archive truncated between two members.
 
 use crate::error::{FilesError, Result};
 use std::io::{self, BufRead, BufReader, Read};
@@ -88,7 +88,7 @@ impl<R: Read> TarReader<R> {
         self.from.read_exact(into).map_err(read_error)
     }
 
-    /// Skips the rest of the current member. Returns nothing at the archive's end marker, once it has read all input.
+    /// Skips the rest of the current member. At the end marker, reads all input and returns `None`.
     pub fn next_member(&mut self) -> Result<Option<Member>> {
         let (mut records, mut extension_bytes) = (Vec::new(), 0u64);
         while let Some(header) = self.next_header()? {
@@ -174,7 +174,9 @@ impl<R: Read> TarReader<R> {
                 _ => {}
             }
         }
-        if let Some(gnu) = header.as_gnu().filter(|_| member.entry_type.is_gnu_sparse()) {
+        if member.entry_type.is_gnu_sparse()
+            && let Some(gnu) = header.as_gnu()
+        {
             sparse_size = Some(gnu.real_size().map_err(malformed)?);
             add_segments(&mut map, &gnu.sparse)?;
             let mut extension = GnuExtSparseHeader::new();
@@ -201,7 +203,7 @@ impl<R: Read> TarReader<R> {
             None => vec![(0, stored)],
         };
         let end = (member.segments.iter())
-            .try_fold(0, |end, &(offset, len)| offset.checked_add(len).filter(|_| offset >= end));
+            .try_fold(0, |end, &(offset, len)| if offset >= end { offset.checked_add(len) } else { None });
         if end.is_none_or(|end| end > member.size)
             || data_len != Some(member.segments.iter().map(|(_, len)| len).sum())
         {
@@ -210,7 +212,7 @@ impl<R: Read> TarReader<R> {
         Ok(member)
     }
 
-    /// Reads the lines of sparse format 1.0: the number of segments, and then the offset and the length of each.
+    /// Reads the map of sparse format 1.0: the number of segments, then each one's offset and length.
     fn read_map(&mut self) -> Result<Vec<u64>> {
         let (mut numbers, mut line, mut chunk) = (Vec::new(), Vec::new(), [0; 512]);
         loop {

@@ -240,7 +240,7 @@ impl Tree {
         self.extents.iter().map(|it| u64::from(it.extent.chunk.len)).sum()
     }
 
-    /// Checks a tree that was read from the store. The other methods, and all who use a tree, rely on what this checks.
+    /// Checks a tree that was read from the store. All other code that uses a tree relies on these checks.
     pub fn validate(&self, slots: &Slots) -> Result<(), &'static str> {
         let check = |holds: bool, otherwise| if holds { Ok(()) } else { Err(otherwise) };
         check(self.entries.len().max(self.nodes.len()) <= ENTRIES_MAX + 1, "it has too many entries")?;

@@ -12,9 +12,9 @@ fn name_key(dir: SavedId, name: &[u8]) -> Hash {
     hash(&[&dir.to_le_bytes(), name].concat())
 }
 
-/// Gives each inode the id that the catalog has for its path, so that the pages of what has not changed stay the same.
+/// Gives each inode the catalog's id for its path, so that the pages of unchanged entries stay the same.
 ///
-/// All files are then unread, unless the tracker's baseline is that of this catalog and proves that they have not changed.
+/// All files are then unread, unless the tracker's baseline is this catalog's and proves them unchanged.
 pub(crate) fn attach_by_path(tracker: &mut Tracker, catalog: &mut Catalog) -> Result<()> {
     let mut by_name = HashMap::with_capacity(catalog.totals.entries as usize);
     // Sorted by id.

@@ -1,6 +1,6 @@
 //! Uploads a save: its packs while its source is still being read, and its manifest last.
 
-use crate::budget::{Turn, blocking};
+use crate::budget::{Transfer, blocking};
 use crate::courtesy::Load;
 use crate::error::Result;
 use crate::finish::Content;
@@ -33,8 +33,8 @@ pub(crate) struct SaveWriter<'a> {
     key: &'a KeyStore,
     new: NewSave,
     earlier: Vec<Save>,
-    turn: Arc<Turn>,
-    /// The last part whose upload has begun. A second attempt goes on from here, since a request of the first may still arrive.
+    transfer: Arc<Transfer>,
+    /// The last part whose upload began. A retry continues from here, as old requests may still arrive.
     last_part: u32,
 }
 
@@ -47,31 +47,31 @@ impl<'a> SaveWriter<'a> {
         key: &'a KeyStore,
         new: NewSave,
         parent: Option<&Manifest>,
-        turn: Arc<Turn>,
+        transfer: Arc<Transfer>,
     ) -> Result<Self> {
-        Ok(Self { key, new, earlier: key.earlier(parent, &new).await?, turn, last_part: 0 })
+        Ok(Self { key, new, earlier: key.earlier(parent, &new).await?, transfer, last_part: 0 })
     }
 
-    /// `source` fills the packer on a blocking thread. It returns no content if no save is needed, and anything else that it likes.
+    /// `source` fills the packer on a blocking thread. It returns no content if no save is needed.
     pub async fn write<T: Send + 'static>(
         &mut self,
         source: impl FnOnce(&mut Packer) -> Result<(Option<Content>, T)> + Send + 'static,
     ) -> Result<(Option<Written>, T)> {
-        let Self { key, new, earlier, turn, last_part } = self;
+        let Self { key, new, earlier, transfer, last_part } = self;
         let key = *key;
-        let turn = &*turn;
+        let transfer = &*transfer;
         let before = ObjectName { save: new.id, part: *last_part };
-        turn.progress.begin(0);
+        transfer.progress.begin(0);
         let (sender, packs) = futures::channel::mpsc::unbounded();
-        let mut packer = Packer::new(turn.clone(), before, sender);
+        let mut packer = Packer::new(transfer.clone(), before, sender);
         let pack = blocking(move || source(&mut packer));
         let upload = packs.map(Ok).try_for_each_concurrent(None, |(name, Pack { bytes, permit })| {
             *last_part = name.part;
             async move {
-                let _paced = turn.pace(Load::PackUpload, bytes.len()).await;
+                let _paced = transfer.pace(Load::PackUpload, bytes.len()).await;
                 key.put(name, vec![bytes.into()]).await?;
                 drop(permit);
-                turn.step(0)
+                transfer.step(0)
             }
         });
         // The upload is polled first, so that its error is reported and not the cancellation that it causes. Without
@@ -84,7 +84,7 @@ impl<'a> SaveWriter<'a> {
                 let (tail, _permit) = tail.map(|pack| (pack.bytes, pack.permit)).unzip();
                 let manifest =
                     key.put_manifest(save, earlier.clone(), listing, tail.unwrap_or_default().into()).await?;
-                turn.step(0).map(|()| (Some((manifest, tail_slot)), rest))
+                transfer.step(0).map(|()| (Some((manifest, tail_slot)), rest))
             }
             Err(error) => {
                 let parts = futures::stream::iter(before.part + 1..=*last_part).map(Ok);

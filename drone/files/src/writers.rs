@@ -13,7 +13,7 @@ pub trait Writers: Send + Sync {
     /// Whether any of them may have a direct write in flight, which goes on during a stop.
     fn may_write_directly(&self) -> bool;
 
-    /// The inode numbers of the files that they have mapped shared, or `None` if any file may be. It stops none of them.
+    /// The inodes that the writers have mapped shared, or `None` if unknown. Does not stop the writers.
     fn mapped(&self) -> Option<BTreeSet<u64>> {
         None
     }

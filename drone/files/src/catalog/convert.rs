@@ -73,7 +73,7 @@ impl Pages {
         builder.finish()
     }
 
-    /// It does not check that the names form a tree, since a save sets all of them anew.
+    /// Does not check that the names form a tree, since a save sets all of them anew.
     pub fn into_catalog(self, slots: &Slots) -> Checked<Catalog> {
         let mut catalog =
             Catalog { inventory: Inventory::new(slots), format: SaveFormat::V2, ..Catalog::default() };

@@ -1,4 +1,4 @@
-//! The objects and chunks that a save can refer to, how much it uses of each object, and which ones it should let go.
+//! The objects and chunks that a save can refer to, how much of each object it uses, and which to drop.
 
 use crate::chunk::{BLOCK_BYTES, Chunk, Hash, Object, PACK_BYTES, Slots};
 use crate::objects::ObjectName;
@@ -38,7 +38,7 @@ pub(crate) struct Inventory {
     /// One location of each content. A save from the store may have it in others too. A hash table would need up to three times
     /// the memory while it grows.
     by_hash: BTreeMap<Hash, IndexedChunk>,
-    /// These may have no reference. They can be found until the save is finished, since their content may only have moved.
+    /// Possibly unreferenced chunks. They stay until the save ends, since their content may only have moved.
     unreferenced: Vec<Hash>,
 }
 
@@ -116,8 +116,8 @@ impl Inventory {
     /// store's size, and then the least used ones until there are few enough, which bounds a download's requests. `unsent` bytes are
     /// still to be stored. Returns whether any object is leaving.
     ///
-    /// The saves of a running backend do so seldom, and then make room for many more. A few chunks that are moved beside those that
-    /// change all the time would be moved again by the next save.
+    /// Live saves compact seldom, and then make room for many more saves. If they moved a few chunks next to
+    /// frequently changing ones, the next save would move them again.
     pub fn choose_leaving(&mut self, own: SaveId, mut unsent: u64, is_running: bool) -> bool {
         let mut slots: Vec<&mut Slot> =
             self.slots.iter_mut().flatten().filter(|it| it.references > 0).collect();
@@ -164,7 +164,7 @@ impl Inventory {
         self.slots.iter().map(|slot| slot.map(|slot| slot.object)).collect()
     }
 
-    /// Forgets the chunks and objects that nothing refers to, since a collection may delete them once this save is the head.
+    /// Forgets unreferenced chunks and objects, which may be collected once this save is the head.
     pub fn sweep(&mut self) {
         for hash in std::mem::take(&mut self.unreferenced) {
             if self.by_hash.get(&hash).is_some_and(|indexed| indexed.references == 0) {

@@ -1,10 +1,10 @@
-//! The listing of a save, in a form in which a change costs only the pages that it touches. This module does no IO.
+//! The listing of a save, in a form in which a change costs only the pages that it touches. No IO.
 //!
 //! ```text
 //!   summary ──▶ index pages ──▶ leaves ──▶ items: the node, the names and the extents of each inode, sorted by its id
 //! ```
 //!
-//! A catalog is loaded from a save, changed, and written as the next save. Leaves stay encoded in memory, except for the one in use.
+//! A catalog is loaded from a save, changed, and written as the next. Only the leaf in use is decoded.
 
 mod convert;
 mod inventory;
@@ -23,7 +23,7 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::ops::Range;
 
 const FIRST: Key = first_key(ROOT_ID);
-/// A leaf that outgrows the second size is split into leaves of about the first. Neighbours that fit into the first are merged.
+/// The target size of split and merged leaves, and the size above which a leaf is split.
 const LEAF_BYTES: usize = 2 << 10;
 const LEAF_BYTES_MAX: usize = 3 << 10;
 /// The same for the leaves of an index page.
@@ -136,7 +136,7 @@ impl Catalog {
         self.index.values().copied().chain(self.leaves.values().map(|leaf| leaf.stored)).flatten()
     }
 
-    /// Marks the pages that are in leaving objects as changed, and returns the files that have extents in such objects.
+    /// Marks the pages in leaving objects as changed, and returns the files with extents in such objects.
     pub fn evacuate(&mut self) -> Result<Vec<SavedId>> {
         self.close()?;
         let is_leaving = |slot: u32| self.inventory.is_leaving(slot);

@@ -30,10 +30,10 @@ impl KeyStore {
         new: NewSave,
         progress: &Progress,
     ) -> Result<Option<Save>> {
-        let (turn, _cancel) = SAVES.enter(self, progress).await;
-        let base = self.base(&new, &turn).await?;
+        let (transfer, _cancel) = SAVES.enter(self, progress).await;
+        let base = self.base(&new, &transfer).await?;
         let may_skip = base.parent(&new).is_some() && !base.is_incomplete;
-        let mut writer = SaveWriter::new(self, new, base.parent(&new), turn).await?;
+        let mut writer = SaveWriter::new(self, new, base.parent(&new), transfer).await?;
         let mut catalog = base.catalog;
         catalog.format = SaveFormat::V2;
         let key = self.clone();

@@ -49,7 +49,7 @@ impl KeyStore {
         self.check_listed(&manifest, listing).map(|()| manifest)
     }
 
-    /// Verifies every byte that these saves need, and replaces each bad object of which `source` has a good copy.
+    /// Verifies every byte that these saves need, and repairs bad objects from `source` where it can.
     pub(super) async fn read_saves(&self, ids: BTreeSet<SaveId>, source: Option<&Self>) -> Result<SavesRead> {
         let mut read = SavesRead::default();
         // The oldest go first, since later saves use less and less of an object.
@@ -103,8 +103,8 @@ impl KeyStore {
 
     /// Each object of a save with the chunks that the save has in it. The manifest is the last.
     async fn chunks_and_pages(&self, id: SaveId) -> Result<Vec<(Object, Vec<Chunk>)>> {
-        let (turn, _cancel) = DOWNLOADS.enter(self, &Progress::default()).await;
-        let (manifest, mut catalog) = self.catalog(id, &turn).await?;
+        let (transfer, _cancel) = DOWNLOADS.enter(self, &Progress::default()).await;
+        let (manifest, mut catalog) = self.catalog(id, &transfer).await?;
         blocking(move || {
             let mut by_slot: HashMap<u32, Vec<Chunk>> = HashMap::new();
             let mut add = |chunk: Chunk| by_slot.entry(chunk.slot).or_default().push(chunk);

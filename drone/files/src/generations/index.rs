@@ -23,11 +23,12 @@ pub struct BackupGeneration {
     pub keys: u64,
     /// The size of their last saves together.
     pub bytes: u64,
-    /// The number of keys that could not be copied or were damaged. It has what the previous generation had of them.
+    /// The number of keys that were damaged or not copied. They keep the previous generation's saves.
     pub failed_keys: u64,
     /// The number of its backup of the controllers.
     pub controllers: Option<u64>,
-    /// When the next generation was made, by the index's clock. Its age counts from then, so a pause of the runs expires nothing.
+    /// When the next generation was made, by the index's clock. Age counts from here, so that a pause between
+    /// runs expires nothing.
     pub(super) superseded_ms: Option<u64>,
 }
 
@@ -35,7 +36,7 @@ pub struct BackupGeneration {
 pub(super) struct GenerationIndex {
     /// The retention; 0 keeps only the last generation.
     pub keep_ms: u64,
-    /// The cluster time that has passed between runs. All ages go by it, so that a wrong wall clock expires nothing.
+    /// The cluster time elapsed between runs. All ages use it, so that a wrong wall clock expires nothing.
     pub clock_ms: u64,
     /// The cluster of the last run, and its cluster time then.
     cluster: (String, u64),
@@ -66,7 +67,7 @@ impl GenerationIndex {
             last.superseded_ms = Some(self.clock_ms);
         }
         self.generations.push(new);
-        // A generation stands in for an earlier one only if it has as much: every key, or the controllers' state.
+        // A generation replaces an earlier one only if it has as much: every key, or the controllers' state.
         let mut covered = HashSet::new();
         self.generations.reverse();
         self.generations.retain(|it| {

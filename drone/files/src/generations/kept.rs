@@ -117,7 +117,7 @@ impl KeptSaves {
         });
     }
 
-    /// A name that vanishes between two epochs may have been lost with the controllers' state, so its save is set aside.
+    /// Sets aside the save of a name that vanishes between epochs: it may have been lost with the state.
     pub(super) fn set_checkpoints(&mut self, mut named: BTreeMap<String, Save>, epoch: u64, now: RunStamp) {
         for kept in self.saves.iter_mut().filter(|kept| kept.until.is_none()) {
             let Some(name) = &kept.name else { continue };
@@ -142,7 +142,7 @@ impl KeptSaves {
         }
     }
 
-    /// Drops the saves that none of these generations has, and returns whether there were any. A damaged head keeps them all.
+    /// Drops the saves outside these generations, unless the head is damaged. Returns whether it dropped any.
     pub(super) fn expire(&mut self, generations: &[u64], clock_ms: u64, keep_ms: u64) -> bool {
         if self.head().is_some_and(|head| head.damage.is_some()) {
             return false;
@@ -157,7 +157,7 @@ impl KeptSaves {
     }
 }
 
-/// Whether `new` went on from `old` or a later save. After a restore every id is larger, so only the history can tell.
+/// Whether `new` descends from `old` or a later save. Ids cannot tell, since all are larger after a restore.
 fn supersedes(new: &Save, earlier: &[Save], old: &Save) -> bool {
     let continues = |it: &Save| it.id.generation.epoch == old.id.generation.epoch && it.id >= old.id;
     new.id > old.id && (old.kind == SaveKind::Delete || continues(new) || earlier.iter().any(continues))

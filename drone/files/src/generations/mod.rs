@@ -1,4 +1,4 @@
-//! The target of `holdfast files backup`: a store with an *index*, which says what each *generation* has of each key.
+//! The target of `holdfast files backup`: a store with an *index* of each key's saves in each *generation*.
 //!
 //! Generations share the objects in the keys' folders. A run copies first, then writes the index, and deletes last, so it can be
 //! interrupted anywhere. Saves that the index does not know yet are found by listing, which also covers the targets of version 0.5.

@@ -1,4 +1,4 @@
-//! One run of `holdfast files backup`: it copies, looks for what is missing, records a generation, collects, and reads a share.
+//! One run of `holdfast files backup`: copy, find what is missing, record a generation, collect, and scrub.
 
 use super::check::finding;
 use super::index::{BackupGeneration, DAY_MS};
@@ -63,7 +63,7 @@ struct KeySurvey {
     garbage: BTreeSet<ObjectName>,
 }
 
-/// Only one run at a time may write to a target. One that is dropped before [`Self::finish`] has deleted no save.
+/// Only one run at a time may write to a target. No save is deleted before [`Self::finish`].
 pub struct BackupRun<'a> {
     backup: Backup,
     source: Source<'a>,
@@ -98,7 +98,7 @@ impl<'a> BackupRun<'a> {
         self.settings.keep_ms.unwrap_or(0)
     }
 
-    /// Copies a key's head and checkpoints into its folder in the target. Returns the number of bytes, or `None` if none has changed.
+    /// Copies a key's head and checkpoints to the target. Returns the bytes, or `None` if nothing changed.
     pub async fn copy(
         &self,
         key: &KeyStore,
@@ -161,7 +161,7 @@ impl<'a> BackupRun<'a> {
         });
     }
 
-    /// Makes the generation, with the backup of the controllers that has this number. Keys that were not copied stay as they were.
+    /// Records the generation, with this backup of the controllers. Keys that were not copied are unchanged.
     pub async fn finish(mut self, controllers: Option<u64>) -> Result<BackupReport> {
         let keys = self.backup.keys().await?;
         let checked = self.each_key(keys.iter().collect(), |key| self.check(key)).await;
@@ -238,7 +238,7 @@ impl<'a> BackupRun<'a> {
         Ok(survey)
     }
 
-    /// Damage fails every run while it is in the head. In an earlier save it fails only the run that finds it, since it has no remedy.
+    /// A damaged head fails every run. A damaged earlier save has no remedy, and fails only the first.
     async fn read(&self, key: &KeyStore, kept: &mut KeptSaves) -> Result<()> {
         let (namespace, name) = key.names();
         let source = self.source.store.key(namespace, name);

@@ -1,4 +1,4 @@
-//! Compares a tracker's beliefs with the disk, whatever the watches and stamps say. What it finds is saved next, logged and counted.
+//! Compares a tracker with the disk, ignoring watches and stamps. Differences are logged, counted and saved.
 
 use super::dirs::{Dirs, Lookup};
 use super::mirror::{Id, Name};
@@ -21,9 +21,9 @@ pub(crate) struct AuditCursor {
 }
 
 impl Tracker {
-    /// Audits one inode, or one window of a file. It compares contents only if `catalog` is the base. Returns `None` at the end.
+    /// Audits one inode or file window; contents only if `catalog` is the base. Returns `None` at the end.
     ///
-    /// It skips what cannot be read, which a save reports if it has changed.
+    /// Skips what cannot be read, which a save reports if it has changed.
     pub fn audit(
         &mut self,
         dirs: &mut Dirs,
@@ -129,12 +129,13 @@ impl Tracker {
         position: u64,
         catalog: &mut Catalog,
     ) -> Result<Option<u64>> {
-        let Some(saved_id) = self.mirror[id].saved_id.filter(|_| self.is_believed_saved(id)) else {
-            return Ok(None);
+        let saved_id = match self.mirror[id].saved_id {
+            Some(saved_id) if self.is_believed_saved(id) => saved_id,
+            _ => return Ok(None),
         };
-        let Some(open) = self.open_file(dirs, id, Moment::Compare)?.filter(|_| self.is_believed_saved(id))
-        else {
-            return Ok(None);
+        let open = match self.open_file(dirs, id, Moment::Compare)? {
+            Some(open) if self.is_believed_saved(id) => open,
+            _ => return Ok(None),
         };
         let start = open.next_data(position).unwrap_or(u64::MAX - WINDOW_BYTES);
         let end = start + WINDOW_BYTES;

@@ -31,18 +31,18 @@ pub(super) struct Inotify {
     ids: HashMap<i32, Id>,
     /// By id. 0 stands for none.
     watches: Vec<i32>,
-    is_one_shot: bool,
+    common_flags: WatchFlags,
     pool: WatchPool,
 }
 
 impl Inotify {
-    pub fn new(pool: &WatchPool, is_one_shot: bool) -> Option<Self> {
+    pub fn new(pool: &WatchPool, common_flags: WatchFlags) -> Option<Self> {
         if !pool.take_instance() {
             return None;
         }
         let fd = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK);
         let fd = fd.inspect_err(|_| pool.give_back(1, 0)).ok()?;
-        Some(Self { fd, ids: HashMap::new(), watches: Vec::new(), is_one_shot, pool: pool.clone() })
+        Some(Self { fd, ids: HashMap::new(), watches: Vec::new(), common_flags, pool: pool.clone() })
     }
 
     pub fn has(&self, id: Id) -> bool {
@@ -57,9 +57,8 @@ impl Inotify {
         if !self.pool.take_watch() {
             return Err(Refusal::Limit);
         }
-        // The inode may still have a watch whose one event has been read, and which the kernel is about to remove.
-        events |= WatchFlags::MASK_CREATE;
-        events.set(WatchFlags::ONESHOT, self.is_one_shot);
+        // The inode may still have a one-shot watch that has fired, and that the kernel is about to remove.
+        events |= WatchFlags::MASK_CREATE | self.common_flags;
         let added = inotify::add_watch(&self.fd, format!("/proc/self/fd/{}", fd.as_raw_fd()), events);
         let watch = added.map_err(|error| {
             self.pool.give_back(0, 1);
@@ -96,7 +95,8 @@ impl Inotify {
                 Ok(_) | Err(_) => return each(Event::Overflow),
             };
             let Some(&id) = self.ids.get(&event.wd()) else { continue };
-            if self.is_one_shot || event.events().contains(ReadFlags::IGNORED) {
+            if self.common_flags.contains(WatchFlags::ONESHOT) || event.events().contains(ReadFlags::IGNORED)
+            {
                 self.ids.remove(&event.wd());
                 self.watches[id as usize] = 0;
                 self.pool.give_back(0, 1);

@@ -55,7 +55,7 @@ use std::collections::BTreeSet;
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 
-/// The kernel's queues are read after this many operations, so that they do not overflow during a long refresh.
+/// The kernel's queues are drained after this many operations, so that a long refresh cannot overflow them.
 const OPERATIONS_PER_DRAIN: u32 = 128;
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,7 +66,7 @@ enum Task {
     Visit(Id),
 }
 
-/// The events of inodes would flood the queue of names if one instance had both, since a directory's watch also reports its children.
+/// Two instances, since a directory's watch also reports its children's events, which would flood `names`.
 struct Watches {
     inodes: Inotify,
     names: Inotify,
@@ -86,7 +86,7 @@ pub(crate) struct Changes {
     pub doubtful: BTreeSet<Id>,
     /// These were read by a capture that is not saved yet.
     pub captured: BTreeSet<Id>,
-    /// The save in whose catalog the mirror's saved ids are valid, and which has the content of all other files.
+    /// The save whose catalog the mirror's saved ids refer to, and which has the content of all other files.
     pub base: Option<SaveId>,
     pub next_saved_id: SavedId,
 }
@@ -211,7 +211,7 @@ impl Tracker {
         self.moves + self.relinks
     }
 
-    /// An inode's attributes as a save has them. If it has moved since the last refresh, its ACL is missed until the next save.
+    /// An inode's attributes for a save. If it has moved since the refresh, only the next save sees its ACL.
     pub fn node_to_save(&self, dirs: &mut Dirs, id: Id) -> Node {
         let node = self.mirror[id].stamp.node;
         if node.kind == Kind::Symlink || !acl::favours_group(node.mode) {
@@ -305,9 +305,13 @@ impl Tracker {
     fn may_watch(&mut self) -> bool {
         let is_wanted = self.has_trusted_times
             && (self.is_watched() || self.mirror.entries() as u64 >= WATCHED_ENTRIES_MIN);
-        let Some(pool) = self.pool.as_ref().filter(|_| is_wanted && !self.is_refused) else { return false };
+        if !is_wanted || self.is_refused {
+            return false;
+        }
+        let Some(pool) = &self.pool else { return false };
         if self.watches.is_none() {
-            let both = Inotify::new(pool, true).and_then(|inodes| Some((inodes, Inotify::new(pool, false)?)));
+            let both = Inotify::new(pool, WatchFlags::ONESHOT)
+                .and_then(|inodes| Some((inodes, Inotify::new(pool, WatchFlags::empty())?)));
             self.watches = both.map(|(inodes, names)| Watches { inodes, names });
         }
         if self.watches.is_none() || !(pool.has_watches() || planted(Bug::FailedWatchCounts)) {
@@ -330,10 +334,10 @@ impl Tracker {
         if self.watches.as_ref().is_some_and(has_all) {
             return true;
         }
-        let may_watch = self.may_watch();
-        let Some(Watches { inodes, names }) = self.watches.as_mut().filter(|_| may_watch) else {
+        if !self.may_watch() {
             return false;
-        };
+        }
+        let Some(Watches { inodes, names }) = &mut self.watches else { return false };
         let mut events = WatchFlags::ATTRIB | WatchFlags::MODIFY | WatchFlags::MOVE_SELF;
         events.set(WatchFlags::OPEN, kind == Kind::File && !planted(Bug::OpenIsNoEvent));
         let mut added = Ok(());

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 
-/// What is left of a drone's inotify instances and watches, and what the tracking of its keys' files has missed. Clones share it.
+/// A drone's remaining inotify instances and watches, and its counts of missed changes. Clones share it.
 #[derive(Debug, Clone)]
 pub struct WatchPool(Arc<PoolCounts>);
 
@@ -18,7 +18,7 @@ struct PoolCounts {
 }
 
 impl WatchPool {
-    /// The kernel's limits are for all processes of a user, so this leaves some for systemd and the container engine.
+    /// The kernel's limits are per user, so this leaves some for systemd and the container engine.
     pub fn from_kernel_limits() -> Self {
         let limit = |name: &str| {
             let text = std::fs::read_to_string(format!("/proc/sys/fs/inotify/{name}")).unwrap_or_default();

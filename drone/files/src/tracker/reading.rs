@@ -74,7 +74,7 @@ pub(crate) enum Moment<'a> {
     Compare,
     /// The writers are stopped. A lease cannot disturb them, but a writeback would take too long.
     Stop,
-    /// They run. Leases are risked on files that are quiet, and on all if there are many, for which writebacks would take too long.
+    /// The writers are running. Leases are tried on quiet files, or on all if writebacks would take too long.
     Running { witness: &'a Witness<'a>, are_many: bool },
     /// They run. Since its stamp has settled, the file was seen unmapped and then write-protected.
     Unmapped { witness: &'a Witness<'a> },
@@ -91,7 +91,7 @@ pub(crate) struct OpenFile {
     pub is_stable: bool,
     /// Nor afterwards.
     pub is_trusted: bool,
-    /// It is not trusted, and might be after a stop.
+    /// The stamp is not trusted, but might be after a stop.
     pub may_gain_by_stop: bool,
 }
 
@@ -100,7 +100,7 @@ impl OpenFile {
     pub(super) fn next_data(&self, position: u64) -> Option<u64> {
         match rustix::fs::seek(&self.file, SeekFrom::Data(position)) {
             Ok(data) => Some(data - data % BLOCK_BYTES as u64),
-            Err(error) => Some(position).filter(|_| error != rustix::io::Errno::NXIO),
+            Err(error) => (error != rustix::io::Errno::NXIO).then_some(position),
         }
     }
 }
@@ -112,7 +112,7 @@ impl Tracker {
         latest.for_each(|stamp| stamp.outlast());
     }
 
-    /// Must be called during a stop, after a refresh. Returns the files that [`Self::quiesce`] may get once the stop has lasted.
+    /// Call during a stop, after a refresh. Returns the files for [`Self::quiesce`], if the stop holds.
     pub fn quiescent(&self, ids: &[Id]) -> Vec<(Id, Stamp)> {
         let is_news = |id: &&Id| !self.mirror[**id].is_quiesced && !self.mirror[**id].stamp.is_fresh();
         ids.iter().filter(is_news).map(|&id| (id, self.mirror[id].stamp)).collect()
@@ -237,7 +237,7 @@ impl Tracker {
         }
     }
 
-    /// Visits a file whose content is known, and leaves it to its watch if it has no writer. Returns false if it has to be put off.
+    /// Leaves a file with known content to its watch if it has no writer. Returns false to defer the visit.
     pub(super) fn visit_to_watch(&mut self, dirs: &mut Dirs, id: Id) -> Result<bool> {
         self.unwatch(id);
         let Some((file, _)) = self.find(dirs, id, |dir, name| open_file(dir, name))? else {
@@ -251,7 +251,7 @@ impl Tracker {
         Ok(true)
     }
 
-    /// Returns whether any write from now on is preceded by an event. The caller must then check the stamp again.
+    /// Returns whether an event will precede any further write. The caller must then recheck the stamp.
     fn watch_file(&mut self, id: Id, file: &File) -> bool {
         self.watch(id, file.as_fd()) && (try_lease(file).is_ok() || planted(Bug::WatchWithoutLease))
     }
@@ -279,7 +279,7 @@ fn finish_writes(file: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether a file below `dir` is known to be open for writing. A write by io_uring can outlive the process that has begun it. It blocks.
+/// Whether a file below `dir` is known to be open for writing: io_uring can outlive its process. Blocks.
 pub fn has_writers(dir: &Path, exclude: &Exclude) -> bool {
     let mut tracker = Tracker::new(dir, exclude.clone(), None);
     // A save reports what cannot be read.
@@ -294,11 +294,11 @@ pub fn has_writers(dir: &Path, exclude: &Exclude) -> bool {
     })
 }
 
-/// The kernel grants a read lease only if no one has the file open for writing. It needs `CAP_LEASE` for another user's file.
+/// A read lease is granted only if nobody has the file open for writing. Others' files need `CAP_LEASE`.
 ///
-/// The lease is given up at once, because it holds up a program that opens the file for writing, or fails one that must not block.
+/// The lease is released at once, since it delays an open for writing, and fails a non-blocking one.
 fn try_lease(file: &File) -> io::Result<()> {
-    // Whoever opens the file meanwhile causes a signal. The default, SIGIO, would terminate this process; SIGURG is ignored.
+    // An open during the lease raises a signal. The default, SIGIO, would kill us; SIGURG is ignored.
     let steps =
         [(F_SETSIG, libc::SIGURG), (libc::F_SETLEASE, libc::F_RDLCK), (libc::F_SETLEASE, libc::F_UNLCK)];
     for (command, number) in steps {

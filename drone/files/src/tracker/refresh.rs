@@ -1,4 +1,4 @@
-//! Brings a mirror up to date. The directory may change meanwhile, and a refresh may be interrupted between any two tasks.
+//! Updates a mirror. The directory may change meanwhile, and a refresh may be interrupted between tasks.
 
 use super::dirs::{Dirs, Lookup, is_stale};
 use super::mirror::{Id, Name, ROOT};
@@ -30,9 +30,9 @@ pub(crate) enum Purpose {
 }
 
 impl Tracker {
-    /// Returns whether the mirror is complete. It then equals a directory that has not changed during the call.
+    /// Returns whether the mirror is complete, and so equals the directory unless that changed meanwhile.
     ///
-    /// It leaves most of what happens meanwhile to the next call, so that it ends however busy the writers are.
+    /// Most concurrent changes are left to the next call, so that it ends however busy the writers are.
     pub fn refresh(&mut self, purpose: Purpose, pace: Pace<'_>) -> Result<bool> {
         if purpose != Purpose::Stop || !planted(Bug::NoDrainInStop) {
             self.drain();
@@ -88,7 +88,7 @@ impl Tracker {
         Ok(dirs)
     }
 
-    /// A task whose way is out of date is put off until other tasks have changed the mirror's names. Each round mends a level.
+    /// A task with a stale path is deferred until others have updated the names. Each round fixes one level.
     fn run_tasks(&mut self, dirs: &mut Dirs, pace: Pace<'_>) -> Result<()> {
         let mut put_off = BTreeSet::new();
         let mut result = Ok(());
@@ -139,7 +139,9 @@ impl Tracker {
                 watches.names.remove(id);
             }
             let changes = &mut self.changes;
-            changes.removed_logs.extend(self.mirror[id].saved_id.filter(|_| self.mirror[id].is_sqlite_log));
+            if self.mirror[id].is_sqlite_log {
+                changes.removed_logs.extend(self.mirror[id].saved_id);
+            }
             changes.removed.extend(self.mirror.remove(id));
             for set in [&mut changes.dirty, &mut changes.unread, &mut changes.doubtful, &mut changes.captured]
             {
@@ -163,7 +165,7 @@ impl Tracker {
         })
     }
 
-    /// Finds an inode that is no directory by one of its names. `open` returns `None` if it has found another kind.
+    /// Finds a non-directory inode by one of its names. `open` returns `None` if it finds another kind.
     pub(super) fn find<T>(
         &mut self,
         dirs: &mut Dirs,
@@ -305,7 +307,7 @@ impl Tracker {
         }
     }
 
-    /// A lease can fail a program's open, so outside a stop it is risked only for a quiet file among too many to poll.
+    /// A lease can fail a program's open, so outside a stop only quiet files get one, if too many to poll.
     fn may_lease_now(&mut self, id: Id) -> bool {
         self.has_many_candidates |= self.candidates.len() as u64 >= WATCHED_ENTRIES_MIN;
         self.purpose == Purpose::Stop
@@ -323,7 +325,7 @@ impl Tracker {
         Ok(self.stamp_by_name(dirs, id)?.map(|stamp| self.observe(id, stamp)).is_some())
     }
 
-    /// A new link may have the inode number and the stamp of the one that it replaces, so the target is read each time.
+    /// Always reads the target, since a new link may reuse the inode number and stamp of the old one.
     fn visit_symlink(&mut self, dirs: &mut Dirs, id: Id) -> Result<bool> {
         let Some((pinned, _)) = self.find(dirs, id, |dir, name| inspect(dir, name))? else {
             return Ok(false);

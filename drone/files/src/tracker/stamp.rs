@@ -13,7 +13,7 @@ use std::time::Duration;
 const SECOND_NS: i64 = 1_000_000_000;
 /// The kernel's clock for files ticks at least this often.
 const TICK_MS_MAX: i64 = 10;
-/// ext4, XFS, Btrfs and F2FS set a file's times when a clean page is written through a mapping. tmpfs and ZFS, for instance, do not.
+/// ext4, XFS, Btrfs and F2FS update a file's times when a mapping dirties a page. tmpfs and ZFS do not.
 const TRUSTED_FILE_SYSTEMS: [u32; 4] = [0xEF53, 0x5846_5342, 0x9123_683E, F2FS];
 const F2FS: u32 = 0xF2F5_2010;
 /// How often a wait for the next tick reads the clock.
@@ -98,7 +98,7 @@ impl Stamp {
         self.changed.saturating_add(if self.changed % SECOND_NS == 0 { SECOND_NS } else { 0 })
     }
 
-    /// Whether a change that begins now could leave it as it is. It may be far ahead, if the clock was corrected.
+    /// Whether a change now could leave the stamp unchanged. After a clock correction it may be far ahead.
     pub(super) fn is_fresh(&self) -> bool {
         let now = now(ClockId::RealtimeCoarse);
         self.latest() >= now && self.changed <= now + SECOND_NS && !planted(Bug::TrustFreshStamp)
@@ -138,7 +138,7 @@ impl Baseline {
     }
 }
 
-/// It changes only when the clock is set, or the machine sleeps.
+/// The offset changes only when the clock is set, or the machine sleeps.
 fn clock_offset() -> i64 {
     now(ClockId::RealtimeCoarse) - now(ClockId::MonotonicCoarse)
 }
