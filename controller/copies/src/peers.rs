@@ -1,4 +1,4 @@
-//! Requests to the other members' copies, on two connections to each: one for small messages, and one for bulk.
+//! Requests to the other members' replicas, on two connections to each: for small messages, and for bulk.
 //!
 //! A member that does not respond holds only its own [`Window`], and so a bounded amount of memory.
 
@@ -7,6 +7,7 @@ use crate::replica::{Channel, RaftNode};
 use crate::wire::{BUFFER_BYTES, Frame, Reply, Request};
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use holdfast_types::PendingRequests;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 /// Requests in flight to one member.
 pub(crate) const SMALL_REQUESTS_MAX: usize = 128;
 const BULK_REQUESTS_MAX: usize = 2;
-/// How long a copy works on a request before it gives up, and how much longer the asker waits before it closes the connection.
+/// How long a replica works on a request. The caller disconnects after a further [`REPLY_MARGIN`].
 pub(crate) const WORK_TIMEOUT: Duration = Duration::from_secs(15);
 const REPLY_MARGIN: Duration = Duration::from_secs(15);
 /// After a failed attempt to connect, requests fail at once for this long, and while the next attempt lasts.
@@ -29,7 +30,7 @@ const DIAL_PAUSE: Duration = Duration::from_millis(100);
 /// A reply that is no refusal, with its payload.
 pub(crate) type Replied = (Reply, Bytes);
 
-/// Bounds the requests in flight to one copy.
+/// Bounds the requests in flight to one replica.
 pub(crate) struct Window(Arc<Semaphore>);
 
 impl Window {
@@ -51,27 +52,21 @@ impl Window {
 
 struct Connection {
     frames: mpsc::UnboundedSender<Frame<Request>>,
-    waiting: Mutex<HashMap<u64, oneshot::Sender<Replied>>>,
-    next_number: AtomicU64,
+    pending: Mutex<PendingRequests<oneshot::Sender<Replied>>>,
     closed: CancellationToken,
 }
 
 impl Connection {
     fn start(channel: Box<dyn Channel>) -> Arc<Self> {
         let (frames, queue) = mpsc::unbounded_channel::<Frame<Request>>();
-        let this = Arc::new(Self {
-            frames,
-            waiting: Mutex::default(),
-            next_number: 0.into(),
-            closed: CancellationToken::new(),
-        });
+        let this = Arc::new(Self { frames, pending: Mutex::default(), closed: CancellationToken::new() });
         let connection = this.clone();
         tokio::spawn(async move {
             let (reader, writer) = tokio::io::split(channel);
             let mut reader = BufReader::with_capacity(BUFFER_BYTES, reader);
             let read = async {
                 while let Ok(Frame { number, message, payload }) = Frame::read(&mut reader).await {
-                    let waiting = connection.waiting.lock().remove(&number);
+                    let waiting = connection.pending.lock().remove(number);
                     drop(waiting.map(|waiting| waiting.send((message, payload))));
                 }
             };
@@ -87,9 +82,8 @@ impl Connection {
     }
 
     async fn exchange(&self, message: Request, payload: Bytes) -> Result<Replied> {
-        let number = self.next_number.fetch_add(1, Relaxed);
         let (sender, reply) = oneshot::channel();
-        self.waiting.lock().insert(number, sender);
+        let number = self.pending.lock().insert(sender);
         // If it fails, the connection is closed.
         let _ = self.frames.send(Frame { number, message, payload });
         match timeout(WORK_TIMEOUT + REPLY_MARGIN, self.closed.run_until_cancelled(reply)).await {

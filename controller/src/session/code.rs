@@ -7,7 +7,7 @@ use holdfast_api::code::{CodeJob, CodeResult};
 use holdfast_api::drone::MessageToDrone;
 use holdfast_api::files_socket::{FilesFailure, Numbered};
 use holdfast_link::flow_control::{Lane, Outgoing};
-use std::collections::BTreeMap;
+use holdfast_types::PendingRequests;
 use tokio::sync::oneshot;
 
 /// Most jobs of one session that may be without a result.
@@ -15,8 +15,7 @@ const JOBS_MAX: usize = 1024;
 
 #[derive(Debug, Default)]
 pub struct CodeJobs {
-    last_id: u64,
-    pending: BTreeMap<u64, oneshot::Sender<CodeResult>>,
+    pending: PendingRequests<oneshot::Sender<CodeResult>>,
 }
 
 impl CodeJobs {
@@ -26,23 +25,21 @@ impl CodeJobs {
         to: oneshot::Sender<CodeResult>,
         drone: &mut Drone,
     ) -> Result<(), End> {
-        self.pending.retain(|_, to| !to.is_closed());
+        self.pending.remove_if(oneshot::Sender::is_closed);
         let lane = Lane::of_size(if let CodeJob::Put(piece) = &job { piece.data.len() } else { 0 });
         if self.pending.len() >= JOBS_MAX || drone.outbox.is_full(lane) {
-            // Here and below, the request may have given up.
+            // Here and below, the caller may have given up.
             let _ = to.send(Err(FilesFailure::Failed("it has too much to do; try again".to_owned())));
             return Ok(());
         }
-        self.last_id += 1;
-        self.pending.insert(self.last_id, to);
-        let message = MessageToDrone::CodeJob(Numbered { id: self.last_id, body: job });
+        let message = MessageToDrone::CodeJob(Numbered { id: self.pending.insert(to), body: job });
         let bytes = bulk::encode(message).map_err(End::go_elsewhere)?;
         drone.outbox.push(Outgoing { bytes, lane, ..Outgoing::default() });
         Ok(())
     }
 
     pub fn take_reply(&mut self, reply: Numbered<CodeResult>) {
-        if let Some(to) = self.pending.remove(&reply.id) {
+        if let Some(to) = self.pending.remove(reply.id) {
             let _ = to.send(reply.body);
         }
     }

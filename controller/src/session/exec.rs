@@ -9,6 +9,7 @@ use holdfast_api::exec::{
 };
 use holdfast_api::files_socket::Numbered;
 use holdfast_link::flow_control::{Lane, Outgoing};
+use holdfast_types::PendingRequests;
 use std::collections::BTreeMap;
 use std::time::Instant;
 use tokio::sync::oneshot;
@@ -33,8 +34,7 @@ struct PendingQuery {
 
 #[derive(Debug, Default)]
 pub struct ExecQueries {
-    last_id: u64,
-    waiting: BTreeMap<u64, PendingQuery>,
+    waiting: PendingRequests<PendingQuery>,
     /// The first caller of each command that the drone has responded about, and the time of the last
     /// response. A new session learns them from the next polls; a command without polls is abandoned.
     callers: BTreeMap<CommandName, (ExecCaller, Instant)>,
@@ -47,7 +47,7 @@ impl ExecQueries {
         to: oneshot::Sender<ExecResult>,
         drone: &mut Drone,
     ) -> Result<(), End> {
-        self.waiting.retain(|_, pending| !pending.to.is_closed());
+        self.waiting.remove_if(|pending| pending.to.is_closed());
         let (bytes, needs_options) = match &query.action {
             ExecAction::Start(request) => (request.size_bytes(), request.has_options()),
             ExecAction::Input(input) => (input.data.len(), input.data.len() > CHUNK_BYTES_MAX),
@@ -71,26 +71,23 @@ impl ExecQueries {
                 self.callers.remove(&command);
                 caller = None;
             }
-            let id = self.push(query, lane, drone)?;
-            self.waiting.insert(id, PendingQuery { command, caller, to });
-            return Ok(());
+            let id = self.waiting.insert(PendingQuery { command, caller, to });
+            return Self::push(id, query, lane, drone);
         };
-        // Here and below, the request may have given up.
+        // Here and below, the caller may have given up.
         let _ = to.send(Err(failure));
         Ok(())
     }
 
-    /// Returns the number that the response will have.
-    fn push(&mut self, query: ExecQuery, lane: Lane, drone: &mut Drone) -> Result<u64, End> {
-        self.last_id += 1;
-        let message = MessageToDrone::Exec(Numbered { id: self.last_id, body: query });
+    fn push(id: u64, query: ExecQuery, lane: Lane, drone: &mut Drone) -> Result<(), End> {
+        let message = MessageToDrone::Exec(Numbered { id, body: query });
         let bytes = bulk::encode(message).map_err(End::go_elsewhere)?;
         drone.outbox.push(Outgoing { bytes, lane, ..Outgoing::default() });
-        Ok(self.last_id)
+        Ok(())
     }
 
     pub fn take_reply(&mut self, reply: Numbered<ExecResult>) {
-        let Some(PendingQuery { command, caller, to }) = self.waiting.remove(&reply.id) else { return };
+        let Some(PendingQuery { command, caller, to }) = self.waiting.remove(reply.id) else { return };
         if let Some(caller) = caller
             && reply.body.is_ok()
         {
@@ -119,7 +116,7 @@ impl ExecQueries {
             tracing::info!(%backend, "closing a command, since its access token was revoked or has expired");
             let action = if drone.takes_exec_options { ExecAction::Kill } else { ExecAction::Close };
             let query = ExecQuery { backend, id, action, bulk: false, caller: None };
-            self.push(query, Lane::FIRST, drone)?;
+            Self::push(self.waiting.allocate_id(), query, Lane::FIRST, drone)?;
         }
         Ok(())
     }

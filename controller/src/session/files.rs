@@ -1,4 +1,4 @@
-//! The messages about keys' files: the drone's queries, which are served side by side, and the jobs that it gets.
+//! Messages about keys' files: the drone's queries, which are served concurrently, and the jobs sent to it.
 
 use super::drone::Drone;
 use crate::files::queries::{QueryingDrone, calls_for};
@@ -9,10 +9,11 @@ use holdfast_api::files_socket::{
     FilesFailure, FilesJob, FilesQuery, FilesReply, JobResult, Numbered, QUERIES_MAX,
 };
 use holdfast_link::flow_control::Lane;
-use std::collections::{BTreeMap, VecDeque};
+use holdfast_types::PendingRequests;
+use std::collections::VecDeque;
 use tokio::sync::oneshot;
 
-/// Most jobs of one session that may be without a result. Each proxy can have one for each of the drone's backends.
+/// Most pending jobs of one session. Each proxy can have one for each of the drone's backends.
 pub(super) const JOBS_MAX: usize = 4096;
 /// About the size of one key in a reply, in bytes.
 const KEY_BYTES: usize = 1024;
@@ -28,8 +29,7 @@ pub struct Files {
     /// Queries that wait for room in the outbox.
     waiting: VecDeque<Numbered<FilesQuery>>,
     in_flight: usize,
-    last_job: u64,
-    jobs: BTreeMap<u64, (FilesJob, oneshot::Sender<JobResult>)>,
+    jobs: PendingRequests<(FilesJob, oneshot::Sender<JobResult>)>,
 }
 
 impl Files {
@@ -54,7 +54,7 @@ impl Files {
             FilesQuery::Own { .. } | FilesQuery::Change { change: FilesChange::Replace { .. }, .. }
         );
         let has_job = needs_job && self.jobs.values().any(|(job, _)| calls_for(job, &body));
-        let asker = store.zip(drone.data_id.clone()).map(|(store, data_id)| QueryingDrone {
+        let caller = store.zip(drone.data_id.clone()).map(|(store, data_id)| QueryingDrone {
             app: drone.app.clone(),
             drone_id: drone.id,
             data_id,
@@ -64,8 +64,8 @@ impl Files {
         });
         let jobs = if let FilesQuery::Commit(small) = &body { small.jobs.clone() } else { Vec::new() };
         Some(async move {
-            let body = match asker {
-                Some(asker) => asker.reply(body).await,
+            let body = match caller {
+                Some(caller) => caller.reply(body).await,
                 None => Err(FilesFailure::Refused("this drone has announced no store for files".to_owned())),
             };
             Replied { reply: Numbered { id, body }, jobs }
@@ -94,21 +94,22 @@ impl Files {
         drone: &mut Drone,
     ) -> Result<(), End> {
         // Every wait for a job is bounded, so one that the drone never finishes comes to the front.
-        while let Some(abandoned) = self.jobs.first_entry().filter(|oldest| oldest.get().1.is_closed()) {
-            abandoned.remove();
+        while let Some((&oldest, (_, caller))) = self.jobs.first_key_value()
+            && caller.is_closed()
+        {
+            self.jobs.remove(oldest);
         }
         if self.jobs.len() >= JOBS_MAX {
-            // Here and below, the request may have given up.
+            // Here and below, the caller may have given up.
             let _ = to.send(Err(FilesFailure::Failed(format!("it has {JOBS_MAX} jobs already"))));
             return Ok(());
         }
-        self.last_job += 1;
-        self.jobs.insert(self.last_job, (job.clone(), to));
-        drone.send(&MessageToDrone::FilesJob(Numbered { id: self.last_job, body: job }))
+        let id = self.jobs.insert((job.clone(), to));
+        drone.send(&MessageToDrone::FilesJob(Numbered { id, body: job }))
     }
 
     pub fn job_done(&mut self, done: Numbered<JobResult>) {
-        if let Some((_, to)) = self.jobs.remove(&done.id) {
+        if let Some((_, to)) = self.jobs.remove(done.id) {
             let _ = to.send(done.body);
         }
     }

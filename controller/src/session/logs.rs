@@ -1,13 +1,13 @@
 //! Output of backends, on its way from the drone to those who read it over HTTP.
 //!
-//! No reader delays the session: lines that a slow one has no room for are dropped, and a line says so. The output then ends with a
-//! problem.
+//! No reader delays the session: lines that a slow one has no room for are replaced by a notice, and its
+//! last message reports the gap as a problem.
 
 use super::drone::Drone;
 use crate::drones::live_sessions::{LogsWanted, WantedText};
 use crate::websocket::End;
 use holdfast_api::drone::{LogLines, MessageToDrone, ReadLogs};
-use std::collections::BTreeMap;
+use holdfast_types::PendingRequests;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 
@@ -17,8 +17,7 @@ const SKIPPED: &str = "[holdfast: lines were dropped here, because they were not
 /// The readers of one session, by the numbers that the drone knows them by.
 #[derive(Debug, Default)]
 pub struct Logs {
-    last_id: u64,
-    readers: BTreeMap<u64, Reader>,
+    readers: PendingRequests<Reader>,
 }
 
 #[derive(Debug)]
@@ -33,9 +32,7 @@ impl Logs {
     /// Asks the drone for a backend's output.
     pub fn begin(&mut self, wanted: LogsWanted, drone: &mut Drone) -> Result<(), End> {
         let LogsWanted { text, tail, to } = wanted;
-        self.last_id += 1;
-        let id = self.last_id;
-        self.readers.insert(id, Reader { to, has_skipped: false, has_gap: false });
+        let id = self.readers.insert(Reader { to, has_skipped: false, has_gap: false });
         drone.send(&MessageToDrone::ReadLogs(match text {
             WantedText::Output { backend, follow } => ReadLogs { id, backend, tail, follow, source: None },
             WantedText::Other(source) => {
@@ -46,7 +43,7 @@ impl Logs {
 
     /// Passes lines on.
     pub fn take(&mut self, mut logs: LogLines) {
-        let Some(reader) = self.readers.get_mut(&logs.id) else { return };
+        let Some(reader) = self.readers.get_mut(logs.id) else { return };
         let (id, last) = (logs.id, logs.last);
         if reader.has_skipped {
             logs.lines.insert(0, SKIPPED.to_owned());
@@ -61,15 +58,14 @@ impl Logs {
             Err(TrySendError::Closed(_)) => return,
         }
         if last {
-            self.readers.remove(&id);
+            self.readers.remove(id);
         }
     }
 
     /// Tells the drone of readers that have gone.
     pub fn tidy(&mut self, drone: &mut Drone) -> Result<(), End> {
-        let gone = self.readers.extract_if(.., |_, reader| reader.to.is_closed());
-        let gone: Vec<u64> = gone.map(|(id, _)| id).collect();
-        gone.into_iter().try_for_each(|id| drone.send(&MessageToDrone::ReadLogs(ReadLogs::end(id))))
+        let gone = self.readers.remove_if(|reader| reader.to.is_closed());
+        gone.into_iter().try_for_each(|(id, _)| drone.send(&MessageToDrone::ReadLogs(ReadLogs::end(id))))
     }
 }
 
@@ -84,10 +80,8 @@ mod tests {
     #[test]
     fn a_slow_reader_misses_lines_and_is_told_so() {
         let (to, mut reader) = mpsc::channel(1);
-        let mut logs = Logs {
-            last_id: 1,
-            readers: BTreeMap::from([(1, Reader { to, has_skipped: false, has_gap: false })]),
-        };
+        let mut logs = Logs::default();
+        logs.readers.insert(Reader { to, has_skipped: false, has_gap: false });
         for line in ["one", "two", "three"] {
             logs.take(lines(1, line, false));
         }

@@ -2,27 +2,24 @@
 
 use holdfast_api::drone::MessageFromDrone;
 use holdfast_api::files_socket::Numbered;
+use holdfast_types::PendingRequests;
 use parking_lot::Mutex;
-use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
-/// A query keeps its permits until the reply, even if the asker has given up.
-struct Pending<R> {
-    asker: oneshot::Sender<R>,
+/// A query keeps its permits until the reply, even if the caller has given up.
+struct PendingQuery<R> {
+    caller: oneshot::Sender<R>,
     _permits: Vec<OwnedSemaphorePermit>,
 }
 
 /// The queries of one session, whose replies are of type `R`.
 pub struct QuerySession<R> {
-    /// It is weak because the event loop ends a session by dropping its sender.
+    /// Weak, because the event loop ends a session by dropping its sender.
     sender: mpsc::WeakSender<MessageFromDrone>,
     permits: Arc<Semaphore>,
-    queries: Mutex<HashMap<u64, Pending<R>>>,
-    /// Shared by all sessions, so that a late reply matches no later query.
-    next_id: Arc<AtomicU64>,
+    queries: Arc<Mutex<PendingRequests<PendingQuery<R>>>>,
     fastest_reply: Mutex<Duration>,
 }
 
@@ -41,30 +38,30 @@ impl<R> QuerySession<R> {
     pub async fn query(
         &self,
         message: impl FnOnce(u64) -> MessageFromDrone,
-        turn: Option<OwnedSemaphorePermit>,
+        permit: Option<OwnedSemaphorePermit>,
     ) -> Option<R> {
         let mut permits = vec![Arc::clone(&self.permits).acquire_owned().await.ok()?];
-        permits.extend(turn);
-        let id = self.next_id();
+        permits.extend(permit);
         let began = Instant::now();
-        let reply = self.ask(id, message(id), permits).await?;
+        let (_, reply) = self.start(message, permits);
+        let reply = reply.await.ok()?;
         let mut fastest = self.fastest_reply.lock();
         *fastest = began.elapsed().min(*fastest);
         Some(reply)
     }
 
-    fn next_id(&self) -> u64 {
-        self.next_id.fetch_add(1, Ordering::Relaxed)
-    }
-
-    async fn ask(&self, id: u64, message: MessageFromDrone, permits: Vec<OwnedSemaphorePermit>) -> Option<R> {
-        let (asker, reply) = oneshot::channel();
-        self.queries.lock().insert(id, Pending { asker, _permits: permits });
+    fn start(
+        &self,
+        message: impl FnOnce(u64) -> MessageFromDrone,
+        permits: Vec<OwnedSemaphorePermit>,
+    ) -> (u64, oneshot::Receiver<R>) {
+        let (caller, reply) = oneshot::channel();
+        let id = self.queries.lock().insert(PendingQuery { caller, _permits: permits });
         // Nothing else would fail a query that was inserted after the session's end.
-        if self.permits.is_closed() || self.send(message).is_none() {
-            self.queries.lock().remove(&id);
+        if self.permits.is_closed() || self.send(message(id)).is_none() {
+            self.queries.lock().remove(id);
         }
-        reply.await.ok()
+        (id, reply)
     }
 }
 
@@ -73,7 +70,7 @@ struct Withdrawal<'a, R>(&'a QuerySession<R>, u64);
 
 impl<R> Drop for Withdrawal<'_, R> {
     fn drop(&mut self) {
-        self.0.queries.lock().remove(&self.1);
+        self.0.queries.lock().remove(self.1);
     }
 }
 
@@ -82,13 +79,14 @@ pub struct QueryLink<R> {
     /// Absent without a controller that knows this kind.
     pub session: watch::Sender<Option<Arc<QuerySession<R>>>>,
     queries_max: usize,
-    next_id: Arc<AtomicU64>,
+    /// Shared by all sessions, so that a late reply matches no later query.
+    queries: Arc<Mutex<PendingRequests<PendingQuery<R>>>>,
 }
 
 impl<R> QueryLink<R> {
     /// At most `queries_max` calls of [`Self::query`] in a session are without a reply.
     pub fn new(queries_max: usize) -> Self {
-        Self { session: watch::Sender::new(None), queries_max, next_id: Arc::default() }
+        Self { session: watch::Sender::new(None), queries_max, queries: Arc::default() }
     }
 
     /// Fails the queries of the previous session.
@@ -96,14 +94,16 @@ impl<R> QueryLink<R> {
         let session = sender.map(|sender| QuerySession {
             sender: sender.downgrade(),
             permits: Arc::new(Semaphore::new(self.queries_max)),
-            queries: Mutex::default(),
-            next_id: Arc::clone(&self.next_id),
+            queries: Arc::clone(&self.queries),
             fastest_reply: Mutex::new(Duration::MAX),
         });
-        if let Some(previous) = self.session.send_replace(session.map(Arc::new)) {
-            previous.permits.close();
-            previous.queries.lock().clear();
-        }
+        // Under the watch's lock, so that no query of the new session is cleared.
+        self.session.send_modify(|present| {
+            if let Some(previous) = std::mem::replace(present, session.map(Arc::new)) {
+                previous.permits.close();
+                self.queries.lock().clear();
+            }
+        });
     }
 
     /// Returns once [`Self::set_session`] has been called with this sender, and never if that is gone.
@@ -118,28 +118,28 @@ impl<R> QueryLink<R> {
 
     /// Passes a reply to the task that waits for it.
     pub fn take_reply(&self, Numbered { id, body }: Numbered<R>) {
-        let query = self.session.borrow().as_ref().and_then(|session| session.queries.lock().remove(&id));
+        let query = self.queries.lock().remove(id);
         if let Some(query) = query {
-            let _ = query.asker.send(body);
+            let _ = query.caller.send(body);
         }
     }
 
-    /// Waits for a session, for room in it and for the reply. Returns `None` if the session ends first. `turn` is held for as
-    /// long as the query takes up that room.
+    /// Waits for a session, for a slot in it and for the reply. Returns `None` if the session ends first.
+    /// `permit` is held for as long as the slot.
     pub async fn query(
         &self,
         message: impl FnOnce(u64) -> MessageFromDrone,
-        turn: Option<OwnedSemaphorePermit>,
+        permit: Option<OwnedSemaphorePermit>,
     ) -> Option<R> {
-        self.present().await?.query(message, turn).await
+        self.present().await?.query(message, permit).await
     }
 
-    /// As [`Self::query`], for one that may never get a reply. It takes up no room, and is forgotten with its asker.
+    /// As [`Self::query`], but a reply may never come. Takes no slot, and is withdrawn when it is dropped.
     pub async fn long_poll(&self, message: impl FnOnce(u64) -> MessageFromDrone) -> Option<R> {
         let session = self.present().await?;
-        let id = session.next_id();
+        let (id, reply) = session.start(message, Vec::new());
         let _withdrawal = Withdrawal(&*session, id);
-        session.ask(id, message(id), Vec::new()).await
+        reply.await.ok()
     }
 
     async fn present(&self) -> Option<Arc<QuerySession<R>>> {

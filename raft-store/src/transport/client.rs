@@ -16,6 +16,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use holdfast_core::codec::{decode, encode};
 use holdfast_tls::PeerTls;
+use holdfast_types::PendingRequests;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::future::Future;
@@ -33,13 +34,13 @@ const WRITE_QUEUE_MAX: usize = 1024;
 /// Silence after which a connection with a request that was given up is closed, in milliseconds.
 const SILENCE_MS_MAX: u64 = 1_500;
 
-/// A request without an answer.
+/// A request without a response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RpcError {
-    /// It never left this node.
+    /// The request never left this node.
     #[error("not sent: {0}")]
     NotSent(String),
-    /// It may have reached the peer.
+    /// The request may have reached the peer.
     #[error("no answer: {0}")]
     NoAnswer(String),
 }
@@ -140,8 +141,7 @@ async fn within_time<T>(addr: &str, work: impl Future<Output = Result<T, String>
 struct Live {
     protocol: u32,
     writes: mpsc::Sender<Bytes>,
-    pending: Arc<Mutex<HashMap<u64, oneshot::Sender<Reply>>>>,
-    next_id: AtomicU64,
+    pending: Arc<Mutex<PendingRequests<oneshot::Sender<Reply>>>>,
     heard_boot_ms: Arc<AtomicU64>,
     closed: Arc<AtomicBool>,
     cancel: CancellationToken,
@@ -168,7 +168,7 @@ impl RpcClient {
         Self { endpoint, target, node, live: Arc::default() }
     }
 
-    /// Sends a request and waits for its answer, together at most `timeout`.
+    /// Sends a request and waits for its response, together at most `timeout`.
     pub async fn request(&self, request: &Request, timeout: Duration) -> Result<Reply, RpcError> {
         let began = tokio::time::Instant::now();
         let live = tokio::time::timeout(timeout, self.live())
@@ -180,9 +180,8 @@ impl RpcClient {
                 "the member runs a version that does not support the request".into(),
             ));
         }
-        let id = live.next_id.fetch_add(1, Ordering::Relaxed);
-        let (answer, answered) = oneshot::channel();
-        live.pending.lock().insert(id, answer);
+        let (sender, reply) = oneshot::channel();
+        let id = live.pending.lock().insert(sender);
         let _forget = Forget { live: &live, id };
         let frame = rpc_frame(id, &encode(request));
         let exchange = async {
@@ -190,7 +189,7 @@ impl RpcClient {
                 .send(frame)
                 .await
                 .map_err(|_| RpcError::NotSent("the connection has just broken".into()))?;
-            answered.await.map_err(|_| RpcError::NoAnswer("the connection broke".into()))
+            reply.await.map_err(|_| RpcError::NoAnswer("the connection broke".into()))
         };
         match tokio::time::timeout_at(began + timeout, exchange).await {
             Ok(result) => result,
@@ -201,7 +200,7 @@ impl RpcClient {
         }
     }
 
-    /// Sends a pulse, and returns the response. A member of protocol 1 knows no pulses, and a pre-vote shows as much of it.
+    /// Sends a pulse and returns the response. Protocol 1 has no pulses, so a pre-vote stands in for one.
     pub async fn exchange(&self, pulse: Pulse, timeout: Duration) -> Option<Pulse> {
         let me = self.endpoint.me.id;
         let request = Request::Pulse(pulse);
@@ -214,7 +213,7 @@ impl RpcClient {
         }
     }
 
-    /// Whether the connection is closed and the peer's host refuses a new one: no process listens there, or a firewall says so.
+    /// Whether the connection is closed and a new one is refused, by a firewall or because nothing listens.
     pub async fn is_refused(&self) -> bool {
         if self.live.lock().await.as_ref().is_some_and(|live| !live.closed.load(Ordering::Acquire)) {
             return false;
@@ -234,7 +233,7 @@ impl RpcClient {
         let endpoint = self.endpoint.clone();
         let target = self.target;
         let node = self.node.clone();
-        // A task of its own: the caller may give up before the peer has answered, and the next request needs the connection.
+        // Spawned, so that the next request gets the connection even if this caller gives up.
         let connecting = tokio::spawn(async move {
             let live = Arc::new(start(connect(&endpoint, target, &node, Mode::Rpc).await?));
             *slot = Some(live.clone());
@@ -271,8 +270,7 @@ impl RpcClients {
 }
 
 impl Live {
-    /// Closes a connection on which nothing has arrived for long although a request waits: it may be dead. The next
-    /// request opens a new one.
+    /// Closes a connection that has long been silent and may be dead. The next request opens a new one.
     fn close_if_silent(&self) {
         if since_ms(self.heard_boot_ms.load(Ordering::Relaxed)) >= SILENCE_MS_MAX {
             self.closed.store(true, Ordering::Release);
@@ -281,7 +279,7 @@ impl Live {
     }
 }
 
-/// Forgets a request when its caller has its answer or has given up.
+/// Forgets a request when its caller has its response or has given up.
 struct Forget<'a> {
     live: &'a Live,
     id: u64,
@@ -289,7 +287,7 @@ struct Forget<'a> {
 
 impl Drop for Forget<'_> {
     fn drop(&mut self) {
-        let given_up = self.live.pending.lock().remove(&self.id).is_some();
+        let given_up = self.live.pending.lock().remove(self.id).is_some();
         if given_up {
             self.live.close_if_silent();
         }
@@ -303,7 +301,6 @@ fn start(Connection { frames, protocol, .. }: Connection) -> Live {
         protocol,
         writes,
         pending: Arc::default(),
-        next_id: AtomicU64::new(1),
         heard_boot_ms: Arc::new(AtomicU64::new(boot_ms())),
         closed: Arc::default(),
         cancel: CancellationToken::new(),
@@ -317,12 +314,11 @@ fn start(Connection { frames, protocol, .. }: Connection) -> Live {
             heard.store(boot_ms(), Ordering::Relaxed);
             let Some((id, body)) = frame.split_first_chunk::<8>() else { break };
             let Ok(reply) = decode::<Reply>(body) else { break };
-            let waiting = pending.lock().remove(&u64::from_le_bytes(*id));
+            let waiting = pending.lock().remove(u64::from_le_bytes(*id));
             if let Some(waiting) = waiting {
                 let _ = waiting.send(reply);
             }
         }
-        pending
     };
     let pending = live.pending.clone();
     tokio::spawn(async move {
@@ -350,7 +346,7 @@ mod tests {
     use tokio::sync::watch;
 
     /// For how long the first request waits.
-    const PATIENCE: Duration = Duration::from_millis(80);
+    const SHORT_TIMEOUT: Duration = Duration::from_millis(80);
 
     fn disk() -> Disk {
         let mut starts = Starts::default();
@@ -362,7 +358,7 @@ mod tests {
     async fn busy_peer(listener: TcpListener, disk: Disk) {
         let (socket, from) = listener.accept().await.unwrap();
         let (mut frames, _) = Openings::default().receive(socket, from).await.unwrap();
-        tokio::time::sleep(3 * PATIENCE).await;
+        tokio::time::sleep(3 * SHORT_TIMEOUT).await;
         let Disk { identity, starts } = disk;
         let welcome = OpeningReply::Welcome { identity, starts, url: String::new() };
         reply(&mut frames, Greeting::new(welcome)).await.unwrap();
@@ -373,7 +369,7 @@ mod tests {
         }
     }
 
-    /// Otherwise a candidate would begin with a new connection at each attempt, and never get the vote of a busy peer.
+    /// Otherwise a candidate would reconnect at each attempt, and never get the vote of a busy peer.
     #[tokio::test]
     async fn a_request_that_gave_up_leaves_its_connection_to_the_next() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -384,11 +380,11 @@ mod tests {
         let me = Me { id: 1, cluster_id: "c".into(), disk: disk() };
         let endpoint = Endpoint::new(me, String::new(), MembershipView::new(watch::Sender::default()));
         let clients = RpcClients::new(Arc::new(endpoint));
-        let ask = |patience| {
+        let ask = |timeout| {
             let client = clients.get(2, node.clone());
-            async move { client.request(&Request::MayLead, patience).await }
+            async move { client.request(&Request::MayLead, timeout).await }
         };
-        assert!(matches!(ask(PATIENCE).await, Err(RpcError::NotSent(_))));
+        assert!(matches!(ask(SHORT_TIMEOUT).await, Err(RpcError::NotSent(_))));
         assert_eq!(ask(HELLO_TIMEOUT).await, Ok(Reply::MayLead(true)));
     }
 }

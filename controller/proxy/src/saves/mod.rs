@@ -13,6 +13,7 @@ pub(crate) mod held_stream;
 use crate::http::response::Own;
 use crate::metrics::Metrics;
 use holdfast_api::proxy::SaveRequest;
+use holdfast_types::PendingRequests;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -52,7 +53,7 @@ pub(crate) struct Wait {
 }
 
 impl Wait {
-    /// Succeeds at most once. The first failure is counted here, since a response can have several waits that fail.
+    /// Succeeds at most once. Failures are counted here, so that a response with several waits counts once.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NotSaved>> {
         let Some(task) = &mut self.task else { return Poll::Ready(Err(NotSaved)) };
         let is_saved = ready!(Pin::new(task).poll(cx)).unwrap_or(false);
@@ -72,7 +73,7 @@ impl Wait {
 /// The waits that share one request. A yes sets it to true; anything else drops it.
 type Waits = watch::Sender<bool>;
 
-struct Asked {
+struct PendingSave {
     writer: Arc<Writer>,
     waits: Waits,
     at: Instant,
@@ -80,15 +81,12 @@ struct Asked {
 
 #[derive(Default)]
 struct SaveQueue {
-    /// The waits for each backend's next request. A backend is in here exactly while it is in `due` or in `asked`.
+    /// The waits for the next request of exactly those backends that are in `due` or `in_flight`.
     next: HashMap<Arc<Writer>, Waits>,
     due: Vec<Arc<Writer>>,
-    /// The requests in flight, by id.
-    asked: HashMap<u64, Asked>,
-    last_id: u64,
+    in_flight: PendingRequests<PendingSave>,
 }
 
-/// See the module.
 pub(crate) struct Saves {
     queue: Mutex<SaveQueue>,
     /// Notified when [`Self::take_requests`] may have something.
@@ -133,7 +131,7 @@ impl Saves {
         Wait { request, task: Some(task), writer: writer.clone(), metrics: self.metrics.clone() }
     }
 
-    /// Whether the request of this wait has yet to be sent, so that it also covers what the backend has written since.
+    /// Whether this wait's request is still unsent, and so also covers the backend's later writes.
     pub(crate) fn is_next(&self, wait: &Wait) -> bool {
         let queue = self.queue.lock();
         queue.next.get(&wait.writer).is_some_and(|waits| waits.subscribe().same_channel(&wait.request))
@@ -156,21 +154,21 @@ impl Saves {
         for writer in queue.due.drain(..) {
             let Some(waits) = queue.next.remove(&writer).filter(|waits| !waits.is_closed()) else { continue };
             queue.next.insert(writer.clone(), Waits::default());
-            queue.last_id += 1;
-            requests.push(self.request(queue.last_id, &writer));
-            queue.asked.insert(queue.last_id, Asked { writer, waits, at: Instant::now() });
+            let id =
+                queue.in_flight.insert(PendingSave { writer: writer.clone(), waits, at: Instant::now() });
+            requests.push(self.request(id, &writer));
         }
         requests
     }
 
     /// How many requests have been taken for sending so far.
     pub(crate) fn request_count(&self) -> u64 {
-        self.queue.lock().last_id
+        self.queue.lock().in_flight.id_count()
     }
 
     /// The requests that a new session must repeat.
     pub(crate) fn in_flight(&self) -> Vec<SaveRequest> {
-        self.queue.lock().asked.iter().map(|(id, asked)| self.request(*id, &asked.writer)).collect()
+        self.queue.lock().in_flight.iter().map(|(id, save)| self.request(*id, &save.writer)).collect()
     }
 
     fn request(&self, id: u64, Writer { backend, save_token }: &Writer) -> SaveRequest {
@@ -179,18 +177,18 @@ impl Saves {
 
     pub(crate) fn responded(&self, id: u64, saved: bool) {
         let mut queue = self.queue.lock();
-        if let Some(Asked { writer, waits, .. }) = queue.asked.remove(&id) {
+        if let Some(PendingSave { writer, waits, .. }) = queue.in_flight.remove(id) {
             waits.send_replace(saved);
             queue.due.push(writer);
             self.is_due.notify_one();
         }
     }
 
-    /// Gives up the requests whose waits have all timed out, so that a lost response does not block its backend.
+    /// Drops the requests whose waits have all timed out, so that a lost response blocks no backend.
     pub(crate) fn expire(&self, now: Instant) {
         let queue = &mut *self.queue.lock();
-        let expired = queue.asked.extract_if(|_, asked| now >= asked.at + self.timeout());
-        queue.due.extend(expired.map(|(_, asked)| asked.writer));
+        let expired = queue.in_flight.remove_if(|save| now >= save.at + self.timeout());
+        queue.due.extend(expired.into_iter().map(|(_, save)| save.writer));
     }
 
     /// Returns when nothing waits, at the latest after one timeout.

@@ -1,9 +1,9 @@
-//! The domain types that the Raft log stores: keys, leases and the states of backends, with the checks on their fields.
+//! The domain types that the Raft log stores (keys, leases, backend states), and the checks on their fields.
 //!
-//! This crate is an unpublished part of the programs, and its items may change, except those that `holdfast-client` re-exports.
+//! This crate is unpublished, and its items may change, except those that `holdfast-client` re-exports.
 //!
-//! The order of their variants and fields is part of the log's format; a test in `holdfast-core` compares the bytes. They are
-//! also part of the JSON of the HTTP API and of the drone socket (`holdfast-api`), whose shapes are those of Plane 0.5.6.
+//! The order of variants and fields is part of the log's format, which a test in `holdfast-core` pins. The
+//! types also appear in the JSON of the HTTP API and the drone socket, whose shapes are those of Plane 0.5.6.
 
 mod access;
 mod added_fields;
@@ -25,6 +25,7 @@ pub mod machine;
 pub mod names;
 pub mod network;
 pub mod offer;
+mod pending;
 #[doc(hidden)]
 pub mod planted;
 pub mod quantity;
@@ -46,5 +47,6 @@ pub use field_error::FieldError;
 pub use key::KeyConfig;
 pub use lease::{Deadlines, LeaseConfig};
 pub use offer::{Labels, Offer};
+pub use pending::PendingRequests;
 pub use secret::SecretText;
 pub use start_cause::StartCause;
