@@ -3,7 +3,7 @@
 //! This crate is an unpublished part of the programs, and its items may change.
 //!
 //! ```text
-//!   clients ──HTTP──▶ routes ───┬─▶ connect, schedule ──▶ proposals ═══▶ leader ═══▶ every replica's apply
+//!   clients ──HTTP──▶ routes ───┬─▶ connect, drones ────▶ proposals ═══▶ leader ═══▶ every replica's apply
 //!                               └─▶ reads ◀── linearizable or local state ◀─────────────────────┤
 //!   drones ──WebSocket─▶ session ─▶ heartbeats, renewals, reports, acknowledgements ─▶ proposals│
 //!   proxies ─WebSocket─▶ proxies ─▶ keep-alives, certificate leases ────────────────────▶       │
@@ -15,14 +15,19 @@
 //! members' own connections (`drones/relayed_jobs.rs`). A few reads that only another controller can serve are forwarded to it over
 //! HTTP (`http/forwarding.rs`). No type of openraft or RocksDB appears here.
 //!
-//! From the bottom: `secrets`, `server`, `settings`, `limits`, `drones`, `reporting`, `machine_reports`, `shared_settings`; `proposals`,
-//! `key_feed`, `copies`; `app`, which every request shares; `websocket`, `alarms`, `starts`, `key_status`, `files`, `health`; `connect`,
-//! `session`, `proxies`; `http`; `console`; `routes`; `lifecycle`.
-//! A test checks that imports form no circle.
+//! The modules, from the top. A test checks that their imports form no cycle.
+//!
+//! - `lifecycle` starts and stops the program.
+//! - `routes` and `console` serve HTTP. `session` serves drones and `proxies` proxies, over `websocket`.
+//! - `connect`, `starts`, `files`, `code`, `certificates`, `acme` and `health` have one feature each.
+//! - `http` authorises and parses requests, and `app` holds what they all share.
+//! - `drones` (with placement), `fleet`, `addresses` and `reach` track drones, proxies and machines.
+//! - `proposals` writes to the log. `wakeups` and `key_feed` announce what was applied.
+//! - `settings`, `server`, `limits`, `reporting`, `error` and `secrets` are used throughout.
 //!
 //! Invariants (the numbers are those of the design):
 //!
-//! 4. *No resurrection*: this crate decides nothing about a key. It proposes, and passes on what `apply` decided.
+//! 4. *No resurrection*: this crate decides nothing about a key. It proposes, and `apply` decides.
 //! 7. *Bounded*: bodies, queues, waiting requests, streams and sockets have named bounds. A request beyond one is
 //!    refused with `Overloaded` or `InvalidRequest`.
 //! 8. *Unknown outcomes are reported as unknown*: every proposal has a deadline. `NoLeader` means that nothing was
@@ -58,7 +63,9 @@ mod settings;
 mod starts;
 #[cfg(test)]
 mod test_records;
+mod wakeups;
 mod websocket;
+
 /// What a controller decides without IO, for the simulation in `tests/simulation`. No interface for others.
 #[doc(hidden)]
 pub mod simulated {
@@ -71,10 +78,9 @@ pub mod simulated {
         PlacedStart, Placer, START_INTERVAL, StartLoop, are_frozen, due_starts, passed_trials,
     };
 }
-/// The endpoints below `/ctrl`, each with the roles whose access tokens may use it, for the test of the documentation.
+/// The endpoints below `/ctrl` with the roles that may use them, for the test of the documentation.
 #[doc(hidden)]
 pub use routes::endpoint_roles;
-mod wakeups;
 
 pub use lifecycle::program::run_program;
 pub use lifecycle::{disk_full, restore, serve};
