@@ -90,7 +90,7 @@ impl Failure {
         Self::new(ApiErrorKind::NoLeader, "this controller is stopping; nothing was done")
     }
 
-    /// The answer to a refused command, or to an outcome that its command cannot have, which is a fault of this program.
+    /// The error for a refused command, or for an outcome that its command cannot have, which is a bug.
     pub fn unexpected(outcome: &Outcome) -> Self {
         match outcome {
             Outcome::Refused(refusal) => refusal.clone().into(),
@@ -181,7 +181,7 @@ impl From<Refusal> for Failure {
             | Refusal::FormatLevel(_)
             | Refusal::LevelTooLow
             | Refusal::DroneRestarted(_) => ApiErrorKind::ChangeUnsafe,
-            // Nothing was done, and a retry helps only later: after an operator's decision, or after the quarantine.
+            // Nothing was done. A retry helps only after an operator's decision, or after the quarantine.
             Refusal::ChecksumsDiffer { .. } | Refusal::Restored { .. } => ApiErrorKind::NoLeader,
         };
         let retry_after_s = match &refusal {

@@ -76,8 +76,7 @@ impl Default for Wakeups {
 }
 
 impl Wakeups {
-    /// The ids of all backends whose state changes, each after the change is in the state. `None` if the whole state was
-    /// replaced.
+    /// The ids of changed backends, each sent after its change is applied. `None` if the state was replaced.
     pub fn changed_backends(&self) -> broadcast::Receiver<Option<Arc<str>>> {
         self.backends.subscribe()
     }
@@ -118,7 +117,6 @@ impl Wakeups {
         Subscription { wakeups: self.clone(), topic, receiver }
     }
 
-    /// Whether any task waits for this topic.
     pub fn is_awaited(&self, topic: &Topic) -> bool {
         self.topics.lock().contains_key(topic)
     }
@@ -145,7 +143,6 @@ impl Wakeups {
     }
 }
 
-/// One task's subscription to a topic.
 #[derive(Debug)]
 pub struct Subscription {
     wakeups: Wakeups,
@@ -157,7 +154,7 @@ impl Subscription {
     /// Waits for a change since the subscription or since the last change that this returned for.
     pub async fn changed(&mut self) {
         if self.receiver.changed().await.is_err() {
-            // The sender lives as long as its receivers do. If that were ever wrong, waiting is better than spinning.
+            // The sender outlives its receivers. If it ever did not, waiting would be better than spinning.
             std::future::pending::<()>().await;
         }
     }

@@ -84,7 +84,7 @@ impl RaftNode for LocalNode {
     }
 }
 
-/// A socket's events go to the runtime that has accepted it, so each request of another copy would first wake
+/// A socket's events go to the runtime that has accepted it, so another replica's request would first wake
 /// the Raft thread. The channel still works if this fails.
 fn move_to_runtime(channel: &mut Stream<TcpStream>, runtime: &Handle) -> io::Result<()> {
     let socket = match channel {

@@ -1,4 +1,4 @@
-//! Notices that this controller has lost the majority, on behalf of all requests that wait for a change of its state.
+//! Detects that this controller has lost the majority, for all requests that wait for a state change.
 //!
 //! Such a request is woken by what this replica applies. On a replica that is cut off nothing would ever wake it, and its client
 //! would take the silence for "no change".

@@ -47,13 +47,13 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// How long a request's proposal may take before it is answered with `NoLeader` or `OutcomeUnknown`. After half of
-/// it in a full lane the answer is `Overloaded`.
+/// How long a proposal may take before its request fails with `NoLeader` or `OutcomeUnknown`. After half of
+/// this time in a full lane, it fails with `Overloaded`.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
 /// Lists of backends that are compared with the state at once. When all drones connect again, a thread for each would leave no
 /// time to the one that applies entries.
 const LIST_COMPARISONS_MAX: usize = 2;
-/// Backends' changes of alarms that are proposed at once. Connects share their lane, and so never queue behind more than these.
+/// Most concurrent proposals of backends' alarm changes. Connects share the lane, and queue behind them.
 const ALARM_CHANGES_MAX: usize = 64;
 /// Most readers of output that a client may have on one drone, which has 16 for all.
 const LOG_READERS_MAX: usize = 4;
@@ -120,15 +120,13 @@ pub struct AppState {
     pub history_readers: ClientLimit,
     /// Programs that wait for keys.
     pub turns: Turns,
-    /// See [`LIST_COMPARISONS_MAX`].
     pub list_comparisons: Arc<Semaphore>,
-    /// See [`ALARM_CHANGES_MAX`].
     pub alarm_changes: Semaphore,
     cut_off: CutOff,
     cluster: OnceLock<ClusterRecord>,
 }
 
-/// It goes on between the requests that wait for it.
+/// The task keeps running between the requests that wait for it.
 #[derive(Clone)]
 pub struct TakeOverTask<T> {
     pub handle: tokio::task::AbortHandle,
@@ -148,9 +146,9 @@ impl Deref for App {
 /// How fresh a read must be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Consistency {
-    /// It sees everything that was acknowledged before.
+    /// The read sees everything that was acknowledged before.
     Linearizable,
-    /// It sees what this replica has applied.
+    /// The read sees what this replica has applied.
     Local,
 }
 
@@ -165,7 +163,7 @@ pub fn http_client(builder: reqwest::ClientBuilder, tls: Option<&ClientTls>) -> 
     client.build().unwrap_or_default()
 }
 
-/// Keeps the addresses fresh of what this controller sends requests to: the other members, and the service of `--forward-auth`.
+/// Keeps resolving the names of the other members and of the `--forward-auth` service.
 async fn keep_names_resolved(store: Store, forward_auth: Option<String>) {
     loop {
         let others = store.status().members.into_iter().filter(|member| member.id != store.id());
@@ -295,7 +293,6 @@ impl App {
         format!("controller-{id}")
     }
 
-    /// Proposes a request's command.
     pub async fn propose(
         &self,
         command: Command,
@@ -312,7 +309,7 @@ impl App {
         }
     }
 
-    /// A linearizable read after a change. Its error is `OutcomeUnknown`, because `NoLeader` would say that nothing was done.
+    /// A linearizable read after a change. Fails with `OutcomeUnknown`, since `NoLeader` means "not done".
     pub async fn read_back(&self) -> Result<ReadPoint, Failure> {
         let unknown = |failure| Failure { kind: ApiErrorKind::OutcomeUnknown, ..failure };
         self.read(Consistency::Linearizable).await.map_err(unknown)
@@ -348,7 +345,7 @@ impl App {
         }
     }
 
-    /// A linearizable read that waits for a leader, however long there is none. The error is that this replica has stopped.
+    /// A linearizable read that waits indefinitely for a leader. Fails only if this replica has stopped.
     pub async fn read_when_possible(&self) -> Result<ReadPoint, ReadError> {
         loop {
             match self.store.linearizable(READ_DEADLINE).await {
@@ -358,7 +355,7 @@ impl App {
         }
     }
 
-    /// Refuses what needs a later format level. A released leader could not read the command, and would leave its outcome
+    /// Fails below this format level. An older leader could not read the command, leaving its outcome
     /// unknown.
     pub async fn require_level(&self, level: u32) -> Result<(), Failure> {
         // The first leader serves reads before it has formed the cluster, which sets the level.

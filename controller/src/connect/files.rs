@@ -15,7 +15,7 @@ const POLL: Duration = Duration::from_millis(100);
 /// How long this replica may take to apply the entry that has started the key's backend.
 const APPLY_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Waits until another attempt may get another response than that the files are briefly unavailable, or until the deadline.
+/// Waits until files that were briefly unavailable may be available, or until the deadline.
 pub(super) async fn wait(app: &App, plan: &Plan, deadline: Instant) -> Result<(), Failure> {
     let _slot = app.open.waiting_connects.take()?;
     let mut changes = app.wakeups.subscribe(plan.topic());
@@ -43,12 +43,12 @@ pub(super) async fn of_holder(
     holder: &Holder,
     is_new: bool,
 ) -> Result<Option<FilesConfig>, Failure> {
-    if let Some(spawn) = plan.spawn.as_ref().filter(|_| is_new) {
+    if is_new && let Some(spawn) = &plan.spawn {
         return Ok(spawn.config.files.clone());
     }
     let view = app.store.local().view;
     let mut backend = view.backend(&holder.backend_id)?;
-    // A follower gets the leader's response before it applies the entry. Only a cluster that uses files waits for that.
+    // A follower gets the response before it applies the entry. Only clusters with files wait for that.
     if backend.is_none() && (plan.may_have_files() || !view.files_stores()?.is_empty()) {
         let applied = app.store.wait_applied(holder.token, APPLY_DEADLINE).await;
         applied.map_err(|error| Failure::new(ApiErrorKind::OutcomeUnknown, error.to_string()))?;

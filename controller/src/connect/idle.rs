@@ -7,7 +7,7 @@ use holdfast_core::command::Idempotency;
 use holdfast_core::records::BackendRecord;
 use std::time::Duration;
 
-/// The idle time is restarted once this fraction of the limit has passed, which bounds the log entries for a popular key.
+/// Restarting the idle timer only this often per idle limit bounds the log entries for a popular key.
 const RESTARTS_PER_LIMIT: u64 = 10;
 /// Longest that a connect is delayed by it. Reads can work while writes do not.
 const RESTART_WAIT_MAX: Duration = Duration::from_secs(2);

@@ -51,7 +51,7 @@ use visitor::{Issued, Visitor};
 /// Longest executable, in bytes of the JSON that is kept and sent. That can be longer than the JSON of the request:
 /// `1e15` becomes `1000000000000000.0`.
 const EXECUTABLE_BYTES_MAX: usize = 256 * 1024;
-/// Most bytes of a spawn message besides its executable. Key, tag, names and options are at most some KiB, escapes included.
+/// Most bytes of a spawn message besides its executable. The other fields take a few KiB, even escaped.
 const SPAWN_EXTRA_BYTES_MAX: usize = 32 * 1024;
 /// Most levels of objects and lists in an executable. JSON readers stop at 127, and the spawn message that carries it
 /// to the drone has some levels more than the request that brought it here.
@@ -499,7 +499,9 @@ async fn propose(
                 placed = plan.place(app, &present, None)?;
             }
             // Without a drone, a proposal could only find the recorded answer of an earlier request.
-            if let Some(shortage) = placed.as_ref().err().filter(|_| idempotency.is_none() || refusals > 0) {
+            if let Err(shortage) = &placed
+                && (idempotency.is_none() || refusals > 0)
+            {
                 placed = Ok(wait_for_drone(app, plan, shortage.clone(), own_term, deadline).await?);
             }
         }
@@ -507,7 +509,7 @@ async fn propose(
         let answer = app.propose(command, idempotency.cloned()).await?;
         is_refused = answer.outcome == Outcome::Refused(Refusal::NoDrone);
         match answer.outcome {
-            // The drones have just begun new sessions, or their heartbeats are of before a long time without a leader.
+            // The drones' sessions are new, or their heartbeats predate a long time without a leader.
             _ if is_refused && (refusals == 0 || Instant::now() < deadline) => {
                 refusals = refusals.saturating_add(1);
             }
@@ -518,9 +520,9 @@ async fn propose(
                 id_tries += 1;
             }
             outcome => {
-                let index = match idempotency.filter(|_| answer.replayed) {
-                    Some(idempotency) => first_index(app, plan, idempotency).await?,
-                    None => answer.index,
+                let index = match idempotency {
+                    Some(idempotency) if answer.replayed => first_index(app, plan, idempotency).await?,
+                    _ => answer.index,
                 };
                 return step(outcome, AsOf { now_ms: answer.cluster_time_ms, index }, answer.replayed);
             }
@@ -528,7 +530,7 @@ async fn propose(
     }
 }
 
-/// The log index of a replayed request's first attempt. Its tokens are issued as of then, so that a retry undoes no revocation.
+/// The log index of a replayed request's first attempt. Tokens date from it, so a retry undoes no revocation.
 async fn first_index(app: &App, plan: &Plan, idempotency: &Idempotency) -> Result<u64, Failure> {
     let point = app.read_back().await?;
     Ok(plan.recorded(&point, idempotency)?.map_or(0, |record| record.index))

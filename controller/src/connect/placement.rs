@@ -35,7 +35,7 @@ fn program(executable: &Value) -> String {
 }
 
 impl Plan {
-    /// See [`crate::drones::schedule::SuitableDrones::pick_present`]. A connect that starts nothing needs no drone.
+    /// See [`crate::drones::schedule::SuitableDrones::pick_present`]. Only a start needs a drone.
     pub(super) fn place(
         &self,
         app: &App,

@@ -1,4 +1,4 @@
-//! What a connect by template adds to any other: the template, and the key URL, which can also be had without a connect.
+//! The steps specific to a connect by template, and key URLs, which can also be issued without a connect.
 
 use super::AsOf;
 use super::visitor::Visitor;

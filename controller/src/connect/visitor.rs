@@ -1,4 +1,4 @@
-//! Whom a connect is for, and the token that says so. A backend learns exactly what the connect said, or the connect is refused.
+//! The user of a connect, and their token. A backend gets the user's data unchanged, or the connect fails.
 
 use super::{AsOf, is_deeper};
 use crate::error::Failure;
@@ -11,7 +11,7 @@ use holdfast_core::outcome::Holder;
 use holdfast_core::records::issuer_id;
 use serde_json::{Map, Value};
 
-/// Most levels of objects and lists in `auth`. JSON readers stop at 127, and the message that carries it to a proxy adds some.
+/// Deepest nesting of `auth`. JSON readers stop at 127 levels, and the message to a proxy adds some.
 const AUTH_DEPTH_MAX: usize = 100;
 
 /// What a connect's token holds besides its backend.
@@ -92,11 +92,11 @@ impl Visitor {
             backend_id: holder.backend_id.clone(),
             user: self.user.clone(),
             auth: self.auth.clone(),
-            // The connect that started the backend has the secret of its record, so a repetition of it gets the same one.
+            // The connect that started the backend uses the record's secret, so a retry gets the same one.
             secret: if spawned { holder.secret_token.clone() } else { ids::secret() },
             issuer: self.issuer.as_deref().map(|digest| issuer_id(digest).to_owned()),
             expires_at_ms: now_ms.saturating_add(self.token_ttl_ms.unwrap_or(CONNECTION_TOKEN_VALID_MS)),
-            // A read can see entries beyond its index, and a token that is older than its backend leads nowhere.
+            // A read can see entries beyond its index, and a token older than its backend has no route.
             issued_index: index.max(holder.token),
         };
         let token = connection_token::issue(key, &payload)

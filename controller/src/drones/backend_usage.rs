@@ -1,4 +1,4 @@
-//! What backends use, as their drones said last. Only the controller with a drone's session knows it, and keeps it in memory.
+//! Backends' last reported resource usage. It is only in the memory of the controller with the session.
 
 use holdfast_api::http::BackendMetrics;
 use holdfast_api::limits::BACKENDS_LISTED_MAX;

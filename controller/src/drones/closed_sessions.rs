@@ -22,7 +22,7 @@ impl ClosedSessions {
             match effect {
                 Wakeup::SessionClosed { drone_id } => {
                     let mut closed = self.0.lock();
-                    // Only before the table would grow, so that a fleet that leaves at once is not walked for each drone.
+                    // Prune only before the table grows, to avoid a scan per drone when a whole fleet leaves.
                     if closed.len() == closed.capacity() {
                         closed.retain(|_, since| since.elapsed() < KEPT);
                     }

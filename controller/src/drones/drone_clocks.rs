@@ -25,7 +25,7 @@ use std::time::Instant;
 const BUCKET_MS: i64 = 2_000;
 /// Buckets that are remembered; the error is measured over half a minute.
 const BUCKETS_MAX: usize = 16;
-/// Shortest time over which a rate is measured, in milliseconds: a delay of a quarter of a second would look like 3 %.
+/// Shortest span over which a rate is measured. A delay of 250 ms then looks like an error of 3 %.
 const SPAN_MS_MIN: i64 = 8_000;
 /// ρ, in millionths.
 pub const TOLERANCE_PPM: i64 = CLOCK_RATE_TOLERANCE_PERCENT.cast_signed() * 10_000;
@@ -33,7 +33,7 @@ pub const TOLERANCE_PPM: i64 = CLOCK_RATE_TOLERANCE_PERCENT.cast_signed() * 10_0
 const MEASURED_PPM_MARGIN: i64 = 10_000;
 /// Beyond this error, in millionths, a clock certainly runs at a rate that leases do not allow for.
 const FAULT_PPM: i64 = TOLERANCE_PPM + MEASURED_PPM_MARGIN;
-/// Largest error that is shown, in millionths. A larger one means that the clock was set, not that it runs fast.
+/// Largest error that is shown. A larger one means that the clock was set, not that it runs fast.
 const SHOWN_PPM_MAX: i64 = 10_000_000;
 /// Most drones whose error is shown: those with the largest errors.
 pub const SHOWN_MAX: usize = 50;
@@ -116,7 +116,7 @@ impl DroneClocks {
         }
     }
 
-    /// Names and errors in millionths of the drones with the largest errors, and how often an error beyond ρ was found.
+    /// The drones with the largest errors, in ppm, and how often an error beyond ρ was found.
     pub fn worst(&self) -> (Vec<(String, i64)>, u64) {
         let rows = self.0.lock();
         let mut all: Vec<_> = rows.sessions.values().map(|row| (row.drone.clone(), row.ppm)).collect();
@@ -129,7 +129,6 @@ impl DroneClocks {
     }
 }
 
-/// The clock of one session's drone.
 #[derive(Debug)]
 pub struct DroneClock {
     all: DroneClocks,

@@ -1,4 +1,4 @@
-//! Free kept keys with files. Any number of them may wait for a lost drone, and must hold up neither starts nor room.
+//! Free kept keys with files. Those that wait for a lost drone must not block starts or reserve room.
 
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{FilesConfig, OnLoss, StartScope};
@@ -35,7 +35,7 @@ impl<'a, R: ReadState> KeptFiles<'a, R> {
         }))
     }
 
-    /// Whether the key's files let it start on a drone whose store `is_offered`. It is much cheaper than placing the key.
+    /// Whether the key's files allow a start on a drone whose store `is_offered`. Cheaper than placement.
     fn may_start(&self, key: &KeyConfig, is_offered: impl Fn(&str) -> bool) -> Result<bool, StateError> {
         let Some(record) = self.view.files(key)?.filter(|record| !record.is_deleted()) else {
             return Ok(true);
@@ -46,7 +46,7 @@ impl<'a, R: ReadState> KeptFiles<'a, R> {
             && self.view.owned_files_store(&record.store)?.is_some())
     }
 
-    /// How many of the free keys that an operator keeps lack nothing but room on a drone whose store `is_offered`.
+    /// Counts the free keys, kept by an operator, that only need room on a drone whose store `is_offered`.
     pub fn lacking_room(&self, is_offered: impl Fn(&str) -> bool) -> Result<usize, StateError> {
         let free = self.view.due_keys(StartQueue::Kept, self.name, u64::MAX, u64::MAX, EXAMINED_MAX)?;
         free.iter().map(|key| self.may_start(key, &is_offered).map(usize::from)).sum()

@@ -1,8 +1,8 @@
-//! The drone sessions of this controller, and what is asked of them from outside: whether their drones are alive, the output of
-//! their backends, commands in them, and jobs on keys' files.
+//! This controller's drone sessions, and the requests that other tasks send them: liveness probes, backends'
+//! output, commands in backends, and jobs on keys' files.
 //!
-//! A drone whose name another one holds may take it over if the other one is dead. The connection that wants the name
-//! asks the other one's session, which pings its drone and answers when it hears from it.
+//! A drone may take over the name of a dead one. The new connection probes the holder's session, which pings
+//! its drone and responds when it hears from it.
 
 use holdfast_api::code::{CodeJob, CodeResult};
 use holdfast_api::drone::LogLines;
@@ -20,8 +20,8 @@ use tokio::sync::{mpsc, oneshot};
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a drone's new session waits for the end of its old one.
 const END_TIMEOUT: Duration = Duration::from_millis(500);
-/// Questions to one session that can wait.
-const QUESTIONS_MAX: usize = 16;
+/// Requests to one session that can wait.
+const REQUESTS_MAX: usize = 16;
 
 /// Answered when the drone is heard of.
 type Probe = oneshot::Sender<()>;
@@ -46,9 +46,8 @@ pub struct LogsWanted {
     pub to: mpsc::Sender<LogLines>,
 }
 
-/// What a session is to do.
 #[derive(Debug)]
-pub enum Asked {
+pub enum SessionRequest {
     Ping,
     Logs(LogsWanted),
     Files(FilesJob, oneshot::Sender<JobResult>),
@@ -59,36 +58,36 @@ pub enum Asked {
 }
 
 #[derive(Debug)]
-enum Question {
+enum Incoming {
     Probe(Probe),
-    Other(Box<Asked>),
+    Other(Box<SessionRequest>),
 }
 
 /// The sessions by their names. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct LiveSessions(Arc<Mutex<HashMap<String, mpsc::Sender<Question>>>>);
+pub struct LiveSessions(Arc<Mutex<HashMap<String, mpsc::Sender<Incoming>>>>);
 
 impl LiveSessions {
     /// Adds a session, until the result is dropped.
     pub fn enter(&self, session: &str) -> LiveSession {
-        let (sender, questions) = mpsc::channel(QUESTIONS_MAX);
+        let (sender, requests) = mpsc::channel(REQUESTS_MAX);
         self.0.lock().insert(session.to_owned(), sender);
         LiveSession {
             all: self.clone(),
             session: session.to_owned(),
             heard: Instant::now(),
-            questions,
+            requests,
             unanswered: Vec::new(),
         }
     }
 
-    /// Whether that session is one of this controller and its drone may be alive: it answers a ping in time, or can't be asked.
+    /// Whether the session is here and its drone may be alive: it answers a ping, or the queue is full.
     pub async fn answers(&self, session: &str) -> bool {
         let Some(sender) = self.0.lock().get(session).cloned() else { return false };
         let (probe, answer) = oneshot::channel();
-        match sender.try_send(Question::Probe(probe)) {
+        match sender.try_send(Incoming::Probe(probe)) {
             Ok(()) => {}
-            // It is asked for much output, which says nothing about its drone. The one that wants the name tries again.
+            // A queue full of log requests says nothing about the drone. The new connection retries.
             Err(TrySendError::Full(_)) => return true,
             Err(TrySendError::Closed(_)) => return false,
         }
@@ -98,19 +97,21 @@ impl LiveSessions {
     /// Asks that session for a backend's output. False if it is none of this controller, or too busy.
     pub fn read_logs(&self, session: &str, wanted: LogsWanted) -> bool {
         let sender = self.0.lock().get(session).cloned();
-        sender.is_some_and(|sender| sender.try_send(Question::Other(Box::new(Asked::Logs(wanted)))).is_ok())
+        sender.is_some_and(|sender| {
+            sender.try_send(Incoming::Other(Box::new(SessionRequest::Logs(wanted)))).is_ok()
+        })
     }
 
-    /// Has that session's drone do a job. `None` if the job was not sent, since the session is none of this controller.
-    pub async fn begin_job(&self, session: &str, job: Asked) -> Option<()> {
+    /// Sends a job to the session's drone. `None` if it was not sent, because the session is not here.
+    pub async fn begin_job(&self, session: &str, job: SessionRequest) -> Option<()> {
         let sender = self.0.lock().get(session).cloned()?;
-        sender.send(Question::Other(Box::new(job))).await.ok()
+        sender.send(Incoming::Other(Box::new(job))).await.ok()
     }
 
-    /// Ends that session if it is one of this controller, and waits a moment until what its drone has sent is recorded.
+    /// Ends the session if it is here, and waits briefly until its drone's last messages are recorded.
     pub async fn end(&self, session: &str) {
         let Some(sender) = self.0.lock().get(session).cloned() else { return };
-        let _ = sender.try_send(Question::Other(Box::new(Asked::End)));
+        let _ = sender.try_send(Incoming::Other(Box::new(SessionRequest::End)));
         let _ = tokio::time::timeout(END_TIMEOUT, sender.closed()).await;
     }
 }
@@ -121,7 +122,7 @@ pub struct LiveSession {
     all: LiveSessions,
     session: String,
     heard: Instant,
-    questions: mpsc::Receiver<Question>,
+    requests: mpsc::Receiver<Incoming>,
     unanswered: Vec<Probe>,
 }
 
@@ -140,14 +141,14 @@ impl LiveSession {
         self.heard
     }
 
-    /// Waits for a question from outside.
-    pub async fn asked(&mut self) -> Asked {
-        match self.questions.recv().await {
-            Some(Question::Other(asked)) => *asked,
-            Some(Question::Probe(probe)) => {
+    /// Waits for a request from outside.
+    pub async fn next_request(&mut self) -> SessionRequest {
+        match self.requests.recv().await {
+            Some(Incoming::Other(request)) => *request,
+            Some(Incoming::Probe(probe)) => {
                 self.unanswered.retain(|probe| !probe.is_closed());
                 self.unanswered.push(probe);
-                Asked::Ping
+                SessionRequest::Ping
             }
             // The sender is removed only when this is dropped.
             None => std::future::pending().await,
@@ -171,7 +172,7 @@ mod tests {
         assert!(!sessions.answers("s").await, "unknown");
         let mut session = sessions.enter("s");
         let answering = async {
-            assert!(matches!(session.asked().await, Asked::Ping));
+            assert!(matches!(session.next_request().await, SessionRequest::Ping));
             session.hear();
         };
         assert!(tokio::join!(sessions.answers("s"), answering).0);
@@ -180,7 +181,7 @@ mod tests {
         assert!(sessions.0.lock().is_empty());
     }
 
-    /// Otherwise those who read output could have a live drone's name taken over, which ends all of its backends.
+    /// Otherwise log readers could cause a live drone to lose its name, and with it all its backends.
     #[tokio::test]
     async fn a_session_that_is_asked_for_much_output_does_not_count_as_dead() {
         let sessions = LiveSessions::default();

@@ -1,8 +1,8 @@
 //! The one way in which a job reaches a drone, whichever controller has its session.
 //!
-//! Jobs travel on the members' own connections. Those are authenticated in every access mode, so no caller's credentials are needed.
+//! Jobs use the peer connections, which are authenticated in every access mode, so they need no credentials.
 
-use super::live_sessions::{Asked, LiveSessions};
+use super::live_sessions::{LiveSessions, SessionRequest};
 use crate::fleet::failed_visits::{self, SharedFailedVisits};
 use crate::reach::Probers;
 use holdfast_api::bulk::{self, Bulk};
@@ -29,7 +29,7 @@ pub trait DroneJob: Bulk + Clone + Serialize + DeserializeOwned {
     /// Makes the failure of a job whose outcome is unknown.
     const FAILED: fn(String) -> Self::Failure;
 
-    fn asked(self, to: oneshot::Sender<Result<Self::Done, Self::Failure>>) -> Asked;
+    fn into_request(self, to: oneshot::Sender<Result<Self::Done, Self::Failure>>) -> SessionRequest;
 }
 
 impl DroneJob for FilesJob {
@@ -37,8 +37,8 @@ impl DroneJob for FilesJob {
     type Failure = FilesFailure;
     const FAILED: fn(String) -> FilesFailure = FilesFailure::Failed;
 
-    fn asked(self, to: oneshot::Sender<Result<Self::Done, Self::Failure>>) -> Asked {
-        Asked::Files(self, to)
+    fn into_request(self, to: oneshot::Sender<Result<Self::Done, Self::Failure>>) -> SessionRequest {
+        SessionRequest::Files(self, to)
     }
 }
 
@@ -47,8 +47,8 @@ impl DroneJob for ExecQuery {
     type Failure = ExecFailure;
     const FAILED: fn(String) -> ExecFailure = ExecFailure::Failed;
 
-    fn asked(self, to: oneshot::Sender<Result<Self::Done, Self::Failure>>) -> Asked {
-        Asked::Exec(self, to)
+    fn into_request(self, to: oneshot::Sender<Result<Self::Done, Self::Failure>>) -> SessionRequest {
+        SessionRequest::Exec(self, to)
     }
 }
 
@@ -57,8 +57,8 @@ impl DroneJob for CodeJob {
     type Failure = FilesFailure;
     const FAILED: fn(String) -> FilesFailure = FilesFailure::Failed;
 
-    fn asked(self, to: oneshot::Sender<Result<Self::Done, Self::Failure>>) -> Asked {
-        Asked::Code(self, to)
+    fn into_request(self, to: oneshot::Sender<Result<Self::Done, Self::Failure>>) -> SessionRequest {
+        SessionRequest::Code(self, to)
     }
 }
 
@@ -99,7 +99,7 @@ impl<J: DroneJob> RelayedJob<J> {
     async fn run_here(&self, sessions: &LiveSessions) -> Option<Result<J::Done, J::Failure>> {
         let result = async {
             let (to, result) = oneshot::channel();
-            sessions.begin_job(&self.session, self.job.clone().asked(to)).await?;
+            sessions.begin_job(&self.session, self.job.clone().into_request(to)).await?;
             result.await.map_or_else(|_| failed::<J>("its session has ended"), Some)
         };
         timeout(self.timeout(), result).await.unwrap_or_else(|_| failed::<J>("it has not responded in time"))

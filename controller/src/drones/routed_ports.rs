@@ -56,6 +56,6 @@ pub fn routed_ports<R: ReadState>(
             add(&backend);
         }
     }
-    // Controllers confirm a route until its key expires, and a proxy trusts the last confirmation for another ttl.
+    // Controllers confirm a route until its key expires, and a proxy trusts it for another ttl.
     Ok(RoutedPorts { ports: ports.into_iter().collect(), routed_ms: longest_ttl_ms.saturating_mul(2) })
 }

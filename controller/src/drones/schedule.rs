@@ -27,7 +27,7 @@ use std::time::Duration;
 /// How long a list of drones is used before it is read again. Far below the age of a heartbeat at which a
 /// silent drone gets no more backends.
 const LIST_VALID: Duration = Duration::from_millis(100);
-/// A long list is used for so long for each of its drones, so that reading it takes a constant share of a core.
+/// A long list is cached this long per drone, so that reading it takes a constant share of a core.
 const LIST_VALID_PER_DRONE: Duration = Duration::from_millis(1);
 /// But no longer than this, so that a new drone soon gets backends.
 const LIST_VALID_MAX: Duration = Duration::from_secs(2);
@@ -66,7 +66,6 @@ struct ListedDrone {
     fit: Option<Fit>,
 }
 
-/// The drones of a list that suit one request.
 #[derive(Debug)]
 pub struct SuitableDrones<'a> {
     list: &'a DroneList,
@@ -124,7 +123,7 @@ pub struct WantedStart<'a> {
 }
 
 impl DroneList {
-    /// The drones to propose for a start, as `SuitableDrones::pick_present` picks them once `need` has the key's files.
+    /// The drones to propose for a start. Adds the key's files to `need`, and then calls `pick_present`.
     pub fn candidates<R: ReadState>(
         &self,
         view: &View<R>,
@@ -202,8 +201,7 @@ impl DroneList {
         SuitableDrones { list: self, labels, kind: None, own_ttl_ms, need: None, is_kept: false, home: None }
     }
 
-    /// Reads only the drones that were heard of lately, so dead drones cost nothing. None is eligible before the
-    /// cluster is formed.
+    /// Reads only recently seen drones, so dead ones cost nothing. An unformed cluster has no eligible ones.
     pub fn read<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<Self, StateError> {
         let mut list = Self { demand: view.demand()?, now_ms, ..Self::default() };
         if let Some(demand) = list.demand {
@@ -214,7 +212,7 @@ impl DroneList {
         Ok(list)
     }
 
-    /// Sets aside the room that free kept keys need, also while they back off, so that visitors do not take it.
+    /// Reserves room for free kept keys, even during their backoff, so that visitors do not take it.
     fn reserve_for_kept_keys<R: ReadState>(&mut self, view: &View<R>) -> Result<(), StateError> {
         let is_limited = |drone: &Arc<ListedDrone>| Reserved::is_limited(&drone.record);
         if !self.pools.values().flat_map(|pool| &pool.drones).any(is_limited) {
@@ -279,7 +277,9 @@ impl<'a> SuitableDrones<'a> {
         if !record.offer.has(self.labels) {
             return Some(Shortage::Labels);
         }
-        if let Some(kind) = self.kind.filter(|_| !record.offer.may_run(self.kind)) {
+        if let Some(kind) = self.kind
+            && !record.offer.may_run(self.kind)
+        {
             return Some(Shortage::Runtime(kind));
         }
         if self.need?.needs_isolation && !record.isolates_backends() {

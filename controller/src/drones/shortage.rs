@@ -5,7 +5,7 @@ use holdfast_api::ApiErrorKind;
 use holdfast_api::offer::BackendKind;
 use holdfast_core::outcome::Refusal;
 
-/// In the order of how close a drone comes to taking it. The text completes "no drone can take the backend: ".
+/// Ordered by how close a drone comes to fitting. The text completes "no drone can take the backend: ".
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum Shortage {
     #[error("no drone of its cluster and pool is connected")]

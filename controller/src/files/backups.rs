@@ -19,7 +19,7 @@ pub fn command(target: &str, change: BackupChange, age_ms: u64) -> Command {
     Command::Backup { target: normal(target).to_owned(), wall_ms, change }
 }
 
-/// The leader's loop that records the target of the machines' timers, so that it becomes overdue even if no timer ever runs.
+/// The leader's loop that records the scheduled backup target, so it becomes overdue even if no timer runs.
 pub async fn record_schedule(app: App) {
     while app.until_leader().await {
         if let Err(error) = schedule(&app).await {

@@ -15,7 +15,7 @@ fn is_admin(caller: &Caller) -> bool {
     caller.token().is_none_or(|token| token.grant.role == AccessRole::Admin)
 }
 
-/// Refuses a `connect` token unless it may use this template of the key, and the template's current version allows checkpoints.
+/// Refuses a `connect` token unless it may use this template, whose current version must allow checkpoints.
 pub fn check_template<R: ReadState>(
     view: &View<R>,
     caller: &Caller,
@@ -35,7 +35,7 @@ pub fn check_template<R: ReadState>(
     Err(Failure::new(ApiErrorKind::Forbidden, why))
 }
 
-/// The same for the template that had the key's files last. A request names no template, so a caller cannot choose one.
+/// The same for the template that last had the key's files, so that a caller cannot choose the template.
 pub async fn check_access(app: &App, caller: &Caller, key: &KeyConfig) -> Result<(), Failure> {
     if is_admin(caller) {
         return Ok(());

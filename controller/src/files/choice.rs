@@ -75,7 +75,7 @@ pub fn no_such_name(name: &str) -> Failure {
     Failure::not_found(format!("the key has no save named {name}; `holdfast files show` lists the names"))
 }
 
-/// The newest save of a history that was made by that time. It goes by ids, since `as_of_ms` of a restore is that of its old content.
+/// The newest save made by that time. Compares ids, since a restore has the `as_of_ms` of its old content.
 fn last_by(history: &[Save], at_ms: u64) -> Option<SaveId> {
     let last = history.iter().find(|save| save.id.sequence <= at_ms);
     last.filter(|save| save.kind != SaveKind::Delete).map(|save| save.id)

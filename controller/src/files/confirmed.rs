@@ -1,4 +1,4 @@
-//! Proposes commands about files. One that names a new save in the built-in store first gathers the copies' confirmations.
+//! Proposes commands about files. A new save in the built-in store first needs the replicas' confirmations.
 
 use crate::app::{App, Consistency};
 use crate::error::Failure;
@@ -62,7 +62,7 @@ fn unconfirmed(app: &App, command: &FilesCommand) -> Result<Option<(KeyConfig, S
     })
 }
 
-/// Lets the promotion or removal of this member go ahead without waiting for the copies.
+/// Lets the promotion or removal of this member go ahead without waiting for the replicas.
 pub async fn accept_loss(app: &App, member: u64) -> Result<(), Failure> {
     if app.read(Consistency::Linearizable).await?.view.format_level()? >= FORMAT_LEVEL_COPIES {
         app.propose(Command::Copies(Box::new(ReplicasCommand::AcceptLoss { member })), None).await?;

@@ -1,6 +1,6 @@
 //! Copies a save to a key that has no files, under a lock on that key.
 //!
-//! The controllers link the objects of the built-in store, and a drone copies those of any other. This controller commits the save.
+//! Controllers link the built-in store's objects, and a drone copies any other's. This controller commits.
 
 use super::checkpoints::propose;
 use super::jobs::StoreDrones;

@@ -93,7 +93,9 @@ impl StoreDrones {
         let writes = !matches!(job, FilesJob::History { .. });
         let mut drones = self.best().iter().peekable();
         let mut causes = Vec::new();
-        while let Some(drone) = drones.next().filter(|_| Instant::now() < deadline) {
+        while let Some(drone) = drones.next()
+            && Instant::now() < deadline
+        {
             let left = deadline.saturating_duration_since(Instant::now());
             let within = drones.peek().map_or(left, |_| left.min(for_each));
             let failure =

@@ -1,5 +1,4 @@
-//! Keys' files, as far as a controller deals with them. It touches no store but the built-in one: only drones have the
-//! credentials.
+//! The controller's part in keys' files. It accesses only the built-in store, since it has no credentials.
 //!
 //! ```text
 //!   drone ──query──▶ queries ──▶ read or proposal          state ──▶ status ──▶ listings, drains, health, metrics
@@ -7,7 +6,7 @@
 //!   drone ◀──job──── jobs ◀── restart, fork ◀── an operator, or a token that `checkpoints` allows
 //!   drone ◀──job──── jobs ◀── undo ◀── a trial that never became ready
 //!   drone ◀──job──── writes ◀── a proxy whose response waits for a save
-//!   queries, replace, moves ──▶ confirmed ──▶ the controllers' copies, and then the log
+//!   queries, replace, moves ──▶ confirmed ──▶ the controllers' replicas, and then the log
 //! ```
 
 pub mod backups;

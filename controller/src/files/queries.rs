@@ -25,11 +25,12 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// Keys among which a reply chooses, besides those of running backends. Keys that can never be saved then block no others.
+/// Most candidates for a reply, besides running keys. Choosing among many keeps unsavable keys from blocking
+/// the others.
 const CHOICE_MAX: usize = 4096;
 /// How long this replica may take to apply an entry that it has proposed.
 const APPLY_DEADLINE: Duration = Duration::from_secs(2);
-/// How long a small save waits for the copies. It takes one of the session's few slots for queries meanwhile.
+/// How long a small save waits for the replicas. It holds one of the session's few query slots meanwhile.
 const COPIES_DEADLINE: Duration = Duration::from_secs(2);
 /// Scans that run at once, for all drones together.
 static SCANS: Semaphore = Semaphore::const_new(2);
@@ -40,11 +41,10 @@ pub struct QueryingDrone {
     pub app: App,
     pub drone_id: i32,
     pub data_id: String,
-    /// The URL of its store.
     pub store: String,
     /// Its session has an administrator's rights.
     pub is_admin: bool,
-    /// It has a job in progress that [calls for](calls_for) the query.
+    /// The drone has a job in progress that [calls for](calls_for) the query.
     pub has_job: bool,
 }
 
@@ -72,7 +72,7 @@ fn failed(error: impl Into<Failure>) -> FilesFailure {
 
 impl QueryingDrone {
     pub async fn reply(self, query: FilesQuery) -> Result<FilesReply, FilesFailure> {
-        // A session begins only after this replica has caught up, and the drone asks again after the level is raised.
+        // This replica caught up before the session began, and the drone retries once the level is raised.
         if self.app.store.local().view.format_level().map_err(failed)? < FORMAT_LEVEL_FILES {
             return Err(FilesFailure::Refused(Refusal::LevelTooLow.to_string()));
         }
@@ -270,7 +270,7 @@ impl QueryingDrone {
         Ok((*verdict, FilesRecord::clone(record)))
     }
 
-    /// Has the copies store a small save, and commits it with their confirmations. Whatever is unusual yields
+    /// Has the replicas store a small save, and commits it with their confirmations. Anything unusual yields
     /// [`Verdict::Wait`], and the drone then learns the reason from an upload and a commit of their own.
     async fn commit(&self, small: SmallSave) -> Result<(Verdict, FilesRecord), FilesFailure> {
         let SmallSave { key, parent, save, manifest, .. } = small;
@@ -305,10 +305,10 @@ impl QueryingDrone {
         read: fn(&Self, &ReadPoint) -> Result<T, StateError>,
     ) -> Result<T, FilesFailure> {
         let permit = SCANS.acquire().await;
-        let asker = self.clone();
+        let caller = self.clone();
         let scanned = tokio::task::spawn_blocking(move || {
             let _permit = permit;
-            read(&asker, &asker.app.store.local())
+            read(&caller, &caller.app.store.local())
         });
         scanned.await.unwrap_or_else(|error| Err(StateError::Read(error.to_string()))).map_err(failed)
     }
@@ -336,7 +336,9 @@ impl QueryingDrone {
     ) -> Result<Vec<KeyFiles>, StateError> {
         keys.shuffle(&mut rand::rng());
         let mut chosen = Vec::new();
-        while let Some(key) = keys.pop().filter(|_| chosen.len() < KEYS_PER_REPLY_MAX) {
+        while chosen.len() < KEYS_PER_REPLY_MAX
+            && let Some(key) = keys.pop()
+        {
             let Some(record) = view.files(&key)?.filter(|record| record.store == self.store) else {
                 continue;
             };
@@ -348,7 +350,7 @@ impl QueryingDrone {
 
     fn data_ids(&self, point: &ReadPoint) -> Result<Vec<String>, StateError> {
         let mut found = awaited_drones(&point.view, &self.store)?;
-        // The asker's condition may not be recorded yet.
+        // The caller's condition may not be recorded yet.
         found.insert(self.data_id.clone());
         Ok(found.into_iter().collect())
     }

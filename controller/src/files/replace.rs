@@ -1,4 +1,4 @@
-//! An operator replaces a key's files, under a lock on the key. The lock's token outdates every copy.
+//! An operator replaces a key's files, under a lock whose token outdates every working copy.
 
 use super::confirmed;
 use super::jobs::{StoreDrones, suggest};
@@ -84,7 +84,7 @@ pub async fn unlock(app: &App, key: &KeyConfig, token: u64) {
     }
 }
 
-/// Has the drone whose copy is outdated now delete it or set it aside. Otherwise it finds out by itself, later.
+/// Tells the home drone to delete or set aside its outdated working copy. Otherwise it finds out later.
 pub(super) fn tell_home(app: &App, key: &KeyConfig, home: Option<Home>) {
     if let Some(Ok(Some((_, drone)))) = home.map(|home| app.store.local().view.home_drone(&home)) {
         suggest(app, &drone, FilesJob::Look { key: key.clone() });
@@ -143,7 +143,7 @@ pub async fn by_drone(
     unless_committed(app, key, token, done.map(drop)).await?;
     tell_home(app, key, home);
     if matches!(job, FilesJob::Delete { .. }) {
-        // Any of them may have a cache, or a copy that is set aside.
+        // Any of them may have a cache, or a working copy that is set aside.
         store_drones.suggest_to_all(app, &FilesJob::Look { key: key.clone() });
     }
     Ok(())

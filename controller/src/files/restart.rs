@@ -1,6 +1,6 @@
-//! Restores the files of a key that runs. Its starts are paused from before the backend is terminated until the restore is committed.
+//! Restores a running key's files. Starts are paused from before the termination until the commit.
 //!
-//! The pause is in the log and expires unless this task renews it, so a controller that dies midway leaves nothing blocked.
+//! The pause is in the log and expires unless this task renews it, so a crash leaves nothing blocked.
 
 use super::checkpoints::{check_template, propose};
 use super::choice::SaveChoice;

@@ -1,4 +1,4 @@
-//! Checks of `spawn_config.files` that need more than the request: the parser of patterns, and the format level.
+//! The checks of `spawn_config.files` that need the pattern parser or the format level.
 
 use crate::app::App;
 use crate::error::Failure;

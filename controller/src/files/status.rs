@@ -12,7 +12,7 @@ use holdfast_core::records::{DroneRecord, KeyHolder};
 use holdfast_core::view::{View, Wanted};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most open records that the verdict or a scrape reads, and most unsaved keys that are counted for one drone.
+/// Most open records that the verdict or a scrape reads, and most unsaved keys counted per drone.
 const COUNTED_MAX: usize = 50_000;
 /// What to do about a drone that is short of inotify watches.
 pub const RAISE_WATCHES: &str = "raise the sysctls fs.inotify.max_user_watches and fs.inotify.max_user_instances on its machine, and reload the drone";
@@ -30,7 +30,7 @@ pub fn held_by<R: ReadState>(
     }
 }
 
-/// The state of an open record's home, by the ttl of the key's last backend. `None` while that backend holds the key.
+/// The state of an open record's home, by the last backend's ttl. `None` while that backend holds the key.
 fn ended_at<R: ReadState>(
     view: &View<R>,
     key: &KeyConfig,
@@ -72,10 +72,8 @@ pub fn info<R: ReadState>(
     let loss =
         record.loss.map(|it| FilesLoss { at_ms: it.at_ms, drone: it.drone, resumed_from: it.resumed_from });
     // After a take-over the record is the backup's until the key's next start, and the built-in store may have later saves.
-    let adopted = view
-        .required_save(&key)?
-        .and_then(|required| required.save)
-        .filter(|_| is_cluster_store(&record.store));
+    let required = view.required_save(&key)?.and_then(|required| required.save);
+    let adopted = if is_cluster_store(&record.store) { required } else { None };
     let head = [adopted, record.head].into_iter().flatten().max_by_key(|save| save.id);
     let KeyConfig { name, namespace, .. } = key;
     let drone = record.home.map(|home| home.drone);
@@ -100,7 +98,10 @@ fn scanned_in_stops<R: ReadState>(
     record: &FilesRecord,
 ) -> Result<Option<String>, StateError> {
     let is_large = record.head.is_some_and(|head| head.files >= WATCHED_ENTRIES_MIN);
-    let Some(home) = record.home.as_ref().filter(|_| is_large) else { return Ok(None) };
+    let home = match &record.home {
+        Some(home) if is_large => home,
+        _ => return Ok(None),
+    };
     let lacks_watches = view.home_drone(home)?.is_some_and(|(_, drone)| {
         drone.scheduling().condition.files.as_ref().is_some_and(|files| files.lacks_watches)
     });
@@ -117,7 +118,7 @@ pub fn not_owned(store: &str) -> String {
     format!("this cluster does not own the store {store}; see `holdfast files take-over`")
 }
 
-/// Why the files of a free key would not let it start again as its last backend was started, in the pool of its home.
+/// Why a free key's files would prevent a start with its last backend's settings, in its home's pool.
 pub fn why_unavailable<R: ReadState>(
     view: &View<R>,
     key: &KeyConfig,
@@ -139,7 +140,7 @@ pub fn why_unavailable<R: ReadState>(
     view.need_files(key, &mut view.need(key, workload, None, 0)?, wanted, now_ms)
 }
 
-/// Calls `each` for the keys whose home reports a problem or is lost, and for which no operator has declared that drone lost.
+/// Calls `each` for the keys whose home reports a problem or is lost, unless an operator declared it lost.
 pub fn each_with_save_problem<R: ReadState>(
     view: &View<R>,
     now_ms: u64,

@@ -29,12 +29,12 @@ const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
 /// How long a plan waits for one drone, whose disk may hang. The next plan waits for the same uploads again.
 const RESCUE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// Begins the take-over unless it is running here. Fails with `ChangeInProgress` if it takes longer than a request may.
+/// Begins the take-over unless it is running here. Fails with `ChangeInProgress` if it outlasts the request.
 pub async fn take_over(app: &App, accepts_loss: bool) -> Result<(), Failure> {
     begin_or_join(app, &app.take_over, |progress| run(app.clone(), accepts_loss, progress).boxed()).await
 }
 
-/// Gathers each key's newest save, and says what a take-over would lose. It takes requests as [`take_over`] does.
+/// Gathers each key's newest save, and says what a take-over would lose. Poll it like [`take_over`].
 pub async fn prepare(app: &App) -> Result<TakeOverPlan, Failure> {
     begin_or_join(app, &app.take_over_plan, |progress| plan(app.clone(), progress).boxed()).await
 }
@@ -74,7 +74,7 @@ async fn plan(app: App, progress: Arc<Mutex<String>>) -> Result<TakeOverPlan, Fa
         return Ok(plan);
     }
     let mut problems = Vec::new();
-    // One at a time, since two drones with copies of the same save would give their uploads the same id.
+    // One at a time, since two drones with working copies of one save would give their uploads the same id.
     for (_, drone) in &drones {
         *progress.lock() = format!("drone {} uploads what the store lacks", drone.name);
         problems.extend(rescue(&app, drone).await.err().map(|why| format!("drone {}: {why}", drone.name)));
@@ -108,7 +108,7 @@ async fn run(app: App, accepts_loss: bool, progress: Arc<Mutex<String>>) -> Resu
     own(&app, epoch).await
 }
 
-/// For a store that the cluster owns. A move into it may have claimed a later epoch, and not got as far as the log.
+/// For a store that the cluster owns. An interrupted move may have claimed a later epoch than the log has.
 pub async fn follow_claim(app: &App, recorded: u64) -> Result<(), Failure> {
     match app.copies.owner().await? {
         Owner::Cluster { id, epoch } if epoch > recorded && id == app.cluster().await?.cluster_id => {

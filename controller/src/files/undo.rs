@@ -46,7 +46,7 @@ fn read_due(ReadPoint { view, now_ms, .. }: &ReadPoint) -> Result<(Vec<DueUndo>,
 
 async fn attempt(app: &App, undo: &DueUndo, drones: &Drones) {
     let DueUndo { key, save, store, .. } = undo;
-    // This is no failure: the next poll finds the drone as soon as it connects, and other undos need not pause.
+    // Not a failure: a later poll finds the drone once it connects, and other undos need not pause.
     if !drones.iter().any(|(_, drone)| drone.scheduling().condition.files_store() == Some(store)) {
         return;
     }

@@ -18,7 +18,7 @@ use holdfast_raft_store::ReadPoint;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// How often a waiting request reads the record and its home's session again. Commits under a held key wake no one.
+/// How often a waiting request polls the record and the home's session. A held key's commits wake no one.
 const POLL: Duration = Duration::from_millis(50);
 /// Pauses after jobs that have failed.
 const BACKOFF: Backoff = Backoff::from_ms(10, 500);

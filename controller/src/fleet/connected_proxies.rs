@@ -1,4 +1,4 @@
-//! The proxies that this controller serves. Their list is replicated, so that every controller can show all of them.
+//! The proxies that this controller serves. The list is replicated, so every controller can show all proxies.
 
 use crate::fleet::proxy_sighting::ProxySighting;
 use crate::proposals::Proposer;
@@ -20,7 +20,6 @@ const RECORD_EVERY: Duration = Duration::from_millis(PROXIES_KEEP_MS / 3);
 /// Most problems that are kept of a proxy's report on certificates.
 const PROBLEMS_MAX: usize = 16;
 
-/// What is known of the certificates that a proxy serves.
 #[derive(Debug, Clone, Default)]
 pub struct ProxyCertificates {
     /// Whether it takes the cluster's certificates. Older proxies, Plane's and those without TLS do not.

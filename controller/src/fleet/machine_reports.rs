@@ -1,4 +1,4 @@
-//! What the machines that have joined report about themselves. It is kept in memory, and `health::machines` judges it.
+//! The joined machines' reports about themselves. They are kept in memory, for `health::machines`.
 
 use holdfast_api::machines::MachineReport;
 use parking_lot::Mutex;

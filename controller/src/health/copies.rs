@@ -1,4 +1,4 @@
-//! Judges the controllers' copies of the built-in store.
+//! Judges the controllers' replicas of the built-in store.
 
 use super::some_of;
 use holdfast_api::files_copies::FilesStatus;

@@ -32,7 +32,7 @@ pub fn drone_state(drone: &DroneRecord, now_ms: u64, demand: &Demand) -> &'stati
     }
 }
 
-/// Placement passes over such a drone, so it does not count as ready, although it may be back before it counts as silent.
+/// Placement skips such a drone, so it does not count as ready, even though it is not yet silent.
 fn has_missed_heartbeats(drone: &DroneRecord, now_ms: u64) -> bool {
     !drone.is_plane() && now_ms.saturating_sub(drone.heard_at_ms()) > 3 * HEARTBEAT_MS_MAX
 }
@@ -74,7 +74,7 @@ pub fn mount_bases_differ<'a>(drones: impl Iterator<Item = &'a DroneRecord>) -> 
     bases.len() > 1 || bases.into_iter().flatten().any(|base| base.starts_with(MOUNT_BASE_UNKNOWN))
 }
 
-/// The drones that have backends or were heard from lately, by id. One that was stopped on purpose is missed by no one.
+/// The drones that have backends or were seen recently, by id. One stopped on purpose is not missing.
 pub fn shown_drones<R: ReadState>(
     view: &View<R>,
     now_ms: u64,

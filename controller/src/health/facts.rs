@@ -26,7 +26,6 @@ const ALARM_DUE_MS_MAX: u64 = 60 * 60 * 1000;
 const CHANGING_MS_MAX: u64 = 60_000;
 /// A drone has this long after it connects to claim a new store, in milliseconds.
 const CLAIM_MS_MAX: u64 = 15_000;
-/// Rows that one scan reads.
 const SCAN_ROWS: usize = 128;
 /// Most kept keys that are checked. Only alarms that are due can make them more.
 pub const CHECKED_KEYS_MAX: u64 = 2 * KEY_RULES_MAX;
@@ -105,7 +104,7 @@ impl KeySample {
 }
 
 impl Fleet {
-    /// Reads every template and kept key, which takes long in a large cluster. Alarms are judged by `wall_ms`.
+    /// Reads every template and kept key, which is slow in a large cluster. Alarms are judged by `wall_ms`.
     pub fn read<R: ReadState>(view: &View<R>, now_ms: u64, wall_ms: u64) -> Result<Self, StateError> {
         let mut fleet = Self { now_ms, quarantine_ms: view.quarantine_left_ms(now_ms)?, ..Self::default() };
         let Some(demand) = view.demand()? else { return Ok(fleet) };
@@ -191,8 +190,9 @@ impl Fleet {
         for (state, drone) in self.drones.values() {
             let is_settled =
                 *state != "silent" && now_ms.saturating_sub(drone.registered_at_ms) > CLAIM_MS_MAX;
-            stores
-                .extend(drone.scheduling().condition.files_store().filter(|_| is_settled).map(str::to_owned));
+            if is_settled {
+                stores.extend(drone.scheduling().condition.files_store().map(str::to_owned));
+            }
         }
         for url in stores {
             if view.owned_files_store(&url)?.is_none() {

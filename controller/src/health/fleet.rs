@@ -43,7 +43,9 @@ pub fn judge(fleet: &Fleet) -> Health {
     for template in &fleet.templates {
         let pool = pools.entry((&template.cluster, &template.pool)).or_default();
         let runs = |drone: &DroneRecord| drone.offer.may_run(template.kind);
-        if let Some(kind) = template.kind.filter(|_| in_use(pool).next().is_some() && !in_use(pool).any(runs))
+        if let Some(kind) = template.kind
+            && in_use(pool).next().is_some()
+            && !in_use(pool).any(runs)
         {
             let message = format!(
                 "template {} needs a drone with --runtime {}, and its pool has none",
@@ -144,11 +146,15 @@ fn judge_files(fleet: &Fleet, problems: &mut Vec<Finding>, notes: &mut Vec<Findi
     for (state, drone) in fleet.drones.values() {
         let name = &drone.name;
         let Some(files) = &drone.scheduling().condition.files else { continue };
-        if let Some(problem) = files.problem.as_ref().filter(|_| *state != "silent") {
+        if let Some(problem) = files.problem.as_ref()
+            && *state != "silent"
+        {
             let message = format!("drone {name} cannot use its store for files: {problem}");
             problems.push(Finding::of(Kind::FilesStoreFailing, message));
         }
-        if let Some(problem) = files.collection_problem.as_ref().filter(|_| *state != "silent") {
+        if let Some(problem) = files.collection_problem.as_ref()
+            && *state != "silent"
+        {
             let message =
                 format!("drone {name} cannot delete old saves, so its store keeps growing: {problem}");
             problems.push(Finding::of(Kind::FilesStoreFailing, message));

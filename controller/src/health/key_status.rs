@@ -12,7 +12,7 @@ use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_core::records::{BackendRecord, Presence};
 use holdfast_core::view::{Prospect, View};
 
-/// One line that completes "the key is". `None` if a program holds the key, or a ready backend whose drone is heard from.
+/// Completes "the key is". `None` if its holder is a program, or a ready backend on a live drone.
 pub fn why_not_running<R: ReadState>(
     view: &View<R>,
     drones: &DroneList,
@@ -95,7 +95,9 @@ fn why_free<R: ReadState>(
             Prospect::Settled(_) => None,
         },
     };
-    if let Some(alarm) = view.unsaved_alarm(&key.namespace, &key.name)?.filter(|_| !is_kept) {
+    if let Some(alarm) = view.unsaved_alarm(&key.namespace, &key.name)?
+        && !is_kept
+    {
         let waited_s = now_ms.saturating_sub(alarm.since_ms) / 1000;
         return Ok(format!(
             "free, and has waited for {waited_s} s for a save of its files; if they are lost, its alarm of {} rings again; \

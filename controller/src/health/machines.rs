@@ -1,4 +1,4 @@
-//! Compares what each machine that has joined should run with what the cluster and the machine itself see of it.
+//! Compares what each joined machine should run with what the cluster sees and the machine reports.
 
 use super::drone_state::drone_state;
 use crate::fleet::machine_reports::MachineReports;
@@ -84,7 +84,7 @@ impl<R: ReadState> Survey<'_, R> {
     }
 }
 
-/// Whether this member is the machine's controller. The role is checked because a machine chooses its address itself.
+/// Whether this member is the machine's controller. Checks the role, since a machine chooses its own address.
 pub fn runs(machine: &MachineRecord, member: &MemberStatus) -> bool {
     let own = machine.address.parse::<IpAddr>().map(|address| SocketAddr::new(address, PEER_PORT));
     machine.roles.contains(&MachineRole::Controller)

@@ -92,7 +92,7 @@ impl Members {
         [Finding::of(Kind::NoLeader, summary).with_advice(advice)].into_iter().chain(reasons).collect()
     }
 
-    /// Without a leader no member can be replaced, and [`Self::without_leader`] names those that do not respond.
+    /// Without a leader no member can be replaced, and [`Self::without_leader`] names the silent ones.
     fn problem(&self, member: &MemberInfo) -> Option<Finding> {
         let MemberInfo { id, ref peer_addr, .. } = *member;
         let moved = self.address_problem(id);
@@ -104,7 +104,10 @@ impl Members {
                 .then(|| format!("use `holdfast cluster move {id} HOST:PORT`"));
             return Some(found);
         }
-        let leader = self.own.leader.filter(|_| self.is_serving && self.is_settled)?;
+        if !self.is_serving || !self.is_settled {
+            return None;
+        }
+        let leader = self.own.leader?;
         let led = self.seen_by(leader, id);
         // A controller that measures round trips has at least the one to itself.
         let cut_off = self.views().filter(|view| !view.round_trips.is_empty() && !reaches(view, id));

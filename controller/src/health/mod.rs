@@ -1,8 +1,8 @@
-//! The one verdict on the cluster's health, which `holdfast cluster status`, the console and the metrics show.
+//! The verdict on the cluster's health, for `holdfast cluster status`, the console and the metrics.
 //!
 //! ```text
 //!   each controller's view ─────────────▶ Members::judge ─┐
-//!   the copies of files ────────────────▶ copies::judge ──┤
+//!   the replicas of files ──────────────▶ copies::judge ──┤
 //!   reports of backups ─────────────────▶ backups::judge ─┤
 //!   machines' reports ──────────────────▶ Survey::judge ──┤
 //!   proxies' reports ───────────────────▶ visits::judge ──┤

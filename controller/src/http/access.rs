@@ -1,7 +1,6 @@
 //! Who may use which path, and from which pages.
 //!
-//! Every listener of a controller goes through [`guard`], also while the controller waits to become a member or for disk
-//! space.
+//! Every listener goes through [`guard`], even while the controller waits for membership or disk space.
 
 use super::args::ReadBody;
 use super::authentication::{KnownTokens, Refused, find_bootstrap};
@@ -67,12 +66,11 @@ enum Rule {
         url: reqwest::Url,
     },
     Tokens(Arc<KnownTokens>),
-    /// No replica runs here, so no access token is known. All that can be done is to form a cluster, with the token of this file.
+    /// No replica runs here, so only the token in this file is known, and it can only form a cluster.
     Bootstrap(Option<PathBuf>),
 }
 
-/// Lets through only those who may ask, and lets pages of any origin read the answers of `/pub`. `app` is that of the replica,
-/// if one runs.
+/// Authorises requests, and lets any origin read responses from `/pub`. `app` is set if a replica runs.
 pub fn guard(paths: Router, endpoints: Arc<[Endpoint]>, settings: &Settings, app: Option<&App>) -> Router {
     let rule = match (&settings.access, app) {
         (Access::Open, _) => Rule::Open,
@@ -144,7 +142,7 @@ async fn authorised(guard: Arc<Guard>, request: Request, next: Next) -> Response
     response
 }
 
-/// An administrative request. It is recorded when this is dropped, so also if its sender hangs up before the answer.
+/// An administrative request. It is recorded on drop, so even if the client disconnects early.
 struct Audited {
     audit: AuditLog,
     caller: Caller,
@@ -173,12 +171,12 @@ impl Audited {
 
 impl Drop for Audited {
     fn drop(&mut self) {
-        // A template and a key's variables hold secrets, and a request that was refused may hold them anywhere.
+        // Templates and keys' variables hold secrets, and a refused request may have them anywhere.
         let has_secrets = ["/ctrl/templates/", "/ctrl/key/env", "/ctrl/certificates"]
             .iter()
             .chain(&JOIN_PATHS)
             .any(|path| self.what.contains(path));
-        let body = self.body.0.get().filter(|_| !has_secrets);
+        let body = if has_secrets { None } else { self.body.0.get() };
         self.audit.record(&Act {
             who: self.caller.name(),
             address: self.address.as_deref(),
@@ -210,8 +208,8 @@ fn with_id(mut response: Response, request_id: &str) -> Response {
 impl IntoResponse for Refused {
     fn into_response(self) -> Response {
         match self {
-            // Plane answers with a plain text, and its client tells this refusal by the status alone, if the body is none of
-            // its errors. So there is no `kind`.
+            // There is no `kind`, because Plane responds with plain text, and its client recognises this
+            // status only if the body does not parse as one of its errors.
             Self::Unauthorized(message) => {
                 let body =
                     json!({"id": ids::error_id(), "code": ApiErrorKind::Unauthorized, "message": message});
@@ -232,7 +230,7 @@ fn below_ctrl(path: &str) -> Option<&str> {
     }
 }
 
-/// Decides about one request: the only place that does. Returns who asks, and for which endpoint below `/ctrl`.
+/// The only place that authorises a request. Returns the caller, and the endpoint below `/ctrl`.
 async fn authorise<'a>(
     guard: &'a Guard,
     request: &Parts,

@@ -28,17 +28,16 @@ use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
-/// Most bytes of a body that is too long that are read and dropped, so that the client is still there to read the
-/// answer.
+/// How much of an oversized body is read and discarded, so that the client can still read the response.
 const DRAIN_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// A longer body gets the room of the longest at once. A buffer that continued to double would take more than twice as much.
+/// A longer body gets a full-size buffer at once. Further doubling would use over twice as much memory.
 const GROWING_BYTES_MAX: usize = 64 * 1024;
-/// Most longer bodies that arrive at a time. Their senders decide when they end, and each takes [`BODY_BYTES_MAX`] until then.
+/// Most large bodies in transit. Each holds [`BODY_BYTES_MAX`] for as long as its sender takes.
 const LARGE_BODIES_MAX: usize = 256;
 /// Of the process, since it bounds its memory.
 static LARGE_BODIES: LazyLock<Slots> =
     LazyLock::new(|| Slots::new(LARGE_BODIES_MAX, "large bodies that are arriving"));
-/// One access token gets half of them, so that its stalled uploads keep no other from renewing a round of locks.
+/// One access token gets half of the slots, so that its stalled uploads cannot block others' lock renewals.
 static LARGE_BODIES_OF_A_TOKEN: LazyLock<ClientLimit> =
     LazyLock::new(|| ClientLimit::new(LARGE_BODIES_MAX / 2, ("large bodies arriving", "fixed")));
 /// How long a body may take to arrive.
@@ -52,7 +51,6 @@ pub struct ReadBody(pub Arc<OnceLock<Bytes>>);
 /// Longest query parameter, in bytes. Each name has a lower bound of its own.
 const PARAMETER_BYTES_MAX: usize = 4096;
 
-/// Path parameters.
 pub struct PathArgs<T>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for PathArgs<T> {
@@ -66,8 +64,8 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for PathArg
     }
 }
 
-/// For whom a request counts, where each may have only so many open: the holder of its access token, or else its address. All
-/// clients behind a reverse proxy have the same address.
+/// The client whose limits a request counts against: its access token, or else its address. All clients
+/// behind a reverse proxy have the same address.
 pub struct Clients(pub Option<Client>);
 
 impl<S: Send + Sync> FromRequestParts<S> for Clients {
@@ -90,7 +88,6 @@ pub fn backend_in_path(id: &str) -> Result<&str, Failure> {
     check_name("backend", id).map(|()| id).map_err(|_| Failure::unknown_backend(id))
 }
 
-/// Query parameters.
 #[derive(Debug, Default)]
 pub struct QueryArgs(BTreeMap<String, String>);
 
@@ -133,7 +130,6 @@ impl QueryArgs {
         }
     }
 
-    /// `cursor`, decoded.
     pub fn cursor(&self) -> Result<Option<String>, Failure> {
         let Some(text) = self.text("cursor")? else { return Ok(None) };
         let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| bad_cursor())?;
@@ -159,7 +155,7 @@ pub fn encode_cursor(position: &str) -> String {
     URL_SAFE_NO_PAD.encode(position)
 }
 
-/// The body of a POST or DELETE, with what makes it safe to repeat. Reading it refuses a misspelt field or query parameter.
+/// The body of a POST or DELETE, with its idempotency key. Reading it refuses misspelt fields and parameters.
 pub struct Write {
     /// The body, at most [`BODY_BYTES_MAX`].
     pub body: Bytes,
@@ -212,7 +208,7 @@ impl Write {
         if matches!(self.body.trim_ascii(), b"" | b"null") { Ok(T::default()) } else { self.json() }
     }
 
-    /// As [`Self::json`], for requests that have no body in Plane. One that is not an object is ignored, as Plane does.
+    /// As [`Self::json`], for requests that have no body in Plane. Like Plane, it ignores a non-object.
     pub fn json_or_default<T: DeserializeOwned + Default>(&self) -> Result<T, Failure> {
         if self.body.trim_ascii_start().starts_with(b"{") {
             return self.json();
@@ -329,7 +325,7 @@ pub fn id_header(headers: &HeaderMap, name: &'static str) -> Result<Option<Strin
     }
 }
 
-/// Tells two requests under one `Idempotency-Key` apart. The separator can occur neither in a method nor in a target.
+/// Tells two requests with one `Idempotency-Key` apart. No method or target can contain the separator.
 fn request_digest(method: &str, target: &str, namespace: Option<&str>, body: &[u8]) -> [u8; 16] {
     let mut hash = Sha256::new();
     hash.update(method);

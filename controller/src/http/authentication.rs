@@ -20,12 +20,11 @@ use tokio::time::Instant;
 /// How long a controller accepts access tokens without asking the leader whether they were revoked. Administrators' are checked
 /// on each request.
 const TRUSTED_FOR: Duration = Duration::from_secs(10);
-/// How long a controller may take to catch up with the leader before it refuses a request: longer than an election takes.
+/// How long a controller may take to catch up before it refuses a request. An election takes less.
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(5);
 /// The same after an attempt that has failed, so that clients soon ask another controller.
 const CATCH_UP_AGAIN_DEADLINE: Duration = Duration::from_millis(500);
 
-/// Why a request is refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refused {
     /// No one knows who asks.
@@ -78,7 +77,7 @@ impl KnownTokens {
         Self { store, last_attempt: Mutex::default(), current_as_of: parking_lot::Mutex::default() }
     }
 
-    /// The access token of a request to an endpoint for those `users`. The caller checks whether it is one of theirs.
+    /// The access token of a request to an endpoint for `users`. The caller checks the token's role.
     pub async fn find(&self, headers: &HeaderMap, users: Users) -> Result<AccessToken, Refused> {
         let digest = access_secrets::digest(bearer(headers)?);
         match users {
@@ -167,7 +166,7 @@ impl KnownTokens {
     }
 }
 
-/// Refuses a request whose token was revoked, or has expired, after its head was checked: its sender chooses when the body ends.
+/// Refuses a request whose token was revoked or has expired during the body, which the sender can delay.
 pub async fn check_again(request: &Parts, is_administrative: bool) -> Result<(), Failure> {
     let known = request.extensions.get::<Arc<KnownTokens>>();
     let token = request.extensions.get::<Caller>().and_then(Caller::token);

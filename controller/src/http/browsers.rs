@@ -20,7 +20,7 @@ use holdfast_api::ApiErrorKind;
 use reqwest::Url;
 use std::net::IpAddr;
 
-/// Says how the page that has caused a request is related to its URL. Browsers send it to loopback and by HTTPS.
+/// How the requesting page is related to the URL. Browsers send it to loopback and over HTTPS.
 pub const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 /// The origins under which a controller is known: its `--advertise-url`, and those of `--allowed-origin`.
@@ -53,8 +53,7 @@ impl OwnOrigins {
         }
     }
 
-    /// Refuses requests for a name that is not known to lead here. An IP address needs no DNS, and browsers look `localhost` up
-    /// nowhere, so no page can have made these lead here.
+    /// Refuses unknown host names, against DNS rebinding. IP addresses and `localhost` need no DNS.
     pub fn check_host(&self, request: &Parts) -> Result<(), Failure> {
         let given = request.uri.authority().map(Authority::as_str).map(str::as_bytes);
         let mut hosts = given

@@ -121,7 +121,7 @@ impl Caller {
         self.token()?.grant.drone.as_deref()
     }
 
-    /// Refuses another namespace than its own. The refusal does not name it, since the caller may know only a backend's id.
+    /// Refuses a foreign namespace without naming it, since the caller may know only a backend's id.
     pub fn check_namespace(&self, namespace: &str) -> Result<(), Failure> {
         match self.namespace() {
             Some(own) if own != namespace => {

@@ -1,4 +1,4 @@
-//! The endpoints below `/ctrl`, as the check of access sees them: who may use each, and which parameters its query may have.
+//! The endpoints below `/ctrl`, with the roles and query parameters that each allows.
 
 use super::spelling::Spelling;
 use crate::error::{Failure, shortened};
@@ -13,7 +13,7 @@ use std::sync::Arc;
 pub enum Users {
     /// All. Drones and proxies find the leader by it, so it shows nothing but members and their health.
     All,
-    /// The roles `read` and `connect`. The handler shows a token of one namespace what is in that ([`super::caller::Caller`]).
+    /// The roles `read` and `connect`. The handler limits a [`super::caller::Caller`] to its namespace.
     Readers,
     /// As [`Self::Readers`], but nothing for a token of one namespace: what it shows belongs to none.
     ReadersOfAll,

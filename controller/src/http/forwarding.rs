@@ -62,7 +62,7 @@ pub async fn forward(
     let received = match timeout(within, request.send()).await {
         Ok(Ok(received)) => received,
         Ok(Err(error)) => {
-            let why = holdfast_tls::explain(&error).filter(|_| error.is_connect());
+            let why = if error.is_connect() { holdfast_tls::explain(&error) } else { None };
             tracing::warn!(%error, member, why = why.as_deref(), "a request can't be passed on");
             return why.map_or(Ok(None), |why| Err(not_sent(format!("{why}; check --ca and --client-cert"))));
         }

@@ -132,7 +132,7 @@ impl Operation {
         Self { ignores_unknown_parameters: true, ..self }
     }
 
-    /// It neither deletes nor replaces anything, so it ignores even a misspelt name. All others refuse one: see [`Spelling`].
+    /// Lets an endpoint that deletes and replaces nothing ignore misspelt names: see [`Spelling`].
     pub fn destroys_nothing(self) -> Self {
         Self { destroys_nothing: true, ..self }
     }
@@ -225,14 +225,14 @@ impl Operation {
         .query("prefix", text(KEY_NAME_BYTES_MAX), "Filter by name prefix.")
     }
 
-    /// It reads the replicated state.
+    /// The endpoint reads the replicated state.
     pub fn reads(self) -> Self {
         let about = "`local` needs no leader, and may be stale.";
         let schema = words(&["linearizable", "local"]).default(Some("linearizable".into()));
         self.query("consistency", schema, about).common(&[400, 500, 503])
     }
 
-    /// It reads one page of a listing.
+    /// The endpoint reads one page of a listing.
     pub fn paged(self) -> Self {
         let limit = integer(1, LIST_LIMIT_MAX as u64).default(Some(LIST_LIMIT_DEFAULT.into()));
         self.query("limit", limit, "Maximum number of rows.")
@@ -304,7 +304,7 @@ impl Operation {
         self.response(200, ResponseBuilder::new().description(about).content(media_type, content).build())
     }
 
-    /// Server-sent events. OpenAPI 3.1 has no form for them; the schema is that of one event, as `itemSchema` is in 3.2.
+    /// Server-sent events, which OpenAPI 3.1 lacks. The schema describes one event, like `itemSchema` in 3.2.
     pub fn streams<T: ToSchema>(mut self, about: &str) -> Self {
         let text = || of_type(Type::String);
         let data = text().content_media_type(JSON).content_schema(Some(self.refer_to::<T>()));

@@ -20,7 +20,7 @@ pub type Position = (String, String);
 /// Rows, and where the next page continues.
 pub type Page<T> = (Vec<T>, Option<Position>);
 
-/// A name from which a scan that has reached `name` can continue without missing a match. It is `name` itself if that matches.
+/// Where a scan that has reached `name` can continue without missing a match: at `name`, if that matches.
 fn skip(name: &str, prefix: &str) -> String {
     if name.starts_with(prefix) {
         return name.to_owned();
@@ -50,9 +50,9 @@ pub fn keys_after<R: ReadState>(
     view.keys(namespace, prefix, from.as_ref().map(|(namespace, name)| (*namespace, name.as_str())), limit)
 }
 
-/// A page of the keys of all namespaces, and its log index. `read` calls [`keys_after`], and adds the index that the scan saw.
+/// A page of all namespaces' keys, and its log index. `read` calls [`keys_after`], and adds the scan's index.
 ///
-/// A page must show the state at exactly one index, so it ends early if an entry is applied between two scans.
+/// A page must show the state at one index, so it ends early if an entry is applied between two scans.
 pub fn keys_page(
     read: impl Fn(Option<&Position>, usize) -> Result<(Page<NamedKey>, u64), StateError>,
     cursor: Option<&Position>,
@@ -73,7 +73,7 @@ pub fn keys_page(
     Ok(((found, next), index))
 }
 
-/// A page of the records of files from the row `start` up to `end`. The next page begins with the position that it returns.
+/// A page of files records from the row `start` up to `end`, and the position of the next page.
 pub fn files_page<R: ReadState>(
     view: &View<R>,
     mut start: Vec<u8>,

@@ -79,7 +79,7 @@ impl Spelling {
         }
     }
 
-    /// Refuses the first name that is misspelt or in the wrong place. It leaves a body that is not a JSON object to the handler.
+    /// Refuses the first misspelt or misplaced name. A body that is not a JSON object is left to the handler.
     pub fn check(&self, query: &[(String, String)], body: &[u8]) -> Result<(), Failure> {
         let parameters = query
             .iter()
@@ -149,7 +149,7 @@ enum Nearness {
     /// They differ at most in case and separators.
     Same,
     Typo,
-    /// It may be a name in its own right, as `game` is beside `name`. So it counts only if the other is not given.
+    /// The name may be intended, like `game` beside `name`, so it counts only if the other is absent.
     Possible,
 }
 

@@ -109,7 +109,7 @@ impl Fanout {
         cursors.values().flat_map(HashMap::values).for_each(|cursor| cursor.wake.notify_one());
     }
 
-    /// Adds a reader that begins with event `next`. `wake` is notified whenever it should call [`FanoutReader::take`].
+    /// Adds a reader at event `next`. `wake` is notified whenever it should call [`FanoutReader::take`].
     pub fn reader(&self, filter: KeyFilter, next: u64, wake: Arc<Notify>) -> FanoutReader {
         let mut ring = self.0.lock();
         ring.last_id += 1;

@@ -90,7 +90,7 @@ fn router(settings: &Settings, reason: &str) -> Router {
     not_serving::router(move || reason.clone(), metrics)
 }
 
-/// Replaces this process by a new start of the same program with the same arguments. Returns only if that fails.
+/// Executes this program again with the same arguments. Returns only if that fails.
 pub fn restart() -> std::io::Error {
     tracing::info!("there is disk space again; restarting");
     holdfast_logging::flush();

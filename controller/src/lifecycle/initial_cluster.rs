@@ -20,7 +20,7 @@ const LISTEN_FIRST: Duration = Duration::from_secs(2);
 /// How long one read or change of members may take.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// At the first member, runs the init once all members wait. The caller drops it when this controller is a member.
+/// On the first member, runs the init once all members wait. The caller drops it on becoming a member.
 pub async fn form(waiting: &Waiting, settings: &Settings) -> Infallible {
     if let Some(members) = settings.expected.led_members()
         && let Err(why) = repeat_init(waiting, settings, members).await
@@ -83,8 +83,8 @@ pub async fn watch(store: &Store, expected: &Expected) -> FieldError {
             if let Err(wrong) = expected.check(store) {
                 return wrong;
             }
-            let listed =
-                expected.led_members().filter(|_| restored.is_some()).into_iter().flat_map(Members::iter);
+            let led = if restored.is_some() { expected.led_members() } else { None };
+            let listed = led.into_iter().flat_map(Members::iter);
             let missing: Vec<_> = listed.filter(|(id, _)| !used.contains(**id)).collect();
             if missing.is_empty() {
                 break;

@@ -30,8 +30,9 @@ async fn ask(client: &Client, request: &SetMember, settings: &Settings) -> Resul
 
 /// Never returns: the caller drops it when this controller is a member. Without `--join` it does nothing.
 pub async fn ask_until_admitted(settings: &Settings) {
-    let Some(tls) = settings.controllers_tls.as_ref().filter(|_| !settings.join.is_empty()) else {
-        return std::future::pending().await;
+    let tls = match &settings.controllers_tls {
+        Some(tls) if !settings.join.is_empty() => tls,
+        _ => return std::future::pending().await,
     };
     let client = match Client::with_tls(&settings.join, tls) {
         Ok(client) => client.with_options(RequestOptions {

@@ -8,7 +8,7 @@ use axum::response::IntoResponse;
 use axum::routing::get;
 use std::sync::Arc;
 
-/// Refuses every path but the console, which shows the reason, `/pub/health` and `/metrics` with the present `reason`.
+/// Refuses requests with the current `reason`, except for `/pub/health`, `/metrics` and the console.
 pub fn router(
     reason: impl Fn() -> String + Send + Sync + 'static,
     metrics: impl Fn(&mut Scrape, &str) + Clone + Send + Sync + 'static,

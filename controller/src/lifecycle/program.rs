@@ -1,6 +1,6 @@
 //! Reads the command line, prepares the process and serves until a signal comes.
 //!
-//! An async function is compiled in the crate that polls it, so in `main.rs` this would compile much generic code a second time.
+//! Async functions are compiled where they are polled, so `main.rs` would compile much generic code again.
 
 use crate::lifecycle::disk_full;
 use crate::lifecycle::restore::RestoreFlags;
@@ -57,8 +57,7 @@ fn export(data_dir: &std::path::Path) -> ExitCode {
     }
 }
 
-/// Raises the limit of open files as far as the system allows. Each drone and each client needs one, and a shell's default is
-/// 1,024.
+/// Raises the limit to its maximum. Each drone and client needs a file, and a shell's default is 1,024.
 fn raise_open_files() {
     use nix::sys::resource::{Resource, getrlimit, setrlimit};
     let raised = getrlimit(Resource::RLIMIT_NOFILE)
@@ -139,7 +138,7 @@ pub fn run_program() -> ExitCode {
     if !certificates.is_empty() {
         runtime.spawn(holdfast_tls::keep_fresh(certificates));
     }
-    // One listener for both phases: a new one would miss a signal that came while a failed replica was closed.
+    // One listener for both phases: a new one would miss a signal sent while a failed replica closed.
     let stop = stop().shared();
     let served = runtime.block_on(serve(settings.clone(), stop.clone()));
     match served {

@@ -43,7 +43,6 @@ pub enum ServeError {
     Listen {
         /// Address of `--listen` or `--pub-listen`.
         addr: SocketAddr,
-        /// Error of the system.
         error: std::io::Error,
     },
     /// The replica failed for good.
@@ -62,11 +61,10 @@ impl ServeError {
     }
 }
 
-/// Serves until `stop` resolves; then hands leadership over, lets requests finish, sends drones elsewhere and closes
-/// the store.
+/// Serves until `stop`. Then hands over leadership, drains requests and drones, and closes the store.
 pub async fn serve(settings: Settings, stop: impl Future<Output = ()>) -> Result<(), ServeError> {
-    // The address is taken first, so that nothing is opened that could not be served. But this controller listens only
-    // when it can answer: until then a client is refused at once and tries another controller.
+    // Bind first, so that nothing is opened if the address is in use. Listen only when ready to respond, so
+    // that until then a client is refused at once and tries another controller.
     let listen = settings.listen;
     let cannot_listen = |error| ServeError::Listen { addr: listen, error };
     let socket = bound(listen).map_err(cannot_listen)?;
@@ -94,12 +92,12 @@ pub async fn serve(settings: Settings, stop: impl Future<Output = ()>) -> Result
             }
         }
         Opened::Waiting(waiting) => {
-            // One socket before and after this controller is a member, so that no client is refused in between.
+            // Keep the socket when this controller becomes a member, so that no client is refused.
             let listener = socket.listen(BACKLOG).and_then(TcpListener::into_std).map_err(cannot_listen)?;
             let waiting_listener =
                 listener.try_clone().and_then(TcpListener::from_std).map_err(cannot_listen)?;
             tracing::info!(%listen, url = %settings.advertise_url, "listening");
-            // The operator's next command needs this controller, so `systemctl start` must not wait for a cluster.
+            // The operator's next command needs this controller, so `systemctl start` must return now.
             notify_started("waiting for \"holdfast cluster init\" or \"holdfast cluster add\"");
             let is_member = waiting::wait(&waiting, &settings, waiting_listener, &mut stop).await;
             waiting.close().await;

@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 /// How long requests in flight may take to finish once this controller is a member.
 const FINISH_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Waits until this controller is a member of a cluster, and returns true; or until `stop` resolves, and returns false.
+/// Returns true once this controller is a member of a cluster, or false if `stop` resolves first.
 pub async fn wait(
     waiting: &Waiting,
     settings: &Settings,
@@ -58,8 +58,7 @@ pub async fn wait(
 /// Why requests are refused between the two lives of this controller.
 const STARTING: &str = "this controller has just become a member of a cluster and is starting; try again";
 
-/// The router holds `waiting` weakly: a request whose body never comes may outlive it and must not keep the data
-/// directory open.
+/// The reference is weak, so that a request with a stalled body cannot keep the data directory open.
 fn router(waiting: &WeakWaiting) -> (Router, Arc<[Endpoint]>) {
     let why = waiting.clone();
     let metrics = |scrape: &mut Scrape, why: &str| {

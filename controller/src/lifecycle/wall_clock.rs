@@ -1,4 +1,4 @@
-//! The leader's loop that records how far cluster time is behind its wall clock ([`holdfast_core::wall_clock`]).
+//! The leader's loop that records how far cluster time lags the wall clock ([`holdfast_core::wall_clock`]).
 
 use crate::app::App;
 use crate::error::Failure;

@@ -1,4 +1,4 @@
-//! One entry for the commands of many drone sessions: renewals, reports, acknowledgements. Each [`Lane`] has its own entries.
+//! Batches many drone sessions' renewals, reports and acknowledgements into one entry per [`Lane`].
 
 use super::collector::{self, Collector, Tasks};
 use super::{Proposer, until_known};
@@ -15,59 +15,65 @@ const DEADLINE: Duration = Duration::from_secs(10);
 /// connect would wait for their syncs. A drone does not notice it; a reader at another controller may.
 const LINGER: Duration = Duration::from_millis(2);
 
-type Answer = Result<Outcome, ProposeError>;
+type ProposeResult = Result<Outcome, ProposeError>;
 /// A command and the session that waits for its outcome.
-type Asked = (FromDrone, oneshot::Sender<Answer>);
+type PendingCommand = (FromDrone, oneshot::Sender<ProposeResult>);
+
+#[derive(Clone, Copy, PartialEq)]
+pub enum Urgency {
+    /// Someone waits for the command's effect.
+    Now,
+    MayLinger,
+}
 
 /// Proposes the commands of drone sessions.
 pub struct Batcher {
     /// For renewals, lists and reports.
-    lanes: [Collector<Asked>; 3],
+    lanes: [Collector<PendingCommand>; 3],
     /// Commands whose entries have not ended.
     queued: Gauge,
 }
 
 impl Batcher {
-    /// Starts the tasks that make the entries. Those need no bound: a session has only a few commands in flight.
+    /// Starts the batching tasks. Entries need no bound, since a session has few commands in flight.
     pub fn start(proposer: &Proposer, tasks: Tasks<'_>) -> Self {
         let lanes = [(); 3].map(|()| proposer.clone()).map(|proposer| {
-            collector::start(tasks, usize::MAX, move |asked| propose_entry(proposer.clone(), asked))
+            collector::start(tasks, usize::MAX, move |pending| propose_entry(proposer.clone(), pending))
         });
         Self { lanes, queued: proposer.metrics.queued_commands.clone() }
     }
 
-    /// Proposes a command once. `urgent`: someone waits for its effect, so it must not linger.
-    pub async fn propose_once(&self, command: FromDrone, urgent: bool) -> Answer {
+    pub async fn propose_once(&self, command: FromDrone, urgency: Urgency) -> ProposeResult {
         let stopping = || ProposeError::Stopped("this controller is stopping".to_owned());
         let (lane, items) = (&self.lanes[Lane::of_drone(&command) as usize], command.items());
         let (answer, answered) = oneshot::channel();
-        let wait = if urgent { Duration::ZERO } else { LINGER };
+        let wait = if urgency == Urgency::Now { Duration::ZERO } else { LINGER };
         lane.send(((command, answer), items, wait)).await.map_err(|_| stopping())?;
         self.queued.inc();
         answered.await.map_err(|_| stopping())?
     }
 
-    /// Proposes the command that `command` makes until its outcome is known. Only for commands that may be applied twice.
-    pub async fn propose(&self, command: impl Fn() -> FromDrone, urgent: bool) -> Answer {
-        until_known(|| self.propose_once(command(), urgent)).await
+    /// Retries until the outcome is known. Only for commands that may be applied twice.
+    pub async fn propose(&self, command: impl Fn() -> FromDrone, urgency: Urgency) -> ProposeResult {
+        until_known(|| self.propose_once(command(), urgency)).await
     }
 }
 
 /// After `time` the outcome is not waited for, and counts as unknown.
-pub async fn within(time: Duration, answer: impl Future<Output = Answer>) -> Answer {
+pub async fn within(time: Duration, answer: impl Future<Output = ProposeResult>) -> ProposeResult {
     let late = |_| Err(ProposeError::OutcomeUnknown("there was no response in time".to_owned()));
     tokio::time::timeout(time, answer).await.unwrap_or_else(late)
 }
 
-async fn propose_entry(proposer: Proposer, asked: Vec<Asked>) {
-    let (commands, awaited): (_, Vec<_>) = asked.into_iter().unzip();
+async fn propose_entry(proposer: Proposer, pending: Vec<PendingCommand>) {
+    let (commands, awaited): (_, Vec<_>) = pending.into_iter().unzip();
     let proposed = proposer.propose(Command::Batch(commands), None, DEADLINE).await;
     proposer.metrics.queued_commands.dec_by(awaited.len() as i64);
     answer(awaited, proposed.map(|answer| answer.outcome));
 }
 
 /// Gives each command its outcome. A session that has ended does not need it.
-fn answer(awaited: Vec<oneshot::Sender<Answer>>, outcome: Answer) {
+fn answer(awaited: Vec<oneshot::Sender<ProposeResult>>, outcome: ProposeResult) {
     let answers = match outcome {
         Ok(Outcome::Batch(all)) if all.len() == awaited.len() => all.into_iter().map(Ok).collect(),
         other => vec![other; awaited.len()],
@@ -106,7 +112,8 @@ mod tests {
         let batcher = Batcher { lanes: [renewals, lists, reports], queued: Gauge::default() };
         let ack = |drone_id| FromDrone::AckActions { drone_id, session: "s".into(), action_ids: Vec::new() };
         let renew = FromDrone::Renew(Renew { drone_id: 3, keys: Vec::new() });
-        let mut all = [ack(1), ack(2), renew].map(|command| Box::pin(batcher.propose_once(command, true)));
+        let mut all =
+            [ack(1), ack(2), renew].map(|command| Box::pin(batcher.propose_once(command, Urgency::Now)));
         assert!(all.iter_mut().all(|proposal| proposal.now_or_never().is_none()));
         assert_eq!((renewed.len(), listed.len(), reported.len(), batcher.queued.get()), (1, 0, 2, 3));
     }

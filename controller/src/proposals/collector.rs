@@ -56,7 +56,7 @@ pub fn start<T: Send + 'static, F: Future<Output = ()> + Send>(
 struct Entry<T> {
     values: Vec<T>,
     items: usize,
-    /// When its first value came, and when the least patient one is due.
+    /// When its first value came, and when the most urgent one is due.
     times: Option<(Instant, Instant)>,
 }
 
@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     fn an_entry_takes_commands_in_order_up_to_its_bound() {
-        // A larger command gets an entry for itself; if it is too large for any, the state machine refuses it alone.
+        // A larger command gets its own entry, so that the refusal of an oversized one affects no other.
         let sizes = [2, ITEMS_PER_ENTRY / 2 + 1, ITEMS_PER_ENTRY / 2, 2, 2 * BATCH_ITEMS_MAX, 2];
         let (mut entry, now) = (Entry::EMPTY, Instant::now());
         let full: Vec<_> =

@@ -22,8 +22,7 @@ use std::time::{Duration, Instant};
 
 /// How long an entry that is proposed again and again may look for a leader each time.
 const DEADLINE: Duration = Duration::from_secs(2);
-/// Pause before a proposal is repeated that failed at once (too much in flight, outcome unknown). There is no event to
-/// wait for.
+/// Pause before retrying a proposal that failed at once. There is no event to wait for.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// All ways to the leader.
@@ -50,8 +49,7 @@ impl Proposals {
     }
 }
 
-/// Proposes commands, and knows from the answers how well this controller is connected to the cluster. Clones share
-/// that.
+/// Proposes commands, and tracks from the results how well the cluster is reached. Clones share that state.
 #[derive(Clone)]
 pub struct Proposer {
     store: Store,
@@ -89,7 +87,6 @@ impl Proposer {
         answer
     }
 
-    /// See [`until_known`].
     pub async fn propose_until_known(&self, command: &Command) -> Result<Answer, ProposeError> {
         until_known(|| self.propose(command.clone(), None, DEADLINE)).await
     }
@@ -107,8 +104,8 @@ impl Proposer {
     }
 }
 
-/// Proposes until the outcome is known, however long there is no leader. Only for commands that may be applied twice. The error
-/// is that this controller can't propose it at all.
+/// Retries until the outcome is known, however long there is no leader. Only for commands that may be applied
+/// twice. Fails if this controller cannot propose the command at all.
 async fn until_known<T, F: Future<Output = Result<T, ProposeError>>>(propose: impl Fn() -> F) -> F::Output {
     loop {
         match propose().await {

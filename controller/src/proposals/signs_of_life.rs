@@ -1,4 +1,4 @@
-//! One entry for the heartbeats of all drones of this controller, and one for the keep-alives of all its proxies and connects.
+//! Batches drones' heartbeats into one entry, and the keep-alives of proxies and connects into another.
 //!
 //! Neither is answered. A lost heartbeat is replaced by the next. A proxy's next keep-alive may be 7 s away, so those are
 //! proposed until they are known to be applied. Their backends count as in use at that later time: no limit ends one early.
@@ -12,13 +12,13 @@ use tokio::sync::oneshot;
 
 /// How long a proxy's keep-alive waits for others.
 const KEEP_ALIVE_WAIT: Duration = Duration::from_secs(1);
-/// Entries of keep-alives in flight. All that arrive meanwhile share the next entry, so connects cannot flood the lane of renewals.
+/// Most entries in flight. Later keep-alives share the next one, so connects cannot flood the renewals' lane.
 pub(super) const KEEP_ALIVE_ENTRIES_MAX: usize = 1;
-/// How long the first heartbeat of a session waits for others. Its drone may get no backends until it is recorded.
+/// How long a session's first heartbeat waits for others. Its drone may get no backends until it is recorded.
 const FIRST_WAIT: Duration = Duration::from_millis(20);
-/// Later ones wait for this part of the lease's `renew`. The first lease of a new backend is shorter by that wait.
+/// Later heartbeats wait for the lease's `renew` divided by this, which shortens a backend's first lease.
 const WAITS_PER_RENEW: u64 = 100;
-/// But no longer than this, however long the lease is: a drone keeps its name only while its heartbeats are recorded.
+/// Caps that wait, because a drone keeps its name only while its heartbeats are recorded.
 const WAIT_MAX: Duration = Duration::from_millis(300);
 
 /// A backend that is in use, and a sender that is dropped once that is recorded.

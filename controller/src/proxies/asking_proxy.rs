@@ -15,7 +15,7 @@ pub struct AskingProxy {
 }
 
 impl AskingProxy {
-    /// Whether this is its cluster. Names that give the same URLs are the same: case and the port 443 do not matter.
+    /// Whether this is the proxy's cluster. As in URLs, case and the port 443 do not matter.
     pub fn serves(&self, cluster: &str) -> bool {
         is_same_cluster(&self.cluster, cluster)
     }

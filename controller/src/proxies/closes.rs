@@ -1,6 +1,6 @@
 //! Which of a proxy's open connections were revoked with `close_connections`.
 //!
-//! The local replica decides. One that lags only closes later, because the proxy asks again every few seconds.
+//! The local replica decides. Lag only delays a close, because the proxy polls every few seconds.
 
 use super::asking_proxy::AskingProxy;
 use holdfast_api::proxy::TokenHolder;

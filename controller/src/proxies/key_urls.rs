@@ -1,6 +1,6 @@
 //! Where a key URL leads: to the ready backend of its key, which is started if the key is free.
 //!
-//! A proxy names nothing but a host and a token, so it can start only what a valid token or a public host name stands for.
+//! A proxy sends only a host and a token, so it can start only the key of a valid token or a public host.
 
 use super::asking_proxy::AskingProxy;
 use crate::app::App;
@@ -28,13 +28,13 @@ use serde_json::Value;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// How long a question is worked on. A proxy repeats it every 5 s while requests wait; nothing is started long after they have left.
-const PATIENCE: Duration = Duration::from_secs(8);
+/// A proxy repeats a lookup every 5 s while requests wait, so nothing starts long after they have left.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
 /// Requests wait through a back-off of up to this many milliseconds.
 const BACK_OFF_AWAITED_MS_MAX: u64 = 2_000;
 /// Most backends whose starts one question waits for.
 const STARTS_MAX: usize = 4;
-/// Requests get an error, and not the next start, once this many of a key's backends in a row have not become ready.
+/// Requests fail instead of waiting once this many of a key's backends in a row have not become ready.
 const NEVER_READY_MAX: u32 = 3;
 /// How long requests wait for room on a drone, or for a drone that restarts.
 const NO_DRONE_GRACE: Duration = Duration::from_secs(3);
@@ -58,18 +58,18 @@ pub enum Found {
     },
     /// The question waits for a new reason. The caller continues the search.
     Waits(NoRoute),
-    /// Nothing within [`PATIENCE`]. The caller continues the search if the question was repeated meanwhile.
+    /// Nothing within [`SEARCH_TIMEOUT`]. The caller continues the search if the lookup was repeated.
     Pending,
 }
 
-/// What a question has seen so far. It outlasts the question's repetitions, so that no failure falls between two of them.
+/// The state of a lookup. It is kept across repetitions, so that no failure is missed between them.
 #[derive(Debug, Default)]
 pub struct Search {
     /// The backends whose starts it has waited for, oldest first.
     starts: Vec<String>,
     reason: Option<NoRoute>,
     no_drone_since: Option<Instant>,
-    /// When its patience ends. While this is set, the state has been read linearizably.
+    /// When the search times out. While this is set, the state has been read linearizably.
     ends_at: Option<Instant>,
 }
 
@@ -96,14 +96,14 @@ enum Next {
     Pause(NoRoute),
 }
 
-/// An old proxy, of version 0.3, responds with 410 to a reason that it does not know. Its requests keep waiting instead.
+/// A proxy of version 0.3 would respond with 410 to an unknown reason, so its requests keep waiting instead.
 pub async fn find(
     app: &App,
     question: Question<'_>,
     search: &mut Search,
     proxy: &AskingProxy,
 ) -> Result<Found, End> {
-    let ends_at = search.ends_at.unwrap_or_else(|| Instant::now() + PATIENCE);
+    let ends_at = search.ends_at.unwrap_or_else(|| Instant::now() + SEARCH_TIMEOUT);
     let found = timeout_at(ends_at, follow(app, question, search, proxy)).await;
     search.ends_at = found.is_ok().then_some(ends_at);
     found.unwrap_or(Ok(Found::Pending))
@@ -185,7 +185,7 @@ async fn follow(
     }
 }
 
-/// The token that stands for every visitor of a public host. It is issued now, so only a later deletion of the key voids it.
+/// The token for all visitors of a public host. It is issued now, so only a later deletion voids it.
 fn token_of_host(
     point: &ReadPoint,
     names: &ClusterNames,
@@ -222,7 +222,7 @@ async fn place(app: &App, token: &KeyToken, current: &TemplateRecord) -> Result<
 /// Tries once to start the key. Returns the backend that holds it, once this replica knows of that.
 async fn start(app: &App, token: &KeyToken, placed: PlacedStart) -> Option<String> {
     let answer = starts::propose(app, placed.command(token.starter())).await.ok()?;
-    app.store.wait_applied(answer.index, PATIENCE).await.ok()?;
+    app.store.wait_applied(answer.index, SEARCH_TIMEOUT).await.ok()?;
     match answer.outcome {
         Outcome::Acquired(holder) | Outcome::Found(holder) | Outcome::HeldFor { holder, .. } => {
             Some(holder.backend_id)
@@ -266,7 +266,7 @@ fn decide<R: ReadState>(
     let prospect = view.prospect(&token.key, &token.template, &by, now_ms)?;
     let tried =
         awaited.iter().filter_map(|id| view.backend(id).transpose()).collect::<Result<Vec<_>, _>>()?;
-    if let Some(reason) = gives_up(&tried, version, proxy.is_old).filter(|_| may_start) {
+    if may_start && let Some(reason) = gives_up(&tried, version, proxy.is_old) {
         return nowhere(reason);
     }
     let (holder, ttl_ms) = match prospect {
@@ -348,11 +348,11 @@ fn can_hold(proxy: &AskingProxy, template: &Template) -> bool {
     template.launch.options().files.as_ref().is_none_or(|files| proxy.can_hold(files.save))
 }
 
-/// Why a question that has waited for these starts waits for no further one. `version` is the template's current one. A failure
-/// of any other version, such as one on trial, is no reason: the current one may well work.
+/// Why a lookup should stop after the starts in `tried`. Only failures of the template's current `version`
+/// count, since that may well work even if another, such as one on trial, has failed.
 fn gives_up(tried: &[BackendRecord], version: u64, is_old_proxy: bool) -> Option<NoRoute> {
     let last = tried.last().filter(|last| last.state().status() == BackendStatus::Terminated)?;
-    // The proxy counts it with the backends that refuse its connections, and asks again for the requests that may try another.
+    // The proxy counts this like a refused connection, and retries the requests that may try another backend.
     if last.was_ready() && last.ended_unasked() && !is_old_proxy {
         return Some(NoRoute::Exited);
     }

@@ -1,7 +1,7 @@
 //! Where a connection token leads.
 //!
-//! A `null` must be certain and final: Plane's proxy keeps it forever. So a question waits as long as the answer can change.
-//! One linearizable read is enough for that. This replica's later states are newer, whichever of them gives the answer.
+//! A `null` must be final, because Plane's proxy caches it forever. So a lookup waits as long as its result
+//! can change. One linearizable read is enough, since this replica's later states are all newer.
 
 use super::asking_proxy::AskingProxy;
 use crate::app::App;
@@ -69,7 +69,7 @@ fn look<R: ReadState>(
     token: &Token,
 ) -> Result<Route, StateError> {
     let id = token.backend_id();
-    // Controllers of level 1 can give a token an index just below its backend's. That is harmless if the id was generated.
+    // Level 1 controllers can give a token an index just below its backend's. For generated ids that is safe.
     let has_exact_indexes = view.format_level()? >= FORMAT_LEVEL_TENANTS;
     let backend = view.backend(id)?.filter(|backend| match token {
         Token::Static { .. } => {
@@ -89,7 +89,7 @@ fn look<R: ReadState>(
     if !proxy.serves(&backend.cluster) {
         return Ok(Route::Nowhere(NoRoute::WrongHost));
     }
-    // Without its key the backend has ended, even if no one has reported it yet. Another one may have its address.
+    // A backend without its key has ended, even if that is not reported yet. Its address may be reused.
     let key = view.key(&backend.key.namespace, &backend.key.name)?;
     let holds_key = key.is_some_and(|key| key.token == backend.token && key.expires_at_ms > now_ms);
     // The end of an idle backend may be taken back.

@@ -4,9 +4,9 @@ use holdfast_api::health::Health;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A verdict is reused for this many times as long as it took, so that judging takes a small share of one core.
+/// A verdict is cached for this multiple of its computing time, so that judging takes little CPU.
 const REUSE_FACTOR: u32 = 20;
-/// Longest time for which a verdict is reused. It may be shown for as long again while the next one is computed.
+/// Longest time for which a verdict is cached. It may be shown for as long again during a refresh.
 const REUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Clones share the verdict.

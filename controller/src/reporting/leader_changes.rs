@@ -1,5 +1,4 @@
-//! The changes of leader that this controller has seen, for operators. They are kept in memory: a controller that starts
-//! again begins with an empty list.
+//! The leader changes that this controller has seen since it started. They are kept in memory, for operators.
 
 use holdfast_api::http::{LeaderChange, LeaderChanges};
 use holdfast_raft_store::Store;
@@ -9,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Changes that are kept. A cluster that changes its leader more often than an operator can look has other problems to show.
 const KEPT_MAX: usize = 50;
 
 /// Clones share the list.

@@ -1,7 +1,6 @@
-//! What this controller counts while it works. `routes/cluster/metrics.rs` adds what can be read at any moment.
+//! This controller's counters. `routes/cluster/metrics.rs` adds the values that are read at each scrape.
 //!
-//! Counting costs some atomic operations. The values of labels are few and known in advance: never names of keys, backends or
-//! callers.
+//! Counting costs a few atomic operations. Label values are fixed: never names of keys, backends or callers.
 
 use axum::response::Response;
 use holdfast_api::{AccessRole, ApiErrorKind, BackendState, BackendStatus, TerminationReason};
@@ -29,7 +28,6 @@ type Label = [(&'static str, &'static str); 1];
 struct Answer {
     /// That of the caller's access token, or `none`.
     role: &'static str,
-    /// HTTP status.
     status: u16,
 }
 
@@ -55,7 +53,7 @@ fn times() -> Histogram {
     Histogram::new(BUCKETS_S)
 }
 
-/// Counters that begin with 0 for these values of their label: Prometheus sees only the growth of one that it knows.
+/// Initialises the counters for these label values to 0, or Prometheus would miss their first increase.
 fn counters<V, const N: usize>(label: &'static str, values: [V; N]) -> Family<[(&'static str, V); 1], Counter>
 where
     V: Clone + Eq + Hash,
@@ -85,7 +83,6 @@ impl Default for Metrics {
     }
 }
 
-/// Who holds a key.
 #[derive(Debug, Clone, Copy)]
 pub enum HolderKind {
     Backend,
@@ -156,7 +153,6 @@ impl Metrics {
         }
     }
 
-    /// Adds everything to a registry.
     pub fn register(&self, registry: &mut Registry) {
         registry.register("requests", "Answered requests", self.answers.clone());
         registry.register("refusals", "Refused requests, by the code of the error", self.refusals.clone());

@@ -127,7 +127,7 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
         let is_filtered = namespace.is_some() || caller.namespace().is_some() || caller.templates().is_some();
         let wanted = if is_filtered { ROWS_READ_MAX } else { limit };
         let rows = point.view.hosts(&after, wanted)?;
-        let mut last = rows.last().filter(|_| rows.len() == wanted).map(|(host, _)| host.clone());
+        let mut last = if rows.len() == wanted { rows.last().map(|(host, _)| host.clone()) } else { None };
         let mut hosts = Vec::new();
         for (host, record) in rows {
             if !sees(&caller, &record) || namespace.as_ref().is_some_and(|only| *only != record.key.namespace)

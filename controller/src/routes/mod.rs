@@ -34,7 +34,7 @@ pub fn router(app: App) -> Router {
     guard(paths, endpoints, &app.settings, Some(&app))
 }
 
-/// The paths of `/pub` alone, for `--pub-listen`. Its answers name no leader, whose URL is not for the internet.
+/// Only `/pub`, for `--pub-listen`. Its responses omit the leader's URL, which is not for the internet.
 pub fn public_router(app: App) -> Router {
     let (paths, _) = router_of(routes().filter(|route| route.path().starts_with("/pub/")));
     open(with_refusals(paths).with_state(app))

@@ -4,7 +4,6 @@ use holdfast_api::written::{bare_token, read_text};
 use sha2::{Digest, Sha256};
 use std::path::Path;
 
-/// Longest secret, in bytes.
 pub const SECRET_BYTES_MAX: usize = 256;
 /// Shortest secret that an operator may choose, in characters: 32 random bytes in base64. The state has a plain hash of it, which
 /// must not help to guess it.
@@ -15,8 +14,7 @@ pub fn digest(secret: &str) -> String {
     hex::encode(Sha256::digest(secret))
 }
 
-/// Reads the file of `--bootstrap-token-file`. The error says what is wrong with it, without anything of its content. May wait
-/// for a disk.
+/// Reads `--bootstrap-token-file`, which may block. Errors never show any of its content.
 pub fn read(file: &Path) -> Result<String, String> {
     let text = std::fs::File::open(file).and_then(|opened| read_text(opened, 4096));
     let text = text.map_err(|error| format!("{} can't be read: {error}", file.display()))?;

@@ -27,13 +27,11 @@ const VERSION: u8 = 2;
 const POSITION: u8 = 128;
 /// First byte of the token of a key URL.
 pub(super) const KEY_URL: u8 = 3;
-/// Bytes of the nonce.
 const NONCE_BYTES: usize = 24;
 /// How static tokens begin, as Plane's do. It can't be the beginning of another token.
 const STATIC_PREFIX: &str = "s.";
 /// Longest `auth` object of a connect request, in bytes of JSON: it stands in every URL.
 pub const AUTH_BYTES_MAX: usize = 4096;
-/// Longest token that is read, in bytes.
 pub const TOKEN_BYTES_MAX: usize = 8192;
 
 /// The content of an issued token.
@@ -41,7 +39,6 @@ pub const TOKEN_BYTES_MAX: usize = 8192;
 pub struct Payload {
     #[serde(rename = "b")]
     pub backend_id: String,
-    /// The user it was issued for.
     #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
     /// Given to the backend with each request.
@@ -50,7 +47,7 @@ pub struct Payload {
     /// Shows the backend that a request came through a proxy.
     #[serde(rename = "s")]
     pub secret: String,
-    /// The [`holdfast_core::records::issuer_id`] of the access token that asked for it. Controllers before 0.4 omit it.
+    /// The [`holdfast_core::records::issuer_id`] of the caller's access token. Absent before version 0.4.
     #[serde(rename = "o", default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<String>,
     /// Cluster time in milliseconds.
@@ -61,7 +58,7 @@ pub struct Payload {
     pub issued_index: u64,
 }
 
-/// A token that was made by this cluster, if it is an issued one. The state says whether it still leads anywhere.
+/// A parsed token. An issued one is known to be this cluster's. The state says whether it is still valid.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Token {
     Issued(Payload),
@@ -108,7 +105,7 @@ pub(super) fn unseal(secret: &[u8; 32], kind: u8, sealed: &str) -> Option<Vec<u8
         .ok()
 }
 
-/// Hides a position in a listing, which may be the id of another's backend, from the client that gets it as a cursor.
+/// Encrypts a listing's cursor, which may be the id of another client's backend.
 pub fn seal_position(secret: &[u8; 32], position: &str) -> Result<String, NotIssued> {
     seal(secret, POSITION, position.as_bytes())
 }
@@ -117,7 +114,6 @@ pub fn unseal_position(secret: &[u8; 32], sealed: &str) -> Option<String> {
     String::from_utf8(unseal(secret, POSITION, sealed)?).ok()
 }
 
-/// A new static token.
 pub fn new_static(backend_id: &str) -> String {
     format!("{STATIC_PREFIX}{backend_id}.{}", ids::secret())
 }

@@ -1,4 +1,4 @@
-//! Key URLs, which belong to a key and outlive its backends. Their tokens are sealed like [connection tokens](super::connection_token).
+//! Key URLs outlive a key's backends. They are sealed like [connection tokens](super::connection_token).
 
 use super::connection_token::{KEY_URL, NotIssued, seal, unseal};
 use holdfast_api::KeyConfig;

@@ -7,7 +7,7 @@ use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::view::View;
 use sha2::{Digest, Sha256};
 
-/// The secret of the backend with this fencing token, which no other backend has. `None` until the cluster is formed.
+/// The secret of the backend with this unique fencing token. `None` until the cluster is formed.
 pub fn of<R: ReadState>(view: &View<R>, fencing_token: u64) -> Result<Option<String>, StateError> {
     Ok(view.cluster()?.map(|cluster| {
         // All inputs have the same length, so none is an extension of another.

@@ -58,7 +58,7 @@ impl EarlyBytes {
 pub struct Socket {
     stream: TcpStream,
     early: Arc<EarlyBytes>,
-    /// Dropped after the stream, since fields are dropped in their order: so the slot is free once the socket is closed.
+    /// Declared after the stream, so that the slot is freed only once the socket is closed.
     _slot: OwnedSemaphorePermit,
 }
 

@@ -1,4 +1,4 @@
-//! Serves HTTP/1 on a listener with bounds on the number of connections and on the time for which they may be silent.
+//! Serves HTTP/1 with limits on the number of connections and on their idle time.
 //!
 //! `axum::serve` has no such bounds: silent connections would take every open file of the process, and the replica's
 //! storage and peers would fail for want of them.
@@ -54,7 +54,7 @@ const COMPLAIN_EVERY: Duration = Duration::from_secs(10);
 const CONNECTIONS_MAX: u64 = 49_152;
 /// Fewest connections, however few files may be open.
 const CONNECTIONS_MIN: u64 = 16;
-/// Time after which data that the other side does not take, or a silent connection whose other side is gone, ends it.
+/// A connection is closed after this time if its peer accepts no data or is gone.
 const GONE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Bounds of one listener.
@@ -62,7 +62,6 @@ const GONE_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct Limits {
     /// Connections at once.
     pub connections: usize,
-    /// See [`IDLE_TIMEOUT`].
     pub idle: Duration,
 }
 
@@ -154,7 +153,6 @@ impl Refusals {
     }
 }
 
-/// All connections of a listener.
 struct Connections {
     limits: Limits,
     slots: Arc<Semaphore>,
@@ -174,7 +172,6 @@ impl Connections {
     }
 }
 
-/// What is known of one connection.
 struct Connection {
     id: u64,
     all: Arc<Connections>,
@@ -368,7 +365,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n";
-    const PATIENCE: Duration = Duration::from_secs(10);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
     struct Server {
         addr: SocketAddr,
@@ -381,7 +378,7 @@ mod tests {
     }
 
     async fn start(connections: usize) -> Server {
-        start_with(Limits { connections, idle: PATIENCE * 2 }).await
+        start_with(Limits { connections, idle: TEST_TIMEOUT * 2 }).await
     }
 
     async fn start_with(limits: Limits) -> Server {
@@ -447,7 +444,7 @@ mod tests {
     /// What comes back; nothing if the connection is closed.
     async fn read(stream: &mut TcpStream) -> String {
         let mut answer = vec![0; 4096];
-        let read = tokio::time::timeout(PATIENCE, stream.read(&mut answer)).await.unwrap();
+        let read = tokio::time::timeout(TEST_TIMEOUT, stream.read(&mut answer)).await.unwrap();
         String::from_utf8_lossy(&answer[..read.unwrap_or(0)]).into_owned()
     }
 
@@ -509,7 +506,7 @@ mod tests {
             let mut stream = TcpStream::connect(server.addr).await.unwrap();
             stream.write_all(sent).await.unwrap();
             let mut received = Vec::new();
-            tokio::time::timeout(PATIENCE, stream.read_to_end(&mut received)).await.unwrap().unwrap();
+            tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut received)).await.unwrap().unwrap();
             assert_eq!(received.ends_with(b"fast"), sent == REQUEST);
             begun.elapsed()
         };
@@ -525,11 +522,11 @@ mod tests {
         assert!(Limits::of_process().idle > client_pool_timeout);
     }
 
-    /// A client that says nothing during its TLS handshake gives way, and is not waited for longer than any other.
+    /// A client that stalls in its TLS handshake yields its slot, and gets the usual timeout.
     #[tokio::test]
     async fn silent_tls_handshakes_give_way_and_end() {
         let dir = tempfile::tempdir().unwrap();
-        let until = std::time::SystemTime::now() + PATIENCE * 60;
+        let until = std::time::SystemTime::now() + TEST_TIMEOUT * 60;
         let (authority, ca) = holdfast_tls::authority::Authority::create(until).unwrap();
         let issued = authority.issue(&["127.0.0.1"], until).unwrap();
         let write = |name: &str, text: &str| {

@@ -119,7 +119,7 @@ fn missing(given: &[(&'static str, bool)], with: &str) -> FieldError {
     FieldError::new(missing, format!("must be given together with {with}"))
 }
 
-/// The handshake with a client of the API. One that begins with a method of HTTP is refused in HTTP, so that it can say why.
+/// The TLS handshake with an API client. A plain HTTP request gets an HTTP error that explains the refusal.
 pub(crate) async fn accept(tls: &ServerTls, mut socket: Socket) -> io::Result<Stream<Socket>> {
     if !socket.peek().await?.is_ascii_uppercase() {
         return tls.accept(socket).await;

@@ -3,6 +3,7 @@
 use super::actions::is_recorded;
 use super::deferral::DEFERRED_MAX;
 use super::drone::Drone;
+use crate::proposals::batcher::Urgency;
 use crate::websocket::End;
 use holdfast_core::command::FromDrone;
 use holdfast_core::kv::keys;
@@ -19,7 +20,6 @@ pub struct Acknowledgements {
     pub is_in_flight: bool,
 }
 
-/// Acknowledgements that were proposed.
 pub struct Proposed(Result<Outcome, ProposeError>);
 
 impl Acknowledgements {
@@ -54,7 +54,8 @@ impl Acknowledgements {
         let command =
             FromDrone::AckActions { drone_id: drone.id, session: drone.session.clone(), action_ids };
         let app = drone.app.clone();
-        Some(async move { Proposed(app.proposals.batcher.propose(|| command.clone(), urgent).await) })
+        let urgency = if urgent { Urgency::Now } else { Urgency::MayLinger };
+        Some(async move { Proposed(app.proposals.batcher.propose(|| command.clone(), urgency).await) })
     }
 
     pub fn finish(&mut self, Proposed(answer): Proposed, drone: &Drone) -> Result<(), End> {
@@ -73,5 +74,5 @@ pub fn closed(drone: &Drone) -> impl Future<Output = ()> + Send + use<> {
     let session = drone.session.clone();
     let command = FromDrone::AckActions { drone_id: drone.id, session, action_ids: Vec::new() };
     // If it is lost, the missing heartbeats say the same.
-    async move { drop(app.proposals.batcher.propose_once(command, true).await) }
+    async move { drop(app.proposals.batcher.propose_once(command, Urgency::Now).await) }
 }

@@ -1,8 +1,8 @@
 //! Actions for the drone: which ones to send now, and which ones again.
 //!
-//! Actions stand in the order of the log. A new one is always beyond the newest that was sent, so it is found without a
-//! look at older ones, and it is sent first. Unacknowledged actions are sent again, a page at a time. However many
-//! there are, new ones do not wait for them.
+//! Actions are in log order. A new one always follows the newest that was sent, so it is found without
+//! scanning older ones, and is sent first. Unacknowledged actions are resent a page at a time, and never
+//! delay new ones.
 
 use super::drone::Drone;
 use super::spawn_context::SpawnContext;
@@ -22,8 +22,7 @@ use std::time::{Duration, Instant};
 
 /// After how long an unacknowledged action is sent again.
 const RESEND_AFTER: Duration = Duration::from_secs(2);
-/// Actions that are queued in one turn, new ones and repeated ones each: a few dozen MiB if all of them are the
-/// largest.
+/// Most new actions, and most repeated ones, that one pass queues. At worst that is a few dozen MiB.
 pub const PER_TURN_MAX: usize = 128;
 /// Pages of older actions that one pass reads.
 const RESEND_PAGES_MAX: usize = 4;
@@ -37,7 +36,6 @@ pub fn is_recorded(action_id: &str) -> bool {
     !action_id.starts_with(UNRECORDED)
 }
 
-/// The actions of one session.
 #[derive(Default)]
 pub struct Actions {
     tracker: Tracker,
@@ -224,7 +222,7 @@ impl Tracker {
             if self.sent.is_empty() {
                 break;
             }
-            // Begin at the oldest action that was sent: before it the database would have to walk over deleted rows.
+            // Begin at the oldest sent action, so that the database does not scan the deleted rows before it.
             let from = self.resend_after.or_else(|| self.sent.keys().next().and_then(|first| before(*first)));
             let page = look(from, ACTIONS_PER_READ_MAX)?;
             let page_end =
@@ -277,7 +275,7 @@ pub fn message(
     context: Option<SpawnContext>,
 ) -> Result<ActionMessage, serde_json::Error> {
     let idle_as_of =
-        due.backend.activity.filter(|_| due.backend.ends_as_idle).map(|notice| notice.activity_id);
+        if due.backend.ends_as_idle { due.backend.activity.map(|notice| notice.activity_id) } else { None };
     let action = match due.record.action {
         PendingAction::Spawn { target, local_time_ms, lease, token, launch, .. } => {
             // Only our own drones have an incarnation.

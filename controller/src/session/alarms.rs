@@ -1,4 +1,4 @@
-//! The drone's queries about alarms, which are served side by side. It can ask only on behalf of its own backends.
+//! Serves a drone's queries about alarms concurrently. A drone can query only for its own backends.
 
 use super::drone::Drone;
 use crate::app::{App, Consistency};

@@ -1,10 +1,11 @@
-//! The drone's list of backends: it comes in pages, and takes effect after the last one (`holdfast_core::listing`).
+//! A drone's list of backends. It comes in pages, and takes effect after the last (`holdfast_core::listing`).
 //!
 //! The drone gets no action until then. So the routed ports that it has asked for are sent before the first page is compared.
 
 use super::drone::Drone;
 use crate::app::App;
 use crate::drones::routed_ports::routed_ports;
+use crate::proposals::batcher::Urgency;
 use crate::websocket::End;
 use futures::FutureExt;
 use holdfast_api::drone::{BackendsPage, MessageToDrone, RoutedPorts};
@@ -16,7 +17,7 @@ use holdfast_core::outcome::Outcome;
 use std::collections::VecDeque;
 use std::net::IpAddr;
 
-/// Pages that wait. Our drones send one at a time; one that does not wait for acknowledgements must fill its pages.
+/// Our drones send one page at a time. A drone that does not wait for acknowledgements must fill its pages.
 const PAGES_QUEUED_MAX: usize = BACKENDS_LISTED_MAX / BACKENDS_PER_PAGE_MAX;
 
 #[derive(Default)]
@@ -164,7 +165,7 @@ async fn compare(
     }
     let differences = listing.finish();
     for entry in differences.entries {
-        match app.proposals.batcher.propose(|| FromDrone::Listed(entry.clone()), true).await {
+        match app.proposals.batcher.propose(|| FromDrone::Listed(entry.clone()), Urgency::Now).await {
             Ok(Outcome::Done) => {}
             Ok(outcome) => {
                 tracing::error!(?outcome, "a list of backends has an unexpected outcome");

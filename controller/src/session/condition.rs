@@ -44,7 +44,7 @@ pub struct Condition {
     latest: Option<DroneCondition>,
     /// The record may differ from `latest`.
     is_due: bool,
-    /// The format level lacks a field that `latest` sets. Starts may depend on that field as soon as the level is raised.
+    /// The format level lacks a field that `latest` sets. Starts may need it as soon as the level is raised.
     awaits_level: bool,
     is_in_flight: bool,
     /// One proposal per tick is the limit.

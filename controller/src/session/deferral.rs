@@ -6,9 +6,9 @@
 
 use std::time::{Duration, Instant};
 
-/// Longest time for which a record is deferred. A slow start shows its early states, and its address, this much later.
+/// A slow start shows its early states and its address up to this much later.
 const DEFERRED_TIME_MAX: Duration = Duration::from_millis(50);
-/// Most reports, and most acknowledgements, that are deferred. A drone sends only a few hundred reports ahead of their responses.
+/// Applies to reports and acknowledgements each. A drone has only a few hundred reports in flight.
 pub const DEFERRED_MAX: usize = 64;
 
 /// The state of a session's queued reports and acknowledgements.

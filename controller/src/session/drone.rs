@@ -29,11 +29,11 @@ pub struct Drone {
     pub ceiling_ms: u64,
     /// The drone takes keys with timelines of their own, which the format level did not allow to record.
     pub awaits_level: bool,
-    /// The response to one request for renewals may come in several messages. Drones without `own_leases` may expect one.
+    /// A response to renewals may be split into several messages. Drones without `own_leases` may expect one.
     pub takes_parts: bool,
-    /// It knows the messages about commands in its backends.
+    /// The drone knows the messages about commands in its backends.
     pub takes_exec: bool,
-    /// It knows their directory, variables and timeout, and takes their input in bulk.
+    /// The drone knows their directory, variables and timeout, and takes their input in bulk.
     pub takes_exec_options: bool,
     pub prober: Prober,
     pub outbox: DroneOutbox,
@@ -44,7 +44,7 @@ impl Drone {
         self.send_in(Lane::FIRST, None, message)
     }
 
-    /// Sends a message that those in earlier lanes may overtake, and that is dropped if it is not sent by `deadline`.
+    /// Sends a message that earlier lanes may overtake. It is dropped if it is not sent by `deadline`.
     pub fn send_in(
         &mut self,
         lane: Lane,
@@ -75,8 +75,8 @@ impl Drone {
         }
     }
 
-    /// Logs that `what` was not recorded. The drone gets no answer, so it sends the message again. The error is that
-    /// the session can't continue: this controller has stopped, or the command has an outcome that it cannot have.
+    /// Logs that `what` was not recorded. The drone gets no response, so it resends the message. Fails if the
+    /// session cannot continue: this controller has stopped, or the outcome is impossible for the command.
     pub fn not_recorded(&self, what: &str, answer: Result<Outcome, ProposeError>) -> Result<(), End> {
         match answer {
             Ok(outcome) => {

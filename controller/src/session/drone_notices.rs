@@ -5,7 +5,7 @@
 
 use super::drone::Drone;
 use crate::app::App;
-use crate::proposals::batcher::within;
+use crate::proposals::batcher::{Urgency, within};
 use crate::websocket::End;
 use holdfast_api::drone::{ActivityItem, AskAgain, BackendActivity, MessageToDrone};
 use holdfast_api::limits::ACTIVITIES_MAX;
@@ -31,7 +31,6 @@ pub struct Notices {
     pub is_in_flight: bool,
 }
 
-/// A notice with its acknowledgement.
 #[derive(Debug, Clone, PartialEq)]
 struct Notice {
     /// `None` if there is nothing to record.
@@ -39,7 +38,6 @@ struct Notice {
     acknowledgement: MessageToDrone,
 }
 
-/// A notice that was proposed.
 pub struct Proposed {
     acknowledgement: Box<MessageToDrone>,
     answer: Result<Outcome, ProposeError>,
@@ -80,8 +78,7 @@ impl Notices {
         !self.is_in_flight && (self.is_stopping || !self.activities.is_empty())
     }
 
-    /// Takes the next notice from the queue, unless one is in flight. If this replica's state lags behind, it only has
-    /// something recorded that need not be.
+    /// Takes the next notice, unless one is in flight. A lagging replica only causes a needless record.
     fn take<R: ReadState>(
         &mut self,
         drone_id: i32,
@@ -142,10 +139,9 @@ fn report(item: ActivityItem) -> ActivityReport {
     ActivityReport { backend_id: item.backend, token: item.token, idle_ms }
 }
 
-/// Proposes a notice once. A later repetition could be untrue: the backend may be busy again. The drone sends a new
-/// notice instead.
+/// Never retries, because the backend may be busy again by then. The drone sends a new notice instead.
 async fn propose(app: App, command: FromDrone, acknowledgement: MessageToDrone) -> Proposed {
-    let answer = within(TIMEOUT, app.proposals.batcher.propose_once(command, true)).await;
+    let answer = within(TIMEOUT, app.proposals.batcher.propose_once(command, Urgency::Now)).await;
     Proposed { acknowledgement: Box::new(acknowledgement), answer }
 }
 

@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 const ALL_LANES_BYTES_MAX: usize = 6 * BUSY_BYTES;
 /// A drone that is not seen to read for so many ticks, while something waits, is gone.
 const STALLED_TICKS_MAX: u64 = 5;
-/// It gets another tick for so many bytes that are underway, since no pong comes from the middle of a message.
+/// The drone gets one more tick per this many bytes in flight, since it cannot pong in mid-message.
 const BYTES_PER_TICK_MIN: u64 = 2 * 1024;
 
 #[derive(Debug)]

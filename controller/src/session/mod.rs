@@ -7,8 +7,7 @@
 //!            ╘◀═ outbox ◀───┘    └─◀─ applied state: due actions, newer sessions
 //! ```
 //!
-//! There is a file for each kind of message, with its queue, its proposal and its answer. The session loop connects
-//! them.
+//! Each kind of message has a file with its queue, proposal and response. The session loop connects them.
 //!
 //! Invariants:
 //!
@@ -21,7 +20,7 @@
 //!    applied. The early states of a start may wait briefly for its `ready` (`deferral.rs`); no other state does.
 //! 4. Every queue is bounded. A message that does not fit is left unanswered, and the drone sends it again. A
 //!    repetition of a renewal or report that still waits is dropped.
-//! 5. A spawn goes only to the incarnation for which it was made or, if the drone is Plane's, once to the session.
+//! 5. A spawn goes only to the incarnation that it was made for or, for Plane's drones, once to the session.
 //! 6. One of our drones gets no action before its list of backends has taken effect, unless it resumes
 //!    (`holdfast_core::listing`).
 //! 7. What a drone has sent before it closed its socket is recorded, and its next session at this controller waits for that.

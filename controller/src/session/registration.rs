@@ -1,5 +1,4 @@
-//! The beginning of a session: the drone sends its handshake, and an entry registers the session and gives the drone
-//! its number.
+//! Begins a session: after the drone's handshake, an entry registers the session and assigns the drone's id.
 
 use super::backend_list::BackendList;
 use super::condition::{self, Condition};
@@ -42,7 +41,7 @@ pub struct Origin {
     pub pool: String,
     /// The only name that the drone may have, if its access token is for one.
     pub only_name: Option<String>,
-    /// It has an administrator's token, or the controller asks for none.
+    /// The drone has an administrator's token, or the controller asks for none.
     pub is_admin: bool,
     /// IP address of the connection.
     pub address: String,
@@ -76,8 +75,8 @@ pub fn check(handshake: &DroneHandshake) -> Result<(), FieldError> {
 /// The latest session of the same drone name, as the state has it at the controller that registers a new one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Earlier {
-    /// There is none, or it is of the same incarnation, which reconnects. Or both are of Plane's drones, which give no
-    /// incarnation: such a drone reconnects while its old socket is open and answers pings.
+    /// The name is free, or the same incarnation is reconnecting. Or both drones are Plane's, which send no
+    /// incarnation, and reconnect while the old socket is still open and answers pings.
     Own,
     /// Another incarnation's session, here.
     Here,
@@ -95,7 +94,7 @@ fn earlier(drone: Option<&DroneRecord>, incarnation: &str, controller: u64) -> E
     }
 }
 
-/// Waits for `work`, but drops it as soon as the drone is gone. Frames that come meanwhile are added to `early`.
+/// Waits for `work`, or until the drone is gone. Frames that arrive meanwhile are added to `early`.
 async fn while_open<T>(
     stream: &mut (impl Stream<Item = Result<Message, axum::Error>> + Unpin),
     early: &mut Vec<Message>,
@@ -115,7 +114,6 @@ async fn while_open<T>(
     }
 }
 
-/// The time that remains before `end`.
 fn remaining(end: Instant) -> Duration {
     end.saturating_duration_since(Instant::now())
 }
@@ -146,7 +144,9 @@ pub async fn register(
     };
     let Origin { asks_ports_at, is_admin, .. } = origin;
     // A resumed session would get actions before the ports.
-    handshake.backends_digest = handshake.backends_digest.filter(|_| asks_ports_at.is_none());
+    if asks_ports_at.is_some() {
+        handshake.backends_digest = None;
+    }
     let level = app.store.local().view.format_level()?;
     let condition = Condition::new(handshake.condition.clone());
     handshake.condition = handshake.condition.map(|condition| condition_for_level(condition, level));
@@ -163,7 +163,7 @@ pub async fn register(
     let data_id = handshake.data_id.clone();
     let is_plane = data_id.is_none();
     let session = ids::session();
-    // The session is entered before it is registered, so that no other controller's question finds it missing.
+    // Enter the session before registering it, so that no other controller's request finds it missing.
     let live = app.sessions.enter(&session);
     let mut early = Vec::new();
     let registered = async {
@@ -247,7 +247,7 @@ async fn propose(
         version: handshake.version.version,
         git_hash: handshake.version.git_hash,
         own_leases: handshake.own_leases,
-        digest: handshake.backends_digest.filter(|_| handshake.own_leases),
+        digest: if handshake.own_leases { handshake.backends_digest } else { None },
         condition: handshake.condition.unwrap_or_default(),
     };
     // Never repeated: a late copy would make this session the newest again after a later process has registered. Its late

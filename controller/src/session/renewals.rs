@@ -3,12 +3,12 @@
 //! Plane's drones ask for each key by itself. Such requests must not cost an entry each, so an entry takes all that
 //! wait. Each is answered by itself, with deadlines from its own `local_time` (invariant 2 of the session).
 //!
-//! A drone asks again if the answer is late. An overloaded cluster that renewed each repetition would get ever more work, and
-//! never catch up. So a repetition is left to the answer to the first request.
+//! A drone retries if the response is late. An overloaded cluster that renewed for each retry would never
+//! catch up, so the response to the first request also serves its retries.
 
 use super::drone::Drone;
 use crate::app::App;
-use crate::proposals::batcher::within;
+use crate::proposals::batcher::{Urgency, within};
 use crate::websocket::End;
 use futures::future::join_all;
 use holdfast_api::LeaseConfig;
@@ -28,11 +28,11 @@ use std::collections::{HashMap, VecDeque};
 use std::hash::BuildHasher;
 use std::time::{Duration, Instant};
 
-/// Keys that can wait for an entry. Beyond it the oldest requests are left unanswered, and the drone asks again.
+/// Most keys that wait for an entry. Beyond this the oldest requests are dropped, and the drone retries.
 const QUEUED_KEYS_MAX: usize = 4 * RENEWALS_PER_ENTRY_MAX;
-/// A request for a key that has waited so long for its answer is a repetition. Drones ask again after 0.3 to 2 s.
+/// A request counts as a retry if its key has been pending this long. Drones retry after 0.3 to 2 s.
 const REPETITION_AFTER: Duration = Duration::from_millis(250);
-/// Keys in one part of a response, which is about 16 KiB. A socket keeps the memory of the largest message that it has sent.
+/// A part is then about 16 KiB. A socket keeps the memory of the largest message that it has sent.
 const KEYS_PER_PART_MAX: usize = 128;
 /// Proposals in flight.
 pub const IN_FLIGHT_MAX: usize = 4;
@@ -74,7 +74,6 @@ pub struct Renewals {
     unanswered: HashMap<u64, Instant>,
 }
 
-/// Requests that were proposed.
 pub struct Proposed {
     requests: Vec<Request>,
     answer: Result<Outcome, ProposeError>,
@@ -192,7 +191,7 @@ async fn propose(app: App, drone_id: i32, requests: Vec<Request>, lease: LeaseCo
             }
             let commands = plan.commands(&keys).into_iter();
             let proposed =
-                commands.map(|command| app.proposals.batcher.propose(move || command.clone(), true));
+                commands.map(|command| app.proposals.batcher.propose(move || command.clone(), Urgency::Now));
             let outcomes = join_all(proposed).await.into_iter().collect::<Result<_, _>>()?;
             if let Err(unexpected) = plan.record(&keys, outcomes) {
                 return Ok(Outcome::Batch(vec![*unexpected]));
@@ -207,7 +206,7 @@ pub fn keys(requests: &[Request]) -> impl Iterator<Item = &RenewKey> {
     requests.iter().flat_map(|request| &request.keys)
 }
 
-/// How the [`keys`] of some requests are renewed. A drone that asks for each key by itself would never renew a round.
+/// Plans how the [`keys`] of some requests are renewed. A drone that sends them singly never renews a round.
 pub fn plan(
     view: &View<impl ReadState>,
     drone_id: i32,
@@ -236,7 +235,7 @@ pub struct Answers {
     pub unheld: Vec<String>,
 }
 
-/// Answers requests at `now`; `outcomes` are those of their keys, in order. Each says which timeline `apply` has used.
+/// The responses at `now`. `outcomes` has one for each key in order, with the timeline that `apply` used.
 pub fn answers(
     requests: &[Request],
     outcomes: &[RenewOutcome],
@@ -249,7 +248,7 @@ pub fn answers(
         let age = now.saturating_duration_since(request.received);
         let late_ms = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
         let late_ms = if planted(Bug::LeaseBeginsWithTheAnswer) { late_ms } else { 0 };
-        // The key was extended all the same, which is harmless: the drone ends the backend on the older timeline.
+        // The key was still extended, which is harmless: the drone ends the backend on the older timeline.
         let in_time = |lease: &LeaseConfig| age < Duration::from_millis(lease.soft_terminate_ms);
         let renewed: Vec<RenewedKey> = request
             .keys

@@ -7,6 +7,7 @@ use super::deferral::DEFERRED_MAX;
 use super::drone::Drone;
 use super::renewals::Answers;
 use crate::app::App;
+use crate::proposals::batcher::Urgency;
 use crate::wakeups::{Topic, Wakeups};
 use crate::websocket::End;
 use holdfast_api::drone::{BackendEvent, MessageToDrone};
@@ -33,7 +34,6 @@ pub struct Reports {
     pub is_in_flight: bool,
 }
 
-/// Reports that were proposed.
 pub struct Proposed {
     events: Vec<BackendEvent>,
     answer: Result<Outcome, ProposeError>,
@@ -165,7 +165,7 @@ pub fn answers(events: Vec<BackendEvent>, outcomes: &[ReportOutcome]) -> Answers
     answers
 }
 
-/// Records states in their order. A repetition is harmless, since states only rise. Reports that were deferred do not linger again.
+/// Records states in order. Retries are safe, since states only rise. Deferred reports do not linger again.
 async fn propose(
     app: App,
     drone_id: i32,
@@ -181,12 +181,12 @@ async fn propose(
         })
     };
     let urgent = has_waited || is_urgent(&app.wakeups, &events);
-    let answer = app.proposals.batcher.propose(command, urgent).await;
+    let urgency = if urgent { Urgency::Now } else { Urgency::MayLinger };
+    let answer = app.proposals.batcher.propose(command, urgency).await;
     Proposed { events, answer }
 }
 
-/// Whether someone waits for one of these states: a connect for a key that an end frees, or a reader of the backend's
-/// status.
+/// Whether a connect waits for a key that these events free, or a status stream waits for one of them.
 fn is_urgent(wakeups: &Wakeups, events: &[BackendEvent]) -> bool {
     events.iter().any(|event| {
         matches!(event.state, BackendState::Terminated { .. })

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tracing::Instrument;
 use tracing::field::Empty;
 
-/// Serves a drone on its socket until the session ends. The limit on `early_bytes` ends when the drone is registered.
+/// Serves a drone until its session ends. The `early_bytes` limit is lifted once the drone is registered.
 pub async fn serve(app: App, origin: Origin, early_bytes: Arc<EarlyBytes>, socket: WebSocket) {
     // An error span, so that every log line that is shown names its drone.
     let span = tracing::error_span!("drone", cluster = origin.cluster, name = Empty, drone_id = Empty);

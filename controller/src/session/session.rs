@@ -18,7 +18,7 @@ use super::reports::{self, Reports};
 use crate::addresses::AddressSubscription;
 use crate::drones::backend_usage::SessionUsage;
 use crate::drones::drone_clocks::DroneClock;
-use crate::drones::live_sessions::{Asked, LiveSession};
+use crate::drones::live_sessions::{LiveSession, SessionRequest};
 use crate::reach::PathReply;
 use crate::server::client_stream::EarlyBytes;
 use crate::wakeups::Subscription;
@@ -44,15 +44,15 @@ use tokio::time::MissedTickBehavior;
 const TICK: Duration = Duration::from_secs(1);
 /// New actions and a new session wake the session. It reads the state unasked only at every so many ticks.
 const TICKS_PER_READ: u64 = 10;
-/// Sessions tick in so many groups. To wake a thread costs more than a tick, and all sessions at once would delay requests.
+/// Sessions tick in groups: waking a thread costs more than a tick, but one big group would delay requests.
 const TICK_GROUPS: u32 = 20;
 /// What the ticks of all sessions count from.
 static TICKS_FROM: LazyLock<Instant> = LazyLock::new(Instant::now);
 /// A drone that sends no byte for so long, not even the answer to a ping, is gone.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
-/// It must also be silent for so many ticks. After a stall of this controller, its frames may only be unread.
+/// Fewest ticks of silence. After a stall of this controller, the drone's frames may just be unread.
 const SILENT_TICKS_MIN: u32 = 4;
-/// A drone asks for the renewals that are due within so many ticks of a new session: the first at its start, and two more.
+/// A drone requests its due renewals within this many ticks of a new session, counting the one at its start.
 const FIRST_RENEWAL_TICKS: u64 = 3;
 /// How long proposals may fail for want of a leader before the drone is sent to another controller. Each of them has
 /// looked for a leader for a while itself.
@@ -183,7 +183,7 @@ impl Session {
         end
     }
 
-    /// Records the acknowledgements, reports and notices that the drone has sent. It gets no answers any more.
+    /// Records the acknowledgements, reports and notices that the drone has sent, without responding.
     async fn record_last_words(&mut self, stream: &mut SplitStream<WebSocket>) -> Result<(), End> {
         // A write may have failed before they were read.
         for _ in 0..LAST_FRAMES_MAX {
@@ -228,16 +228,16 @@ impl Session {
                 Some(done) = self.in_flight.next(), if !self.in_flight.is_empty() => self.finish(done),
                 () = self.subscription.changed() => self.actions.send_new(&mut self.drone),
                 Some(message) = addresses, if !self.drone.outbox.is_busy() => self.drone.send(&message),
-                asked = self.live.asked() => match asked {
-                    Asked::Logs(wanted) => self.logs.begin(wanted, &mut self.drone),
-                    Asked::Files(job, to) => self.files.send_job(job, to, &mut self.drone),
-                    Asked::Exec(query, to) => self.exec.send(query, to, &mut self.drone),
-                    Asked::Code(job, to) => self.code.send(job, to, &mut self.drone),
-                    Asked::Ping => {
+                request = self.live.next_request() => match request {
+                    SessionRequest::Logs(wanted) => self.logs.begin(wanted, &mut self.drone),
+                    SessionRequest::Files(job, to) => self.files.send_job(job, to, &mut self.drone),
+                    SessionRequest::Exec(query, to) => self.exec.send(query, to, &mut self.drone),
+                    SessionRequest::Code(job, to) => self.code.send(job, to, &mut self.drone),
+                    SessionRequest::Ping => {
                         self.ping();
                         Ok(())
                     }
-                    Asked::End => Err(End::replaced()),
+                    SessionRequest::End => Err(End::replaced()),
                 },
                 _ = tick.tick() => {
                     // Bytes have arrived, but no whole frame.
@@ -393,7 +393,7 @@ impl Session {
 
     /// Defers the queued reports and acknowledgements if all of them can wait, and returns whether it has.
     fn defer_records(&mut self) -> Result<bool, End> {
-        // A drone of Plane's may start a second process if a spawn is sent again because its acknowledgement was not recorded.
+        // Plane's drones may start a second process if an unrecorded acknowledgement causes a resent spawn.
         if !self.has_queued_records() || self.drone.data_id.is_none() {
             return Ok(false);
         }
@@ -405,7 +405,7 @@ impl Session {
         Ok(can_wait)
     }
 
-    /// Once the session `has_ended`, nothing waits: the drone's next session would void what is not recorded by then.
+    /// Defers nothing once the session `has_ended`, since the next session would void what is not recorded.
     fn begin_records(&mut self, has_ended: bool) -> Result<(), End> {
         if has_ended || !self.defer_records()? {
             // Acknowledgements linger, so they must come first to share the entry of an urgent report.

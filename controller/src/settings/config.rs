@@ -268,7 +268,7 @@ fn access(
     }
 }
 
-/// Makes it absolute. A restore needs an empty data directory, and the copy must outlive that.
+/// Makes it absolute. A restore needs an empty data directory, and the replica must outlive that.
 fn files_dir(dir: &Path, data_dir: &Path) -> Result<PathBuf, FieldError> {
     let resolve = |path: &Path| {
         let path = std::path::absolute(path)
@@ -304,7 +304,7 @@ fn origin_url(text: &str) -> Result<Url, FieldError> {
 pub struct Settings {
     /// For the replica.
     pub store: StoreConfig,
-    /// For this controller's copy of the built-in store, if it keeps one.
+    /// For this controller's replica of the built-in store, if it keeps one.
     pub files: Option<ReplicaSettings>,
     /// Where to serve HTTP.
     pub listen: SocketAddr,
@@ -312,7 +312,7 @@ pub struct Settings {
     pub pub_listen: Option<SocketAddr>,
     /// Where clients and drones reach this replica; without a slash at the end.
     pub advertise_url: String,
-    /// Controllers to ask for admission while this one has no name; empty if it is to be named by an operator.
+    /// Controllers to ask for admission while this one has no name. Empty if an operator adds it.
     pub join: Vec<ControllerUrl>,
     /// What `--id`, `--initial-cluster` and `--lease` say.
     pub expected: Expected,
@@ -336,7 +336,7 @@ pub struct Settings {
     pub protects_metrics: bool,
     /// Where administrative acts are recorded, if not in the log.
     pub audit_log: Option<PathBuf>,
-    /// Most connects, most status streams and most watches that one access token, or one address, may have in progress.
+    /// Most concurrent connects, status streams and watches, each per access token or address.
     pub connects_per_client: usize,
 }
 
@@ -414,8 +414,8 @@ impl Flags {
             None if self.join.is_empty() || says_where(peer_listen) => peer_listen.to_string(),
             None => return Err(missing("advertise-peer", "peer-listen", peer_listen)),
         };
-        // A settings file that all members share may have the list. A controller that joins must never form a cluster.
-        let members = self.initial_cluster.filter(|_| self.join.is_empty());
+        // A shared settings file may have the list, but a controller that joins must never form a cluster.
+        let members = if self.join.is_empty() { self.initial_cluster } else { None };
         members.as_ref().map(|members| members.address_of(self.id)).transpose()?;
         let access = access(self.auth, self.forward_auth, self.bootstrap_token_file)?;
         if self.protect_metrics && access == Access::Open {

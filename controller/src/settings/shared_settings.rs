@@ -35,17 +35,17 @@ impl ClusterNames {
         }
     }
 
-    /// The domains under which the keys of a template with this `key_domain` are served. New URLs get the first.
+    /// The domains that serve the keys of a template with this `key_domain`. New URLs get the first.
     pub fn key_domains(&self, key_domain: String) -> Vec<String> {
         if self.domains.contains(&key_domain) { self.domains.clone() } else { vec![key_domain] }
     }
 
     /// The host in new URLs of a cluster's connects.
     pub fn public_host(&self, cluster: String) -> String {
-        self.domains
-            .first()
-            .filter(|_| cluster == self.cluster)
-            .map_or(cluster, |domain| connect_host(domain))
+        match self.domains.first() {
+            Some(domain) if cluster == self.cluster => connect_host(domain),
+            _ => cluster,
+        }
     }
 
     /// All hosts under which such URLs are served.

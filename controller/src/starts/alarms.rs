@@ -57,7 +57,7 @@ pub fn resolve(app: &App, time: &AlarmTime, point: &ReadPoint) -> Result<u64, Fa
     Ok(at_ms)
 }
 
-/// Rings one batch of the alarms that are due, and waits until this replica has it. While none is due, it reads one row.
+/// Rings one batch of due alarms, and waits until it is applied here. If none is due, it reads one row.
 pub async fn ring(app: &App) {
     let ring = async {
         let wall_ms = WallTime::now().wall_ms();

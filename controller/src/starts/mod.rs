@@ -44,7 +44,7 @@ const STARTS_PER_PASS_MAX: usize = 128;
 const STARTS_PER_DRONE_MAX: usize = 16;
 /// The most of those that one namespace has, so that another's start need not wait for one of them.
 const STARTS_PER_NAMESPACE_MAX: usize = 12;
-/// A start is in flight until its program runs, but no longer than this, so that slow image pulls block no other template.
+/// A start is in flight until its program runs, or this long, so that slow pulls block no other template.
 const IN_FLIGHT_MS_MAX: u64 = 3_000;
 
 /// A start from a template, with the drones to propose for it.
@@ -209,7 +209,6 @@ pub struct StartLoop {
     started: Vec<KeyConfig>,
     /// By queue and template: the cursor of [`KeptFiles::next_due`], and what lies further back.
     cursors: BTreeMap<(StartQueue, String), (Vec<u8>, NamespaceTurns)>,
-    /// See [`HURRIED_INTERVAL`].
     is_hurried: bool,
 }
 
@@ -254,7 +253,7 @@ pub fn due_starts<R: ReadState>(
         let range = DueRange { queue, template: &template, version: record.version, now_ms };
         for key in turns.mix(view, (!is_all).then_some(range), front, limit, rng)? {
             let mut placed = placer.place(&key, &template, &record, rng)?;
-            // The template's other keys need the same, unless they have files or one of them is to try another version.
+            // The template's other keys have the same shortage, unless they have files or there is a trial.
             if placed.shortage.is_some() && files.is_none() && view.trial(&template)?.is_none() {
                 break;
             }
@@ -307,7 +306,7 @@ async fn keep_starting(app: App) {
     }
 }
 
-/// Starts can wait for seconds behind connects. That must not delay the alarms of backends that are already running.
+/// Starts can wait for seconds behind connects, which must not delay the alarms of running backends.
 async fn keep_ringing(app: &App) -> Infallible {
     loop {
         tokio::time::sleep(START_INTERVAL).await;

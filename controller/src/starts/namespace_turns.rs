@@ -34,7 +34,7 @@ pub struct NamespaceTurns {
 }
 
 impl NamespaceTurns {
-    /// Returns up to `limit` keys in which the namespaces alternate: those of `front`, and others from `rest` if the queue has more.
+    /// Up to `limit` keys, alternating between namespaces: from `front`, and from `rest` if there are more.
     pub fn mix<R: ReadState>(
         &mut self,
         view: &View<R>,

@@ -20,7 +20,7 @@ pub const SETTLE_PAUSE: Duration = Duration::from_millis(500);
 const EXAMINED_MAX: usize = 4096;
 /// Most proposals of one scan that are in flight.
 const PROPOSALS_MAX: usize = 64;
-/// A backend is not asked for a save until this long after it ended its alarm, because a job exits meanwhile and is saved anyway.
+/// Delay between the end of an alarm and the request for a save. A job exits meanwhile, and is saved anyway.
 const SAVE_DELAY_MS: u64 = 1_000;
 /// Most saves that are waited for at a time, and for how long each is.
 const SAVES_MAX: usize = 1024;

@@ -26,7 +26,6 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Starts the writer as one of `tasks`.
     pub fn open(tasks: &TaskTracker, socket: WebSocket) -> Self {
         let (sink, stream) = socket.split();
         let (out, queue) = mpsc::channel(OUT_QUEUE_MAX);
@@ -49,7 +48,7 @@ impl Connection {
             writer.abort();
         }
         if told {
-            // Closing a connection with unread frames would reset it, and the other side might never see the reason.
+            // Closing with unread frames would reset the connection, and the peer might never see the reason.
             let rest = async { while let Some(Ok(_)) = stream.next().await {} };
             let _ = tokio::time::timeout(CLOSE_TIMEOUT, rest).await;
         }

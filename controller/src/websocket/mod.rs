@@ -8,8 +8,7 @@
 //!                 └──────────────────────────────────────────┘
 //! ```
 //!
-//! Drones have sessions of their own kind ([`crate::session`]). Proxies and DNS servers ask and are answered, which
-//! [`service`] does for both.
+//! Drones have their own [`crate::session`]. [`service`] serves the requests of proxies and DNS servers.
 
 mod connection;
 mod end;

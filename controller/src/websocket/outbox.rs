@@ -52,8 +52,7 @@ impl Outbox {
         Ok(())
     }
 
-    /// Moves messages to the channel as far as it has room. The error is that the writer has ended, and so the
-    /// connection.
+    /// Moves messages to the channel while it has room. Fails if the connection's writer has ended.
     pub fn flush(&mut self) -> Result<(), End> {
         while !self.waiting.is_empty() {
             let permit = match self.out.try_reserve() {

@@ -3,8 +3,8 @@
 //! Plane's programs know one URL only. So a session ends only when this controller stops: what can't be answered without a
 //! leader is answered once there is one.
 //!
-//! Users choose what proxies send: a token is what stands in a URL. So a message that can't be read is ignored, as Plane's
-//! controller does it, and does not end the session through which everyone else is served. The log never has its content.
+//! Proxies send user input, such as tokens from URLs. So, as in Plane, an unreadable message is ignored and
+//! does not end the session that serves everyone else. Its content is never logged.
 
 use super::Outbox;
 use super::end::End;

@@ -30,8 +30,7 @@ impl TimedView<StateHandle> {
     }
 }
 
-/// The last list that was read. It is read on demand, at most once in each [`LIST_VALID`], and not on the threads that
-/// serve requests.
+/// The last list. It is read on demand, at most once per [`LIST_VALID`], and off the request threads.
 #[derive(Debug, Default)]
 pub struct DroneCache {
     known: RwLock<Option<CachedList>>,
@@ -44,7 +43,7 @@ impl DroneCache {
         self.known.read().clone()
     }
 
-    /// A list that is [still valid](DroneList::valid_for), or an older one while another request reads a new one.
+    /// A list that is [still valid](DroneList::valid_for), or a stale one while another request refreshes it.
     ///
     /// A long list is read ahead in the last quarter of that time. Otherwise one connect would wait for each read, which takes
     /// milliseconds with a thousand drones.

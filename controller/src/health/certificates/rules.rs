@@ -155,7 +155,7 @@ impl CertificateFacts {
         (!hosts.is_empty()).then(|| note.with_advice(GET_ONE))
     }
 
-    /// It is only a note, because such a proxy may be behind a front or order its own certificate.
+    /// This is only a note, because such a proxy may be behind a front or order its own certificate.
     fn unfed(&self) -> Option<Finding> {
         let unfed = some_of(self.proxies.iter().filter(|it| !it.is_fed).map(|it| it.name.clone()), ", ");
         let message = format!("the cluster's certificates are not served by {unfed}");

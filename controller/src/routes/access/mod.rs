@@ -71,14 +71,14 @@ async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<AccessTok
         tokens.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         let has_more = tokens.len() > limit;
         tokens.truncate(limit);
-        let next_cursor = tokens.last().filter(|_| has_more).map(|last| encode_cursor(&last.name));
+        let next_cursor = if has_more { tokens.last().map(|last| encode_cursor(&last.name)) } else { None };
         let tokens = tokens.into_iter().map(|token| info(token, point.now_ms)).collect();
         Ok(AccessTokenPage { tokens, next_cursor })
     });
     Ok(Json(page.await?))
 }
 
-/// Proposes a change, and waits until this replica has applied it: a revoked token is refused here from the answer on.
+/// Proposes a change and waits until it is applied here, so that a revoked token is refused at once.
 pub async fn change(app: &App, command: Command) -> Result<u64, Failure> {
     app.require_level(command.level()).await?;
     let answer = app.propose(command, None).await?;

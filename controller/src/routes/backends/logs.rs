@@ -3,7 +3,7 @@
 //! Drones have their sessions with the leader, and clients ask it, so this is nearly always the right controller. Another one
 //! forwards the request.
 //!
-//! Output that is incomplete ends with a line that says why, and the response is then aborted, so no client takes it for whole.
+//! Incomplete output ends with a line that says why, and the response is aborted so that clients notice.
 
 use crate::app::{App, Consistency};
 use crate::drones::live_sessions::{LogsWanted, WantedText};

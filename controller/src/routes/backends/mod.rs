@@ -256,7 +256,7 @@ async fn list(
         let sealed = next.map(|id| seal_position(secret, &id)).transpose();
         (rows, sealed.map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?)
     };
-    // Only the controller with the drone's session knows what a backend uses. It is asked for one that is named in full.
+    // Only the controller with the drone's session knows the usage. Fetch it if the full id was given.
     if let [(id, backend)] = rows.as_slice()
         && query.text("prefix")? == Some(id)
         && query.consistency()? == Consistency::Linearizable

@@ -61,7 +61,7 @@ async fn health(State(app): State<App>, caller: Caller, headers: HeaderMap) -> R
     let members = judge_members(&app, own, others, point.is_some());
     let may_list = caller.token().is_none_or(|token| Users::ReadersOfAll.include(&token.grant));
     let sees_all = may_list && caller.namespace().is_none() && caller.templates().is_none();
-    let files = files.filter(|_| point.is_some()).map(|status| copies::judge(&status, sees_all));
+    let files = if point.is_some() { files.map(|status| copies::judge(&status, sees_all)) } else { None };
     let fleet = if sees_all {
         judge_fleet(&app, point, &reached, FLEET_DEADLINE).await.map(|(health, _)| health)
     } else {
@@ -80,8 +80,7 @@ pub async fn for_scrape(app: &App) -> Option<(Health, Option<CertificateVerdict>
     let reached = reached_members(app, &own);
     let point = own.leader.map(|_| app.store.local());
     let members = judge_members(app, own, Vec::new(), point.is_some());
-    let files =
-        app.copies.polled_status().filter(|_| point.is_some()).map(|status| copies::judge(&status, false));
+    let files = point.as_ref().and(app.copies.polled_status()).map(|status| copies::judge(&status, false));
     let (fleet, certificates) = judge_fleet(app, point, &reached, SCRAPE_DEADLINE).await.unzip();
     Some((verdict([members].into_iter().chain(files).chain(fleet)), certificates.flatten()))
 }
@@ -104,7 +103,7 @@ fn judge_members(app: &App, own: ClusterInfo, others: Vec<ClusterInfo>, is_servi
     Members { own, others, is_serving, is_settled }.judge()
 }
 
-/// Without a leader there is no `point` and no verdict: the state here may be out of date, and all drones would look silent.
+/// Without a leader there is no `point` and no verdict, since a stale state makes all drones look silent.
 async fn judge_fleet(
     app: &App,
     point: Option<ReadPoint>,

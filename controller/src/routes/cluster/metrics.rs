@@ -35,12 +35,11 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use utoipa::openapi::Type;
 
-/// How long a scrape waits for the state. Without it the other metrics are shown all the same: the disk may be stuck.
+/// How long a scrape waits for the state. If the disk is stuck, the other metrics are still shown.
 const STATE_DEADLINE: Duration = Duration::from_secs(1);
 /// Most backends of silent drones whose ttl one scrape reads. The others count as having the cluster's lease.
 const TTLS_READ_MAX: usize = 10_000;
 
-/// The metrics of one scrape.
 #[derive(Debug)]
 pub struct Scrape(Registry);
 
@@ -50,7 +49,6 @@ impl Default for Scrape {
     }
 }
 
-/// Labels of one sample.
 type Labels = Vec<(&'static str, String)>;
 
 impl Scrape {
@@ -107,7 +105,6 @@ impl IntoResponse for Scrape {
     }
 }
 
-/// Metrics of the replica.
 fn store(scrape: &mut Scrape, of: StoreMetrics) {
     let flag = u32::from;
     scrape.gauge("is_leader", "Whether this replica leads and a quorum answers it", flag(of.is_leader));
@@ -161,7 +158,6 @@ fn store(scrape: &mut Scrape, of: StoreMetrics) {
     );
 }
 
-/// What this replica knows of the members.
 fn members(scrape: &mut Scrape, last_log: u64, members: &[MemberStatus]) {
     let id = |member: &MemberStatus| ("member", member.id.to_string());
     let lag = |member: &MemberStatus| Some((member.id, last_log.saturating_sub(member.last_log?)));
@@ -214,7 +210,7 @@ fn certificates(scrape: &mut Scrape, mut of: CertificateVerdict) {
     scrape.gauges("certificate_problem", help, faults);
 }
 
-/// Counts the backends of a drone whose keys were due for renewal while it was silent, each by its own timeline.
+/// Counts the backends whose keys, each by its own ttl, were due for renewal while their drone was silent.
 fn overdue_backends<R: ReadState>(
     view: &View<R>,
     (drone_id, drone): (i32, &DroneRecord),
@@ -222,7 +218,7 @@ fn overdue_backends<R: ReadState>(
     demand: &Demand,
     reads_left: &mut usize,
 ) -> Result<u64, StateError> {
-    // A key may be renewed more often than its drone sends heartbeats, so a pause between two of them is no silence.
+    // Renewals may be more frequent than heartbeats, so the gap between two heartbeats is not silence.
     let pause_ms =
         if drone.is_plane() { demand.heartbeat_age_ms_max(drone) } else { 2 * demand.heartbeat_ms() };
     if silent_ms <= pause_ms {
@@ -241,7 +237,6 @@ fn overdue_backends<R: ReadState>(
     Ok(overdue + if is_overdue(None) { unread } else { 0 })
 }
 
-/// Counts of the replicated state.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct StateCounts {
     keys: u64,
@@ -260,7 +255,7 @@ struct StateCounts {
 }
 
 impl StateCounts {
-    /// Reads the records of drones that were heard of lately. The state itself counts keys, and each drone's backends.
+    /// Reads the records of recently seen drones. The state itself counts keys and each drone's backends.
     fn read<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<Self, StateError> {
         let mut counts =
             Self { keys: view.progress()?.keys_held, templates: view.template_counts()?, ..Self::default() };
@@ -487,7 +482,7 @@ mod tests {
     use holdfast_core::kv::{MemState, Table, Writes, keys};
     use holdfast_core::records::{BackendRecord, ClusterRecord};
 
-    /// A cluster with the default lease and a ceiling of two hours, whose only drone was last heard from at time 0.
+    /// A cluster with the default lease and a two-hour ceiling, whose only drone was last seen at time 0.
     fn state(drone: DroneRecord, own_ttls_ms: &[Option<u64>]) -> View<MemState> {
         let cluster = ClusterRecord { max_ttl_ms: Some(7_200_000), ..test_records::cluster() };
         let heartbeat = Some(test_records::heartbeat(0, 1));

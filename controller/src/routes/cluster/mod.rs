@@ -35,7 +35,7 @@ use std::time::{Duration, Instant};
 /// How long the leader may take to answer in place of this controller.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a majority may take to confirm the leader before a hand-over, which has the rest of [`ORDER_DEADLINE`].
+/// Time for a majority to confirm the leader. The hand-over gets the rest of [`ORDER_DEADLINE`].
 const CONFIRM_DEADLINE: Duration = Duration::from_secs(2);
 
 fn member(member: MemberStatus, status: &ReplicaStatus) -> MemberInfo {
@@ -64,7 +64,7 @@ fn member(member: MemberStatus, status: &ReplicaStatus) -> MemberInfo {
         last_log,
         applied: itself.then_some(status.applied),
         // Only the leader knows how far the log goes.
-        lag: last_log.filter(|_| status.is_leader).map(|last| status.last_log.saturating_sub(last)),
+        lag: if status.is_leader { last_log.map(|last| status.last_log.saturating_sub(last)) } else { None },
     }
 }
 
@@ -180,7 +180,7 @@ fn agreement(of: ChecksumStatus) -> ChecksumAgreement {
     }
 }
 
-/// POST `/ctrl/cluster/checksum`: the operator chooses a checksum where the replicas differ and no majority agrees.
+/// POST `/ctrl/cluster/checksum`: the operator chooses a checksum when no majority of replicas agrees.
 async fn accept_checksum(State(app): State<App>, write: Write) -> Result<Json<DrainResult>, Failure> {
     let checksum: Checksum = write.json()?;
     let value = checksum.number()?;
@@ -202,11 +202,11 @@ async fn raise_max_ttl(State(app): State<App>, write: Write) -> Updated {
     update(&app, Command::RaiseMaxTtl { max_ttl_ms }, write).await
 }
 
-/// POST `/ctrl/cluster/transfer-leader`, body `{to?: id}`: another member takes over from this one, which must lead.
+/// POST `/ctrl/cluster/transfer-leader`, body `{to?: id}`: this member, which must lead, hands over.
 async fn transfer_leader(State(app): State<App>, write: Write) -> Result<Json<DrainResult>, Failure> {
     let TransferLeader { to } = write.optional_json()?;
     let began = Instant::now();
-    // Without a majority no successor can be elected, and this member's idea of the leader may be out of date.
+    // Without a majority no successor can be elected, and this member's view of the leader may be stale.
     app.store.linearizable(CONFIRM_DEADLINE).await.map_err(|error| explained(&app, error))?;
     let left = ORDER_DEADLINE.saturating_sub(began.elapsed());
     let status = app.store.status();

@@ -1,4 +1,4 @@
-//! GET `/ctrl/cluster/reach` and `/ctrl/cluster/paths`, which join the [surveys](crate::reach) of all members.
+//! GET `/ctrl/cluster/reach` and `/ctrl/cluster/paths`, which merge all members' [surveys](crate::reach).
 
 use crate::app::App;
 use crate::error::Failure;

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use utoipa::openapi::Type;
 
-/// How long a readiness check waits for a linearizable read. A follower needs up to three round trips; probes wait 2 s.
+/// Timeout of the readiness check's read. A follower needs up to three round trips; probes wait 2 s.
 const READY_DEADLINE: Duration = Duration::from_millis(1_800);
 
 pub fn routes() -> Vec<Route> {
@@ -53,8 +53,7 @@ async fn status() -> Json<StatusResponse> {
     Json(StatusResponse { status: "ok".to_owned(), version: version.version, hash: version.git_hash })
 }
 
-/// 200 if this replica can serve linearizable reads of a formed cluster and its disk works, otherwise 503 with the
-/// reason.
+/// 200 if the cluster is formed, and linearizable reads and the disk work. Otherwise 503 with the reason.
 async fn ready(State(app): State<App>) -> Response {
     match check(&app).await {
         Ok(()) => Json(json!({"ready": true})).into_response(),

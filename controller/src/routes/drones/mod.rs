@@ -27,7 +27,6 @@ use holdfast_core::view::{Demand, View, is_eligible};
 use std::collections::BTreeMap;
 use utoipa::PartialSchema;
 
-/// Drones that one scan reads.
 const SCAN_DRONES: usize = 1000;
 /// Most drones that one page reads to find those of a cluster. Its cursor continues from there.
 const PAGE_READS_MAX: usize = 10_000;
@@ -59,7 +58,7 @@ fn state(drone: DroneRecord, now_ms: u64, demand: &Demand) -> DroneState {
             plane_version: drone.session.version,
             plane_hash: drone.session.git_hash,
             controller: App::controller_name(drone.session.controller),
-            // Controllers record no heartbeats of their own. A drone's heartbeat shows that its controller was alive.
+            // Controllers record no heartbeats, but a drone's shows that its controller was alive.
             controller_heartbeat_age: age_s,
         },
     }
@@ -95,7 +94,7 @@ pub fn info(id: i32, drone: DroneRecord, lost: bool, now_ms: u64, demand: &Deman
     }
 }
 
-/// Up to `limit` drones after the id `after`, of `cluster` if it is given, and the id after which the next page begins.
+/// Up to `limit` drones after the id `after`, optionally of one `cluster`, and the next page's cursor.
 fn page<R: ReadState>(
     view: &View<R>,
     cluster: Option<&str>,
@@ -305,7 +304,7 @@ async fn declare_lost(
             known.ok_or_else(|| Refusal::NoSuchDrone(drone.clone()))?.1.incarnation
         }
     };
-    // Only the first entry is recorded under the request's key. A repeated request continues where that one has ended.
+    // Only the first entry is recorded under the idempotency key. A retry continues after that entry.
     let mut idempotency = write.idempotency;
     let mut any_updated = false;
     let mut any_replayed = false;
@@ -328,8 +327,8 @@ async fn declare_lost(
     }
 }
 
-/// Whether that incarnation was declared lost. If not, a recorded answer tells of an earlier one of the same name. All keys of it
-/// are free, or the later one would not have got the name.
+/// Whether that incarnation was declared lost. If not, a replayed response is about an earlier drone of that
+/// name, whose keys are all free, or its successor would not have got the name.
 async fn is_lost(app: &App, cluster: &str, drone: &str, incarnation: &str) -> Result<bool, Failure> {
     let point = app.read(Consistency::Linearizable).await?;
     Ok(point.view.lost_drone(cluster, drone)?.is_some_and(|lost| lost.names(incarnation)))

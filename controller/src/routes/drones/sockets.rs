@@ -28,12 +28,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use utoipa::PartialSchema;
 
-/// Room for a message that is over the bound, so that it is refused with a reason rather than with a broken connection.
+/// Slack that lets an oversized message be refused with a reason instead of a broken connection.
 const OVERSIZE_ROOM_BYTES: usize = 1024 * 1024;
 /// Bytes that one read of a socket asks for. The library fills as many with zeroes before each read and keeps as many
 /// for each client. With its default, 128 KiB, that would cost more than everything else that is done with a frame.
 const READ_BUFFER_BYTES: usize = 8 * 1024;
-/// Bytes that are collected for one write. The buffer never shrinks, so each client keeps this much plus its largest message.
+/// The buffer never shrinks, so each client keeps this much memory plus its largest message.
 const WRITE_BUFFER_BYTES: usize = 8 * 1024;
 
 /// A request to open a WebSocket.

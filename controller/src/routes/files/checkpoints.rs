@@ -1,4 +1,4 @@
-//! Saves that are asked for, their names, and copies of a key's files.
+//! Saves on request, their names, and forks of a key's files.
 
 use super::jobs::{BY_TEMPLATE, HELD, UNAVAILABLE, find_store, key_of, owned_epoch, save_now, to_the_end};
 use crate::app::App;
@@ -90,11 +90,13 @@ async fn save_as(app: &App, key: KeyConfig, name: String) -> Result<FilesInfo, F
     info(&app.read_back().await?, key)
 }
 
-/// Keeps the save that was just asked for, which the next few writes would push out of the history. It is no error if that fails.
+/// Keeps the save just requested, which a few writes would push out of the history. Best effort.
 async fn keep_head(app: &App, key: &KeyConfig) -> Result<(), Failure> {
     let record = record_of(app, key).await?;
     let view = app.store.local().view;
-    if let Some(store) = view.owned_files_store(&record.store)?.filter(|_| record.format >= SaveFormat::V2) {
+    if let Some(store) = view.owned_files_store(&record.store)?
+        && record.format >= SaveFormat::V2
+    {
         propose(app, key, (record.store.as_str(), store.epoch), CheckpointAction::KeepHead).await?;
     }
     Ok(())

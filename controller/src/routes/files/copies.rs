@@ -73,7 +73,7 @@ async fn heads(State(app): State<App>, query: QueryArgs) -> Result<Json<KeyHeads
     let after = after.transpose()?;
     let view = app.read(query.consistency()?).await?.view;
     let rows = scan(move || Ok(view.required_saves(after.as_ref(), limit)?)).await?;
-    let last = rows.last().filter(|_| rows.len() == limit);
+    let last = if rows.len() == limit { rows.last() } else { None };
     let next_cursor = last.map(|(key, _)| encode_cursor(&format!("{}\0{}", key.namespace, key.name)));
     let saved = rows.into_iter().filter(|(_, required)| required.save.is_some());
     let heads = saved.map(|(key, required)| KeyHead {

@@ -1,4 +1,4 @@
-//! Requests that read or change what a store has of a key's files. A drone does that, except that an import is written by its caller.
+//! Requests that read or change a key's files in a store. A drone does the work, but callers write imports.
 
 use crate::app::{App, Consistency};
 use crate::drones::relayed_jobs::RelayedJob;

@@ -56,7 +56,7 @@ fn allows_alarms(template: &Template) -> bool {
     template.launch.options().allow.contains(&Permission::Alarm)
 }
 
-/// It names nothing, because the caller may not be allowed to see what the key belongs to.
+/// The error names nothing, because the caller may not be allowed to see what the key belongs to.
 fn belongs_to_another() -> Failure {
     Failure::new(ApiErrorKind::KeyHeld, "the key belongs to another tag, template or program")
 }
@@ -104,8 +104,8 @@ async fn wake(
     let answer = app.propose(command, write.idempotency).await?;
     // A retry has resolved `in_seconds` anew, but the alarm is that of the first attempt.
     let unchanged = match answer.outcome {
-        Outcome::Updated(_) if answer.replayed => earlier,
-        Outcome::Updated(_) => earlier.filter(|_| is_same),
+        Outcome::Updated(_) if answer.replayed || is_same => earlier,
+        Outcome::Updated(_) => None,
         Outcome::Refused(Refusal::Kept) => return Err(belongs_to_another()),
         other => return Err(Failure::unexpected(&other)),
     };

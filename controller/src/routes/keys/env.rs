@@ -53,7 +53,7 @@ async fn show(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
     let view = app.read(query.consistency()?).await?.view;
     check_is_callers(&view, &caller, &key)?;
     let stored = view.key_settings(&key.namespace, &key.name)?.env.into_iter();
-    let env = stored.map(|(name, value)| (name, Some(value).filter(|_| !caller.hides_secrets))).collect();
+    let env = stored.map(|(name, value)| (name, (!caller.hides_secrets).then_some(value))).collect();
     Ok(Json(KeyEnv { env }))
 }
 

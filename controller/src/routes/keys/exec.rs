@@ -1,4 +1,4 @@
-//! Commands that run in a key's backend. Each request is passed on to the drone, which has the command's state.
+//! Commands in a key's backend. Each request is relayed to the drone, which has the command's state.
 
 use super::check_key;
 use crate::app::{App, Consistency};

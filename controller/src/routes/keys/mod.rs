@@ -39,7 +39,6 @@ use utoipa::PartialSchema;
 
 /// Separates namespace and name in a cursor. Neither can contain it.
 const SEPARATOR: char = '\0';
-/// Most backends in the status of a key.
 const STATUS_BACKENDS_MAX: usize = 10;
 
 fn info<R: ReadState>(
@@ -257,7 +256,7 @@ pub fn check_key(name: &str, namespace: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Refuses a key that belongs to another namespace than the caller's, or to a template that the caller may not use.
+/// Refuses a key of another namespace, or of a template that the caller may not use.
 pub fn check_is_callers<R: ReadState>(
     view: &View<R>,
     caller: &Caller,

@@ -40,7 +40,6 @@ struct Watch {
     with_files: bool,
     due: VecDeque<Sent>,
     positions: Interval,
-    /// See [`interruption`].
     interruption: BoxFuture<'static, &'static str>,
     _slots: (OwnedSemaphorePermit, Vec<ClientSlot>),
 }
@@ -120,7 +119,7 @@ async fn interruption(app: App, caller: Caller) -> &'static str {
     }
 }
 
-/// Where the client wants to continue: after `Last-Event-ID`, which only a repeated request has, or else after `from`.
+/// Where the watch resumes: after `Last-Event-ID`, which only a reconnect sends, or else after `from`.
 fn start(query: &QueryArgs, headers: &HeaderMap) -> Result<Option<KeyPosition>, Failure> {
     let last = headers.get("last-event-id").and_then(|id| id.to_str().ok()).filter(|id| !id.is_empty());
     let from = query.text("from")?;
@@ -161,7 +160,7 @@ async fn watch(
     let with_files = query.flag("files")?;
     let from = start(&query, &headers)?;
     let mut client_slots = app.key_watches.begin(client.clone())?;
-    client_slots.extend(app.renewal_watches.begin(client.filter(|_| with_renewals))?);
+    client_slots.extend(app.renewal_watches.begin(if with_renewals { client } else { None })?);
     let slots = (app.open.key_watches.take()?, client_slots);
     // Every index that a client can have from a controller of this cluster is applied here after this.
     let point = app.read(Consistency::Linearizable).await?;

@@ -1,4 +1,4 @@
-//! One HTTP request for a lock. If it ends without responding with the token, however it ends, it frees what it may have acquired.
+//! One HTTP request for a lock. Unless it responds with the token, it frees what it may have acquired.
 
 use crate::app::App;
 use crate::error::Failure;
@@ -20,7 +20,7 @@ const POLL_EVERY: Duration = Duration::from_millis(500);
 /// How long a withdrawal continues after this controller has begun to stop.
 const WITHDRAW_AFTER_STOP: Duration = Duration::from_secs(1);
 
-/// The claim that a caller's id stands for. It is bound to the key, so that no caller can touch a claim in another namespace.
+/// The claim for a caller's id. It is bound to the key, so that no caller can touch another namespace's.
 pub fn claim_id(namespace: &str, name: &str, id: &[u8]) -> u128 {
     let digest = Sha256::digest([namespace.as_bytes(), name.as_bytes(), id].join(&0));
     digest.iter().take(16).fold(0, |id, byte| id << 8 | u128::from(*byte))

@@ -116,7 +116,7 @@ fn checked_ttl(ttl_ms: u64, cluster: &ClusterRecord, level: u32) -> Result<u64, 
     }
 }
 
-/// Only an entry in the log says that a key is held: this controller's queue and state may be out of date (invariant 8).
+/// Only a log entry proves that a key is held: the local queue and state may be stale (invariant 8).
 async fn wait_for_lock(
     app: &App,
     KeyConfig { namespace, name, .. }: &KeyConfig,
@@ -205,7 +205,7 @@ fn held(caller: &Caller, write: &Write) -> Result<LockToken, Failure> {
     Ok(LockToken { namespace, name, token })
 }
 
-/// POST `/ctrl/key/renew`. An `Idempotency-Key` has no effect: a recorded answer would tell of an older renewal.
+/// POST `/ctrl/key/renew`. Ignores `Idempotency-Key`, since a replay would describe an older renewal.
 async fn renew(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<LockLease>, Failure> {
     match app.propose(Command::RenewLock(held(&caller, &write)?), None).await?.outcome {
         Outcome::Locked { token, lease } => Ok(Json(granted(token, &lease, Duration::ZERO))),

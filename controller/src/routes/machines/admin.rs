@@ -1,6 +1,6 @@
 //! What administrators do with join tokens and machines.
 
-use super::{NO_AUTHORITY, authority, controller_urls, propose, token_info, unusable};
+use super::{NO_AUTHORITY, Removal, authority, controller_urls, propose, token_info, unusable};
 use crate::app::{App, Consistency};
 use crate::error::{Failure, shortened};
 use crate::health::machines::Survey;
@@ -139,7 +139,8 @@ async fn remove_machine(
     let Some((digest, machine)) = machines.into_iter().find(|(_, machine)| machine.name == name) else {
         return Err(Failure::not_found(format!("there is no machine {:?}", shortened(&name))));
     };
-    super::remove(&app, digest, &machine, query.flag("accept_loss")?, query.flag("stolen")?).await?;
+    let how = Removal { accepts_loss: query.flag("accept_loss")?, is_stolen: query.flag("stolen")? };
+    super::remove(&app, digest, &machine, how).await?;
     Ok(Json(DONE))
 }
 

@@ -1,6 +1,6 @@
 //! What the holder of a join token can do.
 
-use super::{NO_AUTHORITY, addresses, authority, digest_of, propose, token_info};
+use super::{NO_AUTHORITY, authority, digest_of, member_url, propose, token_info};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::health::machines::runs;
@@ -14,7 +14,7 @@ use axum::extract::State;
 use futures::future::join_all;
 use holdfast_api::machine::{MachineRole, ProgramToken, roles_text};
 use holdfast_api::machines::{
-    JoinCheck, JoinChecked, JoinRequest, JoinTerms, Joined, SEED_LENGTH, SharedSettings,
+    ControllerAddresses, JoinCheck, JoinChecked, JoinRequest, JoinTerms, Joined, SEED_LENGTH, SharedSettings,
 };
 use holdfast_core::command::{Join, MachineCommand};
 use holdfast_core::outcome::Refusal;
@@ -68,8 +68,12 @@ async fn terms(State(app): State<App>, caller: Caller) -> Result<Json<JoinTerms>
         let token = point.view.join_token(&token, point.now_ms)?.ok_or(Refusal::JoinTokenUnknown)?;
         let mut proxies = point.view.machines()?;
         proxies.retain(|(_, machine)| machine.roles.contains(&MachineRole::Proxy));
-        let of_member = |member| addresses(member, proxies.iter().any(|(_, machine)| runs(machine, member)));
-        let controllers = members.iter().map(of_member).collect();
+        let controllers = members.iter().map(|member| ControllerAddresses {
+            url: member_url(member),
+            peer_addr: member.peer_addr.clone(),
+            has_proxy: proxies.iter().any(|(_, machine)| runs(machine, member)),
+        });
+        let controllers = controllers.collect();
         Ok(JoinTerms {
             token: token_info(token, point.now_ms),
             controllers,
@@ -113,7 +117,7 @@ async fn check(State(app): State<App>, caller: Caller, write: Write) -> Result<J
     Ok(Json(JoinChecked { unreachable_ports: join_all(probes).await.into_iter().flatten().collect() }))
 }
 
-/// Every failure takes the whole time, so that the holder of a join token learns nothing about ports that are not its own.
+/// Every failure takes the full timeout, so that a join token cannot be used to scan ports.
 async fn greets(address: SocketAddr, greeting: &str) -> bool {
     let end = Instant::now() + PROBE_DEADLINE;
     let heard = timeout_at(end, async {

@@ -17,7 +17,7 @@ use crate::http::responses::scan;
 use crate::routes::access::change;
 use crate::routes::cluster::members::{ORDER_DEADLINE, explained};
 use holdfast_api::ApiErrorKind;
-use holdfast_api::machines::{API_PORT, ControllerAddresses, JoinTokenInfo};
+use holdfast_api::machines::{API_PORT, JoinTokenInfo};
 use holdfast_core::codec::FORMAT_LEVEL_RETIRED_ISSUERS;
 use holdfast_core::command::{Command, MachineCommand};
 use holdfast_core::records::{JoinTokenRecord, MachineRecord};
@@ -69,27 +69,25 @@ fn token_info(token: JoinTokenRecord, now_ms: u64) -> JoinTokenInfo {
     JoinTokenInfo { name, roles, controllers_left, expires_in_ms: expires_at_ms.saturating_sub(now_ms) }
 }
 
-/// A member that has been down since this controller started has not told its URL, which is then taken to be the usual one.
-fn addresses(member: &MemberStatus, has_proxy: bool) -> ControllerAddresses {
+/// Assumes the default URL for a member that has been down since this controller started.
+fn member_url(member: &MemberStatus) -> String {
     let host = member.peer_addr.rsplit_once(':').map_or("", |(host, _)| host);
-    let url = member.url.clone().unwrap_or_else(|| format!("https://{host}:{API_PORT}"));
-    ControllerAddresses { url, peer_addr: member.peer_addr.clone(), has_proxy }
+    member.url.clone().unwrap_or_else(|| format!("https://{host}:{API_PORT}"))
 }
 
 fn controller_urls(members: &[MemberStatus]) -> Vec<String> {
-    members.iter().map(|member| addresses(member, false).url).collect()
+    members.iter().map(member_url).collect()
+}
+
+struct Removal {
+    accepts_loss: bool,
+    is_stolen: bool,
 }
 
 /// Removes the member first, so that a repetition still finds the machine and can finish the work.
-async fn remove(
-    app: &App,
-    digest: String,
-    machine: &MachineRecord,
-    accepts_loss: bool,
-    is_stolen: bool,
-) -> Result<(), Failure> {
+async fn remove(app: &App, digest: String, machine: &MachineRecord, how: Removal) -> Result<(), Failure> {
     if let Some(member) = app.store.status().members.iter().find(|member| runs(machine, member)) {
-        if accepts_loss {
+        if how.accepts_loss {
             accept_loss(app, member.id).await?;
         }
         let removed = app.store.change_members(MemberChange::Remove { id: member.id }, ORDER_DEADLINE).await;
@@ -105,7 +103,7 @@ async fn remove(
         )
         .await?;
     }
-    let keeps_urls = !is_stolen && app.store.local().view.format_level()? >= FORMAT_LEVEL_RETIRED_ISSUERS;
+    let keeps_urls = !how.is_stolen && app.store.local().view.format_level()? >= FORMAT_LEVEL_RETIRED_ISSUERS;
     let command =
         if keeps_urls { MachineCommand::Retire { digest } } else { MachineCommand::Remove { digest } };
     propose(app, command).await.map(drop)

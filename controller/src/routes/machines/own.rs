@@ -1,6 +1,6 @@
 //! What a machine can do with its own token. It concerns that machine alone.
 
-use super::{NO_AUTHORITY, authority, controller_urls, digest_of, in_authority_dir, remove};
+use super::{NO_AUTHORITY, Removal, authority, controller_urls, digest_of, in_authority_dir, remove};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::health::machines::Survey;
@@ -161,6 +161,6 @@ async fn drain(State(app): State<App>, caller: Caller, write: Write) -> Updated 
 async fn leave(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<DrainResult>, Failure> {
     write.ignored_body()?;
     let (_, machine) = own(&app, &caller).await?;
-    remove(&app, digest_of(&caller)?, &machine, false, false).await?;
+    remove(&app, digest_of(&caller)?, &machine, Removal { accepts_loss: false, is_stolen: false }).await?;
     Ok(Json(DrainResult { updated: true, remaining: None }))
 }

@@ -56,7 +56,7 @@ fn introduction() -> String {
     )
 }
 
-/// Serde reads a variant with data from an object with exactly one field, which the derived schema does not say.
+/// Serde requires exactly one field for a variant with data, which the derived schema does not say.
 fn close_variants<Enum: ToSchema>(components: &mut Components) {
     let Some(RefOr::T(Schema::OneOf(variants))) = components.schemas.get_mut(Enum::name().as_ref()) else {
         return;

@@ -15,7 +15,7 @@ const SAVE_ID: &str = "^[0-9]{1,19}-[0-9]{1,19}-[0-9]{1,19}$";
 /// What `str::trim` removes, apart from control characters. `\s` differs between regex engines.
 const WHITESPACE: &str = "[ \u{a0}\u{1680}\u{2000}-\u{200a}\u{2028}\u{2029}\u{202f}\u{205f}\u{3000}]";
 
-/// A schema that is serialised as exactly this JSON. Extensions are written beside an object's other keywords.
+/// A schema that serialises as exactly this JSON, since extensions are written beside the other keywords.
 fn literal(schema: &Value) -> RefOr<Schema> {
     let mut object = Object::with_type(SchemaType::AnyValue);
     let keywords = schema.as_object().cloned().unwrap_or_default();
@@ -23,7 +23,7 @@ fn literal(schema: &Value) -> RefOr<Schema> {
     object.into()
 }
 
-/// Adds keywords to an object, which must not have them yet, and those in `properties` to its fields. The fields keep their order.
+/// Adds new keywords to an object, and those in `properties` to its fields, which keep their order.
 fn add_rules(object: &mut Object, rules: &Value) {
     for (keyword, value) in rules.as_object().into_iter().flatten() {
         if keyword != "properties" {
@@ -37,7 +37,7 @@ fn add_rules(object: &mut Object, rules: &Value) {
     }
 }
 
-/// A copy of the schema of this name. A wrong name gives a bare object, which the tests of the document refuse.
+/// A copy of the named schema. A wrong name gives a bare object, which fails the document's tests.
 fn object_named(components: &Components, name: &str) -> Object {
     match components.schemas.get(name) {
         Some(RefOr::T(Schema::Object(object))) => object.clone(),
@@ -142,7 +142,7 @@ pub fn add_to_types(components: &mut Components) {
     components.schemas.insert("ImportedSave".to_owned(), imported.into());
 }
 
-/// Five routes read a `FilesRequest`, and each uses and checks other fields of it. So each gets a body of its own.
+/// Five routes use different fields of `FilesRequest`, so each gets its own body schema.
 pub fn add_files_bodies(paths: &mut Paths, components: &mut Components) {
     let shared = object_named(components, "FilesRequest");
     let mut add = |action: &str, name: &str, fields: &[&str], rules: Value| {

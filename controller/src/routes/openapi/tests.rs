@@ -96,7 +96,7 @@ fn the_http_reference_is_made_from_the_document() {
     );
 }
 
-/// Checks that the table under a heading of `docs/reference/sockets.md` has a valid example of each variant of a message.
+/// Checks that a table in `docs/reference/sockets.md` has a valid example of each variant of a message.
 fn assert_described<Message: DeserializeOwned + std::fmt::Debug>(heading: &str) {
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/sockets.md"))
         .unwrap();

@@ -55,11 +55,12 @@ pub fn lacks_isolation(template: &Template, drones: &[DroneRecord]) -> Option<&'
     )
 }
 
-/// Says so if the template has `files`, and there are drones, but none with a store, or none that honours its settings.
+/// A warning if the template has `files` and there are drones, but none has a store that fits its settings.
 pub fn lacks_store(template: &Template, drones: &[DroneRecord]) -> Option<&'static str> {
-    let needed = template.launch.options().files.as_ref().filter(|_| !drones.is_empty())?.needed_format();
+    let needed = template.launch.options().files.as_ref()?.needed_format();
     let stores = drones.iter().filter_map(|drone| drone.scheduling().condition.files.as_ref());
     match stores.map(|files| files.format).max() {
+        None if drones.is_empty() => None,
         None => Some("it has `files`, and no drone with its cluster, pool and labels has a --files-store"),
         Some(newest) => (newest < needed).then_some(
             "its `files` have limits, `exclude` or `\"save\": \"always\"`, and the drones with its cluster, pool and labels are older \

@@ -1,6 +1,6 @@
-//! Finds the fields of a template that no drone reads, and hides secrets. Both follow from the schema of [`TemplateConfig`].
+//! Uses the schema of [`TemplateConfig`] to find the fields that no drone reads, and to hide secrets.
 //!
-//! Below the top level such fields are stored, since a newer drone may know them. Most often they are misspelt.
+//! Nested unknown fields are stored, since a newer drone may know them. Most often they are misspelt.
 
 use crate::error::{Failure, shortened};
 use crate::http::args::is_set;

@@ -44,7 +44,7 @@ use std::fmt;
 /// Most templates on a page, which bounds its size.
 const PAGE_MAX: usize = 100;
 
-/// The fields of a template as they were written, which is how they are stored and shown. None may be written twice.
+/// A template's fields as written, which is how they are stored and shown. Duplicates are refused.
 #[derive(Default)]
 struct Written(Map<String, Value>);
 
@@ -153,7 +153,7 @@ fn each_template<R: ReadState>(
     Ok(())
 }
 
-/// Refuses a template whose key domain, allowed origins or cluster overlap with each other, or with those of others.
+/// Refuses a template whose key domain, allowed origins or cluster overlap each other or another template's.
 fn check_hosts<R: ReadState>(
     view: &View<R>,
     app: &App,
@@ -268,7 +268,9 @@ pub fn shown(caller: &Caller, template: &Template) -> Value {
         fields::hide_secrets(&mut spawn_config);
     }
     // It names other tenants.
-    if let Some(fields) = spawn_config.as_object_mut().filter(|_| caller.namespace().is_some()) {
+    if let Some(fields) = spawn_config.as_object_mut()
+        && caller.namespace().is_some()
+    {
         fields.remove("namespaces");
     }
     spawn_config

@@ -95,7 +95,8 @@ async fn history(
     caller.check_template(Some(&name))?;
     app.require_level(FORMAT_LEVEL_VERSIONS).await?;
     let view = app.read(query.consistency()?).await?.view;
-    // The view is live. In this order, a trial that is absent has its verdict in the versions, and they include the current one.
+    // The view is live. Read the trial first, so that if it has ended, the versions have its verdict and
+    // include the current one.
     let trial = view.trial(&name)?;
     let current = view.template(&name)?.filter(|record| caller.sees(&record.template));
     let current = current.ok_or_else(|| Refusal::NoSuchTemplate(name.clone()))?.version;
@@ -121,8 +122,8 @@ async fn history(
     let trial = trial.filter(|trial| hidden.iter().all(|(version, _)| *version != trial.version));
     let trial = trial.map(|trial| TrialInfo {
         version: trial.version,
-        key: trial.key.filter(|_| sees_keys),
-        backend: trial.backend_id.filter(|_| sees_keys),
+        key: if sees_keys { trial.key } else { None },
+        backend: if sees_keys { trial.backend_id } else { None },
         watch_ms: trial.watch_ms,
     });
     Ok(Json(TemplateHistory { current, versions, trial }))
