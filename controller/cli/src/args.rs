@@ -194,7 +194,7 @@ pub(crate) fn read_on_this_machine() -> Result<Cli, clap::Error> {
     )
 }
 
-/// These commands need nothing of the machine's file, so a mistake in it must not stop them, least of all the renewal.
+/// These commands do not use the machine's file, so an error in it must not stop them, especially renewals.
 fn manages_this_machine(args: &[OsString]) -> bool {
     let word = |at: usize| args.get(at).and_then(|arg| arg.to_str()).unwrap_or_default();
     matches!(

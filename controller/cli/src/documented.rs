@@ -5,7 +5,7 @@ use clap::Command;
 use std::fs;
 use std::path::Path;
 
-/// The first of these arguments that is neither a subcommand nor a flag, although it stands in the place of one.
+/// The first argument that should be a subcommand or a flag, and is neither.
 fn unknown<'a>(mut command: &Command, arguments: &'a str) -> Option<&'a str> {
     let mut words =
         arguments.split_whitespace().take_while(|word| !["--", "|", "||", "#", "&&"].contains(word));

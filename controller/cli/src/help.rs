@@ -31,7 +31,7 @@ pub(crate) const GROUPS: [(&str, &[&str]); 2] = [
     ),
 ];
 
-/// It is a trait because `#[command(...)]` can only call methods.
+/// This is a trait because `#[command(...)]` can only call methods.
 pub(crate) trait HelpLayout {
     /// Lays out the help of the program and of its subcommands, which must have been added.
     fn with_help_layout(self) -> Self;

@@ -1,4 +1,4 @@
-//! `holdfast certs`: certificates for a trial. They are made by an authority of their own, whose key stays in the directory.
+//! `holdfast certs`: certificates for a trial, signed by their own CA, whose key stays in the directory.
 
 use crate::common::{CliError, Out};
 use clap::Args;

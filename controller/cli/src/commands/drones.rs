@@ -133,7 +133,7 @@ async fn lost(client: &Client, args: LostArgs, out: &Out) -> Result<(), CliError
     out.result(&result, &format!("{name} {text}"))
 }
 
-/// Says what happens to a drone's kept keys. Older controllers have no such listing, and its failure must not stop the command.
+/// Says what happens to a drone's kept keys. Ignores errors, since older controllers lack the listing.
 async fn note_kept_keys(client: &Client, cluster: &str, name: &str, when: &str, out: &Out) {
     let counted = client.list_kept_keys(None, Some(LIST_LIMIT_MAX)).try_fold(0, |sum, kept| {
         let is_here = kept.backend.is_some_and(|backend| backend.cluster == cluster && backend.drone == name);
@@ -212,7 +212,7 @@ async fn drain(client: &Client, args: DrainArgs, out: &Out) -> Result<(), CliErr
         result.remaining = Some(0);
         text = "accepts no new backends and has none".to_owned();
     } else if let Some(remaining) = result.remaining {
-        // It counts keys with unsaved files too. The drain is done, so a failed listing must not fail the command.
+        // The count includes keys with unsaved files. The drain is done, so a failed listing is ignored.
         let drone = if remaining > 0 { find(client, &name, Some(cluster)).await.ok() } else { None };
         let unsaved = drone.and_then(|drone| drone.unsaved_files).unwrap_or(0);
         text += &format!(" and has {}", left(remaining.saturating_sub(unsaved), unsaved));

@@ -1,4 +1,4 @@
-//! `holdfast init`: makes the CAs, forms a cluster of one, and then admits this machine as it would any other.
+//! `holdfast init`: makes the CAs, forms a cluster of one, and then admits this machine like any other.
 
 use crate::commands::cluster::when_done;
 use crate::common::certificates::acme_request;
@@ -14,7 +14,7 @@ use crate::machine::renew;
 use crate::machine::services::{self, Service, TemporaryController, has_systemd};
 use crate::machine::settings_files::{Entry, Plan, can_hold};
 use crate::machine::shared::write_authority;
-use crate::machine::store::StoreAccess;
+use crate::machine::store::{StoreAccess, StoreProbe};
 use clap::Args;
 use holdfast_api::certificates::{AcmeStatus, EnableAcme};
 use holdfast_api::files_record::{CLUSTER_STORE, is_cluster_store};
@@ -30,7 +30,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Lifetimes of certificates, in milliseconds: up to ten years. Programs take five seconds to notice a new one.
+/// Up to ten years. The minimum allows for the five seconds that programs take to notice a new certificate.
 const CERTIFICATE_LIFETIME_MS: RangeInclusive<u64> = 30_000..=315_360_000_000;
 /// Name of the join token that is printed.
 const FIRST_TOKEN: &str = "first";
@@ -215,7 +215,9 @@ async fn shared_settings(
     };
     let url = &args.files_store;
     if !is_cluster_store(url) {
-        problems.extend(checks::store_problem(layout, url).filter(|_| machine.has(MachineRole::Drone)));
+        if machine.has(MachineRole::Drone) {
+            problems.extend(checks::store_problem(layout, url));
+        }
         let access = check_store("--files-store", url, problems).await;
         shared.store_variables = access.variables;
         shared.store_ca = access.ca;
@@ -236,8 +238,8 @@ async fn shared_settings(
     shared
 }
 
-/// Checks the store that `flag` names, and returns what the environment has for it. It only reads. Drones, or the first backup, find
-/// out whether they can write.
+/// Checks read access to the store that `flag` names, and returns its settings from the environment. Write
+/// access is tested later, by the drones or the first backup.
 async fn check_store(flag: &str, url: &str, problems: &mut Vec<String>) -> StoreAccess {
     let mut access = StoreAccess::default();
     if !url.starts_with("file:") {
@@ -248,7 +250,7 @@ async fn check_store(flag: &str, url: &str, problems: &mut Vec<String>) -> Store
     }
     problems.extend(access.expiry_problem(flag));
     if problems.is_empty() {
-        let failure = access.try_store(url, false).await.err();
+        let failure = access.try_store(url, StoreProbe::List).await.err();
         problems.extend(failure.map(|why| format!("the store of {flag} cannot be used: {why}")));
     }
     access

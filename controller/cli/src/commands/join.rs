@@ -14,7 +14,7 @@ use crate::machine::renew;
 use crate::machine::services::{self, Service, has_systemd};
 use crate::machine::settings_files::{Entry, Plan};
 use crate::machine::shared::write_authority;
-use crate::machine::store::StoreAccess;
+use crate::machine::store::{StoreAccess, StoreProbe};
 use clap::Args;
 use futures::future::{join_all, select_ok};
 use holdfast_api::ApiErrorKind;
@@ -40,7 +40,7 @@ use tokio::time::{Instant, sleep, timeout};
 /// How long a connection, with its handshake, may take.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
 /// How long a member that fails is asked again. One that has just been added needs a moment before it serves.
-const MEMBER_PATIENCE: Duration = Duration::from_secs(5);
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a new controller may take to catch up.
 const VOTE_DEADLINE: Duration = Duration::from_secs(10 * 60);
 /// The ports that a drone gives to processes.
@@ -145,8 +145,8 @@ fn is_remote(store: &str) -> bool {
     !is_cluster_store(store) && !store.starts_with("file:")
 }
 
-/// The settings with this machine's own way to the store, once that has worked. Only a machine that has been admitted gets the
-/// credentials, so this cannot be among the first checks.
+/// Tests this machine's own access to the store, and returns the settings with it. This cannot be an early
+/// check, because a machine gets the credentials only when it is admitted.
 async fn with_own_store(
     shared: &SharedSettings,
     machine: &Machine,
@@ -159,7 +159,7 @@ async fn with_own_store(
     };
     let access =
         StoreAccess { variables: shared.store_variables.clone(), ca: shared.store_ca.clone() }.at(own);
-    access.try_store(url, false).await.map_err(|why| {
+    access.try_store(url, StoreProbe::List).await.map_err(|why| {
         CliError::Failed(format!(
             "the store {url} cannot be used from this machine: {why}\nIf this machine reaches it in another way, set AWS_ENDPOINT or \
              SSL_CERT_FILE."
@@ -180,7 +180,10 @@ fn unchanged(error: ClientError) -> CliError {
 fn default_roles(token: &JoinTokenInfo) -> BTreeSet<MachineRole> {
     let is_used_up = token.roles.contains(&MachineRole::Controller) && token.controllers_left == 0;
     let other = [MachineRole::Drone, MachineRole::Proxy].into_iter().find(|role| token.roles.contains(role));
-    other.filter(|_| is_used_up).map_or_else(|| token.roles.clone(), |role| [role].into())
+    match other {
+        Some(role) if is_used_up => [role].into(),
+        _ => token.roles.clone(),
+    }
 }
 
 /// The cluster's CA, and the address from which this machine reaches it. It sends no secret.
@@ -221,7 +224,7 @@ async fn check_network(
     let greeting = random_hex();
     let is_controller = machine.has(MachineRole::Controller);
     let mut greeters = tokio::task::JoinSet::new();
-    // A port that cannot be bound is a local problem, or is held by this machine's controller from an earlier run.
+    // If a port cannot be bound, the problem is local, or the controller from an earlier run holds it.
     let mut listen = async |port: u16| {
         let listener = TcpListener::bind(machine.at(port)).await.ok()?;
         let greeting = greeting.clone();
@@ -234,14 +237,17 @@ async fn check_network(
         Some(port)
     };
     let mut own_ports = Vec::new();
-    for port in [API_PORT, PEER_PORT].into_iter().filter(|_| is_controller) {
-        own_ports.extend(listen(port).await);
+    if is_controller {
+        own_ports.extend(listen(API_PORT).await);
+        own_ports.extend(listen(PEER_PORT).await);
     }
     let mut backend_port = None;
-    for port in BACKEND_PORTS.rev().filter(|_| machine.has(MachineRole::Drone)) {
-        backend_port = listen(port).await;
-        if backend_port.is_some() {
-            break;
+    if machine.has(MachineRole::Drone) {
+        for port in BACKEND_PORTS.rev() {
+            backend_port = listen(port).await;
+            if backend_port.is_some() {
+                break;
+            }
         }
     }
 
@@ -254,9 +260,10 @@ async fn check_network(
             );
             return Vec::from_iter((!is_resumed).then_some(taken));
         }
-        let ports = own_ports.iter().copied().chain(backend_port.filter(|_| member.has_proxy)).collect();
+        let proxied_port = if member.has_proxy { backend_port } else { None };
+        let ports = own_ports.iter().copied().chain(proxied_port).collect();
         let check = JoinCheck { join: request.clone(), ports, greeting: greeting.clone() };
-        let until = Instant::now() + MEMBER_PATIENCE;
+        let until = Instant::now() + MEMBER_TIMEOUT;
         let mut checked = joiner.check_join_at(url, &check).await;
         while is_controller
             && !matches!(checked, Ok(_) | Err(ClientError::Refused(_, 400..500)))
@@ -312,7 +319,7 @@ async fn set_up(
     out: &Out,
 ) -> Result<(), CliError> {
     let Plan { layout, machine, shared, .. } = *plan;
-    // Only an admitted controller learns where the backups go. It is better to have it without them than not at all.
+    // Only an admitted controller learns the backup target. A controller without backups is better than none.
     if let Some(problem) =
         shared.files_backup.as_ref().and_then(|store| checks::backup_problem(layout, &store.url))
     {

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep};
 /// Time between two requests for what is left on the drone. Each is a log entry.
 const POLL: Duration = Duration::from_secs(1);
 /// How long backends may take to stop and to be saved after the deadline.
-const DRAIN_PATIENCE: Duration = Duration::from_secs(10 * 60);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// How long machines may take to report to a new controller. In the largest cluster they request the members
 /// once a minute, and report as rarely.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(150);
@@ -86,7 +86,7 @@ pub(crate) async fn run(args: LeaveArgs, options: RequestOptions, out: &Out) -> 
     out.result(&json!({"name": name, "data": data, "settings": settings}), &lines.join("\n"))
 }
 
-/// Only a failed request suggests `--force`. After a refusal it could cause the outage that the refusal has prevented.
+/// Suggests `--force` only if the request failed. Overriding a refusal could cause an outage.
 fn with_next_step(error: CliError) -> CliError {
     match error {
         CliError::Client(_) => CliError::Failed(format!(
@@ -199,7 +199,7 @@ async fn wait_until_known(
 
 /// Waits until the drone has neither backends nor unsaved files.
 async fn drain(client: &Client, machine: &Machine, deadline_ms: u64) -> Result<(), CliError> {
-    let until = Instant::now().checked_add(Duration::from_millis(deadline_ms).saturating_add(DRAIN_PATIENCE));
+    let until = Instant::now().checked_add(Duration::from_millis(deadline_ms).saturating_add(DRAIN_TIMEOUT));
     let mut request = DrainRequest { deadline_ms: Some(deadline_ms), undo: false };
     loop {
         let remaining = match client.drain_own_drone(&request).await {

@@ -1,5 +1,4 @@
-//! One module for each command that `holdfast --help` lists, with its arguments. `completions` describes them all, so it is in
-//! `main.rs`.
+//! One module for each command, with its arguments. `completions` needs them all, so it is in `main.rs`.
 
 pub(crate) mod backends;
 pub(crate) mod certs;

@@ -20,7 +20,7 @@ pub(crate) async fn cluster_now(client: &Client) -> Result<ClusterTime, ClientEr
 pub(crate) struct Clock(pub(crate) ClockOffsets);
 
 impl Clock {
-    /// Asks for the offsets, unless the output is JSON, which has cluster times. No command fails for want of them.
+    /// Fetches the offsets, unless the output is JSON, which has cluster times. Errors are ignored.
     pub(crate) async fn read(client: &Client, out: &Out) -> Option<Self> {
         if out.json {
             return None;

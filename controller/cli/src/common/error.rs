@@ -84,7 +84,7 @@ impl CliError {
             error => writeln!(stderr, "holdfast: {error}"),
         };
         match printed {
-            // Help is the result of a command that asked for it: if it cannot be printed the command has failed.
+            // If the user asked for help and it cannot be printed, the command has failed.
             Err(failed) if self.exit_code() == 0 && failed.kind() != ErrorKind::BrokenPipe => {
                 Self::io("writing", failed).report()
             }

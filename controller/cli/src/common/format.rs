@@ -30,7 +30,7 @@ pub(crate) fn time_left(ms: i64) -> String {
     }
 }
 
-/// A time in UTC, `2026-11-24T22:56:22Z`. `ms` is milliseconds since 1970; print a cluster time with `Clock::time`.
+/// Formats a Unix time as `2026-11-24T22:56:22Z`. For a cluster time, use `Clock::time`.
 pub(crate) fn time(ms: u64) -> String {
     let seconds = ms / 1_000;
     let Ok(at) = time::UtcDateTime::from_unix_timestamp(seconds.cast_signed()) else {
@@ -63,7 +63,6 @@ pub(crate) fn started_from(template: Option<&str>, version: Option<u64>) -> Stri
     template.zip(version).map(|(name, version)| format!("{name}@{version}")).unwrap_or_default()
 }
 
-/// A value, or `-` if it is unknown.
 pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }

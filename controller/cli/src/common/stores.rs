@@ -8,7 +8,7 @@ pub(crate) fn open_external(url: &str) -> Result<Store, CliError> {
     Store::open(url).map_err(|error| CliError::Usage(error.to_string()))
 }
 
-/// Only its controller may write to a copy of the built-in store.
+/// Only its controller may write to a replica of the built-in store.
 pub(crate) fn refuse_copy(target: &Store) -> Result<(), CliError> {
     if target.directory().is_some_and(|dir| dir.join(COPY_MARKER).exists()) {
         let url = target.url();

@@ -80,7 +80,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Logs what each step has done, and a failure unless it is the same as the last. Returns when the machine has left.
+/// Logs each step's result, except for a repeated failure. Returns when the machine has left.
 async fn repeat(
     layout: &Layout,
     pause: &Cell<Duration>,
@@ -96,7 +96,9 @@ async fn repeat(
             }
             Err(error) => Some(plain(error).to_string()),
         };
-        if let Some(failure) = failure.as_ref().filter(|_| failure != last_failure) {
+        if failure != last_failure
+            && let Some(failure) = &failure
+        {
             out.note(&format!("warning: {failure}; trying again"));
         }
         last_failure = failure;
@@ -105,7 +107,6 @@ async fn repeat(
     Ok(())
 }
 
-/// What the agent's loops share.
 #[derive(Default)]
 struct AgentState {
     /// Kept for its connections, with the URLs that it was made for.

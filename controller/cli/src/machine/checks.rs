@@ -103,7 +103,7 @@ pub(crate) fn default_address() -> Result<IpAddr, CliError> {
     }
 }
 
-/// What would keep the machine's programs from starting. After an interruption they may hold their ports already.
+/// What would keep the machine's programs from starting. On a rerun they may already hold their ports.
 pub(crate) async fn local_problems(
     layout: &Layout,
     args: &MachineArgs,

@@ -47,7 +47,9 @@ pub(crate) fn write_settings(
             layout.make_data_dir(CONTROLLER_FILES, Some(CONTROLLER_USER))?;
         }
         let backup_dir = shared.files_backup.as_ref().and_then(|store| store_directory(&store.url));
-        if let Some(dir) = backup_dir.filter(|_| has_systemd(layout)) {
+        if let Some(dir) = backup_dir
+            && has_systemd(layout)
+        {
             services::let_backups_write(&dir)?;
         }
     }

@@ -49,7 +49,7 @@ pub(crate) const CONTROLLER_DIR: &str = "controller";
 pub(crate) const PROXY_DIR: &str = "proxy";
 pub(crate) const AUTHORITY: &str = "controller/authority";
 pub(crate) const BOOTSTRAP_TOKEN: &str = "controller/bootstrap-token";
-/// All that `init` and `join` write there. The record comes last, since `leave` needs it until the rest is gone.
+/// All that `init` and `join` write there. The record is last, since `leave` needs it to delete the rest.
 pub(crate) const SETTINGS: [&str; 18] = [
     CONTROLLER_ENV,
     DRONE_ENV,
@@ -73,7 +73,7 @@ pub(crate) const SETTINGS: [&str; 18] = [
 
 // Below the directory of data, as in the units.
 pub(crate) const CONTROLLER_DATA: &str = "controller-1";
-/// The controller's copy of the built-in store. It is outside the data directory, so that a restore keeps it.
+/// The controller's replica of the built-in store. It is outside the data directory, so a restore keeps it.
 pub(crate) const CONTROLLER_FILES: &str = "files-1";
 pub(crate) const DRONE_DATA: &str = "drone";
 pub(crate) const BACKUPS: &str = "backups";
@@ -93,7 +93,7 @@ pub(crate) fn certificate(purpose: Purpose) -> &'static str {
 pub(crate) struct Layout {
     pub(crate) settings: PathBuf,
     pub(crate) data: PathBuf,
-    /// `--dir`. Without it this is an installation for the whole system, whose programs have users of their own.
+    /// `--dir`. Without it the installation is system-wide, and the programs have their own users.
     pub(crate) trial_dir: Option<PathBuf>,
 }
 
@@ -116,7 +116,7 @@ impl Layout {
         self.settings.join(name)
     }
 
-    /// Keeps other commands that change the settings out while the result is open. The package makes the directory.
+    /// Locks the settings against other commands until the file is closed. The package makes the directory.
     pub(crate) fn lock(&self) -> Result<File, CliError> {
         let failed = |error| CliError::io(format!("opening {}", self.settings.display()), error);
         DirBuilder::new().recursive(true).mode(0o755).create(&self.settings).map_err(failed)?;

@@ -1,4 +1,4 @@
-//! The steps with which `holdfast init`, `join`, `leave` and `machines` set up this machine as an operator would, and keep it so.
+//! The steps by which `holdfast init`, `join`, `leave` and `machines` set up and maintain this machine.
 //!
 //! Invariants:
 //!

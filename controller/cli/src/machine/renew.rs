@@ -1,6 +1,6 @@
 //! Keeps a machine's certificates valid.
 //!
-//! A controller's machine signs for itself, so a cluster recovers even if it was off until all its certificates expired.
+//! A controller's machine signs for itself, so a cluster recovers even after all its certificates expired.
 
 use super::layout::{AUTHORITY, Layout, PROXY_CA, certificate};
 use super::record::Machine;
@@ -59,7 +59,7 @@ fn fault(
     Ok(check_chain(&certificates_in(chain), &signer, &hosts).err())
 }
 
-/// Whether the machine has a certificate for this purpose that fits the present CAs and domains, or one of the operator.
+/// Whether the certificate for this purpose matches the current CAs and domains, or is the operator's own.
 pub(super) fn is_current(layout: &Layout, machine: &Machine, purpose: Purpose) -> Result<bool, CliError> {
     let chain = layout.read(certificate(purpose))?.unwrap_or_default();
     Ok(is_operators(layout, purpose)? || fault(layout, machine, purpose, &chain)?.is_none())
@@ -73,7 +73,7 @@ fn needs_renewal(layout: &Layout, machine: &Machine, purpose: Purpose) -> Result
         && (is_due(written, expiry, SystemTime::now()) || !is_current(layout, machine, purpose)?))
 }
 
-/// Replaces the certificates that are missing or due. Returns what it has done. The failure of one does not hold up the others.
+/// Replaces the certificates that are missing or due, even if one of them fails. Returns what it has done.
 pub(crate) async fn certificates(
     layout: &Layout,
     machine: &Machine,

@@ -1,4 +1,4 @@
-//! What a machine finds out about itself that the controllers cannot see: whether a visitor of its proxy would be served.
+//! A machine's own checks of what the controllers cannot see: whether its proxy would serve a visitor.
 
 use super::layout::{Layout, PROXY_CA, PROXY_ENV, certificate};
 use super::record::Machine;
@@ -85,7 +85,8 @@ async fn check_proxy(
         }
         let is_own =
             layout.path(certificate(Purpose::Proxy)) == *file && !is_operators(layout, Purpose::Proxy)?;
-        let cas = certificates_in(&layout.read(PROXY_CA)?.filter(|_| is_own).unwrap_or_default());
+        let own_cas = layout.read(PROXY_CA)?.unwrap_or_default();
+        let cas = if is_own { certificates_in(&own_cas) } else { Vec::new() };
         let mut refusal = None;
         for domain in domains {
             if let Err(why) = check_chain(&chain, &cas, &[connect_host(domain)])
@@ -118,7 +119,7 @@ async fn is_superseded(listen: SocketAddr, in_file: &[CertificateDer<'_>], domai
     chain != in_file && check_chain(&chain, &[], &[host]).is_ok()
 }
 
-/// Whether a proxy that serves `chain` has had the time to read this file, and has kept an earlier certificate.
+/// Whether the proxy has had time to reload this file, and still serves an earlier `chain`.
 fn is_ignored(file: &Path, chain: &[CertificateDer]) -> bool {
     let age = file.metadata().and_then(|file| file.modified()).ok().and_then(|at| at.elapsed().ok());
     let in_file = std::fs::read_to_string(file).map(|text| certificates_in(&text)).unwrap_or_default();

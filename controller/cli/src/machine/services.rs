@@ -102,7 +102,8 @@ impl Service {
         } else {
             ""
         };
-        let as_user = user.filter(|_| layout.trial_dir.is_none()).map(|user| {
+        let user = if layout.trial_dir.is_none() { user } else { None };
+        let as_user = user.map(|user| {
             format!("setpriv --reuid {user} --regid {user} --clear-groups --pdeathsig keep {capabilities}")
         });
         let settings = word(&layout.path(settings));
@@ -153,7 +154,7 @@ pub(crate) async fn enable(service: Service) -> Result<(), CliError> {
         write_drop_in(PROXY_DROP_IN, &format!("User={PROXY_USER}\nGroup={PROXY_USER}"))?;
     }
     let unit = service.unit();
-    // `enable` also makes systemd read the drop-in. With `--now` it would exit with 0 although the start has failed.
+    // `enable` also loads the drop-in. With `--now` it would exit with 0 even if the start failed.
     let Err(problem) = async {
         output("systemctl", &["enable", "--quiet", unit]).await?;
         output("systemctl", &["start", unit]).await
@@ -171,7 +172,7 @@ pub(crate) async fn is_active(service: Service) -> bool {
     output("systemctl", &["is-active", "--quiet", service.unit()]).await.is_ok()
 }
 
-/// Starts the installed program in place of the running one. A drone is reloaded, so its backends keep running.
+/// Replaces the running program with the installed one. A drone is reloaded, so its backends keep running.
 pub(crate) async fn replace(service: Service) -> Result<(), CliError> {
     let unit = service.unit();
     let verb = if service == Service::Drone { "reload" } else { "restart" };
@@ -250,7 +251,7 @@ impl TemporaryController {
     }
 }
 
-/// The child is killed when the thread that starts it ends, so that a repeated command never meets it in the data directory.
+/// Kills the child when the spawning thread ends, so that a rerun never finds the data directory in use.
 pub(crate) fn end_with_parent(command: &mut Command) {
     // SAFETY: between fork and exec the closure makes one system call, which is async-signal-safe.
     unsafe { command.pre_exec(|| Ok(set_pdeathsig(Signal::SIGKILL)?)) };

@@ -28,11 +28,11 @@ pub(crate) const WITH_CONTROLLERS: [&str; 5] = [CONTROLLER_ENV, DRONE_ENV, PROXY
 /// How the machine's controller becomes a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Entry {
-    /// It accepts the bootstrap token.
+    /// The controller accepts the bootstrap token.
     FormsCluster,
-    /// It asks the others, with `--join`, because an operator starts it later.
+    /// The controller asks the others, with `--join`, because an operator starts it later.
     Asks,
-    /// It is a member, or this command adds it.
+    /// The controller is a member, or this command adds it.
     Added,
 }
 

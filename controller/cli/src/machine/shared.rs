@@ -39,7 +39,7 @@ pub(crate) struct Applied {
 }
 
 impl Applied {
-    /// `None` on a machine that version 0.4 has set up, and if the file is damaged. The settings are then fetched again.
+    /// `None` if version 0.4 set up the machine or the file is damaged. The settings are then fetched again.
     pub(crate) fn read(layout: &Layout) -> Result<Option<Self>, CliError> {
         Ok(layout.read(APPLIED)?.and_then(|text| serde_json::from_str(&text).ok()))
     }
@@ -95,7 +95,9 @@ pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
         .try_for_each(|pending| write_authority(layout, pending))?;
     // A change that was made on this machine is in its directory already, perhaps with the next one.
     let own = AuthorityDir::read(&layout.path(AUTHORITY)).map(|own| own.settings.version);
-    if let Some(cas) = cas.filter(|_| !own.is_ok_and(|own| own >= settings.version)) {
+    if let Some(cas) = cas
+        && !own.is_ok_and(|own| own >= settings.version)
+    {
         write_authority(layout, &AuthorityDir { settings: settings.clone(), cas })?;
     }
     if let Some(text) = with_moved_store(layout, &settings)? {
@@ -157,7 +159,7 @@ fn with_moved_store(layout: &Layout, settings: &SharedSettings) -> Result<Option
     Ok(Some(with_variables(&kept, &new)))
 }
 
-/// Adds the store's CAs to their file, and returns the new text of a settings file, unless that is missing or current.
+/// Adds the store's CAs to their file. Returns a settings file's new text, unless it is missing or current.
 fn with_credentials(
     layout: &Layout,
     file: &str,

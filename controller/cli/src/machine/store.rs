@@ -1,4 +1,4 @@
-//! How a machine reaches an S3 store: what is taken from the environment, and the trial before anything relies on it.
+//! Reads a machine's S3 settings from the environment, and tests them before anything relies on them.
 
 use super::settings_files::can_hold;
 use crate::common::format::clean;
@@ -28,6 +28,13 @@ pub(crate) struct StoreAccess {
     pub(crate) variables: BTreeMap<String, String>,
     /// In PEM.
     pub(crate) ca: Option<String>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum StoreProbe {
+    List,
+    /// Lists a folder, and writes an object that holds no data.
+    Write,
 }
 
 impl StoreAccess {
@@ -74,8 +81,7 @@ impl StoreAccess {
         self
     }
 
-    /// Lists a folder. With `writes`, it also writes an object that holds no data.
-    pub(crate) async fn try_store(&self, url: &str, writes: bool) -> Result<(), String> {
+    pub(crate) async fn try_store(&self, url: &str, probe: StoreProbe) -> Result<(), String> {
         let mut variables = self.variables.clone();
         let ca_file = tempfile::NamedTempFile::new().map_err(|error| error.to_string())?;
         if let Some(ca) = &self.ca {
@@ -88,7 +94,7 @@ impl StoreAccess {
         }
         let trial = async {
             store.key("", TRIAL_NAME).largest().await?;
-            if writes { store.probe(TRIAL_NAME).await } else { Ok(()) }
+            if probe == StoreProbe::Write { store.probe(TRIAL_NAME).await } else { Ok(()) }
         };
         let tried = progress::until("trying the store", timeout(STORE_DEADLINE, trial)).await;
         tried.map_err(|_| "it does not respond".to_owned())?.map_err(|error| clean(&error.to_string()))

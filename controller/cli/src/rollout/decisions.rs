@@ -32,7 +32,7 @@ impl TemplateKey {
         self.running.as_ref().is_some_and(|backend| backend.status == BackendStatus::Ready)
     }
 
-    /// It is meant to run, and has not recovered from a failure.
+    /// Whether the key is meant to run, and has not recovered from a failure.
     pub(crate) fn is_down(&self) -> bool {
         self.is_kept && self.was_failing && !self.is_ready()
     }

@@ -82,7 +82,7 @@ impl Restarter<'_> {
                 if now.is_none_or(|now| now.status > BackendStatus::Ready) {
                     continue;
                 }
-                // An operator may have suspended it since the rollout began, and a connect would start it all the same.
+                // An operator may have suspended the key meanwhile, and a connect would still start it.
                 if self
                     .client
                     .get_key(&key.key.name, &key.key.namespace)
@@ -124,7 +124,7 @@ impl Restarter<'_> {
         }
     }
 
-    /// Returns the keys whose new backends have failed. Leaves in `watched` only those that still have to prove themselves.
+    /// Returns the keys whose new backends have failed. Only the undecided ones stay in `watched`.
     async fn take_failed(
         &self,
         watched: &mut Vec<Watched>,
@@ -142,7 +142,7 @@ impl Restarter<'_> {
         Ok(failed)
     }
 
-    /// Ends a rollout of `version` at a setback, and rolls back if the version is broken. Returns the error that the command ends with.
+    /// Ends a rollout at a setback, and rolls back if `version` is broken. Returns the command's error.
     pub(crate) async fn give_up(&self, version: u64, previous: Option<u64>, setback: &Setback) -> CliError {
         let name = self.name;
         let output = match &setback.backend {
@@ -164,7 +164,7 @@ impl Restarter<'_> {
         CliError::Failed(format!("version {version} of {name} {}{output}\n{outcome}", setback.text))
     }
 
-    /// Rolls back from the version `broken`, and restarts the backends that run it. Returns what it has done, for people.
+    /// Rolls back from the version `broken`, and restarts its backends. Returns a summary for the operator.
     async fn go_back(&self, broken: u64, to: Option<u64>, failure: &str) -> String {
         let mut text = String::new();
         let mut request = RollbackRequest::default().with_from(broken).with_cause(format!("it {failure}"));

@@ -25,7 +25,7 @@ use tokio::time::{sleep, timeout};
 pub(crate) const POLL: Duration = Duration::from_millis(100);
 /// Pause before a key that is not running is started again.
 pub(crate) const RETRY: Duration = Duration::from_millis(500);
-/// A key has failed after this many starts. One failure may be its drone's, and the next start goes to another.
+/// A key has failed after this many starts. One failure may be the drone's; the next start goes elsewhere.
 pub(crate) const STARTS_MAX: usize = 2;
 /// A key leaves a crowded drone only if its connect can wait for the final save.
 const RESTART_WAIT_MS: u64 = 5_000;
@@ -109,7 +109,7 @@ impl<'a> Restarter<'a> {
         Ok(backends)
     }
 
-    /// The template's keys. Failures with the `suspect` version, or with one that is not released, are not held against them.
+    /// The template's keys. Failures with the `suspect` version or an unreleased one do not count.
     pub(crate) async fn keys(
         &self,
         history: &TemplateHistory,
@@ -121,7 +121,7 @@ impl<'a> Restarter<'a> {
         Ok(keys)
     }
 
-    /// The template's keys, or `only` one of them. Leaves out those that must not start from the template again.
+    /// The template's keys, or `only` one, except those that must not start from the template again.
     pub(crate) async fn survey(
         &self,
         only: Option<&KeyConfig>,
@@ -215,7 +215,7 @@ impl<'a> Restarter<'a> {
         };
         let mut had_drone_at = Instant::now();
         loop {
-            // The leader starts a kept key by itself. The connect then finds that backend, or says why there is none.
+            // The leader starts a kept key itself. The connect finds that backend, or says why it cannot.
             match self.connect_within(&key.key, RESTART_WAIT_MS).await? {
                 Ok(id) => {
                     if let Some(new) = self.follow(&id, watch_ms, state).await?.filter(works) {
@@ -247,7 +247,7 @@ impl<'a> Restarter<'a> {
         }
     }
 
-    /// Polls a backend until it has terminated, or has been ready for `watch_ms`. `None` if the cluster has forgotten it.
+    /// Polls a backend until it has terminated or been ready for `watch_ms`. `None` if its record is gone.
     async fn follow(
         &self,
         id: &str,

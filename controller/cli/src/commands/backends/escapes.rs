@@ -1,4 +1,4 @@
-//! Keeps a backend's output from steering the terminal that shows it. Colours pass, and so does all text, in any encoding.
+//! Strips terminal control sequences from a backend's output. Colours and text in any encoding pass.
 
 const ESCAPE: u8 = 0x1b;
 /// The first byte of the C1 controls in UTF-8.

@@ -17,7 +17,7 @@ use std::time::Duration;
 pub(crate) const LOG_LINES_DEFAULT: usize = 100;
 /// Time between two polls for a key's next backend, or for a backend's start.
 const POLL: Duration = Duration::from_millis(500);
-/// How long a drone is waited for before the key is polled again, in milliseconds. The key may have moved to another.
+/// How long to wait for a drone before polling the key again, since it may have moved to another drone.
 const DRONE_DEADLINE_MS: u64 = 2_000;
 
 #[derive(Debug, Args)]
@@ -46,7 +46,7 @@ pub(crate) async fn run(client: &Client, args: LogsArgs, out: &Out) -> Result<()
     print(output, out).await
 }
 
-/// Waits, like `--follow` itself without a limit, until a backend has started or ended. Returns whether it had to wait.
+/// Waits without a timeout until a backend has started or ended. Returns whether it had to wait.
 async fn wait_for_start(client: &Client, id: &str, out: &Out) -> Result<bool, CliError> {
     let mut has_waited = false;
     while let Some(backend) = client.get_backend(id).await?.filter(|backend| !has_started(backend)) {

@@ -202,7 +202,9 @@ async fn add(
 ) -> Result<(), CliError> {
     let mut done = when_free(client, || client.set_member_with(&change, accept_loss)).await?;
     let id = done.id;
-    if let Some(wait_ms) = wait_ms.filter(|_| done.role == "learner") {
+    if let Some(wait_ms) = wait_ms
+        && done.role == "learner"
+    {
         wait_for_vote(client, &change, id, Instant::now() + Duration::from_millis(wait_ms)).await?;
         done.role = "voter".to_owned();
     }

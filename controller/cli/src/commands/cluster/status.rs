@@ -1,4 +1,4 @@
-//! `holdfast cluster status`: one screen that says first whether the cluster is healthy and, if it is not, what to do.
+//! `holdfast cluster status`: one screen that says whether the cluster is healthy and, if not, what to do.
 //!
 //! The verdict is the controllers'. This program only adds what it alone can see from here.
 
@@ -24,7 +24,6 @@ const LEADER_MS_MAX: u64 = 3_000;
 const MEMBER_MS_MAX: u64 = 1_000;
 /// Time between two polls of `--watch`.
 const WATCH_EVERY: Duration = Duration::from_secs(2);
-/// Clears a terminal.
 const CLEAR: &str = "\u{1b}[2J\u{1b}[H";
 
 /// What each member that has answered sees itself, by member id.
@@ -50,7 +49,7 @@ pub(super) struct Status {
     healthy: bool,
     /// What is wrong, and what to do about it; the worst first.
     pub(super) problems: Vec<String>,
-    /// Why the leader cannot safely be moved from here, and back. Problems of drones and keys are no obstacle.
+    /// Why leadership cannot safely be moved away and back. Problems of drones and keys do not count.
     #[serde(skip)]
     pub(super) handover_obstacles: Vec<String>,
     /// What is worth knowing, although nothing has failed.
@@ -231,7 +230,7 @@ fn brief(client: &Client) -> Client {
     })
 }
 
-/// The leader's view. Without a leader, the view of the first controller that answers, which may be old, and its URL.
+/// The leader's view or, without a leader, the possibly stale view and URL of the first that responds.
 async fn view(client: &Client, urls: &[ControllerUrl]) -> Result<(ClusterInfo, Option<String>), CliError> {
     let error = match brief(client).get_cluster().await {
         Ok(view) => return Ok((view, None)),
@@ -246,13 +245,13 @@ async fn view(client: &Client, urls: &[ControllerUrl]) -> Result<(ClusterInfo, O
     Err(error.into())
 }
 
-/// Asks each member for its own view, and fills in what only the member itself knows. Round trips become those of the leader.
+/// Fills in what only each member itself knows, and replaces the round trips with the leader's.
 async fn ask_members(client: &Client, urls: &[ControllerUrl], view: &mut ClusterInfo) -> Responses {
     let client =
         client.with_options(RequestOptions { attempt_ms: MEMBER_MS_MAX, ..client.options().clone() });
     let mut asked: BTreeSet<(String, Option<u64>)> =
         view.members.iter().filter_map(|member| Some((member.url.clone()?, Some(member.id)))).collect();
-    // A controller knows the URLs only of the members that it has reached since it started, and a URL may have changed.
+    // A controller knows only the URLs of members that it has reached since its start, and URLs can change.
     let is_listed =
         |url: &&ControllerUrl| view.members.iter().any(|member| member.url.as_deref() == Some(url.as_str()));
     asked.extend(urls.iter().filter(|url| !is_listed(url)).map(|url| (url.as_str().to_owned(), None)));
@@ -283,7 +282,9 @@ async fn ask_members(client: &Client, urls: &[ControllerUrl], view: &mut Cluster
             member.lag = leader_applied.zip(member.applied).map(|(leader, own)| leader.saturating_sub(own));
         }
     }
-    if let Some(leader) = view.leader.and_then(|id| views.get(&id)).filter(|_| view.no_leader.is_none()) {
+    if let Some(leader) = view.leader.and_then(|id| views.get(&id))
+        && view.no_leader.is_none()
+    {
         view.answered_by = leader.answered_by;
         view.round_trips.clone_from(&leader.round_trips);
     }
@@ -320,15 +321,13 @@ fn shown(status: &Status) -> String {
         (status.serving && !status.healthy).then_some("the cluster has a leader, and still serves requests");
     let notes = still_serving.into_iter().chain(notes.iter().map(String::as_str));
     let notes: String = notes.map(|note| format!("\nnote: {}", clean(note))).collect();
-    let measured_by = view.answered_by.filter(|_| view.members.len() > 1);
+    let measured_by = if view.members.len() > 1 { view.answered_by } else { None };
+    let leader_id = if view.no_leader.is_none() { view.leader } else { None };
     let head = fields(&[
         ("cluster", view.cluster_id.clone().unwrap_or_else(|| "not formed yet".to_owned())),
         (
             "leader",
-            match (
-                view.leader.filter(|_| view.no_leader.is_none()),
-                leader_of(view).and_then(|leader| leader.url.as_deref()),
-            ) {
+            match (leader_id, leader_of(view).and_then(|leader| leader.url.as_deref())) {
                 (Some(id), Some(url)) => format!("{id} at {url}"),
                 (Some(id), None) => id.to_string(),
                 (None, _) => "none".to_owned(),
@@ -351,7 +350,6 @@ fn is_disputed(of: &ChecksumAgreement) -> bool {
     matches!(of.state.as_str(), "split" | "undecided" | "minority")
 }
 
-/// Whether the controllers' states agree.
 fn agreement(of: &ChecksumAgreement) -> String {
     match of.state.as_str() {
         "agrees" => format!("agree at index {}", of.index),

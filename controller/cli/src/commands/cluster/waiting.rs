@@ -27,7 +27,7 @@ pub(crate) async fn when_done<T, F: Future<Output = Result<T, ClientError>>>(
 }
 
 async fn repeat<T, F: Future<Output = Result<T, ClientError>>>(
-    patience: Duration,
+    stall_timeout: Duration,
     ask: impl Fn() -> F,
 ) -> Result<T, ClientError> {
     let spinner = progress::spinner("waiting for the controllers");
@@ -48,7 +48,7 @@ async fn repeat<T, F: Future<Output = Result<T, ClientError>>>(
             changed_at = Instant::now();
             spinner.set_message(message.clone());
         }
-        if changed_at.elapsed() >= patience {
+        if changed_at.elapsed() >= stall_timeout {
             return response;
         }
         if spinner.is_hidden() && printed != message && printed_at.elapsed() >= LINE_INTERVAL {

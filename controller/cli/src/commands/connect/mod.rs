@@ -219,7 +219,7 @@ async fn follow(
                     described(&message)
                 )));
             }
-            // The stream does not tell the address. If the backend is ending by now it has none, and the stream continues.
+            // The stream has no address. Neither has a terminating backend, so the stream then continues.
             BackendStatus::Ready => {
                 if let Some(info) = client.get_backend(&response.backend_id).await?
                     && let Some(address) = info.address

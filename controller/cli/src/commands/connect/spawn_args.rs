@@ -307,7 +307,7 @@ pub(crate) fn name_and_value(text: &str) -> Result<(String, String), String> {
 pub(crate) fn seconds(flag: &'static str) -> impl Fn(&str) -> Result<i32, FieldError> + Clone {
     move |text| {
         let ms = parse_duration_ms(flag, text)?;
-        let seconds = i32::try_from(ms / 1_000).ok().filter(|_| ms.is_multiple_of(1_000));
+        let seconds = if ms.is_multiple_of(1_000) { i32::try_from(ms / 1_000).ok() } else { None };
         seconds.ok_or_else(|| {
             FieldError::new(flag, format!("must be whole seconds, at most {} s, got {text}", i32::MAX))
         })

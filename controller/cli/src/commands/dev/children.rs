@@ -42,7 +42,7 @@ pub(crate) fn start(program: &Path, process: &Process, orphan_signal: Signal) ->
     let errors = log.try_clone().map_err(|error| failed("opening the log of", error))?;
     let mut command = Command::new(program);
     command.args(&process.args).stdin(Stdio::null()).stdout(log).stderr(errors).kill_on_drop(true);
-    // In a process group of its own, so that Ctrl-C reaches only this process, which then ends its children in order.
+    // With a separate process group, Ctrl-C reaches only this process, which stops its children in order.
     command.process_group(0);
     for (name, _) in std::env::vars_os() {
         if name.to_str().is_some_and(|name| name.starts_with("HOLDFAST_") && !KEPT_VARIABLES.contains(&name))
@@ -109,25 +109,25 @@ pub(crate) fn any_alive(children: &[Running]) -> bool {
 
 /// How long children may take to end.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Patience {
+pub(crate) struct StopTimeouts {
     /// After the first SIGTERM.
     pub(crate) first: Duration,
     /// After the second SIGTERM.
     pub(crate) second: Duration,
 }
 
-/// Sends SIGTERM to all children, once more when `patience.first` has passed or `hurry` completes, and then SIGKILL.
-pub(crate) async fn stop(children: &mut [Running], patience: Patience, hurry: impl Future) {
+/// Sends SIGTERM to all children, again after `timeouts.first` or `hurry`, and finally SIGKILL.
+pub(crate) async fn stop(children: &mut [Running], timeouts: StopTimeouts, hurry: impl Future) {
     let ask = |children: &[Running]| children.iter().for_each(|running| running.signal(Signal::SIGTERM));
     ask(children);
     tokio::select! {
-        _ = timeout(patience.first, all_ended(children)) => {}
+        _ = timeout(timeouts.first, all_ended(children)) => {}
         _ = hurry => {}
     }
     if any_alive(children) {
         ask(children);
         // Those that are left are killed below.
-        let _ = timeout(patience.second, all_ended(children)).await;
+        let _ = timeout(timeouts.second, all_ended(children)).await;
     }
     children.iter().for_each(Running::kill_group);
     all_ended(children).await;

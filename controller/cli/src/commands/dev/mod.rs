@@ -13,7 +13,7 @@ mod summary;
 use crate::common::format::duration;
 use crate::common::interrupt::Signals;
 use crate::common::{ANY_MS, CliError, Out, beside_this};
-use children::{Patience, Running, any_alive, described, next_end, start, stop};
+use children::{Running, StopTimeouts, any_alive, described, next_end, start, stop};
 use clap::Args;
 use futures::TryStreamExt;
 use futures::future::join_all;
@@ -41,19 +41,19 @@ const DEV_DRONES: RangeInclusive<u16> = 0..=26;
 const READY_MAX: Duration = Duration::from_secs(60);
 /// Time between two requests that ask whether they are ready.
 const READY_POLL: Duration = Duration::from_millis(50);
-/// Time-out of one such request, in milliseconds: longer than a controller takes to answer that it is not ready.
+/// Timeout of one such request. It is longer than a controller takes to respond that it is not ready.
 const READY_ATTEMPT_MS: u64 = 2_000;
 /// How long drones and the proxy may take to end. Drones end their backends first, within 36 s.
-const DRONE_PATIENCE: Patience = Patience { first: Duration::from_secs(40), second: Duration::from_secs(10) };
+const DRONE_STOP: StopTimeouts =
+    StopTimeouts { first: Duration::from_secs(40), second: Duration::from_secs(10) };
 /// How long controllers may take to end.
-const CONTROLLER_PATIENCE: Patience =
-    Patience { first: Duration::from_secs(10), second: Duration::from_secs(2) };
+const CONTROLLER_STOP: StopTimeouts =
+    StopTimeouts { first: Duration::from_secs(10), second: Duration::from_secs(2) };
 /// What controllers get if this process is killed. They lose nothing by it.
 const CONTROLLER_ORPHANED: Signal = Signal::SIGKILL;
 /// What the proxy gets if this process is killed. It has nothing to lose either.
 const PROXY_ORPHANED: Signal = Signal::SIGKILL;
-/// What drones get if this process is killed. SIGTERM lets them end their backends, which would otherwise run until their
-/// hard deadline.
+/// Sent to drones if this process is killed, so that their backends do not run until the hard deadline.
 const DRONE_ORPHANED: Signal = Signal::SIGTERM;
 /// How much of a process's log is shown if it ends too early, in bytes.
 const LOG_TAIL_BYTES: u64 = 2_048;
@@ -228,7 +228,7 @@ async fn get_ready(
     }
 }
 
-/// Forms the cluster, unless the data directories belong to one already. Repeats the request until all members answer.
+/// Forms the cluster, unless the data directories already belong to one. Retries until all members respond.
 async fn formed(client: &Client, plan: &Plan) {
     let Some(first) = plan.controllers.first() else { return };
     let init = plan.init();
@@ -300,8 +300,8 @@ async fn end(plan: &Plan, children: &mut [Running], signals: &mut Signals, out: 
     }
     let at = plan.controllers.len().min(children.len());
     let (controllers, others) = children.split_at_mut(at);
-    stop(others, DRONE_PATIENCE, signals.next()).await;
-    stop(controllers, CONTROLLER_PATIENCE, signals.next()).await;
+    stop(others, DRONE_STOP, signals.next()).await;
+    stop(controllers, CONTROLLER_STOP, signals.next()).await;
 }
 
 fn check_ports(plan: &Plan) -> Result<(), CliError> {

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 /// Distance from a controller's HTTP port to its peer port.
 const PEER_PORT_OFFSET: u16 = 100;
-/// The `file://` store that version 0.4 has made in every data directory. Its keys name that store, so it stays in use.
+/// The `file://` store that version 0.4 made in every data directory. It stays in use, since keys name it.
 pub(crate) const DIRECTORY_STORE: &str = "files-store";
 
 #[derive(Debug, Clone, PartialEq, Eq)]

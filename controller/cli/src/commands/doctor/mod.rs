@@ -1,4 +1,4 @@
-//! `holdfast doctor`: what would go wrong with controllers, drones or clients on this machine, before it does.
+//! `holdfast doctor`: finds what would go wrong with controllers, drones or clients on this machine.
 
 mod backend;
 mod visit;

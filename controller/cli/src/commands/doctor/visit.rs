@@ -55,7 +55,7 @@ pub(super) async fn run(client: &Client, ca: Option<&Path>) -> Vec<Diagnosis> {
 async fn start(client: &Client, name: &str) -> Result<(ConnectResponse, Option<ClientError>), Diagnosis> {
     let unchecked = |why: &dyn std::fmt::Display| Grade::Warn.of("backend", format!("not checked: {why}"));
     let program = std::env::current_exe().map_err(|error| unchecked(&error))?;
-    let connect = async |has_files: bool| {
+    let connect = async |files: Option<serde_json::Value>| {
         let mut request = json!({
             "key": {"name": name, "namespace": NAMESPACE},
             "wait_ms": 2_000,
@@ -64,13 +64,13 @@ async fn start(client: &Client, name: &str) -> Result<(ConnectResponse, Option<C
                 "lifetime_limit_seconds": LIFETIME_SECONDS,
             },
         });
-        if has_files {
-            request["spawn_config"]["files"] = json!({});
+        if let Some(files) = files {
+            request["spawn_config"]["files"] = files;
         }
         let request: ConnectRequest = serde_json::from_value(request).map_err(|error| unchecked(&error))?;
         Ok(client.connect_key(&request).await)
     };
-    let refusal = match connect(true).await? {
+    let refusal = match connect(Some(json!({}))).await? {
         Ok(backend) => return Ok((backend, None)),
         Err(error)
             if matches!(error.kind(), Some(ApiErrorKind::NoDroneAvailable | ApiErrorKind::ChangeUnsafe)) =>
@@ -79,7 +79,7 @@ async fn start(client: &Client, name: &str) -> Result<(ConnectResponse, Option<C
         }
         Err(error) => return Err(unchecked(&error)),
     };
-    let backend = connect(false).await?.map_err(|error| unchecked(&error))?;
+    let backend = connect(None).await?.map_err(|error| unchecked(&error))?;
     Ok((backend, Some(refusal)))
 }
 

@@ -96,7 +96,7 @@ async fn back_up(
     let run =
         BackupRun::begin(target, verified(&source.store), settings(client, source, args).await?).await?;
     let changed = copy_keys(&run, source, &keys, &records, target).await;
-    // One failure must stop neither the backup of the controllers, nor the collection that a full target needs.
+    // A failure must not stop the controllers' backup, or the collection that a full target needs.
     let mut stored = Ok(None);
     if let Some((file, summary)) = controllers {
         let put = target.put_controller_backup(summary.made_at, file.as_file());
@@ -156,7 +156,7 @@ async fn settings(
     })
 }
 
-/// Returns the number of bytes that were copied for each key that has changed. The run is told of the keys that fail.
+/// Returns the bytes copied for each changed key. Keys that fail are reported to the run.
 async fn copy_keys(
     run: &BackupRun<'_>,
     source: &SourceStore<'_>,

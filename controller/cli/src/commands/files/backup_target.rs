@@ -34,7 +34,7 @@ pub(super) fn refuse_store_in_use(target: &Store, stores: &[FilesStoreInfo]) -> 
     refuse_copy(target)
 }
 
-/// Refuses another cluster's store or backup. `claims` are the source's, which may lack earlier ones after a move.
+/// Refuses another cluster's store or backup. After a move, the source's `claims` may lack earlier ones.
 pub(super) async fn check_claims(
     target: &Store,
     source: &SourceStore<'_>,

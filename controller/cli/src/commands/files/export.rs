@@ -106,7 +106,7 @@ async fn write(files: &KeyStore, save: &Save, file: File, doing: &str) -> Result
     }
 }
 
-/// Keeps the number of the first error. A `FilesError` has only its text, and a closed pipe must end the command silently.
+/// Keeps the first errno, which a `FilesError` lacks, so that a closed pipe can end the command silently.
 struct Sink {
     file: File,
     failure: Arc<OnceLock<i32>>,
@@ -115,7 +115,9 @@ struct Sink {
 impl Write for Sink {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.file.write(bytes).inspect_err(|error| {
-            if let Some(code) = error.raw_os_error().filter(|_| error.kind() != io::ErrorKind::Interrupted) {
+            if let Some(code) = error.raw_os_error()
+                && error.kind() != io::ErrorKind::Interrupted
+            {
                 self.failure.get_or_init(|| code);
             }
         })

@@ -1,4 +1,4 @@
-//! `holdfast files restore --from`: exports a save from a backup straight into an import, which verifies every byte on the way.
+//! `holdfast files restore --from`: pipes an export from a backup into an import, which verifies every byte.
 
 use super::args::{RestoreArgs, SaveArg};
 use super::import;

@@ -101,7 +101,7 @@ pub(super) async fn erase(client: &Client, args: EraseArgs, out: &Out) -> Result
     let cluster_id = client.get_cluster().await?.cluster_id;
     let erase = async {
         let mut backup = Backup::open(&target).await?;
-        // The lock does not stop another cluster's runs, and a store without generations may be one that is in use.
+        // The lock does not exclude other clusters, and a store without generations may be a live one.
         let is_own =
             matches!(target.owner().await?, Owner::Cluster { id, .. } if Some(&id) == cluster_id.as_ref());
         if !is_own || backup.generations().is_empty() {

@@ -35,7 +35,9 @@ pub(super) async fn run(
     let named = key(&request.namespace, &request.name);
     let (info, FilesCommit { parent, save, .. }) =
         replace_files(client, &store, &request, archive, out).await?;
-    if let Some(parent) = parent.filter(|_| save.files == 0) {
+    if let Some(parent) = parent
+        && save.files == 0
+    {
         out.note(&format!(
             "the archive is of an empty directory, so {named} has no files now; `holdfast files restore` with \
              `--save {parent}` undoes the import"
@@ -132,7 +134,7 @@ async fn upload(
     let total = archive.metadata().ok().filter(|about| about.is_file()).map(|about| about.len());
     let progress = Progress::default();
     // A compressed archive is smaller than its files, so the bar shows the position in it.
-    let twin = archive.try_clone().ok().filter(|_| total.is_some());
+    let twin = if total.is_some() { archive.try_clone().ok() } else { None };
     let done_bytes = || twin.as_ref().and_then(|mut it| it.stream_position().ok()).unwrap_or(progress.done());
     let import = files.import(archive, new, &progress);
     Ok((parent, store::with_bar("importing", total, done_bytes, import).await?))

@@ -50,7 +50,7 @@ impl Totals {
     }
 }
 
-/// By size it reads all pages, because the controllers sort by name. Only then does it know the totals, which follow the keys.
+/// Sorting by size reads all pages, because the controllers sort by name. Only then are totals printed.
 pub(super) async fn run(
     client: &Client,
     mut filter: KeyFilter,

@@ -265,7 +265,7 @@ fn request(args: &ChangeArgs) -> Result<FilesRequest, CliError> {
 async fn unsaved_changes(client: &Client, of: &KeyArgs) -> Result<Option<String>, CliError> {
     let mut info = client.files(&of.name, &of.namespace).await;
     if info.as_ref().is_ok_and(|info| info.state == FilesState::Running) && is_ending(client, of).await? {
-        // This waits for the backend's end, and for its save. If it fails, the state or the next request says why.
+        // Waits for the backend's end and its save. On failure, the state or the next request says why.
         let _ = progress::until("saving", ask_to_save(client, of)).await;
         info = client.files(&of.name, &of.namespace).await;
     }
@@ -298,7 +298,7 @@ fn explained(error: ClientError) -> CliError {
 }
 
 fn report(info: &FilesInfo, what: &str, out: &Out) -> Result<(), CliError> {
-    let head = info.head.filter(|_| info.state != FilesState::Deleted);
+    let head = if info.state == FilesState::Deleted { None } else { info.head };
     let head = head.map(|head| format!("; the last save is {}", text::described(&head))).unwrap_or_default();
     out.result(info, &format!("the files of {} are {what}{head}", key(&info.namespace, &info.name)))
 }

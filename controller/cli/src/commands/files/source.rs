@@ -13,7 +13,7 @@ use holdfast_client::Client;
 use holdfast_files::{Completed, FilesError, KeyStore, Source, Store};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How often a copy aims at a later save, because the source has collected the earlier one meanwhile.
+/// How often copying is retried with a later save, because the source has collected the earlier one.
 const RETARGETS_MAX: usize = 10;
 /// For each key.
 const OBJECTS_AT_ONCE: usize = 4;
@@ -98,7 +98,7 @@ impl<'a> SourceStore<'a> {
         Ok(self.client.list_files_and_code().await?)
     }
 
-    /// Its keys, also those without a record. What it still has of a key whose record is in another store does not count.
+    /// The store's keys, with or without a record, except those whose record names another store.
     pub(super) async fn keys(&self, records: &[FilesInfo]) -> Result<Vec<SourceKey>, CliError> {
         if self.store.url() == CLUSTER_STORE {
             let heads: Vec<KeyHead> =
@@ -202,7 +202,7 @@ fn merged(url: &str, records: &[FilesInfo], heads: Vec<KeyHead>) -> Vec<SourceKe
     .collect()
 }
 
-/// The named store, or else the only one besides the target that has keys. If none has, it is the only one that is in use.
+/// The named store, else the only one besides the target that has keys, else the only one in use.
 pub(super) fn choose<'a>(
     stores: &'a [FilesStoreInfo],
     named: Option<&str>,

@@ -1,4 +1,4 @@
-//! `holdfast files status`: the controllers' copies of the built-in store, and the backups, whose runs report here.
+//! `holdfast files status`: the replicas of the built-in store, and the backups, whose runs report here.
 
 use crate::common::format::{clean, count, duration, yes_no};
 use crate::common::{Cell, CliError, Out, table};

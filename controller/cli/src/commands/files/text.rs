@@ -24,7 +24,7 @@ pub(super) fn row(info: &FilesInfo) -> Vec<Cell> {
 
 /// `, 3s ago` for the last save of a running backend, and otherwise nothing.
 fn age(info: &FilesInfo) -> String {
-    let head = info.head.filter(|_| info.state == FilesState::Running);
+    let head = if info.state == FilesState::Running { info.head } else { None };
     head.map(|head| format!(", {} ago", duration(WallTime::now().ms_since(WallTime::from_ms(head.as_of_ms)))))
         .unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! `holdfast files verify`: reads all of a backup, or has each controller read all of its copy.
+//! `holdfast files verify`: reads all of a backup, or has each controller read all of its replica.
 
 use super::copying::each_key_doing;
 use super::source::{SourceKey, counted};
@@ -14,7 +14,7 @@ use serde_json::json;
 use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(500);
-/// For so many polls a copy may be incomplete or silent, since one that is a save behind has no fault.
+/// For so many polls a replica may be incomplete or silent, since one that is a save behind has no fault.
 const FAULTY_POLLS_MAX: usize = 20;
 
 pub(super) async fn backup(url: &str, out: &Out) -> Result<(), CliError> {
@@ -71,7 +71,7 @@ pub(super) async fn copies(client: &Client, out: &Out) -> Result<(), CliError> {
     };
     let spinner = progress::spinner("the controllers are reading their copies");
     let mut faulty_polls = 0;
-    // Under steady writes the copies need not all be complete at the same moment.
+    // Under steady writes the replicas need not all be complete at the same moment.
     let mut whole = Vec::new();
     loop {
         let done = status.controllers.iter().filter(|copy| !copy.verifying && fault(copy).is_none());

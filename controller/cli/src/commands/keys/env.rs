@@ -58,7 +58,7 @@ pub(crate) async fn run(client: &Client, args: EnvArgs, out: &Out) -> Result<(),
     );
     let text =
         if has_changed { text } else { format!("{} has these settings already", key(namespace, name)) };
-    let changed: Vec<_> = request.env.keys().filter(|_| has_changed).collect();
+    let changed = if has_changed { request.env.keys().collect() } else { Vec::new() };
     out.result(&json!({ "name": name, "namespace": namespace, "changed": changed }), &text)
 }
 

@@ -116,12 +116,12 @@ async fn start(
                 return Ok(ControlFlow::Break(signal));
             }
         };
-        let patience = match error.kind() {
+        let retry_timeout = match error.kind() {
             Some(ApiErrorKind::Overloaded) => LOST_DRONE_WAIT,
             Some(ApiErrorKind::NotFound) => ENDING_BACKEND_WAIT,
             _ => Duration::ZERO,
         };
-        if template.is_none() || began.elapsed() >= patience {
+        if template.is_none() || began.elapsed() >= retry_timeout {
             return Err(error.into());
         }
         sleep(2 * POLL).await;

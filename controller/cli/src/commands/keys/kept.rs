@@ -26,7 +26,9 @@ pub(crate) fn row(kept: &KeptKeyInfo) -> Vec<Cell> {
 
 /// Completes "the key is".
 pub(crate) fn state(kept: &KeptKeyInfo) -> String {
-    if let Some(reason) = kept.reason.as_deref().filter(|_| !kept.suspended) {
+    if let Some(reason) = kept.reason.as_deref()
+        && !kept.suspended
+    {
         return clean(reason);
     }
     // Controllers of version 0.3 give no reason.

@@ -33,8 +33,10 @@ pub(crate) async fn run(client: &Client, args: RestartArgs, out: &Out) -> Result
     }
     let restarter = Restarter::new(client, &template, args.timeout.timeout_ms, out);
     let only = KeyConfig { name: held.name, namespace: held.namespace, tag: held.tag };
-    let key = restarter.survey(Some(&only), &[]).await?.pop().filter(|_| held.allow_renew);
-    let key = key.ok_or_else(|| refused("it is suspended, or kept with another template"))?;
+    let key = match restarter.survey(Some(&only), &[]).await?.pop() {
+        Some(key) if held.allow_renew => key,
+        _ => return Err(refused("it is suspended, or kept with another template")),
+    };
     let spinner = progress::spinner(&format!("restarting {named}"));
     let restarted = restarter.restart(&key, 0).await?;
     drop(spinner);

@@ -49,12 +49,13 @@ pub(crate) async fn run(client: &Client, args: UrlArgs, out: &Out) -> Result<(),
     out.result(&info, &clean(&info.key_url))
 }
 
-/// The scheme and the port stay for a name below `localhost`. Any other may have a front of its own, and needs TLS for the cookie.
+/// Only names below `localhost` keep the scheme and port. Others may be behind a load balancer, and need TLS
+/// for the cookie.
 fn at_host(url: &str, host: &str) -> String {
     let (scheme, rest) = url.split_once("://").unwrap_or_default();
     let (authority, path) = rest.split_once('/').unwrap_or_default();
-    match authority.split_once(':').filter(|_| host.ends_with(".localhost")) {
-        Some((_, port)) => format!("{scheme}://{host}:{port}/{path}"),
-        None => format!("https://{host}/{path}"),
+    match authority.split_once(':') {
+        Some((_, port)) if host.ends_with(".localhost") => format!("{scheme}://{host}:{port}/{path}"),
+        _ => format!("https://{host}/{path}"),
     }
 }

@@ -11,7 +11,7 @@ use crate::machine::record::Machine;
 use crate::machine::services::has_systemd;
 use crate::machine::settings_files::variables;
 use crate::machine::shared::write_authority;
-use crate::machine::store::{CREDENTIALS, StoreAccess, merged};
+use crate::machine::store::{CREDENTIALS, StoreAccess, StoreProbe, merged};
 use clap::Subcommand;
 use futures::TryStreamExt;
 use holdfast_api::machine::MachineRole;
@@ -26,7 +26,7 @@ pub(super) const POLL: Duration = Duration::from_millis(500);
 /// How long the machines may take for one version. Those of the largest cluster report once a minute.
 const SPREAD_DEADLINE: Duration = Duration::from_secs(5 * 60);
 /// How long a machine that has a problem, or does not report, is waited for.
-const PROBLEM_PATIENCE: Duration = Duration::from_secs(30);
+const PROBLEM_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const WILL_FOLLOW: &str =
     "The others have the change, and these take it by themselves once they can.";
 const RUN_AGAIN: &str = "The cluster can stay like this. Repair or remove them, and run this again.";
@@ -208,7 +208,7 @@ impl<'a> Change<'a> {
         }
     }
 
-    /// It does not wait for the earlier version, since leaked credentials must be replaced even while a machine is down.
+    /// Does not wait for the previous version: leaked credentials must be replaced even if a machine is down.
     async fn rotate_credentials(mut self, backup: bool) -> Result<String, CliError> {
         let mut given = StoreAccess::of_environment().map_err(|problems| failure(&problems))?;
         let missing = CREDENTIALS.iter().filter(|name| !given.variables.contains_key(**name));
@@ -249,8 +249,10 @@ impl<'a> Change<'a> {
             variables: variables(&self.layout.read(own_settings)?.unwrap_or_default()),
             ca: self.layout.read(own_ca)?,
         };
-        let tried =
-            StoreAccess { variables: shared.clone(), ca: ca.clone() }.at(&own).try_store(&url, true).await;
+        let tried = StoreAccess { variables: shared.clone(), ca: ca.clone() }
+            .at(&own)
+            .try_store(&url, StoreProbe::Write)
+            .await;
         tried.map_err(|why| failure(&[format!("{url} cannot be used with these credentials: {why}")]))?;
         self.publish(next).await?;
         if !backup {
@@ -321,7 +323,7 @@ impl<'a> Change<'a> {
         Ok(())
     }
 
-    /// Waits until every machine uses this machine's version, and returns them. `advice` ends the error if some do not.
+    /// Waits until all machines use this one's version, and returns them. `advice` is appended to the error.
     pub(super) async fn spread(&self, advice: &str) -> Result<Vec<MachineInfo>, CliError> {
         let version = self.authority.settings.version;
         self.wait_for(advice, |machine| {
@@ -347,7 +349,7 @@ impl<'a> Change<'a> {
             }
             let is_stuck =
                 behind.iter().all(|machine| machine.report.is_none() || !machine.problems.is_empty());
-            if began.elapsed() >= if is_stuck { PROBLEM_PATIENCE } else { SPREAD_DEADLINE } {
+            if began.elapsed() >= if is_stuck { PROBLEM_TIMEOUT } else { SPREAD_DEADLINE } {
                 let each = behind.iter().map(|machine| match machine.problems.as_slice() {
                     [] => format!(
                         "\n- {}: it has not reported them; see `journalctl -u holdfast-renew` there",

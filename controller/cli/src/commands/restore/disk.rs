@@ -1,5 +1,5 @@
-//! Refuses a restore while the disk with this machine's copy of the files is not mounted. The new controller could not tell,
-//! because the record of the mount point is set aside with the old one's data.
+//! Refuses a restore while the disk with this machine's replica of the files is not mounted. The new
+//! controller could not tell, because the record of the mount point is set aside with the old one's data.
 
 use crate::common::CliError;
 use crate::machine::checks::failure;

@@ -1,4 +1,4 @@
-//! `holdfast restore --join`: brings a surviving controller, with its copy of the files, into the new cluster.
+//! `holdfast restore --join`: adds a surviving controller, with its replica of the files, to the new cluster.
 
 use super::args::NewCluster;
 use super::this_machine::ThisMachine;

@@ -1,4 +1,4 @@
-//! `holdfast restore`: a front for `snapshot restore`, `cluster add`, `files take-over` and `machines remove`.
+//! `holdfast restore`: combines `snapshot restore`, `cluster add`, `files take-over` and `machines remove`.
 //!
 //! ```text
 //!   first machine:  fence ─▶ newest state ─▶ new cluster ─▶ survivors ─▶ list, consent ─▶ take-over

@@ -40,7 +40,7 @@ pub(super) async fn open_backup(here: &ThisMachine, from: Option<&str>) -> Resul
     )))
 }
 
-/// Tells the cluster of the last good run to `target`. A state from that target was saved before its run ended.
+/// Reports the last good backup run to `target`. A state restored from there predates the end of that run.
 pub(super) async fn report_last_backup(client: &Client, target: &Store) -> Result<(), CliError> {
     let backup = Backup::open(target).await?;
     let good = backup.generations().into_iter().filter(|generation| generation.failed_keys == 0);

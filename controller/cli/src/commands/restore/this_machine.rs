@@ -23,7 +23,6 @@ const START_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 pub(super) struct ThisMachine {
     pub(super) layout: Layout,
     pub(super) machine: Machine,
-    /// The variables of the hourly backup.
     pub(super) backup_variables: BTreeMap<String, String>,
     pub(super) admin_token: String,
     pub(super) out: Out,
@@ -83,7 +82,7 @@ impl ThisMachine {
         self.layout.make_data_dir(BACKUPS, Some(CONTROLLER_USER))
     }
 
-    /// Leaves an empty data directory. The copy of the keys' files stays where it is.
+    /// Leaves an empty data directory. The replica of the keys' files stays where it is.
     pub(super) fn set_controller_aside(&self) -> Result<(), CliError> {
         if let Some(dir) = set_aside(&self.layout.data, &[CONTROLLER_DATA])? {
             self.out.note(&format!("the old controller's data is set aside in {}", dir.display()));

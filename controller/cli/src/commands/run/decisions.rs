@@ -7,7 +7,7 @@ use holdfast_guard::{EndNow, Report, Update};
 use nix::libc::{SIGINT, SIGTERM};
 
 /// How long a guard may need to report an end that has happened or is due, in milliseconds.
-const GUARD_PATIENCE_MS: i64 = 1_000;
+const GUARD_TIMEOUT_MS: i64 = 1_000;
 
 /// Exit code if the key was lost and the command has ended without an error.
 const EXIT_LOST: u8 = 1;
@@ -27,7 +27,6 @@ pub(super) fn is_stop(signal: i32) -> bool {
 pub(super) enum Event {
     /// The lease was renewed, or is lost.
     Lease(LeaseState),
-    /// The guard has reported something.
     Guard(Report),
     /// The command's main process has ended. The kernel shows this even if the guard is stopped.
     MainEnded,
@@ -64,7 +63,6 @@ pub(super) struct Decisions {
     /// Since when the guard should have finished.
     overdue_since: Option<i64>,
     guard_killed: bool,
-    /// Why the lease is lost.
     pub(super) lost: Option<Lost>,
     /// Exit code of the command: see [`Self::exit_code`].
     pub(super) code: Option<u8>,
@@ -138,7 +136,6 @@ impl Decisions {
         }
     }
 
-    /// Takes notice of an event.
     pub(super) fn on(&mut self, event: Event, now_ms: i64) -> Option<RunAction> {
         match event {
             Event::Lease(LeaseState::Held(deadlines)) => {
@@ -234,7 +231,7 @@ impl Decisions {
 
     /// When [`Self::due`] has something to say; none if it never has.
     pub(super) fn next_wake(&self) -> Option<i64> {
-        let late = |since: i64| since.saturating_add(GUARD_PATIENCE_MS);
+        let late = |since: i64| since.saturating_add(GUARD_TIMEOUT_MS);
         let at_ms = self.unguarded_since.map_or(self.guarded_until, late);
         let at_ms = self.overdue_since.map_or(at_ms, |since| late(since).min(at_ms));
         (!self.guard_killed && !self.gone).then_some(at_ms)

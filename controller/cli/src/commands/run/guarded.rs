@@ -1,4 +1,4 @@
-//! The guard above the command of `holdfast run`, which is this program again, and the end of what a dead guard has left.
+//! Runs this program again as the guard of the command, and kills the processes that a dead guard leaves.
 
 use super::decisions::Event;
 use holdfast_guard::hunt::Hunt;
@@ -48,7 +48,7 @@ pub(super) fn inheritable(stream: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// Arms the guard, and tells it the latest update whenever there is one. A guard that does not read delays no one.
+/// Arms the guard, and keeps sending it the latest update. A guard that does not read blocks no one.
 async fn tell(mut input: ChildStdin, arm: Vec<u8>, mut updates: watch::Receiver<Update>) -> io::Result<()> {
     input.write_all(&arm).await?;
     while updates.changed().await.is_ok() {
@@ -59,8 +59,7 @@ async fn tell(mut input: ChildStdin, arm: Vec<u8>, mut updates: watch::Receiver<
 }
 
 impl Guarded {
-    /// Starts a guard, which starts the command with the standard streams of this program. `name` is shown in the list of
-    /// processes.
+    /// Starts a guard, which runs the command with this program's standard streams. `name` is shown by `ps`.
     pub(super) fn start(name: &str, arm: &Arm) -> io::Result<Self> {
         let earlier = own_children()?.into_iter().map(|process| process.pid).collect();
         // What a dead guard leaves becomes a child of this process, which ends it.
@@ -68,7 +67,7 @@ impl Guarded {
         let arm_line = line(arm)?;
         let mut command = Command::new(OWN_PROGRAM);
         command.arg0("holdfast").args([GUARD_ARGUMENT, name]).stdin(Stdio::piped()).stdout(Stdio::piped());
-        // The guard is in this process group until it has started the command, and must survive signals to it.
+        // The guard must survive signals to this process group, which it is in until the command starts.
         // SAFETY: only a system call between fork and exec.
         unsafe { command.pre_exec(|| Ok(SigSet::all().thread_block()?)) };
         let mut guard = command.spawn()?;
@@ -136,8 +135,8 @@ impl Guarded {
         let _ = self.guard.start_kill();
     }
 
-    /// Ends what is left of the command after its guard has ended or stopped reporting, and waits until nothing is. Answers how
-    /// the main process has ended, if its guard did not live to see that.
+    /// Kills the command's remaining processes after its guard has exited or stopped reporting, and waits for
+    /// them. Returns the main process's exit status, if the guard died before it could see that.
     pub(super) async fn end_left(&mut self) -> Option<ExitStatus> {
         self.kill();
         let _ = self.guard.wait().await;
@@ -148,7 +147,7 @@ impl Guarded {
         main
     }
 
-    /// How the guard has ended, unless that was a normal exit or SIGKILL, which this process and the deadline's timer send.
+    /// The guard's exit status, except a normal exit or SIGKILL, which this process and the timer send.
     pub(super) fn crash(&mut self) -> Option<ExitStatus> {
         let status = self.guard.try_wait().ok()??;
         (!status.success() && status.signal() != Some(Signal::SIGKILL as i32)).then_some(status)

@@ -38,8 +38,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use witness::Witness;
 
-/// Longest sleep without a look at the clock, in milliseconds: timers stand still while the machine is suspended, and the lease
-/// does not.
+/// Longest sleep between clock readings. Timers stop while the machine is suspended, but the lease does not.
 const SLEEP_MS_MAX: i64 = 1_000;
 /// Longest wait for the death of a guard that was killed, and again for that of what it has left.
 const KILLED_MAX: Duration = Duration::from_secs(5);
@@ -245,7 +244,7 @@ async fn acquire(client: &Client, args: &RunArgs) -> Result<Lease, ClientError> 
     Lease::acquire(client, &request).await
 }
 
-/// Keeps the key until a moment of `CLOCK_BOOTTIME`, unless it is lost. Returns the signal that has cut this short.
+/// Holds the key until this `CLOCK_BOOTTIME` time, unless it is lost. Returns any signal that interrupts.
 async fn keep(lease: &Lease, until_boot_ms: i64, signals: &mut Signals) -> Option<i32> {
     while boot_ms() < until_boot_ms {
         tokio::select! {
@@ -336,8 +335,8 @@ async fn hold(
     // The exit of PID 1 kills what it may not signal, such as the processes of another user.
     let left_ms =
         if is_init() { (decisions.hard_boot_ms() - boot_ms()).max(INIT_KILLED_MS_MIN) } else { i64::MAX };
-    let patience = KILLED_MAX.min(Duration::from_millis(left_ms.unsigned_abs()));
-    let Ok(main) = timeout(patience, guarded.end_left()).await else {
+    let kill_timeout = KILLED_MAX.min(Duration::from_millis(left_ms.unsigned_abs()));
+    let Ok(main) = timeout(kill_timeout, guarded.end_left()).await else {
         return Ok(Left::Unkillable);
     };
     if let Some(status) = guarded.crash() {

@@ -27,7 +27,7 @@ fn is_ignored(number: i32) -> bool {
     rc == 0 && now.sa_sigaction == libc::SIG_IGN
 }
 
-/// Ends this program by a signal that it has caught. A shell stops its script after Ctrl-C only if the child died of it.
+/// Re-raises a caught signal. A shell stops its script after Ctrl-C only if the child died of the signal.
 pub(crate) fn die_of(signal: i32) -> ExitCode {
     // SIGQUIT must not overwrite the command's core file.
     let _ = nix::sys::prctl::set_dumpable(false);

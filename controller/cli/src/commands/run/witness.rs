@@ -1,5 +1,5 @@
-//! Tells a signal to `holdfast run` alone from one that its command has received too, through their process group or from a
-//! service manager that signals every process.
+//! Distinguishes a signal sent only to `holdfast run` from one that also reached its command, through their
+//! process group or from a service manager that signals every process.
 //!
 //! The kernel does not say to whom else a signal went. So an idle `cat` with all signals blocked stands beside the command, and
 //! `/proc` shows what it has received. It is another program so that signals to every `holdfast` miss it, as they miss the command.
@@ -13,11 +13,10 @@ use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep_until};
 
 /// How long a sender may take from this process to the witness.
-const SENDER_PATIENCE: Duration = Duration::from_millis(100);
+const SENDER_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// See the module.
 pub(super) struct Witness {
-    /// It ends when its input is closed. Without it every signal is forwarded.
+    /// The `cat`, which exits when its input is closed. Without it every signal is forwarded.
     process: Option<Child>,
     /// What it and its predecessors have received, and no signal to this process has been matched with.
     received: SigSet,
@@ -49,7 +48,7 @@ impl Witness {
         if let Ok(signal) = Signal::try_from(signal)
             && self.undecided.iter().all(|(other, _)| *other != signal)
         {
-            self.undecided.push_back((signal, Instant::now() + SENDER_PATIENCE));
+            self.undecided.push_back((signal, Instant::now() + SENDER_TIMEOUT));
         }
     }
 

@@ -173,7 +173,7 @@ fn check_stdout(keep: Option<usize>, out: &Out) -> Result<(), CliError> {
     Err(CliError::Usage(problem.to_owned()))
 }
 
-/// Verifies the backup as it passes, so that no file is needed. Only the exit code tells whether the output is complete.
+/// Verifies the backup while streaming it. Only the exit code tells whether the output is complete.
 async fn save_to_stdout(client: &Client, out: &Out) -> Result<(), CliError> {
     let mut stream = client.snapshot().await?;
     let (copy, mut to_checker) = std::io::pipe().map_err(|error| CliError::io("creating a pipe", error))?;
@@ -203,7 +203,7 @@ fn saved(target: impl Display, summary: &Summary) -> String {
     format!("{target}: {} bytes, {} keys, index {}", summary.bytes, summary.keys_held, summary.index)
 }
 
-/// Writes a temporary file, checks it, and then renames it. Old backups are deleted only when the new one is durable.
+/// Writes, verifies and renames a temporary file. Old backups are deleted only once the new one is durable.
 async fn save(client: &Client, target: &Path, keep: Option<usize>, out: &Out) -> Result<(), CliError> {
     let dir = match target.parent() {
         _ if keep.is_some() => target,

@@ -7,7 +7,7 @@ use std::{fs, io};
 /// The end of a name, with 0 for each digit. Files with other names are never deleted.
 const TIME_FORM: &str = "00000000T000000Z.backup";
 
-/// The name of a backup that was made at this time, in milliseconds since the epoch. Names of one cluster sort as times do.
+/// The name of a backup made at this Unix time. The names of one cluster sort chronologically.
 pub(crate) fn name(cluster_id: &str, made_at_ms: u64) -> String {
     // The id comes from the network, and must not lead to another directory.
     let cluster: String = cluster_id.chars().filter(char::is_ascii_alphanumeric).collect();

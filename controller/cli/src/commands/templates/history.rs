@@ -60,7 +60,7 @@ fn changes(path: &str, old: Option<&Value>, new: Option<&Value>) -> Vec<String> 
         return names.into_iter().flat_map(below).collect();
     }
     let line = |(sign, value): (char, Option<&Value>)| Some(format!("{sign} {}: {}", path.get(1..)?, value?));
-    [('-', old), ('+', new)].into_iter().filter(|_| old != new).filter_map(line).collect()
+    if old == new { Vec::new() } else { [('-', old), ('+', new)].into_iter().filter_map(line).collect() }
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! `holdfast templates roll`: hands the kept keys of a template to the [`Restarter`]. `deploy` supersedes it, but it also works below
 //! format level 3.
 //!
-//! What is left to restart follows from the cluster's state alone, so the command can be interrupted and run again.
+//! The cluster's state alone says what is left to restart, so the command can be interrupted and rerun.
 
 use super::prefetch;
 use crate::commands::keys::kept::state;
@@ -49,7 +49,7 @@ struct KeptKeys {
     now: ClusterTime,
     /// The keys that should run that version.
     keys: Vec<TemplateKey>,
-    /// A suspended key would not start again, and a holder that is not from the template is not ours to terminate.
+    /// Keys that are suspended and would not start again, or whose holder is not from the template.
     skipped: Vec<KeptKeyInfo>,
 }
 
@@ -134,7 +134,7 @@ impl KeptKeys {
         let backends = restarter.backends(None).await?;
         let template = client.template(name).await?;
         let now = cluster_now(client).await?;
-        // A key that only its alarm keeps may be a job that never settles, and others can become due at any time.
+        // A key kept only by its alarm may be a job that never settles, and more can become due any time.
         listed.retain(|kept| !kept.by_alarm && !failing.contains_key(&kept.key));
         let config = TemplateConfig::of_shown(&template.spawn_config);
         listed.retain(|kept| config.serves(&kept.key.namespace));

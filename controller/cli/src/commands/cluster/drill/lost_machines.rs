@@ -34,7 +34,7 @@ async fn lost_machine(client: &Client, drone: &str) -> Option<String> {
     is_down(&machine.address, API_PORT).await.then_some(machine.name)
 }
 
-/// A machine that refuses the connection has only lost its controller, so its drone should have kept its keys.
+/// A machine that refuses the connection has lost only its controller, so its drone should keep its keys.
 async fn is_down(address: &str, port: u16) -> bool {
     match timeout(CONNECT_TIMEOUT, TcpStream::connect((address, port))).await {
         Ok(connected) => connected.is_err_and(|error| {

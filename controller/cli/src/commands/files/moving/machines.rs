@@ -17,7 +17,7 @@ use holdfast_api::machines::MachineInfo;
 use holdfast_client::Client;
 use std::collections::BTreeSet;
 
-/// Among the settings: the drones that a move has drained, so that its repetition can tell them from an operator's.
+/// Lists the drones that a move has drained, so that a rerun can tell them from those an operator drained.
 const DRAINED: &str = "controller/drained-by-move.json";
 
 pub(super) struct MovingMachines<'a> {
@@ -100,7 +100,7 @@ impl<'a> MovingMachines<'a> {
         delete(&self.change.layout.path(DRAINED))
     }
 
-    /// Gives all machines the new store, and waits for those that are up. Returns what the operator has to know.
+    /// Gives all machines the new store, and waits for those that are up. Returns notices for the operator.
     pub(super) async fn switch(&mut self, from: &str, to: &str) -> Result<String, CliError> {
         let mut next = self.change.authority.clone();
         let settings = &mut next.settings;

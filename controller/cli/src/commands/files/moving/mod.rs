@@ -1,4 +1,4 @@
-//! `holdfast files move`: copies every key with its history to another store, and has the cluster switch the records.
+//! `holdfast files move`: copies every key with its history to another store, and switches the records.
 //!
 //! The target is claimed in a later epoch than the source's, so that the keys' next saves sort after the copied ones. Every step can
 //! be repeated, and nothing is deleted from a bucket or a directory. A key whose last changes the source has refused moves with
@@ -83,7 +83,7 @@ pub(super) async fn run(
         if others().all(|store| store.keys == 0 && store.drones == 0) { named.or(last) } else { named };
     let chosen = source::choose(&stores, named.as_deref(), target.url())?;
     let source = SourceStore::on_record(client, access, chosen).await?;
-    // Voters need no copy of a built-in store that all keys have left, so it may be unreadable.
+    // Voters need no replica of a built-in store that all keys have left, so it may be unreadable.
     let is_left = chosen.url == CLUSTER_STORE
         && chosen.keys == 0
         && stores.iter().any(|store| store.url == target.url() && store.epoch > chosen.epoch);
@@ -199,7 +199,7 @@ impl Mover<'_> {
         }
     }
 
-    /// Terminates the backends with files in the source. Returns the records once each final save has succeeded or failed.
+    /// Terminates the backends with files in the source. Returns the records once all final saves have ended.
     async fn stop_keys(&self, machines: &MovingMachines<'_>) -> Result<Vec<FilesInfo>, CliError> {
         let mut fewest = (usize::MAX, Instant::now());
         loop {
@@ -333,7 +333,7 @@ impl Mover<'_> {
         Ok(failures)
     }
 
-    /// Makes the cluster own the target, and switches these keys. Returns for each why it was not switched, if it was not.
+    /// Makes the cluster own the target, and switches these keys. Returns each key's error, if any.
     async fn switch(&self, keys: &[Copied<'_>]) -> Result<Vec<Option<String>>, CliError> {
         let heads = keys.iter().map(|(key, head)| KeyHead {
             name: key.name.clone(),
@@ -363,7 +363,7 @@ async fn drones_with_files(client: &Client) -> Result<Vec<DroneInfo>, CliError> 
     Ok(drones)
 }
 
-/// An earlier drone would set the unsaved files of a moved key aside, and its machine would not take the new store.
+/// An older drone would set aside a moved key's unsaved files, and its machine would ignore the new store.
 async fn is_upgraded(client: &Client) -> Result<bool, CliError> {
     let is_old =
         |drone: &DroneInfo| ["0.1.", "0.4.", "0.5."].iter().any(|old| drone.version.starts_with(old));

@@ -19,7 +19,7 @@ const RESTORE_WAIT: Duration = Duration::from_secs(130);
 pub(super) struct TrialFiles {
     key: KeyConfig,
     version: u64,
-    /// The saves that were seen as the key's last. A backend that keeps crashing can push them out of the history.
+    /// Each save that was seen as the key's last. A crash loop can push them out of the history.
     saves: BTreeMap<SaveId, Save>,
     /// The advice that was returned last.
     advised: Option<String>,
@@ -41,7 +41,7 @@ impl TrialFiles {
         self.poll(client).await?.problem
     }
 
-    /// Waits until the key has a backend again, which takes longer than usual while its files are being restored.
+    /// Waits until the key has a backend again, which takes longer while its files are being restored.
     pub(super) async fn wait_for_restore(&mut self, restarter: &Restarter<'_>) -> Result<(), ClientError> {
         let began = Instant::now();
         while began.elapsed() < RESTORE_WAIT

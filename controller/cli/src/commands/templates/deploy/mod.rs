@@ -228,7 +228,7 @@ async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliErro
     let config = TemplateConfig::of_shown(config);
     let watch_ms = if is_rollback { 0 } else { watch_ms(config.spawn.live.as_ref()) };
     let mut rollout = restarter.restart_all(outdated, working, watch_ms, config.has_own_data()).await?;
-    // Keys that were failing before are not blamed on a version, but a rollback is meant to mend some of them.
+    // Keys that already failed are not blamed on a version, but a rollback should fix some of them.
     let none_works = rollout.restarted > 0 && rollout.failing.len() as u64 >= rollout.restarted;
     let has_failed = rollout.blamed > 0 || (is_rollback && none_works);
     let now = restarter.keys(&history, Some(version)).await?;

@@ -1,4 +1,4 @@
-//! Has one key try a new version. The cluster gives the verdict; this only restarts the key, and checks that it works afterwards.
+//! Tries a new version on one key. The cluster judges it; this module restarts the key and checks it.
 
 use super::files::TrialFiles;
 use crate::common::format::{cause, clean, duration, named};
@@ -22,7 +22,8 @@ pub(super) enum Tried {
     Later(u64),
 }
 
-/// `pending` is a trial of the same content, which an earlier run has left. `last_files` gets those of the last key that tried it.
+/// `pending` is a trial of the same content from an earlier run. `last_files` is set to the files of the last
+/// key that tried the version.
 pub(super) async fn run(
     restarter: &Restarter<'_>,
     history: &TemplateHistory,
@@ -54,9 +55,9 @@ pub(super) async fn run(
         }));
     }
     for key in keys {
-        let trial = match pending.take().filter(|_| is_attached) {
-            Some(trial) => trial,
-            None => client.start_trial(name, &request.clone().with_key(key.key.clone())).await?,
+        let trial = match pending.take() {
+            Some(trial) if is_attached => trial,
+            _ => client.start_trial(name, &request.clone().with_key(key.key.clone())).await?,
         };
         let version = trial.version;
         let named = named(&key.key);
@@ -119,7 +120,8 @@ pub(super) async fn run(
     )))
 }
 
-/// Why no other key should try a version that this one was passed over for: it was healthy, and no longer works or cannot be saved.
+/// The reason to stop trying other keys after this one did not get the version: it was healthy, and now fails
+/// or cannot be saved.
 async fn harm(
     restarter: &Restarter<'_>,
     key: &TemplateKey,
@@ -192,7 +194,7 @@ async fn verdict(
             Ok(id) => {
                 let backend = client.get_backend(&id).await?;
                 if backend.as_ref().is_some_and(|backend| backend.template_version != Some(version)) {
-                    // The first holder with another version makes room. A second one shows that the key was passed over.
+                    // Terminate the first holder with another version. A second means the key was skipped.
                     if terminated.is_none() {
                         client.terminate(&id, TerminationKind::Soft).await?;
                         files.wait_for_save(client, &id).await;
