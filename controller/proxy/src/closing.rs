@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-/// Shared by the routes and requests of one [`holdfast_api::proxy::TokenHolder`], which is in use as long as any has it.
+/// Shared by the routes and requests of one [`holdfast_api::proxy::TokenHolder`], which keep it in use.
 #[derive(Debug, Default)]
 pub(crate) struct Holder {
     pub(crate) closed: CancellationToken,

@@ -149,7 +149,8 @@ fn name(text: &str) -> Result<String, FieldError> {
 fn redirect(text: &str) -> Result<HeaderValue, FieldError> {
     let is_web = |uri: &Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some();
     let is_url = text.parse::<Uri>().is_ok_and(|uri| is_web(&uri));
-    HeaderValue::from_str(text).ok().filter(|_| is_url).ok_or_else(|| {
+    let value = if is_url { HeaderValue::from_str(text).ok() } else { None };
+    value.ok_or_else(|| {
         FieldError::new("root-redirect-url", format!("must be http://… or https://…, got {text:?}"))
     })
 }

@@ -66,7 +66,7 @@ pub mod fuzzed {
     use crate::http::{prefix, request};
     use hyper::http::{request::Parts, uri::PathAndQuery};
 
-    /// Reads a head as the proxy does before it knows a route. Returns the token and the backend's target, unless it is refused.
+    /// Parses a head as before routing. Returns the token and the backend's target, unless it is refused.
     pub fn read_head(parts: &Parts) -> Option<(&str, PathAndQuery)> {
         std::hint::black_box((
             request::is_navigation(parts),

@@ -6,13 +6,13 @@ use std::time::Duration;
 /// See the fields. Tests shorten them.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// Open connections of clients. There can be as many requests that wait for a backend, and as many that one answers.
+    /// Most client connections. The same limit applies to waiting requests, and to forwarded ones.
     pub connections: usize,
     /// Open connections to backends that wait for the next request.
     pub idle_connections: usize,
     /// How long a client may take for the head of a request, and leave a connection unused.
     pub head: Duration,
-    /// How long a client may send nothing of a body, and the machine of a client or a backend may answer no packet.
+    /// How long a client's body may stall, and a client's or backend's machine may acknowledge no packet.
     pub client_silence: Duration,
     /// How long a request waits until its backend is ready.
     pub hold: Duration,
@@ -20,7 +20,7 @@ pub struct Limits {
     pub hold_navigation: Duration,
     /// How long a connection to a backend may take.
     pub connect: Duration,
-    /// How long a backend may take for the head of a response, from the last part of the request. Browsers wait as long.
+    /// Timeout for a backend's response head, from the last part of the request. Browsers wait as long.
     pub response: Duration,
     /// How long requests and upgraded connections may continue when the proxy is stopped.
     pub stop: Duration,
@@ -38,7 +38,7 @@ const CONNECTIONS_MAX: u64 = 100_000;
 const IDLE_CONNECTIONS_MAX: u64 = 4_096;
 
 impl Limits {
-    /// Those of a proxy that may have so many open files. A connection of a client needs one more to its backend.
+    /// The limits for this many open files. Each client connection needs a second one to its backend.
     pub fn new(open_files: u64) -> Self {
         let reserve = OPEN_FILES_RESERVE + OPEN_FILES_PER_WORKER * workers::count() as u64;
         let files = open_files.saturating_sub(reserve);

@@ -1,6 +1,6 @@
 //! Reads the command line, prepares the process and serves until a signal comes.
 //!
-//! An async function is compiled in the crate that polls it, so in `main.rs` this would compile much generic code a second time.
+//! Async functions are compiled where they are polled, so `main.rs` would compile much generic code again.
 
 use crate::config::{Config, StopSignal};
 use crate::limits::Limits;
@@ -14,7 +14,6 @@ use std::path::Path;
 use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Exit code of a failure.
 const FAILED: u8 = 1;
 /// The limit of open files that a process has if nothing was set.
 const OPEN_FILES_DEFAULT: u64 = 1024;

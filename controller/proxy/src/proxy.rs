@@ -197,7 +197,7 @@ impl Proxy {
     }
 }
 
-/// A request that waits for a route. When the last one for a token is dropped, the token is no longer awaited.
+/// A request that waits for a route. A token is awaited until its last such request is dropped.
 struct Waiting<'a> {
     proxy: &'a Proxy,
     token: &'a str,

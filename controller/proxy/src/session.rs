@@ -1,5 +1,4 @@
-//! The session with a controller: one WebSocket at a time, found again when it is lost. Connections of clients do not depend on
-//! it.
+//! The WebSocket session with one controller at a time. Clients' connections survive its reconnects.
 //!
 //! ```text
 //!   routes ──questions──▶ writer ──▶ any controller that is ready
@@ -7,8 +6,8 @@
 //!     └──────────answers─── reader ◀────┘
 //! ```
 //!
-//! A question has no timeout, since the answer comes only when the backend is ready. So the controller is watched instead:
-//! one that is cut off from the others never answers, and is left.
+//! A lookup has no timeout, since its response comes only when the backend is ready. Instead the proxy
+//! monitors the controller, and leaves one that is cut off from the others and would never respond.
 //!
 //! A proxy that asks for saves moves to the leader, where the drones have their sessions. A follower would
 //! have to relay each request. The old session is used until the new one is open.
@@ -59,7 +58,7 @@ const NOT_READY_MAX: u32 = 2;
 const BACKOFF: Backoff = Backoff::from_ms(50, 1_000);
 /// After a session that lived this long the next pause is the shortest again.
 const SETTLED: Duration = Duration::from_secs(1);
-/// Largest message, in bytes: a route holds what the caller of `connect` gave, of which controllers take a few KiB.
+/// A route holds what the caller of `connect` supplied, which controllers limit to a few KiB.
 const MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 
 /// How a session ended, or why there was none.
@@ -87,7 +86,6 @@ enum Occasion {
     MoveToLeader,
 }
 
-/// The session task.
 pub(crate) struct Session {
     pub(crate) name: String,
     pub(crate) listen: SocketAddr,
@@ -154,7 +152,8 @@ impl Session {
     }
 
     async fn open(&self, url: &str, occasion: Occasion) -> Result<Opened, End> {
-        // Without a leader a controller greets proxies too, but it answers no question. Without a session older routes are used.
+        // A controller without a leader accepts sessions but resolves no routes. It is better to have no
+        // session, because older routes are then used.
         if !self.discovery.is_ready(url).await {
             return Err(End::NotReady);
         }
@@ -185,7 +184,6 @@ impl Session {
         Ok(Opened { url: url.to_owned(), socket, handshake, interfaces: greeting.interfaces })
     }
 
-    /// Serves one session to its end.
     async fn serve(&self, Opened { url, socket, handshake, interfaces }: Opened) -> End {
         let url = url.as_str();
         let (latest_interfaces, interfaces) = watch::channel(interfaces);
@@ -331,8 +329,7 @@ impl Session {
                 }
                 // Only Plane's proxies order certificates themselves.
                 Ok(MessageToProxy::CertManagerResponse(_)) => {}
-                // A newer controller may say what this proxy does not know yet. The message is not logged: it may hold a
-                // token.
+                // A newer controller may send unknown messages. They may hold tokens, so they are not logged.
                 Err(error) => {
                     warn!("a message that is not understood: {error}");
                     if let Some(token) = MessageToProxy::answered_token(text.as_str()) {

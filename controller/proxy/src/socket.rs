@@ -32,7 +32,6 @@ const LAST_BYTES_WITHIN: Duration = Duration::from_millis(500);
 /// After this many bytes a socket that is read in turns yields to other tasks.
 const TURN_BYTES: usize = 32 * 1024;
 
-/// See the module.
 #[derive(Debug)]
 pub(crate) struct Socket {
     pub(crate) stream: TcpStream,
@@ -52,7 +51,7 @@ impl Socket {
     pub(crate) fn new(stream: TcpStream, limits: &Limits) -> Self {
         let socket = socket2::SockRef::from(&stream);
         let probes = socket2::TcpKeepalive::new().with_time(PROBE_AFTER).with_interval(PROBE_EVERY);
-        // Ends a live peer that never reads again. It is longer than a backend's time for a response, which ends with a 504.
+        // Drops a live peer that never reads again. The response timeout, with its 504, comes first.
         let stall_max = limits.response.saturating_add(limits.client_silence);
         let set = stream
             .set_nodelay(true)
@@ -74,7 +73,7 @@ impl Socket {
         }
     }
 
-    /// Limits how much is read in one poll of the task. Returns the count, which the task must reset whenever it is polled.
+    /// Limits the bytes read in one poll. Returns the counter, which the task must reset at each poll.
     pub(crate) fn read_in_turns(&self) -> Arc<AtomicUsize> {
         self.turn_bytes.get_or_init(Arc::default).clone()
     }

@@ -79,7 +79,7 @@ impl ForwardError {
     }
 }
 
-/// Returns the head of the response, and the connection if it can take the next request after the end of the body.
+/// Returns the head of the response, and the connection if it can be reused after the body.
 pub(crate) async fn forward(
     backend: &Backend,
     mut request: Request<RequestBody>,
@@ -136,15 +136,14 @@ pub(crate) async fn forward(
         None => tokio::spawn(driver),
     });
     let sent = answer(connection.sender.try_send_request(request), progress.as_deref(), limits).await?;
-    let response =
-        sent.map_err(|mut error| match error.take_message().filter(|_| is_once).map(Box::new) {
-            Some(request) => {
-                ForwardError::NotConnected { error: io::Error::other(error.into_error()), request }
-            }
-            None => error.into_error().into(),
-        })?;
+    let response = sent.map_err(|mut error| match error.take_message().map(Box::new) {
+        Some(request) if is_once => {
+            ForwardError::NotConnected { error: io::Error::other(error.into_error()), request }
+        }
+        _ => error.into_error().into(),
+    })?;
     drop(driver.detach());
-    Ok((response, Some(connection).filter(|_| !has_body)))
+    Ok((response, (!has_body).then_some(connection)))
 }
 
 async fn connect(backend: &Backend, delivery: Delivery, limits: &Limits) -> io::Result<TcpStream> {
@@ -159,7 +158,7 @@ async fn connect(backend: &Backend, delivery: Delivery, limits: &Limits) -> io::
     }
 }
 
-/// Waits for the head of the response. The backend's time begins again with each part of the request's body that it takes.
+/// Waits for the response head. The timeout restarts whenever the backend reads part of the request body.
 async fn answer<T>(
     response: impl Future<Output = T>,
     progress: Option<&Notify>,

@@ -1,4 +1,4 @@
-//! One backend, as the proxy sees it: whether it is in use, and its pool of idle connections. [`forward`] sends requests over them.
+//! Whether a backend is in use, and its pool of idle connections, over which [`forward`] sends requests.
 
 pub(crate) mod forward;
 pub(crate) mod tunnel;
@@ -17,8 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 /// Time between two keep-alives for a backend in use. Plane's proxies have the same.
 const KEEP_ALIVE_MS: u64 = 7_000;
-/// How long a connection waits for the next request. It is short because drones take a backend with an open connection for
-/// one in use.
+/// The idle timeout is short because drones count a backend with an open connection as in use.
 const IDLE_MAX: Duration = Duration::from_secs(2);
 /// How long it waits for a request that cannot be repeated, in case the backend is just closing it.
 const IDLE_MAX_FOR_CHANGES: Duration = Duration::from_millis(500);
@@ -44,7 +43,6 @@ struct Idle {
     _permit: OwnedSemaphorePermit,
 }
 
-/// See the module.
 #[derive(Debug)]
 pub(crate) struct Backend {
     pub(crate) id: String,
@@ -136,21 +134,22 @@ impl Backend {
         self.idle.lock().clear();
     }
 
-    /// A connection that waits. A request that `is_repeatable` can be sent again if the backend closes it at this moment.
+    /// An idle connection. A request that `is_repeatable` can be resent if the backend closes it just then.
     pub(crate) fn take_connection(&self, is_repeatable: bool) -> Option<Connection> {
         self.take_idle(if is_repeatable { IDLE_MAX } else { IDLE_MAX_FOR_CHANGES })
     }
 
-    /// A connection for a request by key URL. Older ones are closed, since a backend may serve only one at a time.
+    /// A connection for a request by key URL. Closes older ones, since a backend may serve one at a time.
     pub(crate) fn take_fresh_connection(&self) -> Option<Connection> {
-        let fresh = self.take_idle(IDLE_MAX_FOR_KEYS).filter(|_| !self.ending.lock().is_cancelled());
-        if fresh.is_none() {
+        let fresh = self.take_idle(IDLE_MAX_FOR_KEYS);
+        if fresh.is_none() || self.ending.lock().is_cancelled() {
             self.idle.lock().clear();
+            return None;
         }
         fresh
     }
 
-    /// Prefers a connection of this worker. Another worker's is better than a new one: a backend may serve only one at a time.
+    /// Prefers this worker's connections, but takes another's too, since a backend may serve one at a time.
     fn take_idle(&self, idle_max: Duration) -> Option<Connection> {
         let worker = thread::current().id();
         let now = Instant::now();

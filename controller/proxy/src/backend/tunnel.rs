@@ -1,4 +1,4 @@
-//! Upgraded connections: WebSockets, and any other protocol. The proxy passes the bytes on and does not look at them.
+//! Upgraded connections, such as WebSockets. The proxy relays their bytes without parsing them.
 
 use futures::future::BoxFuture;
 use hyper::upgrade::{OnUpgrade, Upgraded};

@@ -15,7 +15,7 @@ const TOKEN_BYTES_MAX: usize = 256;
 
 /// `thumbprint` is that of the cluster's ACME account, so the response is of no use to any other account.
 pub(super) fn respond(parts: &Parts, cluster: &str, thumbprint: Option<&str>) -> Response<Bytes> {
-    let text = |status, text: String| response::own(status, text, false);
+    let text = |status, text: String| response::own(status, text, response::TEXT);
     match (parts.uri.path().strip_prefix(CHALLENGE_PATH), thumbprint) {
         (Some(PROBE_TOKEN), _) => text(StatusCode::OK, cluster.to_owned()),
         (Some(token), Some(thumbprint)) if is_token(token) => {

@@ -1,4 +1,4 @@
-//! `103 Early Hints`. The HTTP library cannot send them to clients, so their links are added to the final response.
+//! `103 Early Hints`. The HTTP library cannot send them, so their links are added to the final response.
 
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::{Request, StatusCode};

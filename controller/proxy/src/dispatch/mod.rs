@@ -1,4 +1,4 @@
-//! Dispatches requests: those for a key's origin or host name by [`key_url`], all others by the token in their path.
+//! Dispatches requests to a key's origin or host name by [`key_url`], and others by the token in the path.
 
 mod access_log;
 mod early_hints;
@@ -133,8 +133,7 @@ impl Proxy {
         Ok(response)
     }
 
-    /// Forwards a request. If no one listens at the backend's address, the controllers are asked once more: it may have ended
-    /// a moment ago.
+    /// Forwards a request. If no one listens, it looks the route up again: the backend may have just ended.
     async fn forward(
         &self,
         token: &str,

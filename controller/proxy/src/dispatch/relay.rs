@@ -1,5 +1,4 @@
-//! The steps before and after forwarding that do not depend on how the backend was found: upgrades, early hints and the
-//! wait for a save.
+//! The steps around forwarding that all routes share: upgrades, early hints and the wait for a save.
 
 use crate::backend::Connection;
 use crate::closing;
@@ -40,7 +39,7 @@ impl Relay {
         prepare: impl FnOnce(&mut Parts, &RequestBody),
     ) -> (Request<RequestBody>, Self) {
         // The backend is asked to close a connection on which it gets a body.
-        let protocol = request::upgrade(&parts).filter(|_| body.is_end_stream());
+        let protocol = if body.is_end_stream() { request::upgrade(&parts) } else { None };
         let client = protocol.is_some().then(|| parts.extensions.remove::<OnUpgrade>()).flatten();
         prepare(&mut parts, &body);
         if let Some(protocol) = protocol {
@@ -82,7 +81,7 @@ impl Relay {
             }
             let is_websocket = protocol.as_bytes().eq_ignore_ascii_case(b"websocket");
             add_upgrade(&mut parts.headers, protocol);
-            let gate = gate.filter(|_| route.saves_always && !planted(Bug::TunnelDoesNotWait));
+            let gate = if route.saves_always && !planted(Bug::TunnelDoesNotWait) { gate } else { None };
             let mut response = Response::new(Content::own(""));
             if gate.is_some() {
                 response.extensions_mut().insert(HeldUpgrade);

@@ -1,5 +1,4 @@
-//! Response bodies on their way to clients. They are never held as a whole: each part is read when the other side has taken the
-//! one before.
+//! Streams response bodies to clients. Each part is read only when the client has taken the previous one.
 
 use crate::backend::Connection;
 use crate::dispatch::access_log::Record;
@@ -34,7 +33,6 @@ impl Content {
     }
 }
 
-/// A body that comes from a backend.
 #[derive(Debug)]
 pub(crate) struct BackendBody {
     incoming: Incoming,

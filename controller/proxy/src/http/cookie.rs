@@ -31,7 +31,8 @@ fn pairs(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
 /// A cookie's value. Of two, one was planted, so neither counts.
 pub(crate) fn read<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     let mut values = pairs(headers).filter_map(|pair| pair.strip_prefix(name.as_bytes())?.strip_prefix(b"="));
-    str::from_utf8(values.next().filter(|_| values.next().is_none())?).ok()
+    let value = values.next()?;
+    if values.next().is_none() { str::from_utf8(value).ok() } else { None }
 }
 
 /// Adds a `Set-Cookie` header.

@@ -37,7 +37,7 @@ pub(crate) fn remove_reserved(headers: &mut HeaderMap) {
     }
 }
 
-/// Removes the headers that concern one connection, but keeps `Trailer`: the HTTP library sends only the trailers named there.
+/// Removes hop-by-hop headers except `Trailer`, since the HTTP library sends only the trailers named there.
 pub(crate) fn remove_hop_headers(headers: &mut HeaderMap) {
     let trailers: Vec<HeaderValue> = headers.get_all(header::TRAILER).iter().cloned().collect();
     remove_connection_headers(headers);

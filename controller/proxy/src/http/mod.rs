@@ -1,4 +1,4 @@
-//! The HTTP messages that pass through the proxy: what it reads from them, how it rewrites them, and its own responses.
+//! Reads and rewrites the HTTP messages that pass through the proxy, and makes the proxy's own responses.
 
 pub(crate) mod cookie;
 pub(crate) mod headers;

@@ -17,10 +17,10 @@ use std::net::SocketAddr;
 const ISSUED_TOKEN_BYTES_MIN: usize = 128;
 /// No static token is shorter: it holds a secret.
 pub(crate) const STATIC_TOKEN_BYTES_MIN: usize = 32;
-/// Most bytes by which the headers of one response grow. Tokens are long, and a backend can send thousands of links.
+/// Limits the growth of a response's headers. Tokens are long, and a backend can send thousands of links.
 const GROWTH_BYTES_MAX: usize = 64 * 1024;
 
-/// Whether a path segment has the shape of a token. Asking a controller would delay each link, and fail during an outage.
+/// Goes by shape alone, because asking a controller would delay each link and fail during an outage.
 fn looks_like_token(segment: &str) -> bool {
     let is_static = segment.starts_with(STATIC_TOKEN);
     segment.len() >= if is_static { STATIC_TOKEN_BYTES_MIN } else { ISSUED_TOKEN_BYTES_MIN }
@@ -41,7 +41,7 @@ fn is_same_host(one: &str, other: &str) -> bool {
 
 /// Where to redirect a request that has no token but comes from a page of the same origin that has one.
 ///
-/// A redirect, unlike forwarding, keeps the token in the URL, and so in the `Referer` of whatever that resource loads next.
+/// Unlike forwarding, a redirect keeps the token in the URL, and so in the `Referer` of later requests.
 pub(crate) fn back_under(parts: &Parts) -> Option<HeaderValue> {
     let referer = parts.headers.get(header::REFERER)?;
     let target = parts.uri.path_and_query()?.as_str();
@@ -110,7 +110,7 @@ impl<'a> Prefix<'a> {
                 // ends in front of this proxy. Without an origin the client keeps its own scheme.
                 let is_http = url.get(..5).is_some_and(|scheme| scheme.eq_ignore_ascii_case("http:"));
                 let keeps_origin = !is_http || (!self.is_tls && self.has_token(path));
-                (url.strip_suffix(path).filter(|_| keeps_origin).unwrap_or_default(), path)
+                (if keeps_origin { url.strip_suffix(path).unwrap_or_default() } else { "" }, path)
             }
             Some(_) => return None,
         };
@@ -144,7 +144,7 @@ impl<'a> Prefix<'a> {
         Some(value.split_inclusive('>').map(rewrite).collect())
     }
 
-    /// Lets the page's own origin see its path, which [`back_under`] needs. Other origins learn no more than before.
+    /// Lets the page's own origin see its path, which [`back_under`] needs. Other origins learn nothing new.
     fn referrer_policy(&mut self, value: &str) -> Option<String> {
         let policies = value.split(',').map(|policy| match policy.trim() {
             "no-referrer" => "same-origin",
@@ -156,7 +156,7 @@ impl<'a> Prefix<'a> {
         (!self.token.starts_with(STATIC_TOKEN)).then(|| policies.collect::<Vec<_>>().join(", "))
     }
 
-    /// `Path=/` stays: it covers the prefix, `__Host-` cookies require it, and the cookie outlives the token of one connect.
+    /// `Path=/` stays: it covers the prefix, `__Host-` cookies require it, and cookies outlive tokens.
     fn cookie(&mut self, value: &str) -> Option<String> {
         let (cookie, attributes) = value.split_once(';')?;
         let rewrite = |attribute: &str| {

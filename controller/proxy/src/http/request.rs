@@ -1,13 +1,13 @@
 //! What the proxy reads from the head of a request, and what it makes of it for the backend. No IO in here.
 //!
-//! Backends trust the `x-verified-…` headers, so everything by which a client could add one itself is removed:
+//! Backends trust the `x-verified-…` headers, so everything by which a client could forge one is removed:
 //!
 //! - the same names with other characters in place of `-`: CGI and WSGI make the same variable of `x_verified_username`;
 //! - headers that belong to one connection only, and `Transfer-Encoding` and `Content-Length`, which are written again, so that
 //!   the backend cannot see another end of the request than the proxy;
 //! - an upgrade to another version of HTTP, in which a client could send requests past the proxy.
 //!
-//! A backend that does not read the body of a request could take it for the next one: see [`crate::backend::forward`].
+//! A backend could mistake an unread body for the next request: see [`crate::backend::forward`].
 
 use crate::http::headers::{remove_hop_headers, remove_reserved};
 use holdfast_api::headers::connection_options;
@@ -27,7 +27,6 @@ pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id"
 /// A static token begins with this.
 pub(crate) const STATIC_TOKEN: &str = "s.";
 
-/// Why a request is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
     #[error("the path must begin with a connection token: /TOKEN/…")]
@@ -44,7 +43,7 @@ pub(crate) enum Refusal {
     Wake,
 }
 
-/// The token in a path, and the path and query for the backend. A dynamic token is cut off, a static one stays.
+/// Splits a URI into the token and the backend's target. Only a static token stays in that target.
 pub(crate) fn split_target(uri: &Uri) -> Result<(&str, PathAndQuery), Refusal> {
     let target = uri.path_and_query().ok_or(Refusal::NoToken)?;
     let path = target.path().strip_prefix('/').ok_or(Refusal::NoToken)?;
@@ -129,7 +128,7 @@ pub(crate) fn has(parts: &Parts, name: &str, value: &str) -> bool {
     parts.headers.get_all(name).iter().eq([value])
 }
 
-/// Whether it is a navigation that a service worker has passed on in Firefox. Only the last header tells it from a `fetch()`.
+/// Detects a navigation relayed by a service worker in Firefox. Only the last header differs from `fetch()`.
 pub(crate) fn is_rewritten_navigation(parts: &Parts) -> bool {
     has(parts, "sec-fetch-mode", "same-origin")
         && has(parts, "sec-fetch-dest", "empty")
@@ -222,7 +221,7 @@ pub(crate) fn prepare(
     if let Ok(path) = path {
         headers.insert(VERIFIED_PATH, path);
     }
-    // It names what was cut off the path. A backend that got it with a static token would add the token twice.
+    // This header names the stripped prefix. With a static token, a backend would add the token twice.
     if let Some(token) = token.filter(|token| !token.starts_with(STATIC_TOKEN))
         && let Ok(prefix) = HeaderValue::try_from(["/", token].concat())
     {

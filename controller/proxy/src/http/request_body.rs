@@ -1,4 +1,4 @@
-//! The body of a request on its way to a backend. Each part is read when the backend has taken the one before.
+//! Streams a request body to a backend. Each part is read when the backend has taken the previous one.
 
 use crate::http::headers::remove_reserved;
 use bytes::Bytes;

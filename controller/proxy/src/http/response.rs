@@ -12,10 +12,10 @@ use hyper::{Method, Response, StatusCode};
 /// Names the backend of a response, as Plane's proxies do.
 const BACKEND: HeaderName = HeaderName::from_static("x-plane-backend-id");
 const SERVER: HeaderValue = HeaderValue::from_static("holdfast-proxy");
-const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
+pub(crate) const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
 const NO_STORE: HeaderValue = HeaderValue::from_static("no-store");
-const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
-/// After how many seconds the page of a starting backend loads itself again, and clients are asked to try again.
+pub(crate) const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
+/// When the page of a starting backend reloads itself, and when clients should retry.
 const RETRY_AFTER_S: &str = "1";
 const OPEN_AGAIN: &str = "Go back to where you found it, and open it again.";
 const KEEPS_TRYING: &str = "This page will keep trying.";
@@ -172,7 +172,7 @@ impl Own {
     /// The response: a page for a person, or one line of text.
     pub(crate) fn response(self, for_person: bool, for_key: bool) -> Response<Bytes> {
         let text = if for_person { self.page(for_key) } else { format!("{self}\n") };
-        let mut response = own(self.status(), text, for_person);
+        let mut response = own(self.status(), text, if for_person { HTML } else { TEXT });
         let headers = response.headers_mut();
         if let Some(code) = self.code() {
             allow_other_origins(headers);
@@ -192,7 +192,7 @@ impl Own {
     }
 
     fn page(self, for_key: bool) -> String {
-        // The reload is held like the request before it, so it does not spin, and a pause would only prolong a take-over.
+        // The reload is held too, so it does not spin, and a pause would only prolong a take-over.
         let was_held = matches!(
             self,
             Self::Starting | Self::Ending | Self::BacksOff | Self::NotReplaced | Self::NoController
@@ -267,10 +267,10 @@ impl Own {
 }
 
 /// A response of the proxy's own, which is never cached.
-pub(crate) fn own(status: StatusCode, text: String, is_page: bool) -> Response<Bytes> {
+pub(crate) fn own(status: StatusCode, text: String, content_type: HeaderValue) -> Response<Bytes> {
     let mut response = Response::new(Bytes::from(text));
     *response.status_mut() = status;
-    response.headers_mut().insert(header::CONTENT_TYPE, if is_page { HTML } else { TEXT });
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
     response.headers_mut().insert(header::CACHE_CONTROL, NO_STORE);
     response
 }

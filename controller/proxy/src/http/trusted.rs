@@ -1,4 +1,4 @@
-//! The load balancers in front of this proxy, whose `X-Forwarded-For` and `X-Forwarded-Proto` are believed. No IO in here.
+//! The load balancers whose `X-Forwarded-For` and `X-Forwarded-Proto` this proxy trusts. No IO in here.
 
 use crate::http::request::{FORWARDED_FOR, FORWARDED_PROTO, Origin};
 use holdfast_api::FieldError;
@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 /// Reads an address, or a range of them in CIDR notation.
 pub(crate) fn parse_network(text: &str) -> Result<IpNet, FieldError> {
     let read = || {
-        // `IpNet` alone would refuse a single address, and take `010.0.0.1/8`, which other programs read as octal.
+        // `IpNet` would refuse a single address, and accept `010.0.0.1/8`, which others read as octal.
         let mut parts = text.trim().splitn(2, '/');
         let address: IpAddr = parts.next()?.parse().ok()?;
         let single = IpNet::from(address);
@@ -40,7 +40,7 @@ pub(crate) fn origin(trusted: &[IpNet], mut from: Origin, headers: &HeaderMap) -
         Some("http" | "ws") => from.is_tls = false,
         _ => {}
     }
-    // Each hop appends its own peer. Whatever stands before the last untrusted address was written by the client.
+    // Each hop appends its peer. Everything before the last untrusted address comes from the client.
     for hop in list(FORWARDED_FOR).rev() {
         let address = hop.parse().or_else(|_| hop.parse().map(|with_port: SocketAddr| with_port.ip()));
         match address {

@@ -1,4 +1,4 @@
-//! Tells an HTTP/1.1 client that has closed only its sending side, and waits for the response, from one that has left.
+//! Distinguishes an HTTP/1.1 client that has half-closed and awaits the response from one that has left.
 //!
 //! Both send a FIN, and only data shows the difference: a client that has left answers it with a reset. Every response begins
 //! with the `H` of `HTTP/`, so that byte is sent ahead. The HTTP library drops a request at the end of its input, and therefore
@@ -45,7 +45,7 @@ impl Requests {
     }
 }
 
-/// A client's connection. See the module.
+/// A client's connection.
 pub(crate) struct HalfClose {
     stream: Stream<Socket>,
     requests: Requests,

@@ -37,7 +37,7 @@ const BUFFER_BYTES_MAX: usize = 64 * 1024;
 const STREAMS_MAX: u32 = 100;
 /// Most bytes of one body that a client of HTTP/2 may send ahead of the backend. The proxy holds them.
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
-/// The same for all bodies of a connection together: uploads that wait for their backends leave room for others.
+/// The same for all bodies of a connection, so that uploads that wait for backends leave room for others.
 ///
 /// The HTTP/2 library also derives from it how many small DATA frames it buffers before it ends the connection. Each counts as
 /// 256 bytes less its length, against half of this window. So a stream's window fits in frames of 8 bytes.

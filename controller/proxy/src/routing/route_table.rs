@@ -15,8 +15,8 @@
 //! 1. That a token leads nowhere is never remembered: the next request asks again.
 //! 2. A route is used for at most [`CONFIRMED_WITHIN_MS`] after a controller's last answer, so that a revoked token soon leads
 //!    nowhere, and while no controller is connected for longer. But never for longer than [`CachedRoute::trust_ms`].
-//! 3. For each token there is at most one question in flight, however many requests wait for its answer. It is repeated every
-//!    [`ASK_AGAIN_AFTER_MS`], since a controller may have dropped it.
+//! 3. Each token has at most one lookup in flight, however many requests wait for it. The lookup is repeated
+//!    every [`ASK_AGAIN_AFTER_MS`], since a controller may have dropped it.
 //! 4. Each map has a bound, in number and in bytes.
 //! 5. No request waits for a route that may be used.
 
@@ -37,8 +37,7 @@ const ROUTES_MAX: usize = 20_000;
 const ROUTES_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Most bytes of tokens whose route is awaited.
 const AWAITED_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// After this time, or half of a shorter ttl, a controller is asked again at the next use of a route. Requests do not wait for
-/// that answer.
+/// After this time, or half of a shorter ttl, the next use of a route refreshes it in the background.
 const REFRESH_AFTER_MS: u64 = 5_000;
 /// After this time requests wait for the answer, if a controller is connected.
 const CONFIRMED_WITHIN_MS: u64 = 10_000;
@@ -73,7 +72,6 @@ pub(crate) struct Valid {
     pub(crate) allowed_origins: Vec<String>,
 }
 
-/// The result of [`Routes::lookup`].
 pub(crate) enum Lookup {
     Known(Arc<Route>),
     /// The answer comes here. A request that waits for it calls [`Routes::leave`] after dropping it.
@@ -99,7 +97,11 @@ impl CachedRoute {
     /// Invariant 2.
     fn is_usable(&self, now_ms: u64, is_connected: bool) -> bool {
         let age_ms = now_ms.saturating_sub(self.confirmed_ms);
-        age_ms < self.trust_ms && (age_ms < CONFIRMED_WITHIN_MS || !is_connected)
+        self.is_trusted(now_ms) && (age_ms < CONFIRMED_WITHIN_MS || !is_connected)
+    }
+
+    fn is_trusted(&self, now_ms: u64) -> bool {
+        now_ms.saturating_sub(self.confirmed_ms) < self.trust_ms
     }
 }
 
@@ -110,13 +112,11 @@ struct Awaited {
     asked_ms: u64,
 }
 
-/// See the module.
 #[derive(Default)]
 pub(crate) struct Routes {
     known: HashMap<Arc<str>, CachedRoute>,
     known_bytes: usize,
     awaited: HashMap<Arc<str>, Awaited>,
-    /// Bytes of the awaited tokens.
     awaited_bytes: usize,
     /// Backends of the known routes, and those that are still in use.
     backends: HashMap<String, Arc<Backend>>,
@@ -190,8 +190,7 @@ impl Routes {
         }
     }
 
-    /// A request no longer waits for this token, and has dropped its [`Answer`]. If it was the last one, the token is
-    /// forgotten.
+    /// Called after a request has dropped its [`Answer`]. Forgets the token if no other request waits for it.
     pub(crate) fn leave(&mut self, token: &str) {
         if self.awaited.get(token).is_some_and(|awaited| Arc::strong_count(&awaited.answer) == 1) {
             self.take_awaited(token);
@@ -264,7 +263,7 @@ impl Routes {
 
     /// The holders that have open requests, or a route that may still be used. All others are forgotten.
     pub(crate) fn holders_in_use(&mut self, now_ms: u64) -> Vec<TokenHolder> {
-        self.retain(|_, known| known.is_usable(now_ms, false));
+        self.retain(|_, known| known.is_trusted(now_ms));
         self.holders.retain(|_, holder| Arc::strong_count(holder) > 1);
         self.holders.keys().cloned().collect()
     }
@@ -286,7 +285,7 @@ impl Routes {
         }
     }
 
-    /// A backend has ended. This looks at all routes, which takes a tenth of a millisecond when the table is full.
+    /// Removes the routes of an ended backend. Scanning a full table takes a tenth of a millisecond.
     pub(crate) fn remove_backend(&mut self, id: &str) {
         if let Some(backend) = self.backends.remove(id) {
             backend.set_ended();
@@ -337,13 +336,12 @@ impl Routes {
         self.is_connected = true;
     }
 
-    /// The session with the controller is over. From now on older routes may be used, also by the requests that wait for a
-    /// confirmation.
+    /// Allows older routes from now on, even for the requests that already wait for a confirmation.
     pub(crate) fn end_session(&mut self, now_ms: u64) {
         self.is_connected = false;
         let usable = |token: &Arc<str>| {
             let known = self.known.get(token)?;
-            known.is_usable(now_ms, false).then(|| (token.clone(), known.route.clone()))
+            known.is_trusted(now_ms).then(|| (token.clone(), known.route.clone()))
         };
         let usable: Vec<_> = self.awaited.keys().filter_map(usable).collect();
         for (token, route) in usable {

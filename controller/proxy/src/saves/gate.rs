@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 
-/// A gate that holds less than this has room whatever the others hold, so slow clients cannot stop another response.
+/// A gate that holds less than this always has room, so slow clients cannot block another response.
 pub(crate) const ASSURED_BYTES: usize = 64 * 1024;
 /// Beyond that it has room while it holds less than this,
 const GATE_BYTES_MAX: usize = 4 << 20;
@@ -24,10 +24,9 @@ const BACKEND_BYTES_MAX: usize = 16 << 20;
 const PROXY_BYTES_MAX: usize = 256 << 20;
 /// What a piece takes beside its data; a rough figure. It also bounds the number of pieces.
 const PIECE_BYTES: usize = 256;
-/// An empty gate keeps space for this many pieces, so that a connection which has become quiet is small again.
+/// An empty gate shrinks to this capacity, so that a quiet connection uses little memory.
 const QUIET_PIECES: usize = 8;
 
-/// See the module.
 pub(crate) struct Gate<T> {
     /// Oldest first, each with the bytes that it counts for.
     pieces: VecDeque<(T, usize)>,
@@ -67,7 +66,7 @@ impl<T> Gate<T> {
         self.uncovered_bytes
     }
 
-    /// Whether another piece may be read. A gate without room is not empty, so [`Self::poll_next`] tells when to ask again.
+    /// Whether another piece may be read. A full gate is never empty, so retry after [`Self::poll_next`].
     pub(crate) fn has_room(&self) -> bool {
         self.bytes < ASSURED_BYTES
             || (self.bytes < GATE_BYTES_MAX

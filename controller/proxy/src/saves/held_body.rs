@@ -12,7 +12,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::time::{Sleep, sleep, timeout};
 
-/// How long the head waits for a small body, so that one save covers both. The head of a stream is delayed by this much.
+/// How long the head waits for a small body, so that one save covers both. This delays a stream's head.
 const SMALL_BODY_WITHIN: Duration = Duration::from_millis(5);
 /// Shortest time between two saves that a stream of small pieces asks for. Even a save that finds no change takes a round trip to
 /// the drone and a scan of the files, which is too much for every token of a language model.
@@ -28,7 +28,6 @@ pub(crate) enum Pace {
     Prompt,
 }
 
-/// Why a body is aborted.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Aborted {
     #[error(transparent)]
@@ -40,7 +39,6 @@ pub(crate) enum Aborted {
 /// What one poll of the backend's body has returned.
 pub(crate) type Piece = Option<Result<Frame<Bytes>, hyper::Error>>;
 
-/// See the module.
 pub(crate) struct HeldBody<B> {
     body: B,
     /// Whether the backend's body has nothing more to read.
@@ -112,7 +110,6 @@ impl<B: Body<Data = Bytes, Error = hyper::Error> + Unpin> HeldBody<B> {
         self.gate.push(piece.map(|frame| frame.map(copy)), bytes);
     }
 
-    /// As [`Body::poll_frame`].
     pub(crate) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Aborted>>> {
         if let Some(aborted) = &mut self.aborted {
             return Poll::Ready(Some(Err(std::mem::replace(aborted, NotSaved.into()))));

@@ -16,7 +16,6 @@ const PIECE_BYTES_MAX: usize = 32 * 1024;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HeldUpgrade;
 
-/// See the module.
 pub(crate) struct HeldStream<S> {
     stream: S,
     /// An empty piece is the end of the stream.

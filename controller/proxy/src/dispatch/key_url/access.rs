@@ -1,4 +1,4 @@
-//! What a request to a key's origin asks for, and which of its tokens counts. No IO in here, so a refusal starts nothing.
+//! Decides what a request to a key's origin wants, and by which token. No IO, so a refusal starts nothing.
 
 use super::sender::{is_passed_on, is_visit, may_use_cookie, navigates};
 use crate::http::cookie::{self, Jar};
@@ -70,10 +70,11 @@ impl Access {
             return Err(Own::BadRequest(Refusal::Host));
         }
         let uri = parts.uri.clone();
+        if !uri.path().starts_with('/') || request::leads_above_root(uri.path()) {
+            return Err(Own::BadRequest(Refusal::AboveRoot));
+        }
         let target = PathAndQuery::try_from(without(&uri, &[PARAMETER, WAKE, LOGOUT, SCRIPT, JAR, SWITCH]))
-            .ok()
-            .filter(|_| uri.path().starts_with('/') && !request::leads_above_root(uri.path()))
-            .ok_or(Own::BadRequest(Refusal::AboveRoot))?;
+            .map_err(|_| Own::BadRequest(Refusal::AboveRoot))?;
         let origin = origin(host, is_tls);
         let cookie = cookie::read(&parts.headers, cookie::TOKEN);
         let (action, token) = decide(parts, &origin, cookie)?;
@@ -107,7 +108,7 @@ impl Access {
         Question { verb, host: &self.host_name, token }.to_string()
     }
 
-    /// The URL without the token. It is absolute, because a path such as `//example.com` would name another host.
+    /// The URL without the token. It is absolute, because a path like `//example.com` names another host.
     pub(crate) fn clean_url(&self) -> String {
         format!("{}{}", self.origin, without(&self.uri, &[PARAMETER]))
     }

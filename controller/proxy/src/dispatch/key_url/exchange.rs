@@ -1,4 +1,4 @@
-//! What the proxy responds to itself at a key's origin: logging in and out, and preflights. Nothing in here starts a key.
+//! The proxy's own responses at a key's origin: login, logout and preflights. None of them starts a key.
 //!
 //! A browser stores a cookie even from a response that `frame-ancestors` keeps it from displaying. So a navigation that may be for a
 //! frame gets no cookie, but a page that runs only where it may be framed, and whose script asks for the cookie.
@@ -68,7 +68,8 @@ impl Exchange<'_> {
     async fn log_in(&self, jar: Jar, may_switch: bool) -> Result<Response<Bytes>, Own> {
         let new = self.check(&self.access.token).await?;
         if !may_switch && self.previous(&new).await?.is_some() {
-            return Ok(response::own(StatusCode::CONFLICT, "another user was here last\n".into(), false));
+            let text = "another user was here last\n".into();
+            return Ok(response::own(StatusCode::CONFLICT, text, response::TEXT));
         }
         let mut response = responses::logged_in(self.access, &new, jar, sender::navigates(self.parts))?;
         if may_switch {

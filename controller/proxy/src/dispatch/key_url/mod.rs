@@ -1,8 +1,8 @@
-//! Requests to a key's own origin, `LABEL.KEY_DOMAIN`. They go to whichever backend holds the key, and start one if none does.
+//! Requests to a key's origin, `LABEL.KEY_DOMAIN`. They go to the key's backend, starting one if needed.
 //!
 //! Invariants:
 //!
-//! 1. The route of a token is looked up only after [`Access::read`] has accepted where the request comes from.
+//! 1. A token's route is looked up only after [`Access::read`] has accepted the request's sender.
 //! 2. A backend never gets the token, and cannot set the cookie.
 //! 3. A request is written to at most one connection. Until then it can wait for the key's next backend.
 //! 4. A request gives up after [`BACKENDS_MAX`] backends, since it may have started each of them.

@@ -1,4 +1,4 @@
-//! Requests to a host name that was given to a key. A public one needs no token, and any other is served like the key's own origin.
+//! Requests to a key's host name. A public one needs no token; others are served like the key's origin.
 
 use super::{Delivering, deliver, next_route, responses};
 use crate::dispatch::access_log::Record;
@@ -20,7 +20,6 @@ use tokio::time::Instant;
 /// How long `/ready` waits to learn whether its host is a key's. Load balancers ask for it under any name.
 const READY_WAIT: Duration = Duration::from_millis(500);
 
-/// What a request's host is.
 pub(crate) enum NamedHost {
     /// No key has this name.
     Unknown,
@@ -87,7 +86,7 @@ pub(super) async fn answer_without_token(
     answer_public(proxy, parts, body, from, route, record).await
 }
 
-/// The application has its own login, so its requests and responses pass as they are, except for what the proxy vouches for.
+/// The application has its own login, so messages pass unchanged, except for what the proxy vouches for.
 pub(crate) async fn answer_public(
     proxy: &Arc<Proxy>,
     parts: Parts,

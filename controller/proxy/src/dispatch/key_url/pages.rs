@@ -14,7 +14,7 @@ const SCRIPT: &str = concat!("<script type=\"module\">\n", include_str!("login.j
 const WORKER: &str = "onmessage = event => event.waitUntil(clients.matchAll({includeUncontrolled: true, type: 'window'})\
     .then(all => event.ports[0].postMessage(all.map(client => client.url))));\n";
 
-/// Continues to the application by a navigation from the key's own origin, after it has exchanged the token in its URL, if any.
+/// A page that exchanges any token in its URL, and then navigates to the application from the key's origin.
 pub(super) fn opening(status: StatusCode, framers: &[String]) -> Response<Bytes> {
     let form = format!(r#"<p id="note"></p><form method="post"><button>Continue</button></form>{SCRIPT}"#);
     respond(status, "Opening your session", "", &form, Some(framers))
@@ -52,11 +52,11 @@ pub(super) fn logout(framers: Option<&[String]>) -> Response<Bytes> {
 
 pub(super) fn logged_out() -> Response<Bytes> {
     let text = page("You are logged out", "You need a link to open this session again.", Sign::Ended);
-    response::own(StatusCode::OK, text, true)
+    response::own(StatusCode::OK, text, response::HTML)
 }
 
 pub(super) fn worker() -> Response<Bytes> {
-    let mut response = response::own(StatusCode::OK, WORKER.into(), false);
+    let mut response = response::own(StatusCode::OK, WORKER.into(), response::TEXT);
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/javascript"));
     response
 }
@@ -68,7 +68,8 @@ fn respond(
     form: &str,
     framers: Option<&[String]>,
 ) -> Response<Bytes> {
-    let mut response = response::own(status, page_with_form(title, advice, Sign::Blank, form), true);
+    let mut response =
+        response::own(status, page_with_form(title, advice, Sign::Blank, form), response::HTML);
     let policy = framers.map_or(HeaderValue::from_static("frame-ancestors 'none'"), frame_ancestors);
     response.headers_mut().insert(header::CONTENT_SECURITY_POLICY, policy);
     // With `no-referrer` the form would send `Origin: null`.

@@ -19,7 +19,7 @@ pub(super) fn logged_in(
     let mut response = if navigates {
         response::redirect(StatusCode::SEE_OTHER, access.clean_url().try_into().map_err(|_| Own::Unknown)?)
     } else {
-        response::own(StatusCode::NO_CONTENT, String::new(), false)
+        response::own(StatusCode::NO_CONTENT, String::new(), response::TEXT)
     };
     let headers = response.headers_mut();
     cookie::set(headers, cookie::TOKEN, &access.token, valid.expires_in_ms.div_ceil(1000), jar);
@@ -43,7 +43,7 @@ pub(super) fn log_out(mut response: Response<Bytes>) -> Response<Bytes> {
 
 /// Allows any request without credentials. Only one with a valid token will reach the backend.
 pub(super) fn preflight() -> Response<Bytes> {
-    let mut response = response::own(StatusCode::NO_CONTENT, String::new(), false);
+    let mut response = response::own(StatusCode::NO_CONTENT, String::new(), response::TEXT);
     response::allow_other_origins(response.headers_mut());
     response.headers_mut().insert(header::ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("600"));
     response
@@ -56,20 +56,20 @@ pub(super) fn frame_ancestors(allowed: &[String]) -> HeaderValue {
     HeaderValue::try_from(policy).unwrap_or(HeaderValue::from_static(OWN))
 }
 
-/// Makes a request unconditional. After a 304 the browser would keep the stored `frame-ancestors`, which may be out of date.
+/// Makes a request unconditional. After a 304 the browser could keep a stale `frame-ancestors`.
 pub(super) fn ask_for_whole(request: &mut HeaderMap) {
     request.remove(header::IF_NONE_MATCH);
     request.remove(header::IF_MODIFIED_SINCE);
 }
 
-/// Keeps a backend's response from setting the proxy's cookie, and from clearing those of all keys of its site.
+/// Keeps a backend from setting the proxy's cookie, and from clearing the cookies of all keys of its site.
 pub(super) fn protect_cookies(headers: &mut HeaderMap) {
     cookie::protect(headers);
     remove_values(headers, "clear-site-data", |types| mentions(types, "cookies") || mentions(types, "*"));
 }
 
-/// Keeps a backend's response from the cookie, and other origins from the response. The pages of all keys share the browser's
-/// cache, from which they could load it without a request that the proxy can refuse.
+/// Protects the cookie from a backend's response, and the response from other origins. All keys' pages share
+/// the browser's cache, from which they could load it without a request that the proxy can refuse.
 pub(super) fn isolate<B>(response: &mut Response<B>, access: &Access, allowed: &[String]) {
     let is_update = response.status() == StatusCode::NOT_MODIFIED;
     let headers = response.headers_mut();

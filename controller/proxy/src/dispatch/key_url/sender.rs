@@ -1,6 +1,6 @@
 //! What a browser's headers say about the page that has caused a request. No IO in here.
 //!
-//! The origins of all keys are one *site*, so `SameSite` does not keep a browser from sending the cookie for another key's page.
+//! All keys' origins are one *site*, so despite `SameSite` a browser sends the cookie for another key's page.
 //!
 //! A key's service worker that passes a navigation on hides whether it is for a tab or a frame. For one that a foreign page has
 //! caused, browsers then send:
