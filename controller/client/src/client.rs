@@ -75,7 +75,7 @@ impl Client {
     /// own. A controller that is too old to know a field of the request ignores it, which is a [`ClientError::BadResponse`].
     /// A request with `files` is refused as `KeyHeld` if the key's backend was started without them.
     pub async fn connect_key(&self, request: &ConnectRequest) -> Result<ConnectResponse, ClientError> {
-        // A `Value` sorts the fields, as version 0.3 did. A repetition under one `Idempotency-Key` must have the same bytes.
+        // A `Value` sorts the fields, like version 0.3. Retries with one `Idempotency-Key` need equal bytes.
         let mut call = self.post(["ctrl", "connect"], &serde_json::to_value(request).map_err(not_json)?)?;
         if request.key.is_none() && call.idempotency_key.is_none() {
             call.idempotency_key = Some(random_idempotency_key());
@@ -85,7 +85,7 @@ impl Client {
         let mut attempts = Attempts::default();
         let reply = loop {
             match self.transport.run_waiting(&call, wait, &self.options, &mut attempts).await {
-                // The controller has waited for one slice. A refusal that waiting cannot change comes at once.
+                // The controller has waited for one slice. A permanent refusal comes at once.
                 Err(ClientError::Refused(error, _))
                     if matches!(error.kind, ApiErrorKind::KeyHeld | ApiErrorKind::NoDroneAvailable)
                         && boot_ms().saturating_sub(attempts.last_sent_ms) >= WAIT_SLICE_MS / 2
@@ -120,8 +120,10 @@ impl Client {
             Some("files")
         } else if request.key_url_ttl_ms.is_some() && connected.key_url.is_none() {
             Some("key_url_ttl_ms")
+        } else if connected.ttl_ms.is_none() {
+            request.field_unknown_to_0_2()
         } else {
-            request.field_unknown_to_0_2().filter(|_| connected.ttl_ms.is_none())
+            None
         };
         if let Some(field) = ignored {
             let detail = format!(
@@ -263,8 +265,7 @@ impl Client {
 
     /// Gets one backend, if the service knows it.
     pub async fn get_backend(&self, id: &str) -> Result<Option<BackendInfo>, ClientError> {
-        // The API has no path for one backend. A listing is sorted by id, so the backend is the first row of those whose id
-        // begins with it.
+        // The API has no path for one backend. Listings are sorted by id, so it is the first prefix match.
         let filter =
             BackendQuery { prefix: Some(id.to_owned()), page_rows: Some(1), ..BackendQuery::default() };
         let first = std::pin::pin!(self.list_backends(filter)).try_next().await?;
@@ -295,7 +296,7 @@ impl Client {
         self.members_of(&reply)
     }
 
-    /// As [`Self::get_cluster`], but as the controller at `url` sees it, which may be stale. Makes one attempt.
+    /// As [`Self::get_cluster`], but gets the possibly stale view of `url`. Makes one attempt.
     pub async fn get_cluster_at(&self, url: &str) -> Result<ClusterInfo, ClientError> {
         let mut call = self.get(["ctrl", "cluster"]);
         call.query = vec![("consistency", "local".to_owned())];
@@ -321,7 +322,7 @@ impl Client {
         Ok(SnapshotStream { url, response })
     }
 
-    /// Gets the last `tail` lines of a backend's output and, with `follow`, what comes until the backend has ended.
+    /// Gets the last `tail` lines of a backend's output and, with `follow`, the rest until it ends.
     pub async fn logs(&self, backend: &str, tail: usize, follow: bool) -> Result<OutputStream, ClientError> {
         let mut call = self.get(["ctrl", "b", backend, "logs"]);
         call.query = vec![("tail", tail.to_string()), ("follow", follow.to_string())];
@@ -339,8 +340,8 @@ impl Client {
         self.set_member_with(member, false).await
     }
 
-    /// As [`Self::set_member`]. With `accept_loss` it becomes a voter without waiting for the copies of the built-in store, so a
-    /// majority of the voters may then lack some saves.
+    /// As [`Self::set_member`]. With `accept_loss` the member becomes a voter without waiting for the
+    /// replicas of the built-in store, so a majority of the voters may then lack some saves.
     pub async fn set_member_with(
         &self,
         member: &SetMember,
@@ -361,8 +362,8 @@ impl Client {
         self.remove_member_with(id, false).await
     }
 
-    /// As [`Self::remove_member`]. With `accept_loss` it does not wait for the copies of the built-in store, so saves that only this
-    /// member has are lost.
+    /// As [`Self::remove_member`]. With `accept_loss` it does not wait for the replicas of the built-in
+    /// store, so saves that only this member has are lost.
     pub async fn remove_member_with(
         &self,
         id: u64,

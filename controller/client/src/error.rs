@@ -25,10 +25,10 @@ use holdfast_api::{ApiError, ApiErrorKind, FieldError};
 /// ```
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum ClientError {
-    /// The service refused the request. Repeating it helps only after something has changed. The number is the HTTP status.
+    /// The service refused the request, with this HTTP status. A retry helps only after something changes.
     #[error("{0}")]
     Refused(ApiError, u16),
-    /// The request may or may not have taken effect. Repeat it with the same `Idempotency-Key`, or look at the state.
+    /// The request may have taken effect. Retry it with the same `Idempotency-Key`, or read the state.
     #[error("the outcome is unknown: {detail}. The request may or may not have taken effect")]
     OutcomeUnknown {
         /// What happened to the last attempt.
@@ -40,7 +40,7 @@ pub enum ClientError {
         /// What happened to the last attempt at each controller.
         detail: String,
     },
-    /// The answer came from something other than a Holdfast controller, or from a version that this client does not know.
+    /// The response is not from a Holdfast controller, or is from a version that this client does not know.
     #[error("{url} does not respond like a Holdfast controller: {detail}")]
     BadResponse {
         /// Where it came from.

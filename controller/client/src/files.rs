@@ -1,4 +1,4 @@
-//! The files of keys, and their stores. All need format level 3; the built-in store, moves, checkpoints and copies need level 4.
+//! Keys' files and stores. All need format level 3; the built-in store, moves, checkpoints and forks need 4.
 
 use crate::client::{Client, key_query, loss_query};
 use crate::error::ClientError;
@@ -16,13 +16,13 @@ use serde::de::DeserializeOwned;
 
 /// Shortest timeout of an attempt for which the controller waits for a drone and its store, in milliseconds.
 const STORE_ATTEMPT_MS_MIN: u64 = 60_000;
-/// The same for a restore that waits for a backend's end, and for a copy. The controller gives either 5 minutes.
+/// The same for a restore that waits for a backend's end, and for a fork. The controller allows 5 minutes.
 const LONG_ATTEMPT_MS_MIN: u64 = 360_000;
 /// The format level that has the fields `checkpoint`, `at` and `restart`.
 const CHECKPOINTS_LEVEL: u32 = 4;
 
 impl Client {
-    /// Gets how far a key's files are saved. If the key has never had files, the request is refused as `NotFound`.
+    /// Gets how far a key's files are saved. Refused as `NotFound` if the key has never had files.
     pub async fn files(&self, name: &str, namespace: &str) -> Result<FilesInfo, ClientError> {
         self.fetch(["ctrl", "key", "files"], key_query(name, namespace)).await
     }
@@ -59,10 +59,10 @@ impl Client {
     pub async fn restore_files(&self, request: &FilesRequest) -> Result<FilesInfo, ClientError> {
         self.check_checkpoints(request).await?;
         let call = self.post(["ctrl", "key", "files", "restore"], request)?;
-        self.ask_store_once(if request.restart { patient(call) } else { call }).await
+        self.ask_store_once(if request.restart { with_long_timeout(call) } else { call }).await
     }
 
-    /// Removes the name `checkpoint` from a key's save, which then stays only as long as the history keeps it.
+    /// Removes the name `checkpoint` from a save, which then stays only as long as the history keeps it.
     pub async fn forget_files_save(&self, request: &FilesRequest) -> Result<FilesInfo, ClientError> {
         self.ask_store_once(self.post(["ctrl", "key", "files", "forget"], request)?).await
     }
@@ -70,7 +70,7 @@ impl Client {
     /// Copies a key's files to a free key that has none, and returns the state of that one. It is not retried after an attempt that
     /// may have taken effect.
     pub async fn copy_files(&self, request: &CopyFiles) -> Result<FilesInfo, ClientError> {
-        self.ask_store_once(patient(self.post(["ctrl", "key", "files", "copy"], request)?)).await
+        self.ask_store_once(with_long_timeout(self.post(["ctrl", "key", "files", "copy"], request)?)).await
     }
 
     /// Empties a free key's files. Like [`Self::restore_files`], it is not retried after an attempt that may have taken effect.
@@ -112,13 +112,13 @@ impl Client {
         self.ask_store_once(Call { query: loss_query(accept_loss), ..call }).await
     }
 
-    /// Gets the state of each controller's copy of the built-in store.
+    /// Gets the state of each controller's replica of the built-in store.
     pub async fn files_status(&self) -> Result<FilesStatus, ClientError> {
         self.ask_store(self.get(["ctrl", "files", "status"])).await
     }
 
-    /// Has every controller begin to read and repair its whole copy. [`Self::files_status`] shows when each is done. Needs format
-    /// level 5.
+    /// Has every controller begin to read and repair its whole replica. [`Self::files_status`] shows when
+    /// each is done. Needs format level 5.
     pub async fn verify_files(&self) -> Result<FilesStatus, ClientError> {
         self.ask_store(self.post_without_body(["ctrl", "files", "verify"])).await
     }
@@ -148,7 +148,7 @@ impl Client {
         self.ask_store(call).await
     }
 
-    /// A controller of version 0.4 ignores these fields, and would restore another save than the caller means.
+    /// A controller of version 0.4 ignores these fields, and would restore the wrong save.
     async fn check_checkpoints(&self, request: &FilesRequest) -> Result<(), ClientError> {
         let uses_them = request.checkpoint.is_some() || request.at.is_some() || request.restart;
         if !uses_them || self.get_cluster().await?.format_level >= CHECKPOINTS_LEVEL {
@@ -165,12 +165,12 @@ impl Client {
         self.run(&Call { attempt_ms: call.attempt_ms.max(STORE_ATTEMPT_MS_MIN), ..call }).await?.json()
     }
 
-    /// These requests take several steps, in the log and in the store, so no `Idempotency-Key` makes a repetition harmless.
+    /// These requests span the log and the store, so no `Idempotency-Key` makes a retry safe.
     async fn ask_store_once<T: DeserializeOwned>(&self, call: Call) -> Result<T, ClientError> {
         self.ask_store(Call { is_repeatable: false, ..call }).await
     }
 }
 
-fn patient(call: Call) -> Call {
+fn with_long_timeout(call: Call) -> Call {
     Call { attempt_ms: call.attempt_ms.max(LONG_ATTEMPT_MS_MIN), ..call }
 }

@@ -9,7 +9,7 @@ use holdfast_api::http::{DrainResult, KeyName};
 use holdfast_api::key_settings::{ChangeKeyEnv, KeyEnv, KeyHost, KnownKey, is_host_name};
 use holdfast_api::{ApiErrorKind, FieldError};
 
-/// A controller waits 12 s for a key's backend to end, and 15 s each for a drone to save and to delete its files.
+/// A controller waits 12 s for the backend to end, and 15 s each for a drone to save and delete the files.
 const DELETE_ATTEMPT_MS: u64 = 50_000;
 /// Enough for the backend of a dead drone to expire, at a ttl of ten minutes.
 const DELETE_ATTEMPTS_MAX: usize = 52;

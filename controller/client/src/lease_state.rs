@@ -2,7 +2,7 @@
 
 use holdfast_api::lock::LockLease;
 
-/// The deadlines of a lease, in milliseconds of `CLOCK_BOOTTIME`: since the machine was started, suspensions included.
+/// A lease's deadlines, in milliseconds of `CLOCK_BOOTTIME`: the time since boot, including suspensions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Deadlines {
     /// When the lease is renewed.
@@ -28,7 +28,7 @@ impl Deadlines {
 /// Why a [`Lease`](crate::Lease) is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lost {
-    /// It could not be renewed in time. The work must have ended within [`Lease::left`](crate::Lease::left).
+    /// No renewal came in time. The work must have ended within [`Lease::left`](crate::Lease::left).
     Deadline,
     /// The controllers say that the token does not hold the key any more. The work must end at once.
     NotHolder,
@@ -37,9 +37,9 @@ pub enum Lost {
 /// What is known of a [`Lease`](crate::Lease).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaseState {
-    /// It is held until these deadlines, and longer if it is renewed.
+    /// The lease is held until these deadlines, and longer if it is renewed.
     Held(Deadlines),
-    /// It is lost for good. These were its last deadlines.
+    /// The lease is lost for good. These were its last deadlines.
     Lost(Lost, Deadlines),
 }
 

@@ -2,7 +2,7 @@
 //!
 //! - [`Client::connect_key`] leads to the backend of a key, and has a drone start one if there is none.
 //! - [`Lease`] holds a key for this program itself, without a drone, and says in time when it is lost.
-//! - The other methods of [`Client`] are one call of the HTTP API each, with the requests and responses of [`types`].
+//! - Each other method of [`Client`] is one call of the HTTP API, with the messages in [`types`].
 //! - [`api`] has the types of version 0.3, for programs that were written with them.
 //!
 //! Any live controller is enough: the client finds the leader, and retries what is safe to retry.
@@ -26,7 +26,7 @@
 //! # }
 //! ```
 //!
-//! [`Lease`], [`KeyWatch`] and [`ClientError`] have examples too, and the folder `examples` has whole programs.
+//! [`Lease`], [`KeyWatch`] and [`ClientError`] have examples too, and `examples/` has whole programs.
 //!
 //! # How it works
 //!
@@ -41,7 +41,7 @@
 //!            Done │ Retry {url, delay} │ OutcomeUnknown │ Unreachable
 //! ```
 //!
-//! `policy`, `targets` and `sse` decide and hold no IO; `transport` and `stream` do the IO and decide nothing.
+//! `policy`, `targets` and `sse` make the decisions, and `transport` and `stream` do the IO.
 //!
 //! Invariants:
 //!
@@ -56,7 +56,7 @@
 //! 4. A request does not ask a controller again before the time that its `Retry-After` names. The renewal of a [`Lease`]
 //!    is the exception: it is paced by the time that the lease has left.
 //! 5. An access token is sent only where [`api::credentials`] allows it, and is never printed.
-//! 6. A status stream yields each status once and in order, however often it reconnects. So does a watch of keys.
+//! 6. Status streams and watches yield each event once and in order, however often they reconnect.
 #![warn(missing_docs)]
 
 mod background;

@@ -1,4 +1,4 @@
-//! Acquires a key for this program: through a wait of any length, and without leaving the key held if the caller gives up.
+//! Acquires a key for this program. The wait can have any length, and cancelling it leaves no key held.
 
 use crate::client::Client;
 use crate::error::ClientError;
@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 /// Most renewals by which an acquisition whose response came late tries to get deadlines that lie ahead.
 const CONFIRMATIONS_MAX: usize = 3;
-/// Shortest time between the starts of two rounds of attempts during a wait: the `Retry-After` of a controller's refusals.
+/// Shortest interval between rounds of attempts during a wait. It equals the controllers' `Retry-After`.
 const ROUND_MS_MIN: u64 = 1_000;
 /// Shortest time between two warnings that a wait gets no response.
 const WARN_EVERY_MS: u64 = 60_000;
@@ -41,7 +41,7 @@ pub(crate) fn is_rejection(error: &ClientError) -> bool {
     }
 }
 
-/// An acquisition that may hold a key which the caller has not got. When it is dropped, it frees the key in the background.
+/// An acquisition that may hold a key unknown to its caller. Dropping it frees the key in the background.
 struct Unsettled<'a> {
     client: &'a Client,
     /// `None` if there is nothing to take back.
@@ -132,8 +132,7 @@ impl Client {
         }
     }
 
-    /// Waits until acquisitions that were dropped have freed their keys, for two seconds at most. Call it before the program
-    /// exits.
+    /// Waits up to two seconds for dropped acquisitions to free their keys. Call it before the program exits.
     pub async fn finish_withdrawals(&self) {
         self.transport.withdrawals.closed().await;
     }

@@ -1,4 +1,4 @@
-//! Join tokens and machines. The hidden methods are the steps of `holdfast join`, `leave` and `machines renew`, and may change.
+//! Join tokens and machines. Hidden methods serve `holdfast join`, `leave` and `machines`, and may change.
 
 use crate::client::{Client, loss_query};
 use crate::error::ClientError;
@@ -54,7 +54,7 @@ impl Client {
         self.run(&Call { query, ..self.delete(["ctrl", "machines", name]) }).await.map(drop)
     }
 
-    /// Revokes the key URLs of the removed machines that had this name. Returns whether there were any such machines.
+    /// Revokes the key URLs of removed machines with this name. Returns whether there were such machines.
     pub async fn revoke_key_urls_of_machine(&self, name: &str) -> Result<bool, ClientError> {
         Ok(self
             .run(&self.delete(["ctrl", "machines", name, "key-urls"]))

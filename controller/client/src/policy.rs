@@ -1,4 +1,4 @@
-//! Decides whether to retry a request, at which controller, and when. No IO, no clock and no randomness in here.
+//! Decides whether to retry a request, at which controller, and when. Uses no IO, clock or randomness.
 
 use holdfast_api::ApiErrorKind;
 use holdfast_api::backoff::{Backoff, jittered};
@@ -22,7 +22,7 @@ const RETRY_AFTER_MS_MAX: u64 = 10_000;
 /// How long to try, and how. All times are in milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestOptions {
-    /// No attempt begins later than this after the first one. An attempt that is in flight then continues until its time-out.
+    /// No attempt begins later than this after the first. One that is in flight continues until its timeout.
     pub deadline_ms: u64,
     /// Give up earlier if no controller could be reached for this long; 0 means after each was asked once.
     pub all_unreachable_ms: u64,
@@ -212,7 +212,7 @@ impl Plan {
     }
 }
 
-/// Pause after round `round` (from 0): between a half and the whole of a value that doubles up to [`BACKOFF_MS_MAX`].
+/// The pause after `round` (from 0): 50 to 100 % of a value that doubles up to [`BACKOFF_MS_MAX`].
 pub(crate) fn backoff_ms(round: u32, jitter: f64) -> u64 {
     let pause = jittered(Backoff::from_ms(BACKOFF_MS_MIN, BACKOFF_MS_MAX).pause(round), jitter);
     u64::try_from(pause.as_millis()).unwrap_or(BACKOFF_MS_MAX)
@@ -224,7 +224,7 @@ pub(crate) fn renewal_overdue_ms(left_ms: u64) -> u64 {
     (left_ms / 4).clamp(50, 2_000)
 }
 
-/// Pause after a failed attempt at a renewal. It replaces `Retry-After`, whose one second is a third of what a ttl of 6 s allows.
+/// Pause after a failed renewal. The second of `Retry-After` would be a third of what a 6 s ttl allows.
 pub(crate) fn renewal_pause_ms(left_ms: u64) -> u64 {
     (left_ms / 40).clamp(10, 250)
 }

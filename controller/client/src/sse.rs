@@ -23,7 +23,7 @@ pub(crate) enum SseError {
     NotUtf8,
 }
 
-/// Turns bytes into events. An event that is incomplete when the stream ends is dropped, as the standard demands.
+/// Turns bytes into events. An incomplete last event is dropped, as the standard demands.
 #[derive(Debug, Default)]
 pub(crate) struct Parser {
     line: Vec<u8>,

@@ -122,7 +122,7 @@ impl Client {
         })
     }
 
-    /// Watches who acquires and who frees which key. Each event comes once and in order, also over changes of the leader.
+    /// Watches keys being acquired and freed. Each event comes once and in order, even across leader changes.
     ///
     /// To miss nothing, list the keys first, and watch from the `index` of the first page ([`Self::keys_page`]). What had
     /// happened to the keys of a later page before that was read comes again: it has no larger token than the row of its key.
@@ -255,8 +255,8 @@ impl Watching {
                 self.pauses.event_came();
                 return Ok(event);
             }
-            // All events were returned. The controller may have said since that others, which are not for this watch, precede
-            // the next one.
+            // All events were returned. The controller may since have advanced the position past events that
+            // this watch filters out.
             let last_id = open.parser.last_id().and_then(|id| id.parse().ok());
             self.watch.from = last_id.or(self.watch.from);
             self.open = None;

@@ -1,4 +1,4 @@
-//! Templates, kept keys, alarms and key URLs. All need format level 2, and alarms and the versions of a template level 3.
+//! Templates, kept keys and key URLs, which need format level 2, and alarms and versions, which need 3.
 
 use crate::client::Client;
 use crate::error::ClientError;
@@ -52,7 +52,7 @@ impl Client {
         self.run(&self.get(below(name, "versions")?)).await?.json()
     }
 
-    /// Stores a version that only one backend at a time gets, until the cluster releases it or finds it broken.
+    /// Stores a version that one backend at a time gets, until the cluster releases it or finds it broken.
     pub async fn start_trial(&self, name: &str, request: &TrialRequest) -> Result<TrialInfo, ClientError> {
         self.change_once(self.post(below(name, "trial")?, request)?).await
     }
@@ -137,7 +137,7 @@ impl Client {
         Ok(done.updated)
     }
 
-    /// Without an `Idempotency-Key`, a retry would store a second version, or report that there was nothing to change.
+    /// Without an `Idempotency-Key`, a retry would store a second version, or report that nothing changed.
     pub(crate) async fn change_once<T: DeserializeOwned>(&self, mut call: Call) -> Result<T, ClientError> {
         call.idempotency_key.get_or_insert_with(random_idempotency_key);
         self.run(&call).await?.json()

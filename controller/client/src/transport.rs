@@ -27,8 +27,7 @@ use tokio::time::{sleep, timeout};
 
 /// Time-out of a TCP connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a connection may be silent before it is probed, so that the loss of a machine is noticed before a long attempt
-/// times out.
+/// Idle time before a keep-alive probe, which detects a lost machine before a long attempt times out.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(2);
 /// Time between probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,12 +42,11 @@ const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// How much of an unexpected answer an error shows, in bytes.
 const EXCERPT_BYTES_MAX: usize = 200;
 
-/// Timeout of an attempt beyond its wait, in milliseconds: a controller may need 5 s for a read and another 5 s for an entry in
-/// the log.
+/// Timeout of an attempt beyond its wait. A controller may need 5 s for a read and 5 s for a log entry.
 const AFTER_WAIT_MS: u64 = 12_000;
-/// Time for retries after the end of a wait, so that an attempt that is lost just then does not leave the outcome unknown.
+/// Time for retries after a wait, so that losing its last attempt does not leave the outcome unknown.
 const LAST_RETRY_MS: u64 = 2_000;
-/// How long a request or stream may be silent before its controller is probed, and how long that may take to name a leader.
+/// How long a request or stream may be silent before its controller is probed, and the probe's timeout.
 const PROBE: Duration = Duration::from_millis(HEALTHY_MS);
 /// Pause between later probes.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
@@ -107,7 +105,7 @@ pub(crate) struct Call {
     pub(crate) claim: Option<String>,
     pub(crate) wait: Option<Wait>,
     pub(crate) request_id: Option<String>,
-    /// Timeout of an attempt without a wait, in milliseconds: for the whole answer, or for the headers of a stream.
+    /// Timeout of an attempt without a wait. It covers the whole response, or the headers of a stream.
     pub(crate) attempt_ms: u64,
     /// Whether to return the body as a stream.
     pub(crate) stream: bool,
@@ -352,7 +350,7 @@ impl Transport {
         }
     }
 
-    /// Returns `url` if that controller names a leader in time. It needs no quorum for that, so a slow cluster passes.
+    /// Returns `url` if that controller names a leader in time. That needs no quorum, so slow clusters pass.
     async fn probe<'a>(&self, url: &'a str) -> Result<&'a str, Elapsed> {
         let turn = self.probing.lock().entry(url.to_owned()).or_default().clone();
         let poll = async {

@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime};
 
 /// The file with the [`SharedSettings`].
 pub const SETTINGS_FILE: &str = "cluster.json";
-/// Has the whole new content while the other files are replaced one by one. As long as it exists, it alone counts.
+/// Holds the whole new content while the other files are replaced. It overrides them as long as it exists.
 pub const PENDING_FILE: &str = "pending.json";
 /// Only an operator replaces a CA, so it must outlast its cluster.
 const CA_LIFETIME: Duration = Duration::from_secs(30 * 365 * 24 * 60 * 60);
@@ -32,7 +32,7 @@ pub enum Purpose {
 impl Purpose {
     pub const ALL: [Self; 3] = [Self::Api, Self::Peer, Self::Proxy];
 
-    /// The hosts that the certificate of the machine at `address` must be valid for, with one standing in for each wildcard.
+    /// The hosts that a certificate for `address` must cover, with a sample for each wildcard.
     pub fn hosts(self, address: &str, domains: &[String]) -> Vec<String> {
         self.names(address, domains).iter().map(|name| name.replace('*', "any")).collect()
     }
@@ -149,7 +149,8 @@ impl AuthorityDir {
 
 /// Only the proxies' CA is restricted to the `domains`.
 pub(crate) fn create_ca(purpose: Purpose, domains: &[String]) -> Result<CaFiles, String> {
-    let domains: Vec<_> = domains.iter().filter(|_| purpose == Purpose::Proxy).map(String::as_str).collect();
+    let domains =
+        if purpose == Purpose::Proxy { domains.iter().map(String::as_str).collect() } else { Vec::new() };
     let made = Authority::create_for(purpose.as_str(), &domains, SystemTime::now() + CA_LIFETIME);
     let (_, own) = made.map_err(|error| format!("creating a CA failed: {error}"))?;
     Ok(CaFiles { certificate: own.certificate, key: own.key })

@@ -8,7 +8,6 @@ use sha2::{Digest, Sha256};
 const PREFIX: &str = "hfjoin1.";
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const END: &str = "-----END CERTIFICATE-----";
-/// Bytes of a certificate in each line of PEM.
 const PEM_LINE_BYTES: usize = 48;
 
 #[derive(Clone, PartialEq, Eq)]
@@ -28,7 +27,7 @@ impl JoinToken {
         Some(Self { addresses, fingerprint, secret: rand::random() })
     }
 
-    /// Reads one as people paste it: in quotes, after the command, or broken into lines. No error shows any of it.
+    /// Accepts a pasted token: quoted, after the command, or split into lines. Errors never show any of it.
     pub fn parse(text: &str) -> Result<Self, FieldError> {
         let wrong = |problem: &str| FieldError::new("the join token", problem);
         let (_, rest) = text.split_once(PREFIX).ok_or_else(|| {

@@ -30,7 +30,7 @@ impl AuthorityDir {
         sections(&self.cas.api.certificate, CERTIFICATE).len() > 1
     }
 
-    /// The next step of a rotation of all CAs. [`RotationStep::Retire`] is the last one, after which it would begin again.
+    /// The next step of a rotation of all CAs. After [`RotationStep::Retire`], a new rotation would begin.
     pub fn rotate_cas(mut self) -> Result<(RotationStep, Self), String> {
         let domains = self.settings.domains();
         let step = step_of(&self.cas.api);
@@ -139,7 +139,8 @@ mod tests {
 
     fn moved(mut at: AuthorityDir, domain: &str, steps_max: usize) -> (Vec<RotationStep>, AuthorityDir) {
         let mut steps = Vec::new();
-        while let Some((step, next)) = at.clone().move_to(domain).unwrap().filter(|_| steps.len() < steps_max)
+        while let Some((step, next)) = at.clone().move_to(domain).unwrap()
+            && steps.len() < steps_max
         {
             assert_compatible(&at, &next);
             steps.push(step);

@@ -8,7 +8,7 @@ pub(super) enum PortProbe {
     OurProxy,
     OtherServer,
     Refused,
-    /// It timed out or had no route, or was not sent.
+    /// The request timed out or had no route, or was not sent.
     Silent,
 }
 

@@ -17,7 +17,7 @@ use rounds::RoundMember;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Longest sleep without a look at the clock: timers stand still while the machine is suspended, and the lease does not.
+/// Longest sleep between clock readings. Timers stop while the machine is suspended, but the lease does not.
 const SLEEP_MAX_MS: u64 = 1_000;
 
 async fn sleep_until(at_ms: u64) {
@@ -80,7 +80,7 @@ impl Lease {
         Ok(Self::start(client, held, request.ttl_ms, Deadlines::new(asked_ms, &lease)))
     }
 
-    /// Renews a lock that this program holds already, as after [`Client::begin_files_import`], and keeps renewing it.
+    /// Renews a lock that this program already holds, as after [`Client::begin_files_import`], from now on.
     pub async fn adopt(client: &Client, held: HeldLock) -> Result<Self, ClientError> {
         let asked_ms = boot_ms();
         let lease = client.renew_lock(&held).await?;

@@ -107,7 +107,7 @@ impl Renewer {
         renewal
     }
 
-    /// Makes one attempt for the locks that are held now, and applies its response. An error asks for a retry.
+    /// Makes one attempt for the locks now held, and applies the response. The caller retries on error.
     async fn attempt(&self, renewal: Renewal, url: String, attempt_ms: u64) -> Result<(), ClientError> {
         let (ids, mut keys) = self.schedule.lock().named(renewal);
         keys.dedup();

@@ -38,7 +38,7 @@ pub mod wire {
             pub protocol: u32,
         }
 
-        /// Lets `Client::set_member` take it with its signature unchanged. Each use leaks a copy of the address.
+        /// Keeps the signature of `Client::set_member` unchanged. Each use leaks a copy of the address.
         #[allow(deprecated, reason = "it is the alias itself")]
         impl std::ops::Deref for AddMember {
             type Target = SetMember;

@@ -1,4 +1,4 @@
-//! The methods of [`Client`] that take or return a frozen type. Each converts, and calls today's method for its endpoint.
+//! The methods of [`Client`] that take or return a frozen type. Each wraps the current method.
 
 use super::cluster::{ClusterInfo, ClusterView, InitCluster, InitOptions};
 use super::connect::{ConnectOptions, ConnectRequest, ConnectResponse, Connected};
