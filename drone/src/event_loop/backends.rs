@@ -1,0 +1,147 @@
+//! Hands new and inherited backends to the runtime, and keeps their sockets up to date.
+
+use super::probing::pass_on;
+use super::{EventLoop, Running};
+use crate::backend_socket::{BackendSocket, Members, SavesFiles, SocketServices};
+use crate::channels::event::Event;
+use crate::inherited::adopt::reach;
+use crate::probes::prober::Prober;
+use crate::runtime::BackendSpec;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use holdfast_agent::{Desired, Input, Observation, Spawn};
+use holdfast_api::KeyConfig;
+use holdfast_api::http::RunOptions;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tokio::sync::{mpsc, watch};
+
+/// Observations of one backend that wait for being passed on.
+const OBSERVATIONS_MAX: usize = 16;
+
+impl EventLoop {
+    pub(super) fn connect(&mut self, backend: String) {
+        let dirs = self.dirs.clone();
+        let events = self.events.clone();
+        let id = backend.clone();
+        let task = tokio::spawn(async move {
+            let event = match reach(&dirs, &id).await {
+                Some(link) => Event::Greeted(id, Box::new(link)),
+                None => Event::Learned(Input::GuardEnded { backend: id }),
+            };
+            let _ = events.send(event).await;
+        });
+        self.connecting.insert(backend, task.abort_handle());
+    }
+
+    pub(super) fn end_left(&mut self, backend: String) {
+        if let Some(connecting) = self.connecting.remove(&backend) {
+            connecting.abort();
+        }
+        let events = self.events.clone();
+        let end_left = self.runtime.end_left(backend.clone());
+        self.unexamined.remove(&backend);
+        tokio::spawn(async move {
+            let left = end_left.await;
+            let _ = events.send(Event::Learned(Input::LeftEnded { backend, left })).await;
+        });
+    }
+
+    pub(super) fn start(&mut self, spawn: Spawn, address: SocketAddr, desired: Desired) {
+        let backend = spawn.backend.clone();
+        let running = Running { lease: spawn.options.lease, live: spawn.options.live.clone(), probing: None };
+        self.running.insert(backend.clone(), running);
+        let socket = self.add_socket(&backend, spawn.key.clone(), spawn.token, spawn.options.clone());
+        self.show_deadline(&backend, desired);
+        let watched = (address, spawn.options.clone());
+        let spec = BackendSpec {
+            id: spawn.backend,
+            executable: spawn.executable,
+            key: spawn.key,
+            token: spawn.token,
+            static_token: spawn.static_token,
+            proxy_secret: spawn.options.proxy_secret,
+            address,
+            egress: spawn.options.egress,
+            files_config: spawn.options.files,
+            files: None,
+            code: spawn.options.code,
+            code_dir: None,
+            socket: Some(socket),
+        };
+        let (desired_sender, desired) = watch::channel(desired);
+        let (sender, observations) = mpsc::channel(OBSERVATIONS_MAX);
+        let run = self.runtime.run(spec, desired, sender);
+        self.desired.insert(backend.clone(), desired_sender);
+        self.watch_over(backend, watched, run, observations);
+    }
+
+    pub(super) fn adopt(&mut self, backend: String, desired: Desired, watched: (SocketAddr, RunOptions)) {
+        let Some(link) = self.links.remove(&backend) else { return };
+        self.show_deadline(&backend, desired);
+        if let Some(socket) = self.sockets.get(&backend) {
+            socket.serve_again(match &link.hello.container {
+                Some(container) => Members::InContainer(container.id.clone()),
+                None => Members::BelowGuard(link.process.pid()),
+            });
+        }
+        let (desired_sender, desired) = watch::channel(desired);
+        let (sender, observations) = mpsc::channel(OBSERVATIONS_MAX);
+        let mut run = self.runtime.adopt(backend.clone(), link, desired, sender);
+        // What is wanted at first is what the guard was told. The runtime reads it when it begins, so it begins before
+        // something else can be wanted.
+        let over = (&mut run).now_or_never().is_some();
+        self.desired.insert(backend.clone(), desired_sender);
+        let run = if over { Box::pin(async {}) } else { run };
+        self.watch_over(backend, watched, run, observations);
+    }
+
+    /// Runs the watch over a backend, and passes on what it finds out.
+    fn watch_over(
+        &mut self,
+        backend: String,
+        (address, options): (SocketAddr, RunOptions),
+        run: BoxFuture<'static, ()>,
+        observations: mpsc::Receiver<Observation>,
+    ) {
+        let prober = Arc::new(Prober::new(backend.clone(), address, options));
+        self.probers.insert(backend, Arc::clone(&prober));
+        let passed_on = pass_on(prober, observations, self.events.clone());
+        tokio::spawn(async move { tokio::join!(run, passed_on) });
+    }
+
+    pub(super) fn add_socket(
+        &mut self,
+        backend: &str,
+        key: KeyConfig,
+        token: u64,
+        options: RunOptions,
+    ) -> Arc<BackendSocket> {
+        let services = SocketServices {
+            clock: self.clock,
+            dirs: self.dirs.clone(),
+            events: self.events.clone(),
+            alarms: Arc::clone(&self.alarms),
+            files: self.files.clone().map(|files| files as Arc<dyn SavesFiles>),
+        };
+        let socket = BackendSocket::new(services, backend, key, token, options);
+        self.sockets.insert(backend.to_owned(), Arc::clone(&socket));
+        socket
+    }
+
+    /// Returns false if the backend is terminating.
+    pub(super) fn keep_awake(&mut self, backend: &str, until: i64) -> bool {
+        let is_taken = self.agent.keep_awake(backend, until, self.clock.now_ms());
+        if let Some(socket) = self.sockets.get(backend).filter(|_| is_taken) {
+            socket.awake_until.store(until, Ordering::Relaxed);
+        }
+        is_taken
+    }
+
+    pub(super) fn show_deadline(&self, backend: &str, desired: Desired) {
+        if let Some(socket) = self.sockets.get(backend) {
+            socket.soft_deadline.store(desired.deadlines.soft_terminate_at, Ordering::Relaxed);
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! Runs the readiness and liveness probes of backends, and polls their connections.
+
+use super::EventLoop;
+use crate::channels::event::Event;
+use crate::probes::connections::{Polled, poll, quiet_backends};
+use crate::probes::prober::Prober;
+use crate::probes::readiness::NeverReady;
+use crate::probes::{liveness, readiness};
+use futures::FutureExt;
+use futures::future::Fuse;
+use holdfast_agent::{Input, Observation, ScanTarget};
+use std::sync::Arc;
+use tokio::sync::mpsc;
+use tracing::warn;
+
+impl EventLoop {
+    /// Polls the connections of a ready backend if it may have an idle limit, and probes it if it has a liveness check.
+    pub(super) fn watch_ready(&mut self, backend: String, token: u64, target: ScanTarget) {
+        let polled = Arc::new(Polled::new(token, target));
+        if self.agent.may_have_idle_limit(&backend) {
+            self.polled.insert(backend.clone(), Arc::clone(&polled));
+        }
+        let Some(running) = self.running.get_mut(&backend) else { return };
+        running.stop_probing();
+        let Some(live) = running.live.clone() else { return };
+        let Some(prober) = self.probers.get(&backend).cloned() else { return };
+        let events = self.events.clone();
+        let task = tokio::spawn(async move {
+            let problem = liveness::until_failed(&prober, &live, &polled.probes).await;
+            warn!(backend, "{problem}");
+            let _ = events.send(Event::Learned(Input::NotLive { backend, problem })).await;
+        });
+        running.probing = Some(task.abort_handle());
+    }
+
+    pub(super) fn poll_draining(&self, backends: Vec<(String, ScanTarget)>) {
+        let events = self.events.clone();
+        tokio::spawn(async move {
+            let quiet =
+                tokio::task::spawn_blocking(move || quiet_backends(backends)).await.unwrap_or_default();
+            let _ = events.send(Event::Learned(Input::DrainingPolled { quiet })).await;
+        });
+    }
+
+    /// Looks for connections, beside everything else. One look at a time.
+    pub(super) fn look_for_connections(&mut self) {
+        if self.looking || self.polled.is_empty() {
+            return;
+        }
+        self.looking = true;
+        let polled = self.polled.clone();
+        let events = self.events.clone();
+        tokio::spawn(async move {
+            // Not in line with what waits for the disk.
+            let found = tokio::task::spawn_blocking(move || poll(&polled)).await.unwrap_or_default();
+            let _ = events.send(Event::Learned(Input::Connections(found))).await;
+        });
+    }
+}
+
+/// Passes on what is found out of a backend, and looks whether it is ready from the moment when it runs.
+pub(super) async fn pass_on(
+    prober: Arc<Prober>,
+    mut observations: mpsc::Receiver<Observation>,
+    events: mpsc::Sender<Event>,
+) {
+    let ready = Fuse::terminated();
+    tokio::pin!(ready);
+    // The scan target of a backend with a network of its own is observed before its start.
+    let mut target = ScanTarget { pid: None, port: prober.address.port() };
+    loop {
+        let observation = tokio::select! {
+            observation = observations.recv() => match observation {
+                Some(observation) => observation,
+                None => return,
+            },
+            result = &mut ready => match result {
+                Ok(()) => Observation::Ready,
+                Err(NeverReady::TimedOut) => readiness::timed_out(&prober, target).await,
+                Err(NeverReady::OnlyErrors) => readiness::only_errors(&prober),
+            },
+        };
+        match observation {
+            Observation::Started => ready.set(readiness::gets_ready(&prober, target).fuse()),
+            Observation::ConnectionsAt(at) => target = at,
+            Observation::Ready | Observation::Exited { .. } | Observation::Killing => {
+                // With its connection, which would keep the backend busy.
+                ready.set(Fuse::terminated());
+            }
+            _ => {}
+        }
+        let input = Input::Observed { backend: prober.backend.clone(), observation };
+        if events.send(Event::Learned(input)).await.is_err() {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_api::http::RunOptions;
+    use std::time::Duration;
+    use tokio::io::AsyncReadExt;
+    use tokio::net::TcpListener;
+
+    /// An adopted backend is asked for an answer until its guard says that it has given one.
+    #[tokio::test]
+    async fn a_backend_that_is_ready_keeps_no_connection_of_the_drone() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (observe, observations) = mpsc::channel(1);
+        let (events, _learned) = mpsc::channel(2);
+        let prober = Prober::new("ba".into(), listener.local_addr().unwrap(), RunOptions::default());
+        tokio::spawn(pass_on(Arc::new(prober), observations, events));
+        observe.send(Observation::Started).await.unwrap();
+        let (mut question, _) = listener.accept().await.unwrap();
+        observe.send(Observation::Ready).await.unwrap();
+        let closed =
+            tokio::time::timeout(Duration::from_secs(4), question.read_to_end(&mut Vec::new())).await;
+        assert!(closed.is_ok(), "it is still open");
+    }
+}
