@@ -10,27 +10,37 @@
 //!                   └──────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! `holdfast-agent` decides everything and does no IO; `event_loop` carries its effects out. `holdfast-guard` is the process
-//! above each backend that outlives the drone: the next drone finds the backend by its journal and adopts it through its
-//! guard. `files` wraps the runtime: it brings a key's files before a start, and saves them after an end.
-//! `backend_socket` serves the requests of the backends themselves. `isolation` gives each a network of its own.
+//! `holdfast-agent` decides everything and does no IO. `holdfast-guard` is the process above each backend
+//! that outlives the drone: the next drone finds the backend by its journal and adopts it through its guard.
+//!
+//! | folder | job |
+//! | --- | --- |
+//! | `program` | the commands: run a drone, check the machine, check new settings |
+//! | `event_loop`, `channels` | carry out the agent's effects; connect tasks to the loop and the controller |
+//! | `session`, `reporting` | the socket to a controller; the drone's condition and metrics |
+//! | `runtime`, `inherited` | run processes and containers; reach earlier drones' guards and reap orphans |
+//! | `files` | wraps the runtime: prepares a key's working copy before a start, and saves it |
+//! | `probes` | find out whether a backend is ready, alive and in use |
+//! | `backend_socket`, `exec` | serve a backend's own requests; run commands in it |
+//! | `logs`, `output_archive` | stream a backend's output; keep it after the end |
+//! | `disk`, `resources`, `isolation` | the data directory; memory and ports; a network for each backend |
 //!
 //! Invariants (numbers in brackets are those of the design):
 //!
 //! 1. A backend runs only before the `hard_terminate_at` of the latest deadlines granted for its key and token. Drone,
 //!    guard *and* the init of its PID namespace enforce it, on `CLOCK_BOOTTIME`, so that it holds while the drone is dead
 //!    or the guard is stopped, and through a suspension of the machine (1).
-//! 2. Deadlines count from the moment at which a request was *made*, not from its answer. They never go back (1, 4).
-//! 3. A backend id is started at most once, and not after its `soft_terminate_at`, and not by deadlines of an earlier
-//!    process's time (1).
-//! 4. `terminated` is reported only when nothing of the backend is left, since it frees the key at once (1); so of a
-//!    backend that an earlier process has started only when its guard says so, or was killed with all that it held.
+//! 2. Deadlines count from when a request was *sent*, not from its response. They never go back (1, 4).
+//! 3. A backend id is started at most once, never after its `soft_terminate_at`, and never under deadlines
+//!    from an earlier process's clock (1).
+//! 4. `terminated` frees the key at once, so it is reported only when nothing of the backend is left (1). For
+//!    an inherited backend, its guard must have said so, or been killed with all that it held.
 //! 5. States are reported in order, and repeated until they are acknowledged.
 //! 6. Every queue, log, map and wait has a named bound (7).
 //! 7. A backend is durably in the journal before its guard is started. An end that a controller asked for is acknowledged
 //!    once it is durable, so that a later drone can carry it out, or once it is carried out.
-//! 8. What earlier drones left is adopted, reported or ended backend by backend: none of them delays another one. A spawn
-//!    waits for an earlier backend of its own key alone.
+//! 8. Inherited backends are adopted, reported or ended independently, so none delays another. A spawn waits
+//!    only for an earlier backend of its own key.
 
 mod backend_socket;
 mod channels;

@@ -1,4 +1,4 @@
-//! Which backends have open TCP connections, as the kernel's tables say, and what of that the controllers have to hear.
+//! Tracks which backends have open TCP connections, and decides what to tell the controllers.
 //!
 //! ```text
 //!   every second:  /proc/net/tcp{,6} ──look──▶ PortActivity of each port ──▶ Tracker ──BackendActivity──▶ controller
@@ -8,11 +8,10 @@
 //!
 //! Invariants:
 //!
-//! 1. A backend is never said to be idle for longer than nothing was seen of a connection to it, nor for longer than it
-//!    was watched. A look that failed, or does not come back, has not found nothing: until a look succeeds the backend
-//!    counts as busy.
-//! 2. What is said is said again until it is acknowledged, and is always what holds then: older notices are replaced.
-//!    After a reconnect everything is said again, unless the session is resumed.
+//! 1. A backend's reported idle time never exceeds the time since its last connection, or since polling
+//!    began. After a poll that fails or hangs, the backend counts as busy until one succeeds.
+//! 2. A notice is resent until it is acknowledged, always with the current state. After a reconnect all
+//!    notices are sent again, unless the session is resumed.
 //! 3. `activity_id` grows with each message for as long as the process lives, over all sessions, so that a controller can
 //!    tell a notice that another one has overtaken.
 //! 4. Connections that come and go within [`IDLE_AFTER_MS`] of each other are one notice, not many.
@@ -27,7 +26,7 @@ use std::collections::BTreeSet;
 
 /// A backend that had a connection is said to be idle after this long without one, in milliseconds.
 pub const IDLE_AFTER_MS: i64 = 2_000;
-/// Pauses before an unacknowledged notice is sent again. Controllers that are older than this message never acknowledge it.
+/// Backoff for unacknowledged notices. Controllers older than this message never acknowledge it.
 const BACKOFF: Backoff = Backoff::from_ms(2_000, 60_000);
 /// What the last look has found says nothing any more after this long, in milliseconds: looks may hang.
 const LOOK_VALID_MS: i64 = 5_000;
@@ -53,7 +52,7 @@ pub struct ScanTarget {
 /// What is said of a backend. Times are of the clock that the caller gives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Notice {
-    /// It has connections, had one just now, or may have some since the last look failed.
+    /// The backend has connections, had one just now, or may have some since the last poll failed.
     Busy,
     IdleSince(i64),
 }
@@ -120,8 +119,7 @@ impl Watched {
     }
 }
 
-/// What the controllers know of the backends' connections, and what they have to hear. Pure; times are milliseconds of
-/// one clock.
+/// What the controllers know, and must still learn, of backends' connections. Times are milliseconds.
 #[derive(Debug, Default)]
 pub struct Tracker {
     backends: Table<String, Watched>,
@@ -135,8 +133,7 @@ pub struct Tracker {
 }
 
 impl Tracker {
-    /// A ready backend was looked at. The first look begins its watch: idle since then, if nothing is seen. `None` if the
-    /// look failed.
+    /// Records a poll of a ready backend; `None` if it failed. Idle time counts from the first poll at most.
     pub fn seen(&mut self, backend: &str, token: u64, seen: Option<PortActivity>, now_ms: i64) {
         if self.backends.get(backend).is_some_and(|known| known.token != token) {
             self.forget(backend);
@@ -151,11 +148,10 @@ impl Tracker {
             watched.looked_at_ms = now_ms;
             let was_open = std::mem::replace(&mut watched.open, seen.open) > 0;
             let active_ms = match seen.closed_ago_ms {
-                // It was closed at some time since the look before; rather a look's time too late than too early. The same
-                // of connections that a failed look would have seen.
+                // A connection may have closed at any time since the previous poll, or been missed by a
+                // failed one. Assume the latest time.
                 _ if seen.open > 0 || was_open || was_unseen => Some(now_ms),
-                // One that ended before the watch began was of the port's earlier user, or of the drone's own question
-                // whether the backend is ready.
+                // Connections from before the first poll are readiness probes, or the port's last user's.
                 Some(ago_ms) => {
                     let ago_ms = i64::try_from(ago_ms).unwrap_or(i64::MAX);
                     Some(now_ms.saturating_sub(ago_ms)).filter(|at_ms| *at_ms > watched.first_seen_ms)
@@ -280,8 +276,8 @@ impl Tracker {
         }
     }
 
-    /// Whether a backend has had a connection, or may have had one, since message `activity_id` said that it was idle. Then
-    /// what is seen now has been said since, or is said next.
+    /// Whether a backend may have had a connection since notice `activity_id` reported it idle. If so, its
+    /// current state has been sent since, or is sent next.
     pub fn was_used_since(&mut self, backend: &str, activity_id: i64, now_ms: i64) -> bool {
         let was_used = self.backends.get(backend).is_some_and(|watched| {
             let notice = watched.notice(now_ms);

@@ -9,8 +9,8 @@
 //!    having a directory is remembered until no repetition can be in time.
 //! 2. A spawn whose `soft_terminate_at` has passed, or whose deadlines cannot stem from a heartbeat of this process, is
 //!    not started.
-//! 3. Only a spawn of this process's time may be reported as ended: one of an earlier process may have been started by
-//!    it, and run on under a guard that has outlived it.
+//! 3. Only a spawn with deadlines from this process's clock may be reported as ended. An earlier process may
+//!    have started any other, which would still run under its guard.
 //! 4. A backend whose end was asked for before its spawn was taken is not started. The two come in order, but a spawn may
 //!    be put off and come again after the end was acknowledged.
 //! 5. A spawn that cannot be remembered is neither started nor reported: if it were reported as ended, its key would be
@@ -32,8 +32,8 @@ pub enum Verdict {
     Repeated,
     /// Its time has run out: report that it was not started.
     TooLate,
-    /// Its deadlines are not of this process's time, or that cannot be told: start nothing and report nothing. An earlier
-    /// process's guard may run it; its key expires.
+    /// The deadlines may be from another process's clock, whose guard may run the backend. Start nothing and
+    /// report nothing, so that the key expires.
     NotOurTime,
     /// Its end was asked for before: report that it was not started.
     Ended(TerminationReason),
@@ -111,7 +111,7 @@ impl Admission {
         let acquired_at =
             lease.map(|lease| deadlines.hard_terminate_at.saturating_sub_unsigned(lease.hard_terminate_ms));
         let derived = match (base, acquired_at) {
-            // A spawn that is sent again counts from its acquisition, which may lie before our start, never after now.
+            // A resent spawn counts from its acquisition, which may precede our start but is in the past.
             (TimeBase::Ours, Some(acquired_at)) => acquired_at <= now_ms,
             (TimeBase::Ours, None) => true,
             // An acquisition counts from the `local_time` of a heartbeat, which lies between the start and now. A spawn
@@ -123,8 +123,8 @@ impl Admission {
         ordered && derived
     }
 
-    /// The end of a backend that is not here was asked for. Remembered until no spawn that was made before can be started
-    /// any more; false if there is no room to.
+    /// Remembers a request to end an unknown backend until no earlier spawn of it can still be started.
+    /// Returns false if there is no room.
     #[must_use]
     pub fn end_first(
         &mut self,
@@ -180,7 +180,7 @@ impl Admission {
     }
 }
 
-/// The latest soft deadline that a spawn can have whose key was acquired before now: it counts from a heartbeat before that.
+/// The latest soft deadline of any spawn whose key is already acquired, and so counts from a past heartbeat.
 fn latest_soft_terminate_at(lease: Option<LeaseConfig>, now_ms: i64) -> i64 {
     now_ms.saturating_add_unsigned(lease.map_or(EXPIRY_MS_MAX, |lease| lease.soft_terminate_ms))
 }

@@ -34,9 +34,9 @@ pub struct Desired {
     pub kill_ms: u64,
     /// The lease's expiry, in milliseconds: no deadline lies further ahead.
     pub expiry_ms: u64,
-    /// It has answered HTTP.
+    /// The backend has answered HTTP.
     pub ready: bool,
-    /// How often the end was asked for. Each time it is delivered to the guard again, which may have missed it.
+    /// How often the end was requested. Each request goes to the guard, which may have missed the last.
     pub deliveries: u64,
 }
 
@@ -63,17 +63,17 @@ impl Desired {
 pub enum Observation {
     /// What it needs is there; it is being started.
     Starting,
-    /// It runs; it does not answer yet.
+    /// The backend runs; it does not answer yet.
     Started,
-    /// It answers HTTP.
+    /// The backend answers HTTP.
     Ready,
-    /// It did not get ready in time; with what was looked for.
+    /// The backend did not get ready in time; with what was looked for.
     StartupTimeout(String),
-    /// It was not started, because its time had run out.
+    /// The backend was not started, because its time had run out.
     StartedTooLate,
-    /// It could not be started, or its guard failed; with the reason.
+    /// The backend could not be started, or its guard failed; with the reason.
     Failed(String),
-    /// It must be terminated for this reason, which a new start of its key does not have.
+    /// The backend must be terminated for this reason, which a new start of its key does not have.
     Obsolete(String),
     /// Its files take too much of the disk, as this says. A grace period would let it write on.
     OutOfRoom(String),
@@ -92,7 +92,7 @@ pub enum Observation {
         /// The signal that ended it.
         signal: Option<i32>,
     },
-    /// Nothing of it is left, and its end was not seen: the machine was started again, or its guard was killed.
+    /// Nothing is left, but the end was not observed: the machine has rebooted, or the guard was killed.
     Lost,
     /// Where its connections are seen, if not at its port on this machine.
     ConnectionsAt(ScanTarget),
@@ -100,7 +100,7 @@ pub enum Observation {
     Holds(i64),
     /// What it uses, in the form that the controllers get.
     Metrics(serde_json::Value),
-    /// All that can be found of it was ended, but it may have started processes that cannot be told from others.
+    /// All processes that could be found were ended, but unidentifiable ones may be left.
     MayBeLeft,
     /// Nothing of it is left.
     Gone,
@@ -125,8 +125,7 @@ pub enum Left {
 }
 
 impl Observation {
-    /// What a guard's report says of the backend, if anything. That nothing of it is left is a fact only once its guard has
-    /// ended too.
+    /// Translates a guard's report. A backend counts as gone only once its guard has ended too.
     pub fn of(report: &Report) -> Option<Self> {
         match report {
             Report::Contained { .. } | Report::Grouped { .. } | Report::Uncontained { .. } | Report::Gone => {
@@ -238,7 +237,7 @@ impl Lifecycle {
                 return self.end(TerminationKind::Soft, TerminationReason::External);
             }
             Observation::SoftDeadline | Observation::EndAsked => {}
-            // What remains of a backend that has ended by itself is killed too; the drone did not ask for that.
+            // The guard kills the remains of a backend that has exited without a request from the drone.
             Observation::Killing if self.exited && self.end.is_none() => {}
             Observation::Killing => {
                 let reason = self.end.map_or(TerminationReason::KeyExpired, |end| end.reason);
@@ -277,7 +276,7 @@ impl Lifecycle {
         self.problem = Some(problem);
     }
 
-    /// Records why the backend is about to be ended. False if it is ending or has exited already, for another cause.
+    /// Records why the backend is about to be ended. False if it is already ending or has exited.
     pub fn blame(&mut self, problem: String) -> bool {
         let is_cause = self.end.is_none() && !self.exited && self.failure.is_none();
         if is_cause {
@@ -286,7 +285,7 @@ impl Lifecycle {
         is_cause
     }
 
-    /// It was decided to end it.
+    /// Records a decision to end the backend.
     pub fn end(&mut self, kind: TerminationKind, reason: TerminationReason) -> Changes {
         let mut changes = Changes::default();
         if self.is_over() {

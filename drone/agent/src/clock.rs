@@ -4,7 +4,7 @@
 //! since: NTP steps do not touch it, and a suspended machine's leases run out while it sleeps. Guards, which outlive the
 //! drone, are given plain `CLOCK_BOOTTIME` instead.
 //!
-//! Only the drone calls [`DroneClock::start`] and [`DroneClock::now_ms`]. The agent is given the time with each input.
+//! Only the drone calls [`DroneClock::start`] and [`DroneClock::now_ms`]. The agent is told the time.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

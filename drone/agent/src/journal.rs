@@ -1,4 +1,4 @@
-//! What is durably known of a backend that this drone, or an earlier one on the same data directory, has taken on.
+//! The durable record of a backend that this drone, or an earlier one in its data directory, has accepted.
 //!
 //! ```text
 //!   DIR/backends/<id>/journal    made durable before the guard is started; removed when the end is acknowledged
@@ -6,8 +6,8 @@
 //!   DIR/backends/<id>/outcome    the guard's reports, once nothing of the backend is left
 //! ```
 //!
-//! Moments are those of `CLOCK_BOOTTIME` and belong to one boot: neither a change of the wall clock nor a reboot
-//! changes what they mean. The deadlines are those of the start; the guard holds the ones in force and tells them.
+//! Times are on `CLOCK_BOOTTIME` and belong to one boot, so neither the wall clock nor a reboot changes their
+//! meaning. The deadlines are the initial ones; the guard holds and reports the current ones.
 //!
 //! A record is one line that names its version and checksum, and one of JSON. One that does not fit is damaged; whatever
 //! its directory may have run is ended then, and its key expires.
@@ -66,13 +66,13 @@ pub struct Record {
     pub soft_boot_ms: i64,
     /// When it was to be killed, as of its start, in milliseconds of `CLOCK_BOOTTIME`.
     pub hard_boot_ms: i64,
-    /// How it is watched and ended, without `lease` and `live`: drones of version 0.3 read those from the fields below.
+    /// The options without `lease` and `live`, which drones of version 0.3 read from the fields below.
     #[serde(default)]
     pub options: RunOptions,
-    /// It was to be started only in a PID namespace or a container, so nothing of it can be overlooked.
+    /// The backend was to be started only in a PID namespace or a container, so no process is overlooked.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub contained: bool,
-    /// It was to be started as a container.
+    /// The backend was to be started as a container.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_container: bool,
     /// The file that its guard holds a lock on: see [`crate::Evidence`].
@@ -98,13 +98,13 @@ pub struct FileId {
 /// Why a record cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Damage {
-    /// It is not what was written.
+    /// The journal is not what was written.
     #[error("it is damaged: {0}")]
     Content(String),
     /// There is none, though a guard runs.
     #[error("there is none, though a guard holds the directory")]
     Missing,
-    /// It is of another backend than its directory.
+    /// The journal names another backend than its directory.
     #[error("it is of backend {0}")]
     Other(String),
     /// A newer drone has written it.
@@ -170,8 +170,8 @@ impl EndNote {
         encode(END_HEAD, VERSION_FIRST, self)
     }
 
-    /// Reads what was kept. An end was asked for even if it cannot be read how: softly then, with a grace period that begins when
-    /// the guard is found.
+    /// Decodes a note. An unreadable one still shows that an end was requested, and counts as a soft end
+    /// whose grace period begins when the guard is found.
     fn read(content: &Content, boot_id: &str) -> Option<Self> {
         let unreadable = Self {
             boot_id: boot_id.to_owned(),
@@ -198,13 +198,13 @@ pub enum DirVerdict {
     Ended(Record, Vec<Report>),
     /// The machine, certainly this one, was started again since: nothing of it is left.
     OtherBoot(Record),
-    /// It is of another boot, perhaps of another machine, on which it may still run. Nothing can be reported of it.
+    /// The backend is from another boot, and may still run on another machine. Nothing can be reported.
     Elsewhere(Record),
-    /// No guard holds its directory, and none has reported an end. Its guard has died, or the directory is a copy.
+    /// No guard holds the directory or has reported an end. The guard has died, or the directory was copied.
     Unguarded(Record),
     /// A newer drone has started it, with a journal of this version, and its guard lives and will end it.
     Newer(u32),
-    /// It cannot be known what it is: whatever may be left is to be ended.
+    /// The backend cannot be identified: whatever may be left is to be ended.
     Damaged(Damage),
 }
 
@@ -214,7 +214,7 @@ pub enum Content {
     #[default]
     None,
     Bytes(Vec<u8>),
-    /// It is no file (a directory, a FIFO), or cannot be a file that a drone has written.
+    /// The entry is no file (a directory, a FIFO), or cannot be a file that a drone has written.
     NoFile,
 }
 
@@ -396,7 +396,7 @@ pub(crate) mod tests {
     fn a_journal_of_a_newer_version_is_left_to_its_guard() {
         let journal = newer(VERSION + 1, "[\"something else\"]");
         assert_eq!(verdict_of(&found(Some(journal.clone()), true, None)), DirVerdict::Newer(VERSION + 1));
-        // Without its guard no one else ends what may be left, and nothing is reported, whatever the outcome says.
+        // Without a guard nobody else ends the remains, and nothing is reported, whatever the outcome says.
         for outcome in [None, Some("\"gone\"\n")] {
             let verdict = verdict_of(&found(Some(journal.clone()), false, outcome));
             assert_eq!(verdict, DirVerdict::Damaged(Damage::Newer(VERSION + 1)));

@@ -26,7 +26,7 @@
 //!    be killed, whatever came before.
 //! 3. No renewal is asked for, and none counts, from `soft_terminate_at` on, or after a kill has begun. (During a soft end
 //!    that was asked for the key is still needed, so it is renewed.)
-//! 4. A renewal counts only if this keeper asked for it: its deadlines lie after a `local_time` that was sent.
+//! 4. A renewal counts only if this keeper requested it: its deadlines follow a `local_time` that was sent.
 
 use crate::tables::{Schedule, Table};
 use holdfast_api::drone::RenewRefusal;
@@ -34,7 +34,7 @@ use holdfast_api::lease::EXPIRY_MS_MAX;
 use holdfast_api::{Deadlines, LeaseConfig, TerminationKind, TerminationReason};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Renewals are repeated after a fifth of the time from `renew_at` to `soft_terminate_at`, within these bounds.
+/// Renewals are retried after a fifth of the time from `renew_at` to the soft deadline, within these bounds.
 pub const RENEW_RETRY_PARTS: i64 = 5;
 /// Shortest time between two requests for one key, in milliseconds.
 pub const RENEW_RETRY_MS_MIN: i64 = 50;
@@ -98,7 +98,7 @@ struct Lease {
     ask_at: i64,
     /// First and last `local_time` sent since the deadlines last changed.
     asked: Option<(i64, i64)>,
-    /// The same of the deadlines before, whose first answer has counted: the answers to its repetitions may follow.
+    /// The same for the previous deadlines, since responses to retries may follow the one that counted.
     answered: Option<(i64, i64)>,
 }
 
@@ -142,8 +142,8 @@ struct Round {
 }
 
 impl LeaseKeeper {
-    /// A backend is about to be started under these deadlines. Does nothing and answers false if it has a lease already.
-    /// `own`: the key's own timeline, if it has one.
+    /// Begins the lease of a backend that is about to start. Does nothing and returns false if it has one
+    /// already. `own` is the key's own timeline, if any.
     pub fn acquired(
         &mut self,
         backend: &str,
@@ -191,7 +191,7 @@ impl LeaseKeeper {
             renew_at > first && hard_terminate_at <= last.saturating_add_unsigned(EXPIRY_MS_MAX)
         };
         if !lease.asked.is_some_and(derived_from) {
-            // A repeated request was answered twice. The first answer has counted; the next request is as good.
+            // A retried request got two responses. The first has counted, so this one is not needed.
             let repeated = lease.answered.is_some_and(derived_from);
             return if repeated { Renewal::NotLater } else { Renewal::Malformed };
         }
@@ -232,8 +232,8 @@ impl LeaseKeeper {
         duty
     }
 
-    /// An end was begun for another reason (asked for, drained). A kill takes no time for which a renewal would be needed; the
-    /// deadlines stand.
+    /// Records an end for another reason, such as a request or a drain. A kill is too quick to need a
+    /// renewal. The deadlines stand.
     pub fn ending(&mut self, backend: &str, kind: TerminationKind) {
         if let Some(lease) = self.leases.get_mut(backend) {
             lease.phase = match (lease.phase, kind) {
@@ -275,8 +275,7 @@ impl LeaseKeeper {
         }
     }
 
-    /// What is due now. `jitter` is drawn once and answers a factor from 0.5 to 1 for the time until the renewals are
-    /// repeated.
+    /// Returns what is due. Calls `jitter` once, for a factor from 0.5 to 1 on the renewals' retry delay.
     pub fn due(&mut self, now_ms: i64, mut jitter: impl FnMut() -> f64) -> Vec<Duty> {
         let mut duties = Vec::new();
         if self.wakes.next().is_none_or(|at| at > now_ms) {
@@ -333,7 +332,7 @@ impl LeaseKeeper {
         begun
     }
 
-    /// The least time from `renew_at` to the soft deadline of any key, in milliseconds. `formed` is the cluster's timeline.
+    /// The least time from `renew_at` to the soft deadline of any key. `formed` is the cluster's timeline.
     pub fn room_ms(&self, formed: Option<LeaseConfig>) -> Option<u64> {
         // The cluster's timeline comes first, and then the shortest own one.
         let leases = self.rounds.keys().take(2).filter_map(|ttl| ttl.map(LeaseConfig::of_ttl).or(formed));

@@ -11,8 +11,8 @@
 //!                           └ activity        which backends are in use
 //! ```
 //!
-//! [`journal`](judge) is what a drone keeps on its disk of each backend, and what a later drone makes of it. [`files`] has
-//! the machines for the copies of keys' files, of which the agent knows nothing.
+//! [`journal`](judge) is a drone's durable record of each backend, and how a later drone interprets it.
+//! [`files`] has the state machines for working copies, of which the agent knows nothing.
 
 mod activity;
 mod admission;

@@ -47,11 +47,11 @@ pub struct Evidence {
 pub enum Proof {
     /// Nothing can prove its end.
     Missing,
-    /// The init of its PID namespace has exited or is exiting, which makes the kernel kill the whole namespace.
+    /// The backend's init has exited or is exiting, which makes the kernel kill its whole PID namespace.
     InitExited,
-    /// It has ended once the cgroup of the container with this id is empty.
+    /// The backend has ended once the cgroup of the container with this id is empty.
     EmptyCgroup(String),
-    /// It has no note, so no guard was given a container to start. The engine has to confirm that none runs.
+    /// Without a note, no guard was given a container to start. The engine has to confirm that none runs.
     NoContainerStarted,
 }
 

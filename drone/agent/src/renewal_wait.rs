@@ -1,4 +1,4 @@
-//! How long a drone waits for the response to a renewal before it tries another controller. Times are milliseconds.
+//! How many milliseconds a drone waits for a renewal's response before it tries another controller.
 //!
 //! A controller can answer pings and still get no renewal through. But if the whole cluster is slow, a move gains nothing. So
 //! the timeout is twice as long as the previous wait.
@@ -23,7 +23,7 @@ pub struct RenewalWait {
 }
 
 impl RenewalWait {
-    /// The timeout after a prompt response: a quarter of the room. The rest is for finding another controller.
+    /// The timeout after a prompt response: a quarter of the room, leaving time to find another controller.
     pub fn first_timeout_ms(room_ms: Option<u64>) -> u64 {
         (room_ms.unwrap_or(u64::MAX) / 4).clamp(FIRST_TIMEOUT_MS_MIN, FIRST_TIMEOUT_MS_MAX)
     }

@@ -1,4 +1,4 @@
-//! A signal that the kernel sends to this process at a moment of `CLOCK_BOOTTIME`, even if the process is stopped or blocked.
+//! A signal that the kernel sends at a time on `CLOCK_BOOTTIME`, even if this process is stopped or blocked.
 
 use crate::clock::boot_ms;
 use nix::errno::Errno;
@@ -11,8 +11,8 @@ const READ_MS_MAX: i64 = 2;
 
 /// A POSIX timer. Children don't inherit it.
 ///
-/// It is set to an absolute time, so a pause while it is being set cannot delay it. The calls bypass the C library, in which
-/// libfaketime would take that time for one of the wall clock.
+/// The time is absolute, so a pause while it is being set cannot delay the alarm. The calls bypass the C
+/// library, in which libfaketime would mistake it for a time of the wall clock.
 #[derive(Debug)]
 pub struct Alarm(libc::c_int);
 
@@ -46,7 +46,7 @@ impl Alarm {
     }
 }
 
-/// How far the kernel's clock is ahead of [`boot_ms`]: not at all, unless a library fakes the time. The error is never late.
+/// How far the kernel's clock is ahead of [`boot_ms`]: 0 unless a library fakes the time. Errs towards early.
 fn shift_ms() -> i64 {
     let kernel_ms = || {
         let mut at = libc::timespec { tv_sec: 0, tv_nsec: 0 };

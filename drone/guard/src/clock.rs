@@ -8,7 +8,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 
 /// Below this, a timer sleeps for the whole remaining time, in milliseconds; above, for half of it at most.
 const FINE_MS: i64 = 100;
-/// Setting a timer may take this long, in milliseconds; longer means that the machine was suspended in between.
+/// If setting a timer takes longer than this, the machine was suspended in between.
 const SET_MS_MAX: i64 = 5;
 /// How often setting a timer is repeated for that reason.
 const SET_ATTEMPTS_MAX: u32 = 10;
@@ -20,10 +20,10 @@ pub fn boot_ms() -> i64 {
 
 /// A one-shot timer on `CLOCK_BOOTTIME`.
 ///
-/// It may fire early, never (but for scheduling) late: the caller reads the clock again and arms it again.
-/// It is armed with *relative* times, because libfaketime, which the tests put the drone's clock wrong with, shifts the
-/// clock's readings but not the kernel's timers; for half the remaining time, so that a faked clock's wrong rate leaves
-/// no more than a few milliseconds; and again if the machine was suspended between the reading and the arming.
+/// The timer may fire early, but never late except for scheduling: the caller reads the clock and rearms it.
+/// It uses *relative* times, because libfaketime in tests shifts the clock but not the kernel's timers. It is
+/// armed for half the remaining time, so that a faked rate costs only a few milliseconds, and armed again if
+/// the machine was suspended after the clock was read.
 #[derive(Debug)]
 pub struct BootTimer {
     fd: TimerFd,
@@ -36,7 +36,7 @@ impl BootTimer {
         Ok(Self { fd: TimerFd::new(ClockId::CLOCK_BOOTTIME, flags)? })
     }
 
-    /// Arms it for a moment of `CLOCK_BOOTTIME` in milliseconds, or disarms it. A moment that has passed fires at once.
+    /// Arms the timer for a time on `CLOCK_BOOTTIME`, or disarms it. A past time fires at once.
     pub fn arm(&self, at_boot_ms: Option<i64>) -> io::Result<()> {
         let Some(at_boot_ms) = at_boot_ms else {
             self.fd.unset()?;

@@ -1,5 +1,4 @@
-//! A control group of its own for the command of `holdfast run`. The kernel kills all of a group at once, with
-//! what is just being forked.
+//! A cgroup for the command of `holdfast run`. The kernel kills it atomically, including forks in progress.
 //!
 //! ```text
 //!   guard ──fork──▶ watchdog: kills the group when the guard has ended, and at the hard deadline
@@ -20,7 +19,7 @@ use std::path::{Path, PathBuf};
 /// Where version 2 of the control groups is mounted: alone, or beside version 1.
 pub(crate) const MOUNTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
 
-/// See the module.
+/// The cgroup that contains a command and all its descendants.
 #[derive(Debug, Clone)]
 pub struct ControlGroup {
     dir: PathBuf,
@@ -80,7 +79,7 @@ impl ControlGroup {
         watchdog::start(watchdog::DISGUISED_NAME, deadline, || Hunt::run(|| Ok(!self.kill()?)))
     }
 
-    /// Kills all of it. Answers whether nothing was left, and removes the group then; called again until that is so.
+    /// Kills the group, and removes it if it was empty. Returns whether it was; call again until then.
     pub fn kill(&self) -> io::Result<bool> {
         let killed = fs::write(self.dir.join("cgroup.kill"), "1");
         if self.is_empty()? {

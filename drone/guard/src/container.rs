@@ -47,7 +47,7 @@ use std::os::fd::AsRawFd;
 
 /// A start that the engine has not answered for so long is given up, in milliseconds.
 const START_MS_MAX: i64 = 60_000;
-/// Any other request that the engine has not answered for so long is dropped, and made again, in milliseconds.
+/// Timeout for any other request to the engine, after which it is retried.
 const CALL_MS_MAX: i64 = 2_000;
 /// Time between two requests to the engine, in milliseconds.
 const CALL_INTERVAL_MS: i64 = 100;
@@ -142,10 +142,10 @@ impl Looks {
     }
 }
 
-/// What the engine is asked, after the start.
+/// The requests that follow the start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Ask {
-    /// How is it?
+    /// Reads the container's state.
     Inspect,
     /// SIGTERM, where this process may not send it itself.
     Term,
@@ -153,7 +153,7 @@ enum Ask {
     Kill,
     /// The exit code of one that has ended.
     ExitCode,
-    /// Away with it, started or not.
+    /// Removes the container, started or not.
     Remove,
 }
 
@@ -166,13 +166,13 @@ struct Asked {
 enum Phase {
     /// The engine was asked to start it.
     Starting { call: Call, until: i64 },
-    /// It runs, or has ended already; its init is being looked for.
+    /// The container runs, or has ended already; its init is being looked for.
     Started { since: i64, looks: Looks },
-    /// It runs.
+    /// The container runs.
     Running(Init),
     /// Nothing of it is left; the exit code is being asked for.
     Ended { until: i64 },
-    /// It must not run: the start has failed, or is given up.
+    /// The container must not run: the start has failed, or is given up.
     Discarding(Looks),
     /// Nothing is left, and all is said.
     Over,
@@ -237,7 +237,7 @@ impl ContainerGuard {
         format!("/containers/{}{what}", self.target.id)
     }
 
-    /// It is not to run, whatever the engine still does.
+    /// Makes sure that the container does not run, whatever the engine still does.
     fn discard(&mut self, late: bool, problem: &str) {
         log_line(&format!("not started: {problem}"));
         report(&Report::NotStarted { late, problem: problem.to_owned() });
@@ -276,7 +276,8 @@ impl ContainerGuard {
             }
             Phase::Running(init) => {
                 if init.has_ended() {
-                    // No deadline is acknowledged from now on, and the drone waits for this guard only until the last one.
+                    // No more deadlines are acknowledged, and the drone waits for this guard only until the
+                    // last one.
                     let left_ms = if self.killing { 0 } else { self.timeline.hard_at().saturating_sub(now) };
                     let wait_ms = left_ms.clamp(EXIT_CODE_KILLED_MS_MAX, EXIT_CODE_MS_MAX);
                     self.phase = Phase::Ended { until: now + wait_ms };
@@ -284,7 +285,8 @@ impl ContainerGuard {
                     self.ask_at = now;
                 } else if self.killing {
                     let _ = init.signal(libc::SIGKILL);
-                    // The kernel kills them only once the init has run, and it competes with them for the container's CPU time.
+                    // The kernel kills the others only once init has run, and they compete with it for CPU
+                    // time.
                     self.others.look(&self.remains, now);
                 }
             }
@@ -352,11 +354,11 @@ impl ContainerGuard {
     }
 
     fn kill_now(&mut self) {
-        // What the engine is being asked for does not matter any more, nor does a kill that it has not answered.
+        // Drop the pending request to the engine, even if it is a kill.
         self.asked = None;
         self.ask_at = i64::MIN;
         if let Phase::Running(init) = &self.phase {
-            // At once; for a container that is paused, or whose processes are not ours to kill, there is the engine.
+            // Kill directly. The engine handles a container that is paused, or that we may not signal.
             let _ = init.signal(libc::SIGKILL);
         }
         if !std::mem::replace(&mut self.killing, true) {
@@ -414,7 +416,7 @@ impl ContainerGuard {
         }
     }
 
-    /// It is asked again later. What it would have said of the init can be seen, too.
+    /// Schedules a retry. The container's init can also be found without the engine.
     fn unanswered(&mut self, problem: &str) {
         log_line(problem);
         self.asked = None;

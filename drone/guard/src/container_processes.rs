@@ -1,15 +1,15 @@
 //! The processes of a container, found and killed without its engine: by the control group, whose path holds the
 //! container's id whatever engine and driver made it. The id is long and random, so that no other process is meant.
 //!
-//! A process number is never used between two looks: it is first turned into a handle, then the control group is looked
-//! at, then the handle is used. So a number that was given to another process meanwhile does no harm.
+//! A process is first opened as a handle, then its cgroup is checked, and then the handle is used. So a pid
+//! that is reused meanwhile does no harm.
 
 use crate::processes;
 use std::collections::HashSet;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 
-/// A container's first process. The end of it is the end of all: it is PID 1 of the container's PID namespace.
+/// PID 1 of a container's PID namespace, whose exit ends all its other processes.
 #[derive(Debug)]
 pub struct Init {
     /// As this process sees it.
@@ -59,10 +59,10 @@ pub fn kill_all(container: &str) -> io::Result<usize> {
     Ok(found)
 }
 
-/// Asks every process of the container but its first to end, each once. Those of other users may not be this one's to ask.
+/// Sends SIGTERM once to each process of the container except init. Those of other users may be out of reach.
 ///
-/// Under gVisor it asks none. There the first process is the sandbox, which passes signals on, and the others serve it: if
-/// the gofer (its file server, the init of a PID namespace of its own) exits, the sandbox is killed.
+/// Does nothing under gVisor. There the first process is the sandbox, which forwards signals, and is killed
+/// if the gofer (its file server, the init of another PID namespace) exits.
 pub fn term_all_but(init: &Init, container: &str) -> io::Result<()> {
     for pid in roots(container)? {
         if pid != init.pid && is_first_in_namespace(pid)? {
@@ -114,7 +114,7 @@ pub fn belongs(container: &str, pid: i32) -> io::Result<bool> {
     Ok(names(&String::from_utf8_lossy(&groups), container) && processes::one(pid)?.is_some_and(|p| !p.zombie))
 }
 
-/// Whether a line of `/proc/PID/cgroup` names the container: `…/docker/ID`, `…/docker-ID.scope`, or a group below.
+/// Whether `/proc/PID/cgroup` names the container: `…/docker/ID`, `…/docker-ID.scope`, or a group below.
 fn names(groups: &str, container: &str) -> bool {
     let is_it = |part: &str| {
         let part = part.strip_suffix(".scope").unwrap_or(part);

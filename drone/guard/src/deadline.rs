@@ -4,9 +4,9 @@ use std::io;
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-/// The hard deadline, in milliseconds of `CLOCK_BOOTTIME`. Forked children of the process that made it see every change.
+/// The hard deadline, in milliseconds of `CLOCK_BOOTTIME`. Forked children see every change.
 ///
-/// A page and not a pipe: a change is seen although the other process does not run, and a stopped guard cannot delay one.
+/// Unlike a pipe, a shared page delivers a change without the other process running, even if it is stopped.
 #[derive(Debug)]
 pub struct SharedDeadline {
     hard_boot_ms: NonNull<AtomicI64>,
@@ -48,7 +48,7 @@ impl SharedDeadline {
     }
 
     fn atomic(&self) -> &AtomicI64 {
-        // SAFETY: the page is aligned, zeroed at first (a valid value), only accessed as this atomic, and never unmapped.
+        // SAFETY: the page is aligned, initially zero, only accessed as this atomic, and never unmapped.
         unsafe { self.hard_boot_ms.as_ref() }
     }
 }

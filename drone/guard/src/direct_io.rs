@@ -50,7 +50,7 @@ fn is_direct_writer(fdinfo: &str) -> bool {
     flags.is_none_or(|flags| flags & libc::O_DIRECT != 0 && flags & libc::O_ACCMODE != libc::O_RDONLY)
 }
 
-/// Whether it has completed all that was submitted, and holds no files. Every program on libuv has such a ring.
+/// Whether an io_uring has completed all submissions and holds no files. Every libuv program has such a ring.
 fn is_idle_ring(fdinfo: &str) -> bool {
     let submitted = field(fdinfo, "SqHead");
     // A poll that repeats has many completions, which could make up for one that is missing.

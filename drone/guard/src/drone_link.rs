@@ -30,7 +30,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Bytes read from a drone at once. The buffer is on the stack, of which the guard and its init each keep a copy.
+/// Bytes read from a drone at once. The buffer is on the stack, which the guard's init duplicates.
 const CHUNK_BYTES: usize = 2 * 1024;
 /// Name of the socket in the backend's directory.
 pub const SOCKET: &str = "guard.sock";
@@ -99,7 +99,7 @@ fn send(told: &mut Told, line: &str) {
     }
 }
 
-/// Written aside, so that it is there as a whole. Not synced: after a loss of power nothing of the backend is left.
+/// Writes the file atomically. No sync is needed, since nothing of the backend survives a power loss.
 fn write_outcome(dir: &Path, reports: &[String]) -> io::Result<()> {
     let aside = dir.join("outcome.new");
     let head = line(&OutcomeHead { version: OUTCOME_VERSION }).unwrap_or_default();
@@ -224,7 +224,7 @@ impl Input {
         }
     }
 
-    /// Lets later drones connect. Without that the guard works all the same; a later drone then ends the backend.
+    /// Lets later drones connect. If that fails the guard still works, but a later drone ends the backend.
     pub(super) fn listen(&mut self, backend: &str, arm: &Arm) {
         let Some(dir) = arm.log.as_deref().and_then(Path::parent) else { return };
         told().dir = Some(dir.to_owned());

@@ -1,5 +1,5 @@
-//! A request to the container engine over its Unix socket, without ever waiting: who makes it polls a descriptor. One
-//! connection carries one request. A guard has no room for more, and must not hang on an engine that does.
+//! Non-blocking requests to the container engine over its Unix socket, one per connection; the caller polls a
+//! descriptor. A guard has no room for a full client, and must not hang with the engine.
 
 use crate::clock::boot_ms;
 use serde::Deserialize;
@@ -8,7 +8,7 @@ use std::io::{self, Read, Write};
 use std::os::fd::{AsRawFd, RawFd};
 use std::path::Path;
 
-/// Largest answer, in bytes: an inspected container with the largest environment that a spawn may have, escaped.
+/// The largest response: an inspected container with the largest allowed environment, escaped.
 pub const ANSWER_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// HTTP's status of what the engine does not know.
 pub const NOT_FOUND: u16 = 404;
@@ -208,7 +208,7 @@ fn parse_after(bytes: &[u8], ended: bool, interim: usize) -> Result<Option<Answe
     }
 }
 
-/// The body of a chunked answer; none while it is incomplete. Trailers are left unread: the connection is used once.
+/// Decodes a chunked body; `None` while it is incomplete. Skips trailers, as the connection is not reused.
 fn chunked(mut rest: &[u8]) -> Result<Option<Vec<u8>>, String> {
     let mut body = Vec::new();
     loop {

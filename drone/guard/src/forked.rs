@@ -12,7 +12,7 @@ pub fn detach() {
     let _ = setpgid(Pid::from_raw(0), Pid::from_raw(0));
     if let Ok(null) = std::fs::OpenOptions::new().read(true).write(true).open("/dev/null") {
         for fd in [libc::STDIN_FILENO, libc::STDOUT_FILENO] {
-            // SAFETY: plain descriptor numbers of this process; nothing in it owns 0 and 1 as Rust objects across this.
+            // SAFETY: these are plain descriptor numbers, and no Rust object owns 0 or 1 across this call.
             unsafe { libc::dup2(null.as_fd().as_raw_fd(), fd) };
         }
     }

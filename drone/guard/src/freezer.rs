@@ -1,7 +1,6 @@
 //! Stops all processes of a backend, and lets them go on. SIGKILL ends them even while they are stopped.
 //!
-//! The freezer of cgroup v2 is preferred, since it is atomic and the processes cannot see it. That of v1 is never used: it delays
-//! SIGKILL.
+//! Prefers the freezer of cgroup v2, which is atomic and invisible. That of v1 delays SIGKILL, so is unused.
 
 use crate::command_cgroup::{MOUNTS, subtree};
 use crate::container_processes;
@@ -206,7 +205,7 @@ impl Drop for Frozen<'_> {
     }
 }
 
-/// The directory of a living thread below `/proc/PID`, and the mappings that it shows. A first thread that has exited shows none.
+/// A living thread's directory in `/proc/PID`, and its mappings. A main thread that has exited shows none.
 fn mappings(pid: i32) -> io::Result<Option<(String, String)>> {
     let shown_by = |thread: i32| -> io::Result<Option<(String, String)>> {
         let task = format!("task/{thread}");

@@ -125,7 +125,7 @@ impl Hierarchy {
         parents
     }
 
-    /// Where a backend's cgroup may be. With v1, guards of earlier releases created it directly below the drone's.
+    /// Where a backend's cgroup may be. With v1, earlier releases created it directly below the drone's.
     pub(crate) fn group_dirs(&self, group: &str) -> impl Iterator<Item = PathBuf> {
         let earlier = (!self.is_v2).then(|| self.own.clone());
         self.parents().into_iter().chain(earlier).map(move |parent| parent.join(group))
@@ -135,7 +135,7 @@ impl Hierarchy {
     pub(crate) fn create(&self, group: &str, has_limits: bool) -> io::Result<File> {
         let is_freezer = self.controller == Controller::Freezer;
         let is_threaded = self.is_v2 && !has_limits && !is_freezer;
-        // A threaded cgroup changes what others can create beside it, except below the machine's root, which has no type.
+        // A threaded cgroup restricts its siblings, except below the machine's root, which has no type.
         if is_threaded && !self.is_delegated() {
             return Err(at(&self.own)(io::Error::other("it is not delegated (systemd: Delegate=cpu pids)")));
         }
@@ -144,7 +144,7 @@ impl Hierarchy {
         if !(1..CREATE_ATTEMPTS_MAX).any(|_| fs::create_dir_all(&dir).is_ok()) {
             fs::create_dir_all(&dir).map_err(at(&dir))?;
         }
-        // Moving a whole process takes a global lock, which waits for an RCU grace period. Moving one's own thread does not.
+        // Unlike moving one's own thread, moving a process takes a global lock and an RCU grace period.
         let entrance = if is_freezer && self.own.join("cgroup.type").exists() {
             "cgroup.procs"
         } else if is_freezer {

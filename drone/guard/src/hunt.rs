@@ -96,7 +96,8 @@ impl Remains {
         Self { id: id.to_owned(), permit, seen: AtomicBool::new(seen) }
     }
 
-    /// A look. Only one that begins after the permit is gone can find nothing: it shows whatever was started until then.
+    /// Kills what it finds, and returns whether anything may be left. Only a scan that begins after the
+    /// permit is gone can return false.
     pub fn look(&self) -> io::Result<bool> {
         let may_start = !self.remove_permit();
         let found = container_processes::kill_all(&self.id)? > 0;
@@ -109,7 +110,7 @@ impl Remains {
         self.seen.load(Ordering::Relaxed)
     }
 
-    /// Has the permit removed, and says whether it is gone. The disk may hang, so another thread waits for it.
+    /// Removes the permit on another thread, since the disk may hang. Returns whether it is gone.
     pub(crate) fn remove_permit(&self) -> bool {
         let Some((path, state)) = &self.permit else { return true };
         if let Err(now) = state.compare_exchange(THERE, BEING_REMOVED, Ordering::SeqCst, Ordering::SeqCst) {

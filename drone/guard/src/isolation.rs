@@ -146,7 +146,7 @@ impl Isolation {
         Ok(Self { code: Some(shown), ..self })
     }
 
-    /// Makes the mounts, in a mount namespace of this process's own, and gives up the right to undo them. Async-signal-safe.
+    /// Mounts in a new mount namespace, and drops the right to undo the mounts. Async-signal-safe.
     pub(super) fn enter(&self) -> io::Result<()> {
         own_mounts()?;
         mount_proc()?;
@@ -207,7 +207,7 @@ pub(super) fn mount_proc() -> io::Result<()> {
     mount(Some(c"proc"), c"/proc", Some(c"proc"), flags, None)
 }
 
-/// Without isolation: shows a backend its own processes all the same, where that is possible. Async-signal-safe.
+/// Shows a backend without isolation its own processes, where that is possible. Async-signal-safe.
 pub(super) fn show_own_processes() {
     let _ = own_mounts().and_then(|()| mount_proc());
 }

@@ -25,7 +25,7 @@ pub(crate) const EXIT_NOT_FOUND: i32 = 127;
 /// A way to make sure that no process of the command outlives its guard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Method {
-    /// `holdfast run` is the first process of a PID namespace, which ends with it. It asks for this only if that is so.
+    /// Requested only if `holdfast run` is the first process of a PID namespace, which ends with it.
     Init,
     /// A cgroup, which a watchdog kills.
     Cgroup,
@@ -53,7 +53,7 @@ pub struct Job {
 }
 
 impl Job {
-    /// Contains later children of this process, which must have a single thread. The method is `None` if none works.
+    /// Contains later children of this process, which must have one thread. No method means that none works.
     pub(crate) fn contain(&self, deadline: &SharedDeadline) -> io::Result<(Container, Option<Method>)> {
         prctl::set_child_subreaper(true)?;
         let unshare_pids = || Ok(unshare(CloneFlags::CLONE_NEWPID)?);
@@ -123,7 +123,7 @@ impl Job {
             let _ = writeln!(io::stderr(), "holdfast: not started: {problem}");
             exit_now(code)
         };
-        // The command stays in the caller's process group. What stops or kills that group must not reach the guard.
+        // The command stays in the caller's process group, whose signals must not reach the guard.
         setpgid(Pid::from_raw(0), Pid::from_raw(0))?;
         if method == Some(Method::Ptrace) {
             tracer::seize(child)?;
@@ -164,7 +164,7 @@ fn exec(command: &[OsString], arm: &Arm, [input, output]: [OwnedFd; 2], start_be
     (code, start_error::describe(arm, &error))
 }
 
-/// Starts a watchdog that empties the namespace of which `holdfast run` is the first process, in case that one is stopped.
+/// Starts a watchdog that empties the PID namespace if its first process, `holdfast run`, is stopped.
 fn watch_own_namespace(deadline: &SharedDeadline) -> io::Result<Pid> {
     watchdog::start(watchdog::DISGUISED_NAME, deadline, || {
         // It fails only if nothing is left.

@@ -21,7 +21,7 @@ use std::path::Path;
 
 pub(crate) struct Launch {
     groups: Option<BackendGroups>,
-    /// Absent in a namespace, where a process cannot see its parent, and need not: init is bound to the guard.
+    /// Absent in a namespace, where the parent is invisible and init is bound to the guard instead.
     parent: Option<Pid>,
     /// Takes the place of `isolation` and `host_name`.
     sandbox: Option<SandboxEntrance>,

@@ -17,7 +17,7 @@
 //!
 //! Invariants:
 //!
-//! 1. The guard is armed before the backend's first instruction, and looks at the clock between fork and exec.
+//! 1. The guard is armed before the backend's first instruction, and checks the clock between fork and exec.
 //! 2. From the hard deadline on nothing that the backend started is alive (but for the time that a kill takes).
 //!    Later deadlines count only before the soft one has passed. If the guard has not killed by then, the namespace's
 //!    init does, and if that is stopped too, a timer of the kernel kills the guard. Nothing that can block precedes a kill.
@@ -27,7 +27,7 @@
 //!    ends before it. If the main process ends by itself, the rest is killed at once.
 //! 6. [`Report::Holds`] comes only after the kernel, or a container's watchdog, has the deadline that it names, and not
 //!    once everything is being killed or has ended.
-//! 7. What the backend consumes does not delay its kill: see the modules `resource_limits` and [`precedence`].
+//! 7. The backend's resource use does not delay its kill: see `resource_limits` and [`precedence`].
 //! 8. A stop for a save of the backend's files is bounded, and delays no kill: see the module `stop`.
 //! 9. A command that a drone runs in the backend counts as started by the backend: see the module `commands`.
 //!
@@ -148,7 +148,7 @@ pub struct Arm {
     /// `USER` or `USER:GROUP` to run as, names or numbers; the guard's if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// The operator has chosen `user`, so the backend must gain no other rights, not even through a setuid program.
+    /// The operator has chosen `user`, so the backend must gain no other rights, not even through setuid.
     #[serde(default)]
     pub is_user_forced: bool,
     /// Receives standard output and error, beside a file of the output before. In the directory of the control files. Without
@@ -203,7 +203,7 @@ pub struct Arm {
     /// Its limit of open files, if not the guard's.
     #[serde(default)]
     pub open_files: Option<OpenFiles>,
-    /// The cgroups of the command, and what it may use with all that it starts. Without them it is not set apart from the guard.
+    /// The cgroups and limits of the command and its descendants. Without them it shares the guard's cgroups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limits: Option<ResourceLimits>,
     /// The container to start in place of the command, which is empty then.
@@ -233,7 +233,7 @@ pub struct ContainerTarget {
 /// - *A report* is added as a variant: earlier drones skip it.
 /// - *An end* is added as a variant of [`EndNow`]: earlier guards, and earlier drones that read it in a [`Hello`], take it for
 ///   [`EndNow::Hard`].
-/// - *Everything else* that a drone sends only to guards that know it raises this version, which the guard names first.
+/// - *Everything else* that only newer guards may be sent raises this version, which the guard names first.
 pub const PROTOCOL_VERSION: u32 = 2;
 /// The first version whose guards answer [`Update::acknowledge`].
 pub const PROTOCOL_VERSION_ACKNOWLEDGES: u32 = 2;

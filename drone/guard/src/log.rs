@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// Most that one process of a guard logs in its life, in bytes.
 const LOG_BYTES_MAX: usize = 256 * 1024;
 
-/// Adds a line to the guard's log, its standard error, up to [`LOG_BYTES_MAX`] by each of its processes. It never waits for
-/// the disk.
+/// Logs a line to standard error, up to [`LOG_BYTES_MAX`] per process. Never waits for the disk.
 pub fn log_line(text: &str) {
     static LOGGED_BYTES: AtomicUsize = AtomicUsize::new(0);
     // Escaped here already, so that the limit counts the bytes that are written.

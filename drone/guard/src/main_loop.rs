@@ -30,8 +30,7 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::Arc;
 
-/// While everything is being killed, the kill is repeated this often, in milliseconds: a process tree may grow while it
-/// is walked.
+/// How often a kill is repeated, since a process tree may grow while it is walked.
 const KILL_REPEAT_MS: i32 = 20;
 /// Most children and tracees that are handled before the deadline is checked again.
 const REAPS_MAX: usize = 64;
@@ -380,7 +379,7 @@ impl Guard {
                     report(&Report::OutOfMemory { limit_bytes });
                 }
                 report(&Report::Exited { code, signal });
-                // What it has started does not outlive it, unless it was asked to end: then all of it has the grace.
+                // Its descendants do not outlive it, except in a soft end, when all get the grace period.
                 if !self.timeline.is_ending_softly() {
                     match self.job.as_ref().filter(|_| !self.killing) {
                         Some(job) => self.grace_until = Some(boot_ms().saturating_add_unsigned(job.grace_ms)),
@@ -432,7 +431,7 @@ impl Guard {
         }
         let hard_at = self.timeline.hard_at();
         self.deadline.set(hard_at);
-        // From the kill on the key is not needed. An alarm in the past would only keep this process from reporting the end.
+        // After the kill the key is not needed. An alarm in the past would only prevent the last report.
         if !self.killing && boot_ms() < hard_at {
             let late_ms = self.arm.update.kill_ms.unwrap_or(KILL_MS_MAX) / 2;
             self.alarm.set(Some(hard_at.saturating_add_unsigned(late_ms)))?;

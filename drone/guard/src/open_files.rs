@@ -49,8 +49,8 @@ impl OpenFiles {
         }
     }
 
-    /// Raises this process's limit as far as it may, and with the right to do so (`CAP_SYS_RESOURCE`) to what is
-    /// [`WANTED`]; answers what it was and what it is.
+    /// Raises this process's limit as far as allowed, or to [`WANTED`] with `CAP_SYS_RESOURCE`. Returns the
+    /// old and the new limit.
     pub fn raise() -> io::Result<(Self, Self)> {
         let before = Self::current()?;
         let hard = before.hard.max(WANTED);

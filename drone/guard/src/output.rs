@@ -251,8 +251,8 @@ impl Log {
     }
 }
 
-/// Leaves the last lines alone of a running backend's output: of this file, the current one or the older one, in the older
-/// one. The guard appends to the current one, so it continues at the new end.
+/// Truncates a running backend's output: only the last lines of `file` are kept, in `older`, which may be the
+/// same file. The guard appends to the current file, so it continues at the new end.
 pub fn shorten(file: &Path, older: &Path) -> io::Result<()> {
     let mut full = open(OpenOptions::new().read(true).write(true), file)?;
     let surplus = full.metadata()?.len().saturating_sub(KEPT_BYTES);

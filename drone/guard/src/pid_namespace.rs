@@ -27,7 +27,7 @@ use std::{fs, io};
 pub const INIT_NAME: &CStr = c"holdfast-init";
 /// Asks the namespace's init to send SIGTERM to everything in its namespace.
 const TERM_ALL: Signal = Signal::SIGPWR;
-/// Tells the namespace's init that the main process has ended, so that it is to end as soon as nothing else is left.
+/// Tells init that the main process has ended, so that it exits once nothing else is left.
 const END_IF_ALONE: Signal = Signal::SIGUSR1;
 /// Within the smallest usual `pid_max`.
 const FIRST_PIDS: Range<i32> = 1_000..30_000;
@@ -66,7 +66,7 @@ impl Container {
 /// Makes a PID namespace for later children, with an init that dies with this process and at the deadline, or says why
 /// it cannot. This process must have a single thread. It keeps the machine's mounts; the backend gets its own later.
 ///
-/// A backend that `has_data` begins at a random process id, or a pid file of its last run would always name a living process.
+/// A backend that `has_data` begins at a random pid, or a stale pid file would always name a living process.
 pub fn contain(deadline: &SharedDeadline, has_data: bool) -> Container {
     // Orphans of the tree become ours in any case. Inside a namespace they become its init's.
     if let Err(e) = prctl::set_child_subreaper(true) {
@@ -87,8 +87,7 @@ pub fn contain(deadline: &SharedDeadline, has_data: bool) -> Container {
 /// Makes a PID namespace for later children without being root: within a user namespace, in which this process keeps its user
 /// and group.
 pub(crate) fn unshare_as_user() -> io::Result<()> {
-    // Some systems let anyone make a user namespace and allow nothing in it. There is no way back out of it, so a child
-    // tries first.
+    // Some systems allow a user namespace but nothing in it. There is no way back, so a child tries first.
     rehearse(enter_user_namespace)?;
     enter_user_namespace()
 }
@@ -110,7 +109,7 @@ pub fn join_namespace(container: &Container) -> io::Result<()> {
     Ok(setns(fs::File::open(format!("/proc/{init}/ns/pid"))?, CloneFlags::CLONE_NEWPID)?)
 }
 
-/// The backend was started: later children of the guard, if any, and its threads are not meant for the namespace.
+/// Keeps the guard's later children and threads out of the namespace, once the backend has started.
 pub fn leave_namespace(container: &Container) {
     if !matches!(container, Container::Namespace(_)) {
         return;
@@ -148,8 +147,8 @@ fn kill_descendants(root: Pid, except: Option<Pid>) -> io::Result<bool> {
     Ok(!targets.is_empty())
 }
 
-/// Waits until the deadline, wherever it is moved to, or until `is_done`, which is called at first and after signals, with
-/// those. All signals are blocked, as the guard had them.
+/// Waits for the deadline, which may move, or until `is_done`, which is called first and then with the
+/// signals that arrive. All signals are blocked, as in the guard.
 fn until_deadline(deadline: &SharedDeadline, mut is_done: impl FnMut(&[siginfo]) -> bool) -> io::Result<()> {
     let mut awaited = SigSet::empty();
     for signal in [Signal::SIGCHLD, Signal::SIGTERM, TERM_ALL, END_IF_ALONE] {
@@ -178,7 +177,7 @@ fn until_deadline(deadline: &SharedDeadline, mut is_done: impl FnMut(&[siginfo])
     }
 }
 
-/// Forks the namespace's init and waits until it is bound to this process. The next process gets `first_pid`, if that can be set.
+/// Forks init and waits until it is bound to this process. The next process gets `first_pid`, if possible.
 pub(crate) fn start_init(
     deadline: &SharedDeadline,
     is_for_job: bool,
@@ -232,7 +231,7 @@ pub(crate) fn start_init(
             };
             match until_deadline(deadline, is_done) {
                 Ok(()) => {
-                    // The kernel would kill the others only at the end of this process's exit, which takes CPU time.
+                    // The kernel would kill the others only after our exit, which takes CPU time.
                     let _ = kill(Pid::from_raw(-1), Signal::SIGKILL);
                     exit_now(0)
                 }
@@ -281,8 +280,8 @@ fn term_descendants(watchdog: Option<Pid>) -> io::Result<()> {
     })
 }
 
-/// The main process has ended, and the rest may take its time: ends what is Holdfast's own once nothing of the backend is
-/// left. Called after each child's end.
+/// Ends Holdfast's own processes once nothing of the backend is left. Called after each child's exit, while
+/// the rest of the backend outlives its main process.
 pub fn end_if_alone(container: &Container) -> io::Result<()> {
     match container {
         Container::Namespace(init) => {
@@ -307,15 +306,14 @@ pub fn end_if_alone(container: &Container) -> io::Result<()> {
     Ok(())
 }
 
-/// Kills everything below the guard. Called again until nothing is left to wait for: a process tree may grow while it is
-/// walked.
+/// Kills everything below the guard. Repeat until no child is left: the tree may grow while it is walked.
 pub fn kill_all(container: &Container, backend: Option<Pid>) {
     // These calls stop most backends at once, however little CPU time is left for what follows.
     if let Some(backend) = backend {
         let _ = (killpg(backend, Signal::SIGKILL), kill(backend, Signal::SIGKILL));
     }
     match container {
-        // The kernel kills whatever is in the namespace, and init's end is complete only when all of it is gone.
+        // The kernel kills the whole namespace, and init's exit completes only when all of it is gone.
         Container::Namespace(init) => {
             let _ = kill(*init, Signal::SIGKILL);
         }

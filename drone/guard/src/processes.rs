@@ -1,8 +1,8 @@
 //! The machine's processes and their parents, as `/proc` shows them.
 //!
-//! A look that failed (no free descriptor, no memory, no permission) is an error and never an empty look. Only a process that
-//! has ended is missing from an answer. One that is ending, which a hung disk or another process may delay for long, no longer
-//! shows its command line and environment: a look at those fails too.
+//! A failed scan (no free descriptor, no memory, no permission) is an error, never an empty result. Only a
+//! process that has ended is omitted. One that is exiting, which a hung disk or another process may delay for
+//! long, no longer shows its command line and environment, so reading those fails too.
 
 use crate::clock::boot_ms;
 use nix::sys::signal::{SigSet, Signal};
@@ -28,11 +28,11 @@ pub struct Process {
     pub pid: i32,
     /// Its parent's number; 0 for one that cannot be seen.
     pub parent: i32,
-    /// It has ended with all of its threads, and waits to be reaped.
+    /// The process has ended with all of its threads, and waits to be reaped.
     pub zombie: bool,
-    /// It is the kernel's own.
+    /// The process is a kernel thread.
     pub kernel: bool,
-    /// When it was started, in the kernel's ticks since the boot. With the number this tells it from all others.
+    /// The start time, in kernel ticks since the boot. Together with the pid it is unique.
     pub started: u64,
 }
 
@@ -188,7 +188,7 @@ pub fn variable(pid: i32, name: &str) -> io::Result<Option<Vec<u8>>> {
 /// Fails for a process that lives and shows nothing of itself, if the drone can have started it. It is ending, or is just
 /// replacing its program.
 fn check_shown(pid: i32) -> io::Result<()> {
-    // The last thing that the kernel sets of a new program, after the environment. It is 0 until then, and again at the end.
+    // The last field that an exec sets, after the environment. It is 0 until then, and again during exit.
     const START_CODE: usize = 26;
     if read(pid, "stat")?.is_some_and(|stat| stat_field(&stat, START_CODE) == Some("0"))
         && one(pid)?.is_some_and(|process| !process.zombie && !process.kernel)
@@ -316,8 +316,8 @@ pub fn reap(pid: Option<i32>) -> io::Result<Option<(i32, ExitStatus)>> {
     }
 }
 
-/// Asks processes to end, each once. `look` is repeated until it shows none that was missed while the one before was made.
-/// What one of them starts for its end is left alone: only what was there before the first was asked is asked later.
+/// Asks processes to end, each once. Repeats `look` until it finds none that the previous scan missed. Spares
+/// processes that were started after the first request, such as for a clean-up.
 pub fn ask_each(
     look: impl Fn() -> io::Result<Vec<Process>>,
     mut ask: impl FnMut(&Process) -> io::Result<()>,
@@ -429,7 +429,7 @@ mod tests {
             | libc::CLONE_SIGHAND
             | libc::CLONE_THREAD
             | libc::CLONE_SYSVSEM;
-        // SAFETY: the child makes system calls alone. Its thread has a stack of its own, in the child's copy of the memory.
+        // SAFETY: the child makes only system calls. Its thread has its own stack, in the child's memory.
         let pid = unsafe {
             let pid = libc::fork();
             if pid == 0 {

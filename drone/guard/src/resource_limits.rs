@@ -28,7 +28,7 @@ const CONTROLLERS: [Controller; 3] = [Controller::Memory, Controller::Pids, Cont
 pub struct ResourceLimits {
     /// Name of its cgroups, which no other backend of this machine has.
     pub group: String,
-    /// Whether the operator allows a cgroup beside the drone's, for which the restrictions of the drone's do not count.
+    /// Whether the operator allows a cgroup beside the drone's, outside the drone's restrictions.
     pub may_be_sibling: bool,
     /// Memory and swap together.
     pub memory_bytes: Option<u64>,
@@ -44,7 +44,7 @@ pub struct ResourceLimits {
 /// The way into a backend's cgroup of one controller.
 struct Entrance {
     controller: Controller,
-    /// It enforces a limit, so the backend must not run without it.
+    /// The cgroup enforces a limit, so the backend must not run without it.
     is_required: bool,
     file: io::Result<File>,
 }
@@ -256,7 +256,7 @@ fn all_hierarchies() -> impl Iterator<Item = Hierarchy> {
         .flat_map(move |controller| hierarchies.find(controller))
 }
 
-/// Removes the cgroups of a backend that has ended, and their parents if it was the last. A failure is ignored.
+/// Removes an ended backend's cgroups, and their parents if it was the last. Ignores failures.
 pub fn remove_groups(group: &str) {
     for hierarchy in all_hierarchies() {
         hierarchy.group_dirs(group).for_each(|dir| command_cgroup::remove_subtree(&dir));

@@ -92,7 +92,7 @@ fn shown(name: &str) -> String {
     name.chars().take(SHOWN_MAX).collect()
 }
 
-/// What keeps a program from being found that is there. The kernel gives the same error for it as for a missing program.
+/// Finds what an existing program lacks, for which the kernel gives the same error as for a missing one.
 fn missing_part(arm: &Arm) -> Option<String> {
     let program = find(arm)?;
     let is_own = arm.work().iter().chain(&arm.code).any(|own| program.starts_with(own));

@@ -135,7 +135,7 @@ impl Stopper {
         Self { dir, freezer: OnceLock::new() }
     }
 
-    /// Whether the backend may have a direct write in flight, which no stop holds up. It is true if that cannot be told. It blocks.
+    /// Whether a direct write, which no stop holds up, may be in flight. True if unknown. Blocks.
     pub fn may_write_directly(&self) -> bool {
         self.freezer().and_then(Freezer::may_write_directly).unwrap_or(true)
     }
@@ -175,7 +175,7 @@ impl Stopper {
             Err(problem) => Ok(Err(problem)),
             Ok(_) => {
                 work(until);
-                // After its timeout the guard has closed the connection, and its last line is still to be read.
+                // After its timeout the guard has hung up, but its last line is still unread.
                 let _ = guard.get_mut().write_all(&[1]);
                 let has_lasted: bool = receive(&mut guard, PATIENCE)?;
                 Ok(has_lasted

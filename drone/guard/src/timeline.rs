@@ -1,4 +1,4 @@
-//! When a guard asks its backend to end, and when it kills. Pure; all times in milliseconds of `CLOCK_BOOTTIME`.
+//! When a guard asks its backend to end, and when it kills. Pure; times are milliseconds of `CLOCK_BOOTTIME`.
 
 use crate::{EndNow, Update};
 use holdfast_types::planted::{Bug, planted};
@@ -24,7 +24,7 @@ enum Phase {
     Ending {
         sent: bool,
         kill_at: i64,
-        /// The soft deadline has passed. Otherwise the drone has asked for the end, and renews the key until it is complete.
+        /// The soft deadline has passed. Otherwise the drone requested the end, and renews the key meanwhile.
         by_deadline: bool,
     },
     Killing {
@@ -32,7 +32,6 @@ enum Phase {
     },
 }
 
-/// See the module.
 #[derive(Debug)]
 pub struct Timeline {
     soft_at: i64,

@@ -81,7 +81,7 @@ impl Credentials {
         fchownat(directory, "", Some(self.uid), Some(self.gid), AtFlags::AT_EMPTY_PATH)
     }
 
-    /// Takes away its permissions on a directory. If it owns the directory, this process's user becomes the owner.
+    /// Revokes this user's permissions on a directory. If it is the owner, our own user takes over.
     pub fn keep_out(&self, directory: &Path) -> io::Result<()> {
         let found = directory.metadata()?;
         if found.uid() == self.uid.as_raw() {
@@ -95,7 +95,7 @@ impl Credentials {
         std::fs::set_permissions(directory, PermissionsExt::from_mode(found.mode() & !bits))
     }
 
-    /// Becomes this user, for good. The kernel forgets what the process has asked for at its parent's death. Async-signal-safe.
+    /// Becomes this user for good, which clears the parent-death signal. Async-signal-safe.
     pub(crate) fn enter(&self) -> io::Result<()> {
         // SAFETY: a valid array of its length, and integers.
         let failed = unsafe {

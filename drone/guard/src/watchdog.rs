@@ -44,7 +44,7 @@ pub(crate) fn start(name: &CStr, deadline: &SharedDeadline, end: impl FnOnce()) 
                 let _ = (nix::unistd::setsid(), processes::retitle(name.to_bytes()));
             }
             detach();
-            // No timer of the kernel kills in its place. The guard runs the same code, which so stays in memory for both.
+            // No kernel timer backs the watchdog up. This also keeps the guard's code, the same, in memory.
             precedence::stay_in_memory();
             // If it cannot wait it kills now: a backend without a watchdog must not run.
             if let Err(e) = wait(&guard, deadline) {

@@ -54,10 +54,10 @@ pub(super) struct BackendAlarm {
     link: Arc<AlarmLink>,
     backend: String,
     token: u64,
-    /// Its single permit goes to the backend's reads and changes in their order, so it cannot crowd out other backends.
+    /// A single permit keeps the backend's requests in order, and from crowding out other backends.
     turn: Arc<Semaphore>,
     last_sequence: parking_lot::Mutex<u64>,
-    /// Held by the one waiter whose `Wait` is in flight. It has the last due alarm, and when the read that found it began.
+    /// Held by the one waiter whose `Wait` is in flight: the last due alarm, and when its read began.
     waiting: Mutex<Option<(Instant, AlarmInfo)>>,
 }
 

@@ -9,14 +9,14 @@ const ANCESTORS_MAX: usize = 256;
 /// How the processes of a backend are told from all others.
 #[derive(Debug)]
 pub enum Members {
-    /// They descend from the guard with this process id. A daemon does too: it becomes a child of the guard or of its init.
+    /// The descendants of the guard with this process id, including daemons, which it or its init inherits.
     BelowGuard(i32),
     /// They are in the cgroup of the container with this id.
     InContainer(String),
 }
 
 impl Members {
-    /// It blocks while the process is in an `exec`.
+    /// Blocks while the process is in an `exec`.
     pub(super) fn include(&self, pid: i32) -> io::Result<bool> {
         let guard = match self {
             Self::BelowGuard(guard) => *guard,

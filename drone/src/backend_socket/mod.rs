@@ -11,8 +11,8 @@
 //!
 //! Invariants:
 //!
-//! 1. Only a process of the backend gets a response other than a refusal, or counts against the backend's limits.
-//! 2. A backend has at most one message in the event loop's queue, and one read or change of its alarm in the session.
+//! 1. Callers outside the backend are refused, and do not count against its limits.
+//! 2. A backend has at most one message in the event loop's queue, and one alarm request in the session.
 //! 3. `PUT /awake` succeeds only after the agent has taken it, and the next drone would find it.
 
 mod alarms;
@@ -63,7 +63,7 @@ pub trait SavesFiles: Send + Sync {
         token: u64,
     ) -> BoxFuture<'static, Result<(), FilesFailure>>;
 
-    /// The same for a command, which may have ended together with its backend. It outlasts a change of leader.
+    /// Saves for a command, which may have ended with its backend. The save survives a change of leader.
     fn save_for_command(
         self: Arc<Self>,
         key: KeyConfig,
@@ -139,7 +139,7 @@ impl BackendSocket {
         })
     }
 
-    /// Creates the socket, on which connections wait until [`Self::serve`]. A backend without `allow` can do without it.
+    /// Creates the socket, which is optional without `allow`. Connections wait until [`Self::serve`].
     pub(crate) async fn create(&self, reach: Reach) -> io::Result<Option<Bound>> {
         let dir = self.dir();
         match spawn_blocking(move || paths::create(&dir, reach)).await? {
@@ -217,7 +217,7 @@ async fn blocking<T: Send + 'static>(
     threads: &'static Semaphore,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    // It is never closed.
+    // The semaphore is never closed.
     let permit = threads.acquire().await;
     spawn_blocking(move || (work(), permit).0).await?
 }

@@ -37,11 +37,11 @@ const DIR_MODE: u32 = 0o755;
 pub enum Reach {
     /// The engine mounts it at a short path.
     Container,
-    /// It runs as the drone's user.
+    /// The backend runs as the drone's user.
     OwnUser,
-    /// It runs as another user, and sees the data directory as its guard has rebuilt it.
+    /// The backend runs as another user, and sees the data directory as its guard has rebuilt it.
     IsolatedUser,
-    /// It runs as another user, which cannot enter the data directory.
+    /// The backend runs as another user, which cannot enter the data directory.
     OtherUser,
 }
 
@@ -50,7 +50,7 @@ pub enum Reach {
 pub struct Bound {
     /// The directory that holds nothing but the socket.
     pub dir: PathBuf,
-    /// It does not block.
+    /// The listener is non-blocking.
     pub listener: UnixListener,
 }
 
@@ -125,7 +125,7 @@ fn open_socket_dir(backend_dir: &Path) -> io::Result<File> {
     Ok(dir)
 }
 
-/// It is a single write in place, so a drone that is killed leaves the old time or the new one.
+/// Writes once and in place, so a drone that is killed leaves the old time or the new one.
 pub(super) fn write_awake(backend_dir: &Path, until_boot_ms: i64) -> io::Result<()> {
     let mut options = OpenOptions::new();
     options.create(true).truncate(false).write(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);

@@ -1,4 +1,4 @@
-//! Accepts and limits the connections to one backend's socket. Each carries one request, so none is ever idle.
+//! Accepts and limits connections to a backend's socket. Each carries one request, so none is ever idle.
 
 use super::rate::Rate;
 use super::refusal::{Refusal, RefusalKind};

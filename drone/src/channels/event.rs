@@ -70,7 +70,7 @@ pub enum SessionEvent {
         /// Takes output for it, while nothing else waits.
         output: mpsc::Sender<MessageFromDrone>,
     },
-    /// It has sent something.
+    /// The controller has sent a message.
     Message { session: u64, message: MessageToDrone },
     /// The session is over.
     Lost { session: u64 },

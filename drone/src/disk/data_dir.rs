@@ -51,7 +51,7 @@ pub const FINISHED_MAX: usize = 1_000;
 pub const OUTPUT_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
 /// Largest log of a guard, in bytes. A guard stops long before it.
 const GUARD_LOG_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// Names the backend's own directory in its environment. Ids are unique in a cluster only, directories on the machine.
+/// The variable with the backend's directory, which unlike its id is unique on the machine.
 pub const ENV_BACKEND_DIR: &str = "HOLDFAST_BACKEND_DIR";
 
 /// What a directory that is being made begins with; backend ids are of letters, digits and `-`.
@@ -204,7 +204,7 @@ impl BackendsDir {
         Ok(paths)
     }
 
-    /// The value of [`ENV_BACKEND_DIR`] in the backend's environment, which is like no other's on this machine.
+    /// The backend's value of [`ENV_BACKEND_DIR`], which is unique on this machine.
     pub(crate) fn mark(&self, backend: &str) -> String {
         self.paths(backend).work.to_string_lossy().into_owned()
     }
@@ -250,9 +250,9 @@ impl BackendsDir {
         has_guard(&self.paths(backend).guard_log)
     }
 
-    /// Enforces the bounds, and removes what finished backends have left in their own directories. `running`, what an earlier
-    /// drone's guard still runs, and what is still to be reported are not removed. What fails does not keep the rest from
-    /// being done; the first failure is the answer. It may take long, and does nothing while it is being done already.
+    /// Enforces the bounds, and cleans the directories of finished backends. Spares those that are `running`,
+    /// under an earlier drone's guard, or still to be reported. Continues after an error, and returns the
+    /// first. May take long, and does nothing if another call is in progress.
     pub fn tidy(&self, running: &HashSet<String>) -> io::Result<()> {
         let turn = self.tidying.try_lock();
         if matches!(turn, Err(TryLockError::WouldBlock)) {
@@ -342,7 +342,7 @@ impl Failures {
 #[derive(Debug, Clone)]
 struct OutputFile {
     is_running: bool,
-    /// It may be written to.
+    /// A guard may still write to this file.
     is_current: bool,
     /// When its directory was changed.
     changed: SystemTime,
@@ -350,7 +350,7 @@ struct OutputFile {
     path: PathBuf,
 }
 
-/// What has to go, or to be shortened if its backend runs, so that no more than `bytes_max` are left, if that is possible.
+/// The files to delete, or to truncate if their backend runs, to get down to `bytes_max` if possible.
 fn surplus_output(mut files: Vec<OutputFile>, bytes_max: u64) -> Vec<OutputFile> {
     let mut bytes: u64 = files.iter().map(|file| file.bytes).sum();
     files.sort_by(|a, b| {

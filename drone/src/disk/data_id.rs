@@ -88,7 +88,7 @@ struct Stored {
     directory: Option<FileId>,
 }
 
-/// Whether the stored id is still valid here: in the same directory, on certainly the same machine or in the same boot.
+/// A stored id is valid only in the same directory, on certainly the same machine or in the same boot.
 fn is_valid(stored: &Stored, machine: &Machine, directory: FileId) -> bool {
     let same_boot = stored.boot_id == machine.boot_id;
     // Each boot may number the devices differently.
@@ -98,9 +98,9 @@ fn is_valid(stored: &Stored, machine: &Machine, directory: FileId) -> bool {
     same_directory && same_facts && (machine.is_certain() || same_boot)
 }
 
-/// The data id of a directory that this process has locked; a new one if the stored one is not valid here. `new` is drawn
-/// by the caller. What is stored already is not written again, and a failed write is not fatal: a drone whose disk is full
-/// has backends to look after. An id that is not durable is replaced at the next start, which only makes keys expire.
+/// Returns the data id of a locked directory, or stores `new` if the old one is not valid here. A failed
+/// write is not fatal, since a drone with a full disk still has backends to supervise. An id that is not
+/// durable is replaced at the next start, which only makes keys expire.
 pub fn of_directory(dir: &Path, machine: &Machine, new: String) -> io::Result<String> {
     let before = read(&dir.join(FILE))?;
     let directory = file_id(&fs::metadata(dir.join("backends"))?);
@@ -126,7 +126,7 @@ pub fn of_directory(dir: &Path, machine: &Machine, new: String) -> io::Result<St
     Ok(stored.data_id)
 }
 
-/// The data id that the next drone would keep, if any. It writes nothing, so the directory need not be locked.
+/// The data id that the next drone would keep, if any. Only reads, so the directory need not be locked.
 pub fn kept(dir: &Path, machine: &Machine) -> io::Result<Option<String>> {
     let Some(stored) = read(&dir.join(FILE))? else { return Ok(None) };
     let directory = fs::metadata(dir.join("backends")).map(|meta| file_id(&meta));

@@ -1,16 +1,16 @@
-//! Work that waits for the disk, which may hang: on threads of its own, so that none delays another one or the drone's loop.
+//! Runs each disk operation on its own thread, so that one that hangs delays neither others nor the loop.
 
 use tokio::sync::Semaphore;
 use tokio::task::{JoinError, spawn_blocking};
 
-/// Tasks that wait for the disk at a time: half of tokio's threads for blocking work, which name lookups need as well.
+/// Concurrent disk tasks: half of tokio's blocking threads, which name lookups need as well.
 const TASKS_MAX: usize = 256;
 
 static TURNS: Semaphore = Semaphore::const_new(TASKS_MAX);
 
-/// Does this in its turn. An error says that it panicked.
+/// Runs the work once a permit is free. An error says that it panicked.
 pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, JoinError> {
-    // It is never closed.
+    // The semaphore is never closed.
     let _turn = TURNS.acquire().await;
     spawn_blocking(work).await
 }

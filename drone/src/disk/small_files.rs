@@ -6,7 +6,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// A file's content; of one that is too long, as much as is enough to be damaged. It does not wait for what is no file.
+/// Reads a file, or enough of an oversized one to show that it is damaged. Never blocks on a special file.
 pub(crate) fn read(path: &Path, bytes_max: u64) -> io::Result<Content> {
     let file =
         match OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOFOLLOW).open(path) {

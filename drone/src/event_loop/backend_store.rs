@@ -1,9 +1,9 @@
-//! What is durable of each backend: how it is written, read and removed. Every call is about one backend and blocks only
-//! for as long as that backend's files do, so that one damaged directory never stops, delays or ends the others.
+//! Writes, reads and removes the durable state of backends. Each call touches only one backend's files, so
+//! that a damaged directory never stops, delays or ends the others.
 //!
-//! A backend's directory appears with its journal in one step: it is made aside, under a name that no backend can have,
-//! and renamed. So a directory exists exactly if its backend was taken on, and an id whose directory exists in any form is
-//! never started again.
+//! A backend's directory appears atomically with its journal: it is built under a name that no backend can
+//! have, and renamed. So it exists exactly if its backend was accepted, and an id whose directory exists in
+//! any form is never started again.
 
 use crate::backend_socket;
 use crate::disk::data_dir::{ASIDE, BackendsDir, GUARD_LOG, UNARCHIVED, file_id, has_guard, is_over};
@@ -35,7 +35,7 @@ pub enum CreateError {
 }
 
 impl BackendsDir {
-    /// The backends that have a directory, or anything else under their name. What was only being made is removed.
+    /// Lists the backends that have a directory entry of any type. Removes half-created directories.
     pub fn names(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(self.path())? {
@@ -88,8 +88,8 @@ impl BackendsDir {
             .and_then(|()| put_in_place(&aside, &dir))
             .and_then(|()| Ok(File::open(self.path())?.sync_all()?));
         if let Err(CreateError::Io(_)) = made {
-            // Nothing was started in it, and it must not look as if something was. Unlike a removal, a rename needs no
-            // file descriptor, of which there may be none.
+            // The directory must not suggest that a backend was started. Unlike a removal, a rename works
+            // when file descriptors have run out.
             let _ = fs::rename(&dir, &aside);
         }
         if made.is_err() {
@@ -134,8 +134,8 @@ impl BackendsDir {
         })
     }
 
-    /// The backend's end is acknowledged, or does not matter any more. Not synced: what comes back is only reported once
-    /// more. The note goes last: while the journal is there, the note counts.
+    /// Forgets a backend whose end is acknowledged or irrelevant. Not synced: at worst the end is reported
+    /// twice. The end note is removed last, since it counts as long as the journal exists.
     pub fn forget_backend(&self, backend: &str) -> io::Result<()> {
         let dir = self.path().join(backend);
         let _ = fs::remove_file(dir.join(SOCKET));

@@ -89,15 +89,15 @@ impl EventLoop {
         let (desired_sender, desired) = watch::channel(desired);
         let (sender, observations) = mpsc::channel(OBSERVATIONS_MAX);
         let mut run = self.runtime.adopt(backend.clone(), link, desired, sender);
-        // What is wanted at first is what the guard was told. The runtime reads it when it begins, so it begins before
-        // something else can be wanted.
+        // The runtime takes the first value of `desired` for what the guard was last told. Poll it once,
+        // so that it reads that value before it can change.
         let over = (&mut run).now_or_never().is_some();
         self.desired.insert(backend.clone(), desired_sender);
         let run = if over { Box::pin(async {}) } else { run };
         self.watch_over(backend, watched, run, observations);
     }
 
-    /// Runs the watch over a backend, and passes on what it finds out.
+    /// Spawns the task that supervises a backend and forwards its observations.
     fn watch_over(
         &mut self,
         backend: String,

@@ -5,7 +5,6 @@ use std::io;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// See the module.
 #[derive(Debug)]
 pub struct AsyncBootTimer {
     timer: AsyncFd<BootTimer>,

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use tracing::warn;
 
 impl EventLoop {
-    /// Does something with the disk, and passes on what comes of it; `failed` if it panics.
+    /// Runs `work` on a disk thread and sends its event to the loop, or `failed` if it panics.
     pub(super) fn ask_disk(&self, work: impl FnOnce(BackendsDir) -> Event + Send + 'static, failed: Event) {
         let dirs = self.dirs.clone();
         let events = self.events.clone();
@@ -114,7 +114,7 @@ impl EventLoop {
         self.ask_disk(work, Event::Learned(Input::ClusterIdKept { durable: false }));
     }
 
-    /// Tidies the backends' directories, beside everything else. Once at a time: the disk may hang.
+    /// Tidies the backends' directories in the background. One run at a time: the disk may hang.
     pub(super) fn tidy(&self) {
         let Ok(turn) = Arc::clone(&self.tidying).try_lock_owned() else { return };
         let dirs = self.dirs.clone();

@@ -72,7 +72,7 @@ impl EventLoop {
         let Some(session) = &self.session else { return };
         let may_be_lost = matches!(message, MessageFromDrone::BackendMetrics(_));
         if session.try_send(message).is_err() && !may_be_lost {
-            // It ends, and everything is said again in the next one.
+            // The session ends, and everything is sent again in the next one.
             debug!("no room in the session");
             self.session = None;
         }

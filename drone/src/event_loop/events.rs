@@ -76,7 +76,7 @@ impl EventLoop {
             }
             Event::Looked { backend, judged, last, awake_boot_ms } => {
                 if let Some(record) = &last {
-                    // When it ended is not known, so its port rests from now. The agent has those of running ones kept.
+                    // The end time is unknown, so the cooldown starts now. Running backends keep their ports.
                     self.ports.rest(record.address, record.lease);
                 }
                 let is_read = judged.is_some();

@@ -1,6 +1,6 @@
-//! The loop around the [`Agent`]: it brings inputs, arms the timer and carries out effects. It decides
-//! nothing. Every effect that can wait (for a disk, a guard, an engine, a process that does not die) runs in a task of its
-//! own, about one backend.
+//! The loop around the [`Agent`]: it delivers inputs, arms the timer and carries out effects, but decides
+//! nothing. Every effect that can block (on a disk, a guard, an engine, a process that does not die) runs in
+//! its own task, for one backend.
 
 mod backend_store;
 mod backends;
@@ -43,7 +43,7 @@ use tracing::{info, warn};
 pub const EVENTS_MAX: usize = 1_024;
 /// How often the backends' directories are tidied.
 const TIDY_INTERVAL: Duration = Duration::from_secs(10);
-/// Longest wait for files to be saved once the backends have ended, which takes up to 36 s. The systemd unit allows 90 s for both.
+/// Timeout for final saves. Ending the backends takes up to 36 s first, and systemd allows 90 s for both.
 const STOP_SAVE_MAX: Duration = Duration::from_secs(50);
 /// How often a stopping drone checks whether they are saved.
 const STOP_SAVE_POLL: Duration = Duration::from_millis(25);
@@ -74,7 +74,7 @@ impl Running {
     }
 }
 
-/// The loop's side of the world.
+/// The agent, and the tasks, sockets and ports through which its effects are carried out.
 pub struct EventLoop {
     clock: DroneClock,
     data_dir: Arc<DataDir>,
@@ -101,7 +101,7 @@ pub struct EventLoop {
     links: HashMap<String, Link>,
     /// The backends whose connections are polled.
     polled: BTreeMap<String, Arc<Polled>>,
-    /// Connections are being looked at.
+    /// A poll of connections is in progress.
     looking: bool,
     log_readers: LogReaders,
     /// Takes the backends whose ends are acknowledged.
@@ -114,7 +114,7 @@ pub struct EventLoop {
     /// Held while the directories are being tidied.
     tidying: Arc<Mutex<()>>,
     files: Option<Arc<FilesKeeper>>,
-    /// Backends of earlier drones that the runtime has not been given yet. One may be running although its guard has died.
+    /// Inherited backends that the runtime has not been given yet. They may run even without a guard.
     unexamined: HashMap<String, BackendWatch>,
     is_stopping: bool,
     /// After a reload or a second signal the drone does not wait for saves.

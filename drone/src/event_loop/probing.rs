@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tracing::warn;
 
 impl EventLoop {
-    /// Polls the connections of a ready backend if it may have an idle limit, and probes it if it has a liveness check.
+    /// Starts a ready backend's liveness probes, and polls its connections if it may have an idle limit.
     pub(super) fn watch_ready(&mut self, backend: String, token: u64, target: ScanTarget) {
         let polled = Arc::new(Polled::new(token, target));
         if self.agent.may_have_idle_limit(&backend) {
@@ -42,7 +42,7 @@ impl EventLoop {
         });
     }
 
-    /// Looks for connections, beside everything else. One look at a time.
+    /// Polls connections in the background, unless the previous poll is still running.
     pub(super) fn look_for_connections(&mut self) {
         if self.looking || self.polled.is_empty() {
             return;
@@ -51,14 +51,14 @@ impl EventLoop {
         let polled = self.polled.clone();
         let events = self.events.clone();
         tokio::spawn(async move {
-            // Not in line with what waits for the disk.
+            // Bypass the queue of disk tasks.
             let found = tokio::task::spawn_blocking(move || poll(&polled)).await.unwrap_or_default();
             let _ = events.send(Event::Learned(Input::Connections(found))).await;
         });
     }
 }
 
-/// Passes on what is found out of a backend, and looks whether it is ready from the moment when it runs.
+/// Forwards a backend's observations, and probes its readiness once it has started.
 pub(super) async fn pass_on(
     prober: Arc<Prober>,
     mut observations: mpsc::Receiver<Observation>,
@@ -84,7 +84,7 @@ pub(super) async fn pass_on(
             Observation::Started => ready.set(readiness::gets_ready(&prober, target).fuse()),
             Observation::ConnectionsAt(at) => target = at,
             Observation::Ready | Observation::Exited { .. } | Observation::Killing => {
-                // With its connection, which would keep the backend busy.
+                // Drop the probe and its connection, which would keep the backend busy.
                 ready.set(Fuse::terminated());
             }
             _ => {}

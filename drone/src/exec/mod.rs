@@ -42,7 +42,7 @@ const AWAKE_MS: i64 = 3_000;
 /// Ctrl-D, which ends a line of input at a terminal, and at the beginning of a line the input.
 const END_OF_FILE: u8 = 4;
 
-/// See the module. Clones share the commands.
+/// Clones share the commands.
 #[derive(Clone)]
 pub(crate) struct Commands {
     /// Absent with `--no-exec`.

@@ -71,7 +71,7 @@ impl OutputWriter {
 }
 
 impl OutputReader {
-    /// Returns the response that follows the sequence number `after`, or an empty one at `until`. Cancel-safe.
+    /// Returns the response after the sequence number `after`, or an empty one at `until`. Cancel-safe.
     pub(super) async fn read(
         &mut self,
         after: u64,

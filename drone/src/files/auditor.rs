@@ -11,7 +11,7 @@ const SLICE_MAX: Duration = Duration::from_millis(20);
 const REST: Duration = Duration::from_secs(3_600);
 
 pub(super) struct Auditor {
-    /// It has earned its share of the time since.
+    /// The auditor may use its share of the time that has passed since this moment.
     since: Instant,
 }
 

@@ -1,4 +1,4 @@
-//! The task that repeats the close of a key without a backend until nothing is open, and those who wait for it.
+//! The task that retries closing a key without a backend until nothing is open, and its waiters.
 
 use super::keeper::FilesKeeper;
 use super::slot::KeySlot;
@@ -13,9 +13,9 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
-/// Pauses between uploads that fail. They never stop, because the copy may be the only one.
+/// Pauses between uploads that fail. They never stop, because the working copy may be the only one.
 const UPLOAD_PAUSES: Backoff = Backoff::from_ms(500, 10_000);
-/// Time between two reads of a record that is still to be closed. A home must soon notice another drone's claim.
+/// How often a record is read until it is closed. A home must soon notice another drone's claim.
 const POLL: Duration = Duration::from_secs(1);
 /// Time between checks of the store while a start waits.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
@@ -90,7 +90,7 @@ pub(super) async fn close_now(keeper: &Arc<FilesKeeper>, key: &KeyConfig) -> Res
     Ok(result.await.map_err(|_| Failure::NotYet("a backend has the key's files"))??)
 }
 
-/// Holds a start back until the final save has succeeded or failed, if starts keep setting the key's saves back.
+/// Delays a start until the final save has succeeded or failed, if restarts keep interrupting saves.
 pub(super) async fn let_save_catch_up(keeper: &Arc<FilesKeeper>, key: &KeyConfig) {
     let is_behind = keeper.slot(key).copy.lock().is_behind();
     if !is_behind || keeper.health.usable().is_err() {

@@ -1,16 +1,16 @@
-//! The copies of keys' files on this drone's disk. Everything here blocks.
+//! The working copies of keys' files on this drone's disk. Everything here blocks.
 //!
 //! ```text
-//!   DIR/files/copies/<hash>/key       whose copy it is, and of which store
+//!   DIR/files/copies/<hash>/key       whose working copy it is, and of which store
 //!   DIR/files/copies/<hash>/note      what it is good for; one sector that is overwritten, which works on a full disk
 //!   DIR/files/copies/<hash>/exclude   the patterns that its saves leave out, if the note says so
 //!   DIR/files/copies/<hash>/data/     the files, and all that a backend sees
 //!   DIR/files/code/                   templates' code, see `checkouts.rs`
-//!   DIR/files/incoming/<random>/      a copy that is being downloaded or deleted
-//!   DIR/files/unsaved/<hash>-<time>/  a copy that was set aside for the operator
+//!   DIR/files/incoming/<random>/      a working copy that is being downloaded or deleted
+//!   DIR/files/unsaved/<hash>-<time>/  a working copy that was set aside for the operator
 //! ```
 //!
-//! A copy enters and leaves `copies` by one rename, so its note is never found beside a part of its files.
+//! A working copy enters and leaves `copies` by one rename, so its note is never beside incomplete files.
 
 use crate::disk::small_files::{self, write_synced};
 use crate::random_id::random_id;
@@ -60,7 +60,7 @@ fn encode(note: &WorkingCopyMeta) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Durably replaces the note of the copy in `dir`.
+/// Durably replaces the note of the working copy in `dir`.
 pub(super) fn overwrite_note(dir: &Path, note: &WorkingCopyMeta) -> io::Result<()> {
     let file = OpenOptions::new().write(true).open(dir.join(NOTE))?;
     file.write_all_at(&encode(note)?, 0)?;
@@ -79,7 +79,7 @@ pub(super) struct WorkingCopies {
     pub(super) changed: Notify,
 }
 
-/// A copy that is being made. It is deleted unless it is installed.
+/// A working copy that is being made. It is deleted unless it is installed.
 pub(super) struct Incoming {
     copies: Arc<WorkingCopies>,
     pub(super) dir: PathBuf,
@@ -93,7 +93,7 @@ impl Drop for Incoming {
 }
 
 impl Incoming {
-    /// The key must have no copy. `is_empty` also creates the directory of the files, and makes everything durable.
+    /// The key must have no working copy.
     pub(super) fn install(self, key: &KeyConfig, is_empty: bool) -> io::Result<()> {
         if is_empty {
             // PostgreSQL refuses a directory that others can enter.
@@ -119,7 +119,7 @@ impl WorkingCopies {
         }
     }
 
-    /// The name is short because programs put Unix sockets into their directory, whose paths have at most 107 bytes.
+    /// The name is short because programs put Unix sockets there, whose paths have at most 107 bytes.
     pub(super) fn dir_of(&self, key: &KeyConfig) -> PathBuf {
         let hash = Sha256::digest(format!("{}:{}{}", key.namespace.len(), key.namespace, key.name));
         self.root.join(COPIES).join(hex::encode(&hash[..16]))
@@ -135,16 +135,16 @@ impl WorkingCopies {
         Ok(place)
     }
 
-    /// The directories of all copies. It also creates what will be needed on a full disk.
+    /// The directories of all working copies. It also creates what will be needed on a full disk.
     pub(super) fn list(&self) -> io::Result<Vec<PathBuf>> {
         self.place(INCOMING)?;
         self.place(UNSAVED)?;
         entries(&self.place(COPIES)?)
     }
 
-    /// Reads the copy in `dir`, and moves it away if it can never be used. An error says nothing about the copy.
+    /// Reads the working copy in `dir`, and moves it away if it is unusable. An error says nothing about it.
     ///
-    /// An open copy of another store stays unless its place `is_needed`: the flag may be mistyped, and its backend still running.
+    /// An open working copy of another store stays unless its place `is_needed`: the flag may be mistyped, and its backend still running.
     pub(super) fn examine(
         &self,
         dir: &Path,
@@ -175,7 +175,7 @@ impl WorkingCopies {
         Ok(None)
     }
 
-    /// The generation that wrote the copy in `dir`, if that is open and of another store.
+    /// The generation that wrote the working copy in `dir`, if that is open and of another store.
     pub(super) fn opened_in_other_store(&self, dir: &Path) -> io::Result<Option<Generation>> {
         if read_json::<WorkingCopyKey>(&dir.join(KEY), KEY_BYTES_MAX)?
             .is_none_or(|owner| owner.store == self.store)
@@ -186,7 +186,7 @@ impl WorkingCopies {
             .and_then(|note| note.facts.opened))
     }
 
-    /// Durably makes the key's copy one of this store.
+    /// Durably makes the key's working copy one of this store.
     pub(super) fn adopt(&self, key: &KeyConfig) -> io::Result<()> {
         let dir = self.dir_of(key);
         let new = dir.join(KEY).with_extension("new");
@@ -204,7 +204,7 @@ impl WorkingCopies {
         write_synced(path, &serde_json::to_vec(&owner)?)
     }
 
-    /// Both files are synced, so that a power loss does not leave a cached copy that has to be set aside.
+    /// Both files are synced, so that a power loss leaves no cached working copy that must be set aside.
     pub(super) fn begin(self: &Arc<Self>, key: &KeyConfig, note: &WorkingCopyMeta) -> io::Result<Incoming> {
         self.place(COPIES)?;
         let incoming = self.incoming()?;
@@ -227,7 +227,7 @@ impl WorkingCopies {
         nix::unistd::syncfs(root).inspect_err(|e| *syncs = Err(*e))
     }
 
-    /// Leaves a copy to [`Self::purge`].
+    /// Leaves a working copy to [`Self::purge`].
     pub(super) fn discard(&self, dir: &Path) -> io::Result<()> {
         fs::rename(dir, self.place(INCOMING)?.join(random_id()))?;
         self.changed.notify_one();
@@ -251,7 +251,7 @@ impl WorkingCopies {
         Ok(entries(&self.place(UNSAVED)?)?.len())
     }
 
-    /// The copies of this store that were set aside, each with its key and the generation that wrote it last.
+    /// This store's working copies that were set aside, each with its key and its last writer's generation.
     pub(super) fn list_set_aside(&self) -> io::Result<Vec<(PathBuf, KeyConfig, Generation)>> {
         let mut found = Vec::new();
         for dir in entries(&self.place(UNSAVED)?)? {
@@ -271,7 +271,7 @@ impl WorkingCopies {
         let mut dirs = entries(&self.place(INCOMING)?)?;
         dirs.retain(|dir| !self.downloads.lock().contains(dir) && dir.exists());
         if !dirs.is_empty() {
-            // Otherwise a power loss could bring a copy back without some of its files.
+            // Otherwise a power loss could bring a working copy back without some of its files.
             sync_dir(&self.place(COPIES)?)?;
             // Creating it could fail on a full disk.
             if self.root.join(CODE).exists() {
@@ -291,7 +291,7 @@ impl WorkingCopies {
     }
 }
 
-/// The time of day in milliseconds since 1970. Unlike leases, the dates of saves follow corrections of the clock.
+/// Milliseconds since 1970. Unlike leases, the dates of saves follow corrections of the clock.
 pub(super) fn wall_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
@@ -304,7 +304,7 @@ pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Returns `None` if the file is at fault, and an error if this process is, which must not cost a key its copy.
+/// `None` means that the file is at fault. An error is ours, and must not cost a key its working copy.
 pub(super) fn read_json<T: DeserializeOwned>(path: &Path, bytes_max: u64) -> io::Result<Option<T>> {
     match small_files::read(path, bytes_max) {
         Ok(Content::Bytes(bytes)) => Ok(serde_json::from_slice(&bytes).ok()),

@@ -1,4 +1,4 @@
-//! Removes the copies that were set aside before an operator deleted their key's files.
+//! Removes the working copies that were set aside before an operator deleted their key's files.
 
 use super::keeper::FilesKeeper;
 use super::slot::blocking;

@@ -1,4 +1,4 @@
-//! What the drone does for files without being asked. Each duty has a task, so that one that hangs delays no other.
+//! Background maintenance of files. Each duty has a task, so that one that hangs delays no other.
 
 use super::closer::close;
 use super::code::keep_evicting_code;
@@ -35,10 +35,10 @@ const COLLECT_INTERVAL: Duration = Duration::from_secs(60);
 const COLLECT_MAX: Duration = Duration::from_secs(600);
 /// How long the collection of a key is postponed if its saves cannot be read.
 const POSTPONED_MS: u64 = 24 * 3_600_000;
-/// Lets a restart or a small final save finish first. Writing a copy back delays every other sync on that disk.
+/// Lets a restart or a small final save finish first, since writeback delays every other sync on the disk.
 const SYNC_DELAY: Duration = Duration::from_millis(500);
 
-/// Announces the store in `condition`, and starts the duties. It waits for nothing, since backends may have to be adopted.
+/// Announces the store in `condition`, and starts the duties. Never waits, so as not to delay adoptions.
 pub fn start_keeper(
     settings: FilesSettings,
     data_dir: &DataDir,
@@ -66,7 +66,7 @@ pub fn start_keeper(
     keeper
 }
 
-/// Gives each copy of earlier drones a slot. One that fails is read again when its key is used.
+/// Gives each working copy of earlier drones a slot. One that fails is read again when its key is used.
 fn load(keeper: &FilesKeeper) -> std::io::Result<()> {
     let mut result = Ok(());
     for dir in keeper.copies.list()? {
@@ -84,7 +84,7 @@ fn load(keeper: &FilesKeeper) -> std::io::Result<()> {
     result
 }
 
-/// `knows_all_notes` is false if a copy could not be read, which may have newer files than the store.
+/// `knows_all_notes` is false if a working copy could not be read, which may have newer files than the store.
 async fn keep_records_closed(keeper: Arc<FilesKeeper>, knows_all_notes: bool) {
     let mut sessions = keeper.link.session.subscribe();
     loop {
@@ -96,7 +96,7 @@ async fn keep_records_closed(keeper: Arc<FilesKeeper>, knows_all_notes: bool) {
             debug!("cannot ask for unsaved files: {failure}");
             matches!(failure, Failure::NoReply(_))
         });
-        // The slots of keys without a copy go once nothing refers to them.
+        // The slots of keys without a working copy go once nothing refers to them.
         keeper.slots.lock().retain(|_, slot| {
             Arc::strong_count(slot) > 1 || !slot.copy.lock().may_be_forgotten(Instant::now())
         });
@@ -243,7 +243,7 @@ async fn collect(keeper: &FilesKeeper) -> Result<()> {
     Ok(())
 }
 
-/// Syncs the file system when copies wait for that, and then notes that they survive a power loss.
+/// Syncs the file system when working copies wait for that, and then notes that they survive a power loss.
 async fn keep_syncing(keeper: Arc<FilesKeeper>) {
     loop {
         let slots =
@@ -268,12 +268,12 @@ async fn keep_syncing(keeper: Arc<FilesKeeper>) {
     }
 }
 
-/// It blocks.
+/// Blocks.
 fn sync(copies: &WorkingCopies, root: &File, slots: &[Arc<KeySlot>]) -> nix::Result<()> {
     let began = Instant::now();
     copies.sync_file_system(root).and_then(|()| *copies.syncs.lock())?;
     for slot in slots {
-        // A note that cannot be written stays unsynced, and a copy that is gone needs none.
+        // A note that cannot be written stays unsynced, and a working copy that is gone needs none.
         let _ = slot.change_note(|note| note.cover_by_sync(began));
     }
     Ok(())

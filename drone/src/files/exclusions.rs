@@ -1,4 +1,4 @@
-//! The patterns of `files.exclude` beside a copy, for the saves that a later drone makes of it. Everything here blocks.
+//! Stores `files.exclude` beside a working copy, for saves by a later drone. Everything here blocks.
 
 use super::copies::{read_json, sync_dir};
 use super::slot::KeySlot;
@@ -10,7 +10,7 @@ use std::{fs, io};
 const FILE: &str = "exclude";
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 
-/// Those of the backend that has had the copy last. If they are lost, the saves leave nothing out.
+/// Those of the backend that has had the working copy last. If they are lost, the saves leave nothing out.
 pub(super) fn read(slot: &KeySlot) -> io::Result<Exclude> {
     if !slot.note().is_some_and(|note| note.excludes) {
         return Ok(Exclude::default());
@@ -19,7 +19,7 @@ pub(super) fn read(slot: &KeySlot) -> io::Result<Exclude> {
     Ok(Exclude::new(&patterns).unwrap_or_default())
 }
 
-/// Makes the patterns durable. Returns whether others were there, so that the copy may have files which no save has.
+/// Makes the patterns durable. Returns whether they replace others, which may have left files unsaved.
 pub(super) fn replace(dir: &Path, patterns: &[String]) -> io::Result<bool> {
     let path = dir.join(FILE);
     let had_file = path.try_exists()?;

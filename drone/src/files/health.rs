@@ -1,4 +1,4 @@
-//! Whether the store works and belongs to this cluster. What is wrong with it becomes part of the drone's condition.
+//! Checks that the store works and belongs to this cluster. Problems go into the drone's condition.
 
 use super::link::ControllerLink;
 use holdfast_agent::files::{Failure, Result, Tenant};
@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep_until, timeout};
 use tracing::{info, warn};
 
-/// The disk is taken to hang when an operation makes no progress for so many seconds, and waits for no request to the store.
+/// The disk counts as hung once an operation stalls this long without waiting for the store.
 const STALL_SECONDS_MAX: u32 = 30;
 /// How long a save relies on an earlier check of the store's owner.
 pub(super) const OWNER_AGE_MAX: Duration = Duration::from_secs(30);
@@ -68,7 +68,7 @@ impl StoreHealth {
         });
     }
 
-    /// The first failure stands until the store works again, because each change of the condition is a log entry.
+    /// Keeps the first failure until the store recovers, since each change of the condition is a log entry.
     fn set_problem(&self, new: Option<StoreProblem>) {
         self.problem.send_if_modified(|problem| {
             match (&*problem, &new) {
@@ -129,7 +129,7 @@ impl StoreHealth {
         self.transfer(&Progress::default(), operation).await
     }
 
-    /// Shows that this drone can write to the store. Callers share a probe that is in progress, or has just succeeded.
+    /// Checks that the store is writable. Callers share a probe that is in progress or has just succeeded.
     pub(super) async fn probe(&self) -> Result<()> {
         let asked_at = Instant::now();
         let mut last = self.last_probe.lock().await;
@@ -144,7 +144,7 @@ impl StoreHealth {
         self.request(std::future::ready(result)).await
     }
 
-    /// A store that only refuses deletions passes every probe, and still serves all keys. So that is announced apart.
+    /// Reported separately: a store that only refuses deletions passes every probe and serves all keys.
     pub(super) fn set_collection_problem(&self, problem: Option<&str>) {
         self.announce(|files| {
             if files.collection_problem.is_some() != problem.is_some() {
@@ -180,7 +180,7 @@ impl StoreHealth {
         Failure::Other(text)
     }
 
-    /// If the store has a problem, checks whether it is over. Callers that come during a check share its result.
+    /// Checks whether a failing store has recovered. Concurrent callers share one check.
     pub(super) async fn heal(&self, tenant: &Tenant) -> Result<()> {
         if self.usable().is_ok() {
             return Ok(());
@@ -195,7 +195,7 @@ impl StoreHealth {
         Ok(())
     }
 
-    /// Tells the log that this cluster owns the store, if it does or if nobody ever has. `takes_over` displaces any other owner.
+    /// Tells the log that this cluster owns the store, after claiming the store if `claim` allows that.
     pub(super) async fn acquire(
         &self,
         link: &ControllerLink,

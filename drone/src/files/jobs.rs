@@ -200,7 +200,7 @@ async fn fork(
     }
 }
 
-/// Writes and commits an operator's save, without touching the key's copy.
+/// Writes and commits an operator's save, without touching the key's working copy.
 async fn replace(
     keeper: &FilesKeeper,
     slot: &KeySlot,

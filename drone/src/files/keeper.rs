@@ -1,4 +1,4 @@
-//! What the tasks of all keys share: the slots, the links to the controller and the store, permits and metrics.
+//! What the tasks of all keys share: slots, links to the controller and the store, permits and metrics.
 
 use super::checkouts::Checkouts;
 use super::code_pieces::PartialObjects;
@@ -31,7 +31,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-/// Final saves of large directories that run at a time, and downloads of them. Small ones do not wait for these.
+/// Concurrent final saves of large directories, and likewise downloads. Small ones do not wait for these.
 const BULK_TRANSFERS_MAX: usize = 12;
 /// Jobs that run at a time. One more fails.
 const JOBS_MAX: usize = 256;
@@ -39,7 +39,6 @@ const JOBS_MAX: usize = 256;
 const SAVE_JOBS_MAX: usize = 4_096;
 const STOP_SECONDS: [f64; 10] = [0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 1.0, 2.0];
 
-/// See the module.
 pub struct FilesKeeper {
     pub(super) settings: FilesSettings,
     pub(super) boot: Boot,
@@ -49,9 +48,9 @@ pub struct FilesKeeper {
     pub(super) health: StoreHealth,
     pub(super) copies: Arc<WorkingCopies>,
     pub(super) slots: Mutex<HashMap<KeyConfig, Arc<KeySlot>>>,
-    /// Is cancelled once the copies of earlier drones have their slots.
+    /// Is cancelled once the working copies of earlier drones have their slots.
     pub(super) loaded: CancellationToken,
-    /// The keys of the copies that earlier drones have left open, by backend.
+    /// The keys of the working copies that earlier drones have left open, by backend.
     pub(super) left_open: Mutex<HashMap<String, KeyConfig>>,
     /// How many tasks watch or end each backend that is not in [`WorkingCopy::backends`].
     pub(super) watches: Mutex<HashMap<String, usize>>,

@@ -1,5 +1,6 @@
-//! The drone's side of a key's files: it prepares a copy before a backend starts, and saves the copy while the backend runs and after
-//! it has ended. [`holdfast_agent::files`] decides each step and has the invariants. This module has the tasks and the IO.
+//! The drone's side of a key's files: it prepares a working copy before a backend starts, and saves it while
+//! the backend runs and after it has ended. [`holdfast_agent::files`] decides each step and has the
+//! invariants. This module has the tasks and the IO.
 //!
 //! ```text
 //!   runtime ─┬─▶ running ─┐                      ┌─▶ link ────▶ controller (the record)

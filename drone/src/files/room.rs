@@ -40,7 +40,7 @@ impl FilesKeeper {
         blocking(move || copies.space()).await
     }
 
-    /// If the store was emptied, the closed copies are all that is left.
+    /// If the store was emptied, the closed working copies are all that is left.
     fn caches(&self) -> Vec<Arc<KeySlot>> {
         let are_caches = !self.health.is_disowned();
         self.slots_where(|copy| are_caches && copy.may_be_evicted())
@@ -50,7 +50,7 @@ impl FilesKeeper {
         self.caches().iter().map(|slot| slot.copy.lock().evictable()).fold(Usage::default(), Usage::plus)
     }
 
-    /// Evicts caches, the least recently used first, until so much more leaves the disk enough room. Returns whether it was short.
+    /// Evicts the least recently used caches until `more` fits. Returns whether the disk was short of room.
     pub(super) async fn make_room(&self, more: Usage) -> io::Result<bool> {
         if !self.space().await?.is_short(more) {
             return Ok(false);
@@ -110,8 +110,8 @@ impl FilesKeeper {
         }
     }
 
-    /// Fails for a key that would only go on filling the disk, until its final save has made its copy a cache that is evicted. One
-    /// that cannot be saved only has to wait, since it needs a backend to clean up.
+    /// Refuses a key that would go on filling the disk, until its working copy is saved and evicted. A key
+    /// that cannot be saved is only delayed, since it needs a backend to clean up.
     pub(super) async fn check_restart(&self, slot: &KeySlot) -> Result<()> {
         let Some(filled_at) = slot.last_usage.lock().filled_disk_at else { return Ok(()) };
         let has_to_wait = filled_at.elapsed() < FILLER_PAUSE || slot.copy.lock().awaits_save();
@@ -140,7 +140,7 @@ fn is_idle(task: &Option<JoinHandle<()>>) -> bool {
     task.as_ref().is_none_or(JoinHandle::is_finished)
 }
 
-/// Reads the disk's free space, and starts what that calls for. It waits for none of that, so one huge directory delays no other.
+/// Polls the disk's free space, and reacts in separate tasks, so that a huge directory delays no other.
 pub(super) async fn keep_room(keeper: Arc<FilesKeeper>) {
     let room = &keeper.room;
     let mut round = None;
@@ -198,7 +198,7 @@ async fn evict(keeper: Arc<FilesKeeper>) {
     }
 }
 
-/// Measures all running keys, and stops the one that is filling the disk, if evicting the caches does not help.
+/// Measures all running keys, and stops the one that fills the disk if evicting caches does not help.
 async fn compare_growth(keeper: Arc<FilesKeeper>, mut watches: Vec<Arc<UsageWatch>>, space: DiskSpace) {
     watches.retain(|watch| !watch.is_stopped());
     let measures: Vec<_> = watches.iter().map(|watch| watch.measure(&keeper.room)).collect();

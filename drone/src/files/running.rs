@@ -1,4 +1,4 @@
-//! Carries out the effects of a running backend's [`Saver`]: it scans the copy, has the guard stop the backend, captures and uploads.
+//! Carries out a [`Saver`]'s effects: scans the working copy, stops the backend, captures and uploads.
 
 use super::auditor::Auditor;
 use super::health::OWNER_AGE_MAX;
@@ -83,7 +83,7 @@ pub(super) struct SaverTask {
 }
 
 impl SaverTask {
-    /// For the backend that the copy's note names, if that is open. `is_saved` says that the copy equals the head.
+    /// Returns `None` unless the working copy is open.
     pub(super) fn new(
         worker: KeyWorker,
         files: LiveFiles,

@@ -31,11 +31,11 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::sleep;
 use tracing::warn;
 
-/// Longest time for which a key is renewed while its files are prepared. A store that stalls fails much sooner; a disk may not.
+/// How long a key is renewed while its files are prepared. A stalled store fails sooner; a disk may not.
 const PREPARE_MAX: Duration = Duration::from_secs(3_600);
 const NO_STORE: &str = "this drone has no --files-store";
 
-/// Keeps a copy from being saved or used while a backend of an earlier drone may be running on it, until it is dropped.
+/// Until dropped, prevents saving or using a working copy on which an inherited backend may be running.
 pub struct BackendWatch {
     keeper: Arc<FilesKeeper>,
     backend: String,
@@ -138,7 +138,6 @@ impl Drop for SlotUse {
     }
 }
 
-/// See the module.
 #[derive(Clone)]
 pub struct WithFiles {
     /// What runs the backends.
@@ -196,7 +195,7 @@ impl WithFiles {
             None => return tell(&observations, Observation::Gone).await,
         };
         slot.copy.lock().lend();
-        // `files` keeps the turn until the slot says what is left, so that this cannot overwrite what a successor has set.
+        // `files` holds the permit until the slot is updated, so no successor's state is overwritten.
         spec.files = Some(files.clone());
         let run = |sender| run_in_turn(self.inner, self.clock, spec, desired, sender).boxed();
         let is_gone = ends_gone(run, async { Some(care) }, &observations).await;
@@ -275,8 +274,8 @@ async fn fail(backend: &str, what: &str, cause: &str, observations: &mpsc::Sende
     tell(observations, Observation::Gone).await;
 }
 
-/// Runs a watch over a backend and passes its observations on, and cares for its files from its start to its end. Returns whether nothing
-/// of the backend is left.
+/// Supervises a backend, forwards its observations, and saves and measures its files while it runs. Returns
+/// whether nothing of the backend is left.
 async fn ends_gone(
     watch: impl FnOnce(mpsc::Sender<Observation>) -> BoxFuture<'static, ()>,
     care: impl Future<Output = Option<FilesCare>>,

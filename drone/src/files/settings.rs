@@ -16,7 +16,7 @@ const RESOLVE_MAX: Duration = Duration::from_millis(250);
 pub struct StoreVariables(Vec<(String, String)>);
 
 impl StoreVariables {
-    /// Takes them out of the environment, which guards inherit, and out of the memory that `/proc/PID/environ` shows.
+    /// Removes the variables from the environment, which guards inherit, and from `/proc/PID/environ`.
     ///
     /// # Safety
     ///

@@ -1,4 +1,4 @@
-//! One key's state, its tasks and its directory, and whose turn it is to work on them.
+//! One key's state, its tasks and its directory, and the permit to work on them.
 
 use super::copies::{WorkingCopies, overwrite_note};
 use super::save_waiter::SaveWaiter;
@@ -17,19 +17,20 @@ use tokio::sync::{Notify, OwnedMutexGuard, RwLock, Semaphore, mpsc, oneshot};
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio_util::task::AbortOnDropHandle;
 
-/// One permit for each thread that may wait for the copies. If the disk hangs, the drone needs the other threads.
+/// Limits the threads that block on working copies. If the disk hangs, the drone needs the others.
 static THREADS: Semaphore = Semaphore::const_new(64);
 
 /// Work that has begun runs to its end even if this future is dropped.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    // It is never closed.
+    // The semaphore is never closed.
     let permit = THREADS.acquire().await;
     spawn_blocking(move || (work(), permit).0).await?
 }
 
-/// A task that captures and uploads a running backend's files. It needs no turn: a capture verifies whatever it reads after its stop.
+/// Captures and uploads a running backend's files. The task needs no permit, because a capture verifies
+/// whatever it reads after the backend has resumed.
 pub(super) type LiveUpload = AbortOnDropHandle<Result<Option<CapturedSave>>>;
 
 pub(super) struct CapturedSave {
@@ -46,14 +47,14 @@ pub(super) struct SaverQueue {
 
 #[derive(Default)]
 pub(super) struct SlotTasks {
-    /// The task that compares the copy with its record, and saves it.
+    /// The task that compares the working copy with its record, and saves it.
     pub(super) closer: Option<AbortHandle>,
     /// The jobs that wait for the closer's next attempt.
     pub(super) askers: Vec<oneshot::Sender<JobResult>>,
     pub(super) saver: Option<SaverQueue>,
 }
 
-/// What a slot remembers of its copy between two backends.
+/// What a slot remembers of its working copy between two backends.
 #[derive(Default, Clone, Copy)]
 pub(super) struct LastUsage {
     pub(super) used: Option<Usage>,
@@ -64,7 +65,7 @@ pub(super) struct LastUsage {
 pub(super) struct KeySlot {
     pub(super) key: KeyConfig,
     pub(super) dir: PathBuf,
-    /// It is locked before `copy`, so that a closer begins and ends by a state that still holds.
+    /// Lock this before `copy`, so that a closer begins and ends by a state that still holds.
     pub(super) tasks: Mutex<SlotTasks>,
     pub(super) copy: Mutex<WorkingCopy>,
     /// Ends a pause of the closer.
@@ -80,11 +81,11 @@ pub(super) struct KeySlot {
     pub(super) stop_gate: Arc<RwLock<()>>,
     copies: Arc<WorkingCopies>,
     turn: Arc<tokio::sync::Mutex<()>>,
-    /// Held while the copy is moved or its note is read or written, because a sync is noted without a turn.
+    /// Held to move the working copy or access its note, because a sync is noted without a permit.
     writing: Mutex<()>,
 }
 
-/// The right to work on a key's copy. A running backend has it too.
+/// The right to work on a key's working copy. A running backend has it too.
 #[derive(Clone)]
 pub(super) struct Turn {
     pub(super) slot: Arc<KeySlot>,
@@ -136,7 +137,7 @@ impl KeySlot {
         }
     }
 
-    /// Waits for the key's upload. Returns `None` if there is none. The upload continues if this is cancelled.
+    /// Waits for the key's upload, if there is one. Cancel-safe: the upload continues.
     pub(super) async fn join_upload(&self) -> Option<Result<Option<CapturedSave>>> {
         let mut upload = self.upload.lock().await;
         let joined = upload.as_mut()?.await;
@@ -151,7 +152,7 @@ impl KeySlot {
         }
     }
 
-    /// Reads the note again, since the operator may have deleted or replaced the copy. It blocks.
+    /// Reads the note again, since the operator may have deleted or replaced the working copy. It blocks.
     pub(super) fn refresh(&self) -> io::Result<()> {
         let _writing = self.writing.lock();
         let found = self.copies.examine(&self.dir, true)?;
@@ -173,13 +174,13 @@ impl KeySlot {
         Ok(())
     }
 
-    /// It blocks.
+    /// Blocks.
     pub(super) fn forget_live(&self) {
         let live = self.live.lock().take();
         drop(live);
     }
 
-    /// Deletes the copy, or sets it aside. It blocks, and needs the turn.
+    /// Deletes the working copy, or sets it aside. It blocks, and needs the turn.
     pub(super) fn give_up(&self, is_unsaved: bool) -> io::Result<()> {
         self.forget_live();
         let _writing = self.writing.lock();
@@ -193,7 +194,7 @@ impl KeySlot {
         Ok(())
     }
 
-    /// Deletes the copy if it is only a cache and nothing uses it. It blocks.
+    /// Deletes the working copy if it is only a cache and nothing uses it. It blocks.
     pub(super) fn evict(&self) -> io::Result<bool> {
         let Ok(_turn) = self.turn.try_lock() else { return Ok(false) };
         self.refresh()?;

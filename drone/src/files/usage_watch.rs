@@ -33,7 +33,8 @@ pub(super) struct UsageWatch {
 }
 
 impl UsageWatch {
-    /// It waits for a measurement if the directory may be beyond its limits, since a new backend must not add to what it may keep.
+    /// Measures the directory first if it may exceed its limits, so that the new backend's writes do not
+    /// raise its allowance.
     pub(super) async fn begin(room: &Room, slot: &Arc<KeySlot>, limits: KeyLimits) -> Arc<Self> {
         let last = slot.last_usage.lock().used;
         let is_within = limits.is_unlimited() || last.is_some_and(|used| !used.exceeds(limits.usage()));

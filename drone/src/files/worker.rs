@@ -1,4 +1,4 @@
-//! Carries out the effects of the operations on one key's copy.
+//! Carries out the effects of the operations on one key's working copy.
 
 use super::copies::DATA;
 use super::exclusions;
@@ -20,10 +20,10 @@ use std::{fs, io};
 use tokio::time::sleep;
 use tracing::info;
 
-/// If no controller replies within this, the copy is uploaded without one.
+/// If no controller replies within this, the working copy is uploaded without one.
 const BRIEF_READ_MAX: Duration = Duration::from_secs(2);
 
-/// It has the key's turn for as long as it exists.
+/// A worker holds the key's permit for as long as it exists.
 #[derive(Clone)]
 pub(super) struct KeyWorker {
     pub(super) keeper: Arc<FilesKeeper>,
@@ -126,7 +126,7 @@ impl KeyWorker {
         Ok(FilesEvent::Done)
     }
 
-    /// Adopts the unsaved files of a key that has moved to this drone's store. A refresh would set them aside.
+    /// Adopts the unsaved files of a key that has moved to this store. A refresh would set them aside.
     async fn follow_move(&self) -> Result<()> {
         let Self { keeper, turn } = self;
         if turn.slot.copy.lock().note.is_some() {
@@ -220,7 +220,7 @@ impl KeyWorker {
         result
     }
 
-    /// Waits for its namespace's turn if a transfer of this size is bulk.
+    /// Waits for its namespace's permit if a transfer of this size is bulk.
     async fn bulk_share(&self, shares: &Shares, size: Usage) -> Option<Share> {
         if size.bytes > BULK_BYTES {
             Some(shares.acquire(&self.turn.slot.key.namespace, 1).await)
@@ -280,7 +280,7 @@ impl KeyWorker {
         keeper.health.transfer(&progress, save).await
     }
 
-    /// Whether the stamps show that the last backend has changed nothing, which needs no request to the store.
+    /// Whether the stamps show that the last backend has changed nothing. Sends no request to the store.
     async fn is_untouched(&self) -> io::Result<bool> {
         let check = |slot: &KeySlot| {
             let live = slot.live.lock().clone();

@@ -47,8 +47,8 @@ impl ProcessHandle {
         self.pid
     }
 
-    /// Whether this process was forked by that one, as was reported in an earlier drone's time, and has not been reaped
-    /// since. If that one has ended too this cannot be told, and counts as true.
+    /// Whether `pid`, which was reported to an earlier drone, is still an unreaped child of this guard.
+    /// Returns true if the guard has ended too, since that cannot be told then.
     pub fn has_child(&self, pid: i32) -> io::Result<bool> {
         let Some(child) = processes::one(pid)? else { return Ok(false) };
         // In this order: the child has another parent only once that one has ended.
@@ -93,8 +93,8 @@ async fn connect(dirs: &BackendsDir, backend: &str) -> io::Result<Link> {
     Ok(Link { reader, writer, process, hello })
 }
 
-/// Reaches a backend's guard, for as long as that takes: one that is stopped or slow holds the deadline meanwhile. `None`
-/// once the guard has ended.
+/// Connects to a backend's guard, without a timeout: a stopped or slow guard still holds the deadline.
+/// Returns `None` once the guard has ended.
 pub async fn reach(dirs: &BackendsDir, backend: &str) -> Option<Link> {
     let mut backoff = BACKOFF;
     loop {

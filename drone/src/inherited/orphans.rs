@@ -31,10 +31,10 @@ pub async fn reap_forever() {
     }
 }
 
-/// Reaps the first child that has exited, unless it is a guard. A guard hides later children until its own task has reaped it.
+/// Reaps the first exited child, unless it is a guard, which hides the rest until its own task reaps it.
 fn reap_one() -> bool {
     let guards = guards();
-    // SAFETY: all zeros are a valid `siginfo_t`, and its process id stays 0 if no child has exited or the call fails.
+    // SAFETY: all zeros are a valid `siginfo_t`, whose pid stays 0 if no child has exited or the call fails.
     let pid = unsafe {
         let mut info: libc::siginfo_t = std::mem::zeroed();
         libc::waitid(libc::P_ALL, 0, &raw mut info, libc::WEXITED | libc::WNOHANG | libc::WNOWAIT);

@@ -20,8 +20,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Output in pieces, and at the end an error if it could not be read.
 pub type Output = mpsc::Receiver<io::Result<Vec<u8>>>;
 
-/// Gives the last `lines` lines of a backend's output and, if it is to be followed, what comes until the backend has ended or
-/// the receiver is dropped.
+/// Streams the last `lines` lines of a backend's output. With `follow`, it continues until the backend has
+/// ended or the receiver is dropped.
 pub fn read(dirs: BackendsDir, backend: String, lines: usize, follow: bool) -> Output {
     let (sender, output) = mpsc::channel(1);
     // A thread of its own: the disk may hang.
@@ -97,7 +97,7 @@ fn copy(file: &mut File, sender: &mpsc::Sender<io::Result<Vec<u8>>>) -> io::Resu
     }
 }
 
-/// The last lines of both files, the second of which may be missing. The first one is then read up to its end.
+/// Returns the last lines of `older`, which may be missing, and `file`, which is left at its end.
 fn last_lines(file: &mut File, older: &Path, lines: usize) -> io::Result<Vec<u8>> {
     let mut last = end_of(file, TAIL_BYTES_MAX)?;
     if line_starts(&last).nth(lines).is_none() {

@@ -1,4 +1,4 @@
-//! Polls the TCP connections of backends in the kernel's tables. [`crate::probes::usage`] decides which of them count.
+//! Polls backends' TCP connections in the kernel's tables. [`crate::probes::usage`] decides which count.
 //!
 //! A connection that was opened and closed between two polls is seen by what it leaves behind if the backend's side closed it
 //! first; otherwise it is missed.
@@ -121,7 +121,7 @@ fn net_of(pid: Option<i32>) -> PathBuf {
     pid.map_or_else(|| PathBuf::from("/proc/net"), |pid| format!("/proc/{pid}/net").into())
 }
 
-/// Collects a table's sockets on the ports that are asked for. `bytes_acked` is called with the rows of stalled ones.
+/// Collects a table's sockets on the given ports. Calls `bytes_acked` with the rows of stalled ones.
 fn add(
     mut table: impl BufRead,
     sockets: &mut HashMap<u16, Vec<Socket>>,
@@ -146,8 +146,7 @@ fn add(
     Err(io::Error::other(format!("more than {ROWS_MAX} connections")))
 }
 
-/// Reads both tables of a network namespace (`/proc/net`, `/proc/{pid}/net`) once, for all of these ports. It blocks for
-/// milliseconds.
+/// Reads both TCP tables of a network namespace once for all `ports`. Blocks for milliseconds.
 fn scan(pid: Option<i32>, ports: impl Iterator<Item = u16>) -> io::Result<HashMap<u16, Vec<Socket>>> {
     let net = net_of(pid);
     let diag = LazyCell::new(|| {

@@ -20,7 +20,7 @@ const STATUS_BYTES: usize = 12;
 pub enum ProbeStyle<'a> {
     /// `Host` is the backend's address.
     Direct,
-    /// It has the headers that a proxy gives to the request of an anonymous visitor.
+    /// The probe has the headers that a proxy gives to the request of an anonymous visitor.
     Visitor { scheme: &'a str, host: &'a str },
 }
 

@@ -1,4 +1,4 @@
-//! Asks the kernel how much a TCP connection has sent, which `/proc/net/tcp` does not show. See `sock_diag(7)`.
+//! Reads from `sock_diag(7)` how much a TCP connection has sent, which `/proc/net/tcp` does not show.
 
 use nix::sched::{CloneFlags, setns};
 use socket2::{Socket, Type};
@@ -23,7 +23,7 @@ const BYTES_ACKED_AT: usize = 120;
 pub struct SocketDiag(Socket);
 
 impl SocketDiag {
-    /// Opens it in the drone's namespace, or in that of a process, which takes `CAP_SYS_ADMIN` and `CAP_SYS_PTRACE`.
+    /// Uses the drone's namespace, or that of `pid`, which takes `CAP_SYS_ADMIN` and `CAP_SYS_PTRACE`.
     pub fn open(pid: Option<i32>) -> io::Result<Self> {
         let open = || {
             let socket =
@@ -42,7 +42,7 @@ impl SocketDiag {
         opening.join().map_err(|_| io::Error::other("the thread has panicked"))?
     }
 
-    /// The bytes that `peer` has acknowledged to `local`. `None` if the connection is gone or the kernel does not tell.
+    /// The bytes that `peer` has acknowledged to `local`, if the connection exists and the kernel tells.
     pub fn bytes_acked(&self, local: SocketAddr, peer: SocketAddr) -> Option<u64> {
         self.0.send(&request(local, peer)).ok()?;
         let mut response = [0; RESPONSE_BYTES_MAX];

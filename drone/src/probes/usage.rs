@@ -9,9 +9,9 @@ use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-/// How long a stalled connection counts. Its client may have left, or may still be waiting: the backend's side looks the same.
+/// How long a stalled connection counts. A client that has left looks the same as one that still waits.
 const STALLED_MAX: Duration = Duration::from_secs(60);
-/// How long the result of a scan that found connections is reused. The counters do not show every change of a connection.
+/// How long a scan that found connections is reused. The counters do not show every change.
 const REUSE_MAX: Duration = Duration::from_secs(30);
 /// A connection that was closed this shortly before a scan shows that the backend is in use, in milliseconds.
 const JUST_CLOSED_MS: u64 = 2_000;
@@ -19,20 +19,20 @@ const JUST_CLOSED_MS: u64 = 2_000;
 const PROBE_LAG: Duration = Duration::from_millis(500);
 /// Precision of the ages in the kernel's tables.
 const AGE_PRECISION: Duration = Duration::from_millis(20);
-/// Probes that are remembered: more than fit into the minute for which the kernel remembers a closed connection.
+/// Probes to remember: more than fit into the minute for which the kernel lists a closed connection.
 const PROBES_MAX: usize = 64;
 
 /// A connection on a backend's port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Socket {
-    /// It is open. The number identifies it from scan to scan.
+    /// The connection is open. The number identifies it from scan to scan.
     Open(u64),
     /// The backend has nothing to send, and the client has closed its side or waits for the backend to read. The number changes
     /// when the backend reads or writes.
     Stalled(u64),
-    /// It is being opened, or the backend has closed it and the client has not yet.
+    /// The connection is being opened, or the backend has closed it and the client has not yet.
     Changing,
-    /// It was closed this many milliseconds ago.
+    /// The connection was closed this many milliseconds ago.
     Closed { ago_ms: u64 },
 }
 
@@ -104,7 +104,7 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// What the last scan says now, given that the counters show no change; `None` if it is time for a scan anyway.
+    /// Reuses the last scan when the counters show no change. Returns `None` if a scan is due anyway.
     pub fn unchanged(&self, now: Instant) -> Option<PortActivity> {
         self.rescan_at
             .is_none_or(|at| now < at)

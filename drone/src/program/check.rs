@@ -1,4 +1,4 @@
-//! `holdfast-drone check`: what a drone can and can't guarantee on this machine, as JSON. `holdfast doctor` shows it.
+//! `holdfast-drone check`: what a drone can guarantee on this machine, as JSON for `holdfast doctor`.
 
 use crate::disk::data_id::{Machine, boot_id};
 use crate::isolation::check_isolation_defaults;

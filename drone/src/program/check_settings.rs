@@ -1,4 +1,4 @@
-//! `holdfast-drone --check-settings`: finds out whether a drone with these settings would start and keep the running backends.
+//! `holdfast-drone --check-settings`: would a drone with these settings start and keep the backends?
 //!
 //! It runs beside the drone that it is to replace. So it takes no lock, changes nothing in the data directory, and sends no
 //! handshake to a controller.
@@ -33,7 +33,7 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::ExitCode;
 
-/// The first argument that asks for the check. It is no flag of [`Config`], so that no variable or file can turn it on.
+/// The first argument that selects the check. It is not in [`Config`], so no variable or file can set it.
 pub const CHECK_SETTINGS_ARGUMENT: &str = "--check-settings";
 /// What to do about a change that running backends do not survive.
 const DRAIN_FIRST: &str = "undo the change, or drain the drone first";

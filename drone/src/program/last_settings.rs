@@ -1,4 +1,4 @@
-//! The settings that the running drone was started with, as far as a reload must compare them with the next drone's.
+//! The running drone's settings, as far as a reload must compare them with the next drone's.
 //!
 //! The drone notes them in `DIR/settings`, because its settings file may have been edited since. Drones before 0.4 leave no note, so
 //! their settings are read from their command line and environment in `/proc`.
@@ -19,7 +19,7 @@ const FILE: &str = "settings";
 /// Largest note, in bytes.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 
-/// See the module. A field is added with `#[serde(default)]`. None may hold a secret.
+/// A field is added with `#[serde(default)]`. None may hold a secret.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LastSettings {
     /// Tells the running drone's note from one that was left before a downgrade.

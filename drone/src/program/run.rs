@@ -417,7 +417,7 @@ async fn run_on(
     let leaving = CancellationToken::new();
     let signals = tokio::spawn(pass_on_signals(inputs, leaving.clone())?);
     let mut session = tokio::spawn(session.run(stop.clone()));
-    // Without waiting for a controller: systemd would stop a drone that starts too slowly, and that ends its backends.
+    // Do not wait for a controller: systemd stops a drone that starts slowly, which ends its backends.
     holdfast_logging::notify_started("running");
     let result = tokio::select! {
         result = event_loop.run(waiting, checks) => result,
@@ -428,7 +428,7 @@ async fn run_on(
     };
     signals.abort();
     stop.cancel();
-    // Closes the socket, so that the controllers need not find out. The next drone waits for this process to end.
+    // Close the socket so that the controllers notice at once. The next drone waits for our exit.
     if let Ok(ended) = tokio::time::timeout(CLOSE_MAX, session).await {
         ended?;
     }

@@ -36,7 +36,7 @@ const RESULTS_TO_REPLACE: u32 = 3;
 /// What is written to test a directory: about as much as the start of a backend needs.
 const WRITTEN_BYTES: usize = 16 * 1024;
 
-/// What is reported of one check. A failure counts at once, but a recovery or another failure only when it lasts.
+/// A check's reported state. A failure counts at once; a recovery or another failure only if it lasts.
 #[derive(Debug, Default)]
 struct Damped {
     reported: Option<String>,
@@ -188,7 +188,7 @@ impl Checks {
     }
 }
 
-/// Writes and syncs a file. It follows no link, which a backend might have put there, and leaves nothing behind if it hangs.
+/// Writes and syncs a file. Follows no link that a backend may have planted, and leaves nothing if it hangs.
 fn try_writing(path: &Path) -> io::Result<()> {
     // An earlier attempt may have failed to remove it.
     let _ = fs::remove_file(path);

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 /// Memory is short below this share of available memory, in percent, and until twice as much is available.
 const AVAILABLE_PERCENT_MIN: u64 = 3;
-/// Stalls count only below this share. One backend that thrashes at its own limit stalls an otherwise idle machine too.
+/// Stalls count only below this share: a backend that thrashes at its own limit stalls an idle machine too.
 const STALLS_COUNT_BELOW_PERCENT: u64 = 20;
-/// Memory is short if all tasks have waited for it for this share of the last minute, in percent, and until that has halved.
+/// Memory is short once all tasks have stalled on it for this share of the last minute, until that halves.
 const STALLED_PERCENT_MAX: f64 = 40.0;
 
 /// The memory that backends share: the machine's, within the limits of some cgroups.

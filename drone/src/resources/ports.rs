@@ -15,15 +15,15 @@ use std::time::{Duration, Instant};
 /// not be one that the kernel gives to outgoing connections meanwhile (32768 to 60999 by default) or that other software
 /// likes to take (Kubernetes' node ports begin at 30000).
 const PREFERRED: Range<u16> = 20_000..30_000;
-/// How often a preferred port is tried before one that was in use lately may do, and again before the kernel is asked for any.
+/// Attempts at a preferred port before a recently used one will do, and again before the kernel picks one.
 const PREFERRED_ATTEMPTS_MAX: u32 = 100;
 /// How often the kernel is asked before giving up: it may offer one that a backend has not bound yet.
 const ATTEMPTS_MAX: u32 = 100;
 /// How long controllers may take to hear of a backend's end, and their last answer to reach a proxy.
 const REPORT_TIME: Duration = Duration::from_secs(10);
 
-/// Held while a port is tried, and while a child is started: between fork and exec a child has a copy of every descriptor
-/// of this process, and with the copy of a trial's it would keep the port busy when its backend comes to listen on it.
+/// Held while a port is tested, and while a child is started. Between fork and exec the child would inherit
+/// the test's socket, and keep the port busy when its backend tries to listen.
 static TRIAL: Mutex<()> = Mutex::new(());
 
 /// Does what starts a child while no port is being tried.
@@ -32,15 +32,14 @@ pub(crate) fn between_trials<T>(start: impl FnOnce() -> T) -> T {
     start()
 }
 
-/// Keeps the other drones of this network namespace (two on one machine) from choosing a port before its backend listens:
-/// a socket by the port's name, which the kernel forgets with the drone.
-/// Fails with `AddrInUse` while another has it.
+/// Reserves a port against other drones in this network namespace until its backend listens, by a socket that
+/// is named after the port and vanishes with the drone. Fails with `AddrInUse` if another has it.
 fn claim(port: u16) -> io::Result<UnixDatagram> {
     let name = std::os::unix::net::SocketAddr::from_abstract_name(format!("holdfast-drone/port/{port}"))?;
     UnixDatagram::bind_addr(&name)
 }
 
-/// The address to listen on so as to be reached at `ip`: any, if it is one that this machine does not have (NAT).
+/// The address to listen on to be reached at `ip`: the wildcard if this machine lacks `ip` (NAT).
 pub(crate) fn own_ip(ip: IpAddr) -> IpAddr {
     match TcpListener::bind((ip, 0)) {
         Err(e) if e.kind() == io::ErrorKind::AddrNotAvailable => wildcard_like(ip),
@@ -66,9 +65,9 @@ enum Owner {
 
 /// Ports of backends.
 ///
-/// A proxy that cannot ask the controllers uses a route for as long as a lease lives. So the port of a backend that has ended is
-/// given to no other one for that time, which would get requests that are meant for the first. Only if hardly any other port is
-/// left it is given earlier. The controllers name the ports of those who had this address before.
+/// A proxy that cannot reach the controllers uses a route for as long as a lease lasts. So an ended backend's
+/// port is not reused for that long, unless ports are running out: the next backend would get its requests.
+/// The controllers name the ports of earlier drones at this address.
 #[derive(Debug)]
 pub struct Ports {
     ip: IpAddr,
@@ -141,8 +140,7 @@ impl Ports {
 
     /// A backend of an earlier drone has this address.
     pub fn keep(&mut self, address: SocketAddr) {
-        // If the earlier drone is still on its way out its claim stands a moment longer; the backend listens already, which
-        // keeps others away as well.
+        // A drone that is still exiting may hold the claim, but the listening backend keeps others away too.
         let claim = claim(address.port()).ok();
         self.owners.insert(address.port(), Owner::Backend { _claim: claim });
     }

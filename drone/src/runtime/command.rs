@@ -29,7 +29,7 @@ pub struct RunningCommand {
     /// Serves the streams until the command has exited, and returns its code. If it is dropped before, the
     /// command and its children are ended, except for those under `nohup`.
     pub exit: BoxFuture<'static, io::Result<i32>>,
-    /// Checks, when it is first polled, whether the command has exited. `exit` may still be serving its output.
+    /// Checks, when first polled, whether the command has exited. `exit` may still be serving its output.
     pub has_exited: BoxFuture<'static, bool>,
     /// Ends the command and all its children. `exit` completes once they are gone.
     pub kill: Box<dyn FnOnce() + Send + Sync>,

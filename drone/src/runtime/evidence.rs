@@ -12,7 +12,7 @@ use tokio::task::spawn_blocking;
 
 const INIT_NOTE: &str = "init";
 
-/// This process's PID namespace; `None` if `/proc` hides other users' processes, of which the first is an example.
+/// This process's PID namespace; `None` if `/proc` hides other users' processes, such as PID 1.
 fn visible_pid_namespace() -> Option<FileId> {
     processes::read(1, "cgroup").ok().flatten()?;
     std::fs::metadata("/proc/self/ns/pid").ok().as_ref().map(file_id)
@@ -24,7 +24,7 @@ pub(super) async fn note_container(dirs: &BackendsDir, backend: &str, id: &str) 
     tokio::fs::write(dirs.path().join(backend).join(CONTAINER_NOTE), serde_json::to_vec(&note)?).await
 }
 
-/// Notes when the init of a backend's PID namespace was started. Unlike its number, that is the same in every PID namespace.
+/// Records the start time of a backend's init, which unlike its pid is the same in every PID namespace.
 pub(super) fn note_init(dirs: &BackendsDir, backend: &str, pid: i32) {
     let Ok(Some(init)) = processes::one(pid) else { return };
     let path = dirs.path().join(backend).join(INIT_NOTE);
@@ -58,7 +58,7 @@ pub(super) fn evidence(dirs: &BackendsDir, backend: &str) -> io::Result<Evidence
     })
 }
 
-/// Which of the processes that do not show whose they are a later drone must wait for. The lock shows whether the guard lives.
+/// Which unidentifiable processes a later drone must wait for. The lock shows whether the guard lives.
 pub(super) enum Suspects {
     All,
     /// The init of a PID namespace exits last. This is when the backend's own was started, if that was noted.

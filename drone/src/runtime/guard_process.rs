@@ -30,7 +30,7 @@ impl GuardProcess {
     }
 }
 
-/// The paths of a backend, and its guard's log, opened. The disk may hang, so no thread waits for it that others need.
+/// Returns a backend's paths and opens its guard's log, on a separate thread because the disk may hang.
 pub(super) async fn open_guard_log(dirs: &BackendsDir, backend: &str) -> io::Result<(BackendPaths, File)> {
     let dirs = dirs.clone();
     let backend = backend.to_owned();
@@ -53,14 +53,14 @@ pub(super) struct Guard {
     pub(super) output: Box<dyn AsyncBufRead + Send + Unpin>,
     /// What is said first: the line that arms it.
     pub(super) arm_line: Vec<u8>,
-    /// It answers updates. Guards of the first protocol don't.
+    /// The guard acknowledges updates. Guards of the first protocol don't.
     pub(super) acknowledges: bool,
     /// The port of its backend, if that is isolated.
     pub(super) isolated_port: Option<u16>,
 }
 
 impl Guard {
-    /// Starts one: the [`GuardProgram`] if it can, or else `program`. It does nothing before it has got the line that arms it.
+    /// Starts the [`GuardProgram`] if possible, or else `program`. The guard does nothing until it is armed.
     pub(super) fn start(
         family: &Family,
         program: &Path,
@@ -131,7 +131,7 @@ fn prepare_exec(
     })
 }
 
-/// Sends the guard a part of `unsent`, and removes that part. Nothing was sent if this is dropped before it is done.
+/// Sends the guard a part of `unsent`, and removes that part. Cancel-safe.
 pub(super) async fn send_part(
     pipe: &mut Option<Box<dyn AsyncWrite + Send + Unpin>>,
     unsent: &mut Vec<u8>,

@@ -28,7 +28,7 @@ type Stamp = ([i64; 3], [u32; 3]);
 
 static FOUND: OnceLock<GuardProgram> = OnceLock::new();
 
-/// The small program. It stays open, so that an upgrade which replaces the file does not change what this drone starts.
+/// The small program, kept open so that an upgrade of the file does not change what this drone starts.
 pub(crate) struct GuardProgram {
     file: File,
     /// Leads to `file` in this process and its forks.
@@ -51,7 +51,7 @@ fn stamp(file: &File) -> Option<Stamp> {
     }
 }
 
-/// What the program prints first. The program is killed afterwards, so one that hangs does not hold up the drone.
+/// Reads the program's first output and kills it, so that one that hangs does not hold up the drone.
 fn version_of(path: &str) -> io::Result<Vec<u8>> {
     let (mut output, input) = io::pipe()?;
     let mut child = Command::new(path)
@@ -111,7 +111,7 @@ impl GuardProgram {
         if version.trim_end() != expected {
             return Err(io::Error::other(format!("it must be {expected:?}, got {:?}", version.trim_end())));
         }
-        // The drone locks the mapping, so that no guard waits for the disk to get the code that kills its backend.
+        // The drone locks the mapping, so that no guard has to page in the code that kills its backend.
         let (anywhere, bytes) =
             (std::ptr::null_mut(), usize::try_from(its.size()).map_err(io::Error::other)?);
         // SAFETY: a new mapping, which is never read and never removed.
@@ -128,7 +128,7 @@ impl GuardProgram {
         self.file.as_raw_fd()
     }
 
-    /// Replaces this process by the program. Returns if that fails, or if the file has been overwritten. It makes only system calls.
+    /// Executes the program, by system calls only. Returns if that fails or the file was overwritten.
     ///
     /// # Safety
     ///

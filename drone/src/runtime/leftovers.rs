@@ -25,13 +25,13 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tracing::warn;
 
-/// How often the remains of a backend whose guard was killed are looked for, where nothing tells of their end.
+/// How often to scan for the processes of a killed guard's backend, where nothing signals their exit.
 pub(super) const HUNT_INTERVAL: Duration = Duration::from_millis(50);
 /// Looks at the machine's processes that are made at a time. A process that hangs can delay the
 /// thread that reads its environment, and other work needs threads too.
 static LOOKS: Semaphore = Semaphore::const_new(8);
 
-/// The children of this process that no guard left behind: guards, and children from before the drone's start.
+/// The children of this process that are no orphans of a guard: guards, and those older than the drone.
 #[derive(Debug, Clone)]
 pub(super) struct Family {
     own_pid: i32,
@@ -45,7 +45,7 @@ pub(super) struct Family {
 #[derive(Debug)]
 pub(super) struct KnownGuard {
     pub(super) pid: i32,
-    /// When it was started, as [`Process::started`]; 0 if that is not known. Everything of its backend is younger.
+    /// The start time, as in [`Process::started`], or 0 if unknown. All of the backend is younger.
     pub(super) started: u64,
 }
 
@@ -86,10 +86,9 @@ impl Family {
         self.end(&left, |_| {});
     }
 
-    /// Kills what has the backend's mark in its environment, and what was left behind without a mark of this drone; whether
-    /// there was anything. A process that has another backend's mark is left to the hunt for that one. Nothing that was
-    /// started before `since`, when the backend's guard was, is the backend's. An error says that there may be more than was
-    /// seen.
+    /// Kills the processes that have the backend's mark in their environment, and orphans with no mark of
+    /// this drone. Spares those of other backends, and those older than `since`, the guard's start. Returns
+    /// whether it found any. After an error more may be left.
     pub(super) fn hunt(&self, dirs: &BackendsDir, backend: &str, since: u64) -> io::Result<bool> {
         let found_hidden = self.end_hidden()?;
         Ok(self.hunt_by(|pid| mark_of(pid, dirs, backend), &dirs.mark(backend), since)? || found_hidden)
@@ -223,7 +222,7 @@ pub(super) async fn end_left(dirs: BackendsDir, backend: String) {
             let is_left = found.is_some_and(|found| is_own_mark(&found, &mark) == Some(true))
                 || is_of_guard(process.pid, &dirs, &id)?;
             if is_left {
-                // At once: the look at the next process may take long, and then this number may mean another one.
+                // Kill at once: examining the next process may take so long that this pid is reused.
                 let _ = kill(Pid::from_raw(process.pid), ending_signal(process.pid)?);
             }
             Ok(is_left)
@@ -241,8 +240,8 @@ pub(super) async fn end_left(dirs: BackendsDir, backend: String) {
     hunt_down(&backend, look).await;
 }
 
-/// What ends a process of a guard. The watchdog ends by itself once the guard is dead, and kills the container first, whether
-/// the engine answers or not; it only has to run.
+/// The signal that ends one of a guard's processes. A watchdog only has to be resumed: once the guard is
+/// dead, it kills the container without the engine and exits.
 fn ending_signal(pid: i32) -> io::Result<Signal> {
     Ok(if processes::has_name(pid, WATCHDOG_NAME)? { Signal::SIGCONT } else { Signal::SIGKILL })
 }
@@ -383,7 +382,7 @@ mod tests {
         assert_eq!(ended, [true, false]);
     }
 
-    /// It has to kill the container before it ends. The test's programs do nothing but look like a guard and its watchdog.
+    /// A watchdog must kill the container before it exits. The programs here only imitate it and its guard.
     #[tokio::test]
     async fn a_watchdog_is_woken_and_not_killed_with_its_guard() {
         let _alone = ONE_HUNTER.lock().await;

@@ -1,4 +1,4 @@
-//! What can run a backend. One trait, two implementations: processes of this machine, and containers of its engine.
+//! The trait that runs backends, and its two implementations: processes and containers.
 
 pub mod command;
 mod command_link;
@@ -76,7 +76,7 @@ impl std::fmt::Debug for BackendSpec {
     }
 }
 
-/// The directory with a key's files. It is not closed, nor given to another backend, while a clone of this exists.
+/// A key's working copy. It is neither closed nor given to another backend while a clone of this exists.
 #[derive(Debug, Clone)]
 pub struct FilesDir {
     pub(crate) path: PathBuf,
@@ -114,7 +114,7 @@ impl FilesDir {
 }
 
 impl BackendSpec {
-    /// The variables that Holdfast gives to a backend; they override the user's. Only the name of the key is passed.
+    /// Holdfast's variables for a backend, which override the user's. Of the key, only the name is passed.
     pub fn session_env(&self) -> Vec<(String, String)> {
         let mut env = vec![
             ("HOST".to_owned(), own_ip(self.address.ip()).to_string()),
@@ -139,7 +139,8 @@ impl BackendSpec {
         }
     }
 
-    /// `HOME`, if that is to be the key's directory, which the backend sees at `seen_at`. The user's variables override it.
+    /// `HOME`, if it is to be the key's directory, which the backend sees at `seen_at`. Users can override
+    /// it.
     fn home(&self, seen_at: &str) -> Option<(String, String)> {
         let is_home = self.files.is_some() && self.files_config.as_ref().is_some_and(|config| config.home);
         is_home.then(|| ("HOME".to_owned(), seen_at.to_owned()))
@@ -159,11 +160,10 @@ impl BackendSpec {
 
 /// A way to run backends.
 ///
-/// Whatever the implementation, its backends end at the hard deadline of the latest [`Desired`] even if the drone dies.
+/// Backends must end at the hard deadline of the latest [`Desired`], even if the drone dies.
 pub trait Runtime: Send + Sync + 'static {
-    /// Runs one backend until nothing of it is left. Tells what it finds out on `observations`, [`Observation::Gone`] or
-    /// [`Observation::MayBeLeft`] always and last.
-    /// Dropping the future does not end the backend.
+    /// Runs one backend until nothing of it is left. The last of its `observations` is always
+    /// [`Observation::Gone`] or [`Observation::MayBeLeft`]. Dropping the future does not end the backend.
     fn run(
         &self,
         spec: BackendSpec,
@@ -171,8 +171,8 @@ pub trait Runtime: Send + Sync + 'static {
         observations: mpsc::Sender<Observation>,
     ) -> BoxFuture<'static, ()>;
 
-    /// Continues to run a backend of an earlier drone, through its guard, which repeats all that it has reported. Else as
-    /// [`Runtime::run`]. What is wanted at first is what the guard was told last.
+    /// Like [`Runtime::run`] for an earlier drone's backend, whose guard repeats all its reports. The initial
+    /// `desired` is what the guard was last told.
     fn adopt(
         &self,
         id: String,
@@ -189,10 +189,10 @@ pub trait Runtime: Send + Sync + 'static {
         Box::pin(async { Ok(()) })
     }
 
-    /// The last `lines` lines of a backend's output, and what comes until it has ended if it is to be followed.
+    /// Streams the last `lines` lines of a backend's output, and with `follow` the rest until it ends.
     fn output(&self, backend: &str, lines: usize, follow: bool) -> Output;
 
-    /// Starts a command in a running backend. It is done only once the command's process exists, so that a stop finds it.
+    /// Starts a command in a running backend. Completes only once the process exists, so a stop finds it.
     fn exec(
         &self,
         backend: &str,

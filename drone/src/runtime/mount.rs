@@ -43,7 +43,7 @@ const DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o755);
 /// Longest wait for the base's file system.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// One permit for each thread that may wait for the base. If it hangs, the drone needs the other threads for its own disk.
+/// Limits the threads that block on the base. If it hangs, the drone needs the others for its own disk.
 static THREADS: Semaphore = Semaphore::const_new(16);
 
 /// What to mount.
@@ -58,7 +58,7 @@ pub(super) enum MountField {
 }
 
 impl MountField {
-    /// Refuses a nested path. The directory above any other is the base or a namespace's, which no backend can change.
+    /// Refuses a nested path. A flat one's parent is the base or a namespace's, which no backend can change.
     pub(super) fn check_is_flat(&self) -> Result<(), FieldError> {
         match self {
             Self::Path(path) if path.trim_end_matches('/').contains('/') => Err(FieldError::new(
@@ -80,7 +80,7 @@ pub(super) fn field(value: Option<&Value>) -> Result<MountField, FieldError> {
     }
 }
 
-/// Creates the directory to mount, if any, lets `user` write in it, and returns its path. `base` has no links in it.
+/// Creates and returns the directory to mount, if any, writable by `user`. `base` contains no links.
 pub(super) async fn directory(
     base: Option<&Path>,
     mount: &MountField,
@@ -129,7 +129,7 @@ pub(super) async fn resolve_base(
     .await?
 }
 
-/// Takes away a user's permissions on the base, and logs what they were. A directory such as `/tmp` is left as it is.
+/// Revokes a user's permissions on the base, and logs the old ones. Spares a directory such as `/tmp`.
 fn keep_out(user: &Credentials, base: &Path) -> io::Result<()> {
     let access = || base.metadata().map(|found| (found.uid(), found.mode() & 0o7777));
     let (owner, mode) = access()?;
@@ -149,7 +149,7 @@ fn keep_out(user: &Credentials, base: &Path) -> io::Result<()> {
 /// Does work that blocks on the base's file system, and waits for it for a limited time.
 async fn on_base<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     let done = async {
-        // It is never closed.
+        // The semaphore is never closed.
         let permit = THREADS.acquire().await;
         let work = move || {
             let _permit = permit;
@@ -199,7 +199,7 @@ fn check_path(path: &str) -> Result<(), FieldError> {
     Ok(())
 }
 
-/// A directory's name for any text. Different texts have different names; `%` begins what stands for something else.
+/// Encodes any text as a unique directory name, with `%` as the escape character.
 fn encode(text: &str) -> String {
     const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-').remove(b'.');
     let mut name = utf8_percent_encode(text, ESCAPED).to_string();

@@ -1,4 +1,4 @@
-//! Identifies the storage behind `--mount-base`, so that operators learn when the drones of a pool do not share it.
+//! Identifies the storage behind `--mount-base`, to warn operators when a pool's drones do not share it.
 //!
 //! The first drone writes a random id into a marker file in the base, and each drone registers with the id that it reads there as
 //! a label. Controllers of every version store and list labels, and the command line compares them.
@@ -51,7 +51,7 @@ pub(crate) fn within<T: Send + 'static>(
     done.recv_timeout(wait).map_err(|_| io::Error::other(format!("no response within {wait:?}")))
 }
 
-/// Reads the marker, after creating it if there is none. Creation is exclusive, so drones that start together read the same id.
+/// Reads the marker, or creates it exclusively, so that drones that start together get the same id.
 fn id(marker: &Path, reread_until: Instant) -> io::Result<String> {
     let created = File::create_new(marker).and_then(|mut file| {
         let written = file.write_all(format!("{}\n", random_id()).as_bytes()).and_then(|()| file.sync_all());

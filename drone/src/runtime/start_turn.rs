@@ -1,4 +1,4 @@
-//! Has a backend started when its namespace has its turn.
+//! Starts a backend once its namespace has a permit of the throttle.
 
 use super::watcher::{acknowledge_renewals, end_desired, tell};
 use super::{BackendSpec, Runtime};
@@ -7,7 +7,7 @@ use holdfast_files::{Load, LoadTurn};
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 
-/// As [`Runtime::run`]. The wait is bounded, since no start holds its turn for long.
+/// As [`Runtime::run`]. The wait is bounded, since no start holds its permit for long.
 pub(crate) async fn run_in_turn(
     runtime: Arc<dyn Runtime>,
     clock: DroneClock,

@@ -1,4 +1,4 @@
-//! A runtime whose tasks may panic: a backend that no task watches any more is ended, and not renewed forever.
+//! Wraps a runtime so that a backend whose task has panicked is ended, and not renewed forever.
 
 use super::command::{CommandStreams, RunningCommand};
 use super::watcher::tell;
@@ -19,7 +19,7 @@ use tracing::error;
 /// Time between two attempts to end what a failed task has left.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// A runtime that ends a backend whose task has panicked.
 pub struct Supervised {
     inner: Arc<dyn Runtime>,
 }
@@ -29,7 +29,7 @@ impl Supervised {
         Self { inner }
     }
 
-    /// Runs a task over one backend. After a panic of it, ends the backend as [`Runtime::end_left`] does, and reports that.
+    /// Runs a backend's task. After a panic, ends the backend by [`Runtime::end_left`], and reports that.
     fn supervise(
         &self,
         id: String,

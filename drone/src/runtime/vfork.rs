@@ -43,7 +43,7 @@ impl SpawnResult {
 
 /// Runs `exec` in a new process, and returns its id. The process exits with 1 if `exec` returns.
 ///
-/// It has `streams` as its standard descriptors, `kept` as its only other one, and all signals blocked. It
+/// The child has `streams` as its standard descriptors, `kept` as its only other, and all signals blocked. It
 /// leads a process group, so that Ctrl-C at the drone's terminal does not reach it.
 ///
 /// # Safety

@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-/// A guard that was told to kill and has not finished within half of the time allowed for a kill, or this, is killed
+/// A guard that has not finished a kill within this time, or half of the time allowed for it, is killed
 /// itself, which ends the backend too.
 const GUARD_PATIENCE_MAX: Duration = Duration::from_secs(1);
 
@@ -28,7 +28,7 @@ fn patience(kill_ms: u64) -> Duration {
 
 /// What a guard holds: processes or a container.
 pub(super) trait Held {
-    /// Takes notice of a report of its guard. The answer, if any, is passed on before what the report itself says.
+    /// Handles a guard's report. The result, if any, is forwarded before the report's own observation.
     fn reported(&mut self, report: &Report, guard: &GuardProcess) -> Option<Observation>;
 
     /// The main process, if its end can be seen without the guard.
@@ -64,7 +64,7 @@ impl Watcher<'_> {
         let mut lines = output.lines();
         let mut said = Ended { gone: false, exited: false };
         let mut unsent = arm_line;
-        // `told` is not in `unsent` yet. Only the latest counts, so a guard that does not read delays nothing.
+        // `told` is not in `unsent` yet. Only the latest counts, so a stuck guard delays nothing.
         let mut is_newer = false;
         // The end of the sender does not make the backend end: its guard continues without this drone.
         let mut sender_lives = true;

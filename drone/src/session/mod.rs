@@ -52,8 +52,7 @@ const OPEN_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 const BACKOFF: Backoff = Backoff::from_ms(20, 1_000);
 /// After a session that lived this long the next pause is the shortest again.
 const SETTLED: Duration = Duration::from_secs(1);
-/// Messages to the controller that wait. A session that lets more of them wait is replaced: so no message is lost within a
-/// session.
+/// Most queued messages to the controller. On overflow the session is replaced, so no session has a gap.
 const QUEUE_MAX: usize = 32_768;
 /// Largest message, in bytes: a spawn holds an executable of at most [`BODY_BYTES_MAX`], and more around it.
 const MESSAGE_BYTES_MAX: usize = 2 * BODY_BYTES_MAX;
@@ -99,10 +98,10 @@ struct Opened {
     condition: watch::Receiver<DroneCondition>,
 }
 
-/// What the session needs to know of the drone's backends. The event loop publishes it after each step of the agent.
+/// What the session needs to know of the backends. The event loop publishes it after each step.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Holdings {
-    /// The least time that any key leaves for a renewal, in milliseconds. The session fits its timeouts to it.
+    /// The least time that any key leaves for a renewal. The session fits its timeouts to it.
     pub renewal_room_ms: Option<u64>,
     /// Offered in the next handshake, so that the session can begin without a list.
     pub digest: Option<BackendsDigest>,
@@ -121,7 +120,7 @@ pub struct Session {
     timed_out_after: Mutex<Duration>,
     holdings: watch::Receiver<Holdings>,
     condition: watch::Receiver<DroneCondition>,
-    /// The backends' address, until a controller has named its routed ports. No session is resumed before that.
+    /// The backends' address, until a controller has named its routed ports. No session resumes before that.
     asks_ports_at: Mutex<Option<IpAddr>>,
     /// Set if the drone needs the cluster's addresses, for isolated backends.
     addresses: Option<watch::Sender<AddressList>>,
@@ -130,7 +129,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// Tells the agent at the other end of `inputs`. With `ip`, it asks which ports of that address proxies may still route to.
+    /// Sends events to `inputs`. With `ip`, it requests the ports there to which proxies may still route.
     pub fn new(
         identity: Identity,
         ip: Option<IpAddr>,
@@ -431,7 +430,7 @@ impl Session {
                     if self.inputs.send(Event::RoutedPorts(routed)).await.is_err() {
                         return End::Stopping;
                     }
-                    // The queue keeps its order, so the loop has the ports before any spawn of a later session.
+                    // The queue is ordered, so the ports precede any spawn of a later session.
                     *self.asks_ports_at.lock() = None;
                 }
                 Ok(MessageToDrone::ClusterAddresses(list)) => {

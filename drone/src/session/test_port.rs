@@ -1,4 +1,4 @@
-//! A port that proxies reach in the same way as a backend's, and that is open only during a test of that path.
+//! A port that proxies reach like a backend's, and that is open only while they test that path.
 
 use crate::isolation::{Attached, Isolation};
 use crate::resources::ports::{Ports, own_ip, wildcard_like};

@@ -64,7 +64,7 @@ fn a_notice_is_repeated_until_acknowledged_ever_more_seldom() {
     assert_eq!(said(tracker.message(2_000)), Some((2, 1, 0)));
     assert_eq!(tracker.message(5_999), None);
     assert_eq!(said(tracker.message(6_000)), Some((3, 1, 0)));
-    // The acknowledgement of one that was said before does not count: something else may be in flight after it.
+    // The acknowledgement of an older notice does not count: a newer one may be in flight.
     tracker.acknowledged(1, &[], 6_001);
     let later = (0..600).filter(|s| tracker.message(6_000 + s * 1_000).is_some()).count();
     assert!((8..=14).contains(&later), "{later} times in ten minutes");

@@ -27,8 +27,8 @@ pub(super) enum Phase {
     Ending,
     /// Nothing of it is left, or it was never started. Its end is reported until that is acknowledged.
     Over,
-    /// It may run on another machine, or something of it may be left that cannot be found: it is named, its end is not
-    /// reported, and its key has to expire.
+    /// The backend may run on another machine, or have processes that cannot be found. It stays listed, its
+    /// end is not reported, and its key has to expire.
     Unreported,
 }
 
@@ -76,7 +76,7 @@ pub(super) struct Backend {
     pub(super) spawn_acks: Vec<String>,
     /// Terminates to acknowledge once they are durable or carried out.
     pub(super) end_acks: Vec<(String, TerminationKind)>,
-    /// It has a directory.
+    /// The backend has a directory.
     pub(super) on_disk: bool,
     /// Where its connections are seen, once that is known.
     pub(super) scan_target: Option<ScanTarget>,

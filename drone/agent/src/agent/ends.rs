@@ -1,5 +1,5 @@
-//! Ends: asked for by controllers, by the lease, by a liveness check, by the drone's own stop. An end that a controller asked for is made
-//! durable before it is acknowledged, and after its drain delivered to the guard each time that it is asked for.
+//! Ends backends for controllers, the lease, a liveness check or the drone's own stop. A controller's request
+//! is durable before it is acknowledged. After the drain, each repetition reaches the guard.
 
 use super::{ACTIONS_PER_BACKEND_MAX, Agent, Effect, End, Phase};
 use crate::backend_state::Lifecycle;
@@ -20,7 +20,7 @@ impl Agent {
     ) {
         if !self.backends.contains(id) {
             debug!(backend = id, "asked to end a backend that is not here");
-            // Its spawn may have been put off, and come again. Without room to remember this it comes again too.
+            // A deferred spawn may come again. If there is no room to remember the end, it is resent too.
             if self.admission.end_first(id, reason, self.longest_lease(), now) {
                 self.acknowledge(action_id);
             }
@@ -56,7 +56,7 @@ impl Agent {
             let (kind, reason) = (TerminationKind::Soft, TerminationReason::InternalError);
             let kill_at = self.grace_until(id, now);
             self.end(id, End { kind, reason, kill_at }, now);
-            // Without the note, a drone that adopts it meanwhile would report that a client asked for the end.
+            // Without the note, a drone that adopts the backend would attribute the end to a client.
             self.note_end(id, kind, reason, kill_at);
         }
     }
@@ -76,7 +76,8 @@ impl Agent {
         self.effects.push(Effect::NoteEnd { backend: id.to_owned(), note });
     }
 
-    /// A note is durable, or could not be made so. Then it is tried again when the controllers repeat the action.
+    /// Handles the result of writing an end note. A failure is retried when the controllers repeat the
+    /// action.
     pub(super) fn end_noted(&mut self, id: &str, kind: Option<TerminationKind>, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         backend.noted.writing = false;

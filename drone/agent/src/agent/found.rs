@@ -148,7 +148,7 @@ impl Agent {
         self.let_expire(id, now);
     }
 
-    /// Nothing can be reported of its end, so its key is renewed no more and has to expire. It is named until then.
+    /// Stops renewing the key of a backend whose end cannot be reported. It stays listed until the expiry.
     pub(super) fn let_expire(&mut self, id: &str, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         backend.phase = Phase::Unreported;
@@ -176,9 +176,9 @@ impl Agent {
         self.effects.push(Effect::EndLeft { backend: id.to_owned() });
     }
 
-    /// How long its guard may take to greet. A living guard is waited for: it holds the deadline meanwhile. The latest that
-    /// it can have is one that the earlier drone was granted just before this one started. A guard that is to kill, and
-    /// that is not there to be told, is killed instead.
+    /// Sets the timeout for a guard's greeting. A living guard holds its deadline meanwhile, which was
+    /// granted just before this drone started at the latest. If the backend is to be killed and its guard
+    /// cannot be reached, the guard is killed instead.
     pub(super) fn guard_patience(&mut self, id: &str, now: i64) {
         let lease = self.lease_of(id);
         let (kill_ms, _) = Self::kill_and_expiry_ms(lease);

@@ -6,8 +6,8 @@ use holdfast_api::{TerminationKind, TerminationReason};
 use holdfast_types::planted::{Bug, planted};
 use tracing::warn;
 
-/// How long a guard is waited for once it is late, in milliseconds. It counts from when this process notices: after a pause of
-/// its own, the guard's answer may still be unread.
+/// How long to wait for a guard that is late. The time counts from when this process notices, because after a
+/// pause of its own the guard's response may still be unread.
 pub(super) const GUARD_PATIENCE_MS: i64 = 1_000;
 
 impl Agent {

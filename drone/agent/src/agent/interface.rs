@@ -61,7 +61,7 @@ pub enum Input {
         /// How it has failed, for people.
         problem: String,
     },
-    /// Connections were looked at: of which backends with which tokens, and what was seen; nothing if the look failed.
+    /// The result of a poll: each backend, its token, and its connections, or `None` if the poll failed.
     Connections(Vec<(String, u64, Option<PortActivity>)>),
     /// [`Effect::PollDraining`] is done.
     DrainingPolled {
@@ -84,7 +84,7 @@ pub enum CreateFailure {
     /// No port was free, or the disk failed.
     Failed {
         problem: String,
-        /// Its directory may be there all the same. Another attempt could not tell it from an earlier process's.
+        /// The directory may exist anyway. Another attempt could not tell it from an earlier process's.
         left: bool,
     },
 }

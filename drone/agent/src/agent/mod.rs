@@ -1,5 +1,5 @@
-//! The drone's decisions, all of them, as one pure state machine: an input and the time go in, effects come out. The loop in
-//! the drone's module `event_loop` carries the effects out and brings back what became of them.
+//! All of the drone's decisions, as one pure state machine: an input and the time go in, effects come out.
+//! The drone's module `event_loop` carries the effects out and returns their results.
 //!
 //! ```text
 //!                    spawn ──▶ Preparing ──durable──▶ Watched ──gone──▶ Over ──report acknowledged──▶ forgotten
@@ -26,9 +26,9 @@
 //!    what is noted.
 //! 3. **Started at most once**, in this and in all later processes, and only by a spawn of this incarnation before its
 //!    soft deadline.
-//! 4. **`terminated` only when nothing is left**, as its guard or its outcome says, or a [`crate::Proof`] shows.
-//! 5. **The list is complete.** It names every backend of which anything is on the disk and the end is not acknowledged.
-//! 6. **Only the newest session counts.** Nothing is sent to another one and nothing is done that another one asks for.
+//! 4. **`terminated` only when nothing is left**, as shown by the guard, its outcome or a [`crate::Proof`].
+//! 5. **The list is complete.** It names every backend on the disk whose end is not acknowledged.
+//! 6. **Only the newest session counts.** Older ones get no messages, and their requests are ignored.
 //! 7. **An end is never taken back**, only made harder. Once its drain is over, it is delivered to the guard
 //!    each time that it is asked for.
 //! 8. **Everything is bounded**: see `check`.
@@ -167,8 +167,7 @@ pub struct Agent {
     cluster: Cluster,
     stopping: Option<Stopping>,
     left: bool,
-    /// When to notify the controllers next that this drone takes no new backends, in drone time; never, once they have
-    /// acknowledged it.
+    /// When to tell the controllers again that this drone is draining, in drone time, until they acknowledge.
     say_draining_at: Option<i64>,
     effects: Vec<Effect>,
 }
@@ -313,7 +312,7 @@ impl Agent {
         }
     }
 
-    /// When the agent next has something to do if nothing happens: a moment of drone time that may have passed, or none.
+    /// When the agent next has work without an input, in drone time. That moment may have passed.
     pub fn next_wake(&self) -> Option<i64> {
         let stopping = self.stopping.map(|s| s.kill_at.min(s.leave_at));
         let moving = self.cluster.moving_to.as_ref().map(|(_, until)| *until);
@@ -325,7 +324,7 @@ impl Agent {
         always.into_iter().flatten().chain(connected).chain(self.drains.next_wake()).min()
     }
 
-    /// Whether the drone was told to stop and everything is ended and reported or has taken too long, or it is to leave.
+    /// Whether the drone may exit: it is to leave, or its stop is complete and reported, or has timed out.
     pub fn has_stopped(&mut self, now: i64) -> bool {
         if self.left {
             return true;
@@ -334,7 +333,7 @@ impl Agent {
         if self.alive == 0 {
             let over_at = *stopping.over_at.get_or_insert(now);
             stopping.leave_at = stopping.leave_at.min(over_at.saturating_add(STOP_REPORT_MS));
-            // Without that notice the controllers would take the drone for ready until its heartbeats are missed.
+            // Without that notice the controllers count the drone as ready until they miss its heartbeats.
             let awaits_ack = self.session.is_some() && self.say_draining_at.is_some();
             if self.outbox.is_empty() && !(awaits_ack && now < over_at.saturating_add(DRAINING_AGAIN_MS)) {
                 return true;
@@ -392,7 +391,7 @@ impl Agent {
         }
     }
 
-    /// Time allowed for a kill to take effect, and the longest time that a deadline lies ahead, in milliseconds.
+    /// The time allowed for a kill to take effect, and the furthest that a deadline can lie ahead.
     fn kill_and_expiry_ms(lease: Option<LeaseConfig>) -> (u64, u64) {
         lease.map_or((KILL_MS_MAX, EXPIRY_MS_MAX), |lease| (lease.kill_ms(), lease.expiry_ms))
     }
@@ -425,7 +424,7 @@ impl Agent {
         self.end_all(TerminationKind::Soft, TerminationReason::Swept, kill_at, now);
     }
 
-    /// Reports what follows from an observation or a decision, and passes an end on to the keeper and the guard.
+    /// Reports the changes of a backend's state, and passes an end on to the keeper and the guard.
     fn carry_out(&mut self, id: &str, changes: Changes, kill_at: i64, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         for state in changes.states {
@@ -449,7 +448,7 @@ impl Agent {
         }
     }
 
-    /// Whether controllers may have a use for this backend's connections. No backend gets an idle limit after its spawn.
+    /// Whether controllers may need this backend's connections. No idle limit is added after a spawn.
     pub fn may_have_idle_limit(&self, id: &str) -> bool {
         self.backends.get(id).is_none_or(|backend| !backend.options.no_idle_limit)
     }

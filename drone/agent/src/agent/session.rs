@@ -12,10 +12,10 @@ use holdfast_api::{BackendStatus, TerminationKind, TerminationReason};
 use holdfast_types::planted::{Bug, planted};
 use tracing::{debug, warn};
 
-/// Directories that take longer to read are named before it is known what they hold, in milliseconds after the start.
+/// So long after the start, backends are listed even if their directories are still unread.
 const READ_MS_MAX: i64 = 2_000;
 
-/// The list of all backends, as far as this session has it. Each page is sent once: the session delivers it or ends.
+/// This session's progress through the list of backends. A session loses no page, so each is sent once.
 #[derive(Debug, Default)]
 pub(super) struct Listing {
     /// The last backend that was listed and acknowledged.

@@ -11,8 +11,7 @@ use holdfast_api::{BackendState, BackendStatus, TerminationReason};
 use std::net::SocketAddr;
 use tracing::{debug, info, warn};
 
-/// Most backends that are known at once: those that may run, and those whose end is not acknowledged yet. Beyond it spawns
-/// wait.
+/// Most backends that may be running or have an unacknowledged end. Further spawns wait.
 pub(super) const KNOWN_MAX: usize = 2 * BACKENDS_MAX;
 /// Time from the first failure to make a spawn durable to the last attempt, in milliseconds. It allows one more attempt: a request
 /// may be waiting, and another drone can serve it once the failure is reported.
@@ -49,7 +48,7 @@ impl Agent {
                 }
                 // Whether it is of this spawn is not known, or never will be.
                 Phase::Unread | Phase::Unreported => {}
-                // Its report acknowledges it. If only the acknowledgement arrived, its key would wait for its expiry.
+                // The report acknowledges the spawn. A lone acknowledgement would leave the key to expire.
                 Phase::Over => {}
                 Phase::Ending if backend.lifecycle.is_none() => {}
                 _ => self.acknowledge(action_id),
@@ -183,7 +182,7 @@ impl Agent {
                     return;
                 }
                 warn!(backend = id, "not started: it cannot be made durable: {problem}");
-                // Its key does not have to wait for its expiry. The report also acknowledges an end that was asked for.
+                // The report frees the key before its expiry, and also acknowledges a requested end.
                 let reason = backend.end.map_or(TerminationReason::InternalError, |end| end.reason);
                 let token = spawn.token;
                 self.admission.gave_up(id, backend.lease.or(self.lease), now);
@@ -197,7 +196,7 @@ impl Agent {
                     backend = id,
                     "not started: it was taken on before, since its directory or its guard exists"
                 );
-                // As one that is known and over: nothing is reported, since that was or will not be known here.
+                // Treat it as a known backend that has ended: its end was reported, or cannot be known.
                 for action_id in std::mem::take(&mut backend.spawn_acks) {
                     self.acknowledge(action_id);
                 }

@@ -1,4 +1,4 @@
-//! What the drone remembers of a key's changes until they are saved, so that they reach the store however often its backends restart.
+//! Tracks a key's unsaved changes, so that they reach the store however often its backends restart.
 //!
 //! A start does not wait for its predecessor's saves, so it can set them back in two ways:
 //!
@@ -26,7 +26,8 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// An uncommitted save whose blocks a child of `parent` may reuse. No collection deletes what is newer than the head.
+    /// An uncommitted save whose blocks a child of `parent` may reuse. Collections spare saves after the
+    /// head.
     pub fn donor(&self, parent: Option<SaveId>) -> Option<SaveId> {
         self.uploaded.filter(|(_, its_parent)| *its_parent == parent).map(|(save, _)| save)
     }

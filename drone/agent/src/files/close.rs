@@ -14,7 +14,8 @@ use std::time::Instant;
 
 const IN_USE: Failure = Failure::NotYet("the key's backend may still be running");
 
-/// What the next step does. The copy is vacant from `Compare` on, and whenever there is a plan for a save without a controller.
+/// The next step. The working copy is vacant from `Compare` on, and whenever a save without a controller is
+/// planned.
 #[derive(Default)]
 enum ClosePhase {
     #[default]
@@ -34,12 +35,12 @@ enum ClosePhase {
     Upload(Box<Logged>),
     Commit(Box<Logged>),
     ReportProbed(Box<Logged>, Failure),
-    /// It follows a report that may fail too, since the next attempt repeats it.
+    /// Fails after a report. That may fail too, since the next attempt repeats it.
     Fail(Failure),
     Finish,
 }
 
-/// One attempt to leave the copy and the record closed.
+/// One attempt to leave the working copy and the record closed.
 pub struct WorkingCopyClose {
     /// False during the pause after a failed upload.
     is_due: bool,
@@ -184,7 +185,7 @@ impl WorkingCopyClose {
         self.emit(copy.find_backend(), ClosePhase::Vacate(logged))
     }
 
-    /// The copy is the key's files, and is saved under a current record.
+    /// The working copy is the key's files, and is saved under a current record.
     fn close_home(&mut self, copy: &WorkingCopy, review: Review) -> NextEffects<()> {
         let logged = &review.logged;
         let mut effects = review.report_reboot(copy);
@@ -199,7 +200,7 @@ impl WorkingCopyClose {
         self.emit(effects, ClosePhase::PlanSave(review.logged))
     }
 
-    /// The copy equals the head, or there is none.
+    /// The working copy equals the head, or there is none.
     fn close_unused(&mut self, copy: &WorkingCopy, review: Review, has_copy: bool) -> NextEffects<()> {
         let logged = &review.logged;
         let record = &logged.record;
@@ -212,7 +213,7 @@ impl WorkingCopyClose {
         if copy.open_note().is_some() {
             effects.push(FilesEffect::WriteNote(copy.note_update(review.head_id(), None)));
         }
-        // The equal copy of the last home heals a damaged head, unless another drone may still bring newer files.
+        // The last home repairs a damaged head from equal files, unless another drone may have newer ones.
         let was_home = record.home.as_ref().is_some_and(|home| home.data_id == copy.boot.data_id);
         let heals = has_copy && was_home && record.is_damaged && !record.is_open && logged.is_current();
         self.emit(effects, if heals { ClosePhase::Reopen(review) } else { ClosePhase::Finish })
@@ -279,7 +280,7 @@ impl WorkingCopyClose {
     }
 }
 
-/// The final save as the note alone describes it. That needs a vacant copy of this boot that is not uploaded yet.
+/// Plans the final save from the note alone, for a vacant working copy of this boot that is not uploaded.
 fn plan_without_controller(copy: &WorkingCopy) -> Option<SavePlan> {
     let facts = &copy.note.as_ref()?.facts;
     let generation = facts.opened?;

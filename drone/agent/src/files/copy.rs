@@ -1,4 +1,4 @@
-//! The state of one key's copy on this drone, and the transitions that need no operation.
+//! The state of one key's working copy on this drone, and the transitions that need no operation.
 
 use super::backlog::{Backlog, SETBACKS_MAX};
 use super::effect::FilesEffect;
@@ -8,20 +8,20 @@ use holdfast_types::files::Usage;
 use holdfast_types::files::{FilesRecord, Generation, Here, Save, SaveId};
 use std::time::{Duration, Instant};
 
-/// How often a closed copy is compared with its record.
+/// How often a closed working copy is compared with its record.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// Who may write to the copy. The head of the module has the diagram.
+/// Who may write to the working copy. The head of the module has the diagram.
 enum WorkingCopyState {
     /// Something of the note's backend may be left.
     Unverified,
-    /// A backend that this process has started has the copy.
+    /// A backend that this process has started has the working copy.
     Lent,
     /// Nothing is left of the note's backend.
     Vacant(Box<Vacancy>),
 }
 
-/// What is true only for as long as no backend gets the copy.
+/// What is true only for as long as no backend gets the working copy.
 #[derive(Default)]
 pub(super) struct Vacancy {
     /// Whether a file was still open for writing after the backend's end. Absent until that is checked.
@@ -36,9 +36,9 @@ pub(super) enum FinalSave {
     /// If one is needed, it has still to be uploaded.
     #[default]
     Due,
-    /// It is in the store, and perhaps not in the log.
+    /// The save is in the store, and perhaps not in the log.
     Uploaded { save: Save, parent: Option<SaveId>, reuses: bool },
-    /// The files exceed this limit. Only a backend or the operator can change that, so they are not read again until then.
+    /// The files exceed this limit. They are not read again until a backend or the operator has acted.
     TooLarge(String),
 }
 
@@ -46,7 +46,7 @@ pub(super) enum FinalSave {
 pub struct WorkingCopy {
     pub(super) boot: Boot,
     state: WorkingCopyState,
-    /// As on the disk. Absent without a copy.
+    /// As on the disk. Absent without a working copy.
     pub note: Option<WorkingCopyMeta>,
     /// The key's backends that this process is starting or has started, and that have not ended.
     pub backends: usize,
@@ -58,13 +58,13 @@ pub struct WorkingCopy {
     last_attempt: Option<SaveId>,
     /// Of a running backend. The note's base may be older.
     pub(super) last_committed: Option<SaveId>,
-    /// The last backend has started on a copy that equalled the head, and no save was uploaded since.
+    /// The last backend has started on a working copy that equalled the head, and no save was uploaded since.
     pub(super) may_be_unchanged: bool,
     /// The head as of the last close.
     pub(super) closed_head: Option<Save>,
     /// The last final save has failed for this machine's sake, and not for the store's.
     pub(super) has_disk_failed: bool,
-    /// The store's largest save is damaged after a take-over, so the key starts nowhere until an operator replaces it.
+    /// The store's largest save is damaged after a take-over. The key cannot start until it is replaced.
     pub(super) awaits_operator: bool,
 }
 
@@ -87,7 +87,7 @@ impl WorkingCopy {
         }
     }
 
-    /// Takes the note of a download, or of a copy that an earlier drone has left. If it is open, its backend may still be writing.
+    /// Registers a downloaded or inherited working copy. If it is open, its backend may still be writing.
     pub fn install(&mut self, note: WorkingCopyMeta, now: Instant) {
         if !self.note.insert(note).is_open() {
             self.await_sync(now);
@@ -104,7 +104,7 @@ impl WorkingCopy {
         });
     }
 
-    /// A backend gets the copy that a start has prepared.
+    /// A backend gets the working copy that a start has prepared.
     pub fn lend(&mut self) {
         self.state = WorkingCopyState::Lent;
     }
@@ -146,7 +146,7 @@ impl WorkingCopy {
         }
     }
 
-    /// Names a save so that it comes after its parent, and after every earlier attempt, which may still reach the store.
+    /// Names a save to sort after its parent and all earlier attempts, which may still reach the store.
     pub fn name_save(&mut self, generation: Generation, parent: Option<SaveId>, wall_ms: u64) -> SaveId {
         let previous =
             [self.last_attempt, parent].into_iter().flatten().filter(|id| id.generation == generation);
@@ -157,12 +157,12 @@ impl WorkingCopy {
         self.note.as_ref().filter(|note| note.is_open())
     }
 
-    /// Whether the copy or the record has still to be closed.
+    /// Whether the working copy or the record has still to be closed.
     pub fn is_open(&self) -> bool {
         self.may_be_open || self.open_note().is_some()
     }
 
-    /// Whether there is a copy, and it needs no save.
+    /// Whether there is a working copy, and it needs no save.
     pub fn is_closed(&self) -> bool {
         self.note.is_some() && !self.is_open()
     }
@@ -177,7 +177,7 @@ impl WorkingCopy {
         self.awaits_save() && self.backlog.setbacks >= SETBACKS_MAX
     }
 
-    /// Whether it is only a cache. Only the log can show that a closed note does not stand for an open record.
+    /// Whether this is only a cache. A closed note is not enough: the log must show a closed record too.
     pub fn may_be_evicted(&self) -> bool {
         self.is_closed() && self.backends == 0 && self.settled().is_some()
     }
@@ -198,7 +198,7 @@ impl WorkingCopy {
             && (self.settled().is_none() || self.is_due_for_comparison(now))
     }
 
-    /// Whether the drone must not yet tell a take-over that it has reopened the records of all its unsaved files.
+    /// Whether a take-over must still wait for this drone to reopen the record of these unsaved files.
     pub fn delays_take_over(&self, epoch: u64) -> bool {
         // Without an open note, a start of the earlier epoch may be about to write one.
         !self.awaits_operator && self.opened().map_or(self.may_be_open, |opened| opened.epoch != epoch)
@@ -233,7 +233,7 @@ impl WorkingCopy {
         Vec::from_iter(note.map(|note| FilesEffect::FindBackend(note.backend.clone())))
     }
 
-    /// Asks for a sync of a copy that no backend has. One from an earlier boot has lost whatever it was going to lose.
+    /// Requests a sync of a vacant working copy. For one from an earlier boot, a sync would come too late.
     pub(super) fn await_sync(&mut self, now: Instant) {
         if let Some(note) =
             self.note.as_mut().filter(|it| !it.facts.is_synced && it.facts.boot_id == self.boot.id)

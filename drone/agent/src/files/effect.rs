@@ -28,7 +28,7 @@ pub enum FilesEffect {
     Apply(u64, FilesChange),
     /// Applies the commit of a backend's changes, and counts the save.
     Commit(u64, FilesChange),
-    /// Reads the note again, since the operator may have deleted or replaced the copy.
+    /// Reads the note again, since the operator may have deleted or replaced the working copy.
     Refresh,
     WriteNote(NoteUpdate),
     /// Has the file system synced soon.
@@ -37,17 +37,17 @@ pub enum FilesEffect {
     FindBackend(String),
     /// Finds out whether a write of the last backend may still be in flight, unless that is known.
     CheckStrayWriters,
-    /// Counts a start on unsaved files as a setback. While an upload is in progress, there is no final save yet to be cancelled.
+    /// Counts a start on unsaved files as a setback. During an upload there is no final save to cancel yet.
     CountSetback,
-    /// Forgets the backlog with its upload, and deletes the copy or sets it aside.
+    /// Forgets the backlog with its upload, and deletes the working copy or sets it aside.
     GiveUp {
         is_unsaved: bool,
     },
     /// Checks the store's owner, and yields the key's largest `Save`.
     FindLargest(Tenant),
-    /// Yields an `Answer`: whether the copy equals this save, or is empty if there is none.
+    /// Yields an `Answer`: whether the working copy equals this save, or is empty if there is none.
     Compare(Option<SaveId>),
-    /// Gives the key a copy of this head with this note, and tells the log if the head is damaged.
+    /// Gives the key a working copy of this head with this note, and tells the log if the head is damaged.
     Download(Tenant, Option<Save>, Box<WorkingCopyMeta>),
     /// Shows that this drone can write to the store.
     Probe,
@@ -57,7 +57,7 @@ pub enum FilesEffect {
     FailIfDisowned,
     /// Copies this parent to a save of the kind `Resume`, and yields that `Save`.
     UploadMarker(Generation, Option<SaveId>),
-    /// Reads all of the copy into a save of the kind `End`, and yields that `Save`, or none if the plan lets it skip that.
+    /// Uploads the whole working copy as a save of kind `End`. Yields that `Save`, or none if it is skipped.
     UploadFinal(SavePlan),
 }
 
@@ -90,7 +90,7 @@ impl From<Logged> for FilesEvent {
     }
 }
 
-/// The cluster on whose behalf the drone uses the store. Without a controller only the epoch is known, which has one owner.
+/// The cluster for which the drone uses the store. Without a controller, the epoch alone identifies it.
 #[derive(Debug, Clone)]
 pub struct Tenant {
     pub cluster_id: Option<String>,
@@ -113,7 +113,7 @@ pub struct SavePlan {
     pub reuses: bool,
     /// The child of a save of format 2 has that format anyway.
     pub format: SaveFormat,
-    /// A final save is not written if the copy equals the parent.
+    /// A final save is not written if the working copy equals the parent.
     pub may_skip: bool,
 }
 
@@ -129,7 +129,7 @@ pub struct Logged {
 }
 
 impl Logged {
-    /// `store` is the URL of this drone's store. A key whose files were deleted in another one has no record in it.
+    /// `store` is this drone's store URL. A key whose files were deleted in another store has no record here.
     pub fn of(mut log: FilesReply, store: &str) -> Result<Self> {
         let KeyFiles { mut record, held_by, .. } = log.keys.pop().ok_or(Failure::Changed)?;
         let is_foreign = |record: &FilesRecord| !record.store.is_empty() && record.store != store;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 /// How often an operation decides again because the record has changed under it.
 const CHANGES_MAX: u32 = 8;
-/// Pauses while a controller does not reply, or asks for patience.
+/// Pauses while a controller does not reply, or tells the drone to wait.
 const PAUSES: Backoff = Backoff::from_ms(125, 500);
 
 pub type Result<T> = std::result::Result<T, Failure>;
@@ -58,7 +58,7 @@ impl Failure {
     }
 }
 
-/// Repeats an attempt that has to decide again. Its patience counts from the first pause, because a download may come before that.
+/// Retries an operation. The timeout counts from the first pause, because a download may precede that.
 pub struct Retry {
     patience: Duration,
     changes: u32,

@@ -1,4 +1,4 @@
-//! What a drone decides about a key's files, without IO. The drone's module `files` and the simulation carry it out.
+//! A drone's decisions about a key's files, without IO. The drone and the simulation carry them out.
 //!
 //! ```text
 //!   Unverified ──its backend is shown to be gone──▶ Vacant ──WorkingCopyStart has succeeded──▶ Lent ──nothing is left──▶ Vacant
@@ -12,20 +12,21 @@
 //!
 //! | operation | its order |
 //! | --- | --- |
-//! | [`WorkingCopyStart`] | wait for the previous backend, review the copy, download, open the record, open the note, mark a loss |
+//! | [`WorkingCopyStart`] | wait for the previous backend, review the working copy, download, open the record, open the note, mark a loss |
 //! | [`Saver`] | again and again while the backend runs: take the waiting jobs, scan, upload, commit, respond |
-//! | [`WorkingCopyClose`] | review the copy, reopen the record if needed, upload, commit, close the note; or if nothing has changed, close the note and then the record |
+//! | [`WorkingCopyClose`] | review the working copy, reopen the record if needed, upload, commit, close the note; or if nothing has changed, close the note and then the record |
 //!
 //! An operation's `step` takes the outcome of its last effects and the time, and returns the next effects. The caller carries them out
 //! in order and stops at the first failure. The outcome is that failure, or else the event of the last effect.
 //!
 //! Invariants:
 //!
-//! 1. A program starts only after the log has opened the record for its token, and the copy's note durably says so.
-//! 2. A save closes the record only when nothing of its backend is left, and a backend starts only when no such save reads the copy.
-//! 3. A copy with an open note is deleted only if it is outdated. Any other that cannot be used is set aside.
+//! 1. A program starts only after the log has opened the record for its token, and the note durably says so.
+//! 2. A save closes the record only when nothing of its backend is left, and a backend starts only when no
+//!    such save reads the working copy.
+//! 3. An open working copy is deleted only if it is outdated. Any other that cannot be used is set aside.
 //! 4. No failure of the store, the disk or a controller is taken to mean that a key has no files.
-//! 5. After a reboot a copy is used only if nothing was written after its last sync, or if it equals the head.
+//! 5. After a reboot a working copy is used only if it is unchanged since its last sync, or equals the head.
 //! 6. One operation works on a key at a time, and each may be cancelled, or the machine lose power, between any two effects.
 
 mod backlog;

@@ -1,4 +1,4 @@
-//! The note beside a copy, as it is stored, and how it changes.
+//! The note beside a working copy, as it is stored, and how it changes.
 
 use super::room::KeyLimits;
 use holdfast_types::files::{Generation, Note, SaveId};
@@ -12,12 +12,12 @@ const NOTE_VERSION: u32 = 1;
 pub struct WorkingCopyMeta {
     #[serde(flatten)]
     pub facts: Note,
-    /// The backend that had the copy last, or for which it was prepared.
+    /// The backend that had the working copy last, or for which it was prepared.
     pub backend: String,
     /// How often that backend is saved, for a drone that adopts it.
     #[serde(default)]
     pub every_seconds: u32,
-    /// That backend has patterns of `exclude`, which are stored beside the note. Version 0.4 ignores them, and drops this field.
+    /// Patterns of `exclude` are stored beside the note. Version 0.4 ignores them, and drops this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub excludes: bool,
     /// That backend's limits, for a drone that adopts it.
@@ -25,12 +25,12 @@ pub struct WorkingCopyMeta {
     pub limits: KeyLimits,
     #[serde(default)]
     version: u32,
-    /// Nothing has written to the copy since this moment, so a sync that begins later makes all of it durable.
+    /// Nothing was written since this moment, so a sync that begins later makes the working copy durable.
     #[serde(skip)]
     pub unsynced_since: Option<Instant>,
 }
 
-/// What the note says of the backend that gets the copy.
+/// What the note says of the backend that gets the working copy.
 #[derive(Debug, Clone)]
 pub struct Borrower {
     pub backend: String,
@@ -45,9 +45,9 @@ pub struct NoteUpdate {
     pub(super) base: Option<SaveId>,
     pub(super) opened: Option<Generation>,
     pub(super) boot_id: String,
-    /// The backend that is about to get the copy.
+    /// The backend that is about to get the working copy.
     pub(super) lent_to: Option<Borrower>,
-    /// The copy has come through a reboot, and equals its base.
+    /// The working copy has come through a reboot, and equals its base.
     pub is_verified: bool,
 }
 
@@ -90,7 +90,7 @@ impl WorkingCopyMeta {
         }
     }
 
-    /// Takes a successful sync of the file system that began at that moment. Returns whether the note has changed.
+    /// Records a successful sync of the file system. Returns whether the note has changed.
     pub fn cover_by_sync(&mut self, began: Instant) -> bool {
         let is_covered = self.unsynced_since.take_if(|since| *since < began).is_some();
         self.facts.is_synced |= is_covered;

@@ -1,7 +1,8 @@
-//! Finds out what a copy is good for, which both a start and a close do first: `compare`, `verify`, and then `judge`.
+//! Decides whether a working copy is usable, before a start or a close: `compare`, `verify`, then `judge`.
 //!
-//! A file system may keep any part of what was not synced, such as the deletion of an old file without the content of the one that
-//! has replaced it. So after a power loss a copy is usable only by a sync that nothing has written after, or by equalling the head.
+//! A file system may keep any part of what was not synced, such as the deletion of an old file without the
+//! content of its replacement. So after a power loss a working copy is usable only if it is unchanged since
+//! its last sync, or equals the head.
 
 use super::copy::WorkingCopy;
 use super::effect::{FilesEffect, FilesEvent, Logged};
@@ -9,7 +10,7 @@ use super::failure::{Failure, Result};
 use super::note::NoteUpdate;
 use holdfast_types::files::{FilesChange, Save, SaveId, SaveKind, SaveProblemKind, WorkingCopyVerdict};
 
-/// What a copy is judged by.
+/// What a working copy is judged by.
 pub(super) struct Review {
     pub(super) logged: Box<Logged>,
     /// The save to build on.
@@ -45,12 +46,12 @@ impl Review {
         note.is_some_and(|note| note.facts.needs_comparison(self.head, copy.here()))
     }
 
-    /// Compares a copy that was in use at a power loss with the head.
+    /// Compares a working copy that was in use at a power loss with the head.
     pub(super) fn compare(&self, copy: &WorkingCopy) -> Vec<FilesEffect> {
         if self.may_be_torn(copy) { vec![FilesEffect::Compare(self.content())] } else { vec![] }
     }
 
-    /// Marks that copy as whole if it equals the head. Its key then goes on without a loss.
+    /// Marks that working copy as whole if it equals the head. Its key then goes on without a loss.
     pub(super) fn verify(&self, copy: &mut WorkingCopy, is_equal: bool) -> Vec<FilesEffect> {
         let mut effects = Vec::new();
         if is_equal {
@@ -66,7 +67,7 @@ impl Review {
         effects
     }
 
-    /// Tells the log if the home's usable copy has come through a reboot while it was open.
+    /// Tells the log if the home's usable working copy has come through a reboot while it was open.
     pub(super) fn report_reboot(&self, copy: &WorkingCopy) -> Vec<FilesEffect> {
         let record = &self.logged.record;
         let has_rebooted = copy.open_note().is_some_and(|note| note.facts.boot_id != copy.boot.id);
@@ -75,7 +76,7 @@ impl Review {
         if is_news { vec![self.logged.apply(rebooted)] } else { vec![] }
     }
 
-    /// Returns `None` without a copy.
+    /// Returns `None` without a working copy.
     pub(super) fn copy_verdict(&self, copy: &WorkingCopy) -> Option<WorkingCopyVerdict> {
         let note = copy.note.as_ref()?;
         let Logged { log, record, is_foreign, .. } = &*self.logged;
@@ -86,15 +87,15 @@ impl Review {
         })
     }
 
-    /// Moves away a copy that cannot be used, and tells the log if the record's files are not here. That comes before any download,
-    /// which could otherwise pass for those files. Once the effects have succeeded, the result is the verdict on the copy that is left.
+    /// Moves away a working copy that cannot be used, and tells the log if the record's files are not here. That comes before any download,
+    /// which could otherwise pass for those files. Once the effects have succeeded, the result is the verdict on the working copy that is left.
     pub(super) fn judge(
         &self,
         copy: &mut WorkingCopy,
     ) -> (Result<Option<WorkingCopyVerdict>>, Vec<FilesEffect>) {
         let logged = &self.logged;
         if self.may_be_torn(copy) && !logged.is_current() {
-            // After a take-over only this drone knows that the key ran here last. As its home, it can report the loss.
+            // After a take-over only this drone knows that it is the key's home, and can report the loss.
             copy.may_be_open = true;
             return (Err(Failure::Changed), vec![logged.apply(FilesChange::Reopen { head: self.head })]);
         }

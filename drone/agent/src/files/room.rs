@@ -1,4 +1,4 @@
-//! Shares a drone's disk between keys: when caches go, which download fits, when a key is measured, and which one is stopped.
+//! Shares a drone's disk between keys: evicts caches, admits downloads, and measures and stops keys.
 //!
 //! ```text
 //!   free:  ──── plenty ────┬── short: caches are evicted ──┬── critical: the key that grows most is stopped ──▶ full
@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 
 /// The reserve is a tenth of the disk, up to this.
 const RESERVE_MAX: Usage = Usage { bytes: 1 << 30, files: 100_000 };
-/// The same with a fifth, for a disk that a controller's copy may share. Keys must give way before that is full.
+/// The same with a fifth, for a disk that a controller's replica may share. Keys yield before it is full.
 const SHARED_RESERVE_MAX: Usage = Usage { bytes: 6 << 30, files: 150_000 };
 /// So much room takes any save, and is not announced.
 const AMPLE: Usage = Usage { bytes: 17 << 30, files: 200_000 };
-/// A key that starts beyond a limit may use twice the limit for so long, since `VACUUM` and `git gc` write a copy of what they keep.
+/// How long a key that starts over a limit may use twice the limit: `VACUUM` and `git gc` need the room.
 const CLEAN_UP_TIME: Duration = Duration::from_secs(600);
 /// Beyond that, and afterwards, it may only grow by this much.
 const CLEAN_UP_SLACK: Usage = Usage { bytes: 4 << 20, files: 64 };
@@ -180,7 +180,7 @@ impl KeyLimits {
 #[derive(Debug)]
 pub struct KeyUsage {
     limits: KeyLimits,
-    /// The limits, or more while a directory that began beyond them is cleaned up. Absent until the first measurement.
+    /// The limits, or more while an oversized directory is cleaned up. Absent until the first measurement.
     allowed: Option<Usage>,
     used: Option<Usage>,
     /// Until when it may use twice a limit that it began beyond.
@@ -195,7 +195,7 @@ pub struct KeyUsage {
 }
 
 impl KeyUsage {
-    /// `is_within` says that the directory is known to be within the limits. Otherwise the first measurement decides that.
+    /// Unless the directory is known to be within the limits (`is_within`), the first measurement decides.
     pub fn new(limits: KeyLimits, is_within: bool, now: Instant) -> Self {
         Self {
             limits,
@@ -221,7 +221,8 @@ impl KeyUsage {
         !self.limits.is_unlimited() && now >= self.not_before && (may_exceed || now >= self.due)
     }
 
-    /// Takes a measurement that has begun when the disk had `consumed` so much. Returns why the backend has to be stopped, if it has.
+    /// Records a measurement, with the disk's `consumed` at its start. Returns any reason to stop the
+    /// backend.
     pub fn take(&mut self, used: Usage, consumed: Usage, began: Instant, now: Instant) -> Option<String> {
         self.used = Some(used);
         self.at_baseline.get_or_insert(used);
@@ -301,7 +302,7 @@ mod tests {
         assert_eq!(announced, [512, 256, 128, 128, 256, 0]);
     }
 
-    /// Takes readings of the disk, each with the sizes of the keys. Returns the readings at which a key is stopped, and which key.
+    /// Replays readings of the disk and of the keys' sizes. Returns the reading and the key of each stop.
     fn stopped(readings: &[(DiskSpace, [Usage; 2])]) -> Vec<(usize, usize)> {
         let mut trend = DiskTrend::default();
         let mut baseline = readings[0].1;

@@ -1,10 +1,10 @@
-//! Saves the files of a running backend in *save passes*: at intervals, and whenever a job asks for that on behalf of a response.
+//! Saves a running backend's files in *save passes*: at intervals, and whenever a response waits for one.
 //!
 //! Invariants:
 //!
 //! 1. A job succeeds only by a pass that began after it had arrived.
-//! 2. A pass succeeds only if a committed save has all that the copy had when the pass began.
-//! 3. After any failure the next pass commits a save. Until then a commit whose reply was lost may still change the head.
+//! 2. A pass succeeds only if a committed save has all that the working copy had when the pass began.
+//! 3. After any failure the next pass commits a save, since a commit without a reply may still move the head.
 
 use super::backlog::Backlog;
 use super::copy::WorkingCopy;
@@ -18,10 +18,10 @@ use holdfast_types::planted::{Bug, planted};
 use std::time::{Duration, Instant};
 use tracing::{debug, info, warn};
 
-/// How soon a backend that has started on unsaved files is saved. One that keeps crashing may never reach its interval.
+/// How soon a backend that started on unsaved files is saved. A crash loop may never reach its interval.
 const UNSAVED_DELAY: Duration = Duration::from_secs(1);
 const FAILURE_PAUSES: Backoff = Backoff::from_ms(50, 2_000);
-/// After captures that keep failing, the backend runs so many times as long as the last one took; and less long if a response waits.
+/// The longest cooldown after failed captures, in multiples of the last one. Shorter if a response waits.
 const REST_FACTOR_MAX: u32 = 32;
 const ASKED_REST_FACTOR_MAX: u32 = 4;
 
@@ -35,11 +35,11 @@ pub enum SaverEffect {
         not_before: Instant,
         due: Instant,
     },
-    /// Yields an `Answer`: whether the copy may differ from the last capture.
+    /// Yields an `Answer`: whether the working copy may differ from the last capture.
     Scan {
         is_exact: bool,
     },
-    /// Has the file system synced soon. That proves nothing, but after a power loss the copy of a quiet backend then equals the head,
+    /// Has the file system synced soon. That proves nothing, but after a power loss the working copy of a quiet backend then equals the head,
     /// however long the kernel would have waited to write it back.
     Flush,
     /// Waits for an upload that an earlier backend has left behind.
@@ -88,14 +88,14 @@ pub struct Saver {
     is_damaged: bool,
     /// A flush was requested after the last change.
     is_flushed: bool,
-    /// What the copy said before the present upload, which may turn out to write nothing.
+    /// What the working copy said before the present upload, which may turn out to write nothing.
     was_unchanged: bool,
     /// Of passes in a row.
     failures: u32,
 }
 
 impl Saver {
-    /// For the backend that the copy's note names, if that is open. `is_saved` says that the copy equals the head.
+    /// Returns `None` unless the working copy is open. `is_saved` says that it equals the head.
     pub fn new(key: KeyConfig, copy: &WorkingCopy, is_saved: bool, now: Instant) -> Option<Self> {
         let interval = Duration::from_secs(copy.note.as_ref()?.every_seconds.max(1).into());
         Some(Self {
@@ -115,7 +115,7 @@ impl Saver {
         })
     }
 
-    /// Whether the next step is a part of a pass that precedes its commit, and may thus make the save overdue.
+    /// Whether the next step belongs to a pass before its commit, and may thus make the save overdue.
     pub fn is_uploading(&self) -> bool {
         matches!(self.phase, PassPhase::Scan | PassPhase::Read | PassPhase::Upload | PassPhase::TakeUpload)
     }

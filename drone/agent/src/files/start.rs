@@ -1,4 +1,4 @@
-//! Makes a key's copy current and opens its record, before the backend's program starts.
+//! Makes a key's working copy current and opens its record, before the backend's program starts.
 
 use super::copy::{FinalSave, WorkingCopy};
 use super::effect::{FilesEffect, FilesEvent, Logged, NextEffects, Tenant};
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 /// A start waits for others for so many ttls of its key, of which the claim to a failing home takes one.
 const PATIENCE_TTLS: u32 = 3;
-/// It waits at least so long, because a claim takes a minute, and drones have the cluster's ttl to list their copies after a take-over.
+/// A claim takes a minute, and after a take-over drones have the cluster's ttl to list their working copies.
 const PATIENCE_MIN: Duration = Duration::from_secs(90);
 const NEWER_FILES: Failure = Failure::NotYet("another drone may still have newer files; try again");
 
@@ -26,7 +26,7 @@ pub struct Prepared {
     pub has_lost_home: bool,
     /// The time of the files, if a loss or a restore has turned them back.
     pub as_of_ms: Option<u64>,
-    /// The copy equals the head, and the record needs no commit.
+    /// The working copy equals the head, and the record needs no commit.
     pub is_saved: bool,
     /// A write of the previous backend may still be in flight.
     pub has_stray_writer: bool,
@@ -45,7 +45,7 @@ enum StartPhase {
     Verify(Review),
     Judge(Review),
     Fetch(Review, Result<Option<WorkingCopyVerdict>>),
-    /// With whether the copy continues.
+    /// With whether the working copy continues.
     Open(Review, bool),
     CheckVerdict(Review),
     OpenNote(Box<Logged>),
@@ -70,7 +70,7 @@ impl StartPhase {
     }
 }
 
-/// Prepares the copy for a backend that holds the key. After its success the caller calls [`WorkingCopy::lend`], and starts the program.
+/// Prepares a working copy for the key's holder. Then call [`WorkingCopy::lend`], and start the program.
 pub struct WorkingCopyStart {
     borrower: Borrower,
     token: u64,

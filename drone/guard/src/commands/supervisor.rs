@@ -146,7 +146,7 @@ impl Supervisor {
         if let Err(e) = end(hang_up, &mut |pause| discard(&mut outputs, Some(pause))) {
             log_line(&format!("a command may outlast its caller: {e}"));
         }
-        // A terminal is closed now, which ends nested shells. `nohup` never leaves its program attached to one.
+        // A terminal is closed now, which ends nested shells. `nohup` detaches its program from it.
         if !is_terminal {
             discard_to_end(outputs);
             if let Some(input) = input {

@@ -31,9 +31,9 @@ use tracing::{info, warn};
 const MOUNT_TARGET: &str = "/plane-data";
 /// Where its key's files are mounted.
 const FILES_TARGET: &str = "/data";
-/// The host name of a container with files, which programs write into lock files. The engine makes it resolve.
+/// The host name of a container with files, which programs write into lock files. The engine resolves it.
 const FILES_HOST_NAME: &str = "holdfast";
-/// Where the directory of its socket is mounted. A mount of the socket itself would not show the one that the next drone binds.
+/// Where the socket's directory is mounted. A mount of the socket itself would miss the next drone's.
 const SOCKET_TARGET: &str = "/.holdfast";
 /// Where the permit is mounted: see the guard.
 const PERMIT_TARGET: &str = "/.holdfast-permit";
@@ -41,7 +41,7 @@ const PERMIT_TARGET: &str = "/.holdfast-permit";
 pub(super) const PULL_MAX: Duration = Duration::from_secs(600);
 /// Files that the engine keeps of a container's output.
 const LOG_FILES_MAX: u64 = 2;
-/// Containers among which the output that is kept of all backends is shared out: a bridge network has no more ports.
+/// The output budget is divided among this many containers, the most that a bridge network can have.
 const LOG_SHARES: u64 = 1_024;
 /// The smallest log file, in bytes.
 const LOG_BYTES_MIN: u64 = 16 * 1024;
@@ -83,7 +83,7 @@ async fn ask<T>(
     }
 }
 
-/// The engine, once containers may be started. It waits for a limited time, since the backend's key is renewed meanwhile.
+/// Returns the engine once containers may be started. Times out, since the key is renewed meanwhile.
 pub(super) async fn usable(engine: &Engine) -> Result<Docker, CreateError> {
     let too_long = |_| CreateError::TooLong { what: "answer".to_owned(), within: ENGINE_MAX };
     Ok(timeout(ENGINE_MAX, engine.usable()).await.map_err(too_long)??)
@@ -286,7 +286,7 @@ pub(super) async fn container(
     }
 }
 
-/// How the engine keeps a container's output: by the driver that was asked for, or its share of what is kept of all backends.
+/// Configures a container's log: the operator's driver, or else a share of the drone's output budget.
 fn log_config(
     driver: Option<&(String, Vec<(String, String)>)>,
     output_bytes_max: u64,

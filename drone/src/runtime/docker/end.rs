@@ -31,8 +31,8 @@ pub enum EndError {
     Look(#[from] JoinError),
 }
 
-/// Kills a container by its processes, and by its engine where that answers, until nothing of it runs and, since its
-/// permit is gone, nothing ever will. It does not wait for the engine. `seen`: its processes were seen here before.
+/// Kills a container, directly and through its engine, until nothing runs and its permit is gone, so that it
+/// cannot start again. Does not wait for the engine. `seen`: its processes were seen here before.
 pub(super) async fn end(engine: &Engine, id: &str, permit: &Path, seen: bool) {
     let by_engine = async {
         while let Err(e) = remove(engine, id).await {
@@ -47,7 +47,7 @@ pub(super) async fn end(engine: &Engine, id: &str, permit: &Path, seen: bool) {
     }
 }
 
-/// The same, and removes it. Fails if the engine does not: then it is at least killed, if it is seen on this machine.
+/// Kills and removes a container. If the engine fails, the processes visible here are still killed.
 pub(super) async fn end_and_remove(engine: &Engine, id: &str, permit: Option<&Path>) -> Result<(), EndError> {
     // Before its end is waited for: the engine knows containers that this process may not kill.
     let (removed, ()) = tokio::join!(remove(engine, id), async {
@@ -70,8 +70,8 @@ pub(super) async fn remove(engine: &Engine, id: &str) -> Result<(), EndError> {
     }
 }
 
-/// Whether a container may run of which no process was ever seen here: the engine says so, or says nothing and its
-/// processes could not be seen.
+/// Whether a container may be running although none of its processes was ever seen here: the engine says so,
+/// or it does not respond and its processes are not visible.
 async fn may_run_unseen(engine: &Engine, id: &str) -> bool {
     let says_running = match engine.client() {
         None => None,
@@ -87,8 +87,8 @@ async fn may_run_unseen(engine: &Engine, id: &str) -> bool {
     says_running.unwrap_or_else(|| !engine.shows_processes())
 }
 
-/// Kills the processes of a container until there are none and, if there is a permit, it is gone. If none was ever seen
-/// here, the engine's word that it runs counts more.
+/// Kills a container's processes until none is left and its permit, if any, is gone. If no process was ever
+/// seen here, it continues for as long as the engine reports the container as running.
 async fn kill(engine: &Engine, id: &str, permit: Option<&Path>, seen: bool) {
     let remains = Arc::new(Remains::new(id, permit.map(Path::to_owned), seen));
     loop {

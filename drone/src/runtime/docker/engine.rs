@@ -61,7 +61,7 @@ impl Engine {
         self.wait_for(|access| access.client.as_ref().map(|_| access.is_docker)).await
     }
 
-    /// The client, once it is known whether containers may be started: an error if their processes could not be seen.
+    /// Returns the client once the engine is checked. Fails if containers' processes would not be visible.
     pub(super) async fn usable(&self) -> io::Result<Docker> {
         let usable = self.wait_for(|access| access.client.clone().zip(access.visible.clone())).await;
         let (client, visible) = usable;
@@ -113,7 +113,7 @@ impl Engine {
         }
     }
 
-    /// Checks whether the engine's processes can be seen, unless they could be before. False if that is still not known.
+    /// Checks that the engine's processes are visible, unless they were before. False if that stays unknown.
     pub(super) async fn check(&self) -> bool {
         if self.shows_processes() {
             return true;

@@ -192,7 +192,7 @@ fn positive(limits: &Map<String, Value>, field: &'static str) -> Result<Option<i
 fn network(name: Option<&str>) -> Result<Option<String>, FieldError> {
     const FIELD: &str = "executable.network_name";
     let Some(name) = name else { return Ok(None) };
-    // In these a backend's port is not its own, or cannot be reached; or they are the name of another container.
+    // With `host`, `none` or another container's network, the backend's port is shared or unreachable.
     if ["host", "none"].contains(&name) || name.contains(':') {
         return Err(FieldError::new(FIELD, "must be a network in which a container has its own ports"));
     }

@@ -32,7 +32,7 @@ impl<'a> HeldContainer<'a> {
     }
 }
 
-/// Lets `docker cp` work if the engine is Docker. With any other, only the missing mount prevents a second start.
+/// Lets `docker cp` work with Docker. With other engines only the missing mount prevents a second start.
 async fn allow_copying(engine: Engine, permit: PathBuf) {
     if engine.is_docker().await {
         tokio::task::spawn_blocking(move || {
@@ -53,7 +53,7 @@ impl Held for HeldContainer<'_> {
                     return None;
                 }
                 self.seen = matches!(Init::open(self.container, *pid), Ok(Some(_)));
-                // Connections from elsewhere come by the kernel's address translation, and are in its tables alone.
+                // Remote connections arrive through NAT, and show only in the container's tables.
                 Some(Observation::ConnectionsAt(ScanTarget {
                     pid: Some(*pid),
                     port: holdfast_api::drone::CONTAINER_PORT,

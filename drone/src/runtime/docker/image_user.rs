@@ -1,4 +1,4 @@
-//! The numbers of the user that a container's image names. Names are looked up in the image's own files, as the engine does.
+//! Resolves the user that an image names to numeric ids, from the image's own files as the engine does.
 
 use super::image_files;
 use bollard::Docker;

@@ -45,7 +45,7 @@ async fn prune(
     let dir = runtime.dirs.path().with_file_name("images");
     let unused = spawn_blocking(move || unused_for(age, &dir, &all, &used)).await??;
     for image in images.iter().filter(|image| unused.contains(&image.id)) {
-        // Without force, which would not spare a container's image, the engine removes an image only with its last name.
+        // Remove each name, since the image goes with its last. Force would not spare one in use.
         let names =
             image.repo_tags.iter().chain(&image.repo_digests).filter(|name| !name.starts_with("<none>"));
         for name in names.chain([&image.id]) {

@@ -6,9 +6,9 @@
 //!    └──Desired, Observation──▶ agent                            sweep ──ends what has no guard──▶ engine
 //! ```
 //!
-//! The drone makes a container, its guard starts it: see `holdfast_guard`. The drone has to run where the engine does:
-//! in the same PID namespace, and with `--data-dir` and `--mount-base` at the same paths, since the guard sees to the
-//! container's processes itself, and both directories are mounted from.
+//! The drone creates a container, and its guard starts it: see `holdfast_guard`. The drone must share the
+//! engine's PID namespace, since the guard kills the container's processes itself. Both must also see
+//! `--data-dir` and `--mount-base` at the same paths, since mounts come from there.
 //!
 //! Invariants, beside those of the trait:
 //!
@@ -102,7 +102,6 @@ pub struct DockerConfig {
     pub backend_user: Option<String>,
 }
 
-/// See the module.
 #[derive(Debug, Clone)]
 pub struct DockerRuntime {
     clock: DroneClock,
@@ -115,7 +114,7 @@ pub struct DockerRuntime {
     stats_turns: Arc<Semaphore>,
     /// Backends that a task of this drone watches.
     watched: Arc<Mutex<HashSet<String>>>,
-    /// With `--prune-after`: the images of the containers that sweeps have seen since images were last pruned.
+    /// With `--prune-after`: the images that sweeps have seen in use since images were last pruned.
     used_images: Arc<Mutex<HashSet<String>>>,
     accounts: AccountCache,
 }
@@ -153,8 +152,8 @@ impl Drop for Watched {
 }
 
 impl DockerRuntime {
-    /// Waits for nothing if earlier drones have left anything to look after. Otherwise it returns once containers can be
-    /// started, so that the controllers are not told of a drone that can run nothing.
+    /// Returns at once if there are backends to inherit. Otherwise waits until containers can be started, so
+    /// that the controllers do not learn of a drone that can run nothing.
     pub async fn start(
         clock: DroneClock,
         dirs: BackendsDir,
@@ -183,7 +182,7 @@ impl DockerRuntime {
         Ok(runtime)
     }
 
-    /// Reaches the engine, for as long as that takes, and from then on ends what runs without a guard, every so often.
+    /// Connects to the engine, without a timeout, and then periodically ends containers that have no guard.
     async fn look_after_engine(self) {
         self.engine.reach().await;
         if let Some(age) = self.config.prune_after {
@@ -268,7 +267,7 @@ impl DockerRuntime {
         Ok(())
     }
 
-    /// Keeps the key renewed while the container is being made, for at most [`MAKE_MAX`]. An image may take longer than a lease.
+    /// Keeps the key renewed during creation, for at most [`MAKE_MAX`], since a pull may outlast a lease.
     async fn stand_in_for_guard(
         &self,
         desired: watch::Receiver<Desired>,
@@ -309,7 +308,7 @@ impl DockerRuntime {
         tell(&observations, left.into()).await;
     }
 
-    /// Watches over a container until nothing of it is left. If its guard dies or is too slow, ends it in the guard's place.
+    /// Supervises a container until nothing is left, and ends it if its guard dies or is too slow.
     async fn watch(
         &self,
         backend: &str,

@@ -11,13 +11,12 @@ use std::collections::HashMap;
 use tokio::sync::Mutex;
 
 pub(super) const ISOLATED: &str = "holdfast-isolated";
-/// Operators' firewall rules name this interface. Old engines accept two networks of one name, but never of one interface.
+/// Operators' firewall rules name this interface. Old engines keep interfaces unique, but not network names.
 const INTERFACE: (&str, &str) = ("com.docker.network.bridge.name", "holdfast0");
 const NO_PEERS: (&str, &str) = ("com.docker.network.bridge.enable_icc", "false");
 const MTU: &str = "com.docker.network.driver.mtu";
 
-/// Creates the network if it is missing, as it is after `docker network prune`. False if a network of its name does not
-/// isolate.
+/// Creates the network if missing, as after `docker network prune`. False if it exists but does not isolate.
 pub(super) async fn ensure_isolated(docker: &Docker) -> Result<bool, EngineError> {
     static CREATING: Mutex<()> = Mutex::const_new(());
     if let Some(isolates) = isolates(docker).await? {

@@ -1,4 +1,4 @@
-//! Whether containers' processes can be seen from here: that nothing of a backend is left is known by looking.
+//! Checks that containers' processes are visible, since only a scan can show that a backend has ended.
 
 use holdfast_guard::processes;
 use std::io;

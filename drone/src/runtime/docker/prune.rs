@@ -1,5 +1,5 @@
-//! What becomes of containers that no task watches: what runs without a guard is ended, what has ended is removed but for
-//! the last few. Only this drone's own.
+//! Sweeps this drone's containers that no task supervises: ends those that run without a guard, and removes
+//! all but the last few that have ended.
 
 use super::DockerRuntime;
 use super::end::{self, EndError};
@@ -46,13 +46,13 @@ struct OwnContainer {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PruneAction {
-    /// It has no guard, so nothing ends it at its deadline.
+    /// The container has no guard, so nothing ends it at its deadline.
     End,
-    /// It has ended, and there are enough of those, or it has for long.
+    /// The container ended long ago, or too many have ended after it.
     Remove,
 }
 
-/// Who has to go: of the ended, the oldest beyond `ended_max`, and those that have been so since before `ended_since`.
+/// Selects the ended containers to remove: the oldest beyond `ended_max`, and any from before `ended_since`.
 fn plan(
     seen: &[OwnContainer],
     ended_max: usize,
@@ -157,8 +157,7 @@ pub(super) async fn end_backend(runtime: &DockerRuntime, backend: &str) -> Resul
     Ok(())
 }
 
-/// Those of this drone. Whether they are guarded is read from the disk, which may hang: no thread waits for it that others
-/// need.
+/// Lists this drone's containers. A separate thread reads whether they are guarded, as the disk may hang.
 async fn see_all(
     runtime: &DockerRuntime,
     list: Vec<ContainerSummary>,

@@ -57,7 +57,7 @@ pub(super) async fn tell_use(
     }
 }
 
-/// Asks for the use of one container, in its turn.
+/// Requests one container's usage, once a permit is free.
 async fn ask(docker: &Docker, turns: &Semaphore, container: &str) -> Option<ContainerStatsResponse> {
     let _turn = turns.acquire().await.ok()?;
     // One answer, without the second that the engine would wait for to have a difference.
@@ -66,7 +66,7 @@ async fn ask(docker: &Docker, turns: &Semaphore, container: &str) -> Option<Cont
     timeout(REQUEST_MAX, answers.next()).await.ok()??.ok()
 }
 
-/// The message, and the counters to count on from. None if the engine has no figures: the container has ended.
+/// Returns the message and the counters for the next call, or `None` if the container has ended.
 fn metrics(
     backend: &str,
     stats: &ContainerStatsResponse,

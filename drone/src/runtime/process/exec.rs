@@ -1,4 +1,4 @@
-//! A command in a backend of processes. The drone has the other ends of its pipes or its terminal, and the guard starts it.
+//! A command in a process backend. The guard starts it, and the drone holds its pipes or its terminal.
 
 use crate::disk::data_dir::BackendsDir;
 use crate::runtime::command::{CommandStreams, OutputPiece, PIECE_BYTES_MAX, RunningCommand, not_started};
@@ -17,7 +17,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
-/// The most that a pipe can hold. What follows it after a command's exit is from processes that it has left behind.
+/// A pipe's largest capacity. Output beyond it after a command's exit is from processes it left behind.
 const LEFT_BYTES_MAX: usize = 1 << 20;
 
 /// The descriptors of a command's streams.

@@ -123,7 +123,7 @@ impl<'a> HeldProcesses<'a> {
     /// After the guard's death: waits until the kernel or this drone has ended what the guard held. `is_adopted`: an earlier
     /// drone has started the guard.
     pub(super) async fn end(mut self, is_adopted: bool) -> Left {
-        // What an earlier drone's guard leaves does not come to this process, so only its mark tells it from others.
+        // The orphans of an inherited guard do not come to this process, so only marks identify them.
         let may_miss = is_adopted && matches!(self.contained, Contained::Tree | Contained::Unknown);
         match std::mem::replace(&mut self.contained, Contained::NamespaceGone) {
             Contained::Namespace(init_pid, fd) => self.wait_for_namespace(init_pid, fd).await,
@@ -177,8 +177,8 @@ impl<'a> HeldProcesses<'a> {
         }
     }
 
-    /// The main process was the guard's child: it became ours. A guard that was killed between fork and report has not
-    /// told its number.
+    /// Reaps the main process, which this one has inherited from the guard. Its pid is unknown if the guard
+    /// was killed between the fork and its report.
     fn reap_main(&self) {
         match self.main_pid {
             Some(pid) => reap(pid),

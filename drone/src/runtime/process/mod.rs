@@ -65,7 +65,7 @@ struct Prepared {
     guard_log: File,
 }
 
-/// See the module.
+/// Runs backends as processes of this machine, each below a guard.
 #[derive(Debug, Clone)]
 pub struct ProcessRuntime {
     clock: DroneClock,
@@ -119,13 +119,13 @@ impl ProcessRuntime {
         })
     }
 
-    /// Name of a backend's control groups. Drones of several clusters may share a machine, so its id is not enough.
+    /// The name of a backend's cgroups. Its id is not enough, since several clusters may share a machine.
     fn group(&self, backend: &str) -> String {
         let dir_hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(self.dirs.mark(backend));
         format!("holdfast-{backend}-{dir_hash:016x}")
     }
 
-    /// Sets the user that the process runs as, creates the directory of its `mount`, and decides what to hide from it.
+    /// Sets the process's user, creates the directory of its `mount`, and decides what to hide from it.
     async fn prepare(&self, process: &mut ProcessExecutable, spec: &BackendSpec) -> Result<Mounts, String> {
         if let Some(forced) = &self.backend_user
             && let Some(asked) = process.user.replace(forced.clone()).filter(|asked| asked != forced)

@@ -1,5 +1,4 @@
-//! What makes a move look like a restart on one machine to a process with files: the same path, the same host name, and other
-//! process ids.
+//! Makes a move look like a restart to a process with files: the same path and host name, but other pids.
 
 use holdfast_guard::{LAST_PID_FILE, probe_host_name};
 use std::fs::{self, File};

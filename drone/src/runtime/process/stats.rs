@@ -24,7 +24,7 @@ const INTERVAL_FIRST: Duration = Duration::from_secs(5);
 const SCAN_VALID: Duration = Duration::from_secs(2);
 /// The kernel's ticks, as `/proc` has them, in nanoseconds.
 const TICK_NS: u64 = 10_000_000;
-/// The processes that supervise a backend. Only the CPU time of the children that they have reaped is the backend's.
+/// A backend's supervisors. Only the CPU time of their reaped children counts as the backend's.
 const SUPERVISORS: [&str; 3] = ["holdfast-guard", "holdfast-init", "holdfast-deputy"];
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -120,7 +120,7 @@ impl Meter {
         Some((scan.of_tree(guard), scan.machine_ticks))
     }
 
-    /// Reports at intervals what the processes below a guard use. `group` names the backend's cgroups. Never returns.
+    /// Periodically reports the usage of a guard's descendants, whose cgroups `group` names. Never returns.
     pub(super) async fn tell_use(
         &self,
         (backend, group): (&str, &str),

@@ -13,7 +13,7 @@ fn keep_awake(script: &mut Script, ms: i64) -> bool {
     script.agent.keep_awake("ba", script.now + ms, script.now)
 }
 
-/// Polls once a second and finds no connection. Returns the number, connections and idle time of the last notice.
+/// Polls each second, finding no connection. Returns the last notice's id, connections and idle time.
 fn poll(script: &mut Script, seconds: u32) -> Option<(i64, u64, u64)> {
     let mut last = None;
     for _ in 0..seconds {

@@ -108,7 +108,7 @@ fn a_refused_spawn_is_not_started_by_a_repetition_with_later_deadlines() {
     }
 }
 
-/// The report frees the key at once, so this process must never start the spawn, however often it comes again.
+/// The report frees the key at once, so this process must never start the spawn, even if it is resent.
 #[test]
 fn a_spawn_that_cannot_be_made_durable_is_reported_and_never_started() {
     let mut script = Script::new(&[]);

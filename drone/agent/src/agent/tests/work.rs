@@ -1,4 +1,4 @@
-//! The work per input at 10,000 backends is that at 100: counted in table entries that are touched, not in time.
+//! The work per input is the same at 10,000 backends as at 100, counted in table entries touched.
 
 use super::*;
 use crate::tables::touched;

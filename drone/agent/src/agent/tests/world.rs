@@ -397,7 +397,7 @@ impl World {
     }
 
     pub(super) fn terminate(&mut self, backend: &str, kind: TerminationKind) {
-        // A controller ends only what it has made. It never makes a spawn after that; repeats may still be in flight.
+        // A controller ends only what it has spawned. After that, only repeats can still be in flight.
         let Some(session) = self.session.filter(|_| self.spawns.contains_key(backend)) else { return };
         let action_id = format!("end-{backend}-{kind:?}");
         self.terminates.insert(action_id.clone(), (backend.to_owned(), kind));
@@ -528,7 +528,7 @@ impl World {
         }
     }
 
-    /// The controller has applied an acknowledgement or a report of a backend: it never sends its spawn to a later process.
+    /// The controller has applied an acknowledgement or a report, so no later process gets the spawn.
     fn applied(&mut self, id: String) {
         if self.said.contains(&id) {
             self.void.insert(id.clone());

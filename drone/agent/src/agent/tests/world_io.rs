@@ -120,7 +120,7 @@ impl World {
                 }
                 let left = if self.proof(&backend) == Proof::Missing { Left::Unknown } else { Left::Nothing };
                 if self.disk.get(&backend).is_none_or(|dir| dir.damaged || dir.record.is_none()) {
-                    // Nothing is left of it, and whose key it held is not known: it need not be listed any more.
+                    // Nothing is left and its key is unknown, so it need not be listed any more.
                     self.acknowledged.insert(backend.clone());
                 }
                 self.io.retain(
