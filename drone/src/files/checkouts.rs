@@ -6,7 +6,7 @@
 //!
 //! A checkout is synced in `incoming`, and enters and leaves by one rename. So one that exists is complete.
 
-use super::copies::{CODE, Incoming, WorkingCopies, entries};
+use super::working_copies::{CODE, Incoming, WorkingCopies, entries};
 use crate::disk::data_dir::{ASIDE, BackendsDir, is_over};
 use holdfast_agent::files::{CodeRetention, CodeVersion};
 use holdfast_files::{CHECKOUT_TREE, damage_in_checkout};

@@ -2,12 +2,12 @@
 
 use super::closer::close;
 use super::code::keep_evicting_code;
-use super::copies::{WorkingCopies, wall_ms};
 use super::deletions::drop_deleted;
 use super::keeper::FilesKeeper;
 use super::room::keep_room;
 use super::settings::FilesSettings;
 use super::slot::{KeySlot, blocking};
+use super::working_copies::{WorkingCopies, wall_ms};
 use crate::disk::data_dir::DataDir;
 use holdfast_agent::Boot;
 use holdfast_agent::files::{Failure, Result, Tenant, WorkingCopy};

@@ -1,7 +1,7 @@
 //! Stores `files.exclude` beside a working copy, for saves by a later drone. Everything here blocks.
 
-use super::copies::{read_json, sync_dir};
 use super::slot::KeySlot;
+use super::working_copies::{read_json, sync_dir};
 use crate::disk::small_files::write_synced;
 use holdfast_files::Exclude;
 use std::path::Path;

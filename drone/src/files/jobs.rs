@@ -2,12 +2,12 @@
 
 use super::closer::close_now;
 use super::code::evict_code;
-use super::copies::wall_ms;
 use super::deletions::drop_deleted;
 use super::keeper::FilesKeeper;
 use super::rescue::rescue;
 use super::save_waiter::{NOT_RUNNING, SaveJob, SaveWaiter};
 use super::slot::KeySlot;
+use super::working_copies::wall_ms;
 use crate::backend_socket::SavesFiles;
 use futures::future::BoxFuture;
 use holdfast_agent::files::{CodeRetention, Failure, Logged, Result, Retry, Tenant};

@@ -2,12 +2,12 @@
 
 use super::checkouts::Checkouts;
 use super::code_pieces::PartialObjects;
-use super::copies::{WorkingCopies, wall_ms};
 use super::health::StoreHealth;
 use super::link::{ControllerLink, FilesSession};
 use super::settings::FilesSettings;
 use super::slot::KeySlot;
 use super::usage_watch::Room;
+use super::working_copies::{WorkingCopies, wall_ms};
 use crate::disk::data_dir::{BackendsDir, DataDir};
 use futures::future::{BoxFuture, Shared};
 use holdfast_agent::Boot;

@@ -5,7 +5,7 @@
 //! ```text
 //!   runtime ─┬─▶ running ─┐                      ┌─▶ link ────▶ controller (the record)
 //!   duties ──┼─▶ closer ──┼─▶ worker ─▶ keeper ──┼─▶ health ──▶ store (the saves)
-//!   jobs ────┴────────────┘                      └─▶ slot ────▶ copies (this drone's disk)
+//!   jobs ────┴────────────┘                      └─▶ slot ────▶ working_copies (this drone's disk)
 //! ```
 //!
 //! Templates' code uses the same store and disk: `code` fetches it into `checkouts`.
@@ -18,7 +18,6 @@ mod closer;
 mod code;
 mod code_jobs;
 mod code_pieces;
-mod copies;
 mod deletions;
 mod duties;
 mod exclusions;
@@ -37,6 +36,7 @@ mod slot;
 mod small_save;
 mod usage_watch;
 mod worker;
+mod working_copies;
 
 pub use code_jobs::take_code_job;
 pub use duties::start_keeper;

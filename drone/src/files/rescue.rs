@@ -3,10 +3,10 @@
 //! The new save gets the next id after the lost one, in the same generation. So it takes that save's place in
 //! the order, and the take-over chooses among all drones by id. Open copies are saved after the take-over.
 
-use super::copies::DATA;
 use super::exclusions;
 use super::keeper::FilesKeeper;
 use super::slot::KeySlot;
+use super::working_copies::DATA;
 use futures::{StreamExt, stream};
 use holdfast_agent::files::{Failure, Result, WorkingCopy};
 use holdfast_api::files_socket::RESCUE_IN_PROGRESS;

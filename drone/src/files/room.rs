@@ -1,9 +1,9 @@
 //! Watches the disk, and makes room for downloads. `holdfast_agent::files` has the rules.
 
-use super::copies::NOTE;
 use super::keeper::FilesKeeper;
 use super::slot::{KeySlot, blocking};
 use super::usage_watch::{Room, UsageWatch};
+use super::working_copies::NOTE;
 use futures::StreamExt;
 use holdfast_agent::files::{DiskSpace, Failure, Result, RoundResult};
 use holdfast_api::files_record::Usage;

@@ -3,17 +3,17 @@
 
 use super::closer::{close, let_save_catch_up};
 use super::code::fetch_code;
-use super::copies::DATA;
 use super::exclusions;
 use super::keeper::FilesKeeper;
 use super::running::SaverTask;
 use super::slot::KeySlot;
 use super::usage_watch::UsageWatch;
 use super::worker::KeyWorker;
+use super::working_copies::DATA;
 use crate::inherited::adopt::Link;
 use crate::logs::output_reader::Output;
 use crate::runtime::command::{CommandStreams, RunningCommand};
-use crate::runtime::start_turn::run_in_turn;
+use crate::runtime::throttled_start::run_in_turn;
 use crate::runtime::watcher::{acknowledge_renewals, end_desired, tell};
 use crate::runtime::{BackendSpec, FilesDir, Runtime};
 use futures::FutureExt;

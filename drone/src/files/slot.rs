@@ -1,7 +1,7 @@
 //! One key's state, its tasks and its directory, and the permit to work on them.
 
-use super::copies::{WorkingCopies, overwrite_note};
 use super::save_waiter::SaveWaiter;
+use super::working_copies::{WorkingCopies, overwrite_note};
 use holdfast_agent::Boot;
 use holdfast_agent::files::{Failure, Result, WorkingCopy, WorkingCopyMeta};
 use holdfast_api::KeyConfig;

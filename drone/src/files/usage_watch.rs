@@ -1,7 +1,7 @@
 //! Measures the directory of a running backend, and has the backend stopped if that grows too large.
 
-use super::copies::DATA;
 use super::slot::{KeySlot, blocking};
+use super::working_copies::DATA;
 use holdfast_agent::files::{DiskTrend, KeyLimits, KeyUsage};
 use holdfast_api::files_record::Usage;
 use parking_lot::Mutex;

@@ -1,11 +1,11 @@
 //! Carries out the effects of the operations on one key's working copy.
 
-use super::copies::DATA;
 use super::exclusions;
 use super::health::OWNER_AGE_MAX;
 use super::keeper::FilesKeeper;
 use super::overdue::reporting_overdue;
 use super::slot::{KeySlot, LiveUpload, Turn, blocking};
+use super::working_copies::DATA;
 use holdfast_agent::files::{
     Backlog, Failure, FilesEffect, FilesEvent, NextEffects, NoteUpdate, Result, SavePlan, Tenant,
     WorkingCopy, WorkingCopyMeta,

@@ -12,9 +12,9 @@ pub mod mount_base;
 mod permit;
 pub mod process;
 mod proof;
-pub(crate) mod start_turn;
 pub mod supervised;
 mod terminal;
+pub(crate) mod throttled_start;
 mod vfork;
 pub(crate) mod watcher;
 

@@ -1,10 +1,10 @@
 //! Compares the copy of a key without a backend with its record, and saves it if it is the key's files.
 
 use super::backlog::Backlog;
-use super::copy::{FinalSave, WorkingCopy};
 use super::effect::{FilesEffect, FilesEvent, Logged, NextEffects, SavePlan, Tenant};
 use super::failure::{Failure, Result};
 use super::review::Review;
+use super::working_copy::{FinalSave, WorkingCopy};
 use holdfast_types::files::SaveProblemKind::{Failing, Pending, TooLarge};
 use holdfast_types::files::{
     FilesChange, FilesError, FilesRecord, Save, SaveFormat, SaveProblemKind, WorkingCopyVerdict,

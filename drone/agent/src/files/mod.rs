@@ -32,7 +32,6 @@
 mod backlog;
 mod close;
 mod code;
-mod copy;
 mod effect;
 mod failure;
 mod note;
@@ -42,14 +41,15 @@ mod saver;
 mod start;
 #[cfg(test)]
 mod tests;
+mod working_copy;
 
 pub use backlog::Backlog;
 pub use close::WorkingCopyClose;
 pub use code::{CodeRetention, CodeVersion};
-pub use copy::WorkingCopy;
 pub use effect::{FilesEffect, FilesEvent, Logged, NextEffects, SavePlan, Tenant};
 pub use failure::{Failure, Result, Retry};
 pub use note::{Borrower, NoteUpdate, WorkingCopyMeta};
 pub use room::{DiskSpace, DiskTrend, KeyLimits, KeyUsage, RoundResult};
 pub use saver::{Saver, SaverEffect};
 pub use start::{Prepared, WorkingCopyStart};
+pub use working_copy::WorkingCopy;

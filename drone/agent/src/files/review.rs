@@ -4,10 +4,10 @@
 //! content of its replacement. So after a power loss a working copy is usable only if it is unchanged since
 //! its last sync, or equals the head.
 
-use super::copy::WorkingCopy;
 use super::effect::{FilesEffect, FilesEvent, Logged};
 use super::failure::{Failure, Result};
 use super::note::NoteUpdate;
+use super::working_copy::WorkingCopy;
 use holdfast_types::files::{FilesChange, Save, SaveId, SaveKind, SaveProblemKind, WorkingCopyVerdict};
 
 /// What a working copy is judged by.

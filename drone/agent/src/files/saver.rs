@@ -7,9 +7,9 @@
 //! 3. After any failure the next pass commits a save, since a commit without a reply may still move the head.
 
 use super::backlog::Backlog;
-use super::copy::WorkingCopy;
 use super::effect::{FilesEffect, FilesEvent, Logged, SavePlan};
 use super::failure::{Failure, Result};
+use super::working_copy::WorkingCopy;
 use holdfast_api::KeyConfig;
 use holdfast_api::backoff::Backoff;
 use holdfast_api::files_socket::JobResult;

@@ -1,10 +1,10 @@
 //! Makes a key's working copy current and opens its record, before the backend's program starts.
 
-use super::copy::{FinalSave, WorkingCopy};
 use super::effect::{FilesEffect, FilesEvent, Logged, NextEffects, Tenant};
 use super::failure::{Failure, Result, Retry};
 use super::note::{Borrower, NoteUpdate, WorkingCopyMeta};
 use super::review::Review;
+use super::working_copy::{FinalSave, WorkingCopy};
 use holdfast_types::files::{
     FilesChange, Generation, Note, Save, SaveId, SaveKind, SaveProblemKind, Verdict, WorkingCopyVerdict,
 };

@@ -1,23 +1,24 @@
 //! The machine of its own that a process backend has with `--isolate-backends`. Backends share a user, so
 //! permissions separate nothing: each has its own mount, IPC, UTS and network namespace.
 //!
-//! A thread of the guard builds the namespaces and stays in them, for their [`upkeep`]. The main process and
+//! A thread of the guard builds the namespaces and stays in them, for [`maintenance`]. The main process and
 //! every command join them between fork and exec. The guard's other threads and its init stay outside.
 //!
 //! The guard is the last to hold the namespaces, so the kernel frees their memory after the last report.
 
 mod account;
+mod maintenance;
 mod mounts;
 mod programs;
 mod seccomp;
 mod tree;
-mod upkeep;
 
 pub use account::{ACCOUNT_NAME, Account};
 
 use crate::isolation::{mount, mount_proc, set_host_name, try_in_child};
 use crate::processes::if_there;
 use crate::{Arm, Credentials, HeldNamespace, capabilities};
+use maintenance::Upkeep;
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::prctl;
 use nix::unistd::{Pid, Uid, User, chroot, fchdir, getegid, geteuid};
@@ -31,7 +32,6 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::sync::mpsc;
 use std::{io, thread};
-use upkeep::Upkeep;
 
 /// Name of a link in the backend's directory, through which drones open terminals of its sandbox.
 pub const TERMINALS: &str = "ptmx";
@@ -83,7 +83,7 @@ impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
 struct Plan {
     arm: Arm,
     account: Account,
-    /// The texts of [`upkeep::ETC_FILES`].
+    /// The texts of [`maintenance::ETC_FILES`].
     etc_files: [String; 3],
     scratch_bytes: u64,
 }

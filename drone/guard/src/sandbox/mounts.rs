@@ -8,8 +8,8 @@
 //!   DATA_DIR, MOUNT_BASE               empty but for the backend's own directories
 //! ```
 
+use super::maintenance::{ETC_FILES, MountTable, Upkeep};
 use super::tree::{MountTree, NO_DEVICES, NO_SETUID, READ_ONLY, restrict};
-use super::upkeep::{ETC_FILES, MountTable, Upkeep};
 use super::{Context, Plan, ipc_limits, programs};
 use crate::Arm;
 use crate::isolation::{mount, own_mounts};
