@@ -114,7 +114,7 @@ impl Puppet {
 /// The response that this process gets, which belongs to no backend.
 pub fn ask_as_stranger(socket: &Path) -> String {
     let mut stream = UnixStream::connect(socket).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     // The refusal does not wait for the request.
     let _ = stream.write_all(b"GET /self HTTP/1.1\r\n\r\n");
     std::io::read_to_string(stream).unwrap()

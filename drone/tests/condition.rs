@@ -38,7 +38,7 @@ async fn a_process_backend_reports_what_all_its_processes_use() {
             }
         }
     };
-    let metrics = tokio::time::timeout(4 * PATIENCE, reported).await.expect("its figures");
+    let metrics = tokio::time::timeout(4 * TIMEOUT, reported).await.expect("its figures");
     assert_eq!(metrics.backend_id, "ba-measured");
     assert!(metrics.mem_used <= metrics.mem_total && metrics.mem_total < metrics.mem_limit, "{metrics:?}");
     assert!(metrics.sys_cpu > 0, "{metrics:?}");

@@ -110,13 +110,13 @@ async fn a_drone_that_leaves_a_disk_that_hangs_keeps_its_lock_until_it_is_gone()
     let lock = File::open(disk.path.join("lock")).unwrap();
     disk.freeze();
     conn.spawn("ba-hangs", FOREVER).await;
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     while !hangs(drone.process.id()) {
         assert!(Instant::now() < end, "no thread waits for the disk");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     conn.problem(|problem| problem == "cannot write in --data-dir: no response within 10s").await;
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     drone.signal(Signal::SIGHUP);
     while conn.any_until_gone().await.is_some() {}
     // It has left, as far as it can: its main thread has ended.

@@ -342,7 +342,7 @@ async fn only_the_drones_own_containers_are_ended_at_its_start() {
     let drone = ground.drone(&fake);
     fake.conn().await;
     for container in [&created, &running] {
-        until_within(START_PATIENCE, "it is ended", || !ground.docker_can(&["inspect", container])).await;
+        until_within(START_TIMEOUT, "it is ended", || !ground.docker_can(&["inspect", container])).await;
     }
     for container in [&others, &nobodys, &elsewhere] {
         let state = ground.docker(&["inspect", "-f", "{{.State.Status}}", container]);
@@ -354,6 +354,6 @@ async fn only_the_drones_own_containers_are_ended_at_its_start() {
     let later = make("later", &[&cluster, "io.holdfast.drone=dr-test", backend]);
     ground.docker(&["start", &later]);
     drone.signal(Signal::SIGCONT);
-    until_within(START_PATIENCE, "it is ended", || !ground.docker_can(&["inspect", &later])).await;
+    until_within(START_TIMEOUT, "it is ended", || !ground.docker_can(&["inspect", &later])).await;
     assert!(ground.docker_can(&["inspect", &others]));
 }

@@ -271,7 +271,7 @@ async fn a_start_whose_answer_is_late_is_undone() {
     let backend = "ba-late-answer";
     let executable = ground.executable(json!({"ON_TERM": "ignore"}), json!({"mount": "marks"}));
     spawn(&mut conn, backend, executable, key("room", "")).await;
-    until_within(START_PATIENCE, "the container begins", || ground.has_begun(backend)).await;
+    until_within(START_TIMEOUT, "the container begins", || ground.has_begun(backend)).await;
     assert!(alive(backend) > 0);
     conn.stop_renewing();
     let ended = terminated(&mut conn, backend).await;
@@ -292,7 +292,7 @@ async fn a_start_that_the_engine_does_late_does_nothing() {
     let backend = "ba-late-start";
     let executable = ground.executable(json!({}), json!({"mount": "marks"}));
     spawn(&mut conn, backend, executable, key("room", "")).await;
-    within(START_PATIENCE, "a guard asks for a start", proxy.start_asked()).await;
+    within(START_TIMEOUT, "a guard asks for a start", proxy.start_asked()).await;
     conn.stop_renewing();
     // From here on the engine does nothing else either, such as to remove the container.
     proxy.set(Mode::Hang);
@@ -304,7 +304,7 @@ async fn a_start_that_the_engine_does_late_does_nothing() {
     );
     // Another backend has the key by now. Then the engine continues.
     proxy.set(Mode::Open);
-    until_within(START_PATIENCE, "the engine is done with it", || !ground.exists(backend)).await;
+    until_within(START_TIMEOUT, "the engine is done with it", || !ground.exists(backend)).await;
     assert_eq!(alive(backend), 0);
     assert!(!ground.has_begun(backend));
 }
@@ -321,14 +321,14 @@ async fn a_guard_that_is_killed_while_the_engine_starts_leaves_nothing() {
     let backend = "ba-guard-killed";
     let executable = ground.executable(json!({}), json!({"mount": "marks"}));
     spawn(&mut conn, backend, executable, key("room", "")).await;
-    within(START_PATIENCE, "a guard asks for a start", proxy.start_asked()).await;
+    within(START_TIMEOUT, "a guard asks for a start", proxy.start_asked()).await;
     proxy.set(Mode::Hang);
     for guard in drone.guards() {
         kill(guard, Signal::SIGKILL).unwrap();
     }
     terminated(&mut conn, backend).await;
     proxy.set(Mode::Open);
-    until_within(START_PATIENCE, "the engine is done with it", || !ground.exists(backend)).await;
+    until_within(START_TIMEOUT, "the engine is done with it", || !ground.exists(backend)).await;
     assert_eq!(alive(backend), 0);
     assert!(!ground.has_begun(backend));
 }
@@ -346,7 +346,7 @@ async fn an_end_that_is_asked_for_during_a_pull_does_not_wait_for_it() {
     spawn(&mut conn, backend, json!({"image": image}), key("room", "")).await;
     conn.expect(backend, BackendStatus::Loading).await;
     let asked = tokio::task::spawn_blocking(move || registry.accept());
-    let _connection = within(START_PATIENCE, "the engine asks the registry", asked).await.unwrap().unwrap();
+    let _connection = within(START_TIMEOUT, "the engine asks the registry", asked).await.unwrap().unwrap();
     conn.act("end", backend, terminate(TerminationKind::Soft));
     conn.expect(backend, BackendStatus::Terminating).await;
     conn.expect(backend, BackendStatus::Terminated).await;

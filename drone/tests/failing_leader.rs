@@ -54,7 +54,7 @@ async fn a_leader_that_drops_every_session_is_left() {
 async fn a_late_response_counts_while_the_next_session_is_being_opened() {
     let dir = tempfile::tempdir().unwrap();
     let (_leader, follower, _drone, mut slow) = drone_at_leader(dir.path(), LeaseConfig::of_ttl(6_000)).await;
-    follower.set(|setting| setting.handshake_takes = PATIENCE);
+    follower.set(|setting| setting.handshake_takes = TIMEOUT);
     slow.waiting("ba-slow", "exec sleep 300").await;
     slow.renew = false;
     let (began, mut granted_from) = (Instant::now(), i64::MIN);
@@ -79,7 +79,7 @@ async fn a_short_lease_does_not_wait_for_a_silent_handshake() {
     let dir = tempfile::tempdir().unwrap();
     let (mut leader, follower, _drone, mut conn) =
         drone_at_leader(dir.path(), LeaseConfig::of_ttl(6_000)).await;
-    follower.set(|setting| setting.handshake_takes = PATIENCE);
+    follower.set(|setting| setting.handshake_takes = TIMEOUT);
     conn.waiting("ba-silent", "exec sleep 300").await;
     conn.renew = false;
     conn.renewal().await;

@@ -74,7 +74,7 @@ fn guarded_by(mut program: Command, command: &[&str], update: Update) -> Guarded
 
 impl Guarded {
     fn next(&self) -> Report {
-        self.reports.recv_timeout(PATIENCE).expect("the guard reports in time")
+        self.reports.recv_timeout(TIMEOUT).expect("the guard reports in time")
     }
 
     /// The next report, not counting the one about the container.
@@ -97,7 +97,7 @@ impl Guarded {
     }
 
     fn wait_for_marked(&self, expected: impl Fn(usize) -> bool) {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         loop {
             let pids = marked(&self.mark);
             if expected(pids.len()) {
@@ -110,7 +110,7 @@ impl Guarded {
 
     /// Waits for a file that the script makes when it has got so far.
     fn wait_for_file(&self, name: &str) {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         while !self.dir.path().join(name).exists() {
             assert!(Instant::now() < end, "no {name}");
             std::thread::sleep(Duration::from_millis(10));
@@ -119,7 +119,7 @@ impl Guarded {
 
     /// The guard may report an exit before it has created the file or written all output.
     fn output_of_lines(&self, lines: usize) -> String {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         let so_far = || std::fs::read_to_string(self.dir.path().join("output.log")).unwrap_or_default();
         while so_far().matches('\n').count() < lines {
             assert!(Instant::now() < end, "the output is incomplete: {:?}", so_far());
@@ -259,7 +259,7 @@ fn hangs_before_its_exec(guard: Command) {
     let mut guarded = guarded_by(guard, &[program.to_str().unwrap()], update);
     drop(guarded.stdin.take());
     let guard = i32::try_from(guarded.guard.id()).unwrap();
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     while processes::all().unwrap().iter().filter(|p| p.parent == guard).count() < 2 {
         assert!(Instant::now() < end, "no child that hangs");
         std::thread::sleep(Duration::from_millis(10));

@@ -157,7 +157,7 @@ fn extend(socket: &Path, inside: Option<i32>) -> String {
     let line = serde_json::to_string(&update).unwrap();
     let Some(pid) = inside else {
         let mut stream = UnixStream::connect(socket).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         let mut first = String::new();
         BufReader::new(stream.try_clone().unwrap()).read_line(&mut first).unwrap();
         // The guard may have hung up.

@@ -26,7 +26,7 @@ async fn output_is_bounded_while_it_is_written_and_the_last_lines_are_kept() {
         .await;
     let own = dir.path().join("backends").join(backend);
     let mut most = 0;
-    let state = within(6 * PATIENCE, "its end", async {
+    let state = within(6 * TIMEOUT, "its end", async {
         let mut looks = tokio::time::interval(Duration::from_millis(5));
         loop {
             tokio::select! {

@@ -42,7 +42,7 @@ impl Podman {
             .spawn()
             .unwrap();
         let podman = Self { dir, service };
-        until_within(START_PATIENCE, "podman listens", || podman.socket().exists()).await;
+        until_within(START_TIMEOUT, "podman listens", || podman.socket().exists()).await;
         Some(podman)
     }
 

@@ -109,7 +109,7 @@ fn a_guard_and_a_watchdog_that_cannot_log_keep_the_deadlines() {
         // The watchdog alone holds the deadline now.
         let pid = Pid::from_raw(i32::try_from(guard.id()).unwrap());
         kill(pid, Signal::SIGSTOP).unwrap();
-        let end = std::time::Instant::now() + PATIENCE;
+        let end = std::time::Instant::now() + TIMEOUT;
         // A process has no environment until its `exec` is complete, which can be after the report.
         while alive(&backend) == 0 && boot_ms() < update.soft_boot_ms {
             std::thread::sleep(std::time::Duration::from_millis(10));

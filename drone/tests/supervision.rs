@@ -120,7 +120,7 @@ async fn the_exec_of_a_guard_that_hangs_holds_up_nothing() {
     wanted.send_modify(|desired| desired.end = Some(TerminationKind::Hard));
     assert!(matches!(observations.recv().await, Some(Observation::Failed(_))), "a guard was started");
     assert_eq!(observations.recv().await, Some(Observation::Gone));
-    assert!(began.elapsed() < common::PATIENCE);
+    assert!(began.elapsed() < common::TIMEOUT);
 }
 
 #[tokio::test]

@@ -29,7 +29,7 @@ pub const IDLE_AFTER_MS: i64 = 2_000;
 /// Backoff for unacknowledged notices. Controllers older than this message never acknowledge it.
 const BACKOFF: Backoff = Backoff::from_ms(2_000, 60_000);
 /// What the last look has found says nothing any more after this long, in milliseconds: looks may hang.
-const LOOK_VALID_MS: i64 = 5_000;
+const POLL_VALID_MS: i64 = 5_000;
 
 /// What was seen of a port.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -71,7 +71,7 @@ struct Watched {
     token: u64,
     first_seen_ms: i64,
     /// The last look that succeeded.
-    looked_at_ms: i64,
+    polled_at_ms: i64,
     open: u64,
     /// The last look failed.
     unseen: bool,
@@ -96,7 +96,7 @@ impl Watched {
 
     /// Whether the latest look has failed, or was too long ago.
     fn is_unseen(&self, now_ms: i64) -> bool {
-        self.unseen || now_ms.saturating_sub(self.looked_at_ms) > LOOK_VALID_MS
+        self.unseen || now_ms.saturating_sub(self.polled_at_ms) > POLL_VALID_MS
     }
 
     /// When something has to be said of it next, if nothing else is seen of it.
@@ -140,12 +140,12 @@ impl Tracker {
         }
         let awake = u64::from(self.is_awake(backend, now_ms));
         let seen = seen.map(|seen| PortActivity { open: seen.open.saturating_add(awake), ..seen });
-        let new = || Watched { token, first_seen_ms: now_ms, looked_at_ms: now_ms, ..Watched::default() };
+        let new = || Watched { token, first_seen_ms: now_ms, polled_at_ms: now_ms, ..Watched::default() };
         let watched = self.backends.entry(backend.to_owned()).or_insert_with(new);
         let was_unseen = watched.is_unseen(now_ms);
         watched.unseen = seen.is_none();
         if let Some(seen) = seen {
-            watched.looked_at_ms = now_ms;
+            watched.polled_at_ms = now_ms;
             let was_open = std::mem::replace(&mut watched.open, seen.open) > 0;
             let active_ms = match seen.closed_ago_ms {
                 // A connection may have closed at any time since the previous poll, or been missed by a
@@ -234,7 +234,7 @@ impl Tracker {
                     Notice::Busy => (watched.open.max(1), 0),
                     // Only as far as was looked: someone may have connected since.
                     Notice::IdleSince(at_ms) => {
-                        (0, watched.looked_at_ms.saturating_sub(at_ms).max(0).unsigned_abs())
+                        (0, watched.polled_at_ms.saturating_sub(at_ms).max(0).unsigned_abs())
                     }
                 };
                 backends.push(ActivityItem {

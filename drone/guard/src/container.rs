@@ -80,8 +80,8 @@ pub(super) fn guard(
         deadline,
         latest: arm.update,
         phase: Phase::Over,
-        asked: None,
-        ask_at: i64::MIN,
+        pending: None,
+        request_at: i64::MIN,
         killing: false,
         others: Looks::default(),
         term_by_engine: false,
@@ -144,7 +144,7 @@ impl Looks {
 
 /// The requests that follow the start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Ask {
+enum Request {
     /// Reads the container's state.
     Inspect,
     /// SIGTERM, where this process may not send it itself.
@@ -157,8 +157,8 @@ enum Ask {
     Remove,
 }
 
-struct Asked {
-    ask: Ask,
+struct PendingRequest {
+    request: Request,
     call: Call,
     until: i64,
 }
@@ -206,9 +206,9 @@ struct ContainerGuard {
     remains: Remains,
     latest: Update,
     phase: Phase,
-    asked: Option<Asked>,
+    pending: Option<PendingRequest>,
     /// When the engine may be asked next.
-    ask_at: i64,
+    request_at: i64,
     killing: bool,
     /// Kills the other processes of an init that is slow to die.
     others: Looks,
@@ -242,8 +242,8 @@ impl ContainerGuard {
         log_line(&format!("not started: {problem}"));
         report(&Report::NotStarted { late, problem: problem.to_owned() });
         self.phase = Phase::Discarding(Looks::default());
-        self.asked = None;
-        self.ask_at = i64::MIN;
+        self.pending = None;
+        self.request_at = i64::MIN;
     }
 
     fn go_on(&mut self, now: i64) {
@@ -281,8 +281,8 @@ impl ContainerGuard {
                     let left_ms = if self.killing { 0 } else { self.timeline.hard_at().saturating_sub(now) };
                     let wait_ms = left_ms.clamp(EXIT_CODE_KILLED_MS_MAX, EXIT_CODE_MS_MAX);
                     self.phase = Phase::Ended { until: now + wait_ms };
-                    self.asked = None;
-                    self.ask_at = now;
+                    self.pending = None;
+                    self.request_at = now;
                 } else if self.killing {
                     let _ = init.signal(libc::SIGKILL);
                     // The kernel kills the others only once init has run, and they compete with it for CPU
@@ -303,14 +303,14 @@ impl ContainerGuard {
                 }
             }
         }
-        if self.asked.as_ref().is_some_and(|asked| now >= asked.until) {
-            self.unanswered("the engine does not answer");
+        if self.pending.as_ref().is_some_and(|pending| now >= pending.until) {
+            self.on_request_failure("the engine does not answer");
         }
-        if self.asked.is_none()
-            && now >= self.ask_at
-            && let Some(ask) = self.next_ask()
+        if self.pending.is_none()
+            && now >= self.request_at
+            && let Some(request) = self.next_request()
         {
-            self.ask(ask, now);
+            self.request(request, now);
         }
     }
 
@@ -332,7 +332,7 @@ impl ContainerGuard {
                 if let Err(e) = init.signal(if passes_on { 0 } else { libc::SIGTERM }) {
                     log_line(&format!("SIGTERM is left to the engine: {e}"));
                     self.term_by_engine = true;
-                    self.ask_at = i64::MIN;
+                    self.request_at = i64::MIN;
                 }
             }
             Phase::Ended { .. } | Phase::Discarding(_) | Phase::Over => return,
@@ -355,8 +355,8 @@ impl ContainerGuard {
 
     fn kill_now(&mut self) {
         // Drop the pending request to the engine, even if it is a kill.
-        self.asked = None;
-        self.ask_at = i64::MIN;
+        self.pending = None;
+        self.request_at = i64::MIN;
         if let Phase::Running(init) = &self.phase {
             // Kill directly. The engine handles a container that is paused, or that we may not signal.
             let _ = init.signal(libc::SIGKILL);
@@ -367,29 +367,29 @@ impl ContainerGuard {
         }
     }
 
-    fn next_ask(&self) -> Option<Ask> {
+    fn next_request(&self) -> Option<Request> {
         match &self.phase {
             Phase::Starting { .. } | Phase::Over => None,
-            Phase::Started { .. } | Phase::Running(_) if self.killing => Some(Ask::Kill),
-            Phase::Started { .. } => Some(Ask::Inspect),
-            Phase::Running(_) => self.term_by_engine.then_some(Ask::Term),
-            Phase::Ended { .. } => Some(Ask::ExitCode),
-            Phase::Discarding(_) => Some(Ask::Remove),
+            Phase::Started { .. } | Phase::Running(_) if self.killing => Some(Request::Kill),
+            Phase::Started { .. } => Some(Request::Inspect),
+            Phase::Running(_) => self.term_by_engine.then_some(Request::Term),
+            Phase::Ended { .. } => Some(Request::ExitCode),
+            Phase::Discarding(_) => Some(Request::Remove),
         }
     }
 
-    fn ask(&mut self, ask: Ask, now: i64) {
-        let (method, what) = match ask {
-            Ask::Inspect => ("GET", "/json"),
-            Ask::Term => ("POST", "/kill?signal=SIGTERM"),
-            Ask::Kill => ("POST", "/kill"),
-            Ask::ExitCode => ("POST", "/wait?condition=not-running"),
-            Ask::Remove => ("DELETE", "?force=true&v=true"),
+    fn request(&mut self, request: Request, now: i64) {
+        let (method, what) = match request {
+            Request::Inspect => ("GET", "/json"),
+            Request::Term => ("POST", "/kill?signal=SIGTERM"),
+            Request::Kill => ("POST", "/kill"),
+            Request::ExitCode => ("POST", "/wait?condition=not-running"),
+            Request::Remove => ("DELETE", "?force=true&v=true"),
         };
-        let until = now + if ask == Ask::ExitCode { EXIT_CODE_MS_MAX } else { CALL_MS_MAX };
+        let until = now + if request == Request::ExitCode { EXIT_CODE_MS_MAX } else { CALL_MS_MAX };
         match Call::begin(&self.target.engine, method, &self.path(what)) {
-            Ok(call) => self.asked = Some(Asked { ask, call, until }),
-            Err(e) => self.unanswered(&e.to_string()),
+            Ok(call) => self.pending = Some(PendingRequest { request, call, until }),
+            Err(e) => self.on_request_failure(&e.to_string()),
         }
     }
 
@@ -398,29 +398,29 @@ impl ContainerGuard {
         if let Phase::Starting { call, .. } = &mut self.phase {
             match call.advance() {
                 Ok(None) => {}
-                Ok(Some(answer)) => self.start_answered(&answer),
+                Ok(Some(response)) => self.on_start_response(&response),
                 // It may still be started, or have been.
                 Err(e) => self.discard(false, &e.to_string()),
             }
         }
-        let Some(asked) = &mut self.asked else { return };
-        let ask = asked.ask;
-        match asked.call.advance() {
+        let Some(pending) = &mut self.pending else { return };
+        let request = pending.request;
+        match pending.call.advance() {
             Ok(None) => {}
-            Ok(Some(answer)) => {
-                self.asked = None;
-                self.ask_at = boot_ms() + CALL_INTERVAL_MS;
-                self.answered(ask, &answer);
+            Ok(Some(response)) => {
+                self.pending = None;
+                self.request_at = boot_ms() + CALL_INTERVAL_MS;
+                self.on_response(request, &response);
             }
-            Err(e) => self.unanswered(&e.to_string()),
+            Err(e) => self.on_request_failure(&e.to_string()),
         }
     }
 
     /// Schedules a retry. The container's init can also be found without the engine.
-    fn unanswered(&mut self, problem: &str) {
+    fn on_request_failure(&mut self, problem: &str) {
         log_line(problem);
-        self.asked = None;
-        self.ask_at = boot_ms() + CALL_INTERVAL_MS;
+        self.pending = None;
+        self.request_at = boot_ms() + CALL_INTERVAL_MS;
         if matches!(self.phase, Phase::Started { .. }) && !self.killing {
             match Init::find(&self.target.id) {
                 Ok(Some(init)) => self.runs(init),
@@ -436,14 +436,14 @@ impl ContainerGuard {
         self.phase = Phase::Running(init);
     }
 
-    fn start_answered(&mut self, answer: &Answer) {
-        if !answer.is_success() {
-            return self.discard(false, &answer.message());
+    fn on_start_response(&mut self, response: &Answer) {
+        if !response.is_success() {
+            return self.discard(false, &response.message());
         }
         let now = boot_ms();
         self.engine_says_running = true;
         self.phase = Phase::Started { since: now, looks: Looks::default() };
-        self.ask_at = i64::MIN;
+        self.request_at = i64::MIN;
         // The machine may have slept, or this process been stopped, since the request.
         if !self.timeline.may_start(now) {
             self.timeline.update(Update { end: Some(EndNow::Hard), ..self.latest });
@@ -452,30 +452,30 @@ impl ContainerGuard {
         }
     }
 
-    fn answered(&mut self, ask: Ask, answer: &Answer) {
-        match ask {
-            Ask::Inspect => self.inspected(answer),
-            Ask::Term => self.term_by_engine = false,
+    fn on_response(&mut self, request: Request, response: &Answer) {
+        match request {
+            Request::Inspect => self.inspected(response),
+            Request::Term => self.term_by_engine = false,
             // Its effect shows in the processes.
-            Ask::Kill => {}
-            Ask::Remove => {
-                if answer.is_success() || answer.status == NOT_FOUND {
+            Request::Kill => {}
+            Request::Remove => {
+                if response.is_success() || response.status == NOT_FOUND {
                     self.engine_says_running = false;
                 }
             }
-            Ask::ExitCode => match serde_json::from_slice::<Waited>(&answer.body) {
-                Ok(waited) if answer.is_success() => self.exited(Some(waited.status_code)),
+            Request::ExitCode => match serde_json::from_slice::<Waited>(&response.body) {
+                Ok(waited) if response.is_success() => self.exited(Some(waited.status_code)),
                 // It may have been removed.
                 _ => self.exited(None),
             },
         }
     }
 
-    fn inspected(&mut self, answer: &Answer) {
+    fn inspected(&mut self, response: &Answer) {
         let Phase::Started { since, .. } = self.phase else { return };
-        let inspected = match serde_json::from_slice::<Inspected>(&answer.body) {
-            Ok(inspected) if answer.is_success() => inspected.state,
-            _ => return self.unseen(since, &format!("the engine says: {}", answer.message())),
+        let inspected = match serde_json::from_slice::<Inspected>(&response.body) {
+            Ok(inspected) if response.is_success() => inspected.state,
+            _ => return self.unseen(since, &format!("the engine says: {}", response.message())),
         };
         self.engine_says_running = inspected.running;
         if !inspected.running {
@@ -506,7 +506,7 @@ impl ContainerGuard {
 
     fn exited(&mut self, code: Option<i32>) {
         report(&Report::Exited { code, signal: None });
-        self.asked = None;
+        self.pending = None;
         self.phase = Phase::Over;
     }
 
@@ -521,11 +521,11 @@ impl ContainerGuard {
             Phase::Started { .. } | Phase::Running(_) => None,
             Phase::Discarding(looks) => Some(looks.at),
         };
-        let asking = match &self.asked {
-            Some(asked) => Some(asked.until),
-            None => self.next_ask().map(|_| self.ask_at),
+        let request_wake = match &self.pending {
+            Some(pending) => Some(pending.until),
+            None => self.next_request().map(|_| self.request_at),
         };
-        let wakes = [self.timeline.next_wake(), phase, asking];
+        let wakes = [self.timeline.next_wake(), phase, request_wake];
         wakes.into_iter().flatten().min().unwrap_or(i64::MAX)
     }
 
@@ -533,10 +533,11 @@ impl ContainerGuard {
     fn wait(&mut self, input: &mut Input, timer: &BootTimer, commands: Option<&Commands>) -> io::Result<()> {
         let nothing = (-1, 0);
         let starting = if let Phase::Starting { call, .. } = &self.phase { call.interest() } else { nothing };
-        let asked = self.asked.as_ref().map_or(nothing, |asked| asked.call.interest());
+        let pending = self.pending.as_ref().map_or(nothing, |pending| pending.call.interest());
         let init = if let Phase::Running(init) = &self.phase { init.handle.as_raw_fd() } else { -1 };
         let commands = commands.map_or(nothing, |commands| (commands.poll_fd(), libc::POLLIN));
-        timer.wait([(input.poll_fd(), libc::POLLIN), (init, libc::POLLIN), starting, asked, commands], -1)?;
+        timer
+            .wait([(input.poll_fd(), libc::POLLIN), (init, libc::POLLIN), starting, pending, commands], -1)?;
         // The clock first: an answer that came too late does not count.
         self.hold_deadline(input);
         self.hear();
@@ -581,9 +582,9 @@ mod tests {
 
     #[test]
     fn an_inspected_container_and_an_exit_code_are_read() {
-        let answer =
+        let response =
             r#"{"Id":"9e","State":{"Status":"running","Running":true,"Pid":7,"ExitCode":0},"Name":"/x"}"#;
-        let state = serde_json::from_str::<Inspected>(answer).unwrap().state;
+        let state = serde_json::from_str::<Inspected>(response).unwrap().state;
         assert!(state.running && state.pid == 7 && state.exit_code == 0);
         let waited: Waited = serde_json::from_str(r#"{"Error":null,"StatusCode":137}"#).unwrap();
         assert_eq!(waited.status_code, 137);

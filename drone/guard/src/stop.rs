@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 /// The longest stop, from the moment at which the guard begins it.
 pub const STOP_MAX: Duration = Duration::from_secs(2);
 /// How much longer the drone waits for the guard.
-const PATIENCE: Duration = Duration::from_millis(500);
+const GUARD_TIMEOUT: Duration = Duration::from_millis(500);
 const SOCKET: &str = "stop.sock";
 /// Guards of version 0.5 lack it.
 const FREEZER_SOCKET: &str = "freezer.sock";
@@ -62,7 +62,7 @@ impl StopSocket {
         let serve = move || {
             loop {
                 if self.serve_next(&freezer).is_err() {
-                    std::thread::sleep(PATIENCE);
+                    std::thread::sleep(GUARD_TIMEOUT);
                 }
             }
         };
@@ -157,7 +157,7 @@ impl Stopper {
     fn connect(&self, name: &str) -> io::Result<BufReader<UnixStream>> {
         let dir = File::open(&self.dir)?;
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-        socket.set_write_timeout(Some(PATIENCE))?;
+        socket.set_write_timeout(Some(GUARD_TIMEOUT))?;
         // An empty path has the kernel choose an address. Without one, the stop only takes longer.
         let _ = socket.bind(&SockAddr::unix("")?);
         socket.connect(&SockAddr::unix(path_in(&dir, name))?)?;
@@ -171,13 +171,13 @@ impl Stopper {
         let freezer: Freezer = receive(&mut guard, STOP_MAX)?;
         let freezer = self.freezer.get_or_init(|| freezer);
         let until = Instant::now() + STOP_MAX;
-        let exchange = || match receive::<Result<Mapped, String>>(&mut guard, STOP_MAX + PATIENCE)? {
+        let exchange = || match receive::<Result<Mapped, String>>(&mut guard, STOP_MAX + GUARD_TIMEOUT)? {
             Err(problem) => Ok(Err(problem)),
             Ok(_) => {
                 work(until);
                 // After its timeout the guard has hung up, but its last line is still unread.
                 let _ = guard.get_mut().write_all(&[1]);
-                let has_lasted: bool = receive(&mut guard, PATIENCE)?;
+                let has_lasted: bool = receive(&mut guard, GUARD_TIMEOUT)?;
                 Ok(has_lasted
                     .then_some(())
                     .ok_or_else(|| format!("the stop has ended first; it lasts at most {STOP_MAX:?}")))

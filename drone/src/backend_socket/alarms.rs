@@ -14,7 +14,7 @@ use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// How long a read or a change is repeated.
-const PATIENCE: Duration = Duration::from_secs(15);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 const PAUSES: Backoff = Backoff::from_ms(50, 1_000);
 const TOO_OLD: &str = "the drone's controller does not know alarms: upgrade the controllers to 0.4";
 
@@ -55,7 +55,7 @@ pub(super) struct BackendAlarm {
     backend: String,
     token: u64,
     /// A single permit keeps the backend's requests in order, and from crowding out other backends.
-    turn: Arc<Semaphore>,
+    permit: Arc<Semaphore>,
     last_sequence: parking_lot::Mutex<u64>,
     /// Held by the one waiter whose `Wait` is in flight: the last due alarm, and when its read began.
     waiting: Mutex<Option<(Instant, AlarmInfo)>>,
@@ -67,7 +67,7 @@ impl BackendAlarm {
             link,
             backend: backend.to_owned(),
             token,
-            turn: Arc::new(Semaphore::new(1)),
+            permit: Arc::new(Semaphore::new(1)),
             last_sequence: parking_lot::Mutex::new(0),
             waiting: Mutex::new(None),
         }
@@ -116,7 +116,7 @@ impl BackendAlarm {
     }
 
     async fn repeat(&self, action: AlarmAction) -> AlarmReply {
-        let (deadline, mut pauses) = (Instant::now() + PATIENCE, PAUSES);
+        let (deadline, mut pauses) = (Instant::now() + RETRY_TIMEOUT, PAUSES);
         let mut cause = "no controller has replied".to_owned();
         while Instant::now() < deadline {
             match timeout_at(deadline, self.ask(&action)).await {
@@ -126,7 +126,7 @@ impl BackendAlarm {
             }
             sleep(pauses.next_pause()).await;
         }
-        Err(AlarmFailure::Failed(format!("the outcome is unknown after {PATIENCE:?}: {cause}")))
+        Err(AlarmFailure::Failed(format!("the outcome is unknown after {RETRY_TIMEOUT:?}: {cause}")))
     }
 
     /// One attempt, which fails if its session ends.
@@ -137,8 +137,8 @@ impl BackendAlarm {
             if matches!(action, AlarmAction::Wait {}) {
                 return self.link.queries.long_poll(message).await;
             }
-            let turn = Arc::clone(&self.turn).acquire_owned().await.ok();
-            self.link.queries.query(message, turn).await
+            let permit = Arc::clone(&self.permit).acquire_owned().await.ok();
+            self.link.queries.query(message, permit).await
         };
         tokio::select! {
             reply = asked => reply.unwrap_or_else(|| Err(AlarmFailure::Failed("the session has ended".to_owned()))),

@@ -97,7 +97,7 @@ pub struct BackendSocket {
     alarm: BackendAlarm,
     alarm_changes: Rate,
     /// Held while the agent and the disk are told how long it stays awake, so that both get the same order.
-    awake_turn: Arc<Mutex<()>>,
+    awake_lock: Arc<Mutex<()>>,
     /// One permit for each save that the saver has not answered, even if its caller has given up.
     saves: Arc<Semaphore>,
     /// In drone time. The event loop sets it.
@@ -131,7 +131,7 @@ impl BackendSocket {
             token,
             options,
             alarm_changes: Rate::new(10, 20),
-            awake_turn: Arc::default(),
+            awake_lock: Arc::default(),
             saves: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
             soft_deadline: AtomicI64::new(0),
             awake_until: AtomicI64::new(0),

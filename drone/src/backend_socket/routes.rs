@@ -103,7 +103,7 @@ impl BackendSocket {
     }
 
     async fn tell_awake(&self, for_ms: i64) -> Result<(), Refusal> {
-        let turn = Arc::clone(&self.awake_turn).lock_owned().await;
+        let permit = Arc::clone(&self.awake_lock).lock_owned().await;
         let (reply, taken) = oneshot::channel();
         let event = Event::Awake { backend: self.backend.clone(), for_ms, reply };
         let _ = self.services.events.send(event).await;
@@ -115,7 +115,7 @@ impl BackendSocket {
         };
         let dir = self.dir();
         let until_boot_ms = self.services.clock.to_boot_ms(until);
-        blocking(&DISK_THREADS, move || (paths::write_awake(&dir, until_boot_ms), turn).0).await.map_err(
+        blocking(&DISK_THREADS, move || (paths::write_awake(&dir, until_boot_ms), permit).0).await.map_err(
             |e| RefusalKind::Unavailable.because(format!("it would not outlast a reload of the drone: {e}")),
         )
     }

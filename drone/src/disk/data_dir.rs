@@ -254,8 +254,8 @@ impl BackendsDir {
     /// under an earlier drone's guard, or still to be reported. Continues after an error, and returns the
     /// first. May take long, and does nothing if another call is in progress.
     pub fn tidy(&self, running: &HashSet<String>) -> io::Result<()> {
-        let turn = self.tidying.try_lock();
-        if matches!(turn, Err(TryLockError::WouldBlock)) {
+        let permit = self.tidying.try_lock();
+        if matches!(permit, Err(TryLockError::WouldBlock)) {
             return Ok(());
         }
         let mut failures = Failures::default();
@@ -312,7 +312,7 @@ impl BackendsDir {
                 Err(e) => failures.add(&dir, &e),
             }
         }
-        drop(turn);
+        drop(permit);
         failures.first.map_or(Ok(()), Err)
     }
 }

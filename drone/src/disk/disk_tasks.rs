@@ -6,12 +6,12 @@ use tokio::task::{JoinError, spawn_blocking};
 /// Concurrent disk tasks: half of tokio's blocking threads, which name lookups need as well.
 const TASKS_MAX: usize = 256;
 
-static TURNS: Semaphore = Semaphore::const_new(TASKS_MAX);
+static PERMITS: Semaphore = Semaphore::const_new(TASKS_MAX);
 
 /// Runs the work once a permit is free. An error says that it panicked.
 pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, JoinError> {
     // The semaphore is never closed.
-    let _turn = TURNS.acquire().await;
+    let _permit = PERMITS.acquire().await;
     spawn_blocking(work).await
 }
 

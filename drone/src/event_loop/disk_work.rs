@@ -14,7 +14,7 @@ use tracing::warn;
 
 impl EventLoop {
     /// Runs `work` on a disk thread and sends its event to the loop, or `failed` if it panics.
-    pub(super) fn ask_disk(&self, work: impl FnOnce(BackendsDir) -> Event + Send + 'static, failed: Event) {
+    pub(super) fn on_disk(&self, work: impl FnOnce(BackendsDir) -> Event + Send + 'static, failed: Event) {
         let dirs = self.dirs.clone();
         let events = self.events.clone();
         tokio::spawn(async move {
@@ -31,7 +31,7 @@ impl EventLoop {
             Err(e) => {
                 let result = Err(CreateFailure::Failed { problem: format!("no port: {e}"), left: false });
                 let event = Event::Learned(Input::Created { backend, result });
-                return self.ask_disk(|_| event, Event::Learned(Input::Tick));
+                return self.on_disk(|_| event, Event::Learned(Input::Tick));
             }
         };
         let mut options = spawn.options;
@@ -65,7 +65,7 @@ impl EventLoop {
             };
             Event::NotCreated(backend, address, failure)
         };
-        self.ask_disk(work, panicked);
+        self.on_disk(work, panicked);
     }
 
     pub(super) fn note_end(&self, backend: String, note: EndNote) {
@@ -77,7 +77,7 @@ impl EventLoop {
             }
             Event::Learned(Input::EndNoted { backend, kind: noted.is_ok().then_some(note.kind) })
         };
-        self.ask_disk(work, failed);
+        self.on_disk(work, failed);
     }
 
     pub(super) fn look(&mut self, backend: String) {
@@ -99,7 +99,7 @@ impl EventLoop {
             let awake_boot_ms = read_awake(&dirs.path().join(&backend)).ok().flatten();
             Event::Looked { backend, judged, last, awake_boot_ms }
         };
-        self.ask_disk(work, failed);
+        self.on_disk(work, failed);
     }
 
     pub(super) fn keep_cluster_id(&self, id: String) {
@@ -111,16 +111,16 @@ impl EventLoop {
             }
             Event::Learned(Input::ClusterIdKept { durable: kept.is_ok() })
         };
-        self.ask_disk(work, Event::Learned(Input::ClusterIdKept { durable: false }));
+        self.on_disk(work, Event::Learned(Input::ClusterIdKept { durable: false }));
     }
 
     /// Tidies the backends' directories in the background. One run at a time: the disk may hang.
     pub(super) fn tidy(&self) {
-        let Ok(turn) = Arc::clone(&self.tidying).try_lock_owned() else { return };
+        let Ok(permit) = Arc::clone(&self.tidying).try_lock_owned() else { return };
         let dirs = self.dirs.clone();
         let in_use = self.agent.in_use().cloned().collect();
         tokio::task::spawn_blocking(move || {
-            let _turn = turn;
+            let _permit = permit;
             if let Err(e) = dirs.tidy(&in_use) {
                 warn!("cannot tidy the backends' directories: {e}");
             }

@@ -33,7 +33,7 @@ impl EventLoop {
                     let _ = archiver.try_send(backend);
                     Event::Learned(Input::Tick)
                 };
-                self.ask_disk(work, Event::Learned(Input::Tick));
+                self.on_disk(work, Event::Learned(Input::Tick));
             }
             Effect::Look { backend } => self.look(backend),
             Effect::Connect { backend, address, lease, live } => {

@@ -115,7 +115,7 @@ impl EventLoop {
             }
             Event::Learned(input) => {
                 match &input {
-                    Input::Connections(_) => self.looking = false,
+                    Input::Connections(_) => self.is_polling = false,
                     Input::GuardEnded { backend } => drop(self.connecting.remove(backend)),
                     _ => {}
                 }

@@ -19,7 +19,7 @@ use crate::inherited::adopt::Link;
 use crate::inherited::orphans;
 use crate::logs::log_readers::LogReaders;
 use crate::output_archive::{OutputArchive, start_archiver};
-use crate::probes::connections::{LOOK_EVERY, Polled};
+use crate::probes::connections::{POLL_INTERVAL, Polled};
 use crate::probes::prober::Prober;
 use crate::reporting::condition::Checks;
 use crate::resources::ports::Ports;
@@ -102,7 +102,7 @@ pub struct EventLoop {
     /// The backends whose connections are polled.
     polled: BTreeMap<String, Arc<Polled>>,
     /// A poll of connections is in progress.
-    looking: bool,
+    is_polling: bool,
     log_readers: LogReaders,
     /// Takes the backends whose ends are acknowledged.
     archiver: mpsc::Sender<String>,
@@ -172,7 +172,7 @@ impl EventLoop {
             connecting: HashMap::new(),
             links: HashMap::new(),
             polled: BTreeMap::new(),
-            looking: false,
+            is_polling: false,
             tidying: Arc::default(),
             files: None,
             unexamined: HashMap::new(),
@@ -205,8 +205,8 @@ impl EventLoop {
         let timer = AsyncBootTimer::new()?;
         let mut tidy = tokio::time::interval(TIDY_INTERVAL);
         tidy.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut looks = tokio::time::interval(LOOK_EVERY);
-        looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut polls = tokio::time::interval(POLL_INTERVAL);
+        polls.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         tokio::spawn(orphans::reap_forever());
         for effect in std::mem::take(&mut self.first) {
             self.carry_out(effect);
@@ -230,7 +230,7 @@ impl EventLoop {
                 },
                 fired = timer.fired() => fired?,
                 _ = tidy.tick() => self.tidy(),
-                _ = looks.tick() => self.look_for_connections(),
+                _ = polls.tick() => self.poll_connections(),
             }
         }
     }

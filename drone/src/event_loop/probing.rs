@@ -43,11 +43,11 @@ impl EventLoop {
     }
 
     /// Polls connections in the background, unless the previous poll is still running.
-    pub(super) fn look_for_connections(&mut self) {
-        if self.looking || self.polled.is_empty() {
+    pub(super) fn poll_connections(&mut self) {
+        if self.is_polling || self.polled.is_empty() {
             return;
         }
-        self.looking = true;
+        self.is_polling = true;
         let polled = self.polled.clone();
         let events = self.events.clone();
         tokio::spawn(async move {

@@ -23,7 +23,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Starts the key's closer, unless it runs or the key has a backend. Returns whether it runs now.
 pub(super) fn close(keeper: &Arc<FilesKeeper>, slot: &Arc<KeySlot>) -> bool {
     let mut tasks = slot.tasks.lock();
-    if keeper.is_watched(&slot.copy.lock()) {
+    if keeper.is_watched(&slot.working_copy.lock()) {
         return false;
     }
     if tasks.closer.as_ref().is_none_or(|closer| closer.is_finished()) {
@@ -40,17 +40,17 @@ async fn keep_closing(keeper: Arc<FilesKeeper>, slot: Arc<KeySlot>) {
     let mut pauses = UPLOAD_PAUSES;
     let mut failed_until = None;
     loop {
-        let askers = std::mem::take(&mut slot.tasks.lock().askers);
-        let is_due = !askers.is_empty() || failed_until.is_none_or(|until| Instant::now() >= until);
+        let waiters = std::mem::take(&mut slot.tasks.lock().waiters);
+        let is_due = !waiters.is_empty() || failed_until.is_none_or(|until| Instant::now() >= until);
         let worker = KeyWorker::new(&keeper, &slot).await;
-        if !askers.is_empty() {
-            slot.copy.lock().check_again();
+        if !waiters.is_empty() {
+            slot.working_copy.lock().check_again();
         }
         let mut attempt = WorkingCopyClose::new(is_due);
         let result = worker.run(|copy, outcome, now| attempt.step(copy, outcome, now)).await;
         drop(worker);
-        for asker in askers {
-            let _ = asker.send(result.as_ref().map(|()| Vec::new()).map_err(Failure::for_controller));
+        for waiter in waiters {
+            let _ = waiter.send(result.as_ref().map(|()| Vec::new()).map_err(Failure::for_controller));
         }
         match &result {
             Ok(()) if failed_until.is_some() => {
@@ -66,9 +66,9 @@ async fn keep_closing(keeper: Arc<FilesKeeper>, slot: Arc<KeySlot>) {
         }
         {
             let mut tasks = slot.tasks.lock();
-            let mut copy = slot.copy.lock();
+            let mut copy = slot.working_copy.lock();
             copy.compared_at = Some(Instant::now());
-            if tasks.askers.is_empty() && (!copy.is_open() || keeper.is_watched(&copy)) {
+            if tasks.waiters.is_empty() && (!copy.is_open() || keeper.is_watched(&copy)) {
                 tasks.closer.take_if(|closer| closer.id() == tokio::task::id());
                 return;
             }
@@ -81,10 +81,10 @@ async fn keep_closing(keeper: Arc<FilesKeeper>, slot: Arc<KeySlot>) {
 /// Has the closer make an attempt at once, and waits for that.
 pub(super) async fn close_now(keeper: &Arc<FilesKeeper>, key: &KeyConfig) -> Result<Vec<Save>> {
     let slot = keeper.slot(key);
-    let (asker, result) = oneshot::channel();
-    slot.tasks.lock().askers.push(asker);
+    let (waiter, result) = oneshot::channel();
+    slot.tasks.lock().waiters.push(waiter);
     if !close(keeper, &slot) {
-        slot.tasks.lock().askers.clear();
+        slot.tasks.lock().waiters.clear();
     }
     slot.asked.notify_one();
     Ok(result.await.map_err(|_| Failure::NotYet("a backend has the key's files"))??)
@@ -92,7 +92,7 @@ pub(super) async fn close_now(keeper: &Arc<FilesKeeper>, key: &KeyConfig) -> Res
 
 /// Delays a start until the final save has succeeded or failed, if restarts keep interrupting saves.
 pub(super) async fn let_save_catch_up(keeper: &Arc<FilesKeeper>, key: &KeyConfig) {
-    let is_behind = keeper.slot(key).copy.lock().is_behind();
+    let is_behind = keeper.slot(key).working_copy.lock().is_behind();
     if !is_behind || keeper.health.usable().is_err() {
         return;
     }

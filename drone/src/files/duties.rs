@@ -75,7 +75,7 @@ fn load(keeper: &FilesKeeper) -> std::io::Result<()> {
                 if note.is_open() {
                     keeper.left_open.lock().insert(note.backend.clone(), key.clone());
                 }
-                keeper.slot(&key).copy.lock().install(note, Instant::now());
+                keeper.slot(&key).working_copy.lock().install(note, Instant::now());
             }
             Ok(None) => {}
             Err(e) => result = Err(e),
@@ -98,7 +98,7 @@ async fn keep_records_closed(keeper: Arc<FilesKeeper>, knows_all_notes: bool) {
         });
         // The slots of keys without a working copy go once nothing refers to them.
         keeper.slots.lock().retain(|_, slot| {
-            Arc::strong_count(slot) > 1 || !slot.copy.lock().may_be_forgotten(Instant::now())
+            Arc::strong_count(slot) > 1 || !slot.working_copy.lock().may_be_forgotten(Instant::now())
         });
         let _ = timeout(if is_busy { BUSY_INTERVAL } else { IDLE_INTERVAL }, sessions.changed()).await;
     }
@@ -113,7 +113,7 @@ async fn ask_unsaved(keeper: &Arc<FilesKeeper>, knows_all_notes: bool) -> Result
     let mut is_busy = log.is_awaited && knows_all_notes;
     for KeyFiles { key, record, .. } in &log.keys {
         let slot = keeper.slot(key);
-        if slot.copy.lock().take_listing(log.epoch, record) {
+        if slot.working_copy.lock().take_listing(log.epoch, record) {
             is_busy |= close(keeper, &slot);
         }
     }

@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 /// How long a job repeats queries that get no reply.
-const PATIENCE: Duration = Duration::from_secs(20);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a backend's own request waits for its saver, which starts a little after an adoption.
 const SAVER_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Between the attempts at the save that follows a command.
@@ -55,7 +55,9 @@ impl SavesFiles for FilesKeeper {
                     saved => saved.map(drop),
                 };
                 match saved {
-                    Err(failure) if began.elapsed() < PATIENCE && !matches!(failure, Failure::Outdated) => {
+                    Err(failure)
+                        if began.elapsed() < RETRY_TIMEOUT && !matches!(failure, Failure::Outdated) =>
+                    {
                         sleep(COMMAND_SAVE_PAUSE).await;
                     }
                     saved => return saved.map_err(|failure| failure.for_controller()),
@@ -103,7 +105,7 @@ async fn do_job(keeper: &Arc<FilesKeeper>, job: FilesJob) -> Result<Vec<Save>> {
         }
         FilesJob::Save { key, token } => return save_running(keeper, &key, token).await,
         FilesJob::History { key } => {
-            let logged = repeat(PATIENCE, || keeper.read_owned(&key)).await?;
+            let logged = repeat(RETRY_TIMEOUT, || keeper.read_owned(&key)).await?;
             return history(keeper, &key, &logged, head_id(keeper, &key, &logged).await?).await;
         }
         FilesJob::TakeOver {} => {
@@ -116,7 +118,7 @@ async fn do_job(keeper: &Arc<FilesKeeper>, job: FilesJob) -> Result<Vec<Save>> {
         FilesJob::Delete { key, token } => (key, token, SaveKind::Delete, None),
     };
     let slot = keeper.slot(&key);
-    Ok(vec![repeat(PATIENCE, || replace(keeper, &slot, token, kind, source)).await?])
+    Ok(vec![repeat(RETRY_TIMEOUT, || replace(keeper, &slot, token, kind, source)).await?])
 }
 
 /// Waits for the next save pass of the backend with this token.
@@ -182,7 +184,7 @@ async fn fork(
     from: &KeyConfig,
     save: SaveId,
 ) -> Result<Vec<Save>> {
-    let logged = repeat(PATIENCE, || keeper.read_owned(key)).await?;
+    let logged = repeat(RETRY_TIMEOUT, || keeper.read_owned(key)).await?;
     if logged.held_by != Some(token) {
         return Err(Failure::Other("the lock on the key has expired; try again".to_owned()));
     }
@@ -255,8 +257,8 @@ async fn replace(
     }
 }
 
-async fn repeat<T, F: Future<Output = Result<T>>>(patience: Duration, attempt: impl Fn() -> F) -> Result<T> {
-    let mut retry = Retry::new(patience);
+async fn repeat<T, F: Future<Output = Result<T>>>(timeout: Duration, attempt: impl Fn() -> F) -> Result<T> {
+    let mut retry = Retry::new(timeout);
     loop {
         let pause = match attempt().await {
             Ok(done) => return Ok(done),

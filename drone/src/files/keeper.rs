@@ -137,7 +137,7 @@ impl FilesKeeper {
     }
 
     pub(super) fn slots_where(&self, wanted: impl Fn(&WorkingCopy) -> bool) -> Vec<Arc<KeySlot>> {
-        self.slots.lock().values().filter(|slot| wanted(&slot.copy.lock())).cloned().collect()
+        self.slots.lock().values().filter(|slot| wanted(&slot.working_copy.lock())).cloned().collect()
     }
 
     /// Whether a task of this process will see the end of the key's backend.
@@ -219,7 +219,7 @@ impl FilesKeeper {
         kind: SaveKind,
         parent: Option<SaveId>,
     ) -> NewSave {
-        let mut copy = slot.copy.lock();
+        let mut copy = slot.working_copy.lock();
         let now_ms = wall_ms();
         let id = copy.name_save(generation, parent, now_ms);
         let donor = copy.backlog.donor(parent);

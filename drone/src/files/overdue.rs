@@ -22,7 +22,7 @@ pub(super) async fn reporting_overdue<T>(
     let interval_ms = slot.note().map_or(0, |note| u64::from(note.every_seconds) * 1_000);
     let limit_ms = interval_ms.min(*FILES_OVERDUE_MS.end()).max(keeper.settings.overdue_after_ms);
     let limit = Duration::from_millis(limit_ms);
-    let mut due = *slot.copy.lock().backlog.since.get_or_insert_with(Instant::now) + limit;
+    let mut due = *slot.working_copy.lock().backlog.since.get_or_insert_with(Instant::now) + limit;
     let done = CancellationToken::new();
     let work = async {
         let _done = done.drop_guard_ref();
@@ -31,7 +31,7 @@ pub(super) async fn reporting_overdue<T>(
     // A report is never abandoned halfway, or it could reach the log after the commit that is to clear it.
     let report = async {
         while timeout_at(due.into(), done.cancelled()).await.is_err() {
-            slot.copy.lock().backlog.is_reported = true;
+            slot.working_copy.lock().backlog.is_reported = true;
             if report_overdue(keeper, &slot.key, limit).await.is_ok() {
                 break;
             }

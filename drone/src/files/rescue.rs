@@ -47,8 +47,8 @@ async fn rescue_all(keeper: Arc<FilesKeeper>) -> Result<()> {
 }
 
 async fn rescue_key(keeper: &FilesKeeper, slot: &Arc<KeySlot>) -> Result<()> {
-    let turn = slot.turn().await;
-    turn.on_disk(KeySlot::refresh).await?;
+    let permit = slot.acquire().await;
+    permit.on_disk(KeySlot::refresh).await?;
     let here = Here { data_id: &keeper.boot.data_id, boot_id: &keeper.boot.id };
     let Some(base) = slot.note().and_then(|note| note.facts.equal_save(here)) else { return Ok(()) };
     let store = keeper.store_of(&slot.key);
@@ -60,7 +60,7 @@ async fn rescue_key(keeper: &FilesKeeper, slot: &Arc<KeySlot>) -> Result<()> {
     if logged.log.is_owner || logged.is_foreign {
         return Ok(());
     }
-    let id = slot.copy.lock().name_save(base.generation, Some(base), 0);
+    let id = slot.working_copy.lock().name_save(base.generation, Some(base), 0);
     let new = NewSave {
         id,
         // A final save would claim that no other drone has later writes of this generation.
@@ -73,7 +73,7 @@ async fn rescue_key(keeper: &FilesKeeper, slot: &Arc<KeySlot>) -> Result<()> {
         now_ms: base.sequence,
         keep_ms: keeper.settings.keep_ms,
     };
-    let exclude = turn.on_disk(exclusions::read).await?;
+    let exclude = permit.on_disk(exclusions::read).await?;
     store.save(&slot.dir.join(DATA), &exclude, None, new, &Progress::default()).await?;
     info!(slot.key.namespace, key = slot.key.name, "uploaded its copy as {id}, since save {base} is lost");
     let rebase = move |slot: &KeySlot| {
@@ -82,7 +82,7 @@ async fn rescue_key(keeper: &FilesKeeper, slot: &Arc<KeySlot>) -> Result<()> {
             true
         })
     };
-    Ok(turn.on_disk(rebase).await?)
+    Ok(permit.on_disk(rebase).await?)
 }
 
 async fn newest_complete(store: &KeyStore) -> Result<Option<SaveId>> {

@@ -47,7 +47,10 @@ impl FilesKeeper {
     }
 
     fn cached(&self) -> Usage {
-        self.caches().iter().map(|slot| slot.copy.lock().evictable()).fold(Usage::default(), Usage::plus)
+        self.caches()
+            .iter()
+            .map(|slot| slot.working_copy.lock().evictable())
+            .fold(Usage::default(), Usage::plus)
     }
 
     /// Evicts the least recently used caches until `more` fits. Returns whether the disk was short of room.
@@ -114,7 +117,7 @@ impl FilesKeeper {
     /// that cannot be saved is only delayed, since it needs a backend to clean up.
     pub(super) async fn check_restart(&self, slot: &KeySlot) -> Result<()> {
         let Some(filled_at) = slot.last_usage.lock().filled_disk_at else { return Ok(()) };
-        let has_to_wait = filled_at.elapsed() < FILLER_PAUSE || slot.copy.lock().awaits_save();
+        let has_to_wait = filled_at.elapsed() < FILLER_PAUSE || slot.working_copy.lock().awaits_save();
         if has_to_wait && self.space().await?.is_critical() {
             return Err(Failure::Other(format!("{FILLS_DISK}; it starts again after its final save")));
         }

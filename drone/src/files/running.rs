@@ -5,7 +5,7 @@ use super::health::OWNER_AGE_MAX;
 use super::keeper::FilesKeeper;
 use super::overdue::reporting_overdue;
 use super::save_waiter::SaveWaiter;
-use super::slot::{CapturedSave, KeySlot, LiveUpload, SaverQueue, Turn};
+use super::slot::{CapturedSave, KeyPermit, KeySlot, LiveUpload, SaverQueue};
 use super::small_save::{commit_small_save, small_save_bytes_max};
 use super::worker::KeyWorker;
 use holdfast_agent::files::{Failure, FilesEffect, FilesEvent, Result, SavePlan, Saver, SaverEffect};
@@ -90,9 +90,9 @@ impl SaverTask {
         is_saved: bool,
         has_stray_writer: bool,
     ) -> Option<Self> {
-        let slot = &worker.turn.slot;
+        let slot = &worker.permit.slot;
         let note = slot.note()?;
-        let saver = Saver::new(slot.key.clone(), &slot.copy.lock(), is_saved, Instant::now())?;
+        let saver = Saver::new(slot.key.clone(), &slot.working_copy.lock(), is_saved, Instant::now())?;
         let (sender, queue) = mpsc::unbounded_channel();
         slot.tasks.lock().saver = Some(SaverQueue { token: note.facts.opened?.token, waiters: sender });
         let stops = Arc::new(Stops {
@@ -118,7 +118,7 @@ impl SaverTask {
 
     /// Returns only if the backend's files can never be saved while it runs. It may be dropped at any time.
     pub(super) async fn run(mut self) -> Option<()> {
-        let KeyWorker { keeper, turn } = self.worker.clone();
+        let KeyWorker { keeper, permit } = self.worker.clone();
         let mut outcome = Ok(FilesEvent::Done);
         loop {
             outcome = self.step(outcome).await?;
@@ -129,13 +129,14 @@ impl SaverTask {
                     }
                     Some(outcome)
                 };
-                outcome = reporting_overdue(&keeper, &turn.slot, upload).await?;
+                outcome = reporting_overdue(&keeper, &permit.slot, upload).await?;
             }
         }
     }
 
     async fn step(&mut self, outcome: Result<FilesEvent>) -> Option<Result<FilesEvent>> {
-        let effects = self.saver.step(&mut self.worker.turn.slot.copy.lock(), outcome, Instant::now())?;
+        let effects =
+            self.saver.step(&mut self.worker.permit.slot.working_copy.lock(), outcome, Instant::now())?;
         let mut outcome = Ok(FilesEvent::Done);
         for effect in effects {
             if outcome.is_ok() {
@@ -146,7 +147,7 @@ impl SaverTask {
     }
 
     async fn carry_out(&mut self, effect: SaverEffect) -> Result<FilesEvent> {
-        let KeyWorker { keeper, turn } = &self.worker;
+        let KeyWorker { keeper, permit } = &self.worker;
         match effect {
             SaverEffect::Common(effect) => {
                 if let FilesEffect::Commit(_, FilesChange::Commit { parent, save }) = effect
@@ -160,7 +161,7 @@ impl SaverTask {
             SaverEffect::AwaitJobs { not_before, due } => {
                 if let Some(slice) = self.auditor.take_slice(Instant::now()) {
                     let files = self.files.clone();
-                    if turn.on_disk(move |_| Ok(files.audit(slice))).await? {
+                    if permit.on_disk(move |_| Ok(files.audit(slice))).await? {
                         self.auditor.rest(Instant::now());
                     }
                 }
@@ -170,21 +171,21 @@ impl SaverTask {
                 }
                 let _ = timeout_at(on_grid(due).into(), self.queue.recv_many(&mut self.waiters, usize::MAX))
                     .await;
-                self.awaited = (!self.waiters.is_empty()).then(|| Awaited::begin(&turn.slot.key.namespace));
+                self.awaited = (!self.waiters.is_empty()).then(|| Awaited::begin(&permit.slot.key.namespace));
                 return Ok(FilesEvent::Answer(self.awaited.is_some()));
             }
             SaverEffect::Scan { is_exact } => {
                 let files = self.files.clone();
                 let stops = Arc::clone(&self.stops);
                 let has_changed =
-                    turn.on_disk(move |_| Ok(files.may_have_changed(is_exact, &*stops))).await?;
+                    permit.on_disk(move |_| Ok(files.may_have_changed(is_exact, &*stops))).await?;
                 return Ok(FilesEvent::Answer(has_changed));
             }
             SaverEffect::Flush => {
                 keeper.needs_flush.store(true, Relaxed);
                 keeper.needs_sync.notify_one();
             }
-            SaverEffect::JoinEarlierUpload => turn.slot.join_earlier_upload().await,
+            SaverEffect::JoinEarlierUpload => permit.slot.join_earlier_upload().await,
             SaverEffect::Upload(plan) => return Ok(FilesEvent::Save(self.upload(plan).await?)),
             SaverEffect::ForgetCapture => {
                 self.files.require_save();
@@ -202,7 +203,7 @@ impl SaverTask {
         &mut self,
         SavePlan { tenant, generation, parent, reuses, format, .. }: SavePlan,
     ) -> Result<Option<Save>> {
-        let KeyWorker { keeper, turn: Turn { slot, .. } } = &self.worker;
+        let KeyWorker { keeper, permit: KeyPermit { slot, .. } } = &self.worker;
         // While the store fails, a pass costs a probe instead of a stop.
         keeper.health.heal(&tenant).await?;
         // Another file system may have been mounted in a directory's place, which is cheap to find out.
@@ -235,7 +236,7 @@ async fn save_live(
     let Some(save) = save else { return Ok(None) };
     let unsent = held.take();
     if unsent.is_none() {
-        slot.copy.lock().backlog.uploaded = Some((save.id, new.parent));
+        slot.working_copy.lock().backlog.uploaded = Some((save.id, new.parent));
     }
     Ok(Some(CapturedSave { save, unsent }))
 }

@@ -13,7 +13,7 @@ use super::working_copies::DATA;
 use crate::inherited::adopt::Link;
 use crate::logs::output_reader::Output;
 use crate::runtime::command::{CommandStreams, RunningCommand};
-use crate::runtime::throttled_start::run_in_turn;
+use crate::runtime::throttled_start::run_throttled;
 use crate::runtime::watcher::{acknowledge_renewals, end_desired, tell};
 use crate::runtime::{BackendSpec, FilesDir, Runtime};
 use futures::FutureExt;
@@ -54,16 +54,16 @@ impl BackendWatch {
         self.keeper.loaded.cancelled().await;
         let key = self.keeper.left_open.lock().get(&self.backend).cloned()?;
         let worker = KeyWorker::new(&self.keeper, &self.keeper.slot(&key)).await;
-        let note = worker.turn.slot.note().filter(|note| note.backend == self.backend)?;
-        let usage = UsageWatch::begin(&self.keeper.room, &worker.turn.slot, note.limits).await;
-        let exclude = worker.turn.on_disk(exclusions::read).await.unwrap_or_else(|e| {
+        let note = worker.permit.slot.note().filter(|note| note.backend == self.backend)?;
+        let usage = UsageWatch::begin(&self.keeper.room, &worker.permit.slot, note.limits).await;
+        let exclude = worker.permit.on_disk(exclusions::read).await.unwrap_or_else(|e| {
             warn!(
                 backend = self.backend,
                 "its saves leave nothing out, since its `exclude` cannot be read: {e}"
             );
             Exclude::default()
         });
-        let files = LiveFiles::unsaved(&worker.turn.slot.dir.join(DATA), exclude, &self.keeper.inotify);
+        let files = LiveFiles::unsaved(&worker.permit.slot.dir.join(DATA), exclude, &self.keeper.inotify);
         Some(FilesCare { saver: SaverTask::new(worker, files, false, false), usage })
     }
 
@@ -81,7 +81,7 @@ impl Drop for BackendWatch {
         drop(watches);
         let Some(key) = self.keeper.left_open.lock().get(&self.backend).cloned() else { return };
         let slot = self.keeper.slot(&key);
-        let mut copy = slot.copy.lock();
+        let mut copy = slot.working_copy.lock();
         if self.is_gone && copy.note.as_ref().is_some_and(|it| it.backend == self.backend) {
             copy.take_back(true);
         }
@@ -120,9 +120,9 @@ struct SlotUse {
 impl SlotUse {
     fn begin(keeper: Arc<FilesKeeper>, slot: Arc<KeySlot>) -> Self {
         let mut tasks = slot.tasks.lock();
-        slot.copy.lock().backends += 1;
-        tasks.askers.clear();
-        // The start then waits for the turn, which the closer gives up when it has stopped.
+        slot.working_copy.lock().backends += 1;
+        tasks.waiters.clear();
+        // The start then waits for the permit, which the closer gives up when it has stopped.
         tasks.closer.take().inspect(|closer| closer.abort());
         drop(tasks);
         Self { keeper, slot }
@@ -131,8 +131,8 @@ impl SlotUse {
 
 impl Drop for SlotUse {
     fn drop(&mut self) {
-        self.slot.copy.lock().backends -= 1;
-        if self.slot.copy.lock().is_open() {
+        self.slot.working_copy.lock().backends -= 1;
+        if self.slot.working_copy.lock().is_open() {
             close(&self.keeper, &self.slot);
         }
     }
@@ -194,12 +194,12 @@ impl WithFiles {
             Some(Err(cause)) => return fail(&spec.id, FILES_NOT_PREPARED, &cause, &observations).await,
             None => return tell(&observations, Observation::Gone).await,
         };
-        slot.copy.lock().lend();
+        slot.working_copy.lock().lend();
         // `files` holds the permit until the slot is updated, so no successor's state is overwritten.
         spec.files = Some(files.clone());
-        let run = |sender| run_in_turn(self.inner, self.clock, spec, desired, sender).boxed();
+        let run = |sender| run_throttled(self.inner, self.clock, spec, desired, sender).boxed();
         let is_gone = ends_gone(run, async { Some(care) }, &observations).await;
-        slot.copy.lock().take_back(is_gone);
+        slot.working_copy.lock().take_back(is_gone);
         drop(files);
         drop(slot_use);
     }
@@ -221,7 +221,7 @@ async fn while_loading<T>(
     }
 }
 
-/// Returns the directory for the backend and its saver, which both keep the key's turn.
+/// Returns the directory for the backend and its saver, which both keep the key's permit.
 async fn prepare(
     keeper: &Arc<FilesKeeper>,
     slot: &Arc<KeySlot>,
@@ -256,9 +256,9 @@ async fn prepare(
         let track = if is_saved { LiveFiles::saved } else { LiveFiles::unsaved };
         Ok((track(&slot.dir.join(DATA), exclude, &pool), is_saved))
     };
-    let (files, is_saved) = worker.turn.on_disk(track).await?;
+    let (files, is_saved) = worker.permit.on_disk(track).await?;
     let downloaded = slot.downloaded.lock().take();
-    let dir = FilesDir { path: slot.dir.join(DATA), as_of, downloaded, _turn: worker.turn.guard.clone() };
+    let dir = FilesDir { path: slot.dir.join(DATA), as_of, downloaded, _permit: worker.permit.guard.clone() };
     let usage = UsageWatch::begin(&keeper.room, slot, limits).await;
     Ok((dir, FilesCare { saver: SaverTask::new(worker, files, is_saved, has_stray_writer), usage }))
 }
@@ -326,7 +326,7 @@ impl Runtime for WithFiles {
         } else if spec.files_config.is_some() {
             Box::pin(self.clone().run_with_files(spec, desired, observations))
         } else {
-            Box::pin(run_in_turn(Arc::clone(&self.inner), self.clock, spec, desired, observations))
+            Box::pin(run_throttled(Arc::clone(&self.inner), self.clock, spec, desired, observations))
         }
     }
 

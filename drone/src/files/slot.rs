@@ -50,7 +50,7 @@ pub(super) struct SlotTasks {
     /// The task that compares the working copy with its record, and saves it.
     pub(super) closer: Option<AbortHandle>,
     /// The jobs that wait for the closer's next attempt.
-    pub(super) askers: Vec<oneshot::Sender<JobResult>>,
+    pub(super) waiters: Vec<oneshot::Sender<JobResult>>,
     pub(super) saver: Option<SaverQueue>,
 }
 
@@ -65,12 +65,12 @@ pub(super) struct LastUsage {
 pub(super) struct KeySlot {
     pub(super) key: KeyConfig,
     pub(super) dir: PathBuf,
-    /// Lock this before `copy`, so that a closer begins and ends by a state that still holds.
+    /// Lock this before `working_copy`, so that a closer begins and ends by a state that still holds.
     pub(super) tasks: Mutex<SlotTasks>,
-    pub(super) copy: Mutex<WorkingCopy>,
+    pub(super) working_copy: Mutex<WorkingCopy>,
     /// Ends a pause of the closer.
     pub(super) asked: Notify,
-    /// Only the holder of the turn locks it.
+    /// Only the holder of the permit locks it.
     pub(super) upload: tokio::sync::Mutex<Option<LiveUpload>>,
     /// What the saves of the last backend know, until the final save has checked it. Dropping it blocks.
     pub(super) live: Mutex<Option<LiveFiles>>,
@@ -80,26 +80,26 @@ pub(super) struct KeySlot {
     /// A stop of the backend holds it alone, since it would miss a command that is started meanwhile.
     pub(super) stop_gate: Arc<RwLock<()>>,
     copies: Arc<WorkingCopies>,
-    turn: Arc<tokio::sync::Mutex<()>>,
+    permit: Arc<tokio::sync::Mutex<()>>,
     /// Held to move the working copy or access its note, because a sync is noted without a permit.
     writing: Mutex<()>,
 }
 
 /// The right to work on a key's working copy. A running backend has it too.
 #[derive(Clone)]
-pub(super) struct Turn {
+pub(super) struct KeyPermit {
     pub(super) slot: Arc<KeySlot>,
     pub(super) guard: Arc<OwnedMutexGuard<()>>,
 }
 
-impl Turn {
-    /// The work keeps the turn, so the next operation waits for it even if this one is cancelled.
+impl KeyPermit {
+    /// The work keeps the permit, so the next operation waits for it even if this one is cancelled.
     pub(super) async fn on_disk<T: Send + 'static>(
         &self,
         work: impl FnOnce(&KeySlot) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let turn = self.clone();
-        blocking(move || (work(&turn.slot), turn).0).await
+        let permit = self.clone();
+        blocking(move || (work(&permit.slot), permit).0).await
     }
 }
 
@@ -109,7 +109,7 @@ impl KeySlot {
             dir: copies.dir_of(&key),
             key,
             tasks: Mutex::default(),
-            copy: Mutex::new(WorkingCopy::new(boot)),
+            working_copy: Mutex::new(WorkingCopy::new(boot)),
             asked: Notify::new(),
             upload: Default::default(),
             live: Mutex::default(),
@@ -117,17 +117,17 @@ impl KeySlot {
             downloaded: Mutex::default(),
             stop_gate: Arc::default(),
             copies,
-            turn: Arc::default(),
+            permit: Arc::default(),
             writing: Mutex::default(),
         }
     }
 
-    pub(super) async fn turn(self: &Arc<Self>) -> Turn {
-        Turn { slot: Arc::clone(self), guard: Arc::new(Arc::clone(&self.turn).lock_owned().await) }
+    pub(super) async fn acquire(self: &Arc<Self>) -> KeyPermit {
+        KeyPermit { slot: Arc::clone(self), guard: Arc::new(Arc::clone(&self.permit).lock_owned().await) }
     }
 
     pub(super) fn note(&self) -> Option<WorkingCopyMeta> {
-        self.copy.lock().note.clone()
+        self.working_copy.lock().note.clone()
     }
 
     /// Has the waiter join the next save pass of the backend with this token, or fails it.
@@ -148,7 +148,7 @@ impl KeySlot {
     /// Waits for an upload that a backend has left behind.
     pub(super) async fn join_earlier_upload(&self) {
         if self.join_upload().await.is_some() {
-            self.copy.lock().backlog.setbacks += 1;
+            self.working_copy.lock().backlog.setbacks += 1;
         }
     }
 
@@ -159,7 +159,7 @@ impl KeySlot {
         if found.as_ref().is_some_and(|(key, _)| *key != self.key) {
             return Err(io::Error::other(format!("{} is the copy of another key", self.dir.display())));
         }
-        self.copy.lock().refresh(found.map(|(_, note)| note));
+        self.working_copy.lock().refresh(found.map(|(_, note)| note));
         Ok(())
     }
 
@@ -169,7 +169,7 @@ impl KeySlot {
         let mut note = self.note().ok_or(io::ErrorKind::NotFound)?;
         if change(&mut note) {
             overwrite_note(&self.dir, &note)?;
-            self.copy.lock().note = Some(note);
+            self.working_copy.lock().note = Some(note);
         }
         Ok(())
     }
@@ -180,7 +180,7 @@ impl KeySlot {
         drop(live);
     }
 
-    /// Deletes the working copy, or sets it aside. It blocks, and needs the turn.
+    /// Deletes the working copy, or sets it aside. It blocks, and needs the permit.
     pub(super) fn give_up(&self, is_unsaved: bool) -> io::Result<()> {
         self.forget_live();
         let _writing = self.writing.lock();
@@ -189,16 +189,16 @@ impl KeySlot {
         } else {
             self.copies.discard(&self.dir)?;
         }
-        self.copy.lock().note = None;
+        self.working_copy.lock().note = None;
         *self.last_usage.lock() = LastUsage::default();
         Ok(())
     }
 
     /// Deletes the working copy if it is only a cache and nothing uses it. It blocks.
     pub(super) fn evict(&self) -> io::Result<bool> {
-        let Ok(_turn) = self.turn.try_lock() else { return Ok(false) };
+        let Ok(_permit) = self.permit.try_lock() else { return Ok(false) };
         self.refresh()?;
-        let is_cache = self.copy.lock().may_be_evicted();
+        let is_cache = self.working_copy.lock().may_be_evicted();
         if is_cache { self.give_up(false).map(|()| true) } else { Ok(false) }
     }
 }
@@ -229,12 +229,14 @@ mod tests {
         assert!(!slot.evict().unwrap(), "it has not been compared with its record");
         let mut close = WorkingCopyClose::new(true);
         let mut event = FilesEvent::Done;
-        while let Continue(effects) = close.step(&mut slot.copy.lock(), Ok(event), Instant::now()).unwrap() {
+        while let Continue(effects) =
+            close.step(&mut slot.working_copy.lock(), Ok(event), Instant::now()).unwrap()
+        {
             event = if let [FilesEffect::Read] = effects[..] { without_record() } else { FilesEvent::Done };
         }
-        let turn = slot.turn().await;
+        let permit = slot.acquire().await;
         assert!(!slot.evict().unwrap());
-        drop(turn);
+        drop(permit);
         assert!(slot.evict().unwrap() && !slot.dir.exists() && slot.note().is_none());
     }
 
@@ -257,12 +259,12 @@ mod tests {
             slot.give_up(false)
         };
         tokio::select! {
-            _ = async { slot.turn().await.on_disk(work).await } => panic!("the work cannot be done"),
+            _ = async { slot.acquire().await.on_disk(work).await } => panic!("the work cannot be done"),
             _ = begun => {}
         }
-        assert!(slot.turn.try_lock().is_err());
+        assert!(slot.permit.try_lock().is_err());
         finish.send(()).unwrap();
-        assert_eq!(slot.turn().await.slot.note(), None);
+        assert_eq!(slot.acquire().await.slot.note(), None);
     }
 
     #[test]

@@ -41,7 +41,7 @@ pub(super) async fn commit_small_save(
     waiters: &mut [SaveWaiter],
 ) -> Result<FilesEvent> {
     let keeper = &worker.keeper;
-    let slot = &worker.turn.slot;
+    let slot = &worker.permit.slot;
     let session: Option<Arc<FilesSession>> = keeper.small_save_session.lock().clone();
     let mut replied = Ok(());
     if let Some(session) = session {
@@ -60,7 +60,7 @@ pub(super) async fn commit_small_save(
     let store = keeper.store_of(&slot.key);
     let upload = store.put_save(ObjectName { save: save.id, part: 0 }, vec![manifest.into()]);
     Box::pin(reporting_overdue(keeper, slot, keeper.health.request(upload))).await?;
-    slot.copy.lock().backlog.uploaded = Some((save.id, parent));
+    slot.working_copy.lock().backlog.uploaded = Some((save.id, parent));
     replied?;
     let commit = FilesEffect::Commit(save.id.generation.epoch, FilesChange::Commit { parent, save });
     Box::pin(worker.carry_out(commit)).await

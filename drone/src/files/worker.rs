@@ -4,7 +4,7 @@ use super::exclusions;
 use super::health::OWNER_AGE_MAX;
 use super::keeper::FilesKeeper;
 use super::overdue::reporting_overdue;
-use super::slot::{KeySlot, LiveUpload, Turn, blocking};
+use super::slot::{KeyPermit, KeySlot, LiveUpload, blocking};
 use super::working_copies::DATA;
 use holdfast_agent::files::{
     Backlog, Failure, FilesEffect, FilesEvent, NextEffects, NoteUpdate, Result, SavePlan, Tenant,
@@ -27,13 +27,13 @@ const BRIEF_READ_MAX: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub(super) struct KeyWorker {
     pub(super) keeper: Arc<FilesKeeper>,
-    pub(super) turn: Turn,
+    pub(super) permit: KeyPermit,
 }
 
 impl KeyWorker {
-    /// Waits for the key's turn.
+    /// Waits for the key's permit.
     pub(super) async fn new(keeper: &Arc<FilesKeeper>, slot: &Arc<KeySlot>) -> Self {
-        Self { keeper: Arc::clone(keeper), turn: slot.turn().await }
+        Self { keeper: Arc::clone(keeper), permit: slot.acquire().await }
     }
 
     /// Runs an operation to its end. It may be dropped at any time.
@@ -43,7 +43,7 @@ impl KeyWorker {
     ) -> Result<T> {
         let mut outcome = Ok(FilesEvent::Done);
         loop {
-            let effects = match step(&mut self.turn.slot.copy.lock(), outcome, Instant::now())? {
+            let effects = match step(&mut self.permit.slot.working_copy.lock(), outcome, Instant::now())? {
                 Continue(effects) => effects,
                 Break(result) => return Ok(result),
             };
@@ -58,9 +58,9 @@ impl KeyWorker {
 
     pub(super) async fn carry_out(&self, effect: FilesEffect) -> Result<FilesEvent> {
         use FilesEffect::*;
-        let Self { keeper, turn } = self;
+        let Self { keeper, permit } = self;
         let health = &keeper.health;
-        let slot = &turn.slot;
+        let slot = &permit.slot;
         let key = &slot.key;
         match effect {
             Pause(pause) => sleep(pause).await,
@@ -84,7 +84,7 @@ impl KeyWorker {
             }
             Refresh => {
                 self.follow_move().await?;
-                turn.on_disk(KeySlot::refresh).await?;
+                permit.on_disk(KeySlot::refresh).await?;
             }
             WriteNote(update) => self.write_note(update).await?,
             RequestSync => keeper.needs_sync.notify_one(),
@@ -92,13 +92,13 @@ impl KeyWorker {
             CheckStrayWriters => self.check_stray_writers().await?,
             CountSetback => {
                 if slot.upload.lock().await.as_ref().is_none_or(LiveUpload::is_finished) {
-                    slot.copy.lock().backlog.setbacks += 1;
+                    slot.working_copy.lock().backlog.setbacks += 1;
                 }
             }
             GiveUp { is_unsaved } => {
                 *slot.upload.lock().await = None;
-                slot.copy.lock().backlog = Backlog::default();
-                turn.on_disk(move |slot| slot.give_up(is_unsaved)).await?;
+                slot.working_copy.lock().backlog = Backlog::default();
+                permit.on_disk(move |slot| slot.give_up(is_unsaved)).await?;
             }
             FindLargest(tenant) => {
                 let store = keeper.store_of(key);
@@ -128,19 +128,19 @@ impl KeyWorker {
 
     /// Adopts the unsaved files of a key that has moved to this store. A refresh would set them aside.
     async fn follow_move(&self) -> Result<()> {
-        let Self { keeper, turn } = self;
-        if turn.slot.copy.lock().note.is_some() {
+        let Self { keeper, permit } = self;
+        if permit.slot.working_copy.lock().note.is_some() {
             return Ok(());
         }
         let copies = Arc::clone(&keeper.copies);
-        let Some(opened) = turn.on_disk(move |slot| copies.opened_in_other_store(&slot.dir)).await? else {
+        let Some(opened) = permit.on_disk(move |slot| copies.opened_in_other_store(&slot.dir)).await? else {
             return Ok(());
         };
-        let record = keeper.read(&turn.slot.key).await?.record;
+        let record = keeper.read(&permit.slot.key).await?.record;
         let has_moved = opened.epoch < record.generation.epoch && opened.token <= record.generation.token;
         if has_moved && record.is_open_at(&keeper.boot.data_id) {
             let copies = Arc::clone(&keeper.copies);
-            turn.on_disk(move |slot| copies.adopt(&slot.key)).await?;
+            permit.on_disk(move |slot| copies.adopt(&slot.key)).await?;
         }
         Ok(())
     }
@@ -151,9 +151,9 @@ impl KeyWorker {
             note.update(update);
             true
         };
-        self.turn.on_disk(|slot| slot.change_note(change)).await?;
+        self.permit.on_disk(|slot| slot.change_note(change)).await?;
         if is_verified {
-            let slot = &self.turn.slot;
+            let slot = &self.permit.slot;
             info!(
                 slot.key.namespace,
                 key = slot.key.name,
@@ -173,30 +173,30 @@ impl KeyWorker {
     }
 
     async fn check_stray_writers(&self) -> io::Result<()> {
-        if !self.turn.slot.copy.lock().needs_stray_writer_check() {
+        if !self.permit.slot.working_copy.lock().needs_stray_writer_check() {
             return Ok(());
         }
         let check = |slot: &KeySlot| {
             let is_found = holdfast_files::has_writers(&slot.dir.join(DATA), &exclusions::read(slot)?);
-            slot.copy.lock().note_stray_writer(is_found);
+            slot.working_copy.lock().note_stray_writer(is_found);
             Ok(())
         };
-        self.turn.on_disk(check).await
+        self.permit.on_disk(check).await
     }
 
     async fn equals(&self, save: Option<SaveId>) -> Result<bool> {
-        let dir = self.turn.slot.dir.join(DATA);
+        let dir = self.permit.slot.dir.join(DATA);
         let Some(save) = save else {
-            return Ok(self.turn.on_disk(move |_| Ok(fs::read_dir(dir)?.next().is_none())).await?);
+            return Ok(self.permit.on_disk(move |_| Ok(fs::read_dir(dir)?.next().is_none())).await?);
         };
-        let store = self.keeper.store_of(&self.turn.slot.key);
+        let store = self.keeper.store_of(&self.permit.slot.key);
         let progress = Progress::default();
-        let exclude = self.turn.on_disk(exclusions::read).await?;
+        let exclude = self.permit.on_disk(exclusions::read).await?;
         self.keeper.health.transfer(&progress, store.equals(save, &dir, &exclude, &progress)).await
     }
 
     async fn fetch(&self, tenant: &Tenant, head: Option<Save>, note: &WorkingCopyMeta) -> Result<()> {
-        let Self { keeper, turn } = self;
+        let Self { keeper, permit } = self;
         let size = head.as_ref().map(Usage::of_save).unwrap_or_default();
         let _share = self.bulk_share(&keeper.bulk_downloads, size).await;
         let _promise = keeper.promise_room(size).await?;
@@ -214,7 +214,7 @@ impl KeyWorker {
                 keeper.health.check_owner(tenant, Duration::ZERO).await?;
                 // The next start reports it if this one cannot.
                 let damaged = FilesChange::Damaged { head: head.id };
-                let _ = keeper.propose(&turn.slot.key, tenant.epoch, damaged).await;
+                let _ = keeper.propose(&permit.slot.key, tenant.epoch, damaged).await;
             }
         }
         result
@@ -223,19 +223,20 @@ impl KeyWorker {
     /// Waits for its namespace's permit if a transfer of this size is bulk.
     async fn bulk_share(&self, shares: &Shares, size: Usage) -> Option<Share> {
         if size.bytes > BULK_BYTES {
-            Some(shares.acquire(&self.turn.slot.key.namespace, 1).await)
+            Some(shares.acquire(&self.permit.slot.key.namespace, 1).await)
         } else {
             None
         }
     }
 
     async fn download(&self, head: Option<Save>, note: WorkingCopyMeta) -> Result<()> {
-        let Self { keeper, turn } = self;
+        let Self { keeper, permit } = self;
         let source = head.filter(|head| head.kind != SaveKind::Delete);
         let copies = Arc::clone(&keeper.copies);
-        let (incoming, note) = turn.on_disk(move |slot| Ok((copies.begin(&slot.key, &note)?, note))).await?;
+        let (incoming, note) =
+            permit.on_disk(move |slot| Ok((copies.begin(&slot.key, &note)?, note))).await?;
         if let Some(save) = source {
-            let store = keeper.store_of(&turn.slot.key);
+            let store = keeper.store_of(&permit.slot.key);
             let dir = incoming.dir.join(DATA);
             let progress = Progress::default();
             keeper.health.transfer(&progress, store.download(save.id, &dir, &progress)).await?;
@@ -243,18 +244,18 @@ impl KeyWorker {
         }
         let install = move |slot: &KeySlot| {
             incoming.install(&slot.key, source.is_none())?;
-            slot.copy.lock().install(note, Instant::now());
+            slot.working_copy.lock().install(note, Instant::now());
             *slot.downloaded.lock() = source.map(|save| save.kind);
             Ok(())
         };
-        Ok(turn.on_disk(install).await?)
+        Ok(permit.on_disk(install).await?)
     }
 
     async fn upload_final(
         &self,
         SavePlan { tenant, generation, parent, reuses, format, may_skip }: SavePlan,
     ) -> Result<Option<Save>> {
-        let Self { keeper, turn: Turn { slot, .. } } = self;
+        let Self { keeper, permit: KeyPermit { slot, .. } } = self;
         slot.join_earlier_upload().await;
         if may_skip && self.is_untouched().await? {
             return Ok(None);
@@ -265,7 +266,7 @@ impl KeyWorker {
         let known = slot.last_usage.lock().used.filter(|used| used.bytes > BULK_BYTES);
         let measure =
             move |slot: &KeySlot| known.map_or_else(|| holdfast_files::measure(&slot.dir.join(DATA)), Ok);
-        let size = self.turn.on_disk(measure).await?;
+        let size = self.permit.on_disk(measure).await?;
         slot.last_usage.lock().used = Some(size);
         let _share = self.bulk_share(&keeper.bulk_saves, size).await;
         keeper.health.usable()?;
@@ -274,7 +275,7 @@ impl KeyWorker {
         let new = NewSave { reuses, format, ..keeper.new_save(slot, generation, SaveKind::End, parent) };
         let store = keeper.store_of(&slot.key);
         let progress = Progress::default();
-        let exclude = self.turn.on_disk(exclusions::read).await?;
+        let exclude = self.permit.on_disk(exclusions::read).await?;
         let live = slot.live.lock().take();
         let save = store.save_unless_equal(&dir, &exclude, live, new, may_skip, &progress);
         keeper.health.transfer(&progress, save).await
@@ -290,6 +291,6 @@ impl KeyWorker {
             }
             Ok(is_untouched)
         };
-        self.turn.on_disk(check).await
+        self.permit.on_disk(check).await
     }
 }

@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 use tracing::debug;
 
 /// How often connections are polled.
-pub const LOOK_EVERY: Duration = Duration::from_secs(1);
+pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Once the scans of a poll have taken this long, it skips the backends that were in use a moment ago.
 const SCANS_BUDGET: Duration = Duration::from_millis(50);
 /// A connection that was closed this recently may have fallen between two polls of a draining backend.

@@ -253,9 +253,9 @@ pub(super) async fn hunt_down(
 ) {
     let mut hunt = Hunt::default();
     loop {
-        let (turn, look) = (LOOKS.acquire().await, look.clone());
+        let (permit, look) = (LOOKS.acquire().await, look.clone());
         let looked = spawn_blocking(move || {
-            let _turn = turn;
+            let _permit = permit;
             look()
         });
         let looked = looked.await.map_err(io::Error::other).flatten();

@@ -84,7 +84,7 @@ pub struct FilesDir {
     pub(crate) as_of: Option<String>,
     /// The kind of the save that was downloaded, if no backend has had the directory since.
     pub(crate) downloaded: Option<SaveKind>,
-    pub(crate) _turn: Arc<OwnedMutexGuard<()>>,
+    pub(crate) _permit: Arc<OwnedMutexGuard<()>>,
 }
 
 impl FilesDir {

@@ -83,10 +83,10 @@ mod tests {
     use super::*;
     use std::sync::Barrier;
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     fn label_of(base: &Path) -> String {
-        label(examine(base, PATIENCE).unwrap().1)
+        label(examine(base, TIMEOUT).unwrap().1)
     }
 
     #[test]
@@ -107,7 +107,7 @@ mod tests {
     fn a_base_that_cannot_be_identified_says_why() {
         let base = tempfile::tempdir().unwrap();
         let missing = base.path().join("not-mounted");
-        assert_eq!(examine(&missing, PATIENCE).unwrap_err().kind(), ErrorKind::NotFound);
+        assert_eq!(examine(&missing, TIMEOUT).unwrap_err().kind(), ErrorKind::NotFound);
         assert!(!missing.exists());
         // Not even root can create a file there.
         assert!(label_of(Path::new("/proc")).starts_with("unknown: @.holdfast-id cannot be created: "));

@@ -8,16 +8,16 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 
 /// As [`Runtime::run`]. The wait is bounded, since no start holds its permit for long.
-pub(crate) async fn run_in_turn(
+pub(crate) async fn run_throttled(
     runtime: Arc<dyn Runtime>,
     clock: DroneClock,
     spec: BackendSpec,
     desired: watch::Receiver<Desired>,
     observations: mpsc::Sender<Observation>,
 ) {
-    let mut turn = tokio::select! {
+    let mut permit = tokio::select! {
         biased;
-        turn = LoadTurn::take(&spec.key.namespace, Load::Start) => Some(turn),
+        permit = LoadTurn::take(&spec.key.namespace, Load::Start) => Some(permit),
         () = end_desired(desired.clone()) => return tell(&observations, Observation::Gone).await,
         never = acknowledge_renewals(desired.clone(), clock, &observations) => match never {},
     };
@@ -25,7 +25,7 @@ pub(crate) async fn run_in_turn(
     let pass_on = async {
         while let Some(observation) = observed.recv().await {
             let is_last = matches!(observation, Observation::Gone | Observation::MayBeLeft);
-            turn.take_if(|_| observation == Observation::Started);
+            permit.take_if(|_| observation == Observation::Started);
             tell(&observations, observation).await;
             if is_last {
                 break;

@@ -16,14 +16,14 @@ use tracing::{info, warn};
 
 /// A guard that has not finished a kill within this time, or half of the time allowed for it, is killed
 /// itself, which ends the backend too.
-const GUARD_PATIENCE_MAX: Duration = Duration::from_secs(1);
+const GUARD_TIMEOUT_MAX: Duration = Duration::from_secs(1);
 
 /// Why a backend ended whose guard did not live to see its end.
 pub(super) const GUARD_DIED: &str = "its guard process was killed, which ends the backend";
 
 /// How long a guard that was told to kill is waited for.
-fn patience(kill_ms: u64) -> Duration {
-    GUARD_PATIENCE_MAX.min(Duration::from_millis(kill_ms) / 2)
+fn kill_timeout(kill_ms: u64) -> Duration {
+    GUARD_TIMEOUT_MAX.min(Duration::from_millis(kill_ms) / 2)
 }
 
 /// What a guard holds: processes or a container.
@@ -68,12 +68,12 @@ impl Watcher<'_> {
         let mut is_newer = false;
         // The end of the sender does not make the backend end: its guard continues without this drone.
         let mut sender_lives = true;
-        let mut is_impatient = false;
+        let mut has_timed_out = false;
         // The main process has ended, and its guard has still to say so. A guard that is stopped reaps no process, and so
         // keeps even the namespace's init from ending.
         let mut main_has_ended = false;
-        let out_of_patience = sleep(patience(told.kill_ms));
-        tokio::pin!(out_of_patience);
+        let kill_timer = sleep(kill_timeout(told.kill_ms));
+        tokio::pin!(kill_timer);
         while !said.gone {
             if is_newer && unsent.is_empty() {
                 is_newer = false;
@@ -87,11 +87,11 @@ impl Watcher<'_> {
                 () = ended(held.main_process()), if !main_has_ended => {
                     main_has_ended = true;
                     if !is_killing {
-                        out_of_patience.as_mut().reset(Instant::now() + patience(told.kill_ms));
+                        kill_timer.as_mut().reset(Instant::now() + kill_timeout(told.kill_ms));
                     }
                 }
-                () = &mut out_of_patience, if (is_killing || (main_has_ended && !said.exited)) && !is_impatient => {
-                    is_impatient = true;
+                () = &mut kill_timer, if (is_killing || (main_has_ended && !said.exited)) && !has_timed_out => {
+                    has_timed_out = true;
                     warn!(backend = self.backend, "the guard does not finish: killing it");
                     self.kill(&process);
                 }
@@ -115,7 +115,7 @@ impl Watcher<'_> {
                         tell(self.observations, holds(told, self.clock)).await;
                     }
                     if told.end == Some(TerminationKind::Hard) && !is_killing {
-                        out_of_patience.as_mut().reset(Instant::now() + patience(told.kill_ms));
+                        kill_timer.as_mut().reset(Instant::now() + kill_timeout(told.kill_ms));
                     }
                 }
                 written = send_part(&mut input, &mut unsent), if input.is_some() && !unsent.is_empty() => {
@@ -135,7 +135,7 @@ impl Watcher<'_> {
             tokio::select! {
                 _ = process.handle().ended() => {}
                 _ = lines.next_line() => {}
-                () = sleep(GUARD_PATIENCE_MAX) => self.kill(&process),
+                () = sleep(GUARD_TIMEOUT_MAX) => self.kill(&process),
             }
             tokio::spawn(async move { drop((process.handle().ended().await, known)) });
             return said;
@@ -231,8 +231,8 @@ mod tests {
 
     #[test]
     fn the_patience_leaves_half_of_the_time_for_the_kill_itself() {
-        assert_eq!(patience(2_000), Duration::from_secs(1));
-        assert_eq!(patience(400), Duration::from_millis(200));
-        assert_eq!(patience(u64::MAX), GUARD_PATIENCE_MAX);
+        assert_eq!(kill_timeout(2_000), Duration::from_secs(1));
+        assert_eq!(kill_timeout(400), Duration::from_millis(200));
+        assert_eq!(kill_timeout(u64::MAX), GUARD_TIMEOUT_MAX);
     }
 }

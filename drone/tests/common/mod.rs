@@ -25,10 +25,10 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::timeout;
 
 /// Longest wait for anything that should happen.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 /// Longest wait for a backend's start. The drone allows a container engine as much for one request, and an engine that shares two
 /// cores with clusters and browsers is several times slower than an idle one.
-pub const START_PATIENCE: Duration = Duration::from_secs(60);
+pub const START_TIMEOUT: Duration = Duration::from_secs(60);
 pub const TOKEN: u64 = 42;
 /// How late a kill may be seen on a loaded machine, in milliseconds.
 pub const LATE_MS: i64 = 1_500;
@@ -36,18 +36,18 @@ pub const DRONE: &str = env!("CARGO_BIN_EXE_holdfast-drone");
 /// User and group id of `nobody`.
 pub const UNPRIVILEGED: u32 = 65_534;
 
-/// Waits for what should happen, within [`PATIENCE`].
+/// Waits for what should happen, within [`TIMEOUT`].
 pub async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
-    within(PATIENCE, what, future).await
+    within(TIMEOUT, what, future).await
 }
 
 pub async fn within<T>(limit: Duration, what: &str, future: impl Future<Output = T>) -> T {
     timeout(limit, future).await.unwrap_or_else(|_| panic!("{what}: not within {limit:?}"))
 }
 
-/// Polls until a condition holds, within [`PATIENCE`].
+/// Polls until a condition holds, within [`TIMEOUT`].
 pub async fn until(what: &str, holds: impl Fn() -> bool) {
-    until_within(PATIENCE, what, holds).await;
+    until_within(TIMEOUT, what, holds).await;
 }
 
 pub async fn until_within(limit: Duration, what: &str, holds: impl Fn() -> bool) {
@@ -413,7 +413,7 @@ impl Conn {
                 self.any().await;
             }
         };
-        timeout(3 * PATIENCE, reported).await.expect("another condition");
+        timeout(3 * TIMEOUT, reported).await.expect("another condition");
     }
 
     pub async fn event(&mut self) -> BackendEvent {
@@ -440,7 +440,7 @@ impl Conn {
     pub async fn expect(&mut self, backend: &str, status: BackendStatus) -> BackendState {
         let is_start =
             matches!(status, BackendStatus::Starting | BackendStatus::Waiting | BackendStatus::Ready);
-        let limit = if is_start { START_PATIENCE } else { PATIENCE };
+        let limit = if is_start { START_TIMEOUT } else { TIMEOUT };
         let event = within(limit, &format!("{backend} is {status}"), self.next_event()).await;
         assert_eq!(event.backend_id, backend);
         assert_eq!(event.token, Some(TOKEN));
@@ -619,7 +619,7 @@ pub fn leased_program(path: &std::path::Path) -> std::fs::File {
     let file = std::fs::File::open(path).unwrap();
     // SAFETY: ignores a signal that would end this process: it tells of the break.
     unsafe { libc::signal(libc::SIGIO, libc::SIG_IGN) };
-    let end = std::time::Instant::now() + PATIENCE;
+    let end = std::time::Instant::now() + TIMEOUT;
     // SAFETY: an fcntl with an integer argument on an open descriptor.
     while unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_WRLCK) } != 0 {
         // A process that another test forks meanwhile has the file open until its exec.

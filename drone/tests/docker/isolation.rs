@@ -108,8 +108,8 @@ async fn isolated_containers_reach_their_host_and_not_each_other() {
     let [ip, gateway] =
         ["IPAddress", "Gateway"].map(|name| endpoint[name].as_str().unwrap().parse::<IpAddr>().unwrap());
     let host = TcpListener::bind((gateway, 0)).unwrap();
-    assert!(reaches(&ground, a, host.local_addr().unwrap(), PATIENCE));
-    assert!(reaches(&ground, b, (ip, 8080).into(), PATIENCE), "it listens there");
+    assert!(reaches(&ground, a, host.local_addr().unwrap(), TIMEOUT));
+    assert!(reaches(&ground, b, (ip, 8080).into(), TIMEOUT), "it listens there");
     for address in [(ip, 8080).into(), (gateway, published.port()).into(), published] {
         assert!(!reaches(&ground, a, address, Duration::from_secs(1)), "{address}");
     }

@@ -94,7 +94,7 @@ fn assert_apart(ground: &Ground, from: &str, to: &str, published: SocketAddr) {
     let endpoint = known["NetworkSettings"]["Networks"].as_object().unwrap().values().next().unwrap();
     for field in ["IPAddress", "GlobalIPv6Address"] {
         let ip: IpAddr = endpoint[field].as_str().unwrap().parse().unwrap();
-        assert!(reaches(ground, to, (ip, 8080).into(), PATIENCE), "it listens on {ip}");
+        assert!(reaches(ground, to, (ip, 8080).into(), TIMEOUT), "it listens on {ip}");
         assert!(!reaches(ground, from, (ip, 8080).into(), BRIEFLY), "{ip}");
     }
     assert!(!reaches(ground, from, published, BRIEFLY));
@@ -106,7 +106,7 @@ async fn until_ready(conn: &mut Conn, backend: &str) {
         matches!(message, MessageFromDrone::BackendEvent(event)
             if event.backend_id == backend && event.state.status() == BackendStatus::Ready)
     };
-    within(START_PATIENCE, "it is ready", async { while !is_ready(conn.any().await) {} }).await;
+    within(START_TIMEOUT, "it is ready", async { while !is_ready(conn.any().await) {} }).await;
 }
 
 #[tokio::test]
@@ -141,7 +141,7 @@ async fn each_container_has_a_machine_of_its_own_across_restarts_of_drone_and_en
     let limited = json!({"resource_limits": {"memory_limit_bytes": 256 << 20}});
     let first_at = ready(&mut conn, first, executable(limited)).await;
     for open in [at(PUBLIC_V4), at(PUBLIC_V6), resolver_of(&ground, first)] {
-        assert!(reaches(&ground, first, open, PATIENCE), "{open}");
+        assert!(reaches(&ground, first, open, TIMEOUT), "{open}");
     }
     for closed in [at(PRIVATE), machine.local_addr().unwrap()] {
         assert!(!reaches(&ground, first, closed, BRIEFLY), "{closed}");
@@ -162,7 +162,7 @@ async fn each_container_has_a_machine_of_its_own_across_restarts_of_drone_and_en
     // The container outlives both, and the next drone connects a new one to the same router.
     kill9(drone);
     engine.kill();
-    assert!(outside.reaches(first_at, PATIENCE));
+    assert!(outside.reaches(first_at, TIMEOUT));
     engine.run();
     let (mut drone, mut conn) = start_drone("--backend-user=4321").await;
     until_ready(&mut conn, first).await;
@@ -170,7 +170,7 @@ async fn each_container_has_a_machine_of_its_own_across_restarts_of_drone_and_en
     let with_egress = json!({"run_options": {"egress": [PRIVATE]}});
     let second_at = ready(&mut conn, second, executable(with_egress)).await;
     assert!(page(first_at).await.contains(first));
-    assert!(reaches(&ground, second, at(PRIVATE), PATIENCE));
+    assert!(reaches(&ground, second, at(PRIVATE), TIMEOUT));
     assert!(!reaches(&ground, first, at(PRIVATE), BRIEFLY));
     assert_apart(&ground, first, second, second_at);
     let root = root_of(&ground, second);

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Engine {
     dir: tempfile::TempDir,
@@ -88,7 +88,7 @@ impl Engine {
             let _ = std::fs::remove_file(self.at(pid_file));
         }
         self.process = Some(command.spawn().unwrap());
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         while !docker_can_at(&self.socket(), &["version"]) {
             assert!(Instant::now() < end, "{}", std::fs::read_to_string(self.at("log")).unwrap());
             std::thread::sleep(Duration::from_millis(50));
@@ -124,7 +124,7 @@ impl Drop for Engine {
             let pid = Pid::from_raw(i32::try_from(process.id()).unwrap_or_default());
             let _ = kill(pid, Signal::SIGCONT);
             let _ = kill(pid, Signal::SIGTERM);
-            let end = Instant::now() + PATIENCE;
+            let end = Instant::now() + TIMEOUT;
             while matches!(process.try_wait(), Ok(None)) && Instant::now() < end {
                 std::thread::sleep(Duration::from_millis(50));
             }

@@ -140,7 +140,7 @@ impl Agent {
         let connecting = matches!(backend.phase, Phase::Connecting);
         self.carry_out(id, changes, end.kill_at, now);
         if begun && connecting {
-            self.guard_patience(id, now);
+            self.set_greeting_timeout(id, now);
         }
         begun
     }

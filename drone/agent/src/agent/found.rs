@@ -1,6 +1,6 @@
 //! What earlier drones have left, one backend at a time: none of them waits for another one.
 
-use super::guards::GUARD_PATIENCE_MS;
+use super::guards::GUARD_TIMEOUT_MS;
 use super::{Agent, Backend, Effect, End, Phase, RETRY_MS};
 use crate::backend_state::{Changes, Desired, Left, Lifecycle, Observation};
 use crate::journal::{DirVerdict, Judged, Record};
@@ -52,7 +52,7 @@ impl Agent {
                     backend.address = Some(address);
                 }
                 self.delay_spawns(id, &record);
-                self.guard_patience(id, now);
+                self.set_greeting_timeout(id, now);
                 let Record { lease, live, .. } = record;
                 self.effects.push(Effect::Connect { backend: id.to_owned(), address, lease, live });
             }
@@ -179,7 +179,7 @@ impl Agent {
     /// Sets the timeout for a guard's greeting. A living guard holds its deadline meanwhile, which was
     /// granted just before this drone started at the latest. If the backend is to be killed and its guard
     /// cannot be reached, the guard is killed instead.
-    pub(super) fn guard_patience(&mut self, id: &str, now: i64) {
+    pub(super) fn set_greeting_timeout(&mut self, id: &str, now: i64) {
         let lease = self.lease_of(id);
         let (kill_ms, _) = Self::kill_and_expiry_ms(lease);
         let hard = lease.map_or(EXPIRY_MS_MAX, |lease| lease.hard_terminate_ms);
@@ -190,16 +190,16 @@ impl Agent {
             .as_ref()
             .is_some_and(|lifecycle| lifecycle.end_kind() == Some(TerminationKind::Hard));
         let until = if kills { over_at.min(now) } else { over_at.max(now) };
-        self.timers.set(&id.to_owned(), Some(until.saturating_add(GUARD_PATIENCE_MS)));
+        self.timers.set(&id.to_owned(), Some(until.saturating_add(GUARD_TIMEOUT_MS)));
     }
 
     /// The lease has become known: guards that have not greeted are waited for by it.
-    pub(super) fn guard_patience_of_all(&mut self, now: i64) {
+    pub(super) fn set_greeting_timeouts(&mut self, now: i64) {
         let connecting = |backend: &Backend| matches!(backend.phase, Phase::Connecting);
         let ids: Vec<String> =
             self.backends.iter().filter(|(_, b)| connecting(b)).map(|(id, _)| id.clone()).collect();
         for id in ids {
-            self.guard_patience(&id, now);
+            self.set_greeting_timeout(&id, now);
         }
     }
 

@@ -8,7 +8,7 @@ use tracing::warn;
 
 /// How long to wait for a guard that is late. The time counts from when this process notices, because after a
 /// pause of its own the guard's response may still be unread.
-pub(super) const GUARD_PATIENCE_MS: i64 = 1_000;
+pub(super) const GUARD_TIMEOUT_MS: i64 = 1_000;
 
 impl Agent {
     /// The guard of a backend has this hard deadline, in drone time.
@@ -38,7 +38,7 @@ impl Agent {
             Some(TerminationKind::Hard) => return self.timers.set(&id.to_owned(), None),
         };
         backend.overdue_since = (now >= due).then(|| backend.overdue_since.unwrap_or(now));
-        let at = backend.overdue_since.map_or(due, |since| since.saturating_add(GUARD_PATIENCE_MS));
+        let at = backend.overdue_since.map_or(due, |since| since.saturating_add(GUARD_TIMEOUT_MS));
         if now < at {
             return self.timers.set(&id.to_owned(), Some(at));
         }

@@ -68,7 +68,7 @@ impl Agent {
         }
         self.lease = handshake.lease;
         self.max_ttl_ms = handshake.max_ttl_ms;
-        self.guard_patience_of_all(now);
+        self.set_greeting_timeouts(now);
         self.keeper.ask_again(now);
         self.cluster.session = handshake.cluster_id;
         self.compare_clusters(now);

@@ -60,15 +60,15 @@ impl Failure {
 
 /// Retries an operation. The timeout counts from the first pause, because a download may precede that.
 pub struct Retry {
-    patience: Duration,
+    timeout: Duration,
     changes: u32,
     pauses: Backoff,
     since: Option<Instant>,
 }
 
 impl Retry {
-    pub fn new(patience: Duration) -> Self {
-        Self { patience, changes: 0, pauses: PAUSES, since: None }
+    pub fn new(timeout: Duration) -> Self {
+        Self { timeout, changes: 0, pauses: PAUSES, since: None }
     }
 
     /// Returns the pause before the next attempt, which may be zero, or the failure if that is final.
@@ -79,7 +79,7 @@ impl Retry {
                 Ok(Duration::ZERO)
             }
             Failure::NoReply(_) | Failure::NotYet(_)
-                if now - *self.since.get_or_insert(now) < self.patience =>
+                if now - *self.since.get_or_insert(now) < self.timeout =>
             {
                 Ok(self.pauses.next_pause())
             }

@@ -23,7 +23,7 @@ const CLEAN_UP_TIME: Duration = Duration::from_secs(600);
 /// Beyond that, and afterwards, it may only grow by this much.
 const CLEAN_UP_SLACK: Usage = Usage { bytes: 4 << 20, files: 64 };
 /// After a measurement, a key is left alone for so many times as long as that took.
-const REST_FACTOR: u32 = 4;
+const COOLDOWN_FACTOR: u32 = 4;
 /// A key with limits is also measured by time, since deletions elsewhere can hide its growth.
 const INTERVAL_MIN: Duration = Duration::from_secs(30);
 const INTERVAL_FACTOR: u32 = 1_000;
@@ -227,7 +227,7 @@ impl KeyUsage {
         self.used = Some(used);
         self.at_baseline.get_or_insert(used);
         self.consumed_then = consumed;
-        self.not_before = now + (now - began) * REST_FACTOR;
+        self.not_before = now + (now - began) * COOLDOWN_FACTOR;
         self.due = now + INTERVAL_MIN.max((now - began) * INTERVAL_FACTOR);
         let limits = self.limits.usage();
         let with_slack = used.plus(CLEAN_UP_SLACK).zip(limits, u64::max);

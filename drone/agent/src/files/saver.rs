@@ -22,8 +22,8 @@ use tracing::{debug, info, warn};
 const UNSAVED_DELAY: Duration = Duration::from_secs(1);
 const FAILURE_PAUSES: Backoff = Backoff::from_ms(50, 2_000);
 /// The longest cooldown after failed captures, in multiples of the last one. Shorter if a response waits.
-const REST_FACTOR_MAX: u32 = 32;
-const ASKED_REST_FACTOR_MAX: u32 = 4;
+const COOLDOWN_FACTOR_MAX: u32 = 32;
+const AWAITED_COOLDOWN_FACTOR_MAX: u32 = 4;
 
 /// Each yields [`FilesEvent::Done`], unless its comment names another event.
 #[derive(Debug)]
@@ -78,7 +78,7 @@ pub struct Saver {
     phase: PassPhase,
     /// When the present pass began, and whether it has jobs.
     began: Instant,
-    is_asked: bool,
+    is_awaited: bool,
     /// The next pass begins between these two.
     not_before: Instant,
     due: Instant,
@@ -104,7 +104,7 @@ impl Saver {
             interval,
             phase: PassPhase::Wait,
             began: now,
-            is_asked: false,
+            is_awaited: false,
             not_before: now,
             due: now + if is_saved { interval } else { UNSAVED_DELAY },
             logged: None,
@@ -157,13 +157,13 @@ impl Saver {
             Begin => {
                 self.began = now;
                 self.due = now + self.interval;
-                self.is_asked = event.is_yes();
+                self.is_awaited = event.is_yes();
                 (Scan, vec![])
             }
-            Scan => (Read, vec![SaverEffect::Scan { is_exact: self.is_asked }]),
+            Scan => (Read, vec![SaverEffect::Scan { is_exact: self.is_awaited }]),
             Read if !event.is_yes() => {
                 // While the files change, that would cost a sync for each save.
-                let flushes = !self.is_asked && !std::mem::replace(&mut self.is_flushed, true);
+                let flushes = !self.is_awaited && !std::mem::replace(&mut self.is_flushed, true);
                 (Commit(None), if flushes { vec![SaverEffect::Flush] } else { vec![] })
             }
             Read => {
@@ -245,9 +245,10 @@ impl Saver {
         self.due = self.began;
         self.not_before = now + FAILURE_PAUSES.pause(self.failures);
         if let Failure::Files(FilesError::Disk(_) | FilesError::TooLarge(_)) = failure {
-            let rest = |most: u32| now + (now - self.began) * 2u32.saturating_pow(self.failures).min(most);
-            self.not_before = self.not_before.max(rest(ASKED_REST_FACTOR_MAX));
-            self.due = rest(REST_FACTOR_MAX);
+            let cooldown =
+                |most: u32| now + (now - self.began) * 2u32.saturating_pow(self.failures).min(most);
+            self.not_before = self.not_before.max(cooldown(AWAITED_COOLDOWN_FACTOR_MAX));
+            self.due = cooldown(COOLDOWN_FACTOR_MAX);
         }
         debug!(namespace, key, "a save of its running backend has failed: {failure}");
         self.failures = self.failures.saturating_add(1);

@@ -12,9 +12,9 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::time::{Duration, Instant};
 
 /// A start waits for others for so many ttls of its key, of which the claim to a failing home takes one.
-const PATIENCE_TTLS: u32 = 3;
+const TIMEOUT_TTLS: u32 = 3;
 /// A claim takes a minute, and after a take-over drones have the cluster's ttl to list their working copies.
-const PATIENCE_MIN: Duration = Duration::from_secs(90);
+const TIMEOUT_MIN: Duration = Duration::from_secs(90);
 const NEWER_FILES: Failure = Failure::NotYet("another drone may still have newer files; try again");
 
 /// What the backend starts on.
@@ -74,16 +74,16 @@ impl StartPhase {
 pub struct WorkingCopyStart {
     borrower: Borrower,
     token: u64,
-    patience: Duration,
+    timeout: Duration,
     retry: Retry,
     phase: StartPhase,
 }
 
 impl WorkingCopyStart {
     pub fn new(borrower: Borrower, token: u64, ttl: Duration) -> Self {
-        let patience = PATIENCE_MIN.max(ttl.saturating_mul(PATIENCE_TTLS));
-        let retry = Retry::new(patience);
-        Self { borrower, token, patience, retry, phase: StartPhase::Refresh }
+        let timeout = TIMEOUT_MIN.max(ttl.saturating_mul(TIMEOUT_TTLS));
+        let retry = Retry::new(timeout);
+        Self { borrower, token, timeout, retry, phase: StartPhase::Refresh }
     }
 
     pub fn step(
@@ -118,7 +118,7 @@ impl WorkingCopyStart {
                 let vacancy = copy.vacate();
                 vacancy.final_save = FinalSave::Due;
                 vacancy.settled = None;
-                self.retry = Retry::new(self.patience);
+                self.retry = Retry::new(self.timeout);
                 self.emit(vec![], Read)
             }
             Read => self.emit(vec![FilesEffect::ReadOwned], FindHead),
@@ -144,7 +144,7 @@ impl WorkingCopyStart {
             CheckVerdict(Review { logged, head }) => {
                 let after = event.logged()?;
                 check_opened(&after, Generation { epoch: logged.log.epoch, token: self.token }, head)?;
-                self.retry = Retry::new(self.patience);
+                self.retry = Retry::new(self.timeout);
                 self.emit(vec![FilesEffect::CheckStrayWriters], OpenNote(after))
             }
             OpenNote(opened) => self.open_note(copy, &opened),

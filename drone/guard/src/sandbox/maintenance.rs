@@ -95,7 +95,7 @@ fn wait_for_change<const N: usize>(tables: [&MountTable; N], timeout_ms: i32) {
 }
 
 /// Belongs to the thread that is in the sandbox's mount namespace.
-pub(super) struct Upkeep {
+pub(super) struct MountMaintenance {
     pub of_machine: MountTable,
     pub own: MountTable,
     /// The copies of the machine's mounts.
@@ -104,7 +104,7 @@ pub(super) struct Upkeep {
     pub etc: File,
 }
 
-impl Upkeep {
+impl MountMaintenance {
     /// Returns whether all files are covered: one that the machine lacks cannot be.
     pub fn cover_etc(&self) -> io::Result<bool> {
         let own_device = self.etc.metadata()?.dev();

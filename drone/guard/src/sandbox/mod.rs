@@ -18,7 +18,7 @@ pub use account::{ACCOUNT_NAME, Account};
 use crate::isolation::{mount, mount_proc, set_host_name, try_in_child};
 use crate::processes::if_there;
 use crate::{Arm, Credentials, HeldNamespace, capabilities};
-use maintenance::Upkeep;
+use maintenance::MountMaintenance;
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::prctl;
 use nix::unistd::{Pid, Uid, User, chroot, fchdir, getegid, geteuid};
@@ -116,10 +116,10 @@ impl Plan {
     }
 
     /// Builds the sandbox around this thread, which must be in the backend's network namespace.
-    fn build(self) -> io::Result<(SandboxEntrance, Upkeep)> {
+    fn build(self) -> io::Result<(SandboxEntrance, MountMaintenance)> {
         unshare(CloneFlags::CLONE_NEWIPC).context("an IPC namespace")?;
         set_host_name(HOST_NAME).context("a host name (systemd: ProtectHostname=)")?;
-        let upkeep = mounts::build(&self)?;
+        let maintenance = mounts::build(&self)?;
         let open = |kind| File::open(format!("/proc/thread-self/ns/{kind}"));
         let entrance = SandboxEntrance {
             namespaces: [open("net")?, open("ipc")?, open("uts")?, open("mnt")?],
@@ -129,7 +129,7 @@ impl Plan {
             filter: SyscallFilter::new(),
             account: self.account,
         };
-        Ok((entrance, upkeep))
+        Ok((entrance, maintenance))
     }
 }
 
@@ -155,9 +155,9 @@ impl SandboxEntrance {
         thread::Builder::new().name("sandbox".to_owned()).stack_size(STACK_BYTES).spawn(move || {
             let entered = setns(network, CloneFlags::CLONE_NEWNET).context("its network namespace");
             match entered.and_then(|()| plan.build()) {
-                Ok((entrance, upkeep)) => {
+                Ok((entrance, maintenance)) => {
                     let _ = sender.send(Ok(entrance));
-                    upkeep.run()
+                    maintenance.run()
                 }
                 Err(e) => drop(sender.send(Err(e))),
             }

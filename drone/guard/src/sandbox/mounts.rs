@@ -8,7 +8,7 @@
 //!   DATA_DIR, MOUNT_BASE               empty but for the backend's own directories
 //! ```
 
-use super::maintenance::{ETC_FILES, MountTable, Upkeep};
+use super::maintenance::{ETC_FILES, MountMaintenance, MountTable};
 use super::tree::{MountTree, NO_DEVICES, NO_SETUID, READ_ONLY, restrict};
 use super::{Context, Plan, ipc_limits, programs};
 use crate::Arm;
@@ -41,7 +41,7 @@ fn mount_new(kind: &str, target: impl AsRef<Path>, flags: libc::c_ulong, options
 }
 
 /// Gives this thread a mount namespace with all of the above. It must be in the sandbox's other namespaces.
-pub(super) fn build(plan: &Plan) -> io::Result<Upkeep> {
+pub(super) fn build(plan: &Plan) -> io::Result<MountMaintenance> {
     let Plan { arm, account, .. } = plan;
     let of_machine = MountTable::open()?;
     own_mounts().context("a mount namespace")?;
@@ -86,9 +86,9 @@ pub(super) fn build(plan: &Plan) -> io::Result<Upkeep> {
     // Last, so that the user owns no directory on the way to its own, which the guard enters as root.
     run.create(account.uid, account.gid).context("/run")?;
 
-    let upkeep = Upkeep { of_machine, own, inherited, etc };
-    upkeep.cover_etc()?;
-    Ok(upkeep)
+    let maintenance = MountMaintenance { of_machine, own, inherited, etc };
+    maintenance.cover_etc()?;
+    Ok(maintenance)
 }
 
 /// Bounds this thread's IPC namespace, through a new `/proc`: in a container, `/proc/sys` is read-only.

@@ -403,12 +403,12 @@ mod tests {
         assert_eq!(host.storage_opt.unwrap()["size"], "5");
 
         // The manual lists exactly the variables that a container can get from us.
-        let turn = std::sync::Arc::new(tokio::sync::Mutex::new(())).try_lock_owned().unwrap();
+        let permit = std::sync::Arc::new(tokio::sync::Mutex::new(())).try_lock_owned().unwrap();
         let files = crate::runtime::FilesDir {
             path: "/copy".into(),
             as_of: Some("then".into()),
             downloaded: None,
-            _turn: turn.into(),
+            _permit: permit.into(),
         };
         let proxy_secret = Some("hunter2".to_owned());
         let spec = BackendSpec {

@@ -111,7 +111,7 @@ pub struct DockerRuntime {
     owner: Owner,
     /// A killed guard leaves its deputy to this process, to be reaped.
     family: Family,
-    stats_turns: Arc<Semaphore>,
+    stats_permits: Arc<Semaphore>,
     /// Backends that a task of this drone watches.
     watched: Arc<Mutex<HashSet<String>>>,
     /// With `--prune-after`: the images that sweeps have seen in use since images were last pruned.
@@ -167,7 +167,7 @@ impl DockerRuntime {
             config,
             owner,
             family: Family::new()?,
-            stats_turns: Arc::new(Semaphore::new(stats::REQUESTS_MAX)),
+            stats_permits: Arc::new(Semaphore::new(stats::REQUESTS_MAX)),
             watched: Arc::default(),
             used_images: Arc::default(),
             accounts: AccountCache::default(),
@@ -320,8 +320,13 @@ impl DockerRuntime {
     ) {
         let (mut held, is_running) = HeldContainer::new(&self.engine, container, permit);
         let watcher = Watcher { clock: self.clock, backend, observations };
-        let tell_use =
-            stats::tell_use(&self.engine, &self.stats_turns, (backend, container), is_running, observations);
+        let tell_use = stats::tell_use(
+            &self.engine,
+            &self.stats_permits,
+            (backend, container),
+            is_running,
+            observations,
+        );
         let ended = tokio::select! {
             ended = watcher.watch(guard, desired, first, &mut held) => ended,
             never = tell_use => match never {},

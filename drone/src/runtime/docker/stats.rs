@@ -31,7 +31,7 @@ struct Counters {
 /// Tells what a container uses, at intervals, for as long as it runs. Never returns.
 pub(super) async fn tell_use(
     engine: &Engine,
-    turns: &Semaphore,
+    permits: &Semaphore,
     (backend, container): (&str, &str),
     mut is_running: watch::Receiver<bool>,
     observations: &mpsc::Sender<Observation>,
@@ -44,7 +44,7 @@ pub(super) async fn tell_use(
         }
         let next = sleep(if last.is_none() { METRICS_FIRST } else { METRICS_INTERVAL });
         if let Some(docker) = engine.client()
-            && let Some(stats) = ask(&docker, turns, container).await
+            && let Some(stats) = ask(&docker, permits, container).await
             && *is_running.borrow()
             && let Some((metrics, counters)) = metrics(backend, &stats, last.unwrap_or_default())
             && last.replace(counters).is_some()
@@ -58,8 +58,8 @@ pub(super) async fn tell_use(
 }
 
 /// Requests one container's usage, once a permit is free.
-async fn ask(docker: &Docker, turns: &Semaphore, container: &str) -> Option<ContainerStatsResponse> {
-    let _turn = turns.acquire().await.ok()?;
+async fn ask(docker: &Docker, permits: &Semaphore, container: &str) -> Option<ContainerStatsResponse> {
+    let _permit = permits.acquire().await.ok()?;
     // One answer, without the second that the engine would wait for to have a difference.
     let options = StatsOptionsBuilder::new().stream(false).one_shot(true).build();
     let mut answers = docker.stats(container, Some(options));
